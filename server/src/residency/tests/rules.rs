@@ -12,7 +12,7 @@ use bb_proto::{
 use bb_runtime::Rt;
 use futures_util::future::join;
 
-use super::world::{FID, HANDLE, PACK_ABOVE_BYTES, server, simulate};
+use super::world::{FID, HANDLE, PACK_ABOVE_BYTES, REGION_LOG2, server, simulate};
 use crate::files::{FileChange, fid_of};
 use crate::namespace::{Namespace, SessionChange, SessionMutation};
 use crate::partition::Mutation;
@@ -253,6 +253,32 @@ fn rule_7_a_sync_waits_for_a_truncate_that_the_backing_file_system_has_not_heard
         life.run(Op::Sync, 0).await.unwrap();
         assert_eq!(world.bfs.get(HANDLE).bytes, [1; 500]);
     });
+}
+
+#[test]
+fn rule_7_what_is_being_cut_is_not_read_again_though_somebody_has_written_behind_it() {
+    for record_is_elsewhere in [false, true] {
+        simulate(4, |world| async move {
+            let life = world.start().await;
+            let home = life.partition(0).id();
+            let region = (1..16).find(|region| life.partition(*region).id() != home).unwrap();
+            let start = u64::from(region) << REGION_LOG2;
+            world.bfs.put(HANDLE, &vec![1; usize::try_from(start).unwrap() + 2000]);
+            life.meet(&world).await;
+            life.elsewhere.set(record_is_elsewhere.then_some(home));
+            // Neither the region nor the backing file system has heard of it yet.
+            life.file(FileChange::TruncateBegin {
+                size: start + 4,
+                session: SessionId(1),
+                sequence: ClientSequence(1),
+                process: ProcessId::new(1, life.shared.incarnation.0),
+            })
+            .await;
+            life.file(FileChange::Raise { epoch: life.epoch(), size: 32 << 20, mtime_ns: 0 }).await;
+            let read = life.read_through(&world, start, 8).await;
+            assert_eq!(read, [1, 1, 1, 1, 0, 0, 0, 0], "elsewhere: {record_is_elsewhere}");
+        });
+    }
 }
 
 #[test]

@@ -37,8 +37,8 @@ use crate::partition::journal::Journal;
 use crate::partition::region_mutation::ProcessId;
 use crate::partition::region_mutation::RegionId;
 use crate::partition::replay::PartitionReplay;
-use crate::partition::{Mutation, Partition};
-use crate::residency::{OwnView, Residency};
+use crate::partition::{InlineMeter, Mutation, Partition};
+use crate::residency::{OwnView, Partitions, Residency};
 
 pub const PARTITIONS: u32 = 4;
 pub const REGION_LOG2: u8 = 20;
@@ -161,6 +161,28 @@ impl Net {
     }
 }
 
+/// The node's partitions as residency sees them: one of them may seem to be another node's.
+struct Seen {
+    host: Rc<PartitionHost>,
+    elsewhere: Rc<Cell<Option<PartitionId>>>,
+}
+
+impl Partitions for Seen {
+    fn get(&self, id: PartitionId) -> Option<Rc<Partition>> {
+        self.host.get(id).filter(|_| Some(id) != self.elsewhere.get())
+    }
+
+    fn all(&self) -> Vec<Rc<Partition>> {
+        let mut all = self.host.all();
+        all.retain(|partition| Some(partition.id()) != self.elsewhere.get());
+        all
+    }
+
+    fn inline(&self) -> &InlineMeter {
+        Partitions::inline(&*self.host)
+    }
+}
+
 /// One machine through several lives of its server.
 pub struct World {
     pub rt: Rt,
@@ -179,6 +201,8 @@ pub struct Life {
     pub names: Rc<WriteThrough>,
     pub shared: Rc<Shared>,
     pub process: Rt,
+    /// A partition that residency reaches only over the network.
+    pub elsewhere: Rc<Cell<Option<PartitionId>>>,
     io: PgIo,
     caller: Rc<dyn Caller>,
 }
@@ -315,13 +339,15 @@ impl World {
         let host = PartitionHost::new((&ctx).into(), &journal, config, replay.0.finish());
         let files = FileService::new(Parts::from(&ctx), Duration::from_secs(1));
         let names = WriteThrough::new((&ctx).into());
-        let residency = Residency::new(ctx.clone(), host.clone(), files.clone());
+        let elsewhere = Rc::new(Cell::new(None));
+        let seen = Rc::new(Seen { host: host.clone(), elsewhere: elsewhere.clone() });
+        let residency = Residency::new(ctx.clone(), seen, files.clone());
         *self.net.life.borrow_mut() = Some((host.clone(), files.clone(), residency.clone()));
         residency.start();
         let view = Rc::new(OwnView(shared.clone()));
         let caller = ctx.caller.clone();
         let io = PgIo::new(process.clone(), ctx.pool, caller.clone(), view, Limits::default());
-        Life { host, files, names, shared, process, io, caller }
+        Life { host, files, names, shared, process, elsewhere, io, caller }
     }
 
     /// The same, where a file was made and opened that nothing is in yet.
