@@ -7,9 +7,10 @@
 use std::fmt;
 use std::future::Future;
 use std::ops::{Bound, Deref, DerefMut, RangeBounds};
-use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
+
+use crate::region::{Pages, Region};
 
 /// Size of the smallest slab class, in bytes; also the alignment of every buffer.
 pub const SLAB_BYTES_MIN: usize = 4 << 10;
@@ -49,51 +50,6 @@ struct Page {
     free: [u64; 4],
 }
 
-struct Region {
-    base: NonNull<u8>,
-    bytes: usize,
-    huge: bool,
-}
-
-// SAFETY: the region is plain memory; who may touch which part of it is decided by the pool, which
-// hands each slab to one owner at a time.
-unsafe impl Send for Region {}
-// SAFETY: as above.
-unsafe impl Sync for Region {}
-
-impl Region {
-    fn map(bytes: usize, try_huge: bool) -> std::io::Result<Self> {
-        let prot = libc::PROT_READ | libc::PROT_WRITE;
-        let base_flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        let tries: &[(i32, bool)] = if try_huge {
-            &[(libc::MAP_HUGETLB | libc::MAP_POPULATE, true), (libc::MAP_NORESERVE, false)]
-        } else {
-            &[(libc::MAP_NORESERVE, false)]
-        };
-        let mut last = std::io::Error::other("no mapping tried");
-        for &(extra, huge) in tries {
-            // SAFETY: an anonymous mapping at an address of the kernel's choice touches no
-            // existing memory.
-            let address =
-                unsafe { libc::mmap(std::ptr::null_mut(), bytes, prot, base_flags | extra, -1, 0) };
-            if address != libc::MAP_FAILED
-                && let Some(base) = NonNull::new(address.cast::<u8>())
-            {
-                return Ok(Self { base, bytes, huge });
-            }
-            last = std::io::Error::last_os_error();
-        }
-        Err(last)
-    }
-}
-
-impl Drop for Region {
-    fn drop(&mut self) {
-        // SAFETY: this mapping was made by `map`, and every buffer in it holds an `Arc` of the pool.
-        unsafe { libc::munmap(self.base.as_ptr().cast(), self.bytes) };
-    }
-}
-
 /// What a pool holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoolStats {
@@ -103,8 +59,8 @@ pub struct PoolStats {
     pub used_bytes: u64,
     /// Largest value of `used_bytes` so far.
     pub used_bytes_max: u64,
-    /// True if the region lies in huge pages.
-    pub huge_pages: bool,
+    /// What the region lies in.
+    pub pages: Pages,
 }
 
 fn class_of(len: usize) -> usize {
@@ -117,15 +73,31 @@ const fn class_bytes(class: usize) -> usize {
 }
 
 impl BufPool {
-    /// A pool of `bytes` (rounded up to whole MiB), in huge pages where the machine has them and
+    /// A pool of `bytes` (rounded up to 2 MiB), in huge pages where the machine has reserved some and
     /// `try_huge` asks for them.
     ///
     /// # Errors
     /// The system's, when memory cannot be mapped.
     pub fn new(bytes: usize, try_huge: bool) -> std::io::Result<Self> {
-        let pages = bytes.div_ceil(SLAB_BYTES_MAX).max(2).next_multiple_of(2);
-        let region = Region::map(pages * SLAB_BYTES_MAX, try_huge)?;
-        let count = u32::try_from(pages).map_err(std::io::Error::other)?;
+        let huge = if try_huge { Region::reserved_huge(bytes).ok() } else { None };
+        Self::of(huge.map_or_else(|| Region::plain(bytes), Ok)?)
+    }
+
+    /// A pool of `bytes` (rounded up to 2 MiB) for direct I/O: in reserved huge pages, or else in
+    /// transparent ones. A buffer is then one piece of physical memory, and one segment of a
+    /// device's request instead of up to 256.
+    ///
+    /// For processes that live long: the kernel may have to compact memory for each huge page.
+    ///
+    /// # Errors
+    /// The system's, when memory cannot be mapped.
+    pub fn for_devices(bytes: usize) -> std::io::Result<Self> {
+        Self::of(Region::reserved_huge(bytes).or_else(|_| Region::transparent_huge(bytes))?)
+    }
+
+    fn of(region: Region) -> std::io::Result<Self> {
+        let count =
+            u32::try_from(region.bytes() / SLAB_BYTES_MAX).map_err(std::io::Error::other)?;
         let state = State {
             pages: (0..count).map(|_| Page { class: 0, free_slabs: 0, free: [0; 4] }).collect(),
             free_pages: (0..count).rev().collect(),
@@ -190,16 +162,16 @@ impl BufPool {
     pub fn stats(&self) -> PoolStats {
         let state = self.shared.lock();
         PoolStats {
-            total_bytes: self.shared.region.bytes as u64,
+            total_bytes: self.shared.region.bytes() as u64,
             used_bytes: state.used_bytes,
             used_bytes_max: state.used_bytes_max,
-            huge_pages: self.shared.region.huge,
+            pages: self.shared.region.pages(),
         }
     }
 
     /// Start and length of the region, for registration with a ring or a card.
     pub fn region(&self) -> (*mut u8, usize) {
-        (self.shared.region.base.as_ptr(), self.shared.region.bytes)
+        (self.shared.region.base(), self.shared.region.bytes())
     }
 
     /// True if `other` is the same pool.
@@ -285,7 +257,7 @@ struct RawBuf {
 impl RawBuf {
     fn ptr(&self) -> *mut u8 {
         // SAFETY: `offset` lies inside the region: it was computed from a page of the pool.
-        unsafe { self.shared.region.base.as_ptr().add(self.offset) }
+        unsafe { self.shared.region.base().add(self.offset) }
     }
 }
 

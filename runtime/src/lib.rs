@@ -10,6 +10,7 @@ mod executor;
 pub mod mailbox;
 mod open_files;
 pub mod reactor;
+mod region;
 mod scheduling;
 mod signals;
 pub mod sync;
@@ -24,6 +25,7 @@ pub use executor::{
     Aborted, DomainId, Elapsed, Executor, JoinHandle, Order, Rt, Step, Timeout, boxed,
 };
 pub use open_files::allow_many_open_files;
+pub use region::Pages;
 pub use scheduling::wake_without_preempting;
 pub use signals::without_signals;
 pub use thread_pool::{PoolError, ThreadPool, ThreadPoolStats};

@@ -81,7 +81,7 @@ pub struct NodeConfig {
     pub reactors: u32,
     /// Does not take cores from other processes when it wakes.
     pub batch_scheduling: bool,
-    /// Take huge pages for buffers where the machine has some free.
+    /// Take huge pages for buffers: reserved ones where enough are free, or else transparent ones.
     pub huge_pages: bool,
     /// Memory for metadata; beyond it clients are slowed down, then refused (rule 16).
     pub metadata_bytes_max: u64,

@@ -126,12 +126,16 @@ impl DaemonError {
 
 fn pool(config: &Config) -> Result<BufPool, DaemonError> {
     let bytes = usize::try_from(config.node.buffer_bytes).unwrap_or(usize::MAX);
-    let pool = BufPool::new(bytes, config.node.huge_pages)
-        .map_err(|error| DaemonError::Os { doing: "map memory for buffers", error })?;
+    let pool = if config.node.huge_pages {
+        BufPool::for_devices(bytes)
+    } else {
+        BufPool::new(bytes, false)
+    };
+    let pool = pool.map_err(|error| DaemonError::Os { doing: "map memory for buffers", error })?;
     let stats = pool.stats();
     tracing::info!(
         mib = stats.total_bytes >> 20,
-        huge_pages = stats.huge_pages,
+        pages = ?stats.pages,
         "memory for buffers is mapped"
     );
     Ok(pool)

@@ -1,0 +1,128 @@
+//! The memory below a pool of buffers: one anonymous mapping, a multiple of 2 MiB long.
+
+use std::io;
+
+/// A huge page where ordinary ones have 4 KiB.
+const HUGE_BYTES: usize = 2 << 20;
+
+/// What a pool's memory lies in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pages {
+    /// What the kernel gives unasked.
+    Plain,
+    /// Transparent huge pages were asked for (`MADV_HUGEPAGE`). The kernel gives ordinary ones
+    /// where it finds none, or is set to `never`.
+    TransparentHuge,
+    /// Huge pages that the administrator has reserved (`vm.nr_hugepages`).
+    ReservedHuge,
+}
+
+pub(crate) struct Region {
+    /// Start and length of what was mapped; what is used lies within.
+    mapping: (*mut u8, usize),
+    base: *mut u8,
+    bytes: usize,
+    pages: Pages,
+}
+
+// SAFETY: the region is plain memory; who may touch which part of it is decided by the pool, which
+// hands each slab to one owner at a time.
+unsafe impl Send for Region {}
+// SAFETY: as above.
+unsafe impl Sync for Region {}
+
+impl Region {
+    pub(crate) fn plain(bytes: usize) -> io::Result<Self> {
+        Self::map(bytes, libc::MAP_NORESERVE, Pages::Plain)
+    }
+
+    pub(crate) fn reserved_huge(bytes: usize) -> io::Result<Self> {
+        Self::map(bytes, libc::MAP_HUGETLB | libc::MAP_POPULATE, Pages::ReservedHuge)
+    }
+
+    /// Plain pages on a kernel that was built without transparent ones.
+    pub(crate) fn transparent_huge(bytes: usize) -> io::Result<Self> {
+        // Kernels before 6.7 don't align a mapping to huge pages. What is spare is never touched.
+        let mut region = Self::plain(bytes.max(1).saturating_add(HUGE_BYTES))?;
+        region.base = region.base.map_addr(|address| address.next_multiple_of(HUGE_BYTES));
+        region.bytes -= HUGE_BYTES;
+        // SAFETY: the range lies within the mapping, and this advice changes no contents.
+        if unsafe { libc::madvise(region.base.cast(), region.bytes, libc::MADV_HUGEPAGE) } == 0 {
+            region.pages = Pages::TransparentHuge;
+        }
+        Ok(region)
+    }
+
+    fn map(bytes: usize, flags: libc::c_int, pages: Pages) -> io::Result<Self> {
+        let bytes = bytes.max(1).checked_next_multiple_of(HUGE_BYTES);
+        let bytes = bytes.ok_or_else(|| io::Error::from_raw_os_error(libc::ENOMEM))?;
+        let prot = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | flags;
+        // SAFETY: an anonymous mapping at an address of the kernel's choice touches no existing
+        // memory.
+        let address = unsafe { libc::mmap(std::ptr::null_mut(), bytes, prot, flags, -1, 0) };
+        if address == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        let base = address.cast();
+        Ok(Self { mapping: (base, bytes), base, bytes, pages })
+    }
+
+    pub(crate) fn base(&self) -> *mut u8 {
+        self.base
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn pages(&self) -> Pages {
+        self.pages
+    }
+}
+
+impl Drop for Region {
+    fn drop(&mut self) {
+        // SAFETY: this mapping was made by `map`, and every buffer in it holds an `Arc` of the pool.
+        unsafe { libc::munmap(self.mapping.0.cast(), self.mapping.1) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the kernel knows that huge pages are wanted there: `hg` in proc_pid_smaps(5).
+    fn is_advised(address: usize) -> bool {
+        let holds_it = |line: &str| {
+            let (from, to) = line.split(' ').next()?.split_once('-')?;
+            let number = |hex| usize::from_str_radix(hex, 16).ok();
+            Some((number(from)?..number(to)?).contains(&address))
+        };
+        let maps = std::fs::read_to_string("/proc/self/smaps").expect("smaps");
+        let mut lines = maps.lines().skip_while(|line| holds_it(line) != Some(true));
+        lines.find(|line| line.starts_with("VmFlags:")).expect("mapped").contains(" hg")
+    }
+
+    #[test]
+    fn transparent_huge_pages_are_asked_for_from_the_first_byte_to_the_last() {
+        let has_them = std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists();
+        for (asked, given) in [(0, 2 << 20), (2 << 20, 2 << 20), (5 << 20, 6 << 20)] {
+            let region = Region::transparent_huge(asked).expect("memory");
+            let first = region.base().addr();
+            assert_eq!((first % HUGE_BYTES, region.bytes()), (0, given));
+            assert_eq!(region.pages() == Pages::TransparentHuge, has_them);
+            assert_eq!([is_advised(first), is_advised(first + given - 1)], [has_them; 2]);
+        }
+        let plain = Region::plain(1).expect("memory");
+        assert!(!is_advised(plain.base().addr()));
+    }
+
+    #[test]
+    fn more_than_can_be_counted_is_an_error() {
+        for map in [Region::plain, Region::reserved_huge, Region::transparent_huge] {
+            let error = map(usize::MAX).err().expect("no such memory");
+            assert_eq!(error.raw_os_error(), Some(libc::ENOMEM));
+        }
+    }
+}
