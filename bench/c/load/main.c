@@ -14,6 +14,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/resource.h>
 #include <time.h>
 
@@ -64,8 +65,14 @@ int open_file(const char *path, int flags)
 
 void *memory(size_t len)
 {
+    /* What measures the disk has huge pages, as servers have: with a segment for each ordinary page, a
+     * disk's rate depends on how scattered these happen to be. */
+    bool huge = task.direct && len > PAGE;
+    size_t unit = huge ? 2 << 20 : PAGE, whole = (len + unit - 1) / unit * unit;
     void *data = NULL;
-    MUST(posix_memalign(&data, PAGE, (len + PAGE - 1) / PAGE * PAGE) == 0);
+    MUST(posix_memalign(&data, unit, whole) == 0);
+    if (huge)
+        (void)madvise(data, whole, MADV_HUGEPAGE); /* a kernel may have none */
     memset(data, 0, len);
     return data;
 }

@@ -9,9 +9,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
 use bb_erasure::{crc32c, crc32c_append};
+use bb_runtime::BufPool;
 
 use super::Fallible;
-use super::wire::{ANSWER, Aligned, GET, Request, tune};
+use super::wire::{ANSWER, GET, Request, tune};
 
 /// Bytes that are received before their CRC is taken.
 const PIECE: usize = 256 << 10;
@@ -51,26 +52,28 @@ fn connection(
     block_bytes: usize,
 ) -> Fallible<()> {
     let answers = Arc::new(Mutex::new(stream.try_clone()?));
-    let mut block = Aligned::new(block_bytes);
+    // In the same kind of pages as a server's.
+    let pool = BufPool::for_devices(block_bytes)?;
+    let mut block = pool.try_alloc(block_bytes).ok_or("no memory for a block")?;
     while let Some(request) = Request::receive(&mut stream)? {
         let at = request.slot * block_bytes as u64;
         if request.what == GET {
-            file.read_exact_at(block.bytes_mut(), at)?;
+            file.read_exact_at(&mut block, at)?;
             let mut answer = [0; ANSWER];
-            answer[..4].copy_from_slice(&crc32c(block.bytes()).to_le_bytes());
+            answer[..4].copy_from_slice(&crc32c(&block).to_le_bytes());
             stream.write_all(&answer)?;
-            stream.write_all(block.bytes())?;
+            stream.write_all(&block)?;
             continue;
         }
         let mut crc = 0;
-        for (i, piece) in block.bytes_mut().chunks_mut(PIECE).enumerate() {
+        for (i, piece) in block.chunks_mut(PIECE).enumerate() {
             stream.read_exact(piece)?;
             crc = if i == 0 { crc32c(piece) } else { crc32c_append(crc, piece) };
         }
         if crc != request.crc {
             return Err("a block was damaged on its way".into());
         }
-        file.write_all_at(block.bytes(), at)?;
+        file.write_all_at(&block, at)?;
         written.send(Arc::clone(&answers))?;
     }
     Ok(())
