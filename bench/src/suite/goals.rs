@@ -148,6 +148,12 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             rates("seq-read", "seq-read", DIRECT),
         ),
         goal(
+            "2bf",
+            "the same, of the floor",
+            Bound::None,
+            rates_of(FLOOR, "seq-read", "seq-read", DIRECT),
+        ),
+        goal(
             "2c",
             "sequential writes / GlusterFS",
             least(5.0),
