@@ -79,20 +79,44 @@ struct TaskKey {
 
 struct ReadyQueue {
     ready: Mutex<VecDeque<TaskKey>>,
+    /// `ready` is not empty. Changed under its lock, read without: most looks find nothing. Who pushes
+    /// sets this and reads `parked`, who parks sets that and reads this: one of them sees the other.
+    is_filled: AtomicBool,
     parked: AtomicBool,
     unpark: Arc<dyn Unpark>,
 }
 
 impl ReadyQueue {
     fn push(&self, key: TaskKey) {
-        self.ready.lock().unwrap_or_else(PoisonError::into_inner).push_back(key);
+        let mut ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner);
+        if ready.is_empty() {
+            self.is_filled.store(true, Ordering::SeqCst);
+        }
+        ready.push_back(key);
+        drop(ready);
         if self.parked.load(Ordering::SeqCst) {
             self.unpark.unpark();
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.ready.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        !self.is_filled.load(Ordering::SeqCst)
+    }
+
+    /// Lets `take` have its pick, if there is anything. For the one who runs tasks.
+    fn take(
+        &self,
+        take: impl FnOnce(&mut VecDeque<TaskKey>) -> Option<TaskKey>,
+    ) -> Option<TaskKey> {
+        if self.is_empty() {
+            return None;
+        }
+        let mut ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner);
+        let taken = take(&mut ready);
+        if ready.is_empty() {
+            self.is_filled.store(false, Ordering::Relaxed);
+        }
+        taken
     }
 }
 
@@ -157,6 +181,7 @@ impl Executor {
                 driver,
                 queue: Arc::new(ReadyQueue {
                     ready: Mutex::new(VecDeque::new()),
+                    is_filled: AtomicBool::new(false),
                     parked: AtomicBool::new(false),
                     unpark,
                 }),
@@ -336,18 +361,16 @@ impl Inner {
         if self.order == Order::Fifo && !batch.is_empty() {
             return batch.pop_front();
         }
-        let mut ready = self.queue.ready.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.order {
+        self.queue.take(|ready| match self.order {
             Order::Fifo => {
-                std::mem::swap(&mut *batch, &mut *ready);
+                std::mem::swap(&mut *batch, ready);
                 batch.pop_front()
             }
-            Order::Random if ready.is_empty() => None,
             Order::Random => {
                 let at = self.rng.borrow_mut().usize(..ready.len());
                 ready.swap_remove_back(at)
             }
-        }
+        })
     }
 
     /// True if a task is ready, or waits only for others to be done.

@@ -2,7 +2,7 @@
 //!
 //! Nearly all are time limits of something that ends long before, so what counts is how little it
 //! takes to add one and to take it back. One that is taken back stays in the heap until it is at the
-//! top or until half of all are such.
+//! top or until half of all are such. One that is taken back before the next is added never gets there.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -36,6 +36,8 @@ struct Place {
 #[derive(Default)]
 pub(super) struct Timers {
     due: BinaryHeap<Reverse<Due>>,
+    /// The last that was added, while it waits. It is not in the heap.
+    newest: Option<Due>,
     places: Vec<Place>,
     free: Vec<usize>,
     next: u64,
@@ -59,7 +61,9 @@ impl Timers {
                 self.places.len() - 1
             }
         };
-        self.due.push(Reverse(Due { at, number, place }));
+        if let Some(older) = self.newest.replace(Due { at, number, place }) {
+            self.due.push(Reverse(older));
+        }
         Timer { number, place }
     }
 
@@ -72,6 +76,9 @@ impl Timers {
     /// Takes one back, if it still waits.
     pub fn remove(&mut self, timer: Timer) -> Option<Waker> {
         let waker = self.take(timer.number, timer.place)?;
+        if self.newest.take_if(|newest| newest.number == timer.number).is_some() {
+            return Some(waker);
+        }
         self.gone += 1;
         if self.gone >= GONE_MIN && self.gone > self.due.len() / 2 {
             let places = &self.places;
@@ -83,28 +90,33 @@ impl Timers {
 
     /// When the next is due.
     pub fn next(&mut self) -> Option<Instant> {
-        while let Some(Reverse(first)) = self.due.peek() {
-            if waits(&self.places, first) {
-                return Some(first.at);
+        self.first().map(|first| first.at)
+    }
+
+    fn first(&mut self) -> Option<Due> {
+        while let Some(&Reverse(top)) = self.due.peek() {
+            if waits(&self.places, &top) {
+                return Some(self.newest.map_or(top, |newest| newest.min(top)));
             }
             self.due.pop();
             self.gone -= 1;
         }
-        None
+        self.newest
     }
 
     /// Takes out one that is due.
     pub fn take_due(&mut self, now: Instant) -> Option<Waker> {
-        if self.next()? > now {
-            return None;
+        let first = self.first().filter(|first| first.at <= now)?;
+        if self.newest.take_if(|newest| *newest == first).is_none() {
+            self.due.pop();
         }
-        let Reverse(first) = self.due.pop()?;
         self.take(first.number, first.place)
     }
 
     /// Nobody is woken any more.
     pub fn clear(&mut self) {
         self.due.clear();
+        self.newest = None;
         self.gone = 0;
         self.places.iter_mut().for_each(|place| place.waker = None);
     }

@@ -150,12 +150,13 @@ impl Driver for UringDriver {
     }
 
     fn park(&self, deadline: Option<Instant>) {
-        if self.turn() || self.spin(deadline) {
-            return;
+        if !self.turn() && !self.spin(deadline) {
+            self.lively.set(false);
+            self.sleep(deadline);
+            self.turn();
         }
-        self.lively.set(false);
-        self.sleep(deadline);
-        self.turn();
+        // Each task that was woken in here has unparked us. That was for this park, not the next.
+        self.ring.wakeup.take();
     }
 
     fn submit(&self) -> bool {
@@ -194,6 +195,23 @@ impl Driver for UringDriver {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Executor, Order};
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "a peer that acts while this thread is parked")]
+    fn what_has_ended_in_a_park_does_not_end_the_next_one() {
+        let (driver, uring) = UringDriver::new(&UringOptions::for_reactor()).expect("ring");
+        let executor = Executor::new(driver.clone(), Order::Fifo, 1);
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair().expect("sockets");
+        let ours = crate::uring::RingFd::new(ours.into(), None);
+        let peer = std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(20));
+            drop(theirs);
+        });
+        executor.block_on(uring.poll_fd(&ours, libc::POLLIN)).expect("the stream's end");
+        assert!(!driver.ring.wakeup.take());
+        peer.join().expect("ends");
+    }
 
     #[test]
     fn a_core_with_a_hog_is_left_alone_for_longer_and_longer_and_forgiven_later() {

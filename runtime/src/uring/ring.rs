@@ -150,15 +150,15 @@ impl Ring {
     /// there is something to hand over or it has said that it has work to finish.
     pub(super) fn turn(&self) -> usize {
         self.push_backlog();
-        let needed = {
+        let (needed, has_ended) = {
             let mut uring = self.uring();
-            let queue = uring.submission();
-            !queue.is_empty() || queue.taskrun() || queue.cq_overflow()
+            let (_, queue, completions) = uring.split();
+            (!queue.is_empty() || queue.taskrun() || queue.cq_overflow(), !completions.is_empty())
         };
         if needed {
             self.submit();
         }
-        self.reap()
+        if needed || has_ended { self.reap() } else { 0 }
     }
 
     /// Hands queued requests to the kernel, and leaves the completions. True if none are left to
