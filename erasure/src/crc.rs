@@ -73,26 +73,35 @@ pub fn crc32c_combined(crc_a: u32, crc_b: u32, shift: Shift) -> u32 {
 pub struct Shift(u32);
 
 impl Shift {
-    /// Of so many bytes. It takes some microseconds: keep those that are wanted often.
+    /// Of so many bytes: a product for each bit of that number that is set, but the first.
     pub fn of_bytes(len_bytes: usize) -> Self {
-        // Square and multiply, from x^8; bit 31 is x^0, as the CRC is reflected.
-        let (mut result, mut power, mut rest) = (1 << 31, 1 << 23, len_bytes);
-        while rest > 0 {
-            if rest & 1 == 1 {
-                result = product(result, power);
-            }
-            power = product(power, power);
-            rest >>= 1;
-        }
-        Self(result)
+        let bits = len_bytes.trailing_zeros()..usize::BITS - len_bytes.leading_zeros();
+        let factors =
+            bits.filter(|bit| (len_bytes >> bit) & 1 == 1).map(|bit| POWERS[bit as usize]);
+        Self(factors.reduce(product).unwrap_or(ONE))
     }
 }
 
+/// x^0: bit 31, as the CRC is reflected.
+const ONE: u32 = 1 << 31;
+
+/// x^(8 * 2^i), each the square of the one before.
+static POWERS: [u32; usize::BITS as usize] = {
+    let mut powers = [ONE >> 8; usize::BITS as usize];
+    let mut i = 1;
+    while i < powers.len() {
+        powers[i] = product(powers[i - 1], powers[i - 1]);
+        i += 1;
+    }
+    powers
+};
+
 /// Product of two polynomials modulo the CRC32C polynomial, reflected.
-fn product(a: u32, mut b: u32) -> u32 {
+const fn product(a: u32, mut b: u32) -> u32 {
     const POLYNOMIAL: u32 = 0x82f6_3b78;
-    let mut sum = 0;
-    for bit in (0..32).rev() {
+    let (mut sum, mut bit) = (0, 32);
+    while bit > 0 {
+        bit -= 1;
         // All ones or all zeros instead of a branch that nothing can predict.
         sum ^= b & ((a >> bit) & 1).wrapping_neg();
         b = (b >> 1) ^ (POLYNOMIAL & (b & 1).wrapping_neg());
@@ -124,6 +133,16 @@ mod tests {
         // RFC 3720, B.4: 32 bytes of zeros, of ones.
         assert_eq!(crc32c(&[0; 32]), 0x8a91_36aa);
         assert_eq!(crc32c(&[0xff; 32]), 0x62a8_ab43);
+    }
+
+    #[test]
+    fn crcs_are_combined_over_no_bytes_and_over_more_than_a_block() {
+        let bytes = vec![0x5a; 4 << 20];
+        for len in (0..=22).flat_map(|log2| [(1 << log2) - 1, 1 << log2]) {
+            let (first, rest) = (crc32c(b"first"), &bytes[..len]);
+            let combined = crc32c_combined(first, crc32c(rest), Shift::of_bytes(len));
+            assert_eq!(combined, crc32c_append(first, rest), "{len}");
+        }
     }
 
     proptest! {
