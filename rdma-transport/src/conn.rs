@@ -48,6 +48,17 @@ struct State {
     next_request: u64,
 }
 
+impl State {
+    /// Counts a payload as under way, if the window has room for it.
+    fn take_credit(&mut self, bytes: u64) -> bool {
+        let fits = self.under_way_bytes + bytes <= self.window_bytes;
+        if fits {
+            self.under_way_bytes += bytes;
+        }
+        fits
+    }
+}
+
 /// A connection past its handshake.
 pub(crate) struct Conn {
     rt: Rt,
@@ -180,7 +191,12 @@ impl Conn {
         if self.closed.get() {
             return call;
         }
-        if frame.header().payload_len == 0 {
+        let bytes = u64::from(frame.header().payload_len);
+        let may_leave = bytes == 0 || {
+            let mut state = self.state.borrow_mut();
+            state.waiting.is_empty() && state.take_credit(bytes)
+        };
+        if may_leave {
             self.launch(frame);
         } else {
             self.state.borrow_mut().waiting.insert((class, id), frame);
@@ -214,10 +230,9 @@ impl Conn {
                 let bytes = u64::from(first.get().header().payload_len);
                 // `first` borrows the state.
                 let key = *first.key();
-                if state.under_way_bytes + bytes > state.window_bytes {
+                if !state.take_credit(bytes) {
                     return;
                 }
-                state.under_way_bytes += bytes;
                 state.waiting.remove(&key)
             };
             if let Some(frame) = frame {
