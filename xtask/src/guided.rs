@@ -11,6 +11,12 @@ use crate::cargo::{cargo, command, output, root, run as start, target_directory}
 /// What the programs did, by function and branch, in the form of rustc's `-C profile-use`. Of code
 /// that has changed since then it says nothing, which costs only speed: `./x guide` renews it.
 const PROFILE: &str = "bench/guide.profdata";
+/// What is done often lies together, on few pages (docs/decisions/0020): the blocks that make 99 % of
+/// the profile's counts are taken apart from the others, and the linker keeps them so.
+const LAYOUT: [&str; 2] = [
+    "-Cllvm-args=-split-machine-functions -mfs-psi-cutoff=990000 -enable-ext-tsp-block-placement",
+    "-Clink-arg=-Wl,-z,keep-text-section-prefix",
+];
 /// LLVM's own tool reads what programs of this toolchain write, if it is not much older.
 const TOOLS: [&str; 5] = [
     "llvm-profdata-22",
@@ -24,10 +30,9 @@ const TOOLS: [&str; 5] = [
 pub fn release() -> Command {
     let used = format!("-Cprofile-use={}", root().join(PROFILE).display());
     let mut cargo = cargo();
-    // What has changed since is known to have: nobody needs a warning for each function. And what was
-    // never done lies apart, so that what is done takes less of the caches.
-    let split = "-Cllvm-args=-no-pgo-warn-mismatch -split-machine-functions";
-    add_flags(&mut cargo, &[&used, split]);
+    // What has changed since is known to have: nobody needs a warning for each function.
+    let guided = [used.as_str(), "-Cllvm-args=-no-pgo-warn-mismatch"];
+    add_flags(&mut cargo, &[&guided[..], &LAYOUT].concat());
     cargo
 }
 
@@ -85,6 +90,7 @@ mod tests {
         let complaints = |profile: PathBuf| {
             let used = format!("-Cprofile-use={}", profile.display());
             let mut rustc = command("rustc");
+            rustc.args(LAYOUT);
             rustc.args(["--crate-type=lib", "--emit=obj", "-O", &used, "--out-dir"]);
             let outcome = rustc.arg(&folder).arg(&source).output().expect("rustc starts");
             assert!(outcome.status.success(), "{outcome:?}");
