@@ -1,5 +1,5 @@
 //! `--instructions`: how many instructions the client library and a server take for a write and a read,
-//! beside the figures that are kept in bench/instructions.json. A noisy machine changes times, not these.
+//! beside the figures that are kept in bench/instructions.json. Noise changes these far less than times.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
