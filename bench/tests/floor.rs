@@ -160,6 +160,24 @@ fn real_one_operation_at_a_time_is_answered_when_it_is_on_two_servers() {
 }
 
 #[test]
+fn real_a_reader_of_blocks_takes_nothing_but_what_was_written() {
+    let name = format!("blocks-{}", std::process::id());
+    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    fs::write(&file, vec![0; 6 << 20]).expect("a file");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
+    command.arg("floor-server").arg(&file);
+    let (mut child, address, _) = start(command, |_, _| String::new());
+    let succeeds = |more: &[&str]| {
+        let mut client = Command::new(env!("CARGO_BIN_EXE_bench"));
+        client.args(["floor-client", "--geometry=2+1", "--rank=0", "--ranks=1", "--bytes=4194304"]);
+        client.args(more).arg(&address).output().is_ok_and(|ended| ended.status.success())
+    };
+    let (too_early, written, read) = (succeeds(&["--read"]), succeeds(&[]), succeeds(&["--read"]));
+    let _ = (child.kill(), child.wait(), fs::remove_file(&file));
+    assert_eq!((too_early, written, read), (false, true, true));
+}
+
+#[test]
 fn real_a_damaged_write_is_refused() {
     let mut server = Server::start("damage", false);
     let mut record = frame(WRITE, 9, &[0xa7; 3901]);

@@ -54,7 +54,7 @@ enum Part {
 
 #[derive(Args)]
 struct Lone {
-    /// Bytes of each server's file, of which pages are read
+    /// Bytes at the beginning of each server's file, of which pages are read
     #[arg(long)]
     read: Option<u64>,
     #[arg(long)]
@@ -99,6 +99,8 @@ struct FloorClient {
     #[arg(long)]
     geometry: Geometry,
     #[arg(long)]
+    ranks: u64,
+    #[arg(long)]
     rank: u64,
     #[arg(long)]
     bytes: u64,
@@ -117,8 +119,8 @@ fn main() -> ExitCode {
             floor::server(&file, BLOCK_BYTES).map_err(|error| error.to_string())
         }
         Some(Part::FloorClient(client)) => {
-            let FloorClient { geometry, rank, bytes, read, servers } = client;
-            floor::client(floor::Task { geometry, rank, bytes, servers, read })
+            let FloorClient { geometry, rank, ranks, bytes, read, servers } = client;
+            floor::client(floor::Task { geometry, rank, ranks, bytes, servers, read })
                 .map_err(|error| error.to_string())
         }
         Some(Part::FloorLog { file, names }) => {

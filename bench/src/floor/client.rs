@@ -1,19 +1,22 @@
 //! The skeleton's client: copies what the application gave into blocks, seals them, sends them to
 //! N+K servers; while one group is under way the next one is filled. And the way back.
 
+use std::collections::VecDeque;
 use std::io::{BufRead, Read};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use bb_erasure::{Codec, Geometry, crc32c, default_codec, seal};
+use bb_erasure::{Codec, Geometry, Shift, crc32c, crc32c_combined, default_codec, seal};
 
 use super::wire::{ANSWER, GET, PUT, Request, tune};
-use super::{Fallible, GROUP_BYTES};
+use super::{Fallible, GROUP_BYTES, Layout};
 
 /// As the client library has them.
 const CHUNK_BYTES: usize = 16 << 10;
 /// Blocks that are asked for ahead.
 const AHEAD: u64 = 4;
+/// What a block of data is full of, behind the number of its group.
+const FILLING: u8 = 7;
 
 /// Which client it is, and what it shall do.
 #[derive(Clone, Debug)]
@@ -22,6 +25,8 @@ pub struct Task {
     pub geometry: Geometry,
     /// Its number.
     pub rank: u64,
+    /// How many clients there are.
+    pub ranks: u64,
     /// Bytes to write or read.
     pub bytes: u64,
     /// Where the servers are.
@@ -33,8 +38,8 @@ pub struct Task {
 struct Client {
     task: Task,
     streams: Vec<TcpStream>,
-    /// Blocks that each server has of us so far.
-    slots: Vec<u64>,
+    groups: u64,
+    places: Vec<(usize, u64)>,
     block_bytes: usize,
 }
 
@@ -49,9 +54,11 @@ pub fn client(task: Task) -> Fallible<()> {
         tune(&stream)?;
         streams.push(stream);
     }
-    let slots = vec![0; streams.len()];
+    let Task { geometry, ranks, bytes, .. } = task;
+    let layout = Layout { geometry, servers: streams.len(), ranks, bytes };
+    let (groups, places) = (layout.groups(), layout.places(task.rank));
     let block_bytes = GROUP_BYTES / task.geometry.data();
-    let mut client = Client { task, streams, slots, block_bytes };
+    let mut client = Client { task, streams, groups, places, block_bytes };
     run(|| {
         let bytes = if client.task.read { client.read()? } else { client.write()? };
         Ok(Done { bytes, ops: bytes >> 20, latencies_ns: Vec::new() })
@@ -92,26 +99,17 @@ pub fn run(work: impl FnOnce() -> Fallible<Done>) -> Fallible<()> {
 }
 
 impl Client {
-    /// Server and place of the next block with that index of a group: the same for reader and writer.
-    fn place(&mut self, group: u64, index: usize) -> Fallible<(usize, u64)> {
-        let servers = self.streams.len();
-        let server = (usize::try_from(group + self.task.rank)? + index) % servers;
-        let each = self.task.bytes.div_ceil(GROUP_BYTES as u64);
-        let slot = self.task.rank * each + self.slots[server];
-        self.slots[server] += 1;
-        Ok((server, slot))
-    }
-
-    fn groups(&self) -> u64 {
-        self.task.bytes / GROUP_BYTES as u64
+    /// Server and slot of the block with that index of a group: the same for reader and writer.
+    fn place(&self, group: u64, index: usize) -> Fallible<(usize, u64)> {
+        Ok(self.places[usize::try_from(group)? * self.task.geometry.total() + index])
     }
 
     fn write(&mut self) -> Fallible<u64> {
         let (codec, total) = (default_codec(self.task.geometry), self.task.geometry.total());
         let mut blocks = vec![vec![0_u8; self.block_bytes]; total];
-        let user = vec![7_u8; 1 << 20];
+        let user = vec![FILLING; 1 << 20];
         let mut under_way: Vec<usize> = Vec::new();
-        for group in 0..self.groups() {
+        for group in 0..self.groups {
             let crcs = self.fill(codec, &mut blocks, &user, group)?;
             // The group before this one.
             for server in std::mem::take(&mut under_way) {
@@ -127,7 +125,7 @@ impl Client {
         for server in under_way {
             self.streams[server].read_exact(&mut [0; ANSWER])?;
         }
-        Ok(self.groups() * GROUP_BYTES as u64)
+        Ok(self.groups * GROUP_BYTES as u64)
     }
 
     /// The application's calls of 1 MiB, and the seal.
@@ -151,39 +149,39 @@ impl Client {
 
     fn read(&mut self) -> Fallible<u64> {
         let geometry = self.task.geometry;
-        let mut asked: std::collections::VecDeque<usize> = std::collections::VecDeque::new();
+        // Burstbay's servers keep the checksums that blocks came with, and compute none to send them.
+        // These keep nothing, so the reader has them from what was written.
+        let rest = vec![FILLING; self.block_bytes - size_of::<u64>()];
+        let (crc_of_rest, shift) = (crc32c(&rest), Shift::of_bytes(rest.len()));
+        let crc_of = |group: u64| crc32c_combined(crc32c(&group.to_le_bytes()), crc_of_rest, shift);
+        let mut asked = VecDeque::new();
         let (mut block, mut user) = (vec![0; self.block_bytes], vec![0; self.block_bytes]);
-        for group in 0..self.groups() {
-            for index in 0..geometry.total() {
+        for group in 0..self.groups {
+            for index in 0..geometry.data() {
                 let (server, slot) = self.place(group, index)?;
-                if index >= geometry.data() {
-                    continue;
-                }
                 if asked.len() as u64 >= AHEAD {
                     self.take(&mut asked, &mut block, &mut user)?;
                 }
                 Request { what: GET, slot, crc: 0 }.send(&mut self.streams[server], &[])?;
-                asked.push_back(server);
+                asked.push_back((server, crc_of(group)));
             }
         }
         while !asked.is_empty() {
             self.take(&mut asked, &mut block, &mut user)?;
         }
-        Ok(self.groups() * GROUP_BYTES as u64)
+        Ok(self.groups * GROUP_BYTES as u64)
     }
 
     fn take(
         &mut self,
-        asked: &mut std::collections::VecDeque<usize>,
+        asked: &mut VecDeque<(usize, u32)>,
         block: &mut [u8],
         user: &mut [u8],
     ) -> Fallible<()> {
-        let Some(server) = asked.pop_front() else { return Ok(()) };
-        let mut answer = [0; ANSWER];
-        self.streams[server].read_exact(&mut answer)?;
+        let Some((server, crc)) = asked.pop_front() else { return Ok(()) };
         self.streams[server].read_exact(block)?;
-        if crc32c(block).to_le_bytes() != answer[..4] {
-            return Err("a block was damaged on its way".into());
+        if crc32c(block) != crc {
+            return Err("a block is not what was written".into());
         }
         user.copy_from_slice(block);
         std::hint::black_box(&user);

@@ -144,7 +144,7 @@ impl Server {
 pub struct Lone {
     /// Where the servers are.
     pub servers: Vec<String>,
-    /// Read pages of the servers' files, which have so many bytes, instead of writing some.
+    /// Read pages of the first so many bytes of the servers' files, instead of writing some.
     pub read: Option<u64>,
     /// Operations, ...
     pub ops: u64,

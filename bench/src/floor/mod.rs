@@ -7,6 +7,7 @@
 mod client;
 mod frames;
 mod jobs;
+mod layout;
 mod log;
 mod lone;
 mod pages;
@@ -15,6 +16,7 @@ mod wire;
 
 pub use client::{Task, client};
 pub use jobs::{Jobs, jobs};
+pub use layout::Layout;
 pub use log::log_server;
 pub use lone::{Lone, lone, lone_server};
 pub use pages::{Pages, page_server, pages};

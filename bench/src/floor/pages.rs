@@ -7,7 +7,6 @@ use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use bb_erasure::crc32c;
 use io_uring::squeue::Entry;
 use io_uring::types::Fd;
 use io_uring::{IoUring, opcode};
@@ -208,7 +207,6 @@ impl Server {
 
     fn read(&mut self, place: usize) -> Fallible<()> {
         let Place { memory, link, job } = &self.places[place];
-        std::hint::black_box(crc32c(memory.bytes()));
         put(&mut self.links.all[*link].out, DONE, *job, memory.bytes())?;
         self.free.push(place);
         Ok(())
@@ -220,7 +218,7 @@ impl Server {
 pub struct Pages {
     /// Where the servers are.
     pub servers: Vec<String>,
-    /// Bytes of each server's file.
+    /// Bytes at the beginning of each server's file, of which pages are read.
     pub bytes: u64,
     /// Its number.
     pub rank: u64,

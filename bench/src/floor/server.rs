@@ -59,9 +59,6 @@ fn connection(
         let at = request.slot * block_bytes as u64;
         if request.what == GET {
             file.read_exact_at(&mut block, at)?;
-            let mut answer = [0; ANSWER];
-            answer[..4].copy_from_slice(&crc32c(&block).to_le_bytes());
-            stream.write_all(&answer)?;
             stream.write_all(&block)?;
             continue;
         }

@@ -12,7 +12,7 @@ pub const PUT: u8 = 1;
 pub const GET: u8 = 2;
 /// Bytes of a request before its payload, as of Burstbay's frames.
 const HEADER: usize = 64;
-/// Bytes of an answer before its payload.
+/// Bytes of the answer to a [`PUT`]. That to a [`GET`] is the block alone.
 pub const ANSWER: usize = 64;
 
 /// A request.

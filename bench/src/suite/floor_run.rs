@@ -10,15 +10,18 @@ use super::options::Options;
 use super::place::{Place, write_through};
 use super::process::{Counters, Guarded, bound};
 use super::rows::Row;
+use crate::floor::Layout;
 
 /// As many servers as the cluster that it is the floor of.
-const SERVERS: u64 = 4;
+const SERVERS: usize = 4;
 
 /// Its files, written once.
 pub struct Floor {
     files: Vec<PathBuf>,
     clients: u64,
     bytes: u64,
+    /// At the beginning of each file: what rows of 4 KiB reads choose from.
+    data_bytes: u64,
     geometry: Geometry,
     /// Where small files are made.
     names: PathBuf,
@@ -33,16 +36,18 @@ impl Floor {
         let geometry = Geometry { data: 2, parity: 1 };
         let folder = place.folder("floor")?;
         let each = bytes / clients / (2 << 20) * (2 << 20);
-        // A place for each group of each client, of which every server gets three of four.
-        let blocks = clients * each.div_ceil(2 << 20);
+        let coded = geometry.to_string().parse().map_err(|error| format!("floor: {error}"))?;
+        let layout = Layout { geometry: coded, servers: SERVERS, ranks: clients, bytes: each };
+        // Of a very small run a server may have no data at all.
+        let data_bytes = layout.data_slots().max(1) * geometry.block_bytes();
         let mut files = Vec::new();
         for server in 0..SERVERS {
             let path = folder.join(format!("blocks{server}"));
-            write_through(&path, blocks * geometry.block_bytes())?;
+            write_through(&path, layout.slots() * geometry.block_bytes())?;
             files.push(path);
         }
         let names = folder.join("names");
-        Ok(Self { files, clients, bytes: each, geometry, names })
+        Ok(Self { files, clients, bytes: each, data_bytes, geometry, names })
     }
 
     /// Does a row, if the skeleton has it.
@@ -69,6 +74,7 @@ impl Floor {
             let mut command = this_program()?;
             command.args(["floor-client", "--geometry", &self.geometry.to_string()]);
             command.args(["--rank", &rank.to_string(), "--bytes", &self.bytes.to_string()]);
+            command.args(["--ranks", &self.clients.to_string()]);
             if read {
                 command.arg("--read");
             }
@@ -76,12 +82,6 @@ impl Floor {
             clients.push(command);
         }
         measure(&servers, clients)
-    }
-
-    /// Bytes of each server's file.
-    fn file_bytes(&self) -> Result<u64, String> {
-        let file = std::fs::metadata(&self.files[0]);
-        Ok(file.map_err(|error| format!("floor: {error}"))?.len())
     }
 
     /// One operation at a time, on a server that chance chooses.
@@ -96,7 +96,7 @@ impl Floor {
         command.args(["floor-lone", "--ops", &options.ops_of(row).to_string()]);
         command.args(["--seconds", &options.seconds().to_string()]);
         if !row.durable {
-            command.args(["--read", &self.file_bytes()?.to_string()]);
+            command.args(["--read", &self.data_bytes.to_string()]);
         }
         command.args(&addresses);
         measure(&servers, vec![command])
@@ -106,12 +106,11 @@ impl Floor {
     fn pages(&self, row: &Row, options: &Options) -> Result<Outcome, String> {
         let start = |file| Server::start(|command| command.arg("floor-page-server").arg(file));
         let servers = self.files.iter().map(start).collect::<Result<Vec<_>, _>>()?;
-        let bytes = self.file_bytes()?;
         let ranks = self.clients;
         let mut clients = Vec::new();
         for rank in 0..ranks {
             let mut command = this_program()?;
-            command.args(["floor-pages", "--bytes", &bytes.to_string()]);
+            command.args(["floor-pages", "--bytes", &self.data_bytes.to_string()]);
             command.args(["--rank", &rank.to_string()]);
             command.args(["--depth", &(row.depth / ranks).max(1).to_string()]);
             command.args(["--seconds", &options.seconds().to_string()]);
