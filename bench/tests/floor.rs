@@ -172,9 +172,12 @@ fn real_a_reader_of_blocks_takes_nothing_but_what_was_written() {
         client.args(["floor-client", "--geometry=2+1", "--rank=0", "--ranks=1", "--bytes=4194304"]);
         client.args(more).arg(&address).output().is_ok_and(|ended| ended.status.success())
     };
-    let (too_early, written, read) = (succeeds(&["--read"]), succeeds(&[]), succeeds(&["--read"]));
+    let (written, read) = (succeeds(&[]), succeeds(&["--read"]));
+    // Last: the server ends when a client leaves in the middle.
+    fs::write(&file, vec![0; 6 << 20]).expect("a file");
+    let read_wiped = succeeds(&["--read"]);
     let _ = (child.kill(), child.wait(), fs::remove_file(&file));
-    assert_eq!((too_early, written, read), (false, true, true));
+    assert_eq!((written, read, read_wiped), (true, true, false));
 }
 
 #[test]
