@@ -14,6 +14,7 @@ pub mod namespace;
 pub mod node;
 pub mod partition;
 pub mod planted;
+mod recent;
 pub mod residency;
 mod rights;
 pub mod security;

@@ -2,7 +2,7 @@
 //! request about the file, and until the grace is over each file counts as open (rule 8).
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -10,9 +10,12 @@ use bb_proto::{Fid, Rights, SessionId};
 use bb_runtime::Instant;
 use bb_runtime::sync::{Permit, Semaphore};
 
+use crate::recent::{Recent, Retention};
+
 /// How long the end of a session is remembered: much longer than a request of it can be under way
-/// between servers, or wait for a file's turn. 32 bytes each.
-const ENDED_KEPT: Duration = Duration::from_secs(3_600);
+/// between servers, or wait for a file's turn. Some 40 bytes each.
+const ENDED_KEPT: Retention =
+    Retention { time: Duration::from_secs(3_600), min: 0, max: usize::MAX };
 
 /// One open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,17 +29,20 @@ pub struct Open {
 /// The opens of the files whose records this node has.
 #[derive(Default)]
 pub struct Opens {
-    files: RefCell<BTreeMap<Fid, BTreeMap<u64, Open>>>,
+    /// By file and id of the open.
+    files: RefCell<BTreeMap<(Fid, u64), Open>>,
+    /// The same by session: each node hears of the end of each one, and must not look at those of all.
+    sessions: RefCell<BTreeSet<(SessionId, Fid, u64)>>,
     grace_until: std::cell::Cell<Instant>,
-    /// Sessions that have ended, and when: an open of theirs that comes late would never end.
-    ended: RefCell<BTreeMap<SessionId, Instant>>,
+    /// Sessions that have ended: an open of theirs that comes late would never end.
+    ended: RefCell<BTreeSet<SessionId>>,
+    ends: RefCell<Recent<SessionId>>,
 }
 
 impl Opens {
     /// None is known yet; until `grace_until` each file counts as open.
     pub fn new(grace_until: Instant) -> Self {
-        let (files, ended) = (RefCell::default(), RefCell::default());
-        Self { files, grace_until: std::cell::Cell::new(grace_until), ended }
+        Self { grace_until: std::cell::Cell::new(grace_until), ..Self::default() }
     }
 
     /// Clients of a partition that is served from now on need time to show their opens: until then each
@@ -47,7 +53,8 @@ impl Opens {
 
     /// Forgets the opens of files.
     pub fn forget(&self, which: impl Fn(Fid) -> bool) {
-        self.files.borrow_mut().retain(|fid, _| !which(*fid));
+        self.files.borrow_mut().retain(|(fid, _), _| !which(*fid));
+        self.sessions.borrow_mut().retain(|(_, fid, _)| !which(*fid));
     }
 
     /// When the grace ends.
@@ -58,21 +65,24 @@ impl Opens {
     /// Adds one, or shows it again. False if its session has ended.
     #[must_use]
     pub fn add(&self, fid: Fid, open_id: u64, open: Open) -> bool {
-        if self.ended.borrow().contains_key(&open.session) {
+        if self.ended.borrow().contains(&open.session) {
             return false;
         }
-        self.files.borrow_mut().entry(fid).or_default().insert(open_id, open);
+        let before = self.files.borrow_mut().insert((fid, open_id), open).map(|open| open.session);
+        if before != Some(open.session) {
+            let mut sessions = self.sessions.borrow_mut();
+            if let Some(before) = before {
+                sessions.remove(&(before, fid, open_id));
+            }
+            sessions.insert((open.session, fid, open_id));
+        }
         true
     }
 
     /// Ends one.
     pub fn remove(&self, fid: Fid, open_id: u64) {
-        let mut files = self.files.borrow_mut();
-        if let Some(opens) = files.get_mut(&fid) {
-            opens.remove(&open_id);
-            if opens.is_empty() {
-                files.remove(&fid);
-            }
+        if let Some(open) = self.files.borrow_mut().remove(&(fid, open_id)) {
+            self.sessions.borrow_mut().remove(&(open.session, fid, open_id));
         }
     }
 
@@ -83,7 +93,7 @@ impl Opens {
 
     /// True if an open of the file is known.
     pub fn is_known(&self, fid: Fid) -> bool {
-        self.files.borrow().contains_key(&fid)
+        self.files.borrow().range((fid, 0)..).next().is_some_and(|((next, _), _)| *next == fid)
     }
 
     /// Ends a session's opens of the files that are `here`; gives the files, and whether any was
@@ -94,20 +104,18 @@ impl Opens {
         now: Instant,
         here: impl Fn(Fid) -> bool,
     ) -> Vec<(Fid, bool)> {
-        let mut sessions = self.ended.borrow_mut();
-        sessions.retain(|_, at| now.since(*at) < ENDED_KEPT);
-        sessions.insert(session, now);
-        let mut ended = Vec::new();
-        self.files.borrow_mut().retain(|fid, opens| {
-            let mine = opens.values().filter(|open| open.session == session);
-            let rights: Vec<Rights> = mine.map(|open| open.rights).collect();
-            if !rights.is_empty() && here(*fid) {
-                ended.push((*fid, rights.iter().any(|rights| rights.allows(Rights::WRITE))));
-                opens.retain(|_, open| open.session != session);
-            }
-            !opens.is_empty()
-        });
-        ended
+        let mut ended = self.ended.borrow_mut();
+        if ended.insert(session) {
+            self.ends.borrow_mut().push(now, session, ENDED_KEPT, |old| _ = ended.remove(&old));
+        }
+        let (mut files, mut sessions) = (self.files.borrow_mut(), self.sessions.borrow_mut());
+        let its = (session, Fid(0), 0)..=(session, Fid(u128::MAX), u64::MAX);
+        let mut wrote = BTreeMap::<Fid, bool>::new();
+        for (_, fid, open_id) in sessions.extract_if(its, |(_, fid, _)| here(*fid)) {
+            let open = files.remove(&(fid, open_id)).expect("both tables have each open");
+            *wrote.entry(fid).or_default() |= open.rights.allows(Rights::WRITE);
+        }
+        wrote.into_iter().collect()
     }
 }
 
@@ -166,5 +174,22 @@ mod tests {
         assert!(opens.is_open(FID, at(10)), "the other session's");
         opens.remove(FID, 2);
         assert!(!opens.is_open(FID, at(10)));
+    }
+
+    #[test]
+    fn the_end_of_a_session_ends_the_opens_that_are_still_its_own() {
+        let opens = Opens::new(at(0));
+        assert!((1..=5).all(|fid| opens.add(Fid(fid), 2, open(1))));
+        assert!(opens.add(Fid(1), 1, Open { rights: Rights::WRITE, ..open(1) }));
+        assert!(opens.add(Fid(2), 2, open(2)), "shown by the client's next session");
+        opens.remove(Fid(3), 2);
+        opens.forget(|fid| fid == Fid(4));
+        assert_eq!(opens.end_session(SessionId(1), at(1), |fid| fid != Fid(5)), [(Fid(1), true)]);
+        let known: Vec<_> = (0..=6).filter(|fid| opens.is_known(Fid(*fid))).collect();
+        assert_eq!(known, [2, 5]);
+        assert_eq!(opens.end_session(SessionId(1), at(2), |_| true), [(Fid(5), false)]);
+        assert_eq!(opens.end_session(SessionId(2), at(4_000), |_| true), [(Fid(2), false)]);
+        assert!(opens.files.borrow().is_empty() && opens.sessions.borrow().is_empty());
+        assert_eq!(*opens.ended.borrow(), BTreeSet::from([SessionId(2)]));
     }
 }

@@ -21,11 +21,10 @@ use super::Residency;
 use crate::context::Shared;
 use crate::partition::Partition;
 use crate::partition::region_mutation::Range;
+use crate::recent::{Recent, Retention};
 
 /// How long an operation can be asked about after its end.
-const REMEMBERED: Duration = Duration::from_secs(600);
-/// How many are remembered at the most.
-const REMEMBERED_MAX: usize = 16_384;
+const REMEMBERED: Retention = Retention { time: Duration::from_secs(600), min: 2_048, max: 16_384 };
 /// Longest wait within one request.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -60,7 +59,8 @@ pub(super) struct FileJob {
     cancelled: Cell<bool>,
     result: RefCell<Option<Result<(), Failure>>>,
     ended: Notify,
-    ended_at: Cell<Instant>,
+    /// Under which number of his a client started it.
+    number: Option<(SessionId, ClientSequence)>,
 }
 
 impl FileJob {
@@ -86,7 +86,7 @@ impl FileJob {
             cancelled: Cell::new(false),
             result: RefCell::new(None),
             ended: Notify::new(),
-            ended_at: Cell::new(Instant::ZERO),
+            number: None,
         }
     }
 
@@ -111,12 +111,11 @@ impl FileJob {
     }
 
     /// Says how it ended. What is left to clean up may still go on.
-    pub(super) fn end(&self, now: Instant, result: Result<(), Failure>) {
+    pub(super) fn end(&self, result: Result<(), Failure>) {
         if self.result.borrow().is_some() {
             return;
         }
         *self.result.borrow_mut() = Some(result);
-        self.ended_at.set(now);
         self.ended.notify_all();
     }
 
@@ -142,6 +141,7 @@ pub(super) struct FileJobs {
     jobs: RefCell<BTreeMap<OpId, Rc<FileJob>>>,
     /// Under which number of his a client started which: a retry finds it.
     numbers: RefCell<BTreeMap<(SessionId, ClientSequence), OpId>>,
+    done: RefCell<Recent<OpId>>,
     counter: Cell<u64>,
 }
 
@@ -165,21 +165,18 @@ impl FileJobs {
         self.get(op)
     }
 
-    pub(super) fn add(&self, job: Rc<FileJob>, now: Instant) {
-        self.forget_old(now);
+    fn add(&self, job: Rc<FileJob>) {
+        self.numbers.borrow_mut().extend(job.number.map(|number| (number, job.op)));
         self.jobs.borrow_mut().insert(job.op, job);
     }
 
-    fn forget_old(&self, now: Instant) {
-        let mut jobs = self.jobs.borrow_mut();
-        if jobs.len() < REMEMBERED_MAX / 8 {
-            return;
-        }
-        let crowded = jobs.len() >= REMEMBERED_MAX;
-        jobs.retain(|_, job| {
-            !job.has_ended() || !(crowded || now.since(job.ended_at.get()) > REMEMBERED)
+    /// Nothing of an operation goes on any more.
+    fn finished(&self, op: OpId, now: Instant) {
+        self.done.borrow_mut().push(now, op, REMEMBERED, |old| {
+            if let Some(number) = self.jobs.borrow_mut().remove(&old).and_then(|job| job.number) {
+                self.numbers.borrow_mut().remove(&number);
+            }
         });
-        self.numbers.borrow_mut().retain(|_, op| jobs.contains_key(op));
     }
 }
 
@@ -211,9 +208,8 @@ impl Residency {
             return Err(invalid("the file belongs to another partition"));
         }
         let number = (SessionId(wanted.session), ClientSequence(wanted.sequence));
-        if number.0 != SessionId(0)
-            && let Some(job) = self.file_jobs.numbered(number)
-        {
+        let number = (number.0 != SessionId(0)).then_some(number);
+        if let Some(job) = number.and_then(|number| self.file_jobs.numbered(number)) {
             return Ok(Response::body(encode(&job.state())));
         }
         if partition.file(capability.fid).is_none() {
@@ -228,18 +224,14 @@ impl Residency {
         let mut job = FileJob::new(op, capability.fid, partition, residency, range);
         job.force = force;
         job.owner = owner(&self.ctx.shared, &request.peer)?;
-        let job = self.begin(job);
-        // After that: numbers of unknown operations are forgotten there.
-        if number.0 != SessionId(0) {
-            self.file_jobs.numbers.borrow_mut().insert(number, op);
-        }
-        Ok(Response::body(encode(&job.state())))
+        job.number = number;
+        Ok(Response::body(encode(&self.begin(job).state())))
     }
 
     /// Runs an operation as a task of its own.
     pub(super) fn begin(self: &Rc<Self>, job: FileJob) -> Rc<FileJob> {
         let job = Rc::new(job);
-        self.file_jobs.add(job.clone(), self.ctx.rt.now());
+        self.file_jobs.add(job.clone());
         let (this, running) = (self.clone(), job.clone());
         self.ctx.rt.spawn(async move {
             let result = this.run_file(&running).await;
@@ -247,7 +239,8 @@ impl Residency {
                 let op = running.op.0;
                 tracing::info!(op, fid = %running.fid, %failure, "an operation on a file failed");
             }
-            running.end(this.ctx.rt.now(), result);
+            running.end(result);
+            this.file_jobs.finished(running.op, this.ctx.rt.now());
         });
         job
     }

@@ -126,7 +126,7 @@ impl Residency {
                 Err(failure) => {
                     tracing::warn!(fid = %job.fid, %failure, "a sync session is not ended yet");
                     result = result.and(Err(failure));
-                    job.end(self.ctx.rt.now(), result.clone());
+                    job.end(result.clone());
                     self.ctx.rt.sleep(OUTAGE_PAUSE).await;
                 }
             }

@@ -7,16 +7,15 @@ use std::time::Duration;
 
 use bb_proto::meta::{Binding, RegionOperation, RegionOperationReply, Residency};
 use bb_proto::{Code, Failure, Fid, OpId, RegionIndex, TruncateEpoch};
+use bb_runtime::Rt;
 use bb_runtime::sync::Notify;
-use bb_runtime::{Instant, Rt};
 
 use crate::partition::region_mutation::{Range, RegionId};
+use crate::recent::{Recent, Retention};
 
 /// How long results are remembered: much longer than an answer is waited for before the question
 /// is repeated.
-const REMEMBERED: Duration = Duration::from_secs(120);
-/// How many results are remembered at the most.
-const REMEMBERED_MAX: usize = 8_192;
+const REMEMBERED: Retention = Retention { time: Duration::from_secs(120), min: 1_024, max: 8_192 };
 
 /// A [`RegionOperation`] whose numbers fit together.
 #[derive(Clone, PartialEq, Debug)]
@@ -74,7 +73,6 @@ pub(super) struct Job {
     cancelled: Cell<bool>,
     result: RefCell<Option<JobResult>>,
     ended: Notify,
-    ended_at: Cell<Instant>,
 }
 
 impl Job {
@@ -102,12 +100,12 @@ impl Job {
 #[derive(Default)]
 pub(super) struct Jobs {
     jobs: RefCell<BTreeMap<JobKey, Rc<Job>>>,
+    done: RefCell<Recent<JobKey>>,
 }
 
 impl Jobs {
     /// The job of an order, and whether it is new and has to be run.
-    pub(super) fn join(&self, rt: &Rt, order: Order) -> (Rc<Job>, bool) {
-        self.forget_old(rt.now());
+    pub(super) fn join(&self, order: Order) -> (Rc<Job>, bool) {
         let mut jobs = self.jobs.borrow_mut();
         if let Some(job) = jobs.get(&order.key()) {
             return (job.clone(), false);
@@ -117,7 +115,6 @@ impl Jobs {
             cancelled: Cell::new(false),
             result: RefCell::new(None),
             ended: Notify::new(),
-            ended_at: Cell::new(Instant::ZERO),
         });
         jobs.insert(job.order.key(), job.clone());
         (job, true)
@@ -131,23 +128,12 @@ impl Jobs {
     }
 
     pub(super) fn end(&self, rt: &Rt, job: &Rc<Job>, result: JobResult) {
-        if result.is_err() {
-            self.jobs.borrow_mut().remove(&job.order.key());
+        let forget = |key| drop(self.jobs.borrow_mut().remove(&key));
+        match result {
+            Ok(_) => self.done.borrow_mut().push(rt.now(), job.order.key(), REMEMBERED, forget),
+            Err(_) => forget(job.order.key()),
         }
-        job.ended_at.set(rt.now());
         *job.result.borrow_mut() = Some(result);
         job.ended.notify_all();
-    }
-
-    fn forget_old(&self, now: Instant) {
-        let mut jobs = self.jobs.borrow_mut();
-        if jobs.len() < REMEMBERED_MAX / 8 {
-            return;
-        }
-        let crowded = jobs.len() >= REMEMBERED_MAX;
-        jobs.retain(|_, job| {
-            let runs = job.result.borrow().is_none();
-            runs || !(crowded || now.since(job.ended_at.get()) > REMEMBERED)
-        });
     }
 }

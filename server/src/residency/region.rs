@@ -39,7 +39,7 @@ impl Residency {
             self.jobs.cancel(order.key());
             return Ok(Response::body(encode(&RegionOperationReply::default())));
         }
-        let (job, is_new) = self.jobs.join(&self.ctx.rt, order);
+        let (job, is_new) = self.jobs.join(order);
         if is_new {
             let (this, job) = (self.clone(), job.clone());
             // A task of its own: once bytes are on their way to the backing file system nobody but
