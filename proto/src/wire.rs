@@ -111,6 +111,11 @@ impl Writer {
         self
     }
 
+    /// The bytes so far: to fill in a length that is known only afterwards.
+    pub fn written(&mut self) -> &mut [u8] {
+        &mut self.bytes
+    }
+
     /// The bytes.
     pub fn finish(self) -> Vec<u8> {
         self.bytes

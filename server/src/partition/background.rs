@@ -1,5 +1,5 @@
 //! What partitions do unasked: tell members of dead groups to free, report what was released, ask
-//! silent participants, and ask how truncates have ended.
+//! silent participants, ask how truncates have ended, and forget what is old.
 //!
 //! Everything here is a message that can be repeated and a mutation that can come twice; what
 //! fails is tried again in the next round.
@@ -58,6 +58,7 @@ pub async fn run(host: Weak<PartitionHost>) {
         if rt.now().since(asked) >= config.ask_interval {
             asked = rt.now();
             if let Some(host) = host.upgrade() {
+                host.forget_old().await;
                 host.ask_silent().await;
                 host.ask_truncates().await;
             }

@@ -14,6 +14,7 @@ use bb_proto::{
 use bb_runtime::sync::Semaphore;
 use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, Answer, CallError, Caller, Incoming, Outgoing, Response, Role};
+use futures_util::future::join_all;
 
 use super::degraded::Degraded;
 use super::engine::{InlineMeter, Meter, Outbox, Partition, not_primary};
@@ -30,7 +31,7 @@ use super::serve_replica::IncomingSnapshots;
 use crate::context::{Context, Shared};
 use crate::planted::{self, Planted};
 
-/// How long a checkpoint waits for the record that makes it smaller.
+/// How long the record that moves a horizon is waited for.
 const HORIZON_WAIT: Duration = Duration::from_millis(100);
 
 /// Settings of the partitions of a node.
@@ -48,7 +49,8 @@ pub struct HostConfig {
     pub call_deadline: Duration,
     /// Pause between attempts of work in the background.
     pub work_interval: Duration,
-    /// Pause between questions to silent participants, and about truncates that do not end.
+    /// Pause between questions to silent participants, and about truncates that do not end; and between
+    /// looks for what can be forgotten.
     pub ask_interval: Duration,
     /// Partitions without other members are served as soon as the host is there, before anybody
     /// says so: for tests of parts.
@@ -114,7 +116,7 @@ pub struct PartitionHost {
     pub(super) incoming: RefCell<IncomingSnapshots>,
     /// Snapshots on their way out: partition and node.
     pub(super) fillings: RefCell<BTreeSet<(PartitionId, NodeId)>>,
-    /// Partitions whose horizon is being moved for a checkpoint.
+    /// Partitions whose horizon is being moved.
     horizons: RefCell<BTreeSet<PartitionId>>,
     /// Permits to have a snapshot in memory and send it.
     pub(super) snapshot_room: Semaphore,
@@ -337,10 +339,18 @@ impl PartitionHost {
         partition.checkpoint().await
     }
 
-    /// Makes the checkpoint smaller. It is not waited for in vain: where the logs are full, here or at a
+    /// Moves the horizon of each partition that remembers what is older than the window W (rule 3). That
+    /// can't be left to checkpoints: it counts for the budget, and a log that takes no commits has none.
+    pub(super) async fn forget_old(self: &Rc<Self>) {
+        let slot = self.last_old_slot();
+        let due = self.partitions().filter(|partition| partition.state().remembers_through(slot));
+        join_all(due.map(|partition| async move { self.move_horizon(&partition).await })).await;
+    }
+
+    /// Makes the state smaller. It is not waited for in vain: where the logs are full, here or at a
     /// backup, only checkpoints make the room that this record needs (rule 14).
     async fn move_horizon(self: &Rc<Self>, partition: &Rc<Partition>) {
-        let slot = Tick(self.old_slots_end().saturating_sub(1));
+        let slot = self.last_old_slot();
         let is_old = partition.serves() && slot > partition.state().horizon();
         if !is_old || !self.horizons.borrow_mut().insert(partition.id()) {
             return;
@@ -360,6 +370,10 @@ impl PartitionHost {
     pub(super) fn old_slots_end(&self) -> u64 {
         let window = u64::from(self.env.shared.map().window_ticks);
         self.env.shared.tick().0.saturating_sub(window)
+    }
+
+    fn last_old_slot(&self) -> Tick {
+        Tick(self.old_slots_end().saturating_sub(1))
     }
 
     /// The partition of a region.

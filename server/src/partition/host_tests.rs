@@ -201,6 +201,35 @@ fn rule_1_a_checkpoint_moves_the_horizon_past_old_slots_only() {
     });
 }
 
+#[test]
+fn rule_3_what_is_gone_is_remembered_for_the_window_and_then_forgotten_without_a_checkpoint() {
+    simulate(1, |world| async move {
+        let (fid, region, at) = far_region(1);
+        world.add_file(fid, EPOCH);
+        let life = world.start().await;
+        let partition = life.host.partition(at).unwrap();
+        let empty = partition.state().memory_bytes();
+        let commit = commit_of(fid, pg_at(at, 990, 1), 0, 10);
+        life.commit(at, &commit).await.unwrap();
+        let id = RegionId { fid, region };
+        submit(&life, at, RegionMutation::Drop { id, tick: Tick(1000) }).await;
+        let remembered_at = async |tick: u64| {
+            life.shared.set_tick(Tick(tick + WINDOW));
+            world.wait_s(30).await;
+            let state = partition.state();
+            (state.pgs.fate(commit.descriptor.pg).is_some(), state.regions.is_dropped(fid))
+        };
+        assert_eq!(remembered_at(990).await, (true, true));
+        assert_eq!(remembered_at(991).await, (false, true));
+        assert_eq!(remembered_at(1001).await, (false, false));
+        assert_eq!(partition.state().memory_bytes(), empty);
+        assert_eq!(code(life.commit(at, &commit).await).0, Code::BehindHorizon);
+        let applied = partition.state().applied();
+        remembered_at(2000).await;
+        assert_eq!(partition.state().applied(), applied, "who has nothing to forget logs nothing");
+    });
+}
+
 /// A group at home in `at`, of which another partition is said to hold something.
 async fn spread(world: &World, life: &Life, fid: Fid, at: PartitionId) -> (PgId, PartitionId) {
     world.add_file(fid, EPOCH);

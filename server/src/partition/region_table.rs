@@ -151,9 +151,10 @@ impl RegionTable {
                 let bytes = self.change(*id, |region| region.clear(ledger));
                 self.regions.remove(id);
                 self.truncating.remove(id);
-                let mark = self.dropped.entry(*id).or_default();
-                *mark = (*mark).max(*tick);
-                self.forget_dropped(pgs.horizon());
+                if *tick > pgs.horizon() {
+                    let mark = self.dropped.entry(*id).or_default();
+                    *mark = (*mark).max(*tick);
+                }
                 RegionOutcome::Bytes(bytes.unwrap_or(0))
             }
         }

@@ -74,6 +74,11 @@ impl Remembered {
         }
     }
 
+    /// The oldest slot of which there are any.
+    pub(super) fn oldest(&self) -> Option<Tick> {
+        self.slots.keys().next().copied()
+    }
+
     /// How many there are.
     pub(super) const fn len(&self) -> usize {
         self.len

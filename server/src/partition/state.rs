@@ -8,7 +8,7 @@ use super::pg_mutation::{PgMutation, PgOutcome};
 use super::region_mutation::{RegionId, RegionMutation, RegionOutcome, RegionRefusal};
 use super::region_table::RegionTable;
 use super::table::{ApplyContext, Encoded, FileRecords, RegionTerms, Table};
-use super::table::{put_bytes, put_u32, put_u64, take_bytes, take_u32, take_u64};
+use super::table::{put_u32, put_u64, take_bytes, take_u32, take_u64};
 use crate::files::{FileTable, SessionTable};
 
 /// All tables of a partition.
@@ -64,6 +64,12 @@ impl PartitionState {
     /// The slot up to which no new parity group is accepted.
     pub const fn horizon(&self) -> Tick {
         self.pgs.horizon()
+    }
+
+    /// True if a horizon at `slot` would let ids of groups or marks of dropped regions be forgotten.
+    pub(super) fn remembers_through(&self, slot: Tick) -> bool {
+        let marks = self.regions.dropped.values().copied();
+        self.pgs.remembered.oldest().into_iter().chain(marks).any(|tick| tick <= slot)
     }
 
     /// A deliberate error.
@@ -164,10 +170,14 @@ impl PartitionState {
     }
 }
 
+/// A table with its length before it. It is written where it stays: that of groups has all inline bytes.
 fn put_table(out: &mut Writer, encode: impl FnOnce(&mut Writer)) {
-    let mut bytes = Writer::default();
-    encode(&mut bytes);
-    put_bytes(out, &bytes.finish());
+    put_u32(out, 0);
+    let start = out.written().len();
+    encode(out);
+    let (before, table) = out.written().split_at_mut(start);
+    let len = u32::try_from(table.len()).expect("tables of a partition are smaller than 4 GiB");
+    *before.last_chunk_mut().expect("put above") = len.to_le_bytes();
 }
 
 fn take_table<T>(
