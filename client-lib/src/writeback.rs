@@ -123,25 +123,17 @@ impl Inner {
     /// Memory for written bytes. Where none is granted, open groups are sealed, the fullest first:
     /// only what is sealed gives memory back without its writer's doing.
     async fn memory(self: &Rc<Self>, bytes: usize) -> (Permit, BufMut) {
-        let permit = loop {
-            if let Some(permit) = self.budget.try_acquire(bytes as u64) {
-                break permit;
-            }
-            if !self.seal_one() {
-                break self.sealing_until(self.budget.acquire(bytes as u64)).await;
-            }
+        let permit = match self.budget.try_acquire(bytes as u64) {
+            Some(permit) => permit,
+            None => self.sealing_until(self.budget.acquire(bytes as u64)).await,
         };
         let used = self.options.write_back_bytes.saturating_sub(self.budget.free());
         self.link.count(|counters| {
             counters.unacknowledged_bytes_max = counters.unacknowledged_bytes_max.max(used);
         });
-        loop {
-            if let Some(slab) = self.link.try_buffer(bytes) {
-                return (permit, slab);
-            }
-            if !self.seal_one() {
-                return (permit, self.sealing_until(self.link.pool().alloc(bytes)).await);
-            }
+        match self.link.try_buffer(bytes) {
+            Some(slab) => (permit, slab),
+            None => (permit, self.sealing_until(self.link.pool().alloc(bytes)).await),
         }
     }
 
@@ -151,7 +143,7 @@ impl Inner {
         let mut memory = std::pin::pin!(memory);
         loop {
             let sealable = self.sealable.notified();
-            while self.seal_one() {}
+            self.seal_all();
             match select(memory, std::pin::pin!(sealable)).await {
                 Either::Left((memory, _)) => return memory,
                 Either::Right(((), waits)) => memory = waits,
@@ -159,27 +151,18 @@ impl Inner {
         }
     }
 
-    /// Seals the fullest open group of a file that may have another sealed one.
-    fn seal_one(self: &Rc<Self>) -> bool {
-        let fullest = {
-            let nodes = self.nodes.borrow();
-            let used = |node: &&Rc<Node>| {
-                node.open_group.borrow().as_ref().map_or(0, |open| open.packer.used())
-            };
-            // Those that were given up hold no memory, and may wait very long for their outcome.
-            let may = |node: &&Rc<Node>| {
-                let sealed = node.groups.borrow().iter().filter(|g| !g.failed.get()).count();
-                used(node) > 0 && sealed < self.options.sealed_per_file_max
-            };
-            nodes.values().filter(may).max_by_key(used).cloned()
+    /// Seals the open group of each file that may have another sealed one, the fullest first.
+    fn seal_all(self: &Rc<Self>) {
+        let used = |node: &Rc<Node>| {
+            node.open_group.borrow().as_ref().map_or(0, |open| open.packer.used())
         };
-        match fullest {
-            Some(node) => {
-                self.seal(&node);
-                true
-            }
-            None => false,
-        }
+        // Those that were given up hold no memory, and may wait very long for their outcome.
+        let sealed = |node: &Node| node.groups.borrow().iter().filter(|g| !g.failed.get()).count();
+        let may =
+            |node: &&Rc<Node>| used(node) > 0 && sealed(node) < self.options.sealed_per_file_max;
+        let mut nodes: Vec<_> = self.nodes.borrow().values().filter(may).cloned().collect();
+        nodes.sort_by_key(used);
+        nodes.iter().rev().for_each(|node| self.seal(node));
     }
 
     fn seal_if_full(self: &Rc<Self>, node: &Rc<Node>) {
