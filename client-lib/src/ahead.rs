@@ -1,5 +1,6 @@
 //! Read-ahead: in the order of the file, at even distances in it, and in the order of writing.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
@@ -9,11 +10,12 @@ use bb_proto::{Capability, PgBody, PgId};
 use futures_util::future::join;
 use futures_util::{StreamExt, stream};
 
-use crate::cache::{Cached, Key, SEGMENT_BYTES};
+use crate::cache::{Cached, Fetching, Key, SEGMENT_BYTES};
 use crate::client::Inner;
 use crate::file::File;
 use crate::maps::{Granted, is_later};
 use crate::reader::{Plan, Source, index, segments};
+use crate::scatter::Amplification;
 
 /// First window of read-ahead, in bytes; doubles with each turn.
 const AHEAD_BYTES_MIN: u64 = 1 << 20;
@@ -32,10 +34,13 @@ const STRIDES_PER_READ: u64 = 8;
 pub(crate) enum Order {
     /// Not at all: what was asked for, and nothing is kept.
     None,
-    /// At an even distance: what was asked for, which may be on its way.
+    /// At an even distance, or with no room for a segment: what was asked for, which may be on its way.
     Strided,
     /// What lies beside it will be asked for as well: in whole segments.
     Sequential,
+    /// In the order of the file, which is far from that of its groups: what was asked for, whose pages may be
+    /// on their way.
+    Scattered,
 }
 
 /// What a reader wants to know of the fragment map, beside where his bytes are.
@@ -62,7 +67,36 @@ pub(crate) struct ReadAhead {
     running: bool,
     /// What lies at even distances in the file lies side by side in its groups.
     packed: bool,
+    /// Of what was read ahead in the order of the file.
+    amplification: Amplification,
     writing: Writing,
+    turns: Turns,
+}
+
+/// Open files that are read in turns share the cache. Without that, what is fetched ahead for one pushes out
+/// what the others have not read yet. Files that are open and not read take nothing.
+#[derive(Default)]
+struct Turns {
+    /// The client's count of switches at this one's last read.
+    last: Option<u64>,
+    /// About so many others are read between two reads of this one.
+    others: u64,
+}
+
+impl Turns {
+    /// Takes note of a read.
+    fn take(&mut self, switches: &Cell<u64>) {
+        let between = self.last.map(|last| switches.get() - last);
+        switches.set(switches.get() + u64::from(between != Some(0)));
+        self.last = Some(switches.get());
+        // One long pause is no crowd.
+        self.others = self.others.midpoint(between.unwrap_or(0).min(4 * (self.others + 1)));
+    }
+
+    /// This one's part of the cache, if there are others.
+    fn share(&self, cache_bytes: u64) -> Option<u64> {
+        (self.others > 0).then(|| cache_bytes / (self.others + 1))
+    }
 }
 
 /// A reader that follows the order of writing, which is that of bytes in groups.
@@ -82,7 +116,9 @@ impl ReadAhead {
             if std::mem::take(&mut self.even) > 0 {
                 (self.window, self.done) = (0, 0);
             }
-            return (Order::Sequential, self.contiguous(range, size, most));
+            let order =
+                if self.amplification.is_high() { Order::Scattered } else { Order::Sequential };
+            return (order, self.contiguous(range, size, most));
         }
         let len = range.end - range.start;
         let stride = range.start.saturating_sub(last.start);
@@ -157,7 +193,19 @@ impl Inner {
             return (Order::None, Reach::Piece);
         }
         let mut ahead = file.ahead().borrow_mut();
-        let (order, wanted) = ahead.follow(range, file.node.size(), most);
+        let share = ahead.turns.share(self.options.read_cache_bytes).unwrap_or(u64::MAX);
+        // The rest is for what is being read.
+        let room = share / 3 * 2;
+        let (mut order, mut wanted) = ahead.follow(range, file.node.size(), most.min(room));
+        if order != Order::None {
+            ahead.turns.take(&self.switches);
+        }
+        if room < AHEAD_BYTES_MIN && order != Order::Scattered {
+            wanted.clear();
+        }
+        if share < SEGMENT_BYTES as u64 && order == Order::Sequential {
+            order = Order::Strided;
+        }
         let reach = ahead.reach(order, self.options.map_piece_bytes);
         if !wanted.is_empty() {
             ahead.running = true;
@@ -235,7 +283,12 @@ impl Inner {
             let packed = !strided || are_packed(&plans);
             // Before anything is fetched: the next read may want what has not begun yet.
             ahead.borrow_mut().packed = strided && packed;
-            inner.fetch_ahead(&capability, &plans, packed).await;
+            let cache_bytes = inner.options.read_cache_bytes;
+            if !strided && ahead.borrow_mut().amplification.add(&plans, cache_bytes) {
+                inner.fetch_pages(&capability, &plans).await;
+            } else {
+                inner.fetch_ahead(&capability, &plans, packed).await;
+            }
             ahead.borrow_mut().running = false;
         });
     }
@@ -297,20 +350,31 @@ impl Inner {
                     Cached::Here(_) | Cached::Coming(_) => None,
                 };
                 keys.retain(|key| !self.cache.was_read(*key));
-                let (ranges, fetching): (Vec<_>, Vec<_>) = keys.into_iter().filter_map(get).unzip();
-                let capability = descriptor.capability(capability);
-                let got = self.io.fetch_scattered(&capability, &descriptor, &ranges).await;
-                // Where nothing came, who reads it asks for it again.
-                for (fetching, piece) in fetching.into_iter().zip(got.into_iter().flatten()) {
-                    let bytes = piece.bytes.len() as u64;
-                    fetching.done_with_share(&Rc::new(vec![piece]), bytes);
-                }
+                let claimed = keys.into_iter().filter_map(get).collect();
+                self.fetch_claimed(capability, &descriptor, claimed).await;
             },
         );
         join(in_blocks, self.fetch_pieces(capability, others)).await;
     }
 
-    async fn fetch_pieces(
+    /// Pieces of one block, sorted, that others wait for: in one request.
+    pub async fn fetch_claimed(
+        &self,
+        capability: &Capability,
+        group: &Granted,
+        claimed: Vec<(Range<usize>, Fetching)>,
+    ) {
+        let (ranges, fetching): (Vec<_>, Vec<_>) = claimed.into_iter().unzip();
+        let got = self.io.fetch_scattered(&group.capability(capability), group, &ranges).await;
+        // Where nothing came, who reads it asks for it again.
+        for (fetching, piece) in fetching.into_iter().zip(got.into_iter().flatten()) {
+            let bytes = piece.bytes.len() as u64;
+            fetching.done_with_share(&Rc::new(vec![piece]), bytes);
+        }
+    }
+
+    /// Pieces, in a request for each.
+    pub async fn fetch_pieces(
         self: &Rc<Self>,
         capability: &Capability,
         pieces: Vec<(Rc<Granted>, Key)>,
@@ -331,7 +395,7 @@ impl Inner {
 }
 
 /// The data block that a piece lies in, if it is one.
-fn block_of(descriptor: &Granted, key: Key) -> Option<usize> {
+pub(crate) fn block_of(descriptor: &Granted, key: Key) -> Option<usize> {
     let PgBody::Blocks { block_log2, .. } = &descriptor.body else { return None };
     let range = key.range();
     let block = range.start.checked_shr(u32::from(*block_log2))?;
@@ -428,6 +492,20 @@ mod tests {
         assert_eq!(reach(4096, 4096), [piece, onward, onward, onward]);
         assert_eq!(reach(47_008, 64 * 47_008), [piece, piece, onward, onward]);
         assert_eq!(reach(47_008, 1_000 * 47_008), [piece, piece, spot, spot]);
+    }
+
+    #[test]
+    fn files_that_are_read_in_turns_share_the_cache_and_one_that_is_left_has_all_of_it() {
+        let switches = Cell::new(0);
+        let mut files: Vec<Turns> = (0..33).map(|_| Turns::default()).collect();
+        let mut share_after = |count: usize, rounds: u32| {
+            (0..rounds).for_each(|_| files[..count].iter_mut().for_each(|one| one.take(&switches)));
+            files[0].share(96)
+        };
+        assert_eq!(share_after(33, 1), None);
+        assert_eq!(share_after(33, 1), Some(32), "after one pause");
+        assert_eq!(share_after(33, 10), Some(3));
+        assert_eq!(share_after(1, 6), None);
     }
 
     #[test]

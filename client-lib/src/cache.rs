@@ -152,16 +152,23 @@ impl PgCache {
         matches!(self.entries.borrow().get(&key), Some(Entry::Here { .. } | Entry::Coming(_)))
     }
 
+    /// Who fetches the piece, if it is on its way.
+    pub fn coming(&self, key: Key) -> Option<Notify> {
+        match self.entries.borrow().get(&key)? {
+            Entry::Coming(notify) => Some(notify.clone()),
+            Entry::Here { .. } | Entry::Read => None,
+        }
+    }
+
     /// The piece, or who fetches it.
     pub fn get(self: &Rc<Self>, key: Key) -> Cached {
         if let Some(pieces) = self.peek(key) {
             return Cached::Here(pieces);
         }
-        let mut entries = self.entries.borrow_mut();
-        if let Some(Entry::Coming(notify)) = entries.get(&key) {
-            return Cached::Coming(notify.clone());
+        if let Some(notify) = self.coming(key) {
+            return Cached::Coming(notify);
         }
-        entries.insert(key, Entry::Coming(Notify::new()));
+        self.entries.borrow_mut().insert(key, Entry::Coming(Notify::new()));
         Cached::Fetch(Fetching { cache: self.clone(), key })
     }
 

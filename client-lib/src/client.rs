@@ -60,6 +60,8 @@ pub(crate) struct Inner {
     pub reading: Semaphore,
     pub reading_bytes_max: u64,
     pub cache: Rc<PgCache>,
+    /// How often one open file has followed another in reading in some order.
+    pub switches: Cell<u64>,
     /// Notified when a group may be sealed that could not be, or was not there, before: for those
     /// who wait for memory.
     pub sealable: Notify,
@@ -114,6 +116,7 @@ impl Client {
             reading: Semaphore::new(share.max(4 << 20)),
             reading_bytes_max: share.max(4 << 20),
             cache,
+            switches: Cell::new(0),
             sealable: Notify::new(),
             leaving: Cell::new(0),
             said_smaller: Cell::new(false),

@@ -28,6 +28,7 @@ mod ranges;
 mod reader;
 mod reclaim;
 mod residency;
+mod scatter;
 mod session;
 mod status;
 mod store;

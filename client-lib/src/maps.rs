@@ -15,6 +15,8 @@ use crate::node::Node;
 const PAGES_MAX: usize = 256;
 /// And fragments in them.
 const FRAGMENTS_MAX: usize = 64 << 10;
+/// Fragments that one who reads at random wants to be told at a time: with fewer, less of the map would be kept.
+const PAGE_FRAGMENTS: u64 = (FRAGMENTS_MAX / PAGES_MAX) as u64;
 
 /// A group as a fragment map names it.
 pub(crate) struct Granted {
@@ -56,6 +58,8 @@ pub(crate) struct MapPages {
     generation: u64,
     /// What is asked for now, in which generation, and who waits for it.
     asked: Vec<(Range<u64>, u64, Notify)>,
+    /// Bytes of the file for each fragment in the last page, if it had enough of them to say.
+    fragment_bytes: Option<u64>,
 }
 
 /// A question for a page. Once it is dropped, others ask for themselves where the page is not there.
@@ -101,6 +105,13 @@ impl MapPages {
         (at < page.range.end && now.since(page.fetched) < age_max).then(|| page.clone())
     }
 
+    /// How much of the map to ask for around a read of `len` bytes at a random place: `most`, a power of two, or
+    /// a smaller one where fragments lie close.
+    pub fn piece_bytes(&self, len: u64, most: u64) -> u64 {
+        let enough = |bytes: u64| bytes.saturating_mul(PAGE_FRAGMENTS).max(len).min(most);
+        self.fragment_bytes.map_or(most, |bytes| enough(bytes).next_power_of_two())
+    }
+
     /// Keeps a page that is known to be newer than all commits of this client.
     pub fn put_new(&mut self, page: &Rc<MapPage>) {
         self.put(page, self.generation);
@@ -111,6 +122,8 @@ impl MapPages {
             return;
         }
         let (from, end) = (page.range.start, page.range.end);
+        let count = page.fragments.len() as u64;
+        self.fragment_bytes = (count >= PAGE_FRAGMENTS / 4).then(|| (end - from) / count);
         self.pages.retain(|_, old| old.range.end <= from || end <= old.range.start);
         let mut fragments: usize = self.pages.values().map(|page| page.fragments.len()).sum();
         while self.pages.len() >= PAGES_MAX || fragments > FRAGMENTS_MAX {
@@ -166,5 +179,25 @@ mod tests {
         );
         assert_eq!([12, 39, 40].map(|at| found(at, 4)), [Some(12..40), Some(12..40), None]);
         assert_eq!([8, 12].map(|at| found(at, 7)), [None, Some(12..40)], "one is too old");
+    }
+
+    #[test]
+    fn where_fragments_lie_close_less_of_the_map_is_asked_for_but_no_less_than_is_read() {
+        let body = bb_proto::PgBody::Inline { len: 1, crc: 0 };
+        let descriptor = PgDescriptor { pg: PgId::default(), body };
+        let group = Rc::new(Granted { descriptor, permission: None });
+        let mut pages = MapPages::default();
+        let mut after = |end: u64, distance: usize| {
+            let fragment = |offset| (Fragment { offset, pg_offset: 0, len: 1 }, group.clone());
+            let fragments = (0..end).step_by(distance).map(fragment).collect();
+            let page =
+                MapPage { range: 0..end, fragments, zeros_from: u64::MAX, fetched: Instant::ZERO };
+            pages.put_new(&Rc::new(page));
+            [64, 100 << 10, u64::MAX].map(|len| pages.piece_bytes(len, 4 << 20) >> 10)
+        };
+        assert_eq!(after(4 << 20, 47_008), [4096; 3]);
+        assert_eq!(after(4 << 20, 128), [32, 128, 4096]);
+        assert_eq!(after(32 << 10, 128), [32, 128, 4096], "it stays");
+        assert_eq!(after(32 << 10, 4096), [4096; 3], "elsewhere in the file");
     }
 }

@@ -27,11 +27,12 @@ use crate::file::File;
 use crate::link::Ask;
 use crate::maps::{Asking, Granted, MapPage};
 use crate::node::Node;
+use crate::scatter::{Amplification, pages};
 
 /// How often a map that turns out to be out of date is fetched again.
 const STALE_TRIES: u32 = 16;
 /// Groups smaller than this are fetched whole: the next read wants the rest.
-const WHOLE_BYTES_MAX: u64 = 64 << 10;
+pub(crate) const WHOLE_BYTES_MAX: u64 = 64 << 10;
 /// So many spots are a piece of the map.
 const SPOTS: u64 = 4;
 
@@ -44,6 +45,7 @@ pub(crate) enum Source {
 }
 
 /// A piece of a read.
+#[derive(Clone)]
 pub(crate) struct Plan {
     pub range: Range<u64>,
     pub source: Source,
@@ -175,7 +177,7 @@ impl Inner {
     ) -> Result<()> {
         let mut at = range.start;
         while at < range.end {
-            let page = self.page(node, capability, at, reach).await?;
+            let page = self.page(node, capability, at..range.end, reach).await?;
             let end = range.end.min(page.range.end);
             let first = page.fragments.partition_point(|(f, _)| f.end() <= at);
             for (fragment, descriptor) in &page.fragments[first..] {
@@ -203,18 +205,22 @@ impl Inner {
         Ok(())
     }
 
-    /// The page of the fragment map that holds `at`.
+    /// The page of the fragment map that holds the start of `wanted`.
     async fn page(
         self: &Rc<Self>,
         node: &Rc<Node>,
         capability: &Capability,
-        at: u64,
+        wanted: Range<u64>,
         reach: Reach,
     ) -> Result<Rc<MapPage>> {
+        let at = wanted.start;
         let region_bytes = 1 << node.region_log2;
         let piece_bytes = match reach {
             Reach::Spot => self.options.map_piece_bytes / SPOTS,
-            Reach::Piece | Reach::Onward => self.options.map_piece_bytes,
+            Reach::Piece => {
+                node.maps.borrow().piece_bytes(wanted.end - at, self.options.map_piece_bytes)
+            }
+            Reach::Onward => self.options.map_piece_bytes,
         };
         let piece_bytes = piece_bytes.min(region_bytes);
         let start = at & !(piece_bytes - 1);
@@ -340,6 +346,11 @@ impl Inner {
 
     /// The pieces that are fetched, each with the order in which its neighbours are read.
     fn parts_of(&self, plans: &[Plan], order: Order) -> Vec<(Plan, Order)> {
+        if order == Order::Scattered
+            || Amplification::is_high_for(plans, self.options.read_cache_bytes)
+        {
+            return plans.iter().map(|plan| (plan.clone(), Order::Scattered)).collect();
+        }
         // Several pieces of one group, as of a file in small writes, come in whole segments: once.
         let mut pieces: BTreeMap<PgId, u32> = BTreeMap::new();
         let group = |plan: &Plan| match &plan.source {
@@ -355,8 +366,7 @@ impl Inner {
             let order = if many { Order::Sequential } else { order };
             #[cfg(feature = "planted")]
             if self.planted(crate::Planted::HoldAndWait) {
-                let (range, source) = (plan.range.clone(), plan.source.clone());
-                parts.push((Plan { range, source }, order));
+                parts.push((plan.clone(), order));
                 continue;
             }
             split(plan, order, &mut parts);
@@ -389,9 +399,13 @@ impl Inner {
         if order == Order::Strided {
             self.cache.took(Key::new(descriptor.pg, *pg_offset, len), len);
         }
-        for key in segments(descriptor, *pg_offset, len) {
+        let took = |key: Key| {
             let (from, end) = (key.from().max(*pg_offset), key.range().end.min(pg_offset + len));
             self.cache.took(key, end - from);
+        };
+        segments(descriptor, *pg_offset, len).for_each(took);
+        if order == Order::Scattered && descriptor.data_bytes() > WHOLE_BYTES_MAX {
+            pages(descriptor, *pg_offset, len).for_each(took);
         }
     }
 
@@ -461,6 +475,11 @@ impl Inner {
             while let Some(got) = gets.next().await {
                 pieces.extend(got?.iter().cloned());
             }
+            return Ok(pieces);
+        }
+        if order == Order::Scattered
+            && let Some(pieces) = self.pages_ahead(pages(descriptor, pg_offset, len)).await
+        {
             return Ok(pieces);
         }
         let key = Key::new(descriptor.pg, pg_offset, len);

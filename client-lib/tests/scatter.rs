@@ -1,0 +1,115 @@
+//! Files that are read in order, and were not written in it; and many that are read in turns.
+
+#[expect(dead_code, reason = "each test uses a part of it")]
+mod fake;
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bb_client::ClientOptions;
+use bb_proto::{GetBlock, Kind};
+use fake::{Fake, Fate, RDWR_CREATE, run};
+
+const LEN: usize = 24 << 20;
+
+/// Writes records of a file in the order that `arrange` gives them; returns its bytes.
+async fn write(fake: &Rc<Fake>, record: usize, arrange: impl FnOnce(&mut [usize])) -> Vec<u8> {
+    let mut bytes = vec![0; LEN];
+    fastrand::Rng::with_seed(1).fill(&mut bytes);
+    let mut places: Vec<usize> = (0..LEN).step_by(record).collect();
+    arrange(&mut places);
+    let client = fake.client(ClientOptions::default()).await;
+    let file = client.open(b"/f", RDWR_CREATE, 0o644).await.expect("opens");
+    for at in places {
+        file.pwrite(&bytes[at..LEN.min(at + record)], at as u64).await.expect("writes");
+    }
+    file.close().await.expect("closes");
+    bytes
+}
+
+fn shuffle(places: &mut [usize]) {
+    fastrand::Rng::with_seed(2).shuffle(places);
+}
+
+/// Reads it all, a part through each of so many opens in turns, and compares. Returns the bytes
+/// that were fetched for each one, and the requests for them.
+async fn read(fake: &Rc<Fake>, opens: usize, call: usize, expected: &[u8]) -> (f64, u64) {
+    let fetched = Rc::new(Cell::new(0));
+    let sum = fetched.clone();
+    fake.on_request(move |request| {
+        if request.kind == Kind::GetBlock {
+            let get = GetBlock::decode(&request.body).expect("well formed");
+            let chunks = get.runs().map(|run| run.len() << get.chunk_log2).sum();
+            sum.set(sum.get() + get.part().map_or(chunks, |part| part.len()));
+        }
+        Fate::Served
+    });
+    let options = ClientOptions {
+        read_cache_bytes: 6 << 20,
+        read_ahead_bytes: 1 << 20,
+        ..Default::default()
+    };
+    let client = fake.client(options).await;
+    let mut parts = Vec::new();
+    for start in (0..LEN).step_by(LEN / opens) {
+        parts.push((start, client.open(b"/f", libc::O_RDONLY, 0).await.expect("opens")));
+    }
+    let mut out = vec![0; call];
+    for done in (0..LEN / opens).step_by(call) {
+        for (start, file) in &parts {
+            let at = start + done;
+            let len = file.pread(&mut out, at as u64).await.expect("reads");
+            assert!(out[..len] == expected[at..LEN.min(at + call)], "at {at}");
+        }
+    }
+    (fetched.get() as f64 / LEN as f64, client.counters().gets)
+}
+
+#[test]
+fn of_a_file_that_was_written_at_random_little_more_is_fetched_than_is_read() {
+    for record in [4096, 47_008] {
+        run(1, |_rt, fake| async move {
+            let bytes = write(&fake, record, shuffle).await;
+            for call in [5_000, 1 << 20, LEN] {
+                let (amplification, requests) = read(&fake, 1, call, &bytes).await;
+                assert!(
+                    amplification < 2.0,
+                    "{amplification}: records of {record}, calls of {call}"
+                );
+                assert!(
+                    call > 5_000 || requests < (LEN / call / 2) as u64,
+                    "{requests}: not read ahead"
+                );
+            }
+        });
+    }
+}
+
+#[test]
+fn records_of_a_few_writers_come_in_whole_segments() {
+    run(2, |_rt, fake| async move {
+        let bytes = write(&fake, 4096, |places| places.sort_by_key(|at| at / 4096 % 8)).await;
+        assert_eq!(read(&fake, 1, 100_000, &bytes).await, (1.0, (LEN / (256 << 10)) as u64));
+    });
+}
+
+#[test]
+fn who_reads_many_streams_in_turns_does_not_fetch_them_again_and_again() {
+    run(4, |_rt, fake| async move {
+        let bytes = write(&fake, 1 << 20, |_| ()).await;
+        // With room for a segment of each, and without. Until that is known, some is fetched in vain.
+        for (opens, most) in [(6, 1.2), (32, 4.0)] {
+            let (amplification, _) = read(&fake, opens, 16 << 10, &bytes).await;
+            assert!(amplification < most, "{amplification} with {opens}");
+        }
+    });
+}
+
+#[test]
+fn pages_that_could_not_be_fetched_ahead_are_computed_from_parity() {
+    run(3, |_rt, fake| async move {
+        let bytes = write(&fake, 10_000, shuffle).await;
+        fake.state.borrow_mut().failed_devices.insert(1);
+        read(&fake, 1, 100_000, &bytes).await;
+    });
+}
