@@ -133,6 +133,7 @@ impl Options {
     pub fn ops_of(&self, row: &Row) -> u64 {
         match row.phase {
             "small-create" => self.ops().min(SMALL_FILES),
+            _ if row.name == "rand-write-long" => self.ops().min(2 * READ_CACHE_BYTES / row.len),
             "random-write" => self.ops().min(RANDOM_WRITES),
             _ => self.ops(),
         }

@@ -306,8 +306,29 @@ pub const ROWS: &[Row] = &[
         ..BASE
     },
     Row {
+        name: "rand-write-long",
+        about: "the same, of twice as much as a reader's cache holds",
+        phase: "random-write",
+        needs: Some("seq-write"),
+        len: PAGE,
+        depth: 64,
+        unit: Unit::Operations,
+        who: Who::Burstbay,
+        durable: true,
+        ..BASE
+    },
+    Row {
+        name: "seq-read-scattered",
+        about: "1 MiB calls, of files that were overwritten at random",
+        phase: "stream-read",
+        needs: Some("rand-write-long"),
+        shift: 1,
+        who: Who::Burstbay,
+        ..BASE
+    },
+    Row {
         name: "seq-write-fixed",
-        about: "the same, deterministic placement",
+        about: "seq-write with deterministic placement",
         phase: "stream-write",
         who: Who::Slow,
         durable: true,
