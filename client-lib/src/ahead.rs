@@ -1,6 +1,5 @@
 //! Read-ahead: in the order of the file, at even distances in it, and in the order of writing.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
@@ -16,6 +15,7 @@ use crate::file::File;
 use crate::maps::{Granted, is_later};
 use crate::reader::{Plan, Source, index, segments};
 use crate::scatter::Amplification;
+use crate::turns::Turns;
 
 /// First window of read-ahead, in bytes; doubles with each turn.
 const AHEAD_BYTES_MIN: u64 = 1 << 20;
@@ -73,32 +73,6 @@ pub(crate) struct ReadAhead {
     turns: Turns,
 }
 
-/// Open files that are read in turns share the cache. Without that, what is fetched ahead for one pushes out
-/// what the others have not read yet. Files that are open and not read take nothing.
-#[derive(Default)]
-struct Turns {
-    /// The client's count of switches at this one's last read.
-    last: Option<u64>,
-    /// About so many others are read between two reads of this one.
-    others: u64,
-}
-
-impl Turns {
-    /// Takes note of a read.
-    fn take(&mut self, switches: &Cell<u64>) {
-        let between = self.last.map(|last| switches.get() - last);
-        switches.set(switches.get() + u64::from(between != Some(0)));
-        self.last = Some(switches.get());
-        // One long pause is no crowd.
-        self.others = self.others.midpoint(between.unwrap_or(0).min(4 * (self.others + 1)));
-    }
-
-    /// This one's part of the cache, if there are others.
-    fn share(&self, cache_bytes: u64) -> Option<u64> {
-        (self.others > 0).then(|| cache_bytes / (self.others + 1))
-    }
-}
-
 /// A reader that follows the order of writing, which is that of bytes in groups.
 #[derive(Default)]
 struct Writing {
@@ -113,7 +87,7 @@ impl ReadAhead {
         let last = std::mem::replace(&mut self.last, range.clone());
         let from_start = range.start == 0 && range.end >= AHEAD_BYTES_MIN.min(size);
         if (range.start == last.end && range.start > 0) || from_start {
-            if std::mem::take(&mut self.even) > 0 {
+            if std::mem::take(&mut self.even) > 0 || from_start {
                 (self.window, self.done) = (0, 0);
             }
             let order =
@@ -145,16 +119,16 @@ impl ReadAhead {
 
     /// Twice as far as the last time.
     fn widen(&mut self, most: u64) {
-        self.window = (self.window * 2).clamp(AHEAD_BYTES_MIN, most.max(AHEAD_BYTES_MIN));
+        self.window = (self.window * 2).max(AHEAD_BYTES_MIN).min(most);
     }
 
-    /// What comes behind `range`. Not for less than half a window: few large turns instead of many
-    /// small ones.
+    /// What comes behind `range`. Not for less than half a window, but at the end of the file: few large
+    /// turns instead of many small ones.
     fn contiguous(&mut self, range: &Range<u64>, size: u64, most: u64) -> Vec<Range<u64>> {
         self.widen(most);
         let from = self.done.max(range.end);
         let to = size.min(range.end + self.window);
-        if self.running || from + self.window / 2 > to {
+        if self.running || from >= to || from + self.window / 2 > to && to < size {
             return Vec::new();
         }
         self.done = to;
@@ -167,7 +141,7 @@ impl ReadAhead {
             return Vec::new();
         }
         let (len, stride) = (range.end - range.start, self.stride);
-        let window = self.window.clamp(AHEAD_BYTES_MIN, most.max(AHEAD_BYTES_MIN));
+        let window = self.window.max(AHEAD_BYTES_MIN).min(most);
         let reads = (window / len).clamp(1, STRIDES_MAX.min(STRIDES_PER_READ * self.even));
         let ahead = self.done.saturating_sub(range.end).div_ceil(stride);
         if ahead > reads / 2 {
@@ -195,15 +169,14 @@ impl Inner {
         let mut ahead = file.ahead().borrow_mut();
         let share = ahead.turns.share(self.options.read_cache_bytes).unwrap_or(u64::MAX);
         // The rest is for what is being read.
-        let room = share / 3 * 2;
-        let (mut order, mut wanted) = ahead.follow(range, file.node.size(), most.min(room));
+        let room = (share / 3 * 2).saturating_sub(SEGMENT_BYTES as u64);
+        let most = most.max(AHEAD_BYTES_MIN).min(room);
+        let (mut order, wanted) = ahead.follow(range, file.node.size(), most);
         if order != Order::None {
-            ahead.turns.take(&self.switches);
+            ahead.turns.take(self.readers.next(file.ahead()));
         }
-        if room < AHEAD_BYTES_MIN && order != Order::Scattered {
-            wanted.clear();
-        }
-        if share < SEGMENT_BYTES as u64 && order == Order::Sequential {
+        if order == Order::Sequential && share.max(range.end - range.start) < SEGMENT_BYTES as u64 {
+            // The rest of its segment would be gone by the next read.
             order = Order::Strided;
         }
         let reach = ahead.reach(order, self.options.map_piece_bytes);
@@ -495,17 +468,13 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_read_in_turns_share_the_cache_and_one_that_is_left_has_all_of_it() {
-        let switches = Cell::new(0);
-        let mut files: Vec<Turns> = (0..33).map(|_| Turns::default()).collect();
-        let mut share_after = |count: usize, rounds: u32| {
-            (0..rounds).for_each(|_| files[..count].iter_mut().for_each(|one| one.take(&switches)));
-            files[0].share(96)
-        };
-        assert_eq!(share_after(33, 1), None);
-        assert_eq!(share_after(33, 1), Some(32), "after one pause");
-        assert_eq!(share_after(33, 10), Some(3));
-        assert_eq!(share_after(1, 6), None);
+    fn all_of_a_file_is_read_ahead_up_to_its_end_and_again_in_a_second_pass() {
+        let (mut ahead, len) = (ReadAhead::default(), 1 << 20);
+        for _pass in 0..2 {
+            let read = |n: u64| ahead.follow(&(n * len..(n + 1) * len), 21 * len, MOST).1;
+            let bytes: u64 = (0..21).flat_map(read).map(|range| range.end - range.start).sum();
+            assert_eq!(bytes, 20 * len);
+        }
     }
 
     #[test]

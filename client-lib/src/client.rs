@@ -13,6 +13,7 @@ use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_transport::{Address, Caller};
 
+use crate::ahead::ReadAhead;
 use crate::cache::PgCache;
 use crate::counters::Counters;
 use crate::error::{Error, Result};
@@ -23,6 +24,7 @@ use crate::node::Node;
 use crate::options::ClientOptions;
 use crate::reclaim::show_opens;
 use crate::session::Session;
+use crate::turns::Readers;
 
 /// How often a session may be lost while the files are opened in it.
 const RECOVERIES: u32 = 4;
@@ -60,8 +62,7 @@ pub(crate) struct Inner {
     pub reading: Semaphore,
     pub reading_bytes_max: u64,
     pub cache: Rc<PgCache>,
-    /// How often one open file has followed another in reading in some order.
-    pub switches: Cell<u64>,
+    pub readers: Readers<RefCell<ReadAhead>>,
     /// Notified when a group may be sealed that could not be, or was not there, before: for those
     /// who wait for memory.
     pub sealable: Notify,
@@ -116,7 +117,7 @@ impl Client {
             reading: Semaphore::new(share.max(4 << 20)),
             reading_bytes_max: share.max(4 << 20),
             cache,
-            switches: Cell::new(0),
+            readers: Readers::new(),
             sealable: Notify::new(),
             leaving: Cell::new(0),
             said_smaller: Cell::new(false),

@@ -33,6 +33,7 @@ mod session;
 mod status;
 mod store;
 mod tcp;
+mod turns;
 mod writeback;
 
 pub use bb_cluster::{

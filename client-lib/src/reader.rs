@@ -477,13 +477,16 @@ impl Inner {
             }
             return Ok(pieces);
         }
-        if order == Order::Scattered
-            && let Some(pieces) = self.pages_ahead(pages(descriptor, pg_offset, len)).await
-        {
-            return Ok(pieces);
+        let mut keep = (order == Order::Strided).then(|| Key::new(descriptor.pg, pg_offset, len));
+        if order == Order::Scattered {
+            let mut pages = pages(descriptor, pg_offset, len);
+            if let Some(pieces) = self.pages_ahead(pages.clone()).await {
+                return Ok(pieces);
+            }
+            // Who reads less than a page will want the rest of it.
+            keep = pages.next().filter(|_| pages.next().is_none());
         }
-        let key = Key::new(descriptor.pg, pg_offset, len);
-        if order == Order::Strided {
+        if let Some(key) = keep {
             let pieces = self.kept(capability, descriptor, key, options).await?;
             return Ok(pieces.iter().cloned().collect());
         }

@@ -110,6 +110,8 @@ fn pages_that_could_not_be_fetched_ahead_are_computed_from_parity() {
     run(3, |_rt, fake| async move {
         let bytes = write(&fake, 10_000, shuffle).await;
         fake.state.borrow_mut().failed_devices.insert(1);
-        read(&fake, 1, 100_000, &bytes).await;
+        let (_, for_pages) = read(&fake, 1, 4096, &bytes).await;
+        let (_, for_parts) = read(&fake, 1, 256, &bytes).await;
+        assert!(for_parts < 3 * for_pages, "pages are kept: {for_parts} and {for_pages} requests");
     });
 }

@@ -1,0 +1,81 @@
+//! Open files that are read in turns share the cache. Without that, what is fetched ahead for one pushes out
+//! what the others have not read yet. Files that are open and not read take nothing.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
+
+/// More readers than this count as this many.
+const READERS_MAX: usize = 512;
+
+/// Who has read in some order, the last one first.
+pub(crate) struct Readers<T>(RefCell<VecDeque<Weak<T>>>);
+
+impl<T> Readers<T> {
+    pub const fn new() -> Self {
+        Self(RefCell::new(VecDeque::new()))
+    }
+
+    /// `reader` reads. Returns how many others have since it last did, and are still there.
+    pub fn next(&self, reader: &Rc<T>) -> usize {
+        let mut readers = self.0.borrow_mut();
+        let mut others = 0;
+        while let Some(other) = readers.get(others) {
+            if other.as_ptr() == Rc::as_ptr(reader) {
+                readers.remove(others);
+                break;
+            } else if other.strong_count() == 0 {
+                readers.remove(others);
+            } else {
+                others += 1;
+            }
+        }
+        readers.truncate(READERS_MAX - 1);
+        readers.push_front(Rc::downgrade(reader));
+        others
+    }
+}
+
+/// About how many others are read between two reads of one file.
+#[derive(Default)]
+pub(crate) struct Turns(Option<u64>);
+
+impl Turns {
+    /// So many there were this time. The first time says nothing, and one long pause is no crowd.
+    pub fn take(&mut self, others: usize) {
+        self.0 = Some(self.0.map_or(0, |mean| mean.midpoint((others as u64).min(4 * (mean + 1)))));
+    }
+
+    /// This one's part of the cache, if there are others.
+    pub fn share(&self, cache_bytes: u64) -> Option<u64> {
+        self.0.filter(|others| *others > 0).map(|others| cache_bytes / (others + 1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_reader_counts_once_however_often_it_reads_and_not_when_it_is_gone() {
+        let readers = Readers::new();
+        let [a, b, c] = [0, 1, 2].map(Rc::new);
+        let others = [&c, &a, &b, &a, &b, &b, &c].map(|reader| readers.next(reader));
+        assert_eq!(others[3..], [1, 1, 0, 2]);
+        drop(b);
+        assert_eq!(readers.next(&a), 1);
+    }
+
+    #[test]
+    fn files_that_are_read_in_turns_share_the_cache_and_one_that_is_left_has_all_of_it() {
+        let mut turns = Turns::default();
+        let mut share_after = |others: usize, reads: u32| {
+            (0..reads).for_each(|_| turns.take(others));
+            turns.share(96)
+        };
+        assert_eq!(share_after(32, 1), None);
+        assert_eq!(share_after(32, 1), Some(32), "after one pause");
+        assert_eq!(share_after(32, 10), Some(3));
+        assert_eq!(share_after(0, 6), None);
+    }
+}
