@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
-use bb_proto::{ConfigNumber, NodeId, PartitionId};
+use bb_proto::{ConfigNumber, NodeId, PartitionId, Tick};
 
 use crate::counts::check_partitions;
 use crate::workload::Bench;
@@ -21,6 +21,8 @@ pub struct Watch {
     seen: RefCell<Option<Rc<ClusterMap>>>,
     /// How far each replica of a process had come: configuration and sequence of its last mutation.
     applied: RefCell<BTreeMap<ReplicaOfProcess, (ConfigNumber, u64)>>,
+    /// And its horizon.
+    horizons: RefCell<BTreeMap<ReplicaOfProcess, Tick>>,
 }
 
 /// Node, incarnation, partition.
@@ -35,6 +37,7 @@ impl Watch {
         if bench.family.has_nodes() {
             one_serves(bench);
             self.none_goes_back(bench);
+            self.no_horizon_goes_back(bench);
             self.count_roles(bench);
         }
     }
@@ -56,6 +59,27 @@ impl Watch {
                     bench.violation(format!(
                         "the replica of partition {id} on node {} went back from {before:?} to \
                          {now:?}",
+                        shared.node
+                    ));
+                }
+            }
+        }
+    }
+
+    /// Rule 1. In the end it would not show: the next horizon makes replicas the same again.
+    fn no_horizon_goes_back(&self, bench: &Bench) {
+        let Some(map) = bench.world.map() else { return };
+        let mut horizons = self.horizons.borrow_mut();
+        for node in bench.world.nodes() {
+            let shared = &node.context().shared;
+            for replica in node.replicas() {
+                let (id, now) = (replica.id(), replica.state().horizon());
+                let before =
+                    horizons.insert((shared.node, shared.incarnation.0, id), now).unwrap_or(now);
+                let began_anew = map.partition(id).is_some_and(|entry| entry.born != 0);
+                if now < before && !began_anew {
+                    bench.violation(format!(
+                        "the horizon of partition {id} on node {} went back from {before:?} to {now:?}",
                         shared.node
                     ));
                 }
