@@ -117,7 +117,7 @@ mod list {
             Family::NodesCalm,
             20,
         ),
-        server("1", "drop-horizon-at-take-over", S::DropHorizonAtTakeOver, Family::NodesCrash, 14),
+        server("1", "drop-horizon-at-take-over", S::DropHorizonAtTakeOver, Family::NodesCrash, 5),
         server("1", "unknown-after-lost-state", S::UnknownAfterLostState, Family::NodesCalm, 11),
         server("12", "ignore-short-log", S::IgnoreShortLog, Family::NodesPower, 34),
         server("filling", "install-stale-snapshot", S::InstallStaleSnapshot, Family::NodesNet, 4),
