@@ -19,10 +19,15 @@ const SAME_WITHIN: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct Watch {
     seen: RefCell<Option<Rc<ClusterMap>>>,
-    /// How far each replica of a process had come: configuration and sequence of its last mutation.
-    applied: RefCell<BTreeMap<ReplicaOfProcess, (ConfigNumber, u64)>>,
-    /// And its horizon.
-    horizons: RefCell<BTreeMap<ReplicaOfProcess, Tick>>,
+    reached: RefCell<BTreeMap<ReplicaOfProcess, Reached>>,
+}
+
+/// How far a replica has come.
+#[derive(Clone, Copy, Debug)]
+struct Reached {
+    /// Configuration and sequence of its last mutation.
+    applied: (ConfigNumber, u64),
+    horizon: Tick,
 }
 
 /// Node, incarnation, partition.
@@ -37,49 +42,34 @@ impl Watch {
         if bench.family.has_nodes() {
             one_serves(bench);
             self.none_goes_back(bench);
-            self.no_horizon_goes_back(bench);
             self.count_roles(bench);
         }
     }
 
-    /// What a replica has applied was committed: no process may forget it, whatever fills it anew.
+    /// What a replica has applied was committed: no process may forget it, whatever fills it anew. Nor its
+    /// horizon (rule 1), which would not show in the end: the next one makes replicas the same again.
     fn none_goes_back(&self, bench: &Bench) {
-        let mut applied = self.applied.borrow_mut();
+        let (map, mut reached) = (bench.world.map(), self.reached.borrow_mut());
         for node in bench.world.nodes() {
             let shared = &node.context().shared;
             for replica in node.replicas() {
                 let id = replica.id();
                 let now = {
                     let state = replica.state();
-                    (state.applied_config(), state.applied())
+                    Reached {
+                        applied: (state.applied_config(), state.applied()),
+                        horizon: state.horizon(),
+                    }
                 };
                 let key = (shared.node, shared.incarnation.0, id);
-                let before = applied.insert(key, now).unwrap_or(now);
-                if now < before {
+                let before = reached.insert(key, now).unwrap_or(now);
+                let entry = map.as_ref().and_then(|map| map.partition(id));
+                let never_began_anew = entry.is_some_and(|entry| entry.born == 0);
+                if now.applied < before.applied || never_began_anew && now.horizon < before.horizon
+                {
                     bench.violation(format!(
                         "the replica of partition {id} on node {} went back from {before:?} to \
                          {now:?}",
-                        shared.node
-                    ));
-                }
-            }
-        }
-    }
-
-    /// Rule 1. In the end it would not show: the next horizon makes replicas the same again.
-    fn no_horizon_goes_back(&self, bench: &Bench) {
-        let Some(map) = bench.world.map() else { return };
-        let mut horizons = self.horizons.borrow_mut();
-        for node in bench.world.nodes() {
-            let shared = &node.context().shared;
-            for replica in node.replicas() {
-                let (id, now) = (replica.id(), replica.state().horizon());
-                let before =
-                    horizons.insert((shared.node, shared.incarnation.0, id), now).unwrap_or(now);
-                let began_anew = map.partition(id).is_some_and(|entry| entry.born != 0);
-                if now < before && !began_anew {
-                    bench.violation(format!(
-                        "the horizon of partition {id} on node {} went back from {before:?} to {now:?}",
                         shared.node
                     ));
                 }
