@@ -144,8 +144,11 @@ impl Client {
     pub async fn readdir(&self, path: &[u8]) -> Result<Vec<DirEntry>> {
         let mut entries = Vec::new();
         let mut after = Vec::new();
+        let (path, listing) = (clean(path)?, self.inner.rt().random_u64());
         loop {
-            let (page, last) = self.readdir_page(path, &after).await?;
+            let op = OpReaddir { path: path.clone(), after: after.clone(), listing };
+            let NamespaceReply { entries: page, last, .. } =
+                self.names(NamespaceOp::Readdir(op)).await?;
             let Some(end) = page.last().map(|e| e.name.clone()) else { return Ok(entries) };
             entries.extend(page);
             if last || end <= after {
@@ -153,16 +156,6 @@ impl Client {
             }
             after = end;
         }
-    }
-
-    /// Entries of a directory behind `after` (empty: from the start), and whether they are the last.
-    ///
-    /// # Errors
-    /// [`Error`].
-    pub async fn readdir_page(&self, path: &[u8], after: &[u8]) -> Result<(Vec<DirEntry>, bool)> {
-        let op = OpReaddir { path: clean(path)?, after: after.to_vec() };
-        let reply = self.names(NamespaceOp::Readdir(op)).await?;
-        Ok((reply.entries, reply.last))
     }
 
     /// Changes permissions.

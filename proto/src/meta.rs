@@ -588,6 +588,9 @@ pub struct OpReaddir {
     /// Names after this one, in byte order; empty = from the start.
     #[prost(bytes = "vec", tag = "2")]
     pub after: Vec<u8>,
+    /// Drawn by lot, the same for all pages: these may be as old as the first. 0: each is new.
+    #[prost(fixed64, tag = "3")]
+    pub listing: u64,
 }
 
 /// Truncates by path.

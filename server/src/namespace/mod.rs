@@ -9,7 +9,9 @@
 //! | `removed` | files that may have lost their last name |
 //! | `standing` | opens that may make a file |
 //! | `repeatable` | the others, and those that only read |
+//! | `listings` | directories with more than a page of names |
 
+mod listings;
 mod once;
 mod removed;
 mod repeatable;

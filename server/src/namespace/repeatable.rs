@@ -15,9 +15,6 @@ use crate::files::fid_of;
 use crate::files::peers::refusal;
 use crate::rights::signed;
 
-/// Entries of a page: with the longest names about a quarter of the longest body.
-const PAGE_ENTRIES: usize = 1000;
-
 impl WriteThrough {
     /// Rule 11: "no such file", or "file exists", counts only if this is the backing file system.
     pub(super) async fn sure<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
@@ -40,10 +37,14 @@ impl WriteThrough {
         match &request.op {
             Some(NamespaceOp::Stat(op)) => reply = self.stat(request, op).await?,
             Some(NamespaceOp::Readdir(op)) => {
-                let page = bfs.readdir(caller, &op.path, &op.after, PAGE_ENTRIES).await;
-                let page = self.sure(page).await?;
-                // A listing has no binding: it may be that of the directory beneath.
-                bfs.check().await.map_err(|error| refusal(&error))?;
+                let pass = async |limit| {
+                    let page =
+                        self.sure(bfs.readdir(caller, &op.path, &op.after, limit).await).await?;
+                    // A listing has no binding: it may be that of the directory beneath.
+                    bfs.check().await.map_err(|error| refusal(&error))?;
+                    Ok(page)
+                };
+                let page = self.listings.page(caller, op, pass).await?;
                 (reply.entries, reply.last) = (page.entries, page.last);
             }
             Some(NamespaceOp::Access(op)) => {

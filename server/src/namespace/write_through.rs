@@ -16,6 +16,7 @@ use bb_proto::meta::{Namespace as Request, NamespaceOp, NamespaceReply, OpOpen};
 use bb_proto::{ClientSequence, Code, Failure, ServiceClass, SessionId};
 use bb_runtime::sync::Notify;
 
+use super::listings::Listings;
 use super::once::makes_a_file;
 use super::removed::Removals;
 use super::session_mutation::{Answer, SessionChange, SessionMutation, SessionOutcome};
@@ -37,6 +38,7 @@ pub struct WriteThrough {
     /// Answers of operations that are not logged.
     answered: RefCell<BTreeMap<SessionId, Answers>>,
     pub(super) removals: Removals,
+    pub(super) listings: Listings,
 }
 
 /// Answers of a session's operations that are not logged.
@@ -66,7 +68,8 @@ impl WriteThrough {
     /// Nothing is under way.
     pub fn new(parts: Parts) -> Rc<Self> {
         let (in_flight, answered) = (RefCell::default(), RefCell::default());
-        Rc::new(Self { parts, in_flight, answered, removals: Removals::default() })
+        let listings = Listings::new(parts.rt.clone());
+        Rc::new(Self { parts, in_flight, answered, removals: Removals::default(), listings })
     }
 
     /// Waits until nobody else does this operation, and claims it.

@@ -303,17 +303,19 @@ impl Inner {
         let fd = self.open_there(&root, caller, &name.whole, flags)?;
         let is_root = sys::status(fd.as_fd(), c"")?.attributes.inode == root.inode;
         // The kernel's order is no order: the smallest names after `after` are picked in one pass,
-        // in memory for `limit` of them. The price: each page reads the whole directory.
+        // in memory for `limit` of them. The price: each call reads the whole directory.
         let mut smallest: BinaryHeap<(Vec<u8>, u64, u32)> = BinaryHeap::new();
         let mut last = true;
         for_each_entry(fd, |name, inode, kind| {
             if name <= after || (is_root && name == OWN_DIRECTORY.as_bytes()) {
                 return;
             }
-            smallest.push((name.to_vec(), inode, kind));
-            if smallest.len() > limit {
-                smallest.pop();
-                last = false;
+            if smallest.len() < limit {
+                return smallest.push((name.to_vec(), inode, kind));
+            }
+            last = false;
+            if let Some(mut largest) = smallest.peek_mut().filter(|largest| name < &largest.0[..]) {
+                *largest = (name.to_vec(), inode, kind);
             }
         })?;
         let entries = smallest
