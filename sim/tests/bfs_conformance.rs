@@ -73,7 +73,7 @@ impl Given {
     async fn write(&self, binding: &Binding, offset: u64, bytes: &[u8]) -> Result<(), BfsError> {
         let mut buf = self.pool.alloc(bytes.len()).await;
         buf.copy_from_slice(bytes);
-        self.bfs.write(binding, offset, vec![buf.freeze()]).await
+        self.bfs.write(binding, vec![(offset, buf.freeze())]).await
     }
 
     async fn read(&self, binding: &Binding, offset: u64, len: usize) -> Vec<u8> {

@@ -184,8 +184,8 @@ pub trait Bfs {
     /// the end of the file).
     fn read(&self, binding: &Binding, offset: u64, buf: BufMut) -> BfsFuture<(BufMut, usize)>;
 
-    /// Writes all bytes of `bufs`, one after the other.
-    fn write(&self, binding: &Binding, offset: u64, bufs: Vec<Buf>) -> BfsFuture<()>;
+    /// Writes all bytes of `pieces`, each at its offset; these are sorted. An fsync is to follow.
+    fn write(&self, binding: &Binding, pieces: Vec<(u64, Buf)>) -> BfsFuture<()>;
 
     /// Makes written bytes durable. What could not be written is told once, and to one caller only: see
     /// [`Writer::fsync`].
@@ -193,6 +193,11 @@ pub trait Bfs {
 
     /// Closes what is kept open of a file to write it: until then nobody can run it as a program.
     fn release(&self, binding: &Binding) -> BfsFuture<()>;
+
+    /// Closes what is kept open of files that others have deleted: until then their space is not free.
+    fn release_deleted(&self) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Makes inode and name of a file durable: fsync of the directory it is in.
     fn fsync_name(&self, binding: &Binding) -> BfsFuture<()>;

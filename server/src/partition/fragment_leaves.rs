@@ -187,6 +187,23 @@ impl Leaves {
         Some(slot.unpack(window)).filter(|piece| piece.offset == offset)
     }
 
+    /// Puts `piece` in the place of the fragment that begins where it does, and returns that: if both its
+    /// neighbours are in its leaf, and `may` agrees to the three.
+    pub(super) fn replace_if(
+        &mut self,
+        piece: &Piece,
+        may: impl FnOnce(&[Piece; 3]) -> bool,
+    ) -> Option<Piece> {
+        let which = self.which(piece.offset);
+        let (window, leaf) = self.leaf(which);
+        let at = position(window, leaf, piece.offset);
+        let three = leaf[at.checked_sub(1)?..].first_chunk()?.map(|slot| slot.unpack(window));
+        (three[1].offset == piece.offset && may(&three)).then(|| {
+            self.leaf_mut(which)[at] = Slot::pack(piece);
+            three[1]
+        })
+    }
+
     /// Adds a fragment. None begins there.
     pub(super) fn insert(&mut self, piece: &Piece) {
         let which = self.room_for(piece.offset);

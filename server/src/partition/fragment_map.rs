@@ -241,8 +241,16 @@ impl FragmentMap {
             }
         }
         for piece in &changed {
-            self.remove(piece.offset, piece.end());
-            self.insert(*piece);
+            let stays_apart = |[before, old, after]: &[Piece; 3]| {
+                old.len == piece.len && !before.continues_in(piece) && !piece.continues_in(after)
+            };
+            if let Some(old) = self.leaves.replace_if(piece, stays_apart) {
+                self.counts.sub(&old);
+                self.counts.add(piece);
+            } else {
+                self.remove(piece.offset, piece.end());
+                self.insert(*piece);
+            }
         }
         changed.iter().map(|piece| u64::from(piece.len)).sum()
     }

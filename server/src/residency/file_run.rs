@@ -21,8 +21,9 @@ use crate::files::{FileChange, FileMutation, FileOutcome, FileRefusal};
 use crate::partition::Mutation;
 use crate::planted::{self, Planted};
 
-/// Regions of a file that work at once.
-const REGIONS_AT_ONCE: usize = 8;
+/// Regions of a file that work at once: at least so many, and so many for each node, so that few nodes have none.
+const REGIONS_AT_ONCE_MIN: usize = 8;
+const REGIONS_PER_NODE: usize = 2;
 /// Regions that are counted at once.
 const COUNTS_AT_ONCE: usize = 64;
 /// How long one question about a region's part waits for its answer; then it is asked again.
@@ -287,8 +288,9 @@ impl Residency {
                 result.map(drop)
             }
         };
-        let mut answers =
-            stream::iter(regions.iter().copied()).map(ask).buffer_unordered(REGIONS_AT_ONCE);
+        let nodes = self.ctx.shared.map().nodes.iter().filter(|node| node.is_active()).count();
+        let at_once = REGIONS_AT_ONCE_MIN.max(REGIONS_PER_NODE * nodes);
+        let mut answers = stream::iter(regions.iter().copied()).map(ask).buffer_unordered(at_once);
         let mut failure = None;
         while let Some(answer) = answers.next().await {
             failure = failure.or(answer.err());

@@ -63,6 +63,8 @@ const POOL_SHARE: u64 = 8;
 const BUDGET_BYTES_MIN: u64 = 10 << 20;
 /// Pause between looks for what predecessors have left.
 const PREDECESSOR_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause between looks for files that are kept open here, and were deleted by others.
+const DELETED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The residency operations of a node.
 pub struct Residency {
@@ -151,6 +153,14 @@ impl Residency {
         });
         let this = self.clone();
         self.ctx.rt.spawn(async move { this.pack_when_crowded().await });
+        let (rt, bfs) = (self.ctx.rt.clone(), self.ctx.bfs.clone());
+        self.ctx.rt.spawn(async move {
+            loop {
+                rt.sleep(DELETED_INTERVAL).await;
+                // Where no thread is to be had, the next time.
+                let _ = bfs.release_deleted().await;
+            }
+        });
     }
 
     /// Answers a request.

@@ -27,6 +27,8 @@ use crate::partition::region_mutation::{Range, RegionMutation, RegionOutcome, Re
 
 /// Groups of a region that are under way at once.
 const GROUPS_AT_ONCE: usize = 2;
+/// Room of the smallest group, without parity.
+const GROUP_BYTES_MIN: u64 = 4096;
 /// How long a group that finds too few devices with room is tried again. What is silent is avoided
 /// for about a second.
 const ROOM_PATIENCE: Duration = Duration::from_secs(3);
@@ -224,7 +226,8 @@ fn window_of(geometry: Geometry) -> u64 {
     Shape::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
 }
 
-/// What the job's placeholders cover, cut at multiples of a group's size.
+/// What the job's placeholders cover, cut at multiples of a group's size. Gaps between fragments share a
+/// group, with what lies between them, while that takes at most twice the room of a group for each.
 fn windows(job: &Job, partition: &Partition, window: u64) -> Vec<Range> {
     let state = partition.state();
     let Some(region) = state.regions.get(job.order.id) else { return Vec::new() };
@@ -235,11 +238,24 @@ fn windows(job: &Job, partition: &Partition, window: u64) -> Vec<Range> {
         .pieces(start, end)
         .filter(|piece| piece.place == Place::Placeholder(stage.local));
     let mut ranges: Vec<Range> = Vec::new();
+    let mut apart_bytes = 0;
     for piece in ours {
         let mut at = piece.offset;
         while at < piece.end() {
             let to = piece.end().min((at / window + 1) * window);
-            ranges.push(Range { start: at, end: to });
+            let bytes = (to - at).max(GROUP_BYTES_MIN);
+            apart_bytes += bytes;
+            match ranges.last_mut() {
+                Some(last)
+                    if last.start / window == at / window && to - last.start <= 2 * apart_bytes =>
+                {
+                    last.end = to;
+                }
+                _ => {
+                    ranges.push(Range { start: at, end: to });
+                    apart_bytes = bytes;
+                }
+            }
             at = to;
         }
     }

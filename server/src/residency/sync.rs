@@ -264,9 +264,10 @@ impl Residency {
         parts.sort_unstable_by_key(|part| part.fragment.offset);
         self.check_bfs(job, partition).await?;
         let buffers: Vec<Buf> = buffers.into_inner().into_iter().map(BufMut::freeze).collect();
-        for (start, end) in runs(&parts) {
-            let bytes = cut(batch, &buffers, start, end);
-            let done = self.ctx.bfs.write(&job.order.binding, start, bytes).await;
+        let cut = |(start, end)| cut(batch, &buffers, start, end);
+        let pieces: Vec<_> = runs(&parts).into_iter().flat_map(cut).collect();
+        if !pieces.is_empty() {
+            let done = self.ctx.bfs.write(&job.order.binding, pieces).await;
             failures::confirm(&*self.ctx.bfs, done, "write").await?;
         }
         progress.written.borrow_mut().extend(parts);
@@ -451,8 +452,8 @@ fn is_current(
     })
 }
 
-/// The bytes of a batch between two offsets that it holds without a gap.
-fn cut(batch: &Batch, buffers: &[Buf], start: u64, end: u64) -> Vec<Buf> {
+/// The bytes of a batch between two offsets that it holds without a gap, by offset.
+fn cut(batch: &Batch, buffers: &[Buf], start: u64, end: u64) -> Vec<(u64, Buf)> {
     let mut bytes = Vec::new();
     let mut at = start;
     while at < end {
@@ -461,7 +462,7 @@ fn cut(batch: &Batch, buffers: &[Buf], start: u64, end: u64) -> Vec<Buf> {
         let to = end.min(span.offset + span.len as u64);
         let from = usize::try_from(at - span.offset).expect("within the span");
         let until = usize::try_from(to - span.offset).expect("within the span");
-        bytes.push(buffers[index].slice(from..until));
+        bytes.push((at, buffers[index].slice(from..until)));
         at = to;
     }
     bytes

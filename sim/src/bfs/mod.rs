@@ -507,15 +507,10 @@ impl Bfs for SimProcess {
         })
     }
 
-    fn write(&self, binding: &Binding, offset: u64, bufs: Vec<Buf>) -> BfsFuture<()> {
+    fn write(&self, binding: &Binding, pieces: Vec<(u64, Buf)>) -> BfsFuture<()> {
         let binding = binding.clone();
         self.call(false, move |tree| {
-            let mut at = offset;
-            for buf in bufs {
-                tree.write(&binding, at, &buf)?;
-                at += buf.len() as u64;
-            }
-            Ok(())
+            pieces.iter().try_for_each(|(at, bytes)| tree.write(&binding, *at, bytes))
         })
     }
 

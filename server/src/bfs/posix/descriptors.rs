@@ -1,12 +1,10 @@
 //! Bound files that are kept open, the least recently used closed first.
 
 use std::collections::BTreeMap;
-use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Weak};
 
 use bb_proto::meta::Binding;
-
-use super::sys;
 
 /// A file, and whether it is open for writing.
 type Key = (i32, Vec<u8>, bool);
@@ -72,10 +70,13 @@ impl Descriptors {
         self.entries.remove(&(binding.handle_type, binding.handle.clone(), true));
     }
 
-    /// Closes files that were deleted behind our back.
-    pub(super) fn forget_deleted(&mut self) {
-        self.entries.retain(|_, entry| {
-            sys::status(entry.fd.as_fd(), c"").is_ok_and(|status| status.attributes.links > 0)
-        });
+    /// All of them, to be looked at without keeping others waiting, or any of them open.
+    pub(super) fn all(&self) -> Vec<Weak<OwnedFd>> {
+        self.entries.values().map(|entry| Arc::downgrade(&entry.fd)).collect()
+    }
+
+    /// Keeps this one no longer.
+    pub(super) fn forget_descriptor(&mut self, fd: &Arc<OwnedFd>) {
+        self.entries.retain(|_, entry| !Arc::ptr_eq(&entry.fd, fd));
     }
 }

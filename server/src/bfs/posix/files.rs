@@ -2,7 +2,7 @@
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bb_proto::meta::{Attributes, Binding};
 use bb_runtime::{Buf, BufMut};
@@ -10,6 +10,9 @@ use bb_runtime::{Buf, BufMut};
 use super::root::{Root, own_name, raw};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, Times};
+
+/// From so many bytes in a row on, the file system is told to write them out while the next are fetched.
+const WRITE_OUT_BYTES_MIN: usize = 1 << 20;
 
 impl Inner {
     /// An open descriptor of a bound file, and its state. `ESTALE` if it has no name any more.
@@ -74,13 +77,27 @@ impl Inner {
         Ok((buf, len))
     }
 
-    pub(super) fn write(
-        &self,
-        binding: &Binding,
-        offset: u64,
-        bufs: &[Buf],
-    ) -> Result<(), BfsError> {
-        sys::write_all(self.bound(binding, true)?.0.as_fd(), offset, bufs)
+    pub(super) fn write(&self, binding: &Binding, pieces: &[(u64, Buf)]) -> Result<(), BfsError> {
+        let (fd, _) = self.bound(binding, true)?;
+        for run in pieces.chunk_by(|(at, bytes), (next, _)| at + bytes.len() as u64 == *next) {
+            let (offset, bufs) = (run[0].0, run.iter().map(|(_, bytes)| bytes));
+            let len = bufs.clone().map(|bytes| bytes.len()).sum();
+            sys::write_all(fd.as_fd(), offset, bufs)?;
+            if len >= WRITE_OUT_BYTES_MIN {
+                sys::begin_write_out(fd.as_fd(), offset, len)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn release_deleted(&self) {
+        let root = self.root();
+        let kept = root.files().all();
+        for fd in kept.iter().filter_map(Weak::upgrade) {
+            if !sys::status(fd.as_fd(), c"").is_ok_and(|status| status.attributes.links > 0) {
+                root.files().forget_descriptor(&fd);
+            }
+        }
     }
 
     pub(super) fn fsync(&self, binding: &Binding) -> Result<(), BfsError> {

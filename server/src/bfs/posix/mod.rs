@@ -183,8 +183,6 @@ impl Inner {
         }
         if use_other {
             *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(there);
-        } else {
-            held.files().forget_deleted();
         }
         Ok(())
     }
@@ -354,9 +352,9 @@ impl Bfs for PosixBfs {
         self.run(&self.data, move |inner| inner.read(&binding, offset, buf))
     }
 
-    fn write(&self, binding: &Binding, offset: u64, bufs: Vec<Buf>) -> BfsFuture<()> {
+    fn write(&self, binding: &Binding, pieces: Vec<(u64, Buf)>) -> BfsFuture<()> {
         let binding = binding.clone();
-        self.run(&self.data, move |inner| inner.write(&binding, offset, &bufs))
+        self.run(&self.data, move |inner| inner.write(&binding, &pieces))
     }
 
     fn fsync(&self, binding: &Binding) -> BfsFuture<()> {
@@ -368,6 +366,13 @@ impl Bfs for PosixBfs {
         let binding = binding.clone();
         self.run(&self.data, move |inner| {
             inner.root().files().forget_writable(&binding);
+            Ok(())
+        })
+    }
+
+    fn release_deleted(&self) -> BfsFuture<()> {
+        self.run(&self.data, |inner| {
+            inner.release_deleted();
             Ok(())
         })
     }

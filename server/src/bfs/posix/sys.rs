@@ -247,10 +247,13 @@ pub(super) fn read_all(fd: BorrowedFd<'_>, offset: u64, buf: &mut [u8]) -> Resul
 }
 
 /// Writes all of `bufs` from `offset` on.
-pub(super) fn write_all(fd: BorrowedFd<'_>, offset: u64, bufs: &[Buf]) -> Result<(), BfsError> {
+pub(super) fn write_all<'a>(
+    fd: BorrowedFd<'_>,
+    offset: u64,
+    bufs: impl Iterator<Item = &'a Buf>,
+) -> Result<(), BfsError> {
     let mut offset = i64::try_from(offset).map_err(|_| BfsError::Errno(libc::EFBIG))?;
     let mut pieces: Vec<libc::iovec> = bufs
-        .iter()
         .filter(|buf| !buf.is_empty())
         .map(|buf| libc::iovec { iov_base: buf.as_ptr().cast_mut().cast(), iov_len: buf.len() })
         .collect();
@@ -285,6 +288,19 @@ pub(super) fn write_all(fd: BorrowedFd<'_>, offset: u64, bufs: &[Buf]) -> Result
         }
     }
     Ok(())
+}
+
+/// Has written bytes sent on from the kernel's cache, where that can be asked for. It does not wait for them, so
+/// that an error which they meet later is still told to the next fsync.
+pub(super) fn begin_write_out(fd: BorrowedFd<'_>, offset: u64, len: usize) -> Result<(), BfsError> {
+    let (offset, len) = (offset.cast_signed(), (len as u64).cast_signed());
+    // SAFETY: takes no pointers.
+    let begun =
+        unsafe { libc::sync_file_range(fd.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
+    match check(begun) {
+        Err(error @ BfsError::Errno(libc::EIO | libc::ENOSPC | libc::EDQUOT)) => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Tries to take an exclusive lock that belongs to the open file description: it ends when the

@@ -201,7 +201,7 @@ fn a_file_that_is_deleted_and_made_again_is_another_and_the_old_one_is_stale() {
         let old = bfs.open(&root, b"/f", O_NEW, 0o600).await.expect("create");
         let mut buf = pool.alloc(4096).await;
         buf.fill(7);
-        bfs.write(&old.binding, 0, vec![buf.freeze()]).await.expect("write");
+        bfs.write(&old.binding, vec![(0, buf.freeze())]).await.expect("write");
         // Behind our back, while our descriptor is open: the inode number may be taken at once.
         std::fs::remove_file(scratch.bfs_path().join("f")).expect("remove");
         std::fs::write(scratch.bfs_path().join("f"), b"").expect("write");
@@ -373,12 +373,50 @@ fn a_program_can_be_run_once_what_was_kept_open_is_released() {
         let mut bytes = pool.alloc(program.len()).await;
         bytes.set_len(program.len());
         bytes.copy_from_slice(&program);
-        bfs.write(&found.binding, 0, vec![bytes.freeze()]).await.expect("write");
+        bfs.write(&found.binding, vec![(0, bytes.freeze())]).await.expect("write");
         bfs.fsync(&found.binding).await.expect("fsync");
         let run = || std::process::Command::new(scratch.bfs_path().join("true")).status();
         assert_eq!(run().expect_err("busy").raw_os_error(), Some(libc::ETXTBSY));
         bfs.release(&found.binding).await.expect("closed");
         assert!(run().expect("runs").success());
+    });
+}
+
+#[test]
+fn pieces_land_at_their_offsets_and_what_lies_between_them_stays() {
+    let scratch = Scratch::new();
+    let (bfs, path) = (scratch.bfs(), scratch.bfs_path().join("f"));
+    let pool = BufPool::new(8 << 20, false).expect("pool");
+    let mut expected = vec![0xEE; 3 << 20];
+    std::fs::write(&path, &expected).expect("write");
+    real().block_on(async {
+        let found = bfs.lookup(&user(0), b"/f", false).await.expect("found");
+        let mut pieces = Vec::new();
+        for (byte, (at, len)) in (1..).zip([(3, 4), (7, 9), (17, 3), (20, 1 << 20), (2 << 20, 1)]) {
+            let mut bytes = pool.alloc(len).await;
+            bytes.set_len(len);
+            bytes.fill(byte);
+            expected[at..at + len].fill(byte);
+            pieces.push((at as u64, bytes.freeze()));
+        }
+        bfs.write(&found.binding, pieces).await.expect("write");
+    });
+    assert!(std::fs::read(&path).expect("read") == expected);
+}
+
+#[test]
+fn files_that_others_have_deleted_are_closed_and_the_rest_stays_open() {
+    let scratch = Scratch::new();
+    let bfs = scratch.bfs();
+    real().block_on(async {
+        for name in [b"/a", b"/b", b"/c"] {
+            let found = bfs.open(&user(0), name, O_NEW, 0o644).await.expect("create");
+            bfs.truncate(&found.binding, 1).await.expect("truncate");
+        }
+        let kept = bfs.inner.root().files().all();
+        std::fs::remove_file(scratch.bfs_path().join("b")).expect("remove");
+        bfs.release_deleted().await.expect("released");
+        assert_eq!((kept.len(), kept.iter().filter(|fd| fd.strong_count() > 0).count()), (3, 2));
     });
 }
 

@@ -43,7 +43,7 @@ pub struct FakeBfs {
     pub times_fail: Cell<bool>,
     /// The next question for attributes waits until the gate is opened.
     pub stat_hangs: Cell<bool>,
-    pub writes: RefCell<Vec<(u64, usize)>>,
+    pub writes: Cell<u32>,
     clock: Cell<i64>,
 }
 
@@ -64,7 +64,7 @@ impl FakeBfs {
             resize_hangs: Cell::new(false),
             times_fail: Cell::new(false),
             stat_hangs: Cell::new(false),
-            writes: RefCell::default(),
+            writes: Cell::new(0),
             clock: Cell::new(1_000),
         })
     }
@@ -224,23 +224,24 @@ impl Bfs for Mounted {
             })
         })
     }
-    fn write(&self, binding: &Binding, offset: u64, bufs: Vec<Buf>) -> BfsFuture<()> {
+    fn write(&self, binding: &Binding, pieces: Vec<(u64, Buf)>) -> BfsFuture<()> {
         let (bfs, binding) = (self.0.clone(), binding.clone());
         let (sender, receiver) = oneshot::channel();
         drop(self.0.rt.spawn(async move {
             bfs.rt.yield_now().await;
             bfs.pass().await;
-            let bytes: Vec<u8> = bufs.iter().flat_map(|buf| buf.to_vec()).collect();
             let result = if bfs.no_space.get() {
                 Err(BfsError::Errno(libc::ENOSPC))
             } else {
-                bfs.writes.borrow_mut().push((offset, bytes.len()));
+                bfs.writes.set(bfs.writes.get() + 1);
                 let now = bfs.now();
                 bfs.change(&binding, |file| {
-                    let from = usize::try_from(offset).unwrap();
-                    let end = from + bytes.len();
-                    file.bytes.resize(file.bytes.len().max(end), 0);
-                    file.bytes[from..end].copy_from_slice(&bytes);
+                    for (offset, bytes) in &pieces {
+                        let from = usize::try_from(*offset).unwrap();
+                        let end = from + bytes.len();
+                        file.bytes.resize(file.bytes.len().max(end), 0);
+                        file.bytes[from..end].copy_from_slice(bytes);
+                    }
                     file.mtime_ns = now;
                 })
             };

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use bb_cluster::NodeEntry;
 use bb_proto::meta::{
     Binding, FileTruncate, Namespace as Request, NamespaceOp, OpMode, OpOpen, OpenAgain,
     ReadThrough, Residency as Op, SessionOpen, encode,
@@ -58,6 +59,47 @@ fn a_sync_of_sparse_overwritten_unaligned_fragments_gives_exactly_these_bytes_du
                 let counts = life.counts().await;
                 assert_eq!((counts.dirty, counts.pending), (0, 0));
             }
+        });
+    }
+}
+
+#[test]
+fn many_small_gaps_are_staged_in_one_group_and_what_lies_between_is_written_in_one_call() {
+    simulate(1, |world| async move {
+        let mut model = pattern(7, 900_000);
+        world.bfs.put(HANDLE, &model);
+        let life = world.start().await;
+        life.meet(&world).await;
+        life.write_scattered(&world, 500, &[1; 1000], 10, 1000).await;
+        (0..100).for_each(|n| put(&mut model, 500 + n * 1000, &[1; 10]));
+        // Too much to be staged for nothing: the last gap has a group of its own.
+        life.write(&world, 100_000, &vec![2; 799_000]).await;
+        model[100_000..899_000].fill(2);
+        life.run(Op::Prestage, 0).await.unwrap();
+        let counts = life.counts().await;
+        assert_eq!((counts.dirty, counts.clean, counts.groups), (800_000, 100_000, 4));
+        life.run(Op::Sync, 0).await.unwrap();
+        assert!(world.bfs.get(HANDLE).durable == model);
+        assert_eq!(world.bfs.writes.get(), 1);
+    });
+}
+
+#[test]
+fn the_more_nodes_there_are_the_more_regions_of_a_file_are_synchronized_at_once() {
+    for (nodes, regions) in [(1, 8), (10, 20)] {
+        simulate(1, |world| async move {
+            let life = world.start_with_an_empty_file().await;
+            for region in 0..30 {
+                life.write_inline(&world, region << REGION_LOG2, &[1]).await;
+            }
+            let mut map = (*life.shared.map()).clone();
+            map.epoch += 1;
+            map.nodes.extend((2..=nodes).map(|id| NodeEntry { id, ..NodeEntry::default() }));
+            life.shared.set_map(map);
+            world.bfs.shut.set(true);
+            life.begin(Op::Sync, 0).await.unwrap();
+            world.wait_ms(500).await;
+            assert_eq!(life.counts().await.pending, regions);
         });
     }
 }
@@ -313,7 +355,7 @@ fn rule_10_a_predecessors_hung_write_cannot_replace_newer_bytes_that_count_as_cl
         let op = life.begin(Op::Sync, 0).await.unwrap();
         world.wait_ms(30_000).await;
         let counts = life.counts().await;
-        assert_eq!((counts.clean, world.bfs.writes.borrow().len()), (0, 0), "not proven gone");
+        assert_eq!((counts.clean, world.bfs.writes.get()), (0, 0), "not proven gone");
         assert!(!life.status(op, 0, false).await.ended || counts.dirty > 0);
         // The hung call finishes late, and only then is its process gone.
         world.bfs.open_gate();
