@@ -1,15 +1,17 @@
 //! Read-ahead: in the order of the file, at even distances in it, and in the order of writing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_pgio::ReadOptions;
-use bb_proto::{Capability, PgBody, PgId};
+use bb_proto::{Capability, PgId};
+use bb_runtime::Instant;
 use futures_util::future::join;
 use futures_util::{StreamExt, stream};
 
-use crate::cache::{Cached, Fetching, Key, SEGMENT_BYTES};
+use crate::cache::{Key, SEGMENT_BYTES};
 use crate::client::Inner;
 use crate::file::File;
 use crate::maps::{Granted, is_later};
@@ -22,7 +24,7 @@ const AHEAD_BYTES_MIN: u64 = 1 << 20;
 /// First window in the order of writing: who reads by chance in that order twice loses little.
 const GROUP_BYTES_MIN: u64 = SEGMENT_BYTES as u64;
 /// Pieces that read-ahead fetches at a time.
-const AHEAD_PARALLEL: usize = 8;
+pub(crate) const AHEAD_PARALLEL: usize = 8;
 /// Reads that one turn looks ahead at the most: at large distances each needs a page of the map. And
 /// for each that there was at this distance, at the most:
 const STRIDES_MAX: u64 = 512;
@@ -65,6 +67,8 @@ pub(crate) struct ReadAhead {
     /// Fetched or under way is what begins below.
     done: u64,
     running: bool,
+    /// When the last turn began, and in which generation of the map.
+    turn: Option<(Instant, u64)>,
     /// What lies at even distances in the file lies side by side in its groups.
     packed: bool,
     /// Of what was read ahead in the order of the file.
@@ -115,6 +119,13 @@ impl ReadAhead {
             _ if self.even > 0 && self.stride > 2 * piece_bytes => Reach::Spot,
             _ => Reach::Onward,
         }
+    }
+
+    /// A turn begins. True if, at the pace since the last one, its bytes are read while the pages of the map that
+    /// are here now are used: two turns are a window, and these pages may be half as old as they get.
+    fn is_in_time(&mut self, now: Instant, generation: u64, map_age_max: Duration) -> bool {
+        let last = self.turn.replace((now, generation));
+        last.is_some_and(|(began, of)| of == generation && now.since(began) < map_age_max / 4)
     }
 
     /// Twice as far as the last time.
@@ -257,10 +268,21 @@ impl Inner {
             // Before anything is fetched: the next read may want what has not begun yet.
             ahead.borrow_mut().packed = strided && packed;
             let cache_bytes = inner.options.read_cache_bytes;
-            if !strided && ahead.borrow_mut().amplification.add(&plans, cache_bytes) {
-                inner.fetch_pages(&capability, &plans).await;
+            let of_groups = async {
+                if !strided && ahead.borrow_mut().amplification.add(&plans, cache_bytes) {
+                    inner.fetch_pages(&capability, &plans).await;
+                } else {
+                    inner.fetch_ahead(&capability, &plans, packed).await;
+                }
+            };
+            let (now, generation) = (inner.rt().turn_began(), node.maps.borrow().generation());
+            if ahead.borrow_mut().is_in_time(now, generation, inner.options.map_age_max) {
+                let order = if packed { Order::Sequential } else { Order::Strided };
+                let reached = || ahead.borrow().last.end;
+                let of_gaps = inner.read_through_ahead(&node, &capability, &plans, order, &reached);
+                join(of_groups, of_gaps).await;
             } else {
-                inner.fetch_ahead(&capability, &plans, packed).await;
+                of_groups.await;
             }
             ahead.borrow_mut().running = false;
         });
@@ -288,61 +310,8 @@ impl Inner {
         if packed {
             self.fetch_pieces(capability, wanted).await;
         } else {
-            self.fetch_scattered(capability, wanted).await;
-        }
-    }
-
-    /// Pieces that lie apart, in a request for each block.
-    async fn fetch_scattered(
-        self: &Rc<Self>,
-        capability: &Capability,
-        wanted: Vec<(Rc<Granted>, Key)>,
-    ) {
-        let mut blocks: BTreeMap<(PgId, usize), (Rc<Granted>, Vec<Key>)> = BTreeMap::new();
-        let mut others = Vec::new();
-        for (descriptor, key) in wanted {
-            match block_of(&descriptor, key) {
-                Some(block) => {
-                    let (_, keys) =
-                        blocks.entry((descriptor.pg, block)).or_insert((descriptor, Vec::new()));
-                    keys.push(key);
-                }
-                // In two blocks, or in none.
-                None => others.push((descriptor, key)),
-            }
-        }
-        self.link.count(|counters| {
-            counters.read_ahead += blocks.values().map(|(_, keys)| keys.len() as u64).sum::<u64>();
-        });
-        let in_blocks = stream::iter(blocks.into_values()).for_each_concurrent(
-            AHEAD_PARALLEL,
-            |(descriptor, mut keys)| async move {
-                keys.sort_by_key(Key::from);
-                let get = |key: Key| match self.cache.get(key) {
-                    Cached::Fetch(fetching) => Some((key.range(), fetching)),
-                    Cached::Here(_) | Cached::Coming(_) => None,
-                };
-                keys.retain(|key| !self.cache.was_read(*key));
-                let claimed = keys.into_iter().filter_map(get).collect();
-                self.fetch_claimed(capability, &descriptor, claimed).await;
-            },
-        );
-        join(in_blocks, self.fetch_pieces(capability, others)).await;
-    }
-
-    /// Pieces of one block, sorted, that others wait for: in one request.
-    pub async fn fetch_claimed(
-        &self,
-        capability: &Capability,
-        group: &Granted,
-        claimed: Vec<(Range<usize>, Fetching)>,
-    ) {
-        let (ranges, fetching): (Vec<_>, Vec<_>) = claimed.into_iter().unzip();
-        let got = self.io.fetch_scattered(&group.capability(capability), group, &ranges).await;
-        // Where nothing came, who reads it asks for it again.
-        for (fetching, piece) in fetching.into_iter().zip(got.into_iter().flatten()) {
-            let bytes = piece.bytes.len() as u64;
-            fetching.done_with_share(&Rc::new(vec![piece]), bytes);
+            wanted.retain(|(_, key)| !self.cache.was_read(*key));
+            self.fetch_scattered(capability, wanted, AHEAD_PARALLEL).await;
         }
     }
 
@@ -365,14 +334,6 @@ impl Inner {
             })
             .await;
     }
-}
-
-/// The data block that a piece lies in, if it is one.
-pub(crate) fn block_of(descriptor: &Granted, key: Key) -> Option<usize> {
-    let PgBody::Blocks { block_log2, .. } = &descriptor.body else { return None };
-    let range = key.range();
-    let block = range.start.checked_shr(u32::from(*block_log2))?;
-    (block == (range.end - 1).checked_shr(u32::from(*block_log2))?).then_some(block)
 }
 
 /// Where a piece lies in its group.

@@ -1,5 +1,6 @@
 //! Bytes of parity groups kept for reading. Groups never change, so nothing here is ever out of
-//! date; what a file's bytes are is for its fragment map to say.
+//! date; what a file's bytes are is for its fragment map to say. Bytes of the backing file system are
+//! kept under the page of that map which they were read for.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,10 +23,21 @@ const READ_REMEMBERED: u64 = 128;
 /// So few stamps are never looked through for those that count no more.
 const STAMPS_MIN: usize = 256;
 
-/// A piece of a group.
+/// What a piece is of.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+enum Whole {
+    Group(PgId),
+    /// A file from `offset` on, under the page of its map with this number.
+    Backing {
+        page: u64,
+        offset: u64,
+    },
+}
+
+/// A piece.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Key {
-    pg: PgId,
+    of: Whole,
     from: u32,
     len: u32,
 }
@@ -34,7 +46,13 @@ impl Key {
     /// `len` bytes from `from` of the group's data. No group is as large as a `u32` can say.
     pub fn new(pg: PgId, from: usize, len: usize) -> Self {
         let small = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        Self { pg, from: small(from), len: small(len) }
+        Self { of: Whole::Group(pg), from: small(from), len: small(len) }
+    }
+
+    /// A range of a file on the backing file system, for a page of its map.
+    pub fn backing(page: u64, range: &Range<u64>) -> Self {
+        let len = u32::try_from(range.end - range.start).unwrap_or(u32::MAX);
+        Self { of: Whole::Backing { page, offset: range.start }, from: 0, len }
     }
 
     /// The segment that `at` lies in, of a group with `data_bytes`.
@@ -64,16 +82,6 @@ impl Key {
     }
 }
 
-/// What is known of a piece.
-pub(crate) enum Cached {
-    /// Here.
-    Here(Rc<Vec<Piece>>),
-    /// Being fetched.
-    Coming(Notify),
-    /// Not here: the caller fetches it, and says so by the guard.
-    Fetch(Fetching),
-}
-
 enum Entry {
     Here {
         pieces: Rc<Vec<Piece>>,
@@ -94,6 +102,7 @@ pub(crate) struct PgCache {
     used_bytes: Cell<u64>,
     used_bytes_max: Cell<u64>,
     stamp: Cell<u64>,
+    page: Cell<u64>,
     entries: RefCell<FxHashMap<Key, Entry>>,
     /// By stamp, also those that have got a later one, or are gone.
     order: RefCell<VecDeque<(u64, Key)>>,
@@ -116,10 +125,16 @@ impl PgCache {
             used_bytes: Cell::new(0),
             used_bytes_max: Cell::new(0),
             stamp: Cell::new(0),
+            page: Cell::new(0),
             entries: RefCell::default(),
             order: RefCell::default(),
             read: RefCell::default(),
         })
+    }
+
+    /// A number that no page of a map has had.
+    pub fn next_page(&self) -> u64 {
+        self.page.replace(self.page.get() + 1)
     }
 
     /// The latest stamp from now on is this piece's.
@@ -160,16 +175,22 @@ impl PgCache {
         }
     }
 
-    /// The piece, or who fetches it.
-    pub fn get(self: &Rc<Self>, key: Key) -> Cached {
-        if let Some(pieces) = self.peek(key) {
-            return Cached::Here(pieces);
+    /// The caller fetches the piece, unless it is here or on its way.
+    pub fn claim(self: &Rc<Self>, key: Key) -> Option<Fetching> {
+        (self.peek(key).is_none() && !self.knows(key)).then(|| self.begin(key))
+    }
+
+    /// The piece, once it has come; where nobody brings it, the caller does.
+    pub async fn get_or_claim(self: &Rc<Self>, key: Key) -> Result<Rc<Vec<Piece>>, Fetching> {
+        while let Some(coming) = self.coming(key) {
+            coming.notified().await;
         }
-        if let Some(notify) = self.coming(key) {
-            return Cached::Coming(notify);
-        }
+        self.peek(key).ok_or_else(|| self.begin(key))
+    }
+
+    fn begin(self: &Rc<Self>, key: Key) -> Fetching {
         self.entries.borrow_mut().insert(key, Entry::Coming(Notify::new()));
-        Cached::Fetch(Fetching { cache: self.clone(), key })
+        Fetching { cache: self.clone(), key }
     }
 
     /// True for what is read through rather than kept: of so much, nothing would be here any more when it
@@ -277,7 +298,7 @@ mod tests {
     use super::*;
 
     fn put(cache: &Rc<PgCache>, key: Key, bytes: u64) {
-        let Cached::Fetch(fetching) = cache.get(key) else { panic!("{key:?} is known") };
+        let fetching = cache.claim(key).expect("not known");
         fetching.done_with_share(&Rc::default(), bytes);
     }
 

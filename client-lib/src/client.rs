@@ -35,7 +35,8 @@ const FOUND: Duration = Duration::from_secs(1);
 ///
 /// Memory: written bytes that are not acknowledged stay within `write_back_bytes` (parity, at most
 /// K/N of what is being sealed, comes on top, from the pool), bytes kept for reading within
-/// `read_cache_bytes`, bytes being read within a quarter of the pool, fragment maps within 64 pages
+/// `read_cache_bytes`, bytes being read within a quarter of the pool (and an eighth for read-ahead from
+/// the backing file system), fragment maps within 64 pages
 /// of 4 MiB a file. So a pool of at least four times `write_back_bytes`, and of 32 MiB, never blocks
 /// itself.
 #[derive(Clone)]
@@ -61,6 +62,8 @@ pub(crate) struct Inner {
     /// first request, so that reads do not wait for each other's buffers.
     pub reading: Semaphore,
     pub reading_bytes_max: u64,
+    /// Bytes that may be read through ahead of their turn, and have not come.
+    pub passing: Semaphore,
     pub cache: Rc<PgCache>,
     pub readers: Readers<RefCell<ReadAhead>>,
     /// Notified when a group may be sealed that could not be, or was not there, before: for those
@@ -116,6 +119,7 @@ impl Client {
             budget: Semaphore::new(options.write_back_bytes),
             reading: Semaphore::new(share.max(4 << 20)),
             reading_bytes_max: share.max(4 << 20),
+            passing: Semaphore::new(options.read_cache_bytes / 2),
             cache,
             readers: Readers::new(),
             sealable: Notify::new(),

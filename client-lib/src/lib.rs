@@ -33,6 +33,7 @@ mod session;
 mod status;
 mod store;
 mod tcp;
+mod through;
 mod turns;
 mod writeback;
 

@@ -1,5 +1,6 @@
 //! Fragment maps as fetched, kept for at most a second.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -48,6 +49,21 @@ pub(crate) struct MapPage {
     /// Uncovered bytes from here on are zeros.
     pub zeros_from: u64,
     pub fetched: Instant,
+    /// Under which the bytes of its gaps are kept, once any were read.
+    pub number: OnceCell<u64>,
+}
+
+impl MapPage {
+    /// Without fragments.
+    pub const fn new(range: Range<u64>, fetched: Instant) -> Self {
+        Self {
+            range,
+            fragments: Vec::new(),
+            zeros_from: u64::MAX,
+            fetched,
+            number: OnceCell::new(),
+        }
+    }
 }
 
 /// Pages by their start.
@@ -140,6 +156,11 @@ impl MapPages {
         groups.filter(later).min_by_key(|group| group.pg.sequence).cloned()
     }
 
+    /// How often everything was forgotten.
+    pub const fn generation(&self) -> u64 {
+        self.generation
+    }
+
     /// Forgets everything.
     pub fn forget(&mut self) {
         self.generation += 1;
@@ -161,7 +182,7 @@ mod tests {
         let mut pages = MapPages::default();
         let mut put = |range: Range<u64>, fetched: u64| {
             let fetched = Instant::from_nanos(fetched);
-            let page = MapPage { range, fragments: Vec::new(), zeros_from: u64::MAX, fetched };
+            let page = MapPage::new(range, fetched);
             pages.put(&Rc::new(page), 0);
         };
         put(0..4, 1);
@@ -190,8 +211,7 @@ mod tests {
         let mut after = |end: u64, distance: usize| {
             let fragment = |offset| (Fragment { offset, pg_offset: 0, len: 1 }, group.clone());
             let fragments = (0..end).step_by(distance).map(fragment).collect();
-            let page =
-                MapPage { range: 0..end, fragments, zeros_from: u64::MAX, fetched: Instant::ZERO };
+            let page = MapPage { fragments, ..MapPage::new(0..end, Instant::ZERO) };
             pages.put_new(&Rc::new(page));
             [64, 100 << 10, u64::MAX].map(|len| pages.piece_bytes(len, 4 << 20) >> 10)
         };

@@ -9,10 +9,9 @@ use std::rc::Rc;
 
 use bb_erasure::crc32c;
 use bb_pgio::{Piece, ReadError, ReadOptions};
-use bb_proto::meta::{self, FileStart, Lookup, PgStatus, PgStatusReply, ReadThrough};
+use bb_proto::meta::{self, FileStart, Lookup, PgStatus, PgStatusReply};
 use bb_proto::{
-    Capability, Code, Kind, LookupReply, PAYLOAD_BYTES_MAX, PgBody, PgDescriptor, PgId, Reader,
-    partition_of,
+    Capability, Code, Kind, LookupReply, PgBody, PgDescriptor, PgId, Reader, partition_of,
 };
 use bb_runtime::Instant;
 use bb_runtime::sync::Permit;
@@ -20,7 +19,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use crate::ahead::{Order, Reach};
-use crate::cache::{Cached, Fetching, Key, SEGMENT_BYTES};
+use crate::cache::{Fetching, Key, SEGMENT_BYTES};
 use crate::client::Inner;
 use crate::error::{Error, Result};
 use crate::file::File;
@@ -28,6 +27,7 @@ use crate::link::Ask;
 use crate::maps::{Asking, Granted, MapPage};
 use crate::node::Node;
 use crate::scatter::{Amplification, pages};
+use crate::through::fill_gaps;
 
 /// How often a map that turns out to be out of date is fetched again.
 const STALE_TRIES: u32 = 16;
@@ -39,8 +39,12 @@ const SPOTS: u64 = 4;
 /// Where a piece of a read comes from.
 #[derive(Clone)]
 pub(crate) enum Source {
-    Group { descriptor: Rc<Granted>, pg_offset: usize },
-    Backing,
+    Group {
+        descriptor: Rc<Granted>,
+        pg_offset: usize,
+    },
+    /// A gap in this page of the map.
+    Backing(Rc<MapPage>),
     Zeros,
 }
 
@@ -51,10 +55,17 @@ pub(crate) struct Plan {
     pub source: Source,
 }
 
+impl Plan {
+    /// True if it is read through.
+    pub const fn is_gap(&self) -> bool {
+        matches!(self.source, Source::Backing(_))
+    }
+}
+
 /// What came for a piece.
 enum Got {
     Pieces(usize, Vec<Piece>),
-    Bytes(bb_runtime::BufMut),
+    Gaps(bb_runtime::Buf),
     Zeros,
 }
 
@@ -240,12 +251,7 @@ impl Inner {
             }
         };
         let asking = Asking::new(node, start..end);
-        let mut page = MapPage {
-            range: start..end,
-            fragments: Vec::new(),
-            zeros_from: u64::MAX,
-            fetched: now,
-        };
+        let mut page = MapPage::new(start..end, now);
         let partition =
             partition_of(node.fid, node.region_of(start), self.link.map().partition_count());
         let mut from = start;
@@ -277,8 +283,7 @@ impl Inner {
     /// Keeps what a server has told of a small file with its open, to what was asked at `asked`. What
     /// cannot be read is asked for when it is wanted.
     pub fn keep_start(&self, node: &Node, start: &FileStart, asked: Instant) {
-        let mut page =
-            MapPage { range: 0..0, fragments: Vec::new(), zeros_from: u64::MAX, fetched: asked };
+        let mut page = MapPage::new(0..0, asked);
         let Ok(end) = add_reply(&mut page, &start.fragments, 0) else { return };
         page.range.end = end;
         if let Some((_, group)) = page.fragments.first() {
@@ -292,8 +297,7 @@ impl Inner {
         if contents.len() != len as usize || crc32c(contents) != crc {
             return;
         }
-        let Cached::Fetch(fetching) = self.cache.get(Key::segment(group.pg, 0, contents.len()))
-        else {
+        let Some(fetching) = self.cache.claim(Key::segment(group.pg, 0, contents.len())) else {
             return;
         };
         let Some(mut bytes) = self.link.try_buffer(contents.len()) else { return };
@@ -319,6 +323,7 @@ impl Inner {
         confirmed: Option<&PgDescriptor>,
     ) -> std::result::Result<(), Failed> {
         let mut parts = self.parts_of(plans, order);
+        parts.extend(self.parts_through(&file.node, plans, order));
         let get = |(plan, order): (Plan, Order)| async move {
             let permit = self.reading.acquire(self.share_of(&plan, order)).await;
             let got = self.fetch_one(file, &plan, order, confirmed).await;
@@ -327,7 +332,16 @@ impl Inner {
         let mut put = |plan: &Plan, order, got| {
             let to = &mut out[index(plan.range.start - range.start)..]
                 [..index(plan.range.end - plan.range.start)];
-            self.put(file, plan, order, got, to);
+            match got {
+                Got::Zeros => to.fill(0),
+                Got::Gaps(bytes) => fill_gaps(plans, &plan.range, &bytes, to),
+                Got::Pieces(pg_offset, pieces) => {
+                    copy_pieces(pg_offset, &pieces, to);
+                    if self.cache.is_stream(file.node.size()) {
+                        self.took(plan, order);
+                    }
+                }
+            }
         };
         // A small read is one piece, and waits for nothing else.
         if parts.len() == 1
@@ -344,12 +358,13 @@ impl Inner {
         Ok(())
     }
 
-    /// The pieces that are fetched, each with the order in which its neighbours are read.
+    /// The pieces that are fetched, but for gaps, each with the order in which its neighbours are read.
     fn parts_of(&self, plans: &[Plan], order: Order) -> Vec<(Plan, Order)> {
+        let covered = plans.iter().filter(|plan| !plan.is_gap());
         if order == Order::Scattered
             || Amplification::is_high_for(plans, self.options.read_cache_bytes)
         {
-            return plans.iter().map(|plan| (plan.clone(), Order::Scattered)).collect();
+            return covered.map(|plan| (plan.clone(), Order::Scattered)).collect();
         }
         // Several pieces of one group, as of a file in small writes, come in whole segments: once.
         let mut pieces: BTreeMap<PgId, u32> = BTreeMap::new();
@@ -361,7 +376,7 @@ impl Inner {
             *pieces.entry(pg).or_default() += 1;
         }
         let mut parts = Vec::with_capacity(plans.len());
-        for plan in plans {
+        for plan in covered {
             let many = group(plan).is_some_and(|pg| pieces[&pg] > 1);
             let order = if many { Order::Sequential } else { order };
             #[cfg(feature = "planted")]
@@ -372,24 +387,6 @@ impl Inner {
             split(plan, order, &mut parts);
         }
         parts
-    }
-
-    /// Copies what came to where it is wanted.
-    fn put(&self, file: &File, plan: &Plan, order: Order, got: Got, to: &mut [u8]) {
-        match got {
-            Got::Zeros => to.fill(0),
-            Got::Bytes(bytes) => {
-                let have = bytes.len().min(to.len());
-                to[..have].copy_from_slice(&bytes[..have]);
-                to[have..].fill(0);
-            }
-            Got::Pieces(pg_offset, pieces) => {
-                copy_pieces(pg_offset, &pieces, to);
-                if self.cache.is_stream(file.node.size()) {
-                    self.took(plan, order);
-                }
-            }
-        }
     }
 
     /// A part of a stream was read.
@@ -415,7 +412,7 @@ impl Inner {
         if self.planted(crate::Planted::HoldAndWait) {
             return 0;
         }
-        if order == Order::Sequential && matches!(plan.source, Source::Group { .. }) {
+        if order == Order::Sequential {
             return SEGMENT_BYTES as u64;
         }
         let len = plan.range.end - plan.range.start;
@@ -432,7 +429,17 @@ impl Inner {
         let len = index(plan.range.end - plan.range.start);
         match &plan.source {
             Source::Zeros => Ok(Got::Zeros),
-            Source::Backing => self.read_through(file, &plan.range).await.map(Got::Bytes),
+            Source::Backing(page) => {
+                let capability = self.capability_of(&file.node, &file.opened.capability.get());
+                let got = self.fetch_through(&file.node, &capability, page, &plan.range, order);
+                got.await.map(Got::Gaps).map_err(|error| {
+                    if error.is(Code::NoSession) || error.is(Code::StaleFile) {
+                        Failed::Session(capability.session, error)
+                    } else {
+                        Failed::Error(error)
+                    }
+                })
+            }
             Source::Group { descriptor, pg_offset } => {
                 let trusted = confirmed.filter(|c| c.pg == descriptor.pg);
                 let options = ReadOptions { stale_is_missing: trusted.is_some() };
@@ -502,12 +509,9 @@ impl Inner {
         key: Key,
         options: ReadOptions,
     ) -> std::result::Result<Rc<Vec<Piece>>, ReadError> {
-        let fetching = loop {
-            match self.cache.get(key) {
-                Cached::Here(pieces) => return Ok(pieces),
-                Cached::Coming(notify) => notify.notified().await,
-                Cached::Fetch(fetching) => break fetching,
-            }
+        let fetching = match self.cache.get_or_claim(key).await {
+            Ok(pieces) => return Ok(pieces),
+            Err(fetching) => fetching,
         };
         if key.is_segment() && self.has_room_for_all(descriptor) && self.io.lacks_data(descriptor) {
             return self.kept_across(capability, descriptor, key, fetching, options).await;
@@ -548,12 +552,8 @@ impl Inner {
         let others = (0..usize::from(data))
             .map(|index| Key::new(descriptor.pg, (index << block_log2) + inside, key.len()))
             .filter(|other| *other != key && !self.cache.was_read(*other));
-        let mut claimed: Vec<(Key, Fetching)> = others
-            .filter_map(|other| match self.cache.get(other) {
-                Cached::Fetch(fetching) => Some((other, fetching)),
-                Cached::Here(_) | Cached::Coming(_) => None,
-            })
-            .collect();
+        let mut claimed: Vec<(Key, Fetching)> =
+            others.filter_map(|other| Some((other, self.cache.claim(other)?))).collect();
         claimed.push((key, fetching));
         let row = self.io.fetch_across(capability, descriptor, key.from(), key.len(), options);
         let mut row = row.await?;
@@ -566,46 +566,6 @@ impl Inner {
             fetching.done(&mine);
         }
         Ok(mine)
-    }
-
-    /// Bytes that no fragment covers.
-    async fn read_through(
-        self: &Rc<Self>,
-        file: &File,
-        range: &Range<u64>,
-    ) -> std::result::Result<bb_runtime::BufMut, Failed> {
-        let capability = self.capability_of(&file.node, &file.opened.capability.get());
-        let len = u32::try_from(range.end - range.start).unwrap_or(PAYLOAD_BYTES_MAX);
-        let body = ReadThrough { capability: (&capability).into(), offset: range.start, len };
-        let mut ask = Ask::new(Kind::ReadThrough, meta::encode(&body));
-        ask.sink_bytes = len as usize;
-        let region = file.node.region_of(range.start);
-        let partition = partition_of(file.node.fid, region, self.link.map().partition_count());
-        let give_up = self.link.give_up();
-        for attempt in 0.. {
-            let answer = self.link.ask(partition, &ask).await.map_err(|error| {
-                if error.is(Code::NoSession) || error.is(Code::StaleFile) {
-                    Failed::Session(capability.session, error)
-                } else {
-                    Failed::Error(error)
-                }
-            })?;
-            let payload = answer.payload;
-            let payload =
-                payload.ok_or_else(|| Failed::Error(Error::Protocol("no payload".into())))?;
-            let reply: meta::ReadThroughReply =
-                meta::decode(&answer.body).map_err(|failure| Failed::Error(failure.into()))?;
-            // Unlike blocks, these bytes have no checksum but this one.
-            if reply.crc == crc32c(&payload) {
-                return Ok(payload);
-            }
-            tracing::warn!(host = %self.options.host, "bytes were damaged on their way");
-            if self.rt().now() >= give_up {
-                break;
-            }
-            self.link.back_off(attempt).await;
-        }
-        Err(Failed::Error(Error::Lost("the network damages what it carries".into())))
     }
 
     /// The descriptor as home has it, if the group is committed; else the next map will not name it.
@@ -622,13 +582,10 @@ impl Inner {
 }
 
 /// Bytes that no fragment covers.
-fn plan_gap(page: &MapPage, gap: Range<u64>, plans: &mut Vec<Plan>) {
+fn plan_gap(page: &Rc<MapPage>, gap: Range<u64>, plans: &mut Vec<Plan>) {
     let zeros = page.zeros_from.clamp(gap.start, gap.end);
-    let mut from = gap.start;
-    while from < zeros {
-        let to = zeros.min(from + u64::from(PAYLOAD_BYTES_MAX));
-        plans.push(Plan { range: from..to, source: Source::Backing });
-        from = to;
+    if gap.start < zeros {
+        plans.push(Plan { range: gap.start..zeros, source: Source::Backing(page.clone()) });
     }
     if zeros < gap.end {
         plans.push(Plan { range: zeros..gap.end, source: Source::Zeros });
@@ -750,12 +707,7 @@ mod tests {
             let fragments = vec![(Fragment { offset, pg_offset: 0, len: 100 }, 0)];
             LookupReply { fragments, groups, ..LookupReply::nothing(end) }.encode()
         };
-        let mut page = MapPage {
-            range: 0..1000,
-            fragments: Vec::new(),
-            zeros_from: u64::MAX,
-            fetched: Instant::ZERO,
-        };
+        let mut page = MapPage::new(0..1000, Instant::ZERO);
         assert!(matches!(add_reply(&mut page, &body(0, 50), 0), Ok(50)));
         assert!(add_reply(&mut page, &body(50, 200), 50).is_err(), "the first has bytes 50 to 99");
         assert!(add_reply(&mut page, &body(100, 50), 50).is_err(), "no progress");

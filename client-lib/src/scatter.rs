@@ -8,14 +8,14 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use bb_pgio::Piece;
-use bb_proto::{Capability, PgDescriptor};
+use bb_proto::{Capability, PgBody, PgDescriptor};
 use futures_util::future::join;
 use futures_util::{StreamExt, stream};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::ahead::block_of;
-use crate::cache::{Cached, Key, SEGMENT_BYTES};
+use crate::cache::{Key, SEGMENT_BYTES};
 use crate::client::Inner;
+use crate::maps::Granted;
 use crate::reader::{Plan, Source, WHOLE_BYTES_MAX, index, segments};
 
 /// The least that a device reads.
@@ -99,44 +99,74 @@ pub(crate) fn pages(
         .map(move |page| Key::new(pg, page * PAGE_BYTES, PAGE_BYTES))
 }
 
+/// The data block that a piece lies in, if it is one.
+fn block_of(descriptor: &Granted, key: Key) -> Option<usize> {
+    let PgBody::Blocks { block_log2, .. } = &descriptor.body else { return None };
+    let range = key.range();
+    let block = range.start.checked_shr(u32::from(*block_log2))?;
+    (block == (range.end - 1).checked_shr(u32::from(*block_log2))?).then_some(block)
+}
+
 impl Inner {
-    /// Fetches the pages of pieces ahead, in a request for each block, and no more than will stay until they are
-    /// read. All count as on their way at once: the reader would overtake this, and ask for each by itself.
+    /// Fetches the pages of pieces ahead, and no more than will stay until they are read.
     pub async fn fetch_pages(self: &Rc<Self>, capability: &Capability, plans: &[Plan]) {
-        let mut room = index(self.options.read_cache_bytes / 4) / PAGE_BYTES;
-        // In the order in which they are needed.
-        let (mut blocks, mut places) = (Vec::new(), FxHashMap::default());
-        let mut small = Vec::new();
+        let room = index(self.options.read_cache_bytes / 4) / PAGE_BYTES;
+        let (mut wanted, mut small, mut new) = (Vec::new(), Vec::new(), FxHashSet::default());
         for plan in plans {
             let Source::Group { descriptor, pg_offset } = &plan.source else { continue };
             let len = index(plan.range.end - plan.range.start);
+            let of_group = |key| (descriptor.clone(), key);
+            let mut segments = segments(descriptor, *pg_offset, len);
             if descriptor.data_bytes() <= WHOLE_BYTES_MAX {
-                small.extend(
-                    segments(descriptor, *pg_offset, len).map(|key| (descriptor.clone(), key)),
-                );
-                continue;
-            }
-            if segments(descriptor, *pg_offset, len).all(|key| self.cache.knows(key)) {
-                continue;
-            }
-            for key in pages(descriptor, *pg_offset, len).take(room) {
-                let Some(block) = block_of(descriptor, key) else { continue };
-                let Cached::Fetch(fetching) = self.cache.get(key) else { continue };
-                room -= 1;
-                let place = *places.entry((descriptor.pg, block)).or_insert_with(|| {
-                    blocks.push((descriptor, Vec::new()));
-                    blocks.len() - 1
-                });
-                blocks[place].1.push((key.range(), fetching));
+                small.extend(segments.map(of_group));
+            } else if !segments.all(|key| self.cache.knows(key)) {
+                let is_new = |key: &Key| self.cache.peek(*key).is_none() && new.insert(*key);
+                let pages = pages(descriptor, *pg_offset, len).filter(is_new);
+                wanted.extend(pages.take(room - wanted.len()).map(of_group));
             }
         }
+        let in_blocks = self.fetch_scattered(capability, wanted, BLOCKS_PARALLEL);
+        join(in_blocks, self.fetch_pieces(capability, small)).await;
+    }
+
+    /// Fetches pieces that lie apart in a request for each block, `parallel` at a time. All count as on their way
+    /// at once: the reader would overtake this, and ask for each by itself.
+    pub async fn fetch_scattered(
+        self: &Rc<Self>,
+        capability: &Capability,
+        wanted: Vec<(Rc<Granted>, Key)>,
+        parallel: usize,
+    ) {
+        // In the order in which they are needed.
+        let (mut blocks, mut places) = (Vec::new(), FxHashMap::default());
+        // In two blocks, or in none.
+        let mut others = Vec::new();
+        for (group, key) in wanted {
+            let Some(block) = block_of(&group, key) else {
+                others.push((group, key));
+                continue;
+            };
+            let Some(fetching) = self.cache.claim(key) else { continue };
+            let place = *places.entry((group.pg, block)).or_insert_with(|| {
+                blocks.push((group, Vec::new()));
+                blocks.len() - 1
+            });
+            blocks[place].1.push((key.range(), fetching));
+        }
         let in_blocks =
-            stream::iter(blocks).for_each_concurrent(BLOCKS_PARALLEL, |(group, mut claimed)| {
+            stream::iter(blocks).for_each_concurrent(parallel, |(group, mut claimed)| async move {
                 self.link.count(|counters| counters.read_ahead += claimed.len() as u64);
                 claimed.sort_by_key(|(range, _)| range.start);
-                self.fetch_claimed(capability, group, claimed)
+                let (ranges, fetching): (Vec<_>, Vec<_>) = claimed.into_iter().unzip();
+                let got =
+                    self.io.fetch_scattered(&group.capability(capability), &group, &ranges).await;
+                // Where nothing came, who reads it asks for it again.
+                for (fetching, piece) in fetching.into_iter().zip(got.into_iter().flatten()) {
+                    let bytes = piece.bytes.len() as u64;
+                    fetching.done_with_share(&Rc::new(vec![piece]), bytes);
+                }
             });
-        join(in_blocks, self.fetch_pieces(capability, small)).await;
+        join(in_blocks, self.fetch_pieces(capability, others)).await;
     }
 
     /// The pages of a piece, if all of them were fetched ahead. None is held while another is waited for

@@ -75,6 +75,15 @@ impl Worker {
             return;
         }
         let (offset, len) = self.extent();
+        // Now and then in order, or at an even distance, so that bytes are fetched ahead of their turn.
+        let reads = if self.draw(6) == 0 { 5 } else { 1 };
+        let stride = len as u64 * (1 + self.draw(2));
+        for number in 0..reads {
+            self.read_at(handle, offset + number * stride, len).await;
+        }
+    }
+
+    async fn read_at(&self, handle: &Handle, offset: u64, len: usize) {
         let (bench, actor) = (&self.bench, self.process.actor);
         let fresh_size = handle.fresh_size;
         let fresh = handle.fresh.get().max(bench.forgotten());
