@@ -3,15 +3,8 @@
 use std::path::PathBuf;
 
 use super::goals::OURS;
-use super::rows::Row;
+use super::rows::{READ_CACHE_BYTES, Row};
 use super::systems::OTHER;
-
-/// Memory that a client keeps for reading: the smallest that there is, and the default.
-const READ_CACHE_BYTES: u64 = 32 << 20;
-/// Random writes of a rank, at most: each page is written once.
-const RANDOM_WRITES: u64 = 4096;
-/// Small files of a rank, at most.
-const SMALL_FILES: u64 = 2000;
 
 /// Arguments of `bench`.
 #[derive(clap::Args, Clone, Debug)]
@@ -131,12 +124,7 @@ impl Options {
 
     /// The same in a row, where it has fewer.
     pub fn ops_of(&self, row: &Row) -> u64 {
-        match row.phase {
-            "small-create" => self.ops().min(SMALL_FILES),
-            _ if row.name == "rand-write-long" => self.ops().min(2 * READ_CACHE_BYTES / row.len),
-            "random-write" => self.ops().min(RANDOM_WRITES),
-            _ => self.ops(),
-        }
+        self.ops().min(row.ops_max)
     }
 
     /// Bytes of each commit log. A twelfth of it is for the bytes of small groups: what the jobs of

@@ -6,6 +6,12 @@ pub const RECORD: u64 = 47_008;
 pub const SMALL: u64 = 3_901;
 const PAGE: u64 = 4096;
 const MIB: u64 = 1 << 20;
+/// Memory that a client keeps for reading: the smallest that there is, and the default.
+pub const READ_CACHE_BYTES: u64 = 32 * MIB;
+/// Random writes of a rank, at most: each page is written once.
+const RANDOM_WRITES: u64 = 4096;
+/// Small files of a rank, at most.
+const SMALL_FILES: u64 = 2000;
 
 /// How many processes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,6 +63,8 @@ pub struct Row {
     pub needs: Option<&'static str>,
     /// Bytes of a call.
     pub len: u64,
+    /// Most operations of a rank, where these are counted.
+    pub ops_max: u64,
     /// Processes.
     pub ranks: Ranks,
     /// Under way in all, spread over the processes.
@@ -81,6 +89,7 @@ const BASE: Row = Row {
     phase: "",
     needs: None,
     len: MIB,
+    ops_max: u64::MAX,
     ranks: Ranks::All,
     depth: 0,
     shift: 0,
@@ -101,6 +110,7 @@ pub const ROWS: &[Row] = &[
         about: "small-create by the skeleton, with as many messages as Burstbay has",
         phase: "small-create",
         len: SMALL,
+        ops_max: SMALL_FILES,
         depth: 16,
         unit: Unit::Operations,
         who: Who::Floor,
@@ -112,6 +122,7 @@ pub const ROWS: &[Row] = &[
         about: "create, write 3,901 bytes, close; 16 under way",
         phase: "small-create",
         len: SMALL,
+        ops_max: SMALL_FILES,
         depth: 16,
         unit: Unit::Operations,
         who: Who::Files,
@@ -275,6 +286,23 @@ pub const ROWS: &[Row] = &[
         ..BASE
     },
     Row {
+        name: "read-through",
+        about: "1 MiB calls, of what is only on the backing file system",
+        phase: "stream-read",
+        needs: Some("sync"),
+        who: Who::Burstbay,
+        ..BASE
+    },
+    Row {
+        name: "read-through-small",
+        about: "the same in calls of 16 KiB",
+        phase: "stream-read",
+        needs: Some("sync"),
+        len: 4 * PAGE,
+        who: Who::Burstbay,
+        ..BASE
+    },
+    Row {
         name: "prestage",
         about: "from the backing file system",
         phase: "prestage",
@@ -288,6 +316,7 @@ pub const ROWS: &[Row] = &[
         phase: "random-write",
         needs: Some("seq-write"),
         len: PAGE,
+        ops_max: RANDOM_WRITES,
         ranks: Ranks::One,
         depth: 1,
         unit: Unit::Operations,
@@ -300,6 +329,7 @@ pub const ROWS: &[Row] = &[
         phase: "random-write",
         needs: Some("seq-write"),
         len: PAGE,
+        ops_max: RANDOM_WRITES,
         depth: 64,
         unit: Unit::Operations,
         durable: true,
@@ -311,6 +341,7 @@ pub const ROWS: &[Row] = &[
         phase: "random-write",
         needs: Some("seq-write"),
         len: PAGE,
+        ops_max: 2 * READ_CACHE_BYTES / PAGE,
         depth: 64,
         unit: Unit::Operations,
         who: Who::Burstbay,
