@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use super::cluster::Geometry;
 use super::load::{Work, run_ranks};
 use super::options::Options;
-use super::place::{Place, write_through};
+use super::place::Place;
 use super::process::{Counters, Guarded, bound};
 use super::rows::Row;
 use crate::floor::Layout;
@@ -43,7 +43,10 @@ impl Floor {
         let mut files = Vec::new();
         for server in 0..SERVERS {
             let path = folder.join(format!("blocks{server}"));
-            write_through(&path, layout.slots() * geometry.block_bytes())?;
+            // As those of Burstbay's devices are made.
+            bb_nvme::create_file(&path, layout.slots() * geometry.block_bytes(), true, |_| ())
+                .map_err(|error| format!("{}: {error}", path.display()))?;
+            super::clock::check()?;
             files.push(path);
         }
         let names = folder.join("names");

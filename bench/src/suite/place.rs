@@ -83,19 +83,3 @@ pub fn has_no_journal(device: u64) -> bool {
     let mut names = journals.map(|entry| entry.file_name().to_string_lossy().into_owned());
     Path::new("/proc/fs/ext4").join(name).exists() && !names.any(|n| n.starts_with(&of_device))
 }
-
-/// Writes a new file through: a flush of blocks that exist commits no journal.
-///
-/// # Errors
-/// Of the file system.
-pub fn write_through(path: &Path, bytes: u64) -> Result<(), String> {
-    use std::io::Write;
-    let failed = |error: std::io::Error| format!("{}: {error}", path.display());
-    let mut file = fs::File::create(path).map_err(failed)?;
-    let block = vec![0x5a; 1 << 20];
-    for _ in 0..bytes.div_ceil(1 << 20) {
-        super::clock::check()?;
-        file.write_all(&block).map_err(failed)?;
-    }
-    file.sync_all().map_err(failed)
-}

@@ -48,7 +48,9 @@ fn fill(file: &File, bytes: u64, zero: bool, progress: &mut dyn FnMut(u64)) -> i
         progress(bytes);
         return Ok(());
     }
-    let pool = BufPool::new(SLAB_BYTES_MAX, false)?;
+    // From a huge page: a virtual disk's host may keep the file in pieces as small as those of its first
+    // writes, and flushes these more slowly ever after ("Pages" in docs/performance.md).
+    let pool = BufPool::for_devices(SLAB_BYTES_MAX)?;
     let zeros = pool.try_alloc_zeroed(SLAB_BYTES_MAX).ok_or(io::ErrorKind::OutOfMemory)?;
     let mut done = 0;
     while done < bytes {
