@@ -36,7 +36,8 @@ pub struct ClientOptions {
     /// Bytes of written data, unsealed and sealed, that the cluster has not acknowledged yet.
     /// Limited to a quarter of the buffer pool.
     pub write_back_bytes: u64,
-    /// Sealed and unacknowledged parity groups of one file.
+    /// Sealed and unacknowledged parity groups of one file. It has more than four only while more than a
+    /// quarter of `write_back_bytes` is free.
     pub sealed_per_file_max: usize,
     /// Bytes of parity groups kept for reading. Limited to a quarter of the buffer pool.
     pub read_cache_bytes: u64,
@@ -66,7 +67,7 @@ impl Default for ClientOptions {
             deterministic: None,
             request_timeout: Duration::from_secs(10),
             write_back_bytes: 64 << 20,
-            sealed_per_file_max: 4,
+            sealed_per_file_max: 16,
             read_cache_bytes: 32 << 20,
             read_ahead_bytes: 4 << 20,
             map_piece_bytes: 4 << 20,

@@ -16,6 +16,8 @@ use crate::packer::Packer;
 /// First memory of an open group: what small files get by with. Its bytes are copied once more when
 /// the group outgrows it.
 const FIRST_SLAB_BYTES: usize = 16 << 10;
+/// Sealed groups that a file may have, however little memory that leaves to others.
+const SEALED_GRANTED: usize = 4;
 
 impl Inner {
     /// Takes `data` into the file's open group, and seals it when it is full. Waits while too much
@@ -50,12 +52,20 @@ impl Inner {
         Ok(())
     }
 
-    /// Waits until the file may have one more sealed group.
+    /// True if the file may have one more sealed group. Many keep a writer going while devices flush; but
+    /// those of a file whose servers don't answer must leave memory to other files (decision 27).
+    fn has_slot(&self, node: &Node) -> bool {
+        // Those that were given up hold no memory, and may wait very long for their outcome.
+        let sealed = node.groups.borrow().iter().filter(|g| !g.failed.get()).count();
+        sealed < self.options.sealed_per_file_max
+            && (sealed < SEALED_GRANTED || self.budget.free() > self.options.write_back_bytes / 4)
+    }
+
+    /// Waits until it may.
     async fn wait_for_slot(&self, node: &Node) {
         loop {
             let progress = node.progress.notified();
-            let waiting = node.groups.borrow().iter().filter(|g| !g.failed.get()).count();
-            if waiting < self.options.sealed_per_file_max {
+            if self.has_slot(node) {
                 return;
             }
             progress.await;
@@ -156,10 +166,7 @@ impl Inner {
         let used = |node: &Rc<Node>| {
             node.open_group.borrow().as_ref().map_or(0, |open| open.packer.used())
         };
-        // Those that were given up hold no memory, and may wait very long for their outcome.
-        let sealed = |node: &Node| node.groups.borrow().iter().filter(|g| !g.failed.get()).count();
-        let may =
-            |node: &&Rc<Node>| used(node) > 0 && sealed(node) < self.options.sealed_per_file_max;
+        let may = |node: &&Rc<Node>| used(node) > 0 && self.has_slot(node);
         let mut nodes: Vec<_> = self.nodes.borrow().values().filter(may).cloned().collect();
         nodes.sort_by_key(used);
         nodes.iter().rev().for_each(|node| self.seal(node));

@@ -156,6 +156,34 @@ fn files_whose_commits_have_no_outcome_keep_no_memory_from_others() {
 }
 
 #[test]
+fn a_writer_goes_on_while_devices_are_slow_and_leaves_memory_to_other_files() {
+    run(6, |rt, fake| async move {
+        let pool = BufPool::new(128 << 20, false).expect("memory");
+        let options = ClientOptions { write_back_bytes: 32 << 20, ..ClientOptions::default() };
+        let client = client_with(&rt, &fake, &pool, options).await;
+        let slow = client.open(b"/slow", RDWR_CREATE, 0o644).await.expect("opens");
+        let other = client.open(b"/other", RDWR_CREATE, 0o644).await.expect("opens");
+        fake.on_request(|request| match request.kind {
+            Kind::Commit => Fate::Late(Duration::from_secs(5)),
+            _ => Fate::Served,
+        });
+        let (data, soon) = (vec![1; 1 << 20], Duration::from_millis(500));
+        let mut taken = 0;
+        while rt.timeout(soon, slow.pwrite(&data, taken << 20)).await.is_ok() {
+            taken += 1;
+        }
+        assert!((20..=24).contains(&taken), "{taken} MiB");
+        fake.no_faults();
+        let write = async {
+            other.pwrite(&vec![2; 64 << 20], 0).await.expect("writes");
+            other.fsync().await.expect("flushes");
+        };
+        rt.timeout(4 * soon, write).await.expect("does not wait for the slow one");
+        slow.fsync().await.expect("flushes");
+    });
+}
+
+#[test]
 fn what_is_kept_of_many_small_files_leaves_memory_for_the_next_read_and_write() {
     run(3, |rt, fake| async move {
         let writer = fake.client(ClientOptions::default()).await;
