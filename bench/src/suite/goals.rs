@@ -268,7 +268,9 @@ fn bytes_per_fragment(machine: &Machine<'_>) -> Option<Spread> {
         let sequential = machine.samples.find(sample.round, "seq-write", OURS)?.placed?;
         let more = shared.since(&sequential);
         let copies = 1.0 + shared.parity as f64;
-        (more.fragments > 0).then(|| more.metadata_bytes as f64 / (more.fragments as f64 * copies))
+        // Less than nothing: what earlier rows had left was forgotten meanwhile.
+        (more.fragments > 0 && more.metadata_bytes > 0)
+            .then(|| more.metadata_bytes as f64 / (more.fragments as f64 * copies))
     })
 }
 
