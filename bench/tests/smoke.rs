@@ -100,6 +100,11 @@ fn real_every_row_runs_and_tells_what_it_did() {
     assert!(counted.abs_diff(written) <= written / 10 + (1 << 20), "{counted} {written}");
     assert!(stores.iter().all(|store| store["flushes"].as_u64().is_some()));
     assert!(of("small-create", "burstbay-2+1")["bfs"]["calls"].as_i64() > Some(0));
+    // A client's memory is its own, not that of the bench which started it.
+    for system in ["direct", "floor-2+1"] {
+        let peak = of("fsync-1", system)["clients"]["peak_kib"][0].as_u64().expect("KiB");
+        assert!((256..12 << 10).contains(&peak), "{system}: {peak} KiB");
+    }
     // Writes with a slow server, both ways of placement.
     for row in ["seq-write", "seq-write-fixed"] {
         assert!(of(row, "slow-2+1")["rate"].as_f64().is_some_and(|rate| rate > 0.0), "{row}");

@@ -155,6 +155,19 @@ static double cpu(const struct rusage *from, const struct rusage *to, bool user)
     return (double)(b->tv_sec - a->tv_sec) + (double)(b->tv_usec - a->tv_usec) / 1e6;
 }
 
+/* Not ru_maxrss, which counts what the process had before its exec: the bench's memory. */
+static long peak_kib(void)
+{
+    FILE *status = fopen("/proc/self/status", "r");
+    MUST(status);
+    char line[256];
+    long kib = 0;
+    while (!kib && fgets(line, sizeof line, status))
+        sscanf(line, "VmHWM: %ld", &kib);
+    fclose(status);
+    return kib;
+}
+
 int main(int argc, char **argv)
 {
     if (argc < 3) {
@@ -189,7 +202,7 @@ int main(int argc, char **argv)
     printf("{\"start\":%.9f,\"end\":%.9f,\"bytes\":%llu,\"ops\":%llu,\"user\":%.6f,\"system\":%.6f,"
            "\"peak_kib\":%ld,\"histogram\":",
            started, ended, (unsigned long long)all_bytes, (unsigned long long)all_operations,
-           cpu(&before, &after, true), cpu(&before, &after, false), after.ru_maxrss);
+           cpu(&before, &after, true), cpu(&before, &after, false), peak_kib());
     print_histogram();
     printf("}\n");
     fflush(stdout);

@@ -80,9 +80,9 @@ pub struct Done {
 pub fn run(work: impl FnOnce() -> Fallible<Done>) -> Fallible<()> {
     println!("ready");
     std::io::stdin().lock().read_line(&mut String::new())?;
-    let (cpu, start) = (usage()?.0, monotonic()?);
+    let (cpu, start) = (cpu_seconds()?, monotonic()?);
     let Done { bytes, ops, latencies_ns } = work()?;
-    let (end, (cpu_after, peak)) = (monotonic()?, usage()?);
+    let (end, cpu_after, peak) = (monotonic()?, cpu_seconds()?, peak_kib()?);
     let mut buckets = std::collections::BTreeMap::new();
     for ns in latencies_ns {
         // Bucket b: up to 2^(b/32) nanoseconds.
@@ -201,8 +201,14 @@ pub fn monotonic() -> Fallible<f64> {
     Ok(since.as_secs_f64())
 }
 
-/// CPU seconds, and the most memory in KiB.
-fn usage() -> Fallible<(f64, i64)> {
+/// Not `ru_maxrss`, which counts what the process had before its exec: the bench's memory.
+fn peak_kib() -> Fallible<u64> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let mut words = status.split_whitespace().skip_while(|word| *word != "VmHWM:");
+    Ok(words.nth(1).ok_or("the kernel tells no VmHWM")?.parse()?)
+}
+
+fn cpu_seconds() -> Fallible<f64> {
     // SAFETY: all-zero is a valid `rusage`.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: a local that outlives the call.
@@ -210,5 +216,5 @@ fn usage() -> Fallible<(f64, i64)> {
         return Err(std::io::Error::last_os_error().into());
     }
     let seconds = |time: libc::timeval| time.tv_sec as f64 + time.tv_usec as f64 / 1e6;
-    Ok((seconds(usage.ru_utime) + seconds(usage.ru_stime), usage.ru_maxrss))
+    Ok(seconds(usage.ru_utime) + seconds(usage.ru_stime))
 }
