@@ -100,6 +100,11 @@ fn real_every_row_runs_and_tells_what_it_did() {
     assert!(counted.abs_diff(written) <= written / 10 + (1 << 20), "{counted} {written}");
     assert!(stores.iter().all(|store| store["flushes"].as_u64().is_some()));
     assert!(of("small-create", "burstbay-2+1")["bfs"]["calls"].as_i64() > Some(0));
+    // What is read through comes from no device.
+    for row in ["read-through", "read-through-small"] {
+        let stores = of(row, "burstbay-2+1")["stores"].as_array().expect("stores");
+        assert!(stores.iter().all(|store| store["read_bytes"] == 0), "{row}: {stores:?}");
+    }
     // A client's memory is its own, not that of the bench which started it.
     for system in ["direct", "floor-2+1"] {
         let peak = of("fsync-1", system)["clients"]["peak_kib"][0].as_u64().expect("KiB");

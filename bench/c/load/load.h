@@ -86,6 +86,8 @@ void small_unlink(void);
 void write_and_sync(void);
 void bfs_sync(void);
 void bfs_prestage(void);
+/* Leaves nothing of this rank's file in the buffer. It was synchronized. */
+void purge(void);
 void remove_files(void);
 
 #endif

@@ -37,7 +37,7 @@ static const struct {
     {"shared-read", shared_read},   {"random-read", random_read},   {"random-write", random_write},
     {"small-create", small_create}, {"small-stat", small_stat},     {"small-read", small_read},
     {"small-unlink", small_unlink}, {"fsync", write_and_sync},      {"sync", bfs_sync},
-    {"prestage", bfs_prestage},     {"remove", remove_files},
+    {"prestage", bfs_prestage},     {"remove", remove_files},       {"read-through", stream_read},
 };
 
 void die(const char *file, int line, const char *what)
@@ -188,6 +188,8 @@ int main(int argc, char **argv)
         ime_native_init();
     struct stat status;
     MUST(io.stat(task.path, &status) == 0);
+    if (!strcmp(task.phase, "read-through"))
+        purge();
     printf("ready\n");
     fflush(stdout);
     char line[16];

@@ -5,6 +5,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
+#include <unistd.h>
 
 #include <ime_native.h>
 
@@ -28,6 +29,21 @@ void bfs_prestage(void)
     MUST(ime_native_prestage_blocking(fd, false) == 0);
     MUST(io.close(fd) == 0);
     done(1, task.bytes);
+}
+
+void purge(void)
+{
+    int fd = open_own();
+    MUST(ime_native_data_release(fd, true) == 0);
+    for (;;) {
+        size_t dirty, syncing, clean, deletable;
+        MUST(ime_native_frag_fstat(fd, &dirty, &syncing, &clean, &deletable) == 0);
+        MUST(dirty + syncing == 0);
+        if (clean == 0)
+            break;
+        usleep(10000);
+    }
+    MUST(io.close(fd) == 0);
 }
 
 static void drop(const char *kind, uint64_t count)

@@ -288,7 +288,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "read-through",
         about: "1 MiB calls, of what is only on the backing file system",
-        phase: "stream-read",
+        phase: "read-through",
         needs: Some("sync"),
         who: Who::Burstbay,
         ..BASE
@@ -296,7 +296,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "read-through-small",
         about: "the same in calls of 16 KiB",
-        phase: "stream-read",
+        phase: "read-through",
         needs: Some("sync"),
         len: 4 * PAGE,
         who: Who::Burstbay,

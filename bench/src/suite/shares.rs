@@ -74,7 +74,7 @@ impl Machine<'_> {
                 add("copy", of_all_cores(|limits| limits.copy_gbps));
                 add("floor", floor("seq-write"));
             }
-            "stream-read" | "shared-read" => {
+            "stream-read" | "shared-read" | "read-through" => {
                 add("device", direct("seq-read"));
                 add("tcp", tcp);
                 add("crc32c", of_all_cores(|limits| limits.crc_gbps));
