@@ -17,6 +17,7 @@ use crate::file::File;
 use crate::maps::{Granted, is_later};
 use crate::reader::{Plan, Source, index, segments};
 use crate::scatter::Amplification;
+use crate::through::is_large;
 use crate::turns::Turns;
 
 /// First window of read-ahead, in bytes; doubles with each turn.
@@ -276,7 +277,9 @@ impl Inner {
                 }
             };
             let (now, generation) = (inner.rt().turn_began(), node.maps.borrow().generation());
-            if ahead.borrow_mut().is_in_time(now, generation, inner.options.map_age_max) {
+            let is_in_time =
+                ahead.borrow_mut().is_in_time(now, generation, inner.options.map_age_max);
+            if is_in_time && !is_large(&ahead.borrow().last) {
                 let order = if packed { Order::Sequential } else { Order::Strided };
                 let reached = || ahead.borrow().last.end;
                 let of_gaps = inner.read_through_ahead(&node, &capability, &plans, order, &reached);

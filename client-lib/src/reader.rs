@@ -323,7 +323,7 @@ impl Inner {
         confirmed: Option<&PgDescriptor>,
     ) -> std::result::Result<(), Failed> {
         let mut parts = self.parts_of(plans, order);
-        parts.extend(self.parts_through(&file.node, plans, order));
+        parts.extend(self.parts_through(&file.node, range, plans, order));
         let get = |(plan, order): (Plan, Order)| async move {
             let permit = self.reading.acquire(self.share_of(&plan, order)).await;
             let got = self.fetch_one(file, &plan, order, confirmed).await;

@@ -26,16 +26,27 @@ use crate::reader::{Plan, Source, index};
 const BETWEEN_BYTES_MAX: u64 = 64 << 10;
 const SEGMENT: u64 = SEGMENT_BYTES as u64;
 
+/// True for a read that fills a request by itself: segments, and keeping them, would only cost more.
+pub(crate) const fn is_large(read: &Range<u64>) -> bool {
+    read.end - read.start >= PAYLOAD_BYTES_MAX as u64
+}
+
 impl Inner {
     /// What is asked for to fill the gaps of a read, and in which way.
-    pub fn parts_through(&self, node: &Node, plans: &[Plan], order: Order) -> Vec<(Plan, Order)> {
+    pub fn parts_through(
+        &self,
+        node: &Node,
+        read: &Range<u64>,
+        plans: &[Plan],
+        order: Order,
+    ) -> Vec<(Plan, Order)> {
         join_gaps(plans, |page, gap| {
             // Who writes between his reads, or reads once, has no use for more than he asks for.
             let is_first = page.number.get().is_none();
             let segment = kept_range(node, gap, Order::Sequential);
             match order {
                 _ if self.cache.knows(self.key_of(page, &segment)) => Order::Sequential,
-                _ if is_first => Order::None,
+                _ if is_first || is_large(read) => Order::None,
                 Order::Scattered => Order::Sequential,
                 order => order,
             }

@@ -75,7 +75,7 @@ impl Given {
 
 #[test]
 fn who_reads_on_waits_seldom_and_fetches_little_more_than_he_reads() {
-    for (call, stride, waits) in [(1_000, 1_000, 16), (1 << 20, 1 << 20, 11), (9_000, 36_000, 80)] {
+    for (call, stride, waits) in [(1_000, 1_000, 16), (1 << 19, 1 << 19, 16), (9_000, 36_000, 80)] {
         with_file(LEN, async |given| {
             let began = given.fake.rt.now();
             given.read_each((0..LEN).step_by(stride), call).await;
@@ -102,6 +102,14 @@ fn nothing_is_fetched_in_vain_for_who_reads_at_random_or_slowly_or_flushes_in_be
             }
             assert_eq!(given.fetched.take(), LEN);
         }
+    });
+}
+
+#[test]
+fn a_large_read_is_one_request() {
+    with_file(8 << 20, async |given| {
+        given.read_each((0..8 << 20).step_by(1 << 20), 1 << 20).await;
+        assert_eq!(given.fake.served(Kind::ReadThrough), 8);
     });
 }
 
