@@ -5,5 +5,6 @@
 
 pub mod floor;
 pub mod limits;
+pub mod process;
 pub mod suite;
 pub mod yes;

@@ -29,15 +29,19 @@ struct calls io;
 static double started;
 static _Atomic uint64_t all_operations, all_bytes;
 
-static const struct {
+static const struct phase {
     const char *name;
     void (*run)(void);
+    void (*prepare)(void); /* before "ready", so not timed; or NULL */
 } phases[] = {
-    {"stream-write", stream_write}, {"stream-read", stream_read},   {"shared-write", shared_write},
-    {"shared-read", shared_read},   {"random-read", random_read},   {"random-write", random_write},
-    {"small-create", small_create}, {"small-stat", small_stat},     {"small-read", small_read},
-    {"small-unlink", small_unlink}, {"fsync", write_and_sync},      {"sync", bfs_sync},
-    {"prestage", bfs_prestage},     {"remove", remove_files},       {"read-through", stream_read},
+    {"stream-write", stream_write, NULL}, {"stream-read", stream_read, NULL},
+    {"shared-write", shared_write, NULL}, {"shared-read", shared_read, NULL},
+    {"random-write", random_write, NULL}, {"random-read", random_read, NULL},
+    {"small-create", small_create, NULL}, {"small-stat", small_stat, NULL},
+    {"small-read", small_read, NULL},     {"small-unlink", small_unlink, NULL},
+    {"fsync", write_and_sync, NULL},      {"sync", bfs_sync, NULL},
+    {"prestage", bfs_prestage, NULL},     {"read-through", stream_read, purge},
+    {"remove", remove_files, NULL},
 };
 
 void die(const char *file, int line, const char *what)
@@ -175,11 +179,11 @@ int main(int argc, char **argv)
         return 2;
     }
     parse(argc, argv);
-    void (*run)(void) = NULL;
+    const struct phase *phase = NULL;
     for (size_t i = 0; i < sizeof phases / sizeof *phases; i++)
         if (!strcmp(phases[i].name, task.phase))
-            run = phases[i].run;
-    if (!run) {
+            phase = &phases[i];
+    if (!phase) {
         fprintf(stderr, "load: what is phase %s?\n", task.phase);
         return 2;
     }
@@ -188,8 +192,8 @@ int main(int argc, char **argv)
         ime_native_init();
     struct stat status;
     MUST(io.stat(task.path, &status) == 0);
-    if (!strcmp(task.phase, "read-through"))
-        purge();
+    if (phase->prepare)
+        phase->prepare();
     printf("ready\n");
     fflush(stdout);
     char line[16];
@@ -198,7 +202,7 @@ int main(int argc, char **argv)
     struct rusage before, after;
     getrusage(RUSAGE_SELF, &before);
     started = wall();
-    run();
+    phase->run();
     double ended = wall();
     getrusage(RUSAGE_SELF, &after);
     printf("{\"start\":%.9f,\"end\":%.9f,\"bytes\":%llu,\"ops\":%llu,\"user\":%.6f,\"system\":%.6f,"

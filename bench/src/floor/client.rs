@@ -1,20 +1,23 @@
 //! The skeleton's client: copies what the application gave into blocks, seals them, sends them to
-//! N+K servers; while one group is under way the next one is filled. And the way back.
+//! N+K servers; while groups are under way the next one is filled. And the way back.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, Read};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use bb_erasure::{Codec, Geometry, Shift, crc32c, crc32c_combined, default_codec, seal};
+use bb_erasure::{
+    Codec, Geometry, Shift, crc32c, crc32c_append, crc32c_combined, default_codec, seal,
+};
 
-use super::wire::{ANSWER, GET, PUT, Request, tune};
-use super::{Fallible, GROUP_BYTES, Layout};
+use super::wire::{ANSWER, Aligned, GET, PUT, Request, tune};
+use super::{Fallible, GROUP_BYTES, Layout, PIECE, or_exit};
+use crate::process::Counters;
 
 /// As the client library has them.
 const CHUNK_BYTES: usize = 16 << 10;
-/// Blocks that are asked for ahead.
-const AHEAD: u64 = 4;
+/// Groups without an answer: what a file has with the library's default buffers.
+const UNDER_WAY: usize = 11;
 /// What a block of data is full of, behind the number of its group.
 const FILLING: u8 = 7;
 
@@ -80,9 +83,10 @@ pub struct Done {
 pub fn run(work: impl FnOnce() -> Fallible<Done>) -> Fallible<()> {
     println!("ready");
     std::io::stdin().lock().read_line(&mut String::new())?;
-    let (cpu, start) = (cpu_seconds()?, monotonic()?);
+    let (before, start) = (Counters::of(std::process::id()), monotonic()?);
     let Done { bytes, ops, latencies_ns } = work()?;
-    let (end, cpu_after, peak) = (monotonic()?, cpu_seconds()?, peak_kib()?);
+    let end = monotonic()?;
+    let Counters { cpu_seconds, peak_kib, .. } = Counters::of(std::process::id()).since(&before);
     let mut buckets = std::collections::BTreeMap::new();
     for ns in latencies_ns {
         // Bucket b: up to 2^(b/32) nanoseconds.
@@ -90,9 +94,8 @@ pub fn run(work: impl FnOnce() -> Fallible<Done>) -> Fallible<()> {
     }
     let histogram: Vec<String> = buckets.iter().map(|(b, n)| format!("[{b},{n}]")).collect();
     println!(
-        "{{\"start\":{start:.9},\"end\":{end:.9},\"bytes\":{bytes},\"ops\":{ops},\"user\":{:.6},\
-         \"system\":0,\"peak_kib\":{peak},\"histogram\":[{}]}}",
-        cpu_after - cpu,
+        "{{\"start\":{start:.9},\"end\":{end:.9},\"bytes\":{bytes},\"ops\":{ops},\"user\":{cpu_seconds:.6},\
+         \"system\":0,\"peak_kib\":{peak_kib},\"histogram\":[{}]}}",
         histogram.join(",")
     );
     Ok(())
@@ -106,20 +109,22 @@ impl Client {
 
     fn write(&mut self) -> Fallible<u64> {
         let (codec, total) = (default_codec(self.task.geometry), self.task.geometry.total());
-        let mut blocks = vec![vec![0_u8; self.block_bytes]; total];
-        let user = vec![FILLING; 1 << 20];
-        let mut under_way: Vec<usize> = Vec::new();
+        let mut blocks: Vec<_> = (0..total).map(|_| Aligned::new(self.block_bytes)).collect();
+        let mut user = Aligned::new(1 << 20);
+        user.bytes_mut().fill(FILLING);
+        let mut under_way: VecDeque<usize> = VecDeque::new();
         for group in 0..self.groups {
-            let crcs = self.fill(codec, &mut blocks, &user, group)?;
-            // The group before this one.
-            for server in std::mem::take(&mut under_way) {
+            let crcs = self.fill(codec, &mut blocks, user.bytes(), group)?;
+            // Room for this one. Answers are all alike: any of a server's stands for its oldest block.
+            for server in under_way.drain(..under_way.len().saturating_sub((UNDER_WAY - 1) * total))
+            {
                 self.streams[server].read_exact(&mut [0; ANSWER])?;
             }
             for index in 0..total {
                 let (server, slot) = self.place(group, index)?;
                 let request = Request { what: PUT, slot, crc: crcs[index] };
-                request.send(&mut self.streams[server], &blocks[index])?;
-                under_way.push(server);
+                request.send(&mut self.streams[server], blocks[index].bytes())?;
+                under_way.push_back(server);
             }
         }
         for server in under_way {
@@ -132,61 +137,63 @@ impl Client {
     fn fill(
         &self,
         codec: &dyn Codec,
-        blocks: &mut [Vec<u8>],
+        blocks: &mut [Aligned],
         user: &[u8],
         group: u64,
     ) -> Fallible<Vec<u32>> {
         let (data, parity) = blocks.split_at_mut(self.task.geometry.data());
-        for block in data.iter_mut() {
+        for block in data.iter_mut().map(Aligned::bytes_mut) {
             block.copy_from_slice(&user[..self.block_bytes]);
             block[..8].copy_from_slice(&group.to_le_bytes());
         }
-        let data: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
-        let mut parity: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
+        let data: Vec<&[u8]> = data.iter().map(Aligned::bytes).collect();
+        let mut parity: Vec<&mut [u8]> = parity.iter_mut().map(Aligned::bytes_mut).collect();
         let crcs = seal(codec, self.task.geometry, &data, &mut parity, CHUNK_BYTES)?;
         Ok(crcs.blocks().to_vec())
     }
 
+    /// A thread for each server: a block is taken when it comes, while it is warm.
     fn read(&mut self) -> Fallible<u64> {
-        let geometry = self.task.geometry;
         // Burstbay's servers keep the checksums that blocks came with, and compute none to send them.
         // These keep nothing, so the reader has them from what was written.
         let rest = vec![FILLING; self.block_bytes - size_of::<u64>()];
         let (crc_of_rest, shift) = (crc32c(&rest), Shift::of_bytes(rest.len()));
-        let crc_of = |group: u64| crc32c_combined(crc32c(&group.to_le_bytes()), crc_of_rest, shift);
-        let mut asked = VecDeque::new();
-        let (mut block, mut user) = (vec![0; self.block_bytes], vec![0; self.block_bytes]);
+        let mut wanted = vec![Vec::new(); self.streams.len()];
         for group in 0..self.groups {
-            for index in 0..geometry.data() {
+            let crc = crc32c_combined(crc32c(&group.to_le_bytes()), crc_of_rest, shift);
+            for index in 0..self.task.geometry.data() {
                 let (server, slot) = self.place(group, index)?;
-                if asked.len() as u64 >= AHEAD {
-                    self.take(&mut asked, &mut block, &mut user)?;
-                }
-                Request { what: GET, slot, crc: 0 }.send(&mut self.streams[server], &[])?;
-                asked.push_back((server, crc_of(group)));
+                wanted[server].push(Request { what: GET, slot, crc });
             }
         }
-        while !asked.is_empty() {
-            self.take(&mut asked, &mut block, &mut user)?;
-        }
+        let block_bytes = self.block_bytes;
+        std::thread::scope(|scope| {
+            for (stream, wanted) in self.streams.iter_mut().zip(&wanted) {
+                scope.spawn(move || or_exit(fetch(stream, wanted, block_bytes)));
+            }
+        });
         Ok(self.groups * GROUP_BYTES as u64)
     }
+}
 
-    fn take(
-        &mut self,
-        asked: &mut VecDeque<(usize, u32)>,
-        block: &mut [u8],
-        user: &mut [u8],
-    ) -> Fallible<()> {
-        let Some((server, crc)) = asked.pop_front() else { return Ok(()) };
-        self.streams[server].read_exact(block)?;
-        if crc32c(block) != crc {
+/// One block after the other: received, checked and copied to the application, piece by piece.
+fn fetch(stream: &mut TcpStream, wanted: &[Request], block_bytes: usize) -> Fallible<()> {
+    let (mut piece, mut user) = (Aligned::new(PIECE.min(block_bytes)), Aligned::new(block_bytes));
+    let (piece, user) = (piece.bytes_mut(), user.bytes_mut());
+    for request in wanted {
+        request.send(stream, &[])?;
+        let mut crc = 0;
+        for part in user.chunks_mut(piece.len()) {
+            stream.read_exact(piece)?;
+            crc = crc32c_append(crc, piece);
+            part.copy_from_slice(piece);
+        }
+        if crc != request.crc {
             return Err("a block is not what was written".into());
         }
-        user.copy_from_slice(block);
         std::hint::black_box(&user);
-        Ok(())
     }
+    Ok(())
 }
 
 /// CLOCK_MONOTONIC, which all processes of the machine share.
@@ -199,22 +206,4 @@ pub fn monotonic() -> Fallible<f64> {
     }
     let since = Duration::new(u64::try_from(time.tv_sec)?, u32::try_from(time.tv_nsec)?);
     Ok(since.as_secs_f64())
-}
-
-/// Not `ru_maxrss`, which counts what the process had before its exec: the bench's memory.
-fn peak_kib() -> Fallible<u64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let mut words = status.split_whitespace().skip_while(|word| *word != "VmHWM:");
-    Ok(words.nth(1).ok_or("the kernel tells no VmHWM")?.parse()?)
-}
-
-fn cpu_seconds() -> Fallible<f64> {
-    // SAFETY: all-zero is a valid `rusage`.
-    let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: a local that outlives the call.
-    if unsafe { libc::getrusage(libc::RUSAGE_SELF, &raw mut usage) } != 0 {
-        return Err(std::io::Error::last_os_error().into());
-    }
-    let seconds = |time: libc::timeval| time.tv_sec as f64 + time.tv_usec as f64 / 1e6;
-    Ok(seconds(usage.ru_utime) + seconds(usage.ru_stime))
 }

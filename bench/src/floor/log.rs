@@ -16,7 +16,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use super::frames::{ASK, BACKUP, CREATE, DONE, Head, Incoming};
 use super::wire::{Aligned, tune};
-use super::{Fallible, PAGE};
+use super::{Fallible, PAGE, or_exit};
 
 /// Of the log, in one write.
 const GROUP_BYTES: usize = 1 << 20;
@@ -174,12 +174,7 @@ impl Server {
         body: impl FnOnce(&Self) -> Fallible<()> + Send + 'static,
     ) -> Fallible<()> {
         let server = Arc::clone(self);
-        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-            if let Err(error) = body(&server) {
-                eprintln!("floor: {error}");
-                std::process::exit(1);
-            }
-        })?;
+        std::thread::Builder::new().name(name.to_owned()).spawn(move || or_exit(body(&server)))?;
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::client::{Done, monotonic, run};
 use super::frames::{BACKUP, DONE, HEAD, Incoming, READ, WRITE, put};
 use super::wire::{Aligned, tune};
-use super::{Fallible, PAGE};
+use super::{Fallible, PAGE, or_exit};
 
 /// Of the log, for a page: its frame is longer than that.
 const RECORD_BYTES: usize = 2 * PAGE;
@@ -83,12 +83,9 @@ pub fn lone_server(file: &Path) -> Fallible<()> {
     loop {
         let client = Peer::new(listener.accept()?.0)?;
         let server = Arc::clone(&server);
-        std::thread::Builder::new().name("floor-conn".to_owned()).spawn(move || {
-            if let Err(error) = server.serve(client) {
-                eprintln!("floor: {error}");
-                std::process::exit(1);
-            }
-        })?;
+        std::thread::Builder::new()
+            .name("floor-conn".to_owned())
+            .spawn(move || or_exit(server.serve(client)))?;
     }
 }
 

@@ -11,11 +11,12 @@ use std::sync::{Arc, Mutex};
 use bb_erasure::{crc32c, crc32c_append};
 use bb_runtime::BufPool;
 
-use super::Fallible;
-use super::wire::{ANSWER, GET, Request, tune};
+use super::wire::{ANSWER, GET, PUT, Request, tune};
+use super::{Fallible, PIECE, or_exit};
 
-/// Bytes that are received before their CRC is taken.
-const PIECE: usize = 256 << 10;
+/// Blocks of one connection that the disk may have at a time: about its part of the groups that a
+/// client has under way.
+const WRITES: usize = 8;
 
 /// Serves blocks of `block_bytes` in the file for as long as the process lives; prints its address.
 ///
@@ -33,33 +34,51 @@ pub fn server(file: &std::path::Path, block_bytes: usize) -> Fallible<()> {
         let (stream, _) = listener.accept()?;
         tune(&stream)?;
         let (file, written) = (Arc::clone(&file), written.clone());
-        std::thread::Builder::new().spawn(move || {
-            if let Err(error) = connection(stream, &file, &written, block_bytes) {
-                eprintln!("floor: {error}");
-                std::process::exit(1);
-            }
-        })?;
+        std::thread::Builder::new()
+            .spawn(move || or_exit(connection(stream, &file, &written, block_bytes)))?;
     }
 }
 
 /// What is written waits here for its flush.
 type Written = Arc<Mutex<TcpStream>>;
 
+/// A reader's has one thread. Those of a writer's take turns: one receives, the others wait for the disk.
 fn connection(
-    mut stream: TcpStream,
+    stream: TcpStream,
     file: &File,
     written: &Sender<Written>,
     block_bytes: usize,
 ) -> Fallible<()> {
-    let answers = Arc::new(Mutex::new(stream.try_clone()?));
-    // In the same kind of pages as a server's.
-    let pool = BufPool::for_devices(block_bytes)?;
-    let mut block = pool.try_alloc(block_bytes).ok_or("no memory for a block")?;
-    while let Some(request) = Request::receive(&mut stream)? {
-        let at = request.slot * block_bytes as u64;
+    // In the same kind of pages as a server's, and like these there before time runs.
+    let pool = BufPool::for_devices(WRITES * block_bytes)?;
+    let mut blocks: Vec<_> = (0..WRITES).map_while(|_| pool.try_alloc(block_bytes)).collect();
+    blocks.iter_mut().for_each(|block| block.fill(0));
+    let threads = if Request::comes(&stream, PUT)? { WRITES } else { 1 };
+    let answers = &Arc::new(Mutex::new(stream.try_clone()?));
+    let turn = &Mutex::new(stream);
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            let mut block = blocks.pop().ok_or("no memory for a block")?;
+            scope.spawn(move || or_exit(serve(turn, &mut block, file, written, answers)));
+        }
+        Ok(())
+    })
+}
+
+fn serve(
+    turn: &Mutex<TcpStream>,
+    block: &mut [u8],
+    file: &File,
+    written: &Sender<Written>,
+    answers: &Written,
+) -> Fallible<()> {
+    loop {
+        let mut stream = turn.lock().map_err(|_| "another thread has panicked")?;
+        let Some(request) = Request::receive(&mut stream)? else { return Ok(()) };
+        let at = request.slot * block.len() as u64;
         if request.what == GET {
-            file.read_exact_at(&mut block, at)?;
-            stream.write_all(&block)?;
+            file.read_exact_at(block, at)?;
+            stream.write_all(block)?;
             continue;
         }
         let mut crc = 0;
@@ -70,10 +89,10 @@ fn connection(
         if crc != request.crc {
             return Err("a block was damaged on its way".into());
         }
-        file.write_all_at(&block, at)?;
-        written.send(Arc::clone(&answers))?;
+        drop(stream);
+        file.write_all_at(block, at)?;
+        written.send(Arc::clone(answers))?;
     }
-    Ok(())
 }
 
 /// One flush covers every write that had ended before it began.
@@ -81,10 +100,7 @@ fn flusher(file: &File, waiting: &Receiver<Written>) {
     while let Ok(first) = waiting.recv() {
         let mut group = vec![first];
         group.extend(waiting.try_iter());
-        if let Err(error) = file.sync_data() {
-            eprintln!("floor: {error}");
-            std::process::exit(1);
-        }
+        or_exit(file.sync_data().map_err(Into::into));
         for answers in group {
             // A client that went away gets no answer.
             if let Ok(mut stream) = answers.lock() {

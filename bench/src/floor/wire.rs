@@ -16,12 +16,13 @@ const HEADER: usize = 64;
 pub const ANSWER: usize = 64;
 
 /// A request.
+#[derive(Clone, Copy)]
 pub struct Request {
     /// [`PUT`] or [`GET`].
     pub what: u8,
     /// Where in the file, in blocks.
     pub slot: u64,
-    /// CRC32C of the payload.
+    /// CRC32C of the block.
     pub crc: u32,
 }
 
@@ -34,6 +35,12 @@ impl Request {
         header[16..20].copy_from_slice(&self.crc.to_le_bytes());
         to.write_all(&header)?;
         Ok(to.write_all(payload)?)
+    }
+
+    /// Waits for the next one, and says whether it asks for that. It is left in the connection.
+    pub fn comes(from: &TcpStream, what: u8) -> Fallible<bool> {
+        let mut first = [0];
+        Ok(from.peek(&mut first)? == 1 && first == [what])
     }
 
     /// The next one, or None at the end of the connection.
@@ -67,7 +74,8 @@ pub fn tune(stream: &TcpStream) -> Fallible<()> {
     if failed == 0 { Ok(()) } else { Err(std::io::Error::last_os_error().into()) }
 }
 
-/// Page-aligned memory, as O_DIRECT wants it.
+/// Page-aligned memory, as O_DIRECT wants it. And some processors copy ten times slower from there to
+/// where `malloc` puts a large vector.
 pub struct Aligned {
     memory: Vec<u8>,
     start: usize,

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use crate::floor::{Fallible, tune};
+use crate::floor::{Aligned, Fallible, tune};
 use crate::suite::clock::now;
 
 const MIB: usize = 1 << 20;
@@ -19,10 +19,9 @@ fn answer(core: usize, request: usize, answer: usize) -> Fallible<TcpStream> {
         if tune(&stream).is_err() {
             return;
         }
-        let mut buffer = vec![0; request];
-        while stream.read_exact(&mut buffer).is_ok() && stream.write_all(&buffer[..answer]).is_ok()
-        {
-        }
+        let mut memory = Aligned::new(request);
+        let buffer = memory.bytes_mut();
+        while stream.read_exact(buffer).is_ok() && stream.write_all(&buffer[..answer]).is_ok() {}
     })?;
     let stream = TcpStream::connect(address)?;
     tune(&stream)?;
@@ -43,14 +42,15 @@ fn pin(core: usize) {
 pub fn stream(bytes: usize) -> Fallible<f64> {
     let mut stream = answer(1, MIB, 64)?;
     let requests = bytes / MIB;
-    let block = vec![7; MIB];
+    let mut block = Aligned::new(MIB);
+    block.bytes_mut().fill(7);
     let mut small = [0; 64];
     let start = now();
     for sent in 0..requests {
         if sent >= 2 {
             stream.read_exact(&mut small)?;
         }
-        stream.write_all(&block)?;
+        stream.write_all(block.bytes())?;
     }
     for _ in 0..2 {
         stream.read_exact(&mut small)?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::process::{bound, output};
+use crate::process::{bound, output};
 
 /// What a person without it has to do.
 const MISSING: &str = "valgrind is not here, which counts instructions: it is Debian's package \

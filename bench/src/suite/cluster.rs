@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::clock;
 use super::place::Place;
-use super::process::{Guarded, bound, output};
+use crate::process::{Guarded, bound, output};
 
 /// Devices of each server.
 const DEVICES: u64 = 2;

@@ -8,9 +8,9 @@ use super::cluster::Geometry;
 use super::load::{Work, run_ranks};
 use super::options::Options;
 use super::place::Place;
-use super::process::{Counters, Guarded, bound};
 use super::rows::Row;
 use crate::floor::Layout;
+use crate::process::{Counters, Guarded, bound};
 
 /// As many servers as the cluster that it is the floor of.
 const SERVERS: usize = 4;

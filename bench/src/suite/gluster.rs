@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use super::clock;
 use super::cluster::must;
 use super::place::Place;
-use super::process::{Guarded, bound, output};
+use crate::process::{Guarded, bound, output};
 
 const VOLUME: &str = "bench";
 const BRICKS: usize = 3;

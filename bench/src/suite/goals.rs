@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use super::process::Counters;
 use super::rows;
 use super::sample::Sample;
 use super::shares::Machine;
 use super::statistic::{Samples, Spread, spread};
 use super::systems::{DIRECT, EXT4, FLOOR, GLUSTER, SLOW, THREE};
+use crate::process::Counters;
 
 /// The system that the goals are about.
 pub const OURS: &str = "burstbay-2+1";

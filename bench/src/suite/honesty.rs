@@ -2,9 +2,9 @@
 //! cluster says in which blocks.
 
 use super::cluster::Geometry;
-use super::process::Counters;
 use super::sample::Placed;
 use super::stores::{Store, written};
+use crate::process::Counters;
 
 /// What is known of a row that ended with everything durable.
 #[derive(Clone, Copy, Debug)]

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::clock;
 use super::histogram::Histogram;
-use super::process::{Guarded, bound, output};
+use crate::process::{Guarded, bound, output};
 
 /// Time for a process to say that it is ready: what is slower is broken.
 const READY_SECONDS: u64 = 60;

@@ -17,7 +17,6 @@ mod load;
 mod options;
 mod place;
 mod plot;
-mod process;
 mod profile;
 mod regression;
 mod report;

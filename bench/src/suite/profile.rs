@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use super::clock;
 use super::flame;
-use super::process::{Guarded, bound, output};
+use crate::process::{Guarded, bound, output};
 
 /// Samples per second of each core: more would be a load of their own.
 const PER_SECOND: u32 = 799;

@@ -14,7 +14,6 @@ use super::goals::OURS;
 use super::honesty::{Claim, complaints, disagreements};
 use super::load::{Loader, Work};
 use super::options::Options;
-use super::process::{Counters, Disk, forget_peak};
 use super::profile::Profile;
 use super::rows::{RECORD, Ranks, Row, Unit, Who};
 use super::sample::{Placed, Sample};
@@ -22,6 +21,7 @@ use super::stores::{self, Store};
 use super::system::{Kind, System};
 use super::systems::{FLOOR, Systems};
 use crate::limits::{self, Limits};
+use crate::process::{Counters, Disk, forget_peak};
 
 /// A row that takes longer has hung.
 const ROW_SECONDS: u64 = 240;

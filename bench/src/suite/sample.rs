@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use super::load::Work;
-use super::process::{Counters, Disk};
 use super::rows::{Row, Unit};
 use super::stores::{self, Store};
+use crate::process::{Counters, Disk};
 
 /// What was measured, or why it was not.
 #[derive(Clone, Debug)]

@@ -74,7 +74,7 @@ impl Drop for Guarded {
 pub struct Counters {
     /// User and system time of all its threads.
     pub cpu_seconds: f64,
-    /// Most memory it had since [`forget_peak`].
+    /// Most memory it had since [`forget_peak`], or its exec. (`ru_maxrss` would count its parent's, too.)
     pub peak_kib: u64,
     /// What it had of that when the row began, in what came since then.
     pub began_kib: u64,
