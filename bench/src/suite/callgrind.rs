@@ -115,6 +115,17 @@ impl Profile {
         self.0.iter().filter(|(name, _)| !waits(name)).map(|(_, count)| count).sum()
     }
 
+    /// The same without so many times what `other` has. No function has less than nothing then.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts, rounded")]
+    #[must_use]
+    pub fn without(mut self, other: &Self, times: f64) -> Self {
+        for (name, count) in &mut self.0 {
+            let part = other.0.get(name).map_or(0.0, |count| *count as f64 * times);
+            *count = count.saturating_sub(part.round() as u64);
+        }
+        self
+    }
+
     /// What this has beyond a shorter run, for each of so many units: all functions that differ, the
     /// largest first. Functions that only wait are left out.
     pub fn beyond(&self, shorter: &Self, units: f64) -> Vec<(String, f64)> {
@@ -155,6 +166,18 @@ mod tests {
         // A part that was not understood would be missing in the sum.
         assert!(Profile::parse(&text.replace("totals: 51", "totals: 52")).is_err());
         assert!(Profile::parse("").is_err());
+    }
+
+    #[test]
+    fn work_that_takes_longer_counts_the_same_without_what_is_done_meanwhile() {
+        let of = |named: &[(&str, u64)]| {
+            Profile(named.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect())
+        };
+        let idle = of(&[("turn", 100), ("tick", 40), ("rare", 8)]);
+        let fast = of(&[("copy", 500), ("turn", 350), ("tick", 10)]).without(&idle, 0.5);
+        let slow = of(&[("copy", 500), ("turn", 600), ("tick", 120)]).without(&idle, 3.0);
+        assert_eq!(fast, of(&[("copy", 500), ("turn", 300), ("tick", 0)]));
+        assert_eq!(slow, fast);
     }
 
     #[test]

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::callgrind::{self, Profile};
+use super::clock;
 use super::cluster::{ALIKE, Cluster, Geometry, Shape};
-use super::load::{Loader, run_ranks};
+use super::load::{Loader, Work, run_ranks};
 use super::options::Options;
 use super::place::Place;
 use super::regression::{self, Figure};
@@ -16,6 +17,8 @@ use super::tell;
 const SECONDS_MAX: u64 = 600;
 /// Times that each is counted; the least is taken.
 const REPETITIONS: u64 = 3;
+/// So long a server is counted while it has nothing to do: several turns of all its frequent timers.
+const IDLE_MS: u64 = 2000;
 /// Functions that are shown of each count.
 const FUNCTIONS: usize = 8;
 const MIB: u64 = 1 << 20;
@@ -150,6 +153,10 @@ struct Counter<'a> {
     counts: PathBuf,
     shim: PathBuf,
     runs: u64,
+    /// Files of counts that the server has written.
+    dumps: u64,
+    /// What it does in [`IDLE_MS`] without any work: heartbeats, ticks and other timers.
+    idle: Profile,
 }
 
 impl<'a> Counter<'a> {
@@ -170,32 +177,32 @@ impl<'a> Counter<'a> {
             servers,
             geometry,
             user_bytes: 6 * FILE_BYTES,
-            log_bytes: 64 * MIB,
+            // Room for all small groups, and no checkpoint, which would count for whoever met it.
+            log_bytes: 512 * MIB,
             slower: ALIKE,
         };
         tell::progress(&format!("bench: {name}: format and start {servers} servers"));
         let cluster = Cluster::start_under(&tool, place, programs, name, shape)?;
-        Ok(Self { of, cluster, loader, counts, shim, runs: 0 })
+        let idle = Profile::default();
+        let mut counter = Self { of, cluster, loader, counts, shim, runs: 0, dumps: 0, idle };
+        if of == Of::Server {
+            counter.idle = least(|| {
+                let pid = counter.server()?;
+                callgrind::dump(pid)?;
+                clock::pause(IDLE_MS);
+                callgrind::dump(pid)?;
+                counter.between_dumps()
+            })?;
+        }
+        Ok(counter)
     }
 
     /// Instructions of a unit, by function.
     fn count(&mut self, count: &Count) -> Result<Vec<(String, f64)>, String> {
         let [short, long] = count.units;
-        let shorter = self.least(count, short)?;
-        let longer = self.least(count, long)?;
+        let shorter = least(|| self.profile(count, short))?;
+        let longer = least(|| self.profile(count, long))?;
         Ok(longer.beyond(&shorter, (long - short) as f64))
-    }
-
-    /// A busy machine only adds to it: answers come in more pieces, and each wakes somebody.
-    fn least(&mut self, count: &Count, units: u64) -> Result<Profile, String> {
-        let mut least = self.profile(count, units)?;
-        for _ in 1..REPETITIONS {
-            let other = self.profile(count, units)?;
-            if other.total() < least.total() {
-                least = other;
-            }
-        }
-        Ok(least)
     }
 
     fn profile(&mut self, count: &Count, units: u64) -> Result<Profile, String> {
@@ -225,21 +232,43 @@ impl<'a> Counter<'a> {
             }
             Of::Server => {
                 let mut dumped = Vec::new();
-                let pid = self.cluster.pids().first().map(|(_, pid)| *pid).ok_or("no server")?;
+                let pid = self.server()?;
                 let client = self.loader.command(&work, self.configuration());
-                self.run(client, || dumped.push(callgrind::dump(pid)))?;
+                let seconds = self.run(client, || dumped.push(callgrind::dump(pid)))?.seconds;
                 dumped.into_iter().collect::<Result<Vec<()>, String>>()?;
-                // Two for each run: what was before it, and what it was.
-                Profile::read(&self.counts.join(format!("server.{}", 2 * (rank + 1))))
+                // The slower the machine, the more timers come due during the same work.
+                Ok(self.between_dumps()?.without(&self.idle, seconds * 1000.0 / IDLE_MS as f64))
             }
         }
+    }
+
+    fn server(&self) -> Result<u32, String> {
+        Ok(self.cluster.pids().first().ok_or("no server")?.1)
+    }
+
+    /// After two more dumps: the first has what was before, the second what is wanted.
+    fn between_dumps(&mut self) -> Result<Profile, String> {
+        self.dumps += 2;
+        Profile::read(&self.counts.join(format!("server.{}", self.dumps)))
     }
 
     fn configuration(&self) -> Option<&Path> {
         Some(&self.cluster.configuration)
     }
 
-    fn run(&self, client: Command, measure: impl FnMut()) -> Result<(), String> {
-        run_ranks(vec![client], SECONDS_MAX, measure).map(|_| ())
+    fn run(&self, client: Command, measure: impl FnMut()) -> Result<Work, String> {
+        run_ranks(vec![client], SECONDS_MAX, measure)
     }
+}
+
+/// A busy machine only adds to a count: answers come in more pieces, and each wakes somebody.
+fn least(mut count: impl FnMut() -> Result<Profile, String>) -> Result<Profile, String> {
+    let mut least = count()?;
+    for _ in 1..REPETITIONS {
+        let other = count()?;
+        if other.total() < least.total() {
+            least = other;
+        }
+    }
+    Ok(least)
 }
