@@ -84,7 +84,7 @@ fn real_every_row_runs_and_tells_what_it_did() {
     }
     let rows: std::collections::BTreeSet<&str> =
         samples.iter().filter_map(|sample| sample["row"].as_str()).collect();
-    assert_eq!(rows.len(), 26, "{rows:?}");
+    assert_eq!(rows.len(), 27, "{rows:?}");
     // The kernel saw what the servers wrote, and the cluster says what it wrote it with.
     let sample = of("seq-write", "burstbay-2+1");
     let servers = sample["servers"].as_array().expect("servers");

@@ -14,6 +14,7 @@ use bb_proto::{Code, Kind, Rights};
 
 use crate::ahead::ReadAhead;
 use crate::client::{Client, Inner};
+use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::link::Ask;
 use crate::namespace::clean;
@@ -492,7 +493,7 @@ pub(crate) async fn leave(inner: Rc<Inner>, node: &Node, opened: &Opened) {
 fn scatter(mut bytes: &[u8], outs: &mut [&mut [u8]]) {
     for out in outs {
         let (now, later) = bytes.split_at(out.len().min(bytes.len()));
-        out[..now.len()].copy_from_slice(now);
+        copy(&mut out[..now.len()], now);
         bytes = later;
     }
 }

@@ -10,6 +10,7 @@ pub mod blocking;
 mod cache;
 mod client;
 mod commit;
+mod copy;
 mod counters;
 mod error;
 mod file;

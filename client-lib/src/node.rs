@@ -13,6 +13,7 @@ use bb_proto::{
 use bb_runtime::sync::{Notify, Permit};
 use bb_runtime::{Buf, BufMut, Instant};
 
+use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::maps::MapPages;
 use crate::packer::{Packer, Placed, cut};
@@ -143,7 +144,7 @@ impl OpenGroup {
                 placed.len as usize,
                 |slab, at, from| {
                     let len = at.len();
-                    self.slabs[slab][at].copy_from_slice(&data[taken + from..][..len]);
+                    copy(&mut self.slabs[slab][at], &data[taken + from..][..len]);
                 },
             );
             taken += placed.len as usize;
@@ -393,7 +394,7 @@ fn copy_out(
         let to = index(placed.offset - range.start);
         for_slabs(slab_bytes, placed.pg_offset as usize, placed.len as usize, |slab, at, from| {
             let len = at.len();
-            out[to + from..][..len].copy_from_slice(&slabs[slab][at]);
+            copy(&mut out[to + from..][..len], &slabs[slab][at]);
         });
         subtract(holes, &(placed.offset..placed.offset + u64::from(placed.len)));
     }

@@ -21,6 +21,7 @@ use futures_util::stream::FuturesUnordered;
 use crate::ahead::{Order, Reach};
 use crate::cache::{Fetching, Key, SEGMENT_BYTES};
 use crate::client::Inner;
+use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::file::File;
 use crate::link::Ask;
@@ -130,7 +131,7 @@ impl Inner {
         let Some(got) = got.as_pin_mut() else { return false };
         self.follow_writing(file, std::slice::from_ref(plan));
         let Some(bytes) = got.await else { return false };
-        out.copy_from_slice(&bytes);
+        copy(out, &bytes);
         true
     }
 
@@ -661,7 +662,7 @@ fn copy_pieces(pg_offset: usize, pieces: &[Piece], to: &mut [u8]) {
         let end = (piece.pg_offset + piece.bytes.len()).min(pg_offset + to.len());
         if from < end {
             let bytes = &piece.bytes[from - piece.pg_offset..end - piece.pg_offset];
-            to[from - pg_offset..end - pg_offset].copy_from_slice(bytes);
+            copy(&mut to[from - pg_offset..end - pg_offset], bytes);
         }
     }
 }

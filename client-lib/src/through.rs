@@ -16,6 +16,7 @@ use futures_util::{StreamExt, stream};
 use crate::ahead::{AHEAD_PARALLEL, Order};
 use crate::cache::{Key, SEGMENT_BYTES};
 use crate::client::Inner;
+use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::link::Ask;
 use crate::maps::MapPage;
@@ -227,6 +228,6 @@ pub(crate) fn fill_gaps(plans: &[Plan], part: &Range<u64>, bytes: &[u8], to: &mu
     for gap in within.filter(|plan| plan.is_gap()) {
         let from = index(gap.range.start.saturating_sub(part.start));
         let end = index(gap.range.end.min(part.end) - part.start);
-        to[from..end].copy_from_slice(&bytes[from..end]);
+        copy(&mut to[from..end], &bytes[from..end]);
     }
 }

@@ -41,6 +41,7 @@ struct task {
     unsigned writers; /* ranks that wrote the shared file */
     uint64_t seed;    /* of the content: another one for each round */
     bool direct;      /* O_DIRECT, and fdatasync: the machine's limits */
+    bool from_malloc; /* memory does not begin with a page */
     bool durable;     /* small files: fsync before close */
 };
 

@@ -74,7 +74,10 @@ void *memory(size_t len)
     bool huge = task.direct && len > PAGE;
     size_t unit = huge ? 2 << 20 : PAGE, whole = (len + unit - 1) / unit * unit;
     void *data = NULL;
-    MUST(posix_memalign(&data, unit, whole) == 0);
+    if (task.from_malloc)
+        MUST((data = malloc(len)));
+    else
+        MUST(posix_memalign(&data, unit, whole) == 0);
     if (huge)
         (void)madvise(data, whole, MADV_HUGEPAGE); /* a kernel may have none */
     memset(data, 0, len);
@@ -143,6 +146,7 @@ static void parse(int argc, char **argv)
         else if (!strcmp(key, "seed")) task.seed = number;
         else if (!strcmp(key, "direct")) task.direct = number != 0;
         else if (!strcmp(key, "placement")) setenv("IM_CLIENT_DATA_PLACEMENT_TYPE", value, 1);
+        else if (!strcmp(key, "malloc")) task.from_malloc = number != 0;
         else if (!strcmp(key, "durable")) task.durable = number != 0;
         else {
             fprintf(stderr, "load: what is %s?\n", key);

@@ -438,6 +438,7 @@ impl<'a> Runner<'a> {
                 format!("writers={clients}"),
                 format!("seed={}", round + 1),
                 format!("direct={}", u8::from(matches!(system.kind, Kind::Direct))),
+                format!("malloc={}", u8::from(row.malloc)),
                 // Our close waits until what was written is durable; others need to be told.
                 format!("durable={}", u8::from(!ours)),
             ]

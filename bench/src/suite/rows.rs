@@ -81,6 +81,8 @@ pub struct Row {
     pub degraded: bool,
     /// Placement by the names of parity groups, whatever servers say of their load.
     pub deterministic: bool,
+    /// The program has its memory from `malloc`, not beginning with a page.
+    pub malloc: bool,
 }
 
 const BASE: Row = Row {
@@ -98,6 +100,7 @@ const BASE: Row = Row {
     durable: false,
     degraded: false,
     deterministic: false,
+    malloc: false,
 };
 
 /// All rows, in the order of a round. A server that begins to serve partitions takes each file for open
@@ -237,6 +240,16 @@ pub const ROWS: &[Row] = &[
         ..BASE
     },
     Row {
+        name: "seq-read-malloc",
+        about: "into memory from malloc, which does not begin with a page",
+        phase: "stream-read",
+        needs: Some("seq-write"),
+        shift: 1,
+        who: Who::Burstbay,
+        malloc: true,
+        ..BASE
+    },
+    Row {
         name: "seq-read-double",
         about: "by twice as many processes, half a file each",
         phase: "stream-read",
@@ -248,7 +261,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "seq-read-degraded",
-        about: "the same with one server dead",
+        about: "seq-read with one server dead",
         phase: "stream-read",
         needs: Some("seq-write"),
         shift: 1,
