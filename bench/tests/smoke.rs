@@ -126,7 +126,7 @@ fn real_every_row_runs_and_tells_what_it_did() {
         assert!(sample["latency_us"]["p50"].as_f64().is_some(), "{sample}");
     }
     assert!(of("fsync-64", "direct")["latency_us"]["p99.9"].as_f64().is_some());
-    assert_eq!(report["goals"].as_array().map(Vec::len), Some(30));
+    assert_eq!(report["goals"].as_array().map(Vec::len), Some(31));
     assert!(fs::read_to_string(&plot).is_ok_and(|text| text.contains("burstbay-2+1")));
 }
 

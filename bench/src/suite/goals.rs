@@ -159,6 +159,12 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             least(5.0),
             rates("seq-write", "seq-write", GLUSTER),
         ),
+        goal(
+            "2cf",
+            "the same, of the floor",
+            Bound::None,
+            rates_of(FLOOR, "seq-write", "seq-write", GLUSTER),
+        ),
         goal("2cd", "the same, of the disk alone", Bound::None, disk_to_gluster("seq-write")),
         goal(
             "2d",
