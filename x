@@ -8,6 +8,11 @@ BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
 # Tests of real processes trace the server and make network namespaces; those of the C API compile
 # programs in C and C++, and run one with MPI.
 TEST_PACKAGES="strace iproute2 munge libmunge2 g++ mpich libmpich-dev"
+# The layouts of the verbs declarations are checked against rdma-core's headers.
+TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev shellcheck"
+# The QEMU guest runs the host's programs. QEMU and the kernel are unpacked, not installed: see
+# docs/guest.md.
+GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
 CBINDGEN=0.29.4
 
 say() { printf '%s\n' "x: $*" >&2; }
@@ -56,7 +61,8 @@ check_packages() {
         return 0
     fi
     missing=
-    for package in "$@"; do
+    # shellcheck disable=SC2048 # each argument is a list of words
+    for package in $*; do
         status=$(dpkg-query -W -f '${Status}' "$package" 2>/dev/null) || status=
         [ "$status" = "install ok installed" ] || missing="$missing $package"
     done
@@ -83,10 +89,11 @@ command=${1:-help}
 [ $# -gt 0 ] || set -- help
 check_toolchain "$command"
 case $command in
-    test) check_packages $BUILD_PACKAGES $TEST_PACKAGES && check_cbindgen ;;
-    headers) check_packages $BUILD_PACKAGES && check_cbindgen ;;
-    thrash) check_packages $BUILD_PACKAGES $TEST_PACKAGES ;;
-    *) check_packages $BUILD_PACKAGES ;;
+    test) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" "$GUEST_PACKAGES" && check_cbindgen ;;
+    headers) check_packages "$BUILD_PACKAGES" && check_cbindgen ;;
+    vm) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
+    thrash) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" ;;
+    *) check_packages "$BUILD_PACKAGES" ;;
 esac
 [ -d target ] || say "building the build tool first: about a minute, once"
 exec cargo xtask "$@"

@@ -1,6 +1,5 @@
 //! `./x demo`: the main job of the product, with real servers and real data.
 
-mod clock;
 mod cluster;
 mod compare;
 mod place;
@@ -13,6 +12,7 @@ use std::path::PathBuf;
 
 use crate::Outcome;
 use crate::cargo::{root, run as start};
+use crate::clock;
 use crate::guided::release;
 use place::Place;
 use steps::Demo;

@@ -3,6 +3,7 @@
 mod bench;
 mod cargo;
 mod checks;
+mod clock;
 mod demo;
 mod fuzz;
 mod guided;
@@ -14,6 +15,7 @@ mod sim;
 mod step;
 mod test;
 mod thrash;
+mod vm;
 
 use std::process::ExitCode;
 
@@ -52,6 +54,8 @@ enum Command {
     Headers,
     /// Run all tests and checks (what CI runs)
     Test(test::Arguments),
+    /// Run a command in a QEMU guest with NVMe controllers and Soft-RoCE
+    Vm(vm::Arguments),
     /// Kill, stop and cut off real servers at random, under clients that compare (root)
     Thrash(thrash::Arguments),
     /// Feed mutated bytes to every decoder (a short form is part of the tests)
@@ -82,6 +86,7 @@ fn main() -> ExitCode {
         Command::Install(arguments) => install::run(&arguments),
         Command::Headers => headers::run(),
         Command::Test(arguments) => test::run(&arguments),
+        Command::Vm(arguments) => vm::run(&arguments),
         Command::Thrash(arguments) => thrash::run(&arguments),
         Command::Fuzz(arguments) => fuzz::run(&arguments),
         Command::Sim { arguments } => sim::run(&arguments),

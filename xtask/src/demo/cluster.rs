@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::clock;
 use super::place::{DEVICES, LOG_BYTES, Place, SERVERS};
 use super::processes::{Running, Server};
+use crate::clock;
 
 /// Exit codes of `bbadm cluster status` that come with an answer.
 const STATUS_CODES: [i32; 3] = [0, 3, 4];

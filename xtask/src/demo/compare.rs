@@ -5,7 +5,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::clock;
+use crate::clock;
 
 /// What a comparison found.
 #[derive(Default, Debug)]

@@ -8,7 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use serde_json::Value;
 
-use super::clock;
+use crate::clock;
 
 /// Time for the server to answer after a start.
 const START_SECONDS: u64 = 120;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::clock;
+use crate::clock;
 
 /// Enough to show that small files work; more only takes longer.
 const FILES_MIN: u64 = 2_000;

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::clock;
 use super::cluster::{Cluster, Victim};
 use super::compare::{self, Comparison};
 use super::place::{Place, SERVERS};
@@ -14,6 +13,7 @@ use super::processes::Running;
 use super::report::{Report, Row};
 use super::source::Source;
 use crate::cargo::target_directory;
+use crate::clock;
 
 /// Where the copy goes.
 const TARGET: &str = "bb:/data";

@@ -9,7 +9,7 @@ extern "C" fn note(_signal: libc::c_int) {
     INTERRUPTED.store(true, Ordering::Relaxed);
 }
 
-/// From here on SIGINT and SIGTERM are noted, and every wait of the demo ends.
+/// From here on SIGINT and SIGTERM are noted, and every wait that calls `check` ends.
 pub fn watch_signals() {
     let handler = note as extern "C" fn(libc::c_int) as usize;
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {

@@ -1,0 +1,99 @@
+//! The emulated machine, as QEMU arguments. File names are relative to the run's directory.
+
+use std::fs::File;
+use std::path::Path;
+
+use super::at;
+
+/// Size of the virtio disk, for tests that need a real file system.
+const DISK_BYTES: u64 = 8 << 30;
+
+/// One NVMe namespace.
+#[derive(Clone, Copy)]
+pub struct Namespace {
+    /// Capacity.
+    pub bytes: u64,
+    /// Logical block size.
+    pub block_bytes: u32,
+}
+
+/// The parts of the machine that differ between uses.
+pub struct Machine {
+    /// The namespaces of each NVMe controller.
+    pub controllers: Vec<Vec<Namespace>>,
+}
+
+impl Default for Machine {
+    fn default() -> Self {
+        let namespaces = [4096, 512].map(|block_bytes| Namespace { bytes: 1 << 30, block_bytes });
+        Self { controllers: vec![namespaces.to_vec(); 6] }
+    }
+}
+
+impl Machine {
+    /// PCI addresses of the controllers. The firmware numbers the root ports' buses from 1.
+    pub fn pci_addresses(&self) -> Vec<String> {
+        (1..=self.controllers.len()).map(|bus| format!("0000:{bus:02x}:00.0")).collect()
+    }
+
+    /// Creates the sparse disk images in `directory`, and returns QEMU's arguments.
+    pub fn prepare(&self, directory: &Path) -> Result<Vec<String>, String> {
+        let mut options: Vec<String> = BASE.iter().map(|&option| option.to_owned()).collect();
+        options.push(image(directory, "disk", DISK_BYTES)?);
+        options.push("-device virtio-blk-pci,drive=disk".to_owned());
+        for (bus, namespaces) in (1..).zip(&self.controllers) {
+            // A root port makes its controller hot-pluggable and gives it its own IOMMU group.
+            options.push(format!(
+                "-device pcie-root-port,id=port{bus},chassis={bus},addr={:#x} \
+                 -device nvme,id=nvme{bus},serial=guest{bus},bus=port{bus}",
+                0x10 + bus
+            ));
+            for (nsid, namespace) in (1..).zip(namespaces) {
+                let id = format!("nvme{bus}-ns{nsid}");
+                let drive = format!("{id}-image");
+                options.push(image(directory, &drive, namespace.bytes)?);
+                options.push(format!(
+                    "-device nvme-ns,id={id},bus=nvme{bus},nsid={nsid},drive={drive},shared=off,\
+                     write-cache=on,logical_block_size={0},physical_block_size={0}",
+                    namespace.block_bytes
+                ));
+            }
+        }
+        let words = options.iter().flat_map(|option| option.split(' '));
+        Ok(words.chain(["-append", KERNEL_ARGUMENTS]).map(str::to_owned).collect())
+    }
+}
+
+const BASE: &[&str] = &[
+    "-nodefaults -no-user-config -display none -nic none -no-reboot -initrd initramfs",
+    // Never KVM: nested virtualization on CI machines can hang without any output.
+    "-machine q35,kernel-irqchip=split,sata=off,smbus=off,i8042=off -accel tcg,thread=multi",
+    // Five-level paging and AVX only make emulation slower.
+    "-cpu max,la57=off,avx=off,avx2=off -smp 2 -m 4096",
+    // SPDK uses I/O addresses above the default width of 39 bits.
+    "-device intel-iommu,intremap=on,caching-mode=on,aw-bits=48",
+    "-serial file:console",
+    "-fsdev local,id=host,path=/,security_model=none,readonly=on,multidevs=remap",
+    "-device virtio-9p-pci,fsdev=host,mount_tag=host",
+    "-fsdev local,id=share,path=share,security_model=none",
+    "-device virtio-9p-pci,fsdev=share,mount_tag=share",
+    "-device virtio-serial-pci,max_ports=3",
+    "-chardev file,id=output,path=/dev/stdout -device virtserialport,chardev=output,name=output",
+    // QEMU connects a port of the guest to its own monitor.
+    "-chardev socket,id=qmp,path=qmp,server=on,wait=off -mon qmp,mode=control",
+    "-chardev socket,id=monitor,path=qmp -device virtserialport,chardev=monitor,name=monitor",
+];
+
+/// `no_timer_check` keeps a busy host from failing the kernel's timer test. The others after
+/// `iommu=pt` save time.
+const KERNEL_ARGUMENTS: &str = "console=ttyS0 loglevel=5 panic=-1 no_timer_check dummy.numdummies=0 \
+    intel_iommu=on iommu=pt mitigations=off cryptomgr.notests init_on_alloc=0 tsc=reliable \
+    audit=0 apparmor=0 nowatchdog";
+
+/// Creates a sparse file and returns the option that makes it the block node `name`.
+fn image(directory: &Path, name: &str, bytes: u64) -> Result<String, String> {
+    let path = directory.join(name);
+    File::create(&path).and_then(|file| file.set_len(bytes)).map_err(at(&path))?;
+    // The images do not outlive the run, so a flush need not reach the host's disk.
+    Ok(format!("-blockdev file,node-name={name},filename={name},discard=unmap,cache.no-flush=on"))
+}

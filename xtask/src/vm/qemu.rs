@@ -1,0 +1,211 @@
+//! One boot of the guest: its directory on the host, the QEMU process, and the command's result.
+
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use super::machine::Machine;
+use super::tools::Tools;
+use super::{at, initramfs};
+use crate::cargo::{root, target_directory};
+use crate::clock;
+
+/// A boot takes about ten seconds on an idle host.
+const BOOT_LIMIT: Duration = Duration::from_secs(240);
+const CONSOLE_LINES_SHOWN: usize = 40;
+/// Variables that the command inherits, besides `PATH`. A name that ends with `_` is a prefix.
+const INHERITED: &[&str] = &["BB_", "IM_", "RUST_", "CI", "HOME", "LD_LIBRARY_PATH"];
+
+/// A guest and its files on the host, which are removed on drop.
+pub struct Guest {
+    machine: Machine,
+    tools: Tools,
+    directory: PathBuf,
+}
+
+/// QEMU and the thread that copies its output. Dropping it kills QEMU.
+struct Qemu(Child, Option<JoinHandle<()>>);
+
+impl Guest {
+    /// Downloads what is missing and creates the guest's directory.
+    pub fn new(machine: Machine) -> Result<Self, String> {
+        let tools = Tools::get()?;
+        clock::watch_signals();
+        let parent = target_directory()?.join("guests");
+        remove_abandoned(&parent);
+        let directory = parent.join(std::process::id().to_string());
+        let _ = std::fs::remove_dir_all(&directory);
+        std::fs::create_dir_all(directory.join("share")).map_err(at(&directory))?;
+        Ok(Self { machine, tools, directory })
+    }
+
+    /// The host's side of the directory that the guest can write.
+    pub fn share(&self) -> PathBuf {
+        self.directory.join("share")
+    }
+
+    /// Boots, runs a shell command with its output on ours, and returns its exit status.
+    /// `limit` counts from the end of the boot.
+    pub fn run(&self, command: &str, limit: Duration) -> Result<u8, String> {
+        self.write_files(command)?;
+        let mut qemu = self.start()?;
+        let started = clock::now();
+        let mut booted = None;
+        let exit = loop {
+            clock::check().map_err(|how| format!("interrupted {how}"))?;
+            if let Some(exit) = qemu.0.try_wait().map_err(|error| format!("QEMU: {error}"))? {
+                break exit;
+            }
+            if booted.is_none() && self.share().join("booted").exists() {
+                booted = Some(clock::now());
+            }
+            let (since, limit, what) = match booted {
+                Some(since) => (since, limit, "the command in the guest did not finish"),
+                None => (started, BOOT_LIMIT, "the guest did not boot"),
+            };
+            if since.elapsed() > limit {
+                return Err(self.with_console(&format!("{what} within {} s", limit.as_secs())));
+            }
+            clock::pause(50);
+        };
+        let status = std::fs::read_to_string(self.share().join("status")).unwrap_or_default();
+        status.trim().parse().map_err(|_| {
+            let booted = self.share().join("booted").exists();
+            let what = if booted { "stopped before the command finished" } else { "did not boot" };
+            self.with_console(&format!("the guest {what} (QEMU {exit})"))
+        })
+    }
+
+    fn write_files(&self, command: &str) -> Result<(), String> {
+        let here = std::env::current_dir().map_err(|error| error.to_string())?;
+        let path = std::env::var("PATH").unwrap_or_default();
+        let mut script = format!(
+            "export PATH={}:/usr/sbin:/sbin:/run/guest/bin BB_GUEST_DISK=/dev/vda\n",
+            quote(&path)
+        );
+        for (name, value) in std::env::vars_os() {
+            if let Some(name) = name.to_str().filter(|name| is_inherited(name)) {
+                script += &format!("export {name}={}\n", quote(&value.to_string_lossy()));
+            }
+        }
+        script += &format!("export BB_GUEST_NVME={}\n", self.machine.pci_addresses().join(","));
+        script += &format!("cd {} && exec /bin/sh -c {}\n", quote_path(&here), quote(command));
+
+        let visible = [root(), target_directory()?, here].into_iter();
+        let covered = |path: &PathBuf| {
+            let mounts = ["/tmp", "/run", "/dev/shm"].map(Path::new);
+            mounts.iter().any(|mount| path.starts_with(mount) && path != mount)
+        };
+        let visible: Vec<String> = visible.filter(covered).map(|path| quote_path(&path)).collect();
+        let modules = self.tools.modules_directory();
+        let modules = quote_path(&modules.canonicalize().map_err(at(&modules))?);
+        let settings = format!("modules={modules}\nset -- {}\n", visible.join(" "));
+        let namespaces: usize = self.machine.controllers.iter().map(Vec::len).sum();
+        for (name, contents) in [
+            ("initramfs", initramfs::build(&self.tools, &settings)?),
+            ("share/command", script.into_bytes()),
+            ("share/namespaces", format!("{namespaces}\n").into_bytes()),
+        ] {
+            std::fs::write(self.directory.join(name), contents).map_err(at(&self.directory))?;
+        }
+        Ok(())
+    }
+
+    fn start(&self) -> Result<Qemu, String> {
+        let mut command = self.tools.qemu();
+        command.arg("-kernel").arg(self.tools.kernel_image());
+        command.args(self.machine.prepare(&self.directory)?).current_dir(&self.directory);
+        // QEMU reopens its standard output, which would truncate ours if that is a file.
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
+        // SAFETY: prctl is async-signal-safe.
+        unsafe {
+            command.pre_exec(|| {
+                libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+                Ok(())
+            });
+        }
+        let mut child = command.spawn().map_err(|error| format!("cannot start QEMU: {error}"))?;
+        let mut output = child.stdout.take().expect("standard output is piped");
+        let copy = move || {
+            // If our reader has gone, keep draining so that the guest does not block.
+            let _ = std::io::copy(&mut output, &mut std::io::stdout());
+            let _ = std::io::copy(&mut output, &mut std::io::sink());
+        };
+        let copier = std::thread::Builder::new().spawn(copy).map_err(|error| error.to_string())?;
+        Ok(Qemu(child, Some(copier)))
+    }
+
+    fn with_console(&self, problem: &str) -> String {
+        let console = std::fs::read(self.directory.join("console")).unwrap_or_default();
+        let console = String::from_utf8_lossy(&console);
+        let lines: Vec<&str> = console.lines().collect();
+        let end = lines[lines.len().saturating_sub(CONSOLE_LINES_SHOWN)..].join("\n");
+        if end.is_empty() {
+            return format!("{problem}; the console is empty");
+        }
+        format!("{problem}; the console ends with:\n{end}")
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.directory);
+    }
+}
+
+impl Drop for Qemu {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+        let _ = self.1.take().map(JoinHandle::join);
+    }
+}
+
+/// Removes the directories of runs that were killed before they could clean up.
+fn remove_abandoned(parent: &Path) {
+    for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
+        if !Path::new("/proc").join(entry.file_name()).exists() {
+            let _ = std::fs::remove_dir_all(entry.path());
+        }
+    }
+}
+
+fn is_inherited(name: &str) -> bool {
+    let matches = |&entry: &&str| name == entry || entry.ends_with('_') && name.starts_with(entry);
+    INHERITED.iter().any(matches) && name.chars().all(|c| c == '_' || c.is_ascii_alphanumeric())
+}
+
+/// Quotes `text` as one word of a shell command.
+pub fn quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// Quotes `path` as one word of a shell command.
+pub fn quote_path(path: &Path) -> String {
+    quote(&path.to_string_lossy())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoted_text_passes_through_the_shell_unchanged() {
+        let text = "it's \"$HOME\" `id` \\ *\nnext line";
+        let mut shell = std::process::Command::new("sh");
+        shell.arg("-c").arg(format!("printf %s {}", quote(text)));
+        assert_eq!(crate::cargo::output(&mut shell).unwrap(), text);
+    }
+
+    #[test]
+    fn only_listed_variables_are_inherited() {
+        for name in ["BB_LOG", "IM_CLIENT_NET_IF", "CI"] {
+            assert!(is_inherited(name), "{name}");
+        }
+        for name in ["CI_TOKEN", "TMPDIR", "BB_A;B"] {
+            assert!(!is_inherited(name), "{name}");
+        }
+    }
+}
