@@ -43,6 +43,11 @@ pub trait Driver {
     }
     /// Waits until `deadline` (forever where there is none), a completion, or an unpark.
     fn park(&self, deadline: Option<Instant>);
+    /// Yields the core between two polls of a busy-wait. Returns false if the caller should sleep
+    /// instead.
+    fn relax(&self) -> bool {
+        false
+    }
     /// As [`Driver::poll`], but leaves completions to the thread that sleeps for them. False where
     /// not everything could be handed over yet.
     fn submit(&self) -> bool {
@@ -66,8 +71,24 @@ pub trait Driver {
     fn unparker(&self) -> Arc<dyn Unpark>;
 }
 
-/// A source that is polled because it cannot wake anybody (SPDK queues, verbs completion queues).
+/// A source of events that cannot wake the executor, such as an NVMe completion queue.
 pub trait PollSource {
-    /// Takes what is there. True if anything was; the executor then does not go to sleep.
+    /// Submits queued work and takes completions. Returns true if it made progress.
     fn poll(&mut self) -> bool;
+    /// How soon the source needs the next poll. Asked before the executor sleeps.
+    fn demand(&self) -> Demand {
+        Demand::Occasional
+    }
+}
+
+/// How soon a [`PollSource`] needs the next poll.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Demand {
+    /// Nothing happens until a task gives the source work. It causes no wake-ups.
+    Idle,
+    /// Events may arrive at any time. The executor polls at least once per millisecond.
+    Occasional,
+    /// Work is in flight. The executor busy-polls, yielding the core between polls, and falls back
+    /// to short sleeps if the work takes long or another process needs the core.
+    Outstanding,
 }

@@ -4,6 +4,7 @@
 //! a domain drops all its tasks at the await where each of them stands.
 
 mod shared;
+mod sources;
 mod timers;
 
 use std::cell::{Cell, RefCell};
@@ -20,9 +21,11 @@ use std::time::Duration;
 use crate::driver::{Driver, PollSource, Unpark};
 use crate::time::{Instant, WallTime};
 use shared::Resting;
+use sources::Sources;
 use timers::{Timer, Timers};
 
 pub use shared::Step;
+pub use sources::SourceId;
 
 /// Names a group of tasks that die together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -46,12 +49,6 @@ const SPAWNED_WHILE_ENDING_ROUNDS: usize = 16;
 
 /// How often ready tasks are run before those go on who wait for a pause that does not come.
 const ROUNDS_UNSETTLED_MAX: u32 = 4;
-
-/// Polled sources are looked at this often just after they had something to do, ...
-const SOURCE_PAUSE_MIN: Duration = Duration::from_micros(10);
-/// ... and this often after a while without: an idle reactor must not burn its core, and a first
-/// request after a pause may be late by this much.
-const SOURCE_PAUSE_MAX: Duration = Duration::from_millis(1);
 
 type BoxFuture = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -142,8 +139,7 @@ struct Inner {
     slots: RefCell<Vec<Slot>>,
     free: RefCell<Vec<u32>>,
     timers: RefCell<Timers>,
-    sources: RefCell<Vec<Box<dyn PollSource>>>,
-    source_pause: Cell<Duration>,
+    sources: Sources,
     /// Those who wait for a pause ([`Rt::pause`]).
     settling: RefCell<Vec<Waker>>,
     /// How often ready tasks were run since the first of them began to wait.
@@ -190,8 +186,7 @@ impl Executor {
                 slots: RefCell::new(Vec::new()),
                 free: RefCell::new(Vec::new()),
                 timers: RefCell::default(),
-                sources: RefCell::new(Vec::new()),
-                source_pause: Cell::new(SOURCE_PAUSE_MIN),
+                sources: Sources::default(),
                 settling: RefCell::default(),
                 rounds_unsettled: Cell::new(0),
                 rng: RefCell::new(fastrand::Rng::with_seed(seed)),
@@ -251,10 +246,14 @@ impl Executor {
     fn turn(&self, main_woken: &AtomicBool) {
         let inner = &self.inner;
         inner.fire_timers();
-        let busy = inner.poll_sources();
         inner.run_ready();
+        // After the tasks, so that the commands they queued are submitted before any sleep.
+        let busy = inner.sources.poll();
         inner.driver.poll();
         if busy || inner.has_ready() || main_woken.load(Ordering::SeqCst) {
+            return;
+        }
+        if inner.sources.wants_busy_poll(inner.turn_began.get()) && inner.driver.relax() {
             return;
         }
         let deadline = inner.deadline();
@@ -296,7 +295,7 @@ impl Drop for Executor {
             drop(slots);
         }
         self.inner.timers.borrow_mut().clear();
-        self.inner.sources.borrow_mut().clear();
+        self.inner.sources.clear();
     }
 }
 
@@ -349,7 +348,7 @@ impl Inner {
 
     /// When there is something to do, unless something happens before that.
     fn deadline(&self) -> Option<Instant> {
-        self.next_look().into_iter().chain(self.next_timer()).min()
+        self.sources.next_poll(&*self.driver).into_iter().chain(self.next_timer()).min()
     }
 
     fn next_timer(&self) -> Option<Instant> {
@@ -393,36 +392,6 @@ impl Inner {
                 None => return,
             }
         }
-    }
-
-    /// When to look at the sources again, which can't wake anybody: soon after they had something,
-    /// and less and less often while they have nothing.
-    fn next_look(&self) -> Option<Instant> {
-        if self.sources.borrow().is_empty() {
-            return None;
-        }
-        let pause = self.source_pause.get();
-        self.source_pause.set((pause * 2).min(SOURCE_PAUSE_MAX));
-        Some(self.driver.now() + pause)
-    }
-
-    fn poll_sources(&self) -> bool {
-        if self.sources.borrow().is_empty() {
-            return false;
-        }
-        // Taken out while they run, so that a source may add another.
-        let mut sources = std::mem::take(&mut *self.sources.borrow_mut());
-        let mut busy = false;
-        for source in &mut sources {
-            busy |= source.poll();
-        }
-        if busy {
-            self.source_pause.set(SOURCE_PAUSE_MIN);
-        }
-        let mut slot = self.sources.borrow_mut();
-        sources.append(&mut slot);
-        *slot = sources;
-        busy
     }
 
     fn poll_task(&self, key: TaskKey) {
@@ -646,9 +615,14 @@ impl Rt {
         step_back(|waker| self.inner.settling.borrow_mut().push(waker.clone())).await;
     }
 
-    /// Adds a source that the executor polls each turn.
-    pub fn add_source(&self, source: Box<dyn PollSource>) {
-        self.inner.sources.borrow_mut().push(source);
+    /// Adds a source that the executor polls each turn, until [`Rt::remove_source`].
+    pub fn add_source(&self, source: Box<dyn PollSource>) -> SourceId {
+        self.inner.sources.add(source)
+    }
+
+    /// Drops a source. May be called while the source is being polled, and more than once.
+    pub fn remove_source(&self, id: SourceId) {
+        self.inner.sources.remove(id);
     }
 }
 

@@ -20,9 +20,9 @@ pub mod uring;
 mod virtual_time;
 
 pub use buf::{Buf, BufMut, BufPool, PoolStats, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
-pub use driver::{Driver, PollSource, Sleeper, Unpark};
+pub use driver::{Demand, Driver, PollSource, Sleeper, Unpark};
 pub use executor::{
-    Aborted, DomainId, Elapsed, Executor, JoinHandle, Order, Rt, Step, Timeout, boxed,
+    Aborted, DomainId, Elapsed, Executor, JoinHandle, Order, Rt, SourceId, Step, Timeout, boxed,
 };
 pub use open_files::allow_many_open_files;
 pub use region::Pages;

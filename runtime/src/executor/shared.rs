@@ -39,7 +39,7 @@ impl Inner {
         let begun = self.run_ready();
         self.driver.poll();
         self.fire_timers();
-        let busy = self.poll_sources();
+        let busy = self.sources.poll();
         self.run_ready() || busy || begun
     }
 }

@@ -159,6 +159,20 @@ impl Driver for UringDriver {
         self.ring.wakeup.take();
     }
 
+    fn relax(&self) -> bool {
+        let begin = clock::now();
+        if self.spin.is_zero() || begin < self.spin_again.get() {
+            return false;
+        }
+        // SAFETY: takes no arguments.
+        unsafe { libc::sched_yield() };
+        let now = clock::now();
+        if now - begin > YIELD_MET_A_HOG {
+            self.stop_spinning(now);
+        }
+        true
+    }
+
     fn submit(&self) -> bool {
         self.ring.submit_queued()
     }
