@@ -6,6 +6,8 @@ use std::rc::Rc;
 
 use bb_runtime::{Buf, BufMut};
 
+use crate::health::Health;
+
 /// Unit of offsets and lengths on every device, in bytes. Devices with smaller blocks are used in
 /// this unit too: one size keeps formats the same everywhere.
 pub const BLOCK_BYTES: u64 = 4096;
@@ -26,6 +28,33 @@ pub struct DeviceInfo {
     pub capacity_bytes: u64,
     /// True unless the kernel or the controller says that a completed write is durable.
     pub volatile_cache: bool,
+    /// The code that drives the device.
+    pub provider: Provider,
+}
+
+/// An implementation of [`Device`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Provider {
+    /// A file or kernel block device.
+    IoUring,
+    /// Burstbay's own user-space NVMe driver.
+    Vfio,
+    /// SPDK's NVMe driver.
+    Spdk,
+    /// Memory, in the simulator and in tests.
+    Simulated,
+}
+
+impl Provider {
+    /// The name used in configuration files and status reports.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::IoUring => "io_uring",
+            Self::Vfio => "vfio",
+            Self::Spdk => "spdk",
+            Self::Simulated => "simulated",
+        }
+    }
 }
 
 /// When a write counts as done.
@@ -133,6 +162,16 @@ pub trait Device {
 
     /// Counts since open.
     fn stats(&self) -> DeviceStats;
+
+    /// The latest SMART data, if the device reports any. Does no I/O.
+    fn health(&self) -> Option<Health> {
+        None
+    }
+
+    /// The reason if the device is known to have failed, even if no operation has reported it yet.
+    fn failure(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Checks a range against the rules of [`Device`].

@@ -3,6 +3,9 @@
 #[doc(hidden)]
 pub mod conformance;
 mod device;
+mod flush;
+mod health;
+mod recorder;
 mod sim;
 mod sim_device;
 mod sim_faults;
@@ -10,11 +13,13 @@ mod sim_faults;
 mod sim_tests;
 mod slow;
 mod uring;
+pub mod userspace;
 
 pub use device::{
     BLOCK_BYTES, Device, DeviceError, DeviceInfo, DeviceRef, DeviceStats, Durability, IoFuture,
-    OpStats, check_range,
+    OpStats, Provider, check_range,
 };
+pub use health::{HEALTH_LOG_BYTES, Health};
 pub use sim::{SimDisk, SimDiskOptions, SimEvent, SimImage, SimLatency, SimTrace};
 pub use sim_device::SimDevice;
 pub use sim_faults::{FaultCounts, FaultKind, FaultRates};

@@ -6,7 +6,7 @@ use crate::device::OpStats;
 
 impl OpStats {
     /// Counts one operation of `bytes` that took `took`.
-    pub(super) fn record(&mut self, ok: bool, bytes: u64, took: Duration) {
+    pub(crate) fn record(&mut self, ok: bool, bytes: u64, took: Duration) {
         let us = took.as_micros().max(1);
         let bucket = usize::try_from(us.ilog2()).unwrap_or(usize::MAX);
         self.latency_us_log2[bucket.min(self.latency_us_log2.len() - 1)] += 1;

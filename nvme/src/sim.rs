@@ -189,6 +189,7 @@ impl SimDisk {
             trace: None,
         };
         let info = DeviceInfo {
+            provider: crate::Provider::Simulated,
             name: options.name.clone(),
             capacity_bytes: options.capacity_bytes,
             volatile_cache: options.volatile_cache,

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use crate::device::{
     Device, DeviceError, DeviceInfo, DeviceRef, DeviceStats, Durability, IoFuture,
 };
+use crate::health::Health;
 
 type Started = Pin<Box<dyn Future<Output = Box<dyn FnOnce()>>>>;
 /// Begins an operation; what comes of it delivers the answer.
@@ -107,6 +108,14 @@ impl Device for SlowDevice {
 
     fn stats(&self) -> DeviceStats {
         self.inner.stats()
+    }
+
+    fn health(&self) -> Option<Health> {
+        self.inner.health()
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.inner.failure()
     }
 }
 

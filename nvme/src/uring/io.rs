@@ -5,10 +5,11 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_runtime::{Buf, BufMut};
+use bb_runtime::{Buf, BufMut, Rt};
 
 use super::{Core, open};
 use crate::device::{BLOCK_BYTES, DeviceError, DeviceStats, Durability, OpStats};
+use crate::flush::FlushTarget;
 
 /// How often an operation is repeated that the kernel had no resources for, a millisecond apart.
 const RETRIES_MAX: u32 = 1000;
@@ -211,6 +212,31 @@ impl Core {
         };
         let result = result.and_then(|()| self.alive());
         self.record(|stats| &mut stats.unmap, result.is_ok(), len, start);
+        result
+    }
+}
+
+impl FlushTarget for Core {
+    fn rt(&self) -> &Rt {
+        &self.rt
+    }
+
+    fn alive(&self) -> Result<(), DeviceError> {
+        Core::alive(self)
+    }
+
+    async fn flush_once(&self) -> Result<(), DeviceError> {
+        let start = self.rt.now();
+        let result = loop {
+            match self.uring.fdatasync(&self.fd).await {
+                Ok(()) => break self.check_size(),
+                // Nothing was tried, so nothing can have been dropped.
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                // Never again: the kernel reports a lost write once, and marks the pages clean.
+                Err(error) => break Err(self.fail(format!("flush: {error}"))),
+            }
+        };
+        self.record(|stats| &mut stats.flush, result.is_ok(), 0, start);
         result
     }
 }

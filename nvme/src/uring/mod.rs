@@ -5,10 +5,8 @@
 //! their own when it goes away; everything else has its own task from the start.
 
 mod create;
-mod flush;
 mod io;
 mod open;
-mod recorder;
 #[cfg(test)]
 mod tests;
 
@@ -23,8 +21,10 @@ use bb_runtime::uring::{RingFd, Uring};
 use bb_runtime::{Buf, BufMut, Rt, ThreadPool};
 
 use crate::device::{
-    BLOCK_BYTES, Device, DeviceError, DeviceInfo, DeviceStats, Durability, IoFuture, check_range,
+    BLOCK_BYTES, Device, DeviceError, DeviceInfo, DeviceStats, Durability, IoFuture, Provider,
+    check_range,
 };
+use crate::flush::Flusher;
 
 pub use create::create_file;
 pub use open::{OpenError, has_volatile_cache};
@@ -32,7 +32,7 @@ pub use open::{OpenError, has_volatile_cache};
 /// A file or block device, opened for this process alone.
 pub struct UringDevice {
     core: Rc<Core>,
-    flusher: Rc<flush::Flusher>,
+    flusher: Rc<Flusher<Core>>,
 }
 
 /// What the operations of a device share.
@@ -73,13 +73,14 @@ impl UringDevice {
                 name: path.display().to_string(),
                 capacity_bytes: opened.capacity_bytes,
                 volatile_cache: opened.volatile_cache,
+                provider: Provider::IoUring,
             },
             path,
             is_block_device: opened.is_block_device,
             stats: RefCell::default(),
             failed: RefCell::default(),
         });
-        Ok(Self { flusher: Rc::new(flush::Flusher::new(core.clone())), core })
+        Ok(Self { flusher: Rc::new(Flusher::new(core.clone())), core })
     }
 
     /// Begins a read or write, which runs to its end whether or not somebody waits for it.
@@ -189,5 +190,9 @@ impl Device for UringDevice {
 
     fn stats(&self) -> DeviceStats {
         self.core.stats.borrow().clone()
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.core.failed.borrow().clone()
     }
 }

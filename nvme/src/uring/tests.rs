@@ -69,6 +69,7 @@ impl World {
             threads: self.threads.clone(),
             path: PathBuf::from("broken"),
             info: DeviceInfo {
+                provider: Provider::IoUring,
                 name: "broken".to_owned(),
                 capacity_bytes: 1 << 20,
                 volatile_cache: true,
@@ -77,7 +78,7 @@ impl World {
             stats: RefCell::default(),
             failed: RefCell::default(),
         });
-        UringDevice { flusher: Rc::new(flush::Flusher::new(core.clone())), core }
+        UringDevice { flusher: Rc::new(Flusher::new(core.clone())), core }
     }
 
     fn block(&self) -> Buf {

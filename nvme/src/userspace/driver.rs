@@ -1,0 +1,202 @@
+//! The interface between the shared device logic and an NVMe driver.
+
+use std::fmt;
+use std::task::Poll;
+
+use crate::device::Provider;
+
+/// Identifies a command in flight. Always below [`Identity::queue_depth`].
+pub type Tag = u16;
+
+/// A controller's Identify data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The PCI or NVMe-oF address, for messages.
+    pub name: String,
+    /// The driver's provider.
+    pub provider: Provider,
+    /// The VWC bit: completed writes may be lost until they are flushed.
+    pub volatile_cache: bool,
+    /// The controller supports Dataset Management.
+    pub deallocate: bool,
+    /// The largest read or write, in bytes; at least 4 KiB.
+    pub transfer_bytes_max: usize,
+    /// The most commands that may be in flight; at least 1.
+    pub queue_depth: u16,
+    /// The active namespaces.
+    pub namespaces: Vec<NamespaceInfo>,
+}
+
+/// A namespace's Identify data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NamespaceInfo {
+    /// The namespace ID.
+    pub id: u32,
+    /// Size in logical blocks.
+    pub blocks: u64,
+    /// Data bytes per logical block.
+    pub block_bytes: u32,
+    /// Metadata bytes per logical block.
+    pub metadata_bytes: u32,
+}
+
+/// The blocks and the memory of a read or write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transfer {
+    /// The namespace ID.
+    pub namespace: u32,
+    /// The first logical block.
+    pub lba: u64,
+    /// The number of logical blocks (not zero-based).
+    pub blocks: u32,
+    /// Virtual address in the controller's pool, aligned to 4 KiB.
+    pub buffer: *mut u8,
+    /// A multiple of 4 KiB, at most [`Identity::transfer_bytes_max`] and at most 1 MiB.
+    pub bytes: usize,
+}
+
+/// One NVMe command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Read.
+    Read(Transfer),
+    /// Write.
+    Write {
+        /// The blocks and their data.
+        transfer: Transfer,
+        /// Force Unit Access.
+        fua: bool,
+    },
+    /// Flush.
+    Flush {
+        /// The namespace ID.
+        namespace: u32,
+    },
+    /// Dataset Management with one range to deallocate.
+    Deallocate {
+        /// The namespace ID.
+        namespace: u32,
+        /// The first logical block.
+        lba: u64,
+        /// The number of logical blocks.
+        blocks: u32,
+    },
+    /// Get Log Page 02h for the whole controller, on the admin queue. At most one is in flight.
+    HealthLog {
+        /// Receives [`HEALTH_LOG_BYTES`](crate::HEALTH_LOG_BYTES). In the pool, aligned to 4 KiB.
+        buffer: *mut u8,
+    },
+}
+
+/// The status field of a completion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Status {
+    /// Status Code Type.
+    pub code_type: u8,
+    /// Status Code.
+    pub code: u8,
+    /// Do Not Retry.
+    pub do_not_retry: bool,
+}
+
+impl Status {
+    /// Successful completion.
+    pub const SUCCESS: Self = Self { code_type: 0, code: 0, do_not_retry: false };
+
+    /// Decodes the upper half of a completion's dword 3, whose bit 0 is the phase tag.
+    pub const fn from_raw(raw: u16) -> Self {
+        Self {
+            code_type: ((raw >> 9) & 0x7) as u8,
+            code: ((raw >> 1) & 0xff) as u8,
+            do_not_retry: raw >> 15 != 0,
+        }
+    }
+
+    /// True if the command succeeded.
+    pub const fn is_success(self) -> bool {
+        self.code_type == 0 && self.code == 0
+    }
+
+    /// True if the command was aborted or lost on its path, and may succeed when it is resubmitted.
+    pub(super) const fn is_transient(self) -> bool {
+        !self.do_not_retry
+            && matches!((self.code_type, self.code), (0, 0x07 | 0x08 | 0x21) | (3, _))
+    }
+
+    /// True for Invalid Namespace or Format: the namespace was detached or deleted.
+    pub(super) const fn is_invalid_namespace(self) -> bool {
+        self.code_type == 0 && self.code == 0x0b
+    }
+}
+
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "NVMe status type {:#x}, code {:#04x}", self.code_type, self.code)
+    }
+}
+
+/// The end of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Completion {
+    /// The tag that the command was submitted with.
+    pub tag: Tag,
+    /// Its result.
+    pub status: Status,
+}
+
+/// The driver cannot take a command now. The command is offered again after the next poll.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QueueFull;
+
+/// A problem with the whole controller.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Fault {
+    /// The controller is gone, or the kernel wants it back.
+    #[error("the controller was removed")]
+    Removed,
+    /// The controller does not work until it is reset: a fatal status or a lost connection.
+    #[error("{0}")]
+    NeedsReset(String),
+}
+
+/// A driver for one controller with one I/O queue pair, used from one reactor.
+///
+/// The driver is created with a buffer pool, which it maps for DMA; all buffers in commands come
+/// from that pool. No method may block for more than a few milliseconds. Dropping the driver
+/// releases the controller, and must end all its access to buffers.
+pub trait Driver {
+    /// The Identify data, read when the controller was attached.
+    fn identity(&self) -> Identity;
+
+    /// Queues a command. The driver may delay the doorbell until the next [`Driver::poll`]. A
+    /// driver whose controller is broken returns [`QueueFull`] here and the fault from `poll`.
+    ///
+    /// # Errors
+    /// [`QueueFull`].
+    ///
+    /// # Safety
+    /// The command's buffer must stay allocated until `poll` reports the tag, a reset has
+    /// succeeded, or the driver is dropped. The tag must not be in flight.
+    unsafe fn submit(&mut self, tag: Tag, command: &Command) -> Result<(), QueueFull>;
+
+    /// Starts queued commands and appends finished I/O and admin commands to `completions`. Called
+    /// only while commands are in flight or waiting, and never during a reset.
+    ///
+    /// # Errors
+    /// A fault. Completions that were appended before it still count.
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), Fault>;
+
+    /// Checks for removal and fatal status, and sends keep-alives. Called at least once per second,
+    /// except during a reset. Completions found here are reported by the next `poll`.
+    ///
+    /// # Errors
+    /// A fault.
+    fn check(&mut self) -> Result<(), Fault>;
+
+    /// Starts a controller reset. Commands in flight are discarded: their tags must not be reported.
+    fn start_reset(&mut self);
+
+    /// Advances the reset. Called every millisecond until it is ready. After `Ok`, the queues are
+    /// empty and usable. After an error, or if it takes too long, the driver is dropped.
+    fn poll_reset(&mut self) -> Poll<Result<(), Fault>>;
+}

@@ -1,0 +1,300 @@
+//! A controller's commands, from the software queue to completion, timeout or reset.
+
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
+use std::task::Poll;
+use std::time::Duration;
+
+use bb_runtime::{BufMut, Instant};
+
+use super::driver::{Command, Completion, Driver, Fault, Identity, Status, Tag};
+use super::operation::{Namespace, Operation};
+use crate::health::Health;
+
+/// How often a command is resubmitted after a reset or a transient error.
+pub(super) const RETRIES_MAX: u8 = 3;
+/// How long a reset may take. Large SSDs need tens of seconds to become ready.
+pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(60);
+
+enum Owner {
+    /// Part of an operation, starting at byte `offset` of the namespace.
+    Operation {
+        operation: Rc<Operation>,
+        offset: u64,
+    },
+    Health(BufMut),
+}
+
+struct Request {
+    command: Command,
+    owner: Owner,
+    /// When the request was last queued or submitted.
+    since: Instant,
+    retries: u8,
+}
+
+impl Request {
+    fn end(self, now: Instant) {
+        if let Owner::Operation { operation, .. } = self.owner {
+            operation.end_command(now);
+        }
+    }
+
+    fn has_failed_namespace(&self) -> bool {
+        matches!(&self.owner, Owner::Operation { operation, .. }
+            if operation.namespace.failure.borrow().is_some())
+    }
+}
+
+pub(super) struct Queue {
+    /// `None` once the controller has failed or is closed. Declared first, so that DMA stops
+    /// before the buffers below are freed.
+    driver: Option<Box<dyn Driver>>,
+    name: String,
+    timeout: Duration,
+    waiting: VecDeque<Request>,
+    /// Indexed by tag.
+    in_flight: Vec<Option<Request>>,
+    free_tags: Vec<Tag>,
+    completions: Vec<Completion>,
+    reset_started: Option<Instant>,
+    health_requested: bool,
+    pub(super) namespaces: Vec<Weak<Namespace>>,
+    pub(super) health: Option<Health>,
+    pub(super) resets: u64,
+    pub(super) failure: Option<String>,
+}
+
+impl Queue {
+    pub(super) fn new(driver: Box<dyn Driver>, identity: &Identity, timeout: Duration) -> Self {
+        Self {
+            driver: Some(driver),
+            name: identity.name.clone(),
+            timeout,
+            waiting: VecDeque::new(),
+            in_flight: (0..identity.queue_depth).map(|_| None).collect(),
+            free_tags: (0..identity.queue_depth).rev().collect(),
+            completions: Vec::new(),
+            reset_started: None,
+            health_requested: false,
+            namespaces: Vec::new(),
+            health: None,
+            resets: 0,
+            failure: None,
+        }
+    }
+
+    fn has_commands_in_flight(&self) -> bool {
+        self.free_tags.len() < self.in_flight.len()
+    }
+
+    /// True if a caller's operation has not ended. A read of the SMART log does not count.
+    pub(super) fn has_operations(&self) -> bool {
+        let commands = self.waiting.len() + self.in_flight.len() - self.free_tags.len();
+        commands > usize::from(self.health_requested)
+    }
+
+    pub(super) fn is_resetting(&self) -> bool {
+        self.reset_started.is_some()
+    }
+
+    pub(super) fn needs_polling(&self) -> bool {
+        (!self.waiting.is_empty() || self.has_commands_in_flight()) && !self.is_resetting()
+    }
+
+    /// Queues one of an operation's commands for the next poll.
+    pub(super) fn push(&mut self, command: Command, operation: Rc<Operation>, offset: u64) {
+        let since = operation.started;
+        let owner = Owner::Operation { operation, offset };
+        self.waiting.push_back(Request { command, owner, since, retries: 0 });
+    }
+
+    /// Queues a read of the SMART log into `buffer`, unless one is pending.
+    pub(super) fn request_health(&mut self, mut buffer: BufMut, now: Instant) {
+        if self.driver.is_some() && !std::mem::replace(&mut self.health_requested, true) {
+            let command = Command::HealthLog { buffer: buffer.as_mut_ptr() };
+            let owner = Owner::Health(buffer);
+            self.waiting.push_back(Request { command, owner, since: now, retries: 0 });
+        }
+    }
+
+    /// Submits waiting commands and handles completions. Returns true if there were any.
+    pub(super) fn poll(&mut self, now: Instant) -> bool {
+        let submitted = self.submit_waiting(now);
+        let Some(driver) = &mut self.driver else { return false };
+        let mut completions = std::mem::take(&mut self.completions);
+        let mut result = driver.poll(&mut completions);
+        let progress = submitted || !completions.is_empty();
+        for Completion { tag, status } in completions.drain(..) {
+            match self.in_flight.get_mut(usize::from(tag)).and_then(Option::take) {
+                Some(request) => {
+                    self.free_tags.push(tag);
+                    self.complete(request, status, now);
+                }
+                None => {
+                    let why = format!("completion for command {tag}, which is not in flight");
+                    result = result.and(Err(Fault::NeedsReset(why)));
+                }
+            }
+        }
+        self.completions = completions;
+        if let Err(fault) = result {
+            self.handle(fault, now);
+        }
+        progress
+    }
+
+    fn submit_waiting(&mut self, now: Instant) -> bool {
+        let Some(driver) = &mut self.driver else { return false };
+        let mut progress = false;
+        while let Some(&tag) = self.free_tags.last()
+            && let Some(mut request) = self.waiting.pop_front()
+        {
+            if request.has_failed_namespace() {
+                request.end(now);
+                continue;
+            }
+            // SAFETY: the tag is free. The request owns the buffer, and leaves `in_flight` only on
+            // completion, after a successful reset, or after the driver has been dropped.
+            if unsafe { driver.submit(tag, &request.command) }.is_err() {
+                self.waiting.push_front(request);
+                break;
+            }
+            if let Owner::Operation { operation, .. } = &request.owner {
+                operation.trace_submission();
+            }
+            request.since = now;
+            self.free_tags.pop();
+            self.in_flight[usize::from(tag)] = Some(request);
+            progress = true;
+        }
+        progress
+    }
+
+    fn complete(&mut self, mut request: Request, status: Status, now: Instant) {
+        if status.is_transient() && request.retries < RETRIES_MAX {
+            request.retries += 1;
+            self.waiting.push_front(request);
+            return;
+        }
+        match &request.owner {
+            Owner::Operation { operation, offset } => operation.apply(status, *offset),
+            Owner::Health(page) => {
+                self.health_requested = false;
+                let page = page.first_chunk().filter(|_| status.is_success());
+                self.update_health(page.map(Health::from_log_page));
+            }
+        }
+        request.end(now);
+    }
+
+    fn update_health(&mut self, health: Option<Health>) {
+        let warning = |health: Option<Health>| health.map_or(0, |health| health.critical_warning);
+        if warning(health) & !warning(self.health) != 0 {
+            let bits = format!("{:#04x}", warning(health));
+            tracing::warn!(controller = self.name, bits, "SMART critical warning");
+        }
+        self.health = health;
+    }
+
+    /// The periodic work: advances a reset, or checks for faults and timeouts.
+    pub(super) fn supervise(&mut self, now: Instant) {
+        if let Some(started) = self.reset_started {
+            return self.advance_reset(started, now);
+        }
+        // If the process was stopped for a while, commands look overdue although they completed.
+        if self.needs_polling() {
+            self.poll(now);
+        }
+        if self.is_resetting() {
+            return;
+        }
+        let Some(driver) = &mut self.driver else { return };
+        if let Err(fault) = driver.check() {
+            return self.handle(fault, now);
+        }
+        // A driver that accepts no commands although it has none in flight is stuck, too.
+        let refused = self.waiting.front().filter(|_| !self.has_commands_in_flight());
+        let mut requests = self.in_flight.iter().flatten().chain(refused);
+        if requests.any(|request| now - request.since >= self.timeout) {
+            self.reset(&format!("a command timed out after {:?}", self.timeout), now);
+        }
+    }
+
+    fn handle(&mut self, fault: Fault, now: Instant) {
+        match fault {
+            Fault::Removed => self.fail(&fault.to_string(), now),
+            Fault::NeedsReset(why) => self.reset(&why, now),
+        }
+    }
+
+    /// Starts a reset, unless one is in progress.
+    pub(super) fn reset(&mut self, why: &str, now: Instant) {
+        if self.is_resetting() {
+            return;
+        }
+        // The first waiting request counts as well: it may be one that the driver keeps refusing.
+        let mut exhausted = false;
+        for request in self.in_flight.iter_mut().flatten().chain(self.waiting.front_mut()) {
+            request.retries += 1;
+            exhausted |= request.retries > RETRIES_MAX;
+        }
+        if exhausted {
+            return self.fail(&format!("{why}, and {RETRIES_MAX} retries did not help"), now);
+        }
+        let Some(driver) = &mut self.driver else { return };
+        tracing::warn!(controller = self.name, why, "resetting the controller");
+        driver.start_reset();
+        self.reset_started = Some(now);
+        for namespace in self.namespaces.iter().filter_map(Weak::upgrade) {
+            if namespace.has_unflushed_writes() {
+                namespace.fail(&format!("a controller reset may have lost cached writes ({why})"));
+            }
+        }
+    }
+
+    fn advance_reset(&mut self, started: Instant, now: Instant) {
+        let Some(driver) = &mut self.driver else { return };
+        match driver.poll_reset() {
+            Poll::Pending if now - started < RESET_TIMEOUT => {}
+            Poll::Pending => {
+                self.fail(&format!("the controller reset took over {RESET_TIMEOUT:?}"), now);
+            }
+            Poll::Ready(Err(Fault::Removed)) => self.handle(Fault::Removed, now),
+            Poll::Ready(Err(why)) => self.fail(&format!("the controller reset failed: {why}"), now),
+            Poll::Ready(Ok(())) => {
+                self.reset_started = None;
+                self.resets += 1;
+                self.requeue_in_flight();
+                self.waiting.iter_mut().for_each(|request| request.since = now);
+                tracing::info!(controller = self.name, took = ?(now - started), "reset complete");
+            }
+        }
+    }
+
+    fn requeue_in_flight(&mut self) {
+        for (slot, tag) in self.in_flight.iter_mut().zip(0..) {
+            if let Some(request) = slot.take() {
+                self.free_tags.push(tag);
+                self.waiting.push_front(request);
+            }
+        }
+    }
+
+    fn fail(&mut self, why: &str, now: Instant) {
+        self.namespaces.iter().filter_map(Weak::upgrade).for_each(|namespace| namespace.fail(why));
+        self.close(why, now);
+    }
+
+    /// Releases the controller. All current and later operations fail with `why`.
+    pub(super) fn close(&mut self, why: &str, now: Instant) {
+        self.driver = None;
+        self.reset_started = None;
+        self.failure.get_or_insert_with(|| why.to_owned());
+        for namespace in self.namespaces.iter().filter_map(Weak::upgrade) {
+            namespace.failure.borrow_mut().get_or_insert_with(|| why.to_owned());
+        }
+        self.requeue_in_flight();
+        self.waiting.drain(..).for_each(|request| request.end(now));
+    }
+}
