@@ -1,0 +1,197 @@
+//! Checks the values of a file and converts them, collecting every error with its line.
+
+use std::net::IpAddr;
+
+use bb_transport::Part;
+use toml::Spanned;
+
+use super::raw::{RawAuth, RawCluster, RawConfig, RawNode, RawStore};
+use super::{AuthConfig, BfsConfig, ClusterConfig, Config, NodeConfig, StoreConfig};
+use crate::node::PARTITIONS_MAX;
+
+/// Smallest commit log: below it checkpoints would follow each other without a pause.
+const LOG_BYTES_MIN: u64 = 64 << 20;
+/// Smallest data device.
+const DEVICE_BYTES_MIN: u64 = 64 << 20;
+/// Smallest buffer pool: room for every service class (rule 14).
+const BUFFER_BYTES_MIN: u64 = 64 << 20;
+
+/// The first reactor has something to do for each request of all others: more than so many would
+/// only wait for it.
+const REACTORS_MAX: u32 = 64;
+/// Buffers for each reactor: so much that each has room for a payload of every service class
+/// (rule 14), half of all buffers being the connections'.
+const REACTOR_BUFFER_BYTES_MIN: u64 = 2 * Part::bytes_min(1);
+
+pub(super) struct Check<'a> {
+    pub(super) text: &'a str,
+    pub(super) errors: Vec<(usize, String)>,
+}
+
+impl Check<'_> {
+    pub(super) fn line_of(&self, offset: usize) -> usize {
+        self.text[..offset.min(self.text.len())].matches('\n').count() + 1
+    }
+
+    pub(super) fn require<T>(&mut self, at: &Spanned<T>, good: bool, sentence: impl Into<String>) {
+        if !good {
+            let line = if at.span().is_empty() { 0 } else { self.line_of(at.span().start) };
+            self.errors.push((line, sentence.into()));
+        }
+    }
+
+    fn store(&mut self, store: &RawStore, bytes_min: u64) -> StoreConfig {
+        let path = store.path.get_ref();
+        self.require(&store.path, path.is_absolute(), "path must be absolute");
+        if let Some(size) = &store.size {
+            let bytes = size.get_ref().0;
+            let text = format!("size must be at least {} MiB", bytes_min >> 20);
+            self.require(size, bytes >= bytes_min, text);
+            self.require(size, bytes.is_multiple_of(4096), "size must be a multiple of 4 KiB");
+        }
+        StoreConfig {
+            path: path.clone(),
+            size_bytes: store.size.as_ref().map(|size| size.get_ref().0),
+        }
+    }
+
+    pub(super) fn convert(&mut self, raw: &RawConfig) -> Config {
+        let node = raw.node.get_ref();
+        self.require(&node.id, *node.id.get_ref() > 0, "node numbers begin at 1");
+        self.require(&node.listen, is_address(node.listen.get_ref()), "listen must be host:port");
+        let text = "listen is where other nodes and clients find this one: write its name or address \
+                    instead of one that stands for all";
+        self.require(&node.listen, !is_unspecified(node.listen.get_ref()), text);
+        let text = format!("buffers must be at least {} MiB", BUFFER_BYTES_MIN >> 20);
+        self.require(&node.buffers, node.buffers.get_ref().0 >= BUFFER_BYTES_MIN, text);
+        self.reactors(node);
+        let metadata = node.metadata_memory.get_ref().0;
+        self.require(
+            &node.metadata_memory,
+            metadata >= 16 << 20,
+            "metadata_memory must be at least 16 MiB",
+        );
+        let bfs = raw.bfs.get_ref();
+        self.require(&bfs.path, bfs.path.get_ref().is_absolute(), "path must be absolute");
+        let threads = *bfs.threads.get_ref();
+        self.require(&bfs.threads, (1..=256).contains(&threads), "threads must be 1 to 256");
+        let log = self.store(raw.log.get_ref(), LOG_BYTES_MIN);
+        let devices: Vec<StoreConfig> =
+            raw.device.iter().map(|d| self.store(d.get_ref(), DEVICE_BYTES_MIN)).collect();
+        self.distinct(raw);
+        let auth = self.auth(&raw.auth);
+        let cluster = self.cluster(&raw.cluster);
+        let joins = !cluster.join.is_empty();
+        self.require(&raw.node, joins || !node.witness, "a witness needs a cluster to join");
+        let text = "a witness holds no data: it has no devices";
+        self.require(&raw.node, !node.witness || devices.is_empty(), text);
+        let text = "there are no devices";
+        self.require(&raw.node, node.witness || !devices.is_empty(), text);
+        Config {
+            node: NodeConfig {
+                id: *node.id.get_ref(),
+                listen: node.listen.get_ref().clone(),
+                buffer_bytes: node.buffers.get_ref().0,
+                reactors: *node.reactors.get_ref(),
+                batch_scheduling: node.batch_scheduling,
+                huge_pages: node.huge_pages,
+                metadata_bytes_max: metadata,
+                witness: node.witness,
+                restart: node.restart,
+            },
+            log,
+            devices,
+            bfs: BfsConfig { path: bfs.path.get_ref().clone(), threads },
+            auth,
+            cluster,
+        }
+    }
+
+    fn reactors(&mut self, node: &RawNode) {
+        let count = *node.reactors.get_ref();
+        let good = (1..=REACTORS_MAX).contains(&count);
+        self.require(&node.reactors, good, format!("reactors must be 1 to {REACTORS_MAX}"));
+        let needed = u64::from(count) * REACTOR_BUFFER_BYTES_MIN;
+        let text = format!("{count} reactors need buffers of {} MiB at least", needed >> 20);
+        let enough = count < 2 || needed <= node.buffers.get_ref().0;
+        self.require(&node.reactors, !good || enough, text);
+    }
+
+    fn distinct(&mut self, raw: &RawConfig) {
+        let mut seen = vec![raw.log.get_ref().path.get_ref()];
+        for device in &raw.device {
+            let path = &device.get_ref().path;
+            let new = !seen.contains(&path.get_ref());
+            self.require(path, new, "this path is used twice");
+            seen.push(path.get_ref());
+        }
+    }
+
+    fn auth(&mut self, raw: &RawAuth) -> AuthConfig {
+        let method = raw.method.get_ref().as_str();
+        let text = "method must be \"none\" or \"munge\"";
+        self.require(&raw.method, ["none", "munge"].contains(&method), text);
+        self.require(&raw.key, raw.key.get_ref().is_absolute(), "key must be an absolute path");
+        if let Some(socket) = &raw.munge_socket {
+            let text = "munge_socket must be an absolute path";
+            self.require(socket, socket.get_ref().is_absolute(), text);
+        }
+        AuthConfig {
+            munge: method == "munge",
+            key: raw.key.get_ref().clone(),
+            munge_socket: raw.munge_socket.as_ref().map(|socket| socket.get_ref().clone()),
+        }
+    }
+
+    fn cluster(&mut self, raw: &RawCluster) -> ClusterConfig {
+        for peer in &raw.join {
+            self.require(peer, is_address(peer.get_ref()), "join must list host:port");
+        }
+        let parts = raw.geometry.get_ref().split_once('+');
+        let geometry = parts.and_then(|(n, k)| Some((n.parse().ok()?, k.parse().ok()?)));
+        let (data, parity): (u8, u8) = geometry.unwrap_or((0, 0));
+        let known = (1..=16).contains(&data) && parity <= 4;
+        self.require(&raw.geometry, known, "geometry must be N+K from 1+0 to 16+4");
+        let partitions = *raw.partitions.get_ref();
+        self.require(
+            &raw.partitions,
+            (1..=PARTITIONS_MAX).contains(&partitions),
+            "partitions must be 1 to 32768",
+        );
+        let region = raw.region.get_ref().0;
+        self.require(
+            &raw.region,
+            region.is_power_of_two() && (1 << 20..=1 << 40).contains(&region),
+            "region must be a power of two from 1 MiB to 1 TiB",
+        );
+        let placement = raw.placement.get_ref().as_str();
+        self.require(
+            &raw.placement,
+            ["least-loaded", "deterministic"].contains(&placement),
+            "placement must be \"least-loaded\" or \"deterministic\"",
+        );
+        ClusterConfig {
+            data,
+            parity,
+            partitions,
+            region_bytes: region,
+            deterministic: placement == "deterministic",
+            join: raw.join.iter().map(|peer| peer.get_ref().clone()).collect(),
+        }
+    }
+}
+
+pub(super) fn is_address(text: &str) -> bool {
+    text.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+    })
+}
+
+/// True for `0.0.0.0`, `[::]` and the like: good to listen on, but nobody elsewhere can connect to it.
+pub(super) fn is_unspecified(text: &str) -> bool {
+    let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let address = host.parse::<IpAddr>();
+    // "0" is what resolvers take for 0.0.0.0, too.
+    ["0", "*"].contains(&host) || address.is_ok_and(|a| a.to_canonical().is_unspecified())
+}

@@ -1,0 +1,125 @@
+//! The file as TOML gives it: unchecked values with their positions, and the defaults.
+
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::Bytes;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawConfig {
+    pub(super) node: Spanned<RawNode>,
+    pub(super) log: Spanned<RawStore>,
+    #[serde(default)]
+    pub(super) device: Vec<Spanned<RawStore>>,
+    pub(super) bfs: Spanned<RawBfs>,
+    #[serde(default)]
+    pub(super) auth: RawAuth,
+    #[serde(default)]
+    pub(super) cluster: RawCluster,
+    /// The client library's, which reads the same file.
+    #[serde(default, rename = "client")]
+    _client: serde::de::IgnoredAny,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawNode {
+    #[serde(default = "default_id")]
+    pub(super) id: Spanned<u32>,
+    pub(super) listen: Spanned<String>,
+    #[serde(default = "default_buffers")]
+    pub(super) buffers: Spanned<Bytes>,
+    #[serde(default = "default_reactors")]
+    pub(super) reactors: Spanned<u32>,
+    #[serde(default = "default_true")]
+    pub(super) batch_scheduling: bool,
+    #[serde(default = "default_true")]
+    pub(super) huge_pages: bool,
+    #[serde(default = "default_metadata")]
+    pub(super) metadata_memory: Spanned<Bytes>,
+    #[serde(default)]
+    pub(super) witness: bool,
+    #[serde(default = "default_true")]
+    pub(super) restart: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawStore {
+    pub(super) path: Spanned<PathBuf>,
+    pub(super) size: Option<Spanned<Bytes>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawBfs {
+    pub(super) path: Spanned<PathBuf>,
+    #[serde(default = "default_threads")]
+    pub(super) threads: Spanned<usize>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct RawAuth {
+    pub(super) method: Spanned<String>,
+    pub(super) key: Spanned<PathBuf>,
+    pub(super) munge_socket: Option<Spanned<PathBuf>>,
+}
+
+impl Default for RawAuth {
+    fn default() -> Self {
+        Self {
+            method: unplaced("none".to_owned()),
+            key: unplaced(PathBuf::from("/etc/burstbay/cluster.key")),
+            munge_socket: None,
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct RawCluster {
+    pub(super) join: Vec<Spanned<String>>,
+    pub(super) geometry: Spanned<String>,
+    pub(super) partitions: Spanned<u32>,
+    pub(super) region: Spanned<Bytes>,
+    pub(super) placement: Spanned<String>,
+}
+
+impl Default for RawCluster {
+    fn default() -> Self {
+        Self {
+            join: Vec::new(),
+            geometry: unplaced("2+1".to_owned()),
+            partitions: unplaced(64),
+            region: unplaced(Bytes(64 << 20)),
+            placement: unplaced("least-loaded".to_owned()),
+        }
+    }
+}
+
+fn unplaced<T>(value: T) -> Spanned<T> {
+    Spanned::new(0..0, value)
+}
+
+fn default_id() -> Spanned<u32> {
+    unplaced(1)
+}
+fn default_reactors() -> Spanned<u32> {
+    unplaced(1)
+}
+fn default_buffers() -> Spanned<Bytes> {
+    unplaced(Bytes(256 << 20))
+}
+fn default_metadata() -> Spanned<Bytes> {
+    unplaced(Bytes(1 << 30))
+}
+fn default_threads() -> Spanned<usize> {
+    unplaced(8)
+}
+fn default_true() -> bool {
+    true
+}

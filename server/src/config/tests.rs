@@ -1,0 +1,114 @@
+use super::*;
+
+const GOOD: &str = r#"
+[node]
+listen = "127.0.0.1:7400"
+
+[log]
+path = "/var/lib/burstbay/log"
+size = "256MiB"
+
+[[device]]
+path = "/dev/nvme0n1"
+[[device]]
+path = "/dev/nvme1n1"
+[[device]]
+path = "/var/lib/burstbay/d2"
+size = "1GiB"
+
+[bfs]
+path = "/scratch"
+"#;
+
+#[test]
+fn a_short_file_gets_the_defaults() {
+    let config = Config::parse(GOOD).expect("good");
+    assert_eq!(config.devices.len(), 3);
+    assert_eq!(config.devices[2].size_bytes, Some(1 << 30));
+    assert_eq!((config.cluster.data, config.cluster.parity), (2, 1));
+    assert_eq!(config.bfs.threads, 8);
+}
+
+#[test]
+fn the_example_is_good_also_with_its_defaults_written_out() {
+    let example = include_str!("../../../docs/bb.conf");
+    let config = Config::parse(example).expect("good");
+    assert!(config.cluster.join.is_empty() && config.node.restart);
+    // Comments of one `#` and a key are settings.
+    let is_setting = |line: &str| line.contains(" = ") && !line.contains("join");
+    let all: Vec<&str> = example
+        .lines()
+        .map(|line| line.strip_prefix('#').filter(|rest| is_setting(rest)).unwrap_or(line))
+        .collect();
+    let written = Config::parse(&all.join("\n")).expect("good");
+    assert_eq!(written.node, config.node);
+    assert_eq!(written.cluster, config.cluster);
+    assert_eq!(written.bfs, config.bfs);
+    assert_eq!((written.auth.munge, &written.auth.key), (config.auth.munge, &config.auth.key));
+}
+
+#[test]
+fn clients_are_trusted_unless_the_file_says_munge_and_other_methods_are_errors() {
+    assert!(!Config::parse(GOOD).expect("good").auth.munge);
+    let with = |auth: &str| Config::parse(&format!("{GOOD}[auth]\n{auth}\n"));
+    let munge = with("method = \"munge\"\nkey = \"/k\"").expect("good").auth;
+    assert!(munge.munge && munge.key == Path::new("/k"));
+    for bad in ["method = \"mung\"", "key = \"k\"", "munge_socket = \"s\""] {
+        assert_eq!(with(bad).expect_err(bad)[0].0, 20, "{bad}");
+    }
+}
+
+#[test]
+fn every_error_is_reported_with_its_line() {
+    let bad = GOOD
+        .replace("127.0.0.1:7400", "nowhere")
+        .replace("\"256MiB\"", "\"1MiB\"")
+        .replace("/dev/nvme1n1", "/dev/nvme0n1")
+        + "[cluster]\ngeometry = \"8+5\"\n";
+    let errors = Config::parse(&bad).expect_err("four errors");
+    let lines: Vec<usize> = errors.iter().map(|(line, _)| *line).collect();
+    assert_eq!(lines, [3, 7, 12, 20], "{errors:?}");
+}
+
+#[test]
+fn a_node_listens_where_others_can_find_it() {
+    let with = |listen: &str| Config::parse(&GOOD.replace("127.0.0.1:7400", listen));
+    for bad in ["0.0.0.0:7400", "[::]:7400", ":::7400", "[::ffff:0.0.0.0]:1", "0:1", "*:1"] {
+        let errors = with(bad).expect_err(bad);
+        assert_eq!((errors.len(), errors[0].0), (1, 3), "{bad}: {errors:?}");
+        assert!(errors[0].1.contains("its name or address"), "{errors:?}");
+    }
+    for good in ["node1:7400", "192.0.2.11:7400", "[2001:db8::1]:7400", "0.example:7400"] {
+        assert_eq!(with(good).expect(good).node.listen, good);
+    }
+}
+
+#[test]
+fn one_reactor_is_the_default_and_others_need_buffers() {
+    assert_eq!(Config::parse(GOOD).expect("good").node.reactors, 1);
+    let with = |more: &str| Config::parse(&GOOD.replace("[log]", &format!("{more}\n[log]")));
+    assert_eq!(with("reactors = 8").expect("the default is enough").node.reactors, 8);
+    let two = with("buffers = \"64MiB\"\nreactors = 2").expect("just enough");
+    assert_eq!(two.node.reactors, 2);
+    for bad in ["reactors = 0", "reactors = 65", "reactors = 9", "reactors = \"2\""] {
+        let errors = with(bad).expect_err(bad);
+        assert_eq!((errors.len(), errors[0].0), (1, 5), "{bad}: {errors:?}");
+    }
+    assert!(with("reactors = 9").expect_err("buffers")[0].1.contains("288 MiB"));
+    assert!(with("buffers = \"288MiB\"\nreactors = 9").is_ok());
+}
+
+#[test]
+fn an_unknown_key_is_an_error_with_its_line() {
+    let errors = Config::parse(&GOOD.replace("[bfs]", "[bfs]\nthread = 3")).expect_err("typo");
+    assert_eq!(errors[0].0, 18, "{errors:?}");
+    assert!(errors[0].1.contains("unknown field"), "{errors:?}");
+}
+
+#[test]
+fn sizes_have_units() {
+    assert_eq!(parse_bytes("12"), Ok(Bytes(12)));
+    assert_eq!(parse_bytes("3 MiB"), Ok(Bytes(3 << 20)));
+    assert!(parse_bytes("3 parsecs").is_err());
+    assert!(parse_bytes("99999999999 TiB").is_err());
+}
