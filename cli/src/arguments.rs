@@ -247,6 +247,12 @@ pub enum AdminCommand {
         #[command(subcommand)]
         command: ClusterCommand,
     },
+    /// This machine's NVMe controllers and huge pages; needs no running cluster
+    Device {
+        /// The operation
+        #[command(subcommand)]
+        command: crate::admin::device::arguments::DeviceCommand,
+    },
     /// Print the man page
     #[command(hide = true)]
     Man,

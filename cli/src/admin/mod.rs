@@ -1,6 +1,7 @@
 //! `bbadm`: the administrator's commands. They look at the cluster from outside and work where
 //! nothing is served, too.
 
+pub mod device;
 mod health;
 mod join;
 mod json;
@@ -26,6 +27,7 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
     match &arguments.command {
         AdminCommand::Man => documents::man::<Bbadm>(),
         AdminCommand::Completions { shell } => documents::completions::<Bbadm>(*shell, "bbadm"),
+        AdminCommand::Device { command } => device::run(command, connection.json),
         AdminCommand::Cluster { command: ClusterCommand::Status(what) } => {
             observe(connection, async |rt, observer| {
                 status::run(rt, observer, connection, what).await
