@@ -1,10 +1,12 @@
 //! Block devices: aligned asynchronous I/O from registered buffers, behind one trait.
 
+mod address;
 #[doc(hidden)]
 pub mod conformance;
 mod device;
 mod flush;
 mod health;
+mod opener;
 mod recorder;
 mod sim;
 mod sim_device;
@@ -12,14 +14,20 @@ mod sim_faults;
 #[cfg(test)]
 mod sim_tests;
 mod slow;
+mod sysfs;
 mod uring;
 pub mod userspace;
+mod vfio;
 
+pub use address::{
+    AddressError, ControllerAddress, DeviceAddress, FabricsAddress, FabricsTransport, PciAddress,
+};
 pub use device::{
     BLOCK_BYTES, Device, DeviceError, DeviceInfo, DeviceRef, DeviceStats, Durability, IoFuture,
     OpStats, Provider, check_range,
 };
 pub use health::{HEALTH_LOG_BYTES, Health};
+pub use opener::{AttachError, HAS_SPDK, Opener};
 pub use sim::{SimDisk, SimDiskOptions, SimEvent, SimImage, SimLatency, SimTrace};
 pub use sim_device::SimDevice;
 pub use sim_faults::{FaultCounts, FaultKind, FaultRates};

@@ -10,6 +10,8 @@ use std::time::Duration;
 use bb_runtime::Rt;
 
 use crate::device::BLOCK_BYTES;
+use crate::opener::AttachError;
+use crate::userspace::NamespaceError;
 
 /// Worth waiting for: udev holds a lock on a block device while it looks at it, and the ring of a
 /// process that was killed keeps its files open until the kernel has taken it apart, some time
@@ -56,6 +58,32 @@ pub enum OpenError {
         /// Its reason.
         source: io::Error,
     },
+    /// A controller cannot be driven from user space.
+    #[error("{controller}: {source}")]
+    Controller {
+        /// Its address.
+        controller: String,
+        /// The reason.
+        source: AttachError,
+    },
+    /// A namespace of an attached controller cannot be used.
+    #[error("{device}: {source}")]
+    Namespace {
+        /// Its address.
+        device: String,
+        /// The reason.
+        source: NamespaceError,
+    },
+}
+
+impl OpenError {
+    /// True if another process has the device.
+    pub const fn is_in_use(&self) -> bool {
+        matches!(
+            self,
+            Self::InUse { .. } | Self::Controller { source: AttachError::InUse { .. }, .. }
+        )
+    }
 }
 
 pub(super) struct Opened {

@@ -20,7 +20,7 @@ pub const COMMAND_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
 /// The longest time between two checks for removal and timeouts.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
-const RESET_POLL_INTERVAL: Duration = Duration::from_millis(1);
+pub(crate) const RESET_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const CLOSED: &str = "the controller was closed";
 
 /// Why a namespace cannot be used.

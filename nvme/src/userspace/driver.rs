@@ -163,7 +163,8 @@ pub enum Fault {
 ///
 /// The driver is created with a buffer pool, which it maps for DMA; all buffers in commands come
 /// from that pool. No method may block for more than a few milliseconds. Dropping the driver
-/// releases the controller, and must end all its access to buffers.
+/// releases the controller, and must end all its access to buffers. After a fault or with commands
+/// in flight the drop must not block either, because the server continues.
 pub trait Driver {
     /// The Identify data, read when the controller was attached.
     fn identity(&self) -> Identity;

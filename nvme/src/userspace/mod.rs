@@ -25,8 +25,10 @@ mod queue;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use controller::RESET_POLL_INTERVAL;
 pub use controller::{COMMAND_TIMEOUT_DEFAULT, Controller, NamespaceError};
 pub use device::UserspaceDevice;
 pub use driver::{
     Command, Completion, Driver, Fault, Identity, NamespaceInfo, QueueFull, Status, Tag, Transfer,
 };
+pub(crate) use queue::RESET_TIMEOUT;

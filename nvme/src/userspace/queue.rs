@@ -14,7 +14,7 @@ use crate::health::Health;
 /// How often a command is resubmitted after a reset or a transient error.
 pub(super) const RETRIES_MAX: u8 = 3;
 /// How long a reset may take. Large SSDs need tens of seconds to become ready.
-pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RESET_TIMEOUT: Duration = Duration::from_secs(60);
 
 enum Owner {
     /// Part of an operation, starting at byte `offset` of the namespace.

@@ -1,0 +1,173 @@
+//! The VFIO provider's [`Driver`].
+
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use bb_runtime::Rt;
+
+use super::function::Function;
+use super::hardware::Hardware;
+use super::spec::{self, ControllerData, Entry, Identify, PAGE_BYTES};
+use crate::address::PciAddress;
+use crate::device::Provider;
+use crate::opener::AttachError;
+use crate::userspace::{
+    Command, Completion, Driver, Fault, Identity, QueueFull, RESET_POLL_INTERVAL, RESET_TIMEOUT,
+    Tag, Transfer,
+};
+
+type Reset = Pin<Box<dyn Future<Output = Result<(), Fault>>>>;
+
+pub(crate) struct VfioDriver {
+    /// `None` only in the destructor.
+    hardware: Option<Rc<Hardware>>,
+    identity: Identity,
+    reset: Option<Reset>,
+    admin_in_flight: bool,
+    io_in_flight: usize,
+    /// A fault was reported, and no reset has cleared it.
+    faulted: bool,
+}
+
+fn poll_once<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
+    future.poll(&mut Context::from_waker(Waker::noop()))
+}
+
+async fn initialize(hardware: &Hardware, address: PciAddress) -> Result<Identity, Fault> {
+    hardware.enable().await?;
+    let data = ControllerData::parse(&*hardware.identify(Identify::Controller).await?);
+    let mut namespaces = Vec::new();
+    for id in spec::parse_namespace_list(&*hardware.identify(Identify::ActiveNamespaces).await?) {
+        let page = hardware.identify(Identify::Namespace(id)).await?;
+        namespaces.push(spec::parse_namespace(id, &page));
+    }
+    Ok(Identity {
+        name: address.to_string(),
+        provider: Provider::Vfio,
+        volatile_cache: data.volatile_cache,
+        deallocate: data.deallocate,
+        transfer_bytes_max: data.transfer_bytes_max,
+        queue_depth: hardware.io.entries - 1,
+        namespaces,
+    })
+}
+
+impl VfioDriver {
+    pub(super) async fn start(
+        rt: &Rt,
+        address: PciAddress,
+        function: Function,
+    ) -> Result<Self, AttachError> {
+        let hardware = Rc::new(Hardware::new(function)?);
+        let failed = |why| AttachError::Other(format!("cannot initialize the controller: {why}"));
+        let deadline = rt.now() + RESET_TIMEOUT;
+        let mut steps = pin!(initialize(&hardware, address));
+        let identity = loop {
+            match poll_once(steps.as_mut()) {
+                Poll::Ready(result) => break result.map_err(|fault| failed(fault.to_string()))?,
+                Poll::Pending if rt.now() < deadline => rt.sleep(RESET_POLL_INTERVAL).await,
+                Poll::Pending => return Err(failed(format!("not ready after {RESET_TIMEOUT:?}"))),
+            }
+        };
+        Ok(Self {
+            hardware: Some(hardware.clone()),
+            identity,
+            reset: None,
+            admin_in_flight: false,
+            io_in_flight: 0,
+            faulted: false,
+        })
+    }
+
+    fn hardware(&self) -> &Rc<Hardware> {
+        self.hardware.as_ref().expect("present until the driver is dropped")
+    }
+
+    /// Adds the PRP entries for `transfer`. The pool is contiguous in the I/O address space.
+    fn with_buffer(&self, entry: Entry, tag: Tag, transfer: &Transfer) -> Entry {
+        let first = self.hardware().pool.iova(transfer.buffer);
+        let mut rest = (PAGE_BYTES..transfer.bytes).step_by(PAGE_BYTES).map(|at| first + at as u64);
+        let second = match rest.len() {
+            0 | 1 => rest.next().unwrap_or(0),
+            _ => self.hardware().write_scratch(tag, rest),
+        };
+        entry.with_data(first, second)
+    }
+}
+
+impl Driver for VfioDriver {
+    fn identity(&self) -> Identity {
+        self.identity.clone()
+    }
+
+    unsafe fn submit(&mut self, tag: Tag, command: &Command) -> Result<(), QueueFull> {
+        let hardware = self.hardware();
+        let entry = match *command {
+            Command::Read(transfer) => self.with_buffer(Entry::read(&transfer), tag, &transfer),
+            Command::Write { transfer, fua } => {
+                self.with_buffer(Entry::write(&transfer, fua), tag, &transfer)
+            }
+            Command::Flush { namespace } => Entry::flush(namespace),
+            Command::Deallocate { namespace, lba, blocks } => {
+                let range = spec::deallocate_range(lba, blocks);
+                Entry::deallocate(namespace, hardware.write_scratch(tag, range.into_iter()))
+            }
+            Command::HealthLog { buffer } => {
+                hardware.admin.push(Entry::health_log(hardware.pool.iova(buffer)).with_id(tag));
+                self.admin_in_flight = true;
+                return Ok(());
+            }
+        };
+        hardware.io.push(entry.with_id(tag));
+        self.io_in_flight += 1;
+        Ok(())
+    }
+
+    /// Faults are left to `check`: a register read takes longer than the rest of a poll.
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), Fault> {
+        let (hardware, before) = (self.hardware(), completions.len());
+        hardware.io.poll(&hardware.function.registers, |done| completions.push(done));
+        let after_io = completions.len();
+        if self.admin_in_flight {
+            hardware.admin.poll(&hardware.function.registers, |done| completions.push(done));
+            self.admin_in_flight = completions.len() == after_io;
+        }
+        self.io_in_flight = self.io_in_flight.saturating_sub(after_io - before);
+        Ok(())
+    }
+
+    fn check(&mut self) -> Result<(), Fault> {
+        self.hardware().check().inspect_err(|_| self.faulted = true)
+    }
+
+    fn start_reset(&mut self) {
+        let hardware = self.hardware().clone();
+        self.reset = Some(Box::pin(async move { hardware.enable().await }));
+        self.faulted = true;
+    }
+
+    fn poll_reset(&mut self) -> Poll<Result<(), Fault>> {
+        let reset = self.reset.as_mut().expect("a reset was started");
+        std::task::ready!(poll_once(reset.as_mut()))?;
+        (self.reset, self.faulted) = (None, false);
+        (self.admin_in_flight, self.io_in_flight) = (false, 0);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for VfioDriver {
+    fn drop(&mut self) {
+        self.reset = None;
+        let Some(hardware) = self.hardware.take().and_then(Rc::into_inner) else { return };
+        if !self.faulted && self.io_in_flight == 0 {
+            hardware.shut_down();
+            drop(hardware.stop());
+            return;
+        }
+        // The server continues without this controller, and closing can take longer than a lease.
+        // If no thread can be started, the function is closed here.
+        let function = hardware.stop();
+        drop(std::thread::Builder::new().name("vfio-close".into()).spawn(|| drop(function)));
+    }
+}
