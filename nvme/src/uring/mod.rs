@@ -7,10 +7,11 @@
 mod create;
 mod io;
 mod open;
+mod smart;
 #[cfg(test)]
 mod tests;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -25,6 +26,7 @@ use crate::device::{
     check_range,
 };
 use crate::flush::Flusher;
+use crate::health::Health;
 
 pub use create::create_file;
 pub use open::{OpenError, has_volatile_cache};
@@ -45,6 +47,7 @@ struct Core {
     info: DeviceInfo,
     is_block_device: bool,
     stats: RefCell<DeviceStats>,
+    health: Cell<Option<Health>>,
     /// Why no operation will succeed any more.
     failed: RefCell<Option<String>>,
 }
@@ -78,8 +81,12 @@ impl UringDevice {
             path,
             is_block_device: opened.is_block_device,
             stats: RefCell::default(),
+            health: Cell::default(),
             failed: RefCell::default(),
         });
+        if opened.is_nvme {
+            drop(rt.spawn(smart::refresh(Rc::downgrade(&core), rt.clone())));
+        }
         Ok(Self { flusher: Rc::new(Flusher::new(core.clone())), core })
     }
 
@@ -190,6 +197,10 @@ impl Device for UringDevice {
 
     fn stats(&self) -> DeviceStats {
         self.core.stats.borrow().clone()
+    }
+
+    fn health(&self) -> Option<Health> {
+        self.core.health.get()
     }
 
     fn failure(&self) -> Option<String> {

@@ -91,6 +91,7 @@ pub(super) struct Opened {
     pub(super) capacity_bytes: u64,
     pub(super) volatile_cache: bool,
     pub(super) is_block_device: bool,
+    pub(super) is_nvme: bool,
 }
 
 pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
@@ -140,7 +141,8 @@ pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
         return Err(OpenError::TooSmall { path: path.to_owned(), bytes });
     }
     let volatile_cache = !is_block_device || has_volatile_cache(metadata.rdev()).unwrap_or(true);
-    Ok(Opened { fd: file.into(), capacity_bytes, volatile_cache, is_block_device })
+    let is_nvme = is_block_device && super::smart::is_nvme(metadata.rdev());
+    Ok(Opened { fd: file.into(), capacity_bytes, volatile_cache, is_block_device, is_nvme })
 }
 
 async fn lock(rt: &Rt, file: &File, path: &Path, mut tries: u32) -> Result<(), OpenError> {

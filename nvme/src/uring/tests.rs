@@ -76,6 +76,7 @@ impl World {
             },
             is_block_device: false,
             stats: RefCell::default(),
+            health: Cell::default(),
             failed: RefCell::default(),
         });
         UringDevice { flusher: Rc::new(Flusher::new(core.clone())), core }
