@@ -92,6 +92,12 @@ case $command in
     test) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" "$GUEST_PACKAGES" && check_cbindgen ;;
     headers) check_packages "$BUILD_PACKAGES" && check_cbindgen ;;
     vm) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
+    demo)
+        case " $* " in
+            *" --appliance "*) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
+            *) check_packages "$BUILD_PACKAGES" ;;
+        esac
+        ;;
     thrash) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" ;;
     *) check_packages "$BUILD_PACKAGES" ;;
 esac

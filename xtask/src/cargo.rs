@@ -124,6 +124,7 @@ fn read_package(package: &Value, node: &Value, root: &Path) -> Package {
     }
 }
 
-fn list(value: &Value) -> &[Value] {
+/// The elements of a JSON array; none if the value is missing.
+pub fn list(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }

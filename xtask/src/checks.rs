@@ -10,7 +10,7 @@ use crate::Outcome;
 use crate::cargo::{command, output};
 
 /// Files of the project, tracked or new, as paths below its root.
-fn files() -> Result<Vec<String>, String> {
+pub fn files() -> Result<Vec<String>, String> {
     let words = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
     let listed = output(command("git").args(words))?;
     let there = |path: &&str| !path.is_empty() && crate::cargo::root().join(path).exists();

@@ -1,20 +1,24 @@
 //! `./x demo`: the main job of the product, with real servers and real data.
 
+pub mod appliance;
 mod cluster;
 mod compare;
 mod place;
-mod processes;
 mod report;
 mod source;
 mod steps;
+mod traffic;
 
 use std::path::PathBuf;
 
 use crate::Outcome;
-use crate::cargo::{root, run as start};
+use crate::cargo::{root, run as start, target_directory};
 use crate::clock;
 use crate::guided::release;
+use crate::vm::{self, Provider};
+use cluster::Cluster;
 use place::Place;
+use source::Wanted;
 use steps::Demo;
 
 /// Arguments of `./x demo`.
@@ -23,18 +27,33 @@ pub struct Arguments {
     /// Leave the servers running, and say how to use and stop them
     #[arg(long)]
     keep: bool,
-    /// Copy about so much data (K, M and G are powers of 1024)
-    #[arg(long, value_name = "BYTES", default_value = "1200M", value_parser = size_bytes)]
-    size: u64,
+    /// Copy about so much data (K, M and G are powers of 1024) [default: 1200M; 64M with --appliance]
+    #[arg(long, value_name = "BYTES", value_parser = size_bytes)]
+    size: Option<u64>,
     /// Copy this directory instead of ones that the machine has
     #[arg(long, value_name = "DIRECTORY")]
     source: Option<PathBuf>,
+    /// Run three servers in a QEMU guest, on user-space NVMe and RDMA verbs. The guest ends with the
+    /// demo, so --keep is not available
+    #[arg(long, conflicts_with = "keep")]
+    appliance: bool,
+    /// The user-space NVMe provider; spdk needs an installed SPDK [default: vfio]
+    #[arg(long, value_name = "PROVIDER", requires = "appliance")]
+    nvme: Option<Provider>,
 }
 
 /// Builds, runs all steps, prints the table, cleans up.
 pub fn run(arguments: &Arguments) -> Outcome {
     clock::watch_signals();
     println!("== build");
+    if arguments.appliance {
+        let provider = arguments.nvme.unwrap_or(Provider::Vfio);
+        let programs = vm::build::programs(provider)?;
+        println!("\n== choose what to copy");
+        let wanted = appliance::wanted(arguments.size.unwrap_or(appliance::BYTES));
+        let source = source::choose(arguments.source.as_deref(), wanted)?;
+        return appliance::run(&programs, provider, &source);
+    }
     start(release().args([
         "build",
         "--locked",
@@ -44,18 +63,15 @@ pub fn run(arguments: &Arguments) -> Outcome {
         "--bins",
     ]))?;
     println!("\n== choose what to copy");
-    let source = source::choose(arguments.source.as_deref(), arguments.size)?;
+    let bytes = arguments.size.unwrap_or(1200 << 20);
+    let wanted = Wanted { bytes, files_min: 2_000, files_max: 12_000 };
+    let source = source::choose(arguments.source.as_deref(), wanted)?;
     source.print();
     let mut place = Place::choose(source.bytes)?;
-    let logs = root().join("target/demo-logs");
-    let made = std::fs::remove_dir_all(&logs).or_else(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => Ok(()),
-        _ => Err(error),
-    });
-    made.and_then(|()| std::fs::create_dir_all(&logs))
-        .map_err(|error| format!("{}: {error}", logs.display()))?;
-    let demo = Demo::new(&place, &logs, source, arguments.keep)?;
-    match demo.run() {
+    let logs = fresh_logs()?;
+    let programs = target_directory()?.join("release");
+    let cluster = Cluster::new(&place.path, place.servers()?, &programs, &logs, arguments.keep)?;
+    match Demo::new(&place.path, cluster, source).run(arguments.keep) {
         Ok(kept) => {
             if let Some(how) = kept {
                 place.keep();
@@ -71,6 +87,17 @@ pub fn run(arguments: &Arguments) -> Outcome {
         }
         Err(message) => Err(format!("{message}\nx: logs are in {}", logs.display())),
     }
+}
+
+/// An empty directory for the logs of a demo that fails.
+fn fresh_logs() -> Result<PathBuf, String> {
+    let logs = root().join("target/demo-logs");
+    let made = std::fs::remove_dir_all(&logs).or_else(|error| match error.kind() {
+        std::io::ErrorKind::NotFound => Ok(()),
+        _ => Err(error),
+    });
+    made.and_then(|()| std::fs::create_dir_all(&logs)).map_err(vm::at(&logs))?;
+    Ok(logs)
 }
 
 fn size_bytes(text: &str) -> Result<u64, String> {

@@ -10,6 +10,8 @@ mod guided;
 mod headers;
 mod install;
 mod man;
+mod power_cuts;
+mod processes;
 mod scale;
 mod sim;
 mod step;
@@ -54,8 +56,10 @@ enum Command {
     Headers,
     /// Run all tests and checks (what CI runs)
     Test(test::Arguments),
-    /// Run a command in a QEMU guest with NVMe controllers and Soft-RoCE
+    /// Run the tests and the demo that need NVMe controllers and RDMA, in a QEMU guest
     Vm(vm::Arguments),
+    #[command(hide = true, subcommand)]
+    InGuest(vm::Task),
     /// Kill, stop and cut off real servers at random, under clients that compare (root)
     Thrash(thrash::Arguments),
     /// Feed mutated bytes to every decoder (a short form is part of the tests)
@@ -87,6 +91,7 @@ fn main() -> ExitCode {
         Command::Headers => headers::run(),
         Command::Test(arguments) => test::run(&arguments),
         Command::Vm(arguments) => vm::run(&arguments),
+        Command::InGuest(task) => vm::run_task(&task),
         Command::Thrash(arguments) => thrash::run(&arguments),
         Command::Fuzz(arguments) => fuzz::run(&arguments),
         Command::Sim { arguments } => sim::run(&arguments),

@@ -1,10 +1,11 @@
 //! `./x test`: everything that must hold before a change lands.
 
 use crate::Outcome;
-use crate::cargo::{cargo, has, run as start};
-use crate::checks::{house, licences, links, promises};
+use crate::cargo::{cargo, command, has, run as start};
+use crate::checks::{self, house, licences, links, promises};
 use crate::sim;
 use crate::step::{self, Step};
+use crate::vm::{self, Length, Provider};
 
 /// All steps, cheap ones first. To add one: a line here and a function that returns a sentence
 /// when it fails. Everything that a step starts prints to our output.
@@ -14,6 +15,7 @@ const STEPS: &[Step] = &[
     Step { name: "links", about: "relative links in *.md lead somewhere", run: links::check },
     Step { name: "promises", about: "tests named in the failure model", run: promises::check },
     Step { name: "licences", about: "deny.toml holds for every dependency", run: licences::check },
+    Step { name: "shell", about: "shellcheck passes on every script", run: shell },
     Step { name: "clippy", about: "no warnings in any target", run: clippy },
     Step { name: "build", about: "all targets build", run: build },
     Step {
@@ -23,8 +25,16 @@ const STEPS: &[Step] = &[
     },
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
     Step { name: "tests", about: "unit and integration tests", run: tests },
+    Step { name: "guest", about: "short tests and demo on NVMe and verbs in QEMU", run: guest },
     Step { name: "sim", about: "200 simulated clusters, every fault in them", run: simulated },
 ];
+
+/// Steps that only `--long` or `--only` run.
+const LONG_STEPS: &[Step] = &[Step {
+    name: "vm",
+    about: "all tests and the whole demo in QEMU (--long)",
+    run: whole_guest,
+}];
 
 /// Arguments of `./x test`.
 #[derive(clap::Args)]
@@ -32,6 +42,9 @@ pub struct Arguments {
     /// Run these steps only (names from --list)
     #[arg(long, value_delimiter = ',', value_name = "STEP")]
     only: Vec<String>,
+    /// Also run the steps that take too long for CI
+    #[arg(long, conflicts_with = "only")]
+    long: bool,
     /// Show the steps and end
     #[arg(long)]
     list: bool,
@@ -39,17 +52,20 @@ pub struct Arguments {
 
 /// Runs the chosen steps.
 pub fn run(arguments: &Arguments) -> Outcome {
+    let all = || STEPS.iter().chain(LONG_STEPS);
     if arguments.list {
-        STEPS.iter().for_each(|step| println!("{:<12} {}", step.name, step.about));
+        all().for_each(|step| println!("{:<12} {}", step.name, step.about));
         return Ok(());
     }
-    if let Some(name) = arguments.only.iter().find(|&name| STEPS.iter().all(|s| s.name != name)) {
+    if let Some(name) = arguments.only.iter().find(|&name| all().all(|s| s.name != name)) {
         return Err(format!("there is no step '{name}': see ./x test --list"));
     }
-    let chosen = |step: &&Step| {
-        arguments.only.is_empty() || arguments.only.iter().any(|name| name == step.name)
+    let chosen: Vec<&Step> = match (arguments.only.as_slice(), arguments.long) {
+        ([], false) => STEPS.iter().collect(),
+        ([], true) => all().collect(),
+        (names, _) => all().filter(|step| names.iter().any(|name| name == step.name)).collect(),
     };
-    step::run(&STEPS.iter().filter(chosen).collect::<Vec<_>>())
+    step::run(&chosen)
 }
 
 fn fmt() -> Outcome {
@@ -59,6 +75,20 @@ fn fmt() -> Outcome {
 fn clippy() -> Outcome {
     let words = ["clippy", "--locked", "--workspace", "--all-targets", "--", "-D", "warnings"];
     start(cargo().args(words))
+}
+
+fn shell() -> Outcome {
+    let mut scripts = checks::files()?;
+    scripts.retain(|path| path.ends_with(".sh"));
+    start(command("shellcheck").args(["x", ".ci/run"]).args(scripts))
+}
+
+fn guest() -> Outcome {
+    vm::tests_and_demo(Provider::Vfio, Length::Short)
+}
+
+fn whole_guest() -> Outcome {
+    vm::tests_and_demo(Provider::Vfio, Length::Full)
 }
 
 fn build() -> Outcome {

@@ -1,19 +1,29 @@
-//! Four servers on this machine, and what they say of themselves.
+//! The demo's servers, and the status that they report.
 
 use std::ffi::OsStr;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::Value;
 
-use super::place::{DEVICES, LOG_BYTES, Place, SERVERS};
-use super::processes::{Running, Server};
+use crate::cargo::list;
 use crate::clock;
+use crate::processes::{Running, Server};
 
 /// Exit codes of `bbadm cluster status` that come with an answer.
 const STATUS_CODES: [i32; 3] = [0, 3, 4];
 /// Time for the cluster to become what it shall be.
 const SETTLE_SECONDS: u64 = 180;
+
+/// The parts of a server's bb.conf that depend on the machine.
+pub struct ServerPlan {
+    /// Its `listen` address.
+    pub address: String,
+    /// Its log, device and rail tables.
+    pub tables: String,
+    /// Additional keys of `[cluster]`, for the first server.
+    pub cluster_keys: &'static str,
+}
 
 /// One of the servers.
 pub struct Node {
@@ -36,7 +46,12 @@ impl Node {
 pub struct Cluster {
     /// In the order in which they were made.
     pub nodes: Vec<Node>,
-    programs: PathBuf,
+    /// Variables for every client command.
+    pub client_environment: Vec<(&'static str, &'static str)>,
+    /// The directory of `bbd`, `bbctl` and `bbadm`.
+    pub programs: PathBuf,
+    /// The pause between two status requests.
+    pub poll_pause_ms: u64,
     logs: PathBuf,
 }
 
@@ -54,29 +69,35 @@ pub struct Victim {
 
 impl Cluster {
     /// Makes directories and configurations. Nothing runs yet.
-    pub fn new(place: &Place, programs: &Path, logs: &Path, keep: bool) -> Result<Self, String> {
-        let failed = |error: std::io::Error| format!("{}: {error}", place.path.display());
-        std::fs::create_dir(place.path.join("bfs")).map_err(failed)?;
-        // All at once, so that they differ.
-        let ports: Vec<TcpListener> = (0..SERVERS)
-            .map(|_| TcpListener::bind("127.0.0.1:0"))
-            .collect::<Result<_, _>>()
-            .map_err(failed)?;
+    pub fn new(
+        place: &Path,
+        plans: Vec<ServerPlan>,
+        programs: &Path,
+        logs: &Path,
+        keep: bool,
+    ) -> Result<Self, String> {
+        let failed = |error: std::io::Error| format!("{}: {error}", place.display());
+        std::fs::create_dir(place.join("bfs")).map_err(failed)?;
         let mut nodes: Vec<Node> = Vec::new();
-        for (number, port) in (1..).zip(ports) {
-            let address = port.local_addr().map_err(failed)?.to_string();
-            let folder = place.path.join(format!("server{number}"));
+        for (number, plan) in (1..).zip(plans) {
+            let folder = server_directory(place, number);
             let config = folder.join("bb.conf");
             let join = nodes.first().map(|node| node.address.as_str());
-            let text = configuration(place, &folder, number, &address, join);
+            let text = configuration(place, number, &plan, join);
             std::fs::create_dir(&folder)
                 .and_then(|()| std::fs::write(&config, text))
                 .map_err(failed)?;
             let log = logs.join(format!("bbd{number}"));
             let server = Server::new(programs.join("bbd"), config.clone(), log, keep);
-            nodes.push(Node { number, server, config, address });
+            nodes.push(Node { number, server, config, address: plan.address });
         }
-        Ok(Self { nodes, programs: programs.to_owned(), logs: logs.to_owned() })
+        let (programs, logs) = (programs.to_owned(), logs.to_owned());
+        Ok(Self { nodes, client_environment: Vec::new(), programs, poll_pause_ms: 50, logs })
+    }
+
+    /// The servers' bb.conf files.
+    pub fn configs(&self) -> Vec<PathBuf> {
+        self.nodes.iter().map(|node| node.config.clone()).collect()
     }
 
     /// The list that clients get.
@@ -88,9 +109,9 @@ impl Cluster {
     /// Formats some servers, all at the same time.
     pub fn format(&self, nodes: std::ops::Range<usize>) -> Result<(), String> {
         let run = |node: &Node| {
-            let words = [OsStr::new("--config"), node.config.as_os_str(), OsStr::new("format")];
-            let name = format!("format{}", node.number);
-            Running::start(&self.programs.join("bbd"), &words, &self.logs, &name)
+            let mut bbd = Command::new(self.programs.join("bbd"));
+            bbd.arg("--config").arg(&node.config).arg("format");
+            Running::start(&mut bbd, &self.logs, &format!("format{}", node.number))
         };
         let all: Vec<Running> = self.nodes[nodes].iter().map(run).collect::<Result<_, _>>()?;
         for running in all {
@@ -101,10 +122,13 @@ impl Cluster {
 
     /// Starts a command as a client of all servers.
     pub fn client(&self, program: &str, name: &str, words: &[&OsStr]) -> Result<Running, String> {
-        let addresses = self.addresses();
-        let mut all = vec![OsStr::new("--server"), OsStr::new(&addresses), OsStr::new("--json")];
-        all.extend(words);
-        Running::start(&self.programs.join(program), &all, &self.logs, name)
+        Running::start(self.command(program).arg("--json").args(words), &self.logs, name)
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(self.programs.join(program));
+        command.args(["--server", &self.addresses()]).envs(self.client_environment.clone());
+        command
     }
 
     /// What `bbadm cluster status` says.
@@ -113,12 +137,18 @@ impl Cluster {
         self.client("bbadm", "status", &words)?.finish_json(&STATUS_CODES)
     }
 
+    /// The status after a pause that keeps polling from using much of a slow machine.
+    pub fn poll_status(&self) -> Result<Value, String> {
+        clock::pause(self.poll_pause_ms);
+        self.status()
+    }
+
     /// Waits until `good` holds of the status.
     pub fn wait(&self, what: &str, good: impl Fn(&Value) -> bool) -> Result<(), String> {
         let start = clock::now();
         loop {
             clock::check()?;
-            let status = self.status()?;
+            let status = self.poll_status()?;
             if good(&status) {
                 return Ok(());
             }
@@ -128,16 +158,14 @@ impl Cluster {
                     status["problems"]
                 ));
             }
-            clock::pause(100);
         }
     }
 
     /// The table for people.
     pub fn print_status(&self) -> Result<(), String> {
-        let addresses = self.addresses();
-        let words = ["--server", &addresses, "cluster", "status"].map(OsStr::new);
-        let program = self.programs.join("bbadm");
-        let running = Running::start(&program, &words, &self.logs, "status-table")?;
+        let mut bbadm = self.command("bbadm");
+        let running =
+            Running::start(bbadm.args(["cluster", "status"]), &self.logs, "status-table")?;
         print!("{}", running.finish(&STATUS_CODES)?);
         Ok(())
     }
@@ -147,7 +175,7 @@ impl Cluster {
         let status = self.status()?;
         let number = |value: &Value| value.as_u64().unwrap_or(0);
         let blocks = |node: &Value| -> u64 {
-            let devices = node["devices"].as_array().map(Vec::as_slice).unwrap_or_default();
+            let devices = list(&node["devices"]);
             devices.iter().map(|device| number(&device["blocks"])).sum()
         };
         let known = self.nodes.iter().enumerate().filter_map(|(index, node)| {
@@ -169,28 +197,20 @@ impl Cluster {
     }
 }
 
-fn configuration(
-    place: &Place,
-    folder: &Path,
-    number: u64,
-    address: &str,
-    join: Option<&str>,
-) -> String {
-    let quoted = |path: PathBuf| toml::Value::String(path.display().to_string());
-    let mut text = format!(
-        "[node]\nid = {number}\nlisten = \"{address}\"\n\n[log]\npath = {}\nsize = {LOG_BYTES}\n\n",
-        quoted(folder.join("log"))
-    );
-    for device in 0..DEVICES {
-        let path = quoted(folder.join(format!("device{device}")));
-        text += &format!("[[device]]\npath = {path}\nsize = {}\n\n", place.device_bytes);
-    }
-    text += &format!(
-        "[bfs]\npath = {}\n\n[cluster]\ngeometry = \"2+1\"\nplacement = \"least-loaded\"\n",
-        quoted(place.path.join("bfs"))
+/// The directory of one server's files.
+pub fn server_directory(place: &Path, number: u64) -> PathBuf {
+    place.join(format!("server{number}"))
+}
+
+fn configuration(place: &Path, number: u64, plan: &ServerPlan, join: Option<&str>) -> String {
+    let ServerPlan { address, tables, cluster_keys } = plan;
+    let bfs = toml::Value::String(place.join("bfs").display().to_string());
+    let text = format!(
+        "[node]\nid = {number}\nlisten = \"{address}\"\n\n{tables}[bfs]\npath = {bfs}\n\n\
+         [cluster]\ngeometry = \"2+1\"\nplacement = \"least-loaded\"\n"
     );
     match join {
         Some(address) => text + &format!("join = [\"{address}\"]\n"),
-        None => text,
+        None => text + cluster_keys,
     }
 }

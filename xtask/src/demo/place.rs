@@ -2,25 +2,27 @@
 
 use std::ffi::CString;
 use std::fs::OpenOptions;
+use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use super::cluster::{ServerPlan, server_directory};
 use crate::cargo::root;
 
 /// Number of servers.
-pub const SERVERS: u64 = 4;
+const SERVERS: u64 = 4;
 /// Size of each server's commit log.
-pub const LOG_BYTES: u64 = 256 << 20;
+const LOG_BYTES: u64 = 256 << 20;
 /// Number of data devices of each server.
-pub const DEVICES: u64 = 2;
+const DEVICES: u64 = 2;
 
 /// Where the demo runs.
 pub struct Place {
     /// The directory.
     pub path: PathBuf,
     /// Size of each data device.
-    pub device_bytes: u64,
+    device_bytes: u64,
     keep: bool,
 }
 
@@ -54,6 +56,31 @@ impl Place {
             }
         }
         Err(format!("no place to run the demo in (set TMPDIR): {}", reasons.join("; ")))
+    }
+
+    /// Servers on free loopback ports, with files in this directory as their devices.
+    pub fn servers(&self) -> Result<Vec<ServerPlan>, String> {
+        let failed = |error: std::io::Error| format!("no free port: {error}");
+        // All at once, so that they differ.
+        let ports: Vec<TcpListener> = (0..SERVERS)
+            .map(|_| TcpListener::bind("127.0.0.1:0"))
+            .collect::<Result<_, _>>()
+            .map_err(failed)?;
+        let plan = |(number, port): (u64, &TcpListener)| {
+            let folder = server_directory(&self.path, number);
+            let quoted = |name: &str| toml::Value::String(folder.join(name).display().to_string());
+            let mut tables = format!("[log]\npath = {}\nsize = {LOG_BYTES}\n\n", quoted("log"));
+            for device in 0..DEVICES {
+                let path = quoted(&format!("device{device}"));
+                tables += &format!("[[device]]\npath = {path}\nsize = {}\n\n", self.device_bytes);
+            }
+            Ok(ServerPlan {
+                address: port.local_addr().map_err(failed)?.to_string(),
+                tables,
+                cluster_keys: "",
+            })
+        };
+        (1..).zip(&ports).map(plan).collect()
     }
 
     /// It stays.

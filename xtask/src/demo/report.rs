@@ -26,7 +26,7 @@ pub struct Report {
     /// The longest time in which none of its calls was completed.
     pub longest_gap: Duration,
     /// From the dead server's new start until everything had its full redundancy.
-    pub until_full: Duration,
+    pub until_full: Option<Duration>,
     /// Bytes that any comparison missed.
     pub lost_bytes: u64,
 }
@@ -48,7 +48,9 @@ impl Report {
         let seconds = |time: Duration| format!("{:.2} s", time.as_secs_f64());
         println!("\nlongest pause that a writer saw:     {}", seconds(self.longest_call));
         println!("longest time without any completion: {}", seconds(self.longest_gap));
-        println!("full redundancy after the restart:   {}", seconds(self.until_full));
+        if let Some(time) = self.until_full {
+            println!("full redundancy after the restart:   {}", seconds(time));
+        }
         println!("blocks reconstructed:                {}", self.reconstructed_blocks);
         println!("bytes lost:                          {}", self.lost_bytes);
     }

@@ -5,13 +5,22 @@ use std::path::{Path, PathBuf};
 
 use crate::clock;
 
-/// Enough to show that small files work; more only takes longer.
-const FILES_MIN: u64 = 2_000;
-const FILES_MAX: u64 = 12_000;
-/// Directories whose files are larger than this on average may pass `FILES_MAX`.
+/// Directories whose files are larger than this on average may pass `Wanted::files_max`.
 const LARGE_FILE_BYTES: u64 = 256 << 10;
 
+/// How much to choose.
+#[derive(Clone, Copy)]
+pub struct Wanted {
+    /// At least this many bytes.
+    pub bytes: u64,
+    /// Enough files to show that small ones work.
+    pub files_min: u64,
+    /// More files would only take longer.
+    pub files_max: u64,
+}
+
 /// Chosen directories, absolute.
+#[derive(serde::Serialize, serde::Deserialize)]
 pub struct Source {
     /// The directories.
     pub roots: Vec<PathBuf>,
@@ -42,10 +51,10 @@ impl Source {
     }
 }
 
-/// The user's choice, or enough of what there is to have `bytes_min`.
-pub fn choose(wanted: Option<&Path>, bytes_min: u64) -> Result<Source, String> {
+/// The user's choice, or enough of what there is to have `wanted`.
+pub fn choose(named: Option<&Path>, wanted: Wanted) -> Result<Source, String> {
     let mut source = Source { roots: Vec::new(), bytes: 0, files: 0 };
-    if let Some(path) = wanted {
+    if let Some(path) = named {
         let path = path.canonicalize().map_err(|error| format!("{}: {error}", path.display()))?;
         let measure = measure(&path)?;
         if measure.unreadable {
@@ -57,15 +66,15 @@ pub fn choose(wanted: Option<&Path>, bytes_min: u64) -> Result<Source, String> {
         source.take(path, measure);
         return Ok(source);
     }
-    if let Some((path, measure)) = one(bytes_min)? {
+    if let Some((path, measure)) = one(wanted)? {
         source.take(path, measure);
         return Ok(source);
     }
     for candidate in candidates() {
         if let Ok(path) = candidate.canonicalize() {
-            fill(&path, bytes_min, &mut source, 0)?;
+            fill(&path, wanted, &mut source, 0)?;
         }
-        if source.bytes >= bytes_min && source.files >= FILES_MIN {
+        if source.bytes >= wanted.bytes && source.files >= wanted.files_min {
             return Ok(source);
         }
     }
@@ -92,10 +101,10 @@ fn candidates() -> Vec<PathBuf> {
 }
 
 /// A single directory that is about right, if there is one.
-fn one(bytes_min: u64) -> Result<Option<(PathBuf, Measure)>, String> {
+fn one(wanted: Wanted) -> Result<Option<(PathBuf, Measure)>, String> {
     let right = |found: &Measure| {
-        (bytes_min..=bytes_min + bytes_min / 2).contains(&found.bytes)
-            && (FILES_MIN..=2 * FILES_MAX).contains(&found.files)
+        (wanted.bytes..=wanted.bytes + wanted.bytes / 2).contains(&found.bytes)
+            && (wanted.files_min..=2 * wanted.files_max).contains(&found.files)
             && !found.unreadable
     };
     let mut level: Vec<PathBuf> =
@@ -107,7 +116,7 @@ fn one(bytes_min: u64) -> Result<Option<(PathBuf, Measure)>, String> {
             if right(&found) {
                 return Ok(Some((path, found)));
             }
-            if found.bytes > bytes_min {
+            if found.bytes > wanted.bytes {
                 below.extend(directories(&path));
             }
         }
@@ -135,16 +144,16 @@ impl Source {
 }
 
 /// Takes `directory` if it fits, else what fits of its children.
-fn fill(directory: &Path, bytes_min: u64, source: &mut Source, depth: u32) -> Result<(), String> {
+fn fill(directory: &Path, wanted: Wanted, source: &mut Source, depth: u32) -> Result<(), String> {
     clock::check()?;
-    if source.bytes >= bytes_min && source.files >= FILES_MIN {
+    if source.bytes >= wanted.bytes && source.files >= wanted.files_min {
         return Ok(());
     }
     let found = measure(directory)?;
-    let bytes_max = bytes_min + bytes_min / 4;
+    let bytes_max = wanted.bytes + wanted.bytes / 4;
     let large = found.bytes / found.files.max(1) >= LARGE_FILE_BYTES;
     let fits = source.bytes + found.bytes <= bytes_max
-        && (large || source.files + found.files <= FILES_MAX)
+        && (large || source.files + found.files <= wanted.files_max)
         && !found.unreadable;
     if fits {
         if found.bytes > 0 {
@@ -155,7 +164,7 @@ fn fill(directory: &Path, bytes_min: u64, source: &mut Source, depth: u32) -> Re
     if depth == 6 {
         return Ok(());
     }
-    directories(directory).iter().try_for_each(|path| fill(path, bytes_min, source, depth + 1))
+    directories(directory).iter().try_for_each(|path| fill(path, wanted, source, depth + 1))
 }
 
 /// Counts regular files, on one file system.
@@ -200,7 +209,7 @@ mod tests {
     fn a_directory_without_data_is_refused() {
         let empty = std::env::temp_dir().join(format!("x-demo-empty-{}", std::process::id()));
         std::fs::create_dir(&empty).unwrap();
-        let chosen = choose(Some(&empty), 1);
+        let chosen = choose(Some(&empty), Wanted { bytes: 1, files_min: 1, files_max: 1 });
         std::fs::remove_dir(&empty).unwrap();
         assert!(chosen.is_err_and(|why| why.contains("no data")));
     }

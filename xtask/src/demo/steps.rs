@@ -1,19 +1,21 @@
 //! The steps of the demo, in their order.
 
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
 
+use super::appliance;
 use super::cluster::{Cluster, Victim};
 use super::compare::{self, Comparison};
-use super::place::{Place, SERVERS};
-use super::processes::Running;
 use super::report::{Report, Row};
 use super::source::Source;
-use crate::cargo::target_directory;
+use super::traffic::{self, Counters};
+use crate::cargo::list;
 use crate::clock;
+use crate::processes::Running;
+use crate::vm::Provider;
 
 /// Where the copy goes.
 const TARGET: &str = "bb:/data";
@@ -22,28 +24,37 @@ const TARGET: &str = "bb:/data";
 pub struct Demo<'a> {
     place: &'a Path,
     source: Source,
-    programs: PathBuf,
     cluster: Cluster,
     report: Report,
-    keep: bool,
 }
 
 impl<'a> Demo<'a> {
-    /// Makes directories and the configurations.
-    pub fn new(
-        place: &'a Place,
-        logs: &'a Path,
-        source: Source,
-        keep: bool,
-    ) -> Result<Self, String> {
-        let programs = target_directory()?.join("release");
-        let cluster = Cluster::new(place, &programs, logs, keep)?;
-        let report = Report::default();
-        Ok(Self { place: &place.path, source, programs, cluster, report, keep })
+    /// Prepares to copy `source` through `cluster`, whose files are in `place`.
+    pub fn new(place: &'a Path, cluster: Cluster, source: Source) -> Self {
+        Self { place, source, cluster, report: Report::default() }
+    }
+
+    /// All steps in the guest, with evidence of the providers and of the payload's path.
+    pub fn run_appliance(mut self, provider: Provider) -> Result<(), String> {
+        self.form()?;
+        let counters = Counters::read()?;
+        let victim = self.copy_in()?;
+        let written = counters.until_now("copy in", self.source.bytes)?;
+        self.all_dirty()?;
+        let counters = Counters::read()?;
+        self.read_back(&victim)?;
+        let traffic = [written, counters.until_now("read back", self.source.bytes)?];
+        self.rejoin(&victim)?;
+        self.sync()?;
+        let providers = appliance::providers(&self.cluster.status()?, provider)?;
+        self.report.print();
+        print!("\n{providers}");
+        traffic::print(&traffic);
+        traffic.iter().try_for_each(traffic::Traffic::check)
     }
 
     /// All steps. With `keep` the answer says how to go on.
-    pub fn run(mut self) -> Result<Option<String>, String> {
+    pub fn run(mut self, keep: bool) -> Result<Option<String>, String> {
         self.form()?;
         let victim = self.copy_in()?;
         self.all_dirty()?;
@@ -55,13 +66,13 @@ impl<'a> Demo<'a> {
         if self.report.lost_bytes > 0 {
             return Err("bytes were lost".to_owned());
         }
-        if !self.keep {
+        if !keep {
             return Ok(None);
         }
         let addresses = self.cluster.addresses();
         let pids: Vec<String> = self.cluster.release().iter().map(u32::to_string).collect();
         let (programs, place, pids) =
-            (self.programs.display(), self.place.display(), pids.join(" "));
+            (self.cluster.programs.display(), self.place.display(), pids.join(" "));
         Ok(Some(format!(
             "The servers run on (processes {pids}). Try:\n  \
              export BB_SERVERS={addresses}\n  \
@@ -95,17 +106,19 @@ impl<'a> Demo<'a> {
     }
 
     fn form(&mut self) -> Result<(), String> {
-        let since = self.step("format a cluster of one, and let three servers join it")?;
+        let count = self.cluster.nodes.len();
+        let since =
+            self.step(&format!("format a cluster of one, and let {} servers join it", count - 1))?;
         self.cluster.format(0..1)?;
         self.cluster.nodes[0].server.start()?;
-        self.cluster.format(1..self.cluster.nodes.len())?;
+        self.cluster.format(1..count)?;
         for node in &mut self.cluster.nodes[1..] {
             node.server.start()?;
         }
         self.cluster.wait("every server has its part", |status| {
-            let nodes = status["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
+            let nodes = list(&status["nodes"]);
             status["state"] == "full"
-                && nodes.len() as u64 == SERVERS
+                && nodes.len() == count
                 && nodes.iter().all(|node| node["primaries"].as_u64() > Some(0))
         })?;
         self.cluster.print_status()?;
@@ -126,11 +139,10 @@ impl<'a> Demo<'a> {
             if let Some(status) = copy.ended()? {
                 return Err(format!("the copy ended ({status}) before a server was killed"));
             }
-            let dirty = self.cluster.status()?["bytes"]["dirty"].as_u64().unwrap_or(0);
+            let dirty = self.cluster.poll_status()?["bytes"]["dirty"].as_u64().unwrap_or(0);
             if dirty >= bytes * 2 / 5 {
                 break dirty;
             }
-            clock::pause(50);
         };
         let victim = self.cluster.victim()?;
         let node = &mut self.cluster.nodes[victim.index];
@@ -215,7 +227,7 @@ impl<'a> Demo<'a> {
             return Err("no block was reconstructed: the server was not really lost".to_owned());
         }
         let status = self.cluster.status()?;
-        let nodes = status["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
+        let nodes = list(&status["nodes"]);
         let said = self.cluster.nodes[victim.index].find_in(nodes);
         match said.and_then(|node| node["state"].as_str()) {
             Some("down") if status["state"] == "reduced" => self.cluster.print_status(),
@@ -229,9 +241,24 @@ impl<'a> Demo<'a> {
         node.server.start()?;
         println!("server {} is process {} now", node.number, node.server.pid());
         self.cluster.wait("full redundancy", |status| status["state"] == "full")?;
-        self.report.until_full = since.elapsed();
+        self.report.until_full = Some(since.elapsed());
         self.cluster.print_status()?;
         self.row("start it again, full redundancy", 0, 0, since);
+        Ok(())
+    }
+
+    /// With as many servers as a group has blocks, groups written during the outage stay reduced,
+    /// so this waits only for the server and the metadata.
+    fn rejoin(&mut self, victim: &Victim) -> Result<(), String> {
+        let since = self.step("start the server again, and wait for all copies of the metadata")?;
+        self.cluster.nodes[victim.index].server.start()?;
+        self.cluster.wait("all servers active, all metadata replicated", |status| {
+            let partitions = &status["partitions"];
+            list(&status["nodes"]).iter().all(|node| node["state"] == "active")
+                && partitions["full"] == partitions["count"]
+        })?;
+        self.cluster.print_status()?;
+        self.row("start it again", 0, 0, since);
         Ok(())
     }
 

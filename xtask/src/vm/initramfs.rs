@@ -16,6 +16,7 @@ pub fn build(tools: &Tools, settings: &str) -> Result<Vec<u8>, String> {
     append(&mut archive, "bin/busybox", PROGRAM, &std::fs::read(&busybox).map_err(at(&busybox))?);
     append(&mut archive, "init", PROGRAM, include_bytes!("guest/init.sh"));
     append(&mut archive, "bin/qmp", PROGRAM, include_bytes!("guest/qmp.sh"));
+    append(&mut archive, "bin/restore", PROGRAM, include_bytes!("guest/restore.sh"));
     append(&mut archive, "settings", PROGRAM, settings.as_bytes());
     for (index, module) in tools.boot_modules()?.iter().enumerate() {
         append(&mut archive, &format!("modules/{index:03}.ko"), PROGRAM, module);

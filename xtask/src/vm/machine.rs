@@ -5,8 +5,10 @@ use std::path::Path;
 
 use super::at;
 
-/// Size of the virtio disk, for tests that need a real file system.
-const DISK_BYTES: u64 = 8 << 30;
+/// The unit of a write log.
+pub const RECORD_SECTOR_BYTES: usize = 4096;
+/// The image of the virtio disk.
+pub const DISK: &str = "disk";
 
 /// One NVMe namespace.
 #[derive(Clone, Copy)]
@@ -21,12 +23,20 @@ pub struct Namespace {
 pub struct Machine {
     /// The namespaces of each NVMe controller.
     pub controllers: Vec<Vec<Namespace>>,
+    /// Size of the virtio disk, which can hold a real file system.
+    pub disk_bytes: u64,
+    /// Record the commands of each namespace in its [`write_log`].
+    pub record_writes: bool,
 }
 
 impl Default for Machine {
     fn default() -> Self {
         let namespaces = [4096, 512].map(|block_bytes| Namespace { bytes: 1 << 30, block_bytes });
-        Self { controllers: vec![namespaces.to_vec(); 6] }
+        Self {
+            controllers: vec![namespaces.to_vec(); 6],
+            disk_bytes: 8 << 30,
+            record_writes: false,
+        }
     }
 }
 
@@ -39,8 +49,8 @@ impl Machine {
     /// Creates the sparse disk images in `directory`, and returns QEMU's arguments.
     pub fn prepare(&self, directory: &Path) -> Result<Vec<String>, String> {
         let mut options: Vec<String> = BASE.iter().map(|&option| option.to_owned()).collect();
-        options.push(image(directory, "disk", DISK_BYTES)?);
-        options.push("-device virtio-blk-pci,drive=disk".to_owned());
+        options.push(image(directory, DISK, self.disk_bytes)?);
+        options.push(format!("-device virtio-blk-pci,drive={DISK}"));
         for (bus, namespaces) in (1..).zip(&self.controllers) {
             // A root port makes its controller hot-pluggable and gives it its own IOMMU group.
             options.push(format!(
@@ -50,8 +60,17 @@ impl Machine {
             ));
             for (nsid, namespace) in (1..).zip(namespaces) {
                 let id = format!("nvme{bus}-ns{nsid}");
-                let drive = format!("{id}-image");
+                let mut drive = format!("{id}-image");
                 options.push(image(directory, &drive, namespace.bytes)?);
+                if self.record_writes {
+                    let log = write_log(bus, nsid);
+                    options.push(image(directory, &log, 0)?);
+                    options.push(format!(
+                        "-blockdev blklogwrites,node-name={id}-recorded,file={drive},log={log},\
+                         log-sector-size={RECORD_SECTOR_BYTES},discard=unmap"
+                    ));
+                    drive = format!("{id}-recorded");
+                }
                 options.push(format!(
                     "-device nvme-ns,id={id},bus=nvme{bus},nsid={nsid},drive={drive},shared=off,\
                      write-cache=on,logical_block_size={0},physical_block_size={0}",
@@ -62,6 +81,11 @@ impl Machine {
         let words = options.iter().flat_map(|option| option.split(' '));
         Ok(words.chain(["-append", KERNEL_ARGUMENTS]).map(str::to_owned).collect())
     }
+}
+
+/// The file in which QEMU's `blklogwrites` driver records a namespace.
+pub fn write_log(bus: usize, nsid: u32) -> String {
+    format!("nvme{bus}-ns{nsid}-writes")
 }
 
 const BASE: &[&str] = &[

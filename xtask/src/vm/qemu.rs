@@ -6,7 +6,7 @@ use std::process::{Child, Stdio};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::machine::Machine;
+use super::machine::{self, Machine};
 use super::tools::Tools;
 use super::{at, initramfs};
 use crate::cargo::{root, target_directory};
@@ -23,6 +23,8 @@ pub struct Guest {
     machine: Machine,
     tools: Tools,
     directory: PathBuf,
+    /// Host directories that the guest must see even if they are below its own `/tmp` or `/run`.
+    exposed: Vec<PathBuf>,
 }
 
 /// QEMU and the thread that copies its output. Dropping it kills QEMU.
@@ -33,17 +35,38 @@ impl Guest {
     pub fn new(machine: Machine) -> Result<Self, String> {
         let tools = Tools::get()?;
         clock::watch_signals();
-        let parent = target_directory()?.join("guests");
+        let target = target_directory()?;
+        let parent = target.join("guests");
         remove_abandoned(&parent);
         let directory = parent.join(std::process::id().to_string());
         let _ = std::fs::remove_dir_all(&directory);
         std::fs::create_dir_all(directory.join("share")).map_err(at(&directory))?;
-        Ok(Self { machine, tools, directory })
+        Ok(Self { machine, tools, directory, exposed: vec![root(), target] })
+    }
+
+    /// Makes sure that the guest sees these host directories.
+    pub fn expose(&mut self, directories: &[PathBuf]) {
+        self.exposed.extend_from_slice(directories);
     }
 
     /// The host's side of the directory that the guest can write.
     pub fn share(&self) -> PathBuf {
         self.directory.join("share")
+    }
+
+    /// The emulated machine.
+    pub fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// The image of the virtio disk.
+    pub fn disk(&self) -> PathBuf {
+        self.directory.join(machine::DISK)
+    }
+
+    /// The recorded commands of a namespace, if the machine records them.
+    pub fn write_log(&self, bus: usize, nsid: u32) -> PathBuf {
+        self.directory.join(machine::write_log(bus, nsid))
     }
 
     /// Boots, runs a shell command with its output on ours, and returns its exit status.
@@ -78,6 +101,20 @@ impl Guest {
         })
     }
 
+    /// Boots and runs a [`Task`](super::Task) of this program, given by its arguments.
+    pub fn run_task(&self, arguments: &[&str], limit: Duration) -> Result<(), String> {
+        // A build may have replaced this program's file since it started.
+        let copy = self.directory.join("xtask");
+        std::fs::copy("/proc/self/exe", &copy).map_err(at(&copy))?;
+        let words: Vec<String> = arguments.iter().map(|word| quote(word)).collect();
+        match self
+            .run(&format!("exec {} in-guest {}", quote_path(&copy), words.join(" ")), limit)?
+        {
+            0 => Ok(()),
+            status => Err(format!("the guest's task failed with status {status}")),
+        }
+    }
+
     fn write_files(&self, command: &str) -> Result<(), String> {
         let here = std::env::current_dir().map_err(|error| error.to_string())?;
         let path = std::env::var("PATH").unwrap_or_default();
@@ -93,7 +130,7 @@ impl Guest {
         script += &format!("export BB_GUEST_NVME={}\n", self.machine.pci_addresses().join(","));
         script += &format!("cd {} && exec /bin/sh -c {}\n", quote_path(&here), quote(command));
 
-        let visible = [root(), target_directory()?, here].into_iter();
+        let visible = self.exposed.iter().cloned().chain([here]);
         let covered = |path: &PathBuf| {
             let mounts = ["/tmp", "/run", "/dev/shm"].map(Path::new);
             mounts.iter().any(|mount| path.starts_with(mount) && path != mount)
@@ -178,12 +215,12 @@ fn is_inherited(name: &str) -> bool {
 }
 
 /// Quotes `text` as one word of a shell command.
-pub fn quote(text: &str) -> String {
+fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Quotes `path` as one word of a shell command.
-pub fn quote_path(path: &Path) -> String {
+fn quote_path(path: &Path) -> String {
     quote(&path.to_string_lossy())
 }
 

@@ -47,7 +47,7 @@ mount_root() {
     mkdir -p "/new$share"
     mount -t 9p -o "$options" share "/new$share"
     mkdir /new/run/guest/bin
-    cp /bin/busybox /bin/qmp /new/run/guest/bin
+    cp /bin/busybox /bin/qmp /bin/restore /new/run/guest/bin
     cp /init /new/run/guest
     exec switch_root /new /run/guest/bin/busybox sh /run/guest/init run
 }

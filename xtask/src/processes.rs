@@ -1,4 +1,4 @@
-//! Servers, and commands that talk to it, as processes.
+//! Servers, and commands that talk to them, as processes.
 
 use std::fs::File;
 use std::io::Read;
@@ -17,6 +17,8 @@ const COMMAND_SECONDS: u64 = 1800;
 
 /// A running `bbd`. Killed when dropped, unless it is to be kept.
 pub struct Server {
+    /// Additional variables for the process.
+    pub environment: Vec<(&'static str, &'static str)>,
     child: Option<Child>,
     program: PathBuf,
     config: PathBuf,
@@ -28,16 +30,16 @@ pub struct Server {
 impl Server {
     /// Prepares; nothing is started yet.
     pub fn new(program: PathBuf, config: PathBuf, log: PathBuf, keep: bool) -> Self {
-        Self { child: None, program, config, log, starts: 0, keep }
+        Self { environment: Vec::new(), child: None, program, config, log, starts: 0, keep }
     }
 
     /// Starts it and waits until it serves.
     pub fn start(&mut self) -> Result<(), String> {
         self.starts += 1;
-        let log = self.log.with_extension(format!("{}.log", self.starts));
+        let log = self.log_path();
         let file = File::create(&log).map_err(|error| format!("{}: {error}", log.display()))?;
         let mut command = Command::new(&self.program);
-        command.arg("--config").arg(&self.config).arg("run");
+        command.arg("--config").arg(&self.config).arg("run").envs(self.environment.clone());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file);
         // Ctrl-C at our terminal is ours to handle.
         command.process_group(0);
@@ -55,7 +57,7 @@ impl Server {
         let start = clock::now();
         loop {
             clock::check()?;
-            let text = std::fs::read_to_string(&log).unwrap_or_default();
+            let text = self.log_text();
             if text.contains("serving") {
                 return Ok(());
             }
@@ -68,6 +70,15 @@ impl Server {
             }
             clock::pause(20);
         }
+    }
+
+    /// The log since the latest start.
+    pub fn log_text(&self) -> String {
+        std::fs::read_to_string(self.log_path()).unwrap_or_default()
+    }
+
+    fn log_path(&self) -> PathBuf {
+        self.log.with_extension(format!("{}.log", self.starts))
     }
 
     /// Its process number.
@@ -118,19 +129,14 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts `program`; its standard output goes to a file `name` in `logs`, its bars to us.
-    pub fn start(
-        program: &Path,
-        arguments: &[&std::ffi::OsStr],
-        logs: &Path,
-        name: &str,
-    ) -> Result<Self, String> {
+    /// Starts `command`. Its standard output goes to a file `name` in `logs`.
+    pub fn start(command: &mut Command, logs: &Path, name: &str) -> Result<Self, String> {
         let output = logs.join(format!("{name}.out"));
         let file =
             File::create(&output).map_err(|error| format!("{}: {error}", output.display()))?;
-        let mut command = Command::new(program);
+        let program = PathBuf::from(command.get_program());
         // Of what it does it prints a summary.
-        command.args(arguments).env("BB_LOG", "warn").stdin(Stdio::null()).stdout(file);
+        command.env("BB_LOG", "warn").stdin(Stdio::null()).stdout(file);
         let child = command.spawn().map_err(|error| format!("{}: {error}", program.display()))?;
         Ok(Self { child, name: name.to_owned(), output })
     }

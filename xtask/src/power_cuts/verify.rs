@@ -1,0 +1,117 @@
+//! Starts a server on the host on the devices as a power cut left them, and reads the files back.
+
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::recording::Recording;
+use super::replay::{Barriers, History, Volatile, replay};
+use super::timeline::Cut;
+use super::{DEVICES, configuration, workload};
+use crate::cargo::output;
+use crate::processes::Server;
+use crate::vm::{Guest, at};
+use crate::{Outcome, clock};
+
+/// Checks the cuts of one recording.
+pub struct Verifier<'a> {
+    programs: &'a Path,
+    recording: &'a Recording,
+    /// The guest's disk, with the backing file system.
+    disk: PathBuf,
+    directory: PathBuf,
+}
+
+/// Unmounts on drop.
+struct Mount(PathBuf);
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        // Lazily, because the ring of a killed server keeps its files open for a moment.
+        let _ = output(Command::new("umount").arg("--lazy").arg(&self.0));
+    }
+}
+
+impl<'a> Verifier<'a> {
+    /// Moves this thread into a mount namespace, so that no mount outlives the process.
+    pub fn new(
+        guest: &Guest,
+        programs: &'a Path,
+        recording: &'a Recording,
+    ) -> Result<Self, String> {
+        // SAFETY: the call takes no pointer.
+        if unsafe { libc::unshare(libc::CLONE_NEWNS) } != 0 {
+            return Err(format!("no mount namespace: {}", std::io::Error::last_os_error()));
+        }
+        output(Command::new("mount").args(["--make-rprivate", "/"]))?;
+        Ok(Self { programs, recording, disk: guest.disk(), directory: guest.share().join("cut") })
+    }
+
+    /// Returns the counts of volatile blocks, and a description of the loss if there is one.
+    /// An error means that the check itself could not run.
+    pub fn check(
+        &self,
+        cut: &Cut,
+        barriers: Barriers,
+        random: &mut fastrand::Rng,
+    ) -> Result<(Volatile, Option<String>), String> {
+        let _ = std::fs::remove_dir_all(&self.directory);
+        let (bfs, disk) = (self.directory.join("bfs"), self.directory.join("disk"));
+        std::fs::create_dir_all(&bfs).map_err(at(&bfs))?;
+        let (devices, volatile) = self.write_devices(cut, barriers, random)?;
+        std::fs::copy(&self.disk, &disk).map_err(at(&disk))?;
+        output(Command::new("mount").args(["-o", "loop"]).arg(&disk).arg(&bfs))?;
+        let bfs = Mount(bfs);
+
+        let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+        let address = port.map_err(|error| format!("no free port: {error}"))?.to_string();
+        let config = self.directory.join("bb.conf");
+        std::fs::write(&config, configuration(&address, &devices, &bfs.0)).map_err(at(&config))?;
+        let log = self.directory.join("bbd");
+        let mut server = Server::new(self.programs.join("bbd"), config, log, false);
+        let loss = server.start().and_then(|()| self.read_back(&address, cut)).err();
+        clock::check().map_err(|how| format!("interrupted {how}"))?;
+        Ok((volatile, loss))
+    }
+
+    /// Writes a file for each device, and returns their keys for bb.conf.
+    fn write_devices(
+        &self,
+        cut: &Cut,
+        barriers: Barriers,
+        random: &mut fastrand::Rng,
+    ) -> Result<(Vec<String>, Volatile), String> {
+        let (mut keys, mut volatile) = (Vec::new(), Volatile::default());
+        for (index, entries) in self.recording.devices.iter().enumerate() {
+            let (completed, later) = entries.split_at(cut.completed[index]);
+            let in_flight = later.first().filter(|_| index == cut.interrupted);
+            let history =
+                History { completed, in_flight, setup: self.recording.cuts[0].completed[index] };
+            let bytes = usize::try_from(DEVICES[index].bytes).map_err(|error| error.to_string())?;
+            let mut image = vec![0; bytes];
+            // A fair coin for each block would almost never keep a whole write, or drop one.
+            let percent = [0, 10, 50, 90, 100][random.usize(..5)];
+            replay(&mut image, &history, barriers, &mut volatile, || random.u8(..100) < percent);
+            let path = self.directory.join(format!("device{index}"));
+            std::fs::write(&path, image).map_err(at(&path))?;
+            keys.push(format!("path = {}\n", toml::Value::String(path.display().to_string())));
+        }
+        Ok((keys, volatile))
+    }
+
+    fn read_back(&self, address: &str, cut: &Cut) -> Outcome {
+        for (file, rounds) in self.recording.rounds.iter().enumerate() {
+            let name = workload::name(file);
+            let mut bbctl = Command::new(self.programs.join("bbctl"));
+            bbctl.args(["--server", address, "--timeout", "60", "cat", &format!("/{name}")]);
+            let read = bbctl.output().map_err(|error| format!("bbctl: {error}"))?;
+            if !read.status.success() {
+                let errors = String::from_utf8_lossy(&read.stderr);
+                return Err(errors.lines().next_back().unwrap_or("bbctl failed").to_owned());
+            }
+            workload::check(&read.stdout, rounds, cut.acknowledged[file], cut.started[file])
+                .map_err(|problem| format!("{name}: {problem}"))?;
+        }
+        Ok(())
+    }
+}

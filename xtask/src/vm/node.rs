@@ -1,0 +1,42 @@
+//! Sets up the guest as a storage node, with the commands that an administrator would use.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::{Provider, at};
+use crate::Outcome;
+use crate::cargo::output;
+
+/// PCI addresses of the guest's NVMe controllers.
+pub fn controllers() -> Result<Vec<String>, String> {
+    Ok(variable("BB_GUEST_NVME")?.split(',').map(str::to_owned).collect())
+}
+
+/// Makes an ext4 file system on the guest's disk and mounts it. The backing file system needs
+/// file handles, which the overlay on the host's files lacks.
+pub fn mount_disk(directory: &Path) -> Outcome {
+    let disk = variable("BB_GUEST_DISK")?;
+    std::fs::create_dir_all(directory).map_err(at(directory))?;
+    output(Command::new("mkfs.ext4").args(["-q", "-b", "4096", &disk]))?;
+    output(Command::new("mount").args(["-o", "noinit_itable", &disk]).arg(directory)).map(drop)
+}
+
+/// The keys of a `[log]` or `[[device]]` table in bb.conf.
+pub fn device_keys(address: &str, namespace: u32, provider: Provider) -> String {
+    format!("pci = \"{address}\"\nnamespace = {namespace}\ndriver = \"{provider}\"\n")
+}
+
+/// Reserves huge pages and binds the controllers of these bb.conf files to vfio-pci.
+pub fn bind_controllers(programs: &Path, configs: &[PathBuf]) -> Outcome {
+    let mut setup = Command::new(programs.join("bbadm"));
+    setup.args(["device", "setup"]);
+    for config in configs {
+        setup.arg("--config").arg(config);
+    }
+    print!("{}", output(&mut setup)?);
+    Ok(())
+}
+
+fn variable(name: &str) -> Result<String, String> {
+    std::env::var(name).map_err(|_| format!("{name} is not set: this runs only in the guest"))
+}
