@@ -77,12 +77,15 @@ pub(super) struct Operation {
 }
 
 impl Operation {
-    /// Reports the operation to tests that compare device and network adapter addresses.
+    /// Reports the operation to tests that compare device and network adapter addresses, and
+    /// to the power-cut test, which cannot see FUA in QEMU's recording.
     pub(super) fn trace_submission(&self) {
         if let Some(address) = self.untraced_address.take() {
             let op = if self.kind == Kind::Read { "read" } else { "write" };
             let (bytes, offset) = (self.bytes, self.offset);
-            tracing::trace!(target: "bb_nvme::dma", op, address, bytes, offset);
+            let device = self.namespace.info.name.as_str();
+            let fua = self.kind == Kind::Write(Durability::Durable);
+            tracing::trace!(target: "bb_nvme::dma", op, address, bytes, offset, device, fua);
         }
     }
 
