@@ -14,6 +14,8 @@ mod sim_faults;
 #[cfg(test)]
 mod sim_tests;
 mod slow;
+#[cfg(feature = "spdk")]
+mod spdk;
 mod sysfs;
 mod uring;
 pub mod userspace;

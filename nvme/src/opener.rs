@@ -13,7 +13,7 @@ use crate::userspace::{Controller, Driver};
 use crate::vfio::Vfio;
 
 /// True if this build includes the SPDK provider.
-pub const HAS_SPDK: bool = false;
+pub const HAS_SPDK: bool = cfg!(feature = "spdk");
 
 /// Why a controller cannot be driven from user space.
 #[derive(Debug, thiserror::Error)]
@@ -150,9 +150,10 @@ impl Opener {
     ) -> Result<Box<dyn Driver>, AttachError> {
         match address {
             ControllerAddress::Vfio(pci) => Ok(Box::new(self.vfio.attach(&self.rt, *pci).await?)),
-            ControllerAddress::SpdkPci(_) | ControllerAddress::SpdkFabrics(_) => {
-                Err(AttachError::NoSpdk)
-            }
+            #[cfg(feature = "spdk")]
+            _ => crate::spdk::attach(&self.rt, &self.pool, address).await,
+            #[cfg(not(feature = "spdk"))]
+            _ => Err(AttachError::NoSpdk),
         }
     }
 }

@@ -74,7 +74,10 @@ fn fmt() -> Outcome {
 
 fn clippy() -> Outcome {
     let words = ["clippy", "--locked", "--workspace", "--all-targets", "--", "-D", "warnings"];
-    start(cargo().args(words))
+    start(cargo().args(words))?;
+    // The SPDK provider is type-checked here even if SPDK is not installed.
+    let spdk = ["clippy", "--locked", "--package=bb-nvme", "--features=spdk", "--all-targets"];
+    start(cargo().args(spdk).args(["--", "-D", "warnings"]))
 }
 
 fn shell() -> Outcome {

@@ -31,3 +31,5 @@ macro_rules! provider_tests {
 }
 
 provider_tests!(vfio, bb_nvme::ControllerAddress::Vfio);
+#[cfg(feature = "spdk")]
+provider_tests!(spdk, bb_nvme::ControllerAddress::SpdkPci);

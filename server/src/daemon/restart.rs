@@ -64,6 +64,10 @@ impl Restart {
             None => (self.program.clone().into_os_string(), [].as_slice()),
         };
         command.arg0(name).args(rest).env(VARIABLE, quick.saturating_add(1).to_string());
+        // DPDK and SPDK open descriptors without O_CLOEXEC. The new image would keep their huge
+        // pages allocated, and SPDK would take the old VFIO container for its own.
+        // SAFETY: the call only sets a flag on descriptors.
+        unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
         // Only an error returns.
         Err(DaemonError::Os { doing: "start anew", error: command.exec() })
     }

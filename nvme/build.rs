@@ -1,0 +1,84 @@
+//! With the feature `spdk`: finds SPDK, checks our declarations against its headers, and links it.
+
+#[path = "src/spdk/build/header_check.rs"]
+mod header_check;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The NVMe driver, its environment, the sockets for NVMe/TCP, and the system libraries below them.
+const PACKAGES: [&str; 4] = ["spdk_nvme", "spdk_env_dpdk", "spdk_sock_posix", "spdk_syslibs"];
+
+fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rustc-check-cfg=cfg(spdk_shared)");
+    if std::env::var_os("CARGO_FEATURE_SPDK").is_none() {
+        return;
+    }
+    for variable in ["CC", "CLIPPY_ARGS", "PKG_CONFIG_PATH", "PKG_CONFIG_LIBDIR"] {
+        println!("cargo::rerun-if-env-changed={variable}");
+    }
+    if let Err(problem) = use_spdk() {
+        problem.lines().for_each(|line| println!("cargo::error={line}"));
+    }
+}
+
+fn use_spdk() -> Result<(), String> {
+    let libraries = match pkg_config("--libs", &PACKAGES) {
+        Ok(libraries) => libraries,
+        // Clippy links nothing, so the provider can be linted without SPDK.
+        Err(_) if std::env::var_os("CLIPPY_ARGS").is_some() => return Ok(()),
+        Err(problem) => {
+            return Err(format!(
+                "the feature `spdk` needs an installed SPDK: {problem}\ninstall SPDK \
+                 (https://spdk.io/doc/getting_started.html) and add its lib/pkgconfig directory to \
+                 PKG_CONFIG_PATH, or build without the feature"
+            ));
+        }
+    };
+    let mut flags = pkg_config("--cflags", &PACKAGES)?;
+    // SPDK installs the headers of its own DPDK next to its own. A system's DPDK has a package.
+    flags.extend(pkg_config("--cflags", &["libdpdk"]).unwrap_or_default());
+    header_check::run(&flags, Path::new(&std::env::var_os("OUT_DIR").unwrap_or_default()))?;
+    link(&libraries);
+    Ok(())
+}
+
+fn pkg_config(query: &str, packages: &[&str]) -> Result<Vec<String>, String> {
+    let output = Command::new("pkg-config").arg(query).args(packages).output();
+    let output = output.map_err(|error| format!("cannot run pkg-config: {error}"))?;
+    if !output.status.success() {
+        let messages = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("pkg-config: {}", messages.lines().next().unwrap_or_default()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).split_whitespace().map(str::to_owned).collect())
+}
+
+/// Prefers static archives, which need no library path at run time.
+fn link(arguments: &[String]) {
+    let directories: Vec<PathBuf> =
+        arguments.iter().filter_map(|word| word.strip_prefix("-L")).map(PathBuf::from).collect();
+    let archives = directories.iter().find(|directory| directory.join("libspdk_nvme.a").exists());
+    for directory in &directories {
+        println!("cargo::rustc-link-search=native={}", directory.display());
+    }
+    if archives.is_none() {
+        println!("cargo::rustc-cfg=spdk_shared");
+    }
+    let mut linked = Vec::new();
+    for name in arguments.iter().filter_map(|word| word.strip_prefix("-l")) {
+        if linked.contains(&name) {
+            continue;
+        }
+        linked.push(name);
+        let archive = archives.map(|directory| directory.join(format!("lib{name}.a")));
+        match archive.filter(|archive| archive.exists()) {
+            Some(archive) if name.starts_with("spdk_") || name.starts_with("rte_") => {
+                // Transports and buses register in constructors that no symbol refers to.
+                println!("cargo::rustc-link-lib=static:+whole-archive,-bundle={name}");
+                println!("cargo::rerun-if-changed={}", archive.display());
+            }
+            _ => println!("cargo::rustc-link-lib={name}"),
+        }
+    }
+}
