@@ -25,7 +25,7 @@ mod rows;
 mod run;
 mod sample;
 mod shares;
-mod statistic;
+pub mod statistic;
 mod stores;
 mod system;
 mod systems;
