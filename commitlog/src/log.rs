@@ -291,6 +291,11 @@ impl Log {
         self.inner.dev.stats()
     }
 
+    /// The log's device, for status reports.
+    pub fn device(&self) -> &DeviceRef {
+        &self.inner.dev
+    }
+
     /// How full the ring is.
     pub fn usage(&self) -> Usage {
         let space = self.inner.space.borrow();

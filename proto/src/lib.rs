@@ -5,6 +5,7 @@
 mod block;
 pub mod cluster;
 mod commit;
+mod device_status;
 mod error;
 mod frame;
 mod ids;

@@ -7,6 +7,8 @@ use prost::Message;
 
 use crate::ids::Fid;
 
+pub use crate::device_status::{DeviceHealth, DeviceStatus};
+
 /// Encodes a body.
 pub fn encode<M: Message>(message: &M) -> Vec<u8> {
     message.encode_to_vec()
@@ -1189,6 +1191,12 @@ pub struct NodeStatus {
     /// Bytes read from it.
     #[prost(uint64, tag = "25")]
     pub log_read_bytes: u64,
+    /// The provider of the commit log's device.
+    #[prost(string, tag = "30")]
+    pub log_provider: String,
+    /// SMART data of the commit log's device, if it reports any.
+    #[prost(message, optional, tag = "31")]
+    pub log_health: Option<DeviceHealth>,
     /// Calls on the backing file system that have ended since the process began.
     #[prost(uint64, tag = "26")]
     pub bfs_calls: u64,
@@ -1215,39 +1223,4 @@ pub struct ReplicaCounts {
     /// Replicas that are not believed: they wait for a snapshot, or for their removal.
     #[prost(uint32, tag = "5")]
     pub absent: u32,
-}
-
-/// State of a device.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct DeviceStatus {
-    /// Its number in the map.
-    #[prost(uint32, tag = "1")]
-    pub device: u32,
-    /// Path or address.
-    #[prost(string, tag = "2")]
-    pub name: String,
-    /// Usable bytes.
-    #[prost(uint64, tag = "3")]
-    pub capacity_bytes: u64,
-    /// Bytes in blocks.
-    #[prost(uint64, tag = "4")]
-    pub used_bytes: u64,
-    /// Freed bytes that wait for unmap.
-    #[prost(uint64, tag = "5")]
-    pub unmap_bytes: u64,
-    /// Empty = well, else what is wrong.
-    #[prost(string, tag = "6")]
-    pub problem: String,
-    /// Blocks held.
-    #[prost(uint64, tag = "7")]
-    pub blocks: u64,
-    /// Bytes read since the process began.
-    #[prost(uint64, tag = "8")]
-    pub read_bytes: u64,
-    /// Bytes written since then.
-    #[prost(uint64, tag = "9")]
-    pub written_bytes: u64,
-    /// Flushes since then, durable writes among them.
-    #[prost(uint64, tag = "10")]
-    pub flushes: u64,
 }

@@ -290,6 +290,15 @@ fn of_nodes(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
             let text = format!("node {}: backing file system: {}", status.node, status.bfs_problem);
             problems.push((Verdict::Reduced, text));
         }
+        let devices = status.devices.iter().map(|d| (format!("device {}", d.device), d.health));
+        for (name, smart) in devices.chain([("commit log".to_owned(), status.log_health)]) {
+            if let Some(smart) = smart.filter(|smart| smart.critical_warning != 0) {
+                let warnings = super::smart::warnings(&smart).join(", ");
+                // Redundancy is intact until the device fails, so the verdict does not change.
+                let text = format!("node {}, {name}: SMART warning: {warnings}", status.node);
+                problems.push((Verdict::Full, text));
+            }
+        }
     }
     let left: BTreeSet<u32> =
         health.map.nodes.iter().filter(|node| node.has_left()).map(|node| node.id).collect();

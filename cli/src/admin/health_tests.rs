@@ -1,5 +1,5 @@
 use bb_client::{DeviceEntry, PartitionEntry};
-use bb_proto::meta::{DeviceStatus, NodeStatus, ReplicaCounts};
+use bb_proto::meta::{DeviceHealth, DeviceStatus, NodeStatus, ReplicaCounts};
 
 use super::*;
 
@@ -209,4 +209,31 @@ fn devices_and_logs_are_listed_with_what_they_have_done() {
     let json = super::super::json::object(&health);
     assert_eq!(json["nodes"][1]["log_written_bytes"], 33 << 20);
     assert_eq!(json["nodes"][1]["devices"][0]["flushes"], 1234);
+}
+
+#[test]
+fn smart_data_is_listed_and_a_warning_does_not_change_the_verdict() {
+    let mut view = view();
+    let status = view.reports[1].status.as_mut().expect("it answers");
+    let smart = DeviceHealth {
+        temperature_celsius: Some(41),
+        wear_percent: 7,
+        media_errors: 2,
+        critical_warning: 0b101,
+    };
+    let provider = "vfio".to_owned();
+    status.devices =
+        vec![DeviceStatus { device: 3, provider, health: Some(smart), ..DeviceStatus::default() }];
+    status.log_provider = "io_uring".to_owned();
+    let (verdict, text) = problems(&view);
+    assert_eq!(verdict, Verdict::Full);
+    assert!(text.ends_with("device 3: SMART warning: spare capacity low, reliability degraded"));
+    let health = health(&view);
+    let text = super::super::table::text(&health, true);
+    assert!(text.contains("vfio      41C   7%      2 well"), "{text}");
+    assert!(text.contains("io_uring    -    -      -\n"), "{text}");
+    let node = &super::super::json::object(&health)["nodes"][1];
+    assert_eq!(node["devices"][0]["provider"], "vfio");
+    assert_eq!(node["devices"][0]["health"]["wear_percent"], 7);
+    assert!(node["log_health"].is_null() && node["devices"][1]["health"].is_null());
 }

@@ -4,6 +4,7 @@ use bb_client::DeviceState;
 use serde_json::{Value, json};
 
 use super::health::{Health, Node, spread_text};
+use super::smart;
 use crate::output::uuid;
 use crate::statistics::counts;
 
@@ -72,6 +73,8 @@ fn node_object(health: &Health<'_>, node: &Node<'_>) -> Value {
         "log_read_bytes": status.log_read_bytes,
         "log_written_bytes": status.log_written_bytes,
         "log_flushes": status.log_flushes,
+        "log_provider": smart::provider_json(&status.log_provider),
+        "log_health": smart::health_json(status.log_health.as_ref()),
         "bfs_calls": status.bfs_calls,
         "bfs_us": status.bfs_us,
         "metadata_bytes": status.metadata_bytes,
@@ -104,10 +107,12 @@ fn devices(health: &Health<'_>, node: &Node<'_>) -> Vec<Value> {
                 "used_bytes": device.used_bytes, "unmap_bytes": device.unmap_bytes,
                 "blocks": device.blocks, "read_bytes": device.read_bytes,
                 "written_bytes": device.written_bytes, "flushes": device.flushes,
+                "provider": smart::provider_json(&device.provider),
+                "health": smart::health_json(device.health.as_ref()),
             }),
             None => json!({
                 "device": entry.id, "given_up": given_up,
-                "capacity_bytes": entry.capacity_bytes,
+                "capacity_bytes": entry.capacity_bytes, "provider": null, "health": null,
             }),
         }
     })

@@ -5,6 +5,7 @@ pub mod device;
 mod health;
 mod join;
 mod json;
+mod smart;
 mod status;
 mod table;
 

@@ -6,6 +6,7 @@ use bb_client::DeviceState;
 use bb_proto::meta::DeviceStatus;
 
 use super::health::{Health, Node, spread_text};
+use super::smart::{self, HEADINGS};
 use crate::output::uuid;
 
 /// The whole text; with a list of devices where it is wanted.
@@ -119,7 +120,10 @@ fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
 }
 
 fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
-    writeln!(out, "\ndevice node  used  size  blocks unmap  read written flushes state")?;
+    writeln!(
+        out,
+        "\ndevice node  used  size  blocks unmap  read written flushes {HEADINGS} state"
+    )?;
     for entry in &health.map.devices {
         let status = health.nodes.iter().find(|node| node.entry.id == entry.node);
         let status = status.and_then(|node| node.status);
@@ -130,7 +134,7 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
                 let state = if device.problem.is_empty() { "well" } else { &device.problem };
                 writeln!(
                     out,
-                    "{:>6} {:>4} {:>5} {:>5} {:>7} {:>5} {:>5} {:>7} {:>7} {state} ({})",
+                    "{:>6} {:>4} {:>5} {:>5} {:>7} {:>5} {:>5} {:>7} {:>7} {} {state} ({})",
                     entry.id,
                     entry.node,
                     short(device.used_bytes),
@@ -140,6 +144,7 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
                     short(device.read_bytes),
                     short(device.written_bytes),
                     device.flushes,
+                    smart::columns(&device.provider, device.health.as_ref()),
                     device.name
                 )?;
             }
@@ -149,23 +154,25 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
                 let (id, node) = (entry.id, entry.node);
                 writeln!(
                     out,
-                    "{id:>6} {node:>4}     - {size:>5}       -     -     -       -       - {state}"
+                    "{id:>6} {node:>4}     - {size:>5}       -     -     -       -       - {} {state}",
+                    smart::columns("", None)
                 )?;
             }
         }
     }
-    writeln!(out, "\n   log node  used  size                 read written flushes")?;
+    writeln!(out, "\n   log node  used  size                 read written flushes {HEADINGS}")?;
     for node in &health.nodes {
         let Some(status) = node.status else { continue };
         writeln!(
             out,
-            "       {:>4} {:>5} {:>5}                {:>5} {:>7} {:>7}",
+            "       {:>4} {:>5} {:>5}                {:>5} {:>7} {:>7} {}",
             node.entry.id,
             short(status.log_used_bytes),
             short(status.log_bytes),
             short(status.log_read_bytes),
             short(status.log_written_bytes),
-            status.log_flushes
+            status.log_flushes,
+            smart::columns(&status.log_provider, status.log_health.as_ref())
         )?;
     }
     Ok(())

@@ -54,6 +54,7 @@ pub use error::{OpenError, ReplayFault};
 pub use record::{DEVICE_PAGE, kind_name};
 pub use recovery::{Recovery, RecoveryProgress, RecoveryReport};
 pub use space::CHUNK_BYTES;
+pub(crate) use status::device_health;
 pub use superblock::{
     Expected, Identity, Superblock, Uuid, VERSION, format_device, peek_superblock, read_superblock,
 };

@@ -3,7 +3,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use bb_proto::meta::DeviceStatus;
+use bb_nvme::{DeviceError, DeviceRef};
+use bb_proto::meta::{DeviceHealth, DeviceStatus};
 use bb_transport::Vitals;
 
 use super::BlockStore;
@@ -51,7 +52,24 @@ impl Load {
     }
 }
 
+/// A device's SMART data, as the status message carries it.
+pub(crate) fn device_health(device: &DeviceRef) -> Option<DeviceHealth> {
+    device.health().map(|health| DeviceHealth {
+        temperature_celsius: health.temperature_celsius,
+        wear_percent: health.wear_percent.into(),
+        media_errors: health.media_errors,
+        critical_warning: health.critical_warning.into(),
+    })
+}
+
 impl BlockStore {
+    /// Takes a device out of service that failed or was removed while no request was using it.
+    pub(super) fn check_device(&self) {
+        if let Some(why) = self.dev.failure() {
+            self.fail_device("periodic check", &DeviceError::Failed(why));
+        }
+    }
+
     /// What to say of this device with every reply.
     pub fn vitals(&self) -> Vitals {
         let depth = u64::from(self.flusher.depth()) + self.load.reads.get();
@@ -84,6 +102,8 @@ impl BlockStore {
             read_bytes: done.read.bytes,
             written_bytes: done.write.bytes,
             flushes: done.flushes(),
+            provider: self.dev.info().provider.name().to_owned(),
+            health: device_health(&self.dev),
         }
     }
 

@@ -18,6 +18,7 @@ pub(super) async fn run(store: Weak<BlockStore>, rt: Rt) {
     while let Some(interval) = store.upgrade().map(|store| store.config.unmap_interval) {
         rt.sleep(interval).await;
         let Some(store) = store.upgrade() else { return };
+        store.check_device();
         if store.problem().is_some() {
             return;
         }

@@ -1,18 +1,15 @@
 //! Checks the values of a file and converts them, collecting every error with its line.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use bb_transport::Part;
 use toml::Spanned;
 
-use super::raw::{RawAuth, RawCluster, RawConfig, RawNode, RawStore};
-use super::{AuthConfig, BfsConfig, ClusterConfig, Config, NodeConfig, StoreConfig};
+use super::raw::{RawAuth, RawCluster, RawConfig, RawNode};
+use super::{AuthConfig, BfsConfig, ClusterConfig, Config, NodeConfig};
 use crate::node::PARTITIONS_MAX;
 
-/// Smallest commit log: below it checkpoints would follow each other without a pause.
-const LOG_BYTES_MIN: u64 = 64 << 20;
-/// Smallest data device.
-const DEVICE_BYTES_MIN: u64 = 64 << 20;
 /// Smallest buffer pool: room for every service class (rule 14).
 const BUFFER_BYTES_MIN: u64 = 64 << 20;
 
@@ -40,21 +37,6 @@ impl Check<'_> {
         }
     }
 
-    fn store(&mut self, store: &RawStore, bytes_min: u64) -> StoreConfig {
-        let path = store.path.get_ref();
-        self.require(&store.path, path.is_absolute(), "path must be absolute");
-        if let Some(size) = &store.size {
-            let bytes = size.get_ref().0;
-            let text = format!("size must be at least {} MiB", bytes_min >> 20);
-            self.require(size, bytes >= bytes_min, text);
-            self.require(size, bytes.is_multiple_of(4096), "size must be a multiple of 4 KiB");
-        }
-        StoreConfig {
-            path: path.clone(),
-            size_bytes: store.size.as_ref().map(|size| size.get_ref().0),
-        }
-    }
-
     pub(super) fn convert(&mut self, raw: &RawConfig) -> Config {
         let node = raw.node.get_ref();
         self.require(&node.id, *node.id.get_ref() > 0, "node numbers begin at 1");
@@ -75,10 +57,10 @@ impl Check<'_> {
         self.require(&bfs.path, bfs.path.get_ref().is_absolute(), "path must be absolute");
         let threads = *bfs.threads.get_ref();
         self.require(&bfs.threads, (1..=256).contains(&threads), "threads must be 1 to 256");
-        let log = self.store(raw.log.get_ref(), LOG_BYTES_MIN);
-        let devices: Vec<StoreConfig> =
-            raw.device.iter().map(|d| self.store(d.get_ref(), DEVICE_BYTES_MIN)).collect();
-        self.distinct(raw);
+        let (log, devices) = self.stores(&raw.log, &raw.device);
+        let nvme_timeout = *node.nvme_timeout.get_ref();
+        let text = "nvme_timeout must be 1 to 3600 seconds";
+        self.require(&node.nvme_timeout, (1..=3600).contains(&nvme_timeout), text);
         let auth = self.auth(&raw.auth);
         let cluster = self.cluster(&raw.cluster);
         let joins = !cluster.join.is_empty();
@@ -98,6 +80,7 @@ impl Check<'_> {
                 metadata_bytes_max: metadata,
                 witness: node.witness,
                 restart: node.restart,
+                nvme_timeout: Duration::from_secs(nvme_timeout),
             },
             log,
             devices,
@@ -115,16 +98,6 @@ impl Check<'_> {
         let text = format!("{count} reactors need buffers of {} MiB at least", needed >> 20);
         let enough = count < 2 || needed <= node.buffers.get_ref().0;
         self.require(&node.reactors, !good || enough, text);
-    }
-
-    fn distinct(&mut self, raw: &RawConfig) {
-        let mut seen = vec![raw.log.get_ref().path.get_ref()];
-        for device in &raw.device {
-            let path = &device.get_ref().path;
-            let new = !seen.contains(&path.get_ref());
-            self.require(path, new, "this path is used twice");
-            seen.push(path.get_ref());
-        }
     }
 
     fn auth(&mut self, raw: &RawAuth) -> AuthConfig {

@@ -3,16 +3,19 @@
 mod bytes;
 mod check;
 mod raw;
+mod store;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use check::Check;
 use raw::RawConfig;
 
 pub use bytes::{Bytes, parse_bytes};
+pub use store::StoreConfig;
 
 /// The whole file.
 #[derive(Debug, Clone)]
@@ -53,15 +56,8 @@ pub struct NodeConfig {
     /// A process that the cluster goes on without starts itself anew; else it ends with status 75
     /// and leaves that to its supervisor.
     pub restart: bool,
-}
-
-/// `[log]` or `[[device]]`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoreConfig {
-    /// File or block device.
-    pub path: PathBuf,
-    /// For files: the size that `bbd format` gives it.
-    pub size_bytes: Option<u64>,
+    /// A command to a user-space NVMe controller that takes longer causes a reset.
+    pub nvme_timeout: Duration,
 }
 
 /// `[bfs]`
@@ -131,6 +127,11 @@ impl fmt::Display for ConfigErrors {
 }
 
 impl Config {
+    /// The commit log and the data devices.
+    pub fn stores(&self) -> impl Iterator<Item = &StoreConfig> {
+        std::iter::once(&self.log).chain(&self.devices)
+    }
+
     /// Reads and checks a file.
     ///
     /// # Errors

@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
+use bb_nvme::userspace::COMMAND_TIMEOUT_DEFAULT;
 use serde::Deserialize;
 use toml::Spanned;
 
 use super::Bytes;
+use super::store::RawStore;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -44,13 +46,8 @@ pub(super) struct RawNode {
     pub(super) witness: bool,
     #[serde(default = "default_true")]
     pub(super) restart: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawStore {
-    pub(super) path: Spanned<PathBuf>,
-    pub(super) size: Option<Spanned<Bytes>>,
+    #[serde(default = "default_nvme_timeout")]
+    pub(super) nvme_timeout: Spanned<u64>,
 }
 
 #[derive(Deserialize)]
@@ -119,6 +116,9 @@ fn default_metadata() -> Spanned<Bytes> {
 }
 fn default_threads() -> Spanned<usize> {
     unplaced(8)
+}
+fn default_nvme_timeout() -> Spanned<u64> {
+    unplaced(COMMAND_TIMEOUT_DEFAULT.as_secs())
 }
 fn default_true() -> bool {
     true

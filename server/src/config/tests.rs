@@ -106,6 +106,15 @@ fn an_unknown_key_is_an_error_with_its_line() {
 }
 
 #[test]
+fn the_nvme_timeout_is_in_seconds_and_bounded() {
+    let with = |line: &str| Config::parse(&GOOD.replace("[log]", &format!("{line}\n[log]")));
+    assert_eq!(with("nvme_timeout = 5").expect("good").node.nvme_timeout, Duration::from_secs(5));
+    for bad in ["nvme_timeout = 0", "nvme_timeout = 3601"] {
+        assert_eq!(with(bad).expect_err(bad)[0].0, 5);
+    }
+}
+
+#[test]
 fn sizes_have_units() {
     assert_eq!(parse_bytes("12"), Ok(Bytes(12)));
     assert_eq!(parse_bytes("3 MiB"), Ok(Bytes(3 << 20)));

@@ -1,21 +1,22 @@
 //! `bbd format`: makes files, formats devices, marks the backing file system.
 
 use std::fs::{File, TryLockError};
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
 use bb_erasure::CodecId;
-use bb_nvme::{OpenError, create_file};
+use bb_nvme::{DeviceAddress, OpenError, Opener, create_file};
 use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
 use bb_proto::{Kind, ServiceClass};
 use bb_runtime::uring::{self, Uring, UringOptions};
-use bb_runtime::{BufPool, Rt, ThreadPool};
+use bb_runtime::{BufPool, Rt};
 use bb_transport::auth::ClusterKey;
 use bb_transport::{Address, Caller, Client, ClientConfig, Identity, Outgoing, Role, Tcp};
 
 use super::auth::Auth;
-use super::{DaemonError, open_device, pool};
+use super::{DaemonError, check_providers, opener, pool};
 use crate::bfs::posix::{self, Limits, PosixBfs, SetupError};
 use crate::blockstore::Uuid;
 use crate::config::{Config, StoreConfig};
@@ -23,6 +24,9 @@ use crate::node::{self, JoinPlan, Plan, StartError};
 
 /// W of rule 1: longer than a client may hold a sealed group plus a fail-over.
 const WINDOW_TICKS: u32 = 60;
+
+/// A device is blank if it starts with this many zero bytes.
+const BLANK_BYTES: usize = 1 << 20;
 
 /// What was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +37,7 @@ pub struct FormatReport {
     pub key_made: bool,
     /// The node's number.
     pub node: u32,
-    /// Bytes of all data devices, as far as they are files.
+    /// Bytes of all data devices.
     pub device_bytes: u64,
     /// Number of data devices.
     pub devices: usize,
@@ -52,28 +56,35 @@ pub fn format(
     sparse: bool,
     progress: &mut dyn FnMut(&str, u64, u64),
 ) -> Result<FormatReport, DaemonError> {
+    check_providers(config)?;
     let founds = config.cluster.join.is_empty();
     let key_made = config.auth.munge && founds && ClusterKey::create(&config.auth.key)?;
     // A server that cannot prove itself is better told before its devices are written through.
     let auth = Auth::begin(&config.auth)?;
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
     let rt = executor.rt();
+    let pool = pool(config)?;
+    let mut opener = opener(config, &rt, &uring, &pool);
     let stores = || config.devices.iter().chain([&config.log]);
+    // Before any file is created or removed.
+    executor.block_on(claim_namespaces(&mut opener, &pool, stores(), force))?;
     // All of them before the first is removed: a server that runs must lose none.
     let held = if force { executor.block_on(hold(&rt, stores()))? } else { Vec::new() };
     for store in stores() {
-        prepare(store, force, sparse, progress)?;
+        if let DeviceAddress::Path(path) = &store.address {
+            prepare(path, store.size_bytes, force, sparse, progress)?;
+        }
     }
     // Those that stayed are opened, and locked, as devices now.
     drop(held);
-    let pool = pool(config)?;
-    let threads = ThreadPool::new("device", 2, 64);
+    let mut device_bytes = 0;
     let (cluster, node) = executor.block_on(async {
-        let log = open_device(&rt, &uring, &threads, &config.log).await?;
+        let log = opener.open(&config.log.address).await?;
         let mut devices = Vec::new();
         for store in &config.devices {
-            devices.push(open_device(&rt, &uring, &threads, store).await?);
+            devices.push(opener.open(&store.address).await?);
         }
+        device_bytes = devices.iter().map(|device| device.info().capacity_bytes).sum();
         if founds {
             let plan = plan(config, marked_bfs(config)?);
             let map = node::format(&rt, &pool, &log, &devices, &plan, progress).await?;
@@ -84,12 +95,11 @@ pub fn format(
         Ok((plan.map.cluster, node.0))
     })?;
     let cluster: [u8; 16] = cluster.as_slice().try_into().unwrap_or_default();
-    let bytes = |store: &StoreConfig| store.size_bytes.unwrap_or(0);
     Ok(FormatReport {
         cluster: Uuid(cluster).to_string(),
         key_made,
         node,
-        device_bytes: config.devices.iter().map(bytes).sum(),
+        device_bytes,
         devices: config.devices.len(),
     })
 }
@@ -180,7 +190,8 @@ async fn hold(
     stores: impl Iterator<Item = &StoreConfig>,
 ) -> Result<Vec<File>, DaemonError> {
     let mut held = Vec::new();
-    for StoreConfig { path, .. } in stores {
+    for store in stores {
+        let DeviceAddress::Path(path) = &store.address else { continue };
         // Block devices are never removed, and refused when they are opened.
         if !path.is_file() {
             continue;
@@ -203,27 +214,54 @@ async fn hold(
     Ok(held)
 }
 
+/// Attaches the controllers of all user-space devices, which keeps other processes away from them.
+/// Without `force`, refuses a namespace that is not blank.
+async fn claim_namespaces(
+    opener: &mut Opener,
+    pool: &BufPool,
+    stores: impl Iterator<Item = &StoreConfig>,
+    force: bool,
+) -> Result<(), DaemonError> {
+    for StoreConfig { address, .. } in stores {
+        if matches!(address, DeviceAddress::Path(_)) {
+            continue;
+        }
+        let device = opener.open(address).await?;
+        if force {
+            continue;
+        }
+        let capacity = usize::try_from(device.info().capacity_bytes).unwrap_or(usize::MAX);
+        let first = device.read(0, pool.alloc(BLANK_BYTES.min(capacity)).await).await;
+        let unreadable = |source| DaemonError::Unreadable { device: address.to_string(), source };
+        if first.map_err(unreadable)?.iter().any(|byte| *byte != 0) {
+            return Err(DaemonError::Occupied { path: address.to_string() });
+        }
+    }
+    Ok(())
+}
+
 /// Makes a file where there is none; refuses what holds something.
 fn prepare(
-    store: &StoreConfig,
+    file: &Path,
+    size_bytes: Option<u64>,
     force: bool,
     sparse: bool,
     progress: &mut dyn FnMut(&str, u64, u64),
 ) -> Result<(), DaemonError> {
-    let path = store.path.display().to_string();
+    let path = file.display().to_string();
     let failed = |error| DaemonError::Create { path: path.clone(), error };
     // What a link leads to is replaced, not the link: the new file belongs on that file system.
-    let place = std::fs::canonicalize(&store.path).unwrap_or_else(|_| store.path.clone());
+    let place = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     match std::fs::metadata(&place) {
-        Ok(found) if found.is_file() && force && store.size_bytes.is_some() => {
+        Ok(found) if found.is_file() && force && size_bytes.is_some() => {
             std::fs::remove_file(&place).map_err(failed)?;
         }
-        Ok(_) if force || is_blank(&store.path).map_err(failed)? => return Ok(()),
+        Ok(_) if force || is_blank(file).map_err(failed)? => return Ok(()),
         Ok(_) => return Err(DaemonError::Occupied { path }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed(error)),
     }
-    let Some(bytes) = store.size_bytes else {
+    let Some(bytes) = size_bytes else {
         let error = std::io::Error::other("it does not exist, and the configuration gives no size");
         return Err(failed(error));
     };
@@ -231,10 +269,10 @@ fn prepare(
 }
 
 /// True if the first MiB holds nothing but zeros: no file system, no device of ours.
-fn is_blank(path: &std::path::Path) -> std::io::Result<bool> {
+fn is_blank(path: &Path) -> std::io::Result<bool> {
     use std::io::Read;
     let mut first = Vec::new();
-    std::fs::File::open(path)?.take(1 << 20).read_to_end(&mut first)?;
+    std::fs::File::open(path)?.take(BLANK_BYTES as u64).read_to_end(&mut first)?;
     Ok(first.iter().all(|byte| *byte == 0))
 }
 

@@ -4,12 +4,11 @@
 use std::io::{self, Write};
 
 use bb_commitlog::inspect::Ending;
-use bb_nvme::OpenError;
+use bb_runtime::BufPool;
 use bb_runtime::uring::{self, UringOptions};
-use bb_runtime::{BufPool, ThreadPool};
 use serde::Serialize;
 
-use super::{DaemonError, open_device};
+use super::{DaemonError, check_providers, open_devices, opener};
 use crate::config::Config;
 use crate::node::{LogInspection, RecordLine, ReplayVerdict, StartError, inspect_log};
 
@@ -31,27 +30,21 @@ pub struct Show {
 /// [`DaemonError::LogInUse`] while a server runs, [`DaemonError::Replay`] after a report that says
 /// that a start would be refused, and what a start could meet before it reads the log.
 pub fn log_inspect(config: &Config, show: Show, out: &mut dyn Write) -> Result<(), DaemonError> {
+    check_providers(config)?;
     let map_failed = |error| DaemonError::Os { doing: "map memory for buffers", error };
-    let pool = BufPool::new(BUFFER_BYTES, false).map_err(map_failed)?;
+    // SPDK needs reserved huge pages.
+    let pool = BufPool::new(BUFFER_BYTES, config.node.huge_pages).map_err(map_failed)?;
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
     let rt = executor.rt();
-    let threads = ThreadPool::new("device", 1, 16);
+    let mut opener = opener(config, &rt, &uring, &pool);
     let mut printed = Ok(());
     let report = executor.block_on(async {
         // A server that runs has this open exclusively: what it changes cannot be read meanwhile.
-        let log = match open_device(&rt, &uring, &threads, &config.log).await {
-            Err(DaemonError::Open(error @ OpenError::InUse { .. })) => {
-                return Err(DaemonError::LogInUse(error));
-            }
+        let log = match opener.open(&config.log.address).await {
+            Err(error) if error.is_in_use() => return Err(DaemonError::LogInUse(error)),
             other => other?,
         };
-        let (mut devices, mut unusable) = (Vec::new(), Vec::new());
-        for store in &config.devices {
-            match open_device(&rt, &uring, &threads, store).await {
-                Ok(device) => devices.push(device),
-                Err(error) => unusable.push((store.path.display().to_string(), error.to_string())),
-            }
-        }
+        let (devices, unusable) = open_devices(&mut opener, config).await;
         let visit = &mut |line: &RecordLine| {
             if show.records && printed.is_ok() {
                 printed = if show.json { print_json(out, line) } else { print_record(out, line) };

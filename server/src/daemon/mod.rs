@@ -9,16 +9,14 @@ mod reactors;
 mod restart;
 mod run;
 
-use std::rc::Rc;
-
 use bb_commitlog::LogError;
-use bb_nvme::{DeviceRef, UringDevice};
+use bb_nvme::{AttachError, DeviceRef, HAS_SPDK, Opener, Provider};
 use bb_runtime::uring::{Uring, UringError};
 use bb_runtime::{BufPool, Rt, ThreadPool};
 use bb_transport::auth::{KeyError, MungeError};
 
 use crate::bfs::posix::SetupError;
-use crate::config::{Config, ConfigErrors, StoreConfig};
+use crate::config::{Config, ConfigErrors};
 use crate::node::StartError;
 
 pub use format::{FormatReport, format};
@@ -32,6 +30,14 @@ pub enum DaemonError {
     /// The configuration.
     #[error("{0}")]
     Config(#[from] ConfigErrors),
+    /// The configuration needs a provider that this build lacks.
+    #[error("{device}: {source}")]
+    Unsupported {
+        /// The device's address.
+        device: String,
+        /// The missing provider.
+        source: AttachError,
+    },
     /// No ring.
     #[error(transparent)]
     Ring(#[from] UringError),
@@ -53,6 +59,14 @@ pub enum DaemonError {
     Occupied {
         /// Its path.
         path: String,
+    },
+    /// A device cannot be read.
+    #[error("cannot read {device}: {source}")]
+    Unreadable {
+        /// Its address.
+        device: String,
+        /// The device's error.
+        source: bb_nvme::DeviceError,
     },
     /// The backing file system.
     #[error("backing file system: {0}")]
@@ -109,10 +123,11 @@ impl DaemonError {
     /// 75 = to be started anew, 1 = anything else.
     pub const fn exit_code(&self) -> u8 {
         match self {
-            Self::Config(_) | Self::Key(_) | Self::Munge(_) => 2,
+            Self::Config(_) | Self::Unsupported { .. } | Self::Key(_) | Self::Munge(_) => 2,
             Self::Open(_)
             | Self::Start(_)
             | Self::Occupied { .. }
+            | Self::Unreadable { .. }
             | Self::LogFailed(_)
             | Self::GivenUp(_)
             | Self::LogInUse(_) => 3,
@@ -141,12 +156,37 @@ fn pool(config: &Config) -> Result<BufPool, DaemonError> {
     Ok(pool)
 }
 
-async fn open_device(
-    rt: &Rt,
-    uring: &Uring,
-    threads: &ThreadPool,
-    store: &StoreConfig,
-) -> Result<DeviceRef, DaemonError> {
-    let device = UringDevice::open(rt, uring, threads, &store.path).await?;
-    Ok(Rc::new(device))
+/// Keep the opener while its devices are in use: dropping it releases their controllers.
+fn opener(config: &Config, rt: &Rt, uring: &Uring, pool: &BufPool) -> Opener {
+    let threads = ThreadPool::new("device", 2, 64);
+    Opener::new(rt, uring, &threads, pool, config.node.nvme_timeout)
+}
+
+/// Opens the data devices. Returns those that opened, and the address and error of each other one.
+async fn open_devices(
+    opener: &mut Opener,
+    config: &Config,
+) -> (Vec<DeviceRef>, Vec<(String, String)>) {
+    let (mut devices, mut unusable) = (Vec::new(), Vec::new());
+    for store in &config.devices {
+        match opener.open(&store.address).await {
+            Ok(device) => devices.push(device),
+            Err(error) => unusable.push((store.address.to_string(), error.to_string())),
+        }
+    }
+    (devices, unusable)
+}
+
+/// Checks that this build has the provider of every configured device.
+///
+/// # Errors
+/// [`DaemonError::Unsupported`].
+pub fn check_providers(config: &Config) -> Result<(), DaemonError> {
+    match config.stores().find(|store| store.address.provider() == Provider::Spdk) {
+        Some(store) if !HAS_SPDK => Err(DaemonError::Unsupported {
+            device: store.address.to_string(),
+            source: AttachError::NoSpdk,
+        }),
+        _ => Ok(()),
+    }
 }

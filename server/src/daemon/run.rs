@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_commitlog::Options;
-use bb_nvme::{DeviceRef, SlowDevice};
+use bb_nvme::{DeviceRef, Opener, SlowDevice};
 use bb_proto::DeviceId;
 use bb_runtime::uring::{self, Uring, UringOptions};
-use bb_runtime::{BufPool, Rt, ThreadPool, allow_many_open_files, wake_without_preempting};
+use bb_runtime::{BufPool, Rt, allow_many_open_files, wake_without_preempting};
 use futures_util::future;
 
 use bb_transport::{
@@ -17,7 +17,7 @@ use bb_transport::{
 
 use super::auth::Auth;
 use super::reactors::{Others, Terms, log_stopped};
-use super::{DaemonError, open_device, pool};
+use super::{DaemonError, check_providers, open_devices, opener, pool};
 use crate::bfs::posix::{Limits, PosixBfs};
 use crate::blockstore;
 use crate::config::{AuthConfig, Config};
@@ -53,6 +53,7 @@ pub fn run(
     slower: Slower,
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
+    check_providers(config)?;
     // Both before any thread is started: none of them takes the signal, all have the policy.
     let signals = block_signals()?;
     if config.node.batch_scheduling {
@@ -65,9 +66,20 @@ pub fn run(
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
     uring.register_pool(&pool);
     let rt = executor.rt();
-    let threads = ThreadPool::new("device", 2, 64);
+    // Dropped before this function returns, so a restart by exec finds the controllers released.
+    let mut opener = opener(config, &rt, &uring, &pool);
     executor.block_on(serve(
-        config, give_up, slower, &rt, &uring, &threads, pool, bfs, auth, signals, ready,
+        config,
+        give_up,
+        slower,
+        &rt,
+        &uring,
+        &mut opener,
+        pool,
+        bfs,
+        auth,
+        signals,
+        ready,
     ))
 }
 
@@ -91,24 +103,16 @@ async fn serve(
     slower: Slower,
     rt: &Rt,
     uring: &Uring,
-    threads: &ThreadPool,
+    opener: &mut Opener,
     pool: BufPool,
     bfs: PosixBfs,
     auth: Auth,
     signals: OwnedFd,
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
-    let log = open_device(rt, uring, threads, &config.log).await?;
-    let log = slower_device(rt, log, slower.log);
-    let (mut devices, mut unusable) = (Vec::new(), Vec::new());
-    for store in &config.devices {
-        match open_device(rt, uring, threads, store).await {
-            Ok(device) => devices.push(slower_device(rt, device, slower.devices)),
-            Err(error) => {
-                unusable.push((store.path.display().to_string(), error.to_string()));
-            }
-        }
-    }
+    let log = slower_device(rt, opener.open(&config.log.address).await?, slower.log);
+    let (devices, unusable) = open_devices(opener, config).await;
+    let devices = devices.into_iter().map(|dev| slower_device(rt, dev, slower.devices)).collect();
     let network = Tcp::network(uring);
     let host = format!("node{}", config.node.id);
     let identity = Identity {

@@ -201,6 +201,8 @@ impl Node {
             log_written_bytes: log_done.write.bytes,
             log_flushes: log_done.flushes(),
             log_read_bytes: log_done.read.bytes,
+            log_provider: self.ctx.log.device().info().provider.name().to_owned(),
+            log_health: crate::blockstore::device_health(self.ctx.log.device()),
             bfs_calls: bfs_calls.count,
             bfs_us: bfs_calls.took_us,
         };

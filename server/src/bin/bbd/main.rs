@@ -187,6 +187,7 @@ fn format(path: &Path, force: bool, sparse: bool) -> Result<(), DaemonError> {
 
 fn check(path: &Path) -> Result<(), DaemonError> {
     let config = Config::load(path)?;
+    daemon::check_providers(&config)?;
     println!("{}: good", path.display());
     let reactors = match config.node.reactors {
         1 => "1 reactor".to_owned(),
@@ -201,6 +202,10 @@ fn check(path: &Path) -> Result<(), DaemonError> {
         config.cluster.partitions,
         config.bfs.path.display()
     );
+    let roles = std::iter::once("log").chain(std::iter::repeat("device"));
+    for (role, store) in roles.zip(config.stores()) {
+        println!("{role} {} ({})", store.address, store.address.provider().name());
+    }
     if config.auth.munge {
         println!("users are proven by munge, cluster key {}", config.auth.key.display());
         // The first server's key is made by `bbd format`.

@@ -1,0 +1,61 @@
+//! The device part of a node's status.
+
+use prost::Message;
+
+/// State of a device.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DeviceStatus {
+    /// Its number in the map.
+    #[prost(uint32, tag = "1")]
+    pub device: u32,
+    /// Path or address.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// Usable bytes.
+    #[prost(uint64, tag = "3")]
+    pub capacity_bytes: u64,
+    /// Bytes in blocks.
+    #[prost(uint64, tag = "4")]
+    pub used_bytes: u64,
+    /// Freed bytes that wait for unmap.
+    #[prost(uint64, tag = "5")]
+    pub unmap_bytes: u64,
+    /// Empty = well, else what is wrong.
+    #[prost(string, tag = "6")]
+    pub problem: String,
+    /// Blocks held.
+    #[prost(uint64, tag = "7")]
+    pub blocks: u64,
+    /// Bytes read since the process began.
+    #[prost(uint64, tag = "8")]
+    pub read_bytes: u64,
+    /// Bytes written since then.
+    #[prost(uint64, tag = "9")]
+    pub written_bytes: u64,
+    /// Flushes since then, durable writes among them.
+    #[prost(uint64, tag = "10")]
+    pub flushes: u64,
+    /// "io_uring", "vfio" or "spdk". Empty if the device is not open.
+    #[prost(string, tag = "11")]
+    pub provider: String,
+    /// SMART data, if the device reports any.
+    #[prost(message, optional, tag = "12")]
+    pub health: Option<DeviceHealth>,
+}
+
+/// SMART data of an NVMe controller.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct DeviceHealth {
+    /// Composite temperature, if the controller has a sensor.
+    #[prost(sint32, optional, tag = "1")]
+    pub temperature_celsius: Option<i32>,
+    /// Share of the rated endurance that is used up. May exceed 100.
+    #[prost(uint32, tag = "2")]
+    pub wear_percent: u32,
+    /// Unrecovered data integrity errors over the controller's life.
+    #[prost(uint64, tag = "3")]
+    pub media_errors: u64,
+    /// The Critical Warning bits of the NVMe specification.
+    #[prost(uint32, tag = "4")]
+    pub critical_warning: u32,
+}
