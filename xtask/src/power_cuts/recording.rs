@@ -90,7 +90,8 @@ impl Recording {
         println!("{} usable cut points", self.cuts.len());
     }
 
-    /// Divides the usable cuts into `count` runs, and picks one from each.
+    /// Divides the usable cuts into `count` runs, and picks one from each. Most writes use FUA, so
+    /// every other run prefers the rare cuts at which a device has cached writes.
     pub fn choose_cuts(
         &self,
         count: usize,
@@ -102,8 +103,20 @@ impl Recording {
                 "--cuts is {count}, but the recording has only {usable} cut points"
             ));
         }
-        let pick =
-            |run| self.cuts[random.usize(run * usable / count..(run + 1) * usable / count)].clone();
+        let pick = |index: usize| {
+            let run = &self.cuts[index * usable / count..(index + 1) * usable / count];
+            let preferred: Vec<&Cut> =
+                run.iter().filter(|cut| index % 2 == 1 && self.has_cached_writes(cut)).collect();
+            random.choice(preferred).unwrap_or_else(|| &run[random.usize(..run.len())]).clone()
+        };
         Ok((0..count).map(pick).collect())
+    }
+
+    fn has_cached_writes(&self, cut: &Cut) -> bool {
+        self.devices.iter().zip(&cut.completed).any(|(entries, &completed)| {
+            let actions = entries[..completed].iter().rev().map(|entry| &entry.action);
+            let mut unflushed = actions.take_while(|action| **action != Action::Flush);
+            unflushed.any(|action| matches!(action, Action::Write { fua: false, .. }))
+        })
     }
 }
