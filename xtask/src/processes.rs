@@ -146,6 +146,13 @@ impl Running {
         self.child.try_wait().map_err(|error| error.to_string())
     }
 
+    /// The bytes that it has read with system calls, or 0 once it is gone.
+    pub fn bytes_read(&self) -> u64 {
+        let counters = std::fs::read_to_string(format!("/proc/{}/io", self.child.id()));
+        let count = |text: String| text.lines().next()?.strip_prefix("rchar: ")?.parse().ok();
+        counters.ok().and_then(count).unwrap_or(0)
+    }
+
     /// Waits for its end, and returns what it printed. An error unless it ends with one of these
     /// codes.
     pub fn finish(mut self, good: &[i32]) -> Result<String, String> {

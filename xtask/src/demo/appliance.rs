@@ -11,6 +11,7 @@ use super::cluster::{Cluster, ServerPlan};
 use super::source::{self, Source, Wanted};
 use super::steps::Demo;
 use crate::cargo::{list, output};
+use crate::vm::machine::Namespace;
 use crate::vm::{Guest, Length, Machine, Provider, SHARE, at, node};
 use crate::{Outcome, clock};
 
@@ -53,7 +54,7 @@ pub fn run(programs: &Path, provider: Provider, source: &Source) -> Outcome {
         return Err(format!("the guest has room for at most {} MiB", BYTES_MAX >> 20));
     }
     println!("\n== boot the guest");
-    let mut guest = Guest::new(Machine::default())?;
+    let mut guest = Guest::new(machine())?;
     guest.expose(&source.roots);
     let file = guest.share().join(SOURCE);
     let text = serde_json::to_string(source).map_err(|error| error.to_string())?;
@@ -65,6 +66,13 @@ pub fn run(programs: &Path, provider: Provider, source: &Source) -> Outcome {
         }
         _ => problem,
     })
+}
+
+/// Each of three servers has a controller for its log, and one with two data namespaces.
+fn machine() -> Machine {
+    let namespace = |mib: u64, block_bytes| Namespace { bytes: mib << 20, block_bytes };
+    let server = [vec![namespace(128, 4096)], vec![namespace(1024, 4096), namespace(1024, 512)]];
+    Machine { controllers: [&server[..]; 3].concat(), ..Machine::default() }
 }
 
 /// The guest's side.
@@ -89,8 +97,8 @@ fn steps(task: &Task, logs: &Path) -> Outcome {
     node::mount_disk(place)?;
     let controllers = node::controllers()?;
     let plans = (1..).zip(controllers.chunks_exact(2)).map(|(number, pair)| {
-        // Namespace 1 has 4 KiB blocks, namespace 2 has 512-byte blocks.
-        let mut tables = format!("[log]\n{}\n", node::device_keys(&pair[0], 1, task.provider));
+        let log = node::device_keys(&pair[0], 1, task.provider);
+        let mut tables = format!("buffers = \"128MiB\"\n\n[log]\n{log}\n");
         for namespace in [1, 2] {
             let keys = node::device_keys(&pair[1], namespace, task.provider);
             tables += &format!("[[device]]\n{keys}\n");

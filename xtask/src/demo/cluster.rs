@@ -19,7 +19,7 @@ const SETTLE_SECONDS: u64 = 180;
 pub struct ServerPlan {
     /// Its `listen` address.
     pub address: String,
-    /// Its log, device and rail tables.
+    /// Any further keys of `[node]`, then its log, device and rail tables.
     pub tables: String,
     /// Additional keys of `[cluster]`, for the first server.
     pub cluster_keys: &'static str,
@@ -55,12 +55,10 @@ pub struct Cluster {
     logs: PathBuf,
 }
 
-/// Who is killed: it holds blocks, and serves partitions.
+/// The server to kill. It serves partitions.
 pub struct Victim {
     /// Where it stands in the list.
     pub index: usize,
-    /// Blocks on its devices.
-    pub blocks: u64,
     /// Partitions whose primary it is.
     pub primaries: u64,
     /// Its part in the Raft group.
@@ -170,9 +168,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// The server with the most blocks among those that serve partitions.
-    pub fn victim(&self) -> Result<Victim, String> {
-        let status = self.status()?;
+    /// The server with the most blocks among those that serve partitions; among equals, the Raft
+    /// leader.
+    pub fn victim(&self, status: &Value) -> Result<Victim, String> {
         let number = |value: &Value| value.as_u64().unwrap_or(0);
         let blocks = |node: &Value| -> u64 {
             let devices = list(&node["devices"]);
@@ -183,12 +181,13 @@ impl Cluster {
             let said = node.find_in(nodes)?;
             let raft = said["raft"].as_str().unwrap_or_default().to_owned();
             let primaries = number(&said["primaries"]);
-            Some(Victim { index, blocks: blocks(said), primaries, raft })
+            Some((blocks(said), Victim { index, primaries, raft }))
         });
-        let mut good: Vec<Victim> =
-            known.filter(|victim| victim.blocks > 0 && victim.primaries > 0).collect();
-        good.sort_by_key(|victim| victim.blocks);
-        good.pop().ok_or_else(|| "no server holds blocks and serves partitions".to_owned())
+        known
+            .filter(|(_, victim)| victim.primaries > 0)
+            .max_by_key(|(blocks, victim)| (*blocks, victim.raft == "leader"))
+            .map(|(_, victim)| victim)
+            .ok_or_else(|| "no server serves partitions".to_owned())
     }
 
     /// Leaves all servers alone from here on; their process numbers.

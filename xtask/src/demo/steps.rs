@@ -20,6 +20,16 @@ use crate::vm::Provider;
 /// Where the copy goes.
 const TARGET: &str = "bb:/data";
 
+/// How the demo knows that the copy is far enough to kill a server.
+#[derive(Clone, Copy)]
+enum Progress {
+    /// By the dirty bytes in the cluster's status.
+    Committed,
+    /// By the bytes that the copy has read, a few files at a time. In emulation a status request
+    /// can take as long as the rest of the copy.
+    Read,
+}
+
 /// Everything that the steps share.
 pub struct Demo<'a> {
     place: &'a Path,
@@ -38,7 +48,7 @@ impl<'a> Demo<'a> {
     pub fn run_appliance(mut self, provider: Provider) -> Result<(), String> {
         self.form()?;
         let counters = Counters::read()?;
-        let victim = self.copy_in()?;
+        let victim = self.copy_in(Progress::Read)?;
         let written = counters.until_now("copy in", self.source.bytes)?;
         self.all_dirty()?;
         let counters = Counters::read()?;
@@ -56,7 +66,7 @@ impl<'a> Demo<'a> {
     /// All steps. With `keep` the answer says how to go on.
     pub fn run(mut self, keep: bool) -> Result<Option<String>, String> {
         self.form()?;
-        let victim = self.copy_in()?;
+        let victim = self.copy_in(Progress::Committed)?;
         self.all_dirty()?;
         self.read_back(&victim)?;
         self.bring_back(&victim)?;
@@ -126,25 +136,38 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    fn copy_in(&mut self) -> Result<Victim, String> {
+    fn copy_in(&mut self, progress: Progress) -> Result<Victim, String> {
         let (bytes, files) = (self.source.bytes, self.source.files);
         let since = self.step("copy in; a server is killed half-way, and stays dead")?;
         let mut words: Vec<&OsStr> = ["cp", "-rp", "--parents"].map(OsStr::new).to_vec();
+        if let Progress::Read = progress {
+            words.push(OsStr::new("--jobs=4"));
+        }
         words.extend(self.source.roots.iter().map(|root| root.as_os_str()));
         words.push(OsStr::new(TARGET));
         self.bbctl("mkdir", &["mkdir", TARGET].map(OsStr::new))?.finish(&[0])?;
+        let mut status = self.cluster.status()?;
         let mut copy = self.bbctl("copy-in", &words)?;
-        let dirty = loop {
+        let copied = loop {
             clock::check()?;
             if let Some(status) = copy.ended()? {
                 return Err(format!("the copy ended ({status}) before a server was killed"));
             }
-            let dirty = self.cluster.poll_status()?["bytes"]["dirty"].as_u64().unwrap_or(0);
-            if dirty >= bytes * 2 / 5 {
-                break dirty;
+            let copied = match progress {
+                Progress::Committed => {
+                    status = self.cluster.poll_status()?;
+                    status["bytes"]["dirty"].as_u64().unwrap_or(0)
+                }
+                Progress::Read => {
+                    clock::pause(20);
+                    copy.bytes_read()
+                }
+            };
+            if copied >= bytes * 2 / 5 {
+                break copied;
             }
         };
-        let victim = self.cluster.victim()?;
+        let victim = self.cluster.victim(&status)?;
         let node = &mut self.cluster.nodes[victim.index];
         let (number, pid) = (node.number, node.server.pid());
         node.server.kill()?;
@@ -152,11 +175,10 @@ impl<'a> Demo<'a> {
             return Err(format!("the copy ended ({status}) before a server was killed"));
         }
         println!(
-            "server {number} (process {pid}; {} in the Raft group) killed after {} MiB: it held {} \
-             blocks and served {} partitions",
+            "server {number} (process {pid}; {} in the Raft group) killed after {} MiB: it served {} \
+             partitions",
             victim.raft,
-            dirty >> 20,
-            victim.blocks,
+            copied >> 20,
             victim.primaries
         );
         let summary = copy.finish_json(&[0])?;
