@@ -11,6 +11,7 @@ mod frame;
 mod ids;
 mod lookup;
 pub mod meta;
+mod rail;
 mod wire;
 
 pub use block::{
@@ -30,4 +31,5 @@ pub use ids::{
     partition_of_session,
 };
 pub use lookup::{LookupReply, Permission};
+pub use rail::{Rail, RailProtocol, RailTraffic};
 pub use wire::{DecodeError, Reader, Writer};

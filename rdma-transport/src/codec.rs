@@ -130,7 +130,7 @@ impl Decoder {
     }
 }
 
-fn check(header: &Header, limits: Limits) -> Result<(), LinkError> {
+pub(crate) fn check(header: &Header, limits: Limits) -> Result<(), LinkError> {
     let introduction = matches!(header.kind, Kind::Hello | Kind::Auth);
     if introduction != limits.handshake {
         return Err(LinkError::Protocol("frame out of place: handshake"));

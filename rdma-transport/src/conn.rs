@@ -69,6 +69,10 @@ pub(crate) struct Conn {
     opened: Instant,
     /// Something was abandoned, or the connection has ended.
     overdue: Notify,
+    /// Replies received so far.
+    replies: Cell<u64>,
+    /// The first request of an idle connection was queued, or the connection has ended.
+    busy: Notify,
     remote: Rc<str>,
 }
 
@@ -90,6 +94,8 @@ impl Conn {
             closed: Cell::new(false),
             opened: rt.now(),
             overdue: Notify::new(),
+            replies: Cell::new(0),
+            busy: Notify::new(),
             remote,
         });
         let writer = conn.clone();
@@ -113,6 +119,19 @@ impl Conn {
 
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.get()
+    }
+
+    /// Replies received so far.
+    pub(crate) fn replies(&self) -> u64 {
+        self.replies.get()
+    }
+
+    /// Waits until a request has no reply yet. False if the connection ended first.
+    pub(crate) async fn until_busy(&self) -> bool {
+        while !self.closed.get() && self.state.borrow().pending.is_empty() {
+            self.busy.notified().await;
+        }
+        !self.closed.get()
     }
 
     /// How long it has lived.
@@ -153,6 +172,7 @@ impl Conn {
             }
         }
         self.overdue.notify_all();
+        self.busy.notify_all();
     }
 
     /// Queues a request.
@@ -164,7 +184,10 @@ impl Conn {
         deadline: Instant,
     ) -> Call {
         let (reply, receiver) = oneshot::channel();
-        let mut frame = frame;
+        let (mut frame, mut sink) = (frame, sink);
+        if self.outbox.link().is_one_sided() {
+            frame.set_sink(sink.take());
+        }
         let (id, class) = {
             let mut state = self.state.borrow_mut();
             let id = state.next_request;
@@ -183,6 +206,9 @@ impl Conn {
                 abandoned: false,
             };
             if !self.closed.get() {
+                if state.pending.is_empty() {
+                    self.busy.notify_all();
+                }
                 state.pending.insert(id, entry);
             }
             (id, frame.header().class)
@@ -254,6 +280,7 @@ impl Conn {
         if !header.is_reply() {
             return Err(LinkError::Protocol("a request where replies are expected"));
         }
+        self.replies.set(self.replies.get() + 1);
         let asked = match self.state.borrow_mut().pending.get_mut(&header.request) {
             Some(entry) if entry.sent && entry.kind == header.kind => Some(entry.sink.take()),
             Some(_) => return Err(LinkError::Protocol("a reply to something else")),
@@ -292,10 +319,12 @@ impl Conn {
             recycled.fill(recv, len, &self.config.pool).await?;
             return Ok(None);
         }
-        match sink {
+        let filled = recv.filled_sink();
+        let is_filled = filled.is_some();
+        match filled.or(sink) {
             Some(mut sink) if len <= sink.len() => {
                 sink.set_len(len);
-                let is_here = len == 0 || recv.payload_here(&mut sink);
+                let is_here = len == 0 || is_filled || recv.payload_here(&mut sink);
                 Ok(Some(if is_here { sink } else { recv.payload(sink).await? }))
             }
             None if len == 0 => Ok(None),
@@ -316,6 +345,8 @@ impl Conn {
                     entry.reply = None;
                     #[cfg(feature = "planted")]
                     crate::planted::recycle(&mut entry.sink, &mut entry.recycled);
+                    #[cfg(feature = "planted")]
+                    crate::planted::release_exposed(self.outbox.link(), id);
                 }
                 None
             }

@@ -11,27 +11,37 @@ mod client;
 mod codec;
 mod complaints;
 mod conn;
+mod dynamic;
 mod flag;
+mod handover;
 mod hello;
 pub mod link;
 mod local;
 mod outbox;
 #[cfg(feature = "planted")]
 pub mod planted;
+pub mod rails;
+mod rdma;
 pub mod relay;
 mod seam;
 mod server;
 mod serving;
 pub mod sim;
+mod socket_address;
+mod system;
 mod tcp;
+pub mod verbs;
 
 pub use budget::Part;
 pub use client::{Account, Client, ClientConfig, ClientStats};
 pub use codec::{Decoder, decode_stream};
 pub use complaints::Complaints;
+pub use handover::{Handed, Taker, hand_over};
 pub use hello::{Identity, VERSION_MAX, VERSION_MIN};
+pub use rdma::wire::decode_rdma_stream;
 pub use server::{Server, ServerConfig, ServerStats};
-pub use tcp::{Handed, Taker, Tcp, hand_over};
+pub use system::SystemNetwork;
+pub use tcp::{Socket, Tcp};
 
 pub use seam::{
     Address, Answer, AnswerFuture, Answered, CallError, CallFuture, Caller, HandleFuture, Incoming,

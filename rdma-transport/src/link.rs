@@ -10,6 +10,7 @@ use bb_proto::{FrameError, Header, ServiceClass};
 use bb_runtime::{Buf, BufMut};
 
 use crate::Address;
+use crate::rails::Route;
 
 /// A boxed future of this thread.
 pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
@@ -43,6 +44,8 @@ pub struct Frame {
     header: Header,
     body: Vec<u8>,
     payload: Vec<Buf>,
+    /// Where the reply's payload goes, on a link that [`LinkSend::is_one_sided`].
+    sink: Option<BufMut>,
 }
 
 impl Frame {
@@ -53,7 +56,7 @@ impl Frame {
         header.payload_len = u32::try_from(payload_len).ok()?;
         (header.body_len <= bb_proto::BODY_BYTES_MAX
             && header.payload_len <= bb_proto::PAYLOAD_BYTES_MAX)
-            .then_some(Self { header, body, payload })
+            .then_some(Self { header, body, payload, sink: None })
     }
 
     /// The header.
@@ -63,6 +66,14 @@ impl Frame {
 
     pub(crate) const fn header_mut(&mut self) -> &mut Header {
         &mut self.header
+    }
+
+    pub(crate) fn set_sink(&mut self, sink: Option<BufMut>) {
+        self.sink = sink;
+    }
+
+    pub(crate) const fn take_sink(&mut self) -> Option<BufMut> {
+        self.sink.take()
     }
 
     /// All bytes on the wire.
@@ -104,6 +115,10 @@ impl Limits {
     };
 }
 
+/// Reads a request's payload from the caller's memory into a buffer of the payload's length. If
+/// its future is dropped, the link keeps the buffer until the adapter can no longer write to it.
+pub type RemotePayload = Box<dyn FnOnce(BufMut) -> LocalFuture<'static, Result<BufMut, LinkError>>>;
+
 /// The receiving half of a connection.
 pub trait LinkRecv {
     /// Header and body of the next frame, checked against its checksum. Its payload must then be
@@ -129,6 +144,18 @@ pub trait LinkRecv {
 
     /// Reads past the payload of the last head.
     fn skip_payload(&mut self) -> LocalFuture<'_, Result<(), LinkError>>;
+
+    /// On a one-sided link: takes the payload of the last request without reading it yet, so that
+    /// the next head need not wait for it.
+    fn remote_payload(&mut self) -> Option<RemotePayload> {
+        None
+    }
+
+    /// On a one-sided link: the sink of the request that the last head replies to. It holds the
+    /// reply's payload, and the peer can no longer write to it.
+    fn filled_sink(&mut self) -> Option<BufMut> {
+        None
+    }
 }
 
 /// The next head past the handshake, without a future of its own where it is here already.
@@ -146,6 +173,16 @@ pub trait LinkSend {
 
     /// Ends the connection in both directions; the receiving half sees the end at once.
     fn close(&self);
+
+    /// True if the server reads and writes the caller's memory. Such a link takes a request's sink
+    /// with its frame, and owns payload and sink until the peer can no longer access them.
+    fn is_one_sided(&self) -> bool {
+        false
+    }
+
+    /// Injected bug: releases the sink of a request although the peer can still write to it.
+    #[cfg(feature = "planted")]
+    fn release_sink_early(&self, _request: u64) {}
 }
 
 /// An established connection.
@@ -177,6 +214,23 @@ pub trait Listener {
 pub trait Network {
     /// Connects. Has no time limit of its own.
     fn connect(&self, to: &Address) -> LocalFuture<'static, Result<Link, LinkError>>;
+
+    /// Connects over one of a peer's rails. Has no time limit of its own.
+    fn connect_route(
+        &self,
+        route: &Route,
+        _lane: Lane,
+    ) -> LocalFuture<'static, Result<Link, LinkError>> {
+        self.connect(&route.address)
+    }
+
+    /// Checks that this process can use verbs rails.
+    ///
+    /// # Errors
+    /// What is missing.
+    fn check_verbs(&self) -> Result<(), String> {
+        Err("this transport has TCP only".to_owned())
+    }
 
     /// Listens.
     fn listen(&self, at: &Address) -> LocalFuture<'static, Result<Box<dyn Listener>, LinkError>>;

@@ -60,6 +60,10 @@ impl Outbox {
         }
     }
 
+    pub(crate) fn link(&self) -> &dyn LinkSend {
+        &*self.link
+    }
+
     /// How often frames were handed to the system.
     pub(crate) fn batches(&self) -> u64 {
         self.batches.get()

@@ -9,10 +9,23 @@ use std::cell::Cell;
 
 use bb_runtime::{BufMut, BufPool};
 
-use crate::link::{LinkError, LinkRecv};
+use crate::link::{LinkError, LinkRecv, LinkSend};
 
 thread_local! {
     static REUSE_TIMED_OUT_BUFFER: Cell<bool> = const { Cell::new(false) };
+    static REUSE_EXPOSED_BUFFER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Breaks rule 6 on this thread's RDMA connections: the sink of a request that timed out returns
+/// to its pool while its remote key is valid, so a late RDMA WRITE lands in a reused buffer.
+pub fn reuse_exposed_buffer(on: bool) {
+    REUSE_EXPOSED_BUFFER.set(on);
+}
+
+pub(crate) fn release_exposed(link: &dyn LinkSend, request: u64) {
+    if REUSE_EXPOSED_BUFFER.get() {
+        link.release_sink_early(request);
+    }
 }
 
 /// Breaks rule 6 on this thread: the sink of a request that timed out goes back to its pool at

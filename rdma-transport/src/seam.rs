@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bb_proto::{Failure, Header, Kind, ServiceClass, Tick};
+use bb_proto::{Failure, Header, Kind, Rail, ServiceClass, Tick};
 use bb_runtime::{Buf, BufMut};
 
 use crate::auth::Proven;
@@ -125,6 +125,10 @@ pub type CallFuture = Pin<Box<dyn Future<Output = Result<Answer, CallError>>>>;
 pub trait Caller {
     /// Sends `request` to the server at `to`.
     fn call(&self, to: &Address, request: Outgoing) -> CallFuture;
+
+    /// Takes the rails of all servers, by main address, from a new cluster map. Calls still name
+    /// the main address. A caller that has no network ignores this.
+    fn set_rails(&self, _servers: &[(&str, &[Rail])]) {}
 }
 
 /// Who is at the other end of a connection. Goes with its requests from one reactor to another.

@@ -127,7 +127,7 @@ impl Strangers {
     }
 }
 
-/// A running server on one listener. Dropping the handle lets it run.
+/// A running server. Dropping the handle lets it run.
 pub struct Server {
     inner: Rc<ServerInner>,
     address: Address,
@@ -137,7 +137,7 @@ impl Server {
     /// Serves `listener` with `service`, in tasks of `rt`'s domain.
     pub fn start(
         rt: &Rt,
-        mut listener: Box<dyn Listener>,
+        listener: Box<dyn Listener>,
         service: Rc<dyn Service>,
         config: ServerConfig,
     ) -> Self {
@@ -153,9 +153,15 @@ impl Server {
             strangers: RefCell::default(),
             config,
         });
-        let address = listener.address();
-        let server = inner.clone();
-        rt.spawn(async move {
+        let server = Self { inner, address: listener.address() };
+        server.add_listener(listener);
+        server
+    }
+
+    /// Also serves the connections of `listener`, within the same limits.
+    pub fn add_listener(&self, mut listener: Box<dyn Listener>) {
+        let server = self.inner.clone();
+        self.inner.rt.spawn(async move {
             let stopping = server.stopping.clone();
             while let Some(accepted) = stopping.or(listener.accept()).await {
                 match accepted {
@@ -168,10 +174,9 @@ impl Server {
                 }
             }
         });
-        Self { inner, address }
     }
 
-    /// Where it listens.
+    /// The address of its first listener.
     pub fn address(&self) -> &Address {
         &self.address
     }

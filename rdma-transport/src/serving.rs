@@ -9,7 +9,7 @@ use bb_runtime::sync::{Permit, Semaphore};
 use bb_runtime::{Buf, Instant};
 
 use crate::hello::Agreed;
-use crate::link::{Frame, Lane, Link, LinkError, LinkRecv, next_head};
+use crate::link::{Frame, Lane, Link, LinkError, LinkRecv, RemotePayload, next_head};
 use crate::outbox::Outbox;
 use crate::server::ServerInner;
 use crate::{Answered, Incoming, Peer, Service, Vitals};
@@ -136,6 +136,11 @@ impl Connection {
         let mut payload = None;
         if header.payload_len > 0 {
             self.charge(header.payload_len)?;
+            if let Some(remote) = recv.remote_payload() {
+                let answer = || self.clone().fetch_and_answer(header, body, remote, arrived, slot);
+                self.server.rt.spawn_detached(answer);
+                return Ok(());
+            }
             let room = self.server.budget.room(self.lane, header.payload_len).await;
             let mut buf = self.server.config.pool.alloc(header.payload_len as usize).await;
             if !recv.payload_here(&mut buf) {
@@ -149,6 +154,29 @@ impl Connection {
         let answer = || self.clone().answer(header, body, payload, arrived, slot);
         self.server.rt.spawn_detached(answer);
         Ok(())
+    }
+
+    /// Reads the payload in the request's own task, so that many reads are in flight at once.
+    async fn fetch_and_answer(
+        self: Rc<Self>,
+        header: Header,
+        body: Vec<u8>,
+        remote: RemotePayload,
+        arrived: Instant,
+        slot: Permit,
+    ) {
+        let server = &self.server;
+        let fetch = async {
+            let room = server.budget.room(self.lane, header.payload_len).await;
+            let buf = server.config.pool.alloc(header.payload_len as usize).await;
+            let read = server.rt.timeout(server.config.stall_limit, remote(buf)).await;
+            Some((read.ok()?.ok()?.freeze(), room))
+        };
+        match server.stopped.or(fetch).await.flatten() {
+            Some(payload) => self.answer(header, body, Some(payload), arrived, slot).await,
+            // The service never sees the request, and the caller sees a lost connection.
+            None => self.outbox.close(),
+        }
     }
 
     /// Counts a payload against the window.

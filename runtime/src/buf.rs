@@ -283,6 +283,11 @@ pub struct BufMut {
 }
 
 impl BufMut {
+    /// The pool that this buffer belongs to.
+    pub fn pool(&self) -> BufPool {
+        BufPool { shared: self.raw.shared.clone() }
+    }
+
     /// Bytes that fit without another buffer.
     pub fn capacity(&self) -> usize {
         class_bytes(self.raw.class)
@@ -328,6 +333,11 @@ pub struct Buf {
 }
 
 impl Buf {
+    /// The pool that this buffer belongs to.
+    pub fn pool(&self) -> BufPool {
+        BufPool { shared: self.raw.shared.clone() }
+    }
+
     /// A view of a part of this one.
     ///
     /// # Panics

@@ -9,6 +9,7 @@ use bb_runtime::ThreadPool;
 
 use super::key::random;
 use super::munge::{Decoded, MungeError, MungeFuture, Munged};
+use crate::dynamic::SharedObject;
 
 /// The library's name, of its second interface.
 const LIBRARY: &CStr = c"libmunge.so.2";
@@ -56,27 +57,9 @@ fn library() -> Result<&'static Library, MungeError> {
     loaded.as_ref().map_err(|why| MungeError::NotNow(why.clone()))
 }
 
-fn last_error() -> String {
-    // SAFETY: takes nothing; the text, where there is one, is good until the next call here.
-    let text = unsafe { libc::dlerror() };
-    if text.is_null() {
-        return "unknown reason".to_owned();
-    }
-    // SAFETY: not null, and ends with a zero.
-    unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
-}
-
 fn load() -> Result<Library, String> {
-    // SAFETY: a name that ends with a zero; the library's constructors do nothing unusual.
-    let handle = unsafe { libc::dlopen(LIBRARY.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) };
-    if handle.is_null() {
-        return Err(last_error());
-    }
-    let find = |symbol: &CStr| {
-        // SAFETY: an open library and a name that ends with a zero.
-        let found = unsafe { libc::dlsym(handle, symbol.as_ptr()) };
-        if found.is_null() { Err(last_error()) } else { Ok(found) }
-    };
+    let object = SharedObject::open(LIBRARY)?;
+    let find = |symbol: &CStr| object.symbol(symbol);
     // SAFETY: the functions of interface 2 of libmunge have these types.
     unsafe {
         use std::mem::transmute;

@@ -18,6 +18,8 @@ pub struct SimNetConfig {
     pub reorder_ppm: u32,
     /// A frame arrives late, by up to `late_max`, overtaken by others.
     pub late_ppm: u32,
+    /// An RDMA WRITE lands late, by up to `late_max`, and holds up its connection.
+    pub late_write_ppm: u32,
     /// See `late_ppm`.
     pub late_max: Duration,
     /// The connection breaks instead of carrying the frame.
@@ -49,6 +51,7 @@ impl SimNetConfig {
             duplicate_ppm: 0,
             reorder_ppm: 0,
             late_ppm: 0,
+            late_write_ppm: 0,
             late_max: Duration::from_secs(20),
             reset_ppm: 0,
             corrupt_ppm: 0,
@@ -69,6 +72,7 @@ impl SimNetConfig {
             duplicate_ppm: 5_000,
             reorder_ppm: 100_000,
             late_ppm: 2_000,
+            late_write_ppm: 20_000,
             reset_ppm: 500,
             corrupt_ppm: 200,
             slow_ppm: 5_000,
@@ -99,6 +103,12 @@ pub struct SimNetCounters {
     pub reordered: u64,
     /// Frames that were late.
     pub late: u64,
+    /// RDMA WRITEs that were late.
+    pub late_writes: u64,
+    /// Bytes that RDMA READs and WRITEs moved.
+    pub one_sided_bytes: u64,
+    /// Frames and packets that a failed rail swallowed.
+    pub on_failed_rail: u64,
     /// Connections that broke.
     pub resets: u64,
     /// Frames damaged in header or body.

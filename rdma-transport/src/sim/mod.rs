@@ -3,6 +3,7 @@
 //! It lives outside of the processes that it connects: it survives when one is killed, and decides
 //! what its peers notice of that.
 
+mod adapter;
 mod config;
 mod pipe;
 
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use bb_proto::RailProtocol;
 use bb_runtime::Rt;
 use bb_runtime::sync::Notify;
 
@@ -18,7 +20,10 @@ pub use config::{SimNetConfig, SimNetCounters};
 
 use crate::Address;
 use crate::codec::Decoder;
-use crate::link::{Link, LinkError, Listener, LocalFuture, Network};
+use crate::link::{Lane, Link, LinkError, Listener, LocalFuture, Network};
+use crate::rails::Route;
+use crate::rdma::{self, Side};
+use adapter::SimQueuePair;
 use pipe::{Pipe, SimRecv, SimSend};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -26,6 +31,7 @@ pub(crate) struct HostId(u64);
 
 /// One life of a process at an address.
 struct Host {
+    rt: Rt,
     address: Address,
     alive: bool,
 }
@@ -47,6 +53,8 @@ pub(crate) struct Net {
     pipes: RefCell<Vec<(Weak<Pipe>, Weak<Pipe>)>>,
     /// Directions in which nothing passes.
     blocked: RefCell<BTreeSet<(Address, Address)>>,
+    /// Listening addresses whose connections carry nothing.
+    failed_rails: RefCell<BTreeSet<Address>>,
     /// Hosts whose frames, in both directions, take longer by up to so much.
     slow: RefCell<BTreeMap<Address, Duration>>,
 }
@@ -69,6 +77,7 @@ impl SimNet {
                 ports: RefCell::default(),
                 pipes: RefCell::default(),
                 blocked: RefCell::default(),
+                failed_rails: RefCell::default(),
                 slow: RefCell::default(),
             }),
         }
@@ -81,7 +90,7 @@ impl SimNet {
         let id = {
             let mut hosts = self.net.hosts.borrow_mut();
             let id = HostId(hosts.len() as u64);
-            hosts.insert(id, Host { address: address.into(), alive: true });
+            hosts.insert(id, Host { rt: rt.clone(), address: address.into(), alive: true });
             id
         };
         let life = Life { net: Rc::downgrade(&self.net), host: id };
@@ -125,8 +134,19 @@ impl SimNet {
         blocked.remove(&(b.clone(), a.clone()));
     }
 
-    /// Undoes all blocks.
+    /// Silently drops all traffic of the connections that `rail` accepts, or ends that.
+    pub fn set_rail_failed(&self, rail: &Address, is_failed: bool) {
+        let mut failed = self.net.failed_rails.borrow_mut();
+        if is_failed {
+            failed.insert(rail.clone());
+        } else {
+            failed.remove(rail);
+        }
+    }
+
+    /// Undoes all blocks and rail failures.
     pub fn heal_all(&self) {
+        self.net.failed_rails.borrow_mut().clear();
         self.net.blocked.borrow_mut().clear();
     }
 
@@ -205,10 +225,18 @@ impl Net {
         !blocked.is_empty() && blocked.contains(&(self.address(from), self.address(to)))
     }
 
+    fn is_failed(&self, rail: &Address) -> bool {
+        self.failed_rails.borrow().contains(rail)
+    }
+
     /// True if a frame sent now gets to its receiver. One to a process that is gone gets no
     /// further; where the process has another life, or has closed the connection, the sender is
     /// told.
     fn reaches(&self, out: &Pipe, back: &Pipe) -> bool {
+        if self.is_failed(&out.rail) {
+            self.count(|c| c.on_failed_rail += 1);
+            return false;
+        }
         if self.is_blocked(out.from, out.to) {
             return false;
         }
@@ -249,7 +277,7 @@ impl Net {
         out.closed_at.set(Some(now));
         back.end_by(now);
         back.drop_frames();
-        if self.is_blocked(out.from, out.to) {
+        if self.is_blocked(out.from, out.to) || self.is_failed(&out.rail) {
             // Nobody hears of it, until they ask.
             out.end_by(now + self.config.borrow().keepalive);
         } else {
@@ -314,8 +342,21 @@ struct SimHost {
 
 impl Network for SimHost {
     fn connect(&self, to: &Address) -> LocalFuture<'static, Result<Link, LinkError>> {
-        let (net, host, to) = (self.net.clone(), self.host, to.clone());
-        Box::pin(async move { net.connect(host, &to).await })
+        self.connect_route(&Route::main(to), Lane::Bulk)
+    }
+
+    /// A listener accepts both protocols; the route decides.
+    fn connect_route(
+        &self,
+        route: &Route,
+        _lane: Lane,
+    ) -> LocalFuture<'static, Result<Link, LinkError>> {
+        let (net, host, route) = (self.net.clone(), self.host, route.clone());
+        Box::pin(async move { net.connect(host, &route).await })
+    }
+
+    fn check_verbs(&self) -> Result<(), String> {
+        Ok(())
     }
 
     fn listen(&self, at: &Address) -> LocalFuture<'static, Result<Box<dyn Listener>, LinkError>> {
@@ -335,7 +376,8 @@ impl Network for SimHost {
 }
 
 impl Net {
-    async fn connect(self: &Rc<Self>, from: HostId, to: &Address) -> Result<Link, LinkError> {
+    async fn connect(self: &Rc<Self>, from: HostId, route: &Route) -> Result<Link, LinkError> {
+        let to = &route.address;
         self.rt.sleep(self.latency()).await;
         let port = self.ports.borrow().get(to).cloned();
         let refused = || {
@@ -346,17 +388,25 @@ impl Net {
             self.rt.sleep(self.latency()).await;
             return Err(refused());
         };
-        if self.is_blocked(from, port.host) || self.is_blocked(port.host, from) {
+        if self.is_blocked(from, port.host)
+            || self.is_blocked(port.host, from)
+            || self.is_failed(to)
+        {
             self.count(|c| c.connects_failed += 1);
             // As long as the kernel tries; whoever called has less patience.
             let patience = self.config.borrow().keepalive;
             self.rt.sleep(patience).await;
             return Err(LinkError::Io(std::io::ErrorKind::TimedOut.into()));
         }
-        let (out, back) = (Pipe::new(from, port.host), Pipe::new(port.host, from));
+        let (out, back) = (Pipe::new(from, port.host, to), Pipe::new(port.host, from, to));
         self.pipes.borrow_mut().push((Rc::downgrade(&out), Rc::downgrade(&back)));
-        let near = self.link(&out, &back);
-        let far = self.link(&back, &out);
+        let (near, far) = match route.protocol {
+            RailProtocol::Tcp => (self.link(&out, &back), self.link(&back, &out)),
+            RailProtocol::Verbs => (
+                self.rdma_link(&out, &back, Side::Caller),
+                self.rdma_link(&back, &out, Side::Server),
+            ),
+        };
         self.rt.sleep(self.latency()).await;
         let still = self.ports.borrow().get(to).is_some_and(|now| Rc::ptr_eq(now, &port));
         if !still {
@@ -366,6 +416,11 @@ impl Net {
         port.changed.notify_all();
         self.count(|c| c.connections += 1);
         Ok(near)
+    }
+
+    fn rdma_link(self: &Rc<Self>, out: &Rc<Pipe>, back: &Rc<Pipe>, side: Side) -> Link {
+        let rt = self.hosts.borrow()[&out.from].rt.clone();
+        rdma::link(&rt, SimQueuePair::new(self, &rt, out, back), side, self.address(out.to).0)
     }
 
     fn link(self: &Rc<Self>, out: &Rc<Pipe>, back: &Rc<Pipe>) -> Link {

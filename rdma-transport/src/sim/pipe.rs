@@ -10,7 +10,9 @@ use bb_proto::{HEADER_BYTES, Header};
 use bb_runtime::sync::Notify;
 use bb_runtime::{BufMut, Instant};
 
+use super::adapter::Packet;
 use super::{HostId, Net};
+use crate::Address;
 use crate::codec::Decoder;
 use crate::link::{Frame, Limits, LinkError, LinkRecv, LinkSend, LocalFuture};
 
@@ -19,9 +21,19 @@ use crate::link::{Frame, Limits, LinkError, LinkRecv, LinkSend, LocalFuture};
 pub(super) struct WireFrame {
     head: Vec<u8>,
     payload: Rc<Vec<u8>>,
+    /// On an RDMA connection: what `payload` is. The head is empty then.
+    packet: Option<Packet>,
 }
 
 impl WireFrame {
+    pub(super) fn of_packet(packet: Packet, bytes: Vec<u8>) -> Self {
+        Self { head: Vec::new(), payload: Rc::new(bytes), packet: Some(packet) }
+    }
+
+    pub(super) fn as_packet(&self) -> (Packet, &[u8]) {
+        (self.packet.expect("both ends of a connection are adapters"), &self.payload)
+    }
+
     fn bytes(&self) -> usize {
         self.head.len() + self.payload.len()
     }
@@ -30,6 +42,8 @@ impl WireFrame {
 pub(super) struct Pipe {
     pub(super) from: HostId,
     pub(super) to: HostId,
+    /// The address at which the connection was accepted.
+    pub(super) rail: Address,
     frames: RefCell<BTreeMap<(Instant, u64), WireFrame>>,
     next: Cell<u64>,
     bytes: Cell<usize>,
@@ -42,10 +56,11 @@ pub(super) struct Pipe {
 }
 
 impl Pipe {
-    pub(super) fn new(from: HostId, to: HostId) -> Rc<Self> {
+    pub(super) fn new(from: HostId, to: HostId, rail: &Address) -> Rc<Self> {
         Rc::new(Self {
             from,
             to,
+            rail: rail.clone(),
             frames: RefCell::default(),
             next: Cell::new(0),
             bytes: Cell::new(0),
@@ -83,7 +98,7 @@ impl Pipe {
         self.changed.notify_all();
     }
 
-    fn put(&self, at: Instant, frame: WireFrame) {
+    pub(super) fn put(&self, at: Instant, frame: WireFrame) {
         self.bytes.set(self.bytes.get() + frame.bytes());
         self.last_arrival.set(self.last_arrival.get().max(at));
         let sequence = self.next.replace(self.next.get() + 1);
@@ -102,6 +117,31 @@ impl Pipe {
         drop(frames);
         self.changed.notify_all();
         Some(frame)
+    }
+
+    /// The next frame, when it arrives.
+    pub(super) async fn next(&self, net: &Net) -> Result<WireFrame, LinkError> {
+        loop {
+            let changed = self.changed.notified();
+            let now = net.rt.now();
+            let end = self.end.get();
+            let arrival = self.next_arrival();
+            // What has arrived before the end is still received.
+            if arrival.is_some_and(|at| at <= now && end.is_none_or(|end| at <= end))
+                && let Some(frame) = self.take_arrived(now)
+            {
+                return Ok(frame);
+            }
+            if end.is_some_and(|end| end <= now) {
+                return Err(LinkError::Closed);
+            }
+            match [arrival, end].into_iter().flatten().min() {
+                Some(at) => {
+                    let _ = net.rt.timeout(at.since(now), changed).await;
+                }
+                None => changed.await,
+            }
+        }
     }
 
     fn next_arrival(&self) -> Option<Instant> {
@@ -161,7 +201,7 @@ impl SimSend {
         for part in parts {
             payload.extend_from_slice(&part);
         }
-        self.transmit(WireFrame { head, payload: Rc::new(payload) })
+        self.transmit(WireFrame { head, payload: Rc::new(payload), packet: None })
     }
 
     /// Decides the fate of one frame.
@@ -234,33 +274,8 @@ pub(super) struct SimRecv {
 }
 
 impl SimRecv {
-    async fn next(&self) -> Result<WireFrame, LinkError> {
-        let (net, pipe) = (&self.net, &self.pipe);
-        loop {
-            let changed = pipe.changed.notified();
-            let now = net.rt.now();
-            let end = pipe.end.get();
-            let arrival = pipe.next_arrival();
-            // What has arrived before the end is still received.
-            if arrival.is_some_and(|at| at <= now && end.is_none_or(|end| at <= end))
-                && let Some(frame) = pipe.take_arrived(now)
-            {
-                return Ok(frame);
-            }
-            if end.is_some_and(|end| end <= now) {
-                return Err(LinkError::Closed);
-            }
-            match [arrival, end].into_iter().flatten().min() {
-                Some(at) => {
-                    let _ = net.rt.timeout(at.since(now), changed).await;
-                }
-                None => changed.await,
-            }
-        }
-    }
-
     async fn next_head(&mut self, limits: Limits) -> Result<(Header, Vec<u8>), LinkError> {
-        let frame = self.next().await?;
+        let frame = self.pipe.next(&self.net).await?;
         let (slow_ppm, slow_max) = {
             let config = self.net.config.borrow();
             (config.slow_ppm, config.slow_max)

@@ -9,11 +9,13 @@ use std::rc::Rc;
 
 use bb_runtime::uring::{RingFd, Uring};
 
-pub use sharing::{Handed, Taker, hand_over};
+pub use sharing::Socket;
+pub(crate) use socket::resolve;
 
 use crate::Address;
-use crate::link::{Link, LinkError, Listener, LocalFuture, Network};
-use sharing::Counted;
+use crate::handover::Counted;
+use crate::link::{Lane, Link, LinkError, Listener, LocalFuture, Network};
+use crate::rails::Route;
 
 /// TCP over a ring. Addresses are `host:port`; IPv6 addresses stand in brackets.
 pub struct Tcp {
@@ -29,11 +31,19 @@ impl Tcp {
 
 impl Network for Tcp {
     fn connect(&self, to: &Address) -> LocalFuture<'static, Result<Link, LinkError>> {
-        let (uring, to) = (self.uring.clone(), to.clone());
+        self.connect_route(&Route::main(to), Lane::Bulk)
+    }
+
+    fn connect_route(
+        &self,
+        route: &Route,
+        _lane: Lane,
+    ) -> LocalFuture<'static, Result<Link, LinkError>> {
+        let (uring, to, source) = (self.uring.clone(), route.address.clone(), route.source);
         Box::pin(async move {
             let mut last = std::io::Error::from(std::io::ErrorKind::NotFound);
             for address in socket::resolve(&to.0).await? {
-                match connect_one(&uring, address).await {
+                match connect_one(&uring, address, source).await {
                     Ok(link) => return Ok(link),
                     Err(error) => last = error,
                 }
@@ -61,8 +71,12 @@ async fn bind(uring: &Uring, at: &Address) -> std::io::Result<(RingFd, SocketAdd
     Ok((uring.adopt(listener.into()), address))
 }
 
-async fn connect_one(uring: &Uring, address: SocketAddr) -> std::io::Result<Link> {
-    let fd = uring.adopt(socket::create(address)?);
+async fn connect_one(
+    uring: &Uring,
+    address: SocketAddr,
+    source: Option<IpAddr>,
+) -> std::io::Result<Link> {
+    let fd = uring.adopt(socket::create(address, source)?);
     uring.connect(&fd, address).await?;
     link(uring, &fd)
 }

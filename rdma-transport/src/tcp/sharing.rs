@@ -13,19 +13,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bb_proto::{HEADER_BYTES, Header};
 use bb_runtime::Rt;
-use bb_runtime::mailbox::{self, Receiver, Sender, TrySendError};
 use bb_runtime::sync::Notify;
 use bb_runtime::uring::{RingFd, Uring};
 
 use super::Tcp;
 use crate::Address;
 use crate::flag::Flag;
+use crate::handover::{Handed, Taker, Takers};
 use crate::link::{Lane, Link, LinkError, Listener, LocalFuture};
 
 /// Whoever has not said anything for so long is handed over as he is. His time for the handshake
@@ -36,52 +34,8 @@ const UNHEARD_MAX: usize = 64;
 /// Out of descriptors, mostly: trying at once would only burn the core.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A connection of a reactor, counted from the moment when it was given to it.
-pub(super) struct Counted(Arc<AtomicUsize>);
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// A connected socket on its way.
-struct Socket {
-    fd: OwnedFd,
-    counted: Counted,
-}
-
-/// A reactor that takes connections, for the one that accepts them.
-pub struct Taker {
-    to: Sender<Socket>,
-    connections: Arc<AtomicUsize>,
-}
-
-/// Where they arrive.
-pub struct Handed {
-    at: Receiver<Socket>,
-}
-
-/// The two ends of a hand-over.
-pub fn hand_over() -> (Taker, Handed) {
-    let (to, at) = mailbox::unbounded();
-    (Taker { to, connections: Arc::default() }, Handed { at })
-}
-
-impl Taker {
-    fn connections(&self) -> usize {
-        self.connections.load(Ordering::Relaxed)
-    }
-
-    /// Gives a socket away, or back where its reactor takes none any more.
-    fn give(&self, fd: OwnedFd) -> Result<(), OwnedFd> {
-        self.connections.fetch_add(1, Ordering::Relaxed);
-        let counted = Counted(self.connections.clone());
-        self.to.try_send(Socket { fd, counted }).map_err(|refused| match refused {
-            TrySendError::Full(socket) | TrySendError::Closed(socket) => socket.fd,
-        })
-    }
-}
+/// A connected socket on its way to another reactor.
+pub struct Socket(OwnedFd);
 
 impl Tcp {
     /// Listens for this reactor and for others. What a dropped listener had not handed over yet is
@@ -99,8 +53,7 @@ impl Tcp {
         let sharing = Rc::new(Sharing {
             rt: rt.clone(),
             uring: uring.clone(),
-            takers,
-            next: Cell::new(0),
+            takers: Takers::new(takers),
             unheard: Cell::new(0),
             kept: RefCell::default(),
             changed: Notify::new(),
@@ -121,9 +74,7 @@ impl Tcp {
 struct Sharing {
     rt: Rt,
     uring: Uring,
-    takers: Vec<Taker>,
-    /// Who comes first among those that have equally few.
-    next: Cell<usize>,
+    takers: Takers<Socket>,
     /// Connections that have not said anything yet.
     unheard: Cell<usize>,
     /// What stays here.
@@ -187,23 +138,11 @@ impl Sharing {
 
     /// To the reactor with the fewest connections; here where none takes it.
     fn give(&self, fd: RingFd) {
-        let mut socket = match fd.as_fd().try_clone_to_owned() {
-            Ok(socket) => socket,
-            Err(error) => return self.keep(Err(error)),
-        };
-        let first = self.next.get();
-        self.next.set(first.wrapping_add(1));
-        let count = self.takers.len();
-        let mut order: Vec<&Taker> =
-            (0..count).map(|at| &self.takers[first.wrapping_add(at) % count]).collect();
-        order.sort_by_key(|taker| taker.connections());
-        for taker in order {
-            match taker.give(socket) {
-                Ok(()) => return,
-                Err(back) => socket = back,
-            }
+        match fd.as_fd().try_clone_to_owned().map(|socket| self.takers.give(Socket(socket))) {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => self.keep(Ok(fd)),
+            Err(error) => self.keep(Err(error)),
         }
-        self.keep(Ok(fd));
     }
 }
 
@@ -268,10 +207,7 @@ impl Listener for Taking {
     fn accept(&mut self) -> LocalFuture<'_, Result<Link, LinkError>> {
         Box::pin(async move {
             loop {
-                let Some(Socket { fd, counted }) = self.handed.at.recv().await else {
-                    // No more will come.
-                    return std::future::pending().await;
-                };
+                let (Socket(fd), counted) = self.handed.next().await;
                 let fd = self.uring.adopt(fd);
                 match super::counted_link(&self.uring, &fd, Some(counted)) {
                     Ok(link) => return Ok(link),

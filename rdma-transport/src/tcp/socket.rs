@@ -1,18 +1,20 @@
 //! Making sockets and setting their options; resolving names.
 
 use std::io;
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
 use bb_runtime::uring::RingFd;
 use futures_channel::oneshot;
 
+use crate::socket_address::RawAddress;
+
 /// A dead peer is noticed after 30 + 3 * 10 seconds without traffic.
 const KEEPALIVE: [(libc::c_int, libc::c_int); 3] =
     [(libc::TCP_KEEPIDLE, 30), (libc::TCP_KEEPINTVL, 10), (libc::TCP_KEEPCNT, 3)];
 
-/// An unconnected socket of the address's family.
-pub(super) fn create(address: SocketAddr) -> io::Result<OwnedFd> {
+/// An unconnected socket of the address's family, bound to `source` if there is one.
+pub(super) fn create(address: SocketAddr, source: Option<IpAddr>) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     // SAFETY: takes no pointers.
     let fd = unsafe { libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
@@ -20,7 +22,17 @@ pub(super) fn create(address: SocketAddr) -> io::Result<OwnedFd> {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: the kernel made this descriptor for us.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+    let socket = unsafe { OwnedFd::from_raw_fd(fd) };
+    if let Some(source) = source {
+        // The port is chosen at connect, so that it can be reused towards other servers.
+        set(&socket, libc::IPPROTO_IP, libc::IP_BIND_ADDRESS_NO_PORT, &1_i32.to_ne_bytes())?;
+        let source = RawAddress::new((source, 0).into());
+        // SAFETY: `source` is readable for its length.
+        if unsafe { libc::bind(fd, source.as_ptr(), source.bytes()) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(socket)
 }
 
 /// Sets the options of a connected socket, and says who is at the other end. SO_RCVBUF and
@@ -42,7 +54,12 @@ pub(super) fn prepare(fd: &RingFd) -> io::Result<SocketAddr> {
     Ok(far)
 }
 
-fn set(socket: &TcpStream, level: libc::c_int, name: libc::c_int, value: &[u8]) -> io::Result<()> {
+fn set(
+    socket: &impl AsRawFd,
+    level: libc::c_int,
+    name: libc::c_int,
+    value: &[u8],
+) -> io::Result<()> {
     let len = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
     // SAFETY: `value` is readable for `len` bytes.
     let result =
@@ -52,7 +69,7 @@ fn set(socket: &TcpStream, level: libc::c_int, name: libc::c_int, value: &[u8]) 
 
 /// The addresses of `host:port`. A name is looked up on a thread of its own: the resolver blocks,
 /// for seconds where a name server is gone.
-pub(super) async fn resolve(text: &str) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn resolve(text: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }

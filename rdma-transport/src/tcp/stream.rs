@@ -6,8 +6,8 @@ use bb_proto::Header;
 use bb_runtime::BufMut;
 use bb_runtime::uring::{Part, Receive, RingFd, Uring};
 
-use super::sharing::Counted;
 use crate::codec::Decoder;
+use crate::handover::Counted;
 use crate::link::{Frame, Limits, LinkError, LinkRecv, LinkSend, LocalFuture};
 
 /// Read at a time while heads are looked for, at first: dozens of small frames fit.

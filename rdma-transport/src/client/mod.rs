@@ -1,22 +1,26 @@
 //! The calling side: connections to every peer, made when they are needed and made again when they
 //! are lost.
 
-use std::cell::{Cell, RefCell};
+mod dial;
+mod failover;
+mod routes;
+
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::{Code, Failure, Header};
-use bb_runtime::sync::Notify;
-use bb_runtime::{BufPool, Instant, Rt};
+use bb_proto::{Code, Failure, Header, Rail, RailProtocol};
+use bb_runtime::{BufPool, Rt};
 
 use crate::complaints::Complaints;
-use crate::conn::Conn;
 use crate::flag::Flag;
-use crate::hello::{self, HelloError, Identity};
-use crate::link::{Frame, Lane, LinkError, Network};
+use crate::hello::Identity;
+use crate::link::{Frame, Lane, Network};
 use crate::local::Local;
+use crate::rails::{Interface, Policy, Route};
 use crate::{Address, CallError, CallFuture, Caller, Outgoing, Service, Vitals};
+use routes::Routes;
 
 /// For whom requests are made; servers account by it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -51,6 +55,8 @@ pub struct ClientConfig {
     pub overdue_limit: Duration,
     /// A peer that takes none of what is sent for so long is gone.
     pub stall_limit: Duration,
+    /// The interfaces to use. If it is empty, every rail that this machine supports is used.
+    pub interfaces: Vec<Interface>,
 }
 
 impl ClientConfig {
@@ -66,25 +72,9 @@ impl ClientConfig {
             overdue_max: 256,
             overdue_limit: Duration::from_secs(10),
             stall_limit: Duration::from_secs(30),
+            interfaces: Vec::new(),
         }
     }
-}
-
-type Connected = Result<Rc<Conn>, CallError>;
-
-/// One attempt to connect; all calls that need it wait for the same one.
-#[derive(Default)]
-struct Attempt {
-    result: RefCell<Option<Connected>>,
-    done: Notify,
-}
-
-#[derive(Default)]
-struct Slot {
-    conn: Option<Rc<Conn>>,
-    attempt: Option<Rc<Attempt>>,
-    failures: u32,
-    not_before: Instant,
 }
 
 /// Figures of the calling side.
@@ -98,6 +88,8 @@ pub struct ClientStats {
     pub batches: u64,
     /// Calls that went to this process's own service without a network.
     pub local_calls: u64,
+    /// Connections that were closed because their rail went silent while another one worked.
+    pub failovers: u64,
 }
 
 struct Inner {
@@ -105,7 +97,12 @@ struct Inner {
     network: Rc<dyn Network>,
     config: Rc<ClientConfig>,
     cluster: RefCell<Vec<u8>>,
-    slots: RefCell<BTreeMap<(Address, Lane), Slot>>,
+    /// The routes of peers, by main address. A peer without an entry has only that address.
+    tiers: RefCell<BTreeMap<Address, Vec<Vec<Route>>>>,
+    routes: RefCell<BTreeMap<(Address, Lane), Rc<Routes>>>,
+    /// Checked when the first verbs rail appears, so that TCP clusters never load rdma-core.
+    verbs: OnceCell<Result<(), String>>,
+    warned_of_no_verbs: Cell<bool>,
     local: RefCell<Option<(Address, Local)>>,
     closed: Flag,
     /// Some server has accepted us: what authentication needs is there.
@@ -129,7 +126,10 @@ impl Client {
                 network,
                 cluster: RefCell::new(config.identity.cluster.clone()),
                 config: Rc::new(config),
-                slots: RefCell::default(),
+                tiers: RefCell::default(),
+                routes: RefCell::default(),
+                verbs: OnceCell::new(),
+                warned_of_no_verbs: Cell::new(false),
                 local: RefCell::default(),
                 closed: Flag::default(),
                 is_accepted: Cell::new(false),
@@ -159,17 +159,18 @@ impl Client {
 
     /// Figures.
     pub fn stats(&self) -> ClientStats {
-        let slots = self.inner.slots.borrow();
-        let batches =
-            slots.values().filter_map(|slot| slot.conn.as_ref()).map(|c| c.batches()).sum();
+        let routes = self.inner.routes.borrow();
+        let slots = routes.values().flat_map(|routes| routes.slots());
+        let batches = slots.filter_map(|slot| slot.live()).map(|conn| conn.batches()).sum();
         ClientStats { batches, ..self.inner.stats.get() }
     }
 
     /// Payload bytes under way to `to` on `lane`, and the window granted there; `None` without a
     /// connection.
     pub fn credit(&self, to: &Address, lane: Lane) -> Option<(u64, u64)> {
-        let slots = self.inner.slots.borrow();
-        slots.get(&(to.clone(), lane))?.conn.as_ref().map(|conn| conn.credit())
+        let routes = self.inner.routes.borrow();
+        let mut slots = routes.get(&(to.clone(), lane))?.slots();
+        slots.find_map(|slot| slot.state.borrow().conn.as_ref().map(|conn| conn.credit()))
     }
 }
 
@@ -188,6 +189,10 @@ impl Caller for Client {
             inner.remote(to, request).await
         })
     }
+
+    fn set_rails(&self, servers: &[(&str, &[Rail])]) {
+        self.inner.set_rails(servers);
+    }
 }
 
 impl Drop for Inner {
@@ -200,14 +205,60 @@ impl Inner {
     fn close(&self) {
         self.closed.raise();
         let local = self.local.borrow_mut().take();
-        let slots = std::mem::take(&mut *self.slots.borrow_mut());
+        let routes = std::mem::take(&mut *self.routes.borrow_mut());
         // Dropped outside of the borrows: the local service may hold a handle.
         drop(local);
-        for slot in slots.into_values() {
-            if let Some(conn) = slot.conn {
-                conn.close(&LinkError::Closed);
+        routes.values().flat_map(|routes| routes.slots()).for_each(|slot| slot.retire());
+    }
+
+    fn set_rails(&self, servers: &[(&str, &[Rail])]) {
+        let role = self.config.identity.role;
+        let mut rails = servers.iter().flat_map(|(_, rails)| *rails);
+        let has_verbs = self.uses_verbs(rails.any(|rail| Policy::is_verbs_rail_for(role, rail)));
+        let policy = Policy { role, interfaces: &self.config.interfaces, has_verbs };
+        // An address may belong to a node that left and to its successor, which comes later.
+        let servers: BTreeMap<&str, &[Rail]> = servers.iter().copied().collect();
+        for (address, rails) in servers {
+            let address = Address::from(address);
+            let tiers = policy.tiers(&address, rails);
+            let known = self.tiers.borrow().get(&address).map(|known| *known == tiers);
+            if known.unwrap_or(tiers.len() == 1) {
+                continue;
             }
+            let mut all = self.routes.borrow_mut();
+            let lanes = (address.clone(), Lane::Control)..=(address.clone(), Lane::Bulk);
+            for ((_, lane), routes) in all.range_mut(lanes) {
+                *routes = Routes::new(address.clone(), *lane, &tiers, Some(routes));
+            }
+            self.tiers.borrow_mut().insert(address, tiers);
         }
+    }
+
+    /// True if verbs rails are to be used. Warns once if the user asked for them in vain.
+    fn uses_verbs(&self, is_offered: bool) -> bool {
+        let interfaces = &self.config.interfaces;
+        let is_named = interfaces.iter().any(|one| one.protocol == RailProtocol::Verbs);
+        if !is_named && !interfaces.is_empty() {
+            return false;
+        }
+        let why = match is_offered.then(|| self.verbs.get_or_init(|| self.network.check_verbs())) {
+            Some(Ok(())) => return true,
+            Some(Err(why)) => why.as_str(),
+            None => "the cluster offers no verbs rail",
+        };
+        if is_named && !self.warned_of_no_verbs.replace(true) {
+            tracing::warn!(target: crate::rails::LOG_TARGET, "using TCP instead of verbs: {why}");
+        }
+        false
+    }
+
+    fn routes(&self, to: &Address, lane: Lane) -> Rc<Routes> {
+        let mut routes = self.routes.borrow_mut();
+        let create = || match self.tiers.borrow().get(to) {
+            Some(tiers) => Routes::new(to.clone(), lane, tiers, None),
+            None => Routes::new(to.clone(), lane, &[vec![Route::main(to)]], None),
+        };
+        routes.entry((to.clone(), lane)).or_insert_with(create).clone()
     }
 
     async fn remote(
@@ -230,141 +281,18 @@ impl Inner {
         let Some(frame) = Frame::new(header, request.body, request.payload) else {
             return Err(too_long());
         };
-        let conn = match self.established(&to, lane) {
+        let routes = self.routes(&to, lane);
+        let conn = match self.established(&routes) {
             Some(conn) => conn,
             None => {
                 // In memory of its own: few calls need it.
-                let connected = Box::pin(self.clone().connected(to, lane));
+                let connected = Box::pin(self.clone().connected(routes));
                 let connected = self.rt.timeout(request.deadline, connected).await;
                 connected.map_err(|_| CallError::TimedOut)??
             }
         };
         let call = conn.send(frame, held, request.sink, deadline);
         call.outcome(deadline.since(self.rt.turn_began())).await
-    }
-
-    /// The connection to a peer, if there is one that works.
-    fn established(&self, to: &Address, lane: Lane) -> Option<Rc<Conn>> {
-        let slots = self.slots.borrow();
-        let conn = slots.get(&(to.clone(), lane))?.conn.as_ref()?;
-        (!conn.is_closed() && !self.closed.is_raised()).then(|| conn.clone())
-    }
-
-    /// The connection to a peer, made where there is none.
-    async fn connected(self: Rc<Self>, to: Address, lane: Lane) -> Connected {
-        if self.closed.is_raised() {
-            return Err(CallError::Disconnected { maybe_sent: false });
-        }
-        let attempt = {
-            let mut slots = self.slots.borrow_mut();
-            let slot = slots.entry((to.clone(), lane)).or_default();
-            match (&slot.conn, &slot.attempt) {
-                (Some(conn), _) if !conn.is_closed() => return Ok(conn.clone()),
-                (_, Some(attempt)) => attempt.clone(),
-                _ => {
-                    // One that lived only for a moment counts as a failed attempt: a server that
-                    // accepts and closes at once must not be asked in a tight loop.
-                    if let Some(lost) = slot.conn.take() {
-                        if lost.age() < self.config.backoff_max {
-                            self.failed(slot);
-                        } else {
-                            slot.failures = 0;
-                        }
-                    }
-                    let attempt = Rc::new(Attempt::default());
-                    slot.attempt = Some(attempt.clone());
-                    let (inner, not_before) = (self.clone(), slot.not_before);
-                    let ours = attempt.clone();
-                    self.rt.spawn(async move {
-                        inner.attempt(to, lane, not_before, &ours).await;
-                    });
-                    attempt
-                }
-            }
-        };
-        loop {
-            if let Some(result) = &*attempt.result.borrow() {
-                return result.clone();
-            }
-            attempt.done.notified().await;
-        }
-    }
-
-    /// Connects once, after the pause that earlier failures call for.
-    async fn attempt(
-        self: Rc<Self>,
-        to: Address,
-        lane: Lane,
-        not_before: Instant,
-        attempt: &Attempt,
-    ) {
-        let dial = async {
-            self.rt.sleep_until(not_before).await;
-            self.count(|stats| stats.attempts += 1);
-            self.rt.timeout(self.config.connect_limit, self.dial(&to, lane)).await
-        };
-        let result = match self.closed.or(dial).await {
-            Some(Ok(result)) => result,
-            Some(Err(_)) | None => Err(CallError::Disconnected { maybe_sent: false }),
-        };
-        if let Some(slot) = self.slots.borrow_mut().get_mut(&(to, lane)) {
-            slot.attempt = None;
-            match &result {
-                Ok(conn) => slot.conn = Some(conn.clone()),
-                Err(_) => self.failed(slot),
-            }
-        } else if let Ok(conn) = &result {
-            conn.close(&LinkError::Closed);
-        }
-        *attempt.result.borrow_mut() = Some(result);
-        attempt.done.notify_all();
-    }
-
-    fn failed(&self, slot: &mut Slot) {
-        self.count(|stats| stats.failures += 1);
-        let doublings = slot.failures.min(16);
-        slot.failures += 1;
-        let pause = self.config.backoff_min.saturating_mul(1 << doublings);
-        let pause = pause.min(self.config.backoff_max);
-        // Half of it is chance, so that the clients of a restarted server do not come as one.
-        let nanos = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
-        let pause = nanos / 2 + self.rt.random_below(nanos / 2 + 1);
-        slot.not_before = self.rt.now() + Duration::from_nanos(pause);
-    }
-
-    async fn dial(&self, to: &Address, lane: Lane) -> Connected {
-        let mut link = match self.network.connect(to).await {
-            Ok(link) => link,
-            Err(error) => {
-                tracing::debug!(to = %to.0, %error, "cannot connect");
-                return Err(CallError::Disconnected { maybe_sent: false });
-            }
-        };
-        let identity =
-            Identity { cluster: self.cluster.borrow().clone(), ..self.config.identity.clone() };
-        match hello::initiate(&mut link, lane, &identity).await {
-            Ok(agreed) => {
-                tracing::debug!(to = %to.0, host = %agreed.host, ?lane, "connected");
-                self.is_accepted.set(true);
-                Ok(Conn::start(&self.rt, link, agreed.credit_bytes, self.config.clone()))
-            }
-            Err(HelloError::Link(error)) => {
-                link.send.close();
-                tracing::debug!(to = %to.0, %error, "handshake failed");
-                Err(CallError::Disconnected { maybe_sent: false })
-            }
-            Err(error) => {
-                link.send.close();
-                self.complaints.closed(&self.rt, &to.0, &error);
-                match error {
-                    HelloError::NotHere(why) if !self.is_accepted.get() => {
-                        Err(CallError::Rejected(why))
-                    }
-                    HelloError::Rejected(why) => Err(CallError::Rejected(why)),
-                    _ => Err(CallError::Disconnected { maybe_sent: false }),
-                }
-            }
-        }
     }
 
     fn count(&self, change: impl FnOnce(&mut ClientStats)) {

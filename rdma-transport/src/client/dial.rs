@@ -1,0 +1,181 @@
+//! Connecting: attempts, backoff, and falling back from one tier of routes to the next.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_runtime::Instant;
+
+use super::Inner;
+use super::routes::{Attempt, Connected, Routes, Slot, SlotState};
+use crate::CallError;
+use crate::conn::Conn;
+use crate::hello::{self, HelloError, Identity};
+use crate::link::{Lane, LinkError};
+use crate::rails::Route;
+
+/// How long control and metadata wait for a tier before they try the next one too: leases must
+/// not expire over a dead rail. Bulk waits for the whole attempt, to keep payload on the best rail.
+const URGENT_TIER_WAIT: Duration = Duration::from_millis(250);
+/// A route that fails while another works is retried this many times less often.
+const STANDBY_BACKOFF_FACTOR: u32 = 8;
+
+const NOT_CONNECTED: CallError = CallError::Disconnected { maybe_sent: false };
+
+impl Inner {
+    /// A working connection, if there is one. Routes that should share its load or replace it
+    /// are connected in the background.
+    pub(super) fn established(self: &Rc<Self>, routes: &Rc<Routes>) -> Option<Rc<Conn>> {
+        let (tier, slot, conn) = routes.pick()?;
+        if routes.has_alternatives() {
+            self.watch(routes, slot, &conn);
+            let wanted = if routes.lane == Lane::Bulk { tier + 1 } else { tier };
+            for slot in routes.tiers[..wanted].iter().flatten() {
+                if slot.live().is_none() && slot.state.borrow().retry_at <= self.rt.turn_began() {
+                    self.start_attempt(routes, slot);
+                }
+            }
+        }
+        Some(conn)
+    }
+
+    /// Connects over the best route that works. If none does, the error is the main address's.
+    pub(super) async fn connected(self: Rc<Self>, routes: Rc<Routes>) -> Connected {
+        let wait =
+            if routes.lane == Lane::Bulk { self.config.connect_limit } else { URGENT_TIER_WAIT };
+        // Shared by all calls, so that calls with short deadlines reach the later tiers as well.
+        let mut next_tier_at = routes.down_since.get().unwrap_or_else(|| self.rt.now());
+        routes.down_since.set(Some(next_tier_at));
+        let mut tiers = routes.tiers.iter().peekable();
+        let mut attempts: Vec<Attempt> = Vec::new();
+        loop {
+            let changed = routes.changed.notified();
+            if let Some(conn) = self.established(&routes) {
+                return Ok(conn);
+            }
+            if self.closed.is_raised() {
+                return Err(NOT_CONNECTED);
+            }
+            let all_ended = attempts.iter().all(|attempt| attempt.borrow().is_some());
+            if let Some(tier) = tiers.next_if(|_| all_ended || self.rt.now() >= next_tier_at) {
+                attempts.extend(tier.iter().map(|slot| self.start_attempt(&routes, slot)));
+                next_tier_at = next_tier_at + wait;
+            } else if tiers.peek().is_some() {
+                // Either an attempt ends or the next tier is due.
+                let _ = self.rt.timeout(next_tier_at.since(self.rt.now()), changed).await;
+            } else if all_ended {
+                let last = attempts.last().and_then(|attempt| attempt.borrow().clone());
+                return last.unwrap_or(Err(NOT_CONNECTED));
+            } else {
+                changed.await;
+            }
+        }
+    }
+
+    /// The attempt of a route that has no working connection; starts one unless one is in flight.
+    pub(super) fn start_attempt(self: &Rc<Self>, routes: &Rc<Routes>, slot: &Rc<Slot>) -> Attempt {
+        let mut state = slot.state.borrow_mut();
+        if let Some(attempt) = &state.attempt {
+            return attempt.clone();
+        }
+        // A connection that lived only for a moment counts as a failed attempt: a server that
+        // accepts and closes at once must not be dialled in a tight loop.
+        if let Some(lost) = state.conn.take() {
+            if lost.age() < self.config.backoff_max {
+                self.back_off(&mut state);
+            } else {
+                state.failures = 0;
+            }
+        }
+        let attempt = Attempt::default();
+        state.attempt = Some(attempt.clone());
+        let (inner, not_before) = (self.clone(), state.not_before);
+        let (routes, slot, result) = (routes.clone(), slot.clone(), attempt.clone());
+        self.rt.spawn(async move {
+            let connected = inner.attempt(&routes, &slot, not_before).await;
+            *result.borrow_mut() = Some(connected);
+            routes.changed.notify_all();
+        });
+        attempt
+    }
+
+    /// Connects once, after the pause that earlier failures call for.
+    async fn attempt(&self, routes: &Routes, slot: &Slot, not_before: Instant) -> Connected {
+        let witness = routes.slots().find_map(|other| other.live());
+        let dial = async {
+            self.rt.sleep_until(not_before).await;
+            self.count(|stats| stats.attempts += 1);
+            self.rt.timeout(self.config.connect_limit, self.dial(&slot.route, routes.lane)).await
+        };
+        let result = match self.closed.or(dial).await {
+            Some(Ok(result)) => result,
+            Some(Err(_)) | None => Err((NOT_CONNECTED, "connecting timed out".to_owned())),
+        };
+        let mut state = slot.state.borrow_mut();
+        state.attempt = None;
+        match result {
+            Ok(conn) if state.is_retired => {
+                conn.close(&LinkError::Closed);
+                Err(NOT_CONNECTED)
+            }
+            Ok(conn) => {
+                if std::mem::take(&mut state.is_reported) {
+                    tracing::info!(target: crate::rails::LOG_TARGET, "rail is up again: {}", slot.route);
+                }
+                (state.conn, state.is_watched) = (Some(conn.clone()), false);
+                Ok(conn)
+            }
+            Err((error, why)) => {
+                self.back_off(&mut state);
+                // Another route worked throughout, so the rail is down and the server is not.
+                let is_rail_down = witness.is_some_and(|conn| !conn.is_closed());
+                if is_rail_down && !std::mem::replace(&mut state.is_reported, true) {
+                    tracing::warn!(target: crate::rails::LOG_TARGET, "rail is down, using another route: {}: {why}", slot.route);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    fn back_off(&self, state: &mut SlotState) {
+        self.count(|stats| stats.failures += 1);
+        let doublings = state.failures.min(16);
+        state.failures = state.failures.saturating_add(1);
+        let pause = self.config.backoff_min.saturating_mul(1 << doublings);
+        let pause = pause.min(self.config.backoff_max);
+        // Half of it is random, so that the clients of a restarted server do not come all at once.
+        let nanos = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
+        let pause = Duration::from_nanos(nanos / 2 + self.rt.random_below(nanos / 2 + 1));
+        state.not_before = self.rt.now() + pause;
+        state.retry_at = self.rt.now() + pause * STANDBY_BACKOFF_FACTOR;
+    }
+
+    /// An error comes with its cause, for the log.
+    async fn dial(&self, route: &Route, lane: Lane) -> Result<Rc<Conn>, (CallError, String)> {
+        let mut link = self.network.connect_route(route, lane).await.map_err(|error| {
+            tracing::debug!(%route, %error, "cannot connect");
+            (NOT_CONNECTED, error.to_string())
+        })?;
+        let identity =
+            Identity { cluster: self.cluster.borrow().clone(), ..self.config.identity.clone() };
+        let error = match hello::initiate(&mut link, lane, &identity).await {
+            Ok(agreed) => {
+                tracing::debug!(%route, host = %agreed.host, ?lane, "connected");
+                self.is_accepted.set(true);
+                return Ok(Conn::start(&self.rt, link, agreed.credit_bytes, self.config.clone()));
+            }
+            Err(error) => error,
+        };
+        link.send.close();
+        match &error {
+            HelloError::Link(error) => tracing::debug!(%route, %error, "handshake failed"),
+            _ => self.complaints.closed(&self.rt, &route.address.0, &error),
+        }
+        let why = error.to_string();
+        let error = match error {
+            HelloError::NotHere(why) if !self.is_accepted.get() => CallError::Rejected(why),
+            HelloError::Rejected(why) => CallError::Rejected(why),
+            _ => NOT_CONNECTED,
+        };
+        Err((error, why))
+    }
+}

@@ -1,0 +1,125 @@
+//! Leaves a rail that has gone silent.
+//!
+//! A dead link reports no error for seconds (verbs) or minutes (TCP), which is longer than a lease.
+//! Silence alone proves nothing, because the server may be slow. So a silent connection is closed
+//! only if it ignores a ping that the same server answers over another route.
+
+use std::pin::pin;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bb_proto::{Header, Kind};
+use bb_runtime::Rt;
+use futures_util::future::{Either, select};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
+use super::Inner;
+use super::routes::{Routes, Slot};
+use crate::conn::Conn;
+use crate::link::{Frame, Lane, LinkError};
+use crate::{Address, CallError};
+
+/// Longer than any failover, so that a slow server's pings do not end as overdue requests.
+const PING_DEADLINE: Duration = Duration::from_secs(30);
+
+/// A failover takes three of these. For control traffic that must be well below the two seconds
+/// after which a node is suspected. A ping on the bulk lane queues behind payload.
+const fn interval(lane: Lane) -> Duration {
+    Duration::from_millis(match lane {
+        Lane::Control => 200,
+        Lane::Metadata => 400,
+        Lane::Bulk => 1000,
+    })
+}
+
+struct Watch {
+    rt: Rt,
+    client: Weak<Inner>,
+    peer: Address,
+    lane: Lane,
+    slot: Rc<Slot>,
+    conn: Rc<Conn>,
+}
+
+impl Inner {
+    /// Watches the connection of `slot` for as long as it lives, unless a task does already.
+    pub(super) fn watch(self: &Rc<Self>, routes: &Routes, slot: &Rc<Slot>, conn: &Rc<Conn>) {
+        if std::mem::replace(&mut slot.state.borrow_mut().is_watched, true) {
+            return;
+        }
+        let watch = Watch {
+            rt: self.rt.clone(),
+            client: Rc::downgrade(self),
+            peer: routes.peer.clone(),
+            lane: routes.lane,
+            slot: slot.clone(),
+            conn: conn.clone(),
+        };
+        self.rt.spawn(async move { watch.run().await });
+    }
+}
+
+impl Watch {
+    async fn run(&self) {
+        let interval = interval(self.lane);
+        while self.conn.until_busy().await {
+            let replies = self.conn.replies();
+            self.rt.sleep(interval).await;
+            if self.conn.replies() != replies {
+                continue;
+            }
+            let answered_elsewhere = async {
+                self.rt.sleep(interval).await;
+                while !self.other_route_answers().await {
+                    self.rt.sleep(interval).await;
+                }
+                // A server that has just resumed answers both pings at about the same time.
+                self.rt.sleep(interval).await;
+            };
+            let (here, elsewhere) = (pin!(self.ping(&self.conn)), pin!(answered_elsewhere));
+            let first = select(here, elsewhere).await;
+            if matches!(first, Either::Right(_)) && self.conn.replies() == replies {
+                self.abandon_rail();
+            }
+        }
+    }
+
+    fn abandon_rail(&self) {
+        if !std::mem::replace(&mut self.slot.state.borrow_mut().is_reported, true) {
+            tracing::warn!(target: crate::rails::LOG_TARGET, "rail is down, using another route: {}: no reply", self.slot.route);
+        }
+        if let Some(client) = self.client.upgrade() {
+            client.count(|stats| stats.failovers += 1);
+        }
+        self.conn.close(&LinkError::Closed);
+    }
+
+    async fn ping(&self, conn: &Rc<Conn>) -> bool {
+        let header = Header::request(Kind::Ping, self.lane.class());
+        let frame = Frame::new(header, Vec::new(), Vec::new()).expect("an empty frame");
+        let call = conn.send(frame, Vec::new(), None, self.rt.now() + PING_DEADLINE);
+        matches!(call.outcome(PING_DEADLINE).await, Ok(_) | Err(CallError::Refused(..)))
+    }
+
+    async fn other_route_answers(&self) -> bool {
+        let Some(client) = self.client.upgrade().filter(|client| !client.closed.is_raised()) else {
+            return false;
+        };
+        let routes = client.routes(&self.peer, self.lane);
+        let others = routes.slots().filter(|other| !Rc::ptr_eq(other, &self.slot));
+        let probe = |other: &Rc<Slot>| {
+            let attempt = other.live().is_none().then(|| client.start_attempt(&routes, other));
+            let (other, changed) = (other.clone(), routes.changed.clone());
+            async move {
+                while attempt.as_ref().is_some_and(|attempt| attempt.borrow().is_none()) {
+                    changed.notified().await;
+                }
+                let Some(conn) = other.live() else { return false };
+                self.ping(&conn).await
+            }
+        };
+        let probes: FuturesUnordered<_> = others.map(probe).collect();
+        drop(client);
+        probes.any(std::future::ready).await
+    }
+}

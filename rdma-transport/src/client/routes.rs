@@ -1,0 +1,116 @@
+//! The connections to one peer on one lane: one for each route, and which of them a request takes.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use bb_runtime::Instant;
+use bb_runtime::sync::Notify;
+
+use crate::conn::Conn;
+use crate::link::{Lane, LinkError};
+use crate::rails::Route;
+use crate::{Address, CallError};
+
+pub(super) type Connected = Result<Rc<Conn>, CallError>;
+
+/// One attempt to connect. All calls that need the route wait for the same attempt.
+pub(super) type Attempt = Rc<RefCell<Option<Connected>>>;
+
+/// One route, and the state of its connection.
+pub(super) struct Slot {
+    pub(super) route: Route,
+    pub(super) state: RefCell<SlotState>,
+}
+
+#[derive(Default)]
+pub(super) struct SlotState {
+    pub(super) conn: Option<Rc<Conn>>,
+    pub(super) attempt: Option<Attempt>,
+    /// Failed attempts in a row.
+    pub(super) failures: u32,
+    pub(super) not_before: Instant,
+    /// Earliest next attempt while another route carries the requests.
+    pub(super) retry_at: Instant,
+    /// The current outage has been logged.
+    pub(super) is_reported: bool,
+    /// A task watches `conn` for silence.
+    pub(super) is_watched: bool,
+    /// The peer no longer has this route, or the client was closed.
+    pub(super) is_retired: bool,
+}
+
+impl Slot {
+    pub(super) fn live(&self) -> Option<Rc<Conn>> {
+        self.state.borrow().conn.as_ref().filter(|conn| !conn.is_closed()).cloned()
+    }
+
+    pub(super) fn retire(&self) {
+        self.state.borrow_mut().is_retired = true;
+        if let Some(conn) = self.live() {
+            conn.close(&LinkError::Closed);
+        }
+    }
+}
+
+pub(super) struct Routes {
+    /// The peer's main address.
+    pub(super) peer: Address,
+    pub(super) lane: Lane,
+    /// Best first; none is empty.
+    pub(super) tiers: Vec<Vec<Rc<Slot>>>,
+    /// Since when calls have found no connection.
+    pub(super) down_since: Cell<Option<Instant>>,
+    /// An attempt has ended. Shared with earlier sets of routes, whose attempts may still run.
+    pub(super) changed: Notify,
+    turn: Cell<usize>,
+}
+
+impl Routes {
+    /// Takes over the connections of `before` that are still wanted, and closes the others.
+    pub(super) fn new(
+        peer: Address,
+        lane: Lane,
+        tiers: &[Vec<Route>],
+        before: Option<&Self>,
+    ) -> Rc<Self> {
+        let mut old: Vec<Rc<Slot>> = before.into_iter().flat_map(Self::slots).cloned().collect();
+        let mut slot = |route: &Route| match old.iter().position(|slot| slot.route == *route) {
+            Some(at) => old.swap_remove(at),
+            None => Rc::new(Slot { route: route.clone(), state: RefCell::default() }),
+        };
+        let tiers = tiers.iter().map(|tier| tier.iter().map(&mut slot).collect()).collect();
+        old.iter().for_each(|slot| slot.retire());
+        let changed = before.map_or_else(Notify::new, |before| before.changed.clone());
+        Rc::new(Self {
+            peer,
+            lane,
+            tiers,
+            down_since: Cell::new(None),
+            changed,
+            turn: Cell::new(0),
+        })
+    }
+
+    pub(super) fn slots(&self) -> impl Iterator<Item = &Rc<Slot>> {
+        self.tiers.iter().flatten()
+    }
+
+    pub(super) const fn has_alternatives(&self) -> bool {
+        self.tiers.len() > 1
+    }
+
+    /// A connection of the best tier that has one, with that tier and its slot. Bulk requests take
+    /// the tier's connections in turn; the other lanes carry little and stay on one.
+    pub(super) fn pick(&self) -> Option<(usize, &Rc<Slot>, Rc<Conn>)> {
+        self.tiers.iter().enumerate().find_map(|(tier, slots)| {
+            let first = if self.lane == Lane::Bulk { self.turn.get() } else { 0 };
+            (first..first + slots.len()).find_map(|at| {
+                let at = at % slots.len();
+                let conn = slots[at].live()?;
+                self.turn.set(at + 1);
+                self.down_since.set(None);
+                Some((tier, &slots[at], conn))
+            })
+        })
+    }
+}

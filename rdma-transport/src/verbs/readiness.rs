@@ -1,0 +1,42 @@
+//! Waits for rdma-core's event descriptors in the reactor's ring, so that an idle process sleeps.
+
+use std::io;
+use std::os::fd::{BorrowedFd, RawFd};
+
+use bb_runtime::Rt;
+use bb_runtime::uring::Uring;
+
+use super::library::check;
+
+/// Makes `fd` non-blocking, and starts a task that calls `take_event` for each of its events. The
+/// task lives as long as the reactor, unless the descriptor fails, as it does when its adapter is
+/// removed. `take_event` keeps the descriptor's owner alive.
+pub(super) fn watch(
+    rt: &Rt,
+    uring: &Uring,
+    fd: RawFd,
+    take_event: impl Fn() -> io::Result<()> + 'static,
+) -> io::Result<()> {
+    // SAFETY: the descriptor is open during this call.
+    let fd = unsafe {
+        check("fcntl", libc::fcntl(fd, libc::F_SETFL, libc::O_NONBLOCK))?;
+        uring.adopt(BorrowedFd::borrow_raw(fd).try_clone_to_owned()?)
+    };
+    let uring = uring.clone();
+    rt.spawn(async move {
+        let error = loop {
+            let events = match uring.poll_fd(&fd, libc::POLLIN).await {
+                Ok(events) => events,
+                Err(error) => break error,
+            };
+            let error = std::iter::repeat_with(&take_event).find_map(Result::err);
+            let is_broken = events & (libc::POLLERR | libc::POLLHUP) != 0;
+            if let Some(error) = error.filter(|e| is_broken || e.raw_os_error() == Some(libc::EIO))
+            {
+                break error;
+            }
+        };
+        tracing::warn!(%error, "an RDMA event channel has failed");
+    });
+    Ok(())
+}

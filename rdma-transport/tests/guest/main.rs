@@ -1,0 +1,7 @@
+//! The verbs provider on Soft-RoCE. `./x vm` runs these tests in the QEMU guest.
+
+#[path = "../common/mod.rs"]
+mod common;
+mod machine;
+mod peers;
+mod transfers;
