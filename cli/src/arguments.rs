@@ -1,5 +1,6 @@
 //! The command lines.
 
+use bb_client::InterfaceName;
 use clap::{Args, Parser, Subcommand};
 
 /// Where the cluster is.
@@ -34,10 +35,23 @@ pub struct Bbctl {
     /// Where the cluster is.
     #[command(flatten)]
     pub connection: Connection,
+    /// Network interfaces to use, such as ib0-verbs,ib1-verbs or eth0-tcp [default: verbs where both
+    /// ends have it, otherwise TCP]
+    #[arg(
+        long,
+        global = true,
+        value_name = "INTERFACE-PROTOCOL,...",
+        env = "IM_CLIENT_NET_IF",
+        value_parser = InterfaceName::parse_list
+    )]
+    pub net_if: Option<Interfaces>,
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
 }
+
+/// The whole list is one value: clap would take a plain `Vec` for a repeated option.
+pub type Interfaces = Vec<InterfaceName>;
 
 /// Commands of `bbctl`.
 #[derive(Subcommand, Debug)]

@@ -16,6 +16,7 @@ mod session;
 mod side;
 mod statistics;
 mod tree;
+mod warnings;
 
 use std::process::ExitCode;
 
@@ -64,5 +65,7 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
 
 /// Connects, runs, disconnects; the answer is the number of failures.
 fn with_session(arguments: &Bbctl, run: impl AsyncFnOnce(&Session) -> u64) -> u64 {
-    Session::run("bbctl", &arguments.connection, run)
+    warnings::print_as("bbctl");
+    let interfaces = arguments.net_if.clone().unwrap_or_default();
+    Session::run("bbctl", &arguments.connection, interfaces, run)
 }

@@ -12,7 +12,7 @@ use bb_runtime::sync::Notify;
 use bb_runtime::{Instant, Rt, ThreadPool};
 use futures_util::future::{Either, select};
 
-use crate::arguments::Connection;
+use crate::arguments::{Connection, Interfaces};
 use crate::output::client_error;
 use crate::pauses::Pauses;
 
@@ -49,6 +49,7 @@ impl Session {
     pub fn run(
         program: &'static str,
         connection: &Connection,
+        interfaces: Interfaces,
         run: impl AsyncFnOnce(&Session) -> u64,
     ) -> u64 {
         let (executor, ring) = match bb_client::executor() {
@@ -63,11 +64,15 @@ impl Session {
             }
         };
         executor.block_on(async {
-            let options = options(connection);
+            let options = ClientOptions { interfaces, ..options(connection) };
             let servers = &connection.servers;
             let connect = Client::connect_tcp(&executor, &ring, servers, options, POOL_BYTES);
             let client = match say_if_long(program, connection, &executor.rt(), connect).await {
                 Ok(client) => client,
+                Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
+                    eprintln!("{program}: {detail}");
+                    return 1;
+                }
                 Err(error) => {
                     let servers = servers.join(", ");
                     eprintln!("{program}: cannot connect to {servers}: {}", client_error(&error));

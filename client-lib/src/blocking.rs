@@ -91,13 +91,13 @@ macro_rules! as_file {
 }
 
 impl Client {
-    /// Connects over TCP to the cluster whose servers (at least one of them) are at `addresses`,
+    /// Connects to the cluster whose servers (at least one of them) are at `addresses`,
     /// with `pool_bytes` of buffers.
     ///
     /// # Errors
     /// [`Error`].
     pub fn connect(addresses: &[&str], options: ClientOptions, pool_bytes: usize) -> Result<Self> {
-        let platform = Platform::tcp(addresses, &options, pool_bytes)?;
+        let platform = Platform::system(addresses, &options, pool_bytes)?;
         Self::connect_on(platform, options)
     }
 

@@ -408,6 +408,7 @@ impl Link {
             return Ok(());
         };
         if map.epoch >= self.map().epoch {
+            self.0.caller.set_rails(&map.rails());
             *self.0.map.borrow_mut() = Rc::new(map);
         }
         Ok(())

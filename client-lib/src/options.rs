@@ -5,6 +5,7 @@ use std::time::Duration;
 use bb_erasure::Geometry;
 use bb_proto::meta::Credentials;
 use bb_transport::auth::Choice;
+use bb_transport::rails::InterfaceName;
 
 /// How a client behaves.
 #[derive(Clone, Debug)]
@@ -19,6 +20,9 @@ pub struct ClientOptions {
     pub credentials: Credentials,
     /// How servers and this process prove who they are; what the server wants, by default.
     pub auth: Choice,
+    /// The network interfaces to use. If it is empty, the client uses verbs where both ends have
+    /// it, and TCP otherwise.
+    pub interfaces: Vec<InterfaceName>,
     /// Geometry of new parity groups; the cluster's where there is none.
     pub geometry: Option<Geometry>,
     /// The slice that is written to (its name; empty for the one without a name). Without it, new
@@ -60,6 +64,7 @@ impl Default for ClientOptions {
             job: 0,
             credentials: Credentials { uid: 0, gid: 0, groups: Vec::new(), umask: 0o022 },
             auth: Choice::default(),
+            interfaces: Vec::new(),
             geometry: None,
             slice: None,
             command_timeout: Duration::from_secs(600),

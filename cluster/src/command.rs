@@ -115,6 +115,9 @@ pub struct Started {
     /// Where it listens.
     #[prost(string, tag = "4")]
     pub address: String,
+    /// Its other endpoints.
+    #[prost(message, repeated, tag = "5")]
+    pub rails: Vec<bb_proto::Rail>,
 }
 
 /// A node in one incarnation.

@@ -1,6 +1,6 @@
 //! The cluster map: the one truth about nodes, devices and partitions.
 
-use bb_proto::{ConfigNumber, DeviceId, Epoch, Incarnation, NodeId, PartitionId};
+use bb_proto::{ConfigNumber, DeviceId, Epoch, Incarnation, NodeId, PartitionId, Rail};
 use prost::Message;
 
 /// Version of the encoded map. A newer one is refused.
@@ -64,6 +64,9 @@ pub struct NodeEntry {
     /// The slice that it belongs to; empty: the one without a name.
     #[prost(string, tag = "10")]
     pub slice: String,
+    /// Its endpoints beside `address`. Each process announces them when it starts.
+    #[prost(message, repeated, tag = "11")]
+    pub rails: Vec<Rail>,
 }
 
 impl NodeEntry {
@@ -298,6 +301,12 @@ impl ClusterMap {
             return Err(MapError::Inconsistent("region size outside of 1 MiB to 1 TiB"));
         }
         Ok(())
+    }
+
+    /// The main address and the rails of each node that has not left.
+    pub fn rails(&self) -> Vec<(&str, &[Rail])> {
+        let nodes = self.nodes.iter().filter(|node| !node.has_left());
+        nodes.map(|node| (node.address.as_str(), &node.rails[..])).collect()
     }
 
     /// Version of the contents.

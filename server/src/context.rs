@@ -8,7 +8,7 @@ use std::time::Duration;
 use bb_cluster::ClusterMap;
 use bb_commitlog::{Log, StreamId};
 use bb_pgio::{Primary, partition_lost};
-use bb_proto::{DeviceId, Incarnation, NodeId, PartitionId, Tick};
+use bb_proto::{DeviceId, Incarnation, NodeId, PartitionId, Rail, Tick};
 use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, Answer, CallError, Caller, Outgoing, Vitals};
 use futures_util::future::{Either, select};
@@ -93,6 +93,8 @@ pub struct Shared {
     pub node: NodeId,
     /// Where it listens.
     pub address: Address,
+    /// Its other endpoints, which it announces to the map.
+    pub rails: Vec<Rail>,
     /// Incarnation of this process.
     pub incarnation: Incarnation,
     /// What allows this node to serve as a primary.
@@ -124,6 +126,7 @@ impl Shared {
         Self {
             node,
             address,
+            rails: Vec::new(),
             incarnation,
             lease: Lease::new(rt.clone()),
             writers: Writers::default(),

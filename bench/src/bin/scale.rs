@@ -71,6 +71,7 @@ fn first_map() -> ClusterMap {
 fn started(state: &ClusterState, id: u32) -> Option<Change> {
     let node = state.map.node(NodeId(id))?;
     Some(Change::Started(Started {
+        rails: Vec::new(),
         node: id,
         log: node.log.clone(),
         incarnation: node.incarnation + 1,

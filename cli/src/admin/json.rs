@@ -41,11 +41,17 @@ pub fn object(health: &Health<'_>) -> Value {
     })
 }
 
+fn rail_object(rail: &bb_proto::Rail) -> Value {
+    let (protocol, traffic) = (rail.protocol().name(), rail.traffic().name());
+    json!({ "address": rail.address, "protocol": protocol, "traffic": traffic })
+}
+
 fn node_object(health: &Health<'_>, node: &Node<'_>) -> Value {
     let entry = node.entry;
     let mut object = json!({
         "node": entry.id,
         "address": entry.address,
+        "rails": entry.rails.iter().map(rail_object).collect::<Vec<_>>(),
         "state": node.state(),
         "reachable": node.status.is_some(),
         "incarnation": entry.incarnation,

@@ -17,6 +17,7 @@ pub fn text(health: &Health<'_>, devices: bool) -> String {
     let _ = nodes(&mut out, health);
     if devices {
         let _ = device_list(&mut out, health);
+        let _ = rail_list(&mut out, health);
     }
     if !health.problems.is_empty() {
         out.push('\n');
@@ -115,6 +116,20 @@ fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
             short(size),
             status.sessions
         )?;
+    }
+    Ok(())
+}
+
+fn rail_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
+    if health.nodes.iter().any(|node| !node.entry.rails.is_empty()) {
+        writeln!(out, "\n  rail node protocol traffic address")?;
+    }
+    for node in &health.nodes {
+        for rail in &node.entry.rails {
+            let (protocol, traffic) = (rail.protocol().name(), rail.traffic().name());
+            let address = rail.address.escape_debug();
+            writeln!(out, "       {:>4} {protocol:<8} {traffic:<7} {address}", node.entry.id)?;
+        }
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::thread::{self, Thread};
 
 use bb_runtime::uring::{self, UringOptions};
 use bb_runtime::{BufPool, Executor, Sleeper};
-use bb_transport::{Address, Caller, ClientConfig, Identity, Role, Tcp};
+use bb_transport::{Address, Caller};
 
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
@@ -24,8 +24,8 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// io_uring and TCP.
-    pub(crate) fn tcp(
+    /// io_uring, with TCP and verbs.
+    pub(crate) fn system(
         addresses: &[&str],
         options: &ClientOptions,
         pool_bytes: usize,
@@ -34,17 +34,7 @@ impl Platform {
         let (executor, ring) =
             uring::executor(&UringOptions::for_library()).map_err(|e| system(e.to_string()))?;
         let pool = BufPool::new(pool_bytes, true).map_err(|e| system(e.to_string()))?;
-        let identity = Identity {
-            role: Role::Client,
-            host: options.host.as_str().into(),
-            cluster: Vec::new(),
-            incarnation: 0,
-            auth: options.auth.method(),
-        };
-        let mut config = ClientConfig::new(identity, pool.clone());
-        config.account.uid = options.credentials.uid;
-        config.account.job = options.job;
-        let transport = bb_transport::Client::new(&executor.rt(), Tcp::network(&ring), config);
+        let transport = crate::network::transport(&executor, &ring, &pool, options)?;
         Ok(Self {
             executor,
             pool,
@@ -82,7 +72,7 @@ pub(crate) struct Core {
 // SAFETY: a `Core` is full of `Rc`s and `Cell`s, and moves between threads. That is sound because
 // no two threads ever touch any of them at the same time, and each change is seen by the next one:
 // - Everything reachable from a `Core` was made by `Core::connect` on one thread from a `Platform`
-//   whose maker promised (`Platform::own`) or ensured (`Platform::tcp`) that nothing else holds any
+//   whose maker promised (`Platform::own`) or ensured (`Platform::system`) that nothing else holds any
 //   part of it. No `Rc` into it ever leaves: calls get at it through `Job`s, which run under the
 //   lock of the only `Core`, take `Send` values in and give `Send` values out (`Shared::call`).
 // - The `Core` lives in a `Mutex`, which orders the accesses of one thread before the next one's.

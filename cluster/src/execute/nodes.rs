@@ -122,6 +122,10 @@ pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
     if started.address.is_empty() || started.address.len() > NAME_BYTES_MAX {
         return Err(format!("an address has 1 to {NAME_BYTES_MAX} bytes"));
     }
+    let is_valid = |rail: &bb_proto::Rail| (1..=NAME_BYTES_MAX).contains(&rail.address.len());
+    if started.rails.len() > bb_proto::Rail::PER_NODE_MAX || !started.rails.iter().all(is_valid) {
+        return Err("too many rails, or a rail without a valid address".to_owned());
+    }
     for entry in &mut map.partitions {
         if entry.primary == started.node {
             entry.config += 1;
@@ -135,6 +139,7 @@ pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
         entry.down_since = 0;
         entry.incarnation = started.incarnation;
         entry.address.clone_from(&started.address);
+        entry.rails.clone_from(&started.rails);
         entry.state = NodeState::Active as i32;
     }
     Ok(Effect::Changed)

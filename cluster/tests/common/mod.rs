@@ -54,6 +54,7 @@ pub fn join(log: u32, devices: u32, witness: bool) -> Change {
 pub fn started(state: &ClusterState, id: u32) -> Change {
     let node = state.map.nodes.iter().find(|n| n.id == id).expect("known");
     Change::Started(Started {
+        rails: Vec::new(),
         node: id,
         log: node.log.clone(),
         incarnation: node.incarnation + 1,

@@ -82,6 +82,7 @@ impl Check<'_> {
                 restart: node.restart,
                 nvme_timeout: Duration::from_secs(nvme_timeout),
             },
+            rails: self.rails(&raw.rail, node.listen.get_ref()),
             log,
             devices,
             bfs: BfsConfig { path: bfs.path.get_ref().clone(), threads },

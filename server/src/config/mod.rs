@@ -2,6 +2,7 @@
 
 mod bytes;
 mod check;
+mod rails;
 mod raw;
 mod store;
 #[cfg(test)]
@@ -22,6 +23,8 @@ pub use store::StoreConfig;
 pub struct Config {
     /// This node.
     pub node: NodeConfig,
+    /// Its endpoints beside `listen`.
+    pub rails: Vec<bb_proto::Rail>,
     /// The commit log.
     pub log: StoreConfig,
     /// The data devices, in the order of the file.

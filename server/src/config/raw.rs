@@ -13,6 +13,8 @@ use super::store::RawStore;
 #[serde(deny_unknown_fields)]
 pub(super) struct RawConfig {
     pub(super) node: Spanned<RawNode>,
+    #[serde(default)]
+    pub(super) rail: Vec<super::rails::RawRail>,
     pub(super) log: Spanned<RawStore>,
     #[serde(default)]
     pub(super) device: Vec<Spanned<RawStore>>,

@@ -247,6 +247,7 @@ impl Council {
         }
         self.history.borrow_mut().changed(&before, &map);
         let place = map.node(self.shared.node).cloned();
+        self.caller.set_rails(&map.rails());
         self.shared.set_map(map);
         self.local.note_map(&self.shared.map());
         self.follow_voting();

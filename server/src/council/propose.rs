@@ -126,6 +126,7 @@ impl Council {
             log: self.log.identity().log.0.to_vec(),
             incarnation: self.shared.incarnation.0,
             address: self.shared.address.0.to_string(),
+            rails: self.shared.rails.clone(),
         };
         let executed = self.propose(Change::Started(started)).await;
         tracing::debug!(outcome = outcome(&executed), "this process was announced");

@@ -4,6 +4,7 @@
 
 mod auth;
 mod format;
+mod listen;
 mod log_inspect;
 mod reactors;
 mod restart;

@@ -15,6 +15,7 @@ use bb_runtime::reactor::{self, ReactorOptions, Reactors};
 use bb_runtime::uring::Uring;
 use bb_runtime::{BufPool, Rt};
 use bb_transport::relay::{self, Host, Relay, RelayEnd};
+use bb_transport::verbs::{ConnectRequest, Verbs};
 use bb_transport::{
     Address, Complaints, Handed, Identity, Part, Role, Server, ServerConfig, ServerStats, Service,
     Taker, Tcp, hand_over,
@@ -70,11 +71,19 @@ impl Terms {
     }
 }
 
+/// The further reactors, as listeners see them.
+#[derive(Default)]
+pub(super) struct Takers {
+    pub tcp: Vec<Taker>,
+    pub verbs: Vec<Taker<ConnectRequest>>,
+}
+
 /// What a further reactor is started with.
 struct Seat {
     number: u32,
     relay: RelayEnd,
     handed: Handed,
+    verbs: Handed<ConnectRequest>,
     stop: oneshot::Receiver<Duration>,
     ended: oneshot::Sender<ServerStats>,
 }
@@ -95,19 +104,21 @@ impl Others {
         rt: &Rt,
         service: &Rc<dyn Service>,
         terms: &Terms,
-    ) -> Result<(Self, Vec<Taker>), DaemonError> {
-        let (mut seats, mut takers) = (Vec::new(), Vec::new());
+    ) -> Result<(Self, Takers), DaemonError> {
+        let (mut seats, mut takers) = (Vec::new(), Takers::default());
         let (mut hosts, mut stops, mut ended) = (Vec::new(), Vec::new(), Vec::new());
         for number in 1..terms.reactors {
             let (relay, host) = relay::pair();
             let (taker, handed) = hand_over();
+            let (verbs_taker, verbs) = hand_over();
             let (stop, at_stop) = oneshot::channel();
             let (end, at_end) = oneshot::channel();
             hosts.push(Host::start(rt, service.clone(), host));
-            takers.push(taker);
+            takers.tcp.push(taker);
+            takers.verbs.push(verbs_taker);
             stops.push(stop);
             ended.push(at_end);
-            seats.push(Some(Seat { number, relay, handed, stop: at_stop, ended: end }));
+            seats.push(Some(Seat { number, relay, handed, verbs, stop: at_stop, ended: end }));
         }
         let options = ReactorOptions { cores_before: 1, ..ReactorOptions::new(seats.len()) };
         let (seats, terms) = (Mutex::new(seats), terms.clone());
@@ -177,6 +188,8 @@ async fn serve(rt: &Rt, uring: &Uring, seat: Seat, terms: &Terms) {
     let listener = Tcp::listen_to(uring, seat.handed, Address::from(terms.address.as_str()));
     let relay = Relay::start(rt, seat.relay);
     let server = Server::start(rt, listener, relay, terms.server(seat.number));
+    let verbs = Verbs::new(rt, uring, &terms.pool);
+    server.add_listener(verbs.listen_to(seat.verbs, server.address().clone()));
     // Where the first one is gone without a word, there is nobody who could answer.
     let limit = seat.stop.await.unwrap_or_default();
     server.stop(limit).await;

@@ -11,11 +11,10 @@ use bb_runtime::uring::{self, Uring, UringOptions};
 use bb_runtime::{BufPool, Rt, allow_many_open_files, wake_without_preempting};
 use futures_util::future;
 
-use bb_transport::{
-    Address, Client, ClientConfig, Complaints, Identity, Role, Server, Service, Tcp,
-};
+use bb_transport::{Address, Client, ClientConfig, Complaints, Identity, Role, SystemNetwork};
 
 use super::auth::Auth;
+use super::listen::Listeners;
 use super::reactors::{Others, Terms, log_stopped};
 use super::{DaemonError, check_providers, open_devices, opener, pool};
 use crate::bfs::posix::{Limits, PosixBfs};
@@ -113,7 +112,9 @@ async fn serve(
     let log = slower_device(rt, opener.open(&config.log.address).await?, slower.log);
     let (devices, unusable) = open_devices(opener, config).await;
     let devices = devices.into_iter().map(|dev| slower_device(rt, dev, slower.devices)).collect();
-    let network = Tcp::network(uring);
+    let network = SystemNetwork::new(rt, uring, &pool);
+    let listeners = Listeners { rt, uring, network: &network, rails: &config.rails };
+    listeners.check_rails().await?;
     let host = format!("node{}", config.node.id);
     let identity = Identity {
         role: Role::Server,
@@ -122,10 +123,11 @@ async fn serve(
         incarnation: 0,
         auth: auth.method(),
     };
-    let caller = Client::new(rt, network, ClientConfig::new(identity, pool.clone()));
+    let caller = Client::new(rt, network.clone(), ClientConfig::new(identity, pool.clone()));
     let address = Address::from(config.node.listen.as_str());
     let parts = Parts {
         address: address.clone(),
+        rails: config.rails.clone(),
         pool: pool.clone(),
         log,
         log_options: Options::default(),
@@ -152,7 +154,7 @@ async fn serve(
         }
     })
     .await?;
-    caller.set_local(address.clone(), node.clone());
+    caller.set_local(address, node.clone());
     let shared = node.context().shared.clone();
     caller.set_cluster(shared.map().cluster.clone());
     let terms = Terms {
@@ -165,7 +167,7 @@ async fn serve(
         pool,
         complaints: Complaints::default(),
     };
-    let (server, mut others) = listen(rt, uring, &address, &node, &terms).await?;
+    let (server, mut others) = listeners.serve(node.clone(), &terms).await?;
     if node.context().shared.security().is_none() {
         tracing::warn!("{}", AuthConfig::TRUSTED);
     }
@@ -203,28 +205,6 @@ async fn serve(
         others.join();
     }
     outcome
-}
-
-/// Listens, in this reactor and in those beside it that the configuration wants.
-async fn listen(
-    rt: &Rt,
-    uring: &Uring,
-    address: &Address,
-    node: &Rc<Node>,
-    terms: &Terms,
-) -> Result<(Server, Option<Others>), DaemonError> {
-    let service: Rc<dyn Service> = node.clone();
-    let (others, listener) = if terms.reactors > 1 {
-        let (others, takers) = Others::start(rt, &service, terms)?;
-        (Some(others), Tcp::listen_and_share(rt, uring, address, takers).await)
-    } else {
-        (None, Tcp::network(uring).listen(address).await)
-    };
-    let listener = listener.map_err(|error| DaemonError::Listen {
-        address: address.0.to_string(),
-        why: error.to_string(),
-    })?;
-    Ok((Server::start(rt, listener, service, terms.server(0)), others))
 }
 
 /// Waits for a signal, or for something without which nothing can be served to fail.

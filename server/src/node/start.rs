@@ -39,6 +39,8 @@ pub const SESSION_LEASE: Duration = Duration::from_secs(60);
 pub struct Parts {
     /// Where it listens; the map is corrected if it says something else.
     pub address: Address,
+    /// Its other endpoints.
+    pub rails: Vec<bb_proto::Rail>,
     /// Buffers.
     pub pool: BufPool,
     /// The commit log's device.
@@ -366,7 +368,9 @@ fn context(rt: &Rt, parts: &Parts, log: Log, replayed: &Replayed, mut map: Clust
         entry.address = parts.address.0.to_string();
     }
     let tick = replayed.local.tick();
-    let shared = Shared::new(rt, node, parts.address.clone(), incarnation, map, tick);
+    parts.caller.set_rails(&map.rails());
+    let mut shared = Shared::new(rt, node, parts.address.clone(), incarnation, map, tick);
+    shared.rails.clone_from(&parts.rails);
     if let Some(security) = &parts.security {
         shared.secure(security.clone());
     }

@@ -167,6 +167,7 @@ impl Machine {
         let parts = Parts {
             security: None,
             address: address.clone(),
+            rails: Vec::new(),
             pool: pool.clone(),
             log: self.log_disk.attach(),
             log_options: self.log_options(),

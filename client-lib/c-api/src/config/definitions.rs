@@ -117,16 +117,8 @@ fn servers(text: &str) -> Result<(), &'static str> {
 
 /// Networks as in the Guide: `ib0-verbs,ib1-verbs`.
 fn interfaces(text: &str) -> Result<(), &'static str> {
-    let good = |one: &str| {
-        one.trim().rsplit_once('-').is_some_and(|(device, protocol)| {
-            !device.is_empty() && ["verbs", "tcp"].contains(&protocol)
-        })
-    };
-    if text.is_empty() || text.split(',').all(good) {
-        Ok(())
-    } else {
-        Err("is not DEVICE-PROTOCOL,... with the protocols verbs and tcp")
-    }
+    let names = bb_client::InterfaceName::parse_list(text);
+    names.map(drop).map_err(|_| "is not DEVICE-PROTOCOL,... with the protocols verbs and tcp")
 }
 
 fn stack(text: &str) -> Result<(), &'static str> {
@@ -187,7 +179,7 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "init_timeout" ["IM_CLIENT_INIT_TIMEOUT"] [] = "3600", Works, integer, ("7", "8", "9");
     "job_tracking_enabled" ["IM_CLIENT_JOB_TRACKING_ENABLED"] [] = "0", NotYet, flag, ("1", "0", "1");
     "log_file" ["IM_CLIENT_LOG_FILE"] [] = "", Works, absolute, ("/a", "/b", "/c");
-    "net_if" ["IM_CLIENT_NET_IF"] [] = "", NotYet, interfaces,
+    "net_if" ["IM_CLIENT_NET_IF"] [] = "", Works, interfaces,
         ("ib0-verbs", "ib0-verbs,ib1-verbs", "eth0-tcp");
     "min_connections" ["IM_CLIENT_MIN_CONNECTIONS"] [] = "0", None, flag, ("1", "0", "1");
     "no_bfs_mount" ["IM_CLIENT_NO_BFS_MOUNT"] [] = "0", None, flag, ("1", "0", "1");

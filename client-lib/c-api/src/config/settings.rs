@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bb_client::ClientOptions;
+use bb_client::{ClientOptions, InterfaceName};
 use bb_erasure::Geometry;
 
 use super::Values;
@@ -14,6 +14,8 @@ use crate::paths::Places;
 pub struct Settings {
     /// Servers to ask for the cluster's map.
     pub servers: Vec<String>,
+    /// Network interfaces to use; empty for automatic selection.
+    pub interfaces: Vec<InterfaceName>,
     /// Which paths are ours.
     pub places: Places,
     /// Longest time to connect.
@@ -62,6 +64,8 @@ impl Settings {
         let is_set = |name| text(name) == "1";
         Ok(Self {
             servers: server_list(text("servers")),
+            interfaces: InterfaceName::parse_list(text("net_if"))
+                .map_err(|error| format!("net_if: {error}"))?,
             places: Places::new(text("mount_point"), text("fuse_mount_point")),
             init_timeout: seconds("init_timeout")?,
             command_timeout: seconds("command_timeout")?,
@@ -102,6 +106,7 @@ impl Settings {
             pid: std::process::id(),
             job: job.and_then(|id| id.trim().parse().ok()).unwrap_or(0),
             credentials: crate::credentials::present(),
+            interfaces: self.interfaces.clone(),
             geometry: self.geometry,
             command_timeout: self.command_timeout,
             connect_timeout: Some(self.init_timeout),

@@ -194,6 +194,7 @@ fn check(path: &Path) -> Result<(), DaemonError> {
         count => format!("{count} reactors"),
     };
     println!("node {} on {}, {reactors}", config.node.id, config.node.listen);
+    config.rails.iter().for_each(|rail| println!("rail {rail}"));
     println!(
         "{} data devices, {}+{} parity, {} partitions, backing file system {}",
         config.devices.len(),

@@ -1,0 +1,104 @@
+//! `[[rail]]`: the endpoints of a server beside `listen`.
+
+use std::net::SocketAddr;
+
+use bb_proto::{Rail, RailProtocol, RailTraffic};
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::check::Check;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawRail {
+    address: Spanned<String>,
+    protocol: Spanned<String>,
+    traffic: Option<Spanned<String>>,
+}
+
+impl Check<'_> {
+    pub(super) fn rails(&mut self, raw: &[RawRail], listen: &str) -> Vec<Rail> {
+        let mut rails: Vec<Rail> = Vec::new();
+        for (at, one) in raw.iter().enumerate() {
+            let text = format!("a server has at most {} rails", Rail::PER_NODE_MAX);
+            self.require(&one.address, at != Rail::PER_NODE_MAX, text);
+            let Some(rail) = self.rail(one) else { continue };
+            let same =
+                |other: &Rail| other.address == rail.address && other.protocol == rail.protocol;
+            self.require(&one.address, !rails.iter().any(same), "this rail is listed twice");
+            let is_listen = rail.protocol() == RailProtocol::Tcp && rail.address == listen;
+            let text = "`listen` already accepts TCP at this address; remove this rail";
+            self.require(&one.address, !is_listen, text);
+            rails.push(rail);
+        }
+        rails
+    }
+
+    fn rail(&mut self, raw: &RawRail) -> Option<Rail> {
+        let address = raw.address.get_ref().trim().parse::<SocketAddr>().ok();
+        let address =
+            address.filter(|at| at.port() > 0 && !at.ip().to_canonical().is_unspecified());
+        let text = "a rail's address must be the IP address of one interface and a port, such as \
+                    \"10.1.0.11:7400\"";
+        self.require(&raw.address, address.is_some(), text);
+        let protocol = RailProtocol::from_name(raw.protocol.get_ref().trim());
+        self.require(&raw.protocol, protocol.is_some(), "protocol must be \"verbs\" or \"tcp\"");
+        let traffic = raw.traffic.as_ref().map_or(Some(RailTraffic::All), |name| {
+            let traffic = RailTraffic::from_name(name.get_ref().trim());
+            let text = "traffic must be \"all\", \"clients\" or \"servers\"";
+            self.require(name, traffic.is_some(), text);
+            traffic
+        });
+        Some(Rail::new(address?.to_string(), protocol?, traffic?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    /// The rails start at line 9.
+    fn parse(rails: &[(&str, &str)]) -> Result<Config, Vec<(usize, String)>> {
+        let mut text = "[node]\nlisten = \"10.0.0.1:7400\"\n[log]\npath = \"/l\"\n[[device]]\n\
+                        path = \"/d\"\n[bfs]\npath = \"/b\"\n"
+            .to_owned();
+        for (address, rest) in rails {
+            text += &format!("[[rail]]\naddress = \"{address}\"\n{rest}\n");
+        }
+        Config::parse(&text)
+    }
+
+    #[test]
+    fn a_verbs_rail_may_share_its_address_with_tcp() {
+        let rails = [
+            ("10.0.0.1:7400", "protocol = \"Verbs\""),
+            ("[2001:DB8::1]:7", "protocol = \"tcp\"\ntraffic = \"servers\""),
+        ];
+        let expected = [
+            Rail::new("10.0.0.1:7400", RailProtocol::Verbs, RailTraffic::All),
+            Rail::new("[2001:db8::1]:7", RailProtocol::Tcp, RailTraffic::Servers),
+        ];
+        assert_eq!(parse(&rails).unwrap().rails, expected);
+    }
+
+    #[test]
+    fn a_bad_rail_is_reported_with_its_line() {
+        let verbs = "protocol = \"verbs\"";
+        let cases: [(&[_], _, _); 6] = [
+            (&[("ib0", verbs)], 10, "IP address"),
+            (&[("0.0.0.0:7400", verbs)], 10, "IP address"),
+            (&[("10.1.0.1:1", "protocol = \"ofi\"")], 11, "\"verbs\" or \"tcp\""),
+            (&[("10.1.0.1:1", "protocol = \"tcp\"\ntraffic = \"x\"")], 12, "\"clients\""),
+            (&[("10.0.0.1:7400", "protocol = \"tcp\"")], 10, "`listen` already"),
+            (&[("10.1.0.1:1", verbs), ("10.1.0.1:1", verbs)], 13, "twice"),
+        ];
+        for (rails, line, text) in cases {
+            let errors = parse(rails).unwrap_err();
+            assert!(
+                errors.len() == 1 && errors[0].0 == line && errors[0].1.contains(text),
+                "{errors:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The listeners of a server: its main address and its rails.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use bb_proto::{Rail, RailProtocol};
+use bb_runtime::Rt;
+use bb_runtime::uring::Uring;
+use bb_transport::link::{LinkError, Listener, Network};
+use bb_transport::{Address, Server, Service, SystemNetwork, Tcp};
+
+use super::DaemonError;
+use super::reactors::{Others, Takers, Terms};
+
+/// The networks of the first reactor.
+pub(super) struct Listeners<'a> {
+    pub rt: &'a Rt,
+    pub uring: &'a Uring,
+    pub network: &'a SystemNetwork,
+    pub rails: &'a [Rail],
+}
+
+impl Listeners<'_> {
+    /// Opens and closes each rail. A mistake then shows before the log is replayed, and the slow
+    /// registration of the buffers with each adapter is over before the node holds a lease.
+    pub async fn check_rails(&self) -> Result<(), DaemonError> {
+        for rail in self.rails {
+            self.open(&rail.address, rail.protocol(), &Takers::default()).await?;
+        }
+        Ok(())
+    }
+
+    /// Serves `service` everywhere, in this reactor and in the further ones that `terms` asks for.
+    pub async fn serve(
+        &self,
+        service: Rc<dyn Service>,
+        terms: &Terms,
+    ) -> Result<(Server, Option<Others>), DaemonError> {
+        let started = (terms.reactors > 1).then(|| Others::start(self.rt, &service, terms));
+        let (others, takers) = started.transpose()?.unzip();
+        let takers = takers.unwrap_or_default();
+        let main = self.open(&terms.address, RailProtocol::Tcp, &takers).await?;
+        let server = Server::start(self.rt, main, service, terms.server(0));
+        for rail in self.rails {
+            server.add_listener(self.open(&rail.address, rail.protocol(), &takers).await?);
+            tracing::info!(%rail, "added a rail");
+        }
+        Ok((server, others))
+    }
+
+    async fn open(
+        &self,
+        address: &str,
+        protocol: RailProtocol,
+        takers: &Takers,
+    ) -> Result<Box<dyn Listener>, DaemonError> {
+        let at = Address::from(address);
+        let opened = match protocol {
+            RailProtocol::Tcp if takers.tcp.is_empty() => self.network.listen(&at).await,
+            RailProtocol::Tcp => {
+                Tcp::listen_and_share(self.rt, self.uring, &at, takers.tcp.clone()).await
+            }
+            RailProtocol::Verbs => (address.parse::<SocketAddr>().map_err(std::io::Error::other))
+                .and_then(|at| self.network.verbs().listen_and_share(at, takers.verbs.clone()))
+                .map_err(LinkError::from),
+        };
+        opened.map_err(|error| {
+            let kind = if protocol == RailProtocol::Verbs { " (verbs)" } else { "" };
+            DaemonError::Listen { address: format!("{address}{kind}"), why: error.to_string() }
+        })
+    }
+}
