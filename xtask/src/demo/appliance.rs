@@ -124,7 +124,7 @@ fn steps(task: &Task, logs: &Path) -> Outcome {
 /// uses `provider` and every node has a verbs rail.
 pub fn providers(status: &Value, provider: Provider) -> Result<String, String> {
     let text = |value: &Value| value.as_str().unwrap_or("unknown").to_owned();
-    let mut table = format!("{:<6} {:<14} {:<13} rails\n", "node", "NVMe provider", "data devices");
+    let mut table = "node   starts NVMe provider  data devices  rails\n".to_owned();
     for node in list(&status["nodes"]) {
         let (devices, rails) = (list(&node["devices"]), list(&node["rails"]));
         let used: BTreeSet<String> = devices.iter().map(|d| text(&d["provider"])).collect();
@@ -138,7 +138,8 @@ pub fn providers(status: &Value, provider: Provider) -> Result<String, String> {
         }
         let rail = |rail: &Value| format!("{} {}", text(&rail["protocol"]), text(&rail["address"]));
         let rails: Vec<String> = rails.iter().map(rail).collect();
-        table += &format!("{number:<6} {used:<14} {:<13} {}\n", devices.len(), rails.join(", "));
+        let (starts, count) = (node["incarnation"].to_string(), devices.len());
+        table += &format!("{number:<6} {starts:<6} {used:<14} {count:<13} {}\n", rails.join(", "));
     }
     Ok(table)
 }

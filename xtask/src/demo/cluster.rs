@@ -141,14 +141,14 @@ impl Cluster {
         self.status()
     }
 
-    /// Waits until `good` holds of the status.
-    pub fn wait(&self, what: &str, good: impl Fn(&Value) -> bool) -> Result<(), String> {
+    /// Waits until `good` holds of the status, and returns that status.
+    pub fn wait(&self, what: &str, good: impl Fn(&Value) -> bool) -> Result<Value, String> {
         let start = clock::now();
         loop {
             clock::check()?;
             let status = self.poll_status()?;
             if good(&status) {
-                return Ok(());
+                return Ok(status);
             }
             if start.elapsed().as_secs() > SETTLE_SECONDS {
                 return Err(format!(

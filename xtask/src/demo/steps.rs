@@ -56,7 +56,9 @@ impl<'a> Demo<'a> {
         let traffic = [written, counters.until_now("read back", self.source.bytes)?];
         self.rejoin(&victim)?;
         self.sync()?;
-        let providers = appliance::providers(&self.cluster.status()?, provider)?;
+        // On an overloaded host a server can lose its lease and restart, and reports nothing then.
+        let status = self.cluster.wait("all servers active", all_active)?;
+        let providers = appliance::providers(&status, provider)?;
         self.report.print();
         print!("\n{providers}");
         traffic::print(&traffic);
@@ -248,13 +250,12 @@ impl<'a> Demo<'a> {
         if blocks == 0 {
             return Err("no block was reconstructed: the server was not really lost".to_owned());
         }
-        let status = self.cluster.status()?;
-        let nodes = list(&status["nodes"]);
-        let said = self.cluster.nodes[victim.index].find_in(nodes);
-        match said.and_then(|node| node["state"].as_str()) {
-            Some("down") if status["state"] == "reduced" => self.cluster.print_status(),
-            other => Err(format!("server {number} should be down, it is {other:?}: {status}")),
-        }
+        let dead = &self.cluster.nodes[victim.index];
+        self.cluster.wait(&format!("server {number} down, the others serving"), |status| {
+            let said = dead.find_in(list(&status["nodes"]));
+            said.is_some_and(|node| node["state"] == "down") && status["state"] == "reduced"
+        })?;
+        self.cluster.print_status()
     }
 
     fn bring_back(&mut self, victim: &Victim) -> Result<(), String> {
@@ -276,8 +277,7 @@ impl<'a> Demo<'a> {
         self.cluster.nodes[victim.index].server.start()?;
         self.cluster.wait("all servers active, all metadata replicated", |status| {
             let partitions = &status["partitions"];
-            list(&status["nodes"]).iter().all(|node| node["state"] == "active")
-                && partitions["full"] == partitions["count"]
+            all_active(status) && partitions["full"] == partitions["count"]
         })?;
         self.cluster.print_status()?;
         self.row("start it again", 0, 0, since);
@@ -322,4 +322,8 @@ impl<'a> Demo<'a> {
         }
         Ok(())
     }
+}
+
+fn all_active(status: &Value) -> bool {
+    list(&status["nodes"]).iter().all(|node| node["state"] == "active")
 }
