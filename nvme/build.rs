@@ -3,7 +3,7 @@
 #[path = "src/spdk/build/header_check.rs"]
 mod header_check;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 /// The NVMe driver, its environment, the sockets for NVMe/TCP, and the system libraries below them.
@@ -11,7 +11,6 @@ const PACKAGES: [&str; 4] = ["spdk_nvme", "spdk_env_dpdk", "spdk_sock_posix", "s
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rustc-check-cfg=cfg(spdk_shared)");
     if std::env::var_os("CARGO_FEATURE_SPDK").is_none() {
         return;
     }
@@ -40,8 +39,7 @@ fn use_spdk() -> Result<(), String> {
     // SPDK installs the headers of its own DPDK next to its own. A system's DPDK has a package.
     flags.extend(pkg_config("--cflags", &["libdpdk"]).unwrap_or_default());
     header_check::run(&flags, Path::new(&std::env::var_os("OUT_DIR").unwrap_or_default()))?;
-    link(&libraries);
-    Ok(())
+    link(&libraries)
 }
 
 fn pkg_config(query: &str, packages: &[&str]) -> Result<Vec<String>, String> {
@@ -54,31 +52,36 @@ fn pkg_config(query: &str, packages: &[&str]) -> Result<Vec<String>, String> {
     Ok(String::from_utf8_lossy(&output.stdout).split_whitespace().map(str::to_owned).collect())
 }
 
-/// Prefers static archives, which need no library path at run time.
-fn link(arguments: &[String]) {
-    let directories: Vec<PathBuf> =
-        arguments.iter().filter_map(|word| word.strip_prefix("-L")).map(PathBuf::from).collect();
-    let archives = directories.iter().find(|directory| directory.join("libspdk_nvme.a").exists());
-    for directory in &directories {
-        println!("cargo::rustc-link-search=native={}", directory.display());
+/// Links SPDK's static archives, which it installs with or without `--with-shared`. Its shared
+/// libraries do not name their dependencies and need `--no-as-needed`, which a library crate cannot
+/// pass on. DPDK is linked statically if it was installed together with SPDK.
+fn link(arguments: &[String]) -> Result<(), String> {
+    for directory in arguments.iter().filter_map(|word| word.strip_prefix("-L")) {
+        println!("cargo::rustc-link-search=native={directory}");
     }
-    if archives.is_none() {
-        println!("cargo::rustc-cfg=spdk_shared");
-    }
+    // pkg-config omits -L for the system's directories.
+    let own = pkg_config("--libs-only-L", &["--keep-system-libs", "spdk_nvme"])?;
+    let own = Path::new(own.first().and_then(|word| word.strip_prefix("-L")).unwrap_or_default());
     let mut linked = Vec::new();
     for name in arguments.iter().filter_map(|word| word.strip_prefix("-l")) {
         if linked.contains(&name) {
             continue;
         }
         linked.push(name);
-        let archive = archives.map(|directory| directory.join(format!("lib{name}.a")));
-        match archive.filter(|archive| archive.exists()) {
-            Some(archive) if name.starts_with("spdk_") || name.starts_with("rte_") => {
-                // Transports and buses register in constructors that no symbol refers to.
-                println!("cargo::rustc-link-lib=static:+whole-archive,-bundle={name}");
-                println!("cargo::rerun-if-changed={}", archive.display());
-            }
-            _ => println!("cargo::rustc-link-lib={name}"),
+        let archive = own.join(format!("lib{name}.a"));
+        if name.starts_with("spdk_") && !archive.exists() {
+            return Err(format!(
+                "{} is missing; install SPDK's static libraries",
+                archive.display()
+            ));
+        }
+        if name.starts_with("spdk_") || name.starts_with("rte_") && archive.exists() {
+            // Transports and buses register in constructors that no symbol refers to.
+            println!("cargo::rustc-link-lib=static:+whole-archive,-bundle={name}");
+            println!("cargo::rerun-if-changed={}", archive.display());
+        } else {
+            println!("cargo::rustc-link-lib={name}");
         }
     }
+    Ok(())
 }

@@ -35,7 +35,6 @@ pub(super) fn has_open(path: &str) -> bool {
 
 fn start() -> Result<Environment, String> {
     log::forward();
-    load_socket_module()?;
     let has_iommu =
         std::fs::read_dir("/sys/kernel/iommu_groups").is_ok_and(|mut all| all.next().is_some());
     let pci_problem = if !has_iommu || !Path::new("/dev/vfio/vfio").exists() {
@@ -112,16 +111,4 @@ fn remove_runtime_directory() {
     // SAFETY: DPDK returns its own static, terminated string.
     let directory = unsafe { CStr::from_ptr(ffi::rte_eal_get_runtime_dir()) };
     let _ = std::fs::remove_dir(OsStr::from_bytes(directory.to_bytes()));
-}
-
-/// The socket module exports no symbol, so the linker drops its shared library.
-fn load_socket_module() -> Result<(), String> {
-    const NAME: &CStr = c"libspdk_sock_posix.so";
-    // SAFETY: the name is terminated, and the library's constructor only registers the module.
-    if cfg!(spdk_shared) && unsafe { libc::dlopen(NAME.as_ptr(), libc::RTLD_NOW) }.is_null() {
-        // SAFETY: after a failed dlopen, dlerror returns a terminated string.
-        let why = unsafe { CStr::from_ptr(libc::dlerror()) };
-        return Err(format!("cannot load SPDK's socket module: {}", why.to_string_lossy()));
-    }
-    Ok(())
 }

@@ -7,6 +7,14 @@ use std::sync::{Mutex, PoisonError};
 
 use super::ffi;
 
+/// Parts of warnings that occur in normal operation.
+const HARMLESS: [&str; 2] = [
+    // For each huge page size that has no pages, even if another size has.
+    "hugepages reported",
+    // SPDK flushes the socket that it has just closed at our request.
+    "spdk_sock_flush() failed, rc -9",
+];
+
 /// The first warning or error since [`take_problem`] was last called.
 static PROBLEM: Mutex<Option<String>> = Mutex::new(None);
 
@@ -78,8 +86,7 @@ unsafe extern "C" fn dpdk_message(_cookie: *mut c_void, text: *const c_char, len
 fn emit(is_problem: bool, text: &[u8]) {
     let text = String::from_utf8_lossy(text);
     let text = text.trim();
-    // DPDK warns about each huge page size that has no pages, even if another size has.
-    if is_problem && !text.contains("hugepages reported") {
+    if is_problem && !HARMLESS.iter().any(|part| text.contains(part)) {
         tracing::warn!(target: "spdk", "{text}");
         let mut problem = PROBLEM.lock().unwrap_or_else(PoisonError::into_inner);
         problem.get_or_insert_with(|| text.to_owned());

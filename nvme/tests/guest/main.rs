@@ -3,6 +3,8 @@
 mod faults;
 mod io;
 mod machine;
+#[cfg(feature = "spdk")]
+mod spdk_errors;
 mod vfio_errors;
 
 /// Declares the tests that every PCIe provider must pass.

@@ -64,13 +64,17 @@ impl Restart {
             None => (self.program.clone().into_os_string(), [].as_slice()),
         };
         command.arg0(name).args(rest).env(VARIABLE, quick.saturating_add(1).to_string());
-        // DPDK and SPDK open descriptors without O_CLOEXEC. The new image would keep their huge
-        // pages allocated, and SPDK would take the old VFIO container for its own.
-        // SAFETY: the call only sets a flag on descriptors.
-        unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
+        close_descriptors_on_exec();
         // Only an error returns.
         Err(DaemonError::Os { doing: "start anew", error: command.exec() })
     }
+}
+
+/// DPDK and SPDK open descriptors without `O_CLOEXEC`. The new image would keep their huge pages
+/// allocated, and SPDK would take the old VFIO container for its own.
+fn close_descriptors_on_exec() {
+    // SAFETY: the call only sets a flag on descriptors.
+    unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
 fn pause(quick: u32) -> Duration {
@@ -112,6 +116,19 @@ fn signalled_within(pause: Duration) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn descriptors_of_libraries_do_not_survive_a_restart() {
+        // SAFETY: the descriptor is this test's own.
+        unsafe {
+            let fd = libc::open(c"/dev/null".as_ptr(), libc::O_RDONLY);
+            assert_eq!(libc::fcntl(fd, libc::F_GETFD), 0);
+            close_descriptors_on_exec();
+            assert_eq!(libc::fcntl(fd, libc::F_GETFD), libc::FD_CLOEXEC);
+            assert_eq!(libc::fcntl(libc::STDERR_FILENO, libc::F_GETFD), 0);
+            libc::close(fd);
+        }
+    }
 
     #[test]
     fn pauses_double_up_to_a_bound() {
