@@ -1,3 +1,7 @@
 //! Tests of the commands that need the QEMU guest's hardware (docs/guest.md).
 
 mod device;
+#[expect(dead_code, reason = "shared with the tests that run on the host")]
+#[path = "../real_server/harness.rs"]
+mod harness;
+mod userspace_node;

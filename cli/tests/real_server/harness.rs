@@ -101,15 +101,20 @@ impl Cluster {
 
     /// The same, with more in its `bb.conf`.
     pub fn format_with(shape: &Shape, more: &str) -> Self {
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let name = format!("real-{}-{number}", std::process::id());
-        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-        fs::create_dir_all(directory.join("bfs")).expect("a directory");
-        let cluster = Self { directory, address: free_address(), server: None, starts: 0 };
+        let cluster = Self::unformatted(env!("CARGO_TARGET_TMPDIR"));
         let text = cluster.configuration(shape, &cluster.address) + more;
         fs::write(cluster.path("bb.conf"), text).expect("bb.conf");
         cluster.format_again();
         cluster
+    }
+
+    /// A directory in `parent` and an address, without a `bb.conf`.
+    pub fn unformatted(parent: &str) -> Self {
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let name = format!("real-{}-{number}", std::process::id());
+        let directory = Path::new(parent).join(name);
+        fs::create_dir_all(directory.join("bfs")).expect("a directory");
+        Self { directory, address: free_address(), server: None, starts: 0 }
     }
 
     pub fn format_again(&self) {

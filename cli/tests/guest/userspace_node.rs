@@ -1,0 +1,218 @@
+//! The real server on controllers that it drives from user space.
+
+use std::fs;
+use std::process::{Command, Output};
+
+use serde_json::Value;
+
+use crate::harness::{self, Cluster, bytes, now, pause};
+
+/// The backing file system needs file handles, which the guest's overlay lacks.
+const TMPFS: &str = "/tmp";
+const FILE_BYTES: usize = 3 << 20;
+
+/// Scratch controllers. Dropping them restores the kernel's driver.
+struct Controllers(Vec<String>);
+
+fn bbadm_device(arguments: &[&str]) -> Output {
+    let mut bbadm = Command::new(env!("CARGO_BIN_EXE_bbadm"));
+    bbadm.args(["device", "--json"]).args(arguments).output().expect("bbadm starts")
+}
+
+impl Controllers {
+    /// Takes the last `count` controllers that have not been removed.
+    fn new(count: usize) -> Self {
+        let all = std::env::var("BB_GUEST_NVME").expect("BB_GUEST_NVME");
+        let exists = |pci: &&str| fs::exists(format!("/sys/bus/pci/devices/{pci}")).expect("sysfs");
+        Self(all.rsplit(',').filter(exists).take(count).map(str::to_owned).collect())
+    }
+
+    fn run(&self, arguments: &[&str]) {
+        let addresses = self.0.iter().map(String::as_str);
+        let output = bbadm_device(&arguments.iter().copied().chain(addresses).collect::<Vec<_>>());
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    /// Binds the controllers to vfio-pci, and returns the configuration keys of each namespace.
+    fn through_vfio(&self) -> Vec<String> {
+        self.run(&["setup", "--force"]);
+        let keys = |pci, id| format!("pci = '{pci}'\nnamespace = {id}\ndriver = 'vfio'");
+        self.0.iter().flat_map(|pci| [keys(pci, 1), keys(pci, 2)]).collect()
+    }
+
+    /// As [`Self::through_vfio`], for the kernel's driver.
+    fn through_kernel(&self) -> Vec<String> {
+        self.run(&["release"]);
+        let list: Value = serde_json::from_slice(&bbadm_device(&["list"]).stdout).expect("JSON");
+        let keys = |pci: &String| {
+            let mut all = list["controllers"].as_array().expect("a list").iter();
+            let entry = all.find(|entry| entry["address"] == **pci).expect("listed");
+            [0, 1].map(|at| format!("path = {}", entry["namespaces"][at]["path"]))
+        };
+        self.0.iter().flat_map(keys).collect()
+    }
+}
+
+impl Drop for Controllers {
+    fn drop(&mut self) {
+        for pci in &self.0 {
+            bbadm_device(&["release", "--free-huge-pages", pci]);
+        }
+    }
+}
+
+/// Writes `node`'s configuration. The first store is the log. A node other than `first` joins it.
+fn configure(node: &Cluster, first: &Cluster, stores: &[String]) {
+    let mut text = format!("[node]\nlisten = '{}'\nbuffers = '64MiB'\n", node.address);
+    text += &format!("[log]\n{}\n", stores.join("\n[[device]]\n"));
+    text += &format!("[bfs]\npath = '{}'\n[cluster]\n", first.path("bfs").display());
+    if node.address == first.address {
+        text += "partitions = 4\n";
+    } else {
+        text += &format!("join = ['{}']\n", first.address);
+    }
+    fs::write(node.path("bb.conf"), text).expect("bb.conf");
+}
+
+#[track_caller]
+fn assert_refused(command: &mut Command, message: &str) {
+    let output = command.output().expect("starts");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(3) && errors.contains(message), "{output:?}");
+}
+
+fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let start = now();
+    while !condition() {
+        assert!(start.elapsed().as_secs() < 120, "timed out waiting for {what}");
+        pause(200);
+    }
+}
+
+/// Verifies files `0..count`, and writes file `count`.
+fn verify_and_add(node: &Cluster, count: u64) {
+    let client = node.client(120);
+    for file in 0..count {
+        assert!(harness::read(&client, &format!("/{file}")) == bytes(file, FILE_BYTES), "{file}");
+    }
+    harness::write(&client, &format!("/{count}"), &bytes(count, FILE_BYTES)).expect("writes");
+}
+
+/// QEMU's controllers report 50 degrees Celsius.
+fn assert_provider_and_health(node: &Cluster, provider: &str) {
+    let status = &node.status()["nodes"][0];
+    assert_eq!(status["log_provider"], provider);
+    assert_eq!(status["log_health"]["temperature_celsius"], 50);
+    assert_eq!(status["devices"].as_array().expect("a list").len(), 3);
+    for device in status["devices"].as_array().expect("a list") {
+        assert_eq!(device["provider"], provider);
+        assert_eq!(device["health"]["temperature_celsius"], 50, "{device}");
+    }
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn a_node_formatted_through_one_provider_runs_on_the_other() {
+    let controllers = Controllers::new(2);
+    for providers in [["vfio", "io_uring", "vfio"], ["io_uring", "vfio", "io_uring"]] {
+        let mut node = Cluster::unformatted(TMPFS);
+        for (round, provider) in (0..).zip(providers) {
+            let stores = match provider {
+                "vfio" => controllers.through_vfio(),
+                _ => controllers.through_kernel(),
+            };
+            configure(&node, &node, &stores);
+            if round == 0 {
+                node.format_again();
+            }
+            node.start();
+            verify_and_add(&node, round);
+            assert_provider_and_health(&node, provider);
+            node.stop();
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn commands_protect_used_controllers_and_a_killed_server_reopens_them() {
+    let controllers = Controllers::new(2);
+    let mut node = Cluster::unformatted(TMPFS);
+    configure(&node, &node, &controllers.through_vfio());
+    node.format_again();
+    assert_refused(&mut node.bbd(&["format"]), "--force");
+
+    let mut limited = Command::new("setpriv");
+    limited.args(["--bounding-set=-ipc_lock", "prlimit", "--memlock=8388608"]).arg(harness::bbd());
+    limited.arg("--config").arg(node.path("bb.conf")).arg("run");
+    assert_refused(&mut limited, "cannot lock 64 MiB for DMA with a memlock limit of 8192 KiB");
+
+    node.start();
+    verify_and_add(&node, 0);
+    assert_refused(&mut node.bbd(&["format", "--force"]), "in use by another process");
+    assert_refused(&mut node.bbd(&["log-inspect"]), "stop it first");
+    node.kill();
+    node.start();
+    verify_and_add(&node, 1);
+    node.kill();
+    let inspected = node.bbd(&["log-inspect"]).output().expect("bbd starts");
+    assert!(inspected.status.success(), "{inspected:?}");
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn a_removed_device_shows_as_failed_and_the_server_keeps_serving() {
+    let controllers = Controllers::new(3);
+    let mut node = Cluster::unformatted(TMPFS);
+    // The first controller has one data device. The others have the log and three more.
+    let mut stores = controllers.through_vfio();
+    stores.reverse();
+    stores.pop();
+    configure(&node, &node, &stores);
+    node.format_again();
+    node.start();
+    verify_and_add(&node, 0);
+
+    let pci = &controllers.0[0];
+    let id = format!(r#"{{"id":"nvme{}"}}"#, &pci[6..7]);
+    assert!(Command::new("qmp").args(["device_del", &id]).status().expect("qmp").success());
+    let devices = || node.status()["nodes"][0]["devices"].clone();
+    wait_until("the device to be given up", || devices()[3]["given_up"] == true);
+    let devices = devices();
+    assert_eq!(devices[3]["name"], format!("{pci}/ns2"));
+    assert!(devices[3]["problem"].to_string().contains("failed: the controller was removed"));
+    assert_eq!([0, 1, 2].map(|at| &devices[at]["problem"]), [""; 3]);
+    verify_and_add(&node, 1);
+    verify_and_add(&node, 2);
+    node.stop();
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn a_server_that_restarts_by_exec_reopens_its_controller() {
+    let controllers = Controllers::new(3);
+    let stores = controllers.through_vfio();
+    let mut nodes = [(); 3].map(|()| Cluster::unformatted(TMPFS));
+    for (at, stores) in stores.chunks(2).enumerate() {
+        configure(&nodes[at], &nodes[0], stores);
+        nodes[at].format_again();
+        nodes[at].start();
+    }
+    let third = || nodes[0].status()["nodes"][2].clone();
+    let voters = || nodes[0].status()["raft"]["voters"].as_array().map(Vec::len);
+    wait_until("three voters", || voters() == Some(3));
+    verify_and_add(&nodes[0], 0);
+
+    let signal = |name: &str| {
+        let script = format!("kill -{name} {}", nodes[2].pid());
+        assert!(Command::new("sh").args(["-c", &script]).status().expect("sh").success());
+    };
+    signal("STOP");
+    wait_until("the cluster to evict the server", || third()["state"] == "down");
+    let starts = || nodes[2].log().matches("listening").count();
+    let before = starts();
+    signal("CONT");
+    wait_until("the restart", || starts() > before && third()["state"] == "active");
+    assert_eq!(third()["devices"][0]["provider"], "vfio");
+    verify_and_add(&nodes[2], 1);
+}
