@@ -160,7 +160,7 @@ impl Drop for VfioDriver {
     fn drop(&mut self) {
         self.reset = None;
         let Some(hardware) = self.hardware.take().and_then(Rc::into_inner) else { return };
-        if !self.faulted && self.io_in_flight == 0 {
+        if !self.faulted && !self.admin_in_flight && self.io_in_flight == 0 {
             hardware.shut_down();
             drop(hardware.stop());
             return;

@@ -147,7 +147,8 @@ impl Check<'_> {
             "vfio" => Some(false),
             _ => None,
         };
-        self.require(driver, spdk.is_some(), "driver must be \"spdk\" or \"vfio\"");
+        let text = format!("driver must be \"spdk\" or \"vfio\", not {:?}", driver.get_ref());
+        self.require(driver, spdk.is_some(), text);
         spdk
     }
 }
@@ -178,6 +179,16 @@ mod tests {
         ] {
             let address = parse(keys).expect(keys).devices.remove(0).address;
             assert_eq!((address.to_string().as_str(), address.provider()), (name, provider));
+        }
+    }
+
+    #[test]
+    fn a_build_without_spdk_refuses_devices_that_need_it() {
+        for keys in ["nvmeof = 'tcp://a/nqn.b'", "pci = '5f:00.0'\ndriver = 'spdk'"] {
+            let refusal = crate::daemon::check_providers(&parse(keys).expect(keys)).err();
+            let refusal =
+                refusal.map(|e| (e.exit_code(), e.to_string().contains("--features spdk")));
+            assert_eq!(refusal, (!HAS_SPDK).then_some((2, true)));
         }
     }
 
