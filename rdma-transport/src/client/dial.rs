@@ -118,18 +118,15 @@ impl Inner {
                 Err(NOT_CONNECTED)
             }
             Ok(conn) => {
-                if std::mem::take(&mut state.is_reported) {
-                    tracing::info!(target: crate::rails::LOG_TARGET, "rail is up again: {}", slot.route);
-                }
+                self.outages.ended(&slot.route);
                 (state.conn, state.is_watched) = (Some(conn.clone()), false);
                 Ok(conn)
             }
             Err((error, why)) => {
                 self.back_off(&mut state);
                 // Another route worked throughout, so the rail is down and the server is not.
-                let is_rail_down = witness.is_some_and(|conn| !conn.is_closed());
-                if is_rail_down && !std::mem::replace(&mut state.is_reported, true) {
-                    tracing::warn!(target: crate::rails::LOG_TARGET, "rail is down, using another route: {}: {why}", slot.route);
+                if witness.is_some_and(|conn| !conn.is_closed()) {
+                    self.outages.began(&slot.route, &why, self.rt.now());
                 }
                 Err(error)
             }

@@ -85,11 +85,9 @@ impl Watch {
     }
 
     fn abandon_rail(&self) {
-        if !std::mem::replace(&mut self.slot.state.borrow_mut().is_reported, true) {
-            tracing::warn!(target: crate::rails::LOG_TARGET, "rail is down, using another route: {}: no reply", self.slot.route);
-        }
         if let Some(client) = self.client.upgrade() {
             client.count(|stats| stats.failovers += 1);
+            client.outages.began(&self.slot.route, "no reply", self.rt.now());
         }
         self.conn.close(&LinkError::Closed);
     }

@@ -3,6 +3,7 @@
 
 mod dial;
 mod failover;
+mod outages;
 mod routes;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -103,6 +104,7 @@ struct Inner {
     /// Checked when the first verbs rail appears, so that TCP clusters never load rdma-core.
     verbs: OnceCell<Result<(), String>>,
     warned_of_no_verbs: Cell<bool>,
+    outages: outages::Outages,
     local: RefCell<Option<(Address, Local)>>,
     closed: Flag,
     /// Some server has accepted us: what authentication needs is there.
@@ -130,6 +132,7 @@ impl Client {
                 routes: RefCell::default(),
                 verbs: OnceCell::new(),
                 warned_of_no_verbs: Cell::new(false),
+                outages: outages::Outages::default(),
                 local: RefCell::default(),
                 closed: Flag::default(),
                 is_accepted: Cell::new(false),

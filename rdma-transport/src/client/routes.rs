@@ -31,8 +31,6 @@ pub(super) struct SlotState {
     pub(super) not_before: Instant,
     /// Earliest next attempt while another route carries the requests.
     pub(super) retry_at: Instant,
-    /// The current outage has been logged.
-    pub(super) is_reported: bool,
     /// A task watches `conn` for silence.
     pub(super) is_watched: bool,
     /// The peer no longer has this route, or the client was closed.

@@ -120,9 +120,10 @@ pub(super) fn without_fork<T>(calls: impl FnOnce() -> T) -> T {
         }
     }
     static HANDLERS: Once = Once::new();
-    // SAFETY: the handlers live as long as this library.
-    HANDLERS
-        .call_once(|| _ = unsafe { libc::pthread_atfork(Some(lock), Some(unlock), Some(unlock)) });
+    HANDLERS.call_once(|| {
+        // SAFETY: the handlers live as long as this library.
+        unsafe { libc::pthread_atfork(Some(lock), Some(unlock), Some(unlock)) };
+    });
     lock();
     let _unlock = Unlock;
     calls()

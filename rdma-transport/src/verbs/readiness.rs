@@ -2,11 +2,14 @@
 
 use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
+use std::time::Duration;
 
 use bb_runtime::Rt;
 use bb_runtime::uring::Uring;
 
 use super::library::check;
+
+const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Makes `fd` non-blocking, and starts a task that calls `take_event` for each of its events. The
 /// task lives as long as the reactor, unless the descriptor fails, as it does when its adapter is
@@ -22,18 +25,24 @@ pub(super) fn watch(
         check("fcntl", libc::fcntl(fd, libc::F_SETFL, libc::O_NONBLOCK))?;
         uring.adopt(BorrowedFd::borrow_raw(fd).try_clone_to_owned()?)
     };
-    let uring = uring.clone();
+    let (timers, uring) = (rt.clone(), uring.clone());
     rt.spawn(async move {
         let error = loop {
             let events = match uring.poll_fd(&fd, libc::POLLIN).await {
                 Ok(events) => events,
                 Err(error) => break error,
             };
-            let error = std::iter::repeat_with(&take_event).find_map(Result::err);
-            let is_broken = events & (libc::POLLERR | libc::POLLHUP) != 0;
-            if let Some(error) = error.filter(|e| is_broken || e.raw_os_error() == Some(libc::EIO))
+            let Some(error) = std::iter::repeat_with(&take_event).find_map(Result::err) else {
+                continue;
+            };
+            if events & (libc::POLLERR | libc::POLLHUP) != 0
+                || error.raw_os_error() == Some(libc::EIO)
             {
                 break error;
+            }
+            if error.kind() != io::ErrorKind::WouldBlock {
+                // The descriptor stays readable, so retrying at once would spin.
+                timers.sleep(ERROR_PAUSE).await;
             }
         };
         tracing::warn!(%error, "an RDMA event channel has failed");
