@@ -15,16 +15,17 @@ pub struct PciAddress {
 impl FromStr for PciAddress {
     type Err = String;
 
-    /// Accepts `0000:5e:00.0`, and `5e:00.0` as lspci prints it.
+    /// Accepts `0000:5e:00.0`, `5e:00.0` as lspci prints it, and SPDK's `0000.5e.00.0`. The server
+    /// has its own parser: importing its device crate would link SPDK into the tools.
     fn from_str(text: &str) -> Result<Self, String> {
         let field = |digits: &str, max: u32| {
             let hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
             u32::from_str_radix(digits, 16).ok().filter(|value| hex && *value <= max)
         };
         let parse = || {
-            let (rest, function) = text.split_once('.')?;
-            let (rest, device) = rest.rsplit_once(':')?;
-            let (domain, bus) = rest.split_once(':').unwrap_or(("0", rest));
+            let (rest, function) = text.trim().rsplit_once('.')?;
+            let (rest, device) = rest.rsplit_once([':', '.'])?;
+            let (domain, bus) = rest.split_once([':', '.']).unwrap_or(("0", rest));
             Some(Self {
                 domain: field(domain, u32::MAX)?,
                 bus: field(bus, 0xff)?,
@@ -56,6 +57,7 @@ mod tests {
     fn addresses_are_normalized() {
         for (text, normal) in [
             ("0000:5e:00.0", "0000:5e:00.0"),
+            ("0000.5e.00.0", "0000:5e:00.0"),
             ("5E:1f.7", "0000:5e:1f.7"),
             ("10000:01:00.0", "10000:01:00.0"),
         ] {
