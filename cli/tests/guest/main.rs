@@ -4,4 +4,10 @@ mod device;
 #[expect(dead_code, reason = "shared with the tests that run on the host")]
 #[path = "../real_server/harness.rs"]
 mod harness;
+#[path = "../real_server/munged.rs"]
+mod munged;
+#[expect(dead_code, reason = "shared with the tests that run on the host")]
+#[path = "../native_api/programs.rs"]
+mod programs;
 mod userspace_node;
+mod verbs;

@@ -8,11 +8,11 @@ use serde_json::Value;
 use crate::harness::{self, Cluster, bytes, now, pause};
 
 /// The backing file system needs file handles, which the guest's overlay lacks.
-const TMPFS: &str = "/tmp";
+pub const TMPFS: &str = "/tmp";
 const FILE_BYTES: usize = 3 << 20;
 
 /// Scratch controllers. Dropping them restores the kernel's driver.
-struct Controllers(Vec<String>);
+pub struct Controllers(Vec<String>);
 
 fn bbadm_device(arguments: &[&str]) -> Output {
     let mut bbadm = Command::new(env!("CARGO_BIN_EXE_bbadm"));
@@ -21,7 +21,7 @@ fn bbadm_device(arguments: &[&str]) -> Output {
 
 impl Controllers {
     /// Takes the last `count` controllers that have not been removed.
-    fn new(count: usize) -> Self {
+    pub fn new(count: usize) -> Self {
         let all = std::env::var("BB_GUEST_NVME").expect("BB_GUEST_NVME");
         let exists = |pci: &&str| fs::exists(format!("/sys/bus/pci/devices/{pci}")).expect("sysfs");
         Self(all.rsplit(',').filter(exists).take(count).map(str::to_owned).collect())
@@ -34,7 +34,7 @@ impl Controllers {
     }
 
     /// Binds the controllers to vfio-pci, and returns the configuration keys of each namespace.
-    fn through_vfio(&self) -> Vec<String> {
+    pub fn through_vfio(&self) -> Vec<String> {
         self.run(&["setup", "--force"]);
         let keys = |pci, id| format!("pci = '{pci}'\nnamespace = {id}\ndriver = 'vfio'");
         self.0.iter().flat_map(|pci| [keys(pci, 1), keys(pci, 2)]).collect()
@@ -62,7 +62,7 @@ impl Drop for Controllers {
 }
 
 /// Writes `node`'s configuration. The first store is the log. A node other than `first` joins it.
-fn configure(node: &Cluster, first: &Cluster, stores: &[String]) {
+pub fn configure(node: &Cluster, first: &Cluster, stores: &[String]) {
     let mut text = format!("[node]\nlisten = '{}'\nbuffers = '64MiB'\n", node.address);
     text += &format!("[log]\n{}\n", stores.join("\n[[device]]\n"));
     text += &format!("[bfs]\npath = '{}'\n[cluster]\n", first.path("bfs").display());
@@ -81,7 +81,7 @@ fn assert_refused(command: &mut Command, message: &str) {
     assert!(output.status.code() == Some(3) && errors.contains(message), "{output:?}");
 }
 
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
+pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let start = now();
     while !condition() {
         assert!(start.elapsed().as_secs() < 120, "timed out waiting for {what}");

@@ -32,6 +32,8 @@ impl Default for Shape {
 pub struct Cluster {
     pub directory: PathBuf,
     pub address: String,
+    /// Variables for `bbd`.
+    pub environment: Vec<(&'static str, &'static str)>,
     server: Option<Child>,
     starts: u32,
 }
@@ -114,7 +116,13 @@ impl Cluster {
         let name = format!("real-{}-{number}", std::process::id());
         let directory = Path::new(parent).join(name);
         fs::create_dir_all(directory.join("bfs")).expect("a directory");
-        Self { directory, address: free_address(), server: None, starts: 0 }
+        Self {
+            directory,
+            address: free_address(),
+            environment: Vec::new(),
+            server: None,
+            starts: 0,
+        }
     }
 
     pub fn format_again(&self) {
@@ -155,6 +163,7 @@ impl Cluster {
     pub fn bbd(&self, words: &[&str]) -> Command {
         let mut command = Command::new(bbd());
         command.arg("--config").arg(self.path("bb.conf")).args(words).stdin(Stdio::null());
+        command.envs(self.environment.iter().copied());
         // SAFETY: prctl may be called between fork and exec.
         unsafe {
             command.pre_exec(|| {

@@ -4,4 +4,5 @@
 mod common;
 mod machine;
 mod peers;
+mod rails;
 mod transfers;

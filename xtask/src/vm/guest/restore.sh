@@ -7,6 +7,11 @@ for rail in 0 1; do
     ip link set "ib$rail" up
     ip address show "ib$rail" | grep -q "inet 10.7$((rail + 1)).0.1/"
     [ -e "/sys/class/infiniband/rxe$rail" ]
+    # Soft-RoCE's management queue pair fails for good when it sends on a link that is down.
+    if rdma resource show qp link "rxe$rail/1" | grep -q 'GSI state ERR'; then
+        rdma link delete "rxe$rail"
+        rdma link add "rxe$rail" type rxe netdev "ib$rail"
+    fi
 done
 
 IFS=,

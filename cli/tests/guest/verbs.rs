@@ -1,0 +1,214 @@
+//! The real server and its clients over verbs.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::process::Command;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_client::ClientOptions;
+use bb_client::blocking::Client;
+use bb_proto::{Kind, ServiceClass};
+use bb_runtime::BufPool;
+use bb_transport::auth::NoAuth;
+use bb_transport::verbs::Verbs;
+use bb_transport::{CallError, Caller, ClientConfig, Identity, Outgoing, Role};
+
+use crate::harness::{Cluster, Shape, bytes, read, write};
+use crate::munged::Munged;
+use crate::programs::Programs;
+use crate::userspace_node::{Controllers, TMPFS, configure, wait_until};
+
+const FILE_BYTES: usize = 4 << 20;
+
+fn rail(network: u8, port: u16, traffic: &str) -> String {
+    let address = format!("10.7{network}.0.1:{port}");
+    format!("[[rail]]\naddress = '{address}'\nprotocol = 'verbs'\ntraffic = '{traffic}'\n")
+}
+
+/// A formatted node on files.
+fn node_with(shape: &Shape, more: &str) -> Cluster {
+    let node = Cluster::unformatted(TMPFS);
+    fs::write(node.path("bb.conf"), node.configuration(shape, &node.address) + more).expect("file");
+    node.format_again();
+    node
+}
+
+fn iproute2(program: &str, arguments: &str) {
+    let status = Command::new(program).args(arguments.split(' ')).status();
+    assert!(status.expect("iproute2").success(), "{program} {arguments}");
+}
+
+/// TCP uses loopback in these tests, and Soft-RoCE does not.
+fn tcp_bytes() -> usize {
+    let text = fs::read_to_string("/sys/class/net/lo/statistics/tx_bytes").expect("a counter");
+    text.trim().parse().expect("a number")
+}
+
+/// The bytes of payload that went from one kind of transfer straight into the other, by the address
+/// in the server's trace: from the adapter to a device, and from a device to the adapter.
+fn bytes_in_shared_buffers(log: &str) -> [u64; 2] {
+    // Which side filled the buffer at an address last, and how many bytes.
+    let mut filled: BTreeMap<u64, (bool, u64)> = BTreeMap::new();
+    let mut shared = [0, 0];
+    for line in log.lines().filter(|line| line.contains("::dma:")) {
+        let field = |name: &str| -> u64 {
+            let value = line.split(' ').find_map(|word| word.strip_prefix(name)?.parse().ok());
+            value.unwrap_or_else(|| panic!("no {name} in {line}"))
+        };
+        let (is_adapter, address, bytes) =
+            (line.contains("bb_transport::dma"), field("address="), field("bytes="));
+        if line.contains("op=\"read\"") {
+            filled.retain(|start, (_, len)| start + *len <= address || *start >= address + bytes);
+            filled.insert(address, (is_adapter, bytes));
+        } else if let Some((&start, &(by_adapter, len))) = filled.range(..=address).next_back()
+            && by_adapter != is_adapter
+            && address + bytes <= start + len
+        {
+            shared[usize::from(is_adapter)] += bytes;
+        }
+    }
+    shared
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn short_adapter_and_device_use_the_same_buffers() {
+    let controllers = Controllers::new(2);
+    let mut node = Cluster::unformatted(TMPFS);
+    configure(&node, &node, &controllers.through_vfio());
+    let text = fs::read_to_string(node.path("bb.conf")).expect("bb.conf") + &rail(1, 7400, "all");
+    fs::write(node.path("bb.conf"), text).expect("bb.conf");
+    node.format_again();
+    node.environment.push(("BB_LOG", "info,bb_transport::dma=trace,bb_nvme::dma=trace"));
+    node.start();
+    let before = tcp_bytes();
+    write(&node.client(120), "/file", &bytes(1, FILE_BYTES)).expect("writes");
+    assert!(read(&node.client(120), "/file") == bytes(1, FILE_BYTES));
+    assert!(tcp_bytes() - before < FILE_BYTES / 50, "TCP carried no payload");
+    let [written, read] = bytes_in_shared_buffers(&node.log());
+    assert!(written >= FILE_BYTES as u64 * 3 / 2, "data and parity: {written}");
+    assert!(read >= FILE_BYTES as u64, "{read}");
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn short_parent_and_children_keep_transferring_after_fork() {
+    let mut node = node_with(&Shape::default(), &rail(1, 7400, "all"));
+    node.start();
+    let programs = Programs::new(&node.address, &node.path("bfs"), 120);
+    for (name, is_fork_safe) in [("plain", false), ("fork-safe", true)] {
+        let mut command = programs.command("fork_transfers");
+        command.arg(programs.place(name).0).env("IM_CLIENT_NET_IF", "ib0-verbs");
+        command.envs(is_fork_safe.then_some(("RDMAV_FORK_SAFE", "1")));
+        let before = tcp_bytes();
+        let output = command.output().expect("starts");
+        assert!(output.status.success() && output.stderr.is_empty(), "{name}: {output:?}");
+        assert!(tcp_bytes() - before < 200_000, "{name}: every process used verbs");
+    }
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn short_munge_authenticates_verbs_connections_on_a_second_reactor() {
+    let munged = Munged::start("verbs").expect("munged");
+    let more = munged.section("cluster.key") + &rail(1, 7400, "all");
+    let mut node = node_with(&Shape { reactors: 2, ..Shape::default() }, &more);
+    node.start();
+    let connect = || {
+        let options = ClientOptions { auth: munged.authentication(), ..ClientOptions::default() };
+        Client::connect(&[&node.address], options, 32 << 20).expect("connects")
+    };
+    let before = tcp_bytes();
+    write(&connect(), "/file", &bytes(1, FILE_BYTES)).expect("writes");
+    assert!(read(&connect(), "/file") == bytes(1, FILE_BYTES));
+    assert!(tcp_bytes() - before < FILE_BYTES / 50, "TCP carried no payload");
+
+    let (executor, ring) = bb_client::executor().expect("a ring");
+    let (rt, pool) = (executor.rt(), BufPool::new(2 << 20, false).expect("memory"));
+    let (host, auth) = ("unproven".into(), NoAuth::shared());
+    let identity = Identity { role: Role::Client, host, cluster: Vec::new(), incarnation: 0, auth };
+    let verbs = Rc::new(Verbs::new(&rt, &ring, &pool));
+    let unproven = bb_transport::Client::new(&rt, verbs, ClientConfig::new(identity, pool));
+    let ping = Outgoing::new(Kind::Ping, ServiceClass::Client, Duration::from_secs(60), Vec::new());
+    let result = executor.block_on(unproven.call(&"10.71.0.1:7400".into(), ping));
+    assert!(
+        matches!(&result, Err(CallError::Rejected(why)) if why.contains("munge")),
+        "{result:?}"
+    );
+
+    node.stop();
+    let log = node.log();
+    let second = log.lines().find(|line| line.contains("reactor=1 ")).expect("its last line");
+    assert!(!second.contains("requests=0"), "{second}");
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn a_cluster_keeps_its_nodes_and_its_writer_when_a_rail_goes_down() {
+    let rails = |port| rail(1, port, "all") + &rail(2, port, "all");
+    let shape = Shape { devices: 1, ..Shape::default() };
+    let mut nodes = vec![node_with(&shape, &rails(7400))];
+    nodes[0].start();
+    for port in [7401, 7402] {
+        let mut node = Cluster::unformatted(TMPFS);
+        let [own, shared] = [&node, &nodes[0]].map(|one| one.path("bfs").display().to_string());
+        let text = node.configuration(&shape, &node.address).replace(&own, &shared);
+        let join = format!("join = ['{}']\n", nodes[0].address);
+        fs::write(node.path("bb.conf"), text + &join + &rails(port)).expect("bb.conf");
+        node.format_again();
+        node.start();
+        nodes.push(node);
+    }
+    let incarnations = || {
+        wait_until("a healthy cluster", || nodes[0].status()["state"] == "full");
+        let status = nodes[0].status();
+        [0, 1, 2].map(|node| status["nodes"][node]["incarnation"].as_u64().expect("a number"))
+    };
+    let (before, client) = (incarnations(), nodes[0].client(120));
+    write(&client, "/0", &bytes(0, FILE_BYTES)).expect("writes");
+    iproute2("ip", "link set ib0 down");
+    for file in 1..6 {
+        write(&client, &format!("/{file}"), &bytes(file, FILE_BYTES)).expect("writes");
+    }
+    // This client has never seen the rail up.
+    let reader = nodes[0].client(120);
+    for file in 0..6 {
+        assert!(read(&reader, &format!("/{file}")) == bytes(file, FILE_BYTES), "{file}");
+    }
+    wait_until("a warning", || nodes.iter().any(|node| node.log().contains("rail is down")));
+    assert_eq!(incarnations(), before, "no server lost its lease");
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn a_server_starts_without_its_adapter_and_clients_move_there_when_it_appears() {
+    iproute2("rdma", "link delete rxe0");
+    let mut node = node_with(&Shape::default(), &rail(1, 7400, "all"));
+    node.start();
+    let client = node.client(120);
+    let tcp_bytes_of_a_write = || {
+        let before = tcp_bytes();
+        write(&client, "/file", &bytes(1, 1 << 20)).expect("writes");
+        tcp_bytes() - before
+    };
+    assert!(tcp_bytes_of_a_write() > 1 << 20);
+    iproute2("rdma", "link add rxe0 type rxe netdev ib0");
+    wait_until("the client uses verbs", || tcp_bytes_of_a_write() < 20_000);
+    assert!(node.log().contains("listening on a verbs rail that was down"));
+}
+
+#[test]
+#[ignore = "needs the QEMU guest: ./x vm"]
+fn a_client_that_may_not_lock_its_pool_warns_and_uses_tcp() {
+    let mut node = node_with(&Shape::default(), &rail(1, 7400, "all"));
+    node.start();
+    fs::write(node.path("source"), bytes(1, 8 * FILE_BYTES)).expect("a file");
+    let mut bbctl = Command::new("setpriv");
+    bbctl.args(["--bounding-set=-ipc_lock", "prlimit", "--memlock=8388608"]);
+    bbctl.args([env!("CARGO_BIN_EXE_bbctl"), "--server", &node.address, "cp"]);
+    let output = bbctl.arg(node.path("source")).arg("bb:/file").output().expect("starts");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && errors.matches("ulimit -l").count() == 1, "{output:?}");
+    assert!(read(&node.client(120), "/file") == bytes(1, 8 * FILE_BYTES));
+}
