@@ -174,6 +174,12 @@ pub trait LinkSend {
     /// Ends the connection in both directions; the receiving half sees the end at once.
     fn close(&self);
 
+    /// Waits until the frames sent so far no longer depend on this process, or the connection has
+    /// ended. A socket needs no wait, because the kernel sends its buffer after the process exits.
+    fn flush(&self) -> LocalFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// True if the server reads and writes the caller's memory. Such a link takes a request's sink
     /// with its frame, and owns payload and sink until the peer can no longer access them.
     fn is_one_sided(&self) -> bool {

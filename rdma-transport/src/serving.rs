@@ -242,6 +242,7 @@ impl Connection {
         // Slots come back when their answer has been sent.
         if server.stopped.or(all).await.is_some() {
             debug_assert!(self.outbox.is_idle(), "a slot came back before its answer left");
+            server.stopped.or(self.outbox.link().flush()).await;
         }
     }
 }

@@ -68,6 +68,12 @@ struct State {
     error: Option<LinkError>,
 }
 
+impl State {
+    fn is_settled(&self) -> bool {
+        self.completed >= self.submitted || self.adapter != Adapter::Active
+    }
+}
+
 pub(super) struct Channel {
     rt: Rt,
     queue_pair: Rc<dyn QueuePair>,
@@ -294,15 +300,20 @@ impl Channel {
         Ok(())
     }
 
+    /// Waits until the submitted operations have completed or the queue pair is gone.
+    pub(super) async fn flush(&self) {
+        while !self.state.borrow().is_settled() {
+            self.writable.notified().await;
+        }
+    }
+
     /// Ends the connection. Operations in flight get [`LINGER`] to complete.
     pub(super) fn close(self: &Rc<Self>) {
         let mut state = self.state.borrow_mut();
         if std::mem::replace(&mut state.closed, true) {
             return;
         }
-        let is_settled =
-            |state: &State| state.completed >= state.submitted || state.adapter != Adapter::Active;
-        if is_settled(&state) {
+        if state.is_settled() {
             drop(state);
             return self.destroy();
         }
@@ -310,13 +321,8 @@ impl Channel {
         self.wake_all();
         let channel = self.clone();
         self.rt.spawn(async move {
-            let settled = async {
-                while !is_settled(&channel.state.borrow()) {
-                    channel.writable.notified().await;
-                }
-            };
             // The queue pair is destroyed in either case.
-            let _ = channel.rt.timeout(LINGER, settled).await;
+            let _ = channel.rt.timeout(LINGER, channel.flush()).await;
             channel.destroy();
         });
     }

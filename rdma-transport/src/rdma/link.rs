@@ -76,6 +76,10 @@ impl LinkSend for RdmaSend {
         self.channel.close();
     }
 
+    fn flush(&self) -> LocalFuture<'_, ()> {
+        Box::pin(self.channel.flush())
+    }
+
     fn is_one_sided(&self) -> bool {
         true
     }
