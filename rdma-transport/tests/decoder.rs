@@ -3,7 +3,7 @@
 use bb_fuzz::{Counting, Target};
 use bb_proto::{HEADER_BYTES, Header, Kind, ServiceClass};
 use bb_transport::link::{Frame, Limits};
-use bb_transport::{Decoder, decode_stream};
+use bb_transport::{Decoder, decode_rdma_stream, decode_stream};
 use proptest::prelude::*;
 
 #[global_allocator]
@@ -122,10 +122,10 @@ fn frames_that_cannot_be_are_not_made() {
     assert!(Frame::new(header, vec![0; (1 << 20) + 1], Vec::new()).is_none());
 }
 
-/// Checksum of the first frame; the first byte is the size of the pieces.
-fn repair_first(bytes: &mut [u8]) {
+/// Repairs the checksum of the frame that starts at `at`.
+fn repair_frame(bytes: &mut [u8], at: usize) {
     let Some((head, body)) =
-        bytes.get_mut(1..).and_then(|rest| rest.split_first_chunk_mut::<HEADER_BYTES>())
+        bytes.get_mut(at..).and_then(|rest| rest.split_first_chunk_mut::<HEADER_BYTES>())
     else {
         return;
     };
@@ -135,6 +135,15 @@ fn repair_first(bytes: &mut [u8]) {
     head[HEADER_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
 }
 
+/// True if `decode` finds a frame in `bytes`, whose first byte is the size of the pieces.
+fn accepts(decode: fn(&[u8], usize, Limits) -> (usize, bool), bytes: &[u8]) -> bool {
+    let Some((step, rest)) = bytes.split_first() else { return false };
+    let step = usize::from(*step) + 1;
+    let (established, _) = decode(rest, step, Limits::ESTABLISHED);
+    let (handshake, _) = decode(rest, step, Limits::HANDSHAKE);
+    established + handshake > 0
+}
+
 /// What the fuzzer under `fuzz/` runs, over the same inputs.
 #[test]
 fn fuzz_decode() {
@@ -142,16 +151,66 @@ fn fuzz_decode() {
         name: "decode",
         crate_dir: env!("CARGO_MANIFEST_DIR"),
         seeds: Vec::new(),
-        repair: Some(&|bytes| repair_first(bytes)),
+        // The first byte is the size of the pieces.
+        repair: Some(&|bytes| repair_frame(bytes, 1)),
         // The decoder may keep what came, once in a buffer that doubles, and a body.
         memory_bytes_max: (64 << 10, 8),
-        run: &|bytes| {
-            let Some((step, rest)) = bytes.split_first() else { return false };
-            let step = usize::from(*step) + 1;
-            let (established, _) = decode_stream(rest, step, Limits::ESTABLISHED);
-            let (handshake, _) = decode_stream(rest, step, Limits::HANDSHAKE);
-            established + handshake > 0
-        },
+        run: &|bytes| accepts(decode_stream, bytes),
+    }
+    .check();
+}
+
+const RECORD_HEADER_BYTES: usize = 8;
+const RANGE_BYTES: usize = 16;
+
+/// An RDMA record of a request with `payload_len` bytes, and with ranges of these lengths.
+fn record(kind: Kind, payload_len: usize, payload: &[u32], sinks: &[u32]) -> Vec<u8> {
+    let mut frame = frame(kind, 7, vec![5; 40], &vec![0; payload_len]);
+    frame.truncate(frame.len() - payload_len);
+    let mut bytes = u32::try_from(frame.len()).expect("small").to_le_bytes().to_vec();
+    for ranges in [payload, sinks] {
+        bytes.extend(u16::try_from(ranges.len()).expect("few").to_le_bytes());
+    }
+    for (key, len) in (1_u32..).zip(payload.iter().chain(sinks)) {
+        bytes.extend((u64::from(key) << 32).to_le_bytes());
+        bytes.extend(key.to_le_bytes());
+        bytes.extend(len.to_le_bytes());
+    }
+    [bytes, frame].concat()
+}
+
+/// Repairs the checksum of the first record's frame, which follows its ranges.
+fn repair_record(bytes: &mut [u8]) {
+    let Some(&[_, _, _, _, _, a, b, c, d]) = bytes.first_chunk() else { return };
+    let ranges = usize::from(u16::from_le_bytes([a, b])) + usize::from(u16::from_le_bytes([c, d]));
+    repair_frame(bytes, 1 + RECORD_HEADER_BYTES + ranges * RANGE_BYTES);
+}
+
+#[test]
+fn fuzz_decode_rdma() {
+    let put = record(Kind::PutBlock, 8192, &[4096, 4096], &[]);
+    let ping = record(Kind::Ping, 0, &[], &[4096]);
+    let mut damaged = ping.clone();
+    *damaged.last_mut().expect("a body") ^= 1;
+    let seeds = [
+        ("good-hello", record(Kind::Hello, 0, &[], &[])),
+        ("good-two-records", [put.clone(), ping.clone()].concat()),
+        ("good-sink", ping),
+        ("bad-truncated", put[..put.len() - 1].to_vec()),
+        ("good-payload", put),
+        ("bad-sum", damaged),
+        ("bad-short-ranges", record(Kind::PutBlock, 8192, &[4096], &[])),
+        ("bad-wrapping-ranges", record(Kind::PutBlock, 30, &[u32::MAX, 31], &[])),
+        ("bad-two-sinks", record(Kind::Ping, 0, &[], &[4096, 4096])),
+        ("bad-huge-frame", [u32::MAX.to_le_bytes(), [0; 4]].concat()),
+    ];
+    Target {
+        name: "decode_rdma",
+        crate_dir: env!("CARGO_MANIFEST_DIR"),
+        seeds: seeds.map(|(name, stream)| (name, [vec![36], stream].concat())).into(),
+        repair: Some(&|bytes| repair_record(bytes)),
+        memory_bytes_max: (16 << 10, 8),
+        run: &|bytes| accepts(decode_rdma_stream, bytes),
     }
     .check();
 }

@@ -6,13 +6,14 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_proto::{Rail, RailProtocol};
 use bb_runtime::{BufMut, BufPool, Executor, Rt};
 use bb_transport::sim::{SimNet, SimNetConfig, SimNetCounters};
 use bb_transport::{
     Address, CallError, Caller, Client, ClientConfig, Role, Server, ServerConfig, ServerStats,
     Service,
 };
-use common::{Ask, Echo, holds, identity, pool, relayed};
+use common::{Ask, Echo, holds, identity, listen_on, pool, rail, relayed};
 
 const CALLS: u64 = 400;
 const POISON: u8 = 0xA5;
@@ -32,6 +33,11 @@ struct Storm {
     network: SimNetCounters,
     server: ServerStats,
     trace: u64,
+}
+
+/// The rails of a server that offers RDMA.
+fn verbs() -> [Rail; 2] {
+    ["ib0", "ib1"].map(|address| rail(address, RailProtocol::Verbs))
 }
 
 fn ask(rt: &Rt, id: u64) -> Ask {
@@ -69,7 +75,7 @@ fn is_poison(buf: &BufMut) -> bool {
     buf.first() == Some(&POISON) && buf[1..] == buf[..buf.len() - 1]
 }
 
-fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool) -> Storm {
+fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> Storm {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
     let (outcomes, network, server) = executor.block_on(async {
@@ -79,7 +85,8 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool) -> Storm {
         // So small that calls wait for it.
         server_config.window_bytes_max = 1 << 20;
         let echo = Echo::new(&rt, &server_config.pool);
-        let listener = net.host(&rt, "server").listen(&to).await.expect("free");
+        let network = net.host(&rt, "server");
+        let listener = network.listen(&to).await.expect("free");
         let server_pool = server_config.pool.clone();
         let (service, host): (Rc<dyn Service>, _) = if is_relayed {
             let (relay, host) = relayed(&rt, echo);
@@ -88,9 +95,11 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool) -> Storm {
             (echo, None)
         };
         let server = Server::start(&rt, listener, service, server_config);
+        listen_on(&server, &*network, rails).await;
         let pool = pool(48);
         let client_config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
         let client = Client::new(&rt, net.host(&rt, "client"), client_config);
+        client.set_rails(&[("server", rails)]);
         let outcomes = Rc::new(Cell::new(Outcomes::default()));
         let left = Rc::new(Cell::new(CALLS));
         for id in 0..CALLS {
@@ -123,7 +132,8 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool) -> Storm {
         assert_eq!(server_pool.stats().used_bytes, 0, "seed {seed}: buffers are lost");
         if let Some(host) = host {
             assert_eq!(host.stats().running, 0);
-            assert_eq!(host.stats().requests, server.stats().requests);
+            // A request whose payload came after its deadline is refused before the relay.
+            assert_eq!(host.stats().requests, server.stats().requests - server.stats().too_late);
         }
         (outcomes.get(), net.counters(), server.stats())
     });
@@ -157,7 +167,7 @@ fn every_call_ends_whatever_the_network_does() {
     let mut total = SimNetCounters::default();
     let mut outcomes = Outcomes::default();
     for seed in 0..seeds() {
-        let storm = storm(seed, &SimNetConfig::rough(), false);
+        let storm = storm(seed, &SimNetConfig::rough(), false, &[]);
         let (o, n) = (storm.outcomes, storm.network);
         assert!(o.answered > CALLS / 4, "seed {seed}: {storm:?}");
         outcomes.answered += o.answered;
@@ -188,9 +198,27 @@ fn every_call_ends_whatever_the_network_does() {
 }
 
 #[test]
+fn every_call_over_rdma_ends_whatever_the_network_does() {
+    let config = SimNetConfig { late_max: Duration::from_secs(5), ..SimNetConfig::rough() };
+    let (mut late_writes, mut resets, mut timed_out, mut disconnected) = (0, 0, 0, 0);
+    for seed in 0..seeds() {
+        let storm = storm(seed, &config, seed % 2 == 1, &verbs());
+        assert!(storm.outcomes.answered > CALLS / 4, "seed {seed}: {storm:?}");
+        assert!(storm.network.one_sided_bytes > 10 << 20, "seed {seed}: {storm:?}");
+        assert!(storm.server.under_way_bytes_max <= 1 << 20, "seed {seed}: {storm:?}");
+        late_writes += storm.network.late_writes;
+        resets += storm.network.resets;
+        timed_out += storm.outcomes.timed_out;
+        disconnected += storm.outcomes.disconnected;
+    }
+    let counts = [late_writes, resets, timed_out, disconnected];
+    assert!(!counts.contains(&0), "a fault never happened: {counts:?}");
+}
+
+#[test]
 fn calls_end_alike_where_another_reactor_answers_them() {
     for seed in 0..seeds() {
-        let storm = storm(seed, &SimNetConfig::rough(), true);
+        let storm = storm(seed, &SimNetConfig::rough(), true, &[]);
         assert!(storm.outcomes.answered > CALLS / 4, "seed {seed}: {storm:?}");
         assert!(storm.outcomes.refused > 0, "seed {seed}: {storm:?}");
     }
@@ -203,7 +231,7 @@ fn an_honest_client_never_overruns_its_window() {
     let config = SimNetConfig { duplicate_ppm: 0, corrupt_ppm: 0, ..SimNetConfig::rough() };
     let mut most = 0;
     for seed in 0..seeds() {
-        let storm = storm(seed, &config, seed % 2 == 1);
+        let storm = storm(seed, &config, seed % 2 == 1, &[]);
         assert_eq!(storm.server.bad_peers, 0, "seed {seed}: {storm:?}");
         most = most.max(storm.server.under_way_bytes_max);
     }
@@ -211,7 +239,7 @@ fn an_honest_client_never_overruns_its_window() {
 }
 
 /// Server lives follow each other, partitions come and go, and clients die in the middle.
-fn upheaval(seed: u64) -> (Outcomes, SimNetCounters, u64) {
+fn upheaval(seed: u64, rails: &[Rail]) -> (Outcomes, SimNetCounters, u64) {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
     let (outcomes, network) = executor.block_on(async {
@@ -224,13 +252,16 @@ fn upheaval(seed: u64) -> (Outcomes, SimNetCounters, u64) {
             let server_rt = rt.new_domain();
             let config = ServerConfig::new(identity(Role::Server, "server"), common::pool(64));
             let echo = Echo::new(&server_rt, &config.pool);
-            let listener = net.host(&server_rt, "server").listen(&to).await.expect("free");
+            let network = net.host(&server_rt, "server");
+            let listener = network.listen(&to).await.expect("free");
             let server = Server::start(&server_rt, listener, echo, config);
+            listen_on(&server, &*network, rails).await;
             if round % 3 == 0 {
                 client_rt = rt.new_domain();
             }
             let config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
             let client = Client::new(&client_rt, net.host(&client_rt, "client"), config);
+            client.set_rails(&[("server", rails)]);
             for id in 0..60 {
                 let (task_rt, client, to) = (client_rt.clone(), client.clone(), to.clone());
                 let (pool, outcomes) = (pool.clone(), outcomes.clone());
@@ -270,36 +301,48 @@ fn upheaval(seed: u64) -> (Outcomes, SimNetCounters, u64) {
 
 #[test]
 fn processes_that_die_at_any_await_take_nothing_with_them() {
+    upheavals(&[]);
+}
+
+#[test]
+fn processes_that_die_during_rdma_transfers_leak_no_buffers() {
+    assert!(upheavals(&verbs()).one_sided_bytes > 0);
+}
+
+fn upheavals(rails: &[Rail]) -> SimNetCounters {
     let mut total = SimNetCounters::default();
     let mut answered = 0;
     for seed in 0..seeds() {
-        let (outcomes, network, trace) = upheaval(seed);
+        let (outcomes, network, trace) = upheaval(seed, rails);
         assert!(outcomes.answered > 0, "seed {seed}: {outcomes:?} {network:?}");
         answered += outcomes.answered;
+        total.one_sided_bytes += network.one_sided_bytes;
         total.swallowed += network.swallowed;
         total.died_loudly += network.died_loudly;
         total.died_silently += network.died_silently;
         total.connects_failed += network.connects_failed;
         if seed == 0 {
-            assert_eq!((outcomes, network, trace), upheaval(seed), "one seed, one course");
+            assert_eq!((outcomes, network, trace), upheaval(seed, rails), "one seed, one course");
         }
     }
     assert!(answered > 100 * seeds(), "{answered} answers");
     for count in [total.swallowed, total.died_loudly, total.died_silently, total.connects_failed] {
         assert!(count > 0, "a fault never happened: {total:?}");
     }
+    total
 }
 
 #[test]
 fn one_seed_gives_one_storm() {
     let rough = SimNetConfig::rough();
-    assert_eq!(storm(5, &rough, true), storm(5, &rough, true));
-    assert_ne!(storm(5, &rough, true).trace, storm(6, &rough, true).trace);
+    assert_eq!(storm(5, &rough, true, &[]), storm(5, &rough, true, &[]));
+    assert_ne!(storm(5, &rough, true, &[]).trace, storm(6, &rough, true, &[]).trace);
+    assert_eq!(storm(5, &rough, true, &verbs()), storm(5, &rough, true, &verbs()));
 }
 
 /// A late answer to a request that timed out, while its sink's memory is somebody else's.
 /// True if that memory was written to.
-fn late_answer_hits_foreign_memory() -> bool {
+fn late_answer_hits_foreign_memory(rails: &[Rail]) -> bool {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
@@ -307,11 +350,14 @@ fn late_answer_hits_foreign_memory() -> bool {
         let to = Address::from("server");
         let server_config = ServerConfig::new(identity(Role::Server, "server"), pool(64));
         let echo = Echo::new(&rt, &server_config.pool);
-        let listener = net.host(&rt, "server").listen(&to).await.expect("free");
-        let server = Server::start(&rt, listener, echo, server_config);
+        let network = net.host(&rt, "server");
+        let listener = network.listen(&to).await.expect("free");
+        let server = Server::start(&rt, listener, echo.clone(), server_config);
+        listen_on(&server, &*network, rails).await;
         let pool = pool(4);
         let client_config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
         let client = Client::new(&rt, net.host(&rt, "client"), client_config);
+        client.set_rails(&[("server", rails)]);
         let ask = Ask { get_len: 8192, delay_ms: 500, ..Ask::new(1) };
         let request = ask.request(&pool, Duration::from_millis(100)).expect("room");
         let outcome = client.call(&to, request).await;
@@ -321,21 +367,36 @@ fn late_answer_hits_foreign_memory() -> bool {
         let spare = taken.iter().rposition(|buf| buf.len() == 1 << 20);
         drop(spare.map(|at| taken.remove(at)));
         rt.sleep(Duration::from_secs(1)).await;
-        assert_eq!(server.stats().requests, 1);
+        assert_eq!(echo.seen.borrow().len(), 1);
+        assert_eq!(net.counters().one_sided_bytes, if rails.is_empty() { 0 } else { 8192 });
         !taken.iter().all(is_poison)
     })
 }
 
 #[test]
 fn rule_6_a_late_answer_never_lands_in_a_buffer_that_was_given_back() {
-    assert!(!late_answer_hits_foreign_memory());
+    assert!(!late_answer_hits_foreign_memory(&[]));
 }
 
 #[cfg(feature = "planted")]
 #[test]
 fn the_planted_reuse_of_a_timed_out_buffer_is_seen() {
     bb_transport::planted::reuse_timed_out_buffer(true);
-    let hit = late_answer_hits_foreign_memory();
+    let hit = late_answer_hits_foreign_memory(&[]);
     bb_transport::planted::reuse_timed_out_buffer(false);
+    assert!(hit);
+}
+
+#[test]
+fn rule_6_a_late_one_sided_write_never_lands_in_a_released_buffer() {
+    assert!(!late_answer_hits_foreign_memory(&verbs()));
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn the_injected_reuse_of_an_exposed_buffer_is_detected() {
+    bb_transport::planted::reuse_exposed_buffer(true);
+    let hit = late_answer_hits_foreign_memory(&verbs());
+    bb_transport::planted::reuse_exposed_buffer(false);
     assert!(hit);
 }

@@ -91,6 +91,10 @@ impl SimQueuePair {
         if self.is_cut.get() || !net.reaches(&self.out, &self.back) {
             net.count(|c| c.swallowed += 1);
             self.is_cut.set(true);
+            if matches!(packet, Packet::Ack(_)) {
+                // The peer's adapter waits for the acknowledgement, and gives up as well.
+                self.out.end_by(now + RETRY_LIMIT);
+            }
             return self.back.end_by(now + RETRY_LIMIT);
         }
         if !matches!(packet, Packet::Ack(_)) && net.chance(config.reset_ppm) {

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::{Code, Failure, Kind, ServiceClass, Tick};
+use bb_proto::{Code, Failure, Kind, Rail, RailProtocol, RailTraffic, ServiceClass, Tick};
 use bb_runtime::{Buf, BufMut, BufPool, Rt};
 use bb_transport::auth::NoAuth;
+use bb_transport::link::Network;
 use bb_transport::relay::{self, Host, Relay};
 use bb_transport::{
-    HandleFuture, Identity, Incoming, Outgoing, Peer, Response, Role, Service, Vitals,
+    HandleFuture, Identity, Incoming, Outgoing, Peer, Response, Role, Server, Service, Vitals,
 };
 
 /// What a test asks for.
@@ -116,6 +117,10 @@ impl Drop for Running {
 impl Service for Echo {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
         Box::pin(async move {
+            if request.body.is_empty() {
+                // The client checks a silent rail.
+                return Ok(Response::default());
+            }
             let ask = Ask::parse(&request.body);
             self.running.set(self.running.get() + 1);
             self.running_max.set(self.running_max.get().max(self.running.get()));
@@ -171,4 +176,15 @@ pub fn identity(role: Role, host: &str) -> Identity {
 
 pub fn pool(mib: usize) -> BufPool {
     BufPool::new(mib << 20, false).expect("memory")
+}
+
+pub fn rail(address: &str, protocol: RailProtocol) -> Rail {
+    Rail::new(address, protocol, RailTraffic::All)
+}
+
+/// Lets `server` listen on `rails` as well.
+pub async fn listen_on(server: &Server, network: &dyn Network, rails: &[Rail]) {
+    for rail in rails {
+        server.add_listener(network.listen(&rail.address.as_str().into()).await.expect("free"));
+    }
 }
