@@ -41,6 +41,8 @@ pub enum Trait {
     Drifts,
     /// Everybody writes, reads and moves the same few places of few files.
     Hot,
+    /// Servers offer verbs rails, which fail now and then.
+    Rails,
 }
 
 /// The traits of a run.
@@ -57,6 +59,10 @@ impl Traits {
         Self(bits)
     }
 
+    const fn with(self, one: Trait) -> Self {
+        Self(self.0 | 1 << one as u16)
+    }
+
     /// True if it is one of them.
     pub const fn has(self, one: Trait) -> bool {
         self.0 & 1 << one as u16 != 0
@@ -70,7 +76,7 @@ impl Traits {
     /// Each of `all` in every third run.
     fn some_of(rt: &Rt, all: &[Trait]) -> Self {
         let drawn = all.iter().filter(|_| rt.random_below(3) == 0);
-        drawn.fold(Self::default(), |so_far, one| Self(so_far.0 | 1 << *one as u16))
+        drawn.fold(Self::default(), |so_far, one| so_far.with(*one))
     }
 }
 
@@ -80,7 +86,7 @@ impl fmt::Debug for Traits {
     }
 }
 
-const ALL_TRAITS: [Trait; 14] = [
+const ALL_TRAITS: [Trait; 15] = [
     Trait::Kills,
     Trait::CutsPower,
     Trait::KillsClients,
@@ -95,9 +101,10 @@ const ALL_TRAITS: [Trait; 14] = [
     Trait::Drifts,
     Trait::Hot,
     Trait::Decay,
+    Trait::Rails,
 ];
-/// Those that one node knows: without the last.
-const TRAITS_OF_ONE: usize = ALL_TRAITS.len() - 1;
+/// The traits that `any` draws from: all but the last two.
+const TRAITS_OF_ONE: usize = ALL_TRAITS.len() - 2;
 /// Those that several nodes know; what else happens to them is drawn by `storm`.
 const TRAITS_OF_NODES: [Trait; 8] = [
     Trait::RoughNetwork,
@@ -108,6 +115,17 @@ const TRAITS_OF_NODES: [Trait; 8] = [
     Trait::Drifts,
     Trait::Hot,
     Trait::Decay,
+];
+
+/// The traits of `mixed`.
+const MIXED: [Trait; 7] = [
+    Trait::Kills,
+    Trait::CutsPower,
+    Trait::KillsClients,
+    Trait::RoughNetwork,
+    Trait::Rots,
+    Trait::Stalls,
+    Trait::BadBfs,
 ];
 
 /// A family of runs.
@@ -166,11 +184,17 @@ pub enum Family {
     Mixed,
     /// Troubles that the seed says.
     Any,
+    /// The faults of `mixed` over RDMA, with late one-sided writes and failing rails.
+    Rdma,
+    /// Several nodes over RDMA, with crashes, partitions, late one-sided writes and failing rails.
+    NodesRdma,
+    /// Several nodes over RDMA. Only rails fail, and no node may go down.
+    NodesRails,
 }
 
 impl Family {
     /// All of them.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 28] = [
         Self::Calm,
         Self::Crash,
         Self::Power,
@@ -196,14 +220,23 @@ impl Family {
         Self::NodesHot,
         Self::NodesMixed,
         Self::NodesAny,
+        Self::Rdma,
+        Self::NodesRdma,
+        Self::NodesRails,
     ];
+    /// The families with rails, which end [`Self::ALL`].
+    const WITH_RAILS: usize = 3;
     /// Those of one node of which a default seed may be.
     const NARROW: usize = 11;
 
-    /// The family of a seed where none was asked for: many mix everything, and each sixth has several
-    /// nodes.
+    /// The family of a seed where none was asked for: many mix everything, about a fifth have several
+    /// nodes, and one in 18 has rails.
     pub fn of_seed(seed: u64) -> Self {
-        let nodes = &Self::ALL[Self::NARROW + 3..];
+        let (tcp, with_rails) = Self::ALL.split_at(Self::ALL.len() - Self::WITH_RAILS);
+        if seed % 18 == 14 {
+            return with_rails[usize::try_from(seed / 18 % with_rails.len() as u64).unwrap_or(0)];
+        }
+        let nodes = &tcp[Self::NARROW + 3..];
         if let at @ (13 | 15 | 17) = seed % 18 {
             let number = seed / 18 * 3 + (at - 13) / 2;
             let at = usize::try_from(number % nodes.len() as u64).unwrap_or(0);
@@ -246,6 +279,9 @@ impl Family {
             Self::NodesMixed => "nodes-mixed",
             Self::Any => "any",
             Self::NodesAny => "nodes-any",
+            Self::Rdma => "rdma",
+            Self::NodesRdma => "nodes-rdma",
+            Self::NodesRails => "nodes-rails",
         }
     }
 
@@ -264,6 +300,8 @@ impl Family {
                 | Self::NodesHot
                 | Self::NodesMixed
                 | Self::NodesAny
+                | Self::NodesRdma
+                | Self::NodesRails
         )
     }
 
@@ -293,15 +331,10 @@ impl Family {
             Self::NodesRot => &[T::Rots],
             Self::NodesHot => &[T::Hot, T::Late],
             Self::NodesMixed => &[T::Drifts, T::RoughNetwork, T::KillsClients, T::BadBfs],
-            Self::Mixed => &[
-                T::Kills,
-                T::CutsPower,
-                T::KillsClients,
-                T::RoughNetwork,
-                T::Rots,
-                T::Stalls,
-                T::BadBfs,
-            ],
+            Self::Mixed => &MIXED,
+            Self::Rdma => return Traits::of(&MIXED).with(T::Rails),
+            Self::NodesRdma => &[T::Rails, T::RoughNetwork],
+            Self::NodesRails => &[T::Rails],
         };
         Traits::of(fixed)
     }

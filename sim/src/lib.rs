@@ -7,6 +7,7 @@
 //! | `workload` | what clients do, and the judgement of each answer |
 //! | `chaos` | what goes wrong meanwhile with one node |
 //! | `storm` | what goes wrong with several |
+//! | `rails` | rail failures, which must not take a node down |
 //! | `watch` | what must hold of several at any moment |
 //! | `counts` | the state counts add up |
 //! | `epilogue`, `lost_state` | what is done to the node, or to the cluster, then |
@@ -29,6 +30,7 @@ pub mod find;
 pub mod lost_state;
 pub mod model;
 pub mod planted;
+mod rails;
 pub mod report;
 pub mod run;
 pub mod scale;

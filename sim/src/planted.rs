@@ -28,6 +28,7 @@ enum Kind {
     LogAckEarly,
     IgnoreDamage,
     ReuseBuffer,
+    ReuseExposedBuffer,
 }
 
 #[cfg(feature = "planted")]
@@ -79,7 +80,8 @@ mod list {
         server("4", "wrong-pg-served", S::WrongPgServed, Family::Hot, 8),
         server("4", "free-before-commit", S::FreeBeforeCommit, Family::Hot, 60),
         server("5", "trust-any-device", S::TrustAnyDevice, Family::Calm, 34),
-        of("6", "reuse-timed-out-buffer", Kind::ReuseBuffer, Family::Away, 61),
+        of("6", "reuse-timed-out-buffer", Kind::ReuseBuffer, Family::Away, 66),
+        of("6", "reuse-exposed-buffer", Kind::ReuseExposedBuffer, Family::NodesRdma, 3),
         server("7", "forget-truncate-epoch", S::ForgetTruncateEpoch, Family::Calm, 2),
         server("7", "old-size-raise", S::OldSizeRaise, Family::Hot, 36),
         server("8", "retry-twice", S::RetryTwice, Family::Net, 19),
@@ -150,6 +152,7 @@ impl Plant {
         match self.kind {
             Kind::Server(kind) => bb_server::planted::set(Some(kind)),
             Kind::ReuseBuffer => bb_transport::planted::reuse_timed_out_buffer(true),
+            Kind::ReuseExposedBuffer => bb_transport::planted::reuse_exposed_buffer(true),
             _ => {}
         }
     }
@@ -176,4 +179,5 @@ impl Plant {
 pub fn switch_off() {
     bb_server::planted::set(None);
     bb_transport::planted::reuse_timed_out_buffer(false);
+    bb_transport::planted::reuse_exposed_buffer(false);
 }

@@ -15,6 +15,7 @@ use crate::family::{Family, Trait, Traits};
 use crate::finale::check_all;
 use crate::lost_state;
 use crate::planted::Plant;
+use crate::rails::fail_rails;
 use crate::storm::run_storm;
 use crate::watch::Watch;
 use crate::workload::{Bench, Place, lay_out, run_place};
@@ -150,6 +151,7 @@ async fn play(rt: &Rt, order: &Order, shared: &RefCell<Option<Rc<Bench>>>) {
     } else {
         rt.spawn(run_chaos(bench.clone(), places.clone()))
     };
+    let rails = world.setup.has(Trait::Rails).then(|| rt.spawn(fail_rails(bench.clone())));
     let watch = Watch::default();
     for (number, place) in places.iter().enumerate() {
         drop(rt.spawn(run_place(bench.clone(), place.clone(), number)));
@@ -174,6 +176,9 @@ async fn play(rt: &Rt, order: &Order, shared: &RefCell<Option<Rc<Bench>>>) {
         return bench.violation("clients do not come to an end".to_owned());
     }
     let _ = chaos.await;
+    if let Some(rails) = rails {
+        let _ = rails.await;
+    }
     if !bench.has_failed() {
         check_all(&bench).await;
     }

@@ -84,6 +84,10 @@ impl Strike {
             }
             Family::NodesDrift => &[S::Crash, S::PartServers, S::CutOff, S::CutOff],
             Family::NodesHot => &[S::Crash, S::CutOff, S::PartServers, S::SlowDown],
+            Family::NodesRdma => {
+                &[S::Crash, S::Crash, S::PartClient, S::PartServers, S::CutOff, S::KillClient]
+            }
+            Family::NodesRails => &[S::Nothing],
             Family::NodesRot => &[S::SpoilDevice],
             Family::NodesFull => {
                 &[S::Crash, S::CutOff, S::PowerCut, S::PartClient, S::PartServers, S::Nothing]

@@ -36,6 +36,8 @@ pub struct FaultTally {
     pub parted_two_ways: u64,
     /// Servers cut off from all others.
     pub cut_off: u64,
+    /// Rails that failed silently.
+    pub rails_failed: u64,
     /// Power cuts of all machines at once.
     pub site_power_cuts: u64,
     /// Logs damaged while nobody ran.
@@ -160,6 +162,10 @@ impl World {
             ("net: connections reset", net.resets),
             ("net: hosts died silently", net.died_silently),
             ("net: partitions", tally.partitions),
+            ("rdma: bytes moved by one-sided transfers", net.one_sided_bytes),
+            ("rdma: late one-sided writes", net.late_writes),
+            ("rdma: rail failed", tally.rails_failed),
+            ("rdma: packets swallowed by a failed rail", net.on_failed_rail),
             ("bfs: I/O errors", bfs.io_errors),
             ("bfs: I/O errors after the effect", bfs.io_errors_late),
             ("bfs: lookups that lost a race", bfs.races),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bb_cluster::PlanLimits;
 use bb_commitlog::Options;
 use bb_nvme::{DeviceRef, SimDisk, SimDiskOptions};
-use bb_proto::DeviceId;
+use bb_proto::{DeviceId, Rail, RailProtocol};
 use bb_runtime::sync::Notify;
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_server::node::{Node, Parts};
@@ -114,6 +114,14 @@ impl Machine {
         self.disks.iter().chain([&self.log_disk])
     }
 
+    /// The rails that its server offers.
+    pub fn rails(&self) -> Vec<Rail> {
+        let rail = |(number, traffic): (usize, &_)| {
+            Rail::new(format!("{}/rail{number}", self.address.0), RailProtocol::Verbs, *traffic)
+        };
+        self.site.setup.rails.iter().enumerate().map(rail).collect()
+    }
+
     /// Starts a server process; it goes on by itself, also where it cannot start.
     pub fn start(self: &Rc<Self>) {
         let life = Rc::new(Life {
@@ -167,7 +175,7 @@ impl Machine {
         let parts = Parts {
             security: None,
             address: address.clone(),
-            rails: Vec::new(),
+            rails: self.rails(),
             pool: pool.clone(),
             log: self.log_disk.attach(),
             log_options: self.log_options(),
@@ -206,6 +214,10 @@ impl Machine {
         let listener = network.listen(&address).await.map_err(|error| text(&error))?;
         let service = self.counted(&node, false);
         let server = Server::start(rt, listener, service, ServerConfig::new(identity, pool));
+        for rail in self.rails() {
+            let listener = network.listen(&rail.address.as_str().into()).await;
+            server.add_listener(listener.map_err(|error| text(&error))?);
+        }
         *life.node.borrow_mut() = Some(node.clone());
         let stop = std::pin::pin!(life.stop.notified());
         let log = node.context().log.clone();

@@ -14,6 +14,7 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_proto::RailTraffic;
 use bb_runtime::Rt;
 use bb_transport::sim::{SimNet, SimNetConfig};
 
@@ -65,6 +66,8 @@ pub struct Setup {
     pub deterministic: bool,
     /// The server's calls to itself go through the network, too.
     pub calls_itself_by_network: bool,
+    /// The traffic of each verbs rail that every server offers.
+    pub rails: &'static [RailTraffic],
     /// What servers are asked is counted.
     pub counts_traffic: bool,
     /// The deliberate error to make.
@@ -97,6 +100,7 @@ impl Setup {
             window_ticks: 5,
             deterministic: rt.random_below(4) == 0,
             calls_itself_by_network: rt.random_below(2) == 0,
+            rails: draw_rails(rt, traits),
             counts_traffic: false,
             plant: None,
         }
@@ -130,6 +134,7 @@ impl Setup {
             window_ticks: 15,
             deterministic: rt.random_below(4) == 0,
             calls_itself_by_network: rt.random_below(2) == 0,
+            rails: draw_rails(rt, traits),
             counts_traffic: false,
             plant: None,
         }
@@ -143,6 +148,20 @@ impl Setup {
     /// As many nodes may be hurt at a time: K.
     pub fn spare_nodes(&self) -> usize {
         usize::from(self.parity)
+    }
+}
+
+/// One or two rails for clients, which servers either share or avoid for a rail of their own.
+fn draw_rails(rt: &Rt, traits: Traits) -> &'static [RailTraffic] {
+    use RailTraffic::{All, Clients, Servers};
+    if !traits.has(Trait::Rails) {
+        return &[];
+    }
+    match rt.random_below(4) {
+        0 => &[All],
+        1 => &[All, All],
+        2 => &[Clients, Servers],
+        _ => &[Clients, Clients, Servers],
     }
 }
 
