@@ -112,7 +112,7 @@ const BASE: &[&str] = &[
 /// `iommu=pt` save time.
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 loglevel=5 panic=-1 no_timer_check dummy.numdummies=0 \
     intel_iommu=on iommu=pt mitigations=off cryptomgr.notests init_on_alloc=0 tsc=reliable \
-    audit=0 apparmor=0 nowatchdog";
+    audit=0 apparmor=0 nowatchdog maxcpus=1 noreplace-smp";
 
 /// Creates a sparse file and returns the option that makes it the block node `name`.
 fn image(directory: &Path, name: &str, bytes: u64) -> Result<String, String> {

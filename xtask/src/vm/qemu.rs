@@ -73,6 +73,16 @@ impl Guest {
     /// `limit` counts from the end of the boot.
     pub fn run(&self, command: &str, limit: Duration) -> Result<u8, String> {
         self.write_files(command)?;
+        match self.boot_and_wait(limit) {
+            Err(_) if !self.share().join("booted").exists() && hit_stale_code(&self.console()) => {
+                eprintln!("x: QEMU ran stale kernel code during the boot; booting once more");
+                self.boot_and_wait(limit)
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn boot_and_wait(&self, limit: Duration) -> Result<u8, String> {
         let mut qemu = self.start()?;
         let started = clock::now();
         let mut booted = None;
@@ -174,9 +184,13 @@ impl Guest {
         Ok(Qemu(child, Some(copier)))
     }
 
-    fn with_console(&self, problem: &str) -> String {
+    fn console(&self) -> String {
         let console = std::fs::read(self.directory.join("console")).unwrap_or_default();
-        let console = String::from_utf8_lossy(&console);
+        String::from_utf8_lossy(&console).into_owned()
+    }
+
+    fn with_console(&self, problem: &str) -> String {
+        let console = self.console();
         let lines: Vec<&str> = console.lines().collect();
         let end = lines[lines.len().saturating_sub(CONSOLE_LINES_SHOWN)..].join("\n");
         if end.is_empty() {
@@ -198,6 +212,12 @@ impl Drop for Qemu {
         let _ = self.0.wait();
         let _ = self.1.take().map(JoinHandle::join);
     }
+}
+
+/// True if the kernel crashed on a breakpoint that it had already removed: a race in QEMU's
+/// translation cache (see `guest/init.sh`). Starting the second processor can still trigger it.
+fn hit_stale_code(console: &str) -> bool {
+    console.contains("int3: 0000 [#")
 }
 
 /// Removes the directories of runs that were killed before they could clean up.
@@ -234,6 +254,12 @@ mod tests {
         let mut shell = std::process::Command::new("sh");
         shell.arg("-c").arg(format!("printf %s {}", quote(text)));
         assert_eq!(crate::cargo::output(&mut shell).unwrap(), text);
+    }
+
+    #[test]
+    fn only_the_emulators_race_earns_a_second_boot() {
+        assert!(hit_stale_code("[    2.318686] Oops: int3: 0000 [#1] PREEMPT SMP NOPTI"));
+        assert!(!hit_stale_code("[    2.3] Kernel panic - not syncing: Attempted to kill init!"));
     }
 
     #[test]

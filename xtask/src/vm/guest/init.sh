@@ -78,6 +78,9 @@ run_command() {
     until [ "$(find /dev -maxdepth 1 -name 'nvme*n*' | wc -l)" -ge "$namespaces" ]; do
         sleep 0.05
     done
+    # QEMU 7.2 can run stale code while another processor patches it, which the kernel does
+    # hundreds of times as it boots. So the second processor starts only now.
+    echo 1 >/sys/devices/system/cpu/cpu1/online
     # shellcheck disable=SC3045 # BusyBox has both options
     { ulimit -l unlimited && ulimit -n 65536; }
 
