@@ -1,5 +1,5 @@
 //! A simulated RDMA adapter. Like a real one it copies to and from raw addresses whenever a valid
-//! key says so, whoever owns the memory by then.
+//! key allows it, even if the buffer has a new owner by then.
 //!
 //! A reliable connection neither loses nor reorders: a late packet delays those behind it, and a
 //! packet that cannot be delivered breaks the connection.
