@@ -13,18 +13,18 @@ use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{BufPool, Instant, Rt};
 use bb_transport::{Address, Caller};
 
-use crate::ahead::ReadAhead;
-use crate::cache::PgCache;
 use crate::counters::Counters;
 use crate::error::{Error, Result};
-use crate::forgotten::Forgotten;
-use crate::known::KnownNames;
-use crate::link::Link;
-use crate::node::Node;
+use crate::evicted_inodes::Forgotten;
+use crate::inode::Node;
+use crate::name_hints::KnownNames;
+use crate::open_reclaim::show_opens;
 use crate::options::ClientOptions;
-use crate::reclaim::show_opens;
+use crate::read::cache::PgCache;
+use crate::read::cache_share::Readers;
+use crate::read::readahead::ReadAhead;
+use crate::rpc::Link;
 use crate::session::Session;
-use crate::turns::Readers;
 
 /// How often a session may be lost while the files are opened in it.
 const RECOVERIES: u32 = 4;

@@ -12,14 +12,14 @@ use bb_proto::meta::{
 };
 use bb_proto::{Code, Kind, Rights};
 
-use crate::ahead::ReadAhead;
 use crate::client::{Client, Inner};
 use crate::copy::copy;
 use crate::error::{Error, Result};
-use crate::link::Ask;
+use crate::inode::{Node, Opened};
 use crate::namespace::clean;
-use crate::node::{Node, Opened};
-use crate::reclaim::about;
+use crate::open_reclaim::about;
+use crate::read::readahead::ReadAhead;
+use crate::rpc::Ask;
 
 /// Buffers of one vectored read that are filled from one read, in bytes.
 const GATHERED_BYTES_MAX: usize = 1 << 20;

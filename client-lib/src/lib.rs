@@ -5,38 +5,29 @@
 #[cfg(test)]
 extern crate self as bb_client;
 
-mod ahead;
 pub mod blocking;
-mod cache;
 mod client;
-mod commit;
 mod copy;
 mod counters;
 mod error;
+mod evicted_inodes;
 mod file;
-mod forgotten;
-mod known;
-mod link;
-mod maps;
+mod inode;
+mod name_hints;
 mod namespace;
 mod network;
-mod node;
 mod observe;
+mod open_reclaim;
 mod options;
-pub mod packer;
 #[cfg(feature = "planted")]
 mod planted;
 mod ranges;
-mod reader;
-mod reclaim;
+mod read;
 mod residency;
-mod scatter;
+mod rpc;
 mod session;
 mod status;
-mod store;
-mod through;
-mod turns;
-mod writeback;
+mod write;
 
 pub use bb_cluster::{
     Apart, ClusterMap, DeviceEntry, DeviceState, NodeEntry, NodeState, PartitionEntry, Redundancy,
@@ -56,3 +47,4 @@ pub use options::ClientOptions;
 pub use planted::Planted;
 pub use residency::Operation;
 pub use status::NodeReport;
+pub use write::packer;

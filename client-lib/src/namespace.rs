@@ -11,8 +11,8 @@ use bb_proto::{Capability, Kind};
 use crate::client::{Client, Inner};
 use crate::error::{Error, Result};
 use crate::file::leave;
-use crate::link::Ask;
-use crate::node::{Node, Opened};
+use crate::inode::{Node, Opened};
+use crate::rpc::Ask;
 
 /// What open(2) takes of a path, and what a frame's body certainly holds.
 const PATH_BYTES_MAX: usize = 4095;

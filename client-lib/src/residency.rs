@@ -12,8 +12,8 @@ use bb_proto::{Code, Failure, Kind, OpId};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::link::Ask;
-use crate::node::{Node, Opened};
+use crate::inode::{Node, Opened};
+use crate::rpc::Ask;
 
 /// Longest time that one request waits at the server for an operation's end.
 const WAIT_MAX: Duration = Duration::from_secs(5);

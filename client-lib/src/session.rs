@@ -9,8 +9,8 @@ use bb_proto::meta::{self, SessionOpen, SessionOpenReply, SessionRenew};
 use bb_proto::{Code, Kind, PartitionId, PgId, SessionId, Tick, partition_of_session};
 
 use crate::error::Result;
-use crate::link::{Ask, Link};
 use crate::options::ClientOptions;
+use crate::rpc::{Ask, Link};
 
 /// A session and the numbers drawn in it.
 pub(crate) struct Session {

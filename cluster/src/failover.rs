@@ -3,8 +3,8 @@
 
 use bb_proto::{NodeId, PartitionId};
 
-use crate::hash::{For, weight};
 use crate::map::PartitionEntry;
+use crate::rendezvous::{For, weight};
 
 /// The entry without the node, under the next configuration number; `None` where the node has no
 /// part in it. An only replica stays: the partition is down and keeps it as its authority.

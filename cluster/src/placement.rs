@@ -3,7 +3,7 @@
 use bb_proto::{DeviceId, PgId};
 
 use crate::geometry::Apart;
-use crate::hash::mix;
+use crate::rendezvous::mix;
 
 /// How members are chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

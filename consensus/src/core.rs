@@ -10,7 +10,7 @@ use raft::eraftpb::{
 };
 use raft::{RawNode, ReadState, StateRole};
 
-use crate::bulk::Bulk;
+use crate::chunking::Bulk;
 use crate::errors::{NotLeader, ProposeError, StopReason};
 use crate::log::Log;
 use crate::parts::VoterChange;

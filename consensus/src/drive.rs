@@ -12,7 +12,7 @@ use crate::VoterNumber;
 use crate::consensus::{Inner, Role, View};
 use crate::errors::StopReason;
 use crate::records::{encode_append, encode_checkpoint};
-use crate::sanity::{Verdict, judge};
+use crate::validate::{Verdict, judge};
 use crate::wire::{self, Incoming, Piece};
 
 type Outgoing = BTreeMap<VoterNumber, Vec<Vec<u8>>>;

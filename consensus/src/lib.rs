@@ -24,7 +24,7 @@
 //!   set of voters and the same machine. Everybody else starts with [`Recovered::new`].
 //! - [`Consensus::step`] gets messages of peers that were authenticated as who they say they are.
 
-mod bulk;
+mod chunking;
 mod consensus;
 mod core;
 mod drive;
@@ -38,9 +38,9 @@ mod parts;
 #[cfg(feature = "planted")]
 pub mod planted;
 mod records;
-mod sanity;
-mod seams;
 mod settings;
+mod traits;
+mod validate;
 mod wire;
 
 pub use consensus::{Consensus, Role, Status};
@@ -50,7 +50,7 @@ pub use errors::{
 };
 pub use parts::VOTERS_MAX;
 pub use records::{RecoverError, Recovered};
-pub use seams::{
+pub use settings::Settings;
+pub use traits::{
     Durable, Machine, Net, Position, SnapshotRefused, Store, StoreFailed, VoterNumber,
 };
-pub use settings::Settings;

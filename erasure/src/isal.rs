@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 use self::tables::{DecodeCache, DecodeKey, EncodeTables, Tables};
 use crate::codec::{check_encode, check_reconstruct};
 use crate::geometry::{MAX_DATA, MAX_PARITY};
-use crate::kept::with_kept;
+use crate::thread_cache::with_kept;
 use crate::{Codec, CodecId, ErasureError, Geometry};
 
 pub(crate) use self::ffi::crc32c_append;

@@ -14,10 +14,10 @@ mod error;
 mod geometry;
 #[cfg(feature = "isal")]
 mod isal;
-mod kept;
 mod replication;
 mod rs_simd;
 mod seal;
+mod thread_cache;
 
 pub use codec::{Codec, CodecId, LENGTH_UNIT_BYTES, codec, default_codec};
 pub use crc::{Shift, crc32c, crc32c_append, crc32c_chunks, crc32c_combined, pieces};

@@ -11,7 +11,7 @@ use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 
 use crate::codec::{check_encode, check_reconstruct};
 use crate::geometry::MAX_DATA;
-use crate::kept::with_kept;
+use crate::thread_cache::with_kept;
 use crate::{COLUMN_BYTES, Codec, CodecId, ErasureError, Geometry};
 
 /// The Leopard code over GF(2^16).

@@ -15,8 +15,8 @@ use bb_runtime::{BufMut, BufPool, Instant, Rt};
 use bb_transport::{Address, Answer, CallError, CallFuture, Caller, Vitals};
 use futures_util::future::{Either, select};
 
-use crate::budget::Budget;
 use crate::devices::{Devices, Why};
+use crate::hedge_budget::Budget;
 
 /// What the owner of a [`PgIo`] knows of the cluster.
 pub trait View {

@@ -5,27 +5,27 @@
 //! payload and the memory that the answer's payload shall fill; a provider with RDMA lets the
 //! server pull and fill these, TCP sends along.
 
+mod api;
 pub mod auth;
 mod budget;
 mod client;
+mod client_conn;
 mod codec;
-mod complaints;
-mod conn;
 mod dynamic;
-mod flag;
 mod handover;
-mod hello;
+mod handshake;
+mod latch;
 pub mod link;
 mod local;
+mod log_limiter;
 mod outbox;
 #[cfg(feature = "planted")]
 pub mod planted;
 pub mod rails;
 mod rdma;
 pub mod relay;
-mod seam;
 mod server;
-mod serving;
+mod server_conn;
 pub mod sim;
 mod socket_address;
 mod system;
@@ -35,15 +35,15 @@ pub mod verbs;
 pub use budget::Part;
 pub use client::{Account, Client, ClientConfig, ClientStats};
 pub use codec::{Decoder, decode_stream};
-pub use complaints::Complaints;
 pub use handover::{Handed, Taker, hand_over};
-pub use hello::{Identity, VERSION_MAX, VERSION_MIN};
+pub use handshake::{Identity, VERSION_MAX, VERSION_MIN};
+pub use log_limiter::Complaints;
 pub use rdma::wire::decode_rdma_stream;
 pub use server::{Server, ServerConfig, ServerStats};
 pub use system::SystemNetwork;
 pub use tcp::{Socket, Tcp};
 
-pub use seam::{
+pub use api::{
     Address, Answer, AnswerFuture, Answered, CallError, CallFuture, Caller, HandleFuture, Incoming,
     Outgoing, Peer, Response, Role, Service, Vitals,
 };

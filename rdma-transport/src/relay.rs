@@ -19,8 +19,8 @@ use bb_runtime::sync::Notify;
 use bb_runtime::{Buf, Instant, Rt};
 use futures_channel::oneshot;
 
-use crate::flag::Flag;
-use crate::serving::{is_too_late, too_late};
+use crate::latch::Flag;
+use crate::server_conn::{is_too_late, too_late};
 use crate::{AnswerFuture, Answered, HandleFuture, Incoming, Peer, Service, Vitals};
 
 /// To the host. Bounded by the requests that connections may have under way.

@@ -9,10 +9,10 @@ use bb_runtime::sync::Notify;
 use bb_runtime::{BufPool, Rt};
 
 use crate::budget::{Budget, Part};
-use crate::complaints::Complaints;
-use crate::flag::Flag;
-use crate::hello::{self, HelloError, Identity};
+use crate::handshake::{self, HelloError, Identity};
+use crate::latch::Flag;
 use crate::link::{Link, Listener};
+use crate::log_limiter::Complaints;
 use crate::{Address, Service};
 
 /// Settings of a server. Everything that a peer can make it hold is bounded by one of them.
@@ -213,7 +213,7 @@ impl ServerInner {
         rt.spawn(async move {
             let limit = self.config.handshake_limit;
             let window = |lane| self.budget.window(lane);
-            let hello = hello::respond(&mut link, &self.config.identity, window);
+            let hello = handshake::respond(&mut link, &self.config.identity, window);
             let agreed = self.stopping.or(leave.or(self.rt.timeout(limit, hello))).await;
             self.strangers.borrow_mut().here.remove(&stranger);
             let complaint = match agreed {
@@ -221,7 +221,7 @@ impl ServerInner {
                     Some("too many connections have not introduced themselves".to_owned())
                 }
                 Some(Some(Ok(Ok(agreed)))) => {
-                    return crate::serving::serve(self, link, agreed).await;
+                    return crate::server_conn::serve(self, link, agreed).await;
                 }
                 Some(Some(Ok(Err(HelloError::Link(error))))) if !error.is_peers_fault() => None,
                 Some(Some(Ok(Err(error)))) => Some(error.to_string()),

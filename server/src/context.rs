@@ -13,10 +13,10 @@ use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, Answer, CallError, Caller, Outgoing, Vitals};
 use futures_util::future::{Either, select};
 
+use crate::auth::signer::{Secured, Security};
 use crate::bfs::{Bfs, Writers};
-use crate::council::Lease;
-use crate::partition::region_mutation::ProcessId;
-use crate::security::{Secured, Security};
+use crate::lease::Lease;
+use crate::process_id::ProcessId;
 
 /// How often who waits for a primary looks whether it still is one.
 const LOOK_AT_MAP: Duration = Duration::from_millis(100);

@@ -11,18 +11,17 @@ use bb_proto::{
 };
 
 use crate::config::{Config, parse_bytes};
-use crate::council::LocalState;
-use crate::files::record::{FileRecord, HandleKey, Run, Truncate};
-use crate::files::{FileChange, FileMutation};
-use crate::namespace::{Answer, Intent, SessionChange, SessionMutation};
-use crate::partition::pg_mutation::{CommitRecord, FreedMembers, InlineBytes, PgMutation};
+use crate::membership::LocalState;
+use crate::partition::file::record::{FileRecord, HandleKey, Run, Truncate};
+use crate::partition::file::{FileChange, FileMutation};
+use crate::partition::pg::mutation::{CommitRecord, FreedMembers, InlineBytes, PgMutation};
 use crate::partition::record::{Numbers, RECORD_HEADER_BYTES, Record, number_record};
-use crate::partition::region_mutation::{
-    ProcessId, PurgeMode, Range, RegionId, RegionMutation, Written,
-};
+use crate::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation, Written};
+use crate::partition::session::{Answer, Intent, SessionChange, SessionMutation};
 use crate::partition::snapshot::{decode_snapshot, encode_snapshot};
 use crate::partition::table::Encoded;
 use crate::partition::{Mutation, PartitionReplay, PartitionState};
+use crate::process_id::ProcessId;
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;

@@ -1,20 +1,22 @@
 //! The server as a library: block store, partitions, residency, and what ties them together.
 
+pub mod auth;
+pub mod lease;
+
+mod authorize;
 pub mod bfs;
 pub mod blockstore;
 pub mod config;
 pub mod context;
-pub mod council;
 pub mod daemon;
+mod expiry_queue;
 pub mod files;
 #[cfg(test)]
 mod fuzz_tests;
-pub mod groups;
+pub mod membership;
 pub mod namespace;
 pub mod node;
 pub mod partition;
 pub mod planted;
-mod recent;
+pub mod process_id;
 pub mod residency;
-mod rights;
-pub mod security;

@@ -9,9 +9,9 @@ use bb_proto::{
     PgId, RegionIndex, Rights, SessionId, Tick, TruncateEpoch,
 };
 use bb_server::partition::mutation::Mutation;
-use bb_server::partition::pg_mutation::{CommitRecord, InlineBytes, PgMutation};
+use bb_server::partition::pg::mutation::{CommitRecord, InlineBytes, PgMutation};
 use bb_server::partition::record::RECORD_HEADER_BYTES;
-use bb_server::partition::region_mutation::{RegionId, RegionMutation};
+use bb_server::partition::region::mutation::{RegionId, RegionMutation};
 use bb_server::partition::snapshot::encode_snapshot;
 use bb_server::partition::{Outcome, PartitionState};
 

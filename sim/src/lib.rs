@@ -18,24 +18,15 @@
 //! | `report`, `work` | many seeds on all cores |
 //! | `planted`, `find` | the deliberate errors, and the search that must find each |
 
+pub mod check;
+pub mod mutants;
+mod nemesis;
+pub mod scenario;
+
 pub mod bfs;
-mod chaos;
-pub mod complaints;
-mod counts;
-pub mod epilogue;
-pub mod family;
-mod finale;
-#[cfg(feature = "planted")]
-pub mod find;
-pub mod lost_state;
-pub mod model;
-pub mod planted;
-mod rails;
 pub mod report;
 pub mod run;
+pub mod runner;
 pub mod scale;
-mod storm;
-mod watch;
-pub mod work;
 pub mod workload;
 pub mod world;

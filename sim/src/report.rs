@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use crate::family::Family;
 use crate::run::Outcome;
+use crate::scenario::profile::Family;
 
 /// One run as a line of fields separated by tabs.
 pub fn encode(seed: u64, family: Family, outcome: &Outcome) -> String {

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use bb_runtime::{Executor, Rt};
 
-use crate::chaos::run_chaos;
-use crate::complaints;
-use crate::epilogue::one_ordeal;
-use crate::family::{Family, Trait, Traits};
-use crate::finale::check_all;
-use crate::lost_state;
-use crate::planted::Plant;
-use crate::rails::fail_rails;
-use crate::storm::run_storm;
-use crate::watch::Watch;
+use crate::check::final_state::check_all;
+use crate::check::logs;
+use crate::check::replicas::Watch;
+use crate::mutants::catalog::Plant;
+use crate::nemesis::cluster::run_storm;
+use crate::nemesis::node::run_chaos;
+use crate::nemesis::rails::fail_rails;
+use crate::scenario::directed::one_ordeal;
+use crate::scenario::partition_loss;
+use crate::scenario::profile::{Family, Trait, Traits};
 use crate::workload::{Bench, Place, lay_out, run_place};
 use crate::world::{Setup, World};
 
@@ -70,9 +70,9 @@ pub fn run(order: &Order) -> Outcome {
     #[cfg(feature = "planted")]
     match order.plant {
         Some(plant) => plant.switch_on(),
-        None => crate::planted::switch_off(),
+        None => crate::mutants::catalog::switch_off(),
     }
-    complaints::clear();
+    logs::clear();
     let shared: Rc<RefCell<Option<Rc<Bench>>>> = Rc::default();
     // Left alone after a panic: its destructors would meet what the panic has left half done.
     let executor = std::mem::ManuallyDrop::new(Executor::simulated(order.seed));
@@ -101,7 +101,7 @@ pub fn run(order: &Order) -> Outcome {
         outcome.log = bench.last_lines(LOG_LINES);
     }
     if run.is_err() {
-        outcome.violations.insert(0, format!("panic: {}", complaints::last_panic()));
+        outcome.violations.insert(0, format!("panic: {}", logs::last_panic()));
     } else {
         shared.borrow_mut().take();
         drop(std::mem::ManuallyDrop::into_inner(executor));
@@ -115,10 +115,10 @@ pub fn run(order: &Order) -> Outcome {
             || damaged && DAMAGE.iter().any(|text| line.contains(text))
             || unwritten && line.contains(LOG_FAILED)
     };
-    let errors = complaints::errors().into_iter().filter(|line| !explained(line));
+    let errors = logs::errors().into_iter().filter(|line| !explained(line));
     outcome.violations.extend(errors.take(3));
     if !traits.damage_blocks() {
-        let damage = complaints::damaged_blocks().into_iter().take(3);
+        let damage = logs::damaged_blocks().into_iter().take(3);
         outcome.violations.extend(damage.map(|line| format!("no fault explains:{line}")));
     }
     outcome
@@ -185,9 +185,9 @@ async fn play(rt: &Rt, order: &Order, shared: &RefCell<Option<Rc<Bench>>>) {
     if !bench.has_failed() && !order.family.has_nodes() {
         one_ordeal(&bench).await;
     }
-    if !bench.has_failed() && order.family == Family::NodesCalm && lost_state::fits(&world) {
+    if !bench.has_failed() && order.family == Family::NodesCalm && partition_loss::fits(&world) {
         bench.note(|| "ordeal: a partition loses its state".to_owned());
-        if let Err(why) = lost_state::lose_state(&world).await {
+        if let Err(why) = partition_loss::lose_state(&world).await {
             bench.violation(format!("after a partition lost its state: {why}"));
         }
     }

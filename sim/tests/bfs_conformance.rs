@@ -10,7 +10,7 @@ use bb_runtime::uring::{UringOptions, executor};
 use bb_runtime::{BufPool, Executor};
 use bb_server::bfs::posix::{Limits, PosixBfs, format};
 use bb_server::bfs::{Bfs, BfsError, Times};
-use bb_server::partition::region_mutation::ProcessId;
+use bb_server::process_id::ProcessId;
 use bb_sim::bfs::SimBfs;
 
 const O_NEW: i32 = libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY;

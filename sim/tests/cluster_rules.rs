@@ -9,7 +9,7 @@ use bb_proto::meta::Residency;
 use bb_proto::{Fid, NodeId, PartitionId, RegionIndex, Tick, partition_of};
 use bb_runtime::Executor;
 use bb_sim::bfs::BfsFaults;
-use bb_sim::family::Family;
+use bb_sim::scenario::profile::Family;
 use bb_sim::world::{ClientProcess, Machine, Setup, World};
 use bb_transport::Address;
 
@@ -179,8 +179,8 @@ fn rule_1_the_horizon_outlives_its_primary_and_orphans_are_freed_by_the_next() {
 #[test]
 fn rule_1_a_partition_that_lost_its_state_never_says_that_a_block_is_of_no_use() {
     in_cluster(5, |world| async move {
-        assert!(bb_sim::lost_state::fits(&world));
-        bb_sim::lost_state::lose_state(&world).await.expect("what is left is kept");
+        assert!(bb_sim::scenario::partition_loss::fits(&world));
+        bb_sim::scenario::partition_loss::lose_state(&world).await.expect("what is left is kept");
     });
 }
 

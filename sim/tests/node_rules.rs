@@ -2,13 +2,17 @@
 //! `planted`: each finds the error that breaks its rule.
 
 use bb_runtime::Executor;
-use bb_sim::epilogue::Ordeal;
-use bb_sim::family::Family;
+use bb_sim::scenario::directed::Ordeal;
+use bb_sim::scenario::profile::Family;
 use bb_sim::world::{Setup, World};
 use std::time::Duration;
 
 /// What a new node of 2+1 that has done nothing before makes of it.
-fn outcome(seed: u64, ordeal: Ordeal, plant: Option<bb_sim::planted::Plant>) -> Result<(), String> {
+fn outcome(
+    seed: u64,
+    ordeal: Ordeal,
+    plant: Option<bb_sim::mutants::catalog::Plant>,
+) -> Result<(), String> {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
     executor.block_on(async {
@@ -28,17 +32,17 @@ fn holds(ordeal: Ordeal, _error: &str) {
 #[cfg(feature = "planted")]
 fn holds(ordeal: Ordeal, error: &str) {
     assert_eq!(outcome(1, ordeal, None), Ok(()));
-    let plant = bb_sim::planted::Plant::find(error).expect("planted");
+    let plant = bb_sim::mutants::catalog::Plant::find(error).expect("planted");
     plant.switch_on();
     // Not each moment is one at which it shows.
     let is_found = (1..=30).any(|seed| outcome(seed, ordeal, Some(plant)).is_err());
-    bb_sim::planted::switch_off();
+    bb_sim::mutants::catalog::switch_off();
     assert!(is_found, "{error} is not found");
 }
 
 #[test]
 fn rule_4_space_is_not_used_again_under_a_reader_however_slow() {
-    bb_sim::complaints::listen(false);
+    bb_sim::check::logs::listen(false);
     holds(Ordeal::SlowReader, "free-under-reader");
 }
 

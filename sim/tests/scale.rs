@@ -23,10 +23,10 @@ fn requests(gauge: &bb_sim::scale::Gauge, kind: Kind, from: From) -> u64 {
 
 #[test]
 fn counts_of_a_small_cluster_are_within_their_bounds() {
-    bb_sim::complaints::listen(false);
+    bb_sim::check::logs::listen(false);
     let shape = small();
     let counted = run(&shape).unwrap();
-    assert!(bb_sim::complaints::errors().is_empty());
+    assert!(bb_sim::check::logs::errors().is_empty());
     shared_writes(&shape, &counted);
     small_files(&shape, &counted);
     nothing(&shape, &counted);

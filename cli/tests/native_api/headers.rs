@@ -23,7 +23,7 @@ fn headers_compile_as_c99_and_cpp17_without_a_warning() {
 fn the_generated_header_is_current() {
     let folder = crate_folder();
     let mut command = Command::new("cbindgen");
-    command.current_dir(&folder).args(["--quiet", "--config", "cbindgen.toml", "src/own.rs"]);
+    command.current_dir(&folder).args(["--quiet", "--config", "cbindgen.toml", "src/bb_api.rs"]);
     let Ok(output) = command.output() else {
         return not_run("cbindgen 0.29.4: cargo install cbindgen --version 0.29.4 --locked");
     };
@@ -31,7 +31,7 @@ fn the_generated_header_is_current() {
     let kept = std::fs::read(folder.join("include/bb_client.h")).expect("the header");
     assert!(
         kept == output.stdout,
-        "include/bb_client.h is not what ./x headers makes of src/own.rs"
+        "include/bb_client.h is not what ./x headers makes of src/bb_api.rs"
     );
 }
 

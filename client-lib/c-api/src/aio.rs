@@ -7,10 +7,10 @@
 use bb_client::blocking::RawBuffer;
 use libc::{c_int, iovec, off_t, ssize_t};
 
-use crate::guard::{Errno, Result};
-use crate::table::{self, find};
+use crate::fd_table::{self, find};
+use crate::ffi_boundary::{Errno, Result};
 use crate::transfer::vectors;
-use crate::{monitor, raw};
+use crate::{monitor, syscalls};
 
 /// Told of the end.
 pub type Complete = unsafe extern "C" fn(block: *mut ControlBlock, error: c_int, bytes: ssize_t);
@@ -78,7 +78,7 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
     let from = u64::try_from(offset).map_err(|_| Errno(libc::EINVAL))?;
     let told = Told { block, complete };
     let Some(named) = find(fd)? else {
-        let move_now = if write { raw::pwritev } else { raw::preadv };
+        let move_now = if write { syscalls::pwritev } else { syscalls::preadv };
         let moved = move_now(fd, all.as_ptr(), iovcnt, offset)?;
         told.tell(Ok(usize::try_from(moved).unwrap_or(0)));
         return Ok(0);
@@ -95,7 +95,7 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
         let done = move |result: bb_client::Result<usize>| {
             let result = open.wrote(range.clone(), result.map_err(Errno::from));
             if result.is_ok() && len > 0 {
-                table::resize(fd, &open, range.end, true);
+                fd_table::resize(fd, &open, range.end, true);
             }
             told.tell(result);
         };

@@ -2,59 +2,63 @@
 
 use libc::{c_int, off_t};
 
-use crate::guard::{Errno, Result};
-use crate::table::{self, find};
-use crate::{library, raw};
+use crate::fd_table::{self, find};
+use crate::ffi_boundary::{Errno, Result};
+use crate::{library, syscalls};
 
 pub fn close(fd: c_int) -> Result<c_int> {
     match find(fd) {
-        Ok(Some(named)) => table::close(&named).map(|()| 0),
+        Ok(Some(named)) => fd_table::close(&named).map(|()| 0),
         // Also a copy without a file: its number becomes free.
-        _ => raw::close(fd),
+        _ => syscalls::close(fd),
     }
 }
 
 pub fn fsync(fd: c_int) -> Result<c_int> {
     match find(fd)? {
         Some(named) => named.file.fsync().map(|()| 0),
-        None => raw::fsync(fd),
+        None => syscalls::fsync(fd),
     }
 }
 
 pub fn ftruncate(fd: c_int, len: off_t) -> Result<c_int> {
-    let Some(named) = find(fd)? else { return raw::ftruncate(fd, len) };
+    let Some(named) = find(fd)? else { return syscalls::ftruncate(fd, len) };
     let len = u64::try_from(len).map_err(|_| Errno(libc::EINVAL))?;
     // As ftruncate(2), which has this number for it.
     named.file.may(true).map_err(|_| Errno(libc::EINVAL))?;
     named.file.file()?.truncate(len)?;
-    table::resize(fd, &named.file, len, false);
+    fd_table::resize(fd, &named.file, len, false);
     Ok(0)
 }
 
 /// The position is the memfd's; what depends on the file's size asks for it first.
 pub fn lseek(fd: c_int, offset: off_t, whence: c_int) -> Result<off_t> {
     let by_size = [libc::SEEK_END, libc::SEEK_DATA, libc::SEEK_HOLE].contains(&whence);
-    let Some(named) = find(fd)?.filter(|_| by_size) else { return raw::lseek(fd, offset, whence) };
+    let Some(named) = find(fd)?.filter(|_| by_size) else {
+        return syscalls::lseek(fd, offset, whence);
+    };
     let size = named.file.size()?;
-    table::resize(fd, &named.file, size, false);
+    fd_table::resize(fd, &named.file, size, false);
     if whence == libc::SEEK_END {
         // Not by the memfd's size, which may have stayed smaller.
         let end = off_t::try_from(size).ok().and_then(|size| size.checked_add(offset));
-        return raw::lseek(fd, end.ok_or(Errno(libc::EOVERFLOW))?, libc::SEEK_SET);
+        return syscalls::lseek(fd, end.ok_or(Errno(libc::EOVERFLOW))?, libc::SEEK_SET);
     }
     // The memfd is one hole; the file counts as one extent, which the call allows.
     match u64::try_from(offset) {
-        Ok(at) if at < size && whence == libc::SEEK_DATA => raw::lseek(fd, offset, libc::SEEK_SET),
+        Ok(at) if at < size && whence == libc::SEEK_DATA => {
+            syscalls::lseek(fd, offset, libc::SEEK_SET)
+        }
         Ok(at) if at < size => {
             let end = off_t::try_from(size).map_err(|_| Errno(libc::EOVERFLOW))?;
-            raw::lseek(fd, end, libc::SEEK_SET)
+            syscalls::lseek(fd, end, libc::SEEK_SET)
         }
         _ => Err(Errno(libc::ENXIO)),
     }
 }
 
 pub fn dup2(old: c_int, new: c_int) -> Result<c_int> {
-    table::dup2(old, new)
+    fd_table::dup2(old, new)
 }
 
 /// Writes back what all open files hold.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use libc::{c_int, c_void, siginfo_t};
 
 use crate::log;
-use crate::raw;
+use crate::syscalls;
 
 static CAUGHT: AtomicBool = AtomicBool::new(false);
 
@@ -41,7 +41,7 @@ extern "C" fn crashed(_: c_int, info: *mut siginfo_t, _: *mut c_void) {
         address >>= 4;
     }
     let fd = log::fd();
-    raw::write_all(fd, &text);
+    syscalls::write_all(fd, &text);
     let mut frames: [*mut c_void; 64] = [std::ptr::null_mut(); 64];
     // SAFETY: room for 64 frames. Both functions write to descriptors and memory given here only.
     unsafe {

@@ -2,12 +2,12 @@
 
 use bb_proto::meta::Credentials;
 
-use crate::raw;
+use crate::syscalls;
 
 /// Of the calling thread, for a call that makes nothing new.
 pub fn present() -> Credentials {
-    let (uid, gid) = raw::file_ids();
-    Credentials { uid, gid, groups: raw::groups(), umask: 0 }
+    let (uid, gid) = syscalls::file_ids();
+    Credentials { uid, gid, groups: syscalls::groups(), umask: 0 }
 }
 
 /// The same, with the mask for modes of what is made.
@@ -18,7 +18,7 @@ pub fn creating() -> Credentials {
 /// umask(2) can only be read by changing it, which another thread would see.
 fn umask() -> u32 {
     let mut start = [0; 256];
-    let len = raw::read_start(c"/proc/thread-self/status", &mut start).unwrap_or(0);
+    let len = syscalls::read_start(c"/proc/thread-self/status", &mut start).unwrap_or(0);
     from_status(&start[..len]).unwrap_or(0o022)
 }
 

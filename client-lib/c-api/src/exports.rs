@@ -3,7 +3,7 @@
 use libc::{c_char, c_int, c_void, dev_t, iovec, mode_t, off_t, size_t, ssize_t, stat, statvfs};
 
 use crate::aio::ControlBlock;
-use crate::guard::guard;
+use crate::ffi_boundary::guard;
 use crate::{aio, calls, library, names, residency, transfer};
 
 /// What `ime_native_version` says: programs print it, and some compare it.

@@ -6,8 +6,8 @@
 use std::cell::UnsafeCell;
 use std::sync::{MutexGuard, Once, RwLockWriteGuard};
 
+use crate::fd_table::{self, Table};
 use crate::library::{self, State};
-use crate::table::{self, Table};
 
 type Held = (RwLockWriteGuard<'static, Table>, MutexGuard<'static, State>);
 
@@ -31,7 +31,7 @@ pub fn watch() {
 
 unsafe extern "C" fn before() {
     // In this order everywhere.
-    let held = (table::lock(), library::state());
+    let held = (fd_table::lock(), library::state());
     // SAFETY: this thread holds the lock on the table.
     unsafe { *BETWEEN.0.get() = Some(held) };
 }

@@ -7,22 +7,22 @@
 //! the kernel's (`table`).
 
 mod aio;
+mod bb_api;
 mod calls;
 mod config;
 mod crash;
 mod credentials;
 mod exports;
+mod fd_table;
+mod ffi_boundary;
 mod fork;
-mod guard;
 mod library;
 mod log;
 mod monitor;
 mod names;
 mod open_file;
-mod own;
 mod paths;
-mod raw;
 mod residency;
 mod ring;
-mod table;
+mod syscalls;
 mod transfer;

@@ -11,8 +11,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use bb_client::blocking::Client;
 
 use crate::config::{self, Settings, Values};
-use crate::guard::{Errno, Result, refuse, say};
-use crate::{crash, fork, log, monitor, table};
+use crate::ffi_boundary::{Errno, Result, refuse, say};
+use crate::{crash, fd_table, fork, log, monitor};
 
 /// Rises with each fork, in the child, and with each client that failed.
 static GENERATION: AtomicU64 = AtomicU64::new(1);
@@ -196,7 +196,7 @@ pub fn connection() -> Result<Arc<Connection>> {
 }
 
 fn connect(settings: &Settings) -> Result<Client> {
-    table::learn_size_max();
+    fd_table::learn_size_max();
     let servers: Vec<&str> = settings.servers.iter().map(String::as_str).collect();
     Client::connect(&servers, settings.options(), settings.pool_bytes()).map_err(|error| {
         let text = format!("cannot connect to {}: {error}", settings.servers.join(", "));
@@ -212,7 +212,7 @@ fn connect(settings: &Settings) -> Result<Client> {
 /// # Errors
 /// The first that writing back met, also that of files that were closed without waiting.
 pub fn finalize() -> Result<()> {
-    let mut result = table::wait_for_closes();
+    let mut result = fd_table::wait_for_closes();
     let (connection, known) = {
         let mut state = state();
         state.initialized = false;
@@ -235,7 +235,7 @@ pub fn finalize() -> Result<()> {
 
 /// After `finalize`, ends the session with the last file that was open.
 pub fn disconnect_unused() {
-    if !table::is_empty() {
+    if !fd_table::is_empty() {
         return;
     }
     let mut state = state();

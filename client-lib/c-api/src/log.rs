@@ -12,7 +12,7 @@ use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::config::LogSettings;
-use crate::raw;
+use crate::syscalls;
 
 /// Levels of the Guide: 0 trace, 1 debug, 2 information, 3 warning, 4 error, 5 fatal.
 static LEVEL: AtomicU8 = AtomicU8::new(3);
@@ -86,7 +86,7 @@ fn line(level: &str, text: &str) {
     unsafe { libc::clock_gettime(libc::CLOCK_REALTIME, &raw mut now) };
     let (seconds, micros) = (now.tv_sec, now.tv_nsec / 1_000);
     let whole = format!("{seconds}.{micros:06} burstbay[{}] {level}{text}\n", std::process::id());
-    raw::write_all(fd(), whole.as_bytes());
+    syscalls::write_all(fd(), whole.as_bytes());
     let lines_max = LINES_MAX.load(Ordering::Relaxed);
     if lines_max > 0 && LINES.fetch_add(1, Ordering::Relaxed) + 1 >= lines_max {
         rotate();
@@ -101,13 +101,13 @@ fn rotate() {
     if let Ok(path) = PATH.try_lock()
         && let Some(path) = &*path
         && let Ok(old) = CString::new([path.to_bytes(), b".1"].concat())
-        && raw::rename(path, &old).is_ok()
-        && let Ok(new) = raw::open(path, OPEN, 0o644)
+        && syscalls::rename(path, &old).is_ok()
+        && let Ok(new) = syscalls::open(path, OPEN, 0o644)
     {
         // The same number: another thread may be writing to it.
-        let _ = raw::dup2(new, fd());
-        let _ = raw::fcntl(fd(), libc::F_SETFD, libc::FD_CLOEXEC);
-        let _ = raw::close(new);
+        let _ = syscalls::dup2(new, fd());
+        let _ = syscalls::fcntl(fd(), libc::F_SETFD, libc::FD_CLOEXEC);
+        let _ = syscalls::close(new);
         LINES.store(0, Ordering::Relaxed);
     }
     ROTATING.store(false, Ordering::Release);
@@ -130,7 +130,7 @@ pub fn start(settings: &LogSettings) {
     if *path == wanted {
         return;
     }
-    let opened = wanted.as_ref().map(|name| raw::open(name, OPEN, 0o644));
+    let opened = wanted.as_ref().map(|name| syscalls::open(name, OPEN, 0o644));
     let new = match opened {
         None => libc::STDERR_FILENO,
         Some(Ok(fd)) => fd,
@@ -142,7 +142,7 @@ pub fn start(settings: &LogSettings) {
     };
     let old = FD.swap(new, Ordering::Relaxed);
     if old > libc::STDERR_FILENO {
-        let _ = raw::close(old);
+        let _ = syscalls::close(old);
     }
     LINES.store(0, Ordering::Relaxed);
     *path = wanted;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bb_client::Counters;
 
-use crate::raw;
+use crate::syscalls;
 
 /// What is counted.
 pub struct Counter {
@@ -89,11 +89,11 @@ pub fn write(path: &str, present: Counters) {
         let _ = writeln!(text, "{} {most}", ended.name);
     }
     let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_CLOEXEC;
-    let opened = CString::new(path.as_str()).map(|name| raw::open(&name, flags, 0o644));
+    let opened = CString::new(path.as_str()).map(|name| syscalls::open(&name, flags, 0o644));
     match opened {
         Ok(Ok(fd)) => {
-            raw::write_all(fd, text.as_bytes());
-            let _ = raw::close(fd);
+            syscalls::write_all(fd, text.as_bytes());
+            let _ = syscalls::close(fd);
         }
         _ => crate::log::error(&format!("monitor file {path} cannot be written")),
     }

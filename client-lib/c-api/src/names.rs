@@ -7,11 +7,11 @@ use bb_client::blocking::Client;
 use bb_proto::meta::{Attributes, Credentials};
 use libc::{c_char, c_int, dev_t, mode_t};
 
-use crate::guard::{Errno, Result, refuse};
+use crate::ffi_boundary::{Errno, Result, refuse};
 use crate::library::{self, Connection};
 use crate::open_file::OpenFile;
 use crate::paths::Places;
-use crate::{credentials, monitor, raw, table};
+use crate::{credentials, fd_table, monitor, syscalls};
 
 /// Flags that mean something to a file of ours. O_DIRECT does not: nothing of the kernel's lies
 /// between the program and the servers.
@@ -60,11 +60,11 @@ fn call_as<R>(who: Credentials, call: impl FnOnce(&Client) -> bb_client::Result<
 pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> Result<c_int> {
     // SAFETY: the caller's promise.
     let path = match unsafe { place(path) }? {
-        Place::System(path) => return raw::open(path, flags, mode),
+        Place::System(path) => return syscalls::open(path, flags, mode),
         Place::Ours(path) => path,
     };
     // First: a file must not be made and then not be given.
-    let descriptor = table::new_descriptor()?;
+    let descriptor = fd_table::new_descriptor()?;
     let connection: Arc<Connection> = library::connection()?;
     let creates = flags & libc::O_CREAT != 0;
     let who = if creates { credentials::creating() } else { credentials::present() };
@@ -80,7 +80,7 @@ pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> Result<c_
 pub unsafe fn access(path: *const c_char, mode: c_int) -> Result<c_int> {
     // SAFETY: the caller's promise.
     match unsafe { place(path) }? {
-        Place::System(path) => raw::access(path, mode),
+        Place::System(path) => syscalls::access(path, mode),
         Place::Ours(path) => {
             let mode = u32::try_from(mode).map_err(|_| Errno(libc::EINVAL))?;
             call_as(credentials::present(), |client| client.access(&path, mode)).map(|()| 0)
@@ -93,7 +93,7 @@ pub unsafe fn access(path: *const c_char, mode: c_int) -> Result<c_int> {
 pub unsafe fn stat(path: *const c_char, out: *mut libc::stat) -> Result<c_int> {
     // SAFETY: the caller's promise.
     match unsafe { place(path) }? {
-        Place::System(path) => raw::stat(path, out),
+        Place::System(path) => syscalls::stat(path, out),
         Place::Ours(path) => {
             let attributes = call_as(credentials::present(), |client| client.stat(&path))?;
             if out.is_null() {
@@ -132,7 +132,7 @@ fn as_stat(attributes: &Attributes) -> libc::stat {
 pub unsafe fn unlink(path: *const c_char) -> Result<c_int> {
     // SAFETY: the caller's promise.
     match unsafe { place(path) }? {
-        Place::System(path) => raw::unlink(path),
+        Place::System(path) => syscalls::unlink(path),
         Place::Ours(path) => {
             call_as(credentials::present(), |client| client.unlink(&path)).map(|()| 0)
         }
@@ -144,7 +144,7 @@ pub unsafe fn unlink(path: *const c_char) -> Result<c_int> {
 pub unsafe fn mkdir(path: *const c_char, mode: mode_t) -> Result<c_int> {
     // SAFETY: the caller's promise.
     match unsafe { place(path) }? {
-        Place::System(path) => raw::mkdir(path, mode),
+        Place::System(path) => syscalls::mkdir(path, mode),
         Place::Ours(path) => {
             call_as(credentials::creating(), |client| client.mkdir(&path, mode & 0o7777))
                 .map(|()| 0)
@@ -157,7 +157,7 @@ pub unsafe fn mkdir(path: *const c_char, mode: mode_t) -> Result<c_int> {
 pub unsafe fn rmdir(path: *const c_char) -> Result<c_int> {
     // SAFETY: the caller's promise.
     match unsafe { place(path) }? {
-        Place::System(path) => raw::rmdir(path),
+        Place::System(path) => syscalls::rmdir(path),
         Place::Ours(path) => {
             call_as(credentials::present(), |client| client.rmdir(&path)).map(|()| 0)
         }
@@ -171,7 +171,7 @@ pub unsafe fn rmdir(path: *const c_char) -> Result<c_int> {
 pub unsafe fn mknod(path: *const c_char, mode: mode_t, device: dev_t) -> Result<c_int> {
     // SAFETY: the caller's promise.
     match unsafe { place(path) }? {
-        Place::System(path) => raw::mknod(path, mode, device),
+        Place::System(path) => syscalls::mknod(path, mode, device),
         Place::Ours(path) => {
             if ![0, libc::S_IFREG].contains(&(mode & libc::S_IFMT)) {
                 return refuse(libc::EOPNOTSUPP, "only regular files can be made");
@@ -192,7 +192,7 @@ pub unsafe fn statvfs(path: *const c_char, out: *mut libc::statvfs) -> Result<c_
     // SAFETY: the caller's promise.
     match unsafe { place(path) }? {
         Place::System(path) => {
-            let fs = raw::statfs(path)?;
+            let fs = syscalls::statfs(path)?;
             let unsigned = |n: i64| u64::try_from(n).unwrap_or(0);
             space.f_bsize = unsigned(fs.f_bsize);
             space.f_frsize = unsigned(fs.f_frsize);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bb_client::blocking::File;
 use bb_proto::meta::Credentials;
 
-use crate::guard::{Errno, Result};
+use crate::ffi_boundary::{Errno, Result};
 use crate::library::{self, Connection};
 use crate::monitor;
 

@@ -11,8 +11,8 @@
 
 use std::ffi::{CStr, CString};
 
-use crate::guard::{Result, refuse};
-use crate::raw;
+use crate::ffi_boundary::{Result, refuse};
+use crate::syscalls;
 
 /// The prefix without slashes, in any case.
 const PREFIX: &[u8] = b"ime:";
@@ -126,7 +126,7 @@ fn resolve_links(path: &[u8], mount: &[u8]) -> Option<Vec<u8>> {
     push_parts(&mut todo, path);
     let mut at: Vec<u8> = Vec::new();
     if path[0] != b'/' {
-        at = raw::readlink(c"/proc/self/cwd").ok()?;
+        at = syscalls::readlink(c"/proc/self/cwd").ok()?;
         if at == b"/" {
             at.clear();
         }
@@ -147,7 +147,7 @@ fn resolve_links(path: &[u8], mount: &[u8]) -> Option<Vec<u8>> {
         next.push(b'/');
         next.extend_from_slice(&part);
         let name = CString::new(next.clone()).ok()?;
-        match raw::readlink(&name) {
+        match syscalls::readlink(&name) {
             Ok(target) if links < LINKS_MAX && !target.is_empty() => {
                 links += 1;
                 if target[0] == b'/' {
@@ -171,7 +171,7 @@ fn push_parts(todo: &mut Vec<Vec<u8>>, path: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::guard::Errno;
+    use crate::ffi_boundary::Errno;
 
     fn places() -> Places {
         Places::new("/fsmnt/bfs/", "/imefusemnt")

@@ -4,10 +4,10 @@ use bb_client::blocking::{File, Operation};
 use bb_proto::meta::{FileState, Residency};
 use libc::{c_int, size_t};
 
-use crate::guard::{Errno, Result, refuse};
+use crate::fd_table::{Named, find};
+use crate::ffi_boundary::{Errno, Result, refuse};
 use crate::library;
-use crate::raw;
-use crate::table::{Named, find};
+use crate::syscalls;
 
 /// Ratios that `config_ctl` knows, by number.
 pub const RATIO_SYNC: u32 = 0;
@@ -19,7 +19,7 @@ fn ours(fd: c_int) -> Result<Named> {
     match find(fd)? {
         Some(named) => Ok(named),
         None => {
-            raw::fcntl(fd, libc::F_GETFD, 0)?;
+            syscalls::fcntl(fd, libc::F_GETFD, 0)?;
             refuse(libc::EINVAL, "not a file of the buffer")
         }
     }

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bb_client::blocking::{Completion, File, RawBuffer, Ring};
 use libc::{c_int, c_void, off_t, size_t};
 
-use crate::guard::{Errno, Result, refuse};
+use crate::bb_api::bb_ring_completion;
+use crate::fd_table::{self, Named, find};
+use crate::ffi_boundary::{Errno, Result, refuse};
 use crate::library::{self, Connection};
 use crate::open_file::OpenFile;
-use crate::own::bb_ring_completion;
-use crate::table::{self, Named, find};
 use crate::{credentials, monitor};
 
 /// What `struct bb_ring` hides.
@@ -171,7 +171,7 @@ impl CRing {
     }
 
     fn look(&self, fd: c_int) -> Result<Looked> {
-        let changes = table::changes();
+        let changes = fd_table::changes();
         let mut looked = lock(&self.looked);
         if let Some(found) = looked.iter().find(|l| l.fd == fd && l.changes == changes) {
             return Ok(found.clone());
@@ -225,7 +225,7 @@ impl CRing {
             Kind::Write(range) => {
                 let result = slot.file.wrote(range.clone(), result);
                 if result.is_ok() && !range.is_empty() {
-                    table::resize(slot.fd, &slot.file, range.end, true);
+                    fd_table::resize(slot.fd, &slot.file, range.end, true);
                 }
                 result
             }

@@ -2,9 +2,9 @@
 
 use libc::{c_int, c_void, iovec, off_t, size_t};
 
-use crate::guard::{Errno, Result};
-use crate::raw;
-use crate::table::{self, Named, find};
+use crate::fd_table::{self, Named, find};
+use crate::ffi_boundary::{Errno, Result};
+use crate::syscalls;
 
 /// What the kernel's own calls take at most.
 pub const VECTORS_MAX: usize = 1_024;
@@ -81,24 +81,24 @@ fn after_write(named: &Named, offset: u64, written: usize) -> Result<u64> {
     }
     let end = if named.file.appends() { named.file.file()?.size_hint()? } else { end };
     if end > named.size {
-        table::resize(named.fd, &named.file, end, true);
+        fd_table::resize(named.fd, &named.file, end, true);
     }
     Ok(end)
 }
 
 fn position(fd: c_int) -> Result<u64> {
-    offset_of(raw::lseek(fd, 0, libc::SEEK_CUR)?)
+    offset_of(syscalls::lseek(fd, 0, libc::SEEK_CUR)?)
 }
 
 fn set_position(fd: c_int, offset: u64) -> Result<()> {
     let offset = off_t::try_from(offset).map_err(|_| Errno(libc::EOVERFLOW))?;
-    raw::lseek(fd, offset, libc::SEEK_SET).map(drop)
+    syscalls::lseek(fd, offset, libc::SEEK_SET).map(drop)
 }
 
 /// # Safety
 /// As read(2).
 pub unsafe fn read(fd: c_int, buffer: *mut c_void, len: size_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return raw::read(fd, buffer, len) };
+    let Some(named) = find(fd)? else { return syscalls::read(fd, buffer, len) };
     // SAFETY: the caller's promise.
     let out = unsafe { room(buffer, len) }?;
     named.file.may(false)?;
@@ -112,7 +112,7 @@ pub unsafe fn read(fd: c_int, buffer: *mut c_void, len: size_t) -> Result<isize>
 /// # Safety
 /// As write(2).
 pub unsafe fn write(fd: c_int, buffer: *const c_void, len: size_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return raw::write(fd, buffer, len) };
+    let Some(named) = find(fd)? else { return syscalls::write(fd, buffer, len) };
     // SAFETY: the caller's promise.
     let data = unsafe { bytes(buffer, len) }?;
     named.file.may(true)?;
@@ -127,7 +127,7 @@ pub unsafe fn write(fd: c_int, buffer: *const c_void, len: size_t) -> Result<isi
 /// # Safety
 /// As pread(2).
 pub unsafe fn pread(fd: c_int, buffer: *mut c_void, len: size_t, offset: off_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return raw::pread(fd, buffer, len, offset) };
+    let Some(named) = find(fd)? else { return syscalls::pread(fd, buffer, len, offset) };
     // SAFETY: the caller's promise.
     let out = unsafe { room(buffer, len) }?;
     let offset = offset_of(offset)?;
@@ -143,7 +143,7 @@ pub unsafe fn pwrite(
     len: size_t,
     offset: off_t,
 ) -> Result<isize> {
-    let Some(named) = find(fd)? else { return raw::pwrite(fd, buffer, len, offset) };
+    let Some(named) = find(fd)? else { return syscalls::pwrite(fd, buffer, len, offset) };
     // SAFETY: the caller's promise.
     let data = unsafe { bytes(buffer, len) }?;
     let offset = offset_of(offset)?;
@@ -156,7 +156,7 @@ pub unsafe fn pwrite(
 /// # Safety
 /// As preadv(2).
 pub unsafe fn preadv(fd: c_int, iov: *const iovec, count: c_int, offset: off_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return raw::preadv(fd, iov, count, offset) };
+    let Some(named) = find(fd)? else { return syscalls::preadv(fd, iov, count, offset) };
     // SAFETY: the caller's promise.
     let all = unsafe { vectors(iov, count) }?;
     let offset = offset_of(offset)?;
@@ -170,7 +170,7 @@ pub unsafe fn preadv(fd: c_int, iov: *const iovec, count: c_int, offset: off_t) 
 /// # Safety
 /// As pwritev(2).
 pub unsafe fn pwritev(fd: c_int, iov: *const iovec, count: c_int, offset: off_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return raw::pwritev(fd, iov, count, offset) };
+    let Some(named) = find(fd)? else { return syscalls::pwritev(fd, iov, count, offset) };
     // SAFETY: the caller's promise.
     let all = unsafe { vectors(iov, count) }?;
     let offset = offset_of(offset)?;

@@ -7,9 +7,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use super::callbacks::Later;
 use super::core::{Core, Platform};
 use super::drive::{Inbox, Leader, Shared, Turn, lock};
-use super::later::Later;
 use super::stopped;
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;

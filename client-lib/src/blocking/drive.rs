@@ -28,8 +28,8 @@ use std::thread::{self, JoinHandle, Thread};
 use bb_runtime::{Step, Unpark};
 
 use super::call::Job;
+use super::callbacks::Later;
 use super::core::Core;
-use super::later::Later;
 use crate::error::Result;
 
 /// So many followers are a crowd: the lead then goes to the background thread, and stays there.

@@ -11,9 +11,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, Thread};
 
 use super::call::{Job, LocalFuture};
+use super::callbacks::RawBuffer;
 use super::core::Inside;
 use super::drive::lock;
-use super::later::RawBuffer;
 use super::{Client, File, Handle, stopped};
 use crate::error::{Error, Result};
 

@@ -3,8 +3,8 @@
 use bb_proto::{NodeId, PartitionId};
 
 use super::Round;
-use crate::hash::{For, weight};
 use crate::map::PartitionEntry;
+use crate::rendezvous::{For, weight};
 
 fn without(list: &[u32], node: u32) -> Vec<u32> {
     list.iter().copied().filter(|id| *id != node).collect()

@@ -8,8 +8,8 @@ use bb_runtime::Instant;
 use super::Inner;
 use super::routes::{Attempt, Connected, Routes, Slot, SlotState};
 use crate::CallError;
-use crate::conn::Conn;
-use crate::hello::{self, HelloError, Identity};
+use crate::client_conn::Conn;
+use crate::handshake::{self, HelloError, Identity};
 use crate::link::{Lane, LinkError};
 use crate::rails::Route;
 
@@ -154,7 +154,7 @@ impl Inner {
         })?;
         let identity =
             Identity { cluster: self.cluster.borrow().clone(), ..self.config.identity.clone() };
-        let error = match hello::initiate(&mut link, lane, &identity).await {
+        let error = match handshake::initiate(&mut link, lane, &identity).await {
             Ok(agreed) => {
                 tracing::debug!(%route, host = %agreed.host, ?lane, "connected");
                 self.is_accepted.set(true);

@@ -15,7 +15,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::Inner;
 use super::routes::{Routes, Slot};
-use crate::conn::Conn;
+use crate::client_conn::Conn;
 use crate::link::{Frame, Lane, LinkError};
 use crate::{Address, CallError};
 

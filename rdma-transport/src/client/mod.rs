@@ -14,11 +14,11 @@ use std::time::Duration;
 use bb_proto::{Code, Failure, Header, Rail, RailProtocol};
 use bb_runtime::{BufPool, Rt};
 
-use crate::complaints::Complaints;
-use crate::flag::Flag;
-use crate::hello::Identity;
+use crate::handshake::Identity;
+use crate::latch::Flag;
 use crate::link::{Frame, Lane, Network};
 use crate::local::Local;
+use crate::log_limiter::Complaints;
 use crate::rails::{Interface, Policy, Route};
 use crate::{Address, CallError, CallFuture, Caller, Outgoing, Service, Vitals};
 use routes::Routes;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
 
-use crate::conn::Conn;
+use crate::client_conn::Conn;
 use crate::link::{Lane, LinkError};
 use crate::rails::Route;
 use crate::{Address, CallError};

@@ -22,8 +22,8 @@ use bb_runtime::uring::{RingFd, Uring};
 
 use super::Tcp;
 use crate::Address;
-use crate::flag::Flag;
 use crate::handover::{Handed, Taker, Takers};
+use crate::latch::Flag;
 use crate::link::{Lane, Link, LinkError, Listener, LocalFuture};
 
 /// Whoever has not said anything for so long is handed over as he is. His time for the handshake

@@ -4,17 +4,17 @@
 //! call may hang for minutes inside a kernel and finish late, also after its future was dropped
 //! and after the process died: nothing here fences it (rule 10).
 
+mod fsync_errors;
 pub mod posix;
-mod writers;
 
 use std::future::Future;
 use std::pin::Pin;
 
-use crate::partition::region_mutation::ProcessId;
+use crate::process_id::ProcessId;
 use bb_proto::meta::{Attributes, Binding, Credentials, DirEntry, Space};
 use bb_runtime::{Buf, BufMut};
 
-pub use self::writers::{Writer, Writers};
+pub use fsync_errors::{Writer, Writers};
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

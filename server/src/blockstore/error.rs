@@ -4,8 +4,8 @@ use bb_commitlog::{Lsn, Nonce};
 use bb_nvme::DeviceError;
 use bb_proto::Failure;
 
+use super::allocator::{Address, ClaimError};
 use super::record::RecordError;
-use super::space::{Address, ClaimError};
 use super::superblock::Uuid;
 use super::table::BlockKey;
 

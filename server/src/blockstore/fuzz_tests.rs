@@ -3,11 +3,11 @@
 use bb_fuzz::{Target, crc_slot};
 use bb_proto::{PartitionId, PgId, SessionId, Tick};
 
+use super::allocator::Address;
 use super::record::{
     PageRecord, decode_confirmed, decode_page, decode_record, encode_confirmed, encode_free,
     encode_page, encode_put, kind_name,
 };
-use super::space::Address;
 use super::superblock::for_fuzz;
 use super::table::{BlockKey, Entry, Logs, Standing, State};
 

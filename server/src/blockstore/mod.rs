@@ -15,7 +15,8 @@
 //! Everything runs on the reactor that owns the device: no locks, and nothing here is borrowed
 //! across an await.
 
-mod bits;
+mod allocator;
+mod bitmap;
 mod checkpoint;
 mod error;
 mod flush;
@@ -26,14 +27,13 @@ mod get;
 mod orphans;
 mod page_crcs;
 mod put;
+mod read_coalescing;
 mod record;
 mod recovery;
 mod serve;
-mod space;
 mod status;
 mod superblock;
 mod table;
-mod together;
 mod unmap;
 
 use std::cell::{Cell, RefCell};
@@ -50,20 +50,20 @@ use bb_transport::Caller;
 
 use crate::context::{Context, Shared, Stream};
 
+pub use allocator::CHUNK_BYTES;
 pub use error::{OpenError, ReplayFault};
 pub use record::{DEVICE_PAGE, kind_name};
 pub use recovery::{Recovery, RecoveryProgress, RecoveryReport};
-pub use space::CHUNK_BYTES;
 pub(crate) use status::device_health;
 pub use superblock::{
     Expected, Identity, Superblock, Uuid, VERSION, format_device, peek_superblock, read_superblock,
 };
 pub use table::BlockKey;
 
+use allocator::Space;
 use flush::Flusher;
-use space::Space;
+use read_coalescing::Together;
 use table::{EntryId, Table};
-use together::Together;
 
 /// What a block store needs of the server.
 #[derive(Clone)]
@@ -160,7 +160,7 @@ struct State {
     unread: BTreeMap<BlockKey, Lsn>,
     /// Where blocks were that are gone.
     #[cfg(feature = "planted")]
-    ghosts: BTreeMap<BlockKey, space::Address>,
+    ghosts: BTreeMap<BlockKey, allocator::Address>,
 }
 
 impl State {
@@ -279,7 +279,7 @@ impl BlockStore {
         }
     }
 
-    fn offset_of(&self, address: space::Address, block_log2: u8) -> u64 {
+    fn offset_of(&self, address: allocator::Address, block_log2: u8) -> u64 {
         self.superblock.data_offset() + address.offset(block_log2)
     }
 

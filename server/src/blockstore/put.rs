@@ -13,9 +13,9 @@ use bb_proto::{Code, Failure, PutBlock, Rights, ServiceClass};
 use bb_runtime::Buf;
 use futures_util::future::join;
 
+use super::allocator::Address;
 use super::page_crcs::{Beginnings, check_chunks};
 use super::record::{encode_free, encode_put, free_bytes, put_bytes};
-use super::space::Address;
 use super::table::{BlockKey, ChunkCrcs, Entry, EntryId, Logs, Standing, State};
 use super::{BlockStore, external_tag, log_class};
 

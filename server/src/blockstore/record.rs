@@ -17,7 +17,7 @@ use bb_proto::{DecodeError, PartitionId, PgId, Reader, SessionId, Tick, Writer};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::space::{Address, BLOCK_LOG2_MIN, CHUNK_LOG2};
+use super::allocator::{Address, BLOCK_LOG2_MIN, CHUNK_LOG2};
 use super::table::{BlockKey, ChunkCrcs, Entry, Logs, Standing, State};
 
 const VERSION: u8 = 1;

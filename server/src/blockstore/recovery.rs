@@ -18,9 +18,9 @@ use bb_runtime::BufPool;
 use futures_util::StreamExt;
 use rustc_hash::FxHashMap;
 
+use super::allocator::{CHUNK_BYTES, Space};
 use super::error::{OpenError, ReplayFault};
 use super::record::{DEVICE_PAGE, PageRecord, decode_confirmed, decode_page, decode_record};
-use super::space::{CHUNK_BYTES, Space};
 use super::superblock::Superblock;
 use super::table::{BlockKey, Entry, Standing, Table};
 use super::{BlockStore, Config, Env, State, external_tag};

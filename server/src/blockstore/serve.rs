@@ -8,7 +8,7 @@ use bb_transport::{Incoming, Response};
 
 use super::BlockStore;
 use super::table::BlockKey;
-use crate::rights::{check_block_read, check_claim, check_server};
+use crate::authorize::{check_block_read, check_claim, check_server};
 
 impl BlockStore {
     /// Answers a request that addresses this device.

@@ -19,8 +19,8 @@ use bb_runtime::BufPool;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use super::allocator::CHUNK_BYTES;
 use super::error::OpenError;
-use super::space::CHUNK_BYTES;
 use crate::planted::{self, Planted};
 
 /// Version that this program writes, and the newest that it reads.

@@ -12,8 +12,8 @@ use bb_proto::PgId;
 use hashbrown::HashTable;
 use rustc_hash::FxBuildHasher;
 
+use super::allocator::Address;
 use super::page_crcs::PageCrcs;
-use super::space::Address;
 
 /// Name of a block: a parity group and an index in it. Never an address (rule 4).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -7,9 +7,9 @@ use bb_runtime::Rt;
 use bb_transport::auth::{ClusterKey, LibMunge, Method, Munge, NoAuth};
 
 use super::DaemonError;
+use crate::auth::signer::Secured;
+use crate::auth::unix_groups::OsGroups;
 use crate::config::AuthConfig;
-use crate::groups::OsGroups;
-use crate::security::Secured;
 
 /// How this process proves itself and has others prove themselves. Each of its reactors makes a
 /// method of its own of it.

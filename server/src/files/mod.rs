@@ -12,25 +12,15 @@
 //! | `named` | whose name is durable |
 //! | `peers`, `everybody` | what is asked of other partitions, what is told to all nodes |
 
-mod everybody;
-mod file_table;
-mod guard;
-mod last_name;
-mod mutation;
-mod named;
+mod broadcast;
+pub mod context;
+mod dir_sync;
+mod external_change;
+mod last_unlink;
 pub mod opens;
-pub mod peers;
-pub mod record;
 mod service;
-#[cfg(test)]
-mod table_tests;
 mod truncate;
 
-pub use everybody::WHOLE_NODE;
-pub use file_table::{FILE_BYTES_MAX, FileTable, has_run};
-pub use mutation::{FileChange, FileMutation, FileOutcome, FileRefusal};
-pub use peers::{Parts, fid_of};
-pub use record::FileRecord;
+pub use broadcast::WHOLE_NODE;
+pub use context::{Parts, fid_of};
 pub use service::FileService;
-
-pub use crate::namespace::{SessionMutation, SessionOutcome, SessionTable};

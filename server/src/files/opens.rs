@@ -10,7 +10,7 @@ use bb_proto::{Fid, Rights, SessionId};
 use bb_runtime::Instant;
 use bb_runtime::sync::{Permit, Semaphore};
 
-use crate::recent::{Recent, Retention};
+use crate::expiry_queue::{Recent, Retention};
 
 /// How long the end of a session is remembered: much longer than a request of it can be under way
 /// between servers, or wait for a file's turn. Some 40 bytes each.

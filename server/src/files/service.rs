@@ -17,16 +17,16 @@ use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Peer, Response};
 use futures_util::future::join;
 
-use super::named::Names;
+use super::context::{Parts, fid_of, refusal};
+use super::dir_sync::Names;
 use super::opens::{FileLocks, Open, Opens};
-use super::peers::{Parts, fid_of, refusal};
-use super::record::{FileRecord, HandleKey, RUN_REGIONS};
-use super::{FileChange, FileMutation, FileOutcome, FileRefusal, has_run};
+use crate::authorize::{check_capability, check_server, group_permission, signed};
 use crate::bfs::confirmed;
-use crate::partition::serve_region::look_up;
+use crate::partition::file::record::{FileRecord, HandleKey, RUN_REGIONS};
+use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRefusal, has_run};
+use crate::partition::handlers::region::look_up;
 use crate::partition::table::FileRecords;
 use crate::partition::{Mutation, Partition, PartitionHost};
-use crate::rights::{check_capability, check_server, group_permission, signed};
 
 /// The files of this node's partitions.
 pub struct FileService {

@@ -6,14 +6,14 @@ use bb_proto::meta::{FileState, FileTruncate, Guard, RegionTruncate};
 use bb_proto::{Capability, ClientSequence, Code, Failure, Fid, Kind, Rights, SessionId};
 use bb_transport::Peer;
 
-use super::peers::{fid_of, refusal};
-use super::record::FileRecord;
+use super::context::{fid_of, refusal};
 use super::service::{FileService, stale};
-use super::{FileChange, FileOutcome};
+use crate::authorize::check_capability;
 use crate::bfs::{BfsError, confirmed};
 use crate::partition::Partition;
+use crate::partition::file::record::FileRecord;
+use crate::partition::file::{FileChange, FileOutcome};
 use crate::planted::{self, Planted};
-use crate::rights::check_capability;
 
 impl FileService {
     pub(super) async fn truncate(

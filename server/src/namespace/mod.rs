@@ -11,16 +11,12 @@
 //! | `repeatable` | the others, and those that only read |
 //! | `listings` | directories with more than a page of names |
 
+mod create;
+mod exactly_once;
+mod idempotent;
 mod listings;
-mod once;
-mod removed;
-mod repeatable;
-mod session_mutation;
-mod session_table;
+mod pending_removals;
 mod sessions;
-mod standing;
-#[cfg(test)]
-mod table_tests;
 mod write_through;
 
 use std::future::Future;
@@ -31,8 +27,6 @@ use std::time::Duration;
 use bb_proto::meta::NamespaceReply;
 use bb_proto::{Failure, SessionId};
 
-pub use session_mutation::{Answer, Intent, SessionChange, SessionMutation, SessionOutcome};
-pub use session_table::{Operation, Session, SessionTable};
 pub use sessions::{FindPartition, SessionService, session_of_key};
 pub use write_through::WriteThrough;
 

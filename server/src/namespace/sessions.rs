@@ -13,11 +13,11 @@ use bb_runtime::Instant;
 use bb_transport::{Incoming, Peer, Response, Role};
 
 use super::Namespace;
-use super::session_mutation::{SessionChange, SessionMutation, SessionOutcome};
 use super::write_through::no_session;
+use crate::authorize;
 use crate::files::{FileService, Parts};
+use crate::partition::session::{SessionChange, SessionMutation, SessionOutcome};
 use crate::partition::{Mutation, Partition};
-use crate::rights;
 
 /// Shortest and longest key: 128 random bits at least, so that no two clients draw the same.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=64;
@@ -65,7 +65,7 @@ impl SessionService {
         let mut open: SessionOpen = decode(&request.body)?;
         // Passed on by a server, it says whose it is.
         if request.peer.role == Role::Client {
-            open.owner = rights::owner(&self.parts.shared, &request.peer)?;
+            open.owner = authorize::owner(&self.parts.shared, &request.peer)?;
         }
         if !KEY_BYTES.contains(&open.key.len()) {
             return Err(Failure::new(Code::Invalid, "a session's key has 16 to 64 bytes"));
@@ -110,7 +110,7 @@ impl SessionService {
                 ask.owner = self.known(&partition, session, &request.peer)?;
                 self.hear(session);
                 let shared = &self.parts.shared;
-                ask.credentials = rights::acting(shared, ask.credentials, &request.peer).await?;
+                ask.credentials = authorize::acting(shared, ask.credentials, &request.peer).await?;
                 let reply = self.namespace.clone().perform(partition, ask).await?;
                 Ok(Response::body(encode(&reply)))
             }
@@ -150,7 +150,7 @@ impl SessionService {
     ) -> Result<Option<u32>, Failure> {
         let state = partition.state();
         let owner = state.sessions.get(session).ok_or_else(no_session)?.open.owner;
-        rights::check_session(&self.parts.shared, owner, peer)?;
+        authorize::check_session(&self.parts.shared, owner, peer)?;
         Ok(owner)
     }
 

@@ -16,14 +16,14 @@ use bb_proto::meta::{Namespace as Request, NamespaceOp, NamespaceReply, OpOpen};
 use bb_proto::{ClientSequence, Code, Failure, ServiceClass, SessionId};
 use bb_runtime::sync::Notify;
 
+use super::create::is_standing;
+use super::exactly_once::makes_a_file;
 use super::listings::Listings;
-use super::once::makes_a_file;
-use super::removed::Removals;
-use super::session_mutation::{Answer, SessionChange, SessionMutation, SessionOutcome};
-use super::session_table::Operation;
-use super::standing::is_standing;
+use super::pending_removals::Removals;
 use super::{Namespace, NamespaceFuture};
 use crate::files::Parts;
+use crate::partition::session::Operation;
+use crate::partition::session::{Answer, SessionChange, SessionMutation, SessionOutcome};
 use crate::partition::{Mutation, Partition};
 use crate::planted::{self, Planted};
 

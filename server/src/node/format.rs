@@ -21,7 +21,7 @@ use super::StartError;
 use super::replay::Replayed;
 use crate::blockstore::{self, Uuid};
 use crate::context::Stream;
-use crate::council::{LocalState, found};
+use crate::membership::{LocalState, found};
 use crate::partition::PartitionState;
 use crate::partition::snapshot::encode_snapshot;
 

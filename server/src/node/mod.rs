@@ -10,7 +10,7 @@
 //! | `bfs_watch` | what the status says of the backing file system |
 //! | `inspect`, `record_names` | what a log holds, for people, without changing it |
 
-mod bfs_watch;
+mod bfs_monitor;
 mod checkpoint;
 mod format;
 mod inspect;
@@ -31,8 +31,8 @@ use bb_proto::{DeviceId, PgId};
 use crate::bfs::BfsError;
 use crate::blockstore::{BlockStore, OpenError};
 use crate::context::Context;
-use crate::council::{Council, VoterError};
 use crate::files::FileService;
+use crate::membership::{Council, VoterError};
 use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
 use crate::residency::Residency;
@@ -88,7 +88,7 @@ pub struct Node {
     sessions: Rc<SessionService>,
     residency: Rc<Residency>,
     metadata_bytes_max: u64,
-    bfs_watch: Rc<bfs_watch::BfsWatch>,
+    bfs_watch: Rc<bfs_monitor::BfsWatch>,
     stopping: Cell<bool>,
 }
 

@@ -4,12 +4,12 @@ use bb_commitlog::StreamId;
 
 use crate::blockstore;
 use crate::context::Stream;
-use crate::files::FileChange;
-use crate::namespace::SessionChange;
 use crate::partition::Mutation;
-use crate::partition::pg_mutation::PgMutation;
+use crate::partition::file::FileChange;
+use crate::partition::pg::mutation::PgMutation;
 use crate::partition::record::Record;
-use crate::partition::region_mutation::RegionMutation;
+use crate::partition::region::mutation::RegionMutation;
+use crate::partition::session::SessionChange;
 
 /// What the payload of a record of `stream` is.
 pub(super) fn name(stream: StreamId, payload: &[u8]) -> &'static str {

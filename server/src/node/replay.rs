@@ -7,7 +7,7 @@ use bb_proto::DeviceId;
 
 use crate::blockstore::{Recovery, Superblock};
 use crate::context::Stream;
-use crate::council::{Ballots, LocalState};
+use crate::membership::{Ballots, LocalState};
 use crate::partition::PartitionReplay;
 
 /// What replay has brought back.

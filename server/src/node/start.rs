@@ -20,17 +20,18 @@ use bb_transport::{Address, Caller};
 
 use super::replay::Replayed;
 use super::{Node, StartError};
+use crate::auth::signer::Secured;
 use crate::bfs::Bfs;
 use crate::blockstore::{self, BlockStore, Env, Expected, RecoveryProgress, Superblock, Uuid};
 use crate::context::{Context, Shared};
-use crate::council::{Begin, Council, Local};
 use crate::files::FileService;
+use crate::membership::{Begin, Council, Local};
 use crate::namespace::{FindPartition, Namespace, SessionService, WriteThrough};
-use crate::partition::region_mutation::ProcessId;
-use crate::partition::{HostConfig, OnServe, PartitionHost, background, journal::Journal};
+use crate::partition::replication::journal::Journal;
+use crate::partition::{HostConfig, OnServe, PartitionHost, background};
 use crate::planted::{self, Planted};
+use crate::process_id::ProcessId;
 use crate::residency::Residency;
-use crate::security::Secured;
 
 /// Usual lease of a session: several lost renewals, and a server that restarts.
 pub const SESSION_LEASE: Duration = Duration::from_secs(60);

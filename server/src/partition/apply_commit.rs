@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use bb_proto::{Commit, Fid, Fragment, OpId, PgBody, RegionIndex};
 
-use super::fragment_map::PgRef;
+use super::pg::mutation::{CommitRecord, CommitRefusal, InlineBytes, PgOutcome};
 use super::pg::{Fate, HomeRecord, Ledger, Participant};
-use super::pg_mutation::{CommitRecord, CommitRefusal, InlineBytes, PgOutcome};
-use super::region_mutation::RegionId;
+use super::region::fragment_map::PgRef;
+use super::region::mutation::RegionId;
 use super::state::PartitionState;
 use super::table::FileRecords;
 use crate::planted::{self, Planted};

@@ -15,12 +15,12 @@ use bb_proto::{
 };
 use futures_util::future::join_all;
 
-use super::engine::Partition;
 use super::host::PartitionHost;
 use super::mutation::Mutation;
 use super::pg::Pg;
-use super::pg_mutation::{FreedMembers, PgMutation};
-use super::region_mutation::{RegionId, RegionMutation};
+use super::pg::mutation::{FreedMembers, PgMutation};
+use super::region::mutation::{RegionId, RegionMutation};
+use super::replication::engine::Partition;
 use crate::planted::{self, Planted};
 
 /// Groups that one message names.

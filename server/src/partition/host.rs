@@ -17,17 +17,17 @@ use bb_transport::{Address, Answer, CallError, Caller, Incoming, Outgoing, Respo
 use futures_util::future::join_all;
 
 use super::degraded::Degraded;
-use super::engine::{InlineMeter, Meter, Outbox, Partition, not_primary};
-use super::filling::SNAPSHOTS_MAX;
-use super::fragment_map::Counts;
-use super::journal::Journal;
-use super::learning::Learning;
+use super::handlers::single_flight::Learning;
 use super::mutation::Mutation;
-use super::pg_mutation::PgMutation;
+use super::pg::mutation::PgMutation;
+use super::region::fragment_map::Counts;
 use super::replay::Replica;
-use super::role::Phase;
-use super::senders::{Council, NoCouncil, Senders};
-use super::serve_replica::IncomingSnapshots;
+use super::replication::backfill::SNAPSHOTS_MAX;
+use super::replication::engine::{Meter, Outbox, Partition, not_primary};
+use super::replication::journal::Journal;
+use super::replication::role::Phase;
+use super::replication::senders::{Council, NoCouncil, Senders};
+use super::replication::serve_replica::IncomingSnapshots;
 use crate::context::{Context, Shared};
 use crate::planted::{self, Planted};
 
@@ -109,7 +109,7 @@ pub type OnServe = Box<dyn Fn(&Rc<Partition>)>;
 pub struct PartitionHost {
     pub(super) env: HostEnv,
     pub(super) config: HostConfig,
-    pub(super) meter: Rc<Meter>,
+    pub(crate) meter: Rc<Meter>,
     pub(super) journal: Rc<dyn Journal>,
     pub(super) replicas: RefCell<BTreeMap<PartitionId, Rc<Partition>>>,
     pub(super) outbox: Rc<Senders>,
@@ -135,20 +135,6 @@ pub struct PartitionHost {
     pub(super) holders: RefCell<BTreeSet<(PgId, PartitionId)>>,
     /// Commits that ask what a file's regions have to learn.
     pub(super) learning: Learning,
-}
-
-impl crate::residency::Partitions for PartitionHost {
-    fn get(&self, id: PartitionId) -> Option<Rc<Partition>> {
-        self.partition(id)
-    }
-
-    fn all(&self) -> Vec<Rc<Partition>> {
-        self.partitions().collect()
-    }
-
-    fn inline(&self) -> &InlineMeter {
-        &self.meter.inline
-    }
 }
 
 impl PartitionHost {

@@ -17,17 +17,18 @@ use bb_proto::{
 use bb_transport::{Response, Role};
 use futures_util::future::join_all;
 
-use crate::files::record::HandleKey;
-use crate::files::{FileChange, FileMutation};
+use crate::partition::file::record::HandleKey;
+use crate::partition::file::{FileChange, FileMutation};
 use crate::partition::mutation::Mutation;
-use crate::partition::pg_mutation::PgMutation;
-use crate::partition::region_mutation::{
-    ProcessId, PurgeMode, Range, RegionId, RegionMutation, RegionOutcome,
+use crate::partition::pg::mutation::PgMutation;
+use crate::partition::region::mutation::{
+    PurgeMode, Range, RegionId, RegionMutation, RegionOutcome,
 };
-use crate::partition::role::Follower;
+use crate::partition::replication::role::Follower;
 use crate::partition::test_world::{
     EPOCH, Life, REGION_LOG2, WINDOW, World, commit_of, far_region, pg_at, simulate,
 };
+use crate::process_id::ProcessId;
 
 const REGION_START: u64 = 1 << REGION_LOG2;
 
@@ -38,7 +39,7 @@ fn code<T>(result: Result<T, Failure>) -> (Code, u64) {
 
 fn look_up(life: &Life, fid: Fid, at: PartitionId) -> LookupReply {
     let partition = life.host.partition(at).unwrap();
-    crate::partition::serve_region::look_up(
+    crate::partition::handlers::region::look_up(
         &partition.state(),
         fid,
         REGION_START,
@@ -577,7 +578,7 @@ fn a_lookup_is_answered_in_pages_that_together_hold_every_fragment() {
         // Who reads on is told more than he asked for, where it takes little.
         let look = |from: u64, ahead: u64| {
             let partition = life.host.partition(at).unwrap();
-            crate::partition::serve_region::look_up(
+            crate::partition::handlers::region::look_up(
                 &partition.state(),
                 fid,
                 REGION_START + from,

@@ -24,58 +24,32 @@
 //! (decision 9). Groups with members that were gone at their commit are marked, and not rebuilt yet.
 
 pub mod apply_commit;
-#[cfg(test)]
-mod away_tests;
 pub mod background;
 pub mod degraded;
-mod engine;
-mod filling;
-mod fragment_leaves;
-pub mod fragment_map;
-#[cfg(feature = "planted")]
-mod free_early;
+pub mod file;
+pub mod handlers;
 pub mod host;
-pub mod journal;
-mod learning;
-mod member;
-pub mod mutation;
-pub mod pg;
-pub mod pg_mutation;
-mod pg_slots;
-mod pg_snapshot;
 #[cfg(test)]
 #[cfg(feature = "planted")]
-mod planted_tests;
-mod primary;
+mod mutant_tests;
+pub mod mutation;
+#[cfg(test)]
+mod offline_tests;
+pub mod pg;
 pub mod record;
 pub mod region;
-pub mod region_mutation;
-mod region_snapshot;
-pub mod region_table;
-mod remembered;
 pub mod replay;
-#[cfg(test)]
-mod replica_tests;
-mod replicator;
-mod role;
-mod roles;
-mod senders;
-mod serve_commit;
-mod serve_pg;
-pub mod serve_region;
-mod serve_replica;
-mod small_groups;
+pub mod replication;
+pub mod session;
 pub mod snapshot;
 pub mod state;
 pub mod table;
-mod tail;
-mod takeover;
 #[cfg(test)]
 pub(crate) mod test_world;
 
-pub use engine::{InlineMeter, Partition};
 pub use host::{HostConfig, OnServe, PartitionHost};
 pub use mutation::{Mutation, Outcome};
 pub use replay::{PartitionReplay, Replica};
-pub use senders::{Council, NoCouncil};
+pub use replication::engine::{InlineMeter, Partition};
+pub use replication::senders::{Council, NoCouncil};
 pub use state::PartitionState;

@@ -2,11 +2,12 @@
 
 use bb_proto::{Code, DecodeError, Failure, Reader, Writer};
 
-use super::pg_mutation::{PgMutation, PgOutcome};
+use super::file::{FileMutation, FileOutcome};
+use super::pg::mutation::{PgMutation, PgOutcome};
 use super::record::RECORD_HEADER_BYTES;
-use super::region_mutation::{RegionMutation, RegionOutcome};
+use super::region::mutation::{RegionMutation, RegionOutcome};
+use super::session::{SessionMutation, SessionOutcome};
 use super::table::Encoded;
-use crate::files::{FileMutation, FileOutcome, SessionMutation, SessionOutcome};
 
 /// Which table a record is for. Part of the format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

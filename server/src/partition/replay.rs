@@ -6,9 +6,9 @@ use std::rc::Rc;
 use bb_proto::{ConfigNumber, PartitionId};
 
 use super::record::{Record, RecordError};
+use super::replication::tail::{Logged, Tail};
 use super::snapshot::{decode_snapshot, encode_snapshot};
 use super::state::PartitionState;
-use super::tail::{Logged, Tail};
 
 /// A replica as the log brings it: what is surely committed is applied, the rest is its tail.
 pub struct Replica {

@@ -2,14 +2,15 @@
 
 use bb_proto::{ConfigNumber, DecodeError, PartitionId, Reader, Tick, Writer};
 
+use super::file::FileTable;
 use super::mutation::{Mutation, Outcome};
+use super::pg::mutation::{PgMutation, PgOutcome};
 use super::pg::{Ledger, PgTable};
-use super::pg_mutation::{PgMutation, PgOutcome};
-use super::region_mutation::{RegionId, RegionMutation, RegionOutcome, RegionRefusal};
-use super::region_table::RegionTable;
+use super::region::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRefusal};
+use super::region::table::RegionTable;
+use super::session::SessionTable;
 use super::table::{ApplyContext, Encoded, FileRecords, RegionTerms, Table};
 use super::table::{put_u32, put_u64, take_bytes, take_u32, take_u64};
-use crate::files::{FileTable, SessionTable};
 
 /// All tables of a partition.
 #[derive(Debug)]

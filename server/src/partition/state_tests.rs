@@ -8,19 +8,20 @@ use bb_proto::{
 };
 use proptest::prelude::*;
 
-use crate::files::record::HandleKey;
-use crate::files::{FileChange, FileMutation};
-use crate::partition::fragment_map::Place;
+use crate::partition::file::record::HandleKey;
+use crate::partition::file::{FileChange, FileMutation};
 use crate::partition::mutation::{Mutation, Outcome};
 use crate::partition::pg::Fate;
-use crate::partition::pg_mutation::{
+use crate::partition::pg::mutation::{
     CommitRecord, CommitRefusal, FreedMembers, InlineBytes, PgMutation, PgOutcome,
 };
-use crate::partition::region_mutation::{
-    ProcessId, PurgeMode, Range, RegionId, RegionMutation, RegionOutcome, RegionRefusal, Written,
+use crate::partition::region::fragment_map::Place;
+use crate::partition::region::mutation::{
+    PurgeMode, Range, RegionId, RegionMutation, RegionOutcome, RegionRefusal, Written,
 };
 use crate::partition::state::PartitionState;
 use crate::partition::table::Encoded;
+use crate::process_id::ProcessId;
 
 const HOME: PartitionId = PartitionId(4);
 const OTHER: PartitionId = PartitionId(9);

@@ -25,8 +25,8 @@ use bb_transport::{
 };
 
 use super::host::{HostConfig, HostEnv, PartitionHost};
-use super::journal::Journal;
 use super::replay::PartitionReplay;
+use super::replication::journal::Journal;
 use crate::context::{Shared, Stream};
 
 pub const PARTITIONS: u32 = 8;

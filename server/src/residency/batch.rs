@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bb_proto::{Fragment, PgDescriptor, PgId};
 use bb_runtime::{SLAB_BYTES_MAX, SLAB_BYTES_MIN};
 
-use crate::partition::region_mutation::Written;
+use crate::partition::region::mutation::Written;
 
 /// Bytes of a batch, and how the file is cut into batches.
 pub(super) const BATCH_BYTES: u64 = 4 << 20;

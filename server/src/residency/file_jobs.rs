@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::rights::{check_capability, check_operation, owner};
+use crate::authorize::{check_capability, check_operation, owner};
 use bb_proto::meta::{
     FileOperation, OPERATION_UNKNOWN, OperationState, OperationStatus, Residency as Kind, decode,
     encode,
@@ -19,9 +19,9 @@ use bb_transport::{Incoming, Response};
 
 use super::Residency;
 use crate::context::Shared;
+use crate::expiry_queue::{Recent, Retention};
 use crate::partition::Partition;
-use crate::partition::region_mutation::Range;
-use crate::recent::{Recent, Retention};
+use crate::partition::region::mutation::Range;
 
 /// How long an operation can be asked about after its end.
 const REMEMBERED: Retention = Retention { time: Duration::from_secs(600), min: 2_048, max: 16_384 };

@@ -14,11 +14,11 @@ use futures_util::stream::{self, StreamExt};
 
 use super::file_jobs::FileJob;
 use super::region::UNDER_WAY;
-use super::{Residency, failures};
+use super::{Residency, error};
 use crate::bfs::{BfsError, confirmed};
-use crate::files::record::{FileRecord, RUN_REGIONS};
-use crate::files::{FileChange, FileMutation, FileOutcome, FileRefusal};
 use crate::partition::Mutation;
+use crate::partition::file::record::{FileRecord, RUN_REGIONS};
+use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRefusal};
 use crate::planted::{self, Planted};
 
 /// Regions of a file that work at once: at least so many, and so many for each node, so that few nodes have none.
@@ -157,7 +157,7 @@ impl Residency {
                 tracing::debug!(fid = %job.fid, "the file is gone at the end of its synchronization");
                 None
             }
-            Err(error) => return Err(failures::of_bfs(&error, "stat")),
+            Err(error) => return Err(error::of_bfs(&error, "stat")),
         };
         self.change_file(job, FileChange::SyncEnd { op: job.op, guard }).await?;
         Ok(told)
@@ -172,7 +172,7 @@ impl Residency {
     ) -> Result<(), Failure> {
         let bfs = &self.ctx.bfs;
         let found = bfs.stat(binding).await;
-        let found = failures::confirm(&*self.ctx.bfs, found, "stat").await?;
+        let found = error::confirm(&*self.ctx.bfs, found, "stat").await?;
         let grows = whole && found.size < record.size;
         if !grows && record.mtime_ns == 0 {
             return Ok(());
@@ -189,7 +189,7 @@ impl Residency {
             // Of bytes, an fsync after one that failed says nothing; but these are durable already.
             durable = fsync().await;
         }
-        set.and(failures::confirm(&*self.ctx.bfs, durable, "making size and times durable").await)
+        set.and(error::confirm(&*self.ctx.bfs, durable, "making size and times durable").await)
     }
 
     async fn set_size_and_time(
@@ -202,12 +202,12 @@ impl Residency {
         if grows {
             // It ends in bytes that nobody wrote. No truncate is under way: the file is locked.
             let grown = bfs.truncate(binding, record.size).await;
-            failures::confirm(&**bfs, grown, "setting the size").await?;
+            error::confirm(&**bfs, grown, "setting the size").await?;
         }
         if record.mtime_ns != 0 {
             let times = crate::bfs::Times { atime_ns: None, mtime_ns: Some(record.mtime_ns) };
             let set = bfs.set_times(binding, times).await;
-            failures::confirm(&**bfs, set, "setting the times").await?;
+            error::confirm(&**bfs, set, "setting the times").await?;
         }
         Ok(())
     }
@@ -220,7 +220,7 @@ impl Residency {
                 self.settle_changes(job).await?;
                 let record = self.record(job)?;
                 let found = self.ctx.bfs.stat(&self.binding(&record)).await;
-                let found = failures::confirm(&*self.ctx.bfs, found, "stat").await?;
+                let found = error::confirm(&*self.ctx.bfs, found, "stat").await?;
                 let end = job.range.end.min(found.size).min(record.size);
                 Ok((job.range.start, end, record.region_log2))
             })
@@ -257,7 +257,7 @@ impl Residency {
                 let _lock = self.files.lock(job.fid).await;
                 let record = self.settled_record(job)?;
                 let found = self.ctx.bfs.stat(&self.binding(&record)).await;
-                let found = failures::confirm(&*self.ctx.bfs, found, "stat").await?;
+                let found = error::confirm(&*self.ctx.bfs, found, "stat").await?;
                 self.change_file(job, FileChange::Rebase { guard: guard_of(&found) }).await
             })
             .await?;
@@ -443,7 +443,7 @@ impl Residency {
             match self.ctx.bfs.check().await {
                 Ok(()) => return Ok(()),
                 Err(_) if job.resumed => self.ctx.rt.sleep(OUTAGE_PAUSE).await,
-                Err(error) => return Err(failures::of_bfs(&error, "looking for the marker")),
+                Err(error) => return Err(error::of_bfs(&error, "looking for the marker")),
             }
         }
     }

@@ -13,7 +13,7 @@ use bb_runtime::{BufMut, Instant};
 use bb_transport::{CallError, Outgoing};
 
 use super::region::PATIENCE;
-use super::{Residency, failures};
+use super::{Residency, error};
 use crate::partition::Partition;
 
 /// How long a commit is waited for.
@@ -81,7 +81,7 @@ impl Residency {
                     self.try_again(&failure, give_up).await?;
                     continue;
                 }
-                Err(error) => return Err(failures::of_write(&error)),
+                Err(error) => return Err(error::of_write(&error)),
             };
             let commit = Commit {
                 capability,

@@ -20,18 +20,18 @@
 //! of the region (rule 9). Both are tasks of their own: a lost connection stops neither.
 
 mod batch;
-mod changes;
-mod failures;
+mod error;
+mod external_change;
 mod file_jobs;
 mod file_run;
 mod group;
-mod order;
+mod intent_recovery;
 mod pack;
 mod partitions;
-mod predecessors;
+mod prestage;
 mod read_through;
 mod region;
-mod stage;
+mod region_request;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -53,8 +53,9 @@ pub use self::partitions::Partitions;
 use crate::context::{Context, Shared};
 use crate::files::opens::FileLocks;
 use crate::files::{FileService, Parts};
-use crate::partition::region_mutation::{ProcessId, RegionMutation, RegionOutcome};
+use crate::partition::region::mutation::{RegionMutation, RegionOutcome};
 use crate::partition::{Mutation, Partition};
+use crate::process_id::ProcessId;
 
 /// Share of the buffer pool that residency may hold while it waits for more: little enough that
 /// its own waiting never keeps everybody else from buffers (rule 14).
@@ -80,7 +81,7 @@ pub struct Residency {
     budget: Semaphore,
     /// The same for what is read through.
     passing: Semaphore,
-    jobs: order::Jobs,
+    jobs: region_request::Jobs,
     file_jobs: file_jobs::FileJobs,
     /// One operation at a time for each file.
     turns: FileLocks,
@@ -123,7 +124,7 @@ impl Residency {
             writes: io(ServiceClass::Background),
             budget: Semaphore::new(budget),
             passing: Semaphore::new(budget),
-            jobs: order::Jobs::default(),
+            jobs: region_request::Jobs::default(),
             file_jobs: file_jobs::FileJobs::default(),
             turns: FileLocks::default(),
             pg_sequence: Cell::new(0),

@@ -14,12 +14,12 @@ use bb_runtime::{Buf, BufMut};
 use futures_util::stream::{self, StreamExt};
 
 use super::group::Contents;
-use super::{Residency, failures};
+use super::{Residency, error};
 use crate::partition::Partition;
-use crate::partition::fragment_map::Place;
-use crate::partition::pg_mutation::InlineBytes;
+use crate::partition::pg::mutation::InlineBytes;
+use crate::partition::region::fragment_map::Place;
 use crate::partition::region::is_packed;
-use crate::partition::region_mutation::RegionId;
+use crate::partition::region::mutation::RegionId;
 
 /// Groups that become one at most: the commit names each.
 const GROUPS_MAX: usize = 2048;
@@ -112,7 +112,7 @@ impl Residency {
         let shape = Shape::fit(geometry, len, chunk).coded(self.ctx.shared.map().codec);
         let (_permit, data, parity) = self.group_buffers(&shape).await;
         let data = packing.fill(data, shape.block_bytes());
-        let sealed = Sealed::new(shape, data, parity).map_err(|e| failures::of_write(&e))?;
+        let sealed = Sealed::new(shape, data, parity).map_err(|e| error::of_write(&e))?;
         self.write_group(partition, &sealed, &packing.contents()).await?;
         Ok(len as u64)
     }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bb_proto::{Code, Failure, Header, PartitionId};
 
 use crate::context::Shared;
-use crate::partition::{InlineMeter, Partition};
+use crate::partition::{InlineMeter, Partition, PartitionHost};
 
 /// The partitions of which this node is the primary.
 pub trait Partitions {
@@ -17,6 +17,20 @@ pub trait Partitions {
 
     /// What the bytes of inline groups take, of all replicas of the node.
     fn inline(&self) -> &InlineMeter;
+}
+
+impl Partitions for PartitionHost {
+    fn get(&self, id: PartitionId) -> Option<Rc<Partition>> {
+        self.partition(id)
+    }
+
+    fn all(&self) -> Vec<Rc<Partition>> {
+        self.partitions().collect()
+    }
+
+    fn inline(&self) -> &InlineMeter {
+        &self.meter.inline
+    }
 }
 
 /// The partition that a request addresses.

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::rights::check_capability;
+use crate::authorize::check_capability;
 use bb_erasure::crc32c;
 use bb_proto::meta::{Binding, FileStat, FileState, ReadThrough, ReadThroughReply, decode, encode};
 use bb_proto::{
@@ -12,9 +12,9 @@ use bb_proto::{
 };
 use bb_transport::{Incoming, Response};
 
-use super::{Residency, failures};
+use super::{Residency, error};
 use crate::partition::Partition;
-use crate::partition::region_mutation::RegionId;
+use crate::partition::region::mutation::RegionId;
 use crate::partition::table::FileRecords;
 
 /// How long a read waits for those before it: less than a client waits for its answer.
@@ -43,7 +43,7 @@ impl Residency {
         }
         let len = usize::try_from(wanted.len).map_err(|_| invalid("an impossible length"))?;
         let end = wanted.offset.checked_add(u64::from(wanted.len));
-        let end = end.filter(|end| *end <= crate::files::FILE_BYTES_MAX);
+        let end = end.filter(|end| *end <= crate::partition::file::FILE_BYTES_MAX);
         let end = end.ok_or_else(|| invalid("no file is that large"))?;
         let fid = capability.fid;
         let terms = self.terms(fid).await?;
@@ -64,7 +64,7 @@ impl Residency {
         let mut buffer = self.ctx.pool.alloc(len).await;
         buffer.set_len(len);
         let read = self.ctx.bfs.read(&terms.binding, wanted.offset, buffer).await;
-        let (mut buffer, got) = failures::confirm(&*self.ctx.bfs, read, "read").await?;
+        let (mut buffer, got) = error::confirm(&*self.ctx.bfs, read, "read").await?;
         buffer.set_len(len);
         // Looked at after the read: a truncate that began before it counts.
         let id = RegionId { fid, region };

@@ -3,16 +3,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::rights::check_server;
+use crate::authorize::check_server;
 use bb_proto::meta::{RegionOperation, RegionOperationReply, Residency as Kind, decode, encode};
 use bb_proto::{Code, Failure, partition_of};
 use bb_transport::{Incoming, Response};
 
-use super::order::{Job, Order};
-use super::{Residency, failures};
+use super::region_request::{Job, Order};
+use super::{Residency, error};
 use crate::partition::Partition;
 use crate::partition::region::Region;
-use crate::partition::region_mutation::{PurgeMode, RegionMutation, RegionOutcome};
+use crate::partition::region::mutation::{PurgeMode, RegionMutation, RegionOutcome};
 use crate::planted::{self, Planted};
 
 /// How long a region waits for what must end first, before it says "later".
@@ -90,7 +90,7 @@ impl Residency {
         if planted::is(Planted::DropDirtyUnmounted) {
             self.purge(job, partition, PurgeMode::All).await?;
         }
-        Err(failures::of_bfs(&error, "looking for the marker"))
+        Err(error::of_bfs(&error, "looking for the marker"))
     }
 
     async fn purge(
@@ -102,7 +102,7 @@ impl Residency {
         let (id, range) = (job.order.id, job.order.range);
         match self.change(partition, RegionMutation::Purge { id, range, mode }).await? {
             RegionOutcome::Bytes(bytes) => Ok(RegionOperationReply { bytes, dirty_again: 0 }),
-            RegionOutcome::Refused(refusal) => Err(failures::of_region(refusal)),
+            RegionOutcome::Refused(refusal) => Err(error::of_region(refusal)),
             _ => Err(Failure::new(Code::Unknown, "a purge answers with bytes")),
         }
     }

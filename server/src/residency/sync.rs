@@ -25,13 +25,13 @@ use bb_transport::Outgoing;
 use futures_util::stream::{self, StreamExt};
 
 use super::batch::{BATCH_BYTES, Batch, Part, Read, Round, runs, written};
-use super::order::Job;
-use super::{Residency, failures};
+use super::region_request::Job;
+use super::{Residency, error};
 use crate::bfs::Writer;
 use crate::partition::Partition;
-use crate::partition::fragment_map::{PgRef, Piece, Place};
 use crate::partition::region::Region;
-use crate::partition::region_mutation::{
+use crate::partition::region::fragment_map::{PgRef, Piece, Place};
+use crate::partition::region::mutation::{
     Range, RegionMutation, RegionOutcome, RegionRefusal, Written,
 };
 use crate::partition::state::PartitionState;
@@ -110,7 +110,7 @@ impl Residency {
             let Some(region) = state.regions.get(job.order.id) else { return Ok(None) };
             let Some(round) = round_in(region, range) else { return Ok(None) };
             if region.truncating().is_some() {
-                return Err(failures::of_region(RegionRefusal::Truncating));
+                return Err(error::of_region(RegionRefusal::Truncating));
             }
             self.check_epoch(job, region)?;
             Ok(Some(round))
@@ -136,12 +136,12 @@ impl Residency {
         match self.change(partition, begin).await? {
             RegionOutcome::Bytes(0) => return Ok(RoundResult::default()),
             RegionOutcome::Bytes(_) => {}
-            RegionOutcome::Refused(refusal) => return Err(failures::of_region(refusal)),
+            RegionOutcome::Refused(refusal) => return Err(error::of_region(refusal)),
             _ => return Err(Failure::new(Code::Unknown, "an intent answers with bytes")),
         }
         let epoch = match partition.state().regions.get(id) {
             Some(region) => self.check_epoch(job, region),
-            None => Err(failures::of_region(RegionRefusal::Dropped)),
+            None => Err(error::of_region(RegionRefusal::Dropped)),
         };
         if let Err(failure) = epoch {
             // Truncated between the look and the intent: the size that we know is out of date.
@@ -185,14 +185,14 @@ impl Residency {
                 let cut_at = last.map(|part| part.fragment.end());
                 Ok(RoundResult { clean, dirty_again, failure, unread, cut_at })
             }
-            RegionOutcome::Refused(refusal) => Err(failures::of_region(refusal)),
+            RegionOutcome::Refused(refusal) => Err(error::of_region(refusal)),
             _ => Err(Failure::new(Code::Unknown, "the end of a sync answers with counts")),
         }
     }
 
     async fn fsync(&self, job: &Job, writer: &Writer) -> Result<(), Failure> {
         let done = writer.fsync(&*self.ctx.bfs, &job.order.binding).await;
-        failures::confirm(&*self.ctx.bfs, done, "fsync").await
+        error::confirm(&*self.ctx.bfs, done, "fsync").await
     }
 
     async fn write_round(
@@ -268,7 +268,7 @@ impl Residency {
         let pieces: Vec<_> = runs(&parts).into_iter().flat_map(cut).collect();
         if !pieces.is_empty() {
             let done = self.ctx.bfs.write(&job.order.binding, pieces).await;
-            failures::confirm(&*self.ctx.bfs, done, "write").await?;
+            error::confirm(&*self.ctx.bfs, done, "write").await?;
         }
         progress.written.borrow_mut().extend(parts);
         Ok(())
@@ -300,7 +300,7 @@ impl Residency {
         let pieces = match result {
             Ok(pieces) => pieces,
             Err(_) if !is_current(partition, job, read, descriptor, expected) => return Ok(false),
-            Err(error) => return Err(failures::of_read(&error)),
+            Err(error) => return Err(error::of_read(&error)),
         };
         let mut buffers = buffers.borrow_mut();
         for part in &read.parts {

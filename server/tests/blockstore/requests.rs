@@ -11,7 +11,7 @@ use bb_proto::{
 };
 use bb_server::blockstore::DEVICE_PAGE;
 use bb_server::context::Stream;
-use bb_server::council::{Local, LocalState};
+use bb_server::membership::{Local, LocalState};
 use futures_util::future::join;
 
 use crate::world::{DEVICE, Process, capability, content, formatted, key, pg, put_of};

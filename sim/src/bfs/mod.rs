@@ -15,8 +15,8 @@ use bb_proto::Fid;
 use bb_proto::meta::{Attributes, Binding, Credentials, Space};
 use bb_runtime::{Buf, BufMut, Instant, Rt};
 use bb_server::bfs::{Bfs, BfsError, BfsFuture, DirPage, Found, Times};
-use bb_server::files::peers::fid_of;
-use bb_server::partition::region_mutation::ProcessId;
+use bb_server::files::context::fid_of;
+use bb_server::process_id::ProcessId;
 use futures_channel::oneshot;
 
 use self::tree::Tree;

@@ -38,7 +38,7 @@ fn geometry(text: &str) -> Result<(u8, u8), String> {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    bb_sim::complaints::listen(false);
+    bb_sim::check::logs::listen(false);
     let shape = Shape {
         ranks: arguments.ranks.max(1),
         servers: arguments.servers.max(1),

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use bb_sim::family::Family;
 use bb_sim::report::Totals;
 use bb_sim::run::{Order, Outcome, run};
-use bb_sim::work::{Batch, Ended, do_all};
+use bb_sim::runner::{Batch, Ended, do_all};
+use bb_sim::scenario::profile::Family;
 use clap::Parser;
 
 /// Runs simulated clusters and judges every answer.
@@ -68,7 +68,7 @@ const RUNS_FOR_ALL_FAULTS: u64 = 100;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    bb_sim::complaints::listen(arguments.verbose);
+    bb_sim::check::logs::listen(arguments.verbose);
     let result = if arguments.worker {
         batch(&arguments, arguments.seed.unwrap_or(0), arguments.seeds.unwrap_or(1)).work()
     } else if arguments.planted {
@@ -117,7 +117,8 @@ fn show(seed: u64, family: Family, outcome: &Outcome, plant: Option<&str>) {
 
 fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
     #[cfg(feature = "planted")]
-    let plant = arguments.plant.as_deref().map(bb_sim::planted::Plant::find).transpose()?;
+    let plant =
+        arguments.plant.as_deref().map(bb_sim::mutants::catalog::Plant::find).transpose()?;
     #[cfg(not(feature = "planted"))]
     let plant = None;
     let family = arguments.family.unwrap_or_else(|| Family::of_seed(seed));
@@ -206,7 +207,7 @@ fn find_planted(arguments: &Arguments) -> Result<(), String> {
 
 #[cfg(feature = "planted")]
 fn find_planted(arguments: &Arguments) -> Result<(), String> {
-    bb_sim::find::Search {
+    bb_sim::mutants::search::Search {
         first: if arguments.quick { arguments.seed } else { Some(arguments.seed.unwrap_or(0)) },
         seeds: arguments.seeds.unwrap_or(if arguments.quick { QUICK_SEEDS } else { SEEDS }),
         only: arguments.plant.clone(),

@@ -18,7 +18,7 @@ use bb_runtime::{Executor, Rt};
 pub use self::gauge::{Gauge, Groups};
 pub use self::report::print;
 pub use self::tap::{Class, From, Tally, Tap, Traffic};
-use crate::family::Family;
+use crate::scenario::profile::Family;
 use crate::world::{ClientProcess, Setup, World};
 
 /// A record of the shared file, as IOR-hard has it.

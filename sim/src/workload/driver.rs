@@ -8,10 +8,10 @@ use std::time::Duration;
 use bb_client::{Error, File};
 use bb_runtime::Instant;
 
-use super::bench::Bench;
+use super::context::Bench;
 use super::names::Owner;
-use crate::family::Trait;
-use crate::model::Moment;
+use crate::check::model::Moment;
+use crate::scenario::profile::Trait;
 use crate::world::{ClientProcess, client_options, pool_bytes};
 
 /// Open files of a process at the most.

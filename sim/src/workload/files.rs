@@ -5,8 +5,8 @@ use std::rc::Rc;
 use bb_proto::Fid;
 
 use super::driver::{Handle, Worker};
-use crate::family::Trait;
-use crate::model::fill_pattern;
+use crate::check::model::fill_pattern;
+use crate::scenario::profile::Trait;
 
 /// Files stay below this.
 const FILE_BYTES: u64 = 3 << 20;

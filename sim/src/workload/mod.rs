@@ -1,6 +1,6 @@
 //! What clients do in a run, and the judgement of every answer.
 
-mod bench;
+mod context;
 mod driver;
 mod files;
 mod names;
@@ -8,7 +8,7 @@ mod namespace;
 mod outside;
 mod residency;
 
-pub use bench::{Bench, errno_name};
+pub use context::{Bench, errno_name};
 pub use driver::{Place, lay_out, run_place};
 pub use files::appended_records;
 pub use names::{NameGuard, Names, Owner, Slot};

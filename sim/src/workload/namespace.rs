@@ -76,7 +76,7 @@ impl Worker {
         }
     }
 
-    fn keep(&self, id: u64, file: bb_client::File, flags: i32, fresh: crate::model::Moment) {
+    fn keep(&self, id: u64, file: bb_client::File, flags: i32, fresh: crate::check::model::Moment) {
         let handle = Handle { id, file, flags, fresh: Cell::new(fresh), fresh_size: fresh };
         self.handles.borrow_mut().push(Rc::new(handle));
     }

@@ -1,6 +1,6 @@
 //! Files that are changed from outside only: what is read after an open is no older than the open.
 
-use super::bench::Bench;
+use super::context::Bench;
 use super::driver::Worker;
 
 /// Number of such files.
@@ -83,7 +83,7 @@ impl Worker {
     fn unexplained(
         &self,
         number: usize,
-        begun: crate::model::Moment,
+        begun: crate::check::model::Moment,
         offset: u64,
         bytes: &[u8],
     ) -> Option<u64> {

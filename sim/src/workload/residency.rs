@@ -4,7 +4,7 @@ use bb_client::{Error, File};
 use bb_proto::meta::Residency;
 
 use super::driver::{Handle, Worker};
-use crate::model::Actor;
+use crate::check::model::Actor;
 
 /// A client that has written nothing.
 pub const STRANGER: Actor = Actor(0);

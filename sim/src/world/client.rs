@@ -9,7 +9,7 @@ use bb_transport::auth::NoAuth;
 use bb_transport::{Address, Caller, ClientConfig, Identity, Role};
 
 use super::World;
-use crate::model::Actor;
+use crate::check::model::Actor;
 
 /// Memory of a client process that is not about memory.
 const POOL_BYTES: usize = 32 << 20;

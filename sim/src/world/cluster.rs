@@ -18,7 +18,7 @@ use bb_transport::{Caller, Client, ClientConfig, Identity, Outgoing, Role};
 
 use super::machine::POOL_BYTES;
 use super::{Machine, World};
-use crate::family::Trait;
+use crate::scenario::profile::Trait;
 
 /// Time for a process to serve where nothing goes wrong.
 const START_LIMIT: Duration = Duration::from_secs(10);

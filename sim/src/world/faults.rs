@@ -7,7 +7,7 @@ use bb_nvme::{FaultKind, FaultRates, SimDisk};
 use bb_transport::sim::SimNetConfig;
 
 use super::{Setup, World};
-use crate::family::Trait;
+use crate::scenario::profile::Trait;
 
 /// What happened to processes.
 #[derive(Clone, Copy, Default, Debug)]

@@ -17,8 +17,8 @@ use bb_transport::{Address, Client, ClientConfig, Identity, Role, Server, Server
 
 use super::Site;
 use crate::bfs::SimProcess;
-use crate::family::Trait;
 use crate::scale::Tap;
+use crate::scenario::profile::Trait;
 
 /// Memory of a server process.
 pub(super) const POOL_BYTES: usize = 64 << 20;

@@ -23,9 +23,9 @@ pub use self::faults::{FaultTally, disk_rates, network};
 pub use self::machine::{Life, Machine, StartMistake};
 
 use crate::bfs::SimBfs;
-use crate::family::{Family, Trait, Traits};
-use crate::planted::Plant;
+use crate::mutants::catalog::Plant;
 use crate::scale::Traffic;
+use crate::scenario::profile::{Family, Trait, Traits};
 
 /// Small, so that files of a few megabytes have several regions.
 const REGION_LOG2: u32 = 20;

@@ -23,10 +23,10 @@ use bb_server::context::Shared;
 use bb_server::files::{FileService, Parts};
 use bb_server::namespace::{Namespace as _, SessionService, WriteThrough};
 use bb_server::partition::host::{HostConfig, HostEnv, PartitionHost};
-use bb_server::partition::journal::{FrameTicket, Journal, JournalFuture, Ticket};
-use bb_server::partition::region_mutation::ProcessId;
-use bb_server::partition::region_mutation::{PurgeMode, Range, RegionId, RegionMutation};
+use bb_server::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation};
+use bb_server::partition::replication::journal::{FrameTicket, Journal, JournalFuture, Ticket};
 use bb_server::partition::{Mutation, PartitionReplay};
+use bb_server::process_id::ProcessId;
 use bb_sim::bfs::{SimBfs, SimProcess};
 use bb_transport::{
     Address, Answer, CallError, CallFuture, Caller, Incoming, Outgoing, Peer, Response, Role,

@@ -9,7 +9,7 @@ const PAGE: &str = "docs/failure-model.md";
 /// How a family of the simulator is named.
 const FAMILY: &str = "./x sim --family ";
 /// Where the families are.
-const FAMILIES: &str = "sim/src/family.rs";
+const FAMILIES: &str = "sim/src/scenario/profile.rs";
 
 /// Looks for every named test in the sources, and for every named file.
 pub fn check() -> Outcome {

@@ -3,8 +3,8 @@
 use std::ffi::CString;
 
 use super::syntax::{FileValues, parse};
-use crate::guard::Errno;
-use crate::raw;
+use crate::ffi_boundary::Errno;
+use crate::syscalls;
 
 /// Looked for in this order where none was named.
 const USUAL: [&str; 2] = ["/etc/ddn/ime/ime.conf", "/etc/burstbay/bb.conf"];
@@ -31,7 +31,7 @@ pub fn read(named: Option<&str>) -> Result<(FileValues, String), String> {
 
 fn contents(path: &str) -> Result<Option<String>, String> {
     let name = CString::new(path).map_err(|_| format!("{path}: holds a NUL"))?;
-    match raw::read_file(&name) {
+    match syscalls::read_file(&name) {
         Ok(bytes) => String::from_utf8(bytes).map(Some).map_err(|_| format!("{path}: not UTF-8")),
         Err(Errno(libc::ENOENT | libc::ENOTDIR)) => Ok(None),
         Err(Errno(errno)) => Err(format!("{path}: {}", std::io::Error::from_raw_os_error(errno))),

@@ -6,7 +6,8 @@
 //! out: attributes, bindings, bytes. It decides nothing about Burstbay's own state.
 
 mod credentials;
-mod descriptors;
+mod dir_fsync_batch;
+mod fd_cache;
 mod files;
 mod marker;
 mod names;
@@ -14,7 +15,6 @@ mod root;
 mod sys;
 #[cfg(test)]
 mod tests;
-mod turns;
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub use self::marker::MarkerError;
 use self::root::{Root, shown};
 pub use self::root::{SetupError, format};
 use super::{Bfs, BfsCalls, BfsError, BfsFuture, DirPage, Found, Times};
-use crate::partition::region_mutation::ProcessId;
+use crate::process_id::ProcessId;
 
 /// How much of the machine it may use.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +66,7 @@ struct Inner {
     /// Lock files of this process, open until it ends.
     locks: Mutex<Vec<OwnedFd>>,
     /// Directories whose entries are being made durable.
-    directories: turns::Turns,
+    directories: dir_fsync_batch::Turns,
 }
 
 impl PosixBfs {
@@ -101,7 +101,7 @@ impl PosixBfs {
             files_max: limits.files_max,
             current: Mutex::new(Arc::new(root)),
             locks: Mutex::new(Vec::new()),
-            directories: turns::Turns::default(),
+            directories: dir_fsync_batch::Turns::default(),
         };
         inner.probe()?;
         Ok(Self {

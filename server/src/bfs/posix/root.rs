@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use super::descriptors::Descriptors;
+use super::fd_cache::Descriptors;
 use super::marker::{self, MarkerError};
 use super::sys;
 use crate::bfs::{BfsError, OWN_DIRECTORY};

@@ -12,7 +12,7 @@ use bb_runtime::{Buf, BufMut, Rt};
 use futures_channel::oneshot;
 
 use crate::bfs::{Bfs, BfsError, BfsFuture, DirPage, Found, Times};
-use crate::partition::region_mutation::ProcessId;
+use crate::process_id::ProcessId;
 
 #[derive(Clone, Default)]
 pub struct Contents {

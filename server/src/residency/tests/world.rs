@@ -29,15 +29,16 @@ use bb_transport::{
 
 use super::fake_bfs::{FakeBfs, Mounted};
 use crate::context::{Context, Shared, Stream};
-use crate::files::record::HandleKey;
-use crate::files::{FileChange, FileMutation, FileService, Parts};
+use crate::files::{FileService, Parts};
 use crate::namespace::WriteThrough;
+use crate::partition::file::record::HandleKey;
+use crate::partition::file::{FileChange, FileMutation};
 use crate::partition::host::{HostConfig, PartitionHost};
-use crate::partition::journal::Journal;
-use crate::partition::region_mutation::ProcessId;
-use crate::partition::region_mutation::RegionId;
+use crate::partition::region::mutation::RegionId;
 use crate::partition::replay::PartitionReplay;
+use crate::partition::replication::journal::Journal;
 use crate::partition::{InlineMeter, Mutation, Partition};
+use crate::process_id::ProcessId;
 use crate::residency::{OwnView, Partitions, Residency};
 
 pub const PARTITIONS: u32 = 4;

@@ -1,0 +1,725 @@
+//! Reading: what is still here, then the fragment map, then parity groups and the backing file
+//! system, all pieces in parallel.
+
+pub(crate) mod amplification;
+pub(crate) mod cache;
+pub(crate) mod cache_share;
+pub(crate) mod map_cache;
+pub(crate) mod read_through;
+pub(crate) mod readahead;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::ops::Range;
+use std::pin::pin;
+use std::rc::Rc;
+
+use bb_erasure::crc32c;
+use bb_pgio::{Piece, ReadError, ReadOptions};
+use bb_proto::meta::{self, FileStart, Lookup, PgStatus, PgStatusReply};
+use bb_proto::{
+    Capability, Code, Kind, LookupReply, PgBody, PgDescriptor, PgId, Reader, partition_of,
+};
+use bb_runtime::Instant;
+use bb_runtime::sync::Permit;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use crate::client::Inner;
+use crate::copy::copy;
+use crate::error::{Error, Result};
+use crate::file::File;
+use crate::inode::Node;
+use crate::rpc::Ask;
+use amplification::{Amplification, pages};
+use cache::{Fetching, Key, SEGMENT_BYTES};
+use map_cache::{Asking, Granted, MapPage};
+use read_through::fill_gaps;
+use readahead::{Order, Reach};
+
+/// How often a map that turns out to be out of date is fetched again.
+const STALE_TRIES: u32 = 16;
+/// Groups smaller than this are fetched whole: the next read wants the rest.
+pub(crate) const WHOLE_BYTES_MAX: u64 = 64 << 10;
+/// So many spots are a piece of the map.
+const SPOTS: u64 = 4;
+
+/// Where a piece of a read comes from.
+#[derive(Clone)]
+pub(crate) enum Source {
+    Group {
+        descriptor: Rc<Granted>,
+        pg_offset: usize,
+    },
+    /// A gap in this page of the map.
+    Backing(Rc<MapPage>),
+    Zeros,
+}
+
+/// A piece of a read.
+#[derive(Clone)]
+pub(crate) struct Plan {
+    pub range: Range<u64>,
+    pub source: Source,
+}
+
+impl Plan {
+    /// True if it is read through.
+    pub const fn is_gap(&self) -> bool {
+        matches!(self.source, Source::Backing(_))
+    }
+}
+
+/// What came for a piece.
+enum Got {
+    Pieces(usize, Vec<Piece>),
+    Gaps(bb_runtime::Buf),
+    Zeros,
+}
+
+pub(crate) fn index(n: u64) -> usize {
+    usize::try_from(n).unwrap_or(usize::MAX)
+}
+
+impl Inner {
+    /// Fills `out` with the bytes of `range`, which lies within the file.
+    ///
+    /// A small read at a random place is one request, most often: it takes little memory, and what
+    /// others take is made when it comes to that.
+    pub fn read<'a>(
+        self: &'a Rc<Self>,
+        file: &'a File,
+        range: Range<u64>,
+        out: &'a mut [u8],
+    ) -> impl Future<Output = Result<()>> + 'a {
+        let how @ (order, _) = self.follow(file, &range);
+        let spot = if order == Order::None { self.spot(&file.node, &range) } else { None };
+        async move {
+            if let Some((plan, _permit)) = spot
+                && self.read_spot(file, &plan, out).await
+            {
+                return Ok(());
+            }
+            Box::pin(self.read_pieces(file, range, out, how)).await
+        }
+    }
+
+    /// Where a small read finds all that it wants, if that is in one group, known, and not here or on
+    /// its way; with the permit that it must have.
+    fn spot(&self, node: &Node, range: &Range<u64>) -> Option<(Plan, Permit)> {
+        if !node.has_all_written() {
+            return None;
+        }
+        let now = self.rt().turn_began();
+        let page = node.maps.borrow().get(range.start, now, self.options.map_age_max)?;
+        let first = page.fragments.partition_point(|(f, _)| f.end() <= range.start);
+        let (fragment, group) = page.fragments.get(first)?;
+        if range.start < fragment.offset || fragment.end() < range.end {
+            return None;
+        }
+        let pg_offset = fragment.pg_offset as usize + index(range.start - fragment.offset);
+        let mut segments = segments(group, pg_offset, index(range.end - range.start));
+        if group.data_bytes() <= WHOLE_BYTES_MAX || segments.any(|key| self.cache.knows(key)) {
+            return None;
+        }
+        let source = Source::Group { descriptor: group.clone(), pg_offset };
+        let plan = Plan { range: range.clone(), source };
+        let permit = self.reading.try_acquire(self.share_of(&plan, Order::None))?;
+        Some((plan, permit))
+    }
+
+    /// False if it takes more than that.
+    async fn read_spot(self: &Rc<Self>, file: &File, plan: &Plan, out: &mut [u8]) -> bool {
+        let Source::Group { descriptor, pg_offset } = &plan.source else { return false };
+        let capability = self.capability_of(&file.node, &file.opened.capability.get());
+        let capability = descriptor.capability(&capability);
+        // Pinned where it is: one that is moved before it is waited for takes its memory twice.
+        let got = pin!(self.io.fetch_at_once(&capability, descriptor, *pg_offset, out.len()));
+        let Some(got) = got.as_pin_mut() else { return false };
+        self.follow_writing(file, std::slice::from_ref(plan));
+        let Some(bytes) = got.await else { return false };
+        copy(out, &bytes);
+        true
+    }
+
+    /// The same of any read.
+    async fn read_pieces(
+        self: &Rc<Self>,
+        file: &File,
+        range: Range<u64>,
+        out: &mut [u8],
+        (order, reach): (Order, Reach),
+    ) -> Result<()> {
+        let node = &file.node;
+        // First: what leaves the overlay later is in a map that is fetched later.
+        let mut holes = node.overlay(&range, out);
+        let mut confirm = None;
+        for attempt in 0..STALE_TRIES {
+            let mut plans = Vec::new();
+            for hole in &holes {
+                let capability = file.opened.capability.get();
+                self.plan(node, &capability, hole, reach, &mut plans).await?;
+            }
+            if order == Order::None {
+                self.follow_writing(file, &plans);
+            }
+            match self.fetch_all(file, &plans, &range, out, order, confirm.as_ref()).await {
+                Ok(()) => return Ok(()),
+                Err(Failed::Stale(descriptor)) => {
+                    node.maps.borrow_mut().forget();
+                    if attempt > 0 {
+                        // The map names it again: home knows whether it is to be believed.
+                        confirm = self.ask_home(&descriptor).await?;
+                        self.link.back_off(attempt).await;
+                    }
+                }
+                Err(Failed::Session(used, error)) => {
+                    if !self.renewed(&error, node, used).await {
+                        return Err(error);
+                    }
+                }
+                Err(Failed::Error(error)) => return Err(error),
+            }
+            holes = node.overlay(&range, out);
+        }
+        Err(Error::Lost("the fragment map names blocks that nobody holds".into()))
+    }
+
+    /// Where the bytes of a range are.
+    pub async fn plan(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        capability: &Capability,
+        range: &Range<u64>,
+        reach: Reach,
+        plans: &mut Vec<Plan>,
+    ) -> Result<()> {
+        let mut at = range.start;
+        while at < range.end {
+            let page = self.page(node, capability, at..range.end, reach).await?;
+            let end = range.end.min(page.range.end);
+            let first = page.fragments.partition_point(|(f, _)| f.end() <= at);
+            for (fragment, descriptor) in &page.fragments[first..] {
+                if fragment.offset >= end {
+                    break;
+                }
+                let both = fragment.offset.max(at)..fragment.end().min(end);
+                plan_gap(&page, at..both.start, plans);
+                at = both.end;
+                let pg_offset = fragment.pg_offset as usize + index(both.start - fragment.offset);
+                if !plans
+                    .last_mut()
+                    .is_some_and(|last| continue_with(last, &both, descriptor, pg_offset))
+                {
+                    let descriptor = descriptor.clone();
+                    plans.push(Plan {
+                        range: both,
+                        source: Source::Group { descriptor, pg_offset },
+                    });
+                }
+            }
+            plan_gap(&page, at..end, plans);
+            at = end;
+        }
+        Ok(())
+    }
+
+    /// The page of the fragment map that holds the start of `wanted`.
+    async fn page(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        capability: &Capability,
+        wanted: Range<u64>,
+        reach: Reach,
+    ) -> Result<Rc<MapPage>> {
+        let at = wanted.start;
+        let region_bytes = 1 << node.region_log2;
+        let piece_bytes = match reach {
+            Reach::Spot => self.options.map_piece_bytes / SPOTS,
+            Reach::Piece => {
+                node.maps.borrow().piece_bytes(wanted.end - at, self.options.map_piece_bytes)
+            }
+            Reach::Onward => self.options.map_piece_bytes,
+        };
+        let piece_bytes = piece_bytes.min(region_bytes);
+        let start = at & !(piece_bytes - 1);
+        let end = start.saturating_add(piece_bytes);
+        let now = loop {
+            let now = self.rt().turn_began();
+            let coming = {
+                let maps = node.maps.borrow();
+                if let Some(page) = maps.get(at, now, self.options.map_age_max) {
+                    return Ok(page);
+                }
+                maps.coming(at)
+            };
+            match coming {
+                Some(ended) => ended.await,
+                None => break now,
+            }
+        };
+        let asking = Asking::new(node, start..end);
+        let mut page = MapPage::new(start..end, now);
+        let partition =
+            partition_of(node.fid, node.region_of(start), self.link.map().partition_count());
+        let mut from = start;
+        while from < end {
+            // Another session's capability may have come since the read began.
+            let capability = self.capability_of(node, capability);
+            let body = Lookup {
+                capability: (&capability).into(),
+                offset: from,
+                len: end - from,
+                ahead: if reach == Reach::Onward { u64::MAX } else { 0 },
+            };
+            let ask = Ask::new(Kind::Lookup, meta::encode(&body));
+            let answer = match self.link.ask(partition, &ask).await {
+                Ok(answer) => answer,
+                Err(error) if self.renewed(&error, node, capability.session).await => continue,
+                Err(error) => return Err(error),
+            };
+            from = add_reply(&mut page, &answer.body, from)?;
+        }
+        // The next page begins where this one ends, or it would push it out.
+        let told = from.min((start | (region_bytes - 1)).saturating_add(1));
+        page.range.end = end.max(told & !(piece_bytes - 1));
+        let page = Rc::new(page);
+        node.maps.borrow_mut().put(&page, asking.generation);
+        Ok(page)
+    }
+
+    /// Keeps what a server has told of a small file with its open, to what was asked at `asked`. What
+    /// cannot be read is asked for when it is wanted.
+    pub fn keep_start(&self, node: &Node, start: &FileStart, asked: Instant) {
+        let mut page = MapPage::new(0..0, asked);
+        let Ok(end) = add_reply(&mut page, &start.fragments, 0) else { return };
+        page.range.end = end;
+        if let Some((_, group)) = page.fragments.first() {
+            self.keep_contents(group, &start.contents);
+        }
+        node.maps.borrow_mut().put_new(&Rc::new(page));
+    }
+
+    fn keep_contents(&self, group: &PgDescriptor, contents: &[u8]) {
+        let PgBody::Inline { len, crc } = group.body else { return };
+        if contents.len() != len as usize || crc32c(contents) != crc {
+            return;
+        }
+        let Some(fetching) = self.cache.claim(Key::segment(group.pg, 0, contents.len())) else {
+            return;
+        };
+        let Some(mut bytes) = self.link.try_buffer(contents.len()) else { return };
+        bytes.set_len(contents.len());
+        bytes.copy_from_slice(contents);
+        fetching.done(&Rc::new(vec![Piece { pg_offset: 0, bytes: bytes.freeze() }]));
+    }
+
+    /// The newest capability of the file with the same rights.
+    pub fn capability_of(&self, node: &Node, old: &Capability) -> Capability {
+        let session = self.session.id();
+        let fits = |c: &Capability| c.session == session && c.rights.allows(old.rights);
+        node.opens.borrow().iter().map(|o| o.capability.get()).find(fits).unwrap_or(*old)
+    }
+
+    async fn fetch_all(
+        self: &Rc<Self>,
+        file: &File,
+        plans: &[Plan],
+        range: &Range<u64>,
+        out: &mut [u8],
+        order: Order,
+        confirmed: Option<&PgDescriptor>,
+    ) -> std::result::Result<(), Failed> {
+        let mut parts = self.parts_of(plans, order);
+        parts.extend(self.parts_through(&file.node, range, plans, order));
+        let get = |(plan, order): (Plan, Order)| async move {
+            let permit = self.reading.acquire(self.share_of(&plan, order)).await;
+            let got = self.fetch_one(file, &plan, order, confirmed).await;
+            (plan, order, permit, got)
+        };
+        let mut put = |plan: &Plan, order, got| {
+            let to = &mut out[index(plan.range.start - range.start)..]
+                [..index(plan.range.end - plan.range.start)];
+            match got {
+                Got::Zeros => to.fill(0),
+                Got::Gaps(bytes) => fill_gaps(plans, &plan.range, &bytes, to),
+                Got::Pieces(pg_offset, pieces) => {
+                    copy_pieces(pg_offset, &pieces, to);
+                    if self.cache.is_stream(file.node.size()) {
+                        self.took(plan, order);
+                    }
+                }
+            }
+        };
+        // A small read is one piece, and waits for nothing else.
+        if parts.len() == 1
+            && let Some(part) = parts.pop()
+        {
+            let (plan, order, _permit, got) = get(part).await;
+            put(&plan, order, got?);
+            return Ok(());
+        }
+        let mut gets: FuturesUnordered<_> = parts.into_iter().map(get).collect();
+        while let Some((plan, order, _permit, got)) = gets.next().await {
+            put(&plan, order, got?);
+        }
+        Ok(())
+    }
+
+    /// The pieces that are fetched, but for gaps, each with the order in which its neighbours are read.
+    fn parts_of(&self, plans: &[Plan], order: Order) -> Vec<(Plan, Order)> {
+        let covered = plans.iter().filter(|plan| !plan.is_gap());
+        if order == Order::Scattered
+            || Amplification::is_high_for(plans, self.options.read_cache_bytes)
+        {
+            return covered.map(|plan| (plan.clone(), Order::Scattered)).collect();
+        }
+        // Several pieces of one group, as of a file in small writes, come in whole segments: once.
+        let mut pieces: BTreeMap<PgId, u32> = BTreeMap::new();
+        let group = |plan: &Plan| match &plan.source {
+            Source::Group { descriptor, .. } if plans.len() > 1 => Some(descriptor.pg),
+            _ => None,
+        };
+        for pg in plans.iter().filter_map(group) {
+            *pieces.entry(pg).or_default() += 1;
+        }
+        let mut parts = Vec::with_capacity(plans.len());
+        for plan in covered {
+            let many = group(plan).is_some_and(|pg| pieces[&pg] > 1);
+            let order = if many { Order::Sequential } else { order };
+            #[cfg(feature = "planted")]
+            if self.planted(crate::Planted::HoldAndWait) {
+                parts.push((plan.clone(), order));
+                continue;
+            }
+            split(plan, order, &mut parts);
+        }
+        parts
+    }
+
+    /// A part of a stream was read.
+    fn took(&self, plan: &Plan, order: Order) {
+        let Source::Group { descriptor, pg_offset } = &plan.source else { return };
+        let len = index(plan.range.end - plan.range.start);
+        if order == Order::Strided {
+            self.cache.took(Key::new(descriptor.pg, *pg_offset, len), len);
+        }
+        let took = |key: Key| {
+            let (from, end) = (key.from().max(*pg_offset), key.range().end.min(pg_offset + len));
+            self.cache.took(key, end - from);
+        };
+        segments(descriptor, *pg_offset, len).for_each(took);
+        if order == Order::Scattered && descriptor.data_bytes() > WHOLE_BYTES_MAX {
+            pages(descriptor, *pg_offset, len).for_each(took);
+        }
+    }
+
+    /// Memory that a piece may take: whole segments on both ends, or the one that it lies in.
+    fn share_of(&self, plan: &Plan, order: Order) -> u64 {
+        #[cfg(feature = "planted")]
+        if self.planted(crate::Planted::HoldAndWait) {
+            return 0;
+        }
+        if order == Order::Sequential {
+            return SEGMENT_BYTES as u64;
+        }
+        let len = plan.range.end - plan.range.start;
+        (len + 2 * SEGMENT_BYTES as u64).min(self.reading_bytes_max)
+    }
+
+    async fn fetch_one(
+        self: &Rc<Self>,
+        file: &File,
+        plan: &Plan,
+        order: Order,
+        confirmed: Option<&PgDescriptor>,
+    ) -> std::result::Result<Got, Failed> {
+        let len = index(plan.range.end - plan.range.start);
+        match &plan.source {
+            Source::Zeros => Ok(Got::Zeros),
+            Source::Backing(page) => {
+                let capability = self.capability_of(&file.node, &file.opened.capability.get());
+                let got = self.fetch_through(&file.node, &capability, page, &plan.range, order);
+                got.await.map(Got::Gaps).map_err(|error| {
+                    if error.is(Code::NoSession) || error.is(Code::StaleFile) {
+                        Failed::Session(capability.session, error)
+                    } else {
+                        Failed::Error(error)
+                    }
+                })
+            }
+            Source::Group { descriptor, pg_offset } => {
+                let trusted = confirmed.filter(|c| c.pg == descriptor.pg);
+                let options = ReadOptions { stale_is_missing: trusted.is_some() };
+                let capability = self.capability_of(&file.node, &file.opened.capability.get());
+                let capability = descriptor.capability(&capability);
+                let descriptor = trusted.unwrap_or(&descriptor.descriptor);
+                let small = descriptor.data_bytes() <= WHOLE_BYTES_MAX;
+                let order = if small { Order::Sequential } else { order };
+                let pieces = self
+                    .group(&capability, descriptor, *pg_offset, len, options, order)
+                    .await
+                    .map_err(|error| Failed::of(error, descriptor, capability.session))?;
+                Ok(Got::Pieces(*pg_offset, pieces))
+            }
+        }
+    }
+
+    /// Bytes of a group: from the cache, else fetched, as the order of reads wants it.
+    async fn group(
+        self: &Rc<Self>,
+        capability: &Capability,
+        descriptor: &PgDescriptor,
+        pg_offset: usize,
+        len: usize,
+        options: ReadOptions,
+        order: Order,
+    ) -> std::result::Result<Vec<Piece>, ReadError> {
+        let segments = segments(descriptor, pg_offset, len);
+        let here: Option<Vec<_>> = segments.clone().map(|key| self.cache.peek(key)).collect();
+        if let Some(here) = here {
+            return Ok(here.iter().flat_map(|pieces| pieces.iter().cloned()).collect());
+        }
+        // Of a large read without order, pieces would be held while others are waited for.
+        let one = order == Order::Strided || segments.clone().nth(1).is_none();
+        let coming = || one && segments.clone().all(|key| self.cache.knows(key));
+        if order == Order::Sequential || coming() {
+            let get = |key| self.kept(capability, descriptor, key, options);
+            let mut gets: FuturesUnordered<_> = segments.map(get).collect();
+            let mut pieces = Vec::new();
+            while let Some(got) = gets.next().await {
+                pieces.extend(got?.iter().cloned());
+            }
+            return Ok(pieces);
+        }
+        let mut keep = (order == Order::Strided).then(|| Key::new(descriptor.pg, pg_offset, len));
+        if order == Order::Scattered {
+            let mut pages = pages(descriptor, pg_offset, len);
+            if let Some(pieces) = self.pages_ahead(pages.clone()).await {
+                return Ok(pieces);
+            }
+            // Who reads less than a page will want the rest of it.
+            keep = pages.next().filter(|_| pages.next().is_none());
+        }
+        if let Some(key) = keep {
+            let pieces = self.kept(capability, descriptor, key, options).await?;
+            return Ok(pieces.iter().cloned().collect());
+        }
+        let (pieces, _) = self.io.fetch(capability, descriptor, pg_offset, len, options).await?;
+        Ok(pieces)
+    }
+
+    /// A piece of a group: kept, on its way already, or fetched and kept.
+    pub async fn kept(
+        self: &Rc<Self>,
+        capability: &Capability,
+        descriptor: &PgDescriptor,
+        key: Key,
+        options: ReadOptions,
+    ) -> std::result::Result<Rc<Vec<Piece>>, ReadError> {
+        let fetching = match self.cache.get_or_claim(key).await {
+            Ok(pieces) => return Ok(pieces),
+            Err(fetching) => fetching,
+        };
+        if key.is_segment() && self.has_room_for_all(descriptor) && self.io.lacks_data(descriptor) {
+            return self.kept_across(capability, descriptor, key, fetching, options).await;
+        }
+        let (pieces, _) =
+            self.io.fetch(capability, descriptor, key.from(), key.len(), options).await?;
+        let pieces = Rc::new(pieces);
+        fetching.done(&pieces);
+        Ok(pieces)
+    }
+
+    /// True if segments lie in one block each, and memory for those of all blocks can be had several
+    /// times over: nobody who waits for memory holds any, but who takes more than he must may keep
+    /// them waiting.
+    fn has_room_for_all(&self, descriptor: &PgDescriptor) -> bool {
+        let PgBody::Blocks { block_log2, members, .. } = &descriptor.body else { return false };
+        let stats = self.link.pool().stats();
+        let free = stats.total_bytes.saturating_sub(stats.used_bytes);
+        1_usize.checked_shl(u32::from(*block_log2)).is_some_and(|block| block >= SEGMENT_BYTES)
+            && free / 4 >= (members.len() * SEGMENT_BYTES) as u64
+    }
+
+    /// A segment of a group in which a data block is out of reach: with those beside it in the other
+    /// blocks, which it takes to compute the one that is missing, and which are wanted as well by who
+    /// reads in order. So each is fetched once.
+    async fn kept_across(
+        self: &Rc<Self>,
+        capability: &Capability,
+        descriptor: &PgDescriptor,
+        key: Key,
+        fetching: Fetching,
+        options: ReadOptions,
+    ) -> std::result::Result<Rc<Vec<Piece>>, ReadError> {
+        let PgBody::Blocks { data, block_log2, .. } = descriptor.body else {
+            return Err(ReadError::Descriptor("not in blocks".into()));
+        };
+        let inside = key.from() % (1 << block_log2);
+        let others = (0..usize::from(data))
+            .map(|index| Key::new(descriptor.pg, (index << block_log2) + inside, key.len()))
+            .filter(|other| *other != key && !self.cache.was_read(*other));
+        let mut claimed: Vec<(Key, Fetching)> =
+            others.filter_map(|other| Some((other, self.cache.claim(other)?))).collect();
+        claimed.push((key, fetching));
+        let row = self.io.fetch_across(capability, descriptor, key.from(), key.len(), options);
+        let mut row = row.await?;
+        let mut mine = Rc::default();
+        for (key, fetching) in claimed {
+            let Some(at) = row.iter().position(|piece| piece.pg_offset == key.from()) else {
+                continue;
+            };
+            mine = Rc::new(vec![row.swap_remove(at)]);
+            fetching.done(&mine);
+        }
+        Ok(mine)
+    }
+
+    /// The descriptor as home has it, if the group is committed; else the next map will not name it.
+    async fn ask_home(self: &Rc<Self>, stale: &PgDescriptor) -> Result<Option<PgDescriptor>> {
+        let body = PgStatus { pgs: vec![stale.pg.into()], settle: false };
+        let ask = Ask::new(Kind::PgStatus, meta::encode(&body));
+        let answer = self.link.ask(stale.pg.home, &ask).await?;
+        let reply: PgStatusReply = meta::decode(&answer.body)?;
+        match reply.entries.first() {
+            Some(entry) if entry.state == 1 => decode_descriptor(&entry.descriptor).map(Some),
+            _ => Ok(None),
+        }
+    }
+}
+
+/// Bytes that no fragment covers.
+fn plan_gap(page: &Rc<MapPage>, gap: Range<u64>, plans: &mut Vec<Plan>) {
+    let zeros = page.zeros_from.clamp(gap.start, gap.end);
+    if gap.start < zeros {
+        plans.push(Plan { range: gap.start..zeros, source: Source::Backing(page.clone()) });
+    }
+    if zeros < gap.end {
+        plans.push(Plan { range: zeros..gap.end, source: Source::Zeros });
+    }
+}
+
+/// True if a piece goes on where the last one ends, in the file and in its group: one piece, that a
+/// border of pages of the map has cut. The last one then covers it, too.
+fn continue_with(last: &mut Plan, range: &Range<u64>, group: &Granted, pg_offset: usize) -> bool {
+    let Plan { range: before, source } = last;
+    let Source::Group { descriptor, pg_offset: from } = source else { return false };
+    let end = *from + index(before.end - before.start);
+    let goes_on = before.end == range.start && descriptor.pg == group.pg && end == pg_offset;
+    if goes_on {
+        before.end = range.end;
+    }
+    goes_on
+}
+
+/// The segments that hold a range of a group's data.
+pub(crate) fn segments(
+    descriptor: &PgDescriptor,
+    pg_offset: usize,
+    len: usize,
+) -> impl Iterator<Item = Key> + Clone + use<> {
+    let (pg, data_bytes) = (descriptor.pg, index(descriptor.data_bytes()));
+    (pg_offset / SEGMENT_BYTES..(pg_offset + len).div_ceil(SEGMENT_BYTES))
+        .map(move |segment| Key::segment(pg, segment * SEGMENT_BYTES, data_bytes))
+}
+
+/// Adds a piece; one that comes in whole segments as one for each, so that none of them is held
+/// while another is waited for: its memory may be what that other one waits for (rule 14).
+fn split(plan: &Plan, order: Order, parts: &mut Vec<(Plan, Order)>) {
+    let (mut at, end) = (plan.range.start, plan.range.end);
+    match &plan.source {
+        Source::Group { descriptor, pg_offset } if order == Order::Sequential => {
+            let mut pg_offset = *pg_offset;
+            while at < end {
+                let left = (SEGMENT_BYTES - pg_offset % SEGMENT_BYTES) as u64;
+                let next = end.min(at + left);
+                let source = Source::Group { descriptor: descriptor.clone(), pg_offset };
+                parts.push((Plan { range: at..next, source }, order));
+                pg_offset += index(next - at);
+                at = next;
+            }
+        }
+        source => parts.push((Plan { range: at..end, source: source.clone() }, order)),
+    }
+}
+
+/// Why a piece did not come.
+enum Failed {
+    Stale(Box<PgDescriptor>),
+    Session(bb_proto::SessionId, Error),
+    Error(Error),
+}
+
+impl Failed {
+    fn of(error: ReadError, descriptor: &PgDescriptor, used: bb_proto::SessionId) -> Self {
+        match error {
+            ReadError::Stale => Self::Stale(Box::new(descriptor.clone())),
+            ReadError::Refused(failure) if failure.kind() == Code::NoSession => {
+                Self::Session(used, failure.into())
+            }
+            other => Self::Error(other.into()),
+        }
+    }
+}
+
+fn copy_pieces(pg_offset: usize, pieces: &[Piece], to: &mut [u8]) {
+    for piece in pieces {
+        let from = piece.pg_offset.max(pg_offset);
+        let end = (piece.pg_offset + piece.bytes.len()).min(pg_offset + to.len());
+        if from < end {
+            let bytes = &piece.bytes[from - piece.pg_offset..end - piece.pg_offset];
+            copy(&mut to[from - pg_offset..end - pg_offset], bytes);
+        }
+    }
+}
+
+fn decode_descriptor(bytes: &[u8]) -> Result<PgDescriptor> {
+    let mut reader = Reader::new(bytes);
+    let descriptor = PgDescriptor::decode(&mut reader);
+    descriptor.map_err(|error| Error::Protocol(error.to_string()))
+}
+
+/// Adds an answer to a page; where to ask on.
+fn add_reply(page: &mut MapPage, body: &[u8], from: u64) -> Result<u64> {
+    let bad = |what: &str| Error::Protocol(format!("fragment map: {what}"));
+    let reply = LookupReply::decode(body).map_err(|error| bad(&error.to_string()))?;
+    if reply.end <= from {
+        return Err(bad("no progress"));
+    }
+    // Within an answer they are sorted; one after the other, only if each keeps to its range.
+    let covered = page.fragments.last().map_or(from, |(last, _)| last.end().max(from));
+    if reply.fragments.first().is_some_and(|(first, _)| first.offset < covered) {
+        return Err(bad("not what was asked for"));
+    }
+    let granted = |(descriptor, permission)| Rc::new(Granted { descriptor, permission });
+    let groups: Vec<_> = reply.groups.into_iter().map(granted).collect();
+    let of_group = |(fragment, group)| (fragment, groups[group as usize].clone());
+    page.fragments.extend(reply.fragments.into_iter().map(of_group));
+    page.zeros_from = page.zeros_from.min(reply.zeros_from);
+    Ok(reply.end)
+}
+
+#[cfg(test)]
+mod tests {
+    use bb_proto::Fragment;
+    use bb_runtime::Instant;
+
+    use super::*;
+
+    #[test]
+    fn an_answer_that_reaches_into_the_next_one_is_refused() {
+        let body = |offset: u64, end: u64| {
+            let body = PgBody::Inline { len: 100, crc: 7 };
+            let groups = vec![(PgDescriptor { pg: PgId::default(), body }, None)];
+            let fragments = vec![(Fragment { offset, pg_offset: 0, len: 100 }, 0)];
+            LookupReply { fragments, groups, ..LookupReply::nothing(end) }.encode()
+        };
+        let mut page = MapPage::new(0..1000, Instant::ZERO);
+        assert!(matches!(add_reply(&mut page, &body(0, 50), 0), Ok(50)));
+        assert!(add_reply(&mut page, &body(50, 200), 50).is_err(), "the first has bytes 50 to 99");
+        assert!(add_reply(&mut page, &body(100, 50), 50).is_err(), "no progress");
+        assert!(matches!(add_reply(&mut page, &body(100, 200), 50), Ok(200)));
+        assert_eq!(page.fragments.len(), 2);
+    }
+}

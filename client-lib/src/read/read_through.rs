@@ -1,0 +1,233 @@
+//! Bytes that no fragment covers, which a server reads through from the backing file system.
+//!
+//! Unlike those of groups they change. So what is kept of them belongs to the page of the fragment map that had
+//! no fragment for them: it is newer than that page, and nobody finds it once the page is gone (decision 26).
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use bb_erasure::crc32c;
+use bb_pgio::Piece;
+use bb_proto::meta::{self, ReadThrough, ReadThroughReply};
+use bb_proto::{Capability, Kind, PAYLOAD_BYTES_MAX, partition_of};
+use bb_runtime::Buf;
+use futures_util::{StreamExt, stream};
+
+use super::cache::{Key, SEGMENT_BYTES};
+use super::map_cache::MapPage;
+use super::readahead::{AHEAD_PARALLEL, Order};
+use super::{Plan, Source, index};
+use crate::client::Inner;
+use crate::copy::copy;
+use crate::error::{Error, Result};
+use crate::inode::Node;
+use crate::rpc::Ask;
+
+/// Gaps with at most so much between them are read at once: a request costs as much as reading that.
+const BETWEEN_BYTES_MAX: u64 = 64 << 10;
+const SEGMENT: u64 = SEGMENT_BYTES as u64;
+
+/// True for a read that fills a request by itself: segments, and keeping them, would only cost more.
+pub(crate) const fn is_large(read: &Range<u64>) -> bool {
+    read.end - read.start >= PAYLOAD_BYTES_MAX as u64
+}
+
+impl Inner {
+    /// What is asked for to fill the gaps of a read, and in which way.
+    pub fn parts_through(
+        &self,
+        node: &Node,
+        read: &Range<u64>,
+        plans: &[Plan],
+        order: Order,
+    ) -> Vec<(Plan, Order)> {
+        join_gaps(plans, |page, gap| {
+            // Who writes between his reads, or reads once, has no use for more than he asks for.
+            let is_first = page.number.get().is_none();
+            let segment = kept_range(node, gap, Order::Sequential);
+            match order {
+                _ if self.cache.knows(self.key_of(page, &segment)) => Order::Sequential,
+                _ if is_first || is_large(read) => Order::None,
+                Order::Scattered => Order::Sequential,
+                order => order,
+            }
+        })
+    }
+
+    /// The bytes of one such part.
+    pub async fn fetch_through(
+        &self,
+        node: &Node,
+        capability: &Capability,
+        page: &MapPage,
+        range: &Range<u64>,
+        order: Order,
+    ) -> Result<Buf> {
+        if order != Order::None {
+            let kept = kept_range(node, range, order);
+            let key = self.key_of(page, &kept);
+            match self.kept_through(node, capability, key, &kept).await {
+                Ok(bytes) => {
+                    let wanted = index(range.start - kept.start)..index(range.end - kept.start);
+                    self.cache.took(key, wanted.len());
+                    return Ok(bytes.slice(wanted));
+                }
+                // What can't be read may lie beside what is wanted.
+                Err(error) if kept != *range && is_of_bytes(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.read_through(node, capability, range).await
+    }
+
+    /// Fetches the gaps among `plans` for who will read them in this order, and has asked for all below
+    /// `reached` himself: he may overtake this.
+    pub async fn read_through_ahead(
+        &self,
+        node: &Node,
+        capability: &Capability,
+        plans: &[Plan],
+        order: Order,
+        reached: &dyn Fn() -> u64,
+    ) {
+        let with_key = |(part, _): (Plan, Order)| {
+            let Source::Backing(page) = &part.source else { return None };
+            let range = kept_range(node, &part.range, order);
+            Some((self.key_of(page, &range), range))
+        };
+        let wanted: Vec<_> =
+            join_gaps(plans, |_, _| order).into_iter().filter_map(with_key).collect();
+        let fetch = |(key, range): (Key, Range<u64>)| async move {
+            if range.end <= reached() || self.cache.knows(key) {
+                return;
+            }
+            // A backing file system may hang for long: others keep their memory (rule 14).
+            let Some(_permit) = self.passing.try_acquire(SEGMENT.max(key.len() as u64)) else {
+                return;
+            };
+            self.link.count(|counters| counters.read_ahead += 1);
+            // Who reads it meets its errors.
+            let _ = self.kept_through(node, capability, key, &range).await;
+        };
+        stream::iter(wanted).for_each_concurrent(AHEAD_PARALLEL, fetch).await;
+    }
+
+    fn key_of(&self, page: &MapPage, range: &Range<u64>) -> Key {
+        Key::backing(*page.number.get_or_init(|| self.cache.next_page()), range)
+    }
+
+    /// Kept, on its way already, or fetched and kept.
+    async fn kept_through(
+        &self,
+        node: &Node,
+        capability: &Capability,
+        key: Key,
+        range: &Range<u64>,
+    ) -> Result<Buf> {
+        let fetching = match self.cache.get_or_claim(key).await {
+            Ok(pieces) => return Ok(pieces[0].bytes.clone()),
+            Err(fetching) => fetching,
+        };
+        let bytes = self.read_through(node, capability, range).await?;
+        fetching.done(&Rc::new(vec![Piece { pg_offset: 0, bytes: bytes.clone() }]));
+        Ok(bytes)
+    }
+
+    /// All of a range, which lies in one region: zeros where the file ends before.
+    async fn read_through(
+        &self,
+        node: &Node,
+        capability: &Capability,
+        range: &Range<u64>,
+    ) -> Result<Buf> {
+        let len = u32::try_from(range.end - range.start).unwrap_or(PAYLOAD_BYTES_MAX);
+        let body = ReadThrough { capability: capability.into(), offset: range.start, len };
+        let mut ask = Ask::new(Kind::ReadThrough, meta::encode(&body));
+        ask.sink_bytes = len as usize;
+        let region = node.region_of(range.start);
+        let partition = partition_of(node.fid, region, self.link.map().partition_count());
+        let give_up = self.link.give_up();
+        for attempt in 0.. {
+            let answer = self.link.ask(partition, &ask).await?;
+            let payload = answer.payload.filter(|payload| payload.len() == len as usize);
+            let payload = payload
+                .ok_or_else(|| Error::Protocol("not the bytes that were asked for".into()))?;
+            let reply: ReadThroughReply = meta::decode(&answer.body)?;
+            // Unlike blocks, these bytes have no checksum but this one.
+            if reply.crc == crc32c(&payload) {
+                return Ok(payload.freeze());
+            }
+            tracing::warn!(host = %self.options.host, "bytes were damaged on their way");
+            if self.rt().now() >= give_up {
+                break;
+            }
+            self.link.back_off(attempt).await;
+        }
+        Err(Error::Lost("the network damages what it carries".into()))
+    }
+}
+
+/// True for what a file system says of bytes that it can't read.
+const fn is_of_bytes(error: &Error) -> bool {
+    matches!(error, Error::Errno { errno: libc::EIO, .. })
+}
+
+/// What is fetched and kept for a range: in order, the segment in which it begins, up to the end of the file.
+fn kept_range(node: &Node, range: &Range<u64>, order: Order) -> Range<u64> {
+    if order != Order::Sequential {
+        return range.clone();
+    }
+    let start = range.start - range.start % SEGMENT;
+    start..(start + SEGMENT).min(node.size().max(range.end))
+}
+
+/// The gaps among `plans`, in a part for each request: those that lie close are one, with the fragments between
+/// them. `order_of` is asked at the first gap of each page.
+fn join_gaps(
+    plans: &[Plan],
+    order_of: impl Fn(&MapPage, &Range<u64>) -> Order,
+) -> Vec<(Plan, Order)> {
+    let mut parts: Vec<(Plan, Order)> = Vec::new();
+    for run in plans.chunk_by(|one, next| one.range.end == next.range.start) {
+        for gap in run {
+            let Source::Backing(page) = &gap.source else { continue };
+            let is_of_page =
+                |part: &Plan| matches!(&part.source, Source::Backing(of) if Rc::ptr_eq(of, page));
+            let order = match parts.last() {
+                Some((last, order)) if is_of_page(last) => *order,
+                _ => order_of(page, &gap.range),
+            };
+            let limit = |start: u64| match order {
+                Order::Sequential => (start / SEGMENT + 1) * SEGMENT,
+                _ => start + u64::from(PAYLOAD_BYTES_MAX),
+            };
+            let Range { start: mut at, end } = gap.range;
+            if let Some((last, _)) = parts.last_mut()
+                && is_of_page(last)
+                && last.range.start >= run[0].range.start
+                && at - last.range.end <= BETWEEN_BYTES_MAX
+                && at < limit(last.range.start)
+            {
+                at = end.min(limit(last.range.start));
+                last.range.end = at;
+            }
+            while at < end {
+                let range = at..end.min(limit(at));
+                at = range.end;
+                parts.push((Plan { range, source: gap.source.clone() }, order));
+            }
+        }
+    }
+    parts
+}
+
+/// Copies `bytes` to `to`, which are both those of `part` of the file, where `plans` (sorted) have gaps.
+pub(crate) fn fill_gaps(plans: &[Plan], part: &Range<u64>, bytes: &[u8], to: &mut [u8]) {
+    let first = plans.partition_point(|plan| plan.range.end <= part.start);
+    let within = plans[first..].iter().take_while(|plan| plan.range.start < part.end);
+    for gap in within.filter(|plan| plan.is_gap()) {
+        let from = index(gap.range.start.saturating_sub(part.start));
+        let end = index(gap.range.end.min(part.end) - part.start);
+        copy(&mut to[from..end], &bytes[from..end]);
+    }
+}

@@ -1,0 +1,243 @@
+//! One commit at one partition, repeated until it has an outcome.
+
+use std::rc::Rc;
+
+use bb_proto::meta::{self, CancelCommit, CancelCommitReply};
+use bb_proto::{
+    Capability, Code, Commit, Fragment, Kind, OpId, PartitionId, PgBody, PgDescriptor, PgId,
+    SessionId, Tick, TruncateEpoch,
+};
+use bb_runtime::Buf;
+use bb_transport::CallError;
+
+use crate::client::Inner;
+use crate::error::{Error, Result};
+use crate::inode::{Node, RUN_REGIONS};
+use crate::rpc::Ask;
+
+/// The fragments for one partition.
+pub(crate) struct Part {
+    pub partition: PartitionId,
+    pub fragments: Vec<Fragment>,
+}
+
+/// How a commit ended.
+pub(crate) enum End {
+    /// It is on record; the open that it was to be the last of has ended with it.
+    Done { ended: bool },
+    /// Not on record under this id, and never will be: write the bytes again under another.
+    Again,
+    /// The same, and another would be refused as well.
+    Refused(Error),
+    /// No answer for the command timeout: it may be on record, or still come to be.
+    Unknown(Error),
+}
+
+/// What one answer says about going on.
+enum Step {
+    Repeat,
+    End(End),
+}
+
+impl Inner {
+    /// Commits `part` of a group at its partition. For home, `others` are the participants. Where that
+    /// is all of the group, and the file's record is there, `closes` is the open that ends with it.
+    /// `capability` is one of the group's session.
+    ///
+    /// Each write and fsync takes memory for this future, for which glibc has a short way up to 1,032
+    /// bytes.
+    #[expect(clippy::too_many_arguments, reason = "a commit is what it is")]
+    pub async fn commit(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        descriptor: &PgDescriptor,
+        part: &Part,
+        others: &[PartitionId],
+        payload: Vec<Buf>,
+        closes: u64,
+        capability: &Capability,
+        give_up: bb_runtime::Instant,
+    ) -> End {
+        let session = capability.session;
+        let end = part.fragments.last().map_or(0, Fragment::end);
+        let is_record = part.partition == self.record_partition(node.fid);
+        let blocks = matches!(descriptor.body, PgBody::Blocks { .. });
+        let first_epoch = node.epoch.get();
+        let mut maybe_applied = false;
+        let mut attempt = 0;
+        let ended = loop {
+            if node.write_capability.get().session != session {
+                break End::Again;
+            }
+            let raise = is_record && end > node.size_acknowledged.get();
+            let epoch = node.epoch.get();
+            let mtime_ns = if is_record { node.mtime_ns.get() } else { 0 };
+            // Made where it goes: a future that waits keeps room for all that it was made with.
+            let ask = || {
+                let commit = Commit {
+                    capability: *capability,
+                    epoch,
+                    // Also where the file is known to be longer: it may have been made shorter on the
+                    // backing file system since, and no truncate epoch tells of that.
+                    size_raise: if is_record { end } else { 0 },
+                    mtime_ns,
+                    closes,
+                    stage: OpId(0),
+                    packed: Vec::new(),
+                    descriptor: descriptor.clone(),
+                    participants: others.to_vec(),
+                    fragments: part.fragments.clone(),
+                };
+                Ask { payload: payload.clone(), ..Ask::new(Kind::Commit, commit.encode()) }
+            };
+            let step = match self.link.ask_once(part.partition, ask()).await {
+                Ok(answer) => {
+                    // A commit that was on record already raises nothing. If somebody has cut the file
+                    // since, the size of then is gone, and fsync has to tell this one.
+                    if raise && (!maybe_applied || epoch == first_epoch) {
+                        node.raised(epoch, end, self.rt().now());
+                    }
+                    node.told_time(mtime_ns);
+                    return End::Done { ended: answer.body == Commit::OPEN_ENDED };
+                }
+                Err(error) => {
+                    let judged =
+                        self.judge(node, part, blocks, session, error, &mut maybe_applied, give_up);
+                    Box::pin(judged).await
+                }
+            };
+            if let Step::End(end) = step {
+                break end;
+            }
+            if self.rt().now() >= give_up {
+                break End::Refused(self.link.timed_out());
+            }
+            self.link.back_off(attempt).await;
+            attempt += 1;
+        };
+        if !maybe_applied {
+            return ended;
+        }
+        let pg = descriptor.pg;
+        Box::pin(self.settle(part.partition, pg, capability, ended, give_up)).await
+    }
+
+    /// Rule 3: a commit without an answer may still be read by its server, however late, also when
+    /// its connection and its session are gone, or when a copy of it was refused. Before its bytes
+    /// go under another id, or newer ones over them, it is forbidden in the log.
+    async fn settle(
+        &self,
+        partition: PartitionId,
+        pg: PgId,
+        capability: &Capability,
+        ended: End,
+        give_up: bb_runtime::Instant,
+    ) -> End {
+        let left = give_up.since(self.rt().now());
+        match self.rt().timeout(left, self.cancel(partition, pg, capability)).await {
+            Ok(Ok(true)) => End::Done { ended: false },
+            Ok(Ok(false)) => ended,
+            _ => End::Unknown(match ended {
+                End::Refused(error) => error,
+                _ => self.link.timed_out(),
+            }),
+        }
+    }
+
+    /// Forbids a commit at a partition, unless it is on record there; whether it is.
+    pub async fn cancel(
+        &self,
+        partition: PartitionId,
+        pg: PgId,
+        capability: &Capability,
+    ) -> Result<bool> {
+        let cancel = CancelCommit { pg: pg.into(), capability: capability.into() };
+        let ask = Ask::new(Kind::CancelCommit, meta::encode(&cancel));
+        let answer = self.link.ask(partition, &ask).await?;
+        Ok(meta::decode::<CancelCommitReply>(&answer.body)?.committed)
+    }
+
+    #[expect(clippy::too_many_arguments, reason = "everything that an answer is judged by")]
+    async fn judge(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        part: &Part,
+        blocks: bool,
+        session: SessionId,
+        error: CallError,
+        maybe_applied: &mut bool,
+        give_up: bb_runtime::Instant,
+    ) -> Step {
+        if matches!(error, CallError::TimedOut | CallError::Disconnected { .. }) {
+            self.link.count(|counters| counters.repeated += 1);
+        }
+        let failure = match error {
+            CallError::Refused(failure, _) => failure,
+            CallError::TimedOut | CallError::Disconnected { maybe_sent: true } => {
+                *maybe_applied = true;
+                self.link.refresh_map().await;
+                return Step::Repeat;
+            }
+            CallError::Disconnected { maybe_sent: false } => {
+                self.link.refresh_map().await;
+                return Step::Repeat;
+            }
+            CallError::Rejected(text) => return Step::End(End::Refused(Error::Rejected(text))),
+        };
+        tracing::debug!(partition = %part.partition, %failure, "a commit was refused");
+        match failure.kind() {
+            // Corrupt: an inline group's bytes were damaged on the way; ours are whole.
+            Code::SlotAhead | Code::Corrupt => Step::Repeat,
+            // A server whose log fails, or whose role ends, may have logged it: the next one finds it.
+            Code::Busy => {
+                *maybe_applied = true;
+                Step::Repeat
+            }
+            Code::Fenced => {
+                *maybe_applied = true;
+                self.link.refresh_map().await;
+                Step::Repeat
+            }
+            Code::OldTruncateEpoch => {
+                let epoch = TruncateEpoch(failure.value);
+                // Somebody cut the file: what was acknowledged before does not cover these bytes
+                // any more, and without its new size fsync would not raise it.
+                if let Err(error) = self.ask_size(node).await {
+                    return Step::End(End::Refused(error));
+                }
+                node.epoch.set(node.epoch.get().max(epoch));
+                node.maps.borrow_mut().forget();
+                Step::Repeat
+            }
+            Code::RegionUnknown => {
+                let region = node.region_of(part.fragments[0].offset);
+                node.runs.borrow_mut().remove(&(region.0 / RUN_REGIONS));
+                match self.register(node, region).await {
+                    Ok(()) => Step::Repeat,
+                    Err(error) => Step::End(End::Refused(error)),
+                }
+            }
+            // These two hold for every copy of it.
+            Code::BehindHorizon => {
+                self.link.saw_tick(Tick(failure.value));
+                *maybe_applied = false;
+                Step::End(End::Again)
+            }
+            Code::CommitCancelled => {
+                *maybe_applied = false;
+                Step::End(End::Again)
+            }
+            // Metadata may get room again; an inline group can go into blocks instead at once.
+            Code::NoSpace if blocks && self.rt().now() < give_up => Step::Repeat,
+            Code::NoSession => {
+                let error = Error::from(failure);
+                if self.recovered(&error, session).await {
+                    return Step::End(End::Again);
+                }
+                Step::End(End::Refused(error))
+            }
+            Code::StaleFile if self.found_again(node).await => Step::Repeat,
+            _ => Step::End(End::Refused(failure.into())),
+        }
+    }
+}

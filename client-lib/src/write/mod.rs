@@ -1,0 +1,7 @@
+//! The write path: buffers writes, packs them into parity groups, stores the blocks and commits
+//! the fragments.
+
+pub(crate) mod buffer;
+pub(crate) mod commit;
+pub mod packer;
+pub(crate) mod store;

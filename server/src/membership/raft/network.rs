@@ -1,0 +1,69 @@
+//! Messages between voters.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bb_cluster::ClusterMap;
+use bb_consensus::{Net, VoterNumber};
+use bb_proto::cluster::RaftMessages;
+use bb_proto::meta::encode;
+use bb_proto::{Kind, ServiceClass};
+use bb_runtime::Rt;
+use bb_transport::{Address, Caller, Outgoing};
+
+use super::state_machine::Replicated;
+use crate::context::Shared;
+use crate::membership::ASK;
+
+/// Sends to whoever has a voter number in the newest map that this node knows.
+pub(crate) struct VoterNet {
+    pub(crate) rt: Rt,
+    pub(crate) caller: Rc<dyn Caller>,
+    pub(crate) shared: Rc<Shared>,
+    pub(crate) replicated: Rc<Replicated>,
+    pub(crate) own: VoterNumber,
+    pub(crate) moved: Rc<Moved>,
+}
+
+/// Voters that listen elsewhere than the map says: what it said when they were heard, and where they are.
+#[derive(Default)]
+pub(crate) struct Moved(RefCell<BTreeMap<VoterNumber, (String, String)>>);
+
+impl Moved {
+    /// A voter has said where it is.
+    pub(crate) fn heard(&self, map: &ClusterMap, from: VoterNumber, address: &str) {
+        let Some(in_map) = address_in(map, from) else { return };
+        if address.is_empty() || in_map == address {
+            self.0.borrow_mut().remove(&from);
+        } else {
+            self.0.borrow_mut().insert(from, (in_map, address.to_owned()));
+        }
+    }
+
+    /// Where a voter is that has this address in the map.
+    fn find(&self, voter: VoterNumber, in_map: String) -> String {
+        match self.0.borrow().get(&voter) {
+            Some((before, now)) if *before == in_map => now.clone(),
+            _ => in_map,
+        }
+    }
+}
+
+fn address_in(map: &ClusterMap, voter: VoterNumber) -> Option<String> {
+    map.nodes.iter().find(|node| node.voter == voter.0).map(|node| node.address.clone())
+}
+
+impl Net for VoterNet {
+    fn send(&self, to: VoterNumber, messages: Vec<Vec<u8>>) {
+        // A voter's own log may be ahead of the map in force, or (a new voter's) behind it.
+        let known = address_in(&self.replicated.state().map, to);
+        let Some(address) = known.or_else(|| address_in(&self.shared.map(), to)) else { return };
+        let address = self.moved.find(to, address);
+        let own_address = self.shared.address.0.to_string();
+        let body = encode(&RaftMessages { messages, from: self.own.0, address: own_address });
+        let request = Outgoing::new(Kind::Raft, ServiceClass::Control, ASK, body);
+        // Lost messages are the library's business.
+        self.rt.spawn(self.caller.call(&Address::from(address.as_str()), request));
+    }
+}

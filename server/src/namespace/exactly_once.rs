@@ -1,0 +1,472 @@
+//! Operations that must not be done twice: intent, backing file system, result (rule 8).
+
+use std::rc::Rc;
+
+use bb_proto::meta::{
+    Attributes, Binding, Credentials, Namespace as Request, NamespaceOp, NamespaceReply, OpMode,
+    OpOpen, OpTwo,
+};
+use bb_proto::{ClientSequence, Code, Failure, ServiceClass, SessionId};
+
+use super::pending_removals::{gone_by, replaces};
+use super::write_through::{WriteThrough, final_answer, no_session};
+use crate::bfs::{BfsError, Found, confirmed};
+use crate::files::context::{hidden_name, refusal};
+use crate::files::fid_of;
+use crate::partition::session::Operation;
+use crate::partition::session::{Answer, Intent, SessionChange, SessionMutation, SessionOutcome};
+use crate::partition::{Mutation, Partition};
+use crate::planted::{self, Planted};
+use crate::process_id::ProcessId;
+
+/// How much older than its intent a directory or file may look that the intent made: clocks of
+/// the backing file system's servers differ, and its times are coarse. Nothing was there when the
+/// intent was logged, so this concerns only what somebody else has moved there since.
+const CLOCK_SLACK_NS: i64 = 2_000_000_000;
+
+/// Looks at a name whose looks may miss what is there.
+const LOOKS: u32 = 3;
+/// The same before anything is made: each that makes something waits for them.
+const LOOKS_BEFORE: u32 = 2;
+
+type Number = (SessionId, ClientSequence);
+
+impl WriteThrough {
+    /// A new operation.
+    pub(super) async fn begin(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        tenure: Option<u64>,
+        number: Number,
+        request: Request,
+    ) -> Result<NamespaceReply, Failure> {
+        let (source, victim) = match self.look_before(&request).await {
+            Ok(victims) => victims,
+            Err(failure) => {
+                // Not logged: nothing was begun. A copy of the request that comes late must hear
+                // the same, and not be carried out.
+                self.remember(number, &Err(failure.clone()));
+                return Err(failure);
+            }
+        };
+        let intent = Intent {
+            process: self.parts.process(),
+            at_ns: self.parts.rt.wall().0,
+            source,
+            victim,
+            request,
+        };
+        let begin = SessionChange::Begin {
+            sequence: number.1,
+            acknowledged: ClientSequence(intent.request.acknowledged),
+            intent: Box::new(intent.clone()),
+        };
+        let begin = Mutation::Session(SessionMutation { session: number.0, change: begin });
+        match partition.submit_within(tenure, ServiceClass::Client, begin).await?.session()? {
+            SessionOutcome::Done => {}
+            SessionOutcome::Known if planted::is(Planted::RetryTwice) => {}
+            SessionOutcome::Known => return Err(Failure::new(Code::Busy, "it is being done")),
+            _ => return Err(no_session()),
+        }
+        let result = match self.execute(partition, number, &intent).await {
+            Ok(reply) if makes_a_file(&intent) => {
+                // Its client need not wait for the log: if this is lost, it asks no more, or finds
+                // its file (see `forsaken`).
+                let answer = Answer::Done(Box::new(reply.clone()));
+                let end = SessionChange::End { sequence: number.1, answer, gone: Vec::new() };
+                let result = Ok(reply);
+                self.remember(number, &result);
+                self.log_in_passing(partition, number.0, end).await?;
+                return result;
+            }
+            result => self.end(partition, number, result).await,
+        };
+        if final_answer(&result).is_none() {
+            // Its client has the first word.
+            self.settle_later(partition, number, super::RETRY);
+        }
+        result
+    }
+
+    /// A file that a process before was to make, and whose client does not ask for it (any more). It may
+    /// have been answered, and the file removed since: nothing is made then. If the client asks after
+    /// all, it finds its file, or begins anew.
+    pub(super) async fn forsaken(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        number: Number,
+        intent: Intent,
+    ) -> Result<(), Failure> {
+        self.take_over(partition, number, intent.process).await?;
+        let path = match &intent.request.op {
+            Some(NamespaceOp::Open(op)) => &op.path,
+            _ => return self.log(partition, number.0, undone(number.1)).await.map(drop),
+        };
+        let change = match self.look_again(path).await? {
+            Some(found) if self.is_ours(&intent, path, &found).await? => SessionChange::End {
+                sequence: number.1,
+                answer: Answer::Done(Box::new(made_reply(found.attributes))),
+                gone: Vec::new(),
+            },
+            _ => undone(number.1),
+        };
+        self.log(partition, number.0, change).await.map(drop)
+    }
+
+    /// The process before must be proven gone (rule 10): what it began could still happen.
+    async fn take_over(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        number: Number,
+        before: ProcessId,
+    ) -> Result<(), Failure> {
+        let process = self.parts.process();
+        if before != process {
+            let gone = self.parts.bfs.proven_gone(before).await;
+            let gone = gone.map_err(|error| undecided(&error))?;
+            if !gone && !planted::is(Planted::SettleUnproven) {
+                return Err(Failure::new(Code::Busy, "the process before is not proven gone"));
+            }
+            let resume = SessionChange::Resume { sequence: number.1, process };
+            self.log(partition, number.0, resume).await?;
+        }
+        self.parts.bfs.check().await.map_err(|error| undecided(&error))
+    }
+
+    /// One in doubt: begun, and its result not known.
+    pub(super) async fn settle(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        number: Number,
+        intent: Intent,
+    ) -> Result<NamespaceReply, Failure> {
+        self.take_over(partition, number, intent.process).await?;
+        let result = match self.outcome(&intent).await {
+            Ok(Some(done)) => Ok(done),
+            Ok(None) => self.execute(partition, number, &intent).await,
+            Err(failure) => Err(failure),
+        };
+        let (session, sequence) = (number.0.0, number.1.0);
+        let failure = result.as_ref().err().map(|failure| failure.to_string());
+        tracing::debug!(session, sequence, failure, "an operation in doubt was looked at");
+        self.end(partition, number, result).await
+    }
+
+    async fn end(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        number: Number,
+        result: Result<NamespaceReply, Failure>,
+    ) -> Result<NamespaceReply, Failure> {
+        let Some(answer) = final_answer(&result) else { return result };
+        // Also where nothing was removed: the file may have been given a hidden name for it. Whether another
+        // client's removal needs that, the file's own server knows.
+        let gone = {
+            let state = partition.state();
+            let session = state.sessions.iter().find(|(id, _)| *id == number.0);
+            match session.and_then(|(_, session)| session.operation(number.1)) {
+                Some(Operation::Begun(intent)) => gone_by(intent),
+                _ => None,
+            }
+        };
+        let files = gone.iter().map(|(fid, binding, _)| (*fid, binding.clone())).collect();
+        let end = SessionChange::End { sequence: number.1, answer, gone: files };
+        self.log(partition, number.0, end).await?;
+        if let Some((fid, binding, directory)) = gone {
+            self.tell_gone(partition, number.0, (fid, binding), Some(directory));
+        }
+        result
+    }
+
+    /// What the names say before anything is logged: identities of what the operation removes or
+    /// moves. What makes something is begun only where nothing is, so that after an I/O error what
+    /// was there before is not taken for our own work; the price is two lookups.
+    async fn look_before(
+        &self,
+        request: &Request,
+    ) -> Result<(Option<Binding>, Option<Binding>), Failure> {
+        let look = |path: &[u8]| self.parts.bfs.lookup(&request.credentials, path, true);
+        Ok(match &request.op {
+            Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)) => {
+                (Some(self.ours(look(&op.path).await).await?.binding), None)
+            }
+            Some(NamespaceOp::Rename(op)) => {
+                let source = self.ours(look(&op.from).await).await?.binding;
+                let victim = match self.ours(look(&op.to).await).await {
+                    Err(failure) if failure.errno == libc::ENOENT => None,
+                    other => Some(other?.binding),
+                };
+                (Some(source), victim)
+            }
+            Some(
+                NamespaceOp::Mkdir(OpMode { path, .. }) | NamespaceOp::Open(OpOpen { path, .. }),
+            ) => {
+                // One look may lose a race. If the call then ends with an I/O error, what another
+                // client has just made would pass for ours.
+                for _ in 0..LOOKS_BEFORE {
+                    match self.ours(look(path).await).await {
+                        Err(failure) if failure.errno == libc::ENOENT => {}
+                        found => {
+                            found?;
+                            return Err(Failure::errno(libc::EEXIST, ""));
+                        }
+                    }
+                }
+                (None, None)
+            }
+            _ => (None, None),
+        })
+    }
+
+    /// Whether an operation in doubt was done: its answer then, nothing if it is to be done (again).
+    async fn outcome(&self, intent: &Intent) -> Result<Option<NamespaceReply>, Failure> {
+        let (path, made) = match &intent.request.op {
+            Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)) => (&op.path, None),
+            Some(NamespaceOp::Rename(op)) => (&op.from, None),
+            Some(NamespaceOp::Mkdir(op)) => (&op.path, Some(None)),
+            Some(NamespaceOp::Open(op)) => (&op.path, Some(Some(op))),
+            _ => return Err(Failure::new(Code::Unsupported, "not an operation that is logged")),
+        };
+        let found = self.look_again(path).await?;
+        match (made, found) {
+            // Nothing there: a creation was not done, a removal was.
+            (Some(_), None) => Ok(None),
+            (None, found) => {
+                let same =
+                    found.is_some_and(|found| Some(&found.binding) == intent.source.as_ref());
+                Ok((!same).then(NamespaceReply::default))
+            }
+            (Some(open), Some(found)) => {
+                if !self.is_ours(intent, path, &found).await? {
+                    return Err(Failure::errno(libc::EEXIST, ""));
+                }
+                let found = Found { created: true, ..found };
+                let reply = match open {
+                    Some(op) => self.opened(&intent.request, op, found).await?,
+                    None => made_reply(found.attributes),
+                };
+                Ok(Some(reply))
+            }
+        }
+    }
+
+    /// What a name means now, as the server sees it: what the caller may see can have changed. That
+    /// it means nothing is believed only if every look says so: one may lose a race, and what
+    /// follows from it (that a rename was done) can't be taken back.
+    async fn look_again(&self, path: &[u8]) -> Result<Option<Found>, Failure> {
+        for _ in 0..LOOKS {
+            match self.parts.bfs.lookup(&Credentials::default(), path, true).await {
+                Ok(found) => return Ok(Some(found)),
+                Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR)) => {
+                    self.parts.bfs.check().await.map_err(|error| undecided(&error))?;
+                }
+                Err(error) => return Err(undecided(&error)),
+            }
+        }
+        Ok(None)
+    }
+
+    /// True if what is there is what the intent made: empty, the caller's, and not older.
+    async fn is_ours(&self, intent: &Intent, path: &[u8], found: &Found) -> Result<bool, Failure> {
+        let attributes = &found.attributes;
+        let kind = match intent.request.op {
+            Some(NamespaceOp::Mkdir(_)) => libc::S_IFDIR,
+            _ => libc::S_IFREG,
+        };
+        if attributes.mode & libc::S_IFMT != kind
+            || attributes.uid != intent.request.credentials.uid
+            || attributes.mtime_ns < intent.at_ns.saturating_sub(CLOCK_SLACK_NS)
+        {
+            return Ok(false);
+        }
+        if kind == libc::S_IFREG {
+            return Ok(attributes.size == 0);
+        }
+        let page = self.parts.bfs.readdir(&Credentials::default(), path, b"", 1).await;
+        Ok(page.map_err(|error| undecided(&error))?.entries.is_empty())
+    }
+
+    /// Does it on the backing file system.
+    async fn execute(
+        &self,
+        partition: &Rc<Partition>,
+        number: Number,
+        intent: &Intent,
+    ) -> Result<NamespaceReply, Failure> {
+        let (bfs, caller) = (&self.parts.bfs, &intent.request.credentials);
+        match &intent.request.op {
+            Some(NamespaceOp::Mkdir(op)) => {
+                let made = bfs.mkdir(caller, &op.path, op.mode).await;
+                let found = self.made(intent, made).await?;
+                Ok(made_reply(found.attributes))
+            }
+            Some(NamespaceOp::Open(op)) => {
+                let opened = bfs.open(caller, &op.path, op.flags, op.mode).await;
+                let found = self.made(intent, opened).await?;
+                self.opened(&intent.request, op, found).await
+            }
+            Some(NamespaceOp::Rmdir(op)) => {
+                let removed = bfs.rmdir(caller, &op.path).await;
+                self.removed(intent, removed).await?;
+                Ok(NamespaceReply::default())
+            }
+            Some(NamespaceOp::Unlink(op)) => self.unlink(intent, &op.path).await,
+            Some(NamespaceOp::Rename(op)) => self.rename(partition, number, intent, op).await,
+            _ => Err(Failure::new(Code::Unsupported, "not an operation that is logged")),
+        }
+    }
+
+    async fn unlink(&self, intent: &Intent, path: &[u8]) -> Result<NamespaceReply, Failure> {
+        let unlink = async || self.parts.bfs.unlink(&intent.request.credentials, path).await;
+        self.remove(intent, intent.source.as_ref(), unlink).await?;
+        Ok(NamespaceReply::default())
+    }
+
+    /// Where nothing was seen under the new name, the call may replace nothing: the look may have
+    /// missed what is there, or it came since, and its bytes would stay here for ever.
+    async fn rename(
+        &self,
+        partition: &Rc<Partition>,
+        number: Number,
+        intent: &Intent,
+        op: &OpTwo,
+    ) -> Result<NamespaceReply, Failure> {
+        if op.flags != 0 || intent.victim.is_some() {
+            return self.rename_over(intent, op, op.flags).await;
+        }
+        let caller = &intent.request.credentials;
+        for _ in 0..LOOKS {
+            let flags = libc::RENAME_NOREPLACE;
+            match self.rename_over(intent, op, flags).await {
+                Err(failure) if failure.errno == libc::EEXIST => {}
+                // The backing file system does not know the flag.
+                Err(failure) if failure.errno == libc::EINVAL => {
+                    return self.rename_over(intent, op, op.flags).await;
+                }
+                result => return result,
+            }
+            match self.ours(self.parts.bfs.lookup(caller, &op.to, true).await).await {
+                Err(failure) if failure.errno == libc::ENOENT => {}
+                Err(failure) => return Err(failure),
+                Ok(found) => {
+                    let intent = Intent { victim: Some(found.binding), ..intent.clone() };
+                    let begin = SessionChange::Begin {
+                        sequence: number.1,
+                        acknowledged: ClientSequence(intent.request.acknowledged),
+                        intent: Box::new(intent.clone()),
+                    };
+                    return match self.log(partition, number.0, begin).await? {
+                        SessionOutcome::Done => self.rename_over(&intent, op, op.flags).await,
+                        _ => Err(Failure::new(Code::Busy, "it was begun otherwise")),
+                    };
+                }
+            }
+        }
+        Err(Failure::new(Code::Busy, "the new name comes and goes"))
+    }
+
+    async fn rename_over(
+        &self,
+        intent: &Intent,
+        op: &OpTwo,
+        flags: u32,
+    ) -> Result<NamespaceReply, Failure> {
+        let caller = &intent.request.credentials;
+        let victim = intent.victim.as_ref().filter(|_| replaces(intent));
+        let rename = async || self.parts.bfs.rename(caller, &op.from, &op.to, flags).await;
+        self.remove(intent, victim, rename).await?;
+        Ok(NamespaceReply::default())
+    }
+
+    /// Gives a file that is about to lose its last name a hidden one, if a client has it open.
+    async fn keep_if_open(&self, binding: &Binding) -> Result<(), Failure> {
+        let fid = fid_of(binding);
+        if planted::is(Planted::DropBeforeBfsAgreed) {
+            self.tell_drop(fid, binding).await?;
+        }
+        let state = self.file_state(fid).await?;
+        if !state.known || !state.open {
+            return Ok(());
+        }
+        let found = self.parts.bfs.stat(binding).await;
+        let attributes = match confirmed(&*self.parts.bfs, found).await {
+            Ok(attributes) => attributes,
+            // Gone: then the call itself says what is wrong.
+            Err(BfsError::Errno(libc::ESTALE)) => return Ok(()),
+            Err(error) => return Err(refusal(&error)),
+        };
+        // The second one may be the hidden name, left by an attempt before this; where it is not, a
+        // hidden name that was not needed goes with the last close.
+        if attributes.links > 2 {
+            return Ok(());
+        }
+        self.sure(self.parts.bfs.keep(binding, &hidden_name(fid)).await).await
+    }
+
+    /// Removes the name of `victim`, if anything is to be removed, by `call`.
+    async fn remove(
+        &self,
+        intent: &Intent,
+        victim: Option<&Binding>,
+        call: impl AsyncFnOnce() -> Result<(), BfsError>,
+    ) -> Result<(), Failure> {
+        if let Some(victim) = victim {
+            self.keep_if_open(victim).await?;
+        }
+        self.removed(intent, call().await).await
+    }
+
+    /// An I/O error says nothing about what was done: then the names tell.
+    async fn removed(&self, intent: &Intent, result: Result<(), BfsError>) -> Result<(), Failure> {
+        match result {
+            Err(error) if is_doubtful(&error) => match self.outcome(intent).await {
+                Ok(Some(_)) => Ok(()),
+                Ok(None) => Err(refusal(&error)),
+                Err(_) => Err(Failure::new(Code::Busy, "it is not known whether it was done")),
+            },
+            result => self.sure(result).await,
+        }
+    }
+
+    /// The same for what makes something.
+    async fn made(
+        &self,
+        intent: &Intent,
+        result: Result<Found, BfsError>,
+    ) -> Result<Found, Failure> {
+        match result {
+            // In doubt: the next attempt looks whether it is there.
+            Err(error) if is_doubtful(&error) => {
+                let detail = format!("it is not known whether it was done: {error}");
+                tracing::warn!(session = intent.request.session, "{detail}");
+                Err(Failure::new(Code::Busy, detail))
+            }
+            result => self.ours(result).await,
+        }
+    }
+}
+
+/// While the names cannot be read, what was done is not known.
+fn undecided(error: &BfsError) -> Failure {
+    match error {
+        BfsError::Errno(_) => Failure::new(Code::Busy, format!("cannot look: {error}")),
+        error => refusal(error),
+    }
+}
+
+const fn undone(sequence: ClientSequence) -> SessionChange {
+    SessionChange::Undone { sequence }
+}
+
+/// True for an exclusive create.
+pub(super) fn makes_a_file(intent: &Intent) -> bool {
+    matches!(&intent.request.op, Some(NamespaceOp::Open(_)))
+}
+
+pub(super) fn is_doubtful(error: &BfsError) -> bool {
+    matches!(error, BfsError::Errno(libc::EIO | libc::ETIMEDOUT | libc::EINTR))
+}
+
+fn made_reply(attributes: Attributes) -> NamespaceReply {
+    NamespaceReply { attributes: Some(attributes), ..Default::default() }
+}

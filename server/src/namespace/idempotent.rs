@@ -1,0 +1,339 @@
+//! Operations that may be done twice, and those that only read.
+
+use bb_proto::meta::{
+    Attributes, Done, FileHandle, FileOpen, FileSize, FileStat, FileState, FileTruncate, Guard,
+    Namespace as Request, NamespaceOp, NamespaceReply, OpOpen, OpPath, OpTimes, OpTruncate,
+    OpenAgain,
+};
+use bb_proto::{Capability, Code, Failure, Fid, Kind, Rights, SessionId};
+
+use super::create::may_make;
+use super::exactly_once::is_doubtful;
+use super::write_through::WriteThrough;
+use crate::authorize::signed;
+use crate::bfs::{BfsError, Found, Times, confirmed};
+use crate::files::context::refusal;
+use crate::files::fid_of;
+
+impl WriteThrough {
+    /// Rule 11: "no such file", or "file exists", counts only if this is the backing file system.
+    pub(super) async fn sure<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
+        confirmed(&*self.parts.bfs, result).await.map_err(|error| refusal(&error))
+    }
+
+    /// And what is found counts only if it is on the backing file system, not beneath it.
+    pub(super) async fn ours(&self, result: Result<Found, BfsError>) -> Result<Found, Failure> {
+        let found = self.sure(result).await?;
+        if found.binding.bfs == self.parts.bfs.uuid() {
+            Ok(found)
+        } else {
+            Err(Failure::new(Code::BfsUnavailable, "another file system is mounted there"))
+        }
+    }
+
+    pub(super) async fn read(&self, request: &Request) -> Result<NamespaceReply, Failure> {
+        let (bfs, caller) = (&self.parts.bfs, &request.credentials);
+        let mut reply = NamespaceReply::default();
+        match &request.op {
+            Some(NamespaceOp::Stat(op)) => reply = self.stat(request, op).await?,
+            Some(NamespaceOp::Readdir(op)) => {
+                let pass = async |limit| {
+                    let page =
+                        self.sure(bfs.readdir(caller, &op.path, &op.after, limit).await).await?;
+                    // A listing has no binding: it may be that of the directory beneath.
+                    bfs.check().await.map_err(|error| refusal(&error))?;
+                    Ok(page)
+                };
+                let page = self.listings.page(caller, op, pass).await?;
+                (reply.entries, reply.last) = (page.entries, page.last);
+            }
+            Some(NamespaceOp::Access(op)) => {
+                let result = bfs.access(caller, &op.path, op.mode).await;
+                self.sure(result).await?;
+            }
+            Some(NamespaceOp::Statvfs(_)) => {
+                reply.space = Some(bfs.statvfs().await.map_err(|error| refusal(&error))?);
+            }
+            _ => return Err(unknown()),
+        }
+        Ok(reply)
+    }
+
+    pub(super) async fn repeatable(&self, request: &Request) -> Result<NamespaceReply, Failure> {
+        let (bfs, caller) = (&self.parts.bfs, &request.credentials);
+        let done = match &request.op {
+            Some(NamespaceOp::Open(op)) => return self.open(request, op).await,
+            Some(NamespaceOp::Truncate(op)) => return self.truncate(request, op).await,
+            Some(NamespaceOp::Utimens(op)) => return self.utimens(request, op).await,
+            Some(NamespaceOp::Chmod(op)) => bfs.chmod(caller, &op.path, op.mode).await,
+            Some(NamespaceOp::Chown(op)) => bfs.chown(caller, &op.path, op.uid, op.gid).await,
+            _ => return Err(unknown()),
+        };
+        self.sure(done).await?;
+        Ok(NamespaceReply::default())
+    }
+
+    /// Attributes of the backing file system under the size and time that applications made.
+    async fn stat(&self, request: &Request, op: &OpPath) -> Result<NamespaceReply, Failure> {
+        let found = self.parts.bfs.lookup(&request.credentials, &op.path, op.no_follow).await;
+        let found = self.ours(found).await?;
+        let mut attributes = found.attributes;
+        let mut file = None;
+        if is_regular(&attributes) {
+            let fid = fid_of(&found.binding);
+            let state = self.file_state(fid).await?;
+            file = Some(name_of(fid, &state));
+            if state.known {
+                attributes.size = state.size;
+            }
+            if state.mtime_ns != 0 {
+                attributes.mtime_ns = state.mtime_ns;
+            }
+        }
+        Ok(NamespaceReply { attributes: Some(attributes), file, ..Default::default() })
+    }
+
+    pub(super) async fn file_state(&self, fid: Fid) -> Result<FileState, Failure> {
+        let ask = FileStat { fid: fid.into(), counts: false, truncates_after: None };
+        self.parts.ask_file(Kind::FileStat, fid, &ask).await
+    }
+
+    async fn open(&self, request: &Request, op: &OpOpen) -> Result<NamespaceReply, Failure> {
+        let opened = match op.again.as_ref().filter(|again| self.may_reopen(request, op, again)) {
+            Some(OpenAgain { binding, .. }) => {
+                let found = self.parts.bfs.stat(binding).await;
+                found.map(|attributes| Found {
+                    binding: binding.clone(),
+                    attributes,
+                    created: false,
+                })
+            }
+            None => {
+                let open =
+                    |flags| self.parts.bfs.open(&request.credentials, &op.path, flags, op.mode);
+                match open(op.flags).await {
+                    // Whether it was made is not known: if so, it is opened.
+                    Err(error) if may_make(op) && is_doubtful(&error) => {
+                        match open(op.flags & !libc::O_CREAT).await {
+                            Err(BfsError::Errno(libc::ENOENT)) => {
+                                let detail = format!("not known whether it was made: {error}");
+                                return Err(Failure::new(Code::Busy, detail));
+                            }
+                            opened => opened,
+                        }
+                    }
+                    opened => opened,
+                }
+            }
+        };
+        let found = self.ours(opened).await?;
+        self.opened(request, op, found).await
+    }
+
+    /// True if the caller has shown that it had the file open with these rights: then it is opened as
+    /// what it is, under whatever name, and its mode does not matter, as for any open file.
+    fn may_reopen(&self, request: &Request, op: &OpOpen, again: &OpenAgain) -> bool {
+        let had = Capability::from(&again.capability);
+        let given =
+            signed(&self.parts.shared, Capability { signature: [0; 16], ..had }, request.owner);
+        let mut wanted = rights_of(op.flags);
+        if op.flags & libc::O_TRUNC != 0 {
+            // As the kernel asks for it, whatever else the file is opened for.
+            wanted.0 |= Rights::WRITE.0;
+        }
+        given == had && had.rights.allows(wanted) && fid_of(&again.binding) == had.fid
+    }
+
+    /// The file is open on the backing file system: opens it at its record, and cuts it if asked.
+    pub(super) async fn opened(
+        &self,
+        request: &Request,
+        op: &OpOpen,
+        found: Found,
+    ) -> Result<NamespaceReply, Failure> {
+        let mut attributes = found.attributes;
+        if !is_regular(&attributes) {
+            return Ok(NamespaceReply { attributes: Some(attributes), ..Default::default() });
+        }
+        let rights = rights_of(op.flags);
+        let path = if rights.allows(Rights::WRITE) { &op.path[..] } else { &[] };
+        let mut file = self.open_record(request, &found, rights, path).await?;
+        if found.created {
+            // This answer is kept, and nothing was in the file when it was made.
+            file.start = None;
+        } else if op.flags & libc::O_TRUNC != 0 {
+            let state = self.cut(request, fid_of(&found.binding), 0).await?;
+            (file.size, file.epoch, file.start) = (state.size, state.epoch, None);
+        }
+        attributes.size = file.size;
+        let (attributes, file) = (Some(attributes), Some(file));
+        Ok(NamespaceReply { attributes, file, ..Default::default() })
+    }
+
+    async fn open_record(
+        &self,
+        request: &Request,
+        found: &Found,
+        rights: Rights,
+        path: &[u8],
+    ) -> Result<FileHandle, Failure> {
+        let fid = fid_of(&found.binding);
+        let Attributes { size, mtime_ns, .. } = found.attributes;
+        let ask = FileOpen {
+            fid: fid.into(),
+            binding: found.binding.clone(),
+            session: request.session,
+            rights: rights.0,
+            guard: Guard { size, mtime_ns },
+            truncate: false,
+            owner: request.owner,
+            open_id: open_id(request.session, request.sequence),
+            path: path.to_vec(),
+        };
+        self.parts.ask_file(Kind::FileOpen, fid, &ask).await
+    }
+
+    /// Truncates under the number of the request: a copy that comes late is known by it.
+    async fn cut(&self, request: &Request, fid: Fid, size: u64) -> Result<FileState, Failure> {
+        let ask = FileTruncate {
+            capability: (&Capability::server(fid)).into(),
+            size,
+            session: request.session,
+            sequence: request.sequence,
+        };
+        self.parts.ask_file(Kind::FileTruncate, fid, &ask).await
+    }
+
+    async fn truncate(
+        &self,
+        request: &Request,
+        op: &OpTruncate,
+    ) -> Result<NamespaceReply, Failure> {
+        // Permission first: opens for writing as the caller.
+        let opened = self.parts.bfs.open(&request.credentials, &op.path, libc::O_WRONLY, 0).await;
+        let found = self.ours(opened).await?;
+        if !is_regular(&found.attributes) {
+            return Err(Failure::errno(libc::EINVAL, "not a regular file"));
+        }
+        let fid = fid_of(&found.binding);
+        let handle = self.open_record(request, &found, Rights::WRITE, &[]).await?;
+        let result = self.cut(request, fid, op.size).await;
+        let close = FileSize {
+            capability: (&Capability::server(fid)).into(),
+            epoch: 0,
+            size: 0,
+            append: 0,
+            durable_name: false,
+            open_id: handle.open_id,
+            mtime_ns: 0,
+        };
+        let closed: Result<FileState, Failure> =
+            self.parts.ask_file(Kind::FileClose, fid, &close).await;
+        result?;
+        closed?;
+        Ok(NamespaceReply::default())
+    }
+
+    async fn utimens(&self, request: &Request, op: &OpTimes) -> Result<NamespaceReply, Failure> {
+        let (bfs, caller) = (&self.parts.bfs, &request.credentials);
+        let times = Times { atime_ns: op.atime_ns, mtime_ns: op.mtime_ns };
+        self.sure(bfs.utimens(caller, &op.path, times).await).await?;
+        let Some(mtime_ns) = op.mtime_ns else { return Ok(NamespaceReply::default()) };
+        let found = self.ours(bfs.lookup(caller, &op.path, false).await).await?;
+        if is_regular(&found.attributes) {
+            let fid = fid_of(&found.binding);
+            let tell = FileSize {
+                capability: (&Capability::server(fid)).into(),
+                epoch: 0,
+                size: 0,
+                append: 0,
+                durable_name: false,
+                open_id: 0,
+                mtime_ns,
+            };
+            match self.parts.ask_file::<_, FileState>(Kind::FileSize, fid, &tell).await {
+                // Nothing of the file is here: the backing file system's time holds.
+                Err(failure) if failure.kind() == Code::StaleFile => {}
+                result => drop(result?),
+            }
+        }
+        Ok(NamespaceReply::default())
+    }
+
+    pub(super) async fn tell_drop(
+        &self,
+        fid: Fid,
+        binding: &bb_proto::meta::Binding,
+    ) -> Result<(), Failure> {
+        let drop = bb_proto::meta::FileDrop { fid: fid.into(), binding: binding.clone() };
+        self.parts.ask_file::<_, Done>(Kind::FileDrop, fid, &drop).await.map(|_| ())
+    }
+}
+
+const fn is_regular(attributes: &Attributes) -> bool {
+    attributes.mode & libc::S_IFMT == libc::S_IFREG
+}
+
+/// Says which file something is about, and permits nothing.
+fn name_of(fid: Fid, state: &FileState) -> FileHandle {
+    let (session, rights) = (SessionId(0), Rights(0));
+    FileHandle {
+        capability: (&Capability { session, fid, rights, signature: [0; 16] }).into(),
+        region_log2: state.region_log2,
+        epoch: state.epoch,
+        size: state.size,
+        open_id: 0,
+        runs: Vec::new(),
+        binding: None,
+        start: None,
+    }
+}
+
+const fn rights_of(flags: i32) -> Rights {
+    match flags & libc::O_ACCMODE {
+        libc::O_RDONLY => Rights::READ,
+        libc::O_WRONLY => Rights::WRITE,
+        _ => Rights(Rights::READ.0 | Rights::WRITE.0),
+    }
+}
+
+/// The number of the open that a request asks for: another one for each request, never 0, and the same
+/// when a request comes again, or when the file's server is asked again.
+fn open_id(session: u64, sequence: u64) -> u64 {
+    // An odd factor: requests of one session never meet.
+    (session ^ sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15)).max(1)
+}
+
+fn unknown() -> Failure {
+    Failure::new(Code::Unsupported, "an operation that this server does not know")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::files::opens::{Open, Opens};
+
+    #[test]
+    fn rule_8_an_open_that_is_asked_for_twice_ends_with_one_close() {
+        let opens = Opens::new(bb_runtime::Instant::default());
+        let (fid, later) = (Fid(7), bb_runtime::Instant::default() + Duration::from_secs(1));
+        for _ in 0..2 {
+            let open = Open { session: SessionId(5), rights: Rights::READ };
+            assert!(opens.add(fid, open_id(5, 1), open));
+        }
+        assert!(opens.is_open(fid, later));
+        opens.remove(fid, open_id(5, 1));
+        assert!(!opens.is_open(fid, later));
+    }
+
+    #[test]
+    fn each_request_opens_under_a_number_of_its_own() {
+        let requests = (0..30).flat_map(|session| (0..300).map(move |n| (session, n)));
+        let numbers: BTreeSet<u64> = requests.map(|(s, n)| open_id(s, n)).collect();
+        assert_eq!(numbers.len(), 30 * 300 - 1, "0 is none, and 0 and 1 are the same");
+        assert!(!numbers.contains(&0));
+    }
+}

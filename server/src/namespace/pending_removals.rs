@@ -1,0 +1,144 @@
+//! Files that may have lost their last name. What is here of them goes only when no power cut can bring the
+//! name back: it would lead to a file whose bytes nobody has any more.
+//!
+//! That takes an fsync of the directory on the backing file system, which nobody waits for. Names that were
+//! removed from it meanwhile share the next one.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bb_proto::meta::{Binding, NamespaceOp};
+use bb_proto::{Fid, SessionId};
+use bb_runtime::sync::Semaphore;
+
+use super::write_through::WriteThrough;
+use crate::files::fid_of;
+use crate::partition::Partition;
+use crate::partition::session::{Intent, SessionChange};
+use crate::planted::{self, Planted};
+
+/// Fsyncs that are under way at once. Each has a thread of the backing file system, and clients need these.
+const FSYNCS: u64 = 2;
+/// Partitions that are told at once, each of which asks the backing file system.
+const TOLD: u64 = 32;
+
+pub(super) struct Removals {
+    /// By directory (`None`: it is gone, or not known any more), what was removed since its last fsync began.
+    next: RefCell<BTreeMap<Option<Vec<u8>>, Vec<Removed>>>,
+    fsyncs: Semaphore,
+    told: Semaphore,
+}
+
+impl Default for Removals {
+    fn default() -> Self {
+        let (fsyncs, told) = (Semaphore::new(FSYNCS), Semaphore::new(TOLD));
+        Self { next: RefCell::default(), fsyncs, told }
+    }
+}
+
+/// One that its partition is to be told of, and who remembers it until then.
+struct Removed {
+    fid: Fid,
+    binding: Binding,
+    partition: Rc<Partition>,
+    session: SessionId,
+}
+
+/// The file whose last name an operation may remove, and the directory of that name.
+pub(super) fn gone_by(intent: &Intent) -> Option<(Fid, Binding, Vec<u8>)> {
+    let (binding, path) = match &intent.request.op {
+        Some(NamespaceOp::Unlink(op)) => (intent.source.as_ref()?, &op.path),
+        Some(NamespaceOp::Rename(op)) if replaces(intent) => (intent.victim.as_ref()?, &op.to),
+        _ => return None,
+    };
+    let cut = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
+    Some((fid_of(binding), binding.clone(), path[..cut].to_vec()))
+}
+
+/// True if a rename removes what its target named.
+pub(super) fn replaces(intent: &Intent) -> bool {
+    match &intent.request.op {
+        Some(NamespaceOp::Rename(op)) => op.flags == 0 && intent.victim != intent.source,
+        _ => false,
+    }
+}
+
+impl WriteThrough {
+    /// Tells the partition of a file that its last name may be gone; remembered until it knows.
+    pub(super) fn tell_gone(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        session: SessionId,
+        (fid, binding): (Fid, Binding),
+        directory: Option<Vec<u8>>,
+    ) {
+        self.settle_removal(
+            Removed { fid, binding, partition: partition.clone(), session },
+            directory,
+        );
+    }
+
+    fn settle_removal(self: &Rc<Self>, removed: Removed, directory: Option<Vec<u8>>) {
+        let mut next = self.removals.next.borrow_mut();
+        if let Some(others) = next.get_mut(&directory) {
+            others.push(removed);
+            return;
+        }
+        next.insert(directory.clone(), vec![removed]);
+        let this = self.clone();
+        self.parts.rt.spawn(async move { this.settle_removals(directory).await });
+    }
+
+    async fn settle_removals(self: &Rc<Self>, directory: Option<Vec<u8>>) {
+        loop {
+            // More may come while this waits for its turn.
+            let turn = self.removals.fsyncs.acquire(1).await;
+            let removed = self.removals.next.borrow_mut().get_mut(&directory).map(std::mem::take);
+            let removed = removed.unwrap_or_default();
+            if removed.is_empty() {
+                self.removals.next.borrow_mut().remove(&directory);
+                return;
+            }
+            let is_durable = self.make_durable(directory.as_deref()).await;
+            drop(turn);
+            for one in removed {
+                if is_durable {
+                    let this = self.clone();
+                    self.parts.rt.spawn(async move { this.tell(one).await });
+                } else {
+                    // With those of all other directories that are gone.
+                    self.settle_removal(one, None);
+                }
+            }
+        }
+    }
+
+    /// False if the directory is gone.
+    async fn make_durable(&self, directory: Option<&[u8]>) -> bool {
+        if planted::is(Planted::DropLooseRemoval) {
+            return true;
+        }
+        loop {
+            match self.parts.bfs.fsync_removals(directory).await {
+                Ok(is_durable) => return is_durable,
+                Err(error) => tracing::warn!(%error, "removed names are not durable yet"),
+            }
+            self.parts.rt.sleep(super::RETRY).await;
+        }
+    }
+
+    async fn tell(&self, removed: Removed) {
+        let Removed { fid, binding, partition, session } = removed;
+        loop {
+            let turn = self.removals.told.acquire(1).await;
+            let Err(failure) = self.tell_drop(fid, &binding).await else { break };
+            drop(turn);
+            tracing::warn!(%fid, %failure, "a removed file is not dropped yet");
+            self.parts.rt.sleep(super::RETRY).await;
+        }
+        // If this is not logged, it is told again after a restart.
+        let told = SessionChange::GoneTold { fid };
+        let _ = self.log_in_passing(&partition, session, told).await;
+    }
+}

@@ -1,0 +1,80 @@
+//! How many inline groups each file has at its home: whoever packs them must not look at all groups to
+//! find those few files that have many.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bb_proto::Fid;
+
+/// Fewer of a file are never packed.
+pub const SEVERAL: usize = 2;
+
+/// Inline groups on record, by file.
+#[derive(Default, Debug)]
+pub struct SmallGroups {
+    counts: BTreeMap<Fid, usize>,
+    /// Files that have at least [`SEVERAL`].
+    several: BTreeSet<Fid>,
+}
+
+impl SmallGroups {
+    /// One more of this file.
+    pub(crate) fn add(&mut self, fid: Fid) {
+        let count = self.counts.entry(fid).or_default();
+        *count += 1;
+        if *count == SEVERAL {
+            self.several.insert(fid);
+        }
+    }
+
+    /// One less.
+    pub(crate) fn remove(&mut self, fid: Fid) {
+        let count = self.counts.get_mut(&fid).expect("it was added");
+        *count -= 1;
+        if *count == 0 {
+            self.counts.remove(&fid);
+        } else if *count == SEVERAL - 1 {
+            self.several.remove(&fid);
+        }
+    }
+
+    /// Files that have at least `least` (never less than [`SEVERAL`]), and how many; in order.
+    pub fn files(&self, least: usize) -> impl Iterator<Item = (Fid, usize)> + '_ {
+        let counted = self.several.iter().map(|fid| (*fid, self.counts[fid]));
+        counted.filter(move |(_, count)| *count >= least)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_with_many_groups_are_those_that_a_count_of_all_finds() {
+        let mut rng = fastrand::Rng::with_seed(3);
+        let (mut small, mut all) = (SmallGroups::default(), Vec::new());
+        let mut found = 0;
+        for _ in 0..20_000 {
+            if all.is_empty() || rng.u32(..100) < 51 {
+                // The lower the number, the more groups.
+                let fid = Fid(u128::from(rng.u32(..12) * rng.u32(..12)));
+                small.add(fid);
+                all.push(fid);
+            } else {
+                small.remove(all.swap_remove(rng.usize(..all.len())));
+            }
+            let least = rng.usize(SEVERAL..30);
+            let count = |fid: &Fid| all.iter().filter(|other| *other == fid).count();
+            if rng.u32(..50) == 0 {
+                let files: BTreeSet<Fid> = all.iter().copied().collect();
+                let counts = files.iter().map(|fid| (*fid, count(fid)));
+                let expected: Vec<_> = counts.filter(|(_, count)| *count >= least).collect();
+                assert_eq!(small.files(least).collect::<Vec<_>>(), expected);
+                assert_eq!(small.counts.len(), files.len());
+                found += expected.len();
+            }
+        }
+        assert!(found > 500, "{found}");
+        all.into_iter().for_each(|fid| small.remove(fid));
+        assert!(small.counts.is_empty() && small.several.is_empty());
+    }
+}

@@ -1,0 +1,161 @@
+//! Where the groups of a partition lie in memory: in slabs, so that a table that grows neither moves
+//! what it holds nor keeps room for as much again; and by their ids in a hash table, which a commit
+//! looks into several times.
+
+use std::hash::BuildHasher;
+
+use bb_proto::PgId;
+use hashbrown::HashTable;
+use rustc_hash::FxBuildHasher;
+
+use super::Pg;
+use crate::partition::region::fragment_map::PgRef;
+
+/// Groups of a slab, which alone grows as vectors do: a partition with few groups has little.
+const SLAB: usize = 32;
+
+/// Groups by their local names, and these by ids.
+#[derive(Default, Debug)]
+pub(crate) struct PgSlots {
+    slabs: Vec<Vec<Option<Pg>>>,
+    /// Names that are not in use.
+    free: Vec<PgRef>,
+    index: HashTable<Named>,
+}
+
+/// An entry of the index. It keeps the hash, so that the index grows without a look at any group.
+#[derive(Clone, Copy, Debug)]
+struct Named {
+    hash: u32,
+    at: PgRef,
+}
+
+impl Named {
+    /// The table takes a place from the lower bits and a mark from the highest.
+    const fn spread(self) -> u64 {
+        spread(self.hash)
+    }
+}
+
+const fn spread(hash: u32) -> u64 {
+    (hash as u64) << 32 | hash as u64
+}
+
+fn hash_of(id: PgId) -> u32 {
+    (FxBuildHasher.hash_one(id) >> 32) as u32
+}
+
+impl PgSlots {
+    /// A group, if there is one of that name.
+    pub(crate) fn get(&self, at: PgRef) -> Option<&Pg> {
+        let at = at.0 as usize;
+        self.slabs.get(at / SLAB)?.get(at % SLAB)?.as_ref()
+    }
+
+    /// The same, to be changed. Its id must stay.
+    pub(crate) fn get_mut(&mut self, at: PgRef) -> Option<&mut Pg> {
+        let at = at.0 as usize;
+        self.slabs.get_mut(at / SLAB)?.get_mut(at % SLAB)?.as_mut()
+    }
+
+    /// The name of the group with this id.
+    pub(crate) fn find(&self, id: PgId) -> Option<PgRef> {
+        let hash = hash_of(id);
+        let is_it = |named: &Named| {
+            named.hash == hash && self.get(named.at).is_some_and(|pg| pg.descriptor.pg == id)
+        };
+        self.index.find(spread(hash), is_it).map(|named| named.at)
+    }
+
+    /// How many there are.
+    pub(crate) fn len(&self) -> usize {
+        self.index.len()
+    }
+
+    /// All of them, in no order that means anything.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (PgRef, &Pg)> {
+        (0..)
+            .map(PgRef)
+            .zip(self.slabs.iter().flatten())
+            .filter_map(|(at, pg)| Some((at, pg.as_ref()?)))
+    }
+
+    /// Puts a group in, whose id is not there yet; its name may have been another's before.
+    pub(crate) fn put(&mut self, pg: Pg) -> PgRef {
+        let hash = hash_of(pg.descriptor.pg);
+        let at = self.place(pg);
+        let named = Named { hash, at };
+        self.index.insert_unique(named.spread(), named, |other| other.spread());
+        at
+    }
+
+    fn place(&mut self, pg: Pg) -> PgRef {
+        if let Some(at) = self.free.pop() {
+            let at_slab = at.0 as usize / SLAB;
+            self.slabs[at_slab][at.0 as usize % SLAB] = Some(pg);
+            return at;
+        }
+        if self.slabs.last().is_none_or(|slab| slab.len() == SLAB) {
+            self.slabs.push(Vec::new());
+        }
+        let before = (self.slabs.len() - 1) * SLAB;
+        let slab = self.slabs.last_mut().expect("pushed just now, or not full");
+        slab.push(Some(pg));
+        PgRef(u32::try_from(before + slab.len() - 1).expect("the metadata budget is smaller"))
+    }
+
+    /// Takes a group out.
+    pub(crate) fn take(&mut self, at: PgRef) -> Option<Pg> {
+        let index = at.0 as usize;
+        let pg = self.slabs.get_mut(index / SLAB)?.get_mut(index % SLAB)?.take()?;
+        let hash = hash_of(pg.descriptor.pg);
+        let entry = self.index.find_entry(spread(hash), |named| named.at == at);
+        entry.expect("what has a place is in the index").remove();
+        self.free.push(at);
+        Some(pg)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::pg::mutation::InlineBytes;
+    use bb_proto::{Fid, PartitionId, PgBody, PgDescriptor, SessionId, Tick};
+
+    use crate::partition::pg::PgTable;
+
+    fn id(sequence: u32) -> PgId {
+        PgId { slot: Tick(1), session: SessionId(1), sequence, home: PartitionId(0) }
+    }
+
+    #[test]
+    fn names_of_groups_that_are_gone_are_given_again_and_no_other() {
+        let mut table = PgTable::default();
+        let count = u32::try_from(3 * SLAB + 1).expect("small");
+        let mut insert = |sequence| {
+            let body = PgBody::Inline { len: 1, crc: 0 };
+            let descriptor = PgDescriptor { pg: id(sequence), body };
+            table.insert(Fid(1), descriptor, None, InlineBytes::default())
+        };
+        let mut all: Vec<PgRef> = (0..=count).map(&mut insert).collect();
+        assert!(all.iter().zip(0..).all(|(at, number)| at.0 == number));
+        let later = all.pop().expect("the last one");
+        let mut slots = PgSlots::default();
+        all.iter().for_each(|at| assert_eq!(slots.put(table.get(*at).clone()), *at));
+        let gone = [PgRef(5), PgRef(40), PgRef(count - 1)];
+        for at in gone {
+            assert_eq!(slots.find(id(at.0)), Some(at));
+            assert_eq!(slots.take(at).as_ref(), Some(table.get(at)));
+            assert!(slots.get(at).is_none() && slots.take(at).is_none());
+            assert_eq!(slots.find(id(at.0)), None);
+        }
+        assert_eq!(slots.len(), all.len() - gone.len());
+        assert!(slots.iter().all(|(at, pg)| slots.find(pg.descriptor.pg) == Some(at)));
+        assert_eq!(slots.iter().count(), slots.len());
+        let again: Vec<PgRef> = gone.iter().map(|at| slots.put(table.get(*at).clone())).collect();
+        assert_eq!(again, gone.iter().rev().copied().collect::<Vec<_>>());
+        assert!(gone.iter().zip(&again).all(|(old, new)| slots.find(id(old.0)) == Some(*new)));
+        assert_eq!(slots.put(table.get(later).clone()), PgRef(count));
+        assert!(slots.get(PgRef(count + 1)).is_none());
+    }
+}

@@ -1,0 +1,10 @@
+//! The session table of a partition: client sessions and the intents and results of their
+//! namespace operations. The request handlers are in [`crate::namespace`].
+
+mod mutation;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub use mutation::{Answer, Intent, SessionChange, SessionMutation, SessionOutcome};
+pub use table::{Operation, Session, SessionTable};

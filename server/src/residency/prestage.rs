@@ -1,0 +1,263 @@
+//! The prestage of a region (rule 9):
+//!
+//! ```text
+//! placeholders logged -> read the file, write groups, commit them (a few at once) -> end logged
+//! ```
+//!
+//! A commit of staged bytes replaces only what is still a placeholder: whatever was written
+//! meanwhile stays.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bb_erasure::Geometry;
+use bb_pgio::{Sealed, Shape, chunk_log2_for};
+use bb_proto::meta::{FileStat, FileState, RegionOperationReply};
+use bb_proto::{Code, Failure, Fragment, Kind, PG_DATA_BYTES_MAX};
+use bb_runtime::{Buf, BufMut};
+use futures_util::stream::{self, StreamExt};
+
+use super::group::Contents;
+use super::region_request::Job;
+use super::{Residency, error};
+use crate::partition::Partition;
+use crate::partition::region::fragment_map::Place;
+use crate::partition::region::mutation::{Range, RegionMutation, RegionOutcome, RegionRefusal};
+
+/// Groups of a region that are under way at once.
+const GROUPS_AT_ONCE: usize = 2;
+/// Room of the smallest group, without parity.
+const GROUP_BYTES_MIN: u64 = 4096;
+/// How long a group that finds too few devices with room is tried again. What is silent is avoided
+/// for about a second.
+const ROOM_PATIENCE: Duration = Duration::from_secs(3);
+const ROOM_PAUSE: Duration = Duration::from_millis(200);
+
+impl Residency {
+    pub(super) async fn stage(
+        &self,
+        job: &Job,
+        partition: &Rc<Partition>,
+    ) -> Result<RegionOperationReply, Failure> {
+        let (id, op) = (job.order.id, job.order.op);
+        self.settle_range(partition, job).await?;
+        self.open_region(job, partition).await?;
+        let begin = RegionMutation::StageBegin {
+            id,
+            op,
+            process: self.process(),
+            range: job.order.range,
+            epoch: job.order.epoch,
+        };
+        match self.change(partition, begin).await? {
+            RegionOutcome::Bytes(0) => return Ok(RegionOperationReply::default()),
+            RegionOutcome::Bytes(_) => {}
+            RegionOutcome::Refused(refusal) => return Err(error::of_region(refusal)),
+            _ => return Err(Failure::new(Code::Unknown, "a prestage answers with bytes")),
+        }
+        let result = self.stage_all(job, partition).await;
+        let end = RegionMutation::StageEnd { id, op };
+        match self.change_for_sure(partition, end).await? {
+            RegionOutcome::Refused(refusal) if refusal != RegionRefusal::UnknownOperation => {
+                result.and(Err(error::of_region(refusal)))
+            }
+            _ => result.map(|bytes| RegionOperationReply { bytes, dirty_again: 0 }),
+        }
+    }
+
+    /// A region of which nothing was known learns the file's terms.
+    async fn open_region(&self, job: &Job, partition: &Rc<Partition>) -> Result<(), Failure> {
+        let id = job.order.id;
+        let known = partition.state().regions.get(id).map(|region| self.check_epoch(job, region));
+        if let Some(check) = known {
+            return check;
+        }
+        // An order that comes late may be about a file that was dropped long ago: opened again, its
+        // region would be nobody's.
+        let ask = FileStat { fid: id.fid.into(), counts: false, truncates_after: None };
+        let file: FileState = self.parts.ask_file(Kind::FileStat, id.fid, &ask).await?;
+        if !file.known {
+            return Err(error::of_region(RegionRefusal::Dropped));
+        }
+        let (region_log2, epoch) = (job.order.region_log2, job.order.epoch);
+        let open = RegionMutation::Truncate { id, region_log2, epoch, size: u64::MAX, done: true };
+        match self.change(partition, open).await? {
+            RegionOutcome::Refused(refusal) => Err(error::of_region(refusal)),
+            _ => Ok(()),
+        }
+    }
+
+    async fn stage_all(&self, job: &Job, partition: &Rc<Partition>) -> Result<u64, Failure> {
+        let window = window_of(self.stage_geometry()?);
+        let failure: RefCell<Option<Failure>> = RefCell::default();
+        let stage = |range: Range| {
+            let failure = &failure;
+            async move {
+                if failure.borrow().is_some() {
+                    return 0;
+                }
+                let staged = self.stage_range(job, partition, range).await;
+                staged.unwrap_or_else(|error| {
+                    failure.borrow_mut().get_or_insert(error);
+                    0
+                })
+            }
+        };
+        let ranges = windows(job, partition, window);
+        let counts = stream::iter(ranges).map(stage).buffer_unordered(GROUPS_AT_ONCE);
+        let bytes = counts.fold(0, |sum, bytes| async move { sum + bytes }).await;
+        failure.into_inner().map_or(Ok(bytes), Err)
+    }
+
+    /// The geometry of new groups: it shrinks with the number of devices. With too few of them it is
+    /// later that is asked for, not room: most are only away.
+    pub(super) fn stage_geometry(&self) -> Result<Geometry, Failure> {
+        let map = self.ctx.shared.map();
+        let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
+        let wanted = Geometry::new(small(map.data), small(map.parity));
+        let wanted = wanted.map_err(|e| Failure::new(Code::Invalid, e.to_string()))?;
+        self.writes
+            .usable_geometry(wanted)
+            .ok_or_else(|| Failure::new(Code::Busy, "too few devices answer"))
+    }
+
+    /// Brings one range: as one group, unless devices were lost since it was cut out.
+    async fn stage_range(
+        &self,
+        job: &Job,
+        partition: &Rc<Partition>,
+        range: Range,
+    ) -> Result<u64, Failure> {
+        let (mut start, mut bytes) = (range.start, 0);
+        let mut give_up = None;
+        while start < range.end {
+            let geometry = self.stage_geometry()?;
+            let window = window_of(geometry);
+            let end = range.end.min((start / window + 1) * window);
+            match self.stage_group(job, partition, geometry, Range { start, end }).await {
+                Ok(staged) => {
+                    bytes += staged;
+                    start = end;
+                    give_up = None;
+                }
+                Err(failure) if matches!(failure.kind(), Code::NoSpace | Code::Busy) => {
+                    // Devices of the group may have failed or fallen silent meanwhile: the map says so
+                    // in a moment, or they are back.
+                    let until = *give_up.get_or_insert(self.ctx.rt.now() + ROOM_PATIENCE);
+                    self.ctx.rt.sleep(ROOM_PAUSE).await;
+                    let shrank = self.stage_geometry()?.total() < geometry.total();
+                    if !shrank && self.ctx.rt.now() >= until {
+                        return Err(failure);
+                    }
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Brings one range, as one group. Gives the number of bytes that the file has there.
+    async fn stage_group(
+        &self,
+        job: &Job,
+        partition: &Rc<Partition>,
+        geometry: Geometry,
+        range: Range,
+    ) -> Result<u64, Failure> {
+        job.check_cancelled()?;
+        self.check_bfs(job, partition).await?;
+        let len = usize::try_from(range.end - range.start).unwrap_or(PG_DATA_BYTES_MAX);
+        let shape =
+            Shape::fit(geometry, len, chunk_log2_for(len, 1)).coded(self.ctx.shared.map().codec);
+        let block = shape.block_bytes();
+        let (_permit, data, parity) = self.group_buffers(&shape).await;
+        let mut filled: Vec<Buf> = Vec::with_capacity(data.len());
+        let mut used = 0;
+        for (index, buffer) in data.into_iter().enumerate() {
+            let at = range.start + (index * block) as u64;
+            let wanted = block.min(len.saturating_sub(index * block));
+            // Behind a short block is the end of the file.
+            let wanted = if used == index * block { wanted } else { 0 };
+            let (buffer, got) = self.read_block(job, at, buffer, block, wanted).await?;
+            used += got;
+            filled.push(buffer.freeze());
+        }
+        if used == 0 {
+            return Ok(0);
+        }
+        let sealed = Sealed::new(shape, filled, parity).map_err(|e| error::of_write(&e))?;
+        let len = u32::try_from(used).expect("a group is smaller");
+        let contents = Contents {
+            fid: job.order.id.fid,
+            epoch: job.order.epoch,
+            stage: job.order.op,
+            packed: Vec::new(),
+            fragments: vec![Fragment { offset: range.start, pg_offset: 0, len }],
+        };
+        self.write_group(partition, &sealed, &contents).await?;
+        Ok(used as u64)
+    }
+
+    /// A block with `wanted` bytes of the file, or as many as there are, and zeros behind.
+    async fn read_block(
+        &self,
+        job: &Job,
+        at: u64,
+        mut buffer: BufMut,
+        block: usize,
+        wanted: usize,
+    ) -> Result<(BufMut, usize), Failure> {
+        let mut got = 0;
+        if wanted > 0 {
+            buffer.set_len(wanted);
+            let read = self.ctx.bfs.read(&job.order.binding, at, buffer).await;
+            let (filled, count) = error::confirm(&*self.ctx.bfs, read, "read").await?;
+            (buffer, got) = (filled, count.min(wanted));
+        }
+        buffer.set_len(block);
+        buffer[got..].fill(0);
+        Ok((buffer, got))
+    }
+}
+
+/// Most bytes of a group.
+fn window_of(geometry: Geometry) -> u64 {
+    Shape::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
+}
+
+/// What the job's placeholders cover, cut at multiples of a group's size. Gaps between fragments share a
+/// group, with what lies between them, while that takes at most twice the room of a group for each.
+fn windows(job: &Job, partition: &Partition, window: u64) -> Vec<Range> {
+    let state = partition.state();
+    let Some(region) = state.regions.get(job.order.id) else { return Vec::new() };
+    let Some(stage) = region.stages().get(&job.order.op) else { return Vec::new() };
+    let Range { start, end } = job.order.range;
+    let ours = region
+        .fragments()
+        .pieces(start, end)
+        .filter(|piece| piece.place == Place::Placeholder(stage.local));
+    let mut ranges: Vec<Range> = Vec::new();
+    let mut apart_bytes = 0;
+    for piece in ours {
+        let mut at = piece.offset;
+        while at < piece.end() {
+            let to = piece.end().min((at / window + 1) * window);
+            let bytes = (to - at).max(GROUP_BYTES_MIN);
+            apart_bytes += bytes;
+            match ranges.last_mut() {
+                Some(last)
+                    if last.start / window == at / window && to - last.start <= 2 * apart_bytes =>
+                {
+                    last.end = to;
+                }
+                _ => {
+                    ranges.push(Range { start: at, end: to });
+                    apart_bytes = bytes;
+                }
+            }
+            at = to;
+        }
+    }
+    ranges
+}

@@ -1,0 +1,7 @@
+//! Oracles that check a run: the file model, replica equality, accounting and the logs.
+
+pub(crate) mod accounting;
+pub(crate) mod final_state;
+pub mod logs;
+pub mod model;
+pub(crate) mod replicas;

@@ -1,0 +1,5 @@
+//! Mutation testing of the simulator: every injected bug must be detected by some seed.
+
+pub mod catalog;
+#[cfg(feature = "planted")]
+pub mod search;

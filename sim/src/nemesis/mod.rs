@@ -1,0 +1,5 @@
+//! Fault injectors that run beside the workload.
+
+pub(crate) mod cluster;
+pub(crate) mod node;
+pub(crate) mod rails;

@@ -1,0 +1,5 @@
+//! Scenarios: the fault profile of a random run, and directed fault sequences that follow it.
+
+pub mod directed;
+pub mod partition_loss;
+pub mod profile;
