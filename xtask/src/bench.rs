@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::Outcome;
 use crate::cargo::{command, run as start, target_directory};
-use crate::guided::release;
+use crate::pgo::release;
 
 /// Builds the bench and what it measures, with whatever else `cargo` has been told.
 pub fn build(cargo: impl Fn() -> Command) -> Outcome {

@@ -1,10 +1,10 @@
 //! Checks that no other tool does for us.
 
-pub mod house;
+pub mod guarantees;
 pub mod licences;
 pub mod links;
-pub mod promises;
 mod spdx;
+pub mod tidy;
 
 use crate::Outcome;
 use crate::cargo::{command, output};

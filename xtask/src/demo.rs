@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use crate::Outcome;
 use crate::cargo::{root, run as start, target_directory};
 use crate::clock;
-use crate::guided::release;
+use crate::pgo::release;
 use crate::vm::{self, Provider};
 use cluster::Cluster;
 use place::Place;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::Outcome;
 use crate::cargo::{cargo, command, output, root, run as start, target_directory};
-use crate::guided::release;
+use crate::pgo::release;
 
 /// Arguments of `./x install`.
 #[derive(clap::Args)]

@@ -6,10 +6,10 @@ mod checks;
 mod clock;
 mod demo;
 mod fuzz;
-mod guided;
 mod headers;
 mod install;
 mod man;
+mod pgo;
 mod power_cuts;
 mod processes;
 mod scale;
@@ -85,7 +85,7 @@ fn main() -> ExitCode {
         Command::Help => help(),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Bench { arguments } => bench::run(&arguments),
-        Command::Guide => guided::renew(),
+        Command::Guide => pgo::renew(),
         Command::Man => man::run(),
         Command::Install(arguments) => install::run(&arguments),
         Command::Headers => headers::run(),

@@ -2,7 +2,7 @@
 
 use crate::Outcome;
 use crate::cargo::{cargo, command, has, run as start};
-use crate::checks::{self, house, licences, links, promises};
+use crate::checks::{self, guarantees, licences, links, tidy};
 use crate::sim;
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
@@ -11,9 +11,9 @@ use crate::vm::{self, Length, Provider};
 /// when it fails. Everything that a step starts prints to our output.
 const STEPS: &[Step] = &[
     Step { name: "fmt", about: "the code is formatted", run: fmt },
-    Step { name: "house", about: "house rules (CONTRIBUTING.md)", run: house::check },
+    Step { name: "house", about: "house rules (CONTRIBUTING.md)", run: tidy::check },
     Step { name: "links", about: "relative links in *.md lead somewhere", run: links::check },
-    Step { name: "promises", about: "tests named in the failure model", run: promises::check },
+    Step { name: "promises", about: "tests named in the failure model", run: guarantees::check },
     Step { name: "licences", about: "deny.toml holds for every dependency", run: licences::check },
     Step { name: "shell", about: "shellcheck passes on every script", run: shell },
     Step { name: "clippy", about: "no warnings in any target", run: clippy },

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use bb_bench::floor;
+use bb_bench::reference;
 use bb_bench::suite::{self, Options};
 use bb_erasure::Geometry;
 use clap::{Args, Parser, Subcommand};
@@ -116,35 +116,35 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let outcome = match arguments.part {
         Some(Part::FloorServer { file }) => {
-            floor::server(&file, BLOCK_BYTES).map_err(|error| error.to_string())
+            reference::server(&file, BLOCK_BYTES).map_err(|error| error.to_string())
         }
         Some(Part::FloorClient(client)) => {
             let FloorClient { geometry, rank, ranks, bytes, read, servers } = client;
-            floor::client(floor::Task { geometry, rank, ranks, bytes, servers, read })
+            reference::client(reference::Task { geometry, rank, ranks, bytes, servers, read })
                 .map_err(|error| error.to_string())
         }
         Some(Part::FloorLog { file, names }) => {
-            floor::log_server(&file, names).map_err(|error| error.to_string())
+            reference::log_server(&file, names).map_err(|error| error.to_string())
         }
         Some(Part::Jobs(jobs)) => {
             let Jobs { rank, depth, len, ops, seconds, names, servers } = jobs;
-            let task = floor::Jobs { servers, rank, depth, len, ops, seconds, names };
-            floor::jobs(&task).map_err(|error| error.to_string())
+            let task = reference::Jobs { servers, rank, depth, len, ops, seconds, names };
+            reference::jobs(&task).map_err(|error| error.to_string())
         }
         Some(Part::FloorPageServer { file }) => {
-            floor::page_server(&file).map_err(|error| error.to_string())
+            reference::page_server(&file).map_err(|error| error.to_string())
         }
         Some(Part::Pages(pages)) => {
             let Pages { rank, bytes, depth, seconds, servers } = pages;
-            let task = floor::Pages { servers, bytes, rank, depth, seconds };
-            floor::pages(&task).map_err(|error| error.to_string())
+            let task = reference::Pages { servers, bytes, rank, depth, seconds };
+            reference::pages(&task).map_err(|error| error.to_string())
         }
         Some(Part::FloorLoneServer { file }) => {
-            floor::lone_server(&file).map_err(|error| error.to_string())
+            reference::lone_server(&file).map_err(|error| error.to_string())
         }
         Some(Part::Lone(Lone { read, ops, seconds, servers })) => {
-            let task = floor::Lone { servers, read, ops, seconds };
-            floor::lone(&task).map_err(|error| error.to_string())
+            let task = reference::Lone { servers, read, ops, seconds };
+            reference::lone(&task).map_err(|error| error.to_string())
         }
         None => suite::run(&arguments.options),
     };

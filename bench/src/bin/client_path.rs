@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 use std::rc::Rc;
 
-use bb_bench::yes::Yes;
+use bb_bench::null_server::Yes;
 use bb_client::{Client, ClientOptions};
 use bb_erasure::Geometry;
 use bb_runtime::{BufPool, Executor};

@@ -14,7 +14,7 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_bench::yes::Yes;
+use bb_bench::null_server::Yes;
 use bb_client::ClientOptions;
 use bb_client::blocking::{Client, File, Platform};
 use bb_runtime::sync::Notify;

@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use bb_erasure::{Geometry, crc32c, default_codec, seal};
 
-use crate::floor::Fallible;
+use crate::reference::Fallible;
 use crate::suite::clock::now;
 
 const CHUNK_BYTES: usize = 16 << 10;

@@ -4,7 +4,7 @@
 mod memory;
 mod tcp;
 
-use crate::floor::Fallible;
+use crate::reference::Fallible;
 
 /// One measurement of each.
 #[derive(Clone, Copy, Debug)]

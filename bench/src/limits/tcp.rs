@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use crate::floor::{Aligned, Fallible, tune};
+use crate::reference::{Aligned, Fallible, tune};
 use crate::suite::clock::now;
 
 const MIB: usize = 1 << 20;

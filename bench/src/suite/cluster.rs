@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use super::clock;
-use super::place::Place;
+use super::workdir::Place;
 use crate::process::{Guarded, bound, output};
 
 /// Devices of each server.

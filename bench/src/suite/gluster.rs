@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use super::clock;
 use super::cluster::must;
-use super::place::Place;
+use super::workdir::Place;
 use crate::process::{Guarded, bound, output};
 
 const VOLUME: &str = "bench";

@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::rows;
 use super::sample::Sample;
 use super::shares::Machine;
 use super::statistic::{Samples, Spread, spread};
 use super::systems::{DIRECT, EXT4, FLOOR, GLUSTER, SLOW, THREE};
+use super::workloads;
 use crate::process::Counters;
 
 /// The system that the goals are about.
@@ -73,7 +73,7 @@ impl Goal {
 }
 
 fn rate(sample: &Sample) -> Option<f64> {
-    Some(sample.rate(rows::find(sample.row)?.unit))
+    Some(sample.rate(workloads::find(sample.row)?.unit))
 }
 
 fn cpu(sample: &Sample) -> Option<f64> {
@@ -294,12 +294,12 @@ fn grown(samples: Samples<'_>) -> Option<f64> {
         let most = sample.servers.iter().map(|(_, counters)| kib(counters)).max()?;
         (most > 0).then_some(most as f64)
     };
-    let of = |row: &rows::Row| {
+    let of = |row: &workloads::Row| {
         let before = most(1, row.name, |counters| counters.peak_kib)?;
         let began = most(last, row.name, |counters| counters.began_kib)?;
         Some(most(last, row.name, |counters| counters.peak_kib)? / before.max(began))
     };
-    rows::ROWS.iter().filter_map(of).reduce(f64::max)
+    workloads::ROWS.iter().filter_map(of).reduce(f64::max)
 }
 
 #[cfg(test)]

@@ -9,9 +9,9 @@ use super::clock;
 use super::cluster::{ALIKE, Cluster, Geometry, Shape};
 use super::load::{Loader, Work, run_ranks};
 use super::options::Options;
-use super::place::Place;
+use super::output;
 use super::regression::{self, Figure};
-use super::tell;
+use super::workdir::Place;
 
 /// Under valgrind all takes fifty times as long.
 const SECONDS_MAX: u64 = 600;
@@ -126,9 +126,9 @@ pub fn run(
         for count in COUNTS.iter().filter(|count| count.of == of) {
             let functions = counter.count(count)?;
             let instructions = functions.iter().map(|(_, count)| count).sum();
-            tell::out(&format!("{}: {instructions:.0} instructions", count.name));
+            output::out(&format!("{}: {instructions:.0} instructions", count.name));
             for (name, count) in functions.iter().take(FUNCTIONS) {
-                tell::out(&format!("  {count:>12.1}  {name}"));
+                output::out(&format!("  {count:>12.1}  {name}"));
             }
             figures.push(Figure { name: count.name.to_owned(), instructions });
         }
@@ -136,12 +136,12 @@ pub fn run(
     if options.renew {
         std::fs::write(file(), regression::json(&figures, &valgrind))
             .map_err(|error| format!("{}: {error}", file().display()))?;
-        tell::out(&format!("written: {}", file().display()));
+        output::out(&format!("written: {}", file().display()));
         return Ok(());
     }
     let text = std::fs::read_to_string(file()).map_err(|e| format!("{}: {e}", file().display()))?;
     let (said, outcome) = regression::compare(&figures, &text, &valgrind)?;
-    tell::out(&said);
+    output::out(&said);
     outcome
 }
 
@@ -181,7 +181,7 @@ impl<'a> Counter<'a> {
             log_bytes: 512 * MIB,
             slower: ALIKE,
         };
-        tell::progress(&format!("bench: {name}: format and start {servers} servers"));
+        output::progress(&format!("bench: {name}: format and start {servers} servers"));
         let cluster = Cluster::start_under(&tool, place, programs, name, shape)?;
         let idle = Profile::default();
         let mut counter = Self { of, cluster, loader, counts, shim, runs: 0, dumps: 0, idle };
@@ -209,7 +209,7 @@ impl<'a> Counter<'a> {
         // A file of its own for each run: none has to remove what another one wrote.
         let rank = self.runs;
         self.runs += 1;
-        tell::progress(&format!("bench: {}: {units} of them", count.name));
+        output::progress(&format!("bench: {}: {units} of them", count.name));
         let words = |phase: &str, bytes: u64, len: u64| {
             let path = format!("path={}", self.cluster.work);
             let numbers = [("rank", rank), ("bytes", bytes), ("len", len), ("ops", units)];

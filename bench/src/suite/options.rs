@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use super::goals::OURS;
-use super::rows::{READ_CACHE_BYTES, Row};
 use super::systems::OTHER;
+use super::workloads::{READ_CACHE_BYTES, Row};
 
 /// Arguments of `bench`.
 #[derive(clap::Args, Clone, Debug)]

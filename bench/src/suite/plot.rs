@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use super::report::Summary;
-use super::rows::Unit;
+use super::workloads::Unit;
 
 const WIDTH: usize = 1000;
 const PANEL: usize = 490;

@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::goals::Goal;
-use super::rows::{Row, Unit, find};
 use super::sample::Sample;
 use super::shares::{Machine, Share};
 use super::statistic::Spread;
 use super::stores::Store;
 use super::systems::{EXT4, FLOOR};
+use super::workloads::{Row, Unit, find};
 use crate::limits::Limits;
 
 /// Version of the file's form.
@@ -192,7 +192,7 @@ pub fn small_files(machine: &Machine<'_>, system: &str) -> String {
         "{system}, small files: us for each, with as many under way; calls on the backing file system \
          in it and their us; us of the file system by itself\n"
     );
-    for row in super::rows::ROWS.iter().filter(|row| row.phase.starts_with("small-")) {
+    for row in super::workloads::ROWS.iter().filter(|row| row.phase.starts_with("small-")) {
         let each = |sample: &Sample| {
             Some(sample.work.seconds * 1e6 * row.depth as f64 / sample.work.ops as f64)
         };

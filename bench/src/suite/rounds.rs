@@ -9,17 +9,17 @@ use std::time::Instant;
 
 use super::clock::{self, now};
 use super::cluster::Geometry;
-use super::floor_run::Floor;
 use super::goals::OURS;
-use super::honesty::{Claim, complaints, disagreements};
 use super::load::{Loader, Work};
 use super::options::Options;
 use super::profile::Profile;
-use super::rows::{RECORD, Ranks, Row, Unit, Who};
+use super::reference_run::Floor;
 use super::sample::{Placed, Sample};
 use super::stores::{self, Store};
 use super::system::{Kind, System};
 use super::systems::{FLOOR, Systems};
+use super::validation::{Claim, complaints, disagreements};
+use super::workloads::{RECORD, Ranks, Row, Unit, Who};
 use crate::limits::{self, Limits};
 use crate::process::{Counters, Disk, forget_peak};
 
@@ -177,7 +177,7 @@ impl<'a> Runner<'a> {
     pub fn repeat(&mut self, times: u64) -> Result<(), String> {
         let index = self.systems.all.iter().position(|system| system.name == OURS);
         let Some(index) = index else { return Ok(()) };
-        for row in ["shared-write", "seq-write"].into_iter().filter_map(super::rows::find) {
+        for row in ["shared-write", "seq-write"].into_iter().filter_map(super::workloads::find) {
             let kept = self.samples.len();
             // A single round has left its files.
             self.remove(0, row.name)?;
@@ -210,7 +210,7 @@ impl<'a> Runner<'a> {
     fn say(&self, round: u64, row: &str, system: &str, what: &str) {
         let seconds = self.started.elapsed().as_secs();
         let of = self.options.rounds();
-        super::tell::progress(&format!(
+        super::output::progress(&format!(
             "[{seconds:>4} s] round {}/{of}  {row:<20} {system:<14} {what}",
             round + 1
         ));
@@ -451,7 +451,8 @@ impl<'a> Runner<'a> {
 
     /// Removes what a group of rows has left, and waits until its space is free again.
     fn remove(&mut self, round: u64, root: &'static str) -> Result<(), String> {
-        let row = Row { phase: "remove", depth: 64, ranks: Ranks::All, ..super::rows::ROWS[0] };
+        let row =
+            Row { phase: "remove", depth: 64, ranks: Ranks::All, ..super::workloads::ROWS[0] };
         for index in 0..self.systems.all.len() {
             let system = &self.systems.all[index];
             if matches!(system.kind, Kind::Direct) || self.broken.contains_key(&system.name) {
@@ -463,7 +464,7 @@ impl<'a> Runner<'a> {
             clock::check()?;
             if let Err(error) = outcome {
                 let note = format!("{}: files of {root} were not removed: {error}", system.name);
-                super::tell::progress(&format!("bench: {note}"));
+                super::output::progress(&format!("bench: {note}"));
                 self.notes.push(note);
                 continue;
             }
@@ -493,7 +494,7 @@ impl<'a> Runner<'a> {
                 system.name,
                 left >> 20
             );
-            super::tell::progress(&format!("bench: {note}"));
+            super::output::progress(&format!("bench: {note}"));
             self.notes.push(note);
         }
         let name = system.name.clone();
@@ -513,7 +514,9 @@ fn took(what: &str, since: Instant) -> String {
 fn root_of(row: &'static Row) -> &'static str {
     let mut row = row;
     let mut seen = BTreeSet::new();
-    while let Some(needs) = row.needs.and_then(super::rows::find).filter(|n| seen.insert(n.name)) {
+    while let Some(needs) =
+        row.needs.and_then(super::workloads::find).filter(|n| seen.insert(n.name))
+    {
         row = needs;
     }
     row.name
@@ -586,7 +589,7 @@ mod tests {
     #[test]
     fn rows_that_need_the_same_files_follow_each_other() {
         // What a group has left is removed at its end.
-        let mut roots: Vec<&str> = super::super::rows::ROWS.iter().map(root_of).collect();
+        let mut roots: Vec<&str> = super::super::workloads::ROWS.iter().map(root_of).collect();
         roots.dedup();
         let each: BTreeSet<&str> = roots.iter().copied().collect();
         assert_eq!(roots.len(), each.len(), "{roots:?}");

@@ -4,18 +4,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::core_time::CoreTime;
-use super::floor_run::Floor;
 use super::goals::{self, OURS};
 use super::load::Loader;
 use super::options::Options;
-use super::place::{Place, has_no_journal};
 use super::profile::Profile;
+use super::reference_run::Floor;
 use super::report::{Run, builds, devices, json, small_files, summaries};
 use super::rounds::Runner;
 use super::shares::Machine;
 use super::statistic::Samples;
 use super::systems::{self, FLOOR, LIBRARY, OTHER};
-use super::{clock, instructions, plot, rows, table, tell};
+use super::workdir::{Place, has_no_journal};
+use super::{clock, instructions, output, plot, table, workloads};
 
 /// Time for the rounds of the quick form.
 const QUICK: Duration = Duration::from_secs(180);
@@ -30,7 +30,7 @@ const REPEATS: u64 = 4;
 pub fn run(options: &Options) -> Result<(), String> {
     clock::watch_signals();
     let options = &options.narrowed();
-    let chosen = rows::chosen(&options.only)?;
+    let chosen = workloads::chosen(&options.only)?;
     let programs = programs(options)?;
     let directory = options.directory.clone().unwrap_or_else(|| beside(&programs));
     if options.instructions {
@@ -39,7 +39,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     }
     let size = systems::size(options, &directory)?;
     let place = Place::make(&directory)?;
-    tell::progress(&format!(
+    output::progress(&format!(
         "bench: in {}; large rows of {} MiB, {} clients, {} rounds",
         place.path.display(),
         size >> 20,
@@ -60,7 +60,7 @@ pub fn run(options: &Options) -> Result<(), String> {
              nothing here can be relied on",
             cores()
         );
-        tell::progress(&format!("bench: {note}"));
+        output::progress(&format!("bench: {note}"));
         runner.notes.push(note);
     }
     if has_no_journal(place.device) {
@@ -105,7 +105,7 @@ pub fn run(options: &Options) -> Result<(), String> {
 fn rounds(
     options: &Options,
     runner: &mut Runner<'_>,
-    chosen: &[&'static rows::Row],
+    chosen: &[&'static workloads::Row],
 ) -> Result<(), String> {
     let start = clock::now();
     for round in 0..options.rounds() {
@@ -125,7 +125,7 @@ fn rounds(
 fn memory(
     options: &Options,
     runner: &mut Runner<'_>,
-    chosen: &[&'static rows::Row],
+    chosen: &[&'static workloads::Row],
 ) -> Result<(), String> {
     let wanted = options.quick && options.only.is_empty() && !chosen.is_empty();
     if wanted { runner.repeat(REPEATS) } else { Ok(()) }
@@ -135,7 +135,7 @@ fn memory(
 fn slow(
     options: &Options,
     runner: &mut Runner<'_>,
-    chosen: &[&'static rows::Row],
+    chosen: &[&'static workloads::Row],
     (place, programs): (&Place, &Path),
 ) -> Result<(), String> {
     let wanted = systems::SLOW_SYSTEMS.iter().any(|name| options.wants(name));
@@ -150,7 +150,7 @@ fn slow(
 fn tell(
     options: &Options,
     runner: &Runner<'_>,
-    chosen: &[&'static rows::Row],
+    chosen: &[&'static workloads::Row],
 ) -> Result<(), String> {
     let machine = Machine {
         samples: Samples(&runner.samples),
@@ -160,16 +160,16 @@ fn tell(
     };
     let summaries = summaries(chosen, &runner.names, &machine);
     let goals = goals::goals(&machine);
-    tell::out(&format!("{}\n{}", table::rows(&summaries), table::limits(&runner.limits)));
-    tell::out(&devices(&machine, OURS, chosen));
-    tell::out(&format!("{}\n{}", small_files(&machine, OURS), table::goals(&goals)));
+    output::out(&format!("{}\n{}", table::rows(&summaries), table::limits(&runner.limits)));
+    output::out(&devices(&machine, OURS, chosen));
+    output::out(&format!("{}\n{}", small_files(&machine, OURS), table::goals(&goals)));
     if options.against.is_some() {
-        tell::out(&builds(&machine, (OURS, OTHER), chosen));
+        output::out(&builds(&machine, (OURS, OTHER), chosen));
     }
     for (system, why) in &runner.systems.missing {
-        tell::out(&format!("{system}: {why}"));
+        output::out(&format!("{system}: {why}"));
     }
-    runner.notes.iter().for_each(|note| tell::out(&format!("note: {note}")));
+    runner.notes.iter().for_each(|note| output::out(&format!("note: {note}")));
     let form = match (options.smoke, options.quick) {
         (true, _) => "smoke",
         (_, true) => "quick",
@@ -199,7 +199,7 @@ fn tell(
 
 fn write(path: &Path, text: &str) -> Result<(), String> {
     std::fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))?;
-    tell::out(&format!("written: {}", path.display()));
+    output::out(&format!("written: {}", path.display()));
     Ok(())
 }
 

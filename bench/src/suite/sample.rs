@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::load::Work;
-use super::rows::{Row, Unit};
 use super::stores::{self, Store};
+use super::workloads::{Row, Unit};
 use crate::process::{Counters, Disk};
 
 /// What was measured, or why it was not.

@@ -1,10 +1,10 @@
 //! The smallest limit that applies to a row, from the same round.
 
 use super::cluster::Geometry;
-use super::rows::Row;
 use super::sample::Sample;
 use super::statistic::{Samples, Spread, spread};
 use super::systems::{DIRECT, EXT4, FLOOR};
+use super::workloads::Row;
 use crate::limits::Limits;
 
 /// What a figure is compared with.
@@ -40,7 +40,7 @@ impl Machine<'_> {
     }
 
     fn rate(&self, round: u64, row: &str, system: &str) -> Option<f64> {
-        let unit = super::rows::find(row)?.unit;
+        let unit = super::workloads::find(row)?.unit;
         Some(self.samples.find(round, row, system)?.rate(unit))
     }
 

@@ -1,7 +1,7 @@
 //! Medians, and ratios of what was measured in the same round.
 
-use super::rows;
 use super::sample::Sample;
+use super::workloads;
 
 /// Median with its spread.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -55,7 +55,7 @@ impl<'a> Samples<'a> {
 
     /// MB/s or operations per second.
     pub fn rate(&self, row: &str, system: &str) -> Option<Spread> {
-        let unit = rows::find(row)?.unit;
+        let unit = workloads::find(row)?.unit;
         self.spread(row, system, |sample| Some(sample.rate(unit)))
     }
 
@@ -102,7 +102,7 @@ mod tests {
         ];
         let ratio = |all: &[Sample]| {
             let samples = Samples(all);
-            let rate = |sample: &Sample| Some(sample.rate(rows::Unit::Bytes));
+            let rate = |sample: &Sample| Some(sample.rate(workloads::Unit::Bytes));
             let by = |round| samples.find(round, "seq-write", "s").and_then(rate);
             samples.ratio(("shared-write", "s"), rate, by)
         };

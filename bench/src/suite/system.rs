@@ -5,8 +5,8 @@ use std::path::Path;
 use super::cluster::{Cluster, Geometry};
 use super::gluster::Gluster;
 use super::load::Loader;
-use super::rows::{Row, Who};
 use super::systems::SLOW_SYSTEMS;
+use super::workloads::{Row, Who};
 
 /// What a system is made of.
 pub enum Kind {

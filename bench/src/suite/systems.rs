@@ -6,8 +6,8 @@ use super::cluster::{ALIKE, Cluster, Geometry, Shape, Slower};
 use super::gluster::{Gluster, Missing};
 use super::load::Loader;
 use super::options::Options;
-use super::place::{Place, free_bytes};
 use super::system::{Kind, System};
+use super::workdir::{Place, free_bytes};
 
 /// Burstbay's columns: name, servers, geometry.
 const CLUSTERS: [(&str, u64, Geometry); 4] = [
@@ -145,7 +145,7 @@ pub fn start(
                     Missing::NotInstalled => "not installed".to_owned(),
                     Missing::Failed(why) => why,
                 };
-                super::tell::progress(&format!("bench: {GLUSTER}: {why}"));
+                super::output::progress(&format!("bench: {GLUSTER}: {why}"));
                 systems.missing.push((GLUSTER.to_owned(), why));
             }
         }
@@ -160,7 +160,7 @@ fn start_cluster(
     shape: Shape,
 ) -> Result<System, String> {
     let servers = shape.servers;
-    super::tell::progress(&format!("bench: {name}: format and start {servers} servers"));
+    super::output::progress(&format!("bench: {name}: format and start {servers} servers"));
     let cluster =
         Cluster::start(place, programs, name, shape).map_err(|error| format!("{name}: {error}"))?;
     let path = cluster.work.clone();

@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use super::goals::{Bound, Goal};
 use super::report::Summary;
-use super::rows::Unit;
 use super::statistic::{Spread, spread};
+use super::workloads::Unit;
 use crate::limits::Limits;
 
 /// One line for each row and system.

@@ -1,8 +1,8 @@
 //! Measures a device through the `Device` interface, beside `spdk_nvme_perf` on the same target and
 //! core. The contenders take turns, so each ratio compares figures from the same round.
 
-mod reference;
 mod report;
+mod spdk_perf;
 mod workload;
 
 use std::error::Error;
@@ -166,10 +166,10 @@ fn run(arguments: &Arguments) -> Fallible<()> {
     for address in &addresses {
         reactor.check(address, arguments.force)?;
     }
-    let target = reference::target(&addresses[0]).filter(|_| !arguments.no_reference);
-    let target = target.filter(|_| reference::is_installed());
+    let target = spdk_perf::target(&addresses[0]).filter(|_| !arguments.no_reference);
+    let target = target.filter(|_| spdk_perf::is_installed());
     let mut names: Vec<_> = addresses.iter().map(|address| address.provider().name()).collect();
-    names.extend(target.as_ref().map(|_| reference::PROGRAM));
+    names.extend(target.as_ref().map(|_| spdk_perf::PROGRAM));
     let mut results = WORKLOADS.map(|workload| (workload, Series::for_each(&names)));
 
     for round in 0..arguments.rounds as usize {
@@ -182,7 +182,7 @@ fn run(arguments: &Arguments) -> Fallible<()> {
                 series[turn].iops.push(match (addresses.get(turn), &target) {
                     (Some(address), _) => reactor.measure(address, *workload, arguments.seconds)?,
                     (None, Some(target)) => {
-                        reference::run(target, *workload, arguments.seconds, cpu)?
+                        spdk_perf::run(target, *workload, arguments.seconds, cpu)?
                     }
                     (None, None) => unreachable!("every name is a provider or the reference"),
                 });

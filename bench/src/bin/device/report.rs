@@ -4,7 +4,7 @@ use bb_bench::suite::statistic::spread;
 use bb_nvme::DeviceAddress;
 use serde_json::{Value, json};
 
-use crate::reference;
+use crate::spdk_perf;
 use crate::workload::{DEPTH, Workload};
 
 /// One contender's operations per second in each round.
@@ -26,7 +26,7 @@ pub fn json(
     results: &[(Workload, Vec<Series>)],
 ) -> Value {
     let rows = results.iter().flat_map(|(workload, all)| {
-        let reference = all.iter().find(|series| series.name == reference::PROGRAM);
+        let reference = all.iter().find(|series| series.name == spdk_perf::PROGRAM);
         all.iter().map(move |series| row(*workload, series, reference))
     });
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
@@ -84,7 +84,7 @@ pub fn table(report: &Value) -> String {
         ));
     }
     if rows.iter().all(|row| row["ratio"].is_null()) {
-        let program = reference::PROGRAM;
+        let program = spdk_perf::PROGRAM;
         lines.push(format!("no ratios: they need a PCI or NVMe-oF device and {program} in PATH"));
     }
     lines.join("\n")
@@ -99,7 +99,7 @@ mod tests {
     fn ratios_compare_figures_of_the_same_round() {
         let series = vec![
             Series { name: "vfio", iops: vec![900.0, 400.0, 2000.0] },
-            Series { name: reference::PROGRAM, iops: vec![1000.0, 800.0, 2500.0] },
+            Series { name: spdk_perf::PROGRAM, iops: vec![1000.0, 800.0, 2500.0] },
         ];
         let report = json(&DeviceAddress::Path("x".into()), 0, 1, &[(WORKLOADS[1], series)]);
         assert_eq!(report["rows"][0]["ratio"], json!({"median": 0.8, "min": 0.5, "max": 0.9}));

@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 use super::cluster::Geometry;
 use super::load::{Work, run_ranks};
 use super::options::Options;
-use super::place::Place;
-use super::rows::Row;
-use crate::floor::Layout;
+use super::workdir::Place;
+use super::workloads::Row;
 use crate::process::{Counters, Guarded, bound};
+use crate::reference::Layout;
 
 /// As many servers as the cluster that it is the floor of.
 const SERVERS: usize = 4;

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// As `floor::frames` has them.
+/// As `reference::frames` has them.
 const HEAD: usize = 64;
 const CREATE: u8 = 1;
 const WRITE: u8 = 2;

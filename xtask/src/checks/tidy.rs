@@ -58,7 +58,7 @@ fn arrows(packages: &[Package]) -> Vec<String> {
         let Some(folder) = package.folder.as_deref() else { continue };
         let Some((_, may)) = MAY_KNOW.iter().find(|(name, _)| *name == folder) else {
             complaints
-                .push(format!("{folder}/ has no line in MAY_KNOW (xtask/src/checks/house.rs)"));
+                .push(format!("{folder}/ has no line in MAY_KNOW (xtask/src/checks/tidy.rs)"));
             continue;
         };
         let ours = package.links.iter().filter_map(|id| folders.get(id.as_str()));

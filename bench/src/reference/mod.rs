@@ -9,8 +9,8 @@ mod frames;
 mod jobs;
 mod layout;
 mod log;
-mod lone;
 mod pages;
+mod serial;
 mod server;
 mod wire;
 
@@ -18,8 +18,8 @@ pub use client::{Task, client};
 pub use jobs::{Jobs, jobs};
 pub use layout::Layout;
 pub use log::log_server;
-pub use lone::{Lone, lone, lone_server};
 pub use pages::{Pages, page_server, pages};
+pub use serial::{Lone, lone, lone_server};
 pub use server::server;
 pub use wire::{Aligned, tune};
 

@@ -48,7 +48,7 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.path) {
-            super::tell::progress(&format!(
+            super::output::progress(&format!(
                 "bench: cannot remove {}: {error}",
                 self.path.display()
             ));
