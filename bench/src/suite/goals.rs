@@ -11,6 +11,8 @@ use crate::process::Counters;
 
 /// The system that the goals are about.
 pub const OURS: &str = "burstbay-2+1";
+/// The share of the reference data path's speed that goals 2b, 4a and 4c require.
+const REFERENCE_SHARE: f64 = 0.9;
 
 /// A bound.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -99,14 +101,17 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         all.ratio(("seq-write", DIRECT), two_thirds, by)
     };
     // The device's own time and so many round trips.
-    let latency_of = |ours: &str, row: &'static str, trips: f64| {
+    let reference_latency = |row: &'static str, trips: f64| {
         let by = |round| {
             let device = all.find(round, row, DIRECT)?.p50_us()?;
             Some(device + trips * machine.limits(round)?.round_trip_us)
         };
-        all.ratio((row, ours), Sample::p50_us, by)
+        all.ratio((row, FLOOR), Sample::p50_us, by)
     };
-    let latency = |row, trips| latency_of(OURS, row, trips);
+    // Speed is the inverse of latency, so the reference's p50 is the numerator.
+    let speed_to_reference = |row: &'static str| {
+        all.ratio((row, FLOOR), Sample::p50_us, |round| all.find(round, row, OURS)?.p50_us())
+    };
     let goal = |number, text, bound, measured| Goal { number, text, bound, measured };
     let (least, most) = (Bound::AtLeast, Bound::AtMost);
     vec![
@@ -143,13 +148,13 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         goal("2a", "sequential writes / floor", least(0.6), rates("seq-write", "seq-write", FLOOR)),
         goal(
             "2b",
-            "sequential reads / direct reads",
-            least(0.8),
-            rates("seq-read", "seq-read", DIRECT),
+            "sequential reads / reference",
+            least(REFERENCE_SHARE),
+            rates("seq-read", "seq-read", FLOOR),
         ),
         goal(
             "2bf",
-            "the same, of the floor",
+            "reference: sequential reads / direct reads",
             Bound::None,
             rates_of(FLOOR, "seq-read", "seq-read", DIRECT),
         ),
@@ -182,11 +187,16 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         ),
         goal(
             "4a",
-            "4 KiB read p50 / (device + 1.5 round trips)",
-            most(1.0),
-            latency("rand-read-1", 1.5),
+            "4 KiB read p50: reference / Burstbay",
+            least(REFERENCE_SHARE),
+            speed_to_reference("rand-read-1"),
         ),
-        goal("4af", "the same, of the floor", Bound::None, latency_of(FLOOR, "rand-read-1", 1.5)),
+        goal(
+            "4af",
+            "reference: p50 / (device + 1.5 round trips)",
+            Bound::None,
+            reference_latency("rand-read-1", 1.5),
+        ),
         goal(
             "4b",
             "4 KiB reads, 64 under way / direct",
@@ -201,11 +211,16 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         ),
         goal(
             "4c",
-            "4 KiB write and fsync p50 / (device + 3 round trips)",
-            most(1.0),
-            latency("fsync-1", 3.0),
+            "4 KiB write and fsync p50: reference / Burstbay",
+            least(REFERENCE_SHARE),
+            speed_to_reference("fsync-1"),
         ),
-        goal("4cf", "the same, of the floor", Bound::None, latency_of(FLOOR, "fsync-1", 3.0)),
+        goal(
+            "4cf",
+            "reference: p50 / (device + 3 round trips)",
+            Bound::None,
+            reference_latency("fsync-1", 3.0),
+        ),
         goal(
             "4d",
             "4 KiB write and fsync, 64 jobs / O_DIRECT and fdatasync",
@@ -318,6 +333,27 @@ mod tests {
         let none = super::super::statistic::Samples(&[]);
         let machine = Machine { samples: none, repeats: none, limits: &[], cores: 2.0 };
         assert!(goals(&machine).iter().all(|goal| goal.met().is_none()));
+    }
+
+    #[test]
+    fn goals_2b_4a_and_4c_are_shares_of_the_reference() {
+        // A histogram bucket is 1/32 of an octave, so 32 buckets double the latency.
+        let sample = |row, system, seconds, bucket: u64| {
+            let mut sample = Sample::of(0, row, system);
+            (sample.work.bytes, sample.work.seconds) = (1 << 20, seconds);
+            sample.work.latencies.add(&json!([[bucket, 1]])).unwrap();
+            sample
+        };
+        let pair = |row| [sample(row, FLOOR, 1.0, 320), sample(row, OURS, 2.0, 352)];
+        let samples = ["seq-read", "rand-read-1", "fsync-1"].map(pair).concat();
+        let machine =
+            Machine { samples: Samples(&samples), repeats: Samples(&[]), limits: &[], cores: 2.0 };
+        let goals = goals(&machine);
+        for number in ["2b", "4a", "4c"] {
+            let goal = goals.iter().find(|goal| goal.number == number).unwrap();
+            assert!((goal.measured.unwrap().median - 0.5).abs() < 1e-9, "{goal:?}");
+            assert_eq!((goal.bound, goal.met()), (Bound::AtLeast(0.9), Some(false)));
+        }
     }
 
     #[test]
