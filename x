@@ -1,12 +1,12 @@
 #!/bin/sh
-# Launcher: looks after what the build needs, then hands over to `cargo xtask`. See ./x help.
+# Installs the prerequisites of a command, then runs `cargo xtask`. See ./x help.
 set -eu
 cd "$(dirname "$0")"
 
-# The one list of Debian packages (README.md names them too).
+# Debian packages. README.md lists them too.
 BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
-# Tests of real processes trace the server and make network namespaces; those of the C API compile
-# programs in C and C++, and run one with MPI.
+# Process-level tests trace the server and create network namespaces. The C API tests compile C and
+# C++ programs, and run one of them with MPI.
 TEST_PACKAGES="strace iproute2 munge libmunge2 g++ mpich libmpich-dev"
 # The layouts of the verbs declarations are checked against rdma-core's headers.
 TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev shellcheck"
@@ -14,13 +14,15 @@ TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev shellcheck"
 # docs/guest.md.
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
 CBINDGEN=0.29.4
+CARGO_DENY=0.19.0
+INFERNO=0.12.8
 
 say() { printf '%s\n' "x: $*" >&2; }
 die() { say "$@"; exit 1; }
 
 channel=$(sed -n 's/^channel *= *"\(.*\)"/\1/p' rust-toolchain.toml)
 
-# rustup's own folder is not in PATH of a shell that is older than rustup.
+# A shell that was started before rustup was installed lacks rustup's directory in PATH.
 cargo_home=${CARGO_HOME:-${HOME:-}/.cargo}
 if ! command -v cargo >/dev/null 2>&1 && [ -x "$cargo_home/bin/cargo" ]; then
     PATH="$cargo_home/bin:$PATH"
@@ -29,35 +31,35 @@ fi
 
 check_toolchain() {
     if ! command -v cargo >/dev/null 2>&1 && ! command -v rustup >/dev/null 2>&1; then
-        die "there is no Rust here. Get rustup (https://rustup.rs), then run this again: it brings Rust $channel itself."
+        die "Rust is not installed. Install rustup (https://rustup.rs) and run this command again; it then installs Rust $channel."
     fi
-    # With rustup, cargo in this folder is the toolchain of rust-toolchain.toml, or fails.
+    # Under rustup, cargo fails here if the toolchain of rust-toolchain.toml is not installed.
     if ! found=$(cargo --version 2>/dev/null); then
         command -v rustup >/dev/null 2>&1 ||
             die "cargo does not start. Install Rust $channel, for example with rustup (https://rustup.rs)."
-        say "getting Rust $channel with rustup"
+        say "installing Rust $channel with rustup"
         rustup toolchain install "$channel" --profile minimal --component rustfmt --component clippy >&2 ||
-            die "rustup could not get Rust $channel (its message is above)"
+            die "rustup could not install Rust $channel (see above)"
         found=$(cargo --version) || die "cargo still does not start"
     fi
     version=$(echo "$found" | cut -d' ' -f2)
     oldest=$(printf '%s\n%s\n' "$channel" "$version" | sort -V | head -n 1)
     [ "$oldest" = "$channel" ] ||
-        die "Rust $channel or later is needed, this is $version. Get it with rustup (https://rustup.rs), or update your distribution's."
+        die "Rust $channel or later is required, but $version is installed. Install it with rustup (https://rustup.rs), or update your distribution's."
     if [ "$1" = test ]; then
         for tool in fmt clippy; do
             cargo "$tool" --version >/dev/null 2>&1 && continue
             [ "$tool" = fmt ] && component=rustfmt || component=clippy
             command -v rustup >/dev/null 2>&1 || die "cargo $tool is missing: install $component $channel"
-            say "getting $component with rustup"
-            rustup component add --toolchain "$channel" "$component" >&2 || die "rustup could not get $component"
+            say "installing $component with rustup"
+            rustup component add --toolchain "$channel" "$component" >&2 || die "rustup could not install $component"
         done
     fi
 }
 
 check_packages() {
     if ! command -v dpkg-query >/dev/null 2>&1; then
-        command -v cc >/dev/null 2>&1 || die "no C compiler here. This is not Debian: install the counterparts of: $*"
+        command -v cc >/dev/null 2>&1 || die "no C compiler found. Install your distribution's equivalents of these Debian packages: $*"
         return 0
     fi
     missing=
@@ -74,22 +76,66 @@ check_packages() {
     export DEBIAN_FRONTEND=noninteractive
     # shellcheck disable=SC2086 # a list of words
     { apt-get -q update && apt-get -q install -y --no-install-recommends $missing; } >&2 ||
-        die "apt-get failed (its message is above)"
+        die "apt-get failed (see above)"
 }
 
-# The header that is generated is compared with what it would be now.
+# A test regenerates bb_client.h and compares it with the committed file.
 check_cbindgen() {
     [ "$(cbindgen --version 2>/dev/null)" = "cbindgen $CBINDGEN" ] && return 0
-    say "getting cbindgen $CBINDGEN (a minute or two, once)"
+    say "installing cbindgen $CBINDGEN (a minute or two, once)"
     cargo install cbindgen --version "$CBINDGEN" --locked --quiet >&2 ||
-        die "cargo could not install cbindgen (its message is above)"
+        die "cargo could not install cbindgen (see above)"
+}
+
+# Sets $prefix for the crate $1 at version $2 and adds it to PATH. Succeeds if the program $3 is there.
+use_tool() {
+    prefix="$PWD/target/tools/$1-$2"
+    PATH="$prefix/bin:$PATH"
+    export PATH
+    [ -x "$prefix/bin/$3" ]
+}
+
+# Builds the crate $1 at version $2 into $prefix. A debug build compiles faster and is fast enough.
+build_tool() {
+    say "building $1 $2 (a few minutes, once)"
+    CARGO_PROFILE_DEV_DEBUG=false cargo install "$1" --version "$2" --locked --debug --quiet --root "$prefix" >&2 ||
+        die "cargo could not install $1 (see above)"
+}
+
+# conda-forge's binary installs in seconds. Without micromamba, cargo-deny is built from source.
+check_cargo_deny() {
+    [ "$(cargo-deny --version 2>/dev/null)" = "cargo-deny $CARGO_DENY" ] && return 0
+    use_tool cargo-deny "$CARGO_DENY" cargo-deny && return 0
+    if command -v micromamba >/dev/null 2>&1; then
+        say "installing cargo-deny $CARGO_DENY from conda-forge"
+        micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \
+            "cargo-deny==$CARGO_DENY" >&2 && return 0
+        say "micromamba could not install cargo-deny"
+    fi
+    build_tool cargo-deny "$CARGO_DENY"
+}
+
+# inferno draws flame graphs. Its licence is the CDDL, so it is run as a tool and never linked.
+check_inferno() {
+    command -v inferno-flamegraph >/dev/null 2>&1 && return 0
+    use_tool inferno "$INFERNO" inferno-flamegraph || build_tool inferno "$INFERNO"
 }
 
 command=${1:-help}
 [ $# -gt 0 ] || set -- help
 check_toolchain "$command"
 case $command in
-    test) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" "$GUEST_PACKAGES" && check_cbindgen ;;
+    test)
+        check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" "$GUEST_PACKAGES"
+        check_cbindgen
+        check_cargo_deny
+        ;;
+    bench)
+        check_packages "$BUILD_PACKAGES"
+        case " $* " in
+            *" --profile "* | *" --profile="*) check_inferno ;;
+        esac
+        ;;
     headers) check_packages "$BUILD_PACKAGES" && check_cbindgen ;;
     vm) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
     demo)
@@ -101,5 +147,5 @@ case $command in
     thrash) check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" ;;
     *) check_packages "$BUILD_PACKAGES" ;;
 esac
-[ -d target ] || say "building the build tool first: about a minute, once"
+[ -x "${CARGO_TARGET_DIR:-target}/debug/xtask" ] || say "building xtask (about a minute, once)"
 exec cargo xtask "$@"

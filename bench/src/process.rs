@@ -4,16 +4,15 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+
 /// A command whose process dies with ours, whatever ends us, and which Ctrl-C at our terminal does
 /// not reach: that is ours to handle.
 pub fn bound(mut command: Command) -> Command {
     command.process_group(0);
     // SAFETY: prctl may be called between fork and exec.
     unsafe {
-        command.pre_exec(|| {
-            libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
-            Ok(())
-        });
+        command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?));
     }
     command
 }
@@ -44,11 +43,8 @@ impl Guarded {
     }
 
     /// Asks it to end, by the signal that it takes for that.
-    pub fn ask_to_end(&self, signal: libc::c_int) {
-        if let Ok(pid) = libc::pid_t::try_from(self.pid()) {
-            // SAFETY: our own child, not waited for yet.
-            unsafe { libc::kill(pid, signal) };
-        }
+    pub fn ask_to_end(&self, signal: Signal) {
+        let _ = kill_process(Pid::from_child(&self.0), signal);
     }
 
     /// True once it has ended.
@@ -116,7 +112,8 @@ pub fn forget_peak(pid: u32) {
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
 
-/// To the nanosecond; /proc/PID/stat has hundredths of a second.
+/// Reads the CPU clock of another process, which rustix does not wrap. It counts nanoseconds, whereas
+/// /proc/PID/stat counts hundredths of a second.
 fn cpu_seconds(pid: u32) -> f64 {
     let Ok(pid) = libc::pid_t::try_from(pid) else { return 0.0 };
     let mut clock = 0;
@@ -156,7 +153,7 @@ impl Disk {
 
     /// Of the disk that has a device number.
     pub fn of(device: u64) -> Self {
-        let (major, minor) = (libc::major(device), libc::minor(device));
+        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         let text = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"));
         Self::parse(&text.unwrap_or_default())
     }

@@ -3,8 +3,10 @@
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
+
+use tempfile::TempDir;
 
 /// As `reference::frames` has them.
 const HEAD: usize = 64;
@@ -36,7 +38,7 @@ struct Server {
     client: TcpStream,
     backup: TcpStream,
     other: Option<TcpStream>,
-    folder: PathBuf,
+    folder: TempDir,
 }
 
 /// Starts a server, which says where it is, and tells it about us; with where we listen.
@@ -56,14 +58,21 @@ fn start(
     (child, address.trim().to_owned(), listener)
 }
 
+fn scratch() -> TempDir {
+    TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory")
+}
+
 impl Server {
-    fn start(name: &str, spread: bool) -> Self {
-        let name = format!("floor-{name}-{}", std::process::id());
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-        fs::create_dir_all(folder.join("names")).expect("a directory");
-        fs::write(folder.join("log"), vec![0; 4 << 20]).expect("a log");
+    fn start(spread: bool) -> Self {
+        let folder = scratch();
+        fs::create_dir_all(folder.path().join("names")).expect("a directory");
+        fs::write(folder.path().join("log"), vec![0; 4 << 20]).expect("a log");
         let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
-        command.arg("floor-log").arg(folder.join("log")).arg("--names").arg(folder.join("names"));
+        command
+            .arg("floor-log")
+            .arg(folder.path().join("log"))
+            .arg("--names")
+            .arg(folder.path().join("names"));
         let (child, address, listener) =
             start(
                 command,
@@ -83,7 +92,6 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = fs::remove_dir_all(&self.folder);
     }
 }
 
@@ -102,8 +110,9 @@ fn assert_silent(from: &mut TcpStream) {
 
 #[test]
 fn real_who_is_to_have_the_bytes_is_asked_before_a_name_is_answered() {
-    let mut server = Server::start("asks", true);
-    let (own, others) = (server.folder.join("names/own"), server.folder.join("names/other"));
+    let mut server = Server::start(true);
+    let (own, others) =
+        (server.folder.path().join("names/own"), server.folder.path().join("names/other"));
     server.client.write_all(&frame(CREATE, 3, &name(0, &own))).expect("sent");
     assert_eq!(receive(&mut server.client, HEAD), frame(DONE, 3, b""));
     server.client.write_all(&frame(CREATE, 4, &name(1, &others))).expect("sent");
@@ -119,8 +128,8 @@ fn real_who_is_to_have_the_bytes_is_asked_before_a_name_is_answered() {
 
 #[test]
 fn real_a_small_file_is_answered_when_it_is_on_two_servers() {
-    let mut server = Server::start("answer", false);
-    let path = server.folder.join("names/a");
+    let mut server = Server::start(false);
+    let path = server.folder.path().join("names/a");
     server.client.write_all(&frame(CREATE, 7, &name(0, &path))).expect("sent");
     assert_eq!(receive(&mut server.client, HEAD), frame(DONE, 7, b""));
     assert!(path.exists());
@@ -131,13 +140,14 @@ fn real_a_small_file_is_answered_when_it_is_on_two_servers() {
     assert_silent(&mut server.client);
     server.backup.write_all(&frame(DONE, 1, b"")).expect("sent");
     assert_eq!(receive(&mut server.client, HEAD), frame(DONE, 9, b""));
-    let log = fs::read(server.folder.join("log")).expect("a log");
+    let log = fs::read(server.folder.path().join("log")).expect("a log");
     assert_eq!(log[..record.len()], record);
 }
 
 #[test]
 fn real_one_operation_at_a_time_is_answered_when_it_is_on_two_servers() {
-    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("lone-{}", std::process::id()));
+    let folder = scratch();
+    let file = folder.path().join("file");
     fs::write(&file, vec![0x5c; 1 << 20]).expect("a file");
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
     command.arg("floor-lone-server").arg(&file);
@@ -155,14 +165,14 @@ fn real_one_operation_at_a_time_is_answered_when_it_is_on_two_servers() {
     client.write_all(&frame(READ, 0, &(64_u64 << 10).to_le_bytes())).expect("sent");
     assert_eq!(receive(&mut client, HEAD + 4096), frame(DONE, 0, &[0x5c; 4096]));
     let written = fs::read(&file).expect("a file");
-    let _ = (child.kill(), child.wait(), fs::remove_file(&file));
+    let _ = (child.kill(), child.wait());
     assert_eq!(written[..record.len()], record);
 }
 
 #[test]
 fn real_a_reader_of_blocks_takes_nothing_but_what_was_written() {
-    let name = format!("blocks-{}", std::process::id());
-    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    let folder = scratch();
+    let file = folder.path().join("file");
     fs::write(&file, vec![0; 6 << 20]).expect("a file");
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
     command.arg("floor-server").arg(&file);
@@ -176,13 +186,13 @@ fn real_a_reader_of_blocks_takes_nothing_but_what_was_written() {
     // Last: the server ends when a client leaves in the middle.
     fs::write(&file, vec![0; 6 << 20]).expect("a file");
     let read_wiped = succeeds(&["--read"]);
-    let _ = (child.kill(), child.wait(), fs::remove_file(&file));
+    let _ = (child.kill(), child.wait());
     assert_eq!((written, read, read_wiped), (true, true, false));
 }
 
 #[test]
 fn real_a_damaged_write_is_refused() {
-    let mut server = Server::start("damage", false);
+    let mut server = Server::start(false);
     let mut record = frame(WRITE, 9, &[0xa7; 3901]);
     record[HEAD + 5] ^= 1;
     server.client.write_all(&record).expect("sent");

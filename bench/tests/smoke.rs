@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Once;
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use tempfile::TempDir;
 
 /// Folder of the programs, which are built first if cargo runs us. Not where `./x test` does: it has
 /// built everything.
@@ -25,20 +27,17 @@ fn programs() -> PathBuf {
 }
 
 /// A directory for one test, removed at its end.
-struct Scratch(PathBuf);
+struct Scratch(TempDir);
 
 impl Scratch {
-    fn new(name: &str) -> Self {
-        let name = format!("bench-{name}-{}", std::process::id());
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-        fs::create_dir_all(&path).expect("a directory");
-        Self(path)
+    fn new() -> Self {
+        Self(TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory"))
     }
 
     fn bench(&self, words: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
         let programs = programs();
-        command.arg("--smoke").arg("--reserve=0").arg("--directory").arg(&self.0);
+        command.arg("--smoke").arg("--reserve=0").arg("--directory").arg(self.0.path());
         command
             .arg("--library")
             .arg(programs.join("libbb_capi.so"))
@@ -50,22 +49,16 @@ impl Scratch {
 
     /// What the bench has left there, beside what it was asked to write.
     fn left(&self) -> Vec<String> {
-        let entries = fs::read_dir(&self.0).expect("a directory").flatten();
+        let entries = fs::read_dir(self.0.path()).expect("a directory").flatten();
         let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
         names.filter(|name| name.starts_with("burstbay-bench")).collect()
     }
 }
 
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
 #[test]
 fn real_every_row_runs_and_tells_what_it_did() {
-    let scratch = Scratch::new("rows");
-    let (file, plot) = (scratch.0.join("bench.json"), scratch.0.join("bench.svg"));
+    let scratch = Scratch::new();
+    let (file, plot) = (scratch.0.path().join("bench.json"), scratch.0.path().join("bench.svg"));
     let mut command = scratch.bench(&["--json"]);
     let output = command.arg(&file).arg("--svg").arg(&plot).output().expect("it starts");
     let said = String::from_utf8_lossy(&output.stderr);
@@ -132,7 +125,7 @@ fn real_every_row_runs_and_tells_what_it_did() {
 
 #[test]
 fn real_another_build_is_measured_in_turns_with_this_one() {
-    let scratch = Scratch::new("against");
+    let scratch = Scratch::new();
     let mut command = scratch.bench(&["--systems=burstbay-2+1", "--only=fsync-1", "--against"]);
     let output = command.arg(programs()).output().expect("it starts");
     let (told, said) = (
@@ -165,7 +158,7 @@ fn servers_in(directory: &Path) -> usize {
 #[test]
 fn real_an_interrupted_run_leaves_no_process_and_no_file() {
     use std::io::{BufRead, BufReader};
-    let scratch = Scratch::new("interrupted");
+    let scratch = Scratch::new();
     let mut command = scratch.bench(&["--rounds=1000000", "--only=seq-write"]);
     let mut child =
         command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
@@ -173,13 +166,11 @@ fn real_an_interrupted_run_leaves_no_process_and_no_file() {
     let measured = |line: &String| line.contains("seq-write") && line.contains("burstbay-2+1");
     let line = lines.by_ref().map_while(Result::ok).find(measured);
     assert!(line.is_some(), "it measured something");
-    assert!(servers_in(&scratch.0) >= 4);
-    let pid = i32::try_from(child.id()).expect("a process number");
-    // SAFETY: our own child, not waited for yet.
-    assert_eq!(unsafe { libc::kill(pid, libc::SIGINT) }, 0);
+    assert!(servers_in(scratch.0.path()) >= 4);
+    kill_process(Pid::from_child(&child), Signal::INT).expect("the child is running");
     let rest: Vec<String> = lines.map_while(Result::ok).collect();
     assert_eq!(wait_for(&mut child).code(), Some(1), "{rest:?}");
     assert!(rest.iter().any(|line| line.contains("interrupted")), "{rest:?}");
     assert_eq!(scratch.left(), Vec::<String>::new());
-    assert_eq!(servers_in(&scratch.0), 0);
+    assert_eq!(servers_in(scratch.0.path()), 0);
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::Outcome;
 use crate::cargo::{command, run as start, target_directory};
-use crate::pgo::release;
+use crate::pgo;
 
 /// Builds the bench and what it measures, with whatever else `cargo` has been told.
 pub fn build(cargo: impl Fn() -> Command) -> Outcome {
@@ -18,7 +18,11 @@ pub fn build(cargo: impl Fn() -> Command) -> Outcome {
 
 /// All arguments go to the program: `./x bench --help` is its help.
 pub fn run(arguments: &[String]) -> Outcome {
-    build(release)?;
+    // Instruction counts are compared with a committed baseline, so they must not depend on a local
+    // PGO profile.
+    let counting = arguments.iter().any(|argument| argument == "--instructions");
+    let profile = if counting { None } else { pgo::find_profile()? };
+    build(|| pgo::release_cargo(profile.as_deref()))?;
     let program = target_directory()?.join("release/bench");
     // It becomes the program: Ctrl-C is one process's, which cleans up.
     let error = command(&program.to_string_lossy()).args(arguments).exec();

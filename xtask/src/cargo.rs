@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 use serde_json::Value;
 
 use crate::Outcome;
@@ -46,13 +47,15 @@ pub fn output(command: &mut Command) -> Result<String, String> {
     String::from_utf8(output.stdout).map_err(|_| format!("{program} printed no UTF-8"))
 }
 
-/// Where cargo builds.
+/// Describes the workspace's own packages, without their dependencies.
+pub fn metadata() -> Result<Metadata, String> {
+    let metadata = MetadataCommand::new().current_dir(root()).no_deps().exec();
+    metadata.map_err(|error| error.to_string())
+}
+
+/// Returns cargo's target directory.
 pub fn target_directory() -> Result<PathBuf, String> {
-    let words = ["metadata", "--format-version=1", "--no-deps", "--locked"];
-    let metadata: Value =
-        serde_json::from_str(&output(cargo().args(words))?).map_err(|error| error.to_string())?;
-    let path = metadata["target_directory"].as_str();
-    path.map(PathBuf::from).ok_or_else(|| "cargo metadata names no target directory".to_owned())
+    Ok(metadata()?.target_directory.into())
 }
 
 /// Whether a cargo subcommand is installed.
@@ -62,66 +65,31 @@ pub fn has(subcommand: &str) -> bool {
     probe.status().is_ok_and(|status| status.success())
 }
 
-/// One package of the dependency graph.
+/// A crate of the workspace.
 pub struct Package {
-    /// Cargo's id.
-    pub id: String,
-    /// Name of the crate.
-    pub name: String,
-    /// Its version.
-    pub version: String,
-    /// SPDX expression, or None.
-    pub licence: Option<String>,
-    /// Folder below the workspace root, for our own crates.
-    pub folder: Option<String>,
-    /// Names of its binaries.
-    pub binaries: Vec<String>,
-    /// Names of its features.
-    pub features: Vec<String>,
-    /// Ids of the packages that its library or binaries are linked with (not build or dev).
+    /// Its directory, relative to the workspace root.
+    pub folder: String,
+    /// Directories of the workspace crates that it links. Build and dev dependencies are excluded.
     pub links: Vec<String>,
 }
 
-/// The packages that a build for this machine uses, with all features. Fails when Cargo.lock
-/// doesn't fit the manifests.
+/// Lists the crates of the workspace. Optional dependencies count as linked.
 pub fn packages() -> Result<Vec<Package>, String> {
-    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let words = ["metadata", "--format-version=1", "--locked", "--all-features"];
-    let text = output(cargo().args(words).args(["--filter-platform", &target]))?;
-    let metadata: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
-    let root = root();
-    let nodes = list(&metadata["resolve"]["nodes"]);
-    Ok(list(&metadata["packages"])
-        .iter()
-        .filter_map(|package| {
-            let node = nodes.iter().find(|node| node["id"] == package["id"])?;
-            Some(read_package(package, node, &root))
-        })
-        .collect())
-}
-
-fn read_package(package: &Value, node: &Value, root: &Path) -> Package {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let manifest = PathBuf::from(text(&package["manifest_path"]));
-    let ours = package["source"].is_null();
-    let folder = manifest.parent().and_then(|folder| folder.strip_prefix(root).ok());
-    let is_binary = |target: &&Value| list(&target["kind"]).iter().any(|kind| kind == "bin");
-    let is_link = |dep: &&Value| list(&dep["dep_kinds"]).iter().any(|kind| kind["kind"].is_null());
-    let features = package["features"].as_object();
-    Package {
-        id: text(&package["id"]),
-        name: text(&package["name"]),
-        version: text(&package["version"]),
-        licence: package["license"].as_str().map(str::to_owned),
-        folder: folder.filter(|_| ours).map(|folder| folder.to_string_lossy().into_owned()),
-        binaries: list(&package["targets"])
-            .iter()
-            .filter(is_binary)
-            .map(|target| text(&target["name"]))
-            .collect(),
-        features: features.map(|map| map.keys().cloned().collect()).unwrap_or_default(),
-        links: list(&node["deps"]).iter().filter(is_link).map(|dep| text(&dep["pkg"])).collect(),
-    }
+    let metadata = metadata()?;
+    let relative = |path: &cargo_metadata::camino::Utf8Path| {
+        path.strip_prefix(&metadata.workspace_root).unwrap_or(path).to_string()
+    };
+    let describe = |package: &cargo_metadata::Package| {
+        let linked = package.dependencies.iter().filter(|d| d.kind == DependencyKind::Normal);
+        Package {
+            folder: package.manifest_path.parent().map(relative).unwrap_or_default(),
+            links: linked
+                .filter_map(|dependency| dependency.path.as_deref())
+                .map(relative)
+                .collect(),
+        }
+    };
+    Ok(metadata.packages.iter().map(describe).collect())
 }
 
 /// The elements of a JSON array; none if the value is missing.

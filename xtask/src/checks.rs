@@ -1,9 +1,7 @@
 //! Checks that no other tool does for us.
 
 pub mod guarantees;
-pub mod licences;
 pub mod links;
-mod spdx;
 pub mod tidy;
 
 use crate::Outcome;

@@ -12,9 +12,8 @@ mod traffic;
 use std::path::PathBuf;
 
 use crate::Outcome;
-use crate::cargo::{root, run as start, target_directory};
+use crate::cargo::{cargo, root, run as start, target_directory};
 use crate::clock;
-use crate::pgo::release;
 use crate::vm::{self, Provider};
 use cluster::Cluster;
 use place::Place;
@@ -54,10 +53,10 @@ pub fn run(arguments: &Arguments) -> Outcome {
         let source = source::choose(arguments.source.as_deref(), wanted)?;
         return appliance::run(&programs, provider, &source);
     }
-    start(release().args([
+    start(cargo().args([
         "build",
         "--locked",
-        "--release",
+        "--profile=demo",
         "--package=bb-server",
         "--package=bb-cli",
         "--bins",
@@ -69,7 +68,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     source.print();
     let mut place = Place::choose(source.bytes)?;
     let logs = fresh_logs()?;
-    let programs = target_directory()?.join("release");
+    let programs = target_directory()?.join("demo");
     let cluster = Cluster::new(&place.path, place.servers()?, &programs, &logs, arguments.keep)?;
     match Demo::new(&place.path, cluster, source).run(arguments.keep) {
         Ok(kept) => {

@@ -40,16 +40,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
         return start(test.env("BB_FUZZ_WRITE_CORPUS", "1"));
     }
     let seconds = (arguments.minutes * 60).div_ceil(targets as u64);
-    let seed = seed()?;
+    let seed = fastrand::u32(..);
     println!("{targets} targets, {seconds} s each, from BB_FUZZ_SEED={seed}");
     start(test.env("BB_FUZZ_SECONDS", seconds.to_string()).env("BB_FUZZ_SEED", seed.to_string()))
-}
-
-fn seed() -> Result<u32, String> {
-    let mut bytes = [0; 4];
-    // SAFETY: four writable bytes.
-    match unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) } {
-        4 => Ok(u32::from_le_bytes(bytes)),
-        _ => Err(format!("no random seed: {}", std::io::Error::last_os_error())),
-    }
 }

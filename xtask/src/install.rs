@@ -6,8 +6,8 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::Outcome;
-use crate::cargo::{cargo, command, output, root, run as start, target_directory};
-use crate::pgo::release;
+use crate::cargo::{command, output, root, run as start, target_directory};
+use crate::pgo;
 
 /// Arguments of `./x install`.
 #[derive(clap::Args)]
@@ -102,7 +102,8 @@ fn build(arguments: &Arguments) -> Result<(PathBuf, Vec<PathBuf>), String> {
         "dev" => target.join("debug"),
         profile => target.join(profile),
     };
-    let cargo = if arguments.debug { cargo } else { release };
+    let pgo_profile = if arguments.debug { None } else { pgo::find_profile()? };
+    let cargo = || pgo::release_cargo(pgo_profile.as_deref());
     start(cargo().args(["build", "--locked", "--package=bb-capi", "--profile", library]))?;
     let mut paths = Vec::new();
     if !arguments.library_only {

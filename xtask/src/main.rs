@@ -46,8 +46,9 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Renew the profile by which releases are optimised: run the bench on programs that count
-    Guide,
+    /// Write a PGO profile under target/, which `install` and `bench` then use
+    #[command(alias = "guide")]
+    Pgo,
     /// Write man pages and completions (target/man, target/completions)
     Man,
     /// Build and install programs, the client library, its headers and man pages
@@ -85,7 +86,7 @@ fn main() -> ExitCode {
         Command::Help => help(),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Bench { arguments } => bench::run(&arguments),
-        Command::Guide => pgo::renew(),
+        Command::Pgo => pgo::run(),
         Command::Man => man::run(),
         Command::Install(arguments) => install::run(&arguments),
         Command::Headers => headers::run(),

@@ -1,23 +1,17 @@
-//! Profile-guided builds: what users run is optimised for what the bench has seen it do.
+//! Profile-guided optimisation (PGO) of release builds. See decision 20.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::Outcome;
 use crate::bench;
-use crate::cargo::{cargo, command, output, root, run as start, target_directory};
+use crate::cargo::{cargo, command, output, run as start, target_directory};
+use crate::vm::at;
 
-/// What the programs did, by function and branch, in the form of rustc's `-C profile-use`. Of code
-/// that has changed since then it says nothing, which costs only speed: `./x guide` renews it.
-const PROFILE: &str = "bench/guide.profdata";
-/// What is done often lies together, on few pages (docs/decisions/0020): the blocks that make 99 % of
-/// the profile's counts are taken apart from the others, and the linker keeps them so.
-const LAYOUT: [&str; 2] = [
-    "-Cllvm-args=-split-machine-functions -mfs-psi-cutoff=990000 -enable-ext-tsp-block-placement",
-    "-Clink-arg=-Wl,-z,keep-text-section-prefix",
-];
-/// LLVM's own tool reads what programs of this toolchain write, if it is not much older.
+/// The profile's path below the target directory.
+const PROFILE: &str = "pgo/burstbay.profdata";
+/// Versions of LLVM's merge tool that read this toolchain's raw profiles, newest first.
 const TOOLS: [&str; 5] = [
     "llvm-profdata-22",
     "llvm-profdata-21",
@@ -26,53 +20,63 @@ const TOOLS: [&str; 5] = [
     "llvm-profdata",
 ];
 
-/// cargo for release builds, guided by the profile.
-pub fn release() -> Command {
-    let used = format!("-Cprofile-use={}", root().join(PROFILE).display());
+/// Returns the path of the profile if `./x pgo` has written one, and tells the user about it.
+pub fn find_profile() -> Result<Option<PathBuf>, String> {
+    let profile = target_directory()?.join(PROFILE);
+    if !profile.exists() {
+        return Ok(None);
+    }
+    println!("using the PGO profile {}; delete it to build without PGO", profile.display());
+    Ok(Some(profile))
+}
+
+/// Returns a cargo command for a release build, which uses `profile` if there is one.
+pub fn release_cargo(profile: Option<&Path>) -> Command {
+    let Some(profile) = profile else { return cargo() };
+    // A function that has changed since profiling is compiled without profile data. That costs only
+    // speed, so it does not deserve a warning.
+    let flag = format!("-Cprofile-use={}", profile.display());
+    pgo_cargo(&[&flag, "-Cllvm-args=-no-pgo-warn-mismatch"])
+}
+
+/// Returns a cargo command that passes `flags` to rustc after those in the environment.
+fn pgo_cargo(flags: &[&str]) -> Command {
+    const SEPARATOR: &str = "\u{1f}";
+    // Cargo ignores RUSTFLAGS if CARGO_ENCODED_RUSTFLAGS is set.
+    let inherited = std::env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_else(|_| {
+        let plain = std::env::var("RUSTFLAGS").unwrap_or_default();
+        plain.split_whitespace().collect::<Vec<_>>().join(SEPARATOR)
+    });
+    let inherited = inherited.split(SEPARATOR).filter(|flag| !flag.is_empty());
+    let all: Vec<&str> = inherited.chain(flags.iter().copied()).collect();
     let mut cargo = cargo();
-    // What has changed since is known to have: nobody needs a warning for each function.
-    let guided = [used.as_str(), "-Cllvm-args=-no-pgo-warn-mismatch"];
-    add_flags(&mut cargo, &[&guided[..], &LAYOUT].concat());
+    cargo.env("CARGO_ENCODED_RUSTFLAGS", all.join(SEPARATOR));
+    // The profile identifies a private function by its codegen unit. With several units, a small
+    // change moves unrelated functions to another unit, and they lose their profile data.
+    cargo.env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "1");
     cargo
 }
 
-/// Adds to what the environment says already. (Cargo takes the first of the two that is there.)
-fn add_flags(cargo: &mut Command, flags: &[&str]) {
-    const SEPARATOR: &str = "\u{1f}";
-    let encoded = std::env::var("CARGO_ENCODED_RUSTFLAGS").ok();
-    let plain = || std::env::var("RUSTFLAGS").unwrap_or_default();
-    let before =
-        encoded.unwrap_or_else(|| plain().split_whitespace().collect::<Vec<_>>().join(SEPARATOR));
-    let all: Vec<&str> = before
-        .split(SEPARATOR)
-        .filter(|flag| !flag.is_empty())
-        .chain(flags.iter().copied())
-        .collect();
-    cargo.env("CARGO_ENCODED_RUSTFLAGS", all.join(SEPARATOR));
-}
-
-/// `./x guide`: builds programs that count, lets the bench use them, keeps what they counted.
-pub fn renew() -> Outcome {
+/// Runs `./x pgo`: builds instrumented programs, runs the benchmarks on them, and merges the counts.
+pub fn run() -> Outcome {
     let tool = TOOLS.into_iter().find(|tool| output(command(tool).arg("--version")).is_ok());
-    let tool = tool.ok_or("llvm-profdata is missing: install Debian's package llvm-19")?;
-    let target = target_directory()?.join("guide");
-    let counted = target.join("counted");
+    let tool = tool.ok_or("llvm-profdata not found; install the Debian package llvm-19")?;
+    let target = target_directory()?;
+    let (instrumented, raw) = (target.join("pgo/instrumented"), target.join("pgo/raw"));
     bench::build(|| {
-        let mut cargo = cargo();
-        add_flags(&mut cargo, &[&format!("-Cprofile-generate={}", counted.display())]);
-        cargo.env("CARGO_TARGET_DIR", &target);
+        let mut cargo = pgo_cargo(&[&format!("-Cprofile-generate={}", raw.display())]);
+        cargo.env("CARGO_TARGET_DIR", &instrumented);
         cargo
     })?;
-    // Build scripts and macros have counted, too, and programs of the last time.
-    let emptied = fs::create_dir_all(&counted).and_then(|()| fs::remove_dir_all(&counted));
-    emptied.map_err(|error| format!("{}: {error}", counted.display()))?;
-    let program = target.join("release/bench");
-    let words = ["--quick", "--rounds", "1", "--systems", "burstbay-1+0", "burstbay-2+1"];
-    start(command(&program.to_string_lossy()).args(words))?;
-    let raw = fs::read_dir(&counted).map_err(|e| format!("{}: {e}", counted.display()))?;
-    let raw: Vec<PathBuf> = raw.filter_map(|entry| Some(entry.ok()?.path())).collect();
-    start(command(tool).args(["merge", "--sparse", "-o", PROFILE]).args(raw))?;
-    println!("{PROFILE} is new: `./x install`, `./x demo` and `./x bench` build by it");
+    // Discard the counts of build scripts, procedural macros and earlier runs.
+    fs::create_dir_all(&raw).and_then(|()| fs::remove_dir_all(&raw)).map_err(at(&raw))?;
+    let program = instrumented.join("release/bench");
+    let arguments = ["--quick", "--rounds", "1", "--systems", "burstbay-1+0", "burstbay-2+1"];
+    start(command(&program.to_string_lossy()).args(arguments))?;
+    let files = fs::read_dir(&raw).map_err(at(&raw))?.flatten().map(|entry| entry.path());
+    let profile = target.join(PROFILE);
+    start(command(tool).args(["merge", "--sparse", "-o"]).arg(&profile).args(files))?;
+    println!("wrote {}; `./x install` and `./x bench` use it from now on", profile.display());
     Ok(())
 }
 
@@ -81,26 +85,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_toolchain_reads_the_profile() {
-        let folder = std::env::temp_dir().join(format!("burstbay-guide-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
-        let source = folder.join("lib.rs");
-        fs::write(&source, "#[no_mangle] pub extern \"C\" fn one() -> i32 { 1 }").expect("written");
-        // rustc goes on without a profile that it cannot read, with a warning.
-        let complaints = |profile: PathBuf| {
-            let used = format!("-Cprofile-use={}", profile.display());
-            let mut rustc = command("rustc");
-            rustc.args(LAYOUT);
-            rustc.args(["--crate-type=lib", "--emit=obj", "-O", &used, "--out-dir"]);
-            let outcome = rustc.arg(&folder).arg(&source).output().expect("rustc starts");
-            assert!(outcome.status.success(), "{outcome:?}");
-            String::from_utf8_lossy(&outcome.stderr).into_owned()
-        };
-        let read = complaints(root().join(PROFILE));
-        // The test can fail.
-        let refused = complaints(source.clone());
-        fs::remove_dir_all(&folder).expect("removed");
-        assert_eq!(read, "", "`./x guide` makes another one");
-        assert_ne!(refused, "", "a source file is no profile");
+    fn release_build_gets_pgo_flags_only_with_a_profile() {
+        assert_eq!(release_cargo(None).get_envs().count(), 0);
+        let cargo = release_cargo(Some(Path::new("/a b/p.profdata")));
+        let (_, flags) = cargo.get_envs().find(|(k, _)| *k == "CARGO_ENCODED_RUSTFLAGS").unwrap();
+        let flags = flags.unwrap().to_string_lossy();
+        assert!(flags.split('\u{1f}').any(|flag| flag == "-Cprofile-use=/a b/p.profdata"));
     }
 }

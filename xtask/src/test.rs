@@ -2,7 +2,7 @@
 
 use crate::Outcome;
 use crate::cargo::{cargo, command, has, run as start};
-use crate::checks::{self, guarantees, licences, links, tidy};
+use crate::checks::{self, guarantees, links, tidy};
 use crate::sim;
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
@@ -11,10 +11,10 @@ use crate::vm::{self, Length, Provider};
 /// when it fails. Everything that a step starts prints to our output.
 const STEPS: &[Step] = &[
     Step { name: "fmt", about: "the code is formatted", run: fmt },
-    Step { name: "house", about: "house rules (CONTRIBUTING.md)", run: tidy::check },
+    Step { name: "tidy", about: "crate layering, file sizes, READMEs", run: tidy::check },
     Step { name: "links", about: "relative links in *.md lead somewhere", run: links::check },
-    Step { name: "promises", about: "tests named in the failure model", run: guarantees::check },
-    Step { name: "licences", about: "deny.toml holds for every dependency", run: licences::check },
+    Step { name: "guarantees", about: "the failure model's tests exist", run: guarantees::check },
+    Step { name: "licences", about: "dependencies comply with deny.toml", run: licences },
     Step { name: "shell", about: "shellcheck passes on every script", run: shell },
     Step { name: "clippy", about: "no warnings in any target", run: clippy },
     Step { name: "build", about: "all targets build", run: build },
@@ -40,7 +40,7 @@ const LONG_STEPS: &[Step] = &[Step {
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Run these steps only (names from --list)
-    #[arg(long, value_delimiter = ',', value_name = "STEP")]
+    #[arg(long, value_delimiter = ',', value_name = "STEP", value_parser = step_name)]
     only: Vec<String>,
     /// Also run the steps that take too long for CI
     #[arg(long, conflicts_with = "only")]
@@ -68,6 +68,16 @@ pub fn run(arguments: &Arguments) -> Outcome {
     step::run(&chosen)
 }
 
+/// Accepts `house` and `promises` as aliases.
+fn step_name(name: &str) -> Result<String, std::convert::Infallible> {
+    Ok(match name {
+        "house" => "tidy",
+        "promises" => "guarantees",
+        name => name,
+    }
+    .to_owned())
+}
+
 fn fmt() -> Outcome {
     start(cargo().args(["fmt", "--all", "--check"]))
 }
@@ -78,6 +88,12 @@ fn clippy() -> Outcome {
     // The SPDK provider is type-checked here even if SPDK is not installed.
     let spdk = ["clippy", "--locked", "--package=bb-nvme", "--features=spdk", "--all-targets"];
     start(cargo().args(spdk).args(["--", "-D", "warnings"]))
+}
+
+/// `./x` installs cargo-deny. Advisories are not checked, because their database needs the network.
+fn licences() -> Outcome {
+    let checks = ["bans", "licenses", "sources"];
+    start(command("cargo-deny").args(["--locked", "check"]).args(checks))
 }
 
 fn shell() -> Outcome {

@@ -5,30 +5,38 @@
 
 use std::process::ExitCode;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bb_bench::null_server::Yes;
 use bb_client::{Client, ClientOptions};
 use bb_erasure::Geometry;
 use bb_runtime::{BufPool, Executor};
 use bb_transport::Address;
+use clap::Parser;
+use rustix::time::{ClockId, clock_gettime};
+
+/// Measure the client's CPU cost of writing, against null servers
+#[derive(Parser)]
+struct Arguments {
+    /// Amount of data to write, in GiB
+    #[arg(default_value_t = 4)]
+    gib: u64,
+    /// Erasure-code geometry, N+K
+    #[arg(default_value = "8+2")]
+    geometry: Geometry,
+    /// Size of each write, in bytes
+    #[arg(default_value_t = 1 << 20)]
+    write_bytes: usize,
+}
 
 /// Processor time of this process, user and system, in seconds.
 fn cpu_seconds() -> f64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: fills the struct that it is given.
-    unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
-    std::time::Duration::new(
-        u64::try_from(time.tv_sec).unwrap_or(0),
-        u32::try_from(time.tv_nsec).unwrap_or(0),
-    )
-    .as_secs_f64()
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    Duration::try_from(time).unwrap_or_default().as_secs_f64()
 }
 
 fn run() -> Result<(), Box<dyn std::error::Error>> {
-    let mut args = std::env::args().skip(1);
-    let gib: u64 = args.next().map_or(Ok(4), |a| a.parse())?;
-    let geometry: Geometry = args.next().map_or_else(|| "8+2".parse(), |a| a.parse())?;
-    let write_bytes: usize = args.next().map_or(Ok(1 << 20), |a| a.parse())?;
+    let Arguments { gib, geometry, write_bytes } = Arguments::parse();
     let executor = Executor::simulated(1);
     let pool = BufPool::new(256 << 20, false)?;
     let caller = Rc::new(Yes::new());

@@ -21,7 +21,22 @@ use bb_runtime::sync::Notify;
 use bb_runtime::uring::{self, Part, Receive, RingFd, Uring, UringOptions};
 use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, CallFuture, Caller, Outgoing};
+use clap::Parser;
 use futures_channel::oneshot;
+
+/// Measure the cost of concurrent calls from the threads of one process
+#[derive(Parser)]
+struct Arguments {
+    /// Largest number of threads
+    #[arg(default_value_t = 16)]
+    threads: usize,
+    /// Total number of calls
+    #[arg(default_value_t = 100_000)]
+    calls: usize,
+    /// Run as the echo process
+    #[arg(long, hide = true)]
+    echo: bool,
+}
 
 /// What stands for a request on the socket.
 const WORD_BYTES: usize = 64;
@@ -179,12 +194,11 @@ fn measure(
 }
 
 fn run() -> Result<(), Failure> {
-    let mut args = std::env::args().skip(1).peekable();
-    if args.peek().is_some_and(|arg| arg == "--echo") {
+    let arguments = Arguments::parse();
+    if arguments.echo {
         return echo();
     }
-    let threads: usize = args.next().map_or(Ok(16), |a| a.parse())?;
-    let calls: usize = args.next().map_or(Ok(100_000), |a| a.parse())?;
+    let Arguments { threads, calls, .. } = arguments;
     let (client, mut peer) = connect()?;
     let open = |n| client.open(format!("/f{n}").as_bytes(), libc::O_RDWR | libc::O_CREAT, 0o644);
     let files = (0..threads).map(open).collect::<Result<Vec<File>, _>>()?;

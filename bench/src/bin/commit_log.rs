@@ -16,7 +16,15 @@ use bb_commitlog::{
 use bb_nvme::{DeviceRef, Durability, UringDevice, create_file};
 use bb_runtime::uring::{UringOptions, executor};
 use bb_runtime::{Buf, BufPool, Rt, ThreadPool};
+use clap::Parser;
 use futures_util::future::join_all;
+
+/// Measure whether the commit log limits large writes
+#[derive(Parser)]
+struct Arguments {
+    /// Directory for the device and log files [default: the temporary directory]
+    directory: Option<PathBuf>,
+}
 
 const MIB: u64 = 1 << 20;
 const DATA_BYTES: u64 = 1 << 30;
@@ -102,18 +110,9 @@ fn median(rates: &mut [f64]) -> f64 {
     rates[rates.len() / 2]
 }
 
-struct Files(PathBuf);
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 fn run(directory: &Path) -> Fallible<()> {
-    let files = Files(directory.join(format!("burstbay-bench-log-{}", std::process::id())));
-    std::fs::create_dir(&files.0)?;
-    let (data, log) = (files.0.join("data"), files.0.join("log"));
+    let files = tempfile::TempDir::with_prefix_in("burstbay-bench-log-", directory)?;
+    let (data, log) = (files.path().join("data"), files.path().join("log"));
     create_file(&data, DATA_BYTES, true, |_| ())?;
     create_file(&log, LOG_BYTES, false, |_| ())?;
     let (executor, uring) = executor(&UringOptions::for_reactor())?;
@@ -160,7 +159,7 @@ fn run(directory: &Path) -> Fallible<()> {
 }
 
 fn main() -> ExitCode {
-    let directory = std::env::args_os().nth(1).map_or_else(std::env::temp_dir, PathBuf::from);
+    let directory = Arguments::parse().directory.unwrap_or_else(std::env::temp_dir);
     match run(&directory) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

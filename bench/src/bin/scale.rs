@@ -15,6 +15,15 @@ use bb_cluster::{
 use bb_proto::cluster::LeaseReply;
 use bb_proto::meta::encode;
 use bb_proto::{HEADER_BYTES, NodeId, PartitionId, Tick};
+use clap::Parser;
+
+/// Measure the map, lease and heartbeat traffic of a large cluster
+#[derive(Parser)]
+struct Arguments {
+    /// Number of nodes; at least three, so that a majority remains when one fails
+    #[arg(default_value_t = 100, value_parser = clap::value_parser!(u32).range(3..))]
+    nodes: u32,
+}
 
 const PARTITIONS: usize = 16_384;
 const DEVICES_PER_NODE: u32 = 8;
@@ -121,13 +130,7 @@ fn update_bytes(update: &MapUpdate) -> usize {
 }
 
 fn main() -> Result<(), String> {
-    let nodes: u32 = match std::env::args().nth(1) {
-        Some(word) => word.parse().map_err(|_| format!("'{word}' is no number of nodes"))?,
-        None => 100,
-    };
-    if nodes < 3 {
-        return Err("at least three nodes: one goes, and the others are a majority".to_owned());
-    }
+    let Arguments { nodes } = Arguments::parse();
     let mut state = ClusterState::default();
     run(&mut state, Change::Create(first_map()))?;
     for number in 2..=nodes {

@@ -30,12 +30,9 @@ fn answer(core: usize, request: usize, answer: usize) -> Fallible<TcpStream> {
 
 /// The calling thread runs on that core, where the machine has it.
 fn pin(core: usize) {
-    // SAFETY: all-zero is an empty set; the set is a local that outlives the call.
-    unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(core, &mut set);
-        libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set);
-    }
+    let mut set = rustix::thread::CpuSet::new();
+    set.set(core);
+    let _ = rustix::thread::sched_setaffinity(None, &set);
 }
 
 /// GB/s of requests of 1 MiB with small answers, two under way.

@@ -198,12 +198,6 @@ fn fetch(stream: &mut TcpStream, wanted: &[Request], block_bytes: usize) -> Fall
 
 /// CLOCK_MONOTONIC, which all processes of the machine share.
 pub fn monotonic() -> Fallible<f64> {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: a local that outlives the call.
-    let failed = unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
-    if failed != 0 {
-        return Err(std::io::Error::last_os_error().into());
-    }
-    let since = Duration::new(u64::try_from(time.tv_sec)?, u32::try_from(time.tv_nsec)?);
-    Ok(since.as_secs_f64())
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    Ok(Duration::try_from(time)?.as_secs_f64())
 }

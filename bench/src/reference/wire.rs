@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::fd::AsRawFd;
 
 use super::Fallible;
 
@@ -60,18 +59,7 @@ impl Request {
 /// loopback.
 pub fn tune(stream: &TcpStream) -> Fallible<()> {
     stream.set_nodelay(true)?;
-    let name = b"cubic";
-    // SAFETY: the name has the length that is given, and outlives the call.
-    let failed = unsafe {
-        libc::setsockopt(
-            stream.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_CONGESTION,
-            name.as_ptr().cast(),
-            5,
-        )
-    };
-    if failed == 0 { Ok(()) } else { Err(std::io::Error::last_os_error().into()) }
+    Ok(rustix::net::sockopt::set_tcp_congestion(stream, "cubic")?)
 }
 
 /// Page-aligned memory, as O_DIRECT wants it. And some processors copy ten times slower from there to

@@ -327,7 +327,7 @@ impl Drop for Cluster {
         // `./x guide` write at their end what they have counted.
         let mut children: Vec<Guarded> =
             self.nodes.iter_mut().filter_map(|node| node.child.take()).collect();
-        children.iter().for_each(|child| child.ask_to_end(libc::SIGTERM));
+        children.iter().for_each(|child| child.ask_to_end(rustix::process::Signal::TERM));
         // Where that takes too long, or we are interrupted, they are killed.
         let _ = clock::wait("the servers end", END_SECONDS, || {
             Ok(children.iter_mut().all(Guarded::has_ended))

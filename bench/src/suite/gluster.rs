@@ -7,6 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::clock;
 use super::cluster::must;
 use super::workdir::Place;
@@ -153,9 +155,8 @@ impl Drop for Gluster {
         }
         // Those that left our process group are in our namespace, and nobody else is.
         for (_, pid) in self.pids() {
-            if let Ok(pid) = i32::try_from(pid) {
-                // SAFETY: a process of the namespace that we made.
-                unsafe { libc::kill(pid, libc::SIGKILL) };
+            if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
+                let _ = kill_process(pid, Signal::KILL);
             }
         }
         self.daemon = None;

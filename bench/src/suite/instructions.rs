@@ -133,7 +133,7 @@ pub fn run(
             figures.push(Figure { name: count.name.to_owned(), instructions });
         }
     }
-    if options.renew {
+    if options.update_baseline {
         std::fs::write(file(), regression::json(&figures, &valgrind))
             .map_err(|error| format!("{}: {error}", file().display()))?;
         output::out(&format!("written: {}", file().display()));

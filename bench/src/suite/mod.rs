@@ -6,7 +6,6 @@ mod callgrind;
 pub mod clock;
 mod cluster;
 mod core_time;
-mod flame;
 mod gluster;
 mod goals;
 mod histogram;

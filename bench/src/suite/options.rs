@@ -51,8 +51,8 @@ pub struct Options {
     #[arg(conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "instructions", "against"])]
     pub profile: Option<String>,
     /// Keep the instructions that are counted as those to compare with
-    #[arg(long, requires = "instructions")]
-    pub renew: bool,
+    #[arg(long, alias = "renew", requires = "instructions")]
+    pub update_baseline: bool,
     /// Where to measure: a directory on the disk [target/, beside the programs]
     #[arg(long, value_name = "DIRECTORY")]
     pub directory: Option<PathBuf>,

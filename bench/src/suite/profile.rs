@@ -4,13 +4,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::clock;
-use super::flame;
 use crate::process::{Guarded, bound, output};
 
 /// Samples per second of each core: more would be a load of their own.
 const PER_SECOND: u32 = 799;
 /// Names of our threads, or how they begin: servers, clients, and what works for them.
 const OURS: [&str; 6] = ["bbd", "load", "burstbay", "bfs-", "device-", "iou-wrk-"];
+/// inferno's programs. They are under the CDDL, so they are run and never linked.
+const COLLAPSE: &str = "inferno-collapse-perf";
+const FLAMEGRAPH: &str = "inferno-flamegraph";
 /// perf has begun.
 const BEGIN_MS: u64 = 700;
 
@@ -32,6 +34,11 @@ impl Profile {
         output(command).map_err(
             |_| "perf is not here: it is Debian's package linux-perf (apt-get install linux-perf)",
         )?;
+        let mut command = Command::new(FLAMEGRAPH);
+        command.arg("--version").stdin(Stdio::null());
+        output(command).map_err(|_| {
+            format!("{FLAMEGRAPH} not found; run this through ./x bench, which installs inferno")
+        })?;
         Ok(Self { row: row.to_owned(), data: folder.join("perf.data"), running: None })
     }
 
@@ -41,7 +48,7 @@ impl Profile {
             return;
         }
         if let Some(mut perf) = self.running.take() {
-            perf.ask_to_end(libc::SIGINT);
+            perf.ask_to_end(rustix::process::Signal::INT);
             let _ = perf.0.wait();
             return;
         }
@@ -61,11 +68,39 @@ impl Profile {
         if !self.data.exists() {
             return Err("perf has written nothing: it needs root".to_owned());
         }
-        let mut command = Command::new("perf");
-        command.args(["script", "--no-inline", "-F", "comm,ip,sym,dso", "-i"]).arg(&self.data);
-        command.stdin(Stdio::null());
-        let text = output(bound(command))?;
-        let root = flame::fold(&text, &OURS);
-        Ok(flame::svg(&format!("{}, 2+1 over four servers, and its clients", self.row), &root))
+        let (samples, stacks) =
+            (self.data.with_extension("txt"), self.data.with_extension("folded"));
+        let write = |path: &Path, text: String| {
+            std::fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))
+        };
+        let run = |program: &str, arguments: &[&str], input: &Path| {
+            let mut command = Command::new(program);
+            command.args(arguments).arg(input).stdin(Stdio::null());
+            output(bound(command))
+        };
+        write(&samples, run("perf", &["script", "--no-inline", "-i"], &self.data)?)?;
+        write(&stacks, own_stacks(&run(COLLAPSE, &["--kernel"], &samples)?))?;
+        let title = format!("{}: clients and four servers, 2+1", self.row);
+        run(FLAMEGRAPH, &["--deterministic", "--title", &title], &stacks)
+    }
+}
+
+/// Keeps the folded stacks of Burstbay's threads, and merges threads that differ only in a number.
+fn own_stacks(folded: &str) -> String {
+    let own = folded.lines().filter(|line| OURS.iter().any(|name| line.starts_with(name)));
+    let merge = |(thread, stack): (&str, &str)| {
+        format!("{};{stack}\n", thread.trim_end_matches(|c: char| c.is_ascii_digit()))
+    };
+    own.filter_map(|line| line.split_once(';')).map(merge).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::own_stacks;
+
+    #[test]
+    fn foreign_stacks_are_dropped_and_numbered_threads_merged() {
+        let folded = "bbd;put;copy 2\nbfs-12;open 1\nrustc;main 7\n";
+        assert_eq!(own_stacks(folded), "bbd;put;copy 2\nbfs-;open 1\n");
     }
 }

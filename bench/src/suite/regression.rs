@@ -50,7 +50,7 @@ pub fn compare(
             wrong.push(format!("{name}: {:.1} % more instructions than kept", change * 100.0));
             "TOO MANY"
         } else if change < -TOLERANCE {
-            "fewer: keep it with --renew"
+            "fewer: keep it with --update-baseline"
         } else {
             ""
         };
@@ -87,9 +87,9 @@ mod tests {
         let (text, outcome) = now(1051.0);
         assert!(text.contains("TOO MANY"), "{text}");
         assert!(outcome.unwrap_err().contains("5.1 % more"));
-        assert!(!now(951.0).0.contains("--renew"));
+        assert!(!now(951.0).0.contains("--update-baseline"));
         let (text, outcome) = now(949.0);
-        assert!(text.contains("--renew") && outcome.is_ok(), "{text}");
+        assert!(text.contains("--update-baseline") && outcome.is_ok(), "{text}");
     }
 
     #[test]

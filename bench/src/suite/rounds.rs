@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Instant;
 
@@ -576,9 +575,8 @@ fn forget_below(path: &Path) {
     let files = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|t| t.is_file()));
     for path in files.map(|entry| entry.path()) {
         let Ok(file) = File::open(&path) else { continue };
-        // SAFETY: the descriptor is open for the length of the call. It is advice: nothing depends on
-        // its outcome but speed, and small files that stay are no matter.
-        unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+        // A failure affects only speed, and small files that stay cached do not matter.
+        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
     }
 }
 

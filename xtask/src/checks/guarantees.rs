@@ -7,7 +7,7 @@ use crate::cargo::root;
 
 const PAGE: &str = "docs/failure-model.md";
 /// How a family of the simulator is named.
-const FAMILY: &str = "./x sim --family ";
+const COMMANDS: [&str; 2] = ["./x sim --scenario ", "./x sim --family "];
 /// Where the families are.
 const FAMILIES: &str = "sim/src/scenario/profile.rs";
 
@@ -24,13 +24,18 @@ pub fn check() -> Outcome {
     let named = named(&page);
     println!("{} tests and files named", named.len());
     let families = read(FAMILIES)?;
-    let there = |name: &str| match name.strip_prefix(FAMILY) {
+    let there = |name: &str| match scenario_name(name) {
         Some(family) => is_family(&families, family),
         None if name.contains('/') => root().join(name).exists(),
         None => sources.contains(&format!("fn {name}(")),
     };
     let missing = named.into_iter().filter(|name| !there(name));
     verdict(&missing.map(|name| format!("{PAGE}: `{name}` is not there")).collect::<Vec<_>>())
+}
+
+/// Returns the scenario that `command` runs, if it is a simulator command.
+fn scenario_name(command: &str) -> Option<&str> {
+    COMMANDS.iter().find_map(|prefix| command.strip_prefix(prefix))
 }
 
 /// True if the source of the families gives one this name.
@@ -46,13 +51,21 @@ fn named(page: &str) -> Vec<&str> {
 
 #[cfg(test)]
 mod tests {
-    use super::{is_family, named};
+    use super::*;
 
     #[test]
     fn names_are_taken_from_the_second_column_only() {
         let page = "`a`\n| b `c` | `d` in `e/f.rs`, `g` |\n| h | - |\n";
         assert_eq!(named(page), ["d", "e/f.rs", "g"]);
     }
+
+    #[test]
+    fn both_spellings_of_the_scenario_flag_are_accepted() {
+        assert_eq!(scenario_name("./x sim --scenario rot"), Some("rot"));
+        assert_eq!(scenario_name("./x sim --family rot"), Some("rot"));
+        assert_eq!(scenario_name("./x sim --seed 1"), None);
+    }
+
     #[test]
     fn a_family_is_named_by_its_command() {
         let source = "match self {\n    Self::Power => \"power\",\n}";

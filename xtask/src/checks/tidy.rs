@@ -1,6 +1,6 @@
 //! House rules: which crate may know which, file sizes, READMEs, no stubs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::{files, verdict};
 use crate::Outcome;
@@ -35,13 +35,20 @@ const MAY_KNOW: &[(&str, &str)] = &[
     ("xtask", ""),
 ];
 
-const FILE_BYTES_MAX: u64 = 40 << 10;
+const SOURCE_BYTES_MAX: u64 = 40 << 10;
+/// Limit for a file of any kind. Every clone carries every version of a committed file.
+const FILE_BYTES_MAX: u64 = 256 << 10;
 
 /// All rules.
 pub fn check() -> Outcome {
     let files = files()?;
     let mut complaints = arrows(&packages()?);
     complaints.extend(missing_readmes(&files));
+    for path in &files {
+        let metadata = root().join(path).symlink_metadata();
+        let bytes = metadata.map_err(|error| format!("{path}: {error}"))?.len();
+        complaints.extend(oversized(path, bytes));
+    }
     for path in files.iter().filter(|path| path.ends_with(".rs")) {
         let text = std::fs::read_to_string(root().join(path))
             .map_err(|error| format!("{path}: {error}"))?;
@@ -51,18 +58,17 @@ pub fn check() -> Outcome {
 }
 
 fn arrows(packages: &[Package]) -> Vec<String> {
-    let folders: BTreeMap<_, _> =
-        packages.iter().filter_map(|p| Some((p.id.as_str(), p.folder.as_deref()?))).collect();
     let mut complaints = Vec::new();
     for package in packages {
-        let Some(folder) = package.folder.as_deref() else { continue };
+        let folder = package.folder.as_str();
         let Some((_, may)) = MAY_KNOW.iter().find(|(name, _)| *name == folder) else {
             complaints
                 .push(format!("{folder}/ has no line in MAY_KNOW (xtask/src/checks/tidy.rs)"));
             continue;
         };
-        let ours = package.links.iter().filter_map(|id| folders.get(id.as_str()));
-        for known in ours.filter(|known| !may.split(' ').any(|name| name == **known)) {
+        for known in
+            package.links.iter().filter(|known| !may.split(' ').any(|name| name == **known))
+        {
             complaints.push(format!("{folder}/ must not import {known}/: arrows point one way"));
         }
     }
@@ -76,9 +82,15 @@ fn missing_readmes(files: &[String]) -> Vec<String> {
     tops.into_iter().filter(missing).map(|top| format!("{top}/ has no README.md")).collect()
 }
 
+fn oversized(path: &str, bytes: u64) -> Option<String> {
+    (bytes > FILE_BYTES_MAX).then(|| {
+        format!("{path} has {bytes} bytes, over the limit of 256 KiB; generate it under target/")
+    })
+}
+
 fn source(path: &str, text: &str) -> Vec<String> {
     let mut complaints = Vec::new();
-    if text.len() as u64 > FILE_BYTES_MAX {
+    if text.len() as u64 > SOURCE_BYTES_MAX {
         complaints
             .push(format!("{path} has {} bytes: split it at an idea (40 KiB at most)", text.len()));
     }
@@ -97,13 +109,7 @@ mod tests {
 
     fn package(folder: &str, links: &[&str]) -> Package {
         Package {
-            id: folder.to_owned(),
-            name: format!("bb-{folder}"),
-            version: "0.1.0".to_owned(),
-            licence: Some("MIT".to_owned()),
-            folder: Some(folder.to_owned()),
-            binaries: Vec::new(),
-            features: Vec::new(),
+            folder: folder.to_owned(),
             links: links.iter().map(|&id| id.to_owned()).collect(),
         }
     }
@@ -127,6 +133,20 @@ mod tests {
                 assert!(below, "{folder} may know {known}, which is not above it in the table");
             }
         }
+    }
+
+    #[test]
+    fn file_over_256_kib_is_rejected() {
+        assert_eq!(oversized("a.img", 256 << 10), None);
+        assert!(oversized("a.img", (256 << 10) + 1).is_some());
+    }
+
+    #[test]
+    fn workspace_metadata_lists_links_without_dev_dependencies() {
+        let packages = packages().unwrap();
+        let server = packages.iter().find(|package| package.folder == "server").unwrap();
+        assert!(server.links.iter().any(|folder| folder == "rdma-transport"));
+        assert!(!server.links.iter().any(|folder| folder == "fuzz"));
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Builds what runs in the guest: the debug programs, and the test targets named `guest`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 
-use serde_json::Value;
+use cargo_metadata::Message;
 
 use super::Provider;
 use crate::cargo::{cargo, output, run as start, target_directory};
@@ -37,17 +37,18 @@ pub fn programs_and_tests(provider: Provider) -> Result<Vec<TestTarget>, String>
     build.args(["build", "--locked", "--workspace", "--lib", "--bins", "--test=guest"]);
     build.arg("--message-format=json-render-diagnostics").args(features(provider));
     let messages = output(build.stderr(Stdio::inherit()))?;
-    let mut targets: Vec<TestTarget> = messages.lines().filter_map(test_target).collect();
+    let messages = Message::parse_stream(messages.as_bytes()).map_while(Result::ok);
+    let mut targets: Vec<TestTarget> = messages.filter_map(test_target).collect();
     targets.sort_by(|a, b| a.directory.cmp(&b.directory));
     Ok(targets)
 }
 
-fn test_target(message: &str) -> Option<TestTarget> {
-    let message: Value = serde_json::from_str(message).ok()?;
-    (message["target"]["name"] == "guest").then_some(())?;
+fn test_target(message: Message) -> Option<TestTarget> {
+    let Message::CompilerArtifact(artifact) = message else { return None };
+    (artifact.target.name == "guest").then_some(())?;
     Some(TestTarget {
-        executable: message["executable"].as_str()?.into(),
-        directory: Path::new(message["manifest_path"].as_str()?).parent()?.to_owned(),
+        executable: artifact.executable?.into(),
+        directory: artifact.manifest_path.parent()?.into(),
     })
 }
 

@@ -15,6 +15,7 @@ use bb_nvme::{ControllerAddress, DeviceAddress, DeviceRef, Durability, HAS_SPDK,
 use bb_runtime::uring::{self, Uring, UringOptions};
 use bb_runtime::{BufPool, Executor, ThreadPool};
 use clap::{Parser, ValueEnum};
+use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 
 use report::Series;
 use workload::{WORKLOADS, Workload};
@@ -146,17 +147,14 @@ fn addresses(arguments: &Arguments) -> Fallible<Vec<DeviceAddress>> {
 
 /// Pins this thread, and returns the CPU.
 fn pin(cpu: Option<u16>) -> Fallible<usize> {
-    // SAFETY: the set is a local of the size given, and CPU_SET checks its bounds.
-    unsafe {
-        let cpu = cpu.map_or(usize::try_from(libc::sched_getcpu())?, usize::from);
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(cpu, &mut set);
-        if libc::sched_setaffinity(0, size_of_val(&set), &raw const set) != 0 {
-            let error = std::io::Error::last_os_error();
-            return Err(format!("cannot run on CPU {cpu}: {error}").into());
-        }
-        Ok(cpu)
+    let cpu = cpu.map_or_else(sched_getcpu, usize::from);
+    if cpu >= CpuSet::MAX_CPU {
+        return Err(format!("cannot run on CPU {cpu}: no such CPU").into());
     }
+    let mut set = CpuSet::new();
+    set.set(cpu);
+    sched_setaffinity(None, &set).map_err(|error| format!("cannot run on CPU {cpu}: {error}"))?;
+    Ok(cpu)
 }
 
 fn run(arguments: &Arguments) -> Fallible<()> {
