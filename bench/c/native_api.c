@@ -1,15 +1,15 @@
-/*
- * What calls of the C API cost: blocking, with callbacks, and over the ring; writes and reads of 1 MiB
- * and of 4 KiB; and the same on any other file system, by the system's own calls.
+/* Measures 1 MiB and 4 KiB writes and reads through the C API: blocking, with callbacks, and
+ * through the ring. On any other file system it measures the blocking calls.
  *
- *   cc -O2 -I P/include -L P/lib -o native_api bench/c/native_api.c -lim_client -pthread
- *   native_api ime:///dir/file MIB [DEPTH]
- *   native_api /ext4/file MIB
+ * ```
+ * cc -O2 -I P/include -L P/lib -o native_api bench/c/native_api.c -lim_client -pthread
+ * native_api ime:///dir/file MIB [DEPTH]
+ * native_api /ext4/file MIB
+ * ```
  *
- * Writes include an fsync at the end, reads begin in a process that knows nothing of the file (of the
- * kernel's: dropped from its cache). 4 KiB blocks are read in random order, a sixteenth of the file.
- * CPU is this process's, user and system, per operation.
- */
+ * Writes include a final fsync. Reads start in a new process with a cold cache. 4 KiB reads
+ * cover 1/16 of the file in random order. CPU is this process's user and system time per
+ * operation. */
 #include <errno.h>
 #include <fcntl.h>
 #include <pthread.h>

@@ -1,7 +1,8 @@
-//! Burstbay: `bench`.
+//! Burstbay's benchmarks.
 //!
-//! The program `bench` (`./x bench`) measures the whole against what the machine can do and what
-//! users have; the other programs measure single parts. See README.md and docs/performance.md.
+//! The program `bench` (`./x bench`) compares the whole system with other file systems and with the
+//! machine's limits. The other programs measure single components. See README.md and
+//! docs/performance.md.
 
 pub mod limits;
 pub mod null_server;

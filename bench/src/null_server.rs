@@ -1,4 +1,4 @@
-//! Servers that agree to everything at once, and keep nothing.
+//! A null server: it acknowledges every request at once and stores nothing.
 
 use bb_cluster::{ClusterMap, DeviceEntry, NodeEntry, PartitionEntry};
 use bb_proto::meta::{self, Attributes, FileHandle, NamespaceReply, SessionOpenReply};
@@ -7,13 +7,13 @@ use bb_transport::{Address, Answer, CallFuture, Caller, Outgoing, Vitals};
 
 const DEVICES: u32 = 20;
 
-/// Agrees to everything.
+/// A `Caller` that replies to every request with success.
 pub struct Yes {
     map: Vec<u8>,
 }
 
 impl Yes {
-    /// A cluster of one node that says yes.
+    /// Creates a server whose cluster map has one node.
     #[expect(clippy::new_without_default, reason = "there is no plainer one")]
     pub fn new() -> Self {
         let node =

@@ -1,4 +1,4 @@
-//! Child processes, and what the kernel counts for them.
+//! Child processes, and the kernel's counters for processes and disks.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -6,21 +6,21 @@ use std::process::{Child, Command};
 
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 
-/// A command whose process dies with ours, whatever ends us, and which Ctrl-C at our terminal does
-/// not reach: that is ours to handle.
+/// Makes the child die with this process. The child gets its own process group, so that Ctrl-C
+/// reaches only this process, which then cleans up.
 pub fn bound(mut command: Command) -> Command {
     command.process_group(0);
-    // SAFETY: prctl may be called between fork and exec.
+    // SAFETY: prctl is async-signal-safe, so it may be called between fork and exec.
     unsafe {
         command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?));
     }
     command
 }
 
-/// Runs to its end; what it printed.
+/// Runs the command and returns its standard output.
 ///
 /// # Errors
-/// It cannot be started, or fails: with its error output.
+/// Fails if the command cannot start or exits with an error. The message includes its output.
 pub fn output(mut command: Command) -> Result<String, String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|error| format!("{name}: {error}"))?;
@@ -37,22 +37,22 @@ pub fn output(mut command: Command) -> Result<String, String> {
 pub struct Guarded(pub Child);
 
 impl Guarded {
-    /// Its number.
+    /// Returns the process id.
     pub fn pid(&self) -> u32 {
         self.0.id()
     }
 
-    /// Asks it to end, by the signal that it takes for that.
+    /// Sends a signal to the child.
     pub fn ask_to_end(&self, signal: Signal) {
         let _ = kill_process(Pid::from_child(&self.0), signal);
     }
 
-    /// True once it has ended.
+    /// Returns true if the child has exited.
     pub fn has_ended(&mut self) -> bool {
         !matches!(self.0.try_wait(), Ok(None))
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL and waits for the child.
     pub fn kill(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -65,14 +65,14 @@ impl Drop for Guarded {
     }
 }
 
-/// What the kernel has counted for a process.
+/// The kernel's counters for one process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Counters {
     /// User and system time of all its threads.
     pub cpu_seconds: f64,
-    /// Most memory it had since [`forget_peak`], or its exec. (`ru_maxrss` would count its parent's, too.)
+    /// Peak resident memory since [`reset_peak`] or exec. `ru_maxrss` would include the parent's.
     pub peak_kib: u64,
-    /// What it had of that when the row began, in what came since then.
+    /// Peak resident memory at the start of the interval. Set only by [`Counters::since`].
     pub began_kib: u64,
     /// Bytes it caused to be written to devices.
     pub write_bytes: u64,
@@ -81,7 +81,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Of a process that runs; zeros where it does not.
+    /// Reads the counters of a process. They are zero if it is not running.
     pub fn of(pid: u32) -> Self {
         let text = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}"));
         let (io, status) = (text("io").unwrap_or_default(), text("status").unwrap_or_default());
@@ -94,7 +94,7 @@ impl Counters {
         }
     }
 
-    /// What came on top of `before`. Peaks don't add up.
+    /// Returns the change since `before`. The peak is kept as it is.
     pub fn since(&self, before: &Self) -> Self {
         Self {
             cpu_seconds: self.cpu_seconds - before.cpu_seconds,
@@ -106,9 +106,10 @@ impl Counters {
     }
 }
 
-/// From here on the most memory of a process is that of what comes.
+/// Resets a process's peak memory to its current usage.
 pub fn forget_peak(pid: u32) {
-    // Refused where the process is gone or not ours: then its peak is that of its whole life.
+    // This fails if the process has exited or belongs to another user. The peak then covers its
+    // whole life.
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
 
@@ -118,7 +119,7 @@ fn cpu_seconds(pid: u32) -> f64 {
     let Ok(pid) = libc::pid_t::try_from(pid) else { return 0.0 };
     let mut clock = 0;
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: both are given locals that outlive the calls.
+    // SAFETY: both pointers refer to locals that outlive the calls.
     let failed = unsafe {
         libc::clock_getcpuclockid(pid, &raw mut clock) != 0
             || libc::clock_gettime(clock, &raw mut time) != 0
@@ -131,19 +132,19 @@ fn field(text: &str, name: &str) -> u64 {
     line.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
-/// What the kernel has counted for a disk, all its users together.
+/// The kernel's counters for a disk, summed over all its users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Disk {
     /// Bytes read.
     pub read_bytes: u64,
     /// Bytes written.
     pub write_bytes: u64,
-    /// Flushes that it completed.
+    /// Completed flushes.
     pub flushes: u64,
 }
 
 impl Disk {
-    /// Of the text of /sys/dev/block/MAJOR:MINOR/stat.
+    /// Parses the contents of /sys/dev/block/MAJOR:MINOR/stat.
     pub fn parse(text: &str) -> Self {
         let words: Vec<u64> =
             text.split_whitespace().map(|word| word.parse().unwrap_or(0)).collect();
@@ -151,14 +152,14 @@ impl Disk {
         Self { read_bytes: at(2) * 512, write_bytes: at(6) * 512, flushes: at(15) }
     }
 
-    /// Of the disk that has a device number.
+    /// Reads the counters of the disk with this device number.
     pub fn of(device: u64) -> Self {
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         let text = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"));
         Self::parse(&text.unwrap_or_default())
     }
 
-    /// What came on top of `before`.
+    /// Returns the change since `before`.
     pub fn since(&self, before: &Self) -> Self {
         Self {
             read_bytes: self.read_bytes.saturating_sub(before.read_bytes),

@@ -1,4 +1,5 @@
-//! The skeleton must do what it claims, or it is no limit.
+//! Checks that the reference data path does the work that it claims. Otherwise it would not be a
+//! valid bound.
 
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -8,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-/// As `reference::frames` has them.
+/// These constants mirror `reference::frames`.
 const HEAD: usize = 64;
 const CREATE: u8 = 1;
 const WRITE: u8 = 2;
@@ -27,12 +28,13 @@ fn frame(what: u8, number: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The payload of `CREATE`: the server of that number is to have the bytes.
+/// Returns the payload of a `CREATE` whose data goes to `server`.
 fn name(server: u8, path: &Path) -> Vec<u8> {
     [&[server], path.to_str().expect("a name").as_bytes()].concat()
 }
 
-/// Server 0, whose backup we are, and its folder. We are also server 1, if files are spread.
+/// Server 0 and its directory. The test acts as its backup, and also as server 1 if files are
+/// spread.
 struct Server {
     child: Child,
     client: TcpStream,
@@ -41,7 +43,8 @@ struct Server {
     folder: TempDir,
 }
 
-/// Starts a server, which says where it is, and tells it about us; with where we listen.
+/// Starts a server, reads its address, and sends it the peer line that `peers` builds from that
+/// address and the test's. Also returns the test's listener.
 fn start(
     mut command: Command,
     tell: impl FnOnce(&str, &str) -> String,
@@ -136,7 +139,7 @@ fn real_a_small_file_is_answered_when_it_is_on_two_servers() {
     let record = frame(WRITE, 9, &[0xa7; 3901]);
     server.client.write_all(&record).expect("sent");
     assert_eq!(receive(&mut server.backup, record.len()), record);
-    // The backup has not said that it has it.
+    // The backup has not acknowledged the record yet.
     assert_silent(&mut server.client);
     server.backup.write_all(&frame(DONE, 1, b"")).expect("sent");
     assert_eq!(receive(&mut server.client, HEAD), frame(DONE, 9, b""));
@@ -158,7 +161,7 @@ fn real_one_operation_at_a_time_is_answered_when_it_is_on_two_servers() {
     let (mut backup, _) = listener.accept().expect("a connection");
     assert_eq!(receive(&mut backup, HEAD)[0], BACKUP);
     assert_eq!(receive(&mut backup, record.len()), record);
-    // The backup has not said that it has it.
+    // The backup has not acknowledged the record yet.
     assert_silent(&mut client);
     backup.write_all(&frame(DONE, 0, b"")).expect("sent");
     assert_eq!(receive(&mut client, HEAD), frame(DONE, 0, b""));
@@ -183,7 +186,7 @@ fn real_a_reader_of_blocks_takes_nothing_but_what_was_written() {
         client.args(more).arg(&address).output().is_ok_and(|ended| ended.status.success())
     };
     let (written, read) = (succeeds(&[]), succeeds(&["--read"]));
-    // Last: the server ends when a client leaves in the middle.
+    // This comes last, because the server exits when a client disconnects mid-transfer.
     fs::write(&file, vec![0; 6 << 20]).expect("a file");
     let read_wiped = succeeds(&["--read"]);
     let _ = (child.kill(), child.wait());

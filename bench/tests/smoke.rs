@@ -1,5 +1,5 @@
-//! The bench as a whole, in its smallest form: no figure of it means anything, and nothing is compared
-//! with a time.
+//! Runs the whole benchmark program in its smallest form. The figures are meaningless, and no test
+//! depends on timing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,8 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Folder of the programs, which are built first if cargo runs us. Not where `./x test` does: it has
-/// built everything.
+/// Returns the directory of the programs under test. It builds them first under a plain cargo run;
+/// `./x test` has built them already.
 fn programs() -> PathBuf {
     static BUILT: Once = Once::new();
     BUILT.call_once(|| {
@@ -26,7 +26,7 @@ fn programs() -> PathBuf {
     folder.to_path_buf()
 }
 
-/// A directory for one test, removed at its end.
+/// A temporary directory for one test.
 struct Scratch(TempDir);
 
 impl Scratch {
@@ -47,7 +47,7 @@ impl Scratch {
         command
     }
 
-    /// What the bench has left there, beside what it was asked to write.
+    /// Lists the working directories that the benchmark left behind.
     fn left(&self) -> Vec<String> {
         let entries = fs::read_dir(self.0.path()).expect("a directory").flatten();
         let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
@@ -78,7 +78,7 @@ fn real_every_row_runs_and_tells_what_it_did() {
     let rows: std::collections::BTreeSet<&str> =
         samples.iter().filter_map(|sample| sample["row"].as_str()).collect();
     assert_eq!(rows.len(), 27, "{rows:?}");
-    // The kernel saw what the servers wrote, and the cluster says what it wrote it with.
+    // The kernel counted the servers' writes, and the cluster reports the geometry.
     let sample = of("seq-write", "burstbay-2+1");
     let servers = sample["servers"].as_array().expect("servers");
     let written: u64 = servers.iter().map(|s| s["write_bytes"].as_u64().unwrap_or(0)).sum();
@@ -86,29 +86,29 @@ fn real_every_row_runs_and_tells_what_it_did() {
     assert_eq!((servers.len(), bytes), (4, 8 << 20));
     assert!(written >= bytes * 3 / 2, "{written}");
     assert_eq!((&sample["placed"]["data"], &sample["placed"]["parity"]), (&2.into(), &1.into()));
-    // What each device and log did, by the servers, is what the kernel counted for their processes.
+    // The servers' device and log counters match the kernel's counts for their processes.
     let stores = sample["stores"].as_array().expect("stores");
     assert_eq!(stores.len(), 4 * 3, "two devices and a log each");
     let counted: u64 = stores.iter().map(|s| s["write_bytes"].as_u64().unwrap_or(0)).sum();
     assert!(counted.abs_diff(written) <= written / 10 + (1 << 20), "{counted} {written}");
     assert!(stores.iter().all(|store| store["flushes"].as_u64().is_some()));
     assert!(of("small-create", "burstbay-2+1")["bfs"]["calls"].as_i64() > Some(0));
-    // What is read through comes from no device.
+    // Read-through does not read from the devices.
     for row in ["read-through", "read-through-small"] {
         let stores = of(row, "burstbay-2+1")["stores"].as_array().expect("stores");
         assert!(stores.iter().all(|store| store["read_bytes"] == 0), "{row}: {stores:?}");
     }
-    // A client's memory is its own, not that of the bench which started it.
+    // A client's peak memory does not include its parent's.
     for system in ["direct", "floor-2+1"] {
         let peak = of("fsync-1", system)["clients"]["peak_kib"][0].as_u64().expect("KiB");
         assert!((256..12 << 10).contains(&peak), "{system}: {peak} KiB");
     }
-    // Writes with a slow server, both ways of placement.
+    // Writes with a slow server, under both placement modes.
     for row in ["seq-write", "seq-write-fixed"] {
         assert!(of(row, "slow-2+1")["rate"].as_f64().is_some_and(|rate| rate > 0.0), "{row}");
     }
     assert!(of("seq-read", "floor-2+1")["bytes"] == 8 << 20);
-    // Of the skeleton's small operations, too, two copies reached the disk.
+    // The reference also writes two copies of small operations to disk.
     let small = ["small-create", "small-create-spread"].map(|row| (row, 4 * 16));
     for (row, operations) in small.into_iter().chain([("fsync-1", 1), ("fsync-64", 64)]) {
         let sample = of(row, "floor-2+1");
@@ -135,7 +135,7 @@ fn real_another_build_is_measured_in_turns_with_this_one() {
     assert!(output.status.success(), "{said}\n{told}");
     let mut lines = told.lines().skip_while(|line| !line.starts_with("burstbay-2+1 to other-2+1"));
     let ratios = lines.nth(1).expect("a line for the row");
-    // Rate, CPU of clients and of servers: one round has a median, a least and a greatest.
+    // There are three ratios (rate, client CPU, server CPU), each with a range.
     assert!(
         ratios.trim_start().starts_with("fsync-1 ") && ratios.matches("..").count() == 3,
         "{told}"
@@ -147,7 +147,7 @@ fn wait_for(child: &mut Child) -> std::process::ExitStatus {
     child.wait().expect("a child")
 }
 
-/// Servers whose configuration lies in the directory.
+/// Counts the processes whose command line names the directory.
 fn servers_in(directory: &Path) -> usize {
     let wanted = directory.display().to_string();
     let processes = fs::read_dir("/proc").expect("/proc").flatten();

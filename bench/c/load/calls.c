@@ -1,4 +1,4 @@
-/* The switch: Burstbay's library, or the system. */
+/* Selects between Burstbay's client library and the system calls. */
 #define _GNU_SOURCE
 #include "calls.h"
 

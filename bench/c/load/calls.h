@@ -3,7 +3,8 @@
 
 #include "load.h"
 
-/* The table for a path: "ime://..." is Burstbay's, all else the system's. */
+/* Returns the client library's functions for an "ime://" path, and the system calls for any
+ * other. */
 struct calls calls_for(const char *path, bool direct);
 
 #endif

@@ -1,4 +1,5 @@
-/* Content that says where it belongs, so that a read of the wrong or of old bytes is found. */
+/* Test data that encodes its own position, so that a read of misplaced or stale bytes is
+ * detected. */
 #include "load.h"
 
 #include <stdio.h>

@@ -1,4 +1,4 @@
-/* A job writes a page and waits until it is durable, then the next one; each has a file of its own. */
+/* The fsync benchmarks. Each job writes one page to its own file, calls fsync, and repeats. */
 #define _GNU_SOURCE
 #include "load.h"
 

@@ -1,4 +1,5 @@
-/* Latencies of all threads, small enough to be sent in a line and to be added up over ranks. */
+/* Latency histogram of all threads. It is small enough to print on one line and to sum over
+ * ranks. */
 #include "load.h"
 
 #include <math.h>
@@ -7,7 +8,7 @@
 
 #define BUCKETS (32 * 40)
 
-/* Bucket b: up to 2^(b/32) nanoseconds. */
+/* Bucket b counts latencies of up to 2^(b/32) nanoseconds. */
 static _Atomic uint32_t buckets[BUCKETS];
 
 void latency(double seconds)

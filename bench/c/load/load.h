@@ -1,9 +1,7 @@
-/*
- * The load of `./x bench`: what one client process (a rank) does in one row.
+/* Load generator of `./x bench`: the work of one client process (a rank) in one benchmark.
  *
- * The same loops run on Burstbay, by the C library as a user's program would use it, and on any
- * mounted file system, by the system's calls: `struct calls` is the one switch.
- */
+ * The same loops run on Burstbay through the C library, and on any mounted file system through
+ * system calls. `struct calls` selects between the two. */
 #ifndef LOAD_H
 #define LOAD_H
 
@@ -12,10 +10,10 @@
 #include <sys/stat.h>
 #include <sys/types.h>
 
-/* Smallest unit of random access, and distance of the words that are checked. */
+/* The unit of random access, and the distance between verified words. */
 #define PAGE 4096
 
-/* Where the file is: a table of functions for each kind of system. */
+/* File operations of the system under test. */
 struct calls {
     int (*open)(const char *path, int flags, mode_t mode);
     int (*close)(int fd);
@@ -27,7 +25,7 @@ struct calls {
     bool ring; /* the library's ring carries many requests of one thread; else threads do */
 };
 
-/* What the command line said. */
+/* Command-line parameters. */
 struct task {
     const char *phase;
     const char *path; /* prefix of all files */
@@ -64,12 +62,12 @@ const char *name_of(char *out, const char *kind, unsigned rank, uint64_t number)
 uint64_t done(uint64_t operations, uint64_t bytes); /* counts; safe in threads */
 void in_threads(void (*body)(unsigned thread));     /* task.depth of them */
 
-/* content.c: random bytes, and a word each PAGE that depends on file, offset and round. */
+/* content.c: random bytes, with one word per PAGE that depends on the file, offset and round. */
 void fill(char *data, size_t len, uint64_t salt);
 void stamp(char *data, size_t len, uint64_t file, uint64_t offset);
 void check(const char *data, size_t len, uint64_t file, uint64_t offset);
 
-/* histogram.c: latencies, in buckets of a 32nd of an octave. */
+/* histogram.c: latencies, in buckets of 1/32 octave. */
 void latency(double seconds); /* safe in threads */
 void print_histogram(void);
 
@@ -87,7 +85,7 @@ void small_unlink(void);
 void write_and_sync(void);
 void bfs_sync(void);
 void bfs_prestage(void);
-/* Leaves nothing of this rank's file in the buffer. It was synchronized. */
+/* Purges this rank's file from the buffer. The file must have been synced. */
 void purge(void);
 void remove_files(void);
 

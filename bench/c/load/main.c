@@ -1,9 +1,8 @@
-/*
- * load PHASE key=value...: prints "ready", waits for a line, works, prints one line of JSON.
+/* Usage: load PHASE key=value...
  *
- * What connects to a cluster comes before "ready". Times are of CLOCK_MONOTONIC, which all processes
- * of a machine share: a row runs from the first start to the last end.
- */
+ * Prints "ready", waits for a line of input, runs the phase, and prints one line of JSON. The
+ * connection to the cluster is set up before "ready". Times come from CLOCK_MONOTONIC, which all
+ * processes of a machine share, so a benchmark lasts from the first start to the last end. */
 #define _GNU_SOURCE
 #include "load.h"
 
@@ -69,8 +68,8 @@ int open_file(const char *path, int flags)
 
 void *memory(size_t len)
 {
-    /* What measures the disk has huge pages, as servers have: with a segment for each ordinary page, a
-     * disk's rate depends on how scattered these happen to be. */
+    /* The disk baseline uses huge pages, as the servers do. With one I/O segment per ordinary
+     * page, the disk's throughput would depend on how scattered the pages are. */
     bool huge = task.direct && len > PAGE;
     size_t unit = huge ? 2 << 20 : PAGE, whole = (len + unit - 1) / unit * unit;
     void *data = NULL;
@@ -163,7 +162,8 @@ static double cpu(const struct rusage *from, const struct rusage *to, bool user)
     return (double)(b->tv_sec - a->tv_sec) + (double)(b->tv_usec - a->tv_usec) / 1e6;
 }
 
-/* Not ru_maxrss, which counts what the process had before its exec: the bench's memory. */
+/* Reads VmHWM. ru_maxrss would include the memory that the process had before exec, which is the
+ * parent's. */
 static long peak_kib(void)
 {
     FILE *status = fopen("/proc/self/status", "r");

@@ -1,7 +1,6 @@
-/*
- * Pages of a rank's own file in random order, each at most once: one at a time, or `depth` under way.
- * With the library one thread and its ring; elsewhere a thread for each.
- */
+/* Accesses the pages of a rank's own file in random order, each at most once, at queue depth
+ * `depth`. On Burstbay one thread drives a ring. Other systems get one thread per request in
+ * flight. */
 #define _GNU_SOURCE
 #include "load.h"
 
@@ -17,7 +16,7 @@ static bool writing;
 static uint64_t pages, wanted, step;
 static _Atomic uint64_t next;
 
-/* A permutation: the step has no factor in common with the number of pages. */
+/* The step is coprime to the number of pages, so the page order is a permutation. */
 static uint64_t greatest_common(uint64_t a, uint64_t b) { return b ? greatest_common(b, a % b) : a; }
 
 static uint64_t place(uint64_t number)

@@ -1,4 +1,4 @@
-/* To the backing file system and from it, and removal of what a round has made. */
+/* Sync, prestage and purge, and the removal of a round's files. */
 #define _GNU_SOURCE
 #include "load.h"
 

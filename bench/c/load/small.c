@@ -1,4 +1,4 @@
-/* Many small files, `depth` calls of this rank under way. */
+/* The small-file benchmarks, with `depth` calls in flight per rank. */
 #define _GNU_SOURCE
 #include "load.h"
 
@@ -15,7 +15,7 @@ static void loop(unsigned thread)
     char path[4096], *data = memory(task.len);
     fill(data, task.len, task.rank * 1000 + thread);
     for (;;) {
-        /* Time is looked at before a number is taken: all files up to the last one exist. */
+        /* Check the time before taking a number, so that the file numbers have no gaps. */
         if (next > 0 && out_of_time())
             break;
         uint64_t number = atomic_fetch_add(&next, 1);

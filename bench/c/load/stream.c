@@ -1,4 +1,5 @@
-/* Large transfers: a file for each rank, or one file of which each rank has every n-th record. */
+/* Large transfers: one file per rank, or one shared file in which each rank owns every n-th
+ * record. */
 #define _GNU_SOURCE
 #include "load.h"
 
@@ -6,7 +7,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-/* One for all ranks, or one for each. Its number is part of the content. */
+/* Opens the shared file, or the file of rank `owner`. The file's number is part of its content. */
 static int open_stream(bool shared, unsigned owner, int flags)
 {
     char path[4096];
@@ -37,7 +38,7 @@ static void get(int fd, char *data, uint64_t file, uint64_t at)
 void stream_write(void)
 {
     char *data = random_block();
-    /* A limit of the machine is taken on blocks that exist: those of a previous round. */
+    /* The disk baseline overwrites the blocks that an earlier round allocated. */
     int fd = open_stream(false, task.rank, O_RDWR | O_CREAT | (task.direct ? 0 : O_TRUNC));
     for (uint64_t at = 0; at + task.len <= task.bytes; at += task.len)
         put(fd, data, task.rank, at);
@@ -46,7 +47,7 @@ void stream_write(void)
     free(data);
 }
 
-/* Where there are more readers than files, those of a file have a part of it each. */
+/* If there are more readers than files, the readers of a file each read one part of it. */
 void stream_read(void)
 {
     char *data = memory(task.len);
@@ -72,7 +73,7 @@ void shared_write(void)
     free(data);
 }
 
-/* As many readers as one likes: together they read each record once, in the order of the file. */
+/* Any number of readers together read each record once, in file order. */
 void shared_read(void)
 {
     char *data = memory(task.len);

@@ -1,13 +1,9 @@
-/*
- * For `./x bench --instructions`, preloaded into programs that are only counted: what valgrind, as Debian
- * has it, does not know of two system calls.
+/* Preloaded by `./x bench --instructions` to work around two gaps in Debian's valgrind.
  *
- * - openat2, with which bbd keeps paths below the root of the backing file system, becomes openat. Nobody
- *   but the bench works in that directory.
- * - io_uring_enter may block; valgrind thinks not, and lets no other thread run meanwhile. So the waiting
- *   becomes a poll, of which it knows. What this costs is counted to nobody (`waits` in
- *   callgrind.rs).
- */
+ * - valgrind lacks openat2, which bbd uses to confine paths to the backing file system. It
+ *   becomes openat. That is safe because only the benchmark uses the directory.
+ * - valgrind assumes that io_uring_enter never blocks, and runs no other thread during the call.
+ *   The wait therefore becomes a poll. callgrind.rs excludes its cost from the counts. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <linux/io_uring.h>
@@ -32,7 +28,7 @@ static long direct(long number, const long *a)
     return result;
 }
 
-/* Milliseconds that may be waited; -1: without end. */
+/* Returns the call's timeout in milliseconds, or -1 if it has none. */
 static long patience(const long *a)
 {
     const struct io_uring_getevents_arg *extra = (const void *)a[4];
@@ -44,7 +40,8 @@ static long patience(const long *a)
 
 static long wait_for_ring(const long *a)
 {
-    /* What has ended shows in the ring only after another call: a look each millisecond. */
+    /* Completions appear in the ring only after another io_uring_enter, so call it every
+     * millisecond. */
     long look[6] = {a[0], a[1], 0, IORING_ENTER_GETEVENTS, 0, 0};
     long submitted = direct(SYS_io_uring_enter, look);
     look[1] = 0;

@@ -1,6 +1,7 @@
-//! Burstbay against what users have and what the machine can do: see docs/performance.md.
+//! Compares Burstbay with other file systems and with the machine's limits. See
+//! docs/performance.md.
 //!
-//! `./x bench` builds what this needs and starts it.
+//! `./x bench` builds the programs under test and starts this one.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,21 +20,21 @@ struct Arguments {
     options: Options,
 }
 
-/// Processes of the skeleton, which this program starts.
+/// The processes of the reference data path. The benchmark starts itself with these subcommands.
 #[derive(Subcommand)]
 enum Part {
     #[command(hide = true)]
     FloorServer {
-        /// Its blocks
+        /// File that stores the blocks
         file: PathBuf,
     },
     #[command(hide = true)]
     FloorClient(FloorClient),
     #[command(hide = true)]
     FloorLog {
-        /// Its log
+        /// Log file
         file: PathBuf,
-        /// Directory of the names that it makes
+        /// Directory in which to create files
         #[arg(long)]
         names: Option<PathBuf>,
     },
@@ -45,7 +46,7 @@ enum Part {
     Pages(Pages),
     #[command(hide = true)]
     FloorLoneServer {
-        /// Its pages, and its log
+        /// File that holds the pages and the log
         file: PathBuf,
     },
     #[command(hide = true, name = "floor-lone")]
@@ -54,7 +55,7 @@ enum Part {
 
 #[derive(Args)]
 struct Lone {
-    /// Bytes at the beginning of each server's file, of which pages are read
+    /// Read pages from the first BYTES of each server's file
     #[arg(long)]
     read: Option<u64>,
     #[arg(long)]
@@ -109,7 +110,7 @@ struct FloorClient {
     servers: Vec<String>,
 }
 
-/// Of the skeleton, which has 2+1.
+/// Block size of the reference data path, which uses 2+1.
 const BLOCK_BYTES: usize = 1 << 20;
 
 fn main() -> ExitCode {

@@ -1,7 +1,7 @@
-//! What the client itself costs: packing, checksums, parity, bookkeeping, against servers that
-//! answer at once and keep nothing.
+//! Measures the client's own cost of writing: packing, checksums, parity and bookkeeping. The
+//! servers are null servers, which reply at once and store nothing.
 //!
-//! `client_path [GiB] [geometry] [write size in bytes]`, for example `client_path 4 8+2 47008`.
+//! Example: `client_path 4 8+2 47008`.
 
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -29,7 +29,7 @@ struct Arguments {
     write_bytes: usize,
 }
 
-/// Processor time of this process, user and system, in seconds.
+/// Returns this process's user and system CPU time in seconds.
 fn cpu_seconds() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::try_from(time).unwrap_or_default().as_secs_f64()
@@ -47,7 +47,7 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
         let client = Client::connect(rt, pool, caller, seeds, options).await?;
         let file = client.open(b"/f", libc::O_RDWR | libc::O_CREAT, 0o644).await?;
         let data: Vec<u8> = (0..write_bytes).map(|i| u8::try_from(i % 251).unwrap_or(0)).collect();
-        // Once around the pool, so that no page is touched for the first time while it counts.
+        // Warm up the whole pool, so that no page fault falls into the measurement.
         let (warm, total) = (256 << 20, gib << 30);
         let mut at = 0;
         while at < warm {

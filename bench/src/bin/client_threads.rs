@@ -1,9 +1,8 @@
-//! What calls of many threads of one process cost: the hand-over between threads, more than
-//! anything else, against servers that agree at once.
+//! Measures concurrent calls from the threads of one process against null servers. The cost is
+//! mostly the handoff between threads.
 //!
-//! `client_threads [THREADS] [CALLS]`, for example `client_threads 16 100000`: so many calls in
-//! all. Requests go through a socket to a process that sends them back, so that answers wake the
-//! threads that real ones do.
+//! Example: `client_threads 16 100000`. Each request makes a round trip through a socket to an echo
+//! process, so that replies wake the same threads as real replies do.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -38,12 +37,12 @@ struct Arguments {
     echo: bool,
 }
 
-/// What stands for a request on the socket.
+/// Size of the placeholder that represents a request on the socket.
 const WORD_BYTES: usize = 64;
 
 type Failure = Box<dyn std::error::Error>;
 
-/// Requests that wait for their echo, in order.
+/// Requests that are waiting for their echo, in order.
 struct Echoed {
     yes: Yes,
     queued: RefCell<VecDeque<oneshot::Sender<()>>>,
@@ -114,7 +113,7 @@ impl Caller for Peer {
     }
 }
 
-/// The other process: sends back what comes.
+/// Runs the echo process.
 fn echo() -> Result<(), Failure> {
     let mut input = std::io::stdin().lock();
     let mut output = UnixStream::from(input.as_fd().try_clone_to_owned()?);
@@ -138,12 +137,12 @@ fn connect() -> Result<(Client, Child), Failure> {
     let pool = BufPool::new(64 << 20, false)?;
     drop(uring);
     let caller = Rc::new(Peer(echoed));
-    // SAFETY: nothing of the executor or the caller is kept here.
+    // SAFETY: this function keeps no reference to the executor or the caller.
     let platform = unsafe { Platform::own(executor, pool, caller, vec![Address::from("echo")]) };
     Ok((Client::connect_on(platform, ClientOptions::default())?, peer))
 }
 
-/// What the process has used so far.
+/// Resource usage of the process so far.
 struct Used {
     cpu: Duration,
     switches: i64,

@@ -1,9 +1,10 @@
-//! Whether the commit log is ever what a large write waits for.
+//! Measures whether the commit log limits large writes.
 //!
-//! `commit_log [directory]`: makes a data device and a log as files there (default: the directory for
-//! temporary files; both are removed in the end) and compares, in turns: durable writes of 1 MiB
-//! blocks; the same with the records of each made durable in the log afterwards, as a server does it;
-//! the records alone. The last gives the rate at which the log alone would carry blocks.
+//! Creates a data device and a log as temporary files, and interleaves three workloads:
+//!
+//! - durable writes of 1 MiB blocks;
+//! - the same writes, each followed by its durable log records, as on a server;
+//! - the records alone, which gives the block rate that the log could sustain.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -30,15 +31,16 @@ const MIB: u64 = 1 << 20;
 const DATA_BYTES: u64 = 1 << 30;
 const LOG_BYTES: u64 = 1 << 30;
 const ROUNDS: usize = 7;
-/// Blocks of 1 MiB a round.
+/// 1 MiB blocks per round.
 const BLOCKS: u64 = 512;
-/// Groups of records a round of the log alone.
+/// Record sets per round of the log-only workload.
 const APPENDS: u64 = 4_096;
-/// Writes under way: what four clients with four parity groups each send to one device of four.
+/// Queue depth: the share of one of four devices when four clients have four parity groups in
+/// flight each.
 const DEPTH: u64 = 8;
-/// What a server's log keeps of a block: the put, 68 bytes and 4 for each of 16 chunks, ...
+/// Size of a block's put record: 68 bytes, plus 4 for each of 16 chunks.
 const PUT_BYTES: usize = 132;
-/// ... and its share of a commit with one fragment, which two of four servers log for three blocks.
+/// Size of a commit record with one fragment. Two of four servers log it for every three blocks.
 const COMMIT_BYTES: usize = 281;
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
@@ -59,7 +61,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// One block, or its records, or both in their order.
+    /// Writes one block, its records, or the block and then its records.
     async fn one(&self, number: u64, what: What) -> Fallible<()> {
         if what != What::Records {
             let offset = self.at.replace((self.at.get() + MIB) % DATA_BYTES);
@@ -83,7 +85,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Blocks (or groups of records) per second.
+    /// Runs one round and returns blocks (or record sets) per second.
     async fn round(self: &Rc<Self>, what: What) -> Fallible<f64> {
         let count = if what == What::Records { APPENDS } else { BLOCKS };
         let since = self.rt.now();
@@ -97,7 +99,7 @@ impl Bench {
             result?;
         }
         let rate = count as f64 / self.rt.now().since(since).as_secs_f64();
-        // The ring is never full: what it holds is given up between the rounds.
+        // Checkpoint between rounds, so that the log never fills.
         for stream in [1, 2].map(StreamId) {
             self.log.checkpoint(stream, Vec::new())?.durable.await?;
         }

@@ -1,8 +1,8 @@
-//! Speed of the erasure codecs and of CRC32C on one core, in GB/s of data.
+//! Measures the erasure codecs and CRC32C on one core, in GB/s of data.
 //!
-//! Both codecs run in turn in one process: figures of two runs on a shared machine don't compare.
-//! Warm = one parity group of 64 KiB blocks, again and again; cold = groups of 2 MiB of data spread
-//! over 512 MiB, so that each comes from DRAM. Median of the rounds.
+//! Both codecs run in one process, because separate runs on a shared machine are not comparable.
+//! "Warm" repeats one parity group of 64 KiB blocks. "Cold" spreads groups with 2 MiB of data over
+//! 512 MiB, so that each comes from DRAM. Figures are medians of the rounds.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -13,7 +13,7 @@ const ROUNDS: usize = 7;
 const COLD_BYTES: usize = 512 << 20;
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// The wall clock: this program measures the machine, it never runs in simulation.
+/// Times `work` by the wall clock. This program never runs in simulation.
 #[expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 fn elapsed(work: impl FnOnce()) -> Duration {
     let start = std::time::Instant::now();
@@ -21,7 +21,7 @@ fn elapsed(work: impl FnOnce()) -> Duration {
     start.elapsed()
 }
 
-/// Median GB/s of `work`, which handles `bytes` bytes of data a call.
+/// Returns the median GB/s of `work`, which processes `bytes` bytes per call.
 fn rate(bytes: usize, mut work: impl FnMut()) -> f64 {
     work();
     let mut seconds: Vec<f64> = (0..ROUNDS).map(|_| elapsed(&mut work).as_secs_f64()).collect();

@@ -1,8 +1,8 @@
-//! What a large cluster costs in map traffic, leases and heartbeats: sizes and processor times
-//! are measured with the code that servers run, messages per second follow from the settings.
+//! Measures the map, lease and heartbeat traffic of a large cluster. Sizes and CPU times come from
+//! the servers' own code. Message rates are computed from the settings.
 //!
-//! A cluster of NODES nodes with 8 devices each (100 unless given) and 16,384 partitions with one
-//! backup is built command by command, as its leader would, then one node is taken down.
+//! The program builds a cluster command by command, as its leader would, and then marks one node
+//! down. The cluster has 8 devices per node, and 16,384 partitions with one backup each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,12 +29,12 @@ const PARTITIONS: usize = 16_384;
 const DEVICES_PER_NODE: u32 = 8;
 const CLIENTS: u64 = 10_000;
 const TERM: u64 = 1;
-/// A lease is renewed so many times in its length.
+/// Renewals per lease duration.
 const RENEWALS_PER_LEASE: u64 = 6;
-/// Rounds of the planner after which a cluster that is not whole never will be.
+/// Planner rounds after which the cluster is assumed never to converge.
 const ROUNDS_MAX: usize = 10_000;
 
-/// The wall clock: this program measures the machine, it never runs in simulation.
+/// Times `work` by the wall clock. This program never runs in simulation.
 #[expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let start = std::time::Instant::now();
@@ -88,7 +88,8 @@ fn started(state: &ClusterState, id: u32) -> Option<Change> {
     }))
 }
 
-/// Fills and balances until nothing is left to do. Returns rounds, and the longest round.
+/// Backfills and rebalances until the plan is empty. Returns the number of rounds and the longest
+/// round.
 fn settle(state: &mut ClusterState) -> Result<(usize, Duration), String> {
     let long = state.map.nodes.iter().map(|n| (NodeId(n.id), Duration::from_secs(3_600))).collect();
     let limits = PlanLimits::default();

@@ -1,8 +1,8 @@
-//! Round trips and throughput of the transport over TCP loopback, and of plain blocking sockets
-//! in the same run: only the two beside each other say anything on a shared machine.
+//! Measures the transport's round-trip time and throughput over TCP loopback, and those of plain
+//! blocking sockets. On a shared machine only the ratio within one run is meaningful.
 //!
-//! Both sides: a client thread and a server thread. Throughput: 1 MiB requests with small answers,
-//! eight under way. Median of the rounds, which take turns.
+//! Each variant has a client thread and a server thread. Throughput uses 1 MiB requests with small
+//! replies, at queue depth 8. Figures are medians of interleaved rounds.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -30,7 +30,7 @@ const HEADER: usize = 64;
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// Answers every request with as many bytes of body as it had, and no payload.
+/// Replies with the request's body and no payload.
 struct Echo;
 
 impl Service for Echo {
@@ -61,14 +61,14 @@ fn serve(tell: &mpsc::Sender<String>, end: oneshot::Receiver<()>) -> Fallible<()
         let config = ServerConfig::new(identity(Role::Server), BufPool::new(64 * MIB, false)?);
         let server = Server::start(&rt, listener, Rc::new(Echo), config);
         tell.send(server.address().0.to_string())?;
-        // The other end was dropped: that is the end, too.
+        // A dropped sender also means stop.
         let _ = end.await;
         server.stop(Duration::from_secs(1)).await;
         Ok(())
     })
 }
 
-/// One figure of each side, per round.
+/// The results of the transport and of plain sockets, one per round.
 #[derive(Default)]
 struct Rounds {
     ours: Vec<f64>,
@@ -88,7 +88,7 @@ fn request(body: usize) -> Outgoing {
     Outgoing::new(Kind::Ping, ServiceClass::Client, DEADLINE, vec![7; body])
 }
 
-/// Microseconds of a round trip with `bytes` of body each way.
+/// Returns the round-trip time in microseconds, with a body of `bytes` in each direction.
 async fn round_trip(rt: &Rt, client: &Client, to: &Address, bytes: usize) -> Fallible<f64> {
     client.call(to, request(bytes)).await?;
     let start = rt.now();
@@ -98,7 +98,7 @@ async fn round_trip(rt: &Rt, client: &Client, to: &Address, bytes: usize) -> Fal
     Ok(rt.now().since(start).as_secs_f64() * 1e6 / f64::from(ROUND_TRIPS))
 }
 
-/// GB/s of 1 MiB payloads.
+/// Returns the throughput of 1 MiB payloads in GB/s.
 async fn puts(rt: &Rt, client: &Client, to: &Address, payload: &Buf) -> Fallible<f64> {
     let start = rt.now();
     let workers: Vec<_> = (0..UNDER_WAY)
@@ -118,7 +118,8 @@ async fn puts(rt: &Rt, client: &Client, to: &Address, payload: &Buf) -> Fallible
     Ok(f64::from(PUTS) * MIB as f64 / rt.now().since(start).as_secs_f64() / 1e9)
 }
 
-/// What the plain server does: reads `size` bytes as often as told, answers `answer` bytes each.
+/// The plain-socket server. It reads a plan (count, request size, reply size), then serves that
+/// many requests.
 fn raw_server(listener: &TcpListener) -> Fallible<()> {
     let (mut stream, _) = listener.accept()?;
     stream.set_nodelay(true)?;
@@ -137,7 +138,7 @@ fn raw_server(listener: &TcpListener) -> Fallible<()> {
     Ok(())
 }
 
-/// Seconds for `count` requests of `size` bytes with answers of `answer`, `under_way` at a time.
+/// Returns the seconds that `count` requests of `size` bytes take at queue depth `depth`.
 fn raw_run(
     rt: &Rt,
     stream: &mut TcpStream,

@@ -1,4 +1,4 @@
-//! Memory, CRC32C and the codec, on data that comes from DRAM.
+//! Throughput of memory copies, CRC32C and the erasure codec on uncached data.
 
 use std::hint::black_box;
 
@@ -15,7 +15,7 @@ fn rate(bytes: usize, work: impl FnOnce()) -> f64 {
     bytes as f64 / start.elapsed().as_secs_f64() / 1e9
 }
 
-/// GB/s of a copy, from DRAM to DRAM.
+/// Returns the DRAM-to-DRAM copy rate in GB/s.
 pub fn copy(bytes: usize) -> f64 {
     let (from, mut to) = (vec![7_u8; bytes], vec![1_u8; bytes]);
     rate(bytes, || {
@@ -24,7 +24,7 @@ pub fn copy(bytes: usize) -> f64 {
     })
 }
 
-/// GB/s of CRC32C.
+/// Returns the CRC32C rate in GB/s.
 pub fn crc(bytes: usize) -> f64 {
     let data = vec![7_u8; bytes];
     rate(bytes, || {
@@ -32,7 +32,7 @@ pub fn crc(bytes: usize) -> f64 {
     })
 }
 
-/// GB/s of data that is sealed in groups of 2 MiB.
+/// Returns the rate of sealing (checksums and parity) 2 MiB groups, in GB/s of data.
 pub fn seal_rate(geometry: &str, bytes: usize) -> Fallible<f64> {
     let geometry: Geometry = geometry.parse()?;
     let block_bytes = (2 << 20) / geometry.data();

@@ -1,34 +1,34 @@
-//! What single parts of the data path can do at most on this machine, in the run that measures the
-//! whole: the machine's speed changes from hour to hour.
+//! Upper bounds for single stages of the data path. They are measured in the same run as the whole
+//! system, because the machine's speed varies from hour to hour.
 
 mod memory;
 mod tcp;
 
 use crate::reference::Fallible;
 
-/// One measurement of each.
+/// One measurement of each limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Copying memory that is in no cache, one core, GB/s.
+    /// Copy of uncached memory on one core, in GB/s.
     pub copy_gbps: f64,
-    /// CRC32C of memory that is in no cache, one core, GB/s.
+    /// CRC32C of uncached memory on one core, in GB/s.
     pub crc_gbps: f64,
-    /// Checksums and encoding of a 2+1 group in one pass, one core, GB/s of data.
+    /// Single-pass checksums and encoding of 2+1 groups on one core, in GB/s of data.
     pub seal_2_1_gbps: f64,
-    /// The same of 4+2.
+    /// Likewise for 4+2 groups.
     pub seal_4_2_gbps: f64,
-    /// One stream over loopback TCP with our socket options, 1 MiB requests, GB/s.
+    /// One loopback TCP stream of 1 MiB requests with Burstbay's socket options, in GB/s.
     pub tcp_gbps: f64,
-    /// A blocking round trip of 64 bytes between two cores, median, microseconds.
+    /// Median blocking round trip of 64 bytes between two cores, in microseconds.
     pub round_trip_us: f64,
 }
 
-/// Measures for about a second; only for show with `small`.
+/// Measures all limits, in about a second. With `small`, the run is only a smoke test.
 ///
 /// # Errors
-/// Of the network.
+/// Fails on a network error.
 pub fn measure(small: bool) -> Fallible<Limits> {
-    // More than the last level of any cache here.
+    // The full size exceeds the test machines' last-level caches.
     let bytes = if small { 8 << 20 } else { 256 << 20 };
     let copy_gbps = memory::copy(bytes);
     let crc_gbps = memory::crc(bytes);

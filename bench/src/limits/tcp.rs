@@ -9,7 +9,8 @@ use crate::suite::clock::now;
 const MIB: usize = 1 << 20;
 const ROUND_TRIPS: usize = 2_000;
 
-/// Answers `answer` bytes for each `request` bytes, until the other end is gone. On that core.
+/// Connects to a new thread on `core` that sends `reply` bytes for every `request` bytes until the
+/// connection closes.
 fn answer(core: usize, request: usize, answer: usize) -> Fallible<TcpStream> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
@@ -28,14 +29,14 @@ fn answer(core: usize, request: usize, answer: usize) -> Fallible<TcpStream> {
     Ok(stream)
 }
 
-/// The calling thread runs on that core, where the machine has it.
+/// Pins the calling thread to `core`, if that core exists.
 fn pin(core: usize) {
     let mut set = rustix::thread::CpuSet::new();
     set.set(core);
     let _ = rustix::thread::sched_setaffinity(None, &set);
 }
 
-/// GB/s of requests of 1 MiB with small answers, two under way.
+/// Returns the throughput of 1 MiB requests with small replies at queue depth 2, in GB/s.
 pub fn stream(bytes: usize) -> Fallible<f64> {
     let mut stream = answer(1, MIB, 64)?;
     let requests = bytes / MIB;
@@ -55,7 +56,8 @@ pub fn stream(bytes: usize) -> Fallible<f64> {
     Ok((requests * MIB) as f64 / start.elapsed().as_secs_f64() / 1e9)
 }
 
-/// Microseconds, median, between core 0 and core 1; both sleep in between.
+/// Returns the median round trip between cores 0 and 1, in microseconds. Both threads block while
+/// they wait.
 pub fn round_trip_us() -> Fallible<f64> {
     let asking = std::thread::Builder::new().spawn(|| -> Result<f64, String> {
         let failed = |error: &dyn std::fmt::Display| error.to_string();

@@ -1,5 +1,6 @@
-//! The skeleton's client: copies what the application gave into blocks, seals them, sends them to
-//! N+K servers; while groups are under way the next one is filled. And the way back.
+//! The reference client for large transfers. A writer copies application data into blocks, seals
+//! them and sends them to N+K servers. It fills the next group while earlier ones are in flight. A
+//! reader fetches, verifies and copies the data blocks.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, Read};
@@ -14,27 +15,27 @@ use super::wire::{ANSWER, Aligned, GET, PUT, Request, tune};
 use super::{Fallible, GROUP_BYTES, Layout, PIECE, or_exit};
 use crate::process::Counters;
 
-/// As the client library has them.
+/// The client library's checksum chunk size.
 const CHUNK_BYTES: usize = 16 << 10;
-/// Groups without an answer: what a file has with the library's default buffers.
+/// Groups in flight. This equals what one file gets with the library's default buffers.
 const UNDER_WAY: usize = 11;
-/// What a block of data is full of, behind the number of its group.
+/// The byte that fills a data block after its group number.
 const FILLING: u8 = 7;
 
-/// Which client it is, and what it shall do.
+/// Parameters of one client process.
 #[derive(Clone, Debug)]
 pub struct Task {
     /// N+K.
     pub geometry: Geometry,
-    /// Its number.
+    /// This client's number.
     pub rank: u64,
-    /// How many clients there are.
+    /// Number of clients.
     pub ranks: u64,
     /// Bytes to write or read.
     pub bytes: u64,
-    /// Where the servers are.
+    /// Server addresses.
     pub servers: Vec<String>,
-    /// Read what was written before.
+    /// Read the data of an earlier write run instead of writing.
     pub read: bool,
 }
 
@@ -46,10 +47,11 @@ struct Client {
     block_bytes: usize,
 }
 
-/// Says "ready", waits for a line, works, prints what bench/c/load prints.
+/// Runs a client for large transfers, with the protocol of bench/c/load on standard input and
+/// output.
 ///
 /// # Errors
-/// Of the network.
+/// Fails on a network error or a checksum mismatch.
 pub fn client(task: Task) -> Fallible<()> {
     let mut streams = Vec::new();
     for address in &task.servers {
@@ -68,18 +70,19 @@ pub fn client(task: Task) -> Fallible<()> {
     })
 }
 
-/// What a client process did.
+/// The work that a client process completed.
 #[derive(Default)]
 pub struct Done {
-    /// Of the application's.
+    /// Application bytes.
     pub bytes: u64,
-    /// Its operations.
+    /// Operations.
     pub ops: u64,
-    /// Of single ones, where they are timed.
+    /// Latency of each operation, if operations are timed.
     pub latencies_ns: Vec<f64>,
 }
 
-/// Says "ready", waits for a line, works, prints what bench/c/load prints.
+/// Prints "ready", waits for a line of input, runs `work`, and prints the same JSON as
+/// bench/c/load.
 pub fn run(work: impl FnOnce() -> Fallible<Done>) -> Fallible<()> {
     println!("ready");
     std::io::stdin().lock().read_line(&mut String::new())?;
@@ -89,7 +92,7 @@ pub fn run(work: impl FnOnce() -> Fallible<Done>) -> Fallible<()> {
     let Counters { cpu_seconds, peak_kib, .. } = Counters::of(std::process::id()).since(&before);
     let mut buckets = std::collections::BTreeMap::new();
     for ns in latencies_ns {
-        // Bucket b: up to 2^(b/32) nanoseconds.
+        // Bucket b counts latencies of up to 2^(b/32) nanoseconds.
         *buckets.entry(format!("{:.0}", (ns.max(1.0).log2() * 32.0).ceil())).or_insert(0_u64) += 1;
     }
     let histogram: Vec<String> = buckets.iter().map(|(b, n)| format!("[{b},{n}]")).collect();
@@ -102,7 +105,7 @@ pub fn run(work: impl FnOnce() -> Fallible<Done>) -> Fallible<()> {
 }
 
 impl Client {
-    /// Server and slot of the block with that index of a group: the same for reader and writer.
+    /// Returns the server and slot of block `index` of a group. Readers and writers agree on them.
     fn place(&self, group: u64, index: usize) -> Fallible<(usize, u64)> {
         Ok(self.places[usize::try_from(group)? * self.task.geometry.total() + index])
     }
@@ -115,7 +118,8 @@ impl Client {
         let mut under_way: VecDeque<usize> = VecDeque::new();
         for group in 0..self.groups {
             let crcs = self.fill(codec, &mut blocks, user.bytes(), group)?;
-            // Room for this one. Answers are all alike: any of a server's stands for its oldest block.
+            // Make room for this group. Replies are identical, so each one counts for the server's
+            // oldest block.
             for server in under_way.drain(..under_way.len().saturating_sub((UNDER_WAY - 1) * total))
             {
                 self.streams[server].read_exact(&mut [0; ANSWER])?;
@@ -133,7 +137,7 @@ impl Client {
         Ok(self.groups * GROUP_BYTES as u64)
     }
 
-    /// The application's calls of 1 MiB, and the seal.
+    /// Copies in the application's 1 MiB writes and seals the group.
     fn fill(
         &self,
         codec: &dyn Codec,
@@ -152,10 +156,12 @@ impl Client {
         Ok(crcs.blocks().to_vec())
     }
 
-    /// A thread for each server: a block is taken when it comes, while it is warm.
+    /// Reads with one thread per server, so that each block is processed while it is in the CPU
+    /// cache.
     fn read(&mut self) -> Fallible<u64> {
-        // Burstbay's servers keep the checksums that blocks came with, and compute none to send them.
-        // These keep nothing, so the reader has them from what was written.
+        // Burstbay's servers store the checksums that arrive with a block, and compute none when
+        // they send it. The reference servers store none, so the reader derives them from the known
+        // content.
         let rest = vec![FILLING; self.block_bytes - size_of::<u64>()];
         let (crc_of_rest, shift) = (crc32c(&rest), Shift::of_bytes(rest.len()));
         let mut wanted = vec![Vec::new(); self.streams.len()];
@@ -176,7 +182,7 @@ impl Client {
     }
 }
 
-/// One block after the other: received, checked and copied to the application, piece by piece.
+/// Receives blocks one at a time, verifying and copying each in segments.
 fn fetch(stream: &mut TcpStream, wanted: &[Request], block_bytes: usize) -> Fallible<()> {
     let (mut piece, mut user) = (Aligned::new(PIECE.min(block_bytes)), Aligned::new(block_bytes));
     let (piece, user) = (piece.bytes_mut(), user.bytes_mut());
@@ -196,7 +202,7 @@ fn fetch(stream: &mut TcpStream, wanted: &[Request], block_bytes: usize) -> Fall
     Ok(())
 }
 
-/// CLOCK_MONOTONIC, which all processes of the machine share.
+/// Returns CLOCK_MONOTONIC in seconds. All processes of the machine share this clock.
 pub fn monotonic() -> Fallible<f64> {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     Ok(Duration::try_from(time)?.as_secs_f64())

@@ -1,4 +1,4 @@
-//! Frames of small operations: many are sent and received by one call.
+//! Frames for small operations. One system call sends or receives many of them.
 
 use std::io::Read;
 use std::net::TcpStream;
@@ -7,44 +7,44 @@ use bb_erasure::crc32c;
 
 use super::Fallible;
 
-/// Make a name. The payload is the number of the server that is to have the bytes, and the path.
+/// Creates a file. The payload is the number of the server that will store the data, and the path.
 pub const CREATE: u8 = 1;
-/// Make the payload durable here and at the backup.
+/// Makes the payload durable on this server and on its backup.
 pub const WRITE: u8 = 2;
-/// What follows on this connection is for this server only: it is the backup.
+/// Marks this connection as a replication stream. Its records are not forwarded again.
 pub const BACKUP: u8 = 3;
-/// It is done; from a backup: so many are.
+/// Reports completion. From a backup, `number` is the count of completed records.
 pub const DONE: u8 = 4;
-/// Read a page. The payload is its place in the server's file.
+/// Reads a page. The payload is the offset in the server's file.
 pub const READ: u8 = 5;
-/// From a server that has made a name to the one that is to have the bytes: may they come?
+/// Announces a new file from the server that created it to the server that will store its data.
 pub const ASK: u8 = 6;
 
-/// Bytes before the payload, as of Burstbay's frames.
+/// Header size, the same as in Burstbay's frames.
 pub const HEAD: usize = 64;
-/// More than all that clients have under way with one server.
+/// Size of the receive buffer. It exceeds all that clients have in flight to one server.
 const RECEIVED_BYTES: usize = 1 << 20;
 
-/// What stands before the payload.
+/// A frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// One of the above.
+    /// The frame type: one of the constants above.
     pub what: u8,
-    /// Which of the client's jobs waits, or how many are done.
+    /// The number of the waiting job, or a count of completed records.
     pub number: u32,
-    /// Bytes of the payload.
+    /// Payload length in bytes.
     pub len: u32,
     /// CRC32C of the payload.
     pub crc: u32,
 }
 
 impl Head {
-    /// Without a payload.
+    /// Creates the header of a frame without a payload.
     pub fn bare(what: u8, number: u32) -> Self {
         Self { what, number, len: 0, crc: 0 }
     }
 
-    /// As it is sent, and as it stands in a log.
+    /// Encodes the header for the wire and for the log.
     pub fn bytes(&self) -> [u8; HEAD] {
         let mut bytes = [0; HEAD];
         bytes[0] = self.what;
@@ -68,7 +68,7 @@ pub fn put(to: &mut Vec<u8>, what: u8, number: u32, payload: &[u8]) -> Fallible<
     Ok(())
 }
 
-/// What has come on a connection, frame by frame.
+/// A receive buffer that splits a byte stream into frames.
 pub struct Received {
     bytes: Vec<u8>,
     from: usize,
@@ -76,24 +76,24 @@ pub struct Received {
 }
 
 impl Received {
-    /// Nothing has.
+    /// Creates an empty buffer.
     pub fn new() -> Self {
         Self { bytes: vec![0; RECEIVED_BYTES], from: 0, to: 0 }
     }
 
-    /// Where more may be put.
+    /// Compacts the buffer and returns its free space.
     pub fn room(&mut self) -> &mut [u8] {
         self.bytes.copy_within(self.from..self.to, 0);
         (self.from, self.to) = (0, self.to - self.from);
         &mut self.bytes[self.to..]
     }
 
-    /// So much was put there.
+    /// Records that `count` bytes were received into the free space.
     pub fn came(&mut self, count: usize) {
         self.to += count;
     }
 
-    /// The next whole frame of what has come, checked.
+    /// Returns the next complete frame after verifying its checksum.
     pub fn next(&mut self) -> Fallible<Option<(Head, &[u8])>> {
         let rest = &self.bytes[self.from..self.to];
         if rest.len() < HEAD {
@@ -109,22 +109,22 @@ impl Received {
     }
 }
 
-/// One end of a connection: takes all that has come with one call.
+/// The receiving end of a connection. One system call reads all available data.
 pub struct Incoming {
     stream: TcpStream,
     received: Received,
 }
 
 impl Incoming {
-    /// Of that connection.
+    /// Wraps a connection.
     pub fn new(stream: TcpStream) -> Self {
         Self { stream, received: Received::new() }
     }
 
-    /// Waits for more. False at the end of the connection.
+    /// Waits for more data. Returns false when the connection has closed.
     pub fn receive(&mut self) -> Fallible<bool> {
         let count = match self.stream.read(self.received.room()) {
-            // A client that was killed.
+            // The client was killed.
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => 0,
             other => other?,
         };
@@ -132,7 +132,7 @@ impl Incoming {
         Ok(count > 0)
     }
 
-    /// The next whole frame of what has come, checked.
+    /// Returns the next complete frame after verifying its checksum.
     pub fn next(&mut self) -> Fallible<Option<(Head, &[u8])>> {
         self.received.next()
     }

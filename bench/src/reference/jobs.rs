@@ -1,5 +1,5 @@
-//! The skeleton's client for small operations: a thread for each job, as bench/c/load has them, and one
-//! connection to each server for all.
+//! The reference client for small operations. Like bench/c/load it has one thread per job. The jobs
+//! share one connection to each server.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -13,22 +13,23 @@ use super::client::{Done, monotonic, run};
 use super::frames::{CREATE, Incoming, WRITE, put};
 use super::wire::tune;
 
-/// What a client process shall do.
+/// Parameters of one client process.
 #[derive(Clone, Debug)]
 pub struct Jobs {
-    /// Where its servers are: operations take turns. The one that makes names is the client's own.
+    /// Server addresses. Writes go to them round-robin. All creates go to the server that the rank
+    /// selects.
     pub servers: Vec<String>,
-    /// Its number.
+    /// This client's number.
     pub rank: u64,
-    /// Jobs, a thread each.
+    /// Number of jobs. Each has its own thread.
     pub depth: u64,
-    /// Bytes of each write.
+    /// Bytes per write.
     pub len: usize,
-    /// Operations: of each job, or where files are made, of all.
+    /// Number of operations: per job, or in total if files are created.
     pub ops: u64,
-    /// After which no operation begins.
+    /// No operation starts after this time.
     pub seconds: f64,
-    /// Makes a file for each write, there.
+    /// If set, each write first creates a file in this directory.
     pub names: Option<PathBuf>,
 }
 
@@ -64,12 +65,12 @@ impl Line {
         })
     }
 
-    /// Sends it and waits for the answer.
+    /// Sends a request and waits for its reply.
     fn call(&self, job: usize, what: u8, payload: &[u8]) -> Fallible<()> {
         self.jobs[job].waits.store(true, Ordering::Release);
         self.send(job, what, payload)?;
         while self.jobs[job].waits.load(Ordering::Acquire) {
-            // One reads for all who wait.
+            // One thread receives on behalf of all waiters.
             match self.incoming.try_lock() {
                 Ok(mut incoming) => self.hear(job, &mut incoming)?,
                 Err(_) => {
@@ -77,7 +78,7 @@ impl Line {
                     continue;
                 }
             }
-            // Another one that waits goes on with it.
+            // Hand the receiver role to another waiter.
             let waits = |other: &&Job| other.waits.load(Ordering::Acquire);
             if let Some(next) = self.jobs.iter().find(waits).and_then(|job| job.thread.get()) {
                 next.unpark();
@@ -94,8 +95,8 @@ impl Line {
             return Ok(());
         }
         out.sending = true;
-        // Those who were answered together ask together: one message for all. Without it 64 jobs take
-        // half as much CPU time again.
+        // Yield, so that jobs that were woken together send in one message. Without this, 64 jobs
+        // use 1.5 times the CPU time.
         drop(out);
         std::thread::yield_now();
         out = lock()?;
@@ -112,7 +113,7 @@ impl Line {
         Ok(())
     }
 
-    /// Receives until this job has its answer.
+    /// Receives replies until this job's has arrived.
     fn hear(&self, job: usize, incoming: &mut Incoming) -> Fallible<()> {
         while self.jobs[job].waits.load(Ordering::Acquire) {
             if !incoming.receive()? {
@@ -132,10 +133,11 @@ impl Line {
     }
 }
 
-/// Says "ready", waits for a line, works, prints what bench/c/load prints.
+/// Runs a client for small operations, with the protocol of bench/c/load on standard input and
+/// output.
 ///
 /// # Errors
-/// Of the network.
+/// Fails on a network error.
 pub fn jobs(task: &Jobs) -> Fallible<()> {
     let lines = task.servers.iter().map(|server| Line::new(server, task.depth));
     let lines = lines.collect::<Fallible<Vec<_>>>()?;

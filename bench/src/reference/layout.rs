@@ -1,22 +1,24 @@
-//! Where the skeleton's blocks lie in a server's file: all data first, without gaps, then all parity.
+//! The layout of blocks in a reference server's file: all data blocks first, without gaps, then all
+//! parity blocks.
 //!
-//! So rows of 4 KiB reads can keep to data, as they do on the other systems. The row before has read
-//! just that, and a disk with a cache can take far longer for anything else.
+//! The 4 KiB read benchmarks can therefore read only data, as they do on the other systems. The
+//! preceding benchmark has just read that data, and a disk with a cache can be far slower for any
+//! other range.
 
 use bb_erasure::Geometry;
 
 use super::GROUP_BYTES;
 
-/// What all clients agree on.
+/// The parameters that determine the layout. All clients use the same ones.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
     /// N+K.
     pub geometry: Geometry,
-    /// Server processes.
+    /// Number of server processes.
     pub servers: usize,
-    /// Client processes.
+    /// Number of client processes.
     pub ranks: u64,
-    /// Of each client's data.
+    /// Data bytes per client.
     pub bytes: u64,
 }
 
@@ -27,22 +29,22 @@ struct Block {
 }
 
 impl Layout {
-    /// Parity groups of each client.
+    /// Returns the number of parity groups per client.
     pub(super) fn groups(self) -> u64 {
         self.bytes / GROUP_BYTES as u64
     }
 
-    /// Blocks that a server's file must have room for.
+    /// Returns the size in blocks that a server's file needs.
     pub fn slots(self) -> u64 {
         self.count(|_| true).into_iter().max().unwrap_or(0)
     }
 
-    /// Blocks at the beginning of the file that are data on every server.
+    /// Returns the number of leading blocks that hold data on every server.
     pub fn data_slots(self) -> u64 {
         self.count(|block| block.is_data).into_iter().min().unwrap_or(0)
     }
 
-    /// Server and slot of each block of a client, group by group.
+    /// Returns the server and slot of each of a client's blocks, group by group.
     pub(super) fn places(self, rank: u64) -> Vec<(usize, u64)> {
         let mut data = self.count(|block| block.is_data && block.rank < rank);
         let mut parity = self.count(|block| block.is_data || block.rank < rank);
@@ -54,7 +56,7 @@ impl Layout {
         self.blocks_of(rank).map(place).collect()
     }
 
-    /// How many such blocks each server has.
+    /// Counts the matching blocks on each server.
     fn count(self, is_such: impl Fn(&Block) -> bool) -> Vec<u64> {
         let mut counts = vec![0; self.servers];
         for block in (0..self.ranks).flat_map(|rank| self.blocks_of(rank)).filter(is_such) {
@@ -63,7 +65,7 @@ impl Layout {
         counts
     }
 
-    /// Each group, and each client, begins one server further.
+    /// Lists a client's blocks. The first server advances by one for each group and each client.
     fn blocks_of(self, rank: u64) -> impl Iterator<Item = Block> {
         (rank..rank + self.groups()).flat_map(move |turn| {
             let first = usize::try_from(turn % self.servers as u64).expect("less than a usize");

@@ -1,10 +1,10 @@
-//! The skeleton's server for small operations: a log of its own, one backup, and the names of the
-//! backing file system.
+//! The reference server for small writes and file creation. It has a log and one backup, and
+//! creates files on the backing file system.
 //!
-//! A thread for each connection, one that writes the log, one that makes names durable. The log has one
-//! write under way, which takes all that waits, and O_DSYNC. What was tried with 64 jobs, and gave
-//! nothing that stood out of the noise: two and three writes under way; the thread that received
-//! a record as the one that writes.
+//! There is one thread per connection, one that writes the log, and one that fsyncs the directory.
+//! The log uses group commit: one O_DSYNC write is in flight, and it carries all waiting records.
+//! With 64 jobs, neither two or three writes in flight nor writing from the receiving thread gave a
+//! measurable gain.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -18,14 +18,14 @@ use super::frames::{ASK, BACKUP, CREATE, DONE, Head, Incoming};
 use super::wire::{Aligned, tune};
 use super::{Fallible, PAGE, or_exit};
 
-/// Of the log, in one write.
+/// Largest log write.
 const GROUP_BYTES: usize = 1 << 20;
 
-/// What waits for the log.
+/// A batch of records for one log write.
 struct Group {
     memory: Aligned,
     len: usize,
-    /// Records of our clients in it, and of the server that we are the backup of.
+    /// Number of records from this server's clients. `copies` counts those from its primary.
     own: u64,
     copies: u64,
 }
@@ -44,28 +44,29 @@ impl Group {
     }
 }
 
-/// Records of our clients are answered in the order in which they came: how many are where is enough.
+/// Shared state. Records are acknowledged in arrival order, so counters are enough to track them.
 struct State {
     waiting: Group,
     spare: Option<Group>,
-    /// Place of the next group.
+    /// Log offset of the next batch.
     at: u64,
-    /// Client and job of each record that has no answer yet.
+    /// Client and job of each unacknowledged record.
     asked: VecDeque<(usize, u32)>,
-    /// Records of our clients: so many came, are durable here, and at the backup.
+    /// Client records received. The next two fields count those that are durable here and on the
+    /// backup.
     came: u64,
     here: u64,
     there: u64,
-    /// Files that were made and whose bytes are to come here, whether or not they came.
+    /// Created files whose data goes to this server, whether or not the data has arrived.
     made: u64,
-    /// How many of those that came have a durable name.
+    /// Received records whose directory entry is durable.
     named: u64,
     answered: u64,
     clients: Vec<Arc<TcpStream>>,
     primary: Option<Arc<TcpStream>>,
 }
 
-/// What clients are told, a message for each.
+/// Replies, batched into one message per client.
 #[derive(Default)]
 struct Answers(Vec<(Arc<TcpStream>, Vec<u8>)>);
 
@@ -80,8 +81,8 @@ impl Answers {
 
     fn send(self) {
         for (stream, frames) in self.0 {
-            // Answers are much shorter than what a socket holds, so two threads' do not mix. A client that
-            // went away gets none.
+            // Replies are much smaller than the socket buffer, so writes from two threads do not
+            // interleave. Errors from disconnected clients are ignored.
             let _ = (&*stream).write_all(&frames);
         }
     }
@@ -89,23 +90,24 @@ impl Answers {
 
 struct Server {
     log: File,
-    /// Its size: after the end it begins again.
+    /// Log size. Writes wrap around at the end.
     bytes: u64,
-    /// Directory of the files that are made, if any are.
+    /// The directory in which files are created, if any.
     names: Option<PathBuf>,
     backup: Mutex<TcpStream>,
-    /// All servers in their order, where those that have the bytes are asked first; none for ourselves.
+    /// Connections for announcing new files, indexed by server. The entry for this server is
+    /// `None`.
     asked: Vec<Option<Mutex<TcpStream>>>,
     state: Mutex<State>,
     to_write: Condvar,
     to_name: Condvar,
 }
 
-/// Serves for as long as the process lives; prints its address, and hears that of its backup, and where
-/// files of one client are spread over all servers, those of all.
+/// Runs a server until the process is killed. It prints its address, then reads one line: the
+/// backup's address, followed by all servers' addresses if a client's files are spread over them.
 ///
 /// # Errors
-/// Of the file or of the network.
+/// Fails on a file or network error.
 pub fn log_server(log: &Path, names: Option<PathBuf>) -> Fallible<()> {
     let mut options = OpenOptions::new();
     let log = options.write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC).open(log)?;
@@ -239,7 +241,7 @@ impl Server {
         Ok(())
     }
 
-    /// Into our log, and unless they are copies already, to the backup.
+    /// Queues records for the log, and forwards them to the backup unless they are copies.
     fn store(&self, records: &[u8], jobs: &mut Vec<(usize, u32)>, copies: bool) -> Fallible<()> {
         let count = jobs.len() as u64;
         if copies {
@@ -248,7 +250,7 @@ impl Server {
             state.waiting.copies += count;
             jobs.clear();
         } else {
-            // Held for both: the backup gets them in the order in which they wait here.
+            // Hold the lock for both steps, so that the backup receives records in log order.
             let mut backup = self.backup.lock().map_err(|_| "a thread panicked")?;
             let mut state = self.state()?;
             state.waiting.add(records)?;
@@ -263,7 +265,7 @@ impl Server {
         Ok(())
     }
 
-    /// One write under way, which takes all that waits.
+    /// Writes the log. Each write carries all waiting records.
     fn writer(&self) -> Fallible<()> {
         loop {
             let idle = |state: &mut State| state.waiting.len == 0;
@@ -308,7 +310,8 @@ impl Server {
         Ok(())
     }
 
-    /// Tells clients that the servers which are to have the bytes know of it.
+    /// Replies to a client's create once the server that will store the data has acknowledged the
+    /// announcement.
     fn asked_answers(&self, mut incoming: Incoming) -> Fallible<()> {
         while incoming.receive()? {
             let mut answers = Answers::default();
@@ -321,9 +324,10 @@ impl Server {
         Ok(())
     }
 
-    /// One fsync of the directory for all whose files were made before it began. It waits for those who
-    /// have made theirs and are about to send bytes: they would wait for the next one, which takes as
-    /// long. (Without that a quarter fewer files; several fsyncs at a time were no better than one.)
+    /// Issues one directory fsync for all files created before it starts. It first waits for the
+    /// data of files that are already created, because those would otherwise wait for a second
+    /// fsync. Without that wait the rate is a quarter lower. Concurrent fsyncs were no faster than
+    /// one.
     fn namer(&self) -> Fallible<()> {
         let Some(names) = &self.names else { return Ok(()) };
         let directory = File::open(names)?;
@@ -339,7 +343,7 @@ impl Server {
         }
     }
 
-    /// Tells clients what is durable here, at the backup, and by its name.
+    /// Acknowledges the records that are durable here, on the backup and in the directory.
     fn answer(&self, mut state: MutexGuard<'_, State>) {
         let durable = state.here.min(state.there).min(state.named);
         let mut answers = Answers::default();

@@ -1,8 +1,12 @@
-//! A skeleton of the data path: the same processes, copies, CRCs, encoding, TCP, device writes and
-//! group flushes as Burstbay's, and no metadata, no log, no names. Nothing that does these things can
-//! cost less; what the product costs beyond is its own.
+//! The reference data path: a minimal client and server that bound Burstbay's throughput from
+//! above.
 //!
-//! Blocking sockets and threads: the fewest system calls that carry a block.
+//! It has the same processes, copies, CRCs, encoding, TCP transfers, device writes and group
+//! flushes as Burstbay. Large transfers have no metadata, log or namespace, so Burstbay's cost
+//! beyond the reference is its own overhead. They use blocking sockets and threads, which need the
+//! fewest system calls per block.
+//!
+//! On the command line and in JSON the reference is the system `floor-2+1`.
 
 mod client;
 mod frames;
@@ -23,16 +27,16 @@ pub use serial::{Lone, lone, lone_server};
 pub use server::server;
 pub use wire::{Aligned, tune};
 
-/// Bytes of data of a parity group.
+/// Data bytes per parity group.
 const GROUP_BYTES: usize = 2 << 20;
-/// Bytes that are received before their CRC is taken, while they are warm.
+/// Bytes received before each checksum step, so that they are still in the CPU cache.
 const PIECE: usize = 256 << 10;
 const PAGE: usize = 4096;
 
-/// What goes wrong in a process of the skeleton.
+/// The result type of the reference processes.
 pub type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// What fails in a thread ends its process.
+/// Exits the process if a thread has failed.
 fn or_exit(outcome: Fallible<()>) {
     if let Err(error) = outcome {
         eprintln!("floor: {error}");

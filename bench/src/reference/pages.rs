@@ -1,5 +1,6 @@
-//! The skeleton for pages that are read at random: one thread and one ring in each process, as in
-//! Burstbay. All that has come is looked at before anything leaves: one message for each connection.
+//! The reference data path for random 4 KiB reads. Like Burstbay, each process has one thread and
+//! one io_uring. It handles all completions before it sends, so each connection gets one message
+//! per iteration.
 
 use std::fs::{File, OpenOptions};
 use std::net::{TcpListener, TcpStream};
@@ -16,10 +17,10 @@ use super::frames::{DONE, READ, Received, put};
 use super::wire::{Aligned, tune};
 use super::{Fallible, PAGE};
 
-/// Entries of a ring: more than is under way in the whole row.
+/// Ring size. It exceeds the number of operations in flight in the whole benchmark.
 const ENTRIES: u32 = 256;
 
-/// What a completion belongs to, and its number.
+/// The operation that a completion belongs to, with the index of its link or buffer.
 #[derive(Clone, Copy)]
 enum Event {
     Accepted,
@@ -53,9 +54,9 @@ impl Event {
 struct Link {
     stream: TcpStream,
     received: Received,
-    /// Waits to be sent.
+    /// Bytes queued for the next send.
     out: Vec<u8>,
-    /// Is being sent: from there on.
+    /// Bytes being sent. The unsent part starts at `from`.
     sending: Vec<u8>,
     from: usize,
 }
@@ -74,8 +75,8 @@ impl Links {
 
     fn push(&mut self, entry: Entry, event: Event) -> Fallible<()> {
         let entry = entry.user_data(event.word());
-        // SAFETY: what the entries point to lives as long as the process: links, places and files are
-        // never dropped, and a buffer is left alone until its completion.
+        // SAFETY: links, buffers and files are never dropped, so the memory that an entry points to
+        // lives as long as the process. A buffer is not touched until its completion.
         Ok(unsafe { self.ring.submission().push(&entry) }?)
     }
 
@@ -107,7 +108,7 @@ impl Links {
         self.push(entry.build(), Event::Sent(link))
     }
 
-    /// All that waits leaves; then something is waited for.
+    /// Sends all queued bytes, then waits for at least one completion.
     fn turn(&mut self, events: &mut Vec<(Event, i32)>) -> Fallible<()> {
         for index in 0..self.all.len() {
             let link = &mut self.all[index];
@@ -133,7 +134,7 @@ impl Links {
     }
 }
 
-/// Where a page is read to.
+/// The buffer for one page read, and the job that requested it.
 struct Place {
     memory: Aligned,
     link: usize,
@@ -147,10 +148,10 @@ struct Server {
     free: Vec<usize>,
 }
 
-/// Serves pages of the file for as long as the process lives; prints its address.
+/// Serves pages of the file until the process is killed. Prints the server's address first.
 ///
 /// # Errors
-/// Of the file or of the network.
+/// Fails on a file or network error.
 pub fn page_server(file: &Path) -> Fallible<()> {
     let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(file)?;
     let listener = TcpListener::bind("127.0.0.1:0")?;
@@ -163,11 +164,11 @@ pub fn page_server(file: &Path) -> Fallible<()> {
         for (event, result) in events.drain(..) {
             match event {
                 Event::Accepted => {
-                    // SAFETY: the kernel has just made it for us.
+                    // SAFETY: accept has just returned this descriptor, and it has no other owner.
                     server.links.add(unsafe { TcpStream::from_raw_fd(result) })?;
                     server.accept(listener.as_raw_fd())?;
                 }
-                // A client that went away: its link stays, and nothing comes on it.
+                // The client disconnected. Its link stays in the table, unused.
                 Event::Received(_) if result <= 0 => {}
                 Event::Received(link) => server.received(link, usize::try_from(result)?)?,
                 Event::Sent(link) => server.links.sent(link, result)?,
@@ -213,25 +214,25 @@ impl Server {
     }
 }
 
-/// What a client shall read.
+/// Parameters of one client process.
 #[derive(Clone, Debug)]
 pub struct Pages {
-    /// Where the servers are.
+    /// Server addresses.
     pub servers: Vec<String>,
-    /// Bytes at the beginning of each server's file, of which pages are read.
+    /// Pages are read from the first `bytes` of each server's file.
     pub bytes: u64,
-    /// Its number.
+    /// This client's number.
     pub rank: u64,
-    /// Under way.
+    /// Queue depth.
     pub depth: usize,
-    /// After which no operation begins.
+    /// No operation starts after this time.
     pub seconds: f64,
 }
 
-/// Says "ready", waits for a line, works, prints what bench/c/load prints.
+/// Runs a client for random reads, with the protocol of bench/c/load on standard input and output.
 ///
 /// # Errors
-/// Of the network.
+/// Fails on a network error.
 pub fn pages(task: &Pages) -> Fallible<()> {
     let mut links = Links::new()?;
     for server in &task.servers {
@@ -291,7 +292,7 @@ struct Client {
 }
 
 impl Client {
-    /// For a page anywhere.
+    /// Requests a random page.
     fn ask(&mut self, job: usize) -> Fallible<()> {
         let at = self.chance.u64(..self.pages) * PAGE as u64;
         let link = self.chance.usize(..self.links.all.len());

@@ -1,6 +1,6 @@
-//! The skeleton for one operation at a time: a thread for each connection, whose calls block. Nothing
-//! is gathered and nobody passes work on, so these are the fewest calls and the fewest who must wake
-//! between a program and a disk.
+//! The reference data path at queue depth 1. Each connection has a thread that makes blocking
+//! calls. There is no batching and no handoff, which gives the fewest system calls and wake-ups
+//! between an application and a disk.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, Write};
@@ -15,19 +15,19 @@ use super::frames::{BACKUP, DONE, HEAD, Incoming, READ, WRITE, put};
 use super::wire::{Aligned, tune};
 use super::{Fallible, PAGE, or_exit};
 
-/// Of the log, for a page: its frame is longer than that.
+/// Log space for a one-page write. The header makes its frame longer than a page.
 const RECORD_BYTES: usize = 2 * PAGE;
 
 struct Server {
-    /// Pages that are read, and the log.
+    /// The file that serves both as the source of pages and as the log.
     file: File,
     bytes: u64,
-    /// Where the next record goes.
+    /// Offset of the next record.
     end: AtomicU64,
     backup: String,
 }
 
-/// One that is talked to; each message is answered before the next is sent.
+/// A connection with one request in flight at a time.
 struct Peer {
     stream: TcpStream,
     incoming: Incoming,
@@ -51,7 +51,7 @@ impl Peer {
         Ok(self.stream.write_all(&self.frame)?)
     }
 
-    /// Waits for the answer, and copies its payload.
+    /// Waits for the reply and copies out its payload.
     fn answer(&mut self, user: &mut [u8]) -> Fallible<()> {
         loop {
             if let Some((_, payload)) = self.incoming.next()? {
@@ -65,10 +65,11 @@ impl Peer {
     }
 }
 
-/// Serves for as long as the process lives; prints its address, and hears that of its backup.
+/// Runs a server until the process is killed. It prints its address, then reads its backup's
+/// address.
 ///
 /// # Errors
-/// Of the file or of the network.
+/// Fails on a file or network error.
 pub fn lone_server(file: &Path) -> Fallible<()> {
     let mut options = OpenOptions::new();
     let options = options.read(true).write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
@@ -124,7 +125,7 @@ impl Server {
         Ok(())
     }
 
-    /// Sends a record to the backup, by a connection of this client's own.
+    /// Sends a record to the backup. Each client has its own connection to the backup.
     fn copy(&self, backup: &mut Option<Peer>, record: &[u8]) -> Fallible<()> {
         if backup.is_none() {
             let mut peer = Peer::connect(&self.backup)?;
@@ -136,23 +137,23 @@ impl Server {
     }
 }
 
-/// What the one client shall do.
+/// Parameters of the single client.
 #[derive(Clone, Debug)]
 pub struct Lone {
-    /// Where the servers are.
+    /// Server addresses.
     pub servers: Vec<String>,
-    /// Read pages of the first so many bytes of the servers' files, instead of writing some.
+    /// If set, read pages from this many leading bytes of the servers' files. Otherwise write.
     pub read: Option<u64>,
-    /// Operations, ...
+    /// Largest number of operations.
     pub ops: u64,
-    /// ... of which none begins after that.
+    /// No operation starts after this time.
     pub seconds: f64,
 }
 
-/// Says "ready", waits for a line, works, prints what bench/c/load prints.
+/// Runs the client, with the protocol of bench/c/load on standard input and output.
 ///
 /// # Errors
-/// Of the network.
+/// Fails on a network error.
 pub fn lone(task: &Lone) -> Fallible<()> {
     let servers = task.servers.iter().map(|server| Peer::connect(server));
     let mut servers = servers.collect::<Fallible<Vec<_>>>()?;

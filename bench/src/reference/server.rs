@@ -1,5 +1,5 @@
-//! The skeleton's server: from the socket into aligned memory, its CRC while it is warm, a direct
-//! write, one flush for all that were written before it began, the answer.
+//! The reference server for large transfers. It receives a block into aligned memory, verifies its
+//! CRC while it is in the CPU cache, and writes it with O_DIRECT. It replies after a group flush.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -14,14 +14,14 @@ use bb_runtime::BufPool;
 use super::wire::{ANSWER, GET, PUT, Request, tune};
 use super::{Fallible, PIECE, or_exit};
 
-/// Blocks of one connection that the disk may have at a time: about its part of the groups that a
-/// client has under way.
+/// Concurrent disk writes per connection: about one server's share of a client's groups in flight.
 const WRITES: usize = 8;
 
-/// Serves blocks of `block_bytes` in the file for as long as the process lives; prints its address.
+/// Serves blocks of `block_bytes` from the file until the process is killed. Prints the server's
+/// address first.
 ///
 /// # Errors
-/// Of the file or of the network.
+/// Fails on a file or network error.
 pub fn server(file: &std::path::Path, block_bytes: usize) -> Fallible<()> {
     let mut options = OpenOptions::new();
     let file = Arc::new(options.read(true).write(true).custom_flags(libc::O_DIRECT).open(file)?);
@@ -39,17 +39,18 @@ pub fn server(file: &std::path::Path, block_bytes: usize) -> Fallible<()> {
     }
 }
 
-/// What is written waits here for its flush.
+/// The connection that gets a reply once a written block has been flushed.
 type Written = Arc<Mutex<TcpStream>>;
 
-/// A reader's has one thread. Those of a writer's take turns: one receives, the others wait for the disk.
+/// Serves one connection. A reader gets one thread. A writer gets several: one receives while the
+/// others wait for the disk.
 fn connection(
     stream: TcpStream,
     file: &File,
     written: &Sender<Written>,
     block_bytes: usize,
 ) -> Fallible<()> {
-    // In the same kind of pages as a server's, and like these there before time runs.
+    // Like a real server, use the device buffer pool and fault it in before timing starts.
     let pool = BufPool::for_devices(WRITES * block_bytes)?;
     let mut blocks: Vec<_> = (0..WRITES).map_while(|_| pool.try_alloc(block_bytes)).collect();
     blocks.iter_mut().for_each(|block| block.fill(0));
@@ -95,14 +96,14 @@ fn serve(
     }
 }
 
-/// One flush covers every write that had ended before it began.
+/// Flushes in groups. One flush covers every write that completed before the flush began.
 fn flusher(file: &File, waiting: &Receiver<Written>) {
     while let Ok(first) = waiting.recv() {
         let mut group = vec![first];
         group.extend(waiting.try_iter());
         or_exit(file.sync_data().map_err(Into::into));
         for answers in group {
-            // A client that went away gets no answer.
+            // Errors from disconnected clients are ignored.
             if let Ok(mut stream) = answers.lock() {
                 let _ = stream.write_all(&[0; ANSWER]);
             }

@@ -1,32 +1,32 @@
-//! Requests of the skeleton, and sockets as Burstbay sets them.
+//! Block requests of the reference data path, its socket options and its aligned buffers.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use super::Fallible;
 
-/// Write a block.
+/// Writes a block.
 pub const PUT: u8 = 1;
-/// Read a block.
+/// Reads a block.
 pub const GET: u8 = 2;
-/// Bytes of a request before its payload, as of Burstbay's frames.
+/// Header size, the same as in Burstbay's frames.
 const HEADER: usize = 64;
-/// Bytes of the answer to a [`PUT`]. That to a [`GET`] is the block alone.
+/// Size of the reply to a [`PUT`]. The reply to a [`GET`] is the bare block.
 pub const ANSWER: usize = 64;
 
-/// A request.
+/// A block request.
 #[derive(Clone, Copy)]
 pub struct Request {
     /// [`PUT`] or [`GET`].
     pub what: u8,
-    /// Where in the file, in blocks.
+    /// Offset in the server's file, in blocks.
     pub slot: u64,
     /// CRC32C of the block.
     pub crc: u32,
 }
 
 impl Request {
-    /// Sends it.
+    /// Sends the request and its payload.
     pub fn send(&self, to: &mut TcpStream, payload: &[u8]) -> Fallible<()> {
         let mut header = [0; HEADER];
         header[0] = self.what;
@@ -36,13 +36,14 @@ impl Request {
         Ok(to.write_all(payload)?)
     }
 
-    /// Waits for the next one, and says whether it asks for that. It is left in the connection.
+    /// Waits for the next request and returns whether it has this kind. The request is not
+    /// consumed.
     pub fn comes(from: &TcpStream, what: u8) -> Fallible<bool> {
         let mut first = [0];
         Ok(from.peek(&mut first)? == 1 && first == [what])
     }
 
-    /// The next one, or None at the end of the connection.
+    /// Receives the next request. Returns `None` when the connection has closed.
     pub fn receive(from: &mut TcpStream) -> Fallible<Option<Self>> {
         let mut header = [0; HEADER];
         match from.read_exact(&mut header) {
@@ -55,15 +56,15 @@ impl Request {
     }
 }
 
-/// TCP_NODELAY, and cubic: this kind of machine has another default, which is three times slower on
-/// loopback.
+/// Sets Burstbay's socket options: TCP_NODELAY and cubic. The test machines' default congestion
+/// control is three times slower on loopback.
 pub fn tune(stream: &TcpStream) -> Fallible<()> {
     stream.set_nodelay(true)?;
     Ok(rustix::net::sockopt::set_tcp_congestion(stream, "cubic")?)
 }
 
-/// Page-aligned memory, as O_DIRECT wants it. And some processors copy ten times slower from there to
-/// where `malloc` puts a large vector.
+/// Page-aligned memory, as O_DIRECT requires. Alignment also avoids a tenfold slowdown on some
+/// processors when copying from a page boundary to a large `malloc` buffer.
 pub struct Aligned {
     memory: Vec<u8>,
     start: usize,
@@ -71,19 +72,19 @@ pub struct Aligned {
 }
 
 impl Aligned {
-    /// Zeros.
+    /// Allocates `len` zero bytes.
     pub fn new(len: usize) -> Self {
         let memory = vec![0; len + 4096];
         let start = memory.as_ptr().align_offset(4096);
         Self { memory, start, len }
     }
 
-    /// All of it.
+    /// Returns the buffer.
     pub fn bytes(&self) -> &[u8] {
         &self.memory[self.start..self.start + self.len]
     }
 
-    /// All of it.
+    /// Returns the buffer for writing.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.memory[self.start..self.start + self.len]
     }

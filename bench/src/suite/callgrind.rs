@@ -1,4 +1,4 @@
-//! Counting instructions: programs under valgrind's callgrind, and its files.
+//! Runs programs under valgrind's callgrind and parses its output files.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,29 +6,30 @@ use std::process::{Command, Stdio};
 
 use crate::process::{bound, output};
 
-/// What a person without it has to do.
+/// The error message if valgrind is not installed.
 const MISSING: &str = "valgrind is not here, which counts instructions: it is Debian's package \
                        valgrind (apt-get install valgrind)";
 
-/// What it calls itself, such as "valgrind-3.19.0".
+/// Returns valgrind's version string, such as "valgrind-3.19.0".
 ///
 /// # Errors
-/// It is not installed.
+/// Fails if valgrind is not installed.
 pub fn version() -> Result<String, String> {
     let mut command = Command::new("valgrind");
     command.arg("--version").stdin(Stdio::null());
     output(command).map(|said| said.trim().to_owned()).map_err(|_| MISSING.to_owned())
 }
 
-/// Words that go before a program, so that its counts come into `file` at its end, or into `file.1`,
-/// `file.2`, ... at each [`dump`]. `shim` is what [`compile_shim`] has made.
+/// Returns the command prefix that runs a program under callgrind. Counts go to `file` at exit, or
+/// to `file.1`, `file.2` and so on at each [`dump`]. `shim` comes from [`compile_shim`].
 pub fn words(file: &Path, shim: &Path) -> Vec<String> {
     let preload = format!("LD_PRELOAD={}", shim.display());
     let out = format!("--callgrind-out-file={}", file.display());
     let fixed = [
         "env",
         &preload,
-        // A copy by `rep movsb` would count as an instruction for each byte, as would `rep stosb`.
+        // Callgrind counts `rep movsb` and `rep stosb` as one instruction per byte, so keep glibc
+        // from using them.
         "GLIBC_TUNABLES=glibc.cpu.x86_rep_movsb_threshold=1073741824:\
          glibc.cpu.x86_rep_stosb_threshold=1073741824",
         "valgrind",
@@ -41,10 +42,10 @@ pub fn words(file: &Path, shim: &Path) -> Vec<String> {
     fixed.map(str::to_owned).to_vec()
 }
 
-/// Compiles what programs need under a valgrind that does not know all their system calls: see there.
+/// Compiles c/valgrind/syscall.c, which works around system calls that valgrind does not support.
 ///
 /// # Errors
-/// Of the compiler.
+/// Fails if the compiler fails.
 pub fn compile_shim(folder: &Path) -> Result<PathBuf, String> {
     let made = folder.join("syscall.so");
     let mut command = Command::new("cc");
@@ -54,35 +55,35 @@ pub fn compile_shim(folder: &Path) -> Result<PathBuf, String> {
     output(command).map(|_| made)
 }
 
-/// Has a process that runs under callgrind write what it counted since the last time, and begin anew.
+/// Makes a process under callgrind write its counts and reset them.
 ///
 /// # Errors
-/// It does not.
+/// Fails if vgdb fails.
 pub fn dump(pid: u32) -> Result<(), String> {
     let mut command = Command::new("vgdb");
     command.arg(format!("--pid={pid}")).arg("dump").stdin(Stdio::null());
     output(bound(command)).map(|_| ())
 }
 
-/// Instructions by function, without those of what it calls.
+/// Instruction counts by function, excluding callees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Profile(BTreeMap<String, u64>);
 
 impl Profile {
-    /// Reads a file.
+    /// Reads a callgrind file.
     ///
     /// # Errors
-    /// It is not there, or not one of callgrind's.
+    /// Fails if the file cannot be read or parsed.
     pub fn read(path: &Path) -> Result<Self, String> {
         let text = std::fs::read_to_string(path);
         let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
         Self::parse(&text).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Of the text of a file without compressed names and positions.
+    /// Parses a callgrind file without compressed names and positions.
     ///
     /// # Errors
-    /// It is something else, or its parts are not its whole.
+    /// Fails if the text has another format, or if the counts do not add up to its total.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut all = BTreeMap::new();
         let (mut function, mut total, mut of_call) = (String::new(), None, false);
@@ -96,7 +97,8 @@ impl Profile {
             } else if line.starts_with(|first: char| first.is_ascii_digit()) {
                 let cost = line.split(' ').nth(1).unwrap_or("0");
                 let cost: u64 = cost.parse().map_err(|_| format!("what is '{line}'?"))?;
-                // The line after a call has what was called, which is told at its own place.
+                // The line after a call holds the callee's cost, which is counted under the callee
+                // itself.
                 if !std::mem::take(&mut of_call) {
                     *all.entry(function.clone()).or_insert(0) += cost;
                 }
@@ -110,12 +112,12 @@ impl Profile {
         }
     }
 
-    /// All of them, without those of functions that only wait.
+    /// Returns the total, excluding functions that only wait.
     pub fn total(&self) -> u64 {
         self.0.iter().filter(|(name, _)| !waits(name)).map(|(_, count)| count).sum()
     }
 
-    /// The same without so many times what `other` has. No function has less than nothing then.
+    /// Subtracts `times` times the counts of `other`, saturating at zero.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts, rounded")]
     #[must_use]
     pub fn without(mut self, other: &Self, times: f64) -> Self {
@@ -126,8 +128,8 @@ impl Profile {
         self
     }
 
-    /// What this has beyond a shorter run, for each of so many units: all functions that differ, the
-    /// largest first. Functions that only wait are left out.
+    /// Returns each function's count beyond a shorter run, divided by `units`, largest first. Omits
+    /// functions that do not differ or that only wait.
     pub fn beyond(&self, shorter: &Self, units: f64) -> Vec<(String, f64)> {
         let names: std::collections::BTreeSet<&String> =
             self.0.keys().chain(shorter.0.keys()).collect();
@@ -143,9 +145,10 @@ impl Profile {
     }
 }
 
-/// What is done while there is nothing to do: more of it where the other side is slower.
+/// Returns true for a function that runs while the program is idle. Its count grows when the peer
+/// is slow.
 fn waits(function: &str) -> bool {
-    // The last ones are of c/valgrind/syscall.c.
+    // The last three are defined in c/valgrind/syscall.c.
     const WAITING: [&str; 5] = ["sched_yield", "poll", "syscall", "direct", "wait_for_ring"];
     WAITING.contains(&function)
 }
@@ -163,7 +166,7 @@ mod tests {
         let profile = Profile::parse(&text).unwrap();
         let expected = [("inner".to_owned(), 40), ("outer".to_owned(), 11)];
         assert_eq!(profile, Profile(expected.into()));
-        // A part that was not understood would be missing in the sum.
+        // A line that the parser skips shows up as a wrong total.
         assert!(Profile::parse(&text.replace("totals: 51", "totals: 52")).is_err());
         assert!(Profile::parse("").is_err());
     }

@@ -1,4 +1,4 @@
-//! Time, and Ctrl-C.
+//! Wall-clock time, polling and interrupt handling.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -8,7 +8,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
-/// From here on SIGINT, SIGTERM and SIGHUP are noted, and every wait ends.
+/// Catches SIGINT, SIGTERM and SIGHUP. After one of them, [`check`] and [`wait`] fail.
 pub fn watch_signals() {
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register(signal, Arc::clone(&INTERRUPTED))
@@ -16,30 +16,30 @@ pub fn watch_signals() {
     }
 }
 
-/// Fails once somebody wants us to end.
+/// Checks for an interrupt.
 ///
 /// # Errors
-/// After a signal.
+/// Fails if a signal has been caught.
 pub fn check() -> Result<(), String> {
     if INTERRUPTED.load(Ordering::Relaxed) { Err("interrupted".to_owned()) } else { Ok(()) }
 }
 
-/// Now.
+/// Returns the current time.
 #[expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 pub fn now() -> Instant {
     Instant::now()
 }
 
-/// Between two looks at a process.
+/// Sleeps between two polls of a process.
 #[expect(clippy::disallowed_methods, reason = "a benchmark waits for processes")]
 pub fn pause(milliseconds: u64) {
     std::thread::sleep(Duration::from_millis(milliseconds));
 }
 
-/// Looks until `good` holds, an error comes, or the time is over.
+/// Polls until `condition` returns true.
 ///
 /// # Errors
-/// Of `good`, of a signal, and after so many seconds.
+/// Fails if `condition` fails, a signal is caught, or `seconds` have passed.
 pub fn wait(
     what: &str,
     seconds: u64,

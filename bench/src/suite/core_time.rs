@@ -1,23 +1,23 @@
-//! What became of the time of all cores.
+//! Measures CPU steal time, to warn about a busy virtual-machine host.
 
-/// Time in which cores had something to do, in the kernel's ticks since the machine began.
+/// Runnable time of all cores since boot, in kernel ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoreTime {
-    /// They did it.
+    /// Time spent running.
     worked: u64,
-    /// The host of a virtual machine did something else: for another guest, or for this one, whose
-    /// devices, timers and wake-ups are its work.
+    /// Time in which the host ran something else: another guest, or this guest's devices, timers
+    /// and wake-ups.
     stolen: u64,
 }
 
 impl CoreTime {
-    /// Up to now.
+    /// Reads the current totals.
     pub fn now() -> Self {
         Self::of(&std::fs::read_to_string("/proc/stat").unwrap_or_default())
     }
 
-    /// From the first line of /proc/stat (proc(5)): user, nice, system, idle, iowait, irq, softirq,
-    /// steal; guests are in the first two.
+    /// Parses the first line of /proc/stat (proc(5)): user, nice, system, idle, iowait, irq,
+    /// softirq, steal. Guest time is included in the first two.
     fn of(stat: &str) -> Self {
         let line = stat.lines().next().unwrap_or_default();
         let ticks: Vec<u64> =
@@ -26,7 +26,7 @@ impl CoreTime {
         Self { worked: sum(&[0, 1, 2, 5, 6]), stolen: sum(&[7]) }
     }
 
-    /// What came on top of `before`.
+    /// Returns the change since `before`.
     pub const fn since(&self, before: &Self) -> Self {
         Self {
             worked: self.worked.saturating_sub(before.worked),
@@ -34,7 +34,7 @@ impl CoreTime {
         }
     }
 
-    /// What a reader should know of it: nothing below 5 %.
+    /// Returns a warning if steal time is 5 % or more.
     pub fn note(&self) -> Option<String> {
         let percent = self.stolen * 100 / (self.worked + self.stolen).max(1);
         (percent >= 5).then(|| {

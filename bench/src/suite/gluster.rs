@@ -1,7 +1,7 @@
-//! GlusterFS, dispersed 2+1 over three bricks, started and stopped by us in directories of ours.
+//! Starts and stops a private GlusterFS volume, dispersed 2+1 over three bricks.
 //!
-//! It lives in a network namespace of its own, where the congestion control is the one that Burstbay
-//! sets on its sockets (cubic on loopback): the system's default stays as it is.
+//! It runs in its own network namespace. That lets it use Burstbay's congestion control (cubic on
+//! loopback) without changing the system default.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,32 +16,32 @@ use crate::process::{Guarded, bound, output};
 
 const VOLUME: &str = "bench";
 const BRICKS: usize = 3;
-/// Of its namespace alone: it refuses to keep bricks at a loopback address.
+/// An address that exists only in the namespace. GlusterFS refuses bricks at a loopback address.
 const HOST: &str = "192.0.2.1";
 
-/// A mounted volume. Everything ends when it is dropped.
+/// A mounted volume. Dropping it unmounts the volume and stops its processes.
 pub struct Gluster {
-    /// Where it is mounted.
+    /// The mount point.
     pub mount: PathBuf,
     folder: PathBuf,
     namespace: String,
     daemon: Option<Guarded>,
 }
 
-/// Why there is none.
+/// Why GlusterFS is unavailable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Missing {
-    /// The packages are not there.
+    /// Its packages are not installed.
     NotInstalled,
     /// It could not be started.
     Failed(String),
 }
 
 impl Gluster {
-    /// Starts it, if it is installed.
+    /// Starts GlusterFS and mounts the volume.
     ///
     /// # Errors
-    /// It is not, or does not work here (it needs root).
+    /// Fails if GlusterFS is not installed or does not start. It needs root.
     pub fn start(place: &Place) -> Result<Self, Missing> {
         let installed = ["/usr/sbin/glusterd", "/usr/sbin/gluster", "/usr/sbin/glusterfs"];
         if !installed.iter().all(|path| Path::new(path).exists()) {
@@ -59,7 +59,8 @@ impl Gluster {
         must("ip", &["netns", "add", &self.namespace])?;
         self.inside("ip", &["link", "set", "lo", "up"])?;
         self.inside("ip", &["addr", "add", &format!("{HOST}/32"), "dev", "lo"])?;
-        // Of the routes: a namespace may not choose one that not everybody may.
+        // Set the congestion control per route. A namespace can change its default only to an
+        // algorithm that unprivileged users may choose.
         for address in [HOST, "127.0.0.1"] {
             let route = format!(
                 "route replace table local local {address} dev lo proto kernel scope host src \
@@ -101,7 +102,7 @@ impl Gluster {
         clock::wait("the volume is mounted", 30, mounted)
     }
 
-    /// A command in the namespace.
+    /// Returns a command that runs in the namespace.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.namespace)).arg(program);
@@ -123,12 +124,12 @@ impl Gluster {
         output(command)
     }
 
-    /// Where it keeps its data.
+    /// Returns the brick directories.
     pub fn bricks(&self) -> Vec<PathBuf> {
         (0..BRICKS).map(|i| self.folder.join(format!("brick{i}"))).collect()
     }
 
-    /// Its processes: those in our namespace.
+    /// Returns the name and pid of each process in the namespace.
     pub fn pids(&self) -> Vec<(String, u32)> {
         let Ok(text) = must("ip", &["netns", "pids", &self.namespace]) else { return Vec::new() };
         let pids = text.lines().filter_map(|line| line.trim().parse::<u32>().ok());
@@ -153,7 +154,8 @@ impl Drop for Gluster {
                 let _ = must("umount", &["-l", &path]);
             }
         }
-        // Those that left our process group are in our namespace, and nobody else is.
+        // Some daemons leave the process group. They all stay in the namespace, which holds no
+        // other processes.
         for (_, pid) in self.pids() {
             if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
                 let _ = kill_process(pid, Signal::KILL);

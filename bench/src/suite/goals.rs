@@ -1,4 +1,4 @@
-//! What the project wants to reach, and what it has reached in this run.
+//! The performance goals, and their results in a run.
 
 use serde_json::{Value, json};
 
@@ -9,37 +9,38 @@ use super::systems::{DIRECT, EXT4, FLOOR, GLUSTER, SLOW, THREE};
 use super::workloads;
 use crate::process::Counters;
 
-/// The system that the goals are about.
+/// The system that the goals apply to.
 pub const OURS: &str = "burstbay-2+1";
 /// The share of the reference data path's speed that goals 2b, 4a and 4c require.
 const REFERENCE_SHARE: f64 = 0.9;
 
-/// A bound.
+/// A goal's threshold.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Bound {
-    /// No less.
+    /// A lower bound.
     AtLeast(f64),
-    /// No more.
+    /// An upper bound.
     AtMost(f64),
-    /// Told beside a goal: what the skeleton, or the disk alone, reaches of it.
+    /// No threshold. The line gives context, such as the ratio that the reference or the disk alone
+    /// reaches.
     None,
 }
 
-/// A goal and its state.
+/// A goal and its result.
 #[derive(Clone, Debug)]
 pub struct Goal {
-    /// Number, as docs/performance.md has it.
+    /// The goal's number in docs/performance.md.
     pub number: &'static str,
-    /// What it says.
+    /// Description.
     pub text: &'static str,
-    /// What shall be.
+    /// Threshold.
     pub bound: Bound,
-    /// What is; None where this run did not measure it.
+    /// The result, or `None` if this run did not measure it.
     pub measured: Option<Spread>,
 }
 
 impl Goal {
-    /// Whether the median is within the bound.
+    /// Returns whether the median is within the bound, or `None` if there is no result or no bound.
     pub fn met(&self) -> Option<bool> {
         let median = self.measured?.median;
         match self.bound {
@@ -49,7 +50,7 @@ impl Goal {
         }
     }
 
-    /// In words.
+    /// Returns the result as text.
     pub fn verdict(&self) -> &'static str {
         match self.met() {
             Some(true) => "met",
@@ -59,7 +60,7 @@ impl Goal {
         }
     }
 
-    /// For the JSON file.
+    /// Returns the goal's entry in the JSON report.
     pub fn json(&self) -> Value {
         let (kind, bound) = match self.bound {
             Bound::AtLeast(bound) => ("at least", Some(bound)),
@@ -82,7 +83,7 @@ fn cpu(sample: &Sample) -> Option<f64> {
     Some(sample.cpu_per_gb())
 }
 
-/// All goals.
+/// Evaluates all goals.
 pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
     let all = &machine.samples;
     let rates_of = |ours: &str, a: &str, row: &'static str, system: &'static str| {
@@ -94,13 +95,13 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         let by = |round| all.find(round, "seq-write", FLOOR).and_then(cpu);
         all.ratio((row, OURS), cpu, by)
     };
-    // What would be if nothing but the disk took time, which has to write three bytes for two.
+    // The ratio if only the disk took time. With 2+1 it writes three bytes for every two.
     let disk_to_gluster = |row: &'static str| {
         let two_thirds = |sample: &Sample| Some(rate(sample)? * 2.0 / 3.0);
         let by = |round| all.find(round, row, GLUSTER).and_then(rate);
         all.ratio(("seq-write", DIRECT), two_thirds, by)
     };
-    // The device's own time and so many round trips.
+    // The reference's p50, divided by the device's p50 plus `trips` round trips.
     let reference_latency = |row: &'static str, trips: f64| {
         let by = |round| {
             let device = all.find(round, row, DIRECT)?.p50_us()?;
@@ -281,23 +282,23 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
     ]
 }
 
-/// Memory for metadata that shared writes take beyond sequential ones of as many bytes, over the
-/// fragments that they have beyond those, and the copies of each: groups are the same in both.
+/// Returns the metadata bytes per additional fragment and replica. It compares a shared write with
+/// a sequential write of the same size, which has the same parity groups.
 fn bytes_per_fragment(machine: &Machine<'_>) -> Option<Spread> {
     machine.samples.spread("shared-write", OURS, |sample| {
         let shared = sample.placed?;
         let sequential = machine.samples.find(sample.round, "seq-write", OURS)?.placed?;
         let more = shared.since(&sequential);
         let copies = 1.0 + shared.parity as f64;
-        // Less than nothing: what earlier rows had left was forgotten meanwhile.
+        // A negative difference means that metadata of earlier benchmarks expired during this one.
         (more.fragments > 0 && more.metadata_bytes > 0)
             .then(|| more.metadata_bytes as f64 / (more.fragments as f64 * copies))
     })
 }
 
-/// Of the row in which the servers' peak grew most from the second time, when all caches have been
-/// full, to the last one: over the rounds, or where these are too few, over repetitions. What other
-/// rows have left is no growth: it was there when the row began.
+/// Returns the largest growth of a server's peak memory in any benchmark, from the second run (when
+/// all caches have filled) to the last. It uses the rounds, or the repetitions if there are too few
+/// rounds. Memory that was in use when a benchmark began does not count as growth.
 fn growth(machine: &Machine<'_>) -> Option<Spread> {
     spread(&[grown(machine.samples).or_else(|| grown(machine.repeats))?])
 }

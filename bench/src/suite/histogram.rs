@@ -1,16 +1,17 @@
-//! Latencies of many processes, added up: buckets of a 32nd of an octave, as bench/c/load has them.
+//! Sums the latency histograms of client processes. Buckets are 1/32 octave wide, as in
+//! bench/c/load.
 
 use serde_json::Value;
 
-/// Counts by bucket; bucket b holds what took up to 2^(b/32) ns.
+/// Counts by bucket. Bucket b counts latencies of up to 2^(b/32) ns.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Histogram(Vec<u64>);
 
 impl Histogram {
-    /// Adds what a rank has printed: a list of pairs.
+    /// Adds a rank's histogram, given as a list of (bucket, count) pairs.
     ///
     /// # Errors
-    /// It is not that.
+    /// Fails if the value has another form.
     pub fn add(&mut self, printed: &Value) -> Result<(), String> {
         let wrong = || format!("no histogram: {printed}");
         for pair in printed.as_array().ok_or_else(wrong)? {
@@ -27,7 +28,7 @@ impl Histogram {
         Ok(())
     }
 
-    /// Microseconds below which this share of all is, or None where nothing was counted.
+    /// Returns the quantile `share` (0 to 1) in microseconds, or `None` if the histogram is empty.
     pub fn percentile_us(&self, share: f64) -> Option<f64> {
         let all: u64 = self.0.iter().sum();
         let wanted = all as f64 * share;

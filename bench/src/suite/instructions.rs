@@ -1,5 +1,6 @@
-//! `--instructions`: how many instructions the client library and a server take for a write and a read,
-//! beside the figures that are kept in bench/instructions.json. Noise changes these far less than times.
+//! `--instructions`: counts the instructions that the client library and a server execute per
+//! operation, and compares them with the baseline in bench/instructions.json. Counts are far less
+//! noisy than times.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,32 +14,32 @@ use super::output;
 use super::regression::{self, Figure};
 use super::workdir::Place;
 
-/// Under valgrind all takes fifty times as long.
+/// Timeout. Programs run about fifty times slower under valgrind.
 const SECONDS_MAX: u64 = 600;
-/// Times that each is counted; the least is taken.
+/// Runs per count. The lowest result is used.
 const REPETITIONS: u64 = 3;
-/// So long a server is counted while it has nothing to do: several turns of all its frequent timers.
+/// Length of the idle measurement. It covers several periods of the server's frequent timers.
 const IDLE_MS: u64 = 2000;
-/// Functions that are shown of each count.
+/// Number of top functions printed for each count.
 const FUNCTIONS: usize = 8;
 const MIB: u64 = 1 << 20;
-/// Of a file that is read.
+/// Size of the file that the read benchmark uses.
 const FILE_BYTES: u64 = 64 * MIB;
 
-/// Whose instructions.
+/// The process whose instructions are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Of {
     Client,
     Server,
 }
 
-/// What is counted: the same work twice, once more of it than the other time.
+/// One figure. The work runs at two sizes, and the difference cancels start-up costs.
 struct Count {
     name: &'static str,
     of: Of,
     phase: &'static str,
     len: u64,
-    /// Units of the two runs.
+    /// Operations in the short and in the long run.
     units: [u64; 2],
 }
 
@@ -71,7 +72,7 @@ const COUNTS: [Count; 8] = [
         len: 4096,
         units: [256, 2304],
     },
-    // One inline group each. The server is alone: the price of a replica is not in it.
+    // Each fsync commits one inline group. The server runs alone, so replication is not counted.
     Count {
         name: "client, 4 KiB write and fsync",
         of: Of::Client,
@@ -86,7 +87,7 @@ const COUNTS: [Count; 8] = [
         len: 4096,
         units: [32, 288],
     },
-    // Made, written and closed.
+    // Create, write and close.
     Count {
         name: "client, small file",
         of: Of::Client,
@@ -103,15 +104,15 @@ const COUNTS: [Count; 8] = [
     },
 ];
 
-/// The file of the figures that are kept.
+/// Returns the path of the baseline.
 fn file() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("instructions.json")
 }
 
-/// Counts, shows, and compares or renews.
+/// Counts and prints all figures, then compares them with the baseline or updates it.
 ///
 /// # Errors
-/// Something is missing, or a figure is too high.
+/// Fails if a tool is missing, a run fails, or a count exceeds the baseline's tolerance.
 pub fn run(
     options: &Options,
     place: &Place,
@@ -145,7 +146,7 @@ pub fn run(
     outcome
 }
 
-/// A cluster, and who is counted in it.
+/// A cluster in which either the client or the server runs under callgrind.
 struct Counter<'a> {
     of: Of,
     cluster: Cluster,
@@ -153,16 +154,17 @@ struct Counter<'a> {
     counts: PathBuf,
     shim: PathBuf,
     runs: u64,
-    /// Files of counts that the server has written.
+    /// Number of dump files that the server has written.
     dumps: u64,
-    /// What it does in [`IDLE_MS`] without any work: heartbeats, ticks and other timers.
+    /// The server's counts for [`IDLE_MS`] without work: heartbeats, ticks and other timers.
     idle: Profile,
 }
 
 impl<'a> Counter<'a> {
     fn start(of: Of, place: &Place, programs: &Path, loader: &'a Loader) -> Result<Self, String> {
         let counts = place.folder("counts")?;
-        // A server alone: what it says to others is a matter of time, not of work.
+        // Count a single server, because traffic between servers depends on time rather than on
+        // work.
         let (name, servers, data, parity) = match of {
             Of::Client => ("clients", 4, 2, 1),
             Of::Server => ("server", 1, 1, 0),
@@ -177,7 +179,8 @@ impl<'a> Counter<'a> {
             servers,
             geometry,
             user_bytes: 6 * FILE_BYTES,
-            // Room for all small groups, and no checkpoint, which would count for whoever met it.
+            // Large enough to hold all inline groups without a checkpoint, which would distort one
+            // count.
             log_bytes: 512 * MIB,
             slower: ALIKE,
         };
@@ -197,7 +200,7 @@ impl<'a> Counter<'a> {
         Ok(counter)
     }
 
-    /// Instructions of a unit, by function.
+    /// Returns the instructions per operation, by function.
     fn count(&mut self, count: &Count) -> Result<Vec<(String, f64)>, String> {
         let [short, long] = count.units;
         let shorter = least(|| self.profile(count, short))?;
@@ -206,7 +209,7 @@ impl<'a> Counter<'a> {
     }
 
     fn profile(&mut self, count: &Count, units: u64) -> Result<Profile, String> {
-        // A file of its own for each run: none has to remove what another one wrote.
+        // Each run gets its own file, so that no run pays for removing another's data.
         let rank = self.runs;
         self.runs += 1;
         output::progress(&format!("bench: {}: {units} of them", count.name));
@@ -236,7 +239,7 @@ impl<'a> Counter<'a> {
                 let client = self.loader.command(&work, self.configuration());
                 let seconds = self.run(client, || dumped.push(callgrind::dump(pid)))?.seconds;
                 dumped.into_iter().collect::<Result<Vec<()>, String>>()?;
-                // The slower the machine, the more timers come due during the same work.
+                // Subtract the timers' cost, which grows with the time that the work took.
                 Ok(self.between_dumps()?.without(&self.idle, seconds * 1000.0 / IDLE_MS as f64))
             }
         }
@@ -246,7 +249,7 @@ impl<'a> Counter<'a> {
         Ok(self.cluster.pids().first().ok_or("no server")?.1)
     }
 
-    /// After two more dumps: the first has what was before, the second what is wanted.
+    /// Reads the second of the last two dumps, which covers the interval between them.
     fn between_dumps(&mut self) -> Result<Profile, String> {
         self.dumps += 2;
         Profile::read(&self.counts.join(format!("server.{}", self.dumps)))
@@ -261,7 +264,8 @@ impl<'a> Counter<'a> {
     }
 }
 
-/// A busy machine only adds to a count: answers come in more pieces, and each wakes somebody.
+/// Returns the lowest of several counts. Load only adds instructions: replies arrive in more
+/// segments, and each causes a wake-up.
 fn least(mut count: impl FnMut() -> Result<Profile, String>) -> Result<Profile, String> {
     let mut least = count()?;
     for _ in 1..REPETITIONS {

@@ -1,4 +1,4 @@
-//! The client processes: compiled, started together, and heard.
+//! Compiles the load generator, starts its processes together, and collects their results.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -14,39 +14,39 @@ use super::clock;
 use super::histogram::Histogram;
 use crate::process::{Guarded, bound, output};
 
-/// Time for a process to say that it is ready: what is slower is broken.
+/// Timeout for a process to report that it is ready.
 const READY_SECONDS: u64 = 60;
 
-/// The program, linked with the library as it is installed.
+/// The compiled load generator, linked against the library under its installed names.
 #[derive(Debug)]
 pub struct Loader {
     folder: PathBuf,
 }
 
-/// What the ranks of a row did, together.
+/// The combined results of a benchmark's ranks.
 #[derive(Clone, Debug, Default)]
 pub struct Work {
-    /// From the first start to the last end.
+    /// Time from the first start to the last end.
     pub seconds: f64,
-    /// Bytes that the program wrote or read.
+    /// Application bytes written or read.
     pub bytes: u64,
-    /// Operations.
+    /// Total operations.
     pub ops: u64,
-    /// Of each rank: operations.
+    /// Operations per rank.
     pub ops_of_ranks: Vec<u64>,
-    /// Of each rank: user and system time.
+    /// User and system time per rank.
     pub cpu_seconds: Vec<f64>,
-    /// Of each rank: the most memory it had.
+    /// Peak memory per rank.
     pub peak_kib: Vec<u64>,
-    /// Of single calls, where they are timed.
+    /// Latencies of single calls, if they are timed.
     pub latencies: Histogram,
 }
 
 impl Loader {
-    /// Compiles bench/c/load as a user would, below `folder`.
+    /// Compiles bench/c/load into `folder`, as a user would.
     ///
     /// # Errors
-    /// Of the compiler.
+    /// Fails if the library is missing or the compiler fails.
     pub fn compile(folder: &Path, library: &Path) -> Result<Self, String> {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let failed = |error: std::io::Error| format!("{}: {error}", folder.display());
@@ -68,10 +68,11 @@ impl Loader {
         Ok(Self { folder: folder.to_path_buf() })
     }
 
-    /// Runs one process for each list of words, as [`run_ranks`]. `configuration` is the library's.
+    /// Runs one process per argument list with [`run_ranks`]. `configuration` is the client
+    /// library's file.
     ///
     /// # Errors
-    /// One of them failed, or all were not done in so many seconds.
+    /// Fails if a process fails or exceeds `seconds_max`.
     pub fn run(
         &self,
         ranks: &[Vec<String>],
@@ -83,12 +84,12 @@ impl Loader {
         run_ranks(commands, seconds_max, measure)
     }
 
-    /// One process, not started.
+    /// Returns the command for one process.
     pub fn command(&self, words: &[String], configuration: Option<&Path>) -> Command {
         self.command_under(&[], words, configuration)
     }
 
-    /// The same, under a tool: words that go before it.
+    /// Returns the command for one process, prefixed with `tool`.
     pub fn command_under(
         &self,
         tool: &[String],
@@ -99,7 +100,7 @@ impl Loader {
         let line = [tool, &[program], words].concat();
         let mut command = Command::new(&line[0]);
         command.args(&line[1..]).env("LD_LIBRARY_PATH", &self.folder);
-        // A setting of the user's own must not change what is measured.
+        // The user's own settings must not affect the measurement.
         for (name, _) in std::env::vars_os() {
             let ours = name.to_str().is_some_and(|n| n.starts_with("IM_") || n.starts_with("BB_"));
             if ours {
@@ -113,11 +114,11 @@ impl Loader {
     }
 }
 
-/// Starts these, all of which say "ready"; lets them go at once, and hears what they did. `measure` is
-/// called when all are ready, and again when all have ended.
+/// Starts the commands, waits until all are ready, releases them together, and sums their results.
+/// Calls `measure` once when all are ready and once when all have reported.
 ///
 /// # Errors
-/// One of them failed, or all were not done in so many seconds.
+/// Fails if a process fails or exceeds `seconds_max`.
 pub fn run_ranks(
     commands: Vec<Command>,
     seconds_max: u64,
@@ -179,7 +180,8 @@ impl Rank {
         }
     }
 
-    /// Errors at the end of the process count, too: it has written back what it still held.
+    /// Waits for the process to exit. Its status matters, because it writes back buffered data at
+    /// exit.
     fn end(&mut self) -> Result<(), String> {
         let mut status = None;
         let child = &mut self.child.0;

@@ -1,6 +1,9 @@
-//! The program `bench`: one run that measures Burstbay, what users have, and what the machine allows,
-//! in turns. The data path of a run: `options`, `systems` (started), `rounds` (measured into
-//! `sample`s, judged by `honesty`), `shares` and `goals` (computed), `table`, `report` and `plot`.
+//! The program `bench`. One run measures Burstbay, other file systems and the machine's limits,
+//! interleaved.
+//!
+//! `options` selects the work and `systems` starts the systems. `rounds` runs the `workloads` and
+//! records each `sample`, which `validation` checks. `shares` and `goals` compute ratios. `table`,
+//! `report` and `plot` present them.
 
 mod callgrind;
 pub mod clock;

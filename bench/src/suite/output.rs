@@ -1,14 +1,14 @@
-//! What people read. A reader who has gone away (`./x bench | head`) must not end the run before it
-//! has cleaned up, as `println!` would.
+//! Console output that ignores write errors. `println!` would panic on a closed pipe (`./x bench |
+//! head`) and end the run before it has cleaned up.
 
 use std::io::Write;
 
-/// A line of results.
+/// Prints a result line to standard output.
 pub fn out(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-/// A line about progress.
+/// Prints a progress line to standard error.
 pub fn progress(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }

@@ -1,5 +1,5 @@
-//! The plot: one small panel for each row, a bar for each system, the smallest limit as a line.
-//! Plain SVG; its colours follow the reader's light or dark background.
+//! Draws the results as plain SVG: a panel per benchmark, a bar per system, and a line for the
+//! lowest limit. The colours follow the viewer's light or dark theme.
 
 use std::fmt::Write;
 
@@ -10,9 +10,9 @@ const WIDTH: usize = 1000;
 const PANEL: usize = 490;
 const NAME: usize = 118;
 const VALUE: usize = 112;
-/// Width of the longest figure: figures stand in a column of their own, where no line crosses them.
+/// Width of the longest value. Values have their own column, so that no line crosses them.
 const FIGURE: f64 = 70.0;
-/// A spread is shown up to this part of the longest bar or limit.
+/// Ranges are clipped at this multiple of the longest bar or limit.
 const BEYOND: f64 = 1.08;
 const _: () = assert!(BEYOND * ((PANEL - NAME - VALUE) as f64) + FIGURE <= (PANEL - NAME) as f64);
 const BAR: usize = 15;
@@ -25,7 +25,7 @@ const STYLE: &str = "text{font:12px sans-serif;fill:#24292f}.t{font-weight:bold}
 @media(prefers-color-scheme:dark){text{fill:#e6edf3}.s{fill:#9198a1}.burstbay{fill:#4493f8}\
 .gluster{fill:#f85149}.ext4{fill:#d29922}.l{stroke:#3fb950}.w{stroke:#9198a1}}";
 
-/// The whole picture.
+/// Returns the SVG document.
 pub fn svg(title: &str, summaries: &[Summary]) -> String {
     let mut panels: Vec<(&str, Vec<&Summary>)> = Vec::new();
     for summary in summaries.iter().filter(|summary| summary.rate.is_some()) {
@@ -69,7 +69,7 @@ fn panel(out: &mut String, x: usize, y: usize, group: &[&Summary]) {
     let largest = group.iter().filter_map(|summary| summary.rate.map(|rate| rate.median));
     let most = largest.chain(limit.map(|limit| limit.value)).fold(f64::MIN_POSITIVE, f64::max);
     let room = (PANEL - NAME - VALUE) as f64;
-    // Spreads may go beyond what there is room for.
+    // Clip ranges that extend beyond the panel.
     let at = |value: f64| (x + NAME) as f64 + (value / most).min(BEYOND) * room;
     for (i, summary) in group.iter().enumerate() {
         let Some(rate) = summary.rate else { continue };

@@ -1,4 +1,4 @@
-//! `--profile ROW`: where the CPU time of a row goes, with perf.
+//! `--profile BENCHMARK`: samples CPU time with perf and draws a flame graph with inferno.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -6,17 +6,17 @@ use std::process::{Command, Stdio};
 use super::clock;
 use crate::process::{Guarded, bound, output};
 
-/// Samples per second of each core: more would be a load of their own.
+/// Samples per second and core. A higher rate would itself be a significant load.
 const PER_SECOND: u32 = 799;
-/// Names of our threads, or how they begin: servers, clients, and what works for them.
+/// Name prefixes of the threads of servers and clients, and of the kernel workers that serve them.
 const OURS: [&str; 6] = ["bbd", "load", "burstbay", "bfs-", "device-", "iou-wrk-"];
 /// inferno's programs. They are under the CDDL, so they are run and never linked.
 const COLLAPSE: &str = "inferno-collapse-perf";
 const FLAMEGRAPH: &str = "inferno-flamegraph";
-/// perf has begun.
+/// Time for perf to start recording.
 const BEGIN_MS: u64 = 700;
 
-/// perf, as long as the row lasts.
+/// A perf recording of one benchmark.
 pub struct Profile {
     row: String,
     data: PathBuf,
@@ -24,10 +24,10 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// Of a row; what perf writes goes below `folder`.
+    /// Prepares to profile a benchmark. perf's files go into `folder`.
     ///
     /// # Errors
-    /// There is no perf.
+    /// Fails if perf or inferno is not installed.
     pub fn new(row: &str, folder: &Path) -> Result<Self, String> {
         let mut command = Command::new("perf");
         command.arg("--version").stdin(Stdio::null());
@@ -42,7 +42,7 @@ impl Profile {
         Ok(Self { row: row.to_owned(), data: folder.join("perf.data"), running: None })
     }
 
-    /// Begins, if this is the row; called again, ends.
+    /// Starts or stops the recording, if this is the profiled benchmark.
     pub fn turn(&mut self, row: &str) {
         if row != self.row {
             return;
@@ -60,10 +60,10 @@ impl Profile {
         clock::pause(BEGIN_MS);
     }
 
-    /// The graph.
+    /// Returns the flame graph.
     ///
     /// # Errors
-    /// perf has written nothing, or cannot read it.
+    /// Fails if perf recorded nothing, or if perf or inferno fails.
     pub fn svg(&self) -> Result<String, String> {
         if !self.data.exists() {
             return Err("perf has written nothing: it needs root".to_owned());

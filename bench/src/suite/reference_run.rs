@@ -1,4 +1,4 @@
-//! Running the skeleton of the data path (`crate::floor`) as a system of its own.
+//! Runs the reference data path (`crate::reference`) as one of the measured systems.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
@@ -12,38 +12,38 @@ use super::workloads::Row;
 use crate::process::{Counters, Guarded, bound};
 use crate::reference::Layout;
 
-/// As many servers as the cluster that it is the floor of.
+/// The same number of servers as `burstbay-2+1`.
 const SERVERS: usize = 4;
 
-/// Its files, written once.
+/// The reference data path, with its preallocated files.
 pub struct Floor {
     files: Vec<PathBuf>,
     clients: u64,
     bytes: u64,
-    /// At the beginning of each file: what rows of 4 KiB reads choose from.
+    /// Length of the leading range of each file that the 4 KiB read benchmarks use.
     data_bytes: u64,
     geometry: Geometry,
-    /// Where small files are made.
+    /// The directory in which small files are created.
     names: PathBuf,
 }
 
 impl Floor {
-    /// Makes the files: room for the blocks of `bytes` bytes of data.
+    /// Creates the servers' files, with space for `bytes` bytes of data and its parity.
     ///
     /// # Errors
-    /// Of the file system.
+    /// Fails on a file system error or an interrupt.
     pub fn prepare(place: &Place, clients: u64, bytes: u64) -> Result<Self, String> {
         let geometry = Geometry { data: 2, parity: 1 };
         let folder = place.folder("floor")?;
         let each = bytes / clients / (2 << 20) * (2 << 20);
         let coded = geometry.to_string().parse().map_err(|error| format!("floor: {error}"))?;
         let layout = Layout { geometry: coded, servers: SERVERS, ranks: clients, bytes: each };
-        // Of a very small run a server may have no data at all.
+        // In a very small run, a server may hold no data block.
         let data_bytes = layout.data_slots().max(1) * geometry.block_bytes();
         let mut files = Vec::new();
         for server in 0..SERVERS {
             let path = folder.join(format!("blocks{server}"));
-            // As those of Burstbay's devices are made.
+            // Create the files the same way as Burstbay's devices.
             bb_nvme::create_file(&path, layout.slots() * geometry.block_bytes(), true, |_| ())
                 .map_err(|error| format!("{}: {error}", path.display()))?;
             super::clock::check()?;
@@ -53,10 +53,10 @@ impl Floor {
         Ok(Self { files, clients, bytes: each, data_bytes, geometry, names })
     }
 
-    /// Does a row, if the skeleton has it.
+    /// Runs a benchmark. Returns `None` if the reference does not implement it.
     ///
     /// # Errors
-    /// A process failed.
+    /// Fails if a process fails.
     pub fn run(&self, row: &Row, options: &Options) -> Option<Result<Outcome, String>> {
         match row.name {
             "seq-write" | "seq-read" => Some(self.large(row.name == "seq-read")),
@@ -68,7 +68,7 @@ impl Floor {
         }
     }
 
-    /// Writes everything, or reads everything.
+    /// Writes or reads all blocks.
     fn large(&self, read: bool) -> Result<Outcome, String> {
         let start = |file| Server::start(|command| command.arg("floor-server").arg(file));
         let servers = self.files.iter().map(start).collect::<Result<Vec<_>, _>>()?;
@@ -87,7 +87,7 @@ impl Floor {
         measure(&servers, clients)
     }
 
-    /// One operation at a time, on a server that chance chooses.
+    /// Runs one operation at a time, each on a random server.
     fn lone(&self, row: &Row, options: &Options) -> Result<Outcome, String> {
         let start = |file| Server::start(|command| command.arg("floor-lone-server").arg(file));
         let mut servers = self.files.iter().map(start).collect::<Result<Vec<_>, _>>()?;
@@ -105,7 +105,7 @@ impl Floor {
         measure(&servers, vec![command])
     }
 
-    /// Pages at random places of all servers.
+    /// Reads random pages from all servers.
     fn pages(&self, row: &Row, options: &Options) -> Result<Outcome, String> {
         let start = |file| Server::start(|command| command.arg("floor-page-server").arg(file));
         let servers = self.files.iter().map(start).collect::<Result<Vec<_>, _>>()?;
@@ -123,7 +123,7 @@ impl Floor {
         measure(&servers, clients)
     }
 
-    /// Makes files, which must be there afterwards.
+    /// Creates small files and checks that they exist afterwards.
     fn files(&self, row: &Row, options: &Options) -> Result<Outcome, String> {
         let failed = |error: std::io::Error| format!("{}: {error}", self.names.display());
         std::fs::create_dir(&self.names).map_err(failed)?;
@@ -137,10 +137,12 @@ impl Floor {
         Ok(outcome)
     }
 
-    /// Small durable writes, each on two servers: client i uses server i mod 4, whose backup is the next
-    /// one. Files of one directory are all one server's, so that they share its fsync; in the row that
-    /// spreads them as Burstbay does, client i has server i mod 4 make their names, which asks the server
-    /// that is to have the bytes.
+    /// Runs small durable writes, each stored on two servers. Client i uses server i mod 4, whose
+    /// backup is the next server.
+    ///
+    /// In `small-create` one server handles all files, so that they share its directory fsync. In
+    /// `small-create-spread` the files are spread as in Burstbay: server i mod 4 creates client i's
+    /// files and announces each to the server that will store its data.
     fn small(&self, row: &Row, options: &Options) -> Result<Outcome, String> {
         let makes_files = row.phase == "small-create";
         let mut servers = Vec::new();
@@ -180,7 +182,7 @@ impl Floor {
     }
 }
 
-/// What the clients did, and what the kernel counted for each server.
+/// The clients' results, and the kernel's counters for each server.
 pub type Outcome = (Work, Vec<(String, Counters)>);
 
 fn measure(servers: &[Server], clients: Vec<Command>) -> Result<Outcome, String> {
@@ -193,7 +195,7 @@ fn measure(servers: &[Server], clients: Vec<Command>) -> Result<Outcome, String>
     Ok((work, each.map(|(i, (b, a))| (format!("floor{i}"), a.since(b))).collect()))
 }
 
-/// One that has said where it is.
+/// A running reference server that has printed its address.
 struct Server {
     process: Guarded,
     address: String,

@@ -1,22 +1,22 @@
-//! Figures that are kept in a file, and what a new count says of them.
+//! Writes the baseline of instruction counts, and compares new counts with it.
 
 use std::fmt::Write;
 
 use serde_json::{Map, Value, json};
 
-/// A count may be so much above the one that is kept, or below it.
+/// The relative change from the baseline that counts as noise.
 const TOLERANCE: f64 = 0.05;
 
-/// A count.
+/// One instruction count.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Figure {
-    /// Of what.
+    /// The counted operation.
     pub name: String,
-    /// For each of it.
+    /// Instructions per operation.
     pub instructions: f64,
 }
 
-/// The text of the file.
+/// Returns the contents of the baseline file.
 pub fn json(figures: &[Figure], valgrind: &str) -> String {
     let kept: Map<String, Value> = figures
         .iter()
@@ -25,11 +25,11 @@ pub fn json(figures: &[Figure], valgrind: &str) -> String {
     format!("{:#}\n", json!({ "instructions": kept, "valgrind": valgrind }))
 }
 
-/// Each figure beside the one that is kept, for people; and an error if one is too high, or not kept
-/// at all.
+/// Compares the figures with the baseline. Returns a table, and an error if a figure is too high or
+/// has no baseline.
 ///
 /// # Errors
-/// The text is not that of [`json`].
+/// Fails if the baseline is not valid JSON.
 pub fn compare(
     figures: &[Figure],
     kept: &str,

@@ -1,4 +1,4 @@
-//! Medians of each row and system, and the JSON file.
+//! Summarises each benchmark and system, and writes the JSON report.
 
 use serde_json::{Value, json};
 
@@ -11,33 +11,33 @@ use super::systems::{EXT4, FLOOR};
 use super::workloads::{Row, Unit, find};
 use crate::limits::Limits;
 
-/// Version of the file's form.
+/// Version of the JSON format.
 const VERSION: u32 = 1;
 
-/// A row on a system, over all rounds.
+/// The results of one benchmark on one system, over all rounds.
 #[derive(Clone, Debug)]
 pub struct Summary {
-    /// The row.
+    /// The benchmark.
     pub row: &'static Row,
     /// The system.
     pub system: String,
     /// MB/s or operations per second.
     pub rate: Option<Spread>,
-    /// p50, p99 and p99.9: the medians over the rounds.
+    /// p50, p99 and p99.9, each the median over the rounds.
     pub latency_us: [Option<f64>; 3],
-    /// Of clients and of servers: seconds per GB, or microseconds per operation.
+    /// CPU time of the clients and of the servers: seconds per GB, or microseconds per operation.
     pub cpu: Option<(f64, f64)>,
-    /// CPU per GB or operation, as a multiple of the floor's.
+    /// CPU time per GB or operation, as a multiple of the reference's.
     pub cpu_to_floor: Option<Spread>,
-    /// Most memory of a client and of a server, KiB.
+    /// Peak memory of any client and of any server, in KiB.
     pub peak_kib: (u64, u64),
-    /// Part of the smallest limit.
+    /// The rate as a share of the lowest limit.
     pub share: Option<Share>,
-    /// The first thing that went wrong.
+    /// The first error or validation failure.
     pub problem: Option<String>,
 }
 
-/// All of them, in the order of the rows.
+/// Returns all summaries, in benchmark order.
 pub fn summaries(
     rows: &[&'static Row],
     systems: &[(String, Option<super::cluster::Geometry>)],
@@ -108,23 +108,23 @@ fn summary(
     }
 }
 
-/// What the file is about.
+/// The parameters of a run, for the JSON report.
 pub struct Run<'a> {
     /// `quick`, `full` or `smoke`.
     pub form: &'a str,
-    /// Bytes of a large row.
+    /// Size of a large-transfer benchmark, in bytes.
     pub size: u64,
-    /// Client processes.
+    /// Number of client processes.
     pub clients: u64,
-    /// Whether large rows are at least twice as large as all caches of the clients that read them.
+    /// Whether large transfers are at least twice the size of their readers' caches.
     pub beyond_caches: bool,
-    /// Systems that were wanted and are not there, with the reasons.
+    /// Selected systems that are unavailable, with the reasons.
     pub missing: &'a [(String, String)],
-    /// What a reader should know.
+    /// Warnings for the reader.
     pub notes: &'a [String],
 }
 
-/// The whole file.
+/// Returns the JSON report.
 pub fn json(run: &Run<'_>, machine: &Machine<'_>, summaries: &[Summary], goals: &[Goal]) -> Value {
     let sample = |sample: &Sample| find(sample.row).map(|row| sample.json(row));
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
@@ -184,8 +184,8 @@ fn summary_json(summary: &Summary) -> Value {
     })
 }
 
-/// Time of a small file: ours, the backing file system's part of it, and what the file system takes by
-/// itself for the same with an fsync. A line for each row.
+/// Formats one line per small-file benchmark: Burstbay's time per file, the BFS calls within it,
+/// and the time that the BFS alone takes with an fsync.
 pub fn small_files(machine: &Machine<'_>, system: &str) -> String {
     use std::fmt::Write;
     let mut text = format!(
@@ -216,7 +216,8 @@ pub fn small_files(machine: &Machine<'_>, system: &str) -> String {
     text
 }
 
-/// This build as a multiple of another one, within each round: a line for each row.
+/// Formats one line per benchmark with this build's ratios to another build, taken within each
+/// round.
 pub fn builds(machine: &Machine<'_>, (this, other): (&str, &str), rows: &[&'static Row]) -> String {
     use std::fmt::Write;
     let mut text = format!(
@@ -244,7 +245,7 @@ pub fn builds(machine: &Machine<'_>, (this, other): (&str, &str), rows: &[&'stat
     text
 }
 
-/// Bytes and flushes of the servers beside those of the disk: a line for each row that writes.
+/// Formats one line per write benchmark with the servers' and the disk's bytes and flushes.
 pub fn devices(machine: &Machine<'_>, system: &str, rows: &[&'static Row]) -> String {
     use std::fmt::Write;
     let mut text = format!(

@@ -1,4 +1,4 @@
-//! The measuring: rounds, and in each of them every row on every system in turn.
+//! Runs the rounds. Each round runs every benchmark on every system, interleaved.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,55 +22,55 @@ use super::workloads::{RECORD, Ranks, Row, Unit, Who};
 use crate::limits::{self, Limits};
 use crate::process::{Counters, Disk, forget_peak};
 
-/// A row that takes longer has hung.
+/// Timeout of one benchmark.
 const ROW_SECONDS: u64 = 240;
-/// Time for the space of removed files to come back, where the next row can do without it, ...
+/// Time to wait for the space of removed files, if the next benchmark fits without it.
 const SPACE_SECONDS: u64 = 4;
-/// ... and where it cannot.
+/// Time to wait for that space if the next benchmark needs it.
 const SPACE_SECONDS_MAX: u64 = 120;
-/// So small a part of a large row that is left of removed files counts as nothing.
+/// Leftover space below 1/16 of a large transfer is ignored.
 const SETTLED_PART: u64 = 16;
-/// How often, and after what time, counters that differ are read again.
+/// Number of times that disagreeing counters are read again, and the interval.
 const LOOKS_AGAIN: u32 = 3;
 const LOOK_AGAIN_MS: u64 = 1000;
-/// Of a job's file.
+/// Size of an fsync job's file.
 const JOB_BYTES: u64 = 1 << 20;
 
-/// What a run has come to.
+/// The state and results of a run.
 pub struct Runner<'a> {
-    /// The command line.
+    /// Command-line options.
     pub options: &'a Options,
-    /// Bytes of a large row, all processes together.
+    /// Size of a large-transfer benchmark in bytes, summed over all processes.
     pub size: u64,
     /// Device number of the disk.
     pub disk: u64,
-    /// The client program.
+    /// The load generator.
     pub loader: &'a Loader,
-    /// The skeleton, if it is wanted.
+    /// The reference data path, if it is selected.
     pub floor: Option<Floor>,
-    /// All systems.
+    /// The running systems.
     pub systems: Systems,
-    /// Everything measured.
+    /// All measurements.
     pub samples: Vec<Sample>,
-    /// The same rows again and again, which tell of memory.
+    /// Repeated measurements for the memory-growth goal.
     pub repeats: Vec<Sample>,
-    /// Columns: all systems so far, with their geometry.
+    /// The name and geometry of every system measured so far.
     pub names: Vec<(String, Option<Geometry>)>,
-    /// Of each round.
+    /// The machine's limits in each round.
     pub limits: Vec<Limits>,
-    /// What a reader should know.
+    /// Warnings for the reader.
     pub notes: Vec<String>,
-    /// Looks where time goes, meanwhile.
+    /// The perf recording, with `--profile`.
     pub profile: RefCell<Option<Profile>>,
     started: Instant,
     broken: BTreeMap<String, String>,
-    /// Where space of removed files may still come back.
+    /// Systems that may still be reclaiming the space of removed files.
     unsettled: BTreeSet<String>,
     made: BTreeMap<(String, &'static str), Vec<u64>>,
 }
 
 impl<'a> Runner<'a> {
-    /// Nothing is measured yet.
+    /// Creates a runner without results.
     pub fn new(
         options: &'a Options,
         size: u64,
@@ -101,10 +101,11 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Files of the direct limits, written once, so that no flush has to commit a journal.
+    /// Preallocates the files of the `direct` system by writing them, so that no later flush has to
+    /// commit the journal.
     ///
     /// # Errors
-    /// They cannot be written.
+    /// Fails if the files cannot be written.
     pub fn prepare(&mut self, rows: &[&'static Row]) -> Result<(), String> {
         let direct = self.systems.all.iter().position(|s| matches!(s.kind, Kind::Direct));
         let Some(index) = direct else { return Ok(()) };
@@ -119,11 +120,11 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// One round.
+    /// Runs one round.
     ///
     /// # Errors
-    /// We were interrupted, or the machine itself can't be measured. A row that fails is no error: it
-    /// is told in its sample.
+    /// Fails on an interrupt, or if the machine's limits cannot be measured. A failed benchmark is
+    /// recorded in its sample instead.
     pub fn round(&mut self, round: u64, rows: &[&'static Row]) -> Result<(), String> {
         self.say(round, "limits", "", "copy, CRC32C, codec, TCP");
         self.limits.push(limits::measure(self.options.smoke).map_err(|error| error.to_string())?);
@@ -139,12 +140,13 @@ impl<'a> Runner<'a> {
                 self.floor_row(round, row)?;
                 let count = self.systems.all.len();
                 for i in 0..count {
-                    // Another one begins in each round.
+                    // A different system goes first in each round.
                     let index = (i + usize::try_from(round).unwrap_or(0)) % count;
                     self.row(round, row, index)?;
                 }
             }
-            // In the last round, too: its rows would find more than those of the others.
+            // Clean up in the last round too. Otherwise its later benchmarks would run with more
+            // leftovers.
             let left_files = group.iter().any(|row| row.who != Who::Floor);
             if self.options.rounds() > 1 && left_files {
                 self.remove(round, root)?;
@@ -153,10 +155,10 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// One round of the clusters with a slow server: writes, on each in turn.
+    /// Runs one round of the write benchmarks on the slow-server systems.
     ///
     /// # Errors
-    /// We were interrupted.
+    /// Fails on an interrupt.
     pub fn slow_round(&mut self, round: u64, rows: &[&'static Row]) -> Result<(), String> {
         for row in rows.iter().copied().filter(|row| row.phase == "stream-write") {
             let count = self.systems.all.len();
@@ -169,16 +171,16 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Small numbers of large writes, again and again, on the system that the goals are about.
+    /// Repeats the large write benchmarks on `burstbay-2+1`, to measure memory growth.
     ///
     /// # Errors
-    /// We were interrupted.
+    /// Fails on an interrupt.
     pub fn repeat(&mut self, times: u64) -> Result<(), String> {
         let index = self.systems.all.iter().position(|system| system.name == OURS);
         let Some(index) = index else { return Ok(()) };
         for row in ["shared-write", "seq-write"].into_iter().filter_map(super::workloads::find) {
             let kept = self.samples.len();
-            // A single round has left its files.
+            // A run with a single round has not removed its files.
             self.remove(0, row.name)?;
             for round in 0..times {
                 self.row(round, row, index)?;
@@ -189,10 +191,10 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Goes on with other systems; those so far are ended.
+    /// Stops the running systems and starts others.
     ///
     /// # Errors
-    /// These do not start.
+    /// Fails if the new systems do not start.
     pub fn exchange(
         &mut self,
         systems: impl FnOnce() -> Result<Systems, String>,
@@ -227,7 +229,7 @@ impl<'a> Runner<'a> {
             Ok((work, servers)) => (work, servers, None),
             Err(error) => (Work::default(), Vec::new(), Some(error)),
         };
-        // What it claims: large writes with 2+1, small ones as two copies.
+        // The reference must store large writes as 2+1 and small writes as two copies.
         let copies = Geometry { data: 1, parity: 1 };
         let geometry =
             if row.unit == Unit::Bytes { Geometry { data: 2, parity: 1 } } else { copies };
@@ -265,7 +267,7 @@ impl<'a> Runner<'a> {
     }
 
     fn row(&mut self, round: u64, row: &'static Row, index: usize) -> Result<(), String> {
-        // Killing a server and waiting until all is well again takes half a minute.
+        // Killing a server and waiting for the cluster to recover takes half a minute.
         let skip = row.degraded && self.options.quick && round > 0;
         if skip || !self.systems.all[index].does(row) {
             return Ok(());
@@ -293,7 +295,8 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// A cluster that does not come back to full redundancy is measured no further.
+    /// Runs a benchmark with one server killed. A cluster that does not recover is excluded from
+    /// then on.
     fn degraded(
         &mut self,
         row: &'static Row,
@@ -381,8 +384,8 @@ impl<'a> Runner<'a> {
                 if differ.is_empty() {
                     break;
                 }
-                // The kernel counts what has begun, servers what has ended: a slow device may have
-                // much under way that the row did not wait for.
+                // The kernel counts submitted writes and servers count completed ones. A slow
+                // device may still have many in flight that the benchmark did not wait for.
                 clock::pause(LOOK_AGAIN_MS);
                 let later = Seen::of(system, &pids, self.disk)?;
                 let (servers, stores) = later.written_since(&before, &pids);
@@ -397,7 +400,7 @@ impl<'a> Runner<'a> {
         system.loader.as_ref().unwrap_or(self.loader)
     }
 
-    /// Arguments of each process of a row.
+    /// Returns the arguments of each process of a benchmark.
     fn words(&self, row: &Row, system: &System, round: u64) -> Vec<Vec<String>> {
         let clients = self.options.clients;
         let ranks = match row.ranks {
@@ -417,7 +420,7 @@ impl<'a> Runner<'a> {
                 let made = self.made.get(&(system.name.clone(), needs))?;
                 made.get(usize::try_from(rank).ok()?).copied()
             });
-            // Exactly the files that were made.
+            // Use exactly the files that were created.
             let ops = match row.phase {
                 "small-stat" | "small-read" | "small-unlink" => made.unwrap_or(0),
                 _ => self.options.ops_of(row),
@@ -438,7 +441,7 @@ impl<'a> Runner<'a> {
                 format!("seed={}", round + 1),
                 format!("direct={}", u8::from(matches!(system.kind, Kind::Direct))),
                 format!("malloc={}", u8::from(row.malloc)),
-                // Our close waits until what was written is durable; others need to be told.
+                // Burstbay's close makes written data durable. Other systems need an fsync.
                 format!("durable={}", u8::from(!ours)),
             ]
             .into_iter()
@@ -448,7 +451,7 @@ impl<'a> Runner<'a> {
         (0..ranks).map(of_rank).collect()
     }
 
-    /// Removes what a group of rows has left, and waits until its space is free again.
+    /// Removes the files of a group of benchmarks, and waits until their space is free.
     fn remove(&mut self, round: u64, root: &'static str) -> Result<(), String> {
         let row =
             Row { phase: "remove", depth: 64, ranks: Ranks::All, ..super::workloads::ROWS[0] };
@@ -472,7 +475,8 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// What is left of removed files would be taken for what the next row writes.
+    /// Waits for space reclamation, which would otherwise distort the next benchmark's space
+    /// accounting.
     fn wait_for_space(&mut self, round: u64, index: usize) -> Result<(), String> {
         let system = &self.systems.all[index];
         let Kind::Burstbay(cluster) = &system.kind else { return Ok(()) };
@@ -521,7 +525,7 @@ fn root_of(row: &'static Row) -> &'static str {
     row.name
 }
 
-/// All counters at one moment.
+/// A snapshot of all counters.
 struct Seen {
     servers: Vec<Counters>,
     disk: Disk,
@@ -542,7 +546,8 @@ impl Seen {
         Ok(Self { servers, disk: Disk::of(disk), stores, placed })
     }
 
-    /// What the kernel counted for each process since, and what servers say of their stores.
+    /// Returns the change since `before` in each process's kernel counters and in the servers'
+    /// device counters.
     fn written_since(
         &self,
         before: &Self,
@@ -554,7 +559,8 @@ impl Seen {
     }
 }
 
-/// Drops a system's files from the kernel's cache: reads come from the device, as ours do.
+/// Drops a system's files from the page cache, so that its reads come from the device as Burstbay's
+/// do.
 fn forget(system: &System) {
     match &system.kind {
         Kind::Plain | Kind::Direct => forget_below(Path::new(&system.path)),
@@ -586,7 +592,7 @@ mod tests {
 
     #[test]
     fn rows_that_need_the_same_files_follow_each_other() {
-        // What a group has left is removed at its end.
+        // A group's files are removed when the group ends.
         let mut roots: Vec<&str> = super::super::workloads::ROWS.iter().map(root_of).collect();
         roots.dedup();
         let each: BTreeSet<&str> = roots.iter().copied().collect();

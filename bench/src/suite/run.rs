@@ -1,4 +1,4 @@
-//! A whole run: start, measure, tell, clean up.
+//! A complete run: start the systems, measure, report and clean up.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,16 +17,17 @@ use super::systems::{self, FLOOR, LIBRARY, OTHER};
 use super::workdir::{Place, has_no_journal};
 use super::{clock, instructions, output, plot, table, workloads};
 
-/// Time for the rounds of the quick form.
+/// Time budget for the rounds of `--quick`.
 const QUICK: Duration = Duration::from_secs(180);
-/// Times that a row is repeated to see whether memory grows.
+/// Repetitions for the memory-growth goal.
 const REPEATS: u64 = 4;
 
-/// Does what the command line says.
+/// Runs the benchmarks that the options select. It always stops its processes and removes its
+/// files.
 ///
 /// # Errors
-/// Something is missing, we were interrupted, a figure cannot be believed, or (with `--strict`) a goal
-/// is missed. All processes are ended and all files removed in any case.
+/// Fails if a prerequisite is missing, the run is interrupted, a measurement fails or is invalid,
+/// or a goal is missed under `--strict`.
 pub fn run(options: &Options) -> Result<(), String> {
     clock::watch_signals();
     let options = &options.narrowed();
@@ -95,13 +96,13 @@ pub fn run(options: &Options) -> Result<(), String> {
         runner.notes.push(format!("not all was measured: {error}"));
     }
     runner.notes.extend(CoreTime::now().since(&cores_before).note());
-    // What there is, is told in any case.
+    // Report partial results even after an error.
     let told = tell(options, &runner, &chosen);
     measured.and(told)
 }
 
-/// All rounds; the quick form, where nobody says how many, goes on only while there is time for
-/// another one.
+/// Runs all rounds. Without `--rounds`, `--quick` stops when another round would exceed its time
+/// budget.
 fn rounds(
     options: &Options,
     runner: &mut Runner<'_>,
@@ -121,7 +122,7 @@ fn rounds(
     Ok(())
 }
 
-/// How memory grows, where there were too few rounds to tell.
+/// Measures memory growth in a quick run, which has too few rounds to show it.
 fn memory(
     options: &Options,
     runner: &mut Runner<'_>,
@@ -131,7 +132,7 @@ fn memory(
     if wanted { runner.repeat(REPEATS) } else { Ok(()) }
 }
 
-/// What a slow server does to writes.
+/// Measures the effect of a slow server on writes.
 fn slow(
     options: &Options,
     runner: &mut Runner<'_>,
@@ -203,8 +204,7 @@ fn write(path: &Path, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Rows that failed and figures that cannot be believed are errors; missed goals are, where that is
-/// asked for.
+/// Returns an error for failed or invalid measurements, and under `--strict` for missed goals.
 fn verdict(options: &Options, runner: &Runner<'_>, goals: &[goals::Goal]) -> Result<(), String> {
     let failed = runner.samples.iter().filter(|sample| !sample.good()).count();
     if failed > 0 {
@@ -217,7 +217,7 @@ fn verdict(options: &Options, runner: &Runner<'_>, goals: &[goals::Goal]) -> Res
     Ok(())
 }
 
-/// Processes that want a core, over the last minute.
+/// Returns the one-minute load average.
 fn load_of_others() -> f64 {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or(0.0)
@@ -244,7 +244,7 @@ fn beside(programs: &Path) -> PathBuf {
     programs.parent().unwrap_or(programs).to_path_buf()
 }
 
-/// The one that is built to unwind, as programs get it.
+/// Finds the client library, preferring the unwinding build that applications get.
 fn library(options: &Options, programs: &Path) -> Result<PathBuf, String> {
     if let Some(path) = &options.library {
         return Ok(path.clone());

@@ -1,4 +1,4 @@
-//! One measurement: a row, a system, a round.
+//! One measurement of one benchmark on one system in one round.
 
 use serde_json::{Value, json};
 
@@ -7,59 +7,58 @@ use super::stores::{self, Store};
 use super::workloads::{Row, Unit};
 use crate::process::{Counters, Disk};
 
-/// What was measured, or why it was not.
+/// A measurement, or the reason why it failed.
 #[derive(Clone, Debug)]
 pub struct Sample {
     /// Round, from 0.
     pub round: u64,
-    /// Name of the row.
+    /// Name of the benchmark.
     pub row: &'static str,
     /// Name of the system.
     pub system: String,
-    /// What the clients did.
+    /// The clients' results.
     pub work: Work,
-    /// What the kernel counted for the system's processes meanwhile.
+    /// The kernel's counters for the system's processes.
     pub servers: Vec<(String, Counters)>,
-    /// And for the disk.
+    /// The kernel's counters for the disk.
     pub disk: Disk,
-    /// And what they say of each of their devices and logs.
+    /// The servers' own counters for each device and log.
     pub stores: Vec<Store>,
-    /// What the cluster said of itself before and after.
+    /// The change in the cluster's reported usage.
     pub placed: Option<Placed>,
-    /// Calls on the backing file system by the servers, and the time of these in microseconds, each
-    /// by itself.
+    /// The number of BFS calls by the servers, and the sum of their durations in microseconds.
     pub bfs: Option<(i64, i64)>,
-    /// It failed.
+    /// The error, if the benchmark failed.
     pub error: Option<String>,
-    /// Why its figure cannot be believed.
+    /// Validation failures. Any of them invalidates the result.
     pub dishonest: Vec<String>,
 }
 
-/// What a cluster stored in a row, by its own account.
+/// A cluster's usage, as its status reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Placed {
-    /// N that new parity groups shall have.
+    /// N of new parity groups.
     pub data: u64,
-    /// K that they shall have.
+    /// K of new parity groups.
     pub parity: u64,
-    /// Bytes of devices that were given to blocks.
+    /// Device bytes allocated to blocks.
     pub used_bytes: i64,
-    /// Blocks.
+    /// Number of blocks.
     pub blocks: i64,
-    /// Memory for metadata, all servers together.
+    /// Metadata memory, summed over all servers.
     pub metadata_bytes: i64,
-    /// Log in use, all servers together.
+    /// Log space in use, summed over all servers.
     pub log_used_bytes: i64,
-    /// Fragments, each counted once.
+    /// Number of fragments, not counting replicas.
     pub fragments: i64,
-    /// Calls on the backing file system.
+    /// Number of BFS calls.
     pub bfs_calls: i64,
-    /// Time of these, each by itself.
+    /// Sum of the BFS calls' durations.
     pub bfs_us: i64,
 }
 
 impl Placed {
-    /// Sums of what `bbadm cluster status --json` says.
+    /// Sums the output of `bbadm cluster status --json`.
     pub fn of(status: &Value) -> Self {
         let mut sum = Self {
             data: status["data"].as_u64().unwrap_or(0),
@@ -82,7 +81,7 @@ impl Placed {
         sum
     }
 
-    /// What came on top of `before`.
+    /// Returns the change since `before`.
     pub fn since(&self, before: &Self) -> Self {
         Self {
             data: self.data,
@@ -99,7 +98,7 @@ impl Placed {
 }
 
 impl Sample {
-    /// Of which nothing is known yet.
+    /// Creates an empty sample.
     pub fn of(round: u64, row: &'static str, system: &str) -> Self {
         Self {
             round,
@@ -116,7 +115,7 @@ impl Sample {
         }
     }
 
-    /// MB/s or operations per second: what the row is about.
+    /// Returns the rate in MB/s or operations per second.
     pub fn rate(&self, unit: Unit) -> f64 {
         match unit {
             Unit::Bytes => self.work.bytes as f64 / self.work.seconds / 1e6,
@@ -124,32 +123,32 @@ impl Sample {
         }
     }
 
-    /// Whether there is a figure.
+    /// Returns true if the benchmark succeeded and passed validation.
     pub fn good(&self) -> bool {
         self.error.is_none() && self.dishonest.is_empty()
     }
 
-    /// Microseconds below which half of the calls were, where they are timed.
+    /// Returns the median latency in microseconds, if calls are timed.
     pub fn p50_us(&self) -> Option<f64> {
         self.work.latencies.percentile_us(0.5)
     }
 
-    /// CPU seconds of the clients.
+    /// Returns the clients' CPU seconds.
     pub fn client_cpu(&self) -> f64 {
         self.work.cpu_seconds.iter().fold(0.0, |sum, seconds| sum + seconds)
     }
 
-    /// CPU seconds of the system's processes.
+    /// Returns the CPU seconds of the system's processes.
     pub fn server_cpu(&self) -> f64 {
         self.servers.iter().fold(0.0, |sum, (_, counters)| sum + counters.cpu_seconds)
     }
 
-    /// CPU seconds of all, per GB of the user's.
+    /// Returns the CPU seconds of clients and servers per GB of user data.
     pub fn cpu_per_gb(&self) -> f64 {
         (self.client_cpu() + self.server_cpu()) / (self.work.bytes as f64 / 1e9)
     }
 
-    /// For the JSON file.
+    /// Returns the sample's entry in the JSON report.
     pub fn json(&self, row: &Row) -> Value {
         let servers: Vec<Value> = self
             .servers

@@ -1,4 +1,4 @@
-//! The smallest limit that applies to a row, from the same round.
+//! Relates a benchmark's rate to the lowest applicable limit from the same round.
 
 use super::cluster::Geometry;
 use super::sample::Sample;
@@ -7,34 +7,34 @@ use super::systems::{DIRECT, EXT4, FLOOR};
 use super::workloads::Row;
 use crate::limits::Limits;
 
-/// What a figure is compared with.
+/// A rate as a share of its limit.
 #[derive(Clone, Debug)]
 pub struct Share {
-    /// Name of the limit, the smallest one.
+    /// Name of the lowest limit.
     pub limit: &'static str,
-    /// Its value, in the row's unit.
+    /// The limit, in the benchmark's unit.
     pub value: f64,
-    /// The row's part of it.
+    /// The rate divided by the limit.
     pub share: Spread,
-    /// Its part of the skeleton, where that does this row.
+    /// The rate divided by the reference's, if the reference implements this benchmark.
     pub of_floor: Option<Spread>,
 }
 
-/// All that was measured of the machine.
+/// All measurements of a run.
 #[derive(Clone, Copy)]
 pub struct Machine<'a> {
     /// Samples of all systems.
     pub samples: Samples<'a>,
-    /// The same rows again and again.
+    /// Repeated samples for the memory-growth goal.
     pub repeats: Samples<'a>,
-    /// Of each round.
+    /// The machine's limits in each round.
     pub limits: &'a [Limits],
-    /// Cores that all processes share.
+    /// Number of cores, which all processes share.
     pub cores: f64,
 }
 
 impl Machine<'_> {
-    /// Of a round.
+    /// Returns the limits of one round.
     pub fn limits(&self, round: u64) -> Option<&Limits> {
         self.limits.get(usize::try_from(round).ok()?)
     }
@@ -48,13 +48,13 @@ impl Machine<'_> {
         self.samples.find(round, row, system)?.p50_us()
     }
 
-    /// All limits of a row in a round, in its unit.
+    /// Returns all limits of a benchmark in one round, in the benchmark's unit.
     pub fn of(&self, row: &Row, geometry: Geometry, round: u64) -> Vec<(&'static str, f64)> {
         let mut all = Vec::new();
         let mut add = |name, value: Option<f64>| all.extend(value.map(|value| (name, value)));
         let more = geometry.expansion();
         let direct = |row| self.rate(round, row, DIRECT);
-        // The skeleton has 2+1.
+        // The reference implements only 2+1.
         let floor = |row| {
             let same = geometry == Geometry { data: 2, parity: 1 };
             self.rate(round, row, FLOOR).filter(|_| same)
@@ -112,7 +112,7 @@ impl Machine<'_> {
             "sync" => add(
                 "device",
                 direct("seq-write").zip(direct("seq-read")).map(|(w, r)| {
-                    // Each byte is read, and written.
+                    // Each byte is read once and written once.
                     1.0 / (1.0 / w + 1.0 / r)
                 }),
             ),
@@ -127,8 +127,8 @@ impl Machine<'_> {
         all
     }
 
-    /// The row's part of the smallest limit: taken per round, the limit that is the smallest most
-    /// often gives the name.
+    /// Returns the benchmark's share of the lowest limit in each round. The result is named after
+    /// the limit that was lowest most often.
     pub fn share(&self, row: &Row, system: &str, geometry: Geometry) -> Option<Share> {
         let smallest = |sample: &Sample| {
             let all = self.of(row, geometry, sample.round);

@@ -1,20 +1,20 @@
-//! Medians, and ratios of what was measured in the same round.
+//! Medians, and ratios between measurements of the same round.
 
 use super::sample::Sample;
 use super::workloads;
 
-/// Median with its spread.
+/// A median with its range.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Spread {
-    /// The middle one; the mean of the two in the middle.
+    /// The median. For an even count it is the mean of the two middle values.
     pub median: f64,
-    /// The least.
+    /// The minimum.
     pub min: f64,
-    /// The most.
+    /// The maximum.
     pub max: f64,
 }
 
-/// Of some values; None of none.
+/// Returns the median and range of the finite values, or `None` if there are none.
 pub fn spread(values: &[f64]) -> Option<Spread> {
     let mut sorted: Vec<f64> = values.iter().copied().filter(|value| value.is_finite()).collect();
     sorted.sort_by(f64::total_cmp);
@@ -25,17 +25,17 @@ pub fn spread(values: &[f64]) -> Option<Spread> {
     Some(Spread { median, min, max })
 }
 
-/// Everything that was measured.
+/// A set of samples.
 #[derive(Clone, Copy)]
 pub struct Samples<'a>(pub &'a [Sample]);
 
 impl<'a> Samples<'a> {
-    /// One that has a figure.
+    /// Finds the valid sample of a benchmark and system in one round.
     pub fn find(&self, round: u64, row: &str, system: &str) -> Option<&'a Sample> {
         self.of(row, system).find(|sample| sample.round == round)
     }
 
-    /// All of a row and a system that have a figure.
+    /// Lists the valid samples of a benchmark and system.
     pub fn of(&self, row: &str, system: &str) -> impl Iterator<Item = &'a Sample> {
         let (row, system) = (row.to_owned(), system.to_owned());
         self.0
@@ -43,7 +43,7 @@ impl<'a> Samples<'a> {
             .filter(move |sample| sample.good() && sample.row == row && sample.system == system)
     }
 
-    /// What `of` says of each, over the rounds.
+    /// Returns the spread of `of` over the rounds.
     pub fn spread(
         &self,
         row: &str,
@@ -53,13 +53,13 @@ impl<'a> Samples<'a> {
         spread(&self.of(row, system).filter_map(of).collect::<Vec<_>>())
     }
 
-    /// MB/s or operations per second.
+    /// Returns the spread of the rate, in MB/s or operations per second.
     pub fn rate(&self, row: &str, system: &str) -> Option<Spread> {
         let unit = workloads::find(row)?.unit;
         self.spread(row, system, |sample| Some(sample.rate(unit)))
     }
 
-    /// `of` of the first, divided by what `by` says for the same round.
+    /// Returns the spread of `of(sample)` divided by `by(round)` for the sample's round.
     pub fn ratio(
         &self,
         (row, system): (&str, &str),
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn ratios_are_taken_within_rounds() {
-        // The machine was four times slower in the second round: the ratio does not see it.
+        // The machine is four times slower in the second round, which must not affect the ratio.
         let mut all = vec![
             sample(0, "shared-write", 90),
             sample(0, "seq-write", 100),
@@ -108,7 +108,7 @@ mod tests {
         };
         let found = ratio(&all).unwrap();
         assert!((found.min - 0.8).abs() < 1e-9 && (found.max - 0.9).abs() < 1e-9, "{found:?}");
-        // What failed has no figure.
+        // An invalid sample is left out.
         all[0].dishonest.push("no".to_owned());
         assert!((ratio(&all).unwrap().median - 0.8).abs() < 1e-9);
     }

@@ -1,23 +1,24 @@
-//! What each server says that its devices and its log have done.
+//! The servers' own I/O counters for each device and log.
 
 use serde_json::{Value, json};
 
-/// A data device or a commit log, counted by its server.
+/// The counters of one data device or commit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Store {
-    /// The process, as [`Cluster::pids`](super::cluster::Cluster::pids) names it.
+    /// The name of the server's process.
     pub process: String,
-    /// `log`, or `device` and its number in the map.
+    /// `log`, or `device` followed by its number in the cluster map.
     pub name: String,
     /// Bytes read.
     pub read_bytes: u64,
     /// Bytes written.
     pub write_bytes: u64,
-    /// Flushes, durable writes among them.
+    /// Flushes, including durable writes.
     pub flushes: u64,
 }
 
-/// All of them, of what `bbadm cluster status --json` says. `process` names that of an address.
+/// Extracts all counters from `bbadm cluster status --json`. `process` maps an address to a process
+/// name.
 pub fn stores(status: &Value, process: impl Fn(&str) -> Option<String>) -> Vec<Store> {
     let mut all = Vec::new();
     for node in status["nodes"].as_array().into_iter().flatten() {
@@ -42,7 +43,7 @@ pub fn stores(status: &Value, process: impl Fn(&str) -> Option<String>) -> Vec<S
     all
 }
 
-/// What came on top of `before`. A process that was not there before has begun at nothing.
+/// Returns the change since `before`. A process that is missing from `before` started at zero.
 pub fn since(after: &[Store], before: &[Store]) -> Vec<Store> {
     let same = |store: &Store| {
         before.iter().find(|b| b.process == store.process && b.name == store.name).cloned()
@@ -59,7 +60,7 @@ pub fn since(after: &[Store], before: &[Store]) -> Vec<Store> {
     after.iter().map(change).collect()
 }
 
-/// For the JSON file.
+/// Returns the entries for the JSON report.
 pub fn json(stores: &[Store]) -> Vec<Value> {
     let one = |store: &Store| {
         json!({
@@ -70,7 +71,7 @@ pub fn json(stores: &[Store]) -> Vec<Value> {
     stores.iter().map(one).collect()
 }
 
-/// Bytes written of a process's devices and log together.
+/// Returns the bytes that a process wrote to its devices and log.
 pub fn written(stores: &[Store], process: &str) -> u64 {
     stores.iter().filter(|store| store.process == process).map(|store| store.write_bytes).sum()
 }
@@ -99,7 +100,7 @@ mod tests {
         assert_eq!(counts, [(0, 0), (40, 0)]);
         assert_eq!(written(&of(100), "bbd1"), 105);
         assert_eq!(written(&of(100), "bbd2"), 0);
-        // A server that was started meanwhile.
+        // A server that started during the interval.
         assert_eq!(since(&of(100), &[]), of(100));
     }
 }

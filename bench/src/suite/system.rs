@@ -1,4 +1,4 @@
-//! What is measured: Burstbay, and what one would use in its place.
+//! A system under test: Burstbay, or a baseline that it is compared with.
 
 use std::path::Path;
 
@@ -8,11 +8,11 @@ use super::load::Loader;
 use super::systems::SLOW_SYSTEMS;
 use super::workloads::{Row, Who};
 
-/// What a system is made of.
+/// The type of a system.
 pub enum Kind {
-    /// A directory of the disk.
+    /// A directory on the disk, accessed through the page cache.
     Plain,
-    /// Files that exist, O_DIRECT, fdatasync: what the device allows.
+    /// Preallocated files with O_DIRECT and fdatasync, which show the device's limit.
     Direct,
     /// Burstbay.
     Burstbay(Box<Cluster>),
@@ -20,20 +20,20 @@ pub enum Kind {
     Gluster(Box<Gluster>),
 }
 
-/// One column of the table.
+/// A running system.
 pub struct System {
-    /// Its name.
+    /// The name used in options and reports.
     pub name: String,
-    /// Prefix of its files, as the load program gets it.
+    /// The path prefix that the load generator uses.
     pub path: String,
-    /// What it is.
+    /// The system's type and processes.
     pub kind: Kind,
-    /// The client program, where it has one of its own.
+    /// Its own load generator, if it needs another client library.
     pub loader: Option<Loader>,
 }
 
 impl System {
-    /// Whether it does that row.
+    /// Returns whether the benchmark applies to this system.
     pub fn does(&self, row: &Row) -> bool {
         match row.who {
             Who::All => true,
@@ -45,7 +45,7 @@ impl System {
         }
     }
 
-    /// Of Burstbay.
+    /// Returns the geometry of a Burstbay system.
     pub fn geometry(&self) -> Option<Geometry> {
         match &self.kind {
             Kind::Burstbay(cluster) => Some(cluster.shape.geometry),
@@ -53,7 +53,7 @@ impl System {
         }
     }
 
-    /// Configuration of the client library.
+    /// Returns the client library's configuration file.
     pub fn configuration(&self) -> Option<&Path> {
         match &self.kind {
             Kind::Burstbay(cluster) => Some(&cluster.configuration),
@@ -61,7 +61,7 @@ impl System {
         }
     }
 
-    /// Its processes, other than those of the load.
+    /// Returns the system's processes, excluding the load generator.
     pub fn pids(&self) -> Vec<(String, u32)> {
         match &self.kind {
             Kind::Plain | Kind::Direct => Vec::new(),

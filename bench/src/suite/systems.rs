@@ -1,4 +1,4 @@
-//! Starting what is measured, in the room that there is.
+//! Sizes the selected systems to the free disk space, and starts them.
 
 use std::path::Path;
 
@@ -9,45 +9,45 @@ use super::options::Options;
 use super::system::{Kind, System};
 use super::workdir::{Place, free_bytes};
 
-/// Burstbay's columns: name, servers, geometry.
+/// The Burstbay systems: name, number of servers, geometry.
 const CLUSTERS: [(&str, u64, Geometry); 4] = [
     ("burstbay-1+0", 1, Geometry { data: 1, parity: 0 }),
     ("burstbay-2+1", 4, Geometry { data: 2, parity: 1 }),
     ("burstbay-4+2", 6, Geometry { data: 4, parity: 2 }),
     (OTHER, 4, Geometry { data: 2, parity: 1 }),
 ];
-/// Another build of Burstbay: see `--against`.
+/// Another build of Burstbay; see `--against`.
 pub const OTHER: &str = "other-2+1";
-/// Name of the client library, as it is built.
+/// The client library's file name in the build directory.
 pub const LIBRARY: &str = "libbb_capi.so";
-/// Name of the skeleton's column.
+/// The reference data path.
 pub const FLOOR: &str = "floor-2+1";
-/// Of the machine's.
+/// The disk itself, with O_DIRECT.
 pub const DIRECT: &str = "direct";
-/// Of the disk's own file system.
+/// The disk's own file system.
 pub const EXT4: &str = "ext4";
-/// Of GlusterFS.
+/// GlusterFS.
 pub const GLUSTER: &str = "gluster-2+1";
 
-/// Four servers, of which one has devices that are ten times slower, ...
+/// Four servers, one of which has data devices that are ten times slower.
 pub const SLOW: &str = "slow-2+1";
-/// ... or devices and log, ...
+/// Like [`SLOW`], with that server's log slowed too.
 pub const SLOW_LOG: &str = "slow-log-2+1";
-/// ... and what three servers give, which the other three of those are.
+/// Three normal servers: the baseline for the slow-server systems.
 pub const THREE: &str = "three-2+1";
-/// All of them: measured after the others, by themselves.
+/// The systems that are measured after all others have stopped.
 pub const SLOW_SYSTEMS: [&str; 3] = [THREE, SLOW, SLOW_LOG];
-/// How many times slower.
+/// The slowdown factor.
 const TIMES: u64 = 10;
 
-/// Beside the large rows: random writes, small files, small clusters' lower bounds.
+/// Space needed besides large transfers: random writes, small files, and minimum cluster sizes.
 const EXTRA_BYTES: u64 = 128 << 20;
 
-/// What was started, and what was not.
+/// The result of starting the systems.
 pub struct Systems {
-    /// Those that run.
+    /// The running systems.
     pub all: Vec<System>,
-    /// Names and reasons of those that do not.
+    /// The names of unavailable systems, with the reasons.
     pub missing: Vec<(String, String)>,
 }
 
@@ -67,7 +67,7 @@ fn slow_shape(options: &Options, name: &str, size: u64) -> Shape {
     Shape { slower, ..shape(options, servers, geometry, size) }
 }
 
-/// On the disk, for large rows of that size.
+/// Returns the disk space that a run needs for large transfers of `size` bytes.
 fn disk_bytes(options: &Options, size: u64) -> u64 {
     let mut sum = EXTRA_BYTES;
     for (name, servers, geometry) in CLUSTERS {
@@ -78,15 +78,16 @@ fn disk_bytes(options: &Options, size: u64) -> u64 {
     for (name, halves) in [(DIRECT, 2), (EXT4, 2), (FLOOR, 3), (GLUSTER, 3)] {
         sum += u64::from(options.wants(name)) * (halves * size / 2 + EXTRA_BYTES);
     }
-    // When these come, the others' clusters are gone.
+    // The slow-server systems start after the other clusters are removed.
     let slow = SLOW_SYSTEMS.iter().filter(|name| options.wants(name));
     sum.max(slow.map(|name| slow_shape(options, name, size).disk_bytes()).sum())
 }
 
-/// Bytes of a large row: what is wanted, or the most that leaves the reserve.
+/// Returns the size of a large transfer. The preferred size is halved until the run leaves the
+/// reserve free.
 ///
 /// # Errors
-/// There is no room for anything worth measuring.
+/// Fails if less than 8 MiB would fit.
 pub fn size(options: &Options, directory: &Path) -> Result<u64, String> {
     let free = free_bytes(directory)?.saturating_sub(options.reserve << 30);
     let mut size = options.size_wanted();
@@ -104,10 +105,10 @@ pub fn size(options: &Options, directory: &Path) -> Result<u64, String> {
     Ok(size)
 }
 
-/// Starts all that are wanted.
+/// Starts the selected systems.
 ///
 /// # Errors
-/// One of ours does not start.
+/// Fails if a Burstbay cluster does not start.
 pub fn start(
     options: &Options,
     place: &Place,
@@ -168,10 +169,10 @@ fn start_cluster(
     Ok(System { name: name.to_owned(), path, kind, loader: None })
 }
 
-/// Starts those of [`SLOW_SYSTEMS`] that are wanted.
+/// Starts the selected systems among [`SLOW_SYSTEMS`].
 ///
 /// # Errors
-/// One does not start.
+/// Fails if a cluster does not start.
 pub fn start_slow(
     options: &Options,
     place: &Place,

@@ -1,4 +1,4 @@
-//! What a person reads at the end of a run.
+//! The result tables that a run prints at its end.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use super::statistic::{Spread, spread};
 use super::workloads::Unit;
 use crate::limits::Limits;
 
-/// One line for each row and system.
+/// Formats one line per benchmark and system.
 pub fn rows(summaries: &[Summary]) -> String {
     let mut text = format!(
         "{:<20} {:<13} {:>28} {:>22} {:>17} {:>7}  {}\n",
@@ -59,7 +59,7 @@ fn latencies(summary: &Summary) -> String {
     }
 }
 
-/// Clients' and servers' apart.
+/// Formats the CPU time as clients + servers.
 fn cpu(summary: &Summary) -> String {
     let Some((client, server)) = summary.cpu else { return String::new() };
     match summary.row.unit {
@@ -73,7 +73,7 @@ pub(super) fn spread_text(spread: Spread, digits: usize) -> String {
     format!("{median:.digits$} ({min:.digits$} .. {max:.digits$})")
 }
 
-/// The parts of the machine.
+/// Formats the machine's limits.
 pub fn limits(limits: &[Limits]) -> String {
     let mut text = String::from("limits of the machine in this run, median (min .. max)\n");
     type Of = fn(&Limits) -> f64;
@@ -94,7 +94,7 @@ pub fn limits(limits: &[Limits]) -> String {
     text
 }
 
-/// Goals.
+/// Formats the goals and their results.
 pub fn goals(goals: &[Goal]) -> String {
     let mut text = format!("{:<5} {:<58} {:<14} {:>24}  {}\n", "goal", "", "shall be", "is", "");
     for goal in goals {

@@ -1,41 +1,42 @@
-//! Whether a figure can be believed: the kernel's counters say how many bytes the servers wrote, the
-//! cluster says in which blocks.
+//! Validates write results. The kernel's counters show how many bytes the servers wrote, and the
+//! cluster's status shows in which blocks.
 
 use super::cluster::Geometry;
 use super::sample::Placed;
 use super::stores::{Store, written};
 use crate::process::Counters;
 
-/// What is known of a row that ended with everything durable.
+/// The facts about a write benchmark that ended with all data durable.
 #[derive(Clone, Copy, Debug)]
 pub struct Claim {
-    /// What the row claims to have written with.
+    /// The geometry that the benchmark claims to use.
     pub geometry: Geometry,
-    /// Bytes that the user wrote, each once.
+    /// User bytes written, each counted once.
     pub user_bytes: u64,
-    /// Bytes that the kernel counted for the servers, devices and logs together.
+    /// Bytes that the kernel counted for the servers, on devices and logs together.
     pub written_bytes: u64,
-    /// What the cluster says of itself.
+    /// The change in the cluster's reported usage.
     pub placed: Option<Placed>,
-    /// Space that removed files may have given back meanwhile, as little as a row waits for.
+    /// Space of removed files that may have been freed during the benchmark, capped at the leftover
+    /// that a run tolerates.
     pub left_bytes: u64,
-    /// Blocks of theirs.
+    /// Blocks of removed files that may have been freed during the benchmark.
     pub left_blocks: u64,
-    /// Full groups: their blocks have the size that follows from N.
+    /// Whether the benchmark writes full groups, whose block size follows from N.
     pub full_groups: bool,
 }
 
-/// A share of blocks may be smaller: the last group of each process, and commits at a close.
+/// Some blocks are smaller: those of each process's last group, and of commits at close.
 const BLOCK_TOLERANCE: f64 = 0.9;
-/// Difference of what a server and the kernel count, in percent of the kernel's count, ...
+/// Allowed difference between a server's count and the kernel's, in percent of the kernel's.
 const STORE_TOLERANCE_PERCENT: u64 = 3;
-/// ... or where that is less.
+/// The allowed difference is at least this large.
 const STORE_SLACK_BYTES: u64 = 2 << 20;
-/// What a new file on the backing file system adds to the kernel's count for the process that made it:
-/// an inode (256 bytes in ext4's table) and a directory entry, in pages that others share.
+/// Bytes that creating a BFS file adds to the kernel's count for the process: an inode (256 bytes
+/// on ext4) and a directory entry, in shared pages.
 const NAME_BYTES: u64 = 512;
 
-/// All that is wrong with it.
+/// Returns every way in which the measurements contradict the claim.
 pub fn complaints(claim: &Claim) -> Vec<String> {
     let mut all = Vec::new();
     let needed = claim.user_bytes as f64 * claim.geometry.expansion();
@@ -61,10 +62,11 @@ pub fn complaints(claim: &Claim) -> Vec<String> {
     all
 }
 
-/// What servers say of their devices and logs must be what the kernel counted for their processes. It
-/// counts a little more: lines of the server's own log, and what it writes to the backing file system;
-/// and what was under way when one of the two was read is in one of them only. `names`: files that the
-/// servers made there, all together.
+/// Compares each server's device and log counters with the kernel's count for its process. `names`
+/// is the total number of files that the servers created on the BFS.
+///
+/// The kernel counts slightly more, because it includes log messages and BFS writes. Writes in
+/// flight during a reading appear in only one of the counts.
 pub fn disagreements(servers: &[(String, Counters)], stores: &[Store], names: u64) -> Vec<String> {
     let mut all = Vec::new();
     let of_names = names * NAME_BYTES / servers.len().max(1) as u64;
@@ -80,18 +82,19 @@ pub fn disagreements(servers: &[(String, Counters)], stores: &[Store], names: u6
     all
 }
 
-/// N+K blocks hold N blocks of data, so the space that was given to blocks says (N+K)/N; and a full
-/// group has 2 MiB of data, so their size says N.
+/// Checks the geometry against the allocated blocks. N+K blocks hold N blocks of data, so the
+/// allocated space gives (N+K)/N. A full group holds 2 MiB of data, so the block size gives N.
 fn blocks(claim: &Claim, placed: &Placed, needed: f64) -> Option<String> {
     let (used, count) = (placed.used_bytes as f64, placed.blocks as f64);
     if used + (claim.left_bytes as f64) < needed {
         return Some(format!("blocks of {used} bytes hold what needs {needed:.0}"));
     }
     let mean = used / count;
-    // Where small blocks went meanwhile, there are more of the row's than came on top.
+    // If small blocks were freed meanwhile, the benchmark wrote more blocks than the net change
+    // shows.
     let least = used / (count + claim.left_blocks as f64);
     let expected = claim.geometry.block_bytes() as f64;
-    // Another geometry has blocks of half or of twice the size, or another expansion.
+    // Any other geometry has half or twice the block size, or a different expansion.
     let another = mean < expected * BLOCK_TOLERANCE || least > expected / BLOCK_TOLERANCE;
     another.then(|| {
         format!("blocks have {mean:.0} bytes, full groups of {} have {expected}", claim.geometry)
@@ -124,7 +127,7 @@ mod tests {
         let with = |left_bytes| Claim { placed: Some(placed), left_bytes, ..claim() };
         assert_eq!(complaints(&with(3 << 20)).len(), 0);
         assert_eq!(complaints(&with(2 << 20)).len(), 1);
-        // Small ones: hardly any space, but a part of the blocks.
+        // Freed small blocks change the block count but hardly the space.
         let placed = Placed { blocks: 120, ..claim().placed.unwrap() };
         let with = |left_blocks| Claim { placed: Some(placed), left_blocks, ..claim() };
         assert_eq!(complaints(&with(30)).len(), 0);
@@ -161,7 +164,7 @@ mod tests {
         assert_eq!(own((1 << 30) / 100 * 96), 1);
         assert_eq!(own((1 << 30) / 100 * 104), 1);
         assert_eq!(own(0), 1);
-        // Names on the backing file system are in the kernel's count only.
+        // Files created on the BFS appear only in the kernel's count.
         let names = (1 << 30) / 100 * 4 / NAME_BYTES;
         assert_eq!(judged((1 << 30) / 100 * 96, names), 0);
         assert_eq!(judged((1 << 30) / 100 * 92, names), 1);
@@ -172,13 +175,13 @@ mod tests {
     fn a_row_with_another_geometry_fails() {
         let placed = claim().placed.unwrap();
         let with = |placed| complaints(&Claim { placed: Some(placed), ..claim() });
-        // Mirrored 1+1 is what the map says.
+        // The map reports 1+1 mirroring.
         assert_eq!(with(Placed { data: 1, ..placed }).len(), 1);
-        // Blocks of 512 KiB are those of 4+2.
+        // 512 KiB blocks indicate 4+2.
         assert_eq!(with(Placed { blocks: 300, ..placed }).len(), 1);
         // No parity at all.
         assert_eq!(with(Placed { used_bytes: 100 << 20, blocks: 100, ..placed }).len(), 1);
-        // Without a check of full groups, small blocks are no matter.
+        // Small blocks are fine if full groups are not expected.
         let small = Placed { blocks: 3000, ..placed };
         let claim = Claim { placed: Some(small), full_groups: false, ..claim() };
         assert!(complaints(&claim).is_empty());

@@ -1,4 +1,4 @@
-//! A directory on the disk that is measured, how much fits there, and its removal.
+//! The working directory on the measured disk, and properties of its file system.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{major, minor, statvfs};
 use tempfile::TempDir;
 
-/// Where everything is.
+/// The directory that holds all files of a run. It is removed on drop.
 #[derive(Debug)]
 pub struct Place {
     /// The directory.
     pub path: PathBuf,
-    /// Device number of the file system that it is on.
+    /// Device number of its file system.
     pub device: u64,
     _remove_on_drop: TempDir,
 }
 
 impl Place {
-    /// Makes a directory below `parent`, which must allow O_DIRECT.
+    /// Creates a working directory in `parent`.
     ///
     /// # Errors
-    /// It cannot.
+    /// Fails if the directory cannot be created, or if its file system lacks O_DIRECT.
     pub fn make(parent: &Path) -> Result<Self, String> {
         let parent = parent.canonicalize().map_err(|e| format!("{}: {e}", parent.display()))?;
         let directory = TempDir::with_prefix_in("burstbay-bench-", &parent).map_err(|error| {
@@ -38,10 +38,10 @@ impl Place {
         Ok(Self { path, device, _remove_on_drop: directory })
     }
 
-    /// A directory in it, made if it is not there.
+    /// Returns a subdirectory, creating it if necessary.
     ///
     /// # Errors
-    /// It cannot be made.
+    /// Fails if the subdirectory cannot be created.
     pub fn folder(&self, name: &str) -> Result<PathBuf, String> {
         let path = self.path.join(name);
         fs::create_dir_all(&path).map_err(|error| format!("{}: {error}", path.display()))?;
@@ -49,18 +49,18 @@ impl Place {
     }
 }
 
-/// Bytes that are free on the file system of `path`.
+/// Returns the free bytes on the file system of `path`.
 ///
 /// # Errors
-/// It is not there.
+/// Fails if the path does not exist.
 pub fn free_bytes(path: &Path) -> Result<u64, String> {
     let usage = statvfs(path).map_err(|error| format!("{}: {error}", path.display()))?;
     Ok(usage.f_bavail.saturating_mul(usage.f_frsize))
 }
 
-/// Whether that device has an ext4 without a journal. There new inodes are looked for one by one among
-/// those of files that were removed in the last minutes, and an fsync of a directory is not enough for
-/// them: small files show something else than on the file systems that Burstbay is made for.
+/// Returns true if the device holds ext4 without a journal. Small-file results are unrepresentative
+/// there: inode allocation scans recently deleted inodes one by one, and a directory fsync does not
+/// persist new inodes.
 pub fn has_no_journal(device: u64) -> bool {
     let number = format!("/sys/dev/block/{}:{}", major(device), minor(device));
     let Ok(path) = fs::canonicalize(number) else { return false };

@@ -1,30 +1,30 @@
-//! The rows: what is done, by how many, and what must have been done before.
+//! The benchmarks: their workloads, process counts and prerequisites.
 
-/// Size of a record of the shared file, as IOR-hard has it.
+/// Record size of the shared file, as in IOR-hard.
 pub const RECORD: u64 = 47_008;
-/// Size of a small file, as mdtest-hard has it.
+/// Size of a small file, as in mdtest-hard.
 pub const SMALL: u64 = 3_901;
 const PAGE: u64 = 4096;
 const MIB: u64 = 1 << 20;
-/// Memory that a client keeps for reading: the smallest that there is, and the default.
+/// The client's read cache size. This is both its minimum and its default.
 pub const READ_CACHE_BYTES: u64 = 32 * MIB;
-/// Random writes of a rank, at most: each page is written once.
+/// Limit of random writes per rank. Each page is written once.
 const RANDOM_WRITES: u64 = 4096;
-/// Small files of a rank, at most.
+/// Limit of small files per rank.
 const SMALL_FILES: u64 = 2000;
 
-/// How many processes.
+/// The number of client processes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ranks {
     /// One.
     One,
-    /// As many as clients are asked for.
+    /// As many as `--clients`.
     All,
-    /// Twice as many.
+    /// Twice `--clients`.
     Double,
 }
 
-/// What is counted.
+/// The unit of a benchmark's rate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unit {
     /// Bytes per second.
@@ -33,55 +33,55 @@ pub enum Unit {
     Operations,
 }
 
-/// Who can do it.
+/// The systems that a benchmark applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Who {
     /// Every system.
     All,
-    /// What keeps files of its own: not the direct limits, which are files that are there already.
+    /// Systems that create their own files. This excludes `direct`, whose files are preallocated.
     Files,
     /// Burstbay.
     Burstbay,
     /// Burstbay with parity.
     Parity,
-    /// The clusters that show what a slow server does.
+    /// The slow-server systems.
     Slow,
-    /// The skeleton alone.
+    /// Only the reference data path.
     Floor,
 }
 
-/// One row.
+/// The definition of a benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// Its name, for `--only` and in all that is printed.
+    /// The name used in `--only` and in reports.
     pub name: &'static str,
-    /// What it is, in a few words.
+    /// A short description.
     pub about: &'static str,
     /// Phase of bench/c/load.
     pub phase: &'static str,
-    /// Row that makes the files.
+    /// The benchmark that creates this one's files.
     pub needs: Option<&'static str>,
-    /// Bytes of a call.
+    /// Bytes per call.
     pub len: u64,
-    /// Most operations of a rank, where these are counted.
+    /// Operation limit per rank, for benchmarks that count operations.
     pub ops_max: u64,
-    /// Processes.
+    /// Number of processes.
     pub ranks: Ranks,
-    /// Under way in all, spread over the processes.
+    /// Total queue depth, divided among the processes.
     pub depth: u64,
-    /// Reads what the rank so many further has written.
+    /// Each rank reads the data of the rank `shift` positions after it.
     pub shift: u64,
-    /// What is counted.
+    /// Unit of the rate.
     pub unit: Unit,
-    /// Who can do it.
+    /// The systems that it applies to.
     pub who: Who,
-    /// Each byte of it must have reached the devices (N+K)/N times when it ends.
+    /// Whether (N+K)/N of the bytes must have reached the devices at the end.
     pub durable: bool,
-    /// One server is dead meanwhile.
+    /// Whether one server is killed for the duration.
     pub degraded: bool,
-    /// Placement by the names of parity groups, whatever servers say of their load.
+    /// Whether placement depends only on parity group ids, and ignores server load.
     pub deterministic: bool,
-    /// The program has its memory from `malloc`, not beginning with a page.
+    /// Whether the application's buffer comes from `malloc` and is therefore not page-aligned.
     pub malloc: bool,
 }
 
@@ -103,10 +103,12 @@ const BASE: Row = Row {
     malloc: false,
 };
 
-/// All rows, in the order of a round. A server that begins to serve partitions takes each file for open
-/// for a minute, so that what is removed meanwhile keeps its space: the row that kills one comes late,
-/// and the rows of a round begin with small ones. It follows the row that it is compared with: the disk
-/// is slower for a while after others have written.
+/// All benchmarks, in the order of a round.
+///
+/// A server that takes over partitions treats every file as open for a minute, so files removed in
+/// that time keep their space. The benchmark that kills a server therefore comes late, and a round
+/// begins with the small ones. It also follows the benchmark that it is compared with, because the
+/// disk is slower for a while after writes.
 pub const ROWS: &[Row] = &[
     Row {
         name: "small-create-spread",
@@ -381,15 +383,15 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-/// The row of that name.
+/// Finds a benchmark by name.
 pub fn find(name: &str) -> Option<&'static Row> {
     ROWS.iter().find(|row| row.name == name)
 }
 
-/// The rows that are wanted, and those that they need, in the order of a round.
+/// Returns the selected benchmarks and their prerequisites, in the order of a round.
 ///
 /// # Errors
-/// There is no such row.
+/// Fails on an unknown name.
 pub fn chosen(only: &[String]) -> Result<Vec<&'static Row>, String> {
     if only.is_empty() {
         return Ok(ROWS.iter().collect());
@@ -407,7 +409,7 @@ pub fn chosen(only: &[String]) -> Result<Vec<&'static Row>, String> {
             format!("there is no row '{name}': {}", all.join(", "))
         })?;
         names.extend(row.needs);
-        // The next round makes the same files.
+        // The next round creates the same files, so this one must remove them.
         names.extend((row.name == "small-create").then_some("small-unlink"));
         at += 1;
     }

@@ -1,5 +1,6 @@
-//! Measures a device through the `Device` interface, beside `spdk_nvme_perf` on the same target and
-//! core. The contenders take turns, so each ratio compares figures from the same round.
+//! Measures a device through the `Device` interface, and compares it with `spdk_nvme_perf` on the
+//! same target and core. The runs are interleaved, so each ratio compares figures from the same
+//! round.
 
 mod report;
 mod spdk_perf;
