@@ -1,4 +1,4 @@
-//! `./x bench`: builds what is measured, without debugging aids, and hands over to the program.
+//! `./x bench`: makes a release build and runs the benchmark program.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -7,16 +7,16 @@ use crate::Outcome;
 use crate::cargo::{command, run as start, target_directory};
 use crate::pgo;
 
-/// Builds the bench and what it measures, with whatever else `cargo` has been told.
+/// Builds the benchmark and the programs under test, with the command that `cargo` returns.
 pub fn build(cargo: impl Fn() -> Command) -> Outcome {
     let packages = ["--package=bb-server", "--package=bb-cli", "--package=bb-bench"];
     let programs = ["--bin=bbd", "--bin=bbctl", "--bin=bbadm", "--bin=bench"];
     start(cargo().args(["build", "--locked", "--release"]).args(packages).args(programs))?;
-    // As users get it: see the profile.
+    // Build the library with the same cargo profile as `./x install`.
     start(cargo().args(["build", "--locked", "--profile=library", "--package=bb-capi"]))
 }
 
-/// All arguments go to the program: `./x bench --help` is its help.
+/// Builds, then passes all arguments to the benchmark program, including `--help`.
 pub fn run(arguments: &[String]) -> Outcome {
     // Instruction counts are compared with a committed baseline, so they must not depend on a local
     // PGO profile.
@@ -24,7 +24,7 @@ pub fn run(arguments: &[String]) -> Outcome {
     let profile = if counting { None } else { pgo::find_profile()? };
     build(|| pgo::release_cargo(profile.as_deref()))?;
     let program = target_directory()?.join("release/bench");
-    // It becomes the program: Ctrl-C is one process's, which cleans up.
+    // Exec the program, so that Ctrl-C reaches only the process that cleans up.
     let error = command(&program.to_string_lossy()).args(arguments).exec();
     Err(format!("{}: {error}", program.display()))
 }

@@ -1,4 +1,4 @@
-//! Starting cargo, and what `cargo metadata` says about the workspace.
+//! Runs cargo and other commands, and queries the workspace's metadata.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -8,25 +8,25 @@ use serde_json::Value;
 
 use crate::Outcome;
 
-/// The workspace's folder.
+/// Returns the workspace root.
 pub fn root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.parent().expect("xtask lies in the workspace").to_path_buf()
 }
 
-/// A program that runs in the workspace's folder.
+/// Returns a command that runs in the workspace root.
 pub fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     command.current_dir(root()).stdin(Stdio::null());
     command
 }
 
-/// The cargo that built this program.
+/// Returns a command for the cargo that built this program.
 pub fn cargo() -> Command {
     command(&std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()))
 }
 
-/// Shows the command, runs it with our output, and turns a failure into a sentence.
+/// Prints and runs the command with inherited output. Fails if it exits with an error.
 pub fn run(command: &mut Command) -> Outcome {
     let mut words = vec![command.get_program().to_string_lossy().into_owned()];
     words.extend(command.get_args().map(|word| word.to_string_lossy().into_owned()));
@@ -37,7 +37,7 @@ pub fn run(command: &mut Command) -> Outcome {
     if status.success() { Ok(()) } else { Err(format!("`{shown}` failed ({status})")) }
 }
 
-/// Runs quietly and returns what it printed.
+/// Runs the command and returns its standard output.
 pub fn output(command: &mut Command) -> Result<String, String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|error| format!("{program}: {error}"))?;
@@ -58,7 +58,7 @@ pub fn target_directory() -> Result<PathBuf, String> {
     Ok(metadata()?.target_directory.into())
 }
 
-/// Whether a cargo subcommand is installed.
+/// Returns whether a cargo subcommand is installed.
 pub fn has(subcommand: &str) -> bool {
     let mut probe = cargo();
     probe.args([subcommand, "--version"]).stdout(Stdio::null()).stderr(Stdio::null());
@@ -92,7 +92,7 @@ pub fn packages() -> Result<Vec<Package>, String> {
     Ok(metadata.packages.iter().map(describe).collect())
 }
 
-/// The elements of a JSON array; none if the value is missing.
+/// Returns the elements of a JSON array, or an empty slice if the value is not an array.
 pub fn list(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Checks that no other tool does for us.
+//! Repository checks that no standard tool covers.
 
 pub mod guarantees;
 pub mod links;
@@ -7,7 +7,7 @@ pub mod tidy;
 use crate::Outcome;
 use crate::cargo::{command, output};
 
-/// Files of the project, tracked or new, as paths below its root.
+/// Lists the tracked and new files, relative to the workspace root.
 pub fn files() -> Result<Vec<String>, String> {
     let words = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
     let listed = output(command("git").args(words))?;
@@ -15,7 +15,7 @@ pub fn files() -> Result<Vec<String>, String> {
     Ok(listed.split('\0').filter(there).map(str::to_owned).collect())
 }
 
-/// No complaints is success; else each on a line of its own.
+/// Succeeds if there are no problems, and otherwise lists them one per line.
 fn verdict(complaints: &[String]) -> Outcome {
     match complaints {
         [] => Ok(()),

@@ -1,4 +1,4 @@
-//! Time, and Ctrl-C.
+//! Wall-clock time and interrupt handling.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -8,7 +8,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
-/// From here on SIGINT and SIGTERM are noted, and every wait that calls `check` ends.
+/// Catches SIGINT, SIGTERM and SIGHUP. After one of them, `check` fails.
 pub fn watch_signals() {
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register(signal, Arc::clone(&INTERRUPTED))
@@ -16,23 +16,23 @@ pub fn watch_signals() {
     }
 }
 
-/// Whether somebody wants us to end.
+/// Returns true if a signal has been caught.
 pub fn interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Fails once somebody wants us to end.
+/// Fails if a signal has been caught.
 pub fn check() -> Result<(), String> {
     if interrupted() { Err("by a signal".to_owned()) } else { Ok(()) }
 }
 
-/// Now.
+/// Returns the current time.
 #[expect(clippy::disallowed_methods, reason = "a developer's tool measures real time")]
 pub fn now() -> Instant {
     Instant::now()
 }
 
-/// Between two looks at a process.
+/// Sleeps between two polls of a process.
 #[expect(clippy::disallowed_methods, reason = "a developer's tool waits for processes")]
 pub fn pause(milliseconds: u64) {
     std::thread::sleep(Duration::from_millis(milliseconds));

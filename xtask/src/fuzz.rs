@@ -1,4 +1,4 @@
-//! `./x fuzz`: the fuzz tests of all decoders (fuzz/README.md), for as long as one likes.
+//! `./x fuzz`: runs the fuzz tests of all decoders for a given time. See fuzz/README.md.
 
 use crate::Outcome;
 use crate::cargo::{cargo, output, run as start};
@@ -10,18 +10,18 @@ const PACKAGES: [&str; 6] =
 /// Arguments of `./x fuzz`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// How long, over all targets
+    /// Total duration, divided among the targets
     #[arg(long, default_value_t = 1, value_name = "M")]
     minutes: u64,
-    /// Only targets with this in their name
+    /// Run only the targets whose name contains this text
     #[arg(long, default_value = "fuzz_")]
     target: String,
-    /// Write the inputs that the tests make into the tree, instead of running for long
+    /// Write the tests' generated inputs into the corpus instead of fuzzing
     #[arg(long)]
     write_corpus: bool,
 }
 
-/// Runs each target for its share of the time, from new seeds.
+/// Runs each target for its share of the time, starting from a random seed.
 pub fn run(arguments: &Arguments) -> Outcome {
     let mut test = cargo();
     let packages = PACKAGES.iter().flat_map(|package| ["--package", *package]);

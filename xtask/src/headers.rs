@@ -1,5 +1,5 @@
-//! `./x headers`: the header that is generated. That it is current, a test checks
-//! (cli/tests/native_api/headers.rs).
+//! `./x headers`: generates bb_client.h. A test of the C API checks that the committed header is
+//! current.
 
 use crate::Outcome;
 use crate::cargo::{command, root, run as start};

@@ -1,5 +1,5 @@
-//! `./x install --prefix P`: what a machine needs, at the places where makefiles and scripts made for
-//! IME look: `P/include`, `P/lib`, `P/bin`.
+//! `./x install --prefix P`: installs into `P/include`, `P/lib` and `P/bin`, where makefiles and
+//! scripts written for IME expect the files.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -12,26 +12,26 @@ use crate::pgo;
 /// Arguments of `./x install`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Where to, for example /usr/local or /opt/ddn/ime
+    /// Installation prefix, for example /usr/local or /opt/ddn/ime
     #[arg(long, value_name = "DIRECTORY")]
     prefix: PathBuf,
-    /// Write below this directory instead of "/", as packages are made
+    /// Stage the files under this directory instead of /, for packaging
     #[arg(long, value_name = "DIRECTORY")]
     destdir: Option<PathBuf>,
-    /// The client library alone: no programs
+    /// Install only the client library, without the programs
     #[arg(long)]
     library_only: bool,
-    /// What tests have built, without optimisation
+    /// Install the debug build that the tests use
     #[arg(long)]
     debug: bool,
 }
 
-/// The library's file; the other names lead to it. It is the name that linked programs remember.
+/// The library's soname, which linked programs record. The other names are symbolic links to it.
 const LIBRARY: &str = "libbb_client.so.1";
 const LIBRARY_NAMES: [&str; 2] = ["libbb_client.so", "libim_client.so"];
 const HEADERS: [&str; 4] = ["ime_native.h", "im_client_native2.h", "bb_ime_types.h", "bb_client.h"];
 const PROGRAMS: [&str; 3] = ["bbd", "bbctl", "bbadm"];
-/// Where shells look for completions, below share.
+/// Where each shell looks for completions, relative to `share`.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "bash-completion/completions/NAME"),
     ("zsh", "zsh/site-functions/_NAME"),
@@ -93,8 +93,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
     Ok(())
 }
 
-/// The library unwinds, so that a panic becomes an error of the call: a profile of its own. The
-/// programs are built as ever, and abort.
+/// Builds the library and the programs. The library has its own cargo profile, which unwinds so
+/// that a panic becomes an error return. The programs abort on a panic.
 fn build(arguments: &Arguments) -> Result<(PathBuf, Vec<PathBuf>), String> {
     let target = target_directory()?;
     let (library, programs) = if arguments.debug { ("dev", "dev") } else { ("library", "release") };
@@ -118,7 +118,7 @@ fn failed(path: &Path) -> impl Fn(std::io::Error) -> String + '_ {
     move |error| format!("{}: {error}", path.display())
 }
 
-/// Replaces the file: one that programs have loaded must not change under them.
+/// Replaces the file by rename, so that running programs keep the version that they loaded.
 fn write(path: &Path, bytes: &[u8], mode: u32) -> Outcome {
     let folder = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(folder).map_err(failed(folder))?;

@@ -1,4 +1,4 @@
-//! Developer commands. People start them with `./x`.
+//! The developer commands behind `./x`.
 
 mod bench;
 mod cargo;
@@ -23,7 +23,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// What a command ends with: nothing, or a sentence that says what went wrong.
+/// A command's result. The error is the message for the user.
 type Outcome = Result<(), String>;
 
 #[derive(Parser)]
@@ -35,14 +35,14 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Show what there is
+    /// List the commands
     Help,
-    /// Copy a directory tree through four real servers and kill one of them on the way
+    /// Copy a directory tree through four local servers, killing one of them during the copy
     Demo(demo::Arguments),
-    /// Measure Burstbay beside ext4, GlusterFS and the machine's limits; all arguments go to the bench
+    /// Compare Burstbay with ext4, GlusterFS and the machine's limits (see ./x bench --help)
     #[command(disable_help_flag = true)]
     Bench {
-        /// --quick, --json FILE, --only ROW.., --help and others
+        /// --quick, --json FILE, --only BENCHMARK..., --help and others
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
@@ -61,18 +61,19 @@ enum Command {
     Vm(vm::Arguments),
     #[command(hide = true, subcommand)]
     InGuest(vm::Task),
-    /// Kill, stop and cut off real servers at random, under clients that compare (root)
+    /// Randomly kill, pause and partition real servers under verifying clients (needs root)
     Thrash(thrash::Arguments),
     /// Feed mutated bytes to every decoder (a short form is part of the tests)
     Fuzz(fuzz::Arguments),
-    /// Run a simulated cluster; all arguments go to the simulator (--seeds N, --seed S, --family F)
+    /// Run simulated clusters; all arguments go to the simulator (--seeds N, --seed S, --scenario
+    /// NAME)
     #[command(disable_help_flag = true)]
     Sim {
         /// Arguments of the simulator
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Count what a simulated cluster does for many ranks (docs/scale.md), then map and lease traffic
+    /// Measure a simulated cluster with many ranks, then map and lease traffic (docs/scale.md)
     #[command(disable_help_flag = true)]
     Scale {
         /// --ranks N, --servers N, --region-log2 N, --help and others

@@ -1,4 +1,4 @@
-//! `./x man`: man pages and completions, as the programs themselves print them.
+//! `./x man`: writes the man pages and shell completions that the programs generate.
 
 use std::path::Path;
 

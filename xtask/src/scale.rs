@@ -1,9 +1,10 @@
-//! `./x scale`: what docs/scale.md counts: the data path in simulation, then map and leases.
+//! `./x scale`: produces the figures of docs/scale.md, first for the simulated data path, then for
+//! map and lease traffic.
 
 use crate::Outcome;
 use crate::cargo::{cargo, run as start};
 
-/// Profile `sim` (Cargo.toml): optimised, with assertions.
+/// Runs both programs with the cargo profile `sim`, which is optimised and keeps assertions.
 pub fn run(arguments: &[String]) -> Outcome {
     let build = |package: &str, binary: &str| {
         let mut command = cargo();
@@ -12,6 +13,6 @@ pub fn run(arguments: &[String]) -> Outcome {
         command
     };
     start(build("bb-sim", "ranks").arg("--").args(arguments))?;
-    // Whoever asks for a certain cluster asks about the data path, or for help.
+    // Arguments, including `--help`, apply only to the data-path program.
     if arguments.is_empty() { start(&mut build("bb-bench", "scale")) } else { Ok(()) }
 }

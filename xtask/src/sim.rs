@@ -1,4 +1,4 @@
-//! `./x sim`: builds the simulator and hands it all arguments.
+//! `./x sim`: builds the simulator and passes it all arguments.
 
 use crate::Outcome;
 use crate::cargo::{cargo, run as start};

@@ -1,4 +1,4 @@
-//! Steps that are run in order, timed, and summed up in a table.
+//! Runs steps in order, times them, and prints a summary table.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use crate::Outcome;
 pub struct Step {
     /// Short name, for `--only` and for the table.
     pub name: &'static str,
-    /// What it shows, in a few words.
+    /// A short description of what the step checks.
     pub about: &'static str,
-    /// Does it.
+    /// Runs the step.
     pub run: fn() -> Outcome,
 }
 
-/// Runs the steps up to the first failure, then prints the table of times in either case.
+/// Runs the steps up to the first failure. Always prints the table of times.
 pub fn run(steps: &[&Step]) -> Outcome {
     let mut results = Vec::new();
     for step in steps {

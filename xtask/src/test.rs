@@ -1,4 +1,4 @@
-//! `./x test`: everything that must hold before a change lands.
+//! `./x test`: all checks that must pass before a change lands.
 
 use crate::Outcome;
 use crate::cargo::{cargo, command, has, run as start};
@@ -7,8 +7,7 @@ use crate::sim;
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
 
-/// All steps, cheap ones first. To add one: a line here and a function that returns a sentence
-/// when it fails. Everything that a step starts prints to our output.
+/// The default steps, cheapest first. A step's function returns an error message if it fails.
 const STEPS: &[Step] = &[
     Step { name: "fmt", about: "the code is formatted", run: fmt },
     Step { name: "tidy", about: "crate layering, file sizes, READMEs", run: tidy::check },
@@ -39,13 +38,13 @@ const LONG_STEPS: &[Step] = &[Step {
 /// Arguments of `./x test`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Run these steps only (names from --list)
+    /// Run only these steps (see --list)
     #[arg(long, value_delimiter = ',', value_name = "STEP", value_parser = step_name)]
     only: Vec<String>,
     /// Also run the steps that take too long for CI
     #[arg(long, conflicts_with = "only")]
     long: bool,
-    /// Show the steps and end
+    /// List the steps and exit
     #[arg(long)]
     list: bool,
 }
@@ -114,7 +113,8 @@ fn build() -> Outcome {
     start(cargo().args(["build", "--locked", "--workspace", "--all-targets"]))
 }
 
-/// Builds once more, in no time: the step before has put other programs in the place of ours.
+/// Runs the build again, which only relinks: the `pure-rust` step replaced the programs in
+/// target/debug.
 fn tests() -> Outcome {
     build()?;
     test_packages(&["--workspace"])
@@ -127,8 +127,8 @@ fn pure_rust() -> Outcome {
     test_packages(&[&packages[..], &["--no-default-features"]].concat())
 }
 
-/// nextest stops tests that hang and keeps tests that need the machine apart; cargo's own runner
-/// does neither, but needs no installation: a fresh clone must do with two commands.
+/// Runs tests with nextest, which stops hung tests and serialises those that need the whole
+/// machine. Falls back to `cargo test`, which does neither but needs no installation.
 fn test_packages(packages: &[&str]) -> Outcome {
     if has("nextest") {
         let words = ["nextest", "run", "--locked", "--profile=ci"];
@@ -138,7 +138,7 @@ fn test_packages(packages: &[&str]) -> Outcome {
         "cargo-nextest isn't installed: using `cargo test`, which doesn't stop a test that hangs."
     );
     println!("To install it (some minutes): cargo install cargo-nextest --locked");
-    // It knows no groups either: real_ tests run on their own, one at a time.
+    // `cargo test` has no test groups, so run the real_ tests separately, one at a time.
     let cargo_test = |filter: &[&str]| {
         let words = ["test", "--locked", "--lib", "--bins", "--tests"];
         start(cargo().args(words).args(packages).arg("--").args(filter))
@@ -147,8 +147,8 @@ fn test_packages(packages: &[&str]) -> Outcome {
     cargo_test(&["real_", "--test-threads=1"])
 }
 
-/// About four minutes on two cores. Fails also where a fault never happened, where a seed gives two
-/// traces, and where a run did little.
+/// Takes about four minutes on two cores. It also fails if a fault never occurred, a seed produced
+/// two different traces, or a run did too little work.
 fn simulated() -> Outcome {
     sim::run(&["--seeds".to_owned(), "200".to_owned()])
 }

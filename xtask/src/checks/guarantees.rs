@@ -1,17 +1,17 @@
-//! Each test that docs/failure-model.md names is there. A family of the simulator counts as a test:
-//! it is named by the command that runs it.
+//! Checks that every test named in docs/failure-model.md exists. A simulator scenario counts as a
+//! test, and is named by the command that runs it.
 
 use super::{files, verdict};
 use crate::Outcome;
 use crate::cargo::root;
 
 const PAGE: &str = "docs/failure-model.md";
-/// How a family of the simulator is named.
+/// The prefixes of a command that runs a scenario.
 const COMMANDS: [&str; 2] = ["./x sim --scenario ", "./x sim --family "];
 /// Where the families are.
 const FAMILIES: &str = "sim/src/scenario/profile.rs";
 
-/// Looks for every named test in the sources, and for every named file.
+/// Looks up every named test, scenario and file.
 pub fn check() -> Outcome {
     let read = |path: &str| {
         std::fs::read_to_string(root().join(path)).map_err(|error| format!("{path}: {error}"))
@@ -38,12 +38,12 @@ fn scenario_name(command: &str) -> Option<&str> {
     COMMANDS.iter().find_map(|prefix| command.strip_prefix(prefix))
 }
 
-/// True if the source of the families gives one this name.
+/// Returns true if the scenario source defines this name.
 fn is_family(source: &str, name: &str) -> bool {
     source.contains(&format!("=> \"{name}\","))
 }
 
-/// Words between backticks in the table's second column.
+/// Returns the backticked names in the second column of the page's tables.
 fn named(page: &str) -> Vec<&str> {
     let rows = page.lines().filter_map(|line| line.strip_prefix('|')?.split('|').nth(1));
     rows.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect()

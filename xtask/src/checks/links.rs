@@ -1,10 +1,10 @@
-//! Relative links in Markdown files lead to files that are there.
+//! Checks that relative links in Markdown files point to existing files.
 
 use super::{files, verdict};
 use crate::Outcome;
 use crate::cargo::root;
 
-/// Looks at all Markdown files of the project.
+/// Checks all Markdown files of the project.
 pub fn check() -> Outcome {
     let root = root();
     let mut complaints = Vec::new();
@@ -24,7 +24,7 @@ pub fn check() -> Outcome {
     verdict(&complaints)
 }
 
-/// Targets of `[text](target)` outside code, without their fragments.
+/// Returns the relative targets of `[text](target)` outside code, without their fragments.
 fn relative_links(text: &str) -> Vec<&str> {
     let mut links = Vec::new();
     let mut in_code_block = false;

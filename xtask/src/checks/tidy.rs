@@ -1,4 +1,4 @@
-//! House rules: which crate may know which, file sizes, READMEs, no stubs.
+//! Tidy checks: crate layering, file sizes, READMEs, and the absence of stubs.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,9 @@ use super::{files, verdict};
 use crate::Outcome;
 use crate::cargo::{Package, packages, root};
 
-/// Arrows of the house, from the bottom up: a folder, and the folders that it may import, all of
-/// them above it in this table. Tests may import more. All that runs in simulation needs `runtime`,
-/// all that talks needs `proto`.
+/// The crate layering, lowest layer first. Each entry names a crate's directory and those that it
+/// may import, which must come earlier in the table. Tests may import more. Code that runs in
+/// simulation needs `runtime`, and code that communicates needs `proto`.
 const MAY_KNOW: &[(&str, &str)] = &[
     ("proto", ""),
     ("runtime", ""),
@@ -24,7 +24,7 @@ const MAY_KNOW: &[(&str, &str)] = &[
     ("client-lib/c-api", "proto erasure client-lib"),
     ("fuse", "proto runtime client-lib"),
     ("cli", "proto runtime client-lib"),
-    // Benchmarks measure the parts too, not only the client.
+    // Benchmarks also measure single components.
     ("bench", "proto runtime erasure nvme commitlog rdma-transport cluster pgio client-lib"),
     (
         "sim",
@@ -39,7 +39,7 @@ const SOURCE_BYTES_MAX: u64 = 40 << 10;
 /// Limit for a file of any kind. Every clone carries every version of a committed file.
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
-/// All rules.
+/// Runs all tidy checks.
 pub fn check() -> Outcome {
     let files = files()?;
     let mut complaints = arrows(&packages()?);
@@ -94,7 +94,7 @@ fn source(path: &str, text: &str) -> Vec<String> {
         complaints
             .push(format!("{path} has {} bytes: split it at an idea (40 KiB at most)", text.len()));
     }
-    // Put together here, so that this file passes.
+    // Assemble the patterns at run time, so that this file passes its own check.
     for stub in ["todo", "unimplemented"].map(|name| format!("{name}!(")) {
         if text.contains(&stub) {
             complaints.push(format!("{path}: {stub}) is not an answer: return a clear error"));
