@@ -22,24 +22,24 @@ struct calls {
     int (*sync)(int fd);
     int (*stat)(const char *path, struct stat *out);
     int (*unlink)(const char *path);
-    bool ring; /* the library's ring carries many requests of one thread; else threads do */
+    bool ring; /* use the library's ring for concurrent requests, instead of threads */
 };
 
 /* Command-line parameters. */
 struct task {
     const char *phase;
-    const char *path; /* prefix of all files */
+    const char *path; /* path prefix of all files */
     unsigned rank, ranks;
     uint64_t bytes;   /* size of a rank's file, or of the shared file per writer */
-    uint64_t len;     /* bytes of a record */
-    uint64_t ops;     /* at most so many */
-    double seconds;   /* at most so long (for what is counted in operations) */
-    unsigned depth;   /* requests, or threads, of this rank */
-    unsigned shift;   /* read what the rank so many further has written */
+    uint64_t len;     /* bytes per record */
+    uint64_t ops;     /* operation limit */
+    double seconds;   /* time limit, for benchmarks that count operations */
+    unsigned depth;   /* requests in flight, or threads, of this rank */
+    unsigned shift;   /* read the data of the rank this many positions later */
     unsigned writers; /* ranks that wrote the shared file */
-    uint64_t seed;    /* of the content: another one for each round */
-    bool direct;      /* O_DIRECT, and fdatasync: the machine's limits */
-    bool from_malloc; /* memory does not begin with a page */
+    uint64_t seed;    /* content seed; differs in each round */
+    bool direct;      /* use O_DIRECT and fdatasync (the disk baseline) */
+    bool from_malloc; /* use a buffer that is not page-aligned */
     bool durable;     /* small files: fsync before close */
 };
 
@@ -59,8 +59,8 @@ bool out_of_time(void);
 int open_file(const char *path, int flags);
 void *memory(size_t len);
 const char *name_of(char *out, const char *kind, unsigned rank, uint64_t number);
-uint64_t done(uint64_t operations, uint64_t bytes); /* counts; safe in threads */
-void in_threads(void (*body)(unsigned thread));     /* task.depth of them */
+uint64_t done(uint64_t operations, uint64_t bytes); /* counts work; thread-safe */
+void in_threads(void (*body)(unsigned thread));     /* runs task.depth threads */
 
 /* content.c: random bytes, with one word per PAGE that depends on the file, offset and round. */
 void fill(char *data, size_t len, uint64_t salt);
@@ -68,7 +68,7 @@ void stamp(char *data, size_t len, uint64_t file, uint64_t offset);
 void check(const char *data, size_t len, uint64_t file, uint64_t offset);
 
 /* histogram.c: latencies, in buckets of 1/32 octave. */
-void latency(double seconds); /* safe in threads */
+void latency(double seconds); /* thread-safe */
 void print_histogram(void);
 
 /* The phases. */

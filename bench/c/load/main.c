@@ -31,7 +31,7 @@ static _Atomic uint64_t all_operations, all_bytes;
 static const struct phase {
     const char *name;
     void (*run)(void);
-    void (*prepare)(void); /* before "ready", so not timed; or NULL */
+    void (*prepare)(void); /* untimed, before "ready"; may be NULL */
 } phases[] = {
     {"stream-write", stream_write, NULL}, {"stream-read", stream_read, NULL},
     {"shared-write", shared_write, NULL}, {"shared-read", shared_read, NULL},
@@ -78,7 +78,7 @@ void *memory(size_t len)
     else
         MUST(posix_memalign(&data, unit, whole) == 0);
     if (huge)
-        (void)madvise(data, whole, MADV_HUGEPAGE); /* a kernel may have none */
+        (void)madvise(data, whole, MADV_HUGEPAGE); /* the kernel may lack huge pages */
     memset(data, 0, len);
     return data;
 }
@@ -202,7 +202,7 @@ int main(int argc, char **argv)
     fflush(stdout);
     char line[16];
     if (!fgets(line, sizeof line, stdin))
-        return 0; /* nobody wants it any more */
+        return 0; /* the run was cancelled */
     struct rusage before, after;
     getrusage(RUSAGE_SELF, &before);
     started = wall();
