@@ -1,11 +1,9 @@
 /* Measures 1 MiB and 4 KiB writes and reads through the C API: blocking, with callbacks, and
  * through the ring. On any other file system it measures the blocking calls.
  *
- * ```
- * cc -O2 -I P/include -L P/lib -o native_api bench/c/native_api.c -lim_client -pthread
- * native_api ime:///dir/file MIB [DEPTH]
- * native_api /ext4/file MIB
- * ```
+ *   cc -O2 -I P/include -L P/lib -o native_api bench/c/native_api.c -lim_client -pthread
+ *   native_api ime:///dir/file MIB [DEPTH]
+ *   native_api /ext4/file MIB
  *
  * Writes include a final fsync. Reads start in a new process with a cold cache. 4 KiB reads
  * cover 1/16 of the file in random order. CPU is this process's user and system time per
@@ -61,7 +59,7 @@ static size_t *idle, idle_count;
 static void ended(struct ime_aiocb *block, int err, ssize_t bytes)
 {
     if (err || bytes != (ssize_t)block->iov->iov_len) {
-        fprintf(stderr, "a request ended with %d, %zd bytes\n", err, bytes);
+        fprintf(stderr, "a request failed: error %d, %zd bytes\n", err, bytes);
         exit(1);
     }
     pthread_mutex_lock(&mutex);
@@ -70,7 +68,7 @@ static void ended(struct ime_aiocb *block, int err, ssize_t bytes)
     pthread_mutex_unlock(&mutex);
 }
 
-static off_t place(size_t i, size_t blocks, size_t len, int random)
+static off_t offset_of(size_t i, size_t blocks, size_t len, int random)
 {
     return (off_t)((random ? i * 2654435761u % blocks : i) * len);
 }
@@ -80,7 +78,7 @@ static void blocking(int fd, int write, size_t count, size_t blocks, size_t len,
     char *data = aligned_alloc(4096, len);
     memset(data, 7, len);
     for (size_t i = 0; i < count; i++) {
-        off_t at = place(i, blocks, len, random);
+        off_t at = offset_of(i, blocks, len, random);
         ssize_t done = write ? ime_native_pwrite(fd, data, len, at) : ime_native_pread(fd, data, len, at);
         MUST(done == (ssize_t)len);
     }
@@ -115,7 +113,7 @@ static void callbacks(int fd, int write, size_t count, size_t blocks, size_t len
         s->block.fd = fd;
         s->block.iov = &s->iov;
         s->block.iovcnt = 1;
-        s->block.file_offset = place(i, blocks, len, random);
+        s->block.file_offset = offset_of(i, blocks, len, random);
         s->block.complete_cb = ended;
         s->block.user_context = (intptr_t)which;
         MUST((write ? ime_native_aio_write(&s->block) : ime_native_aio_read(&s->block)) == 0);
@@ -138,12 +136,12 @@ static void over_ring(int fd, int write, size_t count, size_t blocks, size_t len
     while (done < count) {
         while (idle_count > 0 && made < count) {
             unsigned which = (unsigned)idle[--idle_count];
-            off_t at = place(made++, blocks, len, random);
+            off_t at = offset_of(made++, blocks, len, random);
             MUST((write ? bb_ring_write_registered(ring, fd, which, 0, len, at, which)
                         : bb_ring_read_registered(ring, fd, which, 0, len, at, which)) == 0);
         }
-        size_t flying = depth - idle_count;
-        int got = bb_ring_wait(ring, ends, (unsigned)depth, (unsigned)(flying / 4 + 1));
+        size_t in_flight = depth - idle_count;
+        int got = bb_ring_wait(ring, ends, (unsigned)depth, (unsigned)(in_flight / 4 + 1));
         MUST(got > 0);
         for (int i = 0; i < got; i++) {
             MUST(ends[i].result == (int64_t)len);

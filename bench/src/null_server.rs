@@ -14,7 +14,7 @@ pub struct Yes {
 
 impl Yes {
     /// Creates a server whose cluster map has one node.
-    #[expect(clippy::new_without_default, reason = "there is no plainer one")]
+    #[expect(clippy::new_without_default, reason = "a default would only duplicate new")]
     pub fn new() -> Self {
         let node =
             NodeEntry { id: 1, address: "yes".into(), incarnation: 1, ..NodeEntry::default() };

@@ -50,14 +50,14 @@ fn start(
     tell: impl FnOnce(&str, &str) -> String,
 ) -> (Child, String, TcpListener) {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut child = command.spawn().expect("it starts");
+    let mut child = command.spawn().expect("the server starts");
     let mut address = String::new();
     let out = child.stdout.take().expect("a pipe");
     BufReader::new(out).read_line(&mut address).expect("an address");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let we = listener.local_addr().expect("an address").to_string();
     let mut input = child.stdin.take().expect("a pipe");
-    writeln!(input, "{}", tell(address.trim(), &we)).expect("it listens");
+    writeln!(input, "{}", tell(address.trim(), &we)).expect("the server reads its input");
     (child, address.trim().to_owned(), listener)
 }
 
@@ -100,13 +100,13 @@ impl Drop for Server {
 
 fn receive(from: &mut TcpStream, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    from.read_exact(&mut bytes).expect("an answer");
+    from.read_exact(&mut bytes).expect("a reply");
     bytes
 }
 
 fn assert_silent(from: &mut TcpStream) {
     from.set_nonblocking(true).expect("a socket");
-    let nothing = from.read(&mut [0; HEAD]).expect_err("no answer yet");
+    let nothing = from.read(&mut [0; HEAD]).expect_err("no reply yet");
     assert_eq!(nothing.kind(), ErrorKind::WouldBlock);
     from.set_nonblocking(false).expect("a socket");
 }
@@ -119,7 +119,7 @@ fn real_who_is_to_have_the_bytes_is_asked_before_a_name_is_answered() {
     server.client.write_all(&frame(CREATE, 3, &name(0, &own))).expect("sent");
     assert_eq!(receive(&mut server.client, HEAD), frame(DONE, 3, b""));
     server.client.write_all(&frame(CREATE, 4, &name(1, &others))).expect("sent");
-    let other = server.other.as_mut().expect("it is spread");
+    let other = server.other.as_mut().expect("files are spread");
     let question = receive(other, HEAD);
     assert_eq!(question[0], ASK);
     assert!(own.exists() && others.exists());

@@ -20,7 +20,7 @@ fn programs() -> PathBuf {
         let words =
             ["build", "--quiet", "--locked", "-p", "bb-server", "-p", "bb-cli", "-p", "bb-capi"];
         let status = Command::new(cargo).args(words).status().expect("cargo starts");
-        assert!(status.success(), "what is measured builds");
+        assert!(status.success(), "the programs under test build");
     });
     let folder = Path::new(env!("CARGO_BIN_EXE_bench")).parent().expect("a folder");
     folder.to_path_buf()
@@ -56,11 +56,11 @@ impl Scratch {
 }
 
 #[test]
-fn real_every_row_runs_and_tells_what_it_did() {
+fn real_every_benchmark_runs_and_reports_its_work() {
     let scratch = Scratch::new();
     let (file, plot) = (scratch.0.path().join("bench.json"), scratch.0.path().join("bench.svg"));
     let mut command = scratch.bench(&["--json"]);
-    let output = command.arg(&file).arg("--svg").arg(&plot).output().expect("it starts");
+    let output = command.arg(&file).arg("--svg").arg(&plot).output().expect("bench starts");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}\n{}", String::from_utf8_lossy(&output.stdout));
     assert_eq!(scratch.left(), Vec::<String>::new());
@@ -127,14 +127,14 @@ fn real_every_row_runs_and_tells_what_it_did() {
 fn real_another_build_is_measured_in_turns_with_this_one() {
     let scratch = Scratch::new();
     let mut command = scratch.bench(&["--systems=burstbay-2+1", "--only=fsync-1", "--against"]);
-    let output = command.arg(programs()).output().expect("it starts");
+    let output = command.arg(programs()).output().expect("bench starts");
     let (told, said) = (
         String::from_utf8_lossy(&output.stdout).into_owned(),
         String::from_utf8_lossy(&output.stderr).into_owned(),
     );
     assert!(output.status.success(), "{said}\n{told}");
     let mut lines = told.lines().skip_while(|line| !line.starts_with("burstbay-2+1 to other-2+1"));
-    let ratios = lines.nth(1).expect("a line for the row");
+    let ratios = lines.nth(1).expect("a line for the benchmark");
     // There are three ratios (rate, client CPU, server CPU), each with a range.
     assert!(
         ratios.trim_start().starts_with("fsync-1 ") && ratios.matches("..").count() == 3,
@@ -161,11 +161,11 @@ fn real_an_interrupted_run_leaves_no_process_and_no_file() {
     let scratch = Scratch::new();
     let mut command = scratch.bench(&["--rounds=1000000", "--only=seq-write"]);
     let mut child =
-        command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
+        command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("bench starts");
     let mut lines = BufReader::new(child.stderr.take().expect("a pipe")).lines();
     let measured = |line: &String| line.contains("seq-write") && line.contains("burstbay-2+1");
     let line = lines.by_ref().map_while(Result::ok).find(measured);
-    assert!(line.is_some(), "it measured something");
+    assert!(line.is_some(), "bench reports a measurement");
     assert!(servers_in(scratch.0.path()) >= 4);
     kill_process(Pid::from_child(&child), Signal::INT).expect("the child is running");
     let rest: Vec<String> = lines.map_while(Result::ok).collect();

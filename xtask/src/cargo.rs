@@ -11,7 +11,7 @@ use crate::Outcome;
 /// Returns the workspace root.
 pub fn root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    here.parent().expect("xtask lies in the workspace").to_path_buf()
+    here.parent().expect("xtask is inside the workspace").to_path_buf()
 }
 
 /// Returns a command that runs in the workspace root.
@@ -44,7 +44,7 @@ pub fn output(command: &mut Command) -> Result<String, String> {
     if !output.status.success() {
         return Err(format!("{program} failed: {}", String::from_utf8_lossy(&output.stderr)));
     }
-    String::from_utf8(output.stdout).map_err(|_| format!("{program} printed no UTF-8"))
+    String::from_utf8(output.stdout).map_err(|_| format!("{program} printed invalid UTF-8"))
 }
 
 /// Describes the workspace's own packages, without their dependencies.

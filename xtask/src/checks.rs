@@ -19,6 +19,8 @@ pub fn files() -> Result<Vec<String>, String> {
 fn verdict(complaints: &[String]) -> Outcome {
     match complaints {
         [] => Ok(()),
-        complaints => Err(format!("{} found\n  {}", complaints.len(), complaints.join("\n  "))),
+        complaints => {
+            Err(format!("{} problem(s):\n  {}", complaints.len(), complaints.join("\n  ")))
+        }
     }
 }

@@ -42,7 +42,7 @@ const MAN: &str = "ime-native-api.3";
 /// Builds and installs.
 pub fn run(arguments: &Arguments) -> Outcome {
     if !arguments.prefix.is_absolute() {
-        return Err(format!("--prefix {}: give an absolute path", arguments.prefix.display()));
+        return Err(format!("--prefix {} must be an absolute path", arguments.prefix.display()));
     }
     let (library, programs) = build(arguments)?;
     let prefix = match &arguments.destdir {

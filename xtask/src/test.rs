@@ -11,7 +11,7 @@ use crate::vm::{self, Length, Provider};
 const STEPS: &[Step] = &[
     Step { name: "fmt", about: "the code is formatted", run: fmt },
     Step { name: "tidy", about: "crate layering, file sizes, READMEs", run: tidy::check },
-    Step { name: "links", about: "relative links in *.md lead somewhere", run: links::check },
+    Step { name: "links", about: "relative links in *.md resolve", run: links::check },
     Step { name: "guarantees", about: "the failure model's tests exist", run: guarantees::check },
     Step { name: "licences", about: "dependencies comply with deny.toml", run: licences },
     Step { name: "shell", about: "shellcheck passes on every script", run: shell },
@@ -25,7 +25,7 @@ const STEPS: &[Step] = &[
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
     Step { name: "tests", about: "unit and integration tests", run: tests },
     Step { name: "guest", about: "short tests and demo on NVMe and verbs in QEMU", run: guest },
-    Step { name: "sim", about: "200 simulated clusters, every fault in them", run: simulated },
+    Step { name: "sim", about: "200 simulated clusters, covering every fault", run: simulated },
 ];
 
 /// Steps that only `--long` or `--only` run.
@@ -57,7 +57,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
         return Ok(());
     }
     if let Some(name) = arguments.only.iter().find(|&name| all().all(|s| s.name != name)) {
-        return Err(format!("there is no step '{name}': see ./x test --list"));
+        return Err(format!("unknown step '{name}'; see ./x test --list"));
     }
     let chosen: Vec<&Step> = match (arguments.only.as_slice(), arguments.long) {
         ([], false) => STEPS.iter().collect(),
@@ -134,9 +134,7 @@ fn test_packages(packages: &[&str]) -> Outcome {
         let words = ["nextest", "run", "--locked", "--profile=ci"];
         return start(cargo().args(words).args(packages).env("BB_TEST_BUILT", "1"));
     }
-    println!(
-        "cargo-nextest isn't installed: using `cargo test`, which doesn't stop a test that hangs."
-    );
+    println!("cargo-nextest is not installed; using `cargo test`, which does not stop hung tests.");
     println!("To install it (some minutes): cargo install cargo-nextest --locked");
     // `cargo test` has no test groups, so run the real_ tests separately, one at a time.
     let cargo_test = |filter: &[&str]| {

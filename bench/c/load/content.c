@@ -41,7 +41,7 @@ void check(const char *data, size_t len, uint64_t file, uint64_t offset)
         uint64_t value;
         memcpy(&value, data + at, 8);
         if (value != word(file, offset + at)) {
-            fprintf(stderr, "WRONG BYTES: file %llu, offset %llu\n", (unsigned long long)file,
+            fprintf(stderr, "data mismatch: file %llu, offset %llu\n", (unsigned long long)file,
                     (unsigned long long)(offset + at));
             exit(3);
         }

@@ -148,7 +148,7 @@ static void parse(int argc, char **argv)
         else if (!strcmp(key, "malloc")) task.from_malloc = number != 0;
         else if (!strcmp(key, "durable")) task.durable = number != 0;
         else {
-            fprintf(stderr, "load: what is %s?\n", key);
+            fprintf(stderr, "load: unknown parameter %s\n", key);
             exit(2);
         }
     }
@@ -179,7 +179,7 @@ static long peak_kib(void)
 int main(int argc, char **argv)
 {
     if (argc < 3) {
-        fprintf(stderr, "load PHASE key=value...\n");
+        fprintf(stderr, "usage: load PHASE key=value...\n");
         return 2;
     }
     parse(argc, argv);
@@ -188,7 +188,7 @@ int main(int argc, char **argv)
         if (!strcmp(phases[i].name, task.phase))
             phase = &phases[i];
     if (!phase) {
-        fprintf(stderr, "load: what is phase %s?\n", task.phase);
+        fprintf(stderr, "load: unknown phase %s\n", task.phase);
         return 2;
     }
     io = calls_for(task.path, task.direct);

@@ -17,9 +17,9 @@ static uint64_t pages, wanted, step;
 static _Atomic uint64_t next;
 
 /* The step is coprime to the number of pages, so the page order is a permutation. */
-static uint64_t greatest_common(uint64_t a, uint64_t b) { return b ? greatest_common(b, a % b) : a; }
+static uint64_t gcd(uint64_t a, uint64_t b) { return b ? gcd(b, a % b) : a; }
 
-static uint64_t place(uint64_t number)
+static uint64_t offset_of(uint64_t number)
 {
     return (uint64_t)((unsigned __int128)number * step % pages) * PAGE;
 }
@@ -29,7 +29,7 @@ static bool take(uint64_t *at)
     uint64_t number = atomic_fetch_add(&next, 1);
     if (number >= wanted || (number > 0 && out_of_time()))
         return false;
-    *at = place(number);
+    *at = offset_of(number);
     return true;
 }
 
@@ -75,7 +75,7 @@ static void over_ring(void)
     struct bb_ring_completion *ends = calloc(task.depth, sizeof *ends);
     struct bb_ring *ring = bb_ring_create(task.depth);
     MUST(slots && ends && ring);
-    unsigned flying = 0;
+    unsigned in_flight = 0;
     for (unsigned i = 0; i < task.depth; i++) {
         slots[i].data = memory(PAGE);
         fill(slots[i].data, PAGE, task.rank * 1000 + i);
@@ -83,8 +83,8 @@ static void over_ring(void)
         MUST(bb_ring_register(ring, &iov, 1) == (int)i);
     }
     for (unsigned i = 0; i < task.depth; i++)
-        flying += begin(ring, &slots[i], i);
-    while (flying > 0) {
+        in_flight += begin(ring, &slots[i], i);
+    while (in_flight > 0) {
         int got = bb_ring_wait(ring, ends, task.depth, 1);
         MUST(got > 0);
         double now = wall();
@@ -96,7 +96,7 @@ static void over_ring(void)
             if (!writing)
                 check(slot->data, PAGE, task.rank, slot->at);
             done(1, PAGE);
-            flying -= !begin(ring, slot, number);
+            in_flight -= !begin(ring, slot, number);
         }
     }
     bb_ring_destroy(ring);
@@ -114,7 +114,7 @@ static void run(bool write)
     pages = task.bytes / PAGE;
     wanted = task.ops < pages ? task.ops : pages;
     step = (uint64_t)((double)pages * 0.6180339887) | 1;
-    while (greatest_common(step, pages) != 1)
+    while (gcd(step, pages) != 1)
         step += 2;
     if (io.ring && task.depth > 1)
         over_ring();

@@ -43,7 +43,7 @@ static void create(const char *path, char *data, uint64_t number)
     done(1, task.len);
 }
 
-static void look(const char *path, char *data, uint64_t number)
+static void stat_file(const char *path, char *data, uint64_t number)
 {
     (void)data;
     (void)number;
@@ -78,6 +78,6 @@ static void run(void (*what)(const char *, char *, uint64_t))
 }
 
 void small_create(void) { run(create); }
-void small_stat(void) { run(look); }
+void small_stat(void) { run(stat_file); }
 void small_read(void) { run(get); }
 void small_unlink(void) { run(drop); }

@@ -29,7 +29,7 @@ static long direct(long number, const long *a)
 }
 
 /* Returns the call's timeout in milliseconds, or -1 if it has none. */
-static long patience(const long *a)
+static long timeout_ms(const long *a)
 {
     const struct io_uring_getevents_arg *extra = (const void *)a[4];
     if (!(a[3] & IORING_ENTER_EXT_ARG) || !extra || !extra->ts)
@@ -42,15 +42,15 @@ static long wait_for_ring(const long *a)
 {
     /* Completions appear in the ring only after another io_uring_enter, so call it every
      * millisecond. */
-    long look[6] = {a[0], a[1], 0, IORING_ENTER_GETEVENTS, 0, 0};
-    long submitted = direct(SYS_io_uring_enter, look);
-    look[1] = 0;
+    long enter[6] = {a[0], a[1], 0, IORING_ENTER_GETEVENTS, 0, 0};
+    long submitted = direct(SYS_io_uring_enter, enter);
+    enter[1] = 0;
     struct pollfd ring = {.fd = (int)a[0], .events = POLLIN};
-    for (long left = patience(a); submitted >= 0 && left != 0; left -= left > 0) {
+    for (long left = timeout_ms(a); submitted >= 0 && left != 0; left -= left > 0) {
         int news = poll(&ring, 1, 1);
         if (news != 0)
             return news < 0 ? -1 : submitted;
-        if (direct(SYS_io_uring_enter, look) < 0)
+        if (direct(SYS_io_uring_enter, enter) < 0)
             return -1;
     }
     if (submitted == 0)

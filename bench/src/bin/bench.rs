@@ -12,7 +12,10 @@ use bb_erasure::Geometry;
 use clap::{Args, Parser, Subcommand};
 
 #[derive(Parser)]
-#[command(name = "bench", about = "Measure Burstbay, what users have, and the machine")]
+#[command(
+    name = "bench",
+    about = "Compare Burstbay with other file systems and with the machine's limits"
+)]
 struct Arguments {
     #[command(subcommand)]
     part: Option<Part>,

@@ -60,7 +60,7 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
         }
         file.fsync().await?;
         let (seconds, bytes) = (cpu_seconds() - begin, at - from);
-        #[expect(clippy::cast_precision_loss, reason = "for people")]
+        #[expect(clippy::cast_precision_loss, reason = "for display")]
         let gb = bytes as f64 / 1e9;
         println!(
             "{geometry}, writes of {write_bytes} bytes: {:.3} CPU s per GB, {:.2} GB/s per core",

@@ -167,7 +167,11 @@ impl Used {
     }
 }
 
-#[expect(clippy::disallowed_methods, clippy::cast_precision_loss, reason = "measures, for people")]
+#[expect(
+    clippy::disallowed_methods,
+    clippy::cast_precision_loss,
+    reason = "a benchmark measures real time"
+)]
 fn measure(
     what: &str,
     threads: usize,
@@ -204,14 +208,14 @@ fn run() -> Result<(), Failure> {
     let data = [7; 4096];
     for threads in [1, 2, 4, threads] {
         measure("size (local)", threads, calls, &files, |file, _| {
-            file.size_hint().expect("it is open");
+            file.size_hint().expect("the file is open");
         });
         measure("write 4 KiB", threads, calls / 4, &files, |file, number| {
-            file.pwrite(&data, (number % 64 * 4096) as u64).expect("writes");
+            file.pwrite(&data, (number % 64 * 4096) as u64).expect("write succeeds");
         });
         measure("write 4 KiB and fsync", threads, calls / 10, &files, |file, number| {
-            file.pwrite(&data, (number % 64 * 4096) as u64).expect("writes");
-            file.fsync().expect("is durable");
+            file.pwrite(&data, (number % 64 * 4096) as u64).expect("write succeeds");
+            file.fsync().expect("fsync succeeds");
         });
     }
     drop(files);

@@ -143,13 +143,13 @@ fn run(directory: &Path) -> Fallible<()> {
         }
         let [blocks, both, records] = rates.each_mut().map(|rates| median(rates));
         let stats = bench.log.stats();
-        println!("medians of {ROUNDS} rounds, {DEPTH} blocks of 1 MiB under way, durable:");
+        println!("medians of {ROUNDS} rounds, {DEPTH} blocks of 1 MiB in flight, durable:");
         println!("  blocks alone                  {blocks:8.0} MiB/s");
         println!(
             "  blocks, then their records    {both:8.0} MiB/s, {:.2} of the first (per round)",
             median(&mut shares)
         );
-        println!("  records alone, for so much    {records:8.0} MiB/s");
+        println!("  records alone (equivalent)    {records:8.0} MiB/s");
         println!(
             "  log: {} records in {} groups, {:.0} bytes a group",
             stats.records,

@@ -120,7 +120,7 @@ fn settle(state: &mut ClusterState) -> Result<(usize, Duration), String> {
             run(state, Change::Reconfigure(Reconfigure { changes }))?;
         }
     }
-    Err(format!("not whole after {ROUNDS_MAX} rounds of the planner"))
+    Err(format!("the cluster did not converge in {ROUNDS_MAX} planner rounds"))
 }
 
 fn update_bytes(update: &MapUpdate) -> usize {
@@ -168,9 +168,9 @@ fn main() -> Result<(), String> {
     let (applied, apply) =
         timed(|| MapDelta::decode_delta(delta).map(|delta| delta.apply(&before)));
     applied.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    println!("map {map_bytes} bytes, encoded and read in {decode:.1?}");
+    println!("map {map_bytes} bytes, encoded and decoded in {decode:.1?}");
     println!(
-        "one node down: decided in {took:.1?}, {} bytes of changes, cut out in {cut:.1?}, applied \
+        "one node down: decided in {took:.1?}, {} bytes of changes, extracted in {cut:.1?}, applied \
          in {apply:.1?}",
         update_bytes(&update)
     );
@@ -191,8 +191,8 @@ fn print_traffic(map: &ClusterMap, delta_bytes: u64) {
         grant: 1 << 20,
     };
     let lease_bytes = 2 * (HEADER_BYTES + encode(&reply).len()) as u64;
-    println!("\nper second in the whole cluster, when nothing happens:");
-    println!("  {beats} heartbeats and as many answers, {} a node", 2 * beats / nodes);
+    println!("\nper second in the whole cluster, when idle:");
+    println!("  {beats} heartbeats and as many replies, {} per node", 2 * beats / nodes);
     println!(
         "  {leases} leases at the leader, {} kB with their requests",
         leases * lease_bytes / 1_000
@@ -202,7 +202,7 @@ fn print_traffic(map: &ClusterMap, delta_bytes: u64) {
     let (to_nodes, to_clients) = (nodes * delta_bytes, CLIENTS * delta_bytes);
     println!("  {:.1} MB of changes to the nodes with their next lease", to_nodes as f64 / 1e6);
     println!(
-        "  {:.1} MB to {CLIENTS} clients that have work for it, {:.1} MB from each node",
+        "  {:.1} MB to {CLIENTS} clients that use it, {:.1} MB from each node",
         to_clients as f64 / 1e6,
         to_clients as f64 / 1e6 / nodes as f64
     );

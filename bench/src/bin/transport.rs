@@ -171,7 +171,7 @@ fn measure(address: &str, mut raw: TcpStream) -> Fallible<()> {
     let config = ClientConfig::new(identity(Role::Client), pool.clone());
     let client = Client::new(&rt, Tcp::network(&uring), config);
     let to = Address::from(address);
-    let payload = pool.try_alloc_zeroed(MIB).ok_or("no room")?.freeze();
+    let payload = pool.try_alloc_zeroed(MIB).ok_or("the buffer pool is exhausted")?.freeze();
     raw.set_nodelay(true)?;
     let mut figures: [Rounds; 3] = Default::default();
     for _ in 0..ROUNDS {
@@ -189,7 +189,7 @@ fn measure(address: &str, mut raw: TcpStream) -> Fallible<()> {
     println!("{:<34} {:>9} {:>9} {:<6} {:>6}", "TCP loopback", "transport", "sockets", "", "ratio");
     figures[0].print("round trip, 64 B body", "us");
     figures[1].print("round trip, 4 KiB body", "us");
-    figures[2].print("1 MiB puts, 8 under way", "GB/s");
+    figures[2].print("1 MiB puts, queue depth 8", "GB/s");
     executor.block_on(async { client.close() });
     Ok(())
 }

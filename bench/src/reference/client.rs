@@ -195,7 +195,7 @@ fn fetch(stream: &mut TcpStream, wanted: &[Request], block_bytes: usize) -> Fall
             part.copy_from_slice(piece);
         }
         if crc != request.crc {
-            return Err("a block is not what was written".into());
+            return Err(format!("block in slot {}: CRC32C mismatch", request.slot).into());
         }
         std::hint::black_box(&user);
     }

@@ -102,7 +102,7 @@ impl Received {
         let Some(head) = Head::parse(rest) else { return Ok(None) };
         let Some(payload) = rest.get(HEAD..HEAD + head.len as usize) else { return Ok(None) };
         if head.len > 0 && crc32c(payload) != head.crc {
-            return Err("a small message was damaged on its way".into());
+            return Err("frame payload: CRC32C mismatch".into());
         }
         self.from += HEAD + payload.len();
         Ok(Some((head, payload)))

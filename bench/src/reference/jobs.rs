@@ -117,7 +117,7 @@ impl Line {
     fn hear(&self, job: usize, incoming: &mut Incoming) -> Fallible<()> {
         while self.jobs[job].waits.load(Ordering::Acquire) {
             if !incoming.receive()? {
-                return Err("the server is gone".into());
+                return Err("the server closed the connection".into());
             }
             while let Some((head, _)) = incoming.next()? {
                 let at = head.number as usize;

@@ -37,7 +37,8 @@ impl Group {
 
     fn add(&mut self, records: &[u8]) -> Fallible<()> {
         let end = self.len + records.len();
-        let room = self.memory.bytes_mut().get_mut(self.len..end).ok_or("too much under way")?;
+        let room =
+            self.memory.bytes_mut().get_mut(self.len..end).ok_or("too many records in flight")?;
         room.copy_from_slice(records);
         self.len = end;
         Ok(())
@@ -123,7 +124,7 @@ pub fn log_server(log: &Path, names: Option<PathBuf>) -> Fallible<()> {
         tune(&stream)?;
         Ok(stream)
     };
-    let mut backup = connect(addresses.next().ok_or("no backup")?)?;
+    let mut backup = connect(addresses.next().ok_or("no backup address on standard input")?)?;
     let others = addresses.map(|address| (address != own).then(|| connect(address)).transpose());
     let others = others.collect::<Fallible<Vec<_>>>()?;
     let clones = others.iter().flatten().map(TcpStream::try_clone);
@@ -156,7 +157,7 @@ pub fn log_server(log: &Path, names: Option<PathBuf>) -> Fallible<()> {
     });
     server.spawn("floor-backup", |server| server.backup_answers(acknowledged))?;
     for stream in answering {
-        server.spawn("floor-asked", |server| server.asked_answers(Incoming::new(stream)))?;
+        server.spawn("floor-peers", |server| server.asked_answers(Incoming::new(stream)))?;
     }
     server.spawn("floor-log", |server| server.writer())?;
     if server.names.is_some() {
@@ -202,7 +203,8 @@ impl Server {
                         self.state()?.primary = Some(Arc::clone(&stream));
                     }
                     CREATE => {
-                        let (at, path) = payload.split_first().ok_or("no path")?;
+                        let (at, path) =
+                            payload.split_first().ok_or("create request without a path")?;
                         let path = std::str::from_utf8(path)?;
                         OpenOptions::new().write(true).create_new(true).open(path)?;
                         let at = usize::from(*at);
@@ -333,7 +335,8 @@ impl Server {
         let directory = File::open(names)?;
         loop {
             let idle = |state: &mut State| state.came == state.named || state.made > state.came;
-            let state = self.to_name.wait_while(self.state()?, idle).map_err(|_| "panicked")?;
+            let state =
+                self.to_name.wait_while(self.state()?, idle).map_err(|_| "a thread panicked")?;
             let came = state.came;
             drop(state);
             directory.sync_all()?;

@@ -39,7 +39,7 @@ pub type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
 /// Exits the process if a thread has failed.
 fn or_exit(outcome: Fallible<()>) {
     if let Err(error) = outcome {
-        eprintln!("floor: {error}");
+        eprintln!("reference: {error}");
         std::process::exit(1);
     }
 }

@@ -173,7 +173,7 @@ pub fn page_server(file: &Path) -> Fallible<()> {
                 Event::Received(link) => server.received(link, usize::try_from(result)?)?,
                 Event::Sent(link) => server.links.sent(link, result)?,
                 Event::Read(place) if usize::try_from(result) == Ok(PAGE) => server.read(place)?,
-                Event::Read(_) => return Err("a page was not read".into()),
+                Event::Read(_) => return Err("a page read failed or was short".into()),
             }
         }
     }
@@ -260,7 +260,7 @@ pub fn pages(task: &Pages) -> Fallible<()> {
                         client.links.sent(link, result)?;
                         continue;
                     }
-                    _ => return Err("a server is gone".into()),
+                    _ => return Err("a server closed the connection".into()),
                 };
                 client.links.all[link].received.came(usize::try_from(result)?);
                 let now = monotonic()?;

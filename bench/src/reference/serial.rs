@@ -55,11 +55,13 @@ impl Peer {
     fn answer(&mut self, user: &mut [u8]) -> Fallible<()> {
         loop {
             if let Some((_, payload)) = self.incoming.next()? {
-                user.get_mut(..payload.len()).ok_or("a long answer")?.copy_from_slice(payload);
+                user.get_mut(..payload.len())
+                    .ok_or("the reply is larger than the buffer")?
+                    .copy_from_slice(payload);
                 return Ok(());
             }
             if !self.incoming.receive()? {
-                return Err("a server is gone".into());
+                return Err("a server closed the connection".into());
             }
         }
     }
@@ -106,7 +108,8 @@ impl Server {
                     }
                     _ => {
                         let len = HEAD + payload.len();
-                        let room = record.bytes_mut().get_mut(..len).ok_or("more than a page")?;
+                        let room =
+                            record.bytes_mut().get_mut(..len).ok_or("the record is too large")?;
                         room[..HEAD].copy_from_slice(&head.bytes());
                         room[HEAD..].copy_from_slice(payload);
                         if !is_backup {

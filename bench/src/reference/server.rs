@@ -88,7 +88,7 @@ fn serve(
             crc = if i == 0 { crc32c(piece) } else { crc32c_append(crc, piece) };
         }
         if crc != request.crc {
-            return Err("a block was damaged on its way".into());
+            return Err(format!("block for slot {}: CRC32C mismatch", request.slot).into());
         }
         drop(stream);
         file.write_all_at(block, at)?;

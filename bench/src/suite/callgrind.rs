@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use crate::process::{bound, output};
 
 /// The error message if valgrind is not installed.
-const MISSING: &str = "valgrind is not here, which counts instructions: it is Debian's package \
-                       valgrind (apt-get install valgrind)";
+const MISSING: &str =
+    "valgrind not found; install the Debian package valgrind to count instructions";
 
 /// Returns valgrind's version string, such as "valgrind-3.19.0".
 ///
@@ -96,7 +96,8 @@ impl Profile {
                 total = sum.trim().parse::<u64>().ok();
             } else if line.starts_with(|first: char| first.is_ascii_digit()) {
                 let cost = line.split(' ').nth(1).unwrap_or("0");
-                let cost: u64 = cost.parse().map_err(|_| format!("what is '{line}'?"))?;
+                let cost: u64 =
+                    cost.parse().map_err(|_| format!("cannot parse the line '{line}'"))?;
                 // The line after a call holds the callee's cost, which is counted under the callee
                 // itself.
                 if !std::mem::take(&mut of_call) {
@@ -107,8 +108,10 @@ impl Profile {
         let sum: u64 = all.values().sum();
         match total {
             Some(total) if total == sum => Ok(Self(all)),
-            Some(total) => Err(format!("functions have {sum} of {total} instructions")),
-            None => Err("no file of callgrind".to_owned()),
+            Some(total) => {
+                Err(format!("function counts add up to {sum}, but the total is {total}"))
+            }
+            None => Err("not a callgrind file".to_owned()),
         }
     }
 

@@ -49,7 +49,7 @@ pub fn wait(
     while !good()? {
         check()?;
         if start.elapsed().as_secs() >= seconds {
-            return Err(format!("{what}: not within {seconds} s"));
+            return Err(format!("{what}: timed out after {seconds} s"));
         }
         pause(20);
     }

@@ -39,8 +39,8 @@ impl CoreTime {
         let percent = self.stolen * 100 / (self.worked + self.stolen).max(1);
         (percent >= 5).then(|| {
             format!(
-                "the host of this virtual machine kept {percent} % of the time in which cores had work: \
-                 what needs cores is slower by that beside what only needs the disk"
+                "CPU steal time was {percent} % of runnable time; CPU-bound results are that \
+                 much lower relative to disk-bound ones"
             )
         })
     }

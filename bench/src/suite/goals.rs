@@ -130,23 +130,28 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         ),
         goal(
             "1c",
-            "the same, ranks shifted by one",
+            "shared reads, ranks shifted by one / sequential reads",
             least(0.8),
             rates("shared-read-shifted", "seq-read", OURS),
         ),
         goal(
             "1d",
-            "the same, both by twice as many readers",
+            "shared / sequential reads, both with twice the readers",
             least(0.8),
             rates("shared-read-double", "seq-read-double", OURS),
         ),
         goal(
             "1dh",
-            "the same, to half as many sequential readers",
+            "shared reads with twice the readers / sequential reads",
             Bound::None,
             rates("shared-read-double", "seq-read", OURS),
         ),
-        goal("2a", "sequential writes / floor", least(0.6), rates("seq-write", "seq-write", FLOOR)),
+        goal(
+            "2a",
+            "sequential writes / reference",
+            least(0.6),
+            rates("seq-write", "seq-write", FLOOR),
+        ),
         goal(
             "2b",
             "sequential reads / reference",
@@ -167,22 +172,32 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         ),
         goal(
             "2cf",
-            "the same, of the floor",
+            "reference: sequential writes / GlusterFS",
             Bound::None,
             rates_of(FLOOR, "seq-write", "seq-write", GLUSTER),
         ),
-        goal("2cd", "the same, of the disk alone", Bound::None, disk_to_gluster("seq-write")),
+        goal(
+            "2cd",
+            "disk alone: sequential writes / GlusterFS",
+            Bound::None,
+            disk_to_gluster("seq-write"),
+        ),
         goal(
             "2d",
             "shared writes / GlusterFS",
             least(12.0),
             rates("shared-write", "shared-write", GLUSTER),
         ),
-        goal("2dd", "the same, of the disk alone", Bound::None, disk_to_gluster("shared-write")),
-        goal("3a", "CPU per GB written / floor's", most(1.5), cpu_to_floor("seq-write")),
+        goal(
+            "2dd",
+            "disk alone: shared writes / GlusterFS",
+            Bound::None,
+            disk_to_gluster("shared-write"),
+        ),
+        goal("3a", "CPU per GB written / reference", most(1.5), cpu_to_floor("seq-write")),
         goal(
             "3b",
-            "CPU per GB of shared writes / floor's",
+            "CPU per GB of shared writes / reference",
             most(1.7),
             cpu_to_floor("shared-write"),
         ),
@@ -200,13 +215,13 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         ),
         goal(
             "4b",
-            "4 KiB reads, 64 under way / direct",
+            "4 KiB reads, queue depth 64 / direct",
             least(0.5),
             rates("rand-read-64", "rand-read-64", DIRECT),
         ),
         goal(
             "4bf",
-            "the same, of the floor",
+            "reference: 4 KiB reads, queue depth 64 / direct",
             Bound::None,
             rates_of(FLOOR, "rand-read-64", "rand-read-64", DIRECT),
         ),
@@ -230,11 +245,16 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         ),
         goal(
             "4df",
-            "the same, of the floor",
+            "reference: 64 fsync jobs / O_DIRECT and fdatasync",
             Bound::None,
             rates_of(FLOOR, "fsync-64", "fsync-64", DIRECT),
         ),
-        goal("4e", "the same / GlusterFS", least(10.0), rates("fsync-64", "fsync-64", GLUSTER)),
+        goal(
+            "4e",
+            "4 KiB write and fsync, 64 jobs / GlusterFS",
+            least(10.0),
+            rates("fsync-64", "fsync-64", GLUSTER),
+        ),
         goal(
             "5",
             "degraded / healthy sequential reads",
@@ -257,13 +277,13 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
         ),
         goal(
             "7f",
-            "the same, of the floor",
+            "reference: small files per second / BFS with fsync",
             Bound::None,
             rates_of(FLOOR, "small-create", "small-create", EXT4),
         ),
         goal(
             "7fs",
-            "the same, with as many messages as Burstbay needs",
+            "reference, files spread over servers / BFS with fsync",
             Bound::None,
             rates_of(FLOOR, "small-create-spread", "small-create", EXT4),
         ),
@@ -273,12 +293,7 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             most(64.0),
             bytes_per_fragment(machine),
         ),
-        goal(
-            "8b",
-            "a row's peak memory of servers, last time / second",
-            most(1.05),
-            growth(machine),
-        ),
+        goal("8b", "peak server memory, last run / second run", most(1.05), growth(machine)),
     ]
 }
 

@@ -13,7 +13,7 @@ impl Histogram {
     /// # Errors
     /// Fails if the value has another form.
     pub fn add(&mut self, printed: &Value) -> Result<(), String> {
-        let wrong = || format!("no histogram: {printed}");
+        let wrong = || format!("invalid histogram: {printed}");
         for pair in printed.as_array().ok_or_else(wrong)? {
             let number = |at: usize| pair[at].as_u64().ok_or_else(wrong);
             let bucket = usize::try_from(number(0)?).map_err(|_| wrong())?;

@@ -137,7 +137,7 @@ pub fn run(
     if options.update_baseline {
         std::fs::write(file(), regression::json(&figures, &valgrind))
             .map_err(|error| format!("{}: {error}", file().display()))?;
-        output::out(&format!("written: {}", file().display()));
+        output::out(&format!("wrote {}", file().display()));
         return Ok(());
     }
     let text = std::fs::read_to_string(file()).map_err(|e| format!("{}: {e}", file().display()))?;
@@ -184,7 +184,7 @@ impl<'a> Counter<'a> {
             log_bytes: 512 * MIB,
             slower: ALIKE,
         };
-        output::progress(&format!("bench: {name}: format and start {servers} servers"));
+        output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
         let cluster = Cluster::start_under(&tool, place, programs, name, shape)?;
         let idle = Profile::default();
         let mut counter = Self { of, cluster, loader, counts, shim, runs: 0, dumps: 0, idle };
@@ -212,7 +212,7 @@ impl<'a> Counter<'a> {
         // Each run gets its own file, so that no run pays for removing another's data.
         let rank = self.runs;
         self.runs += 1;
-        output::progress(&format!("bench: {}: {units} of them", count.name));
+        output::progress(&format!("bench: {}: {units} operations", count.name));
         let words = |phase: &str, bytes: u64, len: u64| {
             let path = format!("path={}", self.cluster.work);
             let numbers = [("rank", rank), ("bytes", bytes), ("len", len), ("ops", units)];

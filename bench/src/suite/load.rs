@@ -128,12 +128,14 @@ pub fn run_ranks(
     for rank in &mut all {
         let line = rank.line(READY_SECONDS)?;
         if line != "ready" {
-            return Err(format!("a client said '{line}'"));
+            return Err(format!("a client printed '{line}' instead of 'ready'"));
         }
     }
     measure();
     for rank in &mut all {
-        rank.input.write_all(b"go\n").map_err(|error| format!("a client: {error}"))?;
+        rank.input
+            .write_all(b"go\n")
+            .map_err(|error| format!("cannot write to a client: {error}"))?;
     }
     let mut lines = Vec::new();
     for rank in &mut all {
@@ -156,7 +158,8 @@ struct Rank {
 impl Rank {
     fn start(mut command: Command) -> Result<Self, String> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().map_err(|error| format!("the load program: {error}"))?;
+        let mut child =
+            command.spawn().map_err(|error| format!("cannot start the load generator: {error}"))?;
         let (Some(input), Some(out), Some(err)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
@@ -175,7 +178,7 @@ impl Rank {
                 Err(RecvTimeoutError::Timeout) => clock::check()?,
             }
             if start.elapsed().as_secs() >= seconds {
-                return Err(format!("a client was not done after {seconds} s; {}", self.said()));
+                return Err(format!("a client timed out after {seconds} s; {}", self.said()));
             }
         }
     }
@@ -185,7 +188,7 @@ impl Rank {
     fn end(&mut self) -> Result<(), String> {
         let mut status = None;
         let child = &mut self.child.0;
-        clock::wait("the end of a client", READY_SECONDS, || {
+        clock::wait("waiting for a client to exit", READY_SECONDS, || {
             status = child.try_wait().map_err(|error| error.to_string())?;
             Ok(status.is_some())
         })?;
@@ -221,8 +224,12 @@ fn sum(lines: &[String]) -> Result<Work, String> {
     let (mut start, mut end) = (f64::INFINITY, 0.0_f64);
     for line in lines {
         let said: Value = serde_json::from_str(line).map_err(|e| format!("'{line}': {e}"))?;
-        let real = |name: &str| said[name].as_f64().ok_or_else(|| format!("no {name}: {line}"));
-        let whole = |name: &str| said[name].as_u64().ok_or_else(|| format!("no {name}: {line}"));
+        let real = |name: &str| {
+            said[name].as_f64().ok_or_else(|| format!("client result lacks {name}: {line}"))
+        };
+        let whole = |name: &str| {
+            said[name].as_u64().ok_or_else(|| format!("client result lacks {name}: {line}"))
+        };
         start = start.min(real("start")?);
         end = end.max(real("end")?);
         work.bytes += whole("bytes")?;

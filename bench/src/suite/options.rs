@@ -16,7 +16,7 @@ pub struct Options {
     #[arg(long, conflicts_with = "quick")]
     pub smoke: bool,
     /// Run only these benchmarks and their prerequisites
-    #[arg(long, value_name = "ROW", num_args = 1.., value_delimiter = ',')]
+    #[arg(long, value_name = "BENCHMARK", num_args = 1.., value_delimiter = ',')]
     pub only: Vec<String>,
     /// Measure only these systems: direct, floor-2+1 (the reference data path), ext4, burstbay-1+0,
     /// burstbay-2+1, burstbay-4+2, gluster-2+1, three-2+1, slow-2+1, slow-log-2+1
@@ -49,7 +49,7 @@ pub struct Options {
     #[arg(long, conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "svg", "against"])]
     pub instructions: bool,
     /// Write a flame graph of this benchmark to the --svg file (needs perf and root)
-    #[arg(long, value_name = "ROW", requires = "svg")]
+    #[arg(long, value_name = "BENCHMARK", requires = "svg")]
     #[arg(conflicts_with_all = ["quick", "smoke", "only", "systems", "json", "instructions", "against"])]
     pub profile: Option<String>,
     /// Save the instruction counts as the new baseline

@@ -48,8 +48,7 @@ pub fn svg(title: &str, summaries: &[Summary]) -> String {
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\">\n\
          <title>{title}</title>\n<style>{STYLE}</style>\n\
          <text x=\"0\" y=\"20\" class=\"t\" style=\"font-size:16px\">{title}</text>\n\
-         <text x=\"0\" y=\"40\" class=\"s\">Bars: medians, with the spread over the rounds. Green line: \
-         the smallest limit of the machine that applies to burstbay-2+1, from the same run.</text>\n\
+         <text x=\"0\" y=\"40\" class=\"s\">Bars: medians, with the range over the rounds. Green line: the lowest machine limit that applies to burstbay-2+1, from the same run.</text>\n\
          {body}</svg>\n",
         title = escaped(title)
     )

@@ -31,9 +31,7 @@ impl Profile {
     pub fn new(row: &str, folder: &Path) -> Result<Self, String> {
         let mut command = Command::new("perf");
         command.arg("--version").stdin(Stdio::null());
-        output(command).map_err(
-            |_| "perf is not here: it is Debian's package linux-perf (apt-get install linux-perf)",
-        )?;
+        output(command).map_err(|_| "perf not found; install the Debian package linux-perf")?;
         let mut command = Command::new(FLAMEGRAPH);
         command.arg("--version").stdin(Stdio::null());
         output(command).map_err(|_| {
@@ -66,7 +64,7 @@ impl Profile {
     /// Fails if perf recorded nothing, or if perf or inferno fails.
     pub fn svg(&self) -> Result<String, String> {
         if !self.data.exists() {
-            return Err("perf has written nothing: it needs root".to_owned());
+            return Err("perf recorded nothing; run the benchmark as root".to_owned());
         }
         let (samples, stacks) =
             (self.data.with_extension("txt"), self.data.with_extension("folded"));

@@ -36,7 +36,7 @@ impl Floor {
         let geometry = Geometry { data: 2, parity: 1 };
         let folder = place.folder("floor")?;
         let each = bytes / clients / (2 << 20) * (2 << 20);
-        let coded = geometry.to_string().parse().map_err(|error| format!("floor: {error}"))?;
+        let coded = geometry.to_string().parse().map_err(|error| format!("reference: {error}"))?;
         let layout = Layout { geometry: coded, servers: SERVERS, ranks: clients, bytes: each };
         // In a very small run, a server may hold no data block.
         let data_bytes = layout.data_slots().max(1) * geometry.block_bytes();
@@ -132,7 +132,7 @@ impl Floor {
         std::fs::remove_dir_all(&self.names).map_err(failed)?;
         let outcome = outcome?;
         if made as u64 != outcome.0.ops {
-            return Err(format!("{made} files are there, not {}", outcome.0.ops));
+            return Err(format!("found {made} files, expected {}", outcome.0.ops));
         }
         Ok(outcome)
     }
@@ -190,7 +190,9 @@ fn measure(servers: &[Server], clients: Vec<Command>) -> Result<Outcome, String>
     let work = run_ranks(clients, 300, || {
         counted.push(servers.iter().map(|server| Counters::of(server.process.pid())).collect());
     })?;
-    let [before, after] = &counted[..] else { return Err("nothing was counted".to_owned()) };
+    let [before, after] = &counted[..] else {
+        return Err("the server counters were not read".to_owned());
+    };
     let each = before.iter().zip(after).enumerate();
     Ok((work, each.map(|(i, (b, a))| (format!("floor{i}"), a.since(b))).collect()))
 }
@@ -203,7 +205,7 @@ struct Server {
 
 impl Server {
     fn start(words: impl FnOnce(&mut Command) -> &mut Command) -> Result<Self, String> {
-        let failed = |error: std::io::Error| format!("floor: {error}");
+        let failed = |error: std::io::Error| format!("reference: {error}");
         let mut command = this_program()?;
         words(&mut command).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(failed)?;
@@ -216,7 +218,7 @@ impl Server {
 
     fn tell(&mut self, line: &str) -> Result<(), String> {
         let mut input = self.process.0.stdin.take().ok_or("no pipe")?;
-        writeln!(input, "{line}").map_err(|error| format!("floor: {error}"))
+        writeln!(input, "{line}").map_err(|error| format!("reference: {error}"))
     }
 }
 

@@ -35,22 +35,25 @@ pub fn compare(
     kept: &str,
     valgrind: &str,
 ) -> Result<(String, Result<(), String>), String> {
-    let kept: Value =
-        serde_json::from_str(kept).map_err(|error| format!("kept figures: {error}"))?;
-    let mut text = format!("{:<30} {:>12} {:>12} {:>8}\n", "instructions", "now", "kept", "");
+    let kept: Value = serde_json::from_str(kept)
+        .map_err(|error| format!("cannot parse the baseline: {error}"))?;
+    let mut text = format!("{:<30} {:>12} {:>12} {:>8}\n", "instructions", "now", "baseline", "");
     let mut wrong = Vec::new();
     for Figure { name, instructions } in figures {
         let Some(before) = kept["instructions"][name].as_f64().filter(|before| *before > 0.0)
         else {
-            wrong.push(format!("{name}: no figure is kept"));
+            wrong.push(format!("{name}: not in the baseline"));
             continue;
         };
         let change = instructions / before - 1.0;
         let verdict = if change > TOLERANCE {
-            wrong.push(format!("{name}: {:.1} % more instructions than kept", change * 100.0));
+            wrong.push(format!(
+                "{name}: {:.1} % more instructions than the baseline",
+                change * 100.0
+            ));
             "TOO MANY"
         } else if change < -TOLERANCE {
-            "fewer: keep it with --update-baseline"
+            "fewer; save with --update-baseline"
         } else {
             ""
         };
@@ -63,8 +66,8 @@ pub fn compare(
     if kept["valgrind"] != valgrind {
         let _ = writeln!(
             text,
-            "note: the figures are of {}, this is {valgrind}: a machine that it shows to programs \
-             differently can make them take another path",
+            "note: the baseline is from {}, but this is {valgrind}; other emulated CPU features \
+             can make programs take other code paths",
             kept["valgrind"]
         );
     }

@@ -189,8 +189,8 @@ fn summary_json(summary: &Summary) -> Value {
 pub fn small_files(machine: &Machine<'_>, system: &str) -> String {
     use std::fmt::Write;
     let mut text = format!(
-        "{system}, small files: us for each, with as many under way; calls on the backing file system \
-         in it and their us; us of the file system by itself\n"
+        "{system}, small files: us per file at the benchmark's depth; BFS calls per file and \
+         their us; us per file on the BFS alone\n"
     );
     for row in super::workloads::ROWS.iter().filter(|row| row.phase.starts_with("small-")) {
         let each = |sample: &Sample| {
@@ -249,8 +249,8 @@ pub fn builds(machine: &Machine<'_>, (this, other): (&str, &str), rows: &[&'stat
 pub fn devices(machine: &Machine<'_>, system: &str, rows: &[&'static Row]) -> String {
     use std::fmt::Write;
     let mut text = format!(
-        "{system}: bytes written per byte of the user's: by the servers (kernel), their devices, their \
-         logs (servers), by the disk; flushes per GB: of devices, of logs, of the disk\n"
+        "{system}: bytes written per user byte (server processes, devices, logs, disk); flushes \
+         per GB (devices, logs, disk)\n"
     );
     type Of = fn(&Sample) -> u64;
     let columns: [Of; 7] = [

@@ -258,7 +258,7 @@ impl<'a> Runner<'a> {
                 let p50 =
                     sample.p50_us().map_or_else(String::new, |us| format!(", p50 {us:.0} us"));
                 let lies = sample.dishonest.join("; ");
-                let lies = if lies.is_empty() { lies } else { format!("  NOT BELIEVED: {lies}") };
+                let lies = if lies.is_empty() { lies } else { format!("  INVALID: {lies}") };
                 format!("{rate:>9.0} {unit}{p50}{lies}")
             }
         };
@@ -319,7 +319,7 @@ impl<'a> Runner<'a> {
             sample.round,
             row.name,
             &sample.system,
-            &took("a server was killed; noticed", killed),
+            &took("killed a server; failure detected", killed),
         );
         let outcome = self.measure(row, index, sample);
         let started = now();
@@ -328,7 +328,7 @@ impl<'a> Runner<'a> {
             sample.round,
             row.name,
             &sample.system,
-            &took("started again; all is well", started),
+            &took("restarted the server; cluster healthy", started),
         );
         outcome
     }
@@ -351,7 +351,7 @@ impl<'a> Runner<'a> {
             })?;
         let mut seen = seen.into_iter();
         let (Some(before), Some(after)) = (seen.next(), seen.next()) else {
-            return Err("nothing was counted".to_owned());
+            return Err("the counters were not read".to_owned());
         };
         let (before, after) = (before?, after?);
         (sample.servers, sample.stores) = after.written_since(&before, &pids);
@@ -465,7 +465,7 @@ impl<'a> Runner<'a> {
             let outcome = loader.run(&words, system.configuration(), ROW_SECONDS, || ());
             clock::check()?;
             if let Err(error) = outcome {
-                let note = format!("{}: files of {root} were not removed: {error}", system.name);
+                let note = format!("{}: cannot remove the files of {root}: {error}", system.name);
                 super::output::progress(&format!("bench: {note}"));
                 self.notes.push(note);
                 continue;
@@ -485,14 +485,14 @@ impl<'a> Runner<'a> {
         let small = self.size / SETTLED_PART;
         let half = cluster.shape.capacity_bytes() / 2;
         let mut left = 0;
-        let waited = clock::wait("space comes back", SPACE_SECONDS_MAX, || {
+        let waited = clock::wait("waiting for space reclamation", SPACE_SECONDS_MAX, || {
             left = u64::try_from(Placed::of(&cluster.status()?).used_bytes).unwrap_or(0);
             Ok(left < small || left < half && start.elapsed().as_secs() >= limit)
         });
         clock::check()?;
         if let Err(error) = waited {
             let note = format!(
-                "round {}, {}: {} MiB are left: {error}",
+                "round {}, {}: {} MiB still in use: {error}",
                 round + 1,
                 system.name,
                 left >> 20

@@ -41,7 +41,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     let size = systems::size(options, &directory)?;
     let place = Place::make(&directory)?;
     output::progress(&format!(
-        "bench: in {}; large rows of {} MiB, {} clients, {} rounds",
+        "bench: in {}; large transfers of {} MiB, {} clients, {} rounds",
         place.path.display(),
         size >> 20,
         options.clients,
@@ -57,29 +57,29 @@ pub fn run(options: &Options) -> Result<(), String> {
     let mut runner = Runner::new(options, size, place.device, &loader, started, floor);
     if busy > cores() / 4.0 {
         let note = format!(
-            "the machine was busy with something else when this began (load {busy:.1} on {} cores): \
-             nothing here can be relied on",
+            "the machine was busy at the start (load {busy:.1} on {} cores); the results are \
+             unreliable",
             cores()
         );
         output::progress(&format!("bench: {note}"));
         runner.notes.push(note);
     }
     if has_no_journal(place.device) {
-        let note = "the backing file system is an ext4 without a journal: creating a small file costs it \
-                    more the more were removed in the last minutes, and a name is not durable with its \
-                    directory; see --directory";
+        let note = "the backing file system is ext4 without a journal: creates slow down after recent \
+             removals, and a directory fsync does not make new files durable; choose another with \
+             --directory";
         runner.notes.push(note.to_owned());
     }
     if bb_nvme::has_volatile_cache(place.device) == Some(true) {
-        let note = "the disk has a volatile cache, so all that is acknowledged waits for flushes: large \
-                    writes can take twice as long as on drives that keep what they have taken when power \
-                    fails; see \"Flushes\" in docs/performance.md";
+        let note = "the disk has a volatile write cache, so every acknowledgement waits for a flush; \
+             large writes can take twice as long as on drives with power-loss protection (see \
+             docs/performance.md)";
         runner.notes.push(note.to_owned());
     }
     if size < options.size_min() {
         let note = format!(
-            "large rows have {} MiB, less than twice what all clients may cache ({} MiB): reads can \
-             come from caches",
+            "large transfers are {} MiB, less than twice the clients' caches ({} MiB); reads may \
+             hit the cache",
             size >> 20,
             options.size_min() >> 20
         );
@@ -93,7 +93,7 @@ pub fn run(options: &Options) -> Result<(), String> {
         .and_then(|()| memory(options, &mut runner, &chosen))
         .and_then(|()| slow(options, &mut runner, &chosen, (&place, &programs)));
     if let Err(error) = &measured {
-        runner.notes.push(format!("not all was measured: {error}"));
+        runner.notes.push(format!("the run is incomplete: {error}"));
     }
     runner.notes.extend(CoreTime::now().since(&cores_before).note());
     // Report partial results even after an error.
@@ -114,7 +114,7 @@ fn rounds(
         let next = used * u32::try_from(round + 1).unwrap_or(u32::MAX)
             / u32::try_from(round.max(1)).unwrap_or(1);
         if round > 0 && options.quick && options.rounds.is_none() && next > QUICK {
-            runner.notes.push(format!("the machine had no time for more than {round} rounds"));
+            runner.notes.push(format!("the time budget allowed only {round} rounds"));
             break;
         }
         runner.round(round, chosen)?;
@@ -200,7 +200,7 @@ fn tell(
 
 fn write(path: &Path, text: &str) -> Result<(), String> {
     std::fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))?;
-    output::out(&format!("written: {}", path.display()));
+    output::out(&format!("wrote {}", path.display()));
     Ok(())
 }
 
@@ -231,10 +231,10 @@ fn cores() -> f64 {
 fn programs(options: &Options) -> Result<PathBuf, String> {
     let here = std::env::current_exe().map_err(|error| error.to_string())?;
     let folder = options.programs.clone().or_else(|| Some(here.parent()?.to_path_buf()));
-    let folder = folder.ok_or("no folder of programs")?;
+    let folder = folder.ok_or("cannot find the programs' directory; use --programs")?;
     for name in ["bbd", "bbadm"] {
         if !folder.join(name).exists() {
-            return Err(format!("{} is not in {}: see --programs", name, folder.display()));
+            return Err(format!("{} not found in {}; use --programs", name, folder.display()));
         }
     }
     Ok(folder)
@@ -251,5 +251,5 @@ fn library(options: &Options, programs: &Path) -> Result<PathBuf, String> {
     }
     let places = [beside(programs).join("library").join(LIBRARY), programs.join(LIBRARY)];
     let found = places.iter().find(|path| path.exists());
-    found.cloned().ok_or_else(|| format!("{LIBRARY} is not beside the programs: see --library"))
+    found.cloned().ok_or_else(|| format!("{LIBRARY} not found next to the programs; use --library"))
 }

@@ -95,8 +95,8 @@ pub fn size(options: &Options, directory: &Path) -> Result<u64, String> {
         size = size / 2 - (size / 2) % (1 << 20);
         if size < 8 << 20 {
             return Err(format!(
-                "no room: {} MiB are free beside a reserve of {} GiB; see --reserve, --systems, \
-                 --directory",
+                "not enough disk space: {} MiB free after a reserve of {} GiB; use --reserve, \
+                 --systems or --directory",
                 free >> 20,
                 options.reserve
             ));
@@ -161,7 +161,7 @@ fn start_cluster(
     shape: Shape,
 ) -> Result<System, String> {
     let servers = shape.servers;
-    super::output::progress(&format!("bench: {name}: format and start {servers} servers"));
+    super::output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
     let cluster =
         Cluster::start(place, programs, name, shape).map_err(|error| format!("{name}: {error}"))?;
     let path = cluster.work.clone();

@@ -12,13 +12,13 @@ use crate::limits::Limits;
 pub fn rows(summaries: &[Summary]) -> String {
     let mut text = format!(
         "{:<20} {:<13} {:>28} {:>22} {:>17} {:>7}  {}\n",
-        "row",
+        "benchmark",
         "system",
         "median (min .. max)",
         "p50 / p99 / p99.9 us",
         "CPU s/GB or us/op",
-        "floor's",
-        "share of the smallest limit"
+        "CPU/ref",
+        "share of the lowest limit"
     );
     let mut last = "";
     for summary in summaries {
@@ -35,8 +35,10 @@ pub fn rows(summaries: &[Summary]) -> String {
         let figure = format!("{} {unit}", spread_text(rate, 0));
         let share = summary.share.as_ref().map_or_else(String::new, |share| {
             let floor = share.of_floor.filter(|_| share.limit != "floor");
-            let floor = floor.map_or_else(String::new, |of| format!(", {:.2} of floor", of.median));
-            format!("{:.2} of {} ({:.0}){floor}", share.share.median, share.limit, share.value)
+            let floor =
+                floor.map_or_else(String::new, |of| format!(", {:.2} of reference", of.median));
+            let limit = share.limit.replace("floor", "reference");
+            format!("{:.2} of {limit} ({:.0}){floor}", share.share.median, share.value)
         });
         let ratio = summary.cpu_to_floor.map_or_else(String::new, |r| format!("{:.2} x", r.median));
         let _ = writeln!(
@@ -75,10 +77,10 @@ pub(super) fn spread_text(spread: Spread, digits: usize) -> String {
 
 /// Formats the machine's limits.
 pub fn limits(limits: &[Limits]) -> String {
-    let mut text = String::from("limits of the machine in this run, median (min .. max)\n");
+    let mut text = String::from("machine limits in this run, median (min .. max)\n");
     type Of = fn(&Limits) -> f64;
     let all: [(&str, &str, Of); 6] = [
-        ("copy of memory, one core", "GB/s", |l| l.copy_gbps),
+        ("memory copy, one core", "GB/s", |l| l.copy_gbps),
         ("CRC32C, one core", "GB/s", |l| l.crc_gbps),
         ("checksums and 2+1, one core", "GB/s of data", |l| l.seal_2_1_gbps),
         ("checksums and 4+2, one core", "GB/s of data", |l| l.seal_4_2_gbps),
@@ -96,7 +98,8 @@ pub fn limits(limits: &[Limits]) -> String {
 
 /// Formats the goals and their results.
 pub fn goals(goals: &[Goal]) -> String {
-    let mut text = format!("{:<5} {:<58} {:<14} {:>24}  {}\n", "goal", "", "shall be", "is", "");
+    let mut text =
+        format!("{:<5} {:<58} {:<14} {:>24}  {}\n", "goal", "", "target", "measured", "");
     for goal in goals {
         let bound = match goal.bound {
             Bound::AtLeast(bound) => format!("at least {bound}"),

@@ -42,7 +42,7 @@ pub fn complaints(claim: &Claim) -> Vec<String> {
     let needed = claim.user_bytes as f64 * claim.geometry.expansion();
     if (claim.written_bytes as f64) < needed {
         all.push(format!(
-            "{} of {needed:.0} bytes reached the devices: {} needs {:.2} times the user's {}",
+            "{} of {needed:.0} bytes reached the devices: {} needs {:.2} times the {} user bytes",
             claim.written_bytes,
             claim.geometry,
             claim.geometry.expansion(),
@@ -52,7 +52,7 @@ pub fn complaints(claim: &Claim) -> Vec<String> {
     let Some(placed) = claim.placed else { return all };
     if (placed.data, placed.parity) != (claim.geometry.data, claim.geometry.parity) {
         all.push(format!(
-            "the cluster writes {}+{}, the row claims {}",
+            "the cluster writes {}+{}, but the benchmark claims {}",
             placed.data, placed.parity, claim.geometry
         ));
     }
@@ -75,7 +75,8 @@ pub fn disagreements(servers: &[(String, Counters)], stores: &[Store], names: u6
         let slack = STORE_SLACK_BYTES.max(kernel / 100 * STORE_TOLERANCE_PERCENT);
         if own + slack + of_names < kernel || own > kernel + slack {
             all.push(format!(
-                "{name} says that {own} bytes were written to its devices and log, the kernel {kernel}"
+                "{name} reports {own} bytes written to its devices and log, but the kernel \
+                 counted {kernel}"
             ));
         }
     }
@@ -87,7 +88,9 @@ pub fn disagreements(servers: &[(String, Counters)], stores: &[Store], names: u6
 fn blocks(claim: &Claim, placed: &Placed, needed: f64) -> Option<String> {
     let (used, count) = (placed.used_bytes as f64, placed.blocks as f64);
     if used + (claim.left_bytes as f64) < needed {
-        return Some(format!("blocks of {used} bytes hold what needs {needed:.0}"));
+        return Some(format!(
+            "{used} bytes were allocated to blocks, but the data needs {needed:.0}"
+        ));
     }
     let mean = used / count;
     // If small blocks were freed meanwhile, the benchmark wrote more blocks than the net change
@@ -97,7 +100,10 @@ fn blocks(claim: &Claim, placed: &Placed, needed: f64) -> Option<String> {
     // Any other geometry has half or twice the block size, or a different expansion.
     let another = mean < expected * BLOCK_TOLERANCE || least > expected / BLOCK_TOLERANCE;
     another.then(|| {
-        format!("blocks have {mean:.0} bytes, full groups of {} have {expected}", claim.geometry)
+        format!(
+            "the mean block has {mean:.0} bytes, but full {} groups have {expected}",
+            claim.geometry
+        )
     })
 }
 

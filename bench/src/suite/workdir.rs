@@ -33,7 +33,9 @@ impl Place {
         let probe = path.join("probe");
         let mut options = OpenOptions::new();
         options.write(true).create_new(true).custom_flags(libc::O_DIRECT);
-        options.open(&probe).map_err(|error| format!("no files with O_DIRECT there: {error}"))?;
+        options.open(&probe).map_err(|error| {
+            format!("{} does not support O_DIRECT ({error}); use --directory", parent.display())
+        })?;
         fs::remove_file(&probe).map_err(failed)?;
         Ok(Self { path, device, _remove_on_drop: directory })
     }

@@ -112,7 +112,7 @@ const BASE: Row = Row {
 pub const ROWS: &[Row] = &[
     Row {
         name: "small-create-spread",
-        about: "small-create by the skeleton, with as many messages as Burstbay has",
+        about: "small-create on the reference, with as many messages as Burstbay",
         phase: "small-create",
         len: SMALL,
         ops_max: SMALL_FILES,
@@ -124,7 +124,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "small-create",
-        about: "create, write 3,901 bytes, close; 16 under way",
+        about: "create, write 3,901 bytes, close; 16 in flight",
         phase: "small-create",
         len: SMALL,
         ops_max: SMALL_FILES,
@@ -136,7 +136,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "small-stat",
-        about: "stat; 16 under way",
+        about: "stat; 16 in flight",
         phase: "small-stat",
         needs: Some("small-create"),
         len: SMALL,
@@ -147,7 +147,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "small-read",
-        about: "open, read, close; 16 under way",
+        about: "open, read, close; 16 in flight",
         phase: "small-read",
         needs: Some("small-create"),
         len: SMALL,
@@ -158,7 +158,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "small-unlink",
-        about: "unlink; 16 under way",
+        about: "unlink; 16 in flight",
         phase: "small-unlink",
         needs: Some("small-create"),
         len: SMALL,
@@ -199,7 +199,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "shared-read",
-        about: "the same records by new processes",
+        about: "shared-file records, read by new processes",
         phase: "shared-read",
         needs: Some("shared-write"),
         len: RECORD,
@@ -208,7 +208,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "shared-read-shifted",
-        about: "each process what the next one wrote",
+        about: "each process reads the next one's records",
         phase: "shared-read",
         needs: Some("shared-write"),
         len: RECORD,
@@ -218,7 +218,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "shared-read-double",
-        about: "by twice as many processes",
+        about: "shared-read with twice the processes",
         phase: "shared-read",
         needs: Some("shared-write"),
         len: RECORD,
@@ -243,7 +243,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "seq-read-malloc",
-        about: "into memory from malloc, which does not begin with a page",
+        about: "seq-read into an unaligned malloc buffer",
         phase: "stream-read",
         needs: Some("seq-write"),
         shift: 1,
@@ -253,7 +253,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "seq-read-double",
-        about: "by twice as many processes, half a file each",
+        about: "seq-read with twice the processes, half a file each",
         phase: "stream-read",
         needs: Some("seq-write"),
         ranks: Ranks::Double,
@@ -263,7 +263,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "seq-read-degraded",
-        about: "seq-read with one server dead",
+        about: "seq-read with one server down",
         phase: "stream-read",
         needs: Some("seq-write"),
         shift: 1,
@@ -284,7 +284,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "rand-read-64",
-        about: "4 KiB at random, 64 under way",
+        about: "4 KiB at random, 64 in flight",
         phase: "random-read",
         needs: Some("seq-write"),
         len: PAGE,
@@ -302,7 +302,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "read-through",
-        about: "1 MiB calls, of what is only on the backing file system",
+        about: "1 MiB calls, on data that is only on the backing file system",
         phase: "read-through",
         needs: Some("sync"),
         who: Who::Burstbay,
@@ -310,7 +310,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "read-through-small",
-        about: "the same in calls of 16 KiB",
+        about: "read-through in 16 KiB calls",
         phase: "read-through",
         needs: Some("sync"),
         len: 4 * PAGE,
@@ -340,7 +340,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "rand-write-64",
-        about: "4 KiB at random, 64 under way, one fsync",
+        about: "4 KiB at random, 64 in flight, one fsync",
         phase: "random-write",
         needs: Some("seq-write"),
         len: PAGE,
@@ -352,7 +352,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "rand-write-long",
-        about: "the same, of twice as much as a reader's cache holds",
+        about: "rand-write-64 over twice the size of the read cache",
         phase: "random-write",
         needs: Some("seq-write"),
         len: PAGE,
@@ -365,7 +365,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "seq-read-scattered",
-        about: "1 MiB calls, of files that were overwritten at random",
+        about: "1 MiB calls, on files that were overwritten at random",
         phase: "stream-read",
         needs: Some("rand-write-long"),
         shift: 1,
@@ -406,7 +406,7 @@ pub fn chosen(only: &[String]) -> Result<Vec<&'static Row>, String> {
         }
         let row = find(name).ok_or_else(|| {
             let all: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
-            format!("there is no row '{name}': {}", all.join(", "))
+            format!("unknown benchmark '{name}'; choose from {}", all.join(", "))
         })?;
         names.extend(row.needs);
         // The next round creates the same files, so this one must remove them.

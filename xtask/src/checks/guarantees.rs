@@ -22,7 +22,7 @@ pub fn check() -> Outcome {
     }
     let page = read(PAGE)?;
     let named = named(&page);
-    println!("{} tests and files named", named.len());
+    println!("checked {} named tests and files", named.len());
     let families = read(FAMILIES)?;
     let there = |name: &str| match scenario_name(name) {
         Some(family) => is_family(&families, family),
@@ -30,7 +30,7 @@ pub fn check() -> Outcome {
         None => sources.contains(&format!("fn {name}(")),
     };
     let missing = named.into_iter().filter(|name| !there(name));
-    verdict(&missing.map(|name| format!("{PAGE}: `{name}` is not there")).collect::<Vec<_>>())
+    verdict(&missing.map(|name| format!("{PAGE}: `{name}` does not exist")).collect::<Vec<_>>())
 }
 
 /// Returns the scenario that `command` runs, if it is a simulator command.

@@ -16,11 +16,11 @@ pub fn check() -> Outcome {
         for target in relative_links(&text) {
             count += 1;
             if !folder.join(target).exists() {
-                complaints.push(format!("{path}: {target} is not there"));
+                complaints.push(format!("{path}: link target {target} does not exist"));
             }
         }
     }
-    println!("{count} relative links looked at");
+    println!("checked {count} relative links");
     verdict(&complaints)
 }
 

@@ -62,14 +62,18 @@ fn arrows(packages: &[Package]) -> Vec<String> {
     for package in packages {
         let folder = package.folder.as_str();
         let Some((_, may)) = MAY_KNOW.iter().find(|(name, _)| *name == folder) else {
-            complaints
-                .push(format!("{folder}/ has no line in MAY_KNOW (xtask/src/checks/tidy.rs)"));
+            complaints.push(format!(
+                "{folder}/ is missing from the layering table (xtask/src/checks/tidy.rs)"
+            ));
             continue;
         };
         for known in
             package.links.iter().filter(|known| !may.split(' ').any(|name| name == **known))
         {
-            complaints.push(format!("{folder}/ must not import {known}/: arrows point one way"));
+            complaints.push(format!(
+                "{folder}/ must not import {known}/ (see the layering table in \
+                 xtask/src/checks/tidy.rs)"
+            ));
         }
     }
     complaints
@@ -91,13 +95,15 @@ fn oversized(path: &str, bytes: u64) -> Option<String> {
 fn source(path: &str, text: &str) -> Vec<String> {
     let mut complaints = Vec::new();
     if text.len() as u64 > SOURCE_BYTES_MAX {
-        complaints
-            .push(format!("{path} has {} bytes: split it at an idea (40 KiB at most)", text.len()));
+        complaints.push(format!(
+            "{path} has {} bytes, over the limit of 40 KiB; split it by responsibility",
+            text.len()
+        ));
     }
     // Assemble the patterns at run time, so that this file passes its own check.
     for stub in ["todo", "unimplemented"].map(|name| format!("{name}!(")) {
         if text.contains(&stub) {
-            complaints.push(format!("{path}: {stub}) is not an answer: return a clear error"));
+            complaints.push(format!("{path}: {stub}) is not allowed; return an error instead"));
         }
     }
     complaints
@@ -122,7 +128,7 @@ mod tests {
         assert_eq!(arrows(&house).len(), 1);
         let house = [package("client-lib", &["server"]), package("server", &[])];
         assert_eq!(arrows(&house).len(), 1);
-        assert_eq!(arrows(&[package("attic", &[])]).len(), 1, "a folder without a line");
+        assert_eq!(arrows(&[package("attic", &[])]).len(), 1, "a crate that is not in the table");
     }
 
     #[test]
@@ -130,7 +136,10 @@ mod tests {
         for (i, (folder, may)) in MAY_KNOW.iter().enumerate() {
             for known in may.split_whitespace() {
                 let below = MAY_KNOW[..i].iter().any(|(name, _)| *name == known);
-                assert!(below, "{folder} may know {known}, which is not above it in the table");
+                assert!(
+                    below,
+                    "{folder} may import {known}, which does not come earlier in the table"
+                );
             }
         }
     }
