@@ -1,22 +1,23 @@
 //! `./x demo`: the main job of the product, with real servers and real data.
 
 pub mod appliance;
-mod cluster;
+mod commands;
 mod compare;
-mod place;
+mod host;
 mod report;
 mod source;
 mod steps;
 mod traffic;
+mod victim;
 
 use std::path::PathBuf;
+
+use bb_testkit::LocalCluster;
 
 use crate::Outcome;
 use crate::cargo::{cargo, root, run as start, target_directory};
 use crate::clock;
 use crate::vm::{self, Provider};
-use cluster::Cluster;
-use place::Place;
 use source::Wanted;
 use steps::Demo;
 
@@ -66,23 +67,22 @@ pub fn run(arguments: &Arguments) -> Outcome {
     let wanted = Wanted { bytes, files_min: 2_000, files_max: 12_000 };
     let source = source::choose(arguments.source.as_deref(), wanted)?;
     source.print();
-    let mut place = Place::choose(source.bytes)?;
     let logs = fresh_logs()?;
     let programs = target_directory()?.join("demo");
-    let cluster = Cluster::new(&place.path, place.servers()?, &programs, &logs, arguments.keep)?;
-    match Demo::new(&place.path, cluster, source).run(arguments.keep) {
+    let mut spec = host::spec(&programs, source.bytes)?;
+    (spec.logs, spec.detachable) = (Some(logs.clone()), arguments.keep);
+    match Demo::new(LocalCluster::create(spec)?, &logs, source).run(arguments.keep) {
         Ok(kept) => {
             if let Some(how) = kept {
-                place.keep();
                 println!("\n{how}");
             } else {
                 let _ = std::fs::remove_dir_all(&logs);
             }
             Ok(())
         }
-        Err(message) if clock::interrupted() => {
+        Err(_) if clock::interrupted() => {
             let _ = std::fs::remove_dir_all(&logs);
-            Err(format!("interrupted ({message}); everything is cleaned up"))
+            Err("interrupted; the servers were stopped and their files removed".to_owned())
         }
         Err(message) => Err(format!("{message}\nx: logs are in {}", logs.display())),
     }

@@ -3,7 +3,6 @@
 mod bench;
 mod cargo;
 mod checks;
-mod clock;
 mod demo;
 mod fuzz;
 mod headers;
@@ -11,7 +10,6 @@ mod install;
 mod man;
 mod pgo;
 mod power_cuts;
-mod processes;
 mod scale;
 mod sim;
 mod step;
@@ -21,6 +19,7 @@ mod vm;
 
 use std::process::ExitCode;
 
+use bb_testkit::clock;
 use clap::{Parser, Subcommand};
 
 /// A command's result. The error is the message for the user.

@@ -13,6 +13,8 @@ mod write_log;
 
 use std::path::Path;
 
+use bb_testkit::{ClusterSpec, ServerSpec, Store};
+
 use crate::vm::machine::Namespace;
 use crate::vm::{self, Guest, Machine, Provider};
 use crate::{Outcome, clock};
@@ -34,8 +36,7 @@ const CONTROL_CUTS: usize = 10;
 
 /// Runs the test. `seed` fixes the workload, and the choice of cuts for a given recording.
 pub fn run(provider: Provider, count: usize, seed: u64) -> Outcome {
-    // SAFETY: geteuid has no preconditions.
-    if unsafe { libc::geteuid() } != 0 {
+    if !rustix::process::geteuid().is_root() {
         return Err("--power-cuts needs root, to mount the guest's file system".to_owned());
     }
     println!("== build");
@@ -102,14 +103,14 @@ fn control(
     Err(format!("ignoring {ignored} lost nothing in {CONTROL_CUTS} cuts, so the test is too weak"))
 }
 
-/// The server's bb.conf: a single node without redundancy, which could hide a loss. `devices` has
-/// the keys of each of [`DEVICES`].
-fn configuration(address: &str, devices: &[String], bfs: &Path) -> String {
-    let bfs = toml::Value::String(bfs.display().to_string());
-    let mut text = format!(
-        "[node]\nlisten = \"{address}\"\n[bfs]\npath = {bfs}\n\
-         [cluster]\ngeometry = \"1+0\"\npartitions = 4\n[log]\n"
-    );
-    text += &devices.join("[[device]]\n");
-    text
+/// A single server without redundancy, because redundancy could hide a loss. `stores` has an entry
+/// for each of [`DEVICES`].
+fn cluster_spec(programs: &Path, parent: &Path, mut stores: Vec<Store>, bfs: &Path) -> ClusterSpec {
+    let server = ServerSpec::new(stores.remove(0), stores);
+    ClusterSpec {
+        geometry: "1+0".to_owned(),
+        partitions: Some(4),
+        bfs: Some(bfs.to_owned()),
+        ..ClusterSpec::new(programs, parent, vec![server])
+    }
 }

@@ -1,15 +1,14 @@
 //! Burstbay's servers, as processes on this machine.
 
-use std::fs::{self, File};
-use std::net::TcpListener;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use bb_testkit::{ClusterSpec, LocalCluster, Server, ServerSpec, Store};
 use serde_json::Value;
 
-use super::clock;
 use super::workdir::Place;
-use crate::process::{Guarded, bound, output};
+use crate::process::{bound, output};
 
 /// Devices of each server.
 const DEVICES: u64 = 2;
@@ -93,40 +92,30 @@ impl Shape {
     }
 }
 
-struct Node {
-    address: String,
-    folder: PathBuf,
-    child: Option<Guarded>,
-    starts: u32,
-}
-
-/// All servers of a cluster. Ended when dropped.
+/// A running cluster under measurement. It is shut down on drop.
 pub struct Cluster {
-    /// Its shape.
+    /// Its dimensions.
     pub shape: Shape,
-    /// The configuration of its clients.
+    /// The configuration file for its clients.
     pub configuration: PathBuf,
-    /// Where its clients work, as they name it.
+    /// The clients' working directory, as an `ime://` path.
     pub work: String,
-    folder: PathBuf,
-    programs: PathBuf,
-    tool: Vec<String>,
-    nodes: Vec<Node>,
+    local: LocalCluster,
 }
 
 impl Cluster {
-    /// Formats, starts, and waits until all copies are there.
+    /// Formats and starts the servers, and waits for full redundancy.
     ///
     /// # Errors
-    /// It cannot be had.
+    /// A server cannot be formatted or started, or the cluster does not become healthy.
     pub fn start(place: &Place, programs: &Path, name: &str, shape: Shape) -> Result<Self, String> {
         Self::start_under(&[], place, programs, name, shape)
     }
 
-    /// The same; servers run under a tool: words that go before them.
+    /// Like [`Self::start`], but each server runs under the command `tool`.
     ///
     /// # Errors
-    /// It cannot be had.
+    /// As for [`Self::start`].
     pub fn start_under(
         tool: &[String],
         place: &Place,
@@ -134,226 +123,95 @@ impl Cluster {
         name: &str,
         shape: Shape,
     ) -> Result<Self, String> {
-        let folder = place.folder(name)?;
-        let work = place.folder(&format!("{name}/bfs/work"))?;
-        let mut cluster = Self {
-            shape,
-            configuration: folder.join("ime.conf"),
-            work: format!("ime://{}", work.display()),
-            folder,
-            programs: programs.to_path_buf(),
-            tool: tool.to_vec(),
-            nodes: Vec::new(),
+        let server = ServerSpec {
+            buffer_bytes: Some(128 << 20),
+            run_wrapper: tool.to_vec(),
+            ..ServerSpec::new(
+                Store::File { bytes: shape.log_bytes },
+                (0..DEVICES).map(|_| Store::File { bytes: shape.device_bytes() }).collect(),
+            )
         };
-        cluster.configure()?;
-        let formatting: Vec<Guarded> = cluster.nodes[..1]
-            .iter()
-            .map(|node| cluster.spawn(node, "format"))
-            .collect::<Result<_, _>>()?;
-        finish(formatting)?;
-        cluster.start_node(0)?;
-        let others = cluster.nodes[1..].iter();
-        let formatting: Vec<Guarded> =
-            others.map(|node| cluster.spawn(node, "format")).collect::<Result<_, _>>()?;
-        finish(formatting)?;
-        for index in 1..cluster.nodes.len() {
-            cluster.start_node(index)?;
+        let mut servers: Vec<ServerSpec> = (0..shape.servers).map(|_| server.clone()).collect();
+        if let Some(last) = servers.last_mut().filter(|_| shape.slower != ALIKE) {
+            last.run_arguments = vec![
+                format!("--testing-slow-devices={}", shape.slower.devices),
+                format!("--testing-slow-log={}", shape.slower.log),
+            ];
         }
-        cluster.wait_until_full()?;
-        Ok(cluster)
-    }
-
-    fn configure(&mut self) -> Result<(), String> {
-        let failed = |error: std::io::Error| error.to_string();
-        // All at once, so that they differ.
-        let count = 0..self.shape.servers;
-        let ports: Vec<TcpListener> = count
-            .map(|_| TcpListener::bind("127.0.0.1:0"))
-            .collect::<Result<_, _>>()
-            .map_err(failed)?;
-        for (number, port) in (1..).zip(ports) {
-            let address = port.local_addr().map_err(failed)?.to_string();
-            let folder = self.folder.join(format!("server{number}"));
-            fs::create_dir(&folder).map_err(failed)?;
-            let text = self.server_configuration(number, &address, &folder);
-            fs::write(folder.join("bb.conf"), text).map_err(failed)?;
-            self.nodes.push(Node { address, folder, child: None, starts: 0 });
-        }
+        let mut local = LocalCluster::create(ClusterSpec {
+            geometry: shape.geometry.to_string(),
+            partitions: Some(64),
+            ..ClusterSpec::new(programs, &place.folder(name)?, servers)
+        })?;
+        let (work, configuration) = (local.bfs().join("work"), local.directory().join("ime.conf"));
         let text = format!(
             "ime_bfs {{\n    mount_point: {};\n}}\nclient {{\n    servers: {};\n    \
              command_timeout: 60;\n    init_timeout: 30;\n}}\n",
-            self.folder.join("bfs").display(),
-            self.addresses(", ")
+            local.bfs().display(),
+            local.addresses().join(", ")
         );
-        fs::write(&self.configuration, text).map_err(failed)
+        fs::create_dir(&work)
+            .and_then(|()| fs::write(&configuration, text))
+            .map_err(|error| format!("{}: {error}", local.directory().display()))?;
+        local.bootstrap()?;
+        local.wait_until_balanced(SETTLE_SECONDS)?;
+        Ok(Self { shape, configuration, work: format!("ime://{}", work.display()), local })
     }
 
-    fn server_configuration(&self, number: u64, address: &str, folder: &Path) -> String {
-        let here = folder.display();
-        let mut text = format!(
-            "[node]\nid = {number}\nlisten = \"{address}\"\nbuffers = \"128MiB\"\n\
-             [log]\npath = \"{here}/log\"\nsize = {}\n",
-            self.shape.log_bytes
-        );
-        for device in 1..=DEVICES {
-            let size = self.shape.device_bytes();
-            text += &format!("[[device]]\npath = \"{here}/device{device}\"\nsize = {size}\n");
-        }
-        let bfs = self.folder.join("bfs");
-        text += &format!("[bfs]\npath = \"{}\"\n[cluster]\n", bfs.display());
-        text += &format!("geometry = \"{}\"\npartitions = 64\n", self.shape.geometry);
-        if let Some(first) = self.nodes.first() {
-            text += &format!("join = [\"{}\"]\n", first.address);
-        }
-        text
-    }
-
-    fn addresses(&self, between: &str) -> String {
-        let all: Vec<&str> = self.nodes.iter().map(|node| node.address.as_str()).collect();
-        all.join(between)
-    }
-
-    fn spawn(&self, node: &Node, what: &str) -> Result<Guarded, String> {
-        let log = node.folder.join(format!("bbd.{what}.{}.log", node.starts));
-        let file = File::create(&log).map_err(|error| format!("{}: {error}", log.display()))?;
-        // What formats needs no tool.
-        let mut line = if what == "run" { self.tool.clone() } else { Vec::new() };
-        line.push(self.programs.join("bbd").display().to_string());
-        let mut command = Command::new(&line[0]);
-        command.args(&line[1..]).arg("--config").arg(node.folder.join("bb.conf")).arg(what);
-        let last = self.nodes.last().is_some_and(|last| last.address == node.address);
-        if what == "run" && last && self.shape.slower != ALIKE {
-            let Slower { devices, log } = self.shape.slower;
-            command.arg(format!("--testing-slow-devices={devices}"));
-            command.arg(format!("--testing-slow-log={log}"));
-        }
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file);
-        let child = bound(command).spawn().map_err(|error| format!("bbd: {error}"))?;
-        Ok(Guarded(child))
-    }
-
-    fn start_node(&mut self, index: usize) -> Result<(), String> {
-        self.nodes[index].starts += 1;
-        let mut child = self.spawn(&self.nodes[index], "run")?;
-        let node = &mut self.nodes[index];
-        let log = node.folder.join(format!("bbd.run.{}.log", node.starts));
-        clock::wait("a server serves", SETTLE_SECONDS, || {
-            let text = fs::read_to_string(&log).unwrap_or_default();
-            match child.0.try_wait() {
-                Ok(None) => Ok(text.contains("serving")),
-                _ => Err(format!("bbd ended: {}", text.lines().next_back().unwrap_or_default())),
-            }
-        })?;
-        node.child = Some(child);
-        Ok(())
-    }
-
-    /// What `bbadm cluster status` says.
+    /// The output of `bbadm cluster status --json`.
     ///
     /// # Errors
-    /// It says nothing.
+    /// No server replies.
     pub fn status(&self) -> Result<Value, String> {
-        let mut command = Command::new(self.programs.join("bbadm"));
-        command.args(["--server", &self.addresses(","), "--timeout", "5", "--json"]);
-        command.args(["cluster", "status"]).env("BB_LOG", "error").stdin(Stdio::null());
-        // A cluster that is not quite well has an exit code of its own.
-        let said = bound(command).output().map_err(|error| format!("bbadm: {error}"))?;
-        serde_json::from_slice(&said.stdout)
-            .map_err(|_| format!("bbadm: {}", String::from_utf8_lossy(&said.stderr).trim()))
+        self.local.status()?.into_json()
     }
 
-    /// Waits until everything has all its copies and every server serves something.
-    ///
-    /// # Errors
-    /// It does not come to that.
-    pub fn wait_until_full(&self) -> Result<(), String> {
-        let wanted = self.nodes.len();
-        let mut last = Value::Null;
-        let waited = clock::wait("all copies are there", SETTLE_SECONDS, || {
-            let status = self.status()?;
-            let nodes = status["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
-            let serves = |node: &&Value| node["primaries"].as_u64().is_some_and(|n| n > 0);
-            let full = status["state"] == "full" && nodes.iter().filter(serves).count() == wanted;
-            last = status["problems"].clone();
-            Ok(full)
-        });
-        waited.map_err(|error| format!("{error} ({last})"))
-    }
-
-    /// Names and process numbers of the servers that run.
+    /// The name and process id of each running server.
     pub fn pids(&self) -> Vec<(String, u32)> {
-        let running = self.nodes.iter().enumerate();
-        running
-            .filter_map(|(i, node)| Some((process_name(i), node.child.as_ref()?.pid())))
-            .collect()
+        let servers = self.local.servers.iter();
+        servers.filter_map(|server| Some((process_name(server), server.pid()?))).collect()
     }
 
-    /// Name of the process that serves at an address.
+    /// The name of the server that listens on `address`.
     pub fn process_at(&self, address: &str) -> Option<String> {
-        let index = self.nodes.iter().position(|node| node.address == address)?;
-        Some(process_name(index))
+        self.local.servers.iter().find(|server| server.address() == address).map(process_name)
     }
 
-    /// Kills the last server, and waits until the others know.
+    /// Kills the last server, and waits for the failover.
     ///
     /// # Errors
-    /// It is not noticed.
+    /// The server had already exited, or the failover times out.
     pub fn kill_one(&mut self) -> Result<(), String> {
-        let Some(node) = self.nodes.last_mut() else { return Err("no servers".to_owned()) };
-        node.child = None;
-        let address = node.address.clone();
-        clock::wait("the dead server is noticed", SETTLE_SECONDS, || {
-            let status = self.status()?;
-            let nodes = status["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
-            let said = nodes.iter().find(|node| node["address"] == address.as_str());
-            Ok(said.is_some_and(|node| node["state"] == "down")
-                && status["partitions"]["down"] == 0)
-        })
+        let server = self.local.servers.last_mut().ok_or("the cluster has no servers")?;
+        server.kill()?;
+        let address = server.address().to_owned();
+        let failed_over = |status: &Value| {
+            let mut nodes = status["nodes"].as_array().into_iter().flatten();
+            nodes.any(|node| node["address"] == address && node["state"] == "down")
+                && status["partitions"]["down"] == 0
+        };
+        self.local.wait_for("the failover", SETTLE_SECONDS, failed_over).map(drop)
     }
 
-    /// Starts it again, and waits until all is well.
+    /// Restarts the last server, and waits for full redundancy.
     ///
     /// # Errors
-    /// It does not come to that.
+    /// The server does not start, or the cluster does not become healthy.
     pub fn start_again(&mut self) -> Result<(), String> {
-        self.start_node(self.nodes.len() - 1)?;
-        self.wait_until_full()
+        self.local.servers.last_mut().ok_or("the cluster has no servers")?.start()?;
+        self.local.wait_until_balanced(SETTLE_SECONDS).map(drop)
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // All at once: a server that is alone waits for the others. And orderly: programs made by
-        // `./x guide` write at their end what they have counted.
-        let mut children: Vec<Guarded> =
-            self.nodes.iter_mut().filter_map(|node| node.child.take()).collect();
-        children.iter().for_each(|child| child.ask_to_end(rustix::process::Signal::TERM));
-        // Where that takes too long, or we are interrupted, they are killed.
-        let _ = clock::wait("the servers end", END_SECONDS, || {
-            Ok(children.iter_mut().all(Guarded::has_ended))
-        });
-        drop(children);
-        // Others may need the room before all is removed.
-        let _ = fs::remove_dir_all(&self.folder);
+        // A server that is instrumented for PGO writes its profile only on a clean exit.
+        self.local.shut_down(END_SECONDS);
     }
 }
 
-fn process_name(index: usize) -> String {
-    format!("bbd{}", index + 1)
-}
-
-fn finish(all: Vec<Guarded>) -> Result<(), String> {
-    for mut child in all {
-        let mut ended = None;
-        clock::wait("bbd format", 300, || {
-            ended = child.0.try_wait().map_err(|error| error.to_string())?;
-            Ok(ended.is_some())
-        })?;
-        if !ended.is_some_and(|status| status.success()) {
-            return Err("bbd format failed: see its log".to_owned());
-        }
-    }
-    Ok(())
+fn process_name(server: &Server) -> String {
+    format!("bbd{}", server.number())
 }
 
 /// Runs a command that must succeed.

@@ -6,7 +6,6 @@
 //! `report` and `plot` present them.
 
 mod callgrind;
-pub mod clock;
 mod cluster;
 mod core_time;
 mod gluster;
@@ -36,3 +35,5 @@ mod workloads;
 
 pub use options::Options;
 pub use run::run;
+
+pub use bb_testkit::clock;

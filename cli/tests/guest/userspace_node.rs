@@ -3,12 +3,12 @@
 use std::fs;
 use std::process::{Command, Output};
 
+use bb_testkit::{ClusterSpec, ServerSpec, Store};
 use serde_json::Value;
 
-use crate::harness::{self, Cluster, bytes, now, pause};
+use crate::support::cluster::{server, spec};
+use crate::support::{TestCluster, bbd, bytes, now, pause, read, write};
 
-/// The backing file system needs file handles, which the guest's overlay lacks.
-pub const TMPFS: &str = "/tmp";
 const FILE_BYTES: usize = 3 << 20;
 
 /// Scratch controllers. Dropping them restores the kernel's driver.
@@ -33,21 +33,22 @@ impl Controllers {
         assert!(output.status.success(), "{output:?}");
     }
 
-    /// Binds the controllers to vfio-pci, and returns the configuration keys of each namespace.
-    pub fn through_vfio(&self) -> Vec<String> {
+    /// Binds the controllers to vfio-pci, and returns their namespaces.
+    pub fn through_vfio(&self) -> Vec<Store> {
         self.run(&["setup", "--force"]);
-        let keys = |pci, id| format!("pci = '{pci}'\nnamespace = {id}\ndriver = 'vfio'");
+        let keys =
+            |pci, id| Store::Keys(format!("pci = '{pci}'\nnamespace = {id}\ndriver = 'vfio'"));
         self.0.iter().flat_map(|pci| [keys(pci, 1), keys(pci, 2)]).collect()
     }
 
     /// As [`Self::through_vfio`], for the kernel's driver.
-    fn through_kernel(&self) -> Vec<String> {
+    fn through_kernel(&self) -> Vec<Store> {
         self.run(&["release"]);
         let list: Value = serde_json::from_slice(&bbadm_device(&["list"]).stdout).expect("JSON");
         let keys = |pci: &String| {
             let mut all = list["controllers"].as_array().expect("a list").iter();
             let entry = all.find(|entry| entry["address"] == **pci).expect("listed");
-            [0, 1].map(|at| format!("path = {}", entry["namespaces"][at]["path"]))
+            [0, 1].map(|at| Store::Keys(format!("path = {}", entry["namespaces"][at]["path"])))
         };
         self.0.iter().flat_map(keys).collect()
     }
@@ -61,17 +62,19 @@ impl Drop for Controllers {
     }
 }
 
-/// Writes `node`'s configuration. The first store is the log. A node other than `first` joins it.
-pub fn configure(node: &Cluster, first: &Cluster, stores: &[String]) {
-    let mut text = format!("[node]\nlisten = '{}'\nbuffers = '64MiB'\n", node.address);
-    text += &format!("[log]\n{}\n", stores.join("\n[[device]]\n"));
-    text += &format!("[bfs]\npath = '{}'\n[cluster]\n", first.path("bfs").display());
-    if node.address == first.address {
-        text += "partitions = 4\n";
-    } else {
-        text += &format!("join = ['{}']\n", first.address);
-    }
-    fs::write(node.path("bb.conf"), text).expect("bb.conf");
+/// A cluster in memory. The backing file system needs file handles, which the guest's overlay lacks.
+pub fn guest_spec(servers: Vec<ServerSpec>) -> ClusterSpec {
+    ClusterSpec { parent: "/tmp".into(), status_timeout_seconds: 120, ..spec(servers) }
+}
+
+/// A cluster with one server for each list of stores. The first store of a list is the log.
+pub fn on_stores<'a>(servers: impl IntoIterator<Item = &'a [Store]>) -> ClusterSpec {
+    let on = |stores: &[Store]| ServerSpec {
+        log: stores[0].clone(),
+        devices: stores[1..].to_vec(),
+        ..server(0, 0)
+    };
+    ClusterSpec { partitions: Some(4), ..guest_spec(servers.into_iter().map(on).collect()) }
 }
 
 #[track_caller]
@@ -90,16 +93,16 @@ pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// Verifies files `0..count`, and writes file `count`.
-fn verify_and_add(node: &Cluster, count: u64) {
+fn verify_and_add(node: &TestCluster, count: u64) {
     let client = node.client(120);
     for file in 0..count {
-        assert!(harness::read(&client, &format!("/{file}")) == bytes(file, FILE_BYTES), "{file}");
+        assert!(read(&client, &format!("/{file}")) == bytes(file, FILE_BYTES), "{file}");
     }
-    harness::write(&client, &format!("/{count}"), &bytes(count, FILE_BYTES)).expect("writes");
+    write(&client, &format!("/{count}"), &bytes(count, FILE_BYTES)).expect("writes");
 }
 
 /// QEMU's controllers report 50 degrees Celsius.
-fn assert_provider_and_health(node: &Cluster, provider: &str) {
+fn assert_provider_and_health(node: &TestCluster, provider: &str) {
     let status = &node.status()["nodes"][0];
     assert_eq!(status["log_provider"], provider);
     assert_eq!(status["log_health"]["temperature_celsius"], 50);
@@ -115,20 +118,25 @@ fn assert_provider_and_health(node: &Cluster, provider: &str) {
 fn a_node_formatted_through_one_provider_runs_on_the_other() {
     let controllers = Controllers::new(2);
     for providers in [["vfio", "io_uring", "vfio"], ["io_uring", "vfio", "io_uring"]] {
-        let mut node = Cluster::unformatted(TMPFS);
+        // Each round sets the stores.
+        let mut node = TestCluster::unformatted(ClusterSpec {
+            partitions: Some(4),
+            ..guest_spec(vec![server(0, 0)])
+        });
         for (round, provider) in (0..).zip(providers) {
             let stores = match provider {
                 "vfio" => controllers.through_vfio(),
                 _ => controllers.through_kernel(),
             };
-            configure(&node, &node, &stores);
+            node.servers[0].spec = on_stores([&stores[..]]).servers.remove(0);
+            node.configure().expect("bb.conf");
             if round == 0 {
-                node.format_again();
+                node.format(0);
             }
-            node.start();
+            node.start(0);
             verify_and_add(&node, round);
             assert_provider_and_health(&node, provider);
-            node.stop();
+            node.stop(0);
         }
     }
 }
@@ -137,24 +145,22 @@ fn a_node_formatted_through_one_provider_runs_on_the_other() {
 #[ignore = "needs the QEMU guest: ./x vm"]
 fn commands_protect_used_controllers_and_a_killed_server_reopens_them() {
     let controllers = Controllers::new(2);
-    let mut node = Cluster::unformatted(TMPFS);
-    configure(&node, &node, &controllers.through_vfio());
-    node.format_again();
+    let mut node = TestCluster::formatted(on_stores([&controllers.through_vfio()[..]]));
     assert_refused(&mut node.bbd(&["format"]), "--force");
 
     let mut limited = Command::new("setpriv");
-    limited.args(["--bounding-set=-ipc_lock", "prlimit", "--memlock=8388608"]).arg(harness::bbd());
-    limited.arg("--config").arg(node.path("bb.conf")).arg("run");
+    limited.args(["--bounding-set=-ipc_lock", "prlimit", "--memlock=8388608"]).arg(bbd());
+    limited.arg("--config").arg(node.server_file("bb.conf")).arg("run");
     assert_refused(&mut limited, "cannot lock 64 MiB for DMA with a memlock limit of 8192 KiB");
 
-    node.start();
+    node.start(0);
     verify_and_add(&node, 0);
     assert_refused(&mut node.bbd(&["format", "--force"]), "in use by another process");
     assert_refused(&mut node.bbd(&["log-inspect"]), "stop it first");
-    node.kill();
-    node.start();
+    node.kill(0);
+    node.start(0);
     verify_and_add(&node, 1);
-    node.kill();
+    node.kill(0);
     let inspected = node.bbd(&["log-inspect"]).output().expect("bbd starts");
     assert!(inspected.status.success(), "{inspected:?}");
 }
@@ -163,14 +169,11 @@ fn commands_protect_used_controllers_and_a_killed_server_reopens_them() {
 #[ignore = "needs the QEMU guest: ./x vm"]
 fn a_removed_device_shows_as_failed_and_the_server_keeps_serving() {
     let controllers = Controllers::new(3);
-    let mut node = Cluster::unformatted(TMPFS);
     // The first controller has one data device. The others have the log and three more.
     let mut stores = controllers.through_vfio();
     stores.reverse();
     stores.pop();
-    configure(&node, &node, &stores);
-    node.format_again();
-    node.start();
+    let mut node = TestCluster::started(on_stores([&stores[..]]));
     verify_and_add(&node, 0);
 
     let pci = &controllers.0[0];
@@ -184,7 +187,7 @@ fn a_removed_device_shows_as_failed_and_the_server_keeps_serving() {
     assert_eq!([0, 1, 2].map(|at| &devices[at]["problem"]), [""; 3]);
     verify_and_add(&node, 1);
     verify_and_add(&node, 2);
-    node.stop();
+    node.stop(0);
 }
 
 #[test]
@@ -192,27 +195,25 @@ fn a_removed_device_shows_as_failed_and_the_server_keeps_serving() {
 fn a_server_that_restarts_by_exec_reopens_its_controller() {
     let controllers = Controllers::new(3);
     let stores = controllers.through_vfio();
-    let mut nodes = [(); 3].map(|()| Cluster::unformatted(TMPFS));
-    for (at, stores) in stores.chunks(2).enumerate() {
-        configure(&nodes[at], &nodes[0], stores);
-        nodes[at].format_again();
-        nodes[at].start();
-    }
-    let third = || nodes[0].status()["nodes"][2].clone();
-    let voters = || nodes[0].status()["raft"]["voters"].as_array().map(Vec::len);
-    wait_until("three voters", || voters() == Some(3));
-    verify_and_add(&nodes[0], 0);
-
-    let signal = |name: &str| {
-        let script = format!("kill -{name} {}", nodes[2].pid());
-        assert!(Command::new("sh").args(["-c", &script]).status().expect("sh").success());
+    let mut cluster = TestCluster::started(on_stores(stores.chunks(2)));
+    // Requests go to the first server alone, because the third will not reply.
+    let first = cluster.address().to_owned();
+    let status = || {
+        let mut bbadm = Command::new(env!("CARGO_BIN_EXE_bbadm"));
+        bbadm.args(["--server", &first, "--json", "cluster", "status"]);
+        serde_json::from_slice::<Value>(&bbadm.output().expect("starts").stdout).expect("JSON")
     };
-    signal("STOP");
+    let third = || status()["nodes"][2].clone();
+    let voters = || status()["raft"]["voters"].as_array().map(Vec::len);
+    wait_until("three voters", || voters() == Some(3));
+    verify_and_add(&cluster, 0);
+
+    cluster.pause(2);
     wait_until("the cluster to evict the server", || third()["state"] == "down");
-    let starts = || nodes[2].log().matches("listening").count();
-    let before = starts();
-    signal("CONT");
-    wait_until("the restart", || starts() > before && third()["state"] == "active");
+    let starts = |cluster: &TestCluster| cluster.log(2).matches("listening").count();
+    let before = starts(&cluster);
+    cluster.resume(2);
+    wait_until("the restart", || starts(&cluster) > before && third()["state"] == "active");
     assert_eq!(third()["devices"][0]["provider"], "vfio");
-    verify_and_add(&nodes[2], 1);
+    verify_and_add(&cluster, 1);
 }

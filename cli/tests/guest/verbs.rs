@@ -10,14 +10,16 @@ use bb_client::ClientOptions;
 use bb_client::blocking::Client;
 use bb_proto::{Kind, ServiceClass};
 use bb_runtime::BufPool;
+use bb_testkit::ServerSpec;
 use bb_transport::auth::NoAuth;
 use bb_transport::verbs::Verbs;
 use bb_transport::{CallError, Caller, ClientConfig, Identity, Outgoing, Role};
 
-use crate::harness::{Cluster, Shape, bytes, read, write};
-use crate::munged::Munged;
-use crate::programs::Programs;
-use crate::userspace_node::{Controllers, TMPFS, configure, wait_until};
+use crate::support::cluster::server;
+use crate::support::munged::Munged;
+use crate::support::programs::Programs;
+use crate::support::{TestCluster, bytes, read, write};
+use crate::userspace_node::{Controllers, guest_spec, on_stores, wait_until};
 
 const FILE_BYTES: usize = 4 << 20;
 
@@ -26,12 +28,9 @@ fn rail(network: u8, port: u16, traffic: &str) -> String {
     format!("[[rail]]\naddress = '{address}'\nprotocol = 'verbs'\ntraffic = '{traffic}'\n")
 }
 
-/// A formatted node on files.
-fn node_with(shape: &Shape, more: &str) -> Cluster {
-    let node = Cluster::unformatted(TMPFS);
-    fs::write(node.path("bb.conf"), node.configuration(shape, &node.address) + more).expect("file");
-    node.format_again();
-    node
+/// A server on files with one verbs rail.
+fn on_files() -> ServerSpec {
+    ServerSpec { tables: rail(1, 7400, "all"), ..server(4, 256) }
 }
 
 fn iproute2(program: &str, arguments: &str) {
@@ -75,18 +74,17 @@ fn bytes_in_shared_buffers(log: &str) -> [u64; 2] {
 #[ignore = "needs the QEMU guest: ./x vm"]
 fn short_adapter_and_device_use_the_same_buffers() {
     let controllers = Controllers::new(2);
-    let mut node = Cluster::unformatted(TMPFS);
-    configure(&node, &node, &controllers.through_vfio());
-    let text = fs::read_to_string(node.path("bb.conf")).expect("bb.conf") + &rail(1, 7400, "all");
-    fs::write(node.path("bb.conf"), text).expect("bb.conf");
-    node.format_again();
-    node.environment.push(("BB_LOG", "info,bb_transport::dma=trace,bb_nvme::dma=trace"));
-    node.start();
+    let mut spec = on_stores([&controllers.through_vfio()[..]]);
+    spec.servers[0].tables = rail(1, 7400, "all");
+    let mut node = TestCluster::formatted(spec);
+    let trace = ("BB_LOG", "info,bb_transport::dma=trace,bb_nvme::dma=trace");
+    node.servers[0].spec.environment.push(trace);
+    node.start(0);
     let before = tcp_bytes();
     write(&node.client(120), "/file", &bytes(1, FILE_BYTES)).expect("writes");
     assert!(read(&node.client(120), "/file") == bytes(1, FILE_BYTES));
     assert!(tcp_bytes() - before < FILE_BYTES / 50, "TCP carried no payload");
-    let [written, read] = bytes_in_shared_buffers(&node.log());
+    let [written, read] = bytes_in_shared_buffers(&node.log(0));
     assert!(written >= FILE_BYTES as u64 * 3 / 2, "data and parity: {written}");
     assert!(read >= FILE_BYTES as u64, "{read}");
 }
@@ -94,9 +92,8 @@ fn short_adapter_and_device_use_the_same_buffers() {
 #[test]
 #[ignore = "needs the QEMU guest: ./x vm"]
 fn short_parent_and_children_keep_transferring_after_fork() {
-    let mut node = node_with(&Shape::default(), &rail(1, 7400, "all"));
-    node.start();
-    let programs = Programs::new(&node.address, &node.path("bfs"), 120);
+    let node = TestCluster::started(guest_spec(vec![on_files()]));
+    let programs = Programs::new(&node, 120);
     for (name, is_fork_safe) in [("plain", false), ("fork-safe", true)] {
         let mut command = programs.command("fork_transfers");
         command.arg(programs.place(name).0).env("IM_CLIENT_NET_IF", "ib0-verbs");
@@ -112,12 +109,12 @@ fn short_parent_and_children_keep_transferring_after_fork() {
 #[ignore = "needs the QEMU guest: ./x vm"]
 fn short_munge_authenticates_verbs_connections_on_a_second_reactor() {
     let munged = Munged::start("verbs").expect("munged");
-    let more = munged.section("cluster.key") + &rail(1, 7400, "all");
-    let mut node = node_with(&Shape { reactors: 2, ..Shape::default() }, &more);
-    node.start();
+    let tables = munged.section("cluster.key") + &rail(1, 7400, "all");
+    let server = ServerSpec { reactors: Some(2), tables, ..on_files() };
+    let mut node = TestCluster::started(guest_spec(vec![server]));
     let connect = || {
         let options = ClientOptions { auth: munged.authentication(), ..ClientOptions::default() };
-        Client::connect(&[&node.address], options, 32 << 20).expect("connects")
+        Client::connect(&[node.address()], options, 32 << 20).expect("connects")
     };
     let before = tcp_bytes();
     write(&connect(), "/file", &bytes(1, FILE_BYTES)).expect("writes");
@@ -137,8 +134,8 @@ fn short_munge_authenticates_verbs_connections_on_a_second_reactor() {
         "{result:?}"
     );
 
-    node.stop();
-    let log = node.log();
+    node.stop(0);
+    let log = node.log(0);
     let second = log.lines().find(|line| line.contains("reactor=1 ")).expect("its last line");
     assert!(!second.contains("requests=0"), "{second}");
 }
@@ -147,36 +144,26 @@ fn short_munge_authenticates_verbs_connections_on_a_second_reactor() {
 #[ignore = "needs the QEMU guest: ./x vm"]
 fn a_cluster_keeps_its_nodes_and_its_writer_when_a_rail_goes_down() {
     let rails = |port| rail(1, port, "all") + &rail(2, port, "all");
-    let shape = Shape { devices: 1, ..Shape::default() };
-    let mut nodes = vec![node_with(&shape, &rails(7400))];
-    nodes[0].start();
-    for port in [7401, 7402] {
-        let mut node = Cluster::unformatted(TMPFS);
-        let [own, shared] = [&node, &nodes[0]].map(|one| one.path("bfs").display().to_string());
-        let text = node.configuration(&shape, &node.address).replace(&own, &shared);
-        let join = format!("join = ['{}']\n", nodes[0].address);
-        fs::write(node.path("bb.conf"), text + &join + &rails(port)).expect("bb.conf");
-        node.format_again();
-        node.start();
-        nodes.push(node);
-    }
+    let servers =
+        [7400, 7401, 7402].map(|port| ServerSpec { tables: rails(port), ..server(1, 256) });
+    let cluster = TestCluster::started(guest_spec(servers.to_vec()));
     let incarnations = || {
-        wait_until("a healthy cluster", || nodes[0].status()["state"] == "full");
-        let status = nodes[0].status();
+        wait_until("a healthy cluster", || cluster.status()["state"] == "full");
+        let status = cluster.status();
         [0, 1, 2].map(|node| status["nodes"][node]["incarnation"].as_u64().expect("a number"))
     };
-    let (before, client) = (incarnations(), nodes[0].client(120));
+    let (before, client) = (incarnations(), cluster.client(120));
     write(&client, "/0", &bytes(0, FILE_BYTES)).expect("writes");
     iproute2("ip", "link set ib0 down");
     for file in 1..6 {
         write(&client, &format!("/{file}"), &bytes(file, FILE_BYTES)).expect("writes");
     }
     // This client has never seen the rail up.
-    let reader = nodes[0].client(120);
+    let reader = cluster.client(120);
     for file in 0..6 {
         assert!(read(&reader, &format!("/{file}")) == bytes(file, FILE_BYTES), "{file}");
     }
-    wait_until("a warning", || nodes.iter().any(|node| node.log().contains("rail is down")));
+    wait_until("a warning", || (0..3).any(|index| cluster.log(index).contains("rail is down")));
     assert_eq!(incarnations(), before, "no server lost its lease");
 }
 
@@ -184,8 +171,7 @@ fn a_cluster_keeps_its_nodes_and_its_writer_when_a_rail_goes_down() {
 #[ignore = "needs the QEMU guest: ./x vm"]
 fn a_server_starts_without_its_adapter_and_clients_move_there_when_it_appears() {
     iproute2("rdma", "link delete rxe0");
-    let mut node = node_with(&Shape::default(), &rail(1, 7400, "all"));
-    node.start();
+    let node = TestCluster::started(guest_spec(vec![on_files()]));
     let client = node.client(120);
     let tcp_bytes_of_a_write = || {
         let before = tcp_bytes();
@@ -195,18 +181,17 @@ fn a_server_starts_without_its_adapter_and_clients_move_there_when_it_appears() 
     assert!(tcp_bytes_of_a_write() > 1 << 20);
     iproute2("rdma", "link add rxe0 type rxe netdev ib0");
     wait_until("the client uses verbs", || tcp_bytes_of_a_write() < 20_000);
-    assert!(node.log().contains("listening on a verbs rail that was down"));
+    assert!(node.log(0).contains("listening on a verbs rail that was down"));
 }
 
 #[test]
 #[ignore = "needs the QEMU guest: ./x vm"]
 fn a_client_that_may_not_lock_its_pool_warns_and_uses_tcp() {
-    let mut node = node_with(&Shape::default(), &rail(1, 7400, "all"));
-    node.start();
+    let node = TestCluster::started(guest_spec(vec![on_files()]));
     fs::write(node.path("source"), bytes(1, 8 * FILE_BYTES)).expect("a file");
     let mut bbctl = Command::new("setpriv");
     bbctl.args(["--bounding-set=-ipc_lock", "prlimit", "--memlock=8388608"]);
-    bbctl.args([env!("CARGO_BIN_EXE_bbctl"), "--server", &node.address, "cp"]);
+    bbctl.args([env!("CARGO_BIN_EXE_bbctl"), "--server", node.address(), "cp"]);
     let output = bbctl.arg(node.path("source")).arg("bb:/file").output().expect("starts");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && errors.matches("ulimit -l").count() == 1, "{output:?}");

@@ -2,13 +2,16 @@
 
 use std::os::unix::fs::symlink;
 
-use crate::harness::{Cluster, Shape, not_run};
-use crate::programs::Programs;
+use bb_testkit::ClusterSpec;
 
-fn one_server() -> (Cluster, Programs) {
-    let shape = Shape { devices: 4, device_mib: 512, ..Shape::default() };
-    let cluster = Cluster::started(&shape);
-    let programs = Programs::new(&cluster.address, &cluster.path("bfs"), 60);
+use crate::support::cluster::{server, single, spec};
+use crate::support::programs::Programs;
+use crate::support::{TestCluster, is_root, not_run};
+
+fn one_server() -> (TestCluster, Programs) {
+    let spec = single(512);
+    let cluster = TestCluster::started(spec);
+    let programs = Programs::new(&cluster, 60);
     (cluster, programs)
 }
 
@@ -110,8 +113,7 @@ fn real_the_calls_of_known_drivers_work_in_their_order() {
 
 #[test]
 fn real_the_user_of_the_calling_thread_decides() {
-    // SAFETY: no preconditions.
-    if unsafe { libc::geteuid() } != 0 {
+    if !is_root() {
         return not_run("only root can act as others");
     }
     let (_cluster, programs) = one_server();
@@ -123,8 +125,8 @@ fn real_the_user_of_the_calling_thread_decides() {
 #[test]
 #[ignore = "moves 10 GB"]
 fn real_huge_calls_of_more_than_two_gib_are_not_cut() {
-    let shape = Shape { devices: 2, device_mib: 6_144, geometry: "1+0", ..Shape::default() };
-    let cluster = Cluster::started(&shape);
-    let programs = Programs::new(&cluster.address, &cluster.path("bfs"), 600);
+    let spec = ClusterSpec { geometry: "1+0".to_owned(), ..spec(vec![server(2, 6_144)]) };
+    let cluster = TestCluster::started(spec);
+    let programs = Programs::new(&cluster, 600);
     programs.run("huge", &["whole"]);
 }

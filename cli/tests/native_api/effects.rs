@@ -6,8 +6,9 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::harness::{Cluster, Shape, now, pause};
-use crate::programs::Programs;
+use crate::support::cluster::single;
+use crate::support::programs::Programs;
+use crate::support::{TestCluster, now, pause};
 
 const MIB: u64 = 1 << 20;
 
@@ -27,9 +28,9 @@ fn counters(programs: &Programs, words: &[&str], settings: &[(&str, &str)]) -> S
     fs::read_to_string(file).expect("counters")
 }
 
-fn cluster() -> (Cluster, Programs) {
-    let cluster = Cluster::started(&Shape { device_mib: 512, ..Shape::default() });
-    let programs = Programs::new(&cluster.address, &cluster.path("bfs"), 60);
+fn cluster() -> (TestCluster, Programs) {
+    let cluster = TestCluster::started(single(512));
+    let programs = Programs::new(&cluster, 60);
     (cluster, programs)
 }
 
@@ -79,17 +80,10 @@ fn real_nothing_is_read_ahead_where_that_is_disabled() {
     assert!(gets(&without) > gets(&with), "{with}{without}");
 }
 
-/// SIGSTOP or SIGCONT to the server.
-fn signal(cluster: &Cluster, signal: i32) {
-    let pid = i32::try_from(cluster.pid()).expect("a process number");
-    // SAFETY: our own child, not waited for yet.
-    assert_eq!(unsafe { libc::kill(pid, signal) }, 0);
-}
-
 /// Runs `waits` with the server halted; for so long, or until the call has ended. What it says of
 /// the call, how long that took, and the counters.
 fn halted(settings: &[(&str, &str)], halt_ms: Option<u64>) -> (String, Duration, String) {
-    let (cluster, programs) = cluster();
+    let (mut cluster, programs) = cluster();
     let (place, _) = programs.place("waits");
     let file = programs.path("counters");
     let mut command = programs.command("waits");
@@ -101,17 +95,17 @@ fn halted(settings: &[(&str, &str)], halt_ms: Option<u64>) -> (String, Duration,
     let mut line = String::new();
     lines.read_line(&mut line).expect("read");
     assert_eq!(line, "now\n");
-    signal(&cluster, libc::SIGSTOP);
+    cluster.pause(0);
     let start = now();
     input.write_all(b"\n").expect("written");
     if let Some(milliseconds) = halt_ms {
         pause(milliseconds);
-        signal(&cluster, libc::SIGCONT);
+        cluster.resume(0);
     }
     line.clear();
     lines.read_line(&mut line).expect("read");
     let took = start.elapsed();
-    signal(&cluster, libc::SIGCONT);
+    cluster.resume(0);
     input.write_all(b"\n").expect("written");
     let mut errors = String::new();
     child.stderr.take().expect("piped").read_to_string(&mut errors).expect("read");

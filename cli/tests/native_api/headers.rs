@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::not_run;
-use crate::programs::{crate_folder, library};
+use crate::support::not_run;
+use crate::support::programs::{crate_folder, library};
 
 #[test]
 fn headers_compile_as_c99_and_cpp17_without_a_warning() {

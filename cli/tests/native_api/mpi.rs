@@ -2,17 +2,18 @@
 
 use std::process::Command;
 
-use crate::harness::{Cluster, Shape, not_run};
-use crate::programs::Programs;
+use crate::support::cluster::single;
+use crate::support::programs::Programs;
+use crate::support::{TestCluster, not_run};
 
 #[test]
 fn real_four_mpi_ranks_share_a_file_and_have_one_each() {
     if Command::new("mpicc").arg("-show").output().is_err() {
         return not_run("MPICH (apt-get install mpich libmpich-dev)");
     }
-    let shape = Shape { devices: 4, device_mib: 512, ..Shape::default() };
-    let cluster = Cluster::started(&shape);
-    let programs = Programs::new(&cluster.address, &cluster.path("bfs"), 60);
+    let spec = single(512);
+    let cluster = TestCluster::started(spec);
+    let programs = Programs::new(&cluster, 60);
     let binary = programs.compiled("mpi", "mpicc");
     let (place, _) = programs.place("mpi");
     let mut command = Command::new("mpirun");

@@ -5,8 +5,9 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Shape, now};
-use crate::programs::Programs;
+use crate::support::cluster::single;
+use crate::support::programs::Programs;
+use crate::support::{TestCluster, now};
 
 fn output(command: &mut Command) -> String {
     let output = command.output().expect("it starts");
@@ -24,8 +25,8 @@ fn line<'a>(text: &'a str, name: &str) -> &'a str {
 
 #[test]
 fn real_settings_do_what_they_say() {
-    let cluster = Cluster::started(&Shape::default());
-    let programs = Programs::new(&cluster.address, &cluster.path("bfs"), 60);
+    let cluster = TestCluster::started(single(256));
+    let programs = Programs::new(&cluster, 60);
     let (place, _) = programs.place("settings");
     let file = format!("{place}/f");
     let settings = || programs.command("settings");
@@ -105,8 +106,8 @@ fn sum_of(value: &Value, name: &str) -> u64 {
 
 #[test]
 fn real_the_geometry_of_a_job_is_its_own() {
-    let cluster = Cluster::started(&Shape { geometry: "2+1", ..Shape::default() });
-    let programs = Programs::new(&cluster.address, &cluster.path("bfs"), 60);
+    let cluster = TestCluster::started(single(256));
+    let programs = Programs::new(&cluster, 60);
     let used = || sum_of(&cluster.status(), "used_bytes");
     let write = |name: &str, geometry: &str| {
         let before = used();
@@ -123,8 +124,8 @@ fn real_the_geometry_of_a_job_is_its_own() {
 /// A crash is described only where that was asked for, and ends the program all the same.
 #[test]
 fn real_a_crash_is_described_where_that_is_asked_for() {
-    let cluster = Cluster::started(&Shape::default());
-    let programs = Programs::new(&cluster.address, &cluster.path("bfs"), 60);
+    let cluster = TestCluster::started(single(256));
+    let programs = Programs::new(&cluster, 60);
     for (value, described) in [("0", false), ("1", true)] {
         let mut command = programs.command("crash");
         let output = command.env("IM_CLIENT_CATCH_SIGSEGV", value).output().expect("it starts");

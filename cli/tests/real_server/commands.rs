@@ -6,11 +6,12 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Shape, bytes, now, pause};
+use crate::support::cluster::single;
+use crate::support::{TestCluster, bytes, is_root, now, pause};
 
 #[test]
 fn real_commands_copy_list_move_and_remove() {
-    let cluster = Cluster::started(&Shape { device_mib: 64, ..Shape::default() });
+    let cluster = TestCluster::started(single(64));
     let source = cluster.path("source");
     fs::create_dir_all(source.join("a/b")).expect("directories");
     for (name, len) in [("empty", 0), ("a/small", 100), ("a/b/larger", 3 << 20)] {
@@ -18,8 +19,7 @@ fn real_commands_copy_list_move_and_remove() {
     }
     fs::set_permissions(source.join("a/small"), fs::Permissions::from_mode(0o640)).expect("mode");
     std::os::unix::fs::symlink("small", source.join("a/link")).expect("a link");
-    // SAFETY: no preconditions.
-    if unsafe { libc::geteuid() } == 0 {
+    if is_root() {
         // Root keeps owners: a user's program must not become one that runs as root.
         std::os::unix::fs::chown(source.join("a/small"), Some(1234), Some(1234)).expect("owner");
         let mode = fs::Permissions::from_mode(0o4640);
@@ -28,23 +28,23 @@ fn real_commands_copy_list_move_and_remove() {
     fs::set_permissions(source.join("a/b"), fs::Permissions::from_mode(0o700)).expect("mode");
     let from = source.display().to_string();
 
-    let line = cluster.bbctl_good(&["--json", "cp", "-rp", &from, "bb:/tree"]);
+    let line = cluster.bbctl_ok(&["--json", "cp", "-rp", &from, "bb:/tree"]);
     let summary: Value = serde_json::from_str(&line).expect("JSON");
     let figure = |name: &str| summary[name].as_u64().expect("a number");
     assert_eq!((figure("files"), figure("directories"), figure("skipped")), (3, 3, 1), "{line}");
     assert_eq!(figure("bytes"), 100 + (3 << 20));
 
-    assert_eq!(cluster.bbctl_good(&["ls", "/tree"]), "a\nempty\n");
-    let long = cluster.bbctl_good(&["ls", "-l", "bb:/tree/a"]);
+    assert_eq!(cluster.bbctl_ok(&["ls", "/tree"]), "a\nempty\n");
+    let long = cluster.bbctl_ok(&["ls", "-l", "bb:/tree/a"]);
     assert!(
         (long.contains("-rw-r-----") || long.contains("-rwSr-----")) && long.contains(" 100 "),
         "{long}"
     );
-    assert!(cluster.bbctl_good(&["stat", "/tree/a/b/larger"]).contains("Size: 3145728"));
+    assert!(cluster.bbctl_ok(&["stat", "/tree/a/b/larger"]).contains("Size: 3145728"));
     assert_eq!(cluster.bbctl(&["cat", "/tree/a/small"]).stdout, bytes(100, 100));
 
     let back = cluster.path("back");
-    cluster.bbctl_good(&["cp", "-rp", "bb:/tree", &back.display().to_string()]);
+    cluster.bbctl_ok(&["cp", "-rp", "bb:/tree", &back.display().to_string()]);
     assert_eq!(fs::read(back.join("a/b/larger")).expect("read"), bytes(3 << 20, 3 << 20));
     let facts = |path: &std::path::Path| {
         let of = fs::metadata(path).expect("is there");
@@ -56,16 +56,16 @@ fn real_commands_copy_list_move_and_remove() {
 
     // What only its owner may enter stays so, also without -p.
     let plain = cluster.path("plain").display().to_string();
-    cluster.bbctl_good(&["cp", "-r", "bb:/tree", &plain]);
-    cluster.bbctl_good(&["mkdir", "/ways"]);
-    cluster.bbctl_good(&["cp", "--parents", &format!("{from}/a/b/larger"), "bb:/ways"]);
-    cluster.bbctl_good(&["cp", "--parents", "bb:/tree/a/b/larger", &plain]);
+    cluster.bbctl_ok(&["cp", "-r", "bb:/tree", &plain]);
+    cluster.bbctl_ok(&["mkdir", "/ways"]);
+    cluster.bbctl_ok(&["cp", "--parents", &format!("{from}/a/b/larger"), "bb:/ways"]);
+    cluster.bbctl_ok(&["cp", "--parents", "bb:/tree/a/b/larger", &plain]);
     for private in ["a/b", "tree/a/b"] {
         let mode = fs::metadata(cluster.path("plain").join(private)).expect("is there").mode();
         assert_eq!(mode & 0o777, 0o700, "{private}");
     }
-    assert!(cluster.bbctl_good(&["stat", &format!("/ways{from}/a/b")]).contains("(0700/"));
-    cluster.bbctl_good(&["rm", "-r", "/ways"]);
+    assert!(cluster.bbctl_ok(&["stat", &format!("/ways{from}/a/b")]).contains("(0700/"));
+    cluster.bbctl_ok(&["rm", "-r", "/ways"]);
 
     // Several sources at a time: what would overwrite another is refused.
     let other = cluster.path("other");
@@ -74,32 +74,32 @@ fn real_commands_copy_list_move_and_remove() {
     fs::write(other.join("a/more"), b"more").expect("a file");
     let (first, second) = (source.join("a"), other.join("a"));
     let (first, second) = (first.display().to_string(), second.display().to_string());
-    cluster.bbctl_good(&["mkdir", "/both"]);
+    cluster.bbctl_ok(&["mkdir", "/both"]);
     let output = cluster.bbctl(&["cp", "-r", &first, &second, "bb:/both"]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{error}");
     assert!(error.contains("will not overwrite just-created 'bb:/both/a/small'"), "{error}");
     assert_eq!(cluster.bbctl(&["cat", "/both/a/small"]).stdout, bytes(100, 100));
     assert_eq!(cluster.bbctl(&["cat", "/both/a/more"]).stdout, b"more");
-    cluster.bbctl_good(&["rm", "-r", "/both"]);
+    cluster.bbctl_ok(&["rm", "-r", "/both"]);
 
-    cluster.bbctl_good(&["mv", "/tree/empty", "/tree/a"]);
-    cluster.bbctl_good(&["mkdir", "-p", "/tree/x/y", "/tree/a"]);
-    assert_eq!(cluster.bbctl_good(&["ls", "/tree/a"]), "b\nempty\nsmall\n");
-    cluster.bbctl_good(&["pin", "-r", "/tree"]);
-    assert!(cluster.bbctl_good(&["frag-stat", "/tree/a/small"]).contains("(pinned)"));
-    cluster.bbctl_good(&["unpin", "-r", "/tree"]);
-    cluster.bbctl_good(&["sync", "-r", "/tree"]);
+    cluster.bbctl_ok(&["mv", "/tree/empty", "/tree/a"]);
+    cluster.bbctl_ok(&["mkdir", "-p", "/tree/x/y", "/tree/a"]);
+    assert_eq!(cluster.bbctl_ok(&["ls", "/tree/a"]), "b\nempty\nsmall\n");
+    cluster.bbctl_ok(&["pin", "-r", "/tree"]);
+    assert!(cluster.bbctl_ok(&["frag-stat", "/tree/a/small"]).contains("(pinned)"));
+    cluster.bbctl_ok(&["unpin", "-r", "/tree"]);
+    cluster.bbctl_ok(&["sync", "-r", "/tree"]);
     copies_onto_themselves_are_refused(&cluster);
-    cluster.bbctl_good(&["purge", "-r", "/tree"]);
-    cluster.bbctl_good(&["prestage", "-r", "/tree"]);
+    cluster.bbctl_ok(&["purge", "-r", "/tree"]);
+    cluster.bbctl_ok(&["prestage", "-r", "/tree"]);
     assert_eq!(cluster.bbctl(&["cat", "/tree/a/small"]).stdout, bytes(100, 100));
-    cluster.bbctl_good(&["rm", "-r", "/tree"]);
-    assert_eq!(cluster.bbctl_good(&["ls", "/"]), "");
+    cluster.bbctl_ok(&["rm", "-r", "/tree"]);
+    assert_eq!(cluster.bbctl_ok(&["ls", "/"]), "");
 }
 
 /// `/tree` is synced: the backing file system has it, too.
-fn copies_onto_themselves_are_refused(cluster: &Cluster) {
+fn copies_onto_themselves_are_refused(cluster: &TestCluster) {
     let below = cluster.path("bfs/tree").display().to_string();
     let root = cluster.path("bfs").display().to_string();
     for (from, to) in [
@@ -120,22 +120,22 @@ fn copies_onto_themselves_are_refused(cluster: &Cluster) {
     let short = cluster.path("short");
     fs::write(&short, "short").expect("a file");
     let short = short.display().to_string();
-    cluster.bbctl_good(&["cp", "bb:/tree/a/small", "bb:/long"]);
-    cluster.bbctl_good(&["cp", &short, "bb:/long"]);
+    cluster.bbctl_ok(&["cp", "bb:/tree/a/small", "bb:/long"]);
+    cluster.bbctl_ok(&["cp", &short, "bb:/long"]);
     assert_eq!(cluster.bbctl(&["cat", "/long"]).stdout, b"short");
     let long = cluster.path("long");
     fs::write(&long, bytes(1, 100)).expect("a file");
-    cluster.bbctl_good(&["cp", "bb:/long", &long.display().to_string()]);
+    cluster.bbctl_ok(&["cp", "bb:/long", &long.display().to_string()]);
     assert_eq!(fs::read(&long).expect("read"), b"short");
-    cluster.bbctl_good(&["rm", "/long"]);
+    cluster.bbctl_ok(&["rm", "/long"]);
 }
 
 /// Runs it with a standard output that nobody reads; how it ended, and what it complained about.
-fn unread(cluster: &Cluster, program: &str, words: &[&str]) -> (Option<i32>, String) {
+fn unread(cluster: &TestCluster, program: &str, words: &[&str]) -> (Option<i32>, String) {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let mut command = Command::new(program);
-    command.args(["--server", &cluster.address]).args(words).stdout(writer);
+    command.args(["--server", cluster.address()]).args(words).stdout(writer);
     let mut child = command.stderr(Stdio::piped()).spawn().expect("starts");
     let start = now();
     while child.try_wait().expect("a child").is_none() {
@@ -150,8 +150,8 @@ fn unread(cluster: &Cluster, program: &str, words: &[&str]) -> (Option<i32>, Str
 
 #[test]
 fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
-    let mut cluster = Cluster::started(&Shape { device_mib: 64, ..Shape::default() });
-    cluster.bbctl_good(&["mkdir", "/d"]);
+    let mut cluster = TestCluster::started(single(64));
+    cluster.bbctl_ok(&["mkdir", "/d"]);
     let fails = |words: &[&str], code: i32, said: &str| {
         let output = cluster.bbctl(words);
         let error = String::from_utf8_lossy(&output.stderr);
@@ -169,11 +169,11 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
     fails(&["stat", "relative"], 1, "paths in the buffer are absolute");
     // A slash at the end means a directory: no file takes that name.
     fails(&["cp", "/etc/passwd", "bb:/x/"], 1, "cannot create 'bb:/x/': Not a directory");
-    cluster.bbctl_good(&["cp", "/etc/passwd", "bb:/d/"]);
+    cluster.bbctl_ok(&["cp", "/etc/passwd", "bb:/d/"]);
     fails(&["mv", "/d/passwd", "/x/"], 1, "cannot move '/d/passwd' to '/x/': Not a directory");
     fails(&["stat", "/x"], 1, "No such file or directory");
-    cluster.bbctl_good(&["mv", "/d", "/x/"]);
-    cluster.bbctl_good(&["cp", "-r", "bb:/x", "bb:/d/"]);
+    cluster.bbctl_ok(&["mv", "/d", "/x/"]);
+    cluster.bbctl_ok(&["cp", "-r", "bb:/x", "bb:/d/"]);
 
     let (bbctl, bbadm) = (env!("CARGO_BIN_EXE_bbctl"), env!("CARGO_BIN_EXE_bbadm"));
     let quiet = (Some(1), String::new());
@@ -181,17 +181,17 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
     assert_eq!(unread(&cluster, bbctl, &["cat", "/d/passwd"]), quiet);
     assert_eq!(unread(&cluster, bbadm, &["cluster", "status", "--watch", "0.1"]), quiet);
     let mut cat = Command::new(bbctl);
-    cat.args(["--server", &cluster.address, "cat", "/short"]);
+    cat.args(["--server", cluster.address(), "cat", "/short"]);
     let short = cluster.path("short");
     fs::write(&short, "no line").expect("a file");
-    cluster.bbctl_good(&["cp", &short.display().to_string(), "bb:/short"]);
+    cluster.bbctl_ok(&["cp", &short.display().to_string(), "bb:/short"]);
     let full = fs::OpenOptions::new().write(true).open("/dev/full").expect("a device");
     let output = cat.stdout(full).output().expect("bbctl starts");
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && error.contains("No space left"), "{error}");
 
     // A server that runs keeps its files, whatever the operator says.
-    let inode = || fs::metadata(cluster.path("device0")).expect("is there").ino();
+    let inode = || fs::metadata(cluster.server_file("device0")).expect("is there").ino();
     let before = inode();
     let format = cluster.bbd(&["format", "--sparse", "--force"]).output().expect("bbd starts");
     let error = String::from_utf8_lossy(&format.stderr);
@@ -204,7 +204,7 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
         bbadm.args(["--server", address, "--timeout", "2", "cluster", "status", "--devices"]);
         bbadm.output().expect("bbadm starts")
     };
-    let well = status(&cluster.address);
+    let well = status(cluster.address());
     let text = String::from_utf8_lossy(&well.stdout);
     assert!(text.contains("2+1") && text.contains("device3"), "{text}");
     // All is well, and one server is no redundancy.
@@ -214,29 +214,29 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
 
     let own = cluster.path("bfs/.burstbay");
     fs::rename(&own, cluster.path("bfs/away")).expect("as if another were mounted");
-    let text = String::from_utf8_lossy(&status(&cluster.address).stdout).into_owned();
+    let text = String::from_utf8_lossy(&status(cluster.address()).stdout).into_owned();
     assert!(text.contains("node 1: backing file system: "), "{text}");
     fs::rename(cluster.path("bfs/away"), &own).expect("back again");
-    let text = String::from_utf8_lossy(&status(&cluster.address).stdout).into_owned();
+    let text = String::from_utf8_lossy(&status(cluster.address()).stdout).into_owned();
     assert!(!text.contains("backing file system:"), "{text}");
 
-    cluster.stop();
-    let down = status(&cluster.address);
+    cluster.stop(0);
+    let down = status(cluster.address());
     let said = String::from_utf8_lossy(&down.stderr);
     assert_eq!(down.status.code(), Some(1), "{said}");
     assert!(said.contains("bbadm: cannot connect to"), "{said}");
 
     // A device behind a link is made anew where it is.
-    let (link, away) = (cluster.path("device0"), cluster.path("away"));
+    let (link, away) = (cluster.server_file("device0"), cluster.path("away"));
     fs::rename(&link, &away).expect("moved");
     std::os::unix::fs::symlink(&away, &link).expect("a link");
-    cluster.format_again();
+    cluster.format(0);
     assert_eq!(fs::read_link(&link).expect("still a link"), away);
 }
 
 #[test]
 fn real_conflicts_with_the_backing_file_system_are_settled_as_the_user_says() {
-    let cluster = Cluster::started(&Shape { device_mib: 64, ..Shape::default() });
+    let cluster = TestCluster::started(single(64));
     let source = cluster.path("source");
     let from = source.display().to_string();
     let settled: [(&str, &[u8]); 2] = [("buffer", b"second"), ("backing", b"changed below")];
@@ -245,9 +245,9 @@ fn real_conflicts_with_the_backing_file_system_are_settled_as_the_user_says() {
         let below = cluster.path("bfs").join(winner);
         for text in ["first", "second"] {
             fs::write(&source, text).expect("a file");
-            cluster.bbctl_good(&["cp", &from, &format!("bb:{path}")]);
+            cluster.bbctl_ok(&["cp", &from, &format!("bb:{path}")]);
             if text == "first" {
-                cluster.bbctl_good(&["sync", &path]);
+                cluster.bbctl_ok(&["sync", &path]);
             }
         }
         fs::write(&below, "changed below").expect("a change behind our back");
@@ -256,10 +256,10 @@ fn real_conflicts_with_the_backing_file_system_are_settled_as_the_user_says() {
         assert_eq!(refused.status.code(), Some(1), "{said}");
         assert!(said.contains("force"), "{said}");
         assert_eq!(fs::read(&below).expect("read"), b"changed below");
-        assert!(cluster.bbctl_good(&["frag-stat", &path]).contains("changed on the backing"));
-        cluster.bbctl_good(&["sync", "--force", winner, &path]);
+        assert!(cluster.bbctl_ok(&["frag-stat", &path]).contains("changed on the backing"));
+        cluster.bbctl_ok(&["sync", "--force", winner, &path]);
         assert_eq!(fs::read(&below).expect("read"), bytes, "{winner}");
         assert_eq!(cluster.bbctl(&["cat", &path]).stdout, bytes, "{winner}");
-        assert!(!cluster.bbctl_good(&["frag-stat", &path]).contains("changed on the backing"));
+        assert!(!cluster.bbctl_ok(&["frag-stat", &path]).contains("changed on the backing"));
     }
 }

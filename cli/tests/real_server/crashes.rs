@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bb_client::blocking::Client;
+use bb_testkit::ClusterSpec;
 
-use crate::harness::{Cluster, Shape, bytes, now, pause, random, read};
+use crate::support::cluster::single;
+use crate::support::{TestCluster, bytes, now, pause, random, read};
 
 const FILES: u64 = 6;
 const KILLS: u32 = 8;
@@ -58,13 +60,13 @@ pub fn work(
 
 #[test]
 fn real_kill_9_at_random_times_loses_nothing_that_was_acknowledged() {
-    survives_kills(&Shape::default());
+    survives_kills(single(256));
 }
 
 /// The cluster after that.
-pub fn survives_kills(shape: &Shape) -> Cluster {
+pub fn survives_kills(spec: ClusterSpec) -> TestCluster {
     let mut random = random();
-    let mut cluster = Cluster::started(shape);
+    let mut cluster = TestCluster::started(spec);
     let stop = AtomicBool::new(false);
     let client = cluster.client(60);
     let mut longest = std::time::Duration::ZERO;
@@ -76,10 +78,10 @@ pub fn survives_kills(shape: &Shape) -> Cluster {
         });
         for _ in 0..KILLS {
             pause(random.u64(20..900));
-            cluster.kill();
+            cluster.kill(0);
             pause(random.u64(0..200));
             let start = now();
-            cluster.start();
+            cluster.start(0);
             longest = longest.max(start.elapsed());
             assert!(!worker.is_finished(), "the workload goes on");
         }
@@ -92,8 +94,8 @@ pub fn survives_kills(shape: &Shape) -> Cluster {
     // Another process's view, and after one more crash.
     for crash in [false, true] {
         if crash {
-            cluster.kill();
-            cluster.start();
+            cluster.kill(0);
+            cluster.start(0);
         }
         let client = cluster.client(60);
         for (path, data) in &model {
@@ -108,7 +110,7 @@ pub fn survives_kills(shape: &Shape) -> Cluster {
         }
         client.disconnect().expect("ends");
     }
-    cluster.bbctl_good(&["sync", "-r", "/"]);
+    cluster.bbctl_ok(&["sync", "-r", "/"]);
     for (path, data) in &model {
         let found = std::fs::read(cluster.path("bfs").join(&path[1..])).expect("is there");
         assert!(found == *data, "{path} on the backing file system");

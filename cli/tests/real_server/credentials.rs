@@ -13,11 +13,13 @@ use bb_proto::meta::{self, Credentials, Lookup, Namespace, NamespaceOp, OpPath, 
 use bb_proto::{Capability, Code, Fid, GetBlock, Kind, PartitionId, PgId, Rights};
 use bb_proto::{ServiceClass, SessionId, Tick};
 use bb_runtime::BufPool;
+use bb_testkit::ServerSpec;
 use bb_transport::auth::{Choice, LibMunge, Munge, NoAuth};
 use bb_transport::{Address, CallError, Caller, ClientConfig, Identity, Outgoing, Role, Tcp};
 
-use crate::harness::{Cluster, Shape, bytes, not_run, now, read, write};
-use crate::munged::Munged;
+use crate::support::cluster::{server, single, spec};
+use crate::support::munged::Munged;
+use crate::support::{TestCluster, bytes, is_root, not_run, now, read, write};
 
 /// A user without an entry in any database.
 const USER: u32 = 4242;
@@ -53,8 +55,8 @@ fn open(client: &Client, path: &[u8]) -> Result<(), Error> {
 }
 
 /// A file of root's, and one of the user's, in the buffer and on the backing file system.
-fn populate(cluster: &Cluster, auth: Authentication) {
-    let root = connect(&cluster.address, 0, auth).expect("root connects");
+fn populate(cluster: &TestCluster, auth: Authentication) {
+    let root = connect(cluster.address(), 0, auth).expect("root connects");
     write(&root, "/secret", &bytes(1, 300_000)).expect("written");
     root.chmod(b"/secret", 0o600).expect("chmod");
     root.mkdir(b"/mine", 0o755).expect("mkdir");
@@ -70,26 +72,27 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
         Err(missing) => return not_run(&missing),
     };
     // Connections of both reactors prove who they are, each to its own.
-    let shape = Shape { reactors: 2, ..Shape::default() };
-    let mut cluster = Cluster::format_with(&shape, &munged.section("cluster.key"));
-    let key = munged.folder.join("cluster.key");
+    let tables = munged.section("cluster.key");
+    let server = ServerSpec { reactors: Some(2), tables, ..server(4, 256) };
+    let mut cluster = TestCluster::formatted(spec(vec![server]));
+    let key = munged.path("cluster.key");
     let mode = fs::metadata(&key).expect("bbd format made it").mode();
     assert_eq!(mode & 0o777, 0o600);
-    cluster.start();
+    cluster.start(0);
     populate(&cluster, munged.authentication());
     // A client that has no munge: told why.
-    let socket = Some(munged.folder.join("nothing"));
+    let socket = Some(munged.path("nothing"));
     let without = Authentication { socket, ..Authentication::default() };
-    let refused = connect(&cluster.address, 0, without).err().expect("refused").to_string();
+    let refused = connect(cluster.address(), 0, without).err().expect("refused").to_string();
     assert!(refused.contains("munged"), "{refused}");
     // The user's part runs as that user, from a place where it may run programs.
-    let program = munged.folder.join("user");
+    let program = munged.path("user");
     fs::copy(std::env::current_exe().expect("this program"), &program).expect("a copy");
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("mode");
     let output = Command::new(&program)
         .args(["--exact", "credentials::users_part", "--ignored", "--nocapture"])
         .env(SOCKET, munged.socket())
-        .env(SERVER, &cluster.address)
+        .env(SERVER, cluster.address())
         .env("HOME", "/")
         .current_dir("/")
         .uid(USER)
@@ -105,7 +108,7 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
     assert_eq!((found.uid(), found.gid()), (USER, USER));
     // Others' bytes are read with the permission of the fragment map: root's session did not write
     // them.
-    let root = connect(&cluster.address, 0, munged.authentication()).expect("root connects");
+    let root = connect(cluster.address(), 0, munged.authentication()).expect("root connects");
     assert_eq!(read(&root, "/mine/own"), bytes(2, 500_000));
     root.disconnect().expect("disconnects");
 }
@@ -115,8 +118,7 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
 #[ignore = "started by real_users_are_proven_by_munge_and_read_only_what_is_theirs"]
 fn users_part() {
     let Ok(address) = std::env::var(SERVER) else { return not_run("no server is named") };
-    // SAFETY: cannot fail.
-    assert_eq!(unsafe { libc::geteuid() }, USER);
+    assert_eq!(rustix::process::geteuid().as_raw(), USER);
     let auth = || Authentication { mode: AuthenticationMode::Auto, ..Authentication::default() };
     let user = connect(&address, USER, auth()).expect("connects");
     write(&user, "/mine/own", &bytes(2, 500_000)).expect("written");
@@ -222,58 +224,51 @@ fn real_servers_with_different_cluster_keys_do_not_join() {
         Ok(munged) => munged,
         Err(missing) => return not_run(&missing),
     };
-    let mut first = Cluster::format_with(&Shape::default(), &munged.section("cluster.key"));
-    first.start();
-    let second = Cluster::format_with(&Shape::default(), &munged.section("other.key"));
-    let text = fs::read_to_string(second.path("bb.conf")).expect("bb.conf");
-    let cluster = text.find("[cluster]").expect("its section");
-    let auth = text.find("[auth]").expect("its section");
-    let joins =
-        format!("{}{}[cluster]\njoin = [\"{}\"]\n", &text[..cluster], &text[auth..], first.address);
-    let mount = |text: &str| {
-        text.replace(
-            &second.path("bfs").display().to_string(),
-            &first.path("bfs").display().to_string(),
-        )
+    let servers = ["cluster.key", "other.key"]
+        .map(|key| ServerSpec { tables: munged.section(key), ..server(4, 256) });
+    let mut cluster = TestCluster::formatted(spec(servers.to_vec()));
+    cluster.start(0);
+    // Formatting an unrelated cluster creates the other key.
+    drop(TestCluster::formatted(spec(servers[1..].to_vec())));
+    let format = || {
+        let mut bbd = cluster.servers[1].command();
+        bbd.args(["format", "--sparse", "--force"]).output().expect("bbd starts")
     };
-    fs::write(second.path("bb.conf"), mount(&joins)).expect("bb.conf");
-    let format = || second.bbd(&["format", "--sparse", "--force"]).output().expect("bbd starts");
     let output = format();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && errors.contains("cluster keys differ"), "{errors}");
     // Without any, it says where to get it.
-    fs::remove_file(munged.folder.join("other.key")).expect("removed");
+    fs::remove_file(munged.path("other.key")).expect("removed");
     let output = format();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && errors.contains("needs a copy"), "{errors}");
-    fs::copy(munged.folder.join("cluster.key"), munged.folder.join("other.key")).expect("copied");
+    fs::copy(munged.path("cluster.key"), munged.path("other.key")).expect("copied");
     let output = format();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
 fn real_trusted_clients_are_judged_by_the_user_they_name_and_the_server_warns() {
-    // SAFETY: cannot fail.
-    if unsafe { libc::geteuid() } != 0 {
+    if !is_root() {
         return not_run("a server acts for other users only as root");
     }
-    let cluster = Cluster::started(&Shape::default());
-    let log = fs::read_to_string(cluster.path("bbd.1.log")).expect("the log");
+    let cluster = TestCluster::started(single(256));
+    let log = cluster.log(0);
     assert!(log.contains("clients are trusted"), "{log}");
     let checked = cluster.bbd(&["check"]).output().expect("bbd starts");
     assert!(String::from_utf8_lossy(&checked.stdout).contains("clients are trusted"));
     populate(&cluster, Authentication::default());
-    let user = connect(&cluster.address, USER, Authentication::default()).expect("connects");
+    let user = connect(cluster.address(), USER, Authentication::default()).expect("connects");
     assert_eq!(errno(open(&user, b"/secret")), libc::EACCES);
     write(&user, "/mine/own", b"mine").expect("written");
     assert_eq!(read(&user, "/mine/own"), b"mine");
     user.disconnect().expect("disconnects");
     // Who insists on proofs goes away.
     let insists = Authentication { mode: AuthenticationMode::Munge, ..Authentication::default() };
-    let refused = connect(&cluster.address, 0, insists).err().expect("refused").to_string();
+    let refused = connect(cluster.address(), 0, insists).err().expect("refused").to_string();
     assert!(refused.contains("none"), "{refused}");
     let (executor, ring) = bb_client::executor().expect("a ring");
-    let took = executor.block_on(connecting(&executor, &ring, &cluster.address));
+    let took = executor.block_on(connecting(&executor, &ring, cluster.address()));
     println!("connecting without munge: {took:?}");
 }
 

@@ -4,23 +4,26 @@
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 
-use crate::harness::{Cluster, Shape, bytes, free_address, read, write};
+use bb_testkit::free_addresses;
+
+use crate::support::cluster::single;
+use crate::support::{TestCluster, bytes, read, write};
 
 const UNUSABLE: i32 = 3;
 
 /// A cluster with a file in it, stopped.
-fn with_data() -> (Cluster, Vec<u8>) {
-    let mut cluster = Cluster::started(&Shape { device_mib: 64, ..Shape::default() });
+fn with_data() -> (TestCluster, Vec<u8>) {
+    let mut cluster = TestCluster::started(single(64));
     let data = bytes(1, 3 << 20);
     let client = cluster.client(30);
     write(&client, "/f", &data).expect("writes");
     client.disconnect().expect("ends");
-    cluster.stop();
+    cluster.stop(0);
     (cluster, data)
 }
 
 /// Starts it; it must refuse, and say which device.
-fn refused(cluster: &mut Cluster, what: &str, name: &str) {
+fn refused(cluster: &mut TestCluster, what: &str, name: &str) {
     let Err((status, text)) = cluster.try_start() else { panic!("{what}: it serves") };
     let last = text.lines().next_back().unwrap_or_default();
     println!("{what}: {last}");
@@ -33,7 +36,7 @@ fn refused(cluster: &mut Cluster, what: &str, name: &str) {
 #[test]
 fn real_devices_that_were_truncated_or_overwritten_are_refused() {
     let (mut cluster, data) = with_data();
-    let device = cluster.path("device1");
+    let device = cluster.server_file("device1");
     let whole = fs::read(&device).expect("the device");
     let file = OpenOptions::new().write(true).open(&device).expect("the device");
 
@@ -48,7 +51,7 @@ fn real_devices_that_were_truncated_or_overwritten_are_refused() {
     refused(&mut cluster, "overwritten with zeros", "device1");
     file.write_all_at(&whole, 0).expect("all of it");
 
-    let log = cluster.path("log");
+    let log = cluster.server_file("log");
     let whole_log = fs::read(&log).expect("the log");
     let log_file = OpenOptions::new().write(true).open(&log).expect("the log");
     log_file.write_all_at(&bytes(3, whole_log.len()), 0).expect("garbage");
@@ -58,9 +61,9 @@ fn real_devices_that_were_truncated_or_overwritten_are_refused() {
     log_file.write_all_at(&whole_log, 0).expect("all of it");
 
     // None of these attempts has changed anything.
-    cluster.start();
+    cluster.start(0);
     assert!(read(&cluster.client(30), "/f") == data);
-    cluster.stop();
+    cluster.stop(0);
 
     // A piece of the log: refused, or made up for by a second copy; never silently less data.
     log_file.write_all_at(&bytes(4, 64 << 10), 0).expect("garbage");
@@ -74,42 +77,39 @@ fn real_devices_that_were_truncated_or_overwritten_are_refused() {
 fn real_devices_of_another_cluster_or_used_twice_are_refused() {
     let (mut cluster, data) = with_data();
     let (other, _) = with_data();
-    let (ours, aside) = (cluster.path("device1"), cluster.path("aside"));
+    let (ours, aside) = (cluster.server_file("device1"), cluster.path("aside"));
     fs::rename(&ours, &aside).expect("put aside");
-    fs::copy(other.path("device1"), &ours).expect("another cluster's");
+    fs::copy(other.server_file("device1"), &ours).expect("another cluster's");
     refused(&mut cluster, "another cluster's device", "device");
-    fs::copy(cluster.path("device0"), &ours).expect("a copy");
+    fs::copy(cluster.server_file("device0"), &ours).expect("a copy");
     refused(&mut cluster, "a copy of another device", "device");
     fs::remove_file(&ours).expect("removed");
     refused(&mut cluster, "missing", "device1");
 
     // Which path a device has is not what counts.
-    fs::rename(cluster.path("device0"), &ours).expect("swapped");
-    fs::rename(&aside, cluster.path("device0")).expect("swapped");
-    cluster.start();
+    fs::rename(cluster.server_file("device0"), &ours).expect("swapped");
+    fs::rename(&aside, cluster.server_file("device0")).expect("swapped");
+    cluster.start(0);
     assert!(read(&cluster.client(30), "/f") == data);
-    cluster.stop();
+    cluster.stop(0);
 
-    fs::copy(other.path("log"), cluster.path("log")).expect("another cluster's log");
+    fs::copy(other.server_file("log"), cluster.server_file("log")).expect("another cluster's log");
     refused(&mut cluster, "another cluster's log", "log");
 }
 
 #[test]
 fn real_second_server_on_the_same_devices_is_refused() {
-    let shape = Shape { device_mib: 64, ..Shape::default() };
-    let mut cluster = Cluster::started(&shape);
-    let conf = cluster.path("bb.conf");
-    fs::write(&conf, cluster.configuration(&shape, &free_address())).expect("bb.conf");
-    let output = std::process::Command::new(crate::harness::bbd())
-        .arg("--config")
-        .arg(&conf)
-        .arg("run")
-        .output()
-        .expect("bbd starts");
+    let spec = single(64);
+    let mut cluster = TestCluster::started(spec);
+    let config = cluster.server_file("bb.conf");
+    let text = fs::read_to_string(&config).expect("bb.conf");
+    let other_address = &free_addresses(1).expect("a free port")[0];
+    fs::write(&config, text.replace(cluster.address(), other_address)).expect("bb.conf");
+    let output = cluster.bbd(&["run"]).output().expect("bbd starts");
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(UNUSABLE), "{said}");
     assert!(said.contains("in use by another process"), "{said}");
     // The first one never noticed.
-    cluster.bbctl_good(&["mkdir", "/d"]);
-    cluster.stop();
+    cluster.bbctl_ok(&["mkdir", "/d"]);
+    cluster.stop(0);
 }

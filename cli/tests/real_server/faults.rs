@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::harness::{not_run, now, pause, random};
 use crate::load::{Stamps, check, check_backing, under_load};
-use crate::namespaces::Namespaces;
-use crate::several::Servers;
+use crate::support::namespaces::Namespaces;
+use crate::support::{TestCluster, not_run, now, pause, random};
 
-const SERVERS: u32 = 3;
+const SERVERS: usize = 3;
 
 /// What may happen to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,66 +41,70 @@ fn real_faults_of_one_server_at_a_time_are_pauses_and_no_errors() {
     let is_chosen = |fault: &Fault| only.is_empty() || only.contains(&format!("{fault:?}"));
     let chosen: Vec<Fault> = FAULTS.into_iter().filter(is_chosen).collect();
     assert!(!chosen.is_empty(), "BB_THRASH_ONLY names no fault of {FAULTS:?}");
-    let mut servers = Servers::started(SERVERS, "2+1", Some(net));
+    let mut cluster = TestCluster::balanced(SERVERS, "2+1", Some(&net));
     let mut counts: BTreeMap<Fault, u32> = BTreeMap::new();
     let start = now();
-    let model = under_load(&mut servers, &mut random, |servers, random, stamps| {
+    let model = under_load(&mut cluster, &mut random, |cluster, random, stamps| {
         let mut all = chosen.clone();
         random.shuffle(&mut all);
         for fault in all {
-            happens(fault, servers, random, stamps);
+            happens(fault, cluster, &net, random, stamps);
             *counts.entry(fault).or_default() += 1;
         }
         while start.elapsed() < Duration::from_secs(60 * minutes) {
             let fault = chosen[random.usize(0..chosen.len())];
-            happens(fault, servers, random, stamps);
+            happens(fault, cluster, &net, random, stamps);
             *counts.entry(fault).or_default() += 1;
         }
     });
-    check(&servers, &model);
-    check_backing(&servers, &model);
+    check(&cluster, &model);
+    check_backing(&cluster, &model);
     println!("faults: {counts:?} in {} s", start.elapsed().as_secs());
 }
 
 /// One fault, and the time until everything is as it was.
-fn happens(fault: Fault, servers: &mut Servers, random: &mut fastrand::Rng, stamps: &Stamps) {
-    let victim = random.usize(0..servers.nodes.len());
-    let number = servers.nodes[victim].number;
+fn happens(
+    fault: Fault,
+    cluster: &mut TestCluster,
+    net: &Namespaces,
+    random: &mut fastrand::Rng,
+    stamps: &Stamps,
+) {
+    let victim = random.usize(0..cluster.servers.len());
+    let number = victim + 1;
     // Longer than a lease, so that others take over, or shorter, so that they don't.
     let length_ms = if random.u32(0..4) == 0 { random.u64(500..3_000) } else { 6_500 };
     let began = now();
     match fault {
         Fault::Kill => {
-            servers.nodes[victim].kill();
+            cluster.kill(victim);
             pause(length_ms);
-            servers.nodes[victim].start();
+            cluster.spawn(victim);
         }
         Fault::Freeze => {
-            servers.nodes[victim].freeze();
+            cluster.pause(victim);
             pause(length_ms);
-            servers.nodes[victim].thaw();
+            cluster.resume(victim);
         }
         Fault::Link => {
-            let net = servers.net.as_ref().expect("a network");
             net.link(number, false);
             pause(length_ms);
             net.link(number, true);
         }
         Fault::Blackhole => {
-            let net = servers.net.as_ref().expect("a network");
-            let others: Vec<u32> = (1..=SERVERS).filter(|other| *other != number).collect();
+            let others: Vec<usize> = (1..=SERVERS).filter(|other| *other != number).collect();
             let deaf = if random.bool() { &others[..1] } else { &others[..] };
             deaf.iter().for_each(|other| net.blackhole(number, *other, true));
             pause(length_ms);
             deaf.iter().for_each(|other| net.blackhole(number, *other, false));
         }
         Fault::Restart => {
-            servers.nodes[victim].stop();
-            servers.nodes[victim].start();
+            cluster.stop(victim);
+            cluster.spawn(victim);
         }
     }
     let over = now();
-    servers.wait_until_full(90);
+    cluster.wait_until_full(90);
     // Clients go on, too, before the next one.
     while stamps.first_after(over).is_none() {
         assert!(over.elapsed() < Duration::from_secs(60), "no write goes through after {fault:?}");

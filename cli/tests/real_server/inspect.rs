@@ -5,14 +5,15 @@ use std::os::unix::fs::FileExt;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Shape, bytes, write};
+use crate::support::cluster::single;
+use crate::support::{TestCluster, bytes, write};
 
 /// Where the ring begins on the log's device.
 const RING_AT: u64 = 8 << 20;
 const WOULD_FAIL: i32 = 4;
 
 /// Exit code, what it printed, and its errors.
-fn inspect(cluster: &Cluster, words: &[&str]) -> (Option<i32>, String, String) {
+fn inspect(cluster: &TestCluster, words: &[&str]) -> (Option<i32>, String, String) {
     let words = [&["log-inspect"], words].concat();
     let output = cluster.bbd(&words).output().expect("bbd starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -20,8 +21,8 @@ fn inspect(cluster: &Cluster, words: &[&str]) -> (Option<i32>, String, String) {
 }
 
 /// A server that was killed after some files were written.
-fn killed() -> Cluster {
-    let mut cluster = Cluster::started(&Shape { device_mib: 64, ..Shape::default() });
+fn killed() -> TestCluster {
+    let mut cluster = TestCluster::started(single(64));
     let client = cluster.client(30);
     for number in 0..20_u64 {
         write(&client, &format!("/f{number}"), &bytes(number, 100 << 10)).expect("writes");
@@ -29,14 +30,14 @@ fn killed() -> Cluster {
     let (code, _, said) = inspect(&cluster, &[]);
     assert_eq!(code, Some(3), "{said}");
     assert!(said.contains("stop it first"), "{said}");
-    cluster.kill();
+    cluster.kill(0);
     cluster
 }
 
 #[test]
 fn real_log_of_a_killed_server_is_shown_and_not_changed() {
     let mut cluster = killed();
-    let before = fs::read(cluster.path("log")).expect("the log");
+    let before = fs::read(cluster.server_file("log")).expect("the log");
     let (code, text, said) = inspect(&cluster, &["--json"]);
     assert_eq!(code, Some(0), "{said}");
     let report: Value = serde_json::from_str(&text).expect("one JSON document");
@@ -56,21 +57,21 @@ fn real_log_of_a_killed_server_is_shown_and_not_changed() {
     assert!(text.contains("pg commit") && text.contains("blocks of device 1"), "{text}");
 
     // Data devices that are gone are named, and don't stand in the way.
-    fs::rename(cluster.path("device2"), cluster.path("aside")).expect("put aside");
+    fs::rename(cluster.server_file("device2"), cluster.path("aside")).expect("put aside");
     let (code, text, said) = inspect(&cluster, &[]);
     assert_eq!(code, Some(0), "{said}");
     assert!(text.contains("device2 is not usable"), "{text}");
-    fs::rename(cluster.path("aside"), cluster.path("device2")).expect("put back");
+    fs::rename(cluster.path("aside"), cluster.server_file("device2")).expect("put back");
 
-    assert!(fs::read(cluster.path("log")).expect("the log") == before, "it only reads");
-    cluster.start();
+    assert!(fs::read(cluster.server_file("log")).expect("the log") == before, "it only reads");
+    cluster.start(0);
 }
 
 #[test]
 fn real_log_inspection_and_server_agree_about_damage_and_torn_tails() {
     let mut cluster = killed();
-    let whole = fs::read(cluster.path("log")).expect("the log");
-    let log = OpenOptions::new().write(true).open(cluster.path("log")).expect("the log");
+    let whole = fs::read(cluster.server_file("log")).expect("the log");
+    let log = OpenOptions::new().write(true).open(cluster.server_file("log")).expect("the log");
     let (_, text, _) = inspect(&cluster, &["--json", "--records"]);
     let lines: Vec<Value> =
         text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
@@ -92,8 +93,8 @@ fn real_log_inspection_and_server_agree_about_damage_and_torn_tails() {
     log.write_all_at(&[0; 4096], RING_AT + last).expect("a torn tail");
     let (code, text, said) = inspect(&cluster, &[]);
     assert_eq!(code, Some(0), "{text}{said}");
-    cluster.start();
-    cluster.stop();
+    cluster.start(0);
+    cluster.stop(0);
 
     log.write_all_at(&vec![0; 8 << 20], 0).expect("no superblock");
     let (code, _, said) = inspect(&cluster, &[]);
@@ -103,7 +104,7 @@ fn real_log_inspection_and_server_agree_about_damage_and_torn_tails() {
 
 #[test]
 fn real_man_page_names_the_commands_of_the_server() {
-    let cluster = Cluster::format(&Shape { device_mib: 64, ..Shape::default() });
+    let cluster = TestCluster::formatted(single(64));
     for words in [&["man"][..], &["completions", "bash"]] {
         let page = cluster.bbd(words).output().expect("bbd starts").stdout;
         let page = String::from_utf8_lossy(&page).replace('\\', "");

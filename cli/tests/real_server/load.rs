@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use bb_client::blocking::Client;
 
-use crate::harness::{bytes, now, read};
-use crate::several::Servers;
+use crate::support::{TestCluster, bytes, now, read};
 
 /// Clients, each with files of its own.
 const WORKERS: u32 = 3;
@@ -48,12 +47,12 @@ impl Stamps {
 
 /// Runs `faults` while clients work; what the files must hold in the end.
 pub fn under_load(
-    servers: &mut Servers,
+    cluster: &mut TestCluster,
     random: &mut fastrand::Rng,
-    faults: impl FnOnce(&mut Servers, &mut fastrand::Rng, &Stamps),
+    faults: impl FnOnce(&mut TestCluster, &mut fastrand::Rng, &Stamps),
 ) -> Model {
     let (stop, stamps) = (AtomicBool::new(false), Stamps::default());
-    let clients: Vec<Client> = (0..WORKERS).map(|_| servers.client(2)).collect();
+    let clients: Vec<Client> = (0..WORKERS).map(|_| cluster.client(60)).collect();
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0_u32..)
             .zip(&clients)
@@ -64,7 +63,7 @@ pub fn under_load(
             .collect();
         // Ends the workers also where a fault's check panics.
         let guard = Stop(&stop);
-        faults(servers, random, &stamps);
+        faults(cluster, random, &stamps);
         drop(guard);
         let mut model = Model::new();
         for worker in workers {
@@ -125,8 +124,8 @@ fn slow<T>(what: &str, path: &str, call: impl FnOnce() -> T) -> T {
 }
 
 /// Reads all files with a new client.
-pub fn check(servers: &Servers, model: &Model) {
-    let client = servers.client(2);
+pub fn check(cluster: &TestCluster, model: &Model) {
+    let client = cluster.client(60);
     for (path, data) in model {
         same(&read(&client, path), data, path);
     }
@@ -134,11 +133,10 @@ pub fn check(servers: &Servers, model: &Model) {
 }
 
 /// Synchronizes and compares what the backing file system has.
-pub fn check_backing(servers: &Servers, model: &Model) {
-    servers.bbctl_good(&["sync", "-r", "/"]);
+pub fn check_backing(cluster: &TestCluster, model: &Model) {
+    cluster.bbctl_ok(&["sync", "-r", "/"]);
     for (path, data) in model {
-        let found =
-            std::fs::read(servers.directory.join("bfs").join(&path[1..])).expect("is there");
+        let found = std::fs::read(cluster.path("bfs").join(&path[1..])).expect("is there");
         same(&found, data, &format!("{path} on the backing file system"));
     }
 }

@@ -7,13 +7,12 @@ mod credentials;
 mod damage;
 mod faults;
 mod full;
-mod harness;
 mod inspect;
 mod load;
-mod munged;
-mod namespaces;
 mod rails;
 mod reactors;
-mod several;
 mod several_servers;
+#[expect(dead_code, reason = "shared with the other test targets")]
+#[path = "../support/mod.rs"]
+mod support;
 mod trace;

@@ -1,17 +1,16 @@
 //! Rails on a machine without RDMA: TCP rails on loopback, and `IM_CLIENT_NET_IF`.
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Command, Output};
 
-use crate::harness::{Cluster, Shape, bytes, read, write};
+use bb_testkit::{ServerSpec, free_addresses};
+
+use crate::support::cluster::{server, single, spec};
+use crate::support::{TestCluster, bytes, read, write};
 
 fn rail(address: SocketAddr, protocol: &str, traffic: &str) -> String {
     format!("[[rail]]\naddress = '{address}'\nprotocol = '{protocol}'\ntraffic = '{traffic}'\n")
-}
-
-fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port")
 }
 
 /// Established connections that `address` has accepted.
@@ -23,9 +22,9 @@ fn connections(address: SocketAddr) -> usize {
     rows.filter(|row| row[1] == local && row[3] == "01").count()
 }
 
-fn list_root(cluster: &Cluster, interfaces: &str) -> (Output, String) {
+fn list_root(cluster: &TestCluster, interfaces: &str) -> (Output, String) {
     let mut bbctl = Command::new(env!("CARGO_BIN_EXE_bbctl"));
-    bbctl.args(["--server", &cluster.address, "ls", "/"]).env("IM_CLIENT_NET_IF", interfaces);
+    bbctl.args(["--server", cluster.address(), "ls", "/"]).env("IM_CLIENT_NET_IF", interfaces);
     let output = bbctl.output().expect("bbctl starts");
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     (output, errors)
@@ -33,11 +32,13 @@ fn list_root(cluster: &Cluster, interfaces: &str) -> (Output, String) {
 
 #[test]
 fn real_a_client_uses_all_client_rails_and_not_the_server_rail() {
-    let rails = [free_address(), free_address(), free_address()];
+    let addresses = free_addresses(4).expect("free ports");
+    let rails: [SocketAddr; 3] = [1, 2, 3].map(|at| addresses[at].parse().expect("an address"));
     let traffic = ["clients", "all", "servers"];
     let more: String = rails.iter().zip(traffic).map(|(at, who)| rail(*at, "tcp", who)).collect();
-    let mut cluster = Cluster::format_with(&Shape { reactors: 2, ..Shape::default() }, &more);
-    cluster.start();
+    let address = Some(addresses[0].clone());
+    let server = ServerSpec { address, reactors: Some(2), tables: more, ..server(4, 256) };
+    let mut cluster = TestCluster::started(spec(vec![server]));
     let client = cluster.client(30);
     write(&client, "/file", &bytes(1, 8 << 20)).expect("writes");
     assert!(read(&cluster.client(30), "/file") == bytes(1, 8 << 20));
@@ -47,17 +48,17 @@ fn real_a_client_uses_all_client_rails_and_not_the_server_rail() {
     assert_eq!((&shown["protocol"], &shown["traffic"]), (&"tcp".into(), &"servers".into()));
 
     // Rails are removed, like added, by a restart. A connected client follows.
-    cluster.stop();
-    let configuration = fs::read_to_string(cluster.path("bb.conf")).expect("bb.conf");
-    fs::write(cluster.path("bb.conf"), configuration.replace(&more, "")).expect("bb.conf");
-    cluster.start();
+    cluster.stop(0);
+    cluster.servers[0].spec.tables.clear();
+    cluster.configure().expect("bb.conf");
+    cluster.start(0);
     write(&client, "/after", &bytes(2, 1 << 20)).expect("writes");
     assert_eq!(cluster.status()["nodes"][0]["rails"], serde_json::json!([]));
 }
 
 #[test]
 fn real_named_interfaces_are_checked_and_verbs_falls_back_with_one_warning() {
-    let cluster = Cluster::started(&Shape::default());
+    let cluster = TestCluster::started(single(256));
     for quiet in ["", "lo-tcp"] {
         let (output, errors) = list_root(&cluster, quiet);
         assert!(output.status.success() && errors.is_empty(), "{quiet}: {errors}");
@@ -82,7 +83,8 @@ fn real_a_rail_that_cannot_work_here_stops_the_start_and_is_named() {
     // The address is reserved for documentation, so no machine has it. Nothing is sent to it.
     let absent: SocketAddr = "192.0.2.77:7400".parse().expect("an address");
     for protocol in ["tcp", "verbs"] {
-        let mut cluster = Cluster::format_with(&Shape::default(), &rail(absent, protocol, "all"));
+        let server = ServerSpec { tables: rail(absent, protocol, "all"), ..server(4, 256) };
+        let mut cluster = TestCluster::formatted(spec(vec![server]));
         let (status, log) = cluster.try_start().expect_err("cannot listen");
         assert!(
             status.code() == Some(1) && log.contains("cannot listen on 192.0.2.77:7400"),

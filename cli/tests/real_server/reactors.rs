@@ -5,8 +5,15 @@ use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bb_testkit::{ClusterSpec, ServerSpec};
+
 use crate::crashes::{survives_kills, work};
-use crate::harness::{Cluster, Shape, now, pause, random, read};
+use crate::support::cluster::{server, spec};
+use crate::support::{TestCluster, now, pause, random, read};
+
+fn with_reactors(reactors: u32, device_mib: u64) -> ClusterSpec {
+    spec(vec![ServerSpec { reactors: Some(reactors), ..server(4, device_mib) }])
+}
 
 /// Connections and requests that each reactor has served, as the server's log says when it stops.
 fn served(log: &str) -> BTreeMap<u32, (u64, u64)> {
@@ -28,14 +35,12 @@ fn cpu_time(pid: u32) -> Duration {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).expect("a process");
     let fields: Vec<&str> = text.rsplit_once(')').expect("a name").1.split_whitespace().collect();
     let ticks: u64 = fields[11..13].iter().map(|field| field.parse::<u64>().expect("ticks")).sum();
-    // SAFETY: takes no pointers.
-    let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
-    Duration::from_millis(ticks * 1000 / u64::try_from(per_second).expect("positive"))
+    Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
 }
 
 #[test]
 fn real_kill_9_loses_nothing_with_two_reactors_and_both_serve() {
-    let mut cluster = survives_kills(&Shape { reactors: 2, ..Shape::default() });
+    let mut cluster = survives_kills(with_reactors(2, 256));
     let pid = cluster.pid();
     assert_eq!(
         fs::read_dir(format!("/proc/{pid}/task"))
@@ -48,10 +53,10 @@ fn real_kill_9_loses_nothing_with_two_reactors_and_both_serve() {
         1,
         "one beside the first"
     );
-    cluster.stop();
-    let served = served(&cluster.log());
+    cluster.stop(0);
+    let served = served(&cluster.log(0));
     println!("connections and requests of each reactor: {served:?}");
-    assert_eq!(served.len(), 2, "{}", cluster.log());
+    assert_eq!(served.len(), 2, "{}", cluster.log(0));
     assert!(served.values().all(|(connections, requests)| *connections > 0 && *requests > 0));
     // Those of clients are the second one's.
     assert!(served[&1].1 > served[&0].1, "{served:?}");
@@ -59,7 +64,7 @@ fn real_kill_9_loses_nothing_with_two_reactors_and_both_serve() {
 
 #[test]
 fn real_stop_under_load_is_a_pause_with_several_reactors() {
-    let mut cluster = Cluster::started(&Shape { reactors: 2, ..Shape::default() });
+    let mut cluster = TestCluster::started(with_reactors(2, 256));
     let mut random = random();
     let stop = AtomicBool::new(false);
     let clients = [cluster.client(60), cluster.client(60)];
@@ -80,12 +85,12 @@ fn real_stop_under_load_is_a_pause_with_several_reactors() {
         for _ in 0..3 {
             pause(random.u64(200..500));
             let begin = now();
-            cluster.stop();
-            let log = cluster.log();
+            cluster.stop(0);
+            let log = cluster.log(0);
             assert_eq!(served(&log).len(), 2, "{log}");
             assert!(!log.contains("does not end") && !log.contains("panicked"), "{log}");
             println!("stopped within {:?}", begin.elapsed());
-            cluster.start();
+            cluster.start(0);
             assert!(!worker.is_finished(), "the workload goes on");
         }
         pause(200);
@@ -101,7 +106,7 @@ fn real_stop_under_load_is_a_pause_with_several_reactors() {
 #[test]
 fn real_idle_reactors_cost_next_to_nothing() {
     for reactors in [1, 2] {
-        let cluster = Cluster::started(&Shape { reactors, device_mib: 64, ..Shape::default() });
+        let cluster = TestCluster::started(with_reactors(reactors, 64));
         let client = cluster.client(60);
         drop(client.open(b"/f", libc::O_CREAT | libc::O_RDWR, 0o644).expect("opens"));
         pause(1000);

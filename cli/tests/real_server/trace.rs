@@ -5,12 +5,15 @@
 //! what is sent on sockets.
 
 use std::collections::BTreeMap;
-use std::ffi::CString;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::harness::{Cluster, Shape, bytes, not_run};
+use bb_testkit::ClusterSpec;
+use rustix::mount::{self, MountFlags, UnmountFlags};
+
+use crate::support::cluster::{server, spec};
+use crate::support::{TestCluster, bytes, not_run};
 
 const EVENTS: [&str; 5] = [
     "iomap/iomap_dio_rw_begin",
@@ -30,15 +33,10 @@ struct Tracing {
 
 impl Tracing {
     fn start(below: &Path) -> Result<Self, String> {
-        use std::os::unix::ffi::OsStrExt;
         let mount = below.join("tracefs");
         fs::create_dir_all(&mount).map_err(|error| error.to_string())?;
-        let at = CString::new(mount.as_os_str().as_bytes()).expect("no NUL");
-        let name = c"tracefs".as_ptr();
-        // SAFETY: the strings end with a NUL and outlive the call; tracefs takes no options.
-        if unsafe { libc::mount(name, at.as_ptr(), name, 0, std::ptr::null()) } != 0 {
-            return Err(format!("cannot mount tracefs: {}", std::io::Error::last_os_error()));
-        }
+        mount::mount("tracefs", &mount, "tracefs", MountFlags::empty(), None)
+            .map_err(|error| format!("cannot mount tracefs: {error}"))?;
         let instance = mount.join(format!("instances/bb-{}", std::process::id()));
         let tracing = Self { mount, instance };
         fs::create_dir(&tracing.instance).map_err(|error| format!("no trace buffer: {error}"))?;
@@ -66,11 +64,8 @@ impl Tracing {
 
 impl Drop for Tracing {
     fn drop(&mut self) {
-        use std::os::unix::ffi::OsStrExt;
         let _ = fs::remove_dir(&self.instance);
-        let at = CString::new(self.mount.as_os_str().as_bytes()).expect("no NUL");
-        // SAFETY: the string ends with a NUL and outlives the call.
-        unsafe { libc::umount2(at.as_ptr(), libc::MNT_DETACH) };
+        let _ = mount::unmount(&self.mount, UnmountFlags::DETACH);
     }
 }
 
@@ -253,18 +248,20 @@ fn violations(events: &[Event], inodes: &BTreeMap<u64, String>) -> Vec<String> {
 #[test]
 fn real_server_acknowledges_only_after_the_flush_of_every_device_concerned() {
     for (geometry, devices) in [("1+0", 1), ("2+1", 4)] {
-        let cluster =
-            Cluster::started(&Shape { devices, device_mib: 64, geometry, ..Shape::default() });
+        let cluster = TestCluster::started(ClusterSpec {
+            geometry: geometry.to_owned(),
+            ..spec(vec![server(devices, 64)])
+        });
         let mut inodes = BTreeMap::new();
         for name in (0..devices).map(|n| format!("device{n}")).chain(["log".to_owned()]) {
-            let inode = fs::metadata(cluster.path(&name)).expect("is there").ino();
+            let inode = fs::metadata(cluster.server_file(&name)).expect("is there").ino();
             inodes.insert(inode, name);
         }
         let client = cluster.client(30);
         let file = client.open(b"/f", libc::O_WRONLY | libc::O_CREAT, 0o644).expect("opens");
         file.pwrite(&bytes(0, BLOCK), 0).expect("writes");
         file.fsync().expect("fsyncs");
-        let tracing = match Tracing::start(&cluster.directory) {
+        let tracing = match Tracing::start(cluster.directory()) {
             Ok(tracing) => tracing,
             Err(why) => {
                 // Another file system, another kernel, or not root.

@@ -13,6 +13,7 @@ const MAY_KNOW: &[(&str, &str)] = &[
     ("proto", ""),
     ("runtime", ""),
     ("erasure", ""),
+    ("testkit", ""),
     ("nvme", "runtime"),
     ("commitlog", "runtime erasure nvme"),
     ("rdma-transport", "proto runtime erasure"),
@@ -25,14 +26,17 @@ const MAY_KNOW: &[(&str, &str)] = &[
     ("fuse", "proto runtime client-lib"),
     ("cli", "proto runtime client-lib"),
     // Benchmarks also measure single components.
-    ("bench", "proto runtime erasure nvme commitlog rdma-transport cluster pgio client-lib"),
+    (
+        "bench",
+        "proto runtime erasure nvme commitlog rdma-transport cluster pgio client-lib testkit",
+    ),
     (
         "sim",
         "proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio server client-lib",
     ),
     // Tests of any crate may use it.
     ("fuzz", ""),
-    ("xtask", ""),
+    ("xtask", "testkit"),
 ];
 
 const SOURCE_BYTES_MAX: u64 = 40 << 10;

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use bb_testkit::{ClusterSpec, LocalCluster, ServerSpec};
 use serde_json::Value;
 
-use super::cluster::{Cluster, ServerPlan};
 use super::source::{self, Source, Wanted};
 use super::steps::Demo;
 use crate::cargo::{list, output};
@@ -24,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(3600);
 const RAILS: [&str; 2] = ["10.71.0.1", "10.72.0.1"];
 const CLIENT_INTERFACES: &str = "ib0-verbs,ib1-verbs";
 /// Few partitions spread over the servers sooner.
-const CLUSTER_KEYS: &str = "partitions = 12\n";
+const PARTITIONS: u32 = 12;
 /// File in the shared directory: the [`Source`], which the host has measured.
 const SOURCE: &str = "source.json";
 
@@ -93,31 +93,30 @@ fn steps(task: &Task, logs: &Path) -> Outcome {
     let source: Source = serde_json::from_str(&text).map_err(|error| error.to_string())?;
 
     println!("\n== bind the NVMe controllers to vfio-pci");
-    let place = Path::new("/run/demo");
-    node::mount_disk(place)?;
+    let disk = Path::new("/run/demo");
+    node::mount_disk(disk)?;
     let controllers = node::controllers()?;
-    let plans = (1..).zip(controllers.chunks_exact(2)).map(|(number, pair)| {
-        let log = node::device_keys(&pair[0], 1, task.provider);
-        let mut tables = format!("buffers = \"128MiB\"\n\n[log]\n{log}\n");
-        for namespace in [1, 2] {
-            let keys = node::device_keys(&pair[1], namespace, task.provider);
-            tables += &format!("[[device]]\n{keys}\n");
-        }
-        for rail in RAILS {
-            let address = format!("{rail}:{}", 7500 + number);
-            tables += &format!("[[rail]]\naddress = \"{address}\"\nprotocol = \"verbs\"\n\n");
-        }
-        ServerPlan {
-            address: format!("127.0.0.1:{}", 7400 + number),
-            tables,
-            cluster_keys: CLUSTER_KEYS,
+    let servers = (1..).zip(controllers.chunks_exact(2)).map(|(number, pair)| {
+        let devices = [1, 2].map(|namespace| node::store(&pair[1], namespace, task.provider));
+        let rail = |ip| {
+            format!("\n[[rail]]\naddress = \"{ip}:{}\"\nprotocol = \"verbs\"\n", 7500 + number)
+        };
+        ServerSpec {
+            address: Some(format!("127.0.0.1:{}", 7400 + number)),
+            buffer_bytes: Some(128 << 20),
+            tables: RAILS.map(rail).concat(),
+            ..ServerSpec::new(node::store(&pair[0], 1, task.provider), devices.to_vec())
         }
     });
-    let mut cluster = Cluster::new(place, plans.collect(), &task.programs, logs, false)?;
-    cluster.client_environment.push(("IM_CLIENT_NET_IF", CLIENT_INTERFACES));
-    cluster.poll_pause_ms = 400;
-    node::bind_controllers(&task.programs, &cluster.configs())?;
-    Demo::new(place, cluster, source).run_appliance(task.provider)
+    let cluster = LocalCluster::create(ClusterSpec {
+        partitions: Some(PARTITIONS),
+        logs: Some(logs.to_owned()),
+        client_environment: vec![("IM_CLIENT_NET_IF", CLIENT_INTERFACES)],
+        poll_interval_ms: 400,
+        ..ClusterSpec::new(&task.programs, disk, servers.collect())
+    })?;
+    node::bind_controllers(&cluster)?;
+    Demo::new(cluster, logs, source).run_appliance(task.provider)
 }
 
 /// Describes the providers and rails in a `bbadm cluster status --json`. Fails unless every device

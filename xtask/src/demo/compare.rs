@@ -174,8 +174,8 @@ mod tests {
 
     #[test]
     fn every_kind_of_difference_is_found() {
-        let base = std::env::temp_dir().join(format!("x-demo-compare-{}", std::process::id()));
-        let (a, b) = (base.join("a"), base.join("b"));
+        let base = tempfile::tempdir().unwrap();
+        let (a, b) = (base.path().join("a"), base.path().join("b"));
         let compare = || {
             let mut sum = Comparison::default();
             trees(&a, &b, &mut sum).unwrap();
@@ -203,6 +203,5 @@ mod tests {
         fs::write(b.join("d/other"), b"").unwrap();
         let sum = compare();
         assert_eq!((sum.lost_bytes, sum.differences.len()), (10, 2), "{sum:?}");
-        fs::remove_dir_all(base).unwrap();
     }
 }

@@ -195,10 +195,7 @@ fn measure(directory: &Path) -> Result<Measure, String> {
 }
 
 fn readable(path: &Path) -> bool {
-    use std::os::unix::ffi::OsStrExt;
-    let path = std::ffi::CString::new(path.as_os_str().as_bytes());
-    // SAFETY: the path ends with a NUL.
-    path.is_ok_and(|path| unsafe { libc::access(path.as_ptr(), libc::R_OK) } == 0)
+    rustix::fs::access(path, rustix::fs::Access::READ_OK).is_ok()
 }
 
 #[cfg(test)]
@@ -207,10 +204,8 @@ mod tests {
 
     #[test]
     fn a_directory_without_data_is_refused() {
-        let empty = std::env::temp_dir().join(format!("x-demo-empty-{}", std::process::id()));
-        std::fs::create_dir(&empty).unwrap();
-        let chosen = choose(Some(&empty), Wanted { bytes: 1, files_min: 1, files_max: 1 });
-        std::fs::remove_dir(&empty).unwrap();
+        let empty = tempfile::tempdir().unwrap();
+        let chosen = choose(Some(empty.path()), Wanted { bytes: 1, files_min: 1, files_max: 1 });
         assert!(chosen.is_err_and(|why| why.contains("no data")));
     }
 }

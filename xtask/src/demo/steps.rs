@@ -4,21 +4,24 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
 
+use bb_testkit::LocalCluster;
 use serde_json::Value;
 
 use super::appliance;
-use super::cluster::{Cluster, Victim};
+use super::commands::{Commands, Job};
 use super::compare::{self, Comparison};
 use super::report::{Report, Row};
 use super::source::Source;
 use super::traffic::{self, Counters};
+use super::victim::{PROBE_BYTES, Probe, Victim, find_node};
 use crate::cargo::list;
 use crate::clock;
-use crate::processes::Running;
 use crate::vm::Provider;
 
 /// Where the copy goes.
 const TARGET: &str = "bb:/data";
+/// Limit for the cluster to reach an expected state.
+const SETTLE_SECONDS: u64 = 180;
 
 /// How the demo knows that the copy is far enough to kill a server.
 #[derive(Clone, Copy)]
@@ -32,32 +35,33 @@ enum Progress {
 
 /// Everything that the steps share.
 pub struct Demo<'a> {
-    place: &'a Path,
+    cluster: LocalCluster,
+    logs: &'a Path,
     source: Source,
-    cluster: Cluster,
     report: Report,
 }
 
 impl<'a> Demo<'a> {
-    /// Prepares to copy `source` through `cluster`, whose files are in `place`.
-    pub fn new(place: &'a Path, cluster: Cluster, source: Source) -> Self {
-        Self { place, source, cluster, report: Report::default() }
+    /// Prepares to copy `source` through `cluster`, and to keep the output of commands in `logs`.
+    pub fn new(cluster: LocalCluster, logs: &'a Path, source: Source) -> Self {
+        Self { cluster, logs, source, report: Report::default() }
     }
 
     /// All steps in the guest, with evidence of the providers and of the payload's path.
     pub fn run_appliance(mut self, provider: Provider) -> Result<(), String> {
         self.form()?;
+        let probe = Probe::write(self.commands())?;
         let counters = Counters::read()?;
-        let victim = self.copy_in(Progress::Read)?;
+        let victim = self.copy_in(Progress::Read, &probe)?;
         let written = counters.until_now("copy in", self.source.bytes)?;
         self.all_dirty()?;
         let counters = Counters::read()?;
-        self.read_back(&victim)?;
+        self.read_back(&victim, probe)?;
         let traffic = [written, counters.until_now("read back", self.source.bytes)?];
         self.rejoin(&victim)?;
         self.sync()?;
         // On an overloaded host a server can lose its lease and restart, and reports nothing then.
-        let status = self.cluster.wait("all servers active", all_active)?;
+        let status = self.wait_for("all servers active", all_active)?;
         let providers = appliance::providers(&status, provider)?;
         self.report.print();
         print!("\n{providers}");
@@ -68,9 +72,10 @@ impl<'a> Demo<'a> {
     /// All steps. With `keep` the answer says how to go on.
     pub fn run(mut self, keep: bool) -> Result<Option<String>, String> {
         self.form()?;
-        let victim = self.copy_in(Progress::Committed)?;
+        let probe = Probe::write(self.commands())?;
+        let victim = self.copy_in(Progress::Committed, &probe)?;
         self.all_dirty()?;
-        self.read_back(&victim)?;
+        self.read_back(&victim, probe)?;
         self.bring_back(&victim)?;
         self.sync()?;
         self.purge()?;
@@ -81,10 +86,10 @@ impl<'a> Demo<'a> {
         if !keep {
             return Ok(None);
         }
-        let addresses = self.cluster.addresses();
-        let pids: Vec<String> = self.cluster.release().iter().map(u32::to_string).collect();
+        let addresses = self.cluster.addresses().join(",");
+        let pids: Vec<String> = self.cluster.detach().iter().map(u32::to_string).collect();
         let (programs, place, pids) =
-            (self.cluster.programs.display(), self.place.display(), pids.join(" "));
+            (self.cluster.programs().display(), self.cluster.directory().display(), pids.join(" "));
         Ok(Some(format!(
             "The servers run on (processes {pids}). Try:\n  \
              export BB_SERVERS={addresses}\n  \
@@ -108,37 +113,26 @@ impl<'a> Demo<'a> {
         self.report.rows.push(Row { name, bytes, files, took });
     }
 
-    fn bbctl(&self, name: &str, words: &[&OsStr]) -> Result<Running, String> {
-        self.cluster.client("bbctl", name, words)
+    fn commands(&self) -> Commands<'_> {
+        Commands { cluster: &self.cluster, logs: self.logs }
     }
 
-    fn bbctl_json(&self, name: &str, words: &[&str]) -> Result<Value, String> {
-        let words: Vec<&OsStr> = words.iter().map(OsStr::new).collect();
-        self.bbctl(name, &words)?.finish_json(&[0])
+    fn wait_for(&self, what: &str, condition: impl Fn(&Value) -> bool) -> Result<Value, String> {
+        self.cluster.wait_for(what, SETTLE_SECONDS, condition)
     }
 
     fn form(&mut self) -> Result<(), String> {
-        let count = self.cluster.nodes.len();
+        let count = self.cluster.servers.len();
         let since =
             self.step(&format!("format a cluster of one, and let {} servers join it", count - 1))?;
-        self.cluster.format(0..1)?;
-        self.cluster.nodes[0].server.start()?;
-        self.cluster.format(1..count)?;
-        for node in &mut self.cluster.nodes[1..] {
-            node.server.start()?;
-        }
-        self.cluster.wait("every server has its part", |status| {
-            let nodes = list(&status["nodes"]);
-            status["state"] == "full"
-                && nodes.len() == count
-                && nodes.iter().all(|node| node["primaries"].as_u64() > Some(0))
-        })?;
-        self.cluster.print_status()?;
+        print!("{}", self.cluster.bootstrap()?);
+        self.cluster.wait_until_balanced(SETTLE_SECONDS)?;
+        self.commands().print_status()?;
         self.row("format, join, spread partitions", 0, 0, since);
         Ok(())
     }
 
-    fn copy_in(&mut self, progress: Progress) -> Result<Victim, String> {
+    fn copy_in(&mut self, progress: Progress, probe: &Probe) -> Result<Victim, String> {
         let (bytes, files) = (self.source.bytes, self.source.files);
         let since = self.step("copy in; a server is killed half-way, and stays dead")?;
         let mut words: Vec<&OsStr> = ["cp", "-rp", "--parents"].map(OsStr::new).to_vec();
@@ -147,18 +141,17 @@ impl<'a> Demo<'a> {
         }
         words.extend(self.source.roots.iter().map(|root| root.as_os_str()));
         words.push(OsStr::new(TARGET));
-        self.bbctl("mkdir", &["mkdir", TARGET].map(OsStr::new))?.finish(&[0])?;
-        let mut status = self.cluster.status()?;
-        let mut copy = self.bbctl("copy-in", &words)?;
+        self.commands().bbctl("mkdir", &["mkdir", TARGET])?;
+        let mut status = self.cluster.status()?.into_json()?;
+        let mut copy = self.commands().spawn_bbctl("copy-in", &words)?;
         let copied = loop {
             clock::check()?;
-            if let Some(status) = copy.ended()? {
-                return Err(format!("the copy ended ({status}) before a server was killed"));
-            }
+            require_running(&mut copy)?;
             let copied = match progress {
                 Progress::Committed => {
-                    status = self.cluster.poll_status()?;
-                    status["bytes"]["dirty"].as_u64().unwrap_or(0)
+                    clock::pause(50);
+                    status = self.cluster.status()?.into_json()?;
+                    status["bytes"]["dirty"].as_u64().unwrap_or(0).saturating_sub(PROBE_BYTES)
                 }
                 Progress::Read => {
                     clock::pause(20);
@@ -169,21 +162,19 @@ impl<'a> Demo<'a> {
                 break copied;
             }
         };
-        let victim = self.cluster.victim(&status)?;
-        let node = &mut self.cluster.nodes[victim.index];
-        let (number, pid) = (node.number, node.server.pid());
-        node.server.kill()?;
-        if let Some(status) = copy.ended()? {
-            return Err(format!("the copy ended ({status}) before a server was killed"));
-        }
+        let victim = probe.choose_victim(&self.cluster.servers, &status)?;
+        let node = &mut self.cluster.servers[victim.index];
+        let (number, pid) = (node.number(), node.pid().unwrap_or(0));
+        node.kill()?;
+        require_running(&mut copy)?;
         println!(
             "server {number} (process {pid}; {} in the Raft group) killed after {} MiB: it served {} \
              partitions",
-            victim.raft,
+            victim.raft_role,
             copied >> 20,
             victim.primaries
         );
-        let summary = copy.finish_json(&[0])?;
+        let summary = copy.finish_json()?;
         if summary["bytes"].as_u64() != Some(bytes) || summary["files"].as_u64() != Some(files) {
             return Err(format!("copied {summary}, there are {bytes} bytes in {files} files"));
         }
@@ -198,7 +189,7 @@ impl<'a> Demo<'a> {
     }
 
     fn fragments(&self, name: &str) -> Result<Value, String> {
-        let answer = self.bbctl_json(name, &["frag-stat", "-rs", TARGET])?;
+        let answer = self.commands().bbctl(name, &["frag-stat", "-rs", TARGET])?;
         let total = &answer["total"];
         println!(
             "{} files: dirty {}, pending {}, clean {}, deletable {} bytes",
@@ -209,7 +200,7 @@ impl<'a> Demo<'a> {
 
     /// Nothing of what is read can come from a file system that holds names and not one byte.
     fn bfs_is_empty(&self) -> Result<(), String> {
-        let (all, with_data) = compare::with_data(&self.place.join("bfs/data"))?;
+        let (all, with_data) = compare::with_data(&self.cluster.bfs().join("data"))?;
         println!("backing file system: {all} files, {with_data} of them with data");
         if all != self.source.files || with_data > 0 {
             return Err("the backing file system should have all names and no data yet".to_owned());
@@ -231,17 +222,18 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    fn read_back(&mut self, victim: &Victim) -> Result<(), String> {
-        let number = self.cluster.nodes[victim.index].number;
+    fn read_back(&mut self, victim: &Victim, probe: Probe) -> Result<(), String> {
+        let number = self.cluster.servers[victim.index].number();
         let what = format!("read everything back, server {number} dead, from the others alone");
         let since = self.step(&what)?;
-        let back = self.place.join("back");
+        let back = self.cluster.directory().join("back");
         let words = [OsStr::new("cp"), OsStr::new("-rp"), OsStr::new(TARGET), back.as_os_str()];
-        let summary = self.bbctl("copy-out", &words)?.finish_json(&[0])?;
+        let summary = self.commands().bbctl("copy-out", &words)?;
         let (bytes, files) = (self.source.bytes, self.source.files);
         self.row("read back without the server", bytes, files, since);
-        let blocks = summary["reconstructed_blocks"].as_u64().unwrap_or(0);
-        println!("{blocks} blocks reconstructed");
+        let in_probe = probe.finish(self.commands())?;
+        let blocks = summary["reconstructed_blocks"].as_u64().unwrap_or(0) + in_probe;
+        println!("{blocks} blocks reconstructed, {in_probe} of them in the probe file");
         self.report.reconstructed_blocks = blocks;
         // Nothing came from below: it still has nothing.
         self.bfs_is_empty()?;
@@ -250,22 +242,22 @@ impl<'a> Demo<'a> {
         if blocks == 0 {
             return Err("no block was reconstructed: the server was not really lost".to_owned());
         }
-        let dead = &self.cluster.nodes[victim.index];
-        self.cluster.wait(&format!("server {number} down, the others serving"), |status| {
-            let said = dead.find_in(list(&status["nodes"]));
+        let dead = &self.cluster.servers[victim.index];
+        self.wait_for(&format!("server {number} down, the others serving"), |status| {
+            let said = find_node(status, dead);
             said.is_some_and(|node| node["state"] == "down") && status["state"] == "reduced"
         })?;
-        self.cluster.print_status()
+        self.commands().print_status()
     }
 
     fn bring_back(&mut self, victim: &Victim) -> Result<(), String> {
         let since = self.step("start the server again, and wait for full redundancy")?;
-        let node = &mut self.cluster.nodes[victim.index];
-        node.server.start()?;
-        println!("server {} is process {} now", node.number, node.server.pid());
-        self.cluster.wait("full redundancy", |status| status["state"] == "full")?;
+        let node = &mut self.cluster.servers[victim.index];
+        node.start()?;
+        println!("server {} is process {} now", node.number(), node.pid().unwrap_or(0));
+        self.wait_for("full redundancy", |status| status["state"] == "full")?;
         self.report.until_full = Some(since.elapsed());
-        self.cluster.print_status()?;
+        self.commands().print_status()?;
         self.row("start it again, full redundancy", 0, 0, since);
         Ok(())
     }
@@ -274,12 +266,12 @@ impl<'a> Demo<'a> {
     /// so this waits only for the server and the metadata.
     fn rejoin(&mut self, victim: &Victim) -> Result<(), String> {
         let since = self.step("start the server again, and wait for all copies of the metadata")?;
-        self.cluster.nodes[victim.index].server.start()?;
-        self.cluster.wait("all servers active, all metadata replicated", |status| {
+        self.cluster.servers[victim.index].start()?;
+        self.wait_for("all servers active, all metadata replicated", |status| {
             let partitions = &status["partitions"];
             all_active(status) && partitions["full"] == partitions["count"]
         })?;
-        self.cluster.print_status()?;
+        self.commands().print_status()?;
         self.row("start it again", 0, 0, since);
         Ok(())
     }
@@ -302,18 +294,18 @@ impl<'a> Demo<'a> {
 
     fn sync(&mut self) -> Result<(), String> {
         let since = self.step("synchronize with the backing file system")?;
-        self.bbctl_json("sync", &["sync", "-r", TARGET])?;
+        self.commands().bbctl("sync", &["sync", "-r", TARGET])?;
         self.row("synchronize", self.source.bytes, self.source.files, since);
         let total = self.fragments("frag-stat-clean")?;
         if total["dirty"].as_u64() != Some(0) || total["pending"].as_u64() != Some(0) {
             return Err("nothing should be dirty any more".to_owned());
         }
-        self.compare("compare the backing file system", &self.place.join("bfs/data"))
+        self.compare("compare the backing file system", &self.cluster.bfs().join("data"))
     }
 
     fn purge(&mut self) -> Result<(), String> {
         let since = self.step("purge")?;
-        self.bbctl_json("purge", &["purge", "-r", TARGET])?;
+        self.commands().bbctl("purge", &["purge", "-r", TARGET])?;
         self.row("purge", self.source.bytes, self.source.files, since);
         let total = self.fragments("frag-stat-purged")?;
         let states = ["dirty", "pending", "clean", "deletable"];
@@ -321,6 +313,13 @@ impl<'a> Demo<'a> {
             return Err("the buffer should be empty".to_owned());
         }
         Ok(())
+    }
+}
+
+fn require_running(copy: &mut Job) -> Result<(), String> {
+    match copy.exit_status()? {
+        Some(status) => Err(format!("the copy exited ({status}) before a server was killed")),
+        None => Ok(()),
     }
 }
 

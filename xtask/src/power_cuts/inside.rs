@@ -5,13 +5,14 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use bb_testkit::LocalCluster;
+
 use super::client::Client;
 use super::timeline::READY;
 use super::workload::{self, FILES, ROUNDS};
-use super::{configuration, fua};
+use super::{cluster_spec, fua};
 use crate::Outcome;
 use crate::cargo::output;
-use crate::processes::Server;
 use crate::vm::{Provider, SHARE, at, node};
 
 /// File in the shared directory: see [`READY`].
@@ -31,27 +32,21 @@ pub struct Task {
 
 /// Formats a server, runs the workload on it, and kills it.
 pub fn run_task(task: &Task) -> Outcome {
-    let (bfs, config) = (Path::new("/run/bfs"), PathBuf::from("/tmp/bb.conf"));
+    let bfs = Path::new("/run/bfs");
     node::mount_disk(bfs)?;
-    let keys = |address: &String| node::device_keys(address, 1, task.provider);
-    let devices: Vec<String> = node::controllers()?.iter().map(keys).collect();
-    std::fs::write(&config, configuration(ADDRESS, &devices, bfs)).map_err(at(&config))?;
-    node::bind_controllers(&task.programs, std::slice::from_ref(&config))?;
+    let store = |address: &String| node::store(address, 1, task.provider);
+    let stores = node::controllers()?.iter().map(store).collect();
+    let mut spec = cluster_spec(&task.programs, Path::new("/tmp"), stores, bfs);
+    spec.servers[0].address = Some(ADDRESS.to_owned());
+    spec.servers[0].environment.push(("BB_LOG", fua::FILTER));
+    let mut cluster = LocalCluster::create(spec)?;
+    node::bind_controllers(&cluster)?;
 
-    let (bbd, environment) = (task.programs.join("bbd"), [("BB_LOG", fua::FILTER)]);
-    let mut format = Command::new(&bbd);
-    format.arg("--config").arg(&config).arg("format").envs(environment);
-    let formatted = format.output().map_err(at(&bbd))?;
-    let mut trace = String::from_utf8_lossy(&formatted.stderr).into_owned();
-    if !formatted.status.success() {
-        return Err(format!("bbd format failed: {trace}"));
-    }
-    let mut server = Server::new(bbd, config, "/tmp/bbd".into(), false);
-    server.environment.extend(environment);
-    server.start()?;
+    cluster.bootstrap()?;
     write_files(task)?;
+    let server = &mut cluster.servers[0];
     server.kill()?;
-    trace += &server.log_text();
+    let trace = server.format_log() + &server.log();
     let file = Path::new(SHARE).join(TRACE);
     std::fs::write(&file, trace).map_err(at(&file))?;
     // The workload changes nothing on the backing file system after it has created the files, so

@@ -1,15 +1,16 @@
 //! Starts a server on the host on the devices as a power cut left them, and reads the files back.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use bb_testkit::{LocalCluster, Store};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::recording::Recording;
 use super::replay::{Barriers, History, Volatile, replay};
 use super::timeline::Cut;
-use super::{DEVICES, configuration, workload};
+use super::{DEVICES, cluster_spec, workload};
 use crate::cargo::output;
-use crate::processes::Server;
 use crate::vm::{Guest, at};
 use crate::{Outcome, clock};
 
@@ -39,10 +40,9 @@ impl<'a> Verifier<'a> {
         programs: &'a Path,
         recording: &'a Recording,
     ) -> Result<Self, String> {
-        // SAFETY: the call takes no pointer.
-        if unsafe { libc::unshare(libc::CLONE_NEWNS) } != 0 {
-            return Err(format!("no mount namespace: {}", std::io::Error::last_os_error()));
-        }
+        // SAFETY: the file descriptor table stays shared.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNS) }
+            .map_err(|error| format!("cannot create a mount namespace: {error}"))?;
         output(Command::new("mount").args(["--make-rprivate", "/"]))?;
         Ok(Self { programs, recording, disk: guest.disk(), directory: guest.share().join("cut") })
     }
@@ -58,30 +58,26 @@ impl<'a> Verifier<'a> {
         let _ = std::fs::remove_dir_all(&self.directory);
         let (bfs, disk) = (self.directory.join("bfs"), self.directory.join("disk"));
         std::fs::create_dir_all(&bfs).map_err(at(&bfs))?;
-        let (devices, volatile) = self.write_devices(cut, barriers, random)?;
+        let (stores, volatile) = self.write_devices(cut, barriers, random)?;
         std::fs::copy(&self.disk, &disk).map_err(at(&disk))?;
         output(Command::new("mount").args(["-o", "loop"]).arg(&disk).arg(&bfs))?;
         let bfs = Mount(bfs);
 
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        let address = port.map_err(|error| format!("no free port: {error}"))?.to_string();
-        let config = self.directory.join("bb.conf");
-        std::fs::write(&config, configuration(&address, &devices, &bfs.0)).map_err(at(&config))?;
-        let log = self.directory.join("bbd");
-        let mut server = Server::new(self.programs.join("bbd"), config, log, false);
-        let loss = server.start().and_then(|()| self.read_back(&address, cut)).err();
-        clock::check().map_err(|how| format!("interrupted {how}"))?;
+        let spec = cluster_spec(self.programs, &self.directory, stores, &bfs.0);
+        let mut cluster = LocalCluster::create(spec)?;
+        let loss = cluster.servers[0].start().and_then(|()| self.read_back(&cluster, cut)).err();
+        clock::check()?;
         Ok((volatile, loss))
     }
 
-    /// Writes a file for each device, and returns their keys for bb.conf.
+    /// Writes a file for each device, and returns them as the server's stores.
     fn write_devices(
         &self,
         cut: &Cut,
         barriers: Barriers,
         random: &mut fastrand::Rng,
-    ) -> Result<(Vec<String>, Volatile), String> {
-        let (mut keys, mut volatile) = (Vec::new(), Volatile::default());
+    ) -> Result<(Vec<Store>, Volatile), String> {
+        let (mut stores, mut volatile) = (Vec::new(), Volatile::default());
         for (index, entries) in self.recording.devices.iter().enumerate() {
             let (completed, later) = entries.split_at(cut.completed[index]);
             let in_flight = later.first().filter(|_| index == cut.interrupted);
@@ -94,16 +90,16 @@ impl<'a> Verifier<'a> {
             replay(&mut image, &history, barriers, &mut volatile, || random.u8(..100) < percent);
             let path = self.directory.join(format!("device{index}"));
             std::fs::write(&path, image).map_err(at(&path))?;
-            keys.push(format!("path = {}\n", toml::Value::String(path.display().to_string())));
+            stores.push(Store::existing(&path));
         }
-        Ok((keys, volatile))
+        Ok((stores, volatile))
     }
 
-    fn read_back(&self, address: &str, cut: &Cut) -> Outcome {
+    fn read_back(&self, cluster: &LocalCluster, cut: &Cut) -> Outcome {
         for (file, rounds) in self.recording.rounds.iter().enumerate() {
             let name = workload::name(file);
-            let mut bbctl = Command::new(self.programs.join("bbctl"));
-            bbctl.args(["--server", address, "--timeout", "60", "cat", &format!("/{name}")]);
+            let mut bbctl = cluster.client_command("bbctl");
+            bbctl.args(["--timeout", "60", "cat", &format!("/{name}")]);
             let read = bbctl.output().map_err(|error| format!("bbctl: {error}"))?;
             if !read.status.success() {
                 let errors = String::from_utf8_lossy(&read.stderr);

@@ -1,7 +1,9 @@
 //! Sets up the guest as a storage node, with the commands that an administrator would use.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
+
+use bb_testkit::{LocalCluster, Store};
 
 use super::{Provider, at};
 use crate::Outcome;
@@ -21,17 +23,17 @@ pub fn mount_disk(directory: &Path) -> Outcome {
     output(Command::new("mount").args(["-o", "noinit_itable", &disk]).arg(directory)).map(drop)
 }
 
-/// The keys of a `[log]` or `[[device]]` table in bb.conf.
-pub fn device_keys(address: &str, namespace: u32, provider: Provider) -> String {
-    format!("pci = \"{address}\"\nnamespace = {namespace}\ndriver = \"{provider}\"\n")
+/// An NVMe namespace that the server drives from user space.
+pub fn store(address: &str, namespace: u32, provider: Provider) -> Store {
+    Store::Keys(format!("pci = \"{address}\"\nnamespace = {namespace}\ndriver = \"{provider}\""))
 }
 
-/// Reserves huge pages and binds the controllers of these bb.conf files to vfio-pci.
-pub fn bind_controllers(programs: &Path, configs: &[PathBuf]) -> Outcome {
-    let mut setup = Command::new(programs.join("bbadm"));
+/// Reserves huge pages and binds the cluster's controllers to vfio-pci.
+pub fn bind_controllers(cluster: &LocalCluster) -> Outcome {
+    let mut setup = Command::new(cluster.programs().join("bbadm"));
     setup.args(["device", "setup"]);
-    for config in configs {
-        setup.arg("--config").arg(config);
+    for server in &cluster.servers {
+        setup.arg("--config").arg(server.config());
     }
     print!("{}", output(&mut setup)?);
     Ok(())

@@ -2,27 +2,27 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bb_client::{Authentication, AuthenticationMode};
+use bb_testkit::{Process, tie_to_parent};
 use bb_transport::auth::LibMunge;
+use tempfile::TempDir;
 
-use crate::harness::{bytes, now, pause};
+use super::{bytes, now, pause};
 
 /// A munged of the test's own, in a folder that all users can look into.
 pub struct Munged {
-    pub folder: PathBuf,
-    child: Child,
+    _process: Process,
+    directory: TempDir,
 }
 
 impl Munged {
     /// Starts it; says what is missing where it cannot.
     pub fn start(name: &str) -> Result<Self, String> {
-        // SAFETY: cannot fail.
-        if unsafe { libc::geteuid() } != 0 {
+        if !super::is_root() {
             return Err("acting as another user needs root".to_owned());
         }
         let here =
@@ -30,9 +30,9 @@ impl Munged {
         let Some(program) = here("munged").into_iter().find(|path| path.exists()) else {
             return Err("munged (Debian: munge) is not installed".to_owned());
         };
-        let folder = std::env::temp_dir().join(format!("bb-{name}-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder");
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).expect("mode");
+        let directory = TempDir::with_prefix(format!("bb-{name}-")).expect("a directory");
+        let folder = directory.path();
+        fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("mode");
         let key = folder.join("munge.key");
         fs::write(&key, bytes(7, 128)).expect("a key");
         fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).expect("mode");
@@ -46,21 +46,14 @@ impl Munged {
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a file"))
             .stderr(log);
-        // SAFETY: prctl may be called between fork and exec.
-        unsafe {
-            command.pre_exec(|| {
-                libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
-                Ok(())
-            });
-        }
-        let child = command.spawn().expect("munged starts");
-        let munged = Self { folder, child };
+        let process = Process::spawn(tie_to_parent(&mut command), "munged").expect("starts");
+        let munged = Self { _process: process, directory };
         let start = now();
         loop {
             match LibMunge::inline(Some(munged.socket())).check() {
                 Ok(()) => return Ok(munged),
                 Err(error) if start.elapsed() > Duration::from_secs(20) => {
-                    let said = fs::read_to_string(munged.folder.join("output"));
+                    let said = fs::read_to_string(munged.path("output"));
                     panic!("munged does not work: {error}\n{}", said.unwrap_or_default());
                 }
                 Err(error) if error.to_string().contains("libmunge2") => {
@@ -71,13 +64,17 @@ impl Munged {
         }
     }
 
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
     pub fn socket(&self) -> PathBuf {
-        self.folder.join("socket")
+        self.path("socket")
     }
 
     /// What `bb.conf` says of it.
     pub fn section(&self, key: &str) -> String {
-        let (socket, folder) = (self.socket(), self.folder.display());
+        let (socket, folder) = (self.socket(), self.directory.path().display());
         format!(
             "[auth]\nmethod = \"munge\"\nkey = \"{folder}/{key}\"\nmunge_socket = \"{}\"\n",
             socket.display()
@@ -87,13 +84,5 @@ impl Munged {
     pub fn authentication(&self) -> Authentication {
         let socket = Some(self.socket());
         Authentication { mode: AuthenticationMode::Munge, socket, server_uid: None }
-    }
-}
-
-impl Drop for Munged {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        let _ = fs::remove_dir_all(&self.folder);
     }
 }

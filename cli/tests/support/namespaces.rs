@@ -2,8 +2,10 @@
 //! for each server. Nothing of the machine's own network is touched.
 
 use std::fs::{self, File};
-use std::os::fd::AsRawFd;
+use std::os::fd::AsFd;
 use std::process::Command;
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Where `ip netns` keeps names.
 const NAMES: &str = "/run/netns";
@@ -11,7 +13,7 @@ const NAMES: &str = "/run/netns";
 /// The namespaces. Removed when dropped; what a killed test left behind, the next one removes.
 pub struct Namespaces {
     prefix: String,
-    nodes: u32,
+    nodes: usize,
 }
 
 fn ip(words: &[&str]) -> Result<(), String> {
@@ -25,9 +27,8 @@ fn ip(words: &[&str]) -> Result<(), String> {
 
 impl Namespaces {
     /// Makes them, and puts this thread (and what it starts) into the hub.
-    pub fn new(nodes: u32) -> Result<Self, String> {
-        // SAFETY: no preconditions.
-        if unsafe { libc::geteuid() } != 0 {
+    pub fn new(nodes: usize) -> Result<Self, String> {
+        if !super::is_root() {
             return Err("network namespaces need root".to_owned());
         }
         remove_left_behind();
@@ -51,10 +52,8 @@ impl Namespaces {
             ip(&["-n", &name, "link", "set", "eth0", "up"])?;
         }
         let file = File::open(format!("{NAMES}/{hub}")).map_err(|error| error.to_string())?;
-        // SAFETY: a descriptor that is open; the call changes this thread only.
-        if unsafe { libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET) } != 0 {
-            return Err(format!("setns: {}", std::io::Error::last_os_error()));
-        }
+        move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
+            .map_err(|error| format!("setns: {error}"))?;
         Ok(made)
     }
 
@@ -62,25 +61,29 @@ impl Namespaces {
         format!("{}-hub", self.prefix)
     }
 
-    /// Name of a server's namespace.
-    pub fn node(&self, number: u32) -> String {
+    /// The command that runs a program in a server's namespace. It keeps the process id.
+    pub fn wrapper(&self, number: usize) -> Vec<String> {
+        ["ip", "netns", "exec", &self.node(number)].map(str::to_owned).to_vec()
+    }
+
+    fn node(&self, number: usize) -> String {
         format!("{}-{number}", self.prefix)
     }
 
     /// Where a server listens.
     #[expect(clippy::unused_self, reason = "there is no address without a network")]
-    pub fn address(&self, number: u32) -> String {
+    pub fn address(&self, number: usize) -> String {
         format!("10.77.0.{number}:7400")
     }
 
     /// Takes a server off the net, or puts it back.
-    pub fn link(&self, number: u32, up: bool) {
+    pub fn link(&self, number: usize, up: bool) {
         let (port, state) = (format!("n{number}"), if up { "up" } else { "down" });
         ip(&["-n", &self.hub(), "link", "set", &port, state]).expect("the link is there");
     }
 
     /// Lets nothing leave `from` for `to`, or lets it again. What `to` sends arrives.
-    pub fn blackhole(&self, from: u32, to: u32, on: bool) {
+    pub fn blackhole(&self, from: usize, to: usize, on: bool) {
         let (name, route) = (self.node(from), format!("10.77.0.{to}/32"));
         let verb = if on { "add" } else { "del" };
         ip(&["-n", &name, "route", verb, "blackhole", &route]).expect("a route");

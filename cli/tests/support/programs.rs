@@ -5,45 +5,38 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Once;
-use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::harness::now;
+use bb_testkit::LocalCluster;
+use tempfile::TempDir;
+
+use super::{artifact, now};
 
 /// Folder of the crate.
 pub fn crate_folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../client-lib/c-api")
 }
 
-/// The library, built first if cargo runs us (see `harness::bbd`).
+/// The library, built first if cargo runs us (see `artifact`).
 pub fn library() -> PathBuf {
     static BUILT: Once = Once::new();
-    BUILT.call_once(|| {
-        let built = std::env::var_os("BB_TEST_BUILT").is_some();
-        let Some(cargo) = std::env::var_os("CARGO").filter(|_| !built) else { return };
-        let words = ["build", "--quiet", "--locked", "--package", "bb-capi"];
-        let status = Command::new(cargo).args(words).status().expect("cargo starts");
-        assert!(status.success(), "bb-capi builds");
-    });
-    let path = Path::new(env!("CARGO_BIN_EXE_bbctl")).with_file_name("libbb_capi.so");
-    assert!(path.exists(), "{} is missing: cargo build -p bb-capi", path.display());
-    path
+    artifact(&BUILT, "libbb_capi.so", &["--package", "bb-capi"])
 }
 
 /// An installation with compiled programs, and where the cluster is. Removed when dropped.
 pub struct Programs {
-    directory: PathBuf,
+    directory: TempDir,
     configuration: PathBuf,
     /// The root of the backing file system.
     pub backing: PathBuf,
 }
 
 impl Programs {
-    /// For a cluster whose backing file system is at `backing`.
-    pub fn new(servers: &str, backing: &Path, timeout_seconds: u32) -> Self {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let name = format!("native-{}-{number}", std::process::id());
-        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    /// Installs the library, and a configuration file for `cluster`.
+    pub fn new(cluster: &LocalCluster, timeout_seconds: u32) -> Self {
+        let (servers, backing) = (cluster.addresses().join(","), cluster.bfs());
+        let temporary = TempDir::with_prefix_in("native-", env!("CARGO_TARGET_TMPDIR"));
+        let temporary = temporary.expect("a directory");
+        let directory = temporary.path();
         fs::create_dir_all(directory.join("lib")).expect("a directory");
         symlink(library(), directory.join("lib/libbb_client.so.1")).expect("a link");
         for name in ["libbb_client.so", "libim_client.so"] {
@@ -57,21 +50,26 @@ impl Programs {
             backing.display()
         );
         fs::write(&configuration, text).expect("ime.conf");
-        Self { directory, configuration, backing: backing.to_path_buf() }
+        Self { directory: temporary, configuration, backing: backing.to_path_buf() }
     }
 
     /// A file of the installation.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.directory.join(name)
+        self.directory.path().join(name)
     }
 
     /// Compiles one, the way that the users' pages show.
     pub fn compiled(&self, program: &str, compiler: &str) -> PathBuf {
-        let binary = self.path(program);
+        let source = crate_folder().join("tests").join(program).with_extension("c");
+        self.compile(compiler, &source, &crate_folder().join("include"))
+    }
+
+    /// Compiles `source` with the headers in `include`, unless that has been done before.
+    pub fn compile(&self, compiler: &str, source: &Path, include: &Path) -> PathBuf {
+        let binary = self.directory.path().join(source.file_stem().expect("a file name"));
         if binary.exists() {
             return binary;
         }
-        let folder = crate_folder();
         let output = Command::new(compiler)
             .args([
                 "-std=gnu11",
@@ -84,12 +82,12 @@ impl Programs {
                 "-g",
                 "-I",
             ])
-            .arg(folder.join("include"))
+            .arg(include)
             .arg("-L")
             .arg(self.path("lib"))
             .arg("-o")
             .arg(&binary)
-            .arg(folder.join("tests").join(program).with_extension("c"))
+            .arg(source)
             .args(["-pthread", "-lim_client"])
             .output()
             .expect("the compiler starts");
@@ -133,11 +131,5 @@ impl Programs {
         assert!(output.status.success(), "{program} ({}): {errors}", output.status);
         println!("{program}: {:.2} s", start.elapsed().as_secs_f64());
         String::from_utf8(output.stdout).expect("UTF-8")
-    }
-}
-
-impl Drop for Programs {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.directory);
     }
 }

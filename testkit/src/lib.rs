@@ -1,0 +1,23 @@
+//! Runs a cluster of real `bbd` processes on this machine, for tests, benchmarks and the demo.
+//!
+//! Describe the cluster with a [`ClusterSpec`], write its files with [`LocalCluster::create`], and
+//! bring it up with [`LocalCluster::bootstrap`].
+
+pub mod clock;
+mod cluster;
+mod process;
+mod server;
+mod spec;
+
+pub use cluster::{LocalCluster, Status};
+pub use process::{Process, tie_to_parent};
+pub use server::Server;
+pub use spec::{ClusterSpec, ServerSpec, Store, free_addresses};
+
+/// An error is a message that names the object and the cause.
+pub type Result<T> = std::result::Result<T, String>;
+
+/// Prefixes an I/O error with the path that it concerns.
+fn at(path: impl AsRef<std::path::Path>) -> impl FnOnce(std::io::Error) -> String {
+    move |error| format!("{}: {error}", path.as_ref().display())
+}

@@ -1,0 +1,62 @@
+//! The demo's cluster on the host: servers on files, in a directory with enough free space.
+
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use bb_testkit::{ClusterSpec, ServerSpec};
+
+use crate::cargo::root;
+
+const SERVERS: usize = 4;
+/// Size of each server's commit log.
+const LOG_BYTES: u64 = 256 << 20;
+/// Data devices per server.
+const DEVICES: usize = 2;
+
+/// Sizes a cluster for `source_bytes`, and puts it in the first candidate directory that supports
+/// O_DIRECT and has enough free space.
+pub fn spec(programs: &Path, source_bytes: u64) -> Result<ClusterSpec, String> {
+    // The devices allow for parity, the padding of small files, an offline server and a margin.
+    let device_bytes = (source_bytes * 9 / 20).max(256 << 20).next_multiple_of(64 << 20);
+    let server_bytes = DEVICES as u64 * device_bytes + LOG_BYTES;
+    // The backing file system and the copy that is read back each hold the source once.
+    let needed = SERVERS as u64 * server_bytes + 2 * source_bytes + (1 << 30);
+    let temporary = std::env::var_os("TMPDIR").map(PathBuf::from);
+    let parents =
+        [Some(root().join("target")), temporary, Some("/var/tmp".into()), Some("/tmp".into())];
+    let mut reasons = Vec::new();
+    for parent in parents.into_iter().flatten() {
+        if let Err(reason) = check_usable(&parent, needed) {
+            reasons.push(format!("{}: {reason}", parent.display()));
+            continue;
+        }
+        println!(
+            "in {}: {SERVERS} servers, each with {DEVICES} devices of {} MiB and a log of {} MiB",
+            parent.display(),
+            device_bytes >> 20,
+            LOG_BYTES >> 20
+        );
+        let server = ServerSpec::on_files(LOG_BYTES, DEVICES, device_bytes);
+        return Ok(ClusterSpec::new(programs, &parent, vec![server; SERVERS]));
+    }
+    Err(format!("no usable directory for the demo (set TMPDIR): {}", reasons.join("; ")))
+}
+
+fn check_usable(parent: &Path, needed: u64) -> Result<(), String> {
+    let mut options = std::fs::File::options();
+    options.write(true).create_new(true).custom_flags(libc::O_DIRECT);
+    tempfile::Builder::new()
+        .make_in(parent, |path| options.open(path))
+        .map_err(|error| format!("cannot create a file with O_DIRECT ({error})"))?;
+    let file_system = rustix::fs::statfs(parent).map_err(|error| error.to_string())?;
+    // Newer kernels allow O_DIRECT on tmpfs, but the demo is meant to show real storage.
+    if file_system.f_type == libc::TMPFS_MAGIC {
+        return Err("is in memory (tmpfs)".to_owned());
+    }
+    let block_bytes = u64::try_from(file_system.f_bsize).unwrap_or(0);
+    let free = file_system.f_bavail.saturating_mul(block_bytes);
+    if free < needed {
+        return Err(format!("{} MiB free, {} MiB needed", free >> 20, needed >> 20));
+    }
+    Ok(())
+}
