@@ -1,4 +1,4 @@
-//! `./x demo`: the main job of the product, with real servers and real data.
+//! `./x demo`: copies real data through a real cluster, and kills a server meanwhile.
 
 pub mod appliance;
 mod commands;
@@ -24,13 +24,14 @@ use steps::Demo;
 /// Arguments of `./x demo`.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Leave the servers running, and say how to use and stop them
+    /// Leave the servers running, and print how to use and stop them
     #[arg(long)]
     keep: bool,
-    /// Copy about so much data (K, M and G are powers of 1024) [default: 1200M; 64M with --appliance]
+    /// Approximate amount of data to copy (K, M and G are powers of 1024) [default: 1200M; 64M with
+    /// --appliance]
     #[arg(long, value_name = "BYTES", value_parser = size_bytes)]
     size: Option<u64>,
-    /// Copy this directory instead of ones that the machine has
+    /// Copy this directory instead of system directories
     #[arg(long, value_name = "DIRECTORY")]
     source: Option<PathBuf>,
     /// Run three servers in a QEMU guest, on user-space NVMe and RDMA verbs. The guest ends with the
@@ -42,7 +43,7 @@ pub struct Arguments {
     nvme: Option<Provider>,
 }
 
-/// Builds, runs all steps, prints the table, cleans up.
+/// Builds the programs, runs all steps, prints the summary and cleans up.
 pub fn run(arguments: &Arguments) -> Outcome {
     clock::watch_signals();
     println!("== build");
@@ -88,7 +89,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
     }
 }
 
-/// An empty directory for the logs of a demo that fails.
+/// Creates an empty directory for the logs, which are kept if the demo fails.
 fn fresh_logs() -> Result<PathBuf, String> {
     let logs = root().join("target/demo-logs");
     let made = std::fs::remove_dir_all(&logs).or_else(|error| match error.kind() {

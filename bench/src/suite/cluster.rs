@@ -1,4 +1,4 @@
-//! Burstbay's servers, as processes on this machine.
+//! Sizes and runs the Burstbay clusters that the benchmarks measure.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,24 +10,24 @@ use serde_json::Value;
 use super::workdir::Place;
 use crate::process::{bound, output};
 
-/// Devices of each server.
+/// Data devices per server.
 const DEVICES: u64 = 2;
-/// Time for servers to end when they are asked to.
+/// Limit for a clean shutdown.
 const END_SECONDS: u64 = 20;
-/// Time for the cluster to become what it shall be.
+/// Limit for the cluster to reach an expected state.
 const SETTLE_SECONDS: u64 = 120;
 
 /// N data and K parity blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Geometry {
-    /// N.
+    /// Data blocks per parity group.
     pub data: u64,
-    /// K.
+    /// Parity blocks per parity group.
     pub parity: u64,
 }
 
 impl Geometry {
-    /// Bytes on devices for each byte of the user's.
+    /// Bytes stored on devices per byte of user data.
     pub fn expansion(self) -> f64 {
         (self.data + self.parity) as f64 / self.data as f64
     }
@@ -44,36 +44,36 @@ impl std::fmt::Display for Geometry {
     }
 }
 
-/// How large a cluster is made.
+/// The dimensions of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     /// Number of servers.
     pub servers: u64,
-    /// What it writes.
+    /// The geometry of its parity groups.
     pub geometry: Geometry,
-    /// Bytes of the user's that it must hold, with room to spare.
+    /// The user data that it must hold, with a margin.
     pub user_bytes: u64,
-    /// Of each commit log.
+    /// The size of each commit log.
     pub log_bytes: u64,
-    /// The last server is made slower.
+    /// The artificial slowdown of the last server.
     pub slower: Slower,
 }
 
-/// How many times as long operations of the last server's devices take.
+/// Factors by which the last server's I/O takes longer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Slower {
-    /// Those of data devices.
+    /// The factor for data devices.
     pub devices: u64,
-    /// Those of the log.
+    /// The factor for the commit log.
     pub log: u64,
 }
 
-/// All servers are alike.
+/// No server is slowed down.
 pub const ALIKE: Slower = Slower { devices: 1, log: 1 };
 
 impl Shape {
-    /// Of each data device: three times what must fit, for what is written before what was removed
-    /// is free, and for small blocks.
+    /// The size of each data device. The devices hold three times the user data, to allow for small
+    /// blocks and for writes that arrive before deleted data has been freed.
     pub fn device_bytes(&self) -> u64 {
         let Geometry { data, parity } = self.geometry;
         let stored = (3 * self.user_bytes * (data + parity)).div_ceil(data);
@@ -81,12 +81,12 @@ impl Shape {
         each.max(192 << 20)
     }
 
-    /// All data devices together.
+    /// The total size of all data devices.
     pub fn capacity_bytes(&self) -> u64 {
         self.servers * DEVICES * self.device_bytes()
     }
 
-    /// On the disk, all in all, with a copy on the backing file system.
+    /// The total disk space needed, including a copy of the data on the backing file system.
     pub fn disk_bytes(&self) -> u64 {
         self.servers * (DEVICES * self.device_bytes() + self.log_bytes) + self.user_bytes
     }
@@ -214,7 +214,7 @@ fn process_name(server: &Server) -> String {
     format!("bbd{}", server.number())
 }
 
-/// Runs a command that must succeed.
+/// Runs a command that must succeed, and returns its output.
 pub(super) fn must(program: &str, words: &[&str]) -> Result<String, String> {
     let mut command = Command::new(program);
     command.args(words).stdin(Stdio::null());

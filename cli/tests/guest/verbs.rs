@@ -44,10 +44,11 @@ fn tcp_bytes() -> usize {
     text.trim().parse().expect("a number")
 }
 
-/// The bytes of payload that went from one kind of transfer straight into the other, by the address
-/// in the server's trace: from the adapter to a device, and from a device to the adapter.
+/// Counts the payload that passed between an adapter and a device without a copy, by matching
+/// buffer addresses in the server's trace. Returns the bytes from adapter to device, and from
+/// device to adapter.
 fn bytes_in_shared_buffers(log: &str) -> [u64; 2] {
-    // Which side filled the buffer at an address last, and how many bytes.
+    // For each buffer address: whether the adapter filled it last, and with how many bytes.
     let mut filled: BTreeMap<u64, (bool, u64)> = BTreeMap::new();
     let mut shared = [0, 0];
     for line in log.lines().filter(|line| line.contains("::dma:")) {

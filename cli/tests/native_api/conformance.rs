@@ -1,4 +1,4 @@
-//! A program for each section of what IME's programs expect.
+//! Runs one C program for each area of behaviour that IME applications rely on.
 
 use std::os::unix::fs::symlink;
 

@@ -1,5 +1,5 @@
-//! Settings whose effect is in what the library asks of the servers, and when: seen in the counters
-//! of the monitor file.
+//! Settings that change which requests the library sends, or when. The counters in the monitor file
+//! show the effect.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,13 +12,13 @@ use crate::support::{TestCluster, now, pause};
 
 const MIB: u64 = 1 << 20;
 
-/// A counter of the monitor file.
+/// Finds a counter in the text of a monitor file.
 fn counter(text: &str, name: &str) -> u64 {
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("{name} in {text}"))
 }
 
-/// Runs a program with these settings; its counters.
+/// Runs a program with these settings, and returns its monitor file.
 fn counters(programs: &Programs, words: &[&str], settings: &[(&str, &str)]) -> String {
     let file = programs.path("counters");
     let mut command = programs.command(words[0]);
@@ -80,8 +80,8 @@ fn real_nothing_is_read_ahead_where_that_is_disabled() {
     assert!(gets(&without) > gets(&with), "{with}{without}");
 }
 
-/// Runs `waits` with the server halted; for so long, or until the call has ended. What it says of
-/// the call, how long that took, and the counters.
+/// Runs `waits` while the server is paused, for `halt_ms` or else until the call returns. Returns
+/// the program's report of the call, the call's duration, and the monitor file.
 fn halted(settings: &[(&str, &str)], halt_ms: Option<u64>) -> (String, Duration, String) {
     let (mut cluster, programs) = cluster();
     let (place, _) = programs.place("waits");
@@ -116,7 +116,7 @@ fn halted(settings: &[(&str, &str)], halt_ms: Option<u64>) -> (String, Duration,
 #[test]
 fn real_a_call_gives_up_after_the_command_timeout_and_not_before() {
     let seconds = ("IM_CLIENT_COMMAND_TIMEOUT", "5");
-    // Also where one request would wait for longer.
+    // The command timeout also applies if the request timeout is longer.
     for request in ["1", "300"] {
         let settings = [seconds, ("IM_RPC_CLIENT_TIMEOUT_SECONDS", request)];
         let (line, took, _) = halted(&settings, None);

@@ -1,4 +1,4 @@
-//! With servers that die.
+//! C programs keep working, or get an error, when a server dies.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
@@ -11,7 +11,8 @@ use crate::support::programs::Programs;
 fn real_programs_go_on_when_a_server_dies_under_them() {
     let mut cluster = TestCluster::balanced(3, "2+1", None);
     let programs = Programs::new(&cluster, 60);
-    // Makes its file now; later it must decode a part of it, also while it ends.
+    // This run creates the file. The run after the kill must reconstruct part of it, even during
+    // exit.
     let (ending, _) = programs.place("exits");
     programs.run_in("exits", &[&ending]);
     let (place, _) = programs.place("survive");
@@ -29,7 +30,7 @@ fn real_programs_go_on_when_a_server_dies_under_them() {
     child.stderr.take().expect("piped").read_to_string(&mut errors).expect("read");
     assert!(child.wait().expect("its end").success(), "{errors}");
     println!("{rest}");
-    // And everything else with one server away.
+    // The other programs also work with one server down.
     programs.run("functions", &[]);
     let (place, local) = programs.place("behaviour");
     programs.run_in("behaviour", &[&place, local.to_str().expect("UTF-8")]);

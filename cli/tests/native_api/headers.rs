@@ -1,4 +1,4 @@
-//! Headers: what they compile as, and that the generated one is current.
+//! The headers compile as C and C++, match the library's exports, and are up to date.
 
 use std::path::Path;
 use std::process::Command;
@@ -35,7 +35,7 @@ fn the_generated_header_is_current() {
     );
 }
 
-/// Names that a header declares.
+/// The functions with this prefix that a header declares.
 fn declared(header: &Path, prefix: &str) -> Vec<String> {
     let text = std::fs::read_to_string(header).expect("the header");
     let calls = text.split(prefix).skip(1);

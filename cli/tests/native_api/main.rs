@@ -1,4 +1,5 @@
-//! The C API: programs in C, linked with the library as it is installed, against real servers.
+//! Tests of the C API. C programs are linked with the library under its installed names, and run
+//! against real servers.
 
 mod conformance;
 mod effects;

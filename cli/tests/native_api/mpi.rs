@@ -1,4 +1,4 @@
-//! Four ranks.
+//! An MPI program with four ranks.
 
 use std::process::Command;
 

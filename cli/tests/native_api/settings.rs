@@ -1,4 +1,5 @@
-//! Settings: which file, who comes first, and what each of them does.
+//! Client settings: the configuration file, the order of precedence, and the effect of each
+//! setting.
 
 use std::fs;
 use std::process::Command;
@@ -17,7 +18,7 @@ fn output(command: &mut Command) -> String {
     format!("{out}{err}")
 }
 
-/// The line of a setting.
+/// Finds the line of a setting.
 fn line<'a>(text: &'a str, name: &str) -> &'a str {
     let start = format!("{name} = ");
     text.lines().find(|line| line.starts_with(&start)).expect("a setting")
@@ -31,7 +32,7 @@ fn real_settings_do_what_they_say() {
     let file = format!("{place}/f");
     let settings = || programs.command("settings");
 
-    // The program comes before the environment, that before the file.
+    // The program overrides the environment, and the environment overrides the file.
     let text = output(settings().env("IM_CLIENT_PGEOM", "1+1").args(["IM_CLIENT_PGEOM=1+0"]));
     assert_eq!(line(&text, "pgeom"), "pgeom = 1+0 (set by the program)");
     let text = output(settings().env("IM_CLIENT_PGEOM", "1+1"));
@@ -40,7 +41,7 @@ fn real_settings_do_what_they_say() {
     assert_eq!(line(&text, "command_timeout"), format!("command_timeout = 60 (file {config})"));
     assert_eq!(line(&text, "sync_threshold"), "sync_threshold =  (default; not yet in use)");
 
-    // The file: the program's before IM_CLIENT_CFG_FILE's; TOML as well.
+    // A file named by the program overrides IM_CLIENT_CFG_FILE. It may be in TOML.
     let other = programs.path("other.conf");
     fs::write(&other, "[client]\nservers = [\"127.0.0.1:1\"]\nrd_buffers = 64\n").expect("written");
     let named = format!("config_file={}", other.display());
@@ -48,14 +49,14 @@ fn real_settings_do_what_they_say() {
     assert!(line(&text, "rd_buffers").starts_with("rd_buffers = 64 (file "), "{text}");
     assert!(line(&text, "servers").starts_with("servers = 127.0.0.1:1 (file "));
 
-    // A mistake is named, and only what is ours fails of it.
+    // An invalid value is reported. It fails only calls on files in the buffer.
     let text = output(settings().env("IM_CLIENT_PGEOM", "17+9").args(["--", &file]));
     assert!(text.contains("IM_CLIENT_PGEOM: '17+9' is not a geometry"), "{text}");
     assert!(text.contains("open: Invalid argument"), "{text}");
     let text = output(settings().env("IM_CLIENT_PGEOM", "17+9").args(["--", "/dev/null"]));
     assert!(text.contains("open: good"), "{text}");
 
-    // IM_CLIENT_INIT_TIMEOUT: nobody listens there.
+    // IM_CLIENT_INIT_TIMEOUT, with an address on which no server listens.
     let start = now();
     let mut command = settings();
     command.env("BB_SERVERS", "127.0.0.1:1").env("IM_CLIENT_INIT_TIMEOUT", "1");
@@ -92,7 +93,7 @@ fn real_settings_do_what_they_say() {
     assert!(found[0].contains("opens 2\n") && found[0].contains("write_bytes 2040\n"), "{found:?}");
 }
 
-/// All numbers of this name, wherever they stand.
+/// Sums all numbers with this key, at any depth.
 fn sum_of(value: &Value, name: &str) -> u64 {
     match value {
         Value::Array(all) => all.iter().map(|one| sum_of(one, name)).sum(),
@@ -112,7 +113,7 @@ fn real_the_geometry_of_a_job_is_its_own() {
     let write = |name: &str, geometry: &str| {
         let before = used();
         let (place, _) = programs.place(name);
-        // Once, and nothing over it: what is replaced gives back its space at a time of its own.
+        // The program overwrites nothing, because overwritten blocks are freed asynchronously.
         let mut command = programs.command("write");
         output(command.args([&place, "8"]).env("IM_CLIENT_PGEOM", geometry));
         used() - before
@@ -121,7 +122,7 @@ fn real_the_geometry_of_a_job_is_its_own() {
     assert!(mirrored > plain * 3 / 2, "{plain} {mirrored}");
 }
 
-/// A crash is described only where that was asked for, and ends the program all the same.
+/// The library reports a crash only if the setting is on. The signal kills the program either way.
 #[test]
 fn real_a_crash_is_described_where_that_is_asked_for() {
     let cluster = TestCluster::started(single(256));

@@ -1,4 +1,4 @@
-//! The commands as people type them.
+//! `bbctl` and `bbadm`, run as a user would run them.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -20,7 +20,8 @@ fn real_commands_copy_list_move_and_remove() {
     fs::set_permissions(source.join("a/small"), fs::Permissions::from_mode(0o640)).expect("mode");
     std::os::unix::fs::symlink("small", source.join("a/link")).expect("a link");
     if is_root() {
-        // Root keeps owners: a user's program must not become one that runs as root.
+        // A copy by root preserves the owner. Otherwise a user's setuid program would become setuid
+        // root.
         std::os::unix::fs::chown(source.join("a/small"), Some(1234), Some(1234)).expect("owner");
         let mode = fs::Permissions::from_mode(0o4640);
         fs::set_permissions(source.join("a/small"), mode).expect("mode");
@@ -54,7 +55,7 @@ fn real_commands_copy_list_move_and_remove() {
         assert_eq!(facts(&source.join(name)), facts(&back.join(name)), "{name}");
     }
 
-    // What only its owner may enter stays so, also without -p.
+    // A private directory stays private, even without -p.
     let plain = cluster.path("plain").display().to_string();
     cluster.bbctl_ok(&["cp", "-r", "bb:/tree", &plain]);
     cluster.bbctl_ok(&["mkdir", "/ways"]);
@@ -67,7 +68,7 @@ fn real_commands_copy_list_move_and_remove() {
     assert!(cluster.bbctl_ok(&["stat", &format!("/ways{from}/a/b")]).contains("(0700/"));
     cluster.bbctl_ok(&["rm", "-r", "/ways"]);
 
-    // Several sources at a time: what would overwrite another is refused.
+    // With several sources, one must not overwrite the copy of another.
     let other = cluster.path("other");
     fs::create_dir_all(other.join("a")).expect("directories");
     fs::write(other.join("a/small"), b"another").expect("a file");
@@ -98,7 +99,7 @@ fn real_commands_copy_list_move_and_remove() {
     assert_eq!(cluster.bbctl_ok(&["ls", "/"]), "");
 }
 
-/// `/tree` is synced: the backing file system has it, too.
+/// `/tree` must already be synced to the backing file system.
 fn copies_onto_themselves_are_refused(cluster: &TestCluster) {
     let below = cluster.path("bfs/tree").display().to_string();
     let root = cluster.path("bfs").display().to_string();
@@ -116,7 +117,7 @@ fn copies_onto_themselves_are_refused(cluster: &TestCluster) {
         let larger = fs::read(cluster.path("bfs/tree/a/b/larger")).expect("read");
         assert_eq!(larger, bytes(3 << 20, 3 << 20), "{from} {to}");
     }
-    // Something shorter takes the place of all that was there.
+    // Copying over a longer file truncates it.
     let short = cluster.path("short");
     fs::write(&short, "short").expect("a file");
     let short = short.display().to_string();
@@ -130,7 +131,7 @@ fn copies_onto_themselves_are_refused(cluster: &TestCluster) {
     cluster.bbctl_ok(&["rm", "/long"]);
 }
 
-/// Runs it with a standard output that nobody reads; how it ended, and what it complained about.
+/// Runs a program whose standard output is a closed pipe. Returns its exit code and standard error.
 fn unread(cluster: &TestCluster, program: &str, words: &[&str]) -> (Option<i32>, String) {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
@@ -167,7 +168,7 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
     fails(&["cp", "/etc/passwd", "/tmp/x"], 2, "must be in the buffer");
     fails(&["cp", "/etc/passwd"], 2, "Usage");
     fails(&["stat", "relative"], 1, "paths in the buffer are absolute");
-    // A slash at the end means a directory: no file takes that name.
+    // A trailing slash requires a directory.
     fails(&["cp", "/etc/passwd", "bb:/x/"], 1, "cannot create 'bb:/x/': Not a directory");
     cluster.bbctl_ok(&["cp", "/etc/passwd", "bb:/d/"]);
     fails(&["mv", "/d/passwd", "/x/"], 1, "cannot move '/d/passwd' to '/x/': Not a directory");
@@ -190,7 +191,7 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && error.contains("No space left"), "{error}");
 
-    // A server that runs keeps its files, whatever the operator says.
+    // Even --force cannot format the devices of a running server.
     let inode = || fs::metadata(cluster.server_file("device0")).expect("is there").ino();
     let before = inode();
     let format = cluster.bbd(&["format", "--sparse", "--force"]).output().expect("bbd starts");
@@ -207,7 +208,7 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
     let well = status(cluster.address());
     let text = String::from_utf8_lossy(&well.stdout);
     assert!(text.contains("2+1") && text.contains("device3"), "{text}");
-    // All is well, and one server is no redundancy.
+    // The server is healthy, but a single server gives no redundancy across nodes.
     assert_eq!(well.status.code(), Some(3), "{text}");
     assert!(text.contains("protect against the loss of devices only"), "{text}");
     assert!(!text.contains("backing file system:"), "{text}");
@@ -226,7 +227,7 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
     assert_eq!(down.status.code(), Some(1), "{said}");
     assert!(said.contains("bbadm: cannot connect to"), "{said}");
 
-    // A device behind a link is made anew where it is.
+    // Formatting follows a symbolic link to a device file, and keeps the link.
     let (link, away) = (cluster.server_file("device0"), cluster.path("away"));
     fs::rename(&link, &away).expect("moved");
     std::os::unix::fs::symlink(&away, &link).expect("a link");

@@ -1,4 +1,4 @@
-//! kill -9 at any time.
+//! Kills a server with SIGKILL at random times under load.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,8 @@ use crate::support::{TestCluster, bytes, now, pause, random, read};
 const FILES: u64 = 6;
 const KILLS: u32 = 8;
 
-/// Writes, fsyncs, truncates, renames, until told to stop; what must be there at the end.
+/// Writes, fsyncs, truncates and renames until `stop` is set. Returns the expected contents of all
+/// files.
 pub fn work(
     client: &Client,
     mut random: fastrand::Rng,
@@ -63,7 +64,8 @@ fn real_kill_9_at_random_times_loses_nothing_that_was_acknowledged() {
     survives_kills(single(256));
 }
 
-/// The cluster after that.
+/// Kills and restarts the server repeatedly under load, verifies all files, and returns the
+/// cluster.
 pub fn survives_kills(spec: ClusterSpec) -> TestCluster {
     let mut random = random();
     let mut cluster = TestCluster::started(spec);
@@ -91,7 +93,7 @@ pub fn survives_kills(spec: ClusterSpec) -> TestCluster {
     });
     println!("longest restart: {longest:?}");
     client.disconnect().expect("ends");
-    // Another process's view, and after one more crash.
+    // A new client sees the same data, also after one more crash.
     for crash in [false, true] {
         if crash {
             cluster.kill(0);

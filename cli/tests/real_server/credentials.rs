@@ -1,4 +1,4 @@
-//! Users prove who they are (rule 17), with Debian's munged on a socket and a key of the test's own.
+//! Authentication with munge: invariant 17 (client trust). Each test runs its own munged.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -49,12 +49,12 @@ fn errno(result: Result<impl Sized, Error>) -> i32 {
     }
 }
 
-/// Opens for reading, and closes.
+/// Opens a file for reading and closes it.
 fn open(client: &Client, path: &[u8]) -> Result<(), Error> {
     client.open(path, libc::O_RDONLY, 0)?.close()
 }
 
-/// A file of root's, and one of the user's, in the buffer and on the backing file system.
+/// Creates a file that only root may read, and a directory that [`USER`] owns.
 fn populate(cluster: &TestCluster, auth: Authentication) {
     let root = connect(cluster.address(), 0, auth).expect("root connects");
     write(&root, "/secret", &bytes(1, 300_000)).expect("written");
@@ -71,7 +71,7 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
         Ok(munged) => munged,
         Err(missing) => return not_run(&missing),
     };
-    // Connections of both reactors prove who they are, each to its own.
+    // Each of the two reactors authenticates its own connections.
     let tables = munged.section("cluster.key");
     let server = ServerSpec { reactors: Some(2), tables, ..server(4, 256) };
     let mut cluster = TestCluster::formatted(spec(vec![server]));
@@ -80,12 +80,12 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
     assert_eq!(mode & 0o777, 0o600);
     cluster.start(0);
     populate(&cluster, munged.authentication());
-    // A client that has no munge: told why.
+    // A client that cannot reach munged gets an error that says so.
     let socket = Some(munged.path("nothing"));
     let without = Authentication { socket, ..Authentication::default() };
     let refused = connect(cluster.address(), 0, without).err().expect("refused").to_string();
     assert!(refused.contains("munged"), "{refused}");
-    // The user's part runs as that user, from a place where it may run programs.
+    // The unprivileged part runs from a directory that the user can access.
     let program = munged.path("user");
     fs::copy(std::env::current_exe().expect("this program"), &program).expect("a copy");
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("mode");
@@ -103,11 +103,11 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && said.contains("1 passed"), "{said}\n{errors}");
     println!("{said}");
-    // The user's bytes went to the backing file system as the user's.
+    // On the backing file system, the file belongs to the user.
     let found = fs::metadata(cluster.path("bfs/mine/own")).expect("there");
     assert_eq!((found.uid(), found.gid()), (USER, USER));
-    // Others' bytes are read with the permission of the fragment map: root's session did not write
-    // them.
+    // Root's session did not write these blocks, so it reads them with the permission that comes
+    // with the fragment map.
     let root = connect(cluster.address(), 0, munged.authentication()).expect("root connects");
     assert_eq!(read(&root, "/mine/own"), bytes(2, 500_000));
     root.disconnect().expect("disconnects");
@@ -125,7 +125,7 @@ fn users_part() {
     assert_eq!(read(&user, "/mine/own"), bytes(2, 500_000));
     assert_eq!(errno(open(&user, b"/secret")), libc::EACCES);
     user.disconnect().expect("disconnects");
-    // Another session of the same user: blocks that it did not write.
+    // A second session of the same user reads blocks that it did not write.
     let again = connect(&address, USER, auth()).expect("connects");
     assert_eq!(read(&again, "/mine/own"), bytes(2, 500_000));
     again.disconnect().expect("disconnects");
@@ -138,7 +138,7 @@ fn users_part() {
     executor.block_on(forge(&executor, &ring, &address));
 }
 
-/// Requests that no client of ours makes.
+/// Sends forged requests that the client library never sends.
 async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring, address: &str) {
     let pool = BufPool::new(8 << 20, false).expect("memory");
     let caller = |role, auth| {
@@ -186,7 +186,8 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
         }
     }
     for kind in [Kind::Namespace, Kind::SessionRenew] {
-        // Nobody's session: another user's needs its number, see the rules' own tests.
+        // This session does not exist. Using another user's session requires its id, which the
+        // server's authorization tests cover.
         let renew = meta::encode(&SessionRenew { session: 5, acknowledged: 0 });
         let stat = OpPath { path: b"/secret".to_vec(), no_follow: true };
         let stat = meta::encode(&Namespace {
@@ -201,7 +202,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
         let body = if kind == Kind::Namespace { stat } else { renew };
         assert_eq!(ask(&proven, kind, partition, body).await, Err(Code::NoSession), "{kind:?}");
     }
-    // "I am a server", with whatever a user can make up.
+    // A user claims the server role, with every credential that a user can create.
     let munged = || Rc::new(LibMunge::inline(None));
     let made_up = bb_transport::auth::ClusterKey::new([1; 32]);
     for auth in [
@@ -237,7 +238,7 @@ fn real_servers_with_different_cluster_keys_do_not_join() {
     let output = format();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && errors.contains("cluster keys differ"), "{errors}");
-    // Without any, it says where to get it.
+    // Without a key file, the error says where to get one.
     fs::remove_file(munged.path("other.key")).expect("removed");
     let output = format();
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -263,7 +264,7 @@ fn real_trusted_clients_are_judged_by_the_user_they_name_and_the_server_warns() 
     write(&user, "/mine/own", b"mine").expect("written");
     assert_eq!(read(&user, "/mine/own"), b"mine");
     user.disconnect().expect("disconnects");
-    // Who insists on proofs goes away.
+    // A client that requires munge refuses this server.
     let insists = Authentication { mode: AuthenticationMode::Munge, ..Authentication::default() };
     let refused = connect(cluster.address(), 0, insists).err().expect("refused").to_string();
     assert!(refused.contains("none"), "{refused}");
@@ -272,7 +273,7 @@ fn real_trusted_clients_are_judged_by_the_user_they_name_and_the_server_warns() 
     println!("connecting without munge: {took:?}");
 }
 
-/// Time of a new connection and one request on it.
+/// The mean time to connect and complete one request.
 async fn connecting(
     executor: &bb_runtime::Executor,
     ring: &bb_runtime::uring::Uring,

@@ -1,5 +1,4 @@
-//! Devices that are not what they were, and two servers on the same ones: refused at start, with a
-//! sentence that names the device.
+//! A server refuses to start on corrupt, foreign or busy devices, and names the device.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -11,7 +10,7 @@ use crate::support::{TestCluster, bytes, read, write};
 
 const UNUSABLE: i32 = 3;
 
-/// A cluster with a file in it, stopped.
+/// A stopped cluster that holds one file, and that file's contents.
 fn with_data() -> (TestCluster, Vec<u8>) {
     let mut cluster = TestCluster::started(single(64));
     let data = bytes(1, 3 << 20);
@@ -22,7 +21,7 @@ fn with_data() -> (TestCluster, Vec<u8>) {
     (cluster, data)
 }
 
-/// Starts it; it must refuse, and say which device.
+/// Asserts that the server refuses to start, with an error that contains `name`.
 fn refused(cluster: &mut TestCluster, what: &str, name: &str) {
     let Err((status, text)) = cluster.try_start() else { panic!("{what}: it serves") };
     let last = text.lines().next_back().unwrap_or_default();
@@ -60,12 +59,13 @@ fn real_devices_that_were_truncated_or_overwritten_are_refused() {
     refused(&mut cluster, "log truncated to nothing", "log");
     log_file.write_all_at(&whole_log, 0).expect("all of it");
 
-    // None of these attempts has changed anything.
+    // The failed starts have changed nothing.
     cluster.start(0);
     assert!(read(&cluster.client(30), "/f") == data);
     cluster.stop(0);
 
-    // A piece of the log: refused, or made up for by a second copy; never silently less data.
+    // With part of the log corrupt, the server either refuses to start or recovers from a second
+    // copy. It never loses data silently.
     log_file.write_all_at(&bytes(4, 64 << 10), 0).expect("garbage");
     match cluster.try_start() {
         Ok(()) => assert!(read(&cluster.client(30), "/f") == data),
@@ -86,7 +86,7 @@ fn real_devices_of_another_cluster_or_used_twice_are_refused() {
     fs::remove_file(&ours).expect("removed");
     refused(&mut cluster, "missing", "device1");
 
-    // Which path a device has is not what counts.
+    // A device is identified by its contents, not by its path.
     fs::rename(cluster.server_file("device0"), &ours).expect("swapped");
     fs::rename(&aside, cluster.server_file("device0")).expect("swapped");
     cluster.start(0);
@@ -109,7 +109,7 @@ fn real_second_server_on_the_same_devices_is_refused() {
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(UNUSABLE), "{said}");
     assert!(said.contains("in use by another process"), "{said}");
-    // The first one never noticed.
+    // The first server is unaffected.
     cluster.bbctl_ok(&["mkdir", "/d"]);
     cluster.stop(0);
 }

@@ -1,5 +1,5 @@
-//! Several servers in network namespaces, and everything that may happen to one of them at a time,
-//! under clients that compare what they read. `./x thrash` runs this for as long as one likes.
+//! Injects faults into one server at a time, while clients verify what they read. Each server has
+//! its own network namespace. `./x thrash` runs this test for a longer time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use crate::support::{TestCluster, not_run, now, pause, random};
 
 const SERVERS: usize = 3;
 
-/// What may happen to a server.
+/// A fault of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     /// SIGKILL, and a new process a little later.
     Kill,
-    /// SIGSTOP for longer than a lease, then SIGCONT.
+    /// SIGSTOP, then SIGCONT.
     Freeze,
-    /// Its link goes down, and up again.
+    /// The server's link goes down and comes back.
     Link,
-    /// What it sends to one other server, or to all of them, goes nowhere.
+    /// The server's packets to one or all other servers are dropped.
     Blackhole,
     /// SIGTERM, and a new process at once.
     Restart,
@@ -62,7 +62,7 @@ fn real_faults_of_one_server_at_a_time_are_pauses_and_no_errors() {
     println!("faults: {counts:?} in {} s", start.elapsed().as_secs());
 }
 
-/// One fault, and the time until everything is as it was.
+/// Injects one fault, and waits for full recovery.
 fn happens(
     fault: Fault,
     cluster: &mut TestCluster,
@@ -72,7 +72,7 @@ fn happens(
 ) {
     let victim = random.usize(0..cluster.servers.len());
     let number = victim + 1;
-    // Longer than a lease, so that others take over, or shorter, so that they don't.
+    // A fault that outlasts a lease causes a failover. A shorter one does not.
     let length_ms = if random.u32(0..4) == 0 { random.u64(500..3_000) } else { 6_500 };
     let began = now();
     match fault {
@@ -105,7 +105,7 @@ fn happens(
     }
     let over = now();
     cluster.wait_until_full(90);
-    // Clients go on, too, before the next one.
+    // The clients must also make progress before the next fault.
     while stamps.first_after(over).is_none() {
         assert!(over.elapsed() < Duration::from_secs(60), "no write goes through after {fault:?}");
         pause(20);

@@ -1,4 +1,4 @@
-//! No space, in the buffer and below it.
+//! Running out of space, in the buffer and on the backing file system.
 
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ fn dirty(cluster: &TestCluster, path: &str) -> u64 {
 fn real_full_devices_give_enospc_and_break_nothing_else() {
     let spec = single(64);
     let cluster = TestCluster::started(spec);
-    // Writers wait for space as long as this.
+    // Writers wait for space until this timeout.
     let client = cluster.client(3);
     let mut good = Vec::new();
     let error = loop {
@@ -36,14 +36,14 @@ fn real_full_devices_give_enospc_and_break_nothing_else() {
     println!("{} files of 4 MiB fit", good.len());
     assert_eq!(error.errno(), libc::ENOSPC, "{error}");
     assert!(good.len() >= 20, "only {} files fitted", good.len());
-    // What was acknowledged is there, names work, and the server is well.
+    // Acknowledged data is intact, and namespace operations still work.
     for (number, path) in good.iter().enumerate() {
         assert!(read(&client, path) == bytes(number as u64, PIECE), "{path}");
     }
     client.mkdir(b"/d", 0o755).expect("makes a directory");
     client.rename(b"/f0", b"/d/f0", 0).expect("renames");
     client.rename(b"/d/f0", b"/f0", 0).expect("renames back");
-    // Room can be made, and is used again.
+    // Space that a sync and a purge free is reused.
     cluster.bbctl_ok(&["sync", "-r", "/"]);
     cluster.bbctl_ok(&["purge", "-r", "/"]);
     let again = cluster.client(30);
@@ -77,8 +77,8 @@ fn real_small_files_beyond_what_the_log_can_keep_go_to_devices() {
     let used = status["nodes"][0]["devices"].as_array().expect("devices").iter();
     let used: u64 = used.map(|device| device["blocks"].as_u64().expect("a number")).sum();
     println!("{used} blocks for {FILES} files of {LEN} bytes");
-    // A sixth of the log is the budget, and half of that is theirs; what is not inline has a block of
-    // data at least, and one of parity.
+    // The metadata budget is a sixth of the log, and inline data may use half of it. Every other
+    // file needs at least one data block and one parity block.
     assert!(used > 2 * (FILES - (6 << 20) / LEN as u64), "{used} blocks");
     let back = cluster.path("back");
     cluster.bbctl_ok(&["cp", "-r", "bb:/small", &back.display().to_string()]);
@@ -88,7 +88,7 @@ fn real_small_files_beyond_what_the_log_can_keep_go_to_devices() {
     }
 }
 
-/// A small file system in memory; unmounted when dropped.
+/// A mounted tmpfs. It is unmounted on drop.
 struct Tmpfs(PathBuf);
 
 impl Drop for Tmpfs {
@@ -102,12 +102,12 @@ fn real_backing_file_system_that_fills_up_during_a_sync_leaves_data_dirty() {
     let mut cluster = TestCluster::formatted(single(256));
     let bfs = cluster.path("bfs");
     if let Err(error) = mount("tmpfs", &bfs, "tmpfs", MountFlags::empty(), c"size=8m") {
-        // Without the right to mount there is no small file system to fill up.
+        // Only an unprivileged user may fail to mount.
         assert!(!is_root(), "root can mount: {error}");
         return not_run(&format!("needs the right to mount a tmpfs: {error}"));
     }
     let mounted = Tmpfs(bfs.clone());
-    // The marker lies on the file system itself.
+    // The format marker is stored on the backing file system, which the tmpfs now covers.
     cluster.format(0);
     cluster.start(0);
     let data = bytes(7, 24 << 20);
@@ -123,7 +123,7 @@ fn real_backing_file_system_that_fills_up_during_a_sync_leaves_data_dirty() {
     assert!(left >= 16 << 20, "{left} bytes are dirty, the file system has room for 8 MiB");
     assert!(read(&client, "/large") == data, "nothing is lost");
 
-    // Clean data may go, dirty data may not.
+    // A purge drops clean data and keeps dirty data.
     cluster.bbctl_ok(&["purge", "/large"]);
     assert_eq!(dirty(&cluster, "/large"), left);
     assert!(read(&cluster.client(30), "/large") == data, "nothing is lost by a purge");

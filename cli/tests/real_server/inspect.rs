@@ -1,4 +1,4 @@
-//! `bbd log-inspect`: what an administrator sees of a server that is down.
+//! `bbd log-inspect` on the log of a stopped server.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -8,11 +8,11 @@ use serde_json::Value;
 use crate::support::cluster::single;
 use crate::support::{TestCluster, bytes, write};
 
-/// Where the ring begins on the log's device.
+/// The offset of the ring on the log device.
 const RING_AT: u64 = 8 << 20;
 const WOULD_FAIL: i32 = 4;
 
-/// Exit code, what it printed, and its errors.
+/// Returns the exit code, the standard output and the standard error.
 fn inspect(cluster: &TestCluster, words: &[&str]) -> (Option<i32>, String, String) {
     let words = [&["log-inspect"], words].concat();
     let output = cluster.bbd(&words).output().expect("bbd starts");
@@ -56,7 +56,7 @@ fn real_log_of_a_killed_server_is_shown_and_not_changed() {
     assert!(text.contains("replay would succeed"), "{text}");
     assert!(text.contains("pg commit") && text.contains("blocks of device 1"), "{text}");
 
-    // Data devices that are gone are named, and don't stand in the way.
+    // A missing data device is reported, and the inspection still succeeds.
     fs::rename(cluster.server_file("device2"), cluster.path("aside")).expect("put aside");
     let (code, text, said) = inspect(&cluster, &[]);
     assert_eq!(code, Some(0), "{said}");
@@ -88,7 +88,7 @@ fn real_log_inspection_and_server_agree_about_damage_and_torn_tails() {
     let Err((status, refusal)) = cluster.try_start() else { panic!("it serves") };
     assert_eq!(status.code(), Some(3), "{refusal}");
 
-    // Without its last group the log ends earlier, and that is no damage.
+    // Losing the last group is a torn tail, not corruption.
     log.write_all_at(&whole, 0).expect("all of it");
     log.write_all_at(&[0; 4096], RING_AT + last).expect("a torn tail");
     let (code, text, said) = inspect(&cluster, &[]);

@@ -9,14 +9,14 @@ use bb_client::blocking::Client;
 
 use crate::support::{TestCluster, bytes, now, read};
 
-/// Clients, each with files of its own.
+/// The number of clients. Each has its own files.
 const WORKERS: u32 = 3;
 const FILES: u32 = 4;
 
-/// What must be in the files.
+/// The expected contents of each file.
 pub type Model = BTreeMap<String, Vec<u8>>;
 
-/// Times of writes that were acknowledged durable: begin and end.
+/// The start and end time of each write that fsync acknowledged.
 #[derive(Default)]
 pub struct Stamps(Mutex<Vec<(Instant, Instant)>>);
 
@@ -25,12 +25,13 @@ impl Stamps {
         self.0.lock().expect("no worker panicked").push((begin, now()));
     }
 
-    /// How many so far.
+    /// The number of writes so far.
     pub fn count(&self) -> usize {
         self.0.lock().expect("no worker panicked").len()
     }
 
-    /// From `event` to the end of the first write that began after it; None if there is none yet.
+    /// The time from `event` to the end of the first write that started after it, if there is one
+    /// yet.
     pub fn first_after(&self, event: Instant) -> Option<Duration> {
         let all = self.0.lock().expect("no worker panicked");
         let after = all.iter().filter(|(begin, _)| *begin >= event);
@@ -45,7 +46,7 @@ impl Stamps {
     }
 }
 
-/// Runs `faults` while clients work; what the files must hold in the end.
+/// Runs `faults` while the clients work, and returns the expected contents of the files.
 pub fn under_load(
     cluster: &mut TestCluster,
     random: &mut fastrand::Rng,
@@ -61,7 +62,7 @@ pub fn under_load(
                 scope.spawn(move || work(client, worker, random, stop, stamps))
             })
             .collect();
-        // Ends the workers also where a fault's check panics.
+        // Stops the workers even if `faults` panics.
         let guard = Stop(&stop);
         faults(cluster, random, &stamps);
         drop(guard);
@@ -113,7 +114,7 @@ fn work(
     model
 }
 
-/// Says which calls took much longer than a fail-over.
+/// Runs a call, and reports it if it takes much longer than a failover.
 fn slow<T>(what: &str, path: &str, call: impl FnOnce() -> T) -> T {
     let begin = now();
     let result = call();
@@ -123,7 +124,7 @@ fn slow<T>(what: &str, path: &str, call: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Reads all files with a new client.
+/// Verifies all files with a new client.
 pub fn check(cluster: &TestCluster, model: &Model) {
     let client = cluster.client(60);
     for (path, data) in model {
@@ -132,7 +133,7 @@ pub fn check(cluster: &TestCluster, model: &Model) {
     client.disconnect().expect("ends");
 }
 
-/// Synchronizes and compares what the backing file system has.
+/// Syncs all files, and verifies them on the backing file system.
 pub fn check_backing(cluster: &TestCluster, model: &Model) {
     cluster.bbctl_ok(&["sync", "-r", "/"]);
     for (path, data) in model {

@@ -1,5 +1,6 @@
-//! Real servers as processes of their own: killed, filled up, damaged, traced. These tests use loopback,
-//! files under the target directory, and where they are root a small tmpfs.
+//! Tests of real server processes that are killed, filled up, corrupted and traced. They use
+//! loopback and files under the target directory. As root they also use a small tmpfs and network
+//! namespaces.
 
 mod commands;
 mod crashes;

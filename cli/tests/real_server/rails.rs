@@ -13,7 +13,7 @@ fn rail(address: SocketAddr, protocol: &str, traffic: &str) -> String {
     format!("[[rail]]\naddress = '{address}'\nprotocol = '{protocol}'\ntraffic = '{traffic}'\n")
 }
 
-/// Established connections that `address` has accepted.
+/// Counts the established connections that `address` has accepted.
 fn connections(address: SocketAddr) -> usize {
     let ip = u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets());
     let local = format!("{ip:08X}:{:04X}", address.port());
@@ -47,7 +47,7 @@ fn real_a_client_uses_all_client_rails_and_not_the_server_rail() {
     assert_eq!(shown["address"], rails[2].to_string());
     assert_eq!((&shown["protocol"], &shown["traffic"]), (&"tcp".into(), &"servers".into()));
 
-    // Rails are removed, like added, by a restart. A connected client follows.
+    // A restart applies the removal of rails. A connected client adapts.
     cluster.stop(0);
     cluster.servers[0].spec.tables.clear();
     cluster.configure().expect("bb.conf");

@@ -1,4 +1,4 @@
-//! A server with more than one reactor: what is promised does not depend on their number.
+//! A server's guarantees do not depend on its number of reactors.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +15,7 @@ fn with_reactors(reactors: u32, device_mib: u64) -> ClusterSpec {
     spec(vec![ServerSpec { reactors: Some(reactors), ..server(4, device_mib) }])
 }
 
-/// Connections and requests that each reactor has served, as the server's log says when it stops.
+/// The connections and requests that each reactor served, from the server's log at shutdown.
 fn served(log: &str) -> BTreeMap<u32, (u64, u64)> {
     let number = |line: &str, key: &str| -> u64 {
         let rest = line.split_once(key).expect("the key").1;
@@ -58,7 +58,7 @@ fn real_kill_9_loses_nothing_with_two_reactors_and_both_serve() {
     println!("connections and requests of each reactor: {served:?}");
     assert_eq!(served.len(), 2, "{}", cluster.log(0));
     assert!(served.values().all(|(connections, requests)| *connections > 0 && *requests > 0));
-    // Those of clients are the second one's.
+    // The second reactor serves the clients.
     assert!(served[&1].1 > served[&0].1, "{served:?}");
 }
 
@@ -68,7 +68,7 @@ fn real_stop_under_load_is_a_pause_with_several_reactors() {
     let mut random = random();
     let stop = AtomicBool::new(false);
     let clients = [cluster.client(60), cluster.client(60)];
-    // Each in a directory of its own would need other paths: one works, one reads along.
+    // Two workers would use the same paths, so the second client only reads.
     let model = std::thread::scope(|scope| {
         let rng = random.fork();
         let worker = scope.spawn(|| work(&clients[0], rng, &stop));
@@ -76,7 +76,7 @@ fn real_stop_under_load_is_a_pause_with_several_reactors() {
             while !stop.load(Ordering::Relaxed) {
                 let listed = clients[1].readdir(b"/").expect("lists");
                 for entry in listed.iter().take(2) {
-                    // It may have been renamed meanwhile.
+                    // The file may have been renamed since the listing.
                     let _ = clients[1].stat(&[b"/", entry.name.as_slice()].concat());
                 }
                 pause(1);

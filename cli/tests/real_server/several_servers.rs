@@ -1,4 +1,4 @@
-//! Several servers, one of which dies or stops.
+//! Clusters in which one server is killed, stopped or paused.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::support::{TestCluster, bytes, now, pause, random, read};
 #[test]
 fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
     let mut random = random();
-    // Three copies of everything: what the dead server had, only it can have again.
+    // Every server holds a replica of each partition, so no other server can replace the dead
+    // one's.
     let mut cluster = TestCluster::balanced(3, "1+2", None);
     assert_eq!(cluster.code_and_status().0, 0, "all is well");
     let model = under_load(&mut cluster, &mut random, |cluster, random, stamps| {
@@ -19,7 +20,7 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
         cluster.kill(victim);
         let killed = now();
         println!("server {} killed after {} writes", victim + 1, stamps.count());
-        // At first its partitions wait (4), then others serve them (3).
+        // The exit code is 4 until its partitions have failed over, and then 3.
         let mut codes = vec![cluster.code_and_status().0];
         let noticed = cluster
             .wait("the server is down", 30, |status| status["nodes"][victim]["state"] == "down");
@@ -42,18 +43,19 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
         let filled = cluster.wait_until_full(60);
         println!("full redundancy {:.2} s after its start", filled.as_secs_f64());
         let (code, status) = cluster.code_and_status();
-        // Two nodes were too few for groups of three blocks; that is said until they are gone.
+        // Groups written during the outage have three blocks on two servers. The status reports
+        // them for as long as they exist.
         assert!(status["groups"]["crowded"].as_u64().is_some_and(|count| count > 0), "{status:#}");
         assert_eq!(code, 3, "{status:#}");
         assert_eq!(status["nodes"][victim]["incarnation"], 2);
         assert_eq!(status["nodes"][victim]["copies"], 16, "it is a backup again");
     });
     check(&cluster, &model);
-    // Another one: what was written while the first was dead is there, too.
+    // Data written during the first outage survives a second one.
     let another = random.usize(0..cluster.servers.len());
     cluster.kill(another);
     check(&cluster, &model);
-    // And now all of them at once.
+    // Then all servers are killed together.
     cluster.spawn(another);
     cluster.wait_until_full(60);
     (0..3).for_each(|index| cluster.kill(index));
@@ -65,7 +67,7 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
     check_backing(&cluster, &model);
 }
 
-/// Each server in turn, as for an update: its roles are elsewhere before it ends.
+/// A rolling restart, as for an upgrade. Each server hands over its roles before it exits.
 #[test]
 fn real_servers_that_are_stopped_and_started_in_turn_keep_nobody_waiting() {
     let mut random = random();
@@ -86,7 +88,7 @@ fn real_servers_that_are_stopped_and_started_in_turn_keep_nobody_waiting() {
                 longest.as_secs_f64()
             );
             assert!(ended < Duration::from_secs(8), "{}", cluster.log(at));
-            // A lease alone takes three.
+            // Waiting for a lease to expire would take 3 s.
             assert!(longest < Duration::from_secs(2), "{}", cluster.log(at));
             let (code, status) = cluster.code_and_status();
             assert_eq!(status["nodes"][at]["state"], "down", "{status:#}");
@@ -98,7 +100,8 @@ fn real_servers_that_are_stopped_and_started_in_turn_keep_nobody_waiting() {
     check(&cluster, &model);
 }
 
-/// Who runs an operation on a file dies with it: the client starts it again where the file is then.
+/// An operation dies with the server that runs it. The client restarts it on the file's new
+/// primary.
 #[test]
 fn real_sync_survives_the_death_of_a_server_in_the_middle() {
     const FILES: u64 = 1_500;
@@ -133,7 +136,7 @@ fn real_sync_survives_the_death_of_a_server_in_the_middle() {
     }
 }
 
-/// The supervisor may want to start it itself.
+/// With --no-restart, the restart is left to the supervisor.
 #[test]
 fn real_server_that_must_not_start_itself_anew_says_so_with_its_exit_code() {
     let mut cluster = TestCluster::balanced(3, "2+1", None);
@@ -147,15 +150,15 @@ fn real_server_that_must_not_start_itself_anew_says_so_with_its_exit_code() {
     assert_eq!(cluster.servers[1].wait_for_exit(20).expect("exits").code(), Some(75));
 }
 
-/// A server that is stopped for longer than its lease, and does not know it when it goes on: what it
-/// is asked then, it must not answer from what it had.
+/// A server that resumes after its lease has expired does not know that yet. It must not serve
+/// queued requests from its stale state.
 #[test]
 fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale() {
     const FILES: u64 = 12;
     let mut random = random();
     let mut cluster = TestCluster::balanced(3, "2+1", None);
     let path = |file: u64| format!("/f{file}");
-    // A request of this one waits until the stopped server goes on.
+    // This client's requests do not time out before the server resumes.
     let timeout = Duration::from_secs(60);
     let patient = cluster.client_with(ClientOptions {
         command_timeout: timeout,
@@ -195,7 +198,7 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
             .collect();
         pause(500);
         let waiting = readers.iter().filter(|reader| !reader.is_finished()).count();
-        // Most go to its successors as soon as they hear of it.
+        // Most readers move to the new primaries as soon as they get the new map.
         println!("{waiting} of {FILES} readers wait for server {}", victim + 1);
         cluster.resume(victim);
         for reader in readers {
@@ -203,7 +206,7 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
             assert!(found == bytes(2, 50_000), "an old primary answered");
         }
     });
-    // It has started itself anew: the same process, another incarnation.
+    // The server has restarted by exec: the process is the same, the incarnation is new.
     cluster.wait("it is active again", 30, |status| {
         let node = &status["nodes"][victim];
         node["state"] == "active" && node["incarnation"] == 2
@@ -212,7 +215,7 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
     let log = cluster.log(victim);
     assert!(log.contains("starts anew"), "{log}");
     println!("all files written {:.2} s after the stop", written.as_secs_f64());
-    // It goes on under load, longer than any lease.
+    // Another pause, longer than any lease, this time under load.
     let model = under_load(&mut cluster, &mut random, |cluster, random, stamps| {
         let victim = random.usize(0..cluster.servers.len());
         cluster.pause(victim);

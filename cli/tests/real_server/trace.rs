@@ -1,8 +1,9 @@
-//! What the kernel saw: no acknowledgement before the flush (rule 13).
+//! Checks in a kernel trace that no acknowledgement precedes the flush: invariant 13 (volatile
+//! caches).
 //!
-//! strace can't see the operations of an `io_uring`. The kernel's own tracepoints do: direct writes
-//! and flushes per inode (a write with `RWF_DSYNC` ends in the same flush as an fdatasync), and
-//! what is sent on sockets.
+//! strace cannot see the operations of an `io_uring`, but the kernel's tracepoints can. They show
+//! direct writes and flushes per inode, and sends on sockets. A write with `RWF_DSYNC` ends in the
+//! same flush as an fdatasync.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,7 +26,7 @@ const EVENTS: [&str; 5] = [
 const BLOCK: usize = 64 << 10;
 const ROUNDS: usize = 25;
 
-/// A trace buffer of our own; gone when dropped.
+/// A private trace buffer. It is removed on drop.
 struct Tracing {
     mount: PathBuf,
     instance: PathBuf,
@@ -75,7 +76,7 @@ enum Event {
     WriteBegins(u64, u64),
     /// Inode, offset, and whether it was a write with `RWF_DSYNC`.
     WriteEnds(u64, u64, bool),
-    /// Inode, and number of the task that flushes.
+    /// Inode, and the id of the task that flushes.
     FlushBegins(u64, u64),
     FlushEnds(u64, u64),
     /// Bytes.
@@ -83,7 +84,7 @@ enum Event {
     Mark,
 }
 
-/// Number after `key`, decimal or hexadecimal.
+/// Parses the decimal or hexadecimal number after `key`.
 fn number(line: &str, key: &str) -> Option<u64> {
     let word = line.split_once(key)?.1.split([' ', ',']).next()?;
     match word.strip_prefix("0x") {
@@ -92,13 +93,13 @@ fn number(line: &str, key: &str) -> Option<u64> {
     }
 }
 
-/// Number of the task that a line is about: the end of its first word.
+/// The task id of a trace line, which ends its first word.
 fn task(line: &str) -> u64 {
     let word = line.split_whitespace().next().unwrap_or_default();
     word.rsplit('-').next().and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
-/// Events of these inodes and of this server, in the order in which they happened.
+/// The events of these inodes and of this server, in time order.
 fn events(trace: &str, inodes: &BTreeMap<u64, String>, server: u32) -> Vec<Event> {
     let of = |line: &str| number(line, " ino ").filter(|inode| inodes.contains_key(inode));
     let by_server = format!("-{server} ");
@@ -116,7 +117,7 @@ fn events(trace: &str, inodes: &BTreeMap<u64, String>, server: u32) -> Vec<Event
                 .and_then(|inode| Some(Event::WriteBegins(inode, number(line, " offset ")?)));
         }
         if line.contains(" iomap_dio_complete:") && write && line.contains(" error 0 ") {
-            // It names the offset at which the write ended. The flush of a DSYNC write is inside.
+            // The event has the write's end offset. A DSYNC write has been flushed by then.
             let start = number(line, " offset ")?.checked_sub(number(line, " ret ")?)?;
             let durable = line.contains("DSYNC");
             return of(line).map(|inode| Event::WriteEnds(inode, start, durable));
@@ -132,7 +133,7 @@ fn events(trace: &str, inodes: &BTreeMap<u64, String>, server: u32) -> Vec<Event
     trace.lines().filter_map(event).collect()
 }
 
-/// How far a write is.
+/// The progress of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Write {
     Begun,
@@ -140,12 +141,13 @@ enum Write {
     Durable,
 }
 
-/// What is known of a file's durability at a moment.
+/// The durability of a file's writes at one instant.
 #[derive(Default, Clone, Debug)]
 struct Inode {
-    /// By offset. A write that the kernel begins once more (it would have blocked) is one.
+    /// Keyed by offset, so a write that the kernel reissues because it would have blocked counts
+    /// once.
     writes: BTreeMap<u64, Write>,
-    /// By task: what its flush, once it has ended, has made durable.
+    /// For each task, the offsets that its flush makes durable when it completes.
     flushes: BTreeMap<u64, Vec<u64>>,
 }
 
@@ -173,7 +175,7 @@ impl Inode {
     }
 }
 
-/// What an event says of its inode.
+/// Applies an event to the state of its inode.
 fn see(state: &mut BTreeMap<u64, Inode>, event: Event) {
     if let Event::WriteBegins(inode, _)
     | Event::WriteEnds(inode, _, _)
@@ -184,9 +186,10 @@ fn see(state: &mut BTreeMap<u64, Inode>, event: Event) {
     }
 }
 
-/// Where each round puts one block and then commits it: its first answer, the put's, leaves when
-/// block and log record are durable. Answers of rounds are those whose lengths nearly all rounds
-/// see: not a renewal's, that comes now and then. Returns the number of puts seen, and violations.
+/// For rounds that put one block and then commit it: checks that the block and its log record are
+/// durable before the first reply, which is the put's. Only replies whose length occurs in nearly
+/// all rounds count, which excludes the occasional session renewal. Returns the number of puts
+/// seen, and the violations.
 fn early_puts(events: &[Event], inodes: &BTreeMap<u64, String>) -> (usize, Vec<String>) {
     let rounds: Vec<&[Event]> =
         events.split(|event| *event == Event::Mark).skip(1).step_by(2).collect();
@@ -212,9 +215,8 @@ fn early_puts(events: &[Event], inodes: &BTreeMap<u64, String>) -> (usize, Vec<S
     (puts, found)
 }
 
-/// The last answer that the server sends before the client's fsync returns: everything that was
-/// written to data devices since the last mark is durable by then, and so is a record in the log.
-/// Returns the violations.
+/// Checks the last reply before each fsync returns. By then, all writes to data devices since the
+/// previous mark must be durable, and so must a log record. Returns the violations.
 fn violations(events: &[Event], inodes: &BTreeMap<u64, String>) -> Vec<String> {
     let mut found = Vec::new();
     for (round, window) in events.split(|event| *event == Event::Mark).enumerate() {
@@ -228,7 +230,8 @@ fn violations(events: &[Event], inodes: &BTreeMap<u64, String>) -> Vec<String> {
         for (inode, name) in inodes {
             let of = state.get(inode).cloned().unwrap_or_default();
             let mut durable = of.writes.values().map(|write| *write == Write::Durable);
-            // The log's background (ticks, checkpoints) may be on its way at any time.
+            // Background writes to the log, for ticks and checkpoints, may be in flight at any
+            // time.
             let good = if name == "log" { durable.any(|is| is) } else { durable.all(|is| is) };
             if !good {
                 found.push(format!("round {round}: {name} {of:?}"));
@@ -264,7 +267,7 @@ fn real_server_acknowledges_only_after_the_flush_of_every_device_concerned() {
         let tracing = match Tracing::start(cluster.directory()) {
             Ok(tracing) => tracing,
             Err(why) => {
-                // Another file system, another kernel, or not root.
+                // The file system or the kernel is unsuitable, or the user is not root.
                 return not_run(&format!("needs root, tracefs, and ext4 under target/: {why}"));
             }
         };
@@ -278,7 +281,7 @@ fn real_server_acknowledges_only_after_the_flush_of_every_device_concerned() {
         let trace = tracing.stop();
         let events = events(&trace, &inodes, cluster.pid());
         let sent = events.iter().filter(|event| matches!(event, Event::Sent(_))).count();
-        // The kernel tells of a send when the call returns: for the last one that may be too late.
+        // The kernel traces a send when the call returns, so the trace may miss the last one.
         assert!(sent + 1 >= 2 * ROUNDS, "{sent} answers seen in {} events:\n{trace}", events.len());
         let found = violations(&events, &inodes);
         assert!(found.is_empty(), "{geometry}: {found:#?}\n{trace}");

@@ -1,4 +1,4 @@
-//! Debian's munged, on a socket and with a key of the test's own.
+//! Runs a private munged, with its own socket and key.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -13,14 +13,14 @@ use tempfile::TempDir;
 
 use super::{bytes, now, pause};
 
-/// A munged of the test's own, in a folder that all users can look into.
+/// A running munged, in a directory that all users can read.
 pub struct Munged {
     _process: Process,
     directory: TempDir,
 }
 
 impl Munged {
-    /// Starts it; says what is missing where it cannot.
+    /// Starts munged. An error names the missing prerequisite.
     pub fn start(name: &str) -> Result<Self, String> {
         if !super::is_root() {
             return Err("acting as another user needs root".to_owned());
@@ -72,7 +72,7 @@ impl Munged {
         self.path("socket")
     }
 
-    /// What `bb.conf` says of it.
+    /// The `[auth]` table for `bb.conf`. `key` is the name of the cluster key's file.
     pub fn section(&self, key: &str) -> String {
         let (socket, folder) = (self.socket(), self.directory.path().display());
         format!(

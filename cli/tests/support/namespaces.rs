@@ -1,5 +1,5 @@
-//! A small network of its own: a hub with a bridge, in which the test itself runs, and a namespace
-//! for each server. Nothing of the machine's own network is touched.
+//! A private network: one namespace for each server, and a hub with a bridge, in which the test
+//! runs. The machine's own network is not changed.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
@@ -7,10 +7,10 @@ use std::process::Command;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// Where `ip netns` keeps names.
+/// The directory in which `ip netns` keeps namespace names.
 const NAMES: &str = "/run/netns";
 
-/// The namespaces. Removed when dropped; what a killed test left behind, the next one removes.
+/// The namespaces, which are removed on drop. If a test is killed, the next test removes them.
 pub struct Namespaces {
     prefix: String,
     nodes: usize,
@@ -26,7 +26,7 @@ fn ip(words: &[&str]) -> Result<(), String> {
 }
 
 impl Namespaces {
-    /// Makes them, and puts this thread (and what it starts) into the hub.
+    /// Creates the namespaces, and moves this thread and its future children into the hub.
     pub fn new(nodes: usize) -> Result<Self, String> {
         if !super::is_root() {
             return Err("network namespaces need root".to_owned());
@@ -70,19 +70,19 @@ impl Namespaces {
         format!("{}-{number}", self.prefix)
     }
 
-    /// Where a server listens.
+    /// The address on which a server listens.
     #[expect(clippy::unused_self, reason = "there is no address without a network")]
     pub fn address(&self, number: usize) -> String {
         format!("10.77.0.{number}:7400")
     }
 
-    /// Takes a server off the net, or puts it back.
+    /// Sets a server's link down or up.
     pub fn link(&self, number: usize, up: bool) {
         let (port, state) = (format!("n{number}"), if up { "up" } else { "down" });
         ip(&["-n", &self.hub(), "link", "set", &port, state]).expect("the link is there");
     }
 
-    /// Lets nothing leave `from` for `to`, or lets it again. What `to` sends arrives.
+    /// Starts or stops dropping packets from `from` to `to`. The other direction is unaffected.
     pub fn blackhole(&self, from: usize, to: usize, on: bool) {
         let (name, route) = (self.node(from), format!("10.77.0.{to}/32"));
         let verb = if on { "add" } else { "del" };
@@ -95,7 +95,7 @@ impl Drop for Namespaces {
         for number in 1..=self.nodes {
             let _ = ip(&["netns", "del", &self.node(number)]);
         }
-        // This thread stays in it until it ends; the name is gone.
+        // This removes only the name. The namespace lasts until this thread exits.
         let _ = ip(&["netns", "del", &self.hub()]);
     }
 }

@@ -11,18 +11,18 @@ use tempfile::TempDir;
 
 use super::{artifact, now};
 
-/// Folder of the crate.
+/// The directory of the C API's crate.
 pub fn crate_folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../client-lib/c-api")
 }
 
-/// The library, built first if cargo runs us (see `artifact`).
+/// The path of the shared library, which is built on first use.
 pub fn library() -> PathBuf {
     static BUILT: Once = Once::new();
     artifact(&BUILT, "libbb_capi.so", &["--package", "bb-capi"])
 }
 
-/// An installation with compiled programs, and where the cluster is. Removed when dropped.
+/// A temporary installation of the library, with a client configuration and compiled programs.
 pub struct Programs {
     directory: TempDir,
     configuration: PathBuf,
@@ -53,12 +53,12 @@ impl Programs {
         Self { directory: temporary, configuration, backing: backing.to_path_buf() }
     }
 
-    /// A file of the installation.
+    /// A path in the installation.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// Compiles one, the way that the users' pages show.
+    /// Compiles a test program as the manual describes, and returns its path.
     pub fn compiled(&self, program: &str, compiler: &str) -> PathBuf {
         let source = crate_folder().join("tests").join(program).with_extension("c");
         self.compile(compiler, &source, &crate_folder().join("include"))
@@ -95,34 +95,34 @@ impl Programs {
         binary
     }
 
-    /// Not started yet.
+    /// The command that runs a test program.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.compiled(program, "cc"));
         self.prepare(&mut command);
         command
     }
 
-    /// Gives a command the library and the cluster.
+    /// Points a command at the library and the client configuration.
     pub fn prepare(&self, command: &mut Command) {
         command.env("LD_LIBRARY_PATH", self.path("lib")).stdin(Stdio::null());
         command.env("IM_CLIENT_CFG_FILE", &self.configuration);
     }
 
-    /// A new directory of the buffer, as the programs name it, and on the backing file system.
+    /// Creates a directory. Returns its `ime://` path and its path on the backing file system.
     pub fn place(&self, name: &str) -> (String, PathBuf) {
         let local = self.backing.join(name);
         fs::create_dir(&local).expect("a directory");
         (format!("ime://{}", local.display()), local)
     }
 
-    /// Runs a program, which must succeed, with a directory of its own and these words; what it
-    /// prints.
+    /// Runs a program with a new directory as its first argument. It must succeed. Returns its
+    /// output.
     pub fn run(&self, program: &str, words: &[&str]) -> String {
         let (place, _) = self.place(program);
         self.run_in(program, &[&[place.as_str()], words].concat())
     }
 
-    /// The same, with all its words given.
+    /// Like [`Self::run`], but without adding a directory.
     pub fn run_in(&self, program: &str, words: &[&str]) -> String {
         let mut command = self.command(program);
         let start = now();

@@ -23,7 +23,7 @@ const LIMIT: Duration = Duration::from_secs(3600);
 /// The guest's addresses on its two rails.
 const RAILS: [&str; 2] = ["10.71.0.1", "10.72.0.1"];
 const CLIENT_INTERFACES: &str = "ib0-verbs,ib1-verbs";
-/// Few partitions spread over the servers sooner.
+/// A small number of partitions spreads over the servers sooner.
 const PARTITIONS: u32 = 12;
 /// File in the shared directory: the [`Source`], which the host has measured.
 const SOURCE: &str = "source.json";

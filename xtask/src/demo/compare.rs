@@ -1,4 +1,4 @@
-//! Two trees, byte for byte.
+//! Compares two directory trees byte for byte.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 
 use crate::clock;
 
-/// What a comparison found.
+/// The result of a comparison.
 #[derive(Default, Debug)]
 pub struct Comparison {
-    /// Regular files of the source.
+    /// The number of regular files in the source.
     pub files: u64,
-    /// Their bytes.
+    /// Their total size.
     pub bytes: u64,
     /// Bytes of the source that are missing or different in the copy.
     pub lost_bytes: u64,
-    /// Sentences about the first differences.
+    /// Descriptions of the first differences.
     pub differences: Vec<String>,
 }
 
@@ -27,7 +27,7 @@ impl Comparison {
         }
     }
 
-    /// An error unless all is the same.
+    /// Fails if there is any difference.
     pub fn verdict(&self) -> Result<(), String> {
         if self.lost_bytes == 0 && self.differences.is_empty() {
             return Ok(());
@@ -102,7 +102,7 @@ fn file(
     Ok(())
 }
 
-/// Names in the copy that the source doesn't have.
+/// Reports the names in the copy that are not in the source.
 fn surplus(copy: &Path, names: &[std::ffi::OsString], sum: &mut Comparison) {
     match fs::read_dir(copy) {
         Ok(entries) => {
@@ -114,7 +114,7 @@ fn surplus(copy: &Path, names: &[std::ffi::OsString], sum: &mut Comparison) {
     }
 }
 
-/// Number of bytes of `path` that `other` does not have at the same place.
+/// Counts the bytes of `path` that are missing or different in `other`.
 fn contents(path: &Path, other: &Path) -> Result<u64, String> {
     let failed = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
     let mut source = File::open(path).map_err(|error| failed(path, error))?;
@@ -147,8 +147,8 @@ fn fill(file: &mut File, into: &mut [u8]) -> std::io::Result<usize> {
     Ok(done)
 }
 
-/// Counts regular files below `directory` that have a size or space on the device: none, as long as
-/// nothing was synchronized.
+/// Counts the regular files below `directory`, and those of them that have a size or allocated
+/// blocks. None has either before a sync.
 pub fn with_data(directory: &Path) -> Result<(u64, u64), String> {
     let (mut all, mut with_data) = (0, 0);
     let mut open = vec![directory.to_owned()];

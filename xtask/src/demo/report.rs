@@ -1,38 +1,38 @@
-//! The table at the end.
+//! The summary table that ends the demo.
 
 use std::time::Duration;
 
 /// One step.
 pub struct Row {
-    /// What was done.
+    /// The step's name.
     pub name: &'static str,
     /// Bytes moved.
     pub bytes: u64,
-    /// Files.
+    /// The number of files.
     pub files: u64,
-    /// Time it took.
+    /// The step's duration.
     pub took: Duration,
 }
 
-/// Everything that the table says.
+/// The figures of the summary.
 #[derive(Default)]
 pub struct Report {
-    /// Steps in their order.
+    /// The steps, in order.
     pub rows: Vec<Row>,
-    /// Blocks rebuilt from others while reading back.
+    /// Blocks reconstructed from parity during the read-back.
     pub reconstructed_blocks: u64,
-    /// The longest call that wrote, of the copy in which a server died.
+    /// The longest write call of the copy during which a server was killed.
     pub longest_call: Duration,
-    /// The longest time in which none of its calls was completed.
+    /// The longest time in which no call of that copy completed.
     pub longest_gap: Duration,
-    /// From the dead server's new start until everything had its full redundancy.
+    /// The time from the killed server's restart to full redundancy.
     pub until_full: Option<Duration>,
-    /// Bytes that any comparison missed.
+    /// Bytes that a comparison found missing or wrong.
     pub lost_bytes: u64,
 }
 
 impl Report {
-    /// Prints it.
+    /// Prints the summary.
     #[expect(clippy::cast_precision_loss, reason = "figures for people")]
     pub fn print(&self) {
         println!("\n{:<34} {:>14} {:>8} {:>9} {:>9}", "step", "bytes", "files", "seconds", "MB/s");

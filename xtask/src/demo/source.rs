@@ -1,14 +1,14 @@
-//! What to copy: real directories that machines have, chosen by looking.
+//! Chooses real directories on this machine as the data to copy.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::clock;
 
-/// Directories whose files are larger than this on average may pass `Wanted::files_max`.
+/// A directory whose average file size is at least this may exceed `Wanted::files_max`.
 const LARGE_FILE_BYTES: u64 = 256 << 10;
 
-/// How much to choose.
+/// The amount of data to choose.
 #[derive(Clone, Copy)]
 pub struct Wanted {
     /// At least this many bytes.
@@ -19,14 +19,14 @@ pub struct Wanted {
     pub files_max: u64,
 }
 
-/// Chosen directories, absolute.
+/// The chosen directories.
 #[derive(serde::Serialize, serde::Deserialize)]
 pub struct Source {
-    /// The directories.
+    /// Their absolute paths.
     pub roots: Vec<PathBuf>,
     /// Bytes in their regular files.
     pub bytes: u64,
-    /// Number of those.
+    /// The number of their regular files.
     pub files: u64,
 }
 
@@ -38,7 +38,7 @@ struct Measure {
 }
 
 impl Source {
-    /// Says what it is.
+    /// Prints the directories and their size.
     pub fn print(&self) {
         println!("{} files, {} MiB in:", self.files, self.bytes >> 20);
         let shown = 8;
@@ -51,7 +51,7 @@ impl Source {
     }
 }
 
-/// The user's choice, or enough of what there is to have `wanted`.
+/// Takes the directory `named`, or else enough system directories to satisfy `wanted`.
 pub fn choose(named: Option<&Path>, wanted: Wanted) -> Result<Source, String> {
     let mut source = Source { roots: Vec::new(), bytes: 0, files: 0 };
     if let Some(path) = named {
@@ -85,7 +85,7 @@ pub fn choose(named: Option<&Path>, wanted: Wanted) -> Result<Source, String> {
     ))
 }
 
-/// Trees that don't change meanwhile and that a machine that builds this has.
+/// Trees that a build machine has, and that do not change during the demo.
 fn candidates() -> Vec<PathBuf> {
     let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
     let of = |variable: &str, below: &str| {
@@ -100,7 +100,7 @@ fn candidates() -> Vec<PathBuf> {
     ]
 }
 
-/// A single directory that is about right, if there is one.
+/// Finds a single directory of about the wanted size.
 fn one(wanted: Wanted) -> Result<Option<(PathBuf, Measure)>, String> {
     let right = |found: &Measure| {
         (wanted.bytes..=wanted.bytes + wanted.bytes / 2).contains(&found.bytes)
@@ -143,7 +143,7 @@ impl Source {
     }
 }
 
-/// Takes `directory` if it fits, else what fits of its children.
+/// Adds `directory` if it fits, and otherwise the subdirectories that fit.
 fn fill(directory: &Path, wanted: Wanted, source: &mut Source, depth: u32) -> Result<(), String> {
     clock::check()?;
     if source.bytes >= wanted.bytes && source.files >= wanted.files_min {
@@ -167,7 +167,7 @@ fn fill(directory: &Path, wanted: Wanted, source: &mut Source, depth: u32) -> Re
     directories(directory).iter().try_for_each(|path| fill(path, wanted, source, depth + 1))
 }
 
-/// Counts regular files, on one file system.
+/// Counts the regular files below `directory`, and their bytes.
 fn measure(directory: &Path) -> Result<Measure, String> {
     let mut sum = Measure::default();
     let mut open = vec![directory.to_owned()];

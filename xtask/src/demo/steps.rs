@@ -1,4 +1,4 @@
-//! The steps of the demo, in their order.
+//! The steps of the demo.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -18,22 +18,22 @@ use crate::cargo::list;
 use crate::clock;
 use crate::vm::Provider;
 
-/// Where the copy goes.
+/// The destination of the copy.
 const TARGET: &str = "bb:/data";
 /// Limit for the cluster to reach an expected state.
 const SETTLE_SECONDS: u64 = 180;
 
-/// How the demo knows that the copy is far enough to kill a server.
+/// The measure by which the demo decides that the copy has gone far enough to kill a server.
 #[derive(Clone, Copy)]
 enum Progress {
-    /// By the dirty bytes in the cluster's status.
+    /// The dirty bytes in the cluster's status.
     Committed,
-    /// By the bytes that the copy has read, a few files at a time. In emulation a status request
-    /// can take as long as the rest of the copy.
+    /// The bytes that the copy has read, a few files at a time. In emulation a status request can
+    /// take as long as the rest of the copy.
     Read,
 }
 
-/// Everything that the steps share.
+/// The state that the steps share.
 pub struct Demo<'a> {
     cluster: LocalCluster,
     logs: &'a Path,
@@ -47,7 +47,7 @@ impl<'a> Demo<'a> {
         Self { cluster, logs, source, report: Report::default() }
     }
 
-    /// All steps in the guest, with evidence of the providers and of the payload's path.
+    /// Runs all steps in the guest, and verifies the NVMe providers and the payload's network path.
     pub fn run_appliance(mut self, provider: Provider) -> Result<(), String> {
         self.form()?;
         let probe = Probe::write(self.commands())?;
@@ -69,7 +69,8 @@ impl<'a> Demo<'a> {
         traffic.iter().try_for_each(traffic::Traffic::check)
     }
 
-    /// All steps. With `keep` the answer says how to go on.
+    /// Runs all steps on the host. With `keep`, returns instructions for using and stopping the
+    /// servers.
     pub fn run(mut self, keep: bool) -> Result<Option<String>, String> {
         self.form()?;
         let probe = Probe::write(self.commands())?;
@@ -198,7 +199,8 @@ impl<'a> Demo<'a> {
         Ok(total.clone())
     }
 
-    /// Nothing of what is read can come from a file system that holds names and not one byte.
+    /// Checks that the backing file system has every name and no data, so that reads cannot come
+    /// from it.
     fn bfs_is_empty(&self) -> Result<(), String> {
         let (all, with_data) = compare::with_data(&self.cluster.bfs().join("data"))?;
         println!("backing file system: {all} files, {with_data} of them with data");
@@ -235,7 +237,7 @@ impl<'a> Demo<'a> {
         let blocks = summary["reconstructed_blocks"].as_u64().unwrap_or(0) + in_probe;
         println!("{blocks} blocks reconstructed, {in_probe} of them in the probe file");
         self.report.reconstructed_blocks = blocks;
-        // Nothing came from below: it still has nothing.
+        // The backing file system is still empty, so all data came from the buffer.
         self.bfs_is_empty()?;
         self.compare("compare what was read", &back)?;
         std::fs::remove_dir_all(&back).map_err(|error| format!("{}: {error}", back.display()))?;
@@ -262,8 +264,8 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    /// With as many servers as a group has blocks, groups written during the outage stay reduced,
-    /// so this waits only for the server and the metadata.
+    /// With as many servers as a group has blocks, groups written during the outage keep their
+    /// reduced redundancy. This step therefore waits only for the server and the metadata.
     fn rejoin(&mut self, victim: &Victim) -> Result<(), String> {
         let since = self.step("start the server again, and wait for all copies of the metadata")?;
         self.cluster.servers[victim.index].start()?;
