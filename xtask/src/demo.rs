@@ -107,9 +107,10 @@ fn size_bytes(text: &str) -> Result<u64, String> {
         "K" => 10,
         "M" => 20,
         "G" => 30,
-        _ => return Err("a number and at most one of K, M, G".to_owned()),
+        _ => return Err("expected a number with an optional suffix K, M or G".to_owned()),
     };
-    let number: u64 = digits.parse().map_err(|_| "a number and at most one of K, M, G")?;
+    let number: u64 =
+        digits.parse().map_err(|_| "expected a number with an optional suffix K, M or G")?;
     number.checked_mul(1 << shift).ok_or_else(|| "too large".to_owned())
 }
 

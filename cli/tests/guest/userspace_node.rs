@@ -180,7 +180,7 @@ fn a_removed_device_shows_as_failed_and_the_server_keeps_serving() {
     let id = format!(r#"{{"id":"nvme{}"}}"#, &pci[6..7]);
     assert!(Command::new("qmp").args(["device_del", &id]).status().expect("qmp").success());
     let devices = || node.status()["nodes"][0]["devices"].clone();
-    wait_until("the device to be given up", || devices()[3]["given_up"] == true);
+    wait_until("the device to be marked failed", || devices()[3]["given_up"] == true);
     let devices = devices();
     assert_eq!(devices[3]["name"], format!("{pci}/ns2"));
     assert!(devices[3]["problem"].to_string().contains("failed: the controller was removed"));

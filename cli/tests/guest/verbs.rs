@@ -97,7 +97,7 @@ fn short_parent_and_children_keep_transferring_after_fork() {
     let programs = Programs::new(&node, 120);
     for (name, is_fork_safe) in [("plain", false), ("fork-safe", true)] {
         let mut command = programs.command("fork_transfers");
-        command.arg(programs.place(name).0).env("IM_CLIENT_NET_IF", "ib0-verbs");
+        command.arg(programs.create_directory(name).0).env("IM_CLIENT_NET_IF", "ib0-verbs");
         command.envs(is_fork_safe.then_some(("RDMAV_FORK_SAFE", "1")));
         let before = tcp_bytes();
         let output = command.output().expect("starts");

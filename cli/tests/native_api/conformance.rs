@@ -16,22 +16,22 @@ fn one_server() -> (TestCluster, Programs) {
 }
 
 #[test]
-fn real_every_function_works_under_both_names() {
+fn real_every_function_works_under_both_prefixes() {
     let (_cluster, programs) = one_server();
     programs.run("functions", &[]);
 }
 
 #[test]
-fn real_behaviours_that_programs_rely_on_hold() {
+fn real_file_semantics_match_what_ime_programs_expect() {
     let (_cluster, programs) = one_server();
-    let (place, local) = programs.place("behaviour");
-    programs.run_in("behaviour", &[&place, local.to_str().expect("UTF-8")]);
+    let (directory, local) = programs.create_directory("behaviour");
+    programs.run_in("behaviour", &[&directory, local.to_str().expect("UTF-8")]);
 }
 
 #[test]
-fn real_all_forms_of_a_path_lead_to_the_same_file() {
+fn real_all_path_forms_resolve_to_the_same_file() {
     let (_cluster, programs) = one_server();
-    let (_, _) = programs.place("dir");
+    let (_, _) = programs.create_directory("dir");
     let (mount, link) = (programs.path("mount"), programs.path("link"));
     std::fs::create_dir(&mount).expect("a directory");
     symlink(&mount, &link).expect("a link");
@@ -49,61 +49,61 @@ fn real_all_forms_of_a_path_lead_to_the_same_file() {
 }
 
 #[test]
-fn real_a_callback_comes_once_for_each_of_thousands_of_requests() {
+fn real_aio_callback_runs_once_per_request() {
     let (_cluster, programs) = one_server();
     programs.run("aio", &[]);
 }
 
 #[test]
-fn real_a_ring_moves_what_it_is_told() {
+fn real_ring_completes_reads_writes_and_fsyncs() {
     let (_cluster, programs) = one_server();
     programs.run("ring", &[]);
 }
 
 #[test]
-fn real_children_use_the_library_whatever_their_parent_did() {
+fn real_library_works_in_forked_children() {
     let (_cluster, programs) = one_server();
     programs.run("forks", &["6"]);
 }
 
 #[test]
-fn real_threads_share_the_library_and_some_end_it() {
+fn real_threads_share_the_library_while_some_finalize() {
     let (_cluster, programs) = one_server();
     programs.run("threads", &["12", "15"]);
 }
 
 #[test]
-fn real_a_signal_that_the_program_blocks_waits_for_it() {
+fn real_blocked_signal_stays_pending() {
     let (_cluster, programs) = one_server();
     programs.run("signals", &[]);
 }
 
 #[test]
-fn real_a_limit_of_file_sizes_ends_no_program_that_reads() {
+fn real_file_size_limit_does_not_kill_a_reader() {
     let (_cluster, programs) = one_server();
     programs.run("limits", &[]);
 }
 
 #[test]
-fn real_a_thread_that_is_cancelled_ends_between_two_calls() {
+fn real_thread_cancellation_takes_effect_between_calls() {
     let (_cluster, programs) = one_server();
     programs.run("cancel", &["60"]);
 }
 
 #[test]
-fn real_children_are_forked_while_other_threads_call() {
+fn real_fork_is_safe_during_calls_of_other_threads() {
     let (_cluster, programs) = one_server();
     programs.run("storm", &["8", "40"]);
 }
 
 #[test]
-fn real_init_and_finalize_may_come_again_and_again() {
+fn real_init_and_finalize_can_be_repeated() {
     let (_cluster, programs) = one_server();
     programs.run("cycles", &["30"]);
 }
 
 #[test]
-fn real_the_calls_of_known_drivers_work_in_their_order() {
+fn real_call_sequences_of_known_drivers_work() {
     let (_cluster, programs) = one_server();
     programs.run("drivers", &[]);
     programs.run("samples", &[]);
@@ -112,13 +112,13 @@ fn real_the_calls_of_known_drivers_work_in_their_order() {
 }
 
 #[test]
-fn real_the_user_of_the_calling_thread_decides() {
+fn real_calls_use_the_credentials_of_their_thread() {
     if !is_root() {
         return not_run("only root can act as others");
     }
     let (_cluster, programs) = one_server();
-    let (place, local) = programs.place("credentials");
-    programs.run_in("credentials", &[&place, local.to_str().expect("UTF-8")]);
+    let (directory, local) = programs.create_directory("credentials");
+    programs.run_in("credentials", &[&directory, local.to_str().expect("UTF-8")]);
 }
 
 /// Needs 5 GB of disk and of memory, and half a minute: `cargo nextest run --run-ignored only huge`.

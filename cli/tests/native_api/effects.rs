@@ -19,10 +19,10 @@ fn counter(text: &str, name: &str) -> u64 {
 }
 
 /// Runs a program with these settings, and returns its monitor file.
-fn counters(programs: &Programs, words: &[&str], settings: &[(&str, &str)]) -> String {
+fn counters(programs: &Programs, arguments: &[&str], settings: &[(&str, &str)]) -> String {
     let file = programs.path("counters");
-    let mut command = programs.command(words[0]);
-    command.args(&words[1..]).env("IM_MONITOR_FILE", &file).envs(settings.iter().copied());
+    let mut command = programs.command(arguments[0]);
+    command.args(&arguments[1..]).env("IM_MONITOR_FILE", &file).envs(settings.iter().copied());
     let output = command.output().expect("it starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     fs::read_to_string(file).expect("counters")
@@ -35,12 +35,12 @@ fn cluster() -> (TestCluster, Programs) {
 }
 
 #[test]
-fn real_what_fits_the_buffers_for_reading_is_fetched_once() {
+fn real_data_that_fits_the_read_cache_is_fetched_once() {
     let (_cluster, programs) = cluster();
-    let (place, _) = programs.place("reads");
-    programs.run_in("write", &[&place, "48"]);
+    let (directory, _) = programs.create_directory("reads");
+    programs.run_in("write", &[&directory, "48"]);
     let read = |settings: &[(&str, &str)]| {
-        counters(&programs, &["buffers", &place, "read", "48"], settings)
+        counters(&programs, &["buffers", &directory, "read", "48"], settings)
     };
     let small = read(&[("IM_CLIENT_RD_BUFFERS", "32")]);
     let large = read(&[("IM_CLIENT_RD_BUFFERS", "128")]);
@@ -51,12 +51,12 @@ fn real_what_fits_the_buffers_for_reading_is_fetched_once() {
 }
 
 #[test]
-fn real_written_bytes_that_wait_stay_within_the_buffers_for_writing() {
+fn real_unacknowledged_bytes_stay_within_write_buffers() {
     let (_cluster, programs) = cluster();
     let write = |name: &str, mib: &str| {
-        let (place, _) = programs.place(name);
-        let words = ["buffers", &place, "write", "48"];
-        let text = counters(&programs, &words, &[("IM_CLIENT_WR_BUFFERS", mib)]);
+        let (directory, _) = programs.create_directory(name);
+        let arguments = ["buffers", &directory, "write", "48"];
+        let text = counters(&programs, &arguments, &[("IM_CLIENT_WR_BUFFERS", mib)]);
         counter(&text, "unacknowledged_bytes_max")
     };
     let (small, large) = (write("small", "32"), write("large", "128"));
@@ -65,13 +65,13 @@ fn real_written_bytes_that_wait_stay_within_the_buffers_for_writing() {
 }
 
 #[test]
-fn real_nothing_is_read_ahead_where_that_is_disabled() {
+fn real_readahead_can_be_disabled() {
     let (_cluster, programs) = cluster();
-    let (place, _) = programs.place("ahead");
-    programs.run_in("write", &[&place, "8"]);
+    let (directory, _) = programs.create_directory("ahead");
+    programs.run_in("write", &[&directory, "8"]);
     let read = |value: &str| {
         let settings = [("IM_CLIENT_DISABLE_RA", value)];
-        counters(&programs, &["buffers", &place, "read", "8"], &settings)
+        counters(&programs, &["buffers", &directory, "read", "8"], &settings)
     };
     let (with, without) = (read("0"), read("1"));
     assert!(counter(&with, "read_ahead_pieces") > 0, "{with}");
@@ -82,12 +82,15 @@ fn real_nothing_is_read_ahead_where_that_is_disabled() {
 
 /// Runs `waits` while the server is paused, for `halt_ms` or else until the call returns. Returns
 /// the program's report of the call, the call's duration, and the monitor file.
-fn halted(settings: &[(&str, &str)], halt_ms: Option<u64>) -> (String, Duration, String) {
+fn run_with_server_paused(
+    settings: &[(&str, &str)],
+    pause_ms: Option<u64>,
+) -> (String, Duration, String) {
     let (mut cluster, programs) = cluster();
-    let (place, _) = programs.place("waits");
+    let (directory, _) = programs.create_directory("waits");
     let file = programs.path("counters");
     let mut command = programs.command("waits");
-    command.arg(&place).env("IM_MONITOR_FILE", &file).envs(settings.iter().copied());
+    command.arg(&directory).env("IM_MONITOR_FILE", &file).envs(settings.iter().copied());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("it starts");
     let mut lines = BufReader::new(child.stdout.take().expect("piped"));
@@ -98,7 +101,7 @@ fn halted(settings: &[(&str, &str)], halt_ms: Option<u64>) -> (String, Duration,
     cluster.pause(0);
     let start = now();
     input.write_all(b"\n").expect("written");
-    if let Some(milliseconds) = halt_ms {
+    if let Some(milliseconds) = pause_ms {
         pause(milliseconds);
         cluster.resume(0);
     }
@@ -114,29 +117,29 @@ fn halted(settings: &[(&str, &str)], halt_ms: Option<u64>) -> (String, Duration,
 }
 
 #[test]
-fn real_a_call_gives_up_after_the_command_timeout_and_not_before() {
+fn real_call_fails_only_after_the_command_timeout() {
     let seconds = ("IM_CLIENT_COMMAND_TIMEOUT", "5");
     // The command timeout also applies if the request timeout is longer.
     for request in ["1", "300"] {
         let settings = [seconds, ("IM_RPC_CLIENT_TIMEOUT_SECONDS", request)];
-        let (line, took, _) = halted(&settings, None);
+        let (line, took, _) = run_with_server_paused(&settings, None);
         assert!(line.starts_with("Connection timed out; "), "{line}");
         assert!(line.contains("5 s"), "{line}");
         assert!(took >= Duration::from_secs(5), "{took:?}");
         assert!(took < Duration::from_secs(60), "{took:?}");
     }
     let settings = [("IM_CLIENT_COMMAND_TIMEOUT", "300")];
-    let (line, took, _) = halted(&settings, Some(5_000));
+    let (line, took, _) = run_with_server_paused(&settings, Some(5_000));
     assert_eq!(line, "good\n");
     assert!(took >= Duration::from_secs(5), "{took:?}");
 }
 
 #[test]
-fn real_a_request_without_an_answer_is_repeated_after_its_timeout() {
+fn real_request_is_retried_after_its_timeout() {
     let repeated = |seconds: &str| {
         let settings =
             [("IM_RPC_CLIENT_TIMEOUT_SECONDS", seconds), ("IM_CLIENT_COMMAND_TIMEOUT", "300")];
-        let (line, _, text) = halted(&settings, Some(5_000));
+        let (line, _, text) = run_with_server_paused(&settings, Some(5_000));
         assert_eq!(line, "good\n");
         counter(&text, "requests_repeated")
     };

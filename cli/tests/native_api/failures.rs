@@ -8,16 +8,16 @@ use crate::support::cluster::single;
 use crate::support::programs::Programs;
 
 #[test]
-fn real_programs_go_on_when_a_server_dies_under_them() {
+fn real_programs_survive_a_server_crash() {
     let mut cluster = TestCluster::balanced(3, "2+1", None);
     let programs = Programs::new(&cluster, 60);
     // This run creates the file. The run after the kill must reconstruct part of it, even during
     // exit.
-    let (ending, _) = programs.place("exits");
+    let (ending, _) = programs.create_directory("exits");
     programs.run_in("exits", &[&ending]);
-    let (place, _) = programs.place("survive");
+    let (directory, _) = programs.create_directory("survive");
     let mut command = programs.command("survive");
-    command.args([&place, "12"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.args([&directory, "12"]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("it starts");
     let mut lines = BufReader::new(child.stdout.take().expect("piped"));
     let mut line = String::new();
@@ -32,8 +32,8 @@ fn real_programs_go_on_when_a_server_dies_under_them() {
     println!("{rest}");
     // The other programs also work with one server down.
     programs.run("functions", &[]);
-    let (place, local) = programs.place("behaviour");
-    programs.run_in("behaviour", &[&place, local.to_str().expect("UTF-8")]);
+    let (directory, local) = programs.create_directory("behaviour");
+    programs.run_in("behaviour", &[&directory, local.to_str().expect("UTF-8")]);
     programs.run("aio", &[]);
     programs.run("ring", &[]);
     programs.run("drivers", &[]);
@@ -41,12 +41,12 @@ fn real_programs_go_on_when_a_server_dies_under_them() {
 }
 
 #[test]
-fn real_a_write_that_was_lost_is_told_by_fsync_and_by_close() {
+fn real_fsync_and_close_report_a_lost_write() {
     let mut cluster = TestCluster::started(single(256));
     let programs = Programs::new(&cluster, 2);
-    let (place, _) = programs.place("refused");
+    let (directory, _) = programs.create_directory("refused");
     let mut command = programs.command("refused");
-    command.arg(&place).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.arg(&directory).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("it starts");
     let mut line = String::new();
     BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("read");

@@ -4,24 +4,24 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::support::not_run;
-use crate::support::programs::{crate_folder, library};
+use crate::support::programs::{crate_directory, library};
 
 #[test]
 fn headers_compile_as_c99_and_cpp17_without_a_warning() {
-    let source = crate_folder().join("tests/headers.c");
-    for words in [&["cc", "-std=c99"][..], &["c++", "-std=c++17", "-x", "c++"]] {
-        let mut command = Command::new(words[0]);
-        command.args(&words[1..]).args(["-Wall", "-Wextra", "-pedantic", "-Werror"]);
-        command.arg("-I").arg(crate_folder().join("include")).arg("-fsyntax-only").arg(&source);
-        let Ok(output) = command.output() else { return not_run(words[0]) };
+    let source = crate_directory().join("tests/headers.c");
+    for arguments in [&["cc", "-std=c99"][..], &["c++", "-std=c++17", "-x", "c++"]] {
+        let mut command = Command::new(arguments[0]);
+        command.args(&arguments[1..]).args(["-Wall", "-Wextra", "-pedantic", "-Werror"]);
+        command.arg("-I").arg(crate_directory().join("include")).arg("-fsyntax-only").arg(&source);
+        let Ok(output) = command.output() else { return not_run(arguments[0]) };
         let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{words:?}: {errors}");
+        assert!(output.status.success(), "{arguments:?}: {errors}");
     }
 }
 
 #[test]
 fn the_generated_header_is_current() {
-    let folder = crate_folder();
+    let folder = crate_directory();
     let mut command = Command::new("cbindgen");
     command.current_dir(&folder).args(["--quiet", "--config", "cbindgen.toml", "src/bb_api.rs"]);
     let Ok(output) = command.output() else {
@@ -57,7 +57,7 @@ fn the_library_exports_what_its_headers_declare_and_nothing_else() {
     let mut exported: Vec<&str> =
         text.lines().filter_map(|line| line.split_whitespace().nth(2)).collect();
     exported.sort_unstable();
-    let include = crate_folder().join("include");
+    let include = crate_directory().join("include");
     let mut wanted = declared(&include.join("ime_native.h"), "ime_native_");
     assert_eq!(wanted.len(), 35);
     wanted.extend(declared(&include.join("im_client_native2.h"), "ime_client_native2_"));

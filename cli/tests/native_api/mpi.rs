@@ -7,7 +7,7 @@ use crate::support::programs::Programs;
 use crate::support::{TestCluster, not_run};
 
 #[test]
-fn real_four_mpi_ranks_share_a_file_and_have_one_each() {
+fn real_mpi_ranks_use_shared_and_private_files() {
     if Command::new("mpicc").arg("-show").output().is_err() {
         return not_run("MPICH (apt-get install mpich libmpich-dev)");
     }
@@ -15,9 +15,9 @@ fn real_four_mpi_ranks_share_a_file_and_have_one_each() {
     let cluster = TestCluster::started(spec);
     let programs = Programs::new(&cluster, 60);
     let binary = programs.compiled("mpi", "mpicc");
-    let (place, _) = programs.place("mpi");
+    let (directory, _) = programs.create_directory("mpi");
     let mut command = Command::new("mpirun");
-    command.args(["-n", "4"]).arg(binary).arg(place);
+    command.args(["-n", "4"]).arg(binary).arg(directory);
     programs.prepare(&mut command);
     let output = command.output().expect("mpirun starts");
     let errors = String::from_utf8_lossy(&output.stderr);

@@ -25,11 +25,11 @@ fn line<'a>(text: &'a str, name: &str) -> &'a str {
 }
 
 #[test]
-fn real_settings_do_what_they_say() {
+fn real_settings_take_effect_in_order_of_precedence() {
     let cluster = TestCluster::started(single(256));
     let programs = Programs::new(&cluster, 60);
-    let (place, _) = programs.place("settings");
-    let file = format!("{place}/f");
+    let (directory, _) = programs.create_directory("settings");
+    let file = format!("{directory}/f");
     let settings = || programs.command("settings");
 
     // The program overrides the environment, and the environment overrides the file.
@@ -81,8 +81,8 @@ fn real_settings_do_what_they_say() {
 
     // IM_MONITOR_FILE.
     let mut command = programs.command("samples");
-    let (place, _) = programs.place("monitored");
-    output(command.arg(&place).env("IM_MONITOR_FILE", programs.path("counts.%p")));
+    let (directory, _) = programs.create_directory("monitored");
+    output(command.arg(&directory).env("IM_MONITOR_FILE", programs.path("counts.%p")));
     let found = fs::read_dir(programs.path("")).expect("there").filter_map(|entry| {
         let path = entry.expect("an entry").path();
         let name = path.file_name()?.to_str()?.to_owned();
@@ -106,16 +106,16 @@ fn sum_of(value: &Value, name: &str) -> u64 {
 }
 
 #[test]
-fn real_the_geometry_of_a_job_is_its_own() {
+fn real_client_can_choose_its_geometry() {
     let cluster = TestCluster::started(single(256));
     let programs = Programs::new(&cluster, 60);
     let used = || sum_of(&cluster.status(), "used_bytes");
     let write = |name: &str, geometry: &str| {
         let before = used();
-        let (place, _) = programs.place(name);
+        let (directory, _) = programs.create_directory(name);
         // The program overwrites nothing, because overwritten blocks are freed asynchronously.
         let mut command = programs.command("write");
-        output(command.args([&place, "8"]).env("IM_CLIENT_PGEOM", geometry));
+        output(command.args([&directory, "8"]).env("IM_CLIENT_PGEOM", geometry));
         used() - before
     };
     let (plain, mirrored) = (write("plain", "1+0"), write("mirrored", "1+1"));
@@ -124,7 +124,7 @@ fn real_the_geometry_of_a_job_is_its_own() {
 
 /// The library reports a crash only if the setting is on. The signal kills the program either way.
 #[test]
-fn real_a_crash_is_described_where_that_is_asked_for() {
+fn real_crash_is_reported_only_if_enabled() {
     let cluster = TestCluster::started(single(256));
     let programs = Programs::new(&cluster, 60);
     for (value, described) in [("0", false), ("1", true)] {

@@ -47,12 +47,12 @@ fn real_commands_copy_list_move_and_remove() {
     let back = cluster.path("back");
     cluster.bbctl_ok(&["cp", "-rp", "bb:/tree", &back.display().to_string()]);
     assert_eq!(fs::read(back.join("a/b/larger")).expect("read"), bytes(3 << 20, 3 << 20));
-    let facts = |path: &std::path::Path| {
+    let attributes = |path: &std::path::Path| {
         let of = fs::metadata(path).expect("is there");
         (of.uid(), of.mode(), of.mtime(), of.mtime_nsec())
     };
     for name in ["empty", "a", "a/small", "a/b", "a/b/larger"] {
-        assert_eq!(facts(&source.join(name)), facts(&back.join(name)), "{name}");
+        assert_eq!(attributes(&source.join(name)), attributes(&back.join(name)), "{name}");
     }
 
     // A private directory stays private, even without -p.
@@ -101,12 +101,12 @@ fn real_commands_copy_list_move_and_remove() {
 
 /// `/tree` must already be synced to the backing file system.
 fn copies_onto_themselves_are_refused(cluster: &TestCluster) {
-    let below = cluster.path("bfs/tree").display().to_string();
+    let on_bfs = cluster.path("bfs/tree").display().to_string();
     let root = cluster.path("bfs").display().to_string();
     for (from, to) in [
         ("bb:/tree/a/small", "bb:/tree/a"),
         ("bb:/tree", "bb:/"),
-        (&below, "bb:/"),
+        (&on_bfs, "bb:/"),
         ("bb:/tree", &root),
     ] {
         let output = cluster.bbctl(&["cp", "-r", from, to]);
@@ -132,11 +132,15 @@ fn copies_onto_themselves_are_refused(cluster: &TestCluster) {
 }
 
 /// Runs a program whose standard output is a closed pipe. Returns its exit code and standard error.
-fn unread(cluster: &TestCluster, program: &str, words: &[&str]) -> (Option<i32>, String) {
+fn run_with_closed_stdout(
+    cluster: &TestCluster,
+    program: &str,
+    arguments: &[&str],
+) -> (Option<i32>, String) {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let mut command = Command::new(program);
-    command.args(["--server", cluster.address()]).args(words).stdout(writer);
+    command.args(["--server", cluster.address()]).args(arguments).stdout(writer);
     let mut child = command.stderr(Stdio::piped()).spawn().expect("starts");
     let start = now();
     while child.try_wait().expect("a child").is_none() {
@@ -150,14 +154,14 @@ fn unread(cluster: &TestCluster, program: &str, words: &[&str]) -> (Option<i32>,
 }
 
 #[test]
-fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
+fn real_commands_fail_with_coreutils_messages_and_codes() {
     let mut cluster = TestCluster::started(single(64));
     cluster.bbctl_ok(&["mkdir", "/d"]);
-    let fails = |words: &[&str], code: i32, said: &str| {
-        let output = cluster.bbctl(words);
+    let fails = |arguments: &[&str], code: i32, message: &str| {
+        let output = cluster.bbctl(arguments);
         let error = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(code), "{words:?}: {error}");
-        assert!(error.contains(said), "{words:?}: {error}");
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {error}");
+        assert!(error.contains(message), "{arguments:?}: {error}");
     };
     fails(&["stat", "/x"], 1, "bbctl: cannot stat '/x': No such file or directory");
     fails(&["mkdir", "/d"], 1, "bbctl: cannot create directory '/d': File exists");
@@ -178,9 +182,12 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
 
     let (bbctl, bbadm) = (env!("CARGO_BIN_EXE_bbctl"), env!("CARGO_BIN_EXE_bbadm"));
     let quiet = (Some(1), String::new());
-    assert_eq!(unread(&cluster, bbctl, &["ls", "-R", "/"]), quiet);
-    assert_eq!(unread(&cluster, bbctl, &["cat", "/d/passwd"]), quiet);
-    assert_eq!(unread(&cluster, bbadm, &["cluster", "status", "--watch", "0.1"]), quiet);
+    assert_eq!(run_with_closed_stdout(&cluster, bbctl, &["ls", "-R", "/"]), quiet);
+    assert_eq!(run_with_closed_stdout(&cluster, bbctl, &["cat", "/d/passwd"]), quiet);
+    assert_eq!(
+        run_with_closed_stdout(&cluster, bbadm, &["cluster", "status", "--watch", "0.1"]),
+        quiet
+    );
     let mut cat = Command::new(bbctl);
     cat.args(["--server", cluster.address(), "cat", "/short"]);
     let short = cluster.path("short");
@@ -205,11 +212,11 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
         bbadm.args(["--server", address, "--timeout", "2", "cluster", "status", "--devices"]);
         bbadm.output().expect("bbadm starts")
     };
-    let well = status(cluster.address());
-    let text = String::from_utf8_lossy(&well.stdout);
+    let healthy = status(cluster.address());
+    let text = String::from_utf8_lossy(&healthy.stdout);
     assert!(text.contains("2+1") && text.contains("device3"), "{text}");
     // The server is healthy, but a single server gives no redundancy across nodes.
-    assert_eq!(well.status.code(), Some(3), "{text}");
+    assert_eq!(healthy.status.code(), Some(3), "{text}");
     assert!(text.contains("protect against the loss of devices only"), "{text}");
     assert!(!text.contains("backing file system:"), "{text}");
 
@@ -223,9 +230,9 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
 
     cluster.stop(0);
     let down = status(cluster.address());
-    let said = String::from_utf8_lossy(&down.stderr);
-    assert_eq!(down.status.code(), Some(1), "{said}");
-    assert!(said.contains("bbadm: cannot connect to"), "{said}");
+    let stderr = String::from_utf8_lossy(&down.stderr);
+    assert_eq!(down.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("bbadm: cannot connect to"), "{stderr}");
 
     // Formatting follows a symbolic link to a device file, and keeps the link.
     let (link, away) = (cluster.server_file("device0"), cluster.path("away"));
@@ -236,14 +243,14 @@ fn real_commands_fail_with_the_words_and_codes_of_coreutils() {
 }
 
 #[test]
-fn real_conflicts_with_the_backing_file_system_are_settled_as_the_user_says() {
+fn real_force_resolves_conflicts_with_the_bfs() {
     let cluster = TestCluster::started(single(64));
     let source = cluster.path("source");
     let from = source.display().to_string();
-    let settled: [(&str, &[u8]); 2] = [("buffer", b"second"), ("backing", b"changed below")];
-    for (winner, bytes) in settled {
+    let cases: [(&str, &[u8]); 2] = [("buffer", b"second"), ("backing", b"changed below")];
+    for (winner, bytes) in cases {
         let path = format!("/{winner}");
-        let below = cluster.path("bfs").join(winner);
+        let on_bfs = cluster.path("bfs").join(winner);
         for text in ["first", "second"] {
             fs::write(&source, text).expect("a file");
             cluster.bbctl_ok(&["cp", &from, &format!("bb:{path}")]);
@@ -251,15 +258,15 @@ fn real_conflicts_with_the_backing_file_system_are_settled_as_the_user_says() {
                 cluster.bbctl_ok(&["sync", &path]);
             }
         }
-        fs::write(&below, "changed below").expect("a change behind our back");
+        fs::write(&on_bfs, "changed below").expect("an out-of-band change");
         let refused = cluster.bbctl(&["sync", &path]);
-        let said = String::from_utf8_lossy(&refused.stderr);
-        assert_eq!(refused.status.code(), Some(1), "{said}");
-        assert!(said.contains("force"), "{said}");
-        assert_eq!(fs::read(&below).expect("read"), b"changed below");
+        let stderr = String::from_utf8_lossy(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains("force"), "{stderr}");
+        assert_eq!(fs::read(&on_bfs).expect("read"), b"changed below");
         assert!(cluster.bbctl_ok(&["frag-stat", &path]).contains("changed on the backing"));
         cluster.bbctl_ok(&["sync", "--force", winner, &path]);
-        assert_eq!(fs::read(&below).expect("read"), bytes, "{winner}");
+        assert_eq!(fs::read(&on_bfs).expect("read"), bytes, "{winner}");
         assert_eq!(cluster.bbctl(&["cat", &path]).stdout, bytes, "{winner}");
         assert!(!cluster.bbctl_ok(&["frag-stat", &path]).contains("changed on the backing"));
     }

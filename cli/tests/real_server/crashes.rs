@@ -26,7 +26,7 @@ pub fn work(
             break;
         }
         let path = format!("/f{}", random.u64(0..FILES));
-        let known = model.entry(path.clone()).or_default();
+        let expected = model.entry(path.clone()).or_default();
         let flags = libc::O_RDWR | libc::O_CREAT;
         let file = client.open(path.as_bytes(), flags, 0o644).expect("opens");
         for _ in 0..random.usize(1..4) {
@@ -34,16 +34,16 @@ pub fn work(
             let len = [100, 5_000, 40_000, 400_000][random.usize(0..4)];
             let data = bytes(random.u64(..), random.usize(1..len));
             assert_eq!(file.pwrite(&data, at as u64).expect("writes"), data.len());
-            known.resize(known.len().max(at + data.len()), 0);
-            known[at..at + data.len()].copy_from_slice(&data);
+            expected.resize(expected.len().max(at + data.len()), 0);
+            expected[at..at + data.len()].copy_from_slice(&data);
         }
         match random.u32(0..10) {
             0 => {
                 let size = random.usize(0..800_000);
                 file.truncate(size as u64).expect("truncates");
-                known.resize(size, 0);
+                expected.resize(size, 0);
             }
-            1 => assert!(read(client, &path) == *known, "{path} at step {step}"),
+            1 => assert!(read(client, &path) == *expected, "{path} at step {step}"),
             _ => file.fsync().expect("fsyncs"),
         }
         file.close().expect("closes");
@@ -85,7 +85,7 @@ pub fn survives_kills(spec: ClusterSpec) -> TestCluster {
             let start = now();
             cluster.start(0);
             longest = longest.max(start.elapsed());
-            assert!(!worker.is_finished(), "the workload goes on");
+            assert!(!worker.is_finished(), "the workload continues");
         }
         pause(300);
         stop.store(true, Ordering::Relaxed);

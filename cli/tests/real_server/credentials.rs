@@ -90,7 +90,7 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
     fs::copy(std::env::current_exe().expect("this program"), &program).expect("a copy");
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("mode");
     let output = Command::new(&program)
-        .args(["--exact", "credentials::users_part", "--ignored", "--nocapture"])
+        .args(["--exact", "credentials::unprivileged_part", "--ignored", "--nocapture"])
         .env(SOCKET, munged.socket())
         .env(SERVER, cluster.address())
         .env("HOME", "/")
@@ -99,10 +99,10 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
         .gid(USER)
         .output()
         .expect("starts");
-    let said = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && said.contains("1 passed"), "{said}\n{errors}");
-    println!("{said}");
+    assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}\n{errors}");
+    println!("{stdout}");
     // On the backing file system, the file belongs to the user.
     let found = fs::metadata(cluster.path("bfs/mine/own")).expect("there");
     assert_eq!((found.uid(), found.gid()), (USER, USER));
@@ -115,8 +115,8 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
 
 /// The part of the test above that runs as [`USER`].
 #[test]
-#[ignore = "started by real_users_are_proven_by_munge_and_read_only_what_is_theirs"]
-fn users_part() {
+#[ignore = "started by the munge test, as an unprivileged user"]
+fn unprivileged_part() {
     let Ok(address) = std::env::var(SERVER) else { return not_run("no server is named") };
     assert_eq!(rustix::process::geteuid().as_raw(), USER);
     let auth = || Authentication { mode: AuthenticationMode::Auto, ..Authentication::default() };
@@ -148,7 +148,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
         bb_transport::Client::new(&executor.rt(), Tcp::network(ring), config)
     };
     let to = Address::from(address);
-    let ask = async |caller: &bb_transport::Client, kind, (target, fence), body: Vec<u8>| {
+    let send = async |caller: &bb_transport::Client, kind, (target, fence), body: Vec<u8>| {
         let limit = Duration::from_secs(10);
         let request = Outgoing::new(kind, ServiceClass::Client, limit, body).to(target, fence);
         match caller.call(&to, request).await {
@@ -157,7 +157,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
             Err(other) => panic!("{kind:?}: {other}"),
         }
     };
-    let proven = caller(Role::Client, Choice::default().method());
+    let authenticated = caller(Role::Client, Choice::default().method());
     let forged =
         |rights| Capability { session: SessionId(5), fid: Fid(7), rights, signature: [9; 16] };
     let observer = bb_client::Observer::over_tcp(executor, ring, &[address.to_owned()], "forger");
@@ -166,8 +166,8 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
     assert_eq!(map.devices.len(), 4);
     for rights in [Rights::READ, Rights::SERVER] {
         let lookup = Lookup { capability: (&forged(rights)).into(), offset: 0, len: 10, ahead: 0 };
-        let answer = ask(&proven, Kind::Lookup, partition, meta::encode(&lookup)).await;
-        assert_eq!(answer, Err(Code::Denied), "{rights:?}");
+        let reply = send(&authenticated, Kind::Lookup, partition, meta::encode(&lookup)).await;
+        assert_eq!(reply, Err(Code::Denied), "{rights:?}");
         let pg = PgId { slot: Tick(1), session: SessionId(5), sequence: 1, home: PartitionId(1) };
         let get = GetBlock {
             pg,
@@ -181,8 +181,8 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
         };
         for device in &map.devices {
             let to = (device.id, device.incarnation);
-            let answer = ask(&proven, Kind::GetBlock, to, get.encode()).await;
-            assert_eq!(answer, Err(Code::Denied), "device {}", device.id);
+            let reply = send(&authenticated, Kind::GetBlock, to, get.encode()).await;
+            assert_eq!(reply, Err(Code::Denied), "device {}", device.id);
         }
     }
     for kind in [Kind::Namespace, Kind::SessionRenew] {
@@ -200,7 +200,11 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
             ..Namespace::default()
         });
         let body = if kind == Kind::Namespace { stat } else { renew };
-        assert_eq!(ask(&proven, kind, partition, body).await, Err(Code::NoSession), "{kind:?}");
+        assert_eq!(
+            send(&authenticated, kind, partition, body).await,
+            Err(Code::NoSession),
+            "{kind:?}"
+        );
     }
     // A user claims the server role, with every credential that a user can create.
     let munged = || Rc::new(LibMunge::inline(None));
@@ -216,7 +220,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
         let refused = server.call(&to, request).await.err();
         assert!(matches!(refused, Some(CallError::Rejected(_))), "{refused:?}");
     }
-    println!("connecting with munge: {:?}", connecting(executor, ring, address).await);
+    println!("connecting with munge: {:?}", mean_connect_time(executor, ring, address).await);
 }
 
 #[test]
@@ -249,7 +253,7 @@ fn real_servers_with_different_cluster_keys_do_not_join() {
 }
 
 #[test]
-fn real_trusted_clients_are_judged_by_the_user_they_name_and_the_server_warns() {
+fn real_server_without_auth_warns_and_trusts_the_claimed_user() {
     if !is_root() {
         return not_run("a server acts for other users only as root");
     }
@@ -265,16 +269,17 @@ fn real_trusted_clients_are_judged_by_the_user_they_name_and_the_server_warns() 
     assert_eq!(read(&user, "/mine/own"), b"mine");
     user.disconnect().expect("disconnects");
     // A client that requires munge refuses this server.
-    let insists = Authentication { mode: AuthenticationMode::Munge, ..Authentication::default() };
-    let refused = connect(cluster.address(), 0, insists).err().expect("refused").to_string();
+    let munge_only =
+        Authentication { mode: AuthenticationMode::Munge, ..Authentication::default() };
+    let refused = connect(cluster.address(), 0, munge_only).err().expect("refused").to_string();
     assert!(refused.contains("none"), "{refused}");
     let (executor, ring) = bb_client::executor().expect("a ring");
-    let took = executor.block_on(connecting(&executor, &ring, cluster.address()));
+    let took = executor.block_on(mean_connect_time(&executor, &ring, cluster.address()));
     println!("connecting without munge: {took:?}");
 }
 
 /// The mean time to connect and complete one request.
-async fn connecting(
+async fn mean_connect_time(
     executor: &bb_runtime::Executor,
     ring: &bb_runtime::uring::Uring,
     address: &str,

@@ -22,13 +22,13 @@ fn with_data() -> (TestCluster, Vec<u8>) {
 }
 
 /// Asserts that the server refuses to start, with an error that contains `name`.
-fn refused(cluster: &mut TestCluster, what: &str, name: &str) {
-    let Err((status, text)) = cluster.try_start() else { panic!("{what}: it serves") };
+fn assert_start_refused(cluster: &mut TestCluster, what: &str, name: &str) {
+    let Err((status, text)) = cluster.try_start() else { panic!("{what}: the server started") };
     let last = text.lines().next_back().unwrap_or_default();
     println!("{what}: {last}");
     assert_eq!(status.code(), Some(UNUSABLE), "{what}: {text}");
-    let said: Vec<&str> = text.lines().filter(|line| line.starts_with("bbd: ")).collect();
-    assert!(said.iter().any(|line| line.contains(name)), "{what}: '{name}' isn't named: {text}");
+    let errors: Vec<&str> = text.lines().filter(|line| line.starts_with("bbd: ")).collect();
+    assert!(errors.iter().any(|line| line.contains(name)), "{what}: '{name}' isn't named: {text}");
     assert!(!text.contains("panicked"), "{what}: {text}");
 }
 
@@ -40,23 +40,23 @@ fn real_devices_that_were_truncated_or_overwritten_are_refused() {
     let file = OpenOptions::new().write(true).open(&device).expect("the device");
 
     file.set_len(0).expect("truncated");
-    refused(&mut cluster, "truncated to nothing", "device1");
+    assert_start_refused(&mut cluster, "truncated to nothing", "device1");
     file.write_all_at(&whole[..whole.len() / 2], 0).expect("half of it");
-    refused(&mut cluster, "truncated to a half", "device1");
+    assert_start_refused(&mut cluster, "truncated to a half", "device1");
     file.write_all_at(&whole, 0).expect("all of it");
     file.write_all_at(&bytes(2, 1 << 20), 0).expect("garbage");
-    refused(&mut cluster, "overwritten with garbage", "device1");
+    assert_start_refused(&mut cluster, "overwritten with garbage", "device1");
     file.write_all_at(&vec![0; 1 << 20], 0).expect("zeros");
-    refused(&mut cluster, "overwritten with zeros", "device1");
+    assert_start_refused(&mut cluster, "overwritten with zeros", "device1");
     file.write_all_at(&whole, 0).expect("all of it");
 
     let log = cluster.server_file("log");
     let whole_log = fs::read(&log).expect("the log");
     let log_file = OpenOptions::new().write(true).open(&log).expect("the log");
     log_file.write_all_at(&bytes(3, whole_log.len()), 0).expect("garbage");
-    refused(&mut cluster, "log overwritten with garbage", "log");
+    assert_start_refused(&mut cluster, "log overwritten with garbage", "log");
     log_file.set_len(0).expect("truncated");
-    refused(&mut cluster, "log truncated to nothing", "log");
+    assert_start_refused(&mut cluster, "log truncated to nothing", "log");
     log_file.write_all_at(&whole_log, 0).expect("all of it");
 
     // The failed starts have changed nothing.
@@ -80,11 +80,11 @@ fn real_devices_of_another_cluster_or_used_twice_are_refused() {
     let (ours, aside) = (cluster.server_file("device1"), cluster.path("aside"));
     fs::rename(&ours, &aside).expect("put aside");
     fs::copy(other.server_file("device1"), &ours).expect("another cluster's");
-    refused(&mut cluster, "another cluster's device", "device");
+    assert_start_refused(&mut cluster, "another cluster's device", "device");
     fs::copy(cluster.server_file("device0"), &ours).expect("a copy");
-    refused(&mut cluster, "a copy of another device", "device");
+    assert_start_refused(&mut cluster, "a copy of another device", "device");
     fs::remove_file(&ours).expect("removed");
-    refused(&mut cluster, "missing", "device1");
+    assert_start_refused(&mut cluster, "missing", "device1");
 
     // A device is identified by its contents, not by its path.
     fs::rename(cluster.server_file("device0"), &ours).expect("swapped");
@@ -94,7 +94,7 @@ fn real_devices_of_another_cluster_or_used_twice_are_refused() {
     cluster.stop(0);
 
     fs::copy(other.server_file("log"), cluster.server_file("log")).expect("another cluster's log");
-    refused(&mut cluster, "another cluster's log", "log");
+    assert_start_refused(&mut cluster, "another cluster's log", "log");
 }
 
 #[test]
@@ -106,9 +106,9 @@ fn real_second_server_on_the_same_devices_is_refused() {
     let other_address = &free_addresses(1).expect("a free port")[0];
     fs::write(&config, text.replace(cluster.address(), other_address)).expect("bb.conf");
     let output = cluster.bbd(&["run"]).output().expect("bbd starts");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(UNUSABLE), "{said}");
-    assert!(said.contains("in use by another process"), "{said}");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(UNUSABLE), "{errors}");
+    assert!(errors.contains("in use by another process"), "{errors}");
     // The first server is unaffected.
     cluster.bbctl_ok(&["mkdir", "/d"]);
     cluster.stop(0);

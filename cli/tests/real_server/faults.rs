@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::load::{Stamps, check, check_backing, under_load};
+use crate::load::{WriteTimes, check, check_backing, under_load};
 use crate::support::namespaces::Namespaces;
 use crate::support::{TestCluster, not_run, now, pause, random};
 
@@ -44,16 +44,16 @@ fn real_faults_of_one_server_at_a_time_are_pauses_and_no_errors() {
     let mut cluster = TestCluster::balanced(SERVERS, "2+1", Some(&net));
     let mut counts: BTreeMap<Fault, u32> = BTreeMap::new();
     let start = now();
-    let model = under_load(&mut cluster, &mut random, |cluster, random, stamps| {
+    let model = under_load(&mut cluster, &mut random, |cluster, random, writes| {
         let mut all = chosen.clone();
         random.shuffle(&mut all);
         for fault in all {
-            happens(fault, cluster, &net, random, stamps);
+            inject(fault, cluster, &net, random, writes);
             *counts.entry(fault).or_default() += 1;
         }
         while start.elapsed() < Duration::from_secs(60 * minutes) {
             let fault = chosen[random.usize(0..chosen.len())];
-            happens(fault, cluster, &net, random, stamps);
+            inject(fault, cluster, &net, random, writes);
             *counts.entry(fault).or_default() += 1;
         }
     });
@@ -63,12 +63,12 @@ fn real_faults_of_one_server_at_a_time_are_pauses_and_no_errors() {
 }
 
 /// Injects one fault, and waits for full recovery.
-fn happens(
+fn inject(
     fault: Fault,
     cluster: &mut TestCluster,
     net: &Namespaces,
     random: &mut fastrand::Rng,
-    stamps: &Stamps,
+    writes: &WriteTimes,
 ) {
     let victim = random.usize(0..cluster.servers.len());
     let number = victim + 1;
@@ -93,10 +93,10 @@ fn happens(
         }
         Fault::Blackhole => {
             let others: Vec<usize> = (1..=SERVERS).filter(|other| *other != number).collect();
-            let deaf = if random.bool() { &others[..1] } else { &others[..] };
-            deaf.iter().for_each(|other| net.blackhole(number, *other, true));
+            let targets = if random.bool() { &others[..1] } else { &others[..] };
+            targets.iter().for_each(|other| net.blackhole(number, *other, true));
             pause(length_ms);
-            deaf.iter().for_each(|other| net.blackhole(number, *other, false));
+            targets.iter().for_each(|other| net.blackhole(number, *other, false));
         }
         Fault::Restart => {
             cluster.stop(victim);
@@ -106,14 +106,14 @@ fn happens(
     let over = now();
     cluster.wait_until_full(90);
     // The clients must also make progress before the next fault.
-    while stamps.first_after(over).is_none() {
+    while writes.first_after(over).is_none() {
         assert!(over.elapsed() < Duration::from_secs(60), "no write goes through after {fault:?}");
         pause(20);
     }
     println!(
         "{fault:?} of server {number} for {length_ms} ms: longest write {:.2} s, full redundancy \
          {:.2} s after its end",
-        stamps.longest_after(began).as_secs_f64(),
+        writes.longest_after(began).as_secs_f64(),
         over.elapsed().as_secs_f64()
     );
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::support::cluster::single;
 use crate::support::{TestCluster, bytes, is_root, not_run, read, write};
 
-const PIECE: usize = 4 << 20;
+const FILE_BYTES: usize = 4 << 20;
 
 fn dirty(cluster: &TestCluster, path: &str) -> u64 {
     let text = cluster.bbctl_ok(&["--json", "frag-stat", path]);
@@ -28,7 +28,7 @@ fn real_full_devices_give_enospc_and_break_nothing_else() {
         let number = good.len() as u64;
         assert!(number < 100, "256 MiB of devices can't hold 400 MiB");
         let path = format!("/f{number}");
-        match write(&client, &path, &bytes(number, PIECE)) {
+        match write(&client, &path, &bytes(number, FILE_BYTES)) {
             Ok(()) => good.push(path),
             Err(error) => break error,
         }
@@ -38,7 +38,7 @@ fn real_full_devices_give_enospc_and_break_nothing_else() {
     assert!(good.len() >= 20, "only {} files fitted", good.len());
     // Acknowledged data is intact, and namespace operations still work.
     for (number, path) in good.iter().enumerate() {
-        assert!(read(&client, path) == bytes(number as u64, PIECE), "{path}");
+        assert!(read(&client, path) == bytes(number as u64, FILE_BYTES), "{path}");
     }
     client.mkdir(b"/d", 0o755).expect("makes a directory");
     client.rename(b"/f0", b"/d/f0", 0).expect("renames");
@@ -48,14 +48,17 @@ fn real_full_devices_give_enospc_and_break_nothing_else() {
     cluster.bbctl_ok(&["purge", "-r", "/"]);
     let again = cluster.client(30);
     for number in 0..10_u64 {
-        let data = bytes(1_000 + number, PIECE);
-        write(&again, &format!("/again{number}"), &data).expect("there is room again");
+        let data = bytes(1_000 + number, FILE_BYTES);
+        write(&again, &format!("/again{number}"), &data).expect("space is free again");
     }
     for number in 0..10_u64 {
-        assert!(read(&again, &format!("/again{number}")) == bytes(1_000 + number, PIECE));
+        assert!(read(&again, &format!("/again{number}")) == bytes(1_000 + number, FILE_BYTES));
     }
     for (number, path) in good.iter().enumerate() {
-        assert!(read(&again, path) == bytes(number as u64, PIECE), "{path} from below");
+        assert!(
+            read(&again, path) == bytes(number as u64, FILE_BYTES),
+            "{path} from the backing file system"
+        );
     }
 }
 
@@ -113,12 +116,12 @@ fn real_backing_file_system_that_fills_up_during_a_sync_leaves_data_dirty() {
     let data = bytes(7, 24 << 20);
     let client = cluster.client(30);
     write(&client, "/large", &data).expect("writes");
-    client.mkdir(b"/d", 0o755).expect("names work");
+    client.mkdir(b"/d", 0o755).expect("creates a directory");
 
     let output = cluster.bbctl(&["sync", "/large"]);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("No space left on device"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("No space left on device"), "{stderr}");
     let left = dirty(&cluster, "/large");
     assert!(left >= 16 << 20, "{left} bytes are dirty, the file system has room for 8 MiB");
     assert!(read(&client, "/large") == data, "nothing is lost");

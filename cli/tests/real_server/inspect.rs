@@ -13,9 +13,9 @@ const RING_AT: u64 = 8 << 20;
 const WOULD_FAIL: i32 = 4;
 
 /// Returns the exit code, the standard output and the standard error.
-fn inspect(cluster: &TestCluster, words: &[&str]) -> (Option<i32>, String, String) {
-    let words = [&["log-inspect"], words].concat();
-    let output = cluster.bbd(&words).output().expect("bbd starts");
+fn inspect(cluster: &TestCluster, arguments: &[&str]) -> (Option<i32>, String, String) {
+    let arguments = [&["log-inspect"], arguments].concat();
+    let output = cluster.bbd(&arguments).output().expect("bbd starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
@@ -27,19 +27,19 @@ fn killed() -> TestCluster {
     for number in 0..20_u64 {
         write(&client, &format!("/f{number}"), &bytes(number, 100 << 10)).expect("writes");
     }
-    let (code, _, said) = inspect(&cluster, &[]);
-    assert_eq!(code, Some(3), "{said}");
-    assert!(said.contains("stop it first"), "{said}");
+    let (code, _, stderr) = inspect(&cluster, &[]);
+    assert_eq!(code, Some(3), "{stderr}");
+    assert!(stderr.contains("stop it first"), "{stderr}");
     cluster.kill(0);
     cluster
 }
 
 #[test]
-fn real_log_of_a_killed_server_is_shown_and_not_changed() {
+fn real_log_inspect_reads_a_crashed_log_without_changing_it() {
     let mut cluster = killed();
     let before = fs::read(cluster.server_file("log")).expect("the log");
-    let (code, text, said) = inspect(&cluster, &["--json"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, text, stderr) = inspect(&cluster, &["--json"]);
+    assert_eq!(code, Some(0), "{stderr}");
     let report: Value = serde_json::from_str(&text).expect("one JSON document");
     let streams = report["streams"].as_array().expect("a list");
     let owners = |name: &str| streams.iter().filter(|s| s["owner"] == name).count();
@@ -51,15 +51,15 @@ fn real_log_of_a_killed_server_is_shown_and_not_changed() {
     assert!(report["replay"]["WouldSucceed"]["partitions"].as_u64() > Some(0), "{text}");
     assert_eq!(report["devices"].as_array().map(Vec::len), Some(4));
 
-    let (code, text, said) = inspect(&cluster, &["--records"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, text, stderr) = inspect(&cluster, &["--records"]);
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(text.contains("replay would succeed"), "{text}");
     assert!(text.contains("pg commit") && text.contains("blocks of device 1"), "{text}");
 
     // A missing data device is reported, and the inspection still succeeds.
     fs::rename(cluster.server_file("device2"), cluster.path("aside")).expect("put aside");
-    let (code, text, said) = inspect(&cluster, &[]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, text, stderr) = inspect(&cluster, &[]);
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(text.contains("device2 is not usable"), "{text}");
     fs::rename(cluster.path("aside"), cluster.server_file("device2")).expect("put back");
 
@@ -68,7 +68,7 @@ fn real_log_of_a_killed_server_is_shown_and_not_changed() {
 }
 
 #[test]
-fn real_log_inspection_and_server_agree_about_damage_and_torn_tails() {
+fn real_log_inspect_and_server_agree_on_corruption_and_torn_tails() {
     let mut cluster = killed();
     let whole = fs::read(cluster.server_file("log")).expect("the log");
     let log = OpenOptions::new().write(true).open(cluster.server_file("log")).expect("the log");
@@ -81,32 +81,32 @@ fn real_log_inspection_and_server_agree_about_damage_and_torn_tails() {
     assert!(report["end"].as_u64() > Some(last), "{report}");
 
     log.write_all_at(&[0; 4096], RING_AT + (first + last) / 2 / 4096 * 4096).expect("a hole");
-    let (code, text, said) = inspect(&cluster, &[]);
-    assert_eq!(code, Some(WOULD_FAIL), "{text}{said}");
-    assert!(said.contains("damaged at LSN"), "{said}");
+    let (code, text, stderr) = inspect(&cluster, &[]);
+    assert_eq!(code, Some(WOULD_FAIL), "{text}{stderr}");
+    assert!(stderr.contains("damaged at LSN"), "{stderr}");
     assert!(text.contains("damaged: no group header"), "{text}");
-    let Err((status, refusal)) = cluster.try_start() else { panic!("it serves") };
+    let Err((status, refusal)) = cluster.try_start() else { panic!("the server started") };
     assert_eq!(status.code(), Some(3), "{refusal}");
 
     // Losing the last group is a torn tail, not corruption.
     log.write_all_at(&whole, 0).expect("all of it");
     log.write_all_at(&[0; 4096], RING_AT + last).expect("a torn tail");
-    let (code, text, said) = inspect(&cluster, &[]);
-    assert_eq!(code, Some(0), "{text}{said}");
+    let (code, text, stderr) = inspect(&cluster, &[]);
+    assert_eq!(code, Some(0), "{text}{stderr}");
     cluster.start(0);
     cluster.stop(0);
 
     log.write_all_at(&vec![0; 8 << 20], 0).expect("no superblock");
-    let (code, _, said) = inspect(&cluster, &[]);
-    assert_eq!(code, Some(3), "{said}");
-    assert!(said.contains("not a commit log"), "{said}");
+    let (code, _, stderr) = inspect(&cluster, &[]);
+    assert_eq!(code, Some(3), "{stderr}");
+    assert!(stderr.contains("not a commit log"), "{stderr}");
 }
 
 #[test]
 fn real_man_page_names_the_commands_of_the_server() {
     let cluster = TestCluster::formatted(single(64));
-    for words in [&["man"][..], &["completions", "bash"]] {
-        let page = cluster.bbd(words).output().expect("bbd starts").stdout;
+    for arguments in [&["man"][..], &["completions", "bash"]] {
+        let page = cluster.bbd(arguments).output().expect("bbd starts").stdout;
         let page = String::from_utf8_lossy(&page).replace('\\', "");
         assert!(page.contains("log-inspect") && page.contains("--records"), "{page}");
     }

@@ -18,10 +18,10 @@ pub type Model = BTreeMap<String, Vec<u8>>;
 
 /// The start and end time of each write that fsync acknowledged.
 #[derive(Default)]
-pub struct Stamps(Mutex<Vec<(Instant, Instant)>>);
+pub struct WriteTimes(Mutex<Vec<(Instant, Instant)>>);
 
-impl Stamps {
-    fn note(&self, begin: Instant) {
+impl WriteTimes {
+    fn record(&self, begin: Instant) {
         self.0.lock().expect("no worker panicked").push((begin, now()));
     }
 
@@ -50,27 +50,27 @@ impl Stamps {
 pub fn under_load(
     cluster: &mut TestCluster,
     random: &mut fastrand::Rng,
-    faults: impl FnOnce(&mut TestCluster, &mut fastrand::Rng, &Stamps),
+    faults: impl FnOnce(&mut TestCluster, &mut fastrand::Rng, &WriteTimes),
 ) -> Model {
-    let (stop, stamps) = (AtomicBool::new(false), Stamps::default());
+    let (stop, writes) = (AtomicBool::new(false), WriteTimes::default());
     let clients: Vec<Client> = (0..WORKERS).map(|_| cluster.client(60)).collect();
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0_u32..)
             .zip(&clients)
             .map(|(worker, client)| {
-                let (random, stop, stamps) = (random.fork(), &stop, &stamps);
-                scope.spawn(move || work(client, worker, random, stop, stamps))
+                let (random, stop, writes) = (random.fork(), &stop, &writes);
+                scope.spawn(move || work(client, worker, random, stop, writes))
             })
             .collect();
         // Stops the workers even if `faults` panics.
         let guard = Stop(&stop);
-        faults(cluster, random, &stamps);
+        faults(cluster, random, &writes);
         drop(guard);
         let mut model = Model::new();
         for worker in workers {
             model.extend(worker.join().expect("no call failed, and every byte was right"));
         }
-        println!("{} writes, none lost", stamps.count());
+        println!("{} writes, none lost", writes.count());
         model
     })
 }
@@ -88,34 +88,34 @@ fn work(
     worker: u32,
     mut random: fastrand::Rng,
     stop: &AtomicBool,
-    stamps: &Stamps,
+    writes: &WriteTimes,
 ) -> Model {
     let mut model = Model::new();
     while !stop.load(Ordering::Relaxed) {
         let path = format!("/w{worker}-{}", random.u32(0..FILES));
-        let known = model.entry(path.clone()).or_default();
+        let expected = model.entry(path.clone()).or_default();
         let begin = now();
         let flags = libc::O_RDWR | libc::O_CREAT;
-        let file = slow("open", &path, || client.open(path.as_bytes(), flags, 0o644));
+        let file = report_if_slow("open", &path, || client.open(path.as_bytes(), flags, 0o644));
         let file = file.expect("opens");
         let at = random.usize(0..400_000);
         let len = [100, 5_000, 60_000, 300_000][random.usize(0..4)];
         let data = bytes(random.u64(..), random.usize(1..len));
         assert_eq!(file.pwrite(&data, at as u64).expect("writes"), data.len());
-        slow("fsync", &path, || file.fsync()).expect("fsyncs");
-        stamps.note(begin);
-        known.resize(known.len().max(at + data.len()), 0);
-        known[at..at + data.len()].copy_from_slice(&data);
-        slow("close", &path, || file.close()).expect("closes");
+        report_if_slow("fsync", &path, || file.fsync()).expect("fsyncs");
+        writes.record(begin);
+        expected.resize(expected.len().max(at + data.len()), 0);
+        expected[at..at + data.len()].copy_from_slice(&data);
+        report_if_slow("close", &path, || file.close()).expect("closes");
         if random.u32(0..4) == 0 {
-            same(&slow("read", &path, || read(client, &path)), known, &path);
+            assert_same(&report_if_slow("read", &path, || read(client, &path)), expected, &path);
         }
     }
     model
 }
 
 /// Runs a call, and reports it if it takes much longer than a failover.
-fn slow<T>(what: &str, path: &str, call: impl FnOnce() -> T) -> T {
+fn report_if_slow<T>(what: &str, path: &str, call: impl FnOnce() -> T) -> T {
     let begin = now();
     let result = call();
     if begin.elapsed() > Duration::from_secs(8) {
@@ -128,7 +128,7 @@ fn slow<T>(what: &str, path: &str, call: impl FnOnce() -> T) -> T {
 pub fn check(cluster: &TestCluster, model: &Model) {
     let client = cluster.client(60);
     for (path, data) in model {
-        same(&read(&client, path), data, path);
+        assert_same(&read(&client, path), data, path);
     }
     client.disconnect().expect("ends");
 }
@@ -138,11 +138,11 @@ pub fn check_backing(cluster: &TestCluster, model: &Model) {
     cluster.bbctl_ok(&["sync", "-r", "/"]);
     for (path, data) in model {
         let found = std::fs::read(cluster.path("bfs").join(&path[1..])).expect("is there");
-        same(&found, data, &format!("{path} on the backing file system"));
+        assert_same(&found, data, &format!("{path} on the backing file system"));
     }
 }
 
-fn same(found: &[u8], data: &[u8], path: &str) {
+fn assert_same(found: &[u8], data: &[u8], path: &str) {
     let differs = found.iter().zip(data).position(|(a, b)| a != b);
     assert!(
         found == data,

@@ -35,9 +35,10 @@ fn real_a_client_uses_all_client_rails_and_not_the_server_rail() {
     let addresses = free_addresses(4).expect("free ports");
     let rails: [SocketAddr; 3] = [1, 2, 3].map(|at| addresses[at].parse().expect("an address"));
     let traffic = ["clients", "all", "servers"];
-    let more: String = rails.iter().zip(traffic).map(|(at, who)| rail(*at, "tcp", who)).collect();
+    let tables: String =
+        rails.iter().zip(traffic).map(|(at, traffic)| rail(*at, "tcp", traffic)).collect();
     let address = Some(addresses[0].clone());
-    let server = ServerSpec { address, reactors: Some(2), tables: more, ..server(4, 256) };
+    let server = ServerSpec { address, reactors: Some(2), tables, ..server(4, 256) };
     let mut cluster = TestCluster::started(spec(vec![server]));
     let client = cluster.client(30);
     write(&client, "/file", &bytes(1, 8 << 20)).expect("writes");
@@ -79,7 +80,7 @@ fn real_named_interfaces_are_checked_and_verbs_falls_back_with_one_warning() {
 }
 
 #[test]
-fn real_a_rail_that_cannot_work_here_stops_the_start_and_is_named() {
+fn real_unusable_rail_fails_startup_and_is_named() {
     // The address is reserved for documentation, so no machine has it. Nothing is sent to it.
     let absent: SocketAddr = "192.0.2.77:7400".parse().expect("an address");
     for protocol in ["tcp", "verbs"] {

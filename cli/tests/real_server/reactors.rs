@@ -91,7 +91,7 @@ fn real_stop_under_load_is_a_pause_with_several_reactors() {
             assert!(!log.contains("does not end") && !log.contains("panicked"), "{log}");
             println!("stopped within {:?}", begin.elapsed());
             cluster.start(0);
-            assert!(!worker.is_finished(), "the workload goes on");
+            assert!(!worker.is_finished(), "the workload continues");
         }
         pause(200);
         stop.store(true, Ordering::Relaxed);

@@ -13,13 +13,13 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
     // Every server holds a replica of each partition, so no other server can replace the dead
     // one's.
     let mut cluster = TestCluster::balanced(3, "1+2", None);
-    assert_eq!(cluster.code_and_status().0, 0, "all is well");
-    let model = under_load(&mut cluster, &mut random, |cluster, random, stamps| {
+    assert_eq!(cluster.code_and_status().0, 0, "the cluster is healthy");
+    let model = under_load(&mut cluster, &mut random, |cluster, random, writes| {
         pause(1_000);
         let victim = random.usize(0..cluster.servers.len());
         cluster.kill(victim);
         let killed = now();
-        println!("server {} killed after {} writes", victim + 1, stamps.count());
+        println!("server {} killed after {} writes", victim + 1, writes.count());
         // The exit code is 4 until its partitions have failed over, and then 3.
         let mut codes = vec![cluster.code_and_status().0];
         let noticed = cluster
@@ -27,15 +27,15 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
         codes.push(cluster.code_and_status().0);
         assert_ne!(codes[0], 0, "a dead server is noticed");
         assert_eq!(codes[1], 3, "everything is served again");
-        while stamps.first_after(killed + noticed).is_none() {
+        while writes.first_after(killed + noticed).is_none() {
             pause(50);
         }
         pause(1_000);
         println!(
             "first write {:.2} s after the kill, down in the map after {:.2} s, longest write {:.2} s",
-            stamps.first_after(killed).unwrap_or_default().as_secs_f64(),
+            writes.first_after(killed).unwrap_or_default().as_secs_f64(),
             noticed.as_secs_f64(),
-            stamps.longest_after(killed).as_secs_f64()
+            writes.longest_after(killed).as_secs_f64()
         );
         let (_, status) = cluster.code_and_status();
         assert_eq!(status["nodes"][victim]["copies"], 0, "others have its roles");
@@ -59,7 +59,7 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
     cluster.spawn(another);
     cluster.wait_until_full(60);
     (0..3).for_each(|index| cluster.kill(index));
-    assert_eq!(cluster.code_and_status().0, 1, "nobody answers");
+    assert_eq!(cluster.code_and_status().0, 1, "no server replies");
     (0..3).for_each(|index| cluster.spawn(index));
     let all = cluster.wait_until_full(60);
     println!("full redundancy {:.2} s after the start of all", all.as_secs_f64());
@@ -72,7 +72,7 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
 fn real_servers_that_are_stopped_and_started_in_turn_keep_nobody_waiting() {
     let mut random = random();
     let mut cluster = TestCluster::balanced(4, "2+1", None);
-    let model = under_load(&mut cluster, &mut random, |cluster, _, stamps| {
+    let model = under_load(&mut cluster, &mut random, |cluster, _, writes| {
         pause(1_000);
         for at in 0..cluster.servers.len() {
             let led = cluster.status()["raft"]["leader"] == at + 1;
@@ -80,9 +80,9 @@ fn real_servers_that_are_stopped_and_started_in_turn_keep_nobody_waiting() {
             cluster.stop(at);
             let ended = began.elapsed();
             pause(1_500);
-            let longest = stamps.longest_after(began);
+            let longest = writes.longest_after(began);
             println!(
-                "server {} (leader: {led}) ended in {:.2} s, longest write {:.2} s",
+                "server {} (leader: {led}) exited in {:.2} s, longest write {:.2} s",
                 at + 1,
                 ended.as_secs_f64(),
                 longest.as_secs_f64()
@@ -121,15 +121,15 @@ fn real_sync_survives_the_death_of_a_server_in_the_middle() {
     };
     let mut sync = cluster.bbctl_command(&["sync", "-r", "/copy"]).spawn().expect("bbctl starts");
     while synchronized() < FILES / 10 {
-        assert!(sync.try_wait().expect("a child").is_none(), "it ended too early");
+        assert!(sync.try_wait().expect("a child").is_none(), "the sync finished too early");
         pause(2);
     }
     let victim = random.usize(0..cluster.servers.len());
     cluster.kill(victim);
     let left = FILES - synchronized();
     println!("server {} killed with {left} files to go", victim + 1);
-    assert!(left > 0, "the sync was over: this shows nothing");
-    assert!(sync.wait().expect("gone").success(), "the sync goes on");
+    assert!(left > 0, "the sync finished before the kill");
+    assert!(sync.wait().expect("gone").success(), "the sync continues");
     for file in 0..FILES {
         let found = std::fs::read(backing.join(file.to_string())).expect("is there");
         assert!(found == bytes(file, 30_000), "{file} on the backing file system");
@@ -138,7 +138,7 @@ fn real_sync_survives_the_death_of_a_server_in_the_middle() {
 
 /// With --no-restart, the restart is left to the supervisor.
 #[test]
-fn real_server_that_must_not_start_itself_anew_says_so_with_its_exit_code() {
+fn real_server_with_no_restart_exits_with_status_75() {
     let mut cluster = TestCluster::balanced(3, "2+1", None);
     cluster.stop(1);
     cluster.servers[1].spec.run_arguments.push("--no-restart".to_owned());
@@ -160,7 +160,7 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
     let path = |file: u64| format!("/f{file}");
     // This client's requests do not time out before the server resumes.
     let timeout = Duration::from_secs(60);
-    let patient = cluster.client_with(ClientOptions {
+    let waiting_client = cluster.client_with(ClientOptions {
         command_timeout: timeout,
         request_timeout: timeout,
         ..ClientOptions::default()
@@ -177,7 +177,7 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
     };
     write(1);
     for file in 0..FILES {
-        assert_eq!(read(&patient, &path(file)), bytes(1, 50_000));
+        assert_eq!(read(&waiting_client, &path(file)), bytes(1, 50_000));
     }
     let victim = random.usize(0..cluster.servers.len());
     let before = cluster.status()["nodes"][victim]["primaries"].as_u64().expect("a number");
@@ -191,8 +191,8 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
         let readers: Vec<_> = (0..FILES)
             .map(|file| {
                 scope.spawn({
-                    let patient = &patient;
-                    move || read(patient, &path(file))
+                    let waiting_client = &waiting_client;
+                    move || read(waiting_client, &path(file))
                 })
             })
             .collect();
@@ -203,7 +203,7 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
         cluster.resume(victim);
         for reader in readers {
             let found = reader.join().expect("no call failed");
-            assert!(found == bytes(2, 50_000), "an old primary answered");
+            assert!(found == bytes(2, 50_000), "an old primary replied");
         }
     });
     // The server has restarted by exec: the process is the same, the incarnation is new.
@@ -216,7 +216,7 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
     assert!(log.contains("starts anew"), "{log}");
     println!("all files written {:.2} s after the stop", written.as_secs_f64());
     // Another pause, longer than any lease, this time under load.
-    let model = under_load(&mut cluster, &mut random, |cluster, random, stamps| {
+    let model = under_load(&mut cluster, &mut random, |cluster, random, writes| {
         let victim = random.usize(0..cluster.servers.len());
         cluster.pause(victim);
         let frozen = now();
@@ -226,9 +226,9 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
         println!(
             "server {} stopped for 7 s under load: longest write {:.2} s",
             victim + 1,
-            stamps.longest_after(frozen).as_secs_f64()
+            writes.longest_after(frozen).as_secs_f64()
         );
-        assert!(stamps.first_after(frozen).is_some_and(|first| first < Duration::from_secs(60)));
+        assert!(writes.first_after(frozen).is_some_and(|first| first < Duration::from_secs(60)));
     });
     check(&cluster, &model);
 }

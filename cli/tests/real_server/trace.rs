@@ -33,8 +33,8 @@ struct Tracing {
 }
 
 impl Tracing {
-    fn start(below: &Path) -> Result<Self, String> {
-        let mount = below.join("tracefs");
+    fn start(parent: &Path) -> Result<Self, String> {
+        let mount = parent.join("tracefs");
         fs::create_dir_all(&mount).map_err(|error| error.to_string())?;
         mount::mount("tracefs", &mount, "tracefs", MountFlags::empty(), None)
             .map_err(|error| format!("cannot mount tracefs: {error}"))?;
@@ -152,7 +152,7 @@ struct Inode {
 }
 
 impl Inode {
-    fn see(&mut self, event: Event) {
+    fn apply(&mut self, event: Event) {
         match event {
             Event::WriteBegins(_, offset) => {
                 self.writes.insert(offset, Write::Begun);
@@ -176,13 +176,13 @@ impl Inode {
 }
 
 /// Applies an event to the state of its inode.
-fn see(state: &mut BTreeMap<u64, Inode>, event: Event) {
+fn apply(state: &mut BTreeMap<u64, Inode>, event: Event) {
     if let Event::WriteBegins(inode, _)
     | Event::WriteEnds(inode, _, _)
     | Event::FlushBegins(inode, _)
     | Event::FlushEnds(inode, _) = event
     {
-        state.entry(inode).or_default().see(event);
+        state.entry(inode).or_default().apply(event);
     }
 }
 
@@ -200,11 +200,11 @@ fn early_puts(events: &[Event], inodes: &BTreeMap<u64, String>) -> (usize, Vec<S
     };
     let (mut puts, mut found) = (0, Vec::new());
     for (number, round) in rounds.iter().enumerate() {
-        let answer = |event: &Event| matches!(event, Event::Sent(bytes) if usual(*bytes));
-        let Some(first) = round.iter().position(answer) else { continue };
+        let is_reply = |event: &Event| matches!(event, Event::Sent(bytes) if usual(*bytes));
+        let Some(first) = round.iter().position(is_reply) else { continue };
         puts += 1;
         let mut state: BTreeMap<u64, Inode> = BTreeMap::new();
-        round[..first].iter().for_each(|event| see(&mut state, *event));
+        round[..first].iter().for_each(|event| apply(&mut state, *event));
         for (inode, name) in inodes {
             let durable = |of: &Inode| of.writes.values().any(|write| *write == Write::Durable);
             if !state.get(inode).is_some_and(durable) {
@@ -225,7 +225,7 @@ fn violations(events: &[Event], inodes: &BTreeMap<u64, String>) -> Vec<String> {
         };
         let mut state: BTreeMap<u64, Inode> = BTreeMap::new();
         for event in &window[..last] {
-            see(&mut state, *event);
+            apply(&mut state, *event);
         }
         for (inode, name) in inodes {
             let of = state.get(inode).cloned().unwrap_or_default();
@@ -282,13 +282,13 @@ fn real_server_acknowledges_only_after_the_flush_of_every_device_concerned() {
         let events = events(&trace, &inodes, cluster.pid());
         let sent = events.iter().filter(|event| matches!(event, Event::Sent(_))).count();
         // The kernel traces a send when the call returns, so the trace may miss the last one.
-        assert!(sent + 1 >= 2 * ROUNDS, "{sent} answers seen in {} events:\n{trace}", events.len());
+        assert!(sent + 1 >= 2 * ROUNDS, "{sent} replies seen in {} events:\n{trace}", events.len());
         let found = violations(&events, &inodes);
         assert!(found.is_empty(), "{geometry}: {found:#?}\n{trace}");
         if devices == 1 {
             let (puts, found) = early_puts(&events, &inodes);
-            assert!(puts * 10 >= ROUNDS * 9, "the answers of only {puts} puts were seen:\n{trace}");
-            assert!(found.is_empty(), "answered early: {found:#?}\n{trace}");
+            assert!(puts * 10 >= ROUNDS * 9, "the replies to only {puts} puts were seen:\n{trace}");
+            assert!(found.is_empty(), "replied before the flush: {found:#?}\n{trace}");
         }
         file.close().expect("closes");
     }
@@ -319,7 +319,7 @@ fn a_missing_or_early_flush_is_found_in_a_trace() {
     let durable = [&good[..], &log, &[Sent(80)]].concat();
     assert_eq!(put(&durable), (3, Vec::new()));
     let early = [&good[..3], &log, &[Sent(80)], &good[3..]].concat();
-    assert_eq!(put(&early).1.len(), 3, "the put was answered before the flush had ended");
+    assert_eq!(put(&early).1.len(), 3, "the put was acknowledged before the flush had ended");
     let without = [&good[..], &[Sent(80)], &log].concat();
-    assert_eq!(put(&without).1.len(), 3, "the put was answered before its record was durable");
+    assert_eq!(put(&without).1.len(), 3, "the put was acknowledged before its record was durable");
 }

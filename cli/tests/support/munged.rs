@@ -53,8 +53,8 @@ impl Munged {
             match LibMunge::inline(Some(munged.socket())).check() {
                 Ok(()) => return Ok(munged),
                 Err(error) if start.elapsed() > Duration::from_secs(20) => {
-                    let said = fs::read_to_string(munged.path("output"));
-                    panic!("munged does not work: {error}\n{}", said.unwrap_or_default());
+                    let stderr = fs::read_to_string(munged.path("output"));
+                    panic!("munged does not work: {error}\n{}", stderr.unwrap_or_default());
                 }
                 Err(error) if error.to_string().contains("libmunge2") => {
                     return Err(error.to_string());

@@ -16,13 +16,13 @@ pub struct Namespaces {
     nodes: usize,
 }
 
-fn ip(words: &[&str]) -> Result<(), String> {
-    let output = Command::new("ip").args(words).output().map_err(|error| error.to_string())?;
+fn ip(arguments: &[&str]) -> Result<(), String> {
+    let output = Command::new("ip").args(arguments).output().map_err(|error| error.to_string())?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("ip {}: {}", words.join(" "), said.trim()))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(format!("ip {}: {}", arguments.join(" "), stderr.trim()))
 }
 
 impl Namespaces {
@@ -31,16 +31,16 @@ impl Namespaces {
         if !super::is_root() {
             return Err("network namespaces need root".to_owned());
         }
-        remove_left_behind();
-        let made = Self { prefix: format!("bbt-{}", std::process::id()), nodes };
-        let hub = made.hub();
+        remove_stale();
+        let namespaces = Self { prefix: format!("bbt-{}", std::process::id()), nodes };
+        let hub = namespaces.hub();
         ip(&["netns", "add", &hub])?;
         ip(&["-n", &hub, "link", "set", "lo", "up"])?;
         ip(&["-n", &hub, "link", "add", "br0", "type", "bridge"])?;
         ip(&["-n", &hub, "addr", "add", "10.77.0.254/24", "dev", "br0"])?;
         ip(&["-n", &hub, "link", "set", "br0", "up"])?;
         for number in 1..=nodes {
-            let (name, port) = (made.node(number), format!("n{number}"));
+            let (name, port) = (namespaces.node(number), format!("n{number}"));
             let address = format!("10.77.0.{number}/24");
             ip(&["netns", "add", &name])?;
             ip(&[
@@ -54,7 +54,7 @@ impl Namespaces {
         let file = File::open(format!("{NAMES}/{hub}")).map_err(|error| error.to_string())?;
         move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
             .map_err(|error| format!("setns: {error}"))?;
-        Ok(made)
+        Ok(namespaces)
     }
 
     fn hub(&self) -> String {
@@ -100,7 +100,7 @@ impl Drop for Namespaces {
     }
 }
 
-fn remove_left_behind() {
+fn remove_stale() {
     let Ok(names) = fs::read_dir(NAMES) else { return };
     for name in names.flatten() {
         let name = name.file_name().to_string_lossy().into_owned();

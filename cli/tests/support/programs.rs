@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::{artifact, now};
 
 /// The directory of the C API's crate.
-pub fn crate_folder() -> PathBuf {
+pub fn crate_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../client-lib/c-api")
 }
 
@@ -60,8 +60,8 @@ impl Programs {
 
     /// Compiles a test program as the manual describes, and returns its path.
     pub fn compiled(&self, program: &str, compiler: &str) -> PathBuf {
-        let source = crate_folder().join("tests").join(program).with_extension("c");
-        self.compile(compiler, &source, &crate_folder().join("include"))
+        let source = crate_directory().join("tests").join(program).with_extension("c");
+        self.compile(compiler, &source, &crate_directory().join("include"))
     }
 
     /// Compiles `source` with the headers in `include`, unless that has been done before.
@@ -109,7 +109,7 @@ impl Programs {
     }
 
     /// Creates a directory. Returns its `ime://` path and its path on the backing file system.
-    pub fn place(&self, name: &str) -> (String, PathBuf) {
+    pub fn create_directory(&self, name: &str) -> (String, PathBuf) {
         let local = self.backing.join(name);
         fs::create_dir(&local).expect("a directory");
         (format!("ime://{}", local.display()), local)
@@ -117,16 +117,16 @@ impl Programs {
 
     /// Runs a program with a new directory as its first argument. It must succeed. Returns its
     /// output.
-    pub fn run(&self, program: &str, words: &[&str]) -> String {
-        let (place, _) = self.place(program);
-        self.run_in(program, &[&[place.as_str()], words].concat())
+    pub fn run(&self, program: &str, arguments: &[&str]) -> String {
+        let (directory, _) = self.create_directory(program);
+        self.run_in(program, &[&[directory.as_str()], arguments].concat())
     }
 
     /// Like [`Self::run`], but without adding a directory.
-    pub fn run_in(&self, program: &str, words: &[&str]) -> String {
+    pub fn run_in(&self, program: &str, arguments: &[&str]) -> String {
         let mut command = self.command(program);
         let start = now();
-        let output = command.args(words).output().expect("it starts");
+        let output = command.args(arguments).output().expect("it starts");
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{program} ({}): {errors}", output.status);
         println!("{program}: {:.2} s", start.elapsed().as_secs_f64());

@@ -28,7 +28,7 @@ impl Comparison {
     }
 
     /// Fails if there is any difference.
-    pub fn verdict(&self) -> Result<(), String> {
+    pub fn require_identical(&self) -> Result<(), String> {
         if self.lost_bytes == 0 && self.differences.is_empty() {
             return Ok(());
         }
@@ -60,7 +60,7 @@ pub fn trees(source: &Path, copy: &Path, sum: &mut Comparison) -> Result<(), Str
                 file(&path, &metadata, &other, sum)?;
             }
         }
-        surplus(&copy, &names, sum);
+        report_extra_names(&copy, &names, sum);
     }
     Ok(())
 }
@@ -103,7 +103,7 @@ fn file(
 }
 
 /// Reports the names in the copy that are not in the source.
-fn surplus(copy: &Path, names: &[std::ffi::OsString], sum: &mut Comparison) {
+fn report_extra_names(copy: &Path, names: &[std::ffi::OsString], sum: &mut Comparison) {
     match fs::read_dir(copy) {
         Ok(entries) => {
             for entry in entries.flatten().filter(|entry| !names.contains(&entry.file_name())) {
@@ -189,7 +189,7 @@ mod tests {
         let same_time =
             || File::options().write(true).open(b.join("d/f")).unwrap().set_modified(time);
         same_time().unwrap();
-        compare().verdict().unwrap();
+        compare().require_identical().unwrap();
         assert_eq!(with_data(&b).unwrap(), (1, 1));
 
         fs::write(b.join("d/f"), b"0123x56789").unwrap();

@@ -58,7 +58,7 @@ pub fn choose(named: Option<&Path>, wanted: Wanted) -> Result<Source, String> {
         let path = path.canonicalize().map_err(|error| format!("{}: {error}", path.display()))?;
         let measure = measure(&path)?;
         if measure.unreadable {
-            return Err(format!("not everything in {} can be read", path.display()));
+            return Err(format!("{} contains unreadable files", path.display()));
         }
         if measure.bytes == 0 {
             return Err(format!("there is no data in {}", path.display()));
@@ -66,7 +66,7 @@ pub fn choose(named: Option<&Path>, wanted: Wanted) -> Result<Source, String> {
         source.take(path, measure);
         return Ok(source);
     }
-    if let Some((path, measure)) = one(wanted)? {
+    if let Some((path, measure)) = single_directory(wanted)? {
         source.take(path, measure);
         return Ok(source);
     }
@@ -79,7 +79,7 @@ pub fn choose(named: Option<&Path>, wanted: Wanted) -> Result<Source, String> {
         }
     }
     Err(format!(
-        "only {} files with {} MiB found to copy: name a directory with --source, or a --size",
+        "found only {} files with {} MiB to copy; use --source or a smaller --size",
         source.files,
         source.bytes >> 20
     ))
@@ -101,7 +101,7 @@ fn candidates() -> Vec<PathBuf> {
 }
 
 /// Finds a single directory of about the wanted size.
-fn one(wanted: Wanted) -> Result<Option<(PathBuf, Measure)>, String> {
+fn single_directory(wanted: Wanted) -> Result<Option<(PathBuf, Measure)>, String> {
     let right = |found: &Measure| {
         (wanted.bytes..=wanted.bytes + wanted.bytes / 2).contains(&found.bytes)
             && (wanted.files_min..=2 * wanted.files_max).contains(&found.files)

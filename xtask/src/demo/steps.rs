@@ -77,7 +77,7 @@ impl<'a> Demo<'a> {
         let victim = self.copy_in(Progress::Committed, &probe)?;
         self.all_dirty()?;
         self.read_back(&victim, probe)?;
-        self.bring_back(&victim)?;
+        self.restart_and_wait_for_redundancy(&victim)?;
         self.sync()?;
         self.purge()?;
         self.report.print();
@@ -89,16 +89,16 @@ impl<'a> Demo<'a> {
         }
         let addresses = self.cluster.addresses().join(",");
         let pids: Vec<String> = self.cluster.detach().iter().map(u32::to_string).collect();
-        let (programs, place, pids) =
+        let (programs, directory, pids) =
             (self.cluster.programs().display(), self.cluster.directory().display(), pids.join(" "));
         Ok(Some(format!(
-            "The servers run on (processes {pids}). Try:\n  \
+            "The servers are still running (processes {pids}). Try:\n  \
              export BB_SERVERS={addresses}\n  \
              {programs}/bbadm cluster status --watch\n  \
              {programs}/bbctl cp -r SOME_DIRECTORY bb:/\n  \
              {programs}/bbctl ls -l /\n\
-             Their backing file system is {place}/bfs. To stop them and remove everything:\n  \
-             kill {pids}; rm -r {place}"
+             Their backing file system is {directory}/bfs. To stop them and remove everything:\n  \
+             kill {pids}; rm -r {directory}"
         )))
     }
 
@@ -135,16 +135,16 @@ impl<'a> Demo<'a> {
 
     fn copy_in(&mut self, progress: Progress, probe: &Probe) -> Result<Victim, String> {
         let (bytes, files) = (self.source.bytes, self.source.files);
-        let since = self.step("copy in; a server is killed half-way, and stays dead")?;
-        let mut words: Vec<&OsStr> = ["cp", "-rp", "--parents"].map(OsStr::new).to_vec();
+        let since = self.step("copy in; kill a server half-way and leave it down")?;
+        let mut arguments: Vec<&OsStr> = ["cp", "-rp", "--parents"].map(OsStr::new).to_vec();
         if let Progress::Read = progress {
-            words.push(OsStr::new("--jobs=4"));
+            arguments.push(OsStr::new("--jobs=4"));
         }
-        words.extend(self.source.roots.iter().map(|root| root.as_os_str()));
-        words.push(OsStr::new(TARGET));
+        arguments.extend(self.source.roots.iter().map(|root| root.as_os_str()));
+        arguments.push(OsStr::new(TARGET));
         self.commands().bbctl("mkdir", &["mkdir", TARGET])?;
         let mut status = self.cluster.status()?.into_json()?;
-        let mut copy = self.commands().spawn_bbctl("copy-in", &words)?;
+        let mut copy = self.commands().spawn_bbctl("copy-in", &arguments)?;
         let copied = loop {
             clock::check()?;
             require_running(&mut copy)?;
@@ -177,7 +177,9 @@ impl<'a> Demo<'a> {
         );
         let summary = copy.finish_json()?;
         if summary["bytes"].as_u64() != Some(bytes) || summary["files"].as_u64() != Some(files) {
-            return Err(format!("copied {summary}, there are {bytes} bytes in {files} files"));
+            return Err(format!(
+                "the copy reported {summary}, but the source has {bytes} bytes in {files} files"
+            ));
         }
         let seconds = |name: &str| {
             let seconds = summary[name].as_f64().ok_or_else(|| format!("no {name}: {summary}"));
@@ -190,8 +192,8 @@ impl<'a> Demo<'a> {
     }
 
     fn fragments(&self, name: &str) -> Result<Value, String> {
-        let answer = self.commands().bbctl(name, &["frag-stat", "-rs", TARGET])?;
-        let total = &answer["total"];
+        let output = self.commands().bbctl(name, &["frag-stat", "-rs", TARGET])?;
+        let total = &output["total"];
         println!(
             "{} files: dirty {}, pending {}, clean {}, deletable {} bytes",
             total["files"], total["dirty"], total["pending"], total["clean"], total["deletable"]
@@ -226,11 +228,11 @@ impl<'a> Demo<'a> {
 
     fn read_back(&mut self, victim: &Victim, probe: Probe) -> Result<(), String> {
         let number = self.cluster.servers[victim.index].number();
-        let what = format!("read everything back, server {number} dead, from the others alone");
+        let what = format!("read everything back while server {number} is down");
         let since = self.step(&what)?;
         let back = self.cluster.directory().join("back");
-        let words = [OsStr::new("cp"), OsStr::new("-rp"), OsStr::new(TARGET), back.as_os_str()];
-        let summary = self.commands().bbctl("copy-out", &words)?;
+        let arguments = [OsStr::new("cp"), OsStr::new("-rp"), OsStr::new(TARGET), back.as_os_str()];
+        let summary = self.commands().bbctl("copy-out", &arguments)?;
         let (bytes, files) = (self.source.bytes, self.source.files);
         self.row("read back without the server", bytes, files, since);
         let in_probe = probe.finish(self.commands())?;
@@ -242,39 +244,41 @@ impl<'a> Demo<'a> {
         self.compare("compare what was read", &back)?;
         std::fs::remove_dir_all(&back).map_err(|error| format!("{}: {error}", back.display()))?;
         if blocks == 0 {
-            return Err("no block was reconstructed: the server was not really lost".to_owned());
+            return Err(
+                "no block was reconstructed, although the killed server held data".to_owned()
+            );
         }
         let dead = &self.cluster.servers[victim.index];
         self.wait_for(&format!("server {number} down, the others serving"), |status| {
-            let said = find_node(status, dead);
-            said.is_some_and(|node| node["state"] == "down") && status["state"] == "reduced"
+            let node = find_node(status, dead);
+            node.is_some_and(|node| node["state"] == "down") && status["state"] == "reduced"
         })?;
         self.commands().print_status()
     }
 
-    fn bring_back(&mut self, victim: &Victim) -> Result<(), String> {
-        let since = self.step("start the server again, and wait for full redundancy")?;
+    fn restart_and_wait_for_redundancy(&mut self, victim: &Victim) -> Result<(), String> {
+        let since = self.step("restart the server, and wait for full redundancy")?;
         let node = &mut self.cluster.servers[victim.index];
         node.start()?;
         println!("server {} is process {} now", node.number(), node.pid().unwrap_or(0));
         self.wait_for("full redundancy", |status| status["state"] == "full")?;
         self.report.until_full = Some(since.elapsed());
         self.commands().print_status()?;
-        self.row("start it again, full redundancy", 0, 0, since);
+        self.row("restart, full redundancy", 0, 0, since);
         Ok(())
     }
 
     /// With as many servers as a group has blocks, groups written during the outage keep their
     /// reduced redundancy. This step therefore waits only for the server and the metadata.
     fn rejoin(&mut self, victim: &Victim) -> Result<(), String> {
-        let since = self.step("start the server again, and wait for all copies of the metadata")?;
+        let since = self.step("restart the server, and wait for all metadata replicas")?;
         self.cluster.servers[victim.index].start()?;
         self.wait_for("all servers active, all metadata replicated", |status| {
             let partitions = &status["partitions"];
             all_active(status) && partitions["full"] == partitions["count"]
         })?;
         self.commands().print_status()?;
-        self.row("start it again", 0, 0, since);
+        self.row("restart", 0, 0, since);
         Ok(())
     }
 
@@ -286,9 +290,9 @@ impl<'a> Demo<'a> {
             compare::trees(root, &copy.join(below), &mut sum)?;
         }
         self.report.lost_bytes += sum.lost_bytes;
-        sum.verdict()?;
+        sum.require_identical()?;
         if (sum.files, sum.bytes) != (self.source.files, self.source.bytes) {
-            return Err("the source has changed meanwhile".to_owned());
+            return Err("the source changed during the demo".to_owned());
         }
         self.row(name, sum.bytes, sum.files, since);
         Ok(())
@@ -300,7 +304,7 @@ impl<'a> Demo<'a> {
         self.row("synchronize", self.source.bytes, self.source.files, since);
         let total = self.fragments("frag-stat-clean")?;
         if total["dirty"].as_u64() != Some(0) || total["pending"].as_u64() != Some(0) {
-            return Err("nothing should be dirty any more".to_owned());
+            return Err("dirty or pending data remains after the sync".to_owned());
         }
         self.compare("compare the backing file system", &self.cluster.bfs().join("data"))
     }
@@ -312,7 +316,7 @@ impl<'a> Demo<'a> {
         let total = self.fragments("frag-stat-purged")?;
         let states = ["dirty", "pending", "clean", "deletable"];
         if states.iter().any(|state| total[*state].as_u64() != Some(0)) {
-            return Err("the buffer should be empty".to_owned());
+            return Err("data remains in the buffer after the purge".to_owned());
         }
         Ok(())
     }
