@@ -1,0 +1,124 @@
+//! Opens the cluster that `make-state.sh` wrote with the programs of c3f7d93.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use bb_testkit::{ClusterSpec, ServerSpec, Store};
+use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
+use serde_json::Value;
+
+use crate::support::cluster::{server, spec};
+use crate::support::{TestCluster, bytes, not_run, read, write};
+use crate::{fixture, run, temporary_directory};
+
+/// A loop mount. Unmounting it on drop also frees the loop device.
+struct Mount(PathBuf);
+
+impl Mount {
+    /// First moves this thread and its future children into new namespaces. The mount namespace
+    /// removes the mount even if the test is killed. The network namespace frees the ports that
+    /// the stored cluster map names.
+    fn isolated(image: &Path, directory: PathBuf) -> Result<Self, String> {
+        // SAFETY: the file descriptor table stays shared.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::NEWNET) }
+            .and_then(|()| {
+                mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+            })
+            .map_err(|error| format!("cannot create namespaces: {error}"))?;
+        run(Command::new("ip").args(["link", "set", "lo", "up"]));
+        fs::create_dir(&directory).expect("a mount point");
+        let output = Command::new("mount").args(["-o", "loop"]).arg(image).arg(&directory).output();
+        let output = output.expect("mount starts");
+        if !output.status.success() {
+            return Err(String::from_utf8_lossy(&output.stderr).into_owned());
+        }
+        Ok(Self(directory))
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        // The ring of a killed server keeps its files open for a moment.
+        let _ = unmount(&self.0, UnmountFlags::DETACH);
+    }
+}
+
+fn unpack(archive: &str, directory: &Path) {
+    run(Command::new("tar").arg("-xJf").arg(fixture(archive)).current_dir(directory));
+}
+
+/// The bytes that `contents` in `make-state.sh` produces.
+fn contents(label: &str, len: u64) -> Vec<u8> {
+    let lines = (0..).flat_map(|line| format!("{:<511}\n", format!("{label} {line}")).into_bytes());
+    lines.take(usize::try_from(len).expect("small")).collect()
+}
+
+fn frag_stat(cluster: &TestCluster, path: &str) -> Value {
+    let output = cluster.bbctl_ok(&["--json", "frag-stat", path]);
+    serde_json::from_str(output.lines().next().expect("a line")).expect("JSON")
+}
+
+#[test]
+fn real_cluster_state_of_c3f7d93_is_read_written_and_synced() {
+    let servers = [7401, 7402, 7403].map(|port| ServerSpec {
+        address: Some(format!("127.0.0.1:{port}")),
+        log: Store::File { bytes: 64 << 20 },
+        ..server(1, 64)
+    });
+    let spec = ClusterSpec { status_timeout_seconds: 1, ..spec(servers.to_vec()) };
+    let directory = temporary_directory();
+    unpack("bfs.tar.xz", directory.path());
+    let bfs = match Mount::isolated(&directory.path().join("bfs.img"), directory.path().join("bfs"))
+    {
+        Ok(mount) => mount,
+        Err(why) => return not_run(&format!("needs root and a loop device: {why}")),
+    };
+    let mut cluster = TestCluster::unformatted(ClusterSpec { bfs: Some(bfs.0.clone()), ..spec });
+    unpack("servers.tar.xz", cluster.directory());
+    (0..3).for_each(|index| cluster.spawn(index));
+    cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
+
+    // Every file has the residency that the old version reported, and its contents.
+    let client = cluster.client(60);
+    let mut files = Vec::new();
+    for line in fs::read_to_string(fixture("files.jsonl")).expect("the list of files").lines() {
+        let recorded: Value = serde_json::from_str(line).expect("JSON");
+        let path = recorded["path"].as_str().expect("a path").to_owned();
+        let found = frag_stat(&cluster, &path);
+        for key in ["size", "dirty", "pending", "clean", "pinned", "conflict"] {
+            assert_eq!(found[key], recorded[key], "{key} of {path}");
+        }
+        let data = contents(&path, recorded["size"].as_u64().expect("a size"));
+        assert!(read(&client, &path) == data, "contents of {path}");
+        files.push((path, data));
+    }
+    assert_eq!(files.len(), 9);
+    for path in ["/removed", "/before-rename"] {
+        assert_eq!(client.stat(path.as_bytes()).expect_err(path).errno(), libc::ENOENT);
+    }
+
+    files.push(("/new".to_owned(), Vec::new()));
+    for (seed, (path, data)) in (0..).zip(&mut files) {
+        let patch = bytes(seed, 500);
+        write(&client, path, &patch).expect("writes");
+        data.splice(..patch.len().min(data.len()), patch);
+    }
+
+    // Without one server, reads decode the parity that the old version wrote.
+    cluster.stop(2);
+    let client = cluster.client(60);
+    for (path, data) in &files {
+        assert!(read(&client, path) == *data, "{path} without one server");
+        if path == "/dirty" {
+            assert!(client.reconstructed_blocks() > 0);
+        }
+    }
+
+    for (path, data) in &files {
+        cluster.bbctl_ok(&["sync", path]);
+        assert_eq!(frag_stat(&cluster, path)["dirty"], 0, "{path}");
+        assert!(fs::read(bfs.0.join(&path[1..])).expect("reads") == *data, "{path} on the BFS");
+    }
+}
