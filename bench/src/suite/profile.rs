@@ -33,7 +33,7 @@ impl Profile {
         command.arg("--version").stdin(Stdio::null());
         output(command).map_err(|_| "perf not found; install the Debian package linux-perf")?;
         let mut command = Command::new(FLAMEGRAPH);
-        command.arg("--version").stdin(Stdio::null());
+        command.arg("--help").stdin(Stdio::null());
         output(command).map_err(|_| {
             format!("{FLAMEGRAPH} not found; run this through ./x bench, which installs inferno")
         })?;
@@ -79,7 +79,7 @@ impl Profile {
         write(&samples, run("perf", &["script", "--no-inline", "-i"], &self.data)?)?;
         write(&stacks, own_stacks(&run(COLLAPSE, &["--kernel"], &samples)?))?;
         let title = format!("{}: clients and four servers, 2+1", self.row);
-        run(FLAMEGRAPH, &["--deterministic", "--title", &title], &stacks)
+        run(FLAMEGRAPH, &["--deterministic", "--countname=ns", "--title", &title], &stacks)
     }
 }
 
