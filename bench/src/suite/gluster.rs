@@ -86,7 +86,7 @@ impl Gluster {
         command.arg("-l").arg(self.folder.join("log/glusterd.log"));
         let child = command.spawn().map_err(|error| format!("glusterd: {error}"))?;
         self.daemon = Some(Guarded(child));
-        clock::wait("starting glusterd", 30, || Ok(self.gluster(&["pool", "list"]).is_ok()))?;
+        clock::wait("glusterd to start", 30, || Ok(self.gluster(&["pool", "list"]).is_ok()))?;
         let mut words = vec!["volume", "create", VOLUME, "disperse", "3", "redundancy", "1"];
         let bricks: Vec<String> = (0..BRICKS).map(|i| format!("{HOST}:{here}/brick{i}")).collect();
         words.extend(bricks.iter().map(String::as_str));
@@ -99,7 +99,7 @@ impl Gluster {
         command.arg(self.folder.join("log/mount.log")).arg(&self.mount);
         output(command)?;
         let mounted = || Ok(is_mounted(&self.mount));
-        clock::wait("mounting the volume", 30, mounted)
+        clock::wait("the volume to mount", 30, mounted)
     }
 
     /// Returns a command that runs in the namespace.
@@ -163,7 +163,7 @@ impl Drop for Gluster {
         }
         self.daemon = None;
         let gone = || Ok(self.pids().is_empty());
-        let _ = clock::wait("stopping glusterd", 10, gone);
+        let _ = clock::wait("glusterd to stop", 10, gone);
         let _ = must("ip", &["netns", "del", &self.namespace]);
     }
 }

@@ -188,7 +188,7 @@ impl Rank {
     fn end(&mut self) -> Result<(), String> {
         let mut status = None;
         let child = &mut self.child.0;
-        clock::wait("waiting for a client to exit", READY_SECONDS, || {
+        clock::wait("a client to exit", READY_SECONDS, || {
             status = child.try_wait().map_err(|error| error.to_string())?;
             Ok(status.is_some())
         })?;

@@ -485,7 +485,7 @@ impl<'a> Runner<'a> {
         let small = self.size / SETTLED_PART;
         let half = cluster.shape.capacity_bytes() / 2;
         let mut left = 0;
-        let waited = clock::wait("waiting for space reclamation", SPACE_SECONDS_MAX, || {
+        let waited = clock::wait("space reclamation", SPACE_SECONDS_MAX, || {
             left = u64::try_from(Placed::of(&cluster.status()?).used_bytes).unwrap_or(0);
             Ok(left < small || left < half && start.elapsed().as_secs() >= limit)
         });
