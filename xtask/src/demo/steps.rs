@@ -165,7 +165,7 @@ impl<'a> Demo<'a> {
         };
         let victim = probe.choose_victim(&self.cluster.servers, &status)?;
         let node = &mut self.cluster.servers[victim.index];
-        let (number, pid) = (node.number(), node.pid().unwrap_or(0));
+        let (number, pid) = (victim.number, node.pid().unwrap_or(0));
         node.kill()?;
         require_running(&mut copy)?;
         println!(
@@ -227,7 +227,7 @@ impl<'a> Demo<'a> {
     }
 
     fn read_back(&mut self, victim: &Victim, probe: Probe) -> Result<(), String> {
-        let number = self.cluster.servers[victim.index].number();
+        let number = victim.number;
         let what = format!("read everything back while server {number} is down");
         let since = self.step(&what)?;
         let back = self.cluster.directory().join("back");
@@ -260,7 +260,7 @@ impl<'a> Demo<'a> {
         let since = self.step("restart the server, and wait for full redundancy")?;
         let node = &mut self.cluster.servers[victim.index];
         node.start()?;
-        println!("server {} is process {} now", node.number(), node.pid().unwrap_or(0));
+        println!("server {} is process {} now", victim.number, node.pid().unwrap_or(0));
         self.wait_for("full redundancy", |status| status["state"] == "full")?;
         self.report.until_full = Some(since.elapsed());
         self.commands().print_status()?;

@@ -28,6 +28,8 @@ const PROBE_SECONDS: u64 = 180;
 pub struct Victim {
     /// Its index in the cluster's list of servers.
     pub index: usize,
+    /// Its number in the cluster map, which the status table shows.
+    pub number: u64,
     /// The number of partitions whose primary it is.
     pub primaries: u64,
     /// Its role in the Raft group.
@@ -73,7 +75,8 @@ impl Probe {
             let node = find_node(status, &servers[index])?;
             let raft_role = node["raft"].as_str().unwrap_or_default().to_owned();
             let primaries = node["primaries"].as_u64().filter(|count| *count > 0)?;
-            Some((device_sum(node, "blocks"), Victim { index, primaries, raft_role }))
+            let number = node["node"].as_u64()?;
+            Some((device_sum(node, "blocks"), Victim { index, number, primaries, raft_role }))
         });
         candidates
             .max_by_key(|(blocks, victim)| (*blocks, victim.raft_role == "leader"))
