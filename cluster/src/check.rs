@@ -1,5 +1,5 @@
-//! What holds of every map that commands made. Checked when a voter reads one, and by the tests
-//! after each command.
+//! Invariants of every map produced by commands. A voter checks them when it loads a map, and the
+//! tests check them after each command.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::map::{ClusterMap, MapError, PartitionEntry};
 
 type Checked = Result<(), MapError>;
 
-/// Everything that a map of voters must fulfil.
+/// Checks all invariants of a map held by a voter.
 pub(crate) fn check(map: &ClusterMap) -> Checked {
     map.check()?;
     nodes(map)?;
@@ -23,7 +23,7 @@ fn ensure(holds: bool, what: &'static str) -> Checked {
     if holds { Ok(()) } else { Err(MapError::Inconsistent(what)) }
 }
 
-/// True if the numbers rise: sorted, and none twice.
+/// Whether the numbers are strictly increasing.
 fn rising(numbers: impl Iterator<Item = u32>) -> bool {
     let mut last = None;
     numbers.into_iter().all(|number| last.replace(number).is_none_or(|before| before < number))
@@ -50,8 +50,8 @@ fn devices(map: &ClusterMap) -> Checked {
     ensure(uuids.len() == map.devices.len(), "two devices with one UUID")
 }
 
-/// Roles lie on active nodes that hold data. The one exception is a partition that is down: its
-/// last replica is on a node that is away.
+/// Replicas must be on active nodes that hold data. The only exception is a partition that is down:
+/// its last replica is on an offline node.
 fn partition(map: &ClusterMap, entry: &PartitionEntry) -> Checked {
     let named: BTreeSet<u32> = entry.all_nodes().collect();
     ensure(named.len() == entry.all_nodes().count(), "a node twice in a partition")?;

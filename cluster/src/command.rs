@@ -1,12 +1,13 @@
-//! What changes the map: commands, each a pure function of the map with conditions of its own.
+//! Commands that change the cluster map. Each is a pure function of the map and has its own
+//! preconditions.
 //!
-//! They are applied on every voter, in the order of the Raft log.
+//! Every voter applies them in Raft log order.
 
 use prost::Message;
 
 use crate::map::{ClusterMap, PartitionEntry};
 
-/// Version of the encoded commands. A voter that meets a newer one stops: it cannot go on alone.
+/// Version of the command encoding. A voter cannot apply a newer command, and must not skip it.
 pub const COMMAND_VERSION: u32 = 1;
 
 /// An entry of the Raft log.
@@ -15,10 +16,10 @@ pub struct Command {
     /// Version of this encoding.
     #[prost(uint32, tag = "1")]
     pub version: u32,
-    /// What shall be done.
+    /// The requested change.
     #[prost(oneof = "Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13")]
     pub change: Option<Change>,
-    /// Raft term in which the proposer led, for commands that are void under another; else 0.
+    /// The proposer's Raft term, if the command must be rejected in any other term; otherwise 0.
     #[prost(uint64, tag = "12")]
     pub term: u64,
 }
@@ -26,37 +27,37 @@ pub struct Command {
 /// The commands; `docs/replication.md` lists conditions and effects.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Change {
-    /// The first map.
+    /// Installs the initial map.
     #[prost(message, tag = "2")]
     Create(ClusterMap),
-    /// Moves the tick on.
+    /// Advances the tick.
     #[prost(message, tag = "3")]
     Tick(Tick),
-    /// A node wants numbers.
+    /// Assigns ids to a node and its devices.
     #[prost(message, tag = "4")]
     Join(Join),
-    /// A node's process begins.
+    /// Announces a new incarnation of a node.
     #[prost(message, tag = "5")]
     Started(Started),
-    /// A node does not answer.
+    /// Marks a node down and fails its partitions over.
     #[prost(message, tag = "6")]
     Down(NodeName),
-    /// A node is given up for good.
+    /// Removes a node permanently.
     #[prost(message, tag = "7")]
     Leave(Leave),
-    /// A device has failed.
+    /// Marks a device as failed.
     #[prost(message, tag = "8")]
     DeviceFailed(DeviceName),
-    /// New replicas for partitions.
+    /// Changes the replicas of partitions.
     #[prost(message, tag = "9")]
     Reconfigure(Reconfigure),
-    /// Which nodes shall vote.
+    /// Changes the set of voters.
     #[prost(message, tag = "10")]
     Voters(Voters),
-    /// Settings of the cluster.
+    /// Changes cluster settings.
     #[prost(message, tag = "11")]
     Settings(Settings),
-    /// A node's log has lost what it had acknowledged.
+    /// Marks a node's log as corrupt: it has lost acknowledged records.
     #[prost(message, tag = "13")]
     Damaged(NodeName),
 }
@@ -64,7 +65,7 @@ pub enum Change {
 /// See [`Change::Tick`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Tick {
-    /// The new tick; nothing happens unless it is above the current one.
+    /// The new tick. It has no effect unless it is above the current one.
     #[prost(uint64, tag = "1")]
     pub tick: u64,
 }
@@ -75,24 +76,24 @@ pub struct Join {
     /// UUID of the node's commit log, 16 bytes.
     #[prost(bytes = "vec", tag = "1")]
     pub log: Vec<u8>,
-    /// Where it will listen.
+    /// The node's listen address.
     #[prost(string, tag = "2")]
     pub address: String,
-    /// Its devices.
+    /// The node's devices.
     #[prost(message, repeated, tag = "3")]
     pub devices: Vec<NewDevice>,
-    /// It shall vote, and hold nothing.
+    /// The node is a witness: it votes but stores no data or partitions.
     #[prost(bool, tag = "4")]
     pub witness: bool,
-    /// The slice that it belongs to; empty: the one without a name.
+    /// The node's slice; empty for the default slice.
     #[prost(string, tag = "5")]
     pub slice: String,
 }
 
-/// A device of a node that joins.
+/// A device of a joining node.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct NewDevice {
-    /// Its UUID, 16 bytes.
+    /// Device UUID, 16 bytes.
     #[prost(bytes = "vec", tag = "1")]
     pub uuid: Vec<u8>,
     /// Usable bytes.
@@ -106,27 +107,27 @@ pub struct Started {
     /// The node.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// UUID of its commit log, 16 bytes.
+    /// UUID of the node's commit log, 16 bytes.
     #[prost(bytes = "vec", tag = "2")]
     pub log: Vec<u8>,
     /// Incarnation of the process.
     #[prost(uint64, tag = "3")]
     pub incarnation: u64,
-    /// Where it listens.
+    /// The node's listen address.
     #[prost(string, tag = "4")]
     pub address: String,
-    /// Its other endpoints.
+    /// The node's additional endpoints.
     #[prost(message, repeated, tag = "5")]
     pub rails: Vec<bb_proto::Rail>,
 }
 
-/// A node in one incarnation.
+/// Identifies one incarnation of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct NodeName {
     /// The node.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// The incarnation that the proposer means.
+    /// The incarnation that the command applies to.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
 }
@@ -137,22 +138,23 @@ pub struct Leave {
     /// The node.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// The incarnation that the operator means: a node that has come back meanwhile stays.
+    /// The incarnation that the operator saw. A node that has restarted since is not removed.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// Give up the partitions whose last replica is there: they begin anew, empty. Without it such
-    /// a command is void and [`Executed::last_replicas`] lists them. The operator's word only.
+    /// Abandon the partitions whose last replica is on the node and recreate them empty. If this is
+    /// false and there are such partitions, the command is rejected and
+    /// [`CommandResult::last_replicas`] lists them. Set only on the operator's request.
     #[prost(bool, tag = "3")]
     pub give_up: bool,
 }
 
-/// A device in one incarnation.
+/// Identifies one incarnation of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct DeviceName {
     /// The device.
     #[prost(uint32, tag = "1")]
     pub device: u32,
-    /// The incarnation that the proposer means.
+    /// The incarnation that the command applies to.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
 }
@@ -160,19 +162,19 @@ pub struct DeviceName {
 /// See [`Change::Reconfigure`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Reconfigure {
-    /// The changes, each with a condition of its own.
+    /// The changes. Each is accepted or rejected independently.
     #[prost(message, repeated, tag = "1")]
     pub changes: Vec<NewReplicas>,
 }
 
-/// New replicas of one partition.
+/// The new replica set of one partition.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct NewReplicas {
     /// The partition.
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// The new entry. Its configuration number is the one that it follows: the change is void under
-    /// another. Its [`PartitionEntry::born`] means nothing here.
+    /// The new entry. Its configuration number must equal the current one, or the change is
+    /// rejected. Its [`PartitionEntry::born`] is ignored.
     #[prost(message, required, tag = "2")]
     pub entry: PartitionEntry,
 }
@@ -180,27 +182,27 @@ pub struct NewReplicas {
 /// See [`Change::Voters`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Voters {
-    /// Nodes that vote from now on, with the numbers that the proposer saw (0 = none yet).
+    /// The nodes whose voter status changes, with the voter ids that the proposer saw (0 = none).
     #[prost(message, repeated, tag = "1")]
     pub voters: Vec<Voter>,
 }
 
-/// A node's part in the Raft group.
+/// A change to one node's membership in the Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Voter {
     /// The node.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// Its voter number as the proposer saw it; the change is void under another. A new voter gets
-    /// the next number.
+    /// The node's voter id as the proposer saw it. The change is rejected if it differs. A new
+    /// voter gets the next id.
     #[prost(uint64, tag = "2")]
     pub seen: u64,
-    /// True to become (under a new number) or stay a voter, false to end being one.
+    /// True to become a voter (under a new id) or remain one; false to stop voting.
     #[prost(bool, tag = "3")]
     pub votes: bool,
 }
 
-/// See [`Change::Settings`]: fields that are given replace what was.
+/// See [`Change::Settings`]. Fields that are set replace the current values.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Settings {
     /// Data blocks of the default geometry.
@@ -209,48 +211,48 @@ pub struct Settings {
     /// Parity blocks of the default geometry.
     #[prost(uint32, optional, tag = "2")]
     pub parity: Option<u32>,
-    /// Rendezvous placement.
+    /// Whether to use rendezvous placement.
     #[prost(bool, optional, tag = "3")]
     pub deterministic: Option<bool>,
     /// Length of a lease in milliseconds.
     #[prost(uint32, optional, tag = "4")]
     pub lease_ms: Option<u32>,
-    /// Bound of drift within a lease, in milliseconds.
+    /// Maximum clock drift during one lease, in milliseconds.
     #[prost(uint32, optional, tag = "5")]
     pub drift_ms: Option<u32>,
-    /// Pause between heartbeats in milliseconds.
+    /// Heartbeat interval in milliseconds.
     #[prost(uint32, optional, tag = "6")]
     pub heartbeat_ms: Option<u32>,
-    /// Without an answer for so long a node is suspected, in milliseconds.
+    /// A node is suspected after this many milliseconds without a heartbeat reply.
     #[prost(uint32, optional, tag = "7")]
     pub suspect_ms: Option<u32>,
-    /// Copies of the metadata beyond the first.
+    /// Number of backups of each metadata partition.
     #[prost(uint32, optional, tag = "8")]
     pub backups: Option<u32>,
 }
 
-/// What became of a command.
+/// The result of applying a command.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Executed {
-    /// Empty if the command had its effect (or had had it before), else why it is void.
+    /// Why the command was rejected. Empty if it took effect, now or earlier.
     #[prost(string, tag = "1")]
     pub void: String,
-    /// For [`Change::Join`]: the node's number.
+    /// For [`Change::Join`]: the node's id.
     #[prost(uint32, tag = "2")]
     pub node: u32,
-    /// For [`Change::Join`]: numbers of its devices, in the order asked.
+    /// For [`Change::Join`]: the device ids, in request order.
     #[prost(uint32, repeated, tag = "3")]
     pub devices: Vec<u32>,
-    /// For [`Change::Reconfigure`]: partitions whose change was void.
+    /// For [`Change::Reconfigure`]: the partitions whose change was rejected.
     #[prost(uint32, repeated, tag = "4")]
     pub not_changed: Vec<u32>,
-    /// For [`Change::Leave`]: partitions whose last replica is on the node; given up if the command
-    /// said so, else the reason why it is void.
+    /// For [`Change::Leave`]: the partitions whose last replica is on the node. They were abandoned
+    /// if the command allowed it; otherwise they are why it was rejected.
     #[prost(uint32, repeated, tag = "5")]
     pub last_replicas: Vec<u32>,
 }
 
-/// Bytes that are no command of ours.
+/// An error from decoding a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// The bytes are not a command.
@@ -259,25 +261,25 @@ pub enum CommandError {
     /// Written by a newer version.
     #[error("command has version {0}, this program knows up to {COMMAND_VERSION}")]
     Newer(u32),
-    /// It says nothing.
+    /// The command contains no change.
     #[error("command without a change")]
     Empty,
 }
 
 impl Command {
-    /// A command of this version that holds in every term.
+    /// Creates a command that is valid in any term.
     pub const fn new(change: Change) -> Self {
         Self { version: COMMAND_VERSION, change: Some(change), term: 0 }
     }
 
-    /// A command of the leader of that term: void in an entry of another. `Down`, and a
-    /// `Reconfigure` that takes the role of primary from a node that did not ask, are always such.
+    /// Creates a command that is rejected unless its log entry has Raft term `term`. `Down` always
+    /// needs this, and so does a `Reconfigure` that demotes a primary without its consent.
     pub const fn of_term(change: Change, term: u64) -> Self {
         Self { version: COMMAND_VERSION, change: Some(change), term }
     }
 
-    /// Reads a command. A voter that finds one it cannot read stops: without it, its map would
-    /// differ from the others'.
+    /// Decodes a command. A voter must not skip a command that other voters can decode, or its map
+    /// would diverge from theirs.
     ///
     /// # Errors
     /// [`CommandError`].
@@ -290,7 +292,7 @@ impl Command {
         }
     }
 
-    /// The bytes of the command.
+    /// Encodes the command.
     pub fn encode_command(&self) -> Vec<u8> {
         self.encode_to_vec()
     }

@@ -1,8 +1,8 @@
-//! What leads from one map to a later one.
+//! Delta encoding between two epochs of the cluster map.
 //!
-//! When a node dies, thousands of partitions get new replicas at once, and every node and client
-//! wants to know. Few combinations of replicas occur among them, so the partitions travel as
-//! columns: how far to the next one, its configuration number, and which combination it has.
+//! When a node fails, thousands of partitions change at once, and every node and client needs the
+//! update. They share few distinct replica sets, so partitions are encoded as columns: the distance
+//! to the previous partition, the configuration number, and an index into a table of replica sets.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ pub struct MapDelta {
     /// Version of this encoding.
     #[prost(uint32, tag = "1")]
     pub format: u32,
-    /// Epoch of the only map to which it applies.
+    /// Epoch of the map that this delta applies to.
     #[prost(uint64, tag = "2")]
     pub base: u64,
-    /// The new map without its lists: epoch, settings, next numbers.
+    /// The new map without its lists: epoch, settings and next ids.
     #[prost(message, required, tag = "3")]
     pub rest: ClusterMap,
     /// Nodes that are new or have changed, sorted.
@@ -31,19 +31,19 @@ pub struct MapDelta {
     /// Devices that are new or have changed, sorted.
     #[prost(message, repeated, tag = "5")]
     pub devices: Vec<DeviceEntry>,
-    /// Partitions that have changed: of the first its number, then the distance to the one before.
+    /// Changed partitions: the id of the first, then the distance of each from the previous one.
     #[prost(uint32, repeated, tag = "6")]
     pub steps: Vec<u32>,
-    /// Their configuration numbers.
+    /// The configuration number of each changed partition.
     #[prost(uint64, repeated, tag = "7")]
     pub configs: Vec<u64>,
-    /// Which of `replicas` they have.
+    /// The index into `replicas` of each changed partition.
     #[prost(uint32, repeated, tag = "8")]
     pub which: Vec<u32>,
-    /// Combinations of replicas; numbers are zero.
+    /// The distinct replica sets, with their configuration numbers zeroed.
     #[prost(message, repeated, tag = "9")]
     pub replicas: Vec<PartitionEntry>,
-    /// By how much the configuration number is above [`PartitionEntry::since`].
+    /// The configuration number minus [`PartitionEntry::since`] of each changed partition.
     #[prost(uint64, repeated, tag = "11")]
     pub tenures: Vec<u64>,
     /// [`PartitionEntry::born`] of each, or empty if all are zero.
@@ -51,7 +51,7 @@ pub struct MapDelta {
     pub born: Vec<u64>,
 }
 
-/// What partitions have in common: primary, backups, filling nodes, lost.
+/// A replica set: primary, backups, backfill targets, and the `lost` flag.
 type Replicas<'a> = (u32, &'a [u32], &'a [u32], bool);
 
 /// The map without nodes, devices and partitions.
@@ -67,8 +67,7 @@ fn without_lists(map: &ClusterMap) -> ClusterMap {
 }
 
 impl MapDelta {
-    /// The given entries of a map, as what leads there from epoch `base`. The caller knows which
-    /// have changed since.
+    /// Builds a delta from epoch `base` to `map`. The caller passes the entries that changed.
     pub(crate) fn of<'a>(
         base: u64,
         map: &ClusterMap,
@@ -107,12 +106,12 @@ impl MapDelta {
         delta
     }
 
-    /// The bytes of the delta.
+    /// Encodes the delta.
     pub fn encode_delta(&self) -> Vec<u8> {
         self.encode_to_vec()
     }
 
-    /// Reads a delta.
+    /// Decodes a delta.
     ///
     /// # Errors
     /// [`MapError`].
@@ -124,10 +123,11 @@ impl MapDelta {
         Ok(delta)
     }
 
-    /// The map that follows from `map`.
+    /// Applies the delta to `map` and returns the new map.
     ///
     /// # Errors
-    /// [`MapError::NotTheBase`] for another map than the delta's base, others where it is damaged.
+    /// [`MapError::NotTheBase`] if `map` is not the delta's base; other variants if the delta is
+    /// corrupt.
     pub fn apply(&self, map: &ClusterMap) -> Result<ClusterMap, MapError> {
         if map.epoch != self.base || map.cluster != self.rest.cluster {
             return Err(MapError::NotTheBase { has: map.epoch, base: self.base });
@@ -181,7 +181,7 @@ impl MapDelta {
     }
 }
 
-/// Old entries with those that are new or replaced, sorted.
+/// Merges new and changed entries into the old ones, sorted by id.
 fn merged<T: Clone>(old: &[T], changed: &[T], id: impl Fn(&T) -> u32) -> Vec<T> {
     let mut all: BTreeMap<u32, &T> = old.iter().map(|entry| (id(entry), entry)).collect();
     all.extend(changed.iter().map(|entry| (id(entry), entry)));

@@ -1,16 +1,17 @@
-//! What becomes of a partition when a node goes: a pure function of its entry, so that one command
-//! moves the roles of thousands of partitions.
+//! Failover of one partition. It is a pure function of the partition's entry, so a single command
+//! can fail over thousands of partitions.
 
 use bb_proto::{NodeId, PartitionId};
 
 use crate::map::PartitionEntry;
 use crate::rendezvous::{For, weight};
 
-/// The entry without the node, under the next configuration number; `None` where the node has no
-/// part in it. An only replica stays: the partition is down and keeps it as its authority.
+/// Returns the entry without `node`, under the next configuration number, or `None` if the entry
+/// does not list the node. A sole replica stays listed: the partition is down, and that replica
+/// remains authoritative.
 ///
-/// The new primary is the backup that weighs most for this partition: all of them hold everything
-/// that was committed, and the weights spread a node's partitions evenly over the others.
+/// The new primary is the backup with the highest rendezvous weight. Every backup has all committed
+/// records, and the weights spread a node's partitions evenly over the others.
 pub fn fail_over(
     partition: PartitionId,
     entry: &PartitionEntry,
@@ -33,7 +34,8 @@ pub fn fail_over(
     Some(next)
 }
 
-/// The entry of a partition that was given up: empty, on the node that weighs most for it.
+/// Returns the entry of an abandoned partition, recreated empty on the node with the highest
+/// rendezvous weight.
 pub(crate) fn begin_anew(
     partition: PartitionId,
     entry: &PartitionEntry,

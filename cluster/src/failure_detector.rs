@@ -1,5 +1,6 @@
-//! Who is dead: the rule by which the Raft leader takes a node down, as a pure function of what it
-//! has heard and when. Times are the leader's own clock, counted from any fixed point.
+//! The failure detector: decides when the Raft leader marks a node down. It is a pure function of
+//! the lease renewals and suspicions that the leader has received. Times are on the leader's clock,
+//! from an arbitrary origin.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,73 +12,74 @@ use crate::heartbeat_graph::watchers;
 use crate::map::ClusterMap;
 use crate::state::ClusterState;
 
-/// A report that a node does not answer.
+/// A report that a node does not reply to heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Suspicion {
-    /// Who says so.
+    /// The reporting node.
     pub reporter: NodeId,
-    /// Who does not answer.
+    /// The suspected node.
     pub node: NodeId,
-    /// In which incarnation.
+    /// The suspected node's incarnation.
     pub incarnation: Incarnation,
-    /// When the first of an unbroken row of reports came.
+    /// When the first of an unbroken series of reports arrived.
     pub since: Duration,
-    /// When the last report came. It is repeated while it lasts, and counts for `suspect_ms`.
+    /// When the latest report arrived. A report is valid for `suspect_ms`, and is repeated while
+    /// the suspicion lasts.
     pub at: Duration,
 }
 
-/// What a leader knows of a node's leases since its election.
+/// The lease history of one node since the leader's election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseSeen {
-    /// When its `Started` in this incarnation was applied.
+    /// When the `Started` command of the node's current incarnation was applied.
     pub started_at: Option<Duration>,
-    /// When a request last named our last grant. A node that only talks to us, and does not hear
-    /// us, is not alive.
+    /// When a lease request last acknowledged the latest grant. A node that can send but not
+    /// receive does not count as alive.
     pub renewed_at: Option<Duration>,
-    /// The last grant: when, and for how long.
+    /// The time and length of the latest grant.
     pub granted: Option<(Duration, Duration)>,
 }
 
 impl LeaseSeen {
-    /// What is known once another state or incarnation of the node was noted, at `started_at`. The
-    /// grant stays: between a process's `Started` and its being noted it may have got a lease, and
-    /// forgotten, that would be taken from it while it counts.
+    /// Resets the history after a change of the node's state or incarnation, noticed at
+    /// `started_at`. The grant is kept: a new process may get a lease before the leader notices its
+    /// `Started`, and that lease must expire before the node loses its roles.
     #[must_use]
     pub const fn of_new_process(self, started_at: Option<Duration>) -> Self {
         Self { started_at, renewed_at: None, granted: self.granted }
     }
 }
 
-/// What a leader knows.
+/// The leader's input to the failure detector.
 #[derive(Clone, Copy, Debug)]
 pub struct Heard<'a> {
-    /// Now.
+    /// The current time.
     pub now: Duration,
-    /// Who the leader is.
+    /// The leader.
     pub leader: NodeId,
-    /// When it was elected.
+    /// When the leader was elected.
     pub elected_at: Duration,
-    /// Reports, old ones too.
+    /// All suspicions, including expired ones.
     pub suspicions: &'a [Suspicion],
     /// Leases by node.
     pub leases: &'a BTreeMap<NodeId, LeaseSeen>,
-    /// Nodes that are being taken down: for the rest of our term they get no lease.
+    /// Nodes that are being marked down. They get no lease for the rest of this term.
     pub going: &'a BTreeSet<NodeId>,
 }
 
-/// What to do about a node.
+/// The failure detector's decision about a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Judgement {
-    /// It stays, and gets leases.
+    /// Keep the node, and keep granting it leases.
     Stays,
-    /// It gets no lease any more, and `Down` may be proposed at that time, if this still holds.
+    /// Stop granting leases. Propose `Down` at this time if the decision still holds.
     GoesAt(Duration),
-    /// Nobody can hold a lease as that node any more: propose `Down`.
+    /// Every lease of the node has expired: propose `Down`.
     GoesNow,
 }
 
-/// Judges a node. While the answer is not [`Judgement::Stays`], the leader grants it no lease, and
-/// once it has begun not to, it stays so for its term ([`Heard::going`]).
+/// Decides whether to mark a node down. On any result other than [`DownDecision::Keep`], the leader
+/// stops granting the node leases for the rest of its term ([`LivenessView::going_down`]).
 pub fn may_take_down(state: &ClusterState, candidate: NodeId, heard: &Heard<'_>) -> Judgement {
     let map = &state.map;
     let Some(node) = map.node(candidate).filter(|n| n.is_active()) else {
@@ -89,7 +91,7 @@ pub fn may_take_down(state: &ClusterState, candidate: NodeId, heard: &Heard<'_>)
     if heard.going.contains(&candidate) {
         return goes;
     }
-    // What would be void must not begin.
+    // Do not withhold the lease if `Down` would be rejected.
     let others = went_down_lately(map, state.tick, candidate.0)
         + heard.going.iter().filter(|node| map.is_active(node.0)).count();
     if candidate == heard.leader
@@ -99,7 +101,8 @@ pub fn may_take_down(state: &ClusterState, candidate: NodeId, heard: &Heard<'_>)
         return Judgement::Stays;
     }
     let suspect = Duration::from_millis(map.suspect_ms.into());
-    // A new leader, or a new process, has had no chance to be heard: that says nothing about it.
+    // Silence counts only from the election or the process's start: no renewal could arrive
+    // earlier.
     let heard_at = [lease.started_at, lease.renewed_at].into_iter().flatten().max();
     let silent = heard.now.saturating_sub(heard_at.unwrap_or_default().max(heard.elected_at));
     let incarnation = Incarnation(node.incarnation);
@@ -109,8 +112,9 @@ pub fn may_take_down(state: &ClusterState, candidate: NodeId, heard: &Heard<'_>)
     if dead || loses_its_route(map, candidate, heard, suspect) { goes } else { Judgement::Stays }
 }
 
-/// Two nodes that suspect only each other, for long: a route between them is dead, and one must go.
-/// The leader keeps itself, else the one with more primaries, else the lower number.
+/// Whether `candidate` must go down to resolve a broken link. Two nodes that suspect only each
+/// other for a long time have lost the route between them. The leader keeps itself, otherwise the
+/// node with more primaries, otherwise the lower id.
 fn loses_its_route(
     map: &ClusterMap,
     candidate: NodeId,
@@ -132,16 +136,16 @@ fn loses_its_route(
     worth(candidate) < worth(other)
 }
 
-/// From when on no lease of the node can be valid, if it gets no other. Also the time to wait for
-/// before a `Reconfigure` that takes the role of primary from a node that has not agreed.
+/// Returns the time by which all leases of the node have expired, if it gets no new one. A
+/// `Reconfigure` that demotes a primary without its consent must also wait until then.
 pub fn role_free_at(state: &ClusterState, lease: LeaseSeen, elected_at: Duration) -> Duration {
-    // What predecessors granted, under whatever settings, counts from our election.
+    // Leases granted by earlier leaders, under any settings, count from this leader's election.
     let inherited = elected_at + Duration::from_millis(state.longest_lease_ms());
     let drift = Duration::from_millis(state.map.drift_ms.into());
     lease.granted.map_or(inherited, |(at, length)| inherited.max(at + length + drift))
 }
 
-/// Active nodes that suspect it in this incarnation, and since when.
+/// Returns the active nodes that suspect this incarnation of `node`, and since when.
 fn reporters(
     map: &ClusterMap,
     node: NodeId,
@@ -158,7 +162,7 @@ fn reporters(
         .collect()
 }
 
-/// True if a majority of the voters is active without it and without those that go already.
+/// Whether a majority of voters stays active without `node` and the nodes already going down.
 fn leaves_majority(map: &ClusterMap, node: NodeId, going: &BTreeSet<NodeId>) -> bool {
     let voters = map.nodes.iter().filter(|n| n.voter != 0).count();
     let stay = map.nodes.iter().filter(|n| {

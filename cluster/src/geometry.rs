@@ -1,33 +1,34 @@
-//! What the nodes that are there permit: which devices may get blocks, and how many of a group.
+//! Fits the parity group geometry to the available nodes, and lists the devices that may receive
+//! blocks.
 
 use bb_proto::{DeviceId, NodeId};
 
 use crate::map::{ClusterMap, DeviceState};
 use crate::placement::Candidate;
 
-/// What keeps the blocks of a group apart.
+/// The unit across which the blocks of a parity group are spread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Apart {
-    /// Each on another node: K nodes may die.
+    /// Each block is on a different node, so the group survives K node failures.
     Nodes,
-    /// Each on another device only: there are fewer than 1+K nodes, and the death of one may take
-    /// more than K blocks. `bbadm cluster status` says so.
+    /// Each block is on a different device only. There are fewer than 1+K nodes, so one node
+    /// failure may lose more than K blocks. `bbadm cluster status` reports this.
     Devices,
 }
 
-/// How new groups are laid out.
+/// The geometry and failure domain of new parity groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// N: as wanted, or smaller where there are too few places.
+    /// N: as configured, or smaller if there are too few failure domains.
     pub data: u8,
-    /// K: always as wanted.
+    /// K: always as configured.
     pub parity: u8,
-    /// What the blocks are kept apart by.
+    /// The failure domain.
     pub apart: Apart,
 }
 
-/// The layout of new groups of N+K over so many active nodes with so many active devices in all.
-/// N shrinks where it must, K stays; `None` where not even 1+K devices are there.
+/// Returns the layout of new N+K groups, given the numbers of active nodes and active devices. N
+/// shrinks if necessary; K never does. Returns `None` if there are fewer than 1+K devices.
 pub fn layout(data: u8, parity: u8, nodes: usize, devices: usize) -> Option<Layout> {
     let needed = 1 + usize::from(parity);
     let (places, apart) =
@@ -37,8 +38,8 @@ pub fn layout(data: u8, parity: u8, nodes: usize, devices: usize) -> Option<Layo
     (data > 0).then_some(Layout { data, parity, apart })
 }
 
-/// The active devices of active nodes of a slice (`None`: of all). Devices of nodes that are down,
-/// joining or left, and of witnesses, are none. `load` is asked for each.
+/// Returns the active devices on the active data nodes of `slice`, or of all slices if it is
+/// `None`. `load` supplies the load of each device.
 pub fn candidates(
     map: &ClusterMap,
     slice: Option<&str>,
@@ -55,7 +56,7 @@ pub fn candidates(
         .collect()
 }
 
-/// The layout over the devices that are candidates.
+/// Returns the layout of new N+K groups over `candidates`, or `None` if there are too few.
 pub fn layout_over(data: u8, parity: u8, candidates: &[Candidate]) -> Option<Layout> {
     let mut nodes: Vec<u32> = candidates.iter().map(|c| c.node).collect();
     nodes.sort_unstable();

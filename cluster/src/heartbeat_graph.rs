@@ -1,16 +1,16 @@
-//! Who watches whom: a sparse graph, so that heartbeats grow with the nodes and not with their
-//! square.
+//! The heartbeat graph. It is sparse, so heartbeat traffic grows linearly with the number of nodes.
 
 use bb_proto::NodeId;
 
 use crate::map::ClusterMap;
 use crate::rendezvous::{For, weight};
 
-/// How many watch each node: two must agree that it is gone, and one of them may be gone too.
+/// Number of monitors per node. Two must agree that the node has failed, and one may be down
+/// itself.
 pub const WATCHERS: usize = 3;
 
-/// The nodes that watch a node: the active ones that weigh most for it, or all others where there
-/// are fewer. Sorted by number. Witnesses watch too.
+/// Returns the nodes that monitor `node`, sorted by id: the other active nodes with the highest
+/// rendezvous weights. Witnesses are eligible.
 pub fn watchers(map: &ClusterMap, node: NodeId) -> Vec<NodeId> {
     let mut all: Vec<u32> = map
         .nodes
@@ -24,7 +24,7 @@ pub fn watchers(map: &ClusterMap, node: NodeId) -> Vec<NodeId> {
     all.into_iter().map(NodeId).collect()
 }
 
-/// The active nodes that `me` watches, in order.
+/// Returns the active nodes that `me` monitors, sorted by id.
 pub fn watched_by(map: &ClusterMap, me: NodeId) -> Vec<NodeId> {
     let active = map.nodes.iter().filter(|node| node.is_active() && node.id != me.0);
     active.map(|node| NodeId(node.id)).filter(|node| watchers(map, *node).contains(&me)).collect()

@@ -1,7 +1,7 @@
-//! Which map leads from where to here: answers "what has changed since epoch e".
+//! Computes what has changed in the map since a given epoch.
 //!
-//! It remembers no changes, only the epoch at which each entry changed last: 8 bytes per entry,
-//! however long it runs, and changes that overtook each other are sent once.
+//! The history stores only the epoch at which each entry last changed. That takes 8 bytes per entry
+//! regardless of uptime, and an entry that changed several times is sent once.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use prost::Message;
 use crate::delta::MapDelta;
 use crate::map::ClusterMap;
 
-/// How many answers are kept ready. After a change, thousands ask from the same few epochs.
+/// Number of cached updates. After a change, thousands of requests come from the same few epochs.
 const READY_MAX: usize = 8;
 
-/// What somebody with an older map needs.
+/// The update for the holder of an older map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MapUpdate {
-    /// Nothing: it has this map, or a newer one.
+    /// No update: the requester has this map or a newer one.
     Current,
     /// Bytes for [`MapDelta::decode_delta`].
     Delta(Vec<u8>),
@@ -27,7 +27,7 @@ pub enum MapUpdate {
 /// Epochs of the last change of each entry.
 #[derive(Debug)]
 pub struct MapHistory {
-    /// Nothing is known of changes up to this epoch.
+    /// Changes up to this epoch are unknown.
     since: u64,
     epoch: u64,
     nodes: Vec<u64>,
@@ -51,8 +51,8 @@ impl MapHistory {
         }
     }
 
-    /// The map has changed. Where `before` is not the map of the last call (a snapshot was
-    /// installed, or it is another cluster's), the history begins anew.
+    /// Records a change of the map. The history restarts if `before` is not the map of the previous
+    /// call, because a snapshot was installed or the map belongs to another cluster.
     pub fn changed(&mut self, before: &ClusterMap, after: &ClusterMap) {
         let follows = before.epoch == self.epoch
             && before.epoch < after.epoch
@@ -72,15 +72,15 @@ impl MapHistory {
         self.ready.clear();
     }
 
-    /// What leads from epoch `from` to `map`, which is the map of the last call of
-    /// [`Self::changed`]: the shorter of delta and whole map, or the whole one where `from` is too
-    /// old.
+    /// Returns the update from epoch `from` to `map`, which must be the map last passed to
+    /// `changed`. The update is the shorter of the delta and the whole map. It is the whole map if
+    /// `from` predates the history.
     pub fn update(&mut self, map: &ClusterMap, from: u64) -> MapUpdate {
         debug_assert_eq!(map.epoch, self.epoch, "the history belongs to this map");
         if from >= self.epoch {
             return MapUpdate::Current;
         }
-        // All who are too far behind get the same.
+        // All epochs that predate the history share one cache entry.
         let from = if from < self.since { 0 } else { from };
         if let Some(ready) = self.ready.get(&from) {
             return ready.clone();
@@ -92,7 +92,7 @@ impl MapHistory {
             _ => MapUpdate::Whole(map.encode_map()),
         };
         if self.ready.len() >= READY_MAX {
-            // Those farthest behind are the rarest.
+            // Evict the oldest epoch, which is requested least often.
             self.ready.pop_first();
         }
         self.ready.insert(from, update.clone());
@@ -114,7 +114,7 @@ impl MapHistory {
     }
 }
 
-/// Entries are only ever added, at the end, and keep their places.
+/// Entries are only appended, so their indexes are stable.
 fn is_prefix<T>(before: &[T], after: &[T], id: impl Fn(&T) -> u32) -> bool {
     before.len() <= after.len() && before.iter().zip(after).all(|(a, b)| id(a) == id(b))
 }

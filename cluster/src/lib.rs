@@ -1,4 +1,5 @@
-//! The cluster map (who is there, who owns what) and placement (who gets the next parity group).
+//! The cluster map (nodes, devices and partition replicas), the commands that change it, and the
+//! placement of parity groups.
 
 mod check;
 mod command;

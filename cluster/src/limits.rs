@@ -1,22 +1,23 @@
-//! Bounds of what a map may say.
+//! Limits on the values in a map.
 
-/// Copies of the metadata beyond the first: as many as a parity group may lose blocks.
+/// Maximum number of backups of a partition. It equals the maximum number of parity blocks.
 pub(crate) const BACKUPS_MAX: u32 = 4;
-/// Members and filling nodes of one partition.
+/// Maximum number of replicas and backfill targets of one partition.
 pub(crate) const REPLICAS_MAX: usize = 16;
-/// Epochs and configuration numbers stay below: one more can always be added.
+/// Upper bound on epochs and configuration numbers, so that incrementing never overflows.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
-/// Nodes that a map may hold, those that have left included.
+/// Maximum number of nodes in a map, including removed ones.
 pub(crate) const NODES_MAX: u32 = 100_000;
-/// Bytes of an address or of a slice's name.
+/// Maximum length of an address or a slice name.
 pub(crate) const NAME_BYTES_MAX: usize = 255;
-/// Within so many ticks no more than K nodes are taken down: a slow start after a power cut must
-/// not look like the death of most nodes.
+/// At most K nodes are marked down within this many ticks. A slow start after a power cut must not
+/// look like the failure of most nodes.
 pub const MASS_TICKS: u64 = 60;
-/// A lease, in milliseconds: shorter ones are mere network noise. With its drift it must be over
-/// within [`MASS_TICKS`] seconds, even where a restart has moved the tick on by ten.
+/// Lease length in milliseconds. A shorter lease would expire on network jitter. A lease plus its
+/// drift must end within [`MASS_FAILURE_TICKS`] seconds, even if a restart has advanced the tick by
+/// ten.
 pub(crate) const LEASE_MS: std::ops::RangeInclusive<u32> = 100..=20_000;
-/// Drift, in milliseconds.
+/// Clock drift allowance in milliseconds.
 pub(crate) const DRIFT_MS: std::ops::RangeInclusive<u32> = 1..=20_000;
-/// Heartbeats and suspicion, in milliseconds.
+/// Heartbeat interval and suspect timeout in milliseconds.
 pub(crate) const PAUSE_MS: std::ops::RangeInclusive<u32> = 1..=600_000;

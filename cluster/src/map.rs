@@ -1,4 +1,4 @@
-//! The cluster map: the one truth about nodes, devices and partitions.
+//! The cluster map: the authoritative record of nodes, devices and partitions.
 
 use bb_proto::{ConfigNumber, DeviceId, Epoch, Incarnation, NodeId, PartitionId, Rail};
 use prost::Message;
@@ -6,107 +6,108 @@ use prost::Message;
 /// Version of the encoded map. A newer one is refused.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 
-/// What a node may do.
+/// The state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum NodeState {
-    /// Serves.
+    /// The node is in service.
     Active = 0,
-    /// Does not answer: its roles went to others. Its devices are away, not lost: it may come back.
+    /// The node is unresponsive, and its partitions have failed over. Its devices are offline but
+    /// not lost, because it may return.
     Down = 1,
-    /// Has been given its numbers, and has never served.
+    /// The node has been assigned its ids but has never served.
     Joining = 2,
-    /// Was given up for good: comes back only formatted, under another number.
+    /// The node was removed permanently. It can rejoin only after a format, under a new id.
     Left = 3,
 }
 
-/// What a device may do.
+/// The state of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum DeviceState {
-    /// Takes new blocks and gives old ones.
+    /// The device serves reads and accepts new blocks.
     Active = 0,
-    /// Has failed or is gone: its blocks are reconstructed from others.
+    /// The device has failed or was removed. Its blocks are reconstructed from the other members.
     Failed = 1,
 }
 
 /// A node.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct NodeEntry {
-    /// Its number.
+    /// The node id.
     #[prost(uint32, tag = "1")]
     pub id: u32,
-    /// Where it listens: `host:port` for TCP.
+    /// The listen address: `host:port` for TCP.
     #[prost(string, tag = "2")]
     pub address: String,
-    /// Incarnation of its process.
+    /// Incarnation of the node's process.
     #[prost(uint64, tag = "3")]
     pub incarnation: u64,
-    /// State.
+    /// A [`NodeState`].
     #[prost(enumeration = "NodeState", tag = "4")]
     pub state: i32,
-    /// UUID of its commit log, 16 bytes: by it a process proves to be this node.
+    /// UUID of the node's commit log, 16 bytes. It identifies a process as this node.
     #[prost(bytes = "vec", tag = "5")]
     pub log: Vec<u8>,
-    /// Its number in the Raft group; 0 = it is no voter. Never given to another, nor to a voter
-    /// whose log was damaged.
+    /// The node's id in the Raft group, or 0 if it is not a voter. An id is never reused, not even
+    /// by the same node after its log was corrupted.
     #[prost(uint64, tag = "6")]
     pub voter: u64,
-    /// Votes, and holds neither data nor partitions.
+    /// The node votes but holds no data or partitions.
     #[prost(bool, tag = "7")]
     pub witness: bool,
-    /// Its log was found damaged: no process comes back with it.
+    /// The node's log is corrupt. No process may rejoin with that log.
     #[prost(bool, tag = "8")]
     pub damaged: bool,
-    /// Tick at which it went down; 0 while it has not.
+    /// The tick at which the node went down, or 0 if it is not down.
     #[prost(uint64, tag = "9")]
     pub down_since: u64,
-    /// The slice that it belongs to; empty: the one without a name.
+    /// The node's slice; empty for the default slice.
     #[prost(string, tag = "10")]
     pub slice: String,
-    /// Its endpoints beside `address`. Each process announces them when it starts.
+    /// Endpoints in addition to `address`. Each process announces them when it starts.
     #[prost(message, repeated, tag = "11")]
     pub rails: Vec<Rail>,
 }
 
 impl NodeEntry {
-    /// Serves.
+    /// Whether the node is in service.
     pub fn is_active(&self) -> bool {
         self.state == NodeState::Active as i32
     }
 
-    /// Serves, and may hold partitions and blocks.
+    /// Whether the node is in service and may hold partitions and blocks.
     pub fn holds_data(&self) -> bool {
         self.is_active() && !self.witness
     }
 
-    /// Was given up for good.
+    /// Whether the node was removed permanently.
     pub fn has_left(&self) -> bool {
         self.state == NodeState::Left as i32
     }
 
-    /// Its number.
+    /// The node id.
     pub const fn node_id(&self) -> NodeId {
         NodeId(self.id)
     }
 }
 
-/// A device in one incarnation.
+/// One incarnation of a device.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DeviceEntry {
-    /// Its number; stands for (UUID, incarnation) and is never used again.
+    /// The device id. It stands for (UUID, incarnation) and is never reused.
     #[prost(uint32, tag = "1")]
     pub id: u32,
     /// UUID, 16 bytes.
     #[prost(bytes = "vec", tag = "2")]
     pub uuid: Vec<u8>,
-    /// Incarnation: rises when the device is formatted.
+    /// The incarnation, which increases when the device is formatted.
     #[prost(uint64, tag = "3")]
     pub incarnation: u64,
-    /// The node that drives it.
+    /// The node that owns the device.
     #[prost(uint32, tag = "4")]
     pub node: u32,
-    /// State.
+    /// A [`DeviceState`].
     #[prost(enumeration = "DeviceState", tag = "5")]
     pub state: i32,
     /// Usable bytes.
@@ -114,58 +115,59 @@ pub struct DeviceEntry {
     pub capacity_bytes: u64,
 }
 
-/// Who holds a partition.
+/// The replica set of a partition.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PartitionEntry {
-    /// Rises with each change of this entry.
+    /// The configuration number, which increases with each change of this entry.
     #[prost(uint64, tag = "1")]
     pub config: u64,
-    /// The node that serves it.
+    /// The node that serves the partition.
     #[prost(uint32, tag = "2")]
     pub primary: u32,
-    /// The nodes that log along, sorted: their acknowledgement is needed.
+    /// The backups, sorted. A mutation commits only when all of them have acknowledged it.
     #[prost(uint32, repeated, tag = "3")]
     pub backups: Vec<u32>,
-    /// Nodes that become backups when they have got everything, sorted; nothing waits for them.
+    /// Backfill targets, sorted. Each becomes a backup once it has caught up; commits do not wait
+    /// for it.
     #[prost(uint32, repeated, tag = "4")]
     pub filling: Vec<u32>,
-    /// Configuration number at which this primary, in its incarnation, got the role: names its
-    /// tenure.
+    /// The configuration number at which this incarnation of the primary got the role. It
+    /// identifies the tenure.
     #[prost(uint64, tag = "5")]
     pub since: u64,
-    /// The last replica was damaged: the operator must decide.
+    /// The last replica is corrupt. The operator must decide what happens to the partition.
     #[prost(bool, tag = "6")]
     pub lost: bool,
-    /// Configuration number under which it began anew, empty, after the operator had given it up;
-    /// 0: it never was. What replicas hold from configurations before it is void, and a partition
-    /// that was given up never answers "unknown" (rule 1).
+    /// The configuration number at which the partition was recreated empty after the operator
+    /// abandoned it, or 0 if it never was. Replica state from earlier configurations is stale. A
+    /// recreated partition never replies "unknown": see invariant 1 (orphan blocks).
     #[prost(uint64, tag = "7")]
     pub born: u64,
 }
 
 impl PartitionEntry {
-    /// Primary and backups: those whose logs make a mutation committed.
+    /// The primary and the backups. A mutation is committed when all of them have logged it.
     pub fn members(&self) -> impl Iterator<Item = u32> + '_ {
         std::iter::once(self.primary).chain(self.backups.iter().copied())
     }
 
-    /// How many members there are.
+    /// The number of replicas: the primary and the backups.
     pub fn member_count(&self) -> usize {
         1 + self.backups.len()
     }
 
-    /// Members and filling nodes.
+    /// The replicas and the backfill targets.
     pub fn all_nodes(&self) -> impl Iterator<Item = u32> + '_ {
         self.members().chain(self.filling.iter().copied())
     }
 
-    /// True if the node has a part in it, of whatever kind.
+    /// Whether `node` is a replica or a backfill target.
     pub fn names(&self, node: u32) -> bool {
         self.all_nodes().any(|named| named == node)
     }
 }
 
-/// The map.
+/// The cluster map.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClusterMap {
     /// Version of this encoding.
@@ -180,10 +182,10 @@ pub struct ClusterMap {
     /// UUID of the backing file system, 16 bytes.
     #[prost(bytes = "vec", tag = "4")]
     pub bfs: Vec<u8>,
-    /// Nodes, sorted by number.
+    /// Nodes, sorted by id.
     #[prost(message, repeated, tag = "5")]
     pub nodes: Vec<NodeEntry>,
-    /// Devices, sorted by number.
+    /// Devices, sorted by id.
     #[prost(message, repeated, tag = "6")]
     pub devices: Vec<DeviceEntry>,
     /// One entry per partition.
@@ -201,7 +203,8 @@ pub struct ClusterMap {
     /// log2 of the region size of new files, in bytes.
     #[prost(uint32, tag = "11")]
     pub region_log2: u32,
-    /// W of rule 1, in ticks: only older parity groups are asked about and passed by horizons.
+    /// The window W of invariant 1 (orphan blocks), in ticks. Orphan checks and horizons apply only
+    /// to parity groups older than this.
     #[prost(uint32, tag = "12")]
     pub window_ticks: u32,
     /// True for rendezvous placement, false for the least loaded of two.
@@ -210,30 +213,30 @@ pub struct ClusterMap {
     /// Length of a lease in milliseconds.
     #[prost(uint32, tag = "14")]
     pub lease_ms: u32,
-    /// How much a lease may seem longer to its holder than to the leader, in milliseconds.
+    /// How much longer a lease may appear to its holder than to the leader, in milliseconds.
     #[prost(uint32, tag = "15")]
     pub drift_ms: u32,
-    /// Pause between heartbeats in milliseconds.
+    /// Heartbeat interval in milliseconds.
     #[prost(uint32, tag = "16")]
     pub heartbeat_ms: u32,
-    /// Without an answer for so long a node is suspected, in milliseconds.
+    /// A node is suspected after this many milliseconds without a heartbeat reply.
     #[prost(uint32, tag = "17")]
     pub suspect_ms: u32,
-    /// Copies of the metadata beyond the first: K of partitions.
+    /// Number of backups of each partition: the K of the metadata.
     #[prost(uint32, tag = "18")]
     pub backups: u32,
-    /// The next node number.
+    /// The next unused node id.
     #[prost(uint32, tag = "19")]
     pub next_node: u32,
-    /// The next device number.
+    /// The next unused device id.
     #[prost(uint32, tag = "20")]
     pub next_device: u32,
-    /// The next voter number.
+    /// The next unused voter id.
     #[prost(uint64, tag = "21")]
     pub next_voter: u64,
 }
 
-/// A map that cannot be used.
+/// An error from decoding or updating a map.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MapError {
     /// The bytes are not a map.
@@ -242,10 +245,10 @@ pub enum MapError {
     /// Written by a newer version.
     #[error("cluster map has format {0}, this program knows up to {FORMAT_VERSION}")]
     Newer(u32),
-    /// Contradicts itself.
+    /// The map violates an invariant.
     #[error("cluster map is inconsistent: {0}")]
     Inconsistent(&'static str),
-    /// A delta belongs to another map.
+    /// The delta applies to a different map.
     #[error("changes lead on from epoch {base}, the map has epoch {has}")]
     NotTheBase {
         /// Epoch of the map.
@@ -256,14 +259,14 @@ pub enum MapError {
 }
 
 impl ClusterMap {
-    /// The bytes of the map.
+    /// Encodes the map.
     pub fn encode_map(&self) -> Vec<u8> {
         let mut map = self.clone();
         map.format = FORMAT_VERSION;
         map.encode_to_vec()
     }
 
-    /// Reads a map and checks that it is consistent.
+    /// Decodes a map and checks that it is consistent.
     ///
     /// # Errors
     /// [`MapError`].
@@ -303,7 +306,7 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// The main address and the rails of each node that has not left.
+    /// The main address and the rails of each node that has not been removed.
     pub fn rails(&self) -> Vec<(&str, &[Rail])> {
         let nodes = self.nodes.iter().filter(|node| !node.has_left());
         nodes.map(|node| (node.address.as_str(), &node.rails[..])).collect()
@@ -329,22 +332,22 @@ impl ClusterMap {
         ConfigNumber(self.partition(id).map_or(0, |entry| entry.config))
     }
 
-    /// A node.
+    /// Looks up a node.
     pub fn node(&self, id: NodeId) -> Option<&NodeEntry> {
         self.nodes.binary_search_by_key(&id.0, |n| n.id).ok().map(|at| &self.nodes[at])
     }
 
-    /// True if the node is known and serves.
+    /// Whether the node exists and is in service.
     pub fn is_active(&self, id: u32) -> bool {
         self.node(NodeId(id)).is_some_and(NodeEntry::is_active)
     }
 
-    /// Nodes that serve and may hold partitions and blocks, in order.
+    /// The active nodes that may hold partitions and blocks, in id order.
     pub fn data_nodes(&self) -> impl Iterator<Item = &NodeEntry> {
         self.nodes.iter().filter(|node| node.holds_data())
     }
 
-    /// Partitions with their numbers.
+    /// The partition entries with their ids.
     pub fn numbered(&self) -> impl Iterator<Item = (u32, &PartitionEntry)> {
         (0_u32..).zip(&self.partitions)
     }
@@ -354,7 +357,7 @@ impl ClusterMap {
         self.nodes.get_mut(at)
     }
 
-    /// A device.
+    /// Looks up a device.
     pub fn device(&self, id: DeviceId) -> Option<&DeviceEntry> {
         self.devices.binary_search_by_key(&id.0, |d| d.id).ok().map(|at| &self.devices[at])
     }

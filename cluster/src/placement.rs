@@ -1,47 +1,47 @@
-//! Which devices get the blocks of a parity group.
+//! Chooses the devices that store the blocks of a parity group.
 
 use bb_proto::{DeviceId, PgId};
 
 use crate::geometry::Apart;
 use crate::rendezvous::mix;
 
-/// How members are chosen.
+/// The policy for choosing members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Placement {
-    /// Rendezvous hash of the group's id over the nodes, then over the devices of the node: the same
-    /// everywhere, and a node that goes moves only the blocks that it had.
+    /// Rendezvous hash of the group id over the nodes, then over the node's devices. Every client
+    /// computes the same result, and removing a node moves only that node's blocks.
     Deterministic,
-    /// The less loaded of two random candidates, on different nodes while there are such, again and
-    /// again.
+    /// Power of two choices: each member is the less loaded of two random candidates, drawn from
+    /// different nodes if possible.
     LeastLoaded,
 }
 
-/// What a choice has to keep to.
+/// Constraints on a placement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rules {
-    /// How members are chosen.
+    /// The policy for choosing members.
     pub placement: Placement,
-    /// What keeps them apart: see [`crate::layout`].
+    /// The failure domain: see [`crate::layout`].
     pub apart: Apart,
 }
 
-/// A device that can take a block, with what is known of it.
+/// A device that can accept a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Candidate {
     /// The device.
     pub device: DeviceId,
-    /// The node that drives it.
+    /// The node that owns the device.
     pub node: u32,
-    /// Load, 0 idle to 1000 full (more where it is clearly slower than that), as reported or
-    /// measured by who chooses; see there for what goes into it.
+    /// Load from 0 (idle) to 1000 (saturated), or higher for an unusually slow device. The caller
+    /// derives it from load reports and its own measurements.
     pub load: u32,
 }
 
-/// Draws a number below its argument.
+/// A random source that returns a number below its argument.
 pub type Chance<'a> = &'a mut dyn FnMut(u64) -> u64;
 
-/// Chooses `count` different devices, each on another node ([`Apart::Nodes`]), or as few on a node
-/// as possible ([`Apart::Devices`]). Fewer than `count` come back where there are not enough.
+/// Chooses `count` distinct devices, each on a different node ([`FailureDomain::Nodes`]) or with as
+/// few per node as possible ([`FailureDomain::Devices`]). Returns fewer if there are not enough.
 pub fn choose_members(
     rules: Rules,
     pg: PgId,
@@ -52,8 +52,8 @@ pub fn choose_members(
     choose_members_beside(rules, pg, candidates, &[], count, chance)
 }
 
-/// The same for a group that has blocks already, one on each of the nodes `taken` (a node twice has
-/// two): they count as chosen. For a member that is replaced.
+/// Like [`choose_members`], for replacing members of an existing group. `taken` lists the node of
+/// each block that stays, and those blocks count as already chosen.
 pub fn choose_members_beside(
     rules: Rules,
     pg: PgId,
@@ -66,7 +66,7 @@ pub fn choose_members_beside(
     let mut left: Vec<Candidate> = candidates.to_vec();
     let mut chosen: Vec<Candidate> = Vec::with_capacity(count);
     while chosen.len() < count && !left.is_empty() {
-        // How often each candidate's node is taken already; only the least taken nodes compete.
+        // Only the nodes that have the fewest blocks of this group so far compete.
         let taken = |c: &Candidate| {
             before(c.node) + chosen.iter().filter(|other| other.node == c.node).count()
         };
@@ -98,8 +98,8 @@ fn less_loaded_of_two(left: &[Candidate], open: &[usize], chance: Chance<'_>) ->
     if open.len() == 1 {
         return open[first];
     }
-    // Two different ones: else a loaded device would win against itself. Of two nodes where there are
-    // two: devices of a slow server are slow together, and each would win against its sister.
+    // Draw two distinct devices, or a loaded device could win against itself. Prefer two distinct
+    // nodes, because all devices of a slow server are slow together.
     let other_node = |at: &usize| left[open[*at]].node != left[open[first]].node;
     let others = || (0..open.len()).filter(other_node);
     let any = (first + 1) % open.len();

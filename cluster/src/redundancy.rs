@@ -1,37 +1,37 @@
-//! How well partitions are protected: for `bbadm cluster status`.
+//! Summarizes the redundancy of the partitions for `bbadm cluster status`.
 
 use crate::map::ClusterMap;
 
-/// Counts of partitions.
+/// Partition counts by redundancy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Redundancy {
-    /// Copies that each partition should have: 1+K.
+    /// The configured number of replicas: 1+K.
     pub wanted: u32,
-    /// Copies that the nodes permit, those that are away included: less than `wanted` where the
-    /// cluster is too small for its K.
+    /// The number of replicas that the nodes allow, counting offline nodes. It is below `wanted` if
+    /// the cluster is too small for its K.
     pub possible: u32,
-    /// Partitions with `possible` live copies or more.
+    /// Partitions with at least `possible` live replicas.
     pub full: u32,
-    /// Partitions that are served with fewer.
+    /// Degraded partitions: available, but with fewer live replicas.
     pub reduced: u32,
     /// Partitions without a live replica.
     pub down: u32,
-    /// Of these, partitions whose last replica is damaged: the operator must decide.
+    /// The subset of `down` whose last replica is corrupt. These need the operator.
     pub lost: u32,
-    /// Replicas that are being filled.
+    /// Replicas that are being backfilled.
     pub filling: u32,
-    /// Partitions that the operator once gave up: what they held before is lost.
+    /// Partitions that the operator has abandoned. Their earlier contents are lost.
     pub given_up: u32,
 }
 
 impl Redundancy {
-    /// Everything has all the copies that were asked for.
+    /// Whether every partition has the configured number of replicas.
     pub const fn is_full(&self) -> bool {
         self.reduced == 0 && self.down == 0 && self.possible >= self.wanted
     }
 }
 
-/// Counts over a map.
+/// Counts the partitions of `map` by redundancy.
 pub fn redundancy(map: &ClusterMap) -> Redundancy {
     let data_nodes = map.nodes.iter().filter(|n| !n.witness && !n.has_left()).count();
     let wanted = 1 + map.backups;

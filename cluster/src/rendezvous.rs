@@ -1,23 +1,23 @@
-//! Rendezvous hashing: every pair of names has a weight, and the heaviest pairs win. The same
-//! everywhere, and a node that comes or goes moves only what it wins or had won.
+//! Rendezvous hashing. Each (key, node) pair has a weight, and the highest weights win. Every node
+//! computes the same result, and adding or removing a node moves only that node's keys.
 
-/// The finaliser of `SplitMix64`: each bit of the input moves half of the output's.
+/// The `SplitMix64` finalizer: each input bit flips about half of the output bits.
 pub(crate) const fn mix(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     value ^ (value >> 31)
 }
 
-/// What a weight is for: the same two numbers must not win everywhere.
+/// Selects a salt, so that the same pair does not win for every purpose.
 #[derive(Clone, Copy)]
 pub(crate) enum For {
-    /// A partition's replicas.
+    /// Choosing a partition's replicas.
     Partition,
-    /// Who watches a node.
+    /// Choosing the nodes that monitor a node.
     Watch,
 }
 
-/// Weight of a node for a thing.
+/// Returns the weight of `node` for `key`.
 pub(crate) fn weight(purpose: For, thing: u32, node: u32) -> u64 {
     let salt = match purpose {
         For::Partition => 0x9E37_79B9_7F4A_7C15,

@@ -1,4 +1,5 @@
-//! What a voter of the Raft group keeps: the map, the tick, and what only voters need.
+//! The replicated state of the Raft group: the map, the tick, and lease bounds that only voters
+//! need.
 
 use bb_proto::Tick;
 use prost::Message;
@@ -10,16 +11,17 @@ use crate::map::{ClusterMap, MapError};
 /// Version of the encoded state. A newer one is refused.
 const FORMAT_VERSION: u32 = 1;
 
-/// The state that commands change. Two voters that executed the same commands hold the same bytes.
+/// The state that commands change. It is byte-identical on voters that applied the same commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
-    /// The map; of epoch 0 before there is a cluster.
+    /// The map. Its epoch is 0 until the cluster is created.
     pub map: ClusterMap,
-    /// The tick: no part of the map's epoch, or each second would be a change for everybody.
+    /// The tick. It is outside the map, or every node and client would fetch a new epoch each
+    /// second.
     pub tick: Tick,
-    /// The longest lease with its drift, in milliseconds, before they were made smaller.
+    /// The longest lease plus drift before the settings were last reduced, in milliseconds.
     pub former_lease_ms: u64,
-    /// The tick of the last time at which they were.
+    /// The tick of that reduction.
     pub former_tick: Tick,
 }
 
@@ -38,18 +40,18 @@ struct StateWire {
 }
 
 impl ClusterState {
-    /// The state that goes on from a map that exists, such as the one that `bbd format` logged.
-    /// What the map leaves open (next numbers, copies of the metadata) is filled in.
+    /// Creates the state from an existing map, such as the one that `bbd format` logged. Unset
+    /// fields (next ids, metadata backups) are derived.
     ///
     /// # Errors
-    /// [`MapError`] where the map is none that commands could have made.
+    /// [`MapError`] if the map is inconsistent.
     pub fn new(map: ClusterMap, tick: Tick) -> Result<Self, MapError> {
         let state = Self { map: completed(map), tick, ..Self::default() };
         check::check(&state.map)?;
         Ok(state)
     }
 
-    /// The bytes of a snapshot.
+    /// Encodes a snapshot.
     pub fn encode_snapshot(&self) -> Vec<u8> {
         let map = (self.map.epoch > 0).then(|| self.map.clone());
         StateWire {
@@ -62,7 +64,7 @@ impl ClusterState {
         .encode_to_vec()
     }
 
-    /// Reads a snapshot.
+    /// Decodes a snapshot.
     ///
     /// # Errors
     /// [`MapError`].
@@ -84,9 +86,10 @@ impl ClusterState {
         })
     }
 
-    /// The longest time for which a lease may still be out, drift included. A new leader waits so
-    /// long before it takes a role away: it does not know under which settings its predecessors
-    /// granted. Smaller settings count in full [`MASS_TICKS`] later, longer than any lease.
+    /// The longest time for which an outstanding lease may be valid, including drift. A new leader
+    /// waits this long before it demotes a primary, because it does not know which settings earlier
+    /// leaders used. Reduced settings apply after [`MASS_FAILURE_TICKS`], which is longer than any
+    /// lease.
     pub fn longest_lease_ms(&self) -> u64 {
         let now = lease_ms(&self.map);
         let recent = self.tick.0 < self.former_tick.0.saturating_add(MASS_TICKS);
@@ -94,12 +97,12 @@ impl ClusterState {
     }
 }
 
-/// A lease and its drift.
+/// The lease length plus drift.
 pub(crate) fn lease_ms(map: &ClusterMap) -> u64 {
     u64::from(map.lease_ms) + u64::from(map.drift_ms)
 }
 
-/// A map with what older programs, or a plan, left open.
+/// Fills in the fields that an older release or a format plan left unset.
 pub(crate) fn completed(mut map: ClusterMap) -> ClusterMap {
     let above = |highest: Option<u32>| highest.map_or(1, |id| id.saturating_add(1));
     map.format = crate::map::FORMAT_VERSION;
@@ -107,7 +110,7 @@ pub(crate) fn completed(mut map: ClusterMap) -> ClusterMap {
     map.next_device = map.next_device.max(above(map.devices.iter().map(|d| d.id).max()));
     let voter = map.nodes.iter().map(|n| n.voter).max().unwrap_or(0);
     map.next_voter = map.next_voter.max(voter.saturating_add(1));
-    // From two nodes on, no configured geometry may survive more than the metadata does.
+    // The metadata must tolerate at least as many failures as the geometry.
     map.backups = map.backups.max(map.parity);
     map
 }

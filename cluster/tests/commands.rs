@@ -1,4 +1,4 @@
-//! Commands: what holds after any of them, in any order.
+//! Properties that hold after any sequence of commands.
 
 mod common;
 
@@ -173,7 +173,7 @@ fn what_a_process_was_filled_with_makes_the_next_one_no_backup() {
     };
     let fill = replicas(&state, &[], &[2]);
     assert_eq!(run(&mut state, fill).void, "");
-    // Proposed when all was there, executed when its process is another one.
+    // Proposed when the backfill was complete, but applied after the target restarted.
     let filled = replicas(&state, &[2], &[]);
     let again = started(&state, 2);
     assert_eq!(run(&mut state, again).void, "");

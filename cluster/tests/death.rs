@@ -1,4 +1,4 @@
-//! Who is dead, with explicit times.
+//! Tests of the failure detector, with explicit times.
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod common;
@@ -28,7 +28,7 @@ struct Leader {
 }
 
 impl Leader {
-    /// Elected at 10 s; the node renewed at 20 s, and was granted 3 s then.
+    /// A leader elected at 10 s. `node` renewed at 20 s and was granted a 3 s lease.
     fn of(nodes: u32, node: u32) -> Self {
         let seen = LeaseSeen {
             renewed_at: Some(ms(20_000)),

@@ -1,4 +1,4 @@
-//! The cluster map, from a log or a peer.
+//! Fuzzes the decoding of cluster maps, which come from logs and peers.
 
 use bb_cluster::{ClusterMap, DeviceEntry, NodeEntry, PartitionEntry};
 use bb_fuzz::{Counting, Target};

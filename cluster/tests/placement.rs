@@ -1,4 +1,4 @@
-//! Placement over a map: who may get blocks, and where they go.
+//! Tests of candidate selection and block placement.
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod common;
@@ -50,7 +50,7 @@ proptest! {
         if layout.apart == Apart::Nodes {
             prop_assert_eq!(nodes.len(), total);
         }
-        // A member that is replaced goes to a node without a block, if there is one.
+        // A replacement member goes to a node without a block of the group, if there is one.
         let stay: Vec<u32> = members[1..].iter().map(|d| node_of(*d)).collect();
         let rest: Vec<Candidate> =
             all.iter().copied().filter(|c| !members.contains(&c.device)).collect();
@@ -91,7 +91,7 @@ proptest! {
             prop_assert_eq!(after.len(), count);
             moved += count - stays.len();
         }
-        // Its share is count / nodes of the groups.
+        // The node's share is count / nodes of the groups.
         let share = 400.0 * f64::from(u32::try_from(count).unwrap()) / f64::from(nodes);
         prop_assert!((f64::from(u32::try_from(moved).unwrap()) - share).abs() < 0.5 * share + 25.0);
     }

@@ -1,4 +1,4 @@
-//! The planner: comes to rest from anywhere, and rests where nothing is to do.
+//! The planner converges from any state, and then plans nothing.
 
 mod common;
 
@@ -10,8 +10,8 @@ use bb_proto::{NodeId, PartitionId};
 use common::*;
 use proptest::prelude::*;
 
-/// Plans and obeys until nothing is left to do. Only some fillings are complete after a round,
-/// by `chance`. Returns the number of rounds.
+/// Plans and applies until the plan is empty, and returns the number of rounds. `seed` selects
+/// which backfills complete in each round.
 fn settle(state: &mut ClusterState, chance: u64) -> usize {
     let long: BTreeMap<NodeId, Duration> =
         state.map.nodes.iter().map(|n| (NodeId(n.id), Duration::from_secs(3600))).collect();
@@ -57,7 +57,7 @@ fn settle(state: &mut ClusterState, chance: u64) -> usize {
     panic!("the planner does not come to rest");
 }
 
-/// Additions one by one, then removals: a majority of the voters is active all the way.
+/// Checks that a majority stays active if voters are added one by one and then removed.
 fn check_voters(before: &ClusterMap, after: &ClusterMap) {
     let votes = |map: &ClusterMap| -> BTreeSet<u32> {
         map.nodes.iter().filter(|n| n.voter != 0).map(|n| n.id).collect()

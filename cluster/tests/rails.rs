@@ -11,7 +11,7 @@ fn rail(address: &str) -> Rail {
     Rail::new(address, RailProtocol::Verbs, RailTraffic::Clients)
 }
 
-/// Restarts node 2 with `rails`. Returns why the command was void, or an empty string.
+/// Restarts node 2 with `rails`. Returns why the command was rejected, or an empty string.
 fn restart(state: &mut ClusterState, rails: &[Rail]) -> String {
     let Change::Started(started) = started(state, 2) else { unreachable!() };
     run(state, Change::Started(Started { rails: rails.to_vec(), ..started })).void

@@ -1,6 +1,7 @@
-//! Commands are executed here: conditions first, then the effect, all of it or none.
+//! Applies commands. Each checks its preconditions first, and then takes effect atomically.
 //!
-//! Nothing but state and command may decide: every voter must come to the same bytes.
+//! The result must depend only on the state and the command, so that all voters stay
+//! byte-identical.
 
 pub(crate) mod nodes;
 mod replicas;
@@ -14,30 +15,32 @@ use crate::command::{COMMAND_VERSION, Change, Command, Executed};
 use crate::map::ClusterMap;
 use crate::state::{ClusterState, completed, lease_ms};
 
-/// What a command did to the map.
+/// The effect of a command on the map.
 enum Effect {
-    /// The epoch rises.
+    /// The map changed, so the epoch increases.
     Changed,
-    /// It has had its effect before, or it does not touch the map.
+    /// The command was applied before, or does not change the map.
     Nothing,
 }
 
-/// The effect, or why the command is void.
+/// The effect of a command, or why it was rejected.
 type Outcome = Result<Effect, String>;
 
 impl ClusterState {
-    /// Executes a command from an entry of the Raft log of that term. A void one changes nothing
-    /// and says why.
+    /// Applies a command from a Raft log entry of term `term`. A rejected command changes nothing,
+    /// and the result gives the reason.
     ///
     /// # Panics
-    /// If the command is newer than this program: [`Command::decode_command`] refuses those.
+    /// If the command is newer than this program. [`Command::decode_command`] rejects such
+    /// commands.
     pub fn execute(&mut self, term: u64, command: &Command) -> Executed {
         assert!(command.version <= COMMAND_VERSION, "a voter stops at a newer command");
         let mut executed = Executed::default();
         let lease_before = self.longest_lease_ms();
         let outcome = match &command.change {
             None => Err("command without a change".into()),
-            // A deposed leader's command would come true after its successor has granted leases.
+            // A deposed leader's command must not take effect after its successor has granted
+            // leases.
             Some(_) if command.term != 0 && command.term != term => {
                 Err(format!("proposed in term {}, this is term {term}", command.term))
             }
@@ -97,7 +100,7 @@ impl ClusterState {
                 Err("there is a cluster already".into())
             };
         }
-        // Checked as it will be: with the epoch that follows from the change.
+        // Validate the map with the epoch that it will have after this command.
         let first = completed(ClusterMap { epoch: 1, ..map.clone() });
         map.check_version().and_then(|()| check::check(&first)).map_err(|e| e.to_string())?;
         self.map = ClusterMap { epoch: 0, ..first };

@@ -1,4 +1,4 @@
-//! Nodes and devices come, go and come back.
+//! Commands for the life cycle of nodes and devices.
 
 use bb_proto::{NodeId, PartitionId, Tick};
 
@@ -12,8 +12,8 @@ fn node(map: &ClusterMap, id: u32) -> Result<&NodeEntry, String> {
     map.node(NodeId(id)).ok_or_else(|| format!("node {id} is not in the map"))
 }
 
-/// A new node gets numbers; a known one gets its own again, and new ones for devices that were
-/// added to it (a drive that replaces a failed one is a new device).
+/// Assigns ids to a new node and its devices. A known node keeps its ids, and gets new ones for
+/// added devices. A drive that replaces a failed one is a new device.
 pub(super) fn join(map: &mut ClusterMap, join: &Join, executed: &mut Executed) -> Outcome {
     check_names(join)?;
     let known = map.nodes.iter().find(|n| n.log == join.log);
@@ -84,7 +84,7 @@ fn check_names(join: &Join) -> Result<(), String> {
     Ok(())
 }
 
-/// The number of each device asked for: its own, or the next that were never used.
+/// Returns the id of each listed device: its existing id, or the next unused one.
 fn device_numbers(map: &ClusterMap, node: u32, join: &Join) -> Result<Vec<u32>, String> {
     let mut next = map.next_device;
     let mut number =
@@ -100,8 +100,8 @@ fn device_numbers(map: &ClusterMap, node: u32, join: &Join) -> Result<Vec<u32>, 
     join.devices.iter().map(&mut number).collect()
 }
 
-/// A process begins: whatever its predecessor was asked under the old configuration numbers is
-/// fenced.
+/// Registers a new incarnation. New configuration numbers fence all requests that were sent to the
+/// previous one.
 pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
     let entry = node(map, started.node)?;
     if entry.log != started.log {
@@ -131,7 +131,7 @@ pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
             entry.config += 1;
             entry.since = entry.config;
         } else if entry.filling.contains(&started.node) {
-            // That its former process was filled makes it no backup any more.
+            // A backfill completed by the previous incarnation must not promote this one.
             entry.config += 1;
         }
     }
@@ -166,7 +166,7 @@ pub(super) fn down(map: &mut ClusterMap, tick: Tick, name: NodeName) -> Outcome 
     Ok(Effect::Changed)
 }
 
-/// How many other nodes went down a short time ago and are still down.
+/// Counts the other nodes that went down within [`MASS_FAILURE_TICKS`] and are still down.
 pub(crate) fn went_down_lately(map: &ClusterMap, tick: Tick, node: u32) -> usize {
     let lately = |n: &&NodeEntry| {
         n.state == NodeState::Down as i32 && tick.0 < n.down_since.saturating_add(MASS_TICKS)
@@ -186,8 +186,8 @@ fn take_down(map: &mut ClusterMap, tick: Tick, id: u32) {
     }
 }
 
-/// A log has lost what it had acknowledged: nothing it says counts any more, no vote either. What
-/// only it held is lost, unless the operator knows better.
+/// Handles a log that has lost acknowledged records. The node is no longer trusted as a replica or
+/// as a voter. Partitions with no other replica are marked lost until the operator decides.
 pub(super) fn damaged(map: &mut ClusterMap, tick: Tick, name: NodeName) -> Outcome {
     let entry = node(map, name.node)?;
     if entry.incarnation != name.incarnation {
@@ -214,8 +214,8 @@ pub(super) fn damaged(map: &mut ClusterMap, tick: Tick, name: NodeName) -> Outco
     Ok(Effect::Changed)
 }
 
-/// A node is given up for good, and its devices with it. The last replica of a partition goes only
-/// by the operator's word; the partition then begins anew, empty, on another node.
+/// Removes a node and its devices permanently. The last replica of a partition is dropped only on
+/// the operator's request. The partition is then recreated empty on another node.
 pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut Executed) -> Outcome {
     let entry = node(map, leave.node)?;
     if entry.has_left() {

@@ -1,4 +1,5 @@
-//! New replicas for partitions: each change stands alone, under its own configuration number.
+//! The `Reconfigure` command. Each partition's change is checked independently, against that
+//! partition's configuration number.
 
 use std::collections::BTreeSet;
 
@@ -39,9 +40,11 @@ fn ensure(holds: bool, why: &'static str) -> Result<(), &'static str> {
     if holds { Ok(()) } else { Err(why) }
 }
 
-/// The entry as it will be. Whoever is a member afterwards has everything: it was one, or it was
-/// filling and the proposer (the primary, or the leader told by it) knows that it is full. A change
-/// to the same replicas is one: a primary that wanted to hand over goes on under a new number.
+/// Validates a change and returns the new entry. Every replica in it has all committed records: it
+/// either was a replica before, or the proposer knows that its backfill is complete.
+///
+/// A change to the same replica set is valid. A primary whose handover failed uses it to resume
+/// under a new configuration number.
 fn next_entry(map: &ClusterMap, change: &NewReplicas) -> Result<PartitionEntry, &'static str> {
     let now = map.partitions.get(change.partition as usize).ok_or("there is no such partition")?;
     let mut next = change.entry.clone();
@@ -58,7 +61,7 @@ fn next_entry(map: &ClusterMap, change: &NewReplicas) -> Result<PartitionEntry, 
     ensure(named.iter().all(holds_data), "a node is unknown, away or a witness")?;
     ensure(now.members().any(|m| m == next.primary), "the new primary was no member")?;
     ensure(next.backups.iter().all(|b| now.names(*b)), "a new backup was not filling before")?;
-    // A replica leaves when a filled one has taken its place, or where there are more than wanted.
+    // A replica may be removed only if a backfilled one replaces it, or if it is surplus.
     let wanted = now.member_count().min(1 + map.backups as usize);
     ensure(next.member_count() >= wanted, "a replica would leave without another in its place")?;
     next.config += 1;

@@ -1,4 +1,4 @@
-//! Settings of the cluster: all that are given, or none.
+//! The `Settings` command. It applies all given settings or none.
 
 use super::{Effect, Outcome};
 use crate::command::Settings;
@@ -21,7 +21,7 @@ pub(super) fn settings(map: &mut ClusterMap, new: Settings) -> Outcome {
     ensure((1..=16).contains(&data) && parity <= 4, "geometry outside of 1+0 to 16+4")?;
     ensure(backups <= BACKUPS_MAX, "more copies of the metadata than are possible")?;
     ensure(parity <= backups, "no geometry may survive more than the metadata does")?;
-    // Only what is given is judged: a map from before the cluster may have no times at all.
+    // Check the times only if the command sets one: an old single-node map may have none.
     let times = [new.lease_ms, new.drift_ms, new.heartbeat_ms, new.suspect_ms];
     if times.iter().any(Option::is_some) {
         ensure(LEASE_MS.contains(&lease_ms), "a lease takes 100 ms to 20 s")?;

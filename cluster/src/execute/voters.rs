@@ -1,4 +1,5 @@
-//! The wanted voters. The Raft group follows: additions first, then removals, one at a time.
+//! The `Voters` command. It sets the target voters in the map, and the Raft group's own membership
+//! then follows.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use super::{Effect, Outcome};
 use crate::command::{Voter, Voters};
 use crate::map::{ClusterMap, NodeEntry};
 
-/// True if more than half of the voters are active without that node.
+/// Whether a majority of voters is active without `node`.
 pub(super) fn majority_without(map: &ClusterMap, node: u32) -> bool {
     is_majority(map, |n| n.voter != 0, |n| n.is_active() && n.id != node)
 }
@@ -23,8 +24,8 @@ fn is_majority(
     2 * living > voting.len()
 }
 
-/// All of the command or none of it. Refused where the old voters or the new ones have no majority
-/// that is active: then there is one at each step on the way, too.
+/// Applies all changes or none. The command is rejected unless both the old and the new voters have
+/// an active majority, which also guarantees one at every intermediate step.
 pub(super) fn voters(map: &mut ClusterMap, wanted: &Voters) -> Outcome {
     let changes: BTreeMap<u32, &Voter> = wanted.voters.iter().map(|v| (v.node, v)).collect();
     if changes.len() != wanted.voters.len() {

@@ -1,5 +1,5 @@
-//! Replicas and primaries spread evenly, when no copy is missing. Each move makes two nodes that
-//! differ by two or more more equal: that ends.
+//! Rebalances replicas and primaries once no partition is degraded. Each move narrows the gap
+//! between two nodes that differ by at least two, so rebalancing terminates.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use super::Round;
 use crate::map::PartitionEntry;
 
 impl Round<'_> {
-    /// Begins to fill replicas on the emptiest nodes that shall replace some on the fullest.
+    /// Starts backfills on the emptiest nodes, to replace replicas on the fullest ones.
     pub(super) fn balance_replicas(&mut self) {
         let mut movable: BTreeMap<u32, Vec<(u32, &PartitionEntry)>> = BTreeMap::new();
         for (id, entry) in self.free() {
@@ -45,7 +45,7 @@ impl Round<'_> {
                         && self.tally.get(entry.primary).gives < most
                 };
                 let candidates = movable.get(from).map_or(&[][..], Vec::as_slice);
-                // A primary has to hand over first: a backup moves for less.
+                // Prefer moving a backup: a primary would have to hand over first.
                 let found = candidates
                     .iter()
                     .filter(fits)
@@ -59,14 +59,14 @@ impl Round<'_> {
         None
     }
 
-    /// Asks primaries on nodes with many of them to hand over to a backup on a node with few.
+    /// Plans handovers from nodes with many primaries to backups on nodes with few.
     pub(super) fn balance_primaries(&mut self) {
         let all: Vec<(u32, &PartitionEntry)> = self.free().collect();
         for (id, entry) in all {
             if self.handovers.len() >= self.limits.moves_per_round {
                 return;
             }
-            // A new primary would begin a filling anew.
+            // A new primary would restart any backfill.
             if !entry.filling.is_empty() || entry.member_count() > self.wanted {
                 continue;
             }

@@ -1,5 +1,5 @@
-//! What the Raft leader proposes next, as a pure function of the map and of what it knows: refill
-//! what lost a replica, then balance, then the voters. Repeated, it comes to rest.
+//! The planner: a pure function that computes the Raft leader's next commands. It restores missing
+//! replicas first, then rebalances, then adjusts the voters. Repeated planning converges.
 
 mod balance;
 mod refill;
@@ -15,16 +15,16 @@ use crate::command::{Change, Command, NewReplicas, Reconfigure};
 use crate::map::{ClusterMap, PartitionEntry};
 use tally::Tally;
 
-/// What the leader knows beyond the map.
+/// The planner's input in addition to the map.
 #[derive(Clone, Copy, Debug)]
 pub struct Known<'a> {
-    /// The leader itself: stays a voter.
+    /// The leader, which always remains a voter.
     pub leader: NodeId,
-    /// For how long each node has been in its state, as far as the leader saw; absent: not at all.
+    /// How long the leader has seen each node in its current state. A missing entry means zero.
     pub for_how_long: &'a BTreeMap<NodeId, Duration>,
-    /// Filling replicas of which the primary says that they are full.
+    /// Backfills that their primary has reported as complete.
     pub filled: &'a BTreeSet<(PartitionId, NodeId)>,
-    /// Load of nodes, 0 idle to 1000 full: decides between nodes that are equal otherwise.
+    /// Node load from 0 (idle) to 1000 (saturated). It breaks ties between nodes.
     pub load: &'a BTreeMap<NodeId, u32>,
 }
 
@@ -33,25 +33,26 @@ impl Known<'_> {
         self.for_how_long.get(&NodeId(node)).copied().unwrap_or_default()
     }
 
-    /// True if the node may get roles for the sake of balance: not one that comes and goes.
+    /// Whether rebalancing may move roles to the node. This excludes a flapping node.
     fn is_settled(&self, map: &ClusterMap, node: u32, limits: &PlanLimits) -> bool {
         let first_life = map.node(NodeId(node)).is_some_and(|entry| entry.incarnation <= 1);
         first_life || self.since(node) >= limits.settle
     }
 }
 
-/// How much at a time.
+/// Rate limits of the planner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanLimits {
-    /// Replicas that a node fills, and that it gives, at a time. Most are small: what a filling costs
-    /// is its way through the map; how many snapshots are in memory, their sender decides.
+    /// Maximum number of concurrent backfills that a node receives, and that it sends. Most are
+    /// small, so the map updates dominate their cost. The sender limits the snapshots in memory
+    /// separately.
     pub fillings_per_node: u32,
-    /// Moves for the sake of balance that begin in one round.
+    /// Maximum number of rebalancing moves started in one round.
     pub moves_per_round: usize,
-    /// A node that was started again gets roles for the sake of balance only when it has been active
-    /// for so long. (A new one gets them at once: who adds a node waits for it.)
+    /// A restarted node takes part in rebalancing only after it has been active for this long. A
+    /// new node takes part at once, because the operator who added it is waiting.
     pub settle: Duration,
-    /// A voter that is down is replaced after so long.
+    /// A voter is replaced after it has been down for this long.
     pub voter_grace: Duration,
 }
 
@@ -66,29 +67,30 @@ impl Default for PlanLimits {
     }
 }
 
-/// What shall happen next.
+/// The result of one planning round.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// To be proposed. None of them takes the role of primary from anybody.
+    /// Commands to propose. None of them changes a primary.
     pub commands: Vec<Command>,
-    /// Primaries that shall hand over: each is asked, stops serving that partition, and proposes
-    /// this change itself.
+    /// Handovers to request. The primary stops serving the partition and then proposes the change
+    /// itself.
     pub handovers: Vec<NewReplicas>,
 }
 
 impl Plan {
-    /// Nothing is left to do.
+    /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty() && self.handovers.is_empty()
     }
 }
 
-/// The next steps. Deterministic; a cluster that is full and balanced gets none.
+/// Plans the next steps, deterministically. The plan is empty for a fully replicated, balanced
+/// cluster.
 pub fn plan(map: &ClusterMap, known: &Known<'_>, limits: &PlanLimits) -> Plan {
     let mut round = Round::new(map, known, limits);
     round.complete();
     if round.refill() {
-        // No copy is missing: now, and only now, it may be made nicer.
+        // Rebalance only when no replica is missing.
         round.balance_replicas();
         round.balance_primaries();
     }
@@ -106,18 +108,18 @@ pub fn plan(map: &ClusterMap, known: &Known<'_>, limits: &PlanLimits) -> Plan {
     plan
 }
 
-/// A command must stay far below the largest entry of the log.
+/// Keeps a command far below the maximum size of a log entry.
 const CHANGES_PER_COMMAND: usize = 1024;
 
-/// One round: each partition is changed at most once.
+/// One planning round, which changes each partition at most once.
 struct Round<'a> {
     map: &'a ClusterMap,
     known: &'a Known<'a>,
     limits: &'a PlanLimits,
-    /// Copies that each partition shall have: 1+K, or as many as there are nodes.
+    /// Target number of replicas: 1+K, or the number of nodes if that is smaller.
     wanted: usize,
     tally: Tally,
-    /// Who would go from partitions that have one more than wanted when their filling is complete.
+    /// For each partition that will have a surplus replica after its backfill, the node to remove.
     surplus: BTreeMap<u32, u32>,
     changes: BTreeMap<u32, PartitionEntry>,
     handovers: Vec<NewReplicas>,
@@ -142,7 +144,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Partitions that are served, and not touched in this round.
+    /// The partitions that have an active primary and are unchanged in this round.
     fn free(&self) -> impl Iterator<Item = (u32, &'a PartitionEntry)> + '_ {
         self.map.numbered().filter(|(id, entry)| {
             self.map.is_active(entry.primary)

@@ -1,4 +1,4 @@
-//! Fillings that are complete, copies too many, and copies that are missing.
+//! Promotes completed backfills, removes surplus replicas, and starts backfills for missing ones.
 
 use bb_proto::{NodeId, PartitionId};
 
@@ -11,7 +11,7 @@ fn without(list: &[u32], node: u32) -> Vec<u32> {
 }
 
 impl Round<'_> {
-    /// Full replicas become backups, in the place of another where there are enough.
+    /// Promotes completed backfill targets to backups, and removes surplus replicas.
     pub(super) fn complete(&mut self) {
         let all: Vec<(u32, &PartitionEntry)> = self.free().collect();
         for (id, entry) in all {
@@ -21,7 +21,7 @@ impl Round<'_> {
             let goes = self.surplus.get(&id).copied();
             let mut next = entry.clone();
             match (goes, full) {
-                // It serves no purpose any more.
+                // This backfill is no longer needed.
                 (Some(goes), _) if entry.filling.contains(&goes) => {
                     next.filling = without(&entry.filling, goes);
                 }
@@ -47,12 +47,13 @@ impl Round<'_> {
         }
     }
 
-    /// The backup that is primary of the fewest.
+    /// Returns the backup whose node has the fewest primaries.
     pub(super) fn lightest_primary(&self, entry: &PartitionEntry) -> Option<u32> {
         entry.backups.iter().copied().min_by_key(|id| (self.tally.get(*id).primaries, *id))
     }
 
-    /// Begins fillings where copies are missing. True if none is, also none under way.
+    /// Starts backfills for missing replicas. Returns true if no replica is missing; one that is
+    /// still being backfilled counts as missing.
     pub(super) fn refill(&mut self) -> bool {
         let mut complete = true;
         let missing: Vec<(u32, &PartitionEntry)> = self
@@ -79,7 +80,7 @@ impl Round<'_> {
         complete
     }
 
-    /// The emptiest node that has no part in it and may fill one more.
+    /// Returns the emptiest node that the entry does not list and that can accept another backfill.
     fn target(&self, id: u32, entry: &PartitionEntry) -> Option<u32> {
         let most = self.limits.fillings_per_node;
         if self.tally.get(entry.primary).gives >= most {

@@ -1,4 +1,4 @@
-//! How many replicas each node has, as it will be when everything under way is done.
+//! Per-node replica counts, projected to when all backfills in progress have finished.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::map::{ClusterMap, PartitionEntry};
 pub(super) struct Load {
     pub(super) replicas: u32,
     pub(super) primaries: u32,
-    /// Replicas that it is filling, and that it gives as their primary.
+    /// Backfills that the node receives, and that it sends as a primary.
     pub(super) takes: u32,
     pub(super) gives: u32,
 }
@@ -50,13 +50,13 @@ impl Tally {
         self.change(node, |load| load.replicas = load.replicas.saturating_sub(1));
     }
 
-    /// A filling begins.
+    /// Counts a new backfill.
     pub(super) fn begin(&mut self, from: u32, to: u32) {
         self.add(to);
         self.fills(from, to);
     }
 
-    /// A replica will move from a node that the partition leaves when the filling is complete.
+    /// Counts a replica that will leave `node` when its replacement has been backfilled.
     pub(super) fn leaves(&mut self, node: u32) {
         self.remove(node);
     }
@@ -74,9 +74,9 @@ impl Tally {
         self.nodes.iter().map(|(id, load)| (*id, *load))
     }
 
-    /// Takes out of the counts, for each partition with more replicas and fillings than wanted, the
-    /// one on the fullest node, and says which. Backups go before fillings (their work would be
-    /// lost), and the primary only from a node that is fuller than all others.
+    /// For each partition with more replicas and backfill targets than `wanted`, discounts the one
+    /// on the fullest node. Returns those nodes by partition. On a tie, a backup goes before a
+    /// backfill target, whose work would be lost, and the primary goes last.
     pub(super) fn project(&mut self, map: &ClusterMap, wanted: usize) -> BTreeMap<u32, u32> {
         let mut surplus = BTreeMap::new();
         for (id, entry) in map.numbered().filter(|(_, entry)| map.is_active(entry.primary)) {

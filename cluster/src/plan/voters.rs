@@ -1,18 +1,19 @@
-//! Who shall vote: 2K+1 nodes where there are enough, at least three, at most seven.
+//! Chooses the voters: 2K+1 nodes, but at least three and at most seven, if there are enough.
 
 use super::{Known, PlanLimits};
 use crate::command::{Change, Command, Voter, Voters};
 use crate::map::{ClusterMap, NodeEntry};
 
-/// How many voters make sense among so many nodes: an even number survives no more than the odd one
-/// below it. Two nodes both vote: alone, one of them would not know what the other did.
+/// Returns the number of voters for `eligible` nodes. An even number tolerates no more failures
+/// than the odd number below it. With two nodes both vote, because neither can tell alone what the
+/// other did.
 fn target(map: &ClusterMap, eligible: usize) -> usize {
     let wanted = (2 * map.backups as usize + 1).clamp(3, 7).min(eligible);
     if wanted > 2 && wanted.is_multiple_of(2) { wanted - 1 } else { wanted }
 }
 
-/// The change of voters, if one is due. One that is down counts as a voter as long as nobody can
-/// take its place, or until its grace is over.
+/// Returns the next change of voters, if one is due. A voter that is down stays until its grace
+/// period has ended and another node can replace it.
 pub(super) fn plan_voters(
     map: &ClusterMap,
     known: &Known<'_>,
@@ -23,7 +24,7 @@ pub(super) fn plan_voters(
         (true, true) => Some(1),
         (false, true) if n.has_left() || n.damaged => None,
         (false, true) if known.since(n.id) < limits.voter_grace => Some(2),
-        // A witness is there to vote.
+        // Prefer a witness, whose only purpose is to vote.
         (true, false) => Some(if n.witness { 3 } else { 4 }),
         (false, true) => Some(5),
         (false, false) => None,
@@ -33,7 +34,7 @@ pub(super) fn plan_voters(
     eligible.sort_by_key(|(rank, n)| (*rank, n.id));
     eligible.truncate(target(map, eligible.len()));
     let chosen = |n: &NodeEntry| eligible.iter().any(|(_, other)| other.id == n.id);
-    // Nothing that the condition of the command would refuse.
+    // Do not propose a command that would be rejected.
     let majority = |votes: &dyn Fn(&NodeEntry) -> bool| {
         let all = map.nodes.iter().filter(|n| votes(n)).count();
         2 * map.nodes.iter().filter(|n| votes(n) && n.is_active()).count() > all

@@ -1,4 +1,4 @@
-//! Clusters to test with, and what must hold of every one.
+//! Test clusters and the invariants that they must satisfy.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ pub fn uuid(kind: u8, number: u32) -> Vec<u8> {
     uuid
 }
 
-/// What `bbd format` makes.
+/// The map that `bbd format` creates.
 pub fn first_map(partitions: usize, backups: u32) -> ClusterMap {
     let node = NodeEntry {
         id: 1,
@@ -71,7 +71,7 @@ pub fn run(state: &mut ClusterState, change: Change) -> bb_cluster::Executed {
     state.execute(TERM, &Command::of_term(change, TERM))
 }
 
-/// A cluster of so many nodes; node 1 is the first.
+/// Builds a cluster of `nodes` nodes, founded by node 1.
 pub fn cluster(nodes: u32, partitions: usize, backups: u32) -> ClusterState {
     let mut state = ClusterState::default();
     assert_eq!(run(&mut state, Change::Create(first_map(partitions, backups))).void, "");
@@ -83,7 +83,7 @@ pub fn cluster(nodes: u32, partitions: usize, backups: u32) -> ClusterState {
     state
 }
 
-/// A command made of random numbers: sometimes sensible, sometimes not.
+/// Derives a command from random numbers. It may be invalid.
 pub fn change(state: &ClusterState, kind: u8, a: u32, b: u32, c: u32) -> Change {
     let nodes = &state.map.nodes;
     let pick = |n: u32| nodes[n as usize % nodes.len()].id;
@@ -137,7 +137,7 @@ pub fn steps() -> impl Strategy<Value = Vec<(u8, u32, u32, u32)>> {
     prop::collection::vec((any::<u8>(), any::<u32>(), any::<u32>(), any::<u32>()), 1..80)
 }
 
-/// What holds between two states, one command apart.
+/// Checks the invariants between the states before and after one command.
 pub fn check_step(before: &ClusterState, after: &ClusterState, command: &Command) {
     let (old, new) = (&before.map, &after.map);
     let changed = ClusterMap { epoch: 0, ..old.clone() } != ClusterMap { epoch: 0, ..new.clone() };
