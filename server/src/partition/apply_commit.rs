@@ -1,4 +1,4 @@
-//! Applying a commit: every condition first, then every change.
+//! Applies a commit. All conditions are checked before anything changes.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,14 @@ use super::state::PartitionState;
 use super::table::FileRecords;
 use crate::planted::{self, Planted};
 
-/// What keeps a commit from being applied, or that it has been.
+/// The result of checking a commit against the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// Nothing does.
+    /// The commit can be applied.
     Apply,
-    /// It has been applied.
+    /// The commit was already applied.
     Duplicate,
-    /// This does.
+    /// The commit must be rejected.
     Refuse(CommitRefusal),
 }
 
@@ -33,10 +33,10 @@ impl PartitionState {
         let commit = &record.commit;
         let mut ledger = Ledger::default();
         let at = self.put_on_record(record);
-        // A commit that leaves no byte (all overtaken) must be noticed, too.
+        // Add an entry even if no byte of the commit survives, so that the group is still released.
         ledger.add(at, 0);
         let region_log2 = self.regions.region_log2(commit.capability.fid).unwrap_or(0);
-        // Those that are gone have no byte left to replace.
+        // A source group that no longer exists has no bytes to replace.
         let packed: BTreeSet<PgRef> =
             commit.packed.iter().filter_map(|pg| self.pgs.reference(*pg)).collect();
         for fragment in &commit.fragments {
@@ -50,7 +50,7 @@ impl PartitionState {
         PgOutcome::Committed { duplicate: false }
     }
 
-    /// What a commit would meet if it were applied now.
+    /// Checks a commit against the current state without applying it.
     pub fn judge_commit(&self, commit: &Commit) -> Verdict {
         let id = commit.descriptor.pg;
         let known = match self.pgs.fate(id) {
@@ -70,8 +70,8 @@ impl PartitionState {
         }
     }
 
-    /// Every region that takes a fragment must be open, and at the epoch under which the bytes
-    /// were written.
+    /// Every target region must be open, and at the truncate epoch under which the bytes were
+    /// written.
     fn region_refusal(&self, commit: &Commit) -> Option<CommitRefusal> {
         let fid = commit.capability.fid;
         if self.regions.is_dropped(fid) {
@@ -153,7 +153,7 @@ impl PartitionState {
     }
 }
 
-/// The region that a fragment lies in; `None` if it crosses a border.
+/// Returns the region that contains a fragment, or `None` if it crosses a region boundary.
 pub fn region_of(fid: Fid, fragment: &Fragment, region_log2: u8) -> Option<RegionId> {
     let first = fragment.offset >> region_log2;
     let last = (fragment.end() - 1) >> region_log2;

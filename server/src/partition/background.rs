@@ -1,8 +1,7 @@
-//! What partitions do unasked: tell members of dead groups to free, report what was released, ask
-//! silent participants, ask how truncates have ended, and forget what is old.
+//! Background work of the partitions: freeing the blocks of dead groups, reporting releases to
+//! homes, querying silent participants, polling unfinished truncates and expiring tombstones.
 //!
-//! Everything here is a message that can be repeated and a mutation that can come twice; what
-//! fails is tried again in the next round.
+//! Every request and mutation here is idempotent. A failed step is retried in the next round.
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -23,14 +22,14 @@ use super::region::mutation::{RegionId, RegionMutation};
 use super::replication::engine::Partition;
 use crate::planted::{self, Planted};
 
-/// Groups that one message names.
+/// Maximum number of groups in one request.
 const GROUPS_PER_CALL: usize = 1024;
-/// Dead groups of a partition that one round takes on.
+/// Maximum number of dead groups handled per partition and round.
 const DEAD_PER_ROUND: usize = 4096;
-/// Deaths come in crowds: a message that waits for so long names many.
+/// Groups tend to die in bursts, so a short delay batches many into one request.
 const GATHER: Duration = Duration::from_millis(10);
 
-/// Runs for as long as the host lives.
+/// Runs the background loop until the host is dropped.
 pub async fn run(host: Weak<PartitionHost>) {
     let Some((rt, config)) = host.upgrade().map(|host| (host.env.rt.clone(), host.config)) else {
         return;
@@ -66,7 +65,7 @@ pub async fn run(host: Weak<PartitionHost>) {
         if left {
             rt.sleep(config.work_interval).await;
         } else {
-            // Nothing to do is not an error: a timeout brings the next look at silent ones.
+            // The timeout is expected: it drives the periodic queries.
             let _ = rt.timeout(config.work_interval, woken).await;
             rt.sleep(GATHER).await;
         }
@@ -77,7 +76,7 @@ type Releases = BTreeMap<(PartitionId, PartitionId), Vec<PgId>>;
 type Blocks = BTreeMap<DeviceId, Vec<(PartitionId, PgId, u32)>>;
 
 impl PartitionHost {
-    /// Frees dead groups and reports released ones; true if something is left to do.
+    /// Frees dead groups and reports released ones. Returns true if work remains.
     pub async fn reclaim(&self) -> bool {
         self.report_releases().await;
         self.free_dead().await;
@@ -109,7 +108,8 @@ impl PartitionHost {
         self.log(participant, Mutation::Pg(acked)).await;
     }
 
-    /// Logs a mutation of the background. A failure of the log shows everywhere else, too.
+    /// Submits a background mutation. Errors are only logged, because other paths report a failed
+    /// log.
     async fn log(&self, partition: PartitionId, mutation: Mutation) {
         let Some(partition) = self.partition(partition) else { return };
         if let Err(failure) = partition.submit(ServiceClass::Reclaim, mutation).await {
@@ -136,8 +136,8 @@ impl PartitionHost {
         .await;
     }
 
-    /// What can be freed now. Groups that only wait for nodes that are down are set aside until the
-    /// map changes: they must not hold up the others, nor be looked at again and again.
+    /// Returns the blocks that can be freed now. Groups that wait only for offline nodes are parked
+    /// until the map changes, so that they neither block other groups nor get rescanned.
     fn blocks_to_free(&self) -> Blocks {
         let map = self.env.shared.map();
         let changed = self.parked_at.replace(map.epoch) != map.epoch;
@@ -163,7 +163,7 @@ impl PartitionHost {
         blocks
     }
 
-    /// Tells a device to free; returns what it, or its absence, has acked.
+    /// Sends `FreeBlocks` to a device, and returns the blocks that count as freed.
     async fn free_blocks(
         &self,
         device: DeviceId,
@@ -172,7 +172,8 @@ impl PartitionHost {
         let map = self.env.shared.map();
         let entry = map.device(device);
         if entry.is_none_or(|entry| entry.state != i32::from(DeviceState::Active)) {
-            // Failed for good: should it come back, it is formatted, or asks about every block.
+            // The device has failed permanently. If it returns, it is either formatted or checks
+            // every block for orphans.
             return blocks.to_vec();
         }
         let Some((address, incarnation)) = self.env.shared.driver(device) else {
@@ -194,8 +195,8 @@ impl PartitionHost {
         }
     }
 
-    /// Asks participants about groups that only they keep alive: one that never got its commit
-    /// will never report (rule 2).
+    /// Queries the participants that alone keep a group alive. A participant that never received
+    /// its commit will never report a release. See invariant 2 (partial commits).
     pub async fn ask_silent(&self) {
         let old = self.old_slots_end();
         let mut questions = Releases::new();
@@ -246,8 +247,8 @@ impl PartitionHost {
         }
     }
 
-    /// Asks the file records of regions in which a truncate has not ended: the message that said
-    /// so may be lost, or the region was opened after it was sent.
+    /// Queries the file record for each region with an unfinished truncate. The completion message
+    /// may have been lost, or sent before the region was opened.
     pub async fn ask_truncates(&self) {
         let mut open: Vec<(Rc<Partition>, RegionId, TruncateEpoch)> = Vec::new();
         for partition in self.partitions() {
@@ -270,7 +271,7 @@ impl PartitionHost {
     }
 }
 
-/// The device's node is down, and may come back with its blocks.
+/// Whether the device's node is down and may return with its blocks.
 fn is_away(map: &ClusterMap, device: DeviceId) -> bool {
     let entry = map.device(device).filter(|entry| entry.state() == DeviceState::Active);
     entry.is_some_and(|entry| !map.is_active(entry.node))

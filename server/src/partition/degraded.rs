@@ -1,7 +1,7 @@
-//! Parity groups with missing members: how many there are, by the map of the moment.
+//! Counts the parity groups that have missing members under the current map.
 //!
-//! Counted now and then, not kept along: what is missing is a matter of the map, not of the
-//! partition's state, and changes for millions of groups at once.
+//! The counts are recomputed periodically, not maintained incrementally. They depend on the map
+//! rather than on partition state, and one map change can affect millions of groups.
 
 use bb_cluster::{ClusterMap, DeviceEntry, DeviceState};
 use bb_proto::{DeviceId, Member, PgBody};
@@ -9,19 +9,19 @@ use bb_proto::{DeviceId, Member, PgBody};
 use super::host::PartitionHost;
 use super::pg::Pg;
 
-/// Groups that are not whole, over the partitions that this node serves as their home.
+/// Counts of degraded groups whose home this node serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Degraded {
-    /// Groups with a missing member: its device was given up, or its node is down.
+    /// Groups with a missing member: its device has failed or its node is down.
     pub groups: u64,
-    /// Of these, groups that miss more members than they have parity: they cannot be read.
+    /// The subset of `groups` that miss more members than they have parity blocks.
     pub unreadable: u64,
-    /// Groups with parity of which two blocks share a node: they were written when there were too
-    /// few nodes, and survive fewer of them than the geometry says.
+    /// Groups with parity that have two blocks on one node. They were written while there were too
+    /// few nodes, and tolerate fewer node failures than their geometry suggests.
     pub crowded: u64,
 }
 
-/// The devices of a map, sorted by number: the node of each, none where its blocks cannot be had.
+/// The node of each device, sorted by device id. It is `None` if the device is unavailable.
 struct Places(Vec<(DeviceId, Option<u32>)>);
 
 impl Places {
@@ -32,7 +32,7 @@ impl Places {
         Self(map.devices.iter().map(|entry| (DeviceId(entry.id), place(entry))).collect())
     }
 
-    /// A device that the map does not know is one of a map to come.
+    /// An unknown device is not missing: it belongs to a newer map.
     fn is_missing(&self, device: DeviceId) -> bool {
         self.find(device) == Some(None)
     }
@@ -65,12 +65,12 @@ impl Degraded {
 }
 
 impl PartitionHost {
-    /// As last counted: some seconds ago at the most.
+    /// The latest counts, at most a few seconds old.
     pub fn degraded(&self) -> Degraded {
         self.degraded.get()
     }
 
-    /// Counts anew.
+    /// Recomputes the counts.
     pub async fn count_degraded(&self) {
         let places = Places::of(&self.env.shared.map());
         let mut sum = Degraded::default();
@@ -78,7 +78,7 @@ impl PartitionHost {
             for (_, pg) in partition.state().pgs.iter() {
                 sum.add(pg, &places);
             }
-            // Others want the core, too.
+            // Yield, so that the scan does not stall requests.
             self.env.rt.yield_now().await;
         }
         self.degraded.set(sum);

@@ -1,4 +1,5 @@
-//! The partitions of this node: finds the one that a request addresses, and what they share.
+//! The partition host: owns this node's replicas and their shared state, and dispatches requests to
+//! them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,34 +32,33 @@ use super::replication::serve_replica::IncomingSnapshots;
 use crate::context::{Context, Shared};
 use crate::planted::{self, Planted};
 
-/// How long the record that moves a horizon is waited for.
+/// How long to wait for a horizon record to commit.
 const HORIZON_WAIT: Duration = Duration::from_millis(100);
 
 /// Settings of the partitions of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HostConfig {
-    /// Budget of memory for metadata (rule 16).
+    /// Memory budget for metadata. See invariant 16 (metadata budget).
     pub metadata_bytes_max: u64,
-    /// Bytes of inline groups above which they are packed into blocks, at most half of what they may
-    /// take.
+    /// Inline bytes above which inline groups are packed into blocks. It is capped at half of the
+    /// inline budget.
     pub pack_above_bytes: u64,
-    /// Inline groups of a region that are worth a new one, which costs a block for each member and a
-    /// commit; never fewer than 2.
+    /// The minimum number of inline groups in a region that is worth packing; never less than 2.
+    /// Packing costs one block per member and a commit.
     pub pack_groups_min: usize,
-    /// How long another server is waited for.
+    /// Deadline of a request to another server.
     pub call_deadline: Duration,
-    /// Pause between attempts of work in the background.
+    /// Retry interval of background work.
     pub work_interval: Duration,
-    /// Pause between questions to silent participants, and about truncates that do not end; and between
-    /// looks for what can be forgotten.
+    /// Interval for querying silent participants, polling unfinished truncates and expiring
+    /// tombstones.
     pub ask_interval: Duration,
-    /// Partitions without other members are served as soon as the host is there, before anybody
-    /// says so: for tests of parts.
+    /// For unit tests: serve partitions without backups at once, without a takeover.
     pub serve_at_once: bool,
 }
 
 impl HostConfig {
-    /// What the bytes of inline groups may take: their half of the budget.
+    /// The budget for inline data: half of the metadata budget.
     pub const fn inline_bytes_max(&self) -> u64 {
         self.metadata_bytes_max / 2
     }
@@ -78,16 +78,16 @@ impl Default for HostConfig {
     }
 }
 
-/// What partitions use of their server.
+/// The server resources that partitions use.
 #[derive(Clone)]
 pub struct HostEnv {
-    /// Time, tasks.
+    /// The runtime.
     pub rt: Rt,
     /// Buffers, for the bytes of inline groups.
     pub pool: BufPool,
-    /// Reaches other partitions and block stores, those of this node included.
+    /// Sends requests to partitions and block stores, including this node's.
     pub caller: Rc<dyn Caller>,
-    /// Map, tick, who we are.
+    /// The map, the tick and this node's identity.
     pub shared: Rc<Shared>,
 }
 
@@ -102,7 +102,7 @@ impl From<&Context> for HostEnv {
     }
 }
 
-/// What is done when a partition is served by this node from now on.
+/// A hook that runs when this node starts to serve a partition.
 pub type OnServe = Box<dyn Fn(&Rc<Partition>)>;
 
 /// The replicas of this node.
@@ -114,33 +114,33 @@ pub struct PartitionHost {
     pub(super) replicas: RefCell<BTreeMap<PartitionId, Rc<Partition>>>,
     pub(super) outbox: Rc<Senders>,
     pub(super) incoming: RefCell<IncomingSnapshots>,
-    /// Snapshots on their way out: partition and node.
+    /// Snapshots being sent, by partition and target node.
     pub(super) fillings: RefCell<BTreeSet<(PartitionId, NodeId)>>,
     /// Partitions whose horizon is being moved.
     horizons: RefCell<BTreeSet<PartitionId>>,
-    /// Permits to have a snapshot in memory and send it.
+    /// Limits the number of outgoing snapshots in memory.
     pub(super) snapshot_room: Semaphore,
     pub(super) on_serve: RefCell<Option<OnServe>>,
-    /// Processes of other nodes, as the map that was followed last names them.
+    /// The incarnation of each node in the last processed map.
     pub(super) incarnations: RefCell<BTreeMap<NodeId, u64>>,
     council: RefCell<Rc<dyn Council>>,
     snapshots: Cell<u64>,
-    /// Epoch of the map by which dead groups were set aside.
+    /// The map epoch under which dead groups were parked.
     pub(super) parked_at: Cell<u64>,
     pub(super) degraded: Cell<Degraded>,
-    /// Partitions that begin anew here: their first snapshot is being written.
+    /// Partitions being recreated here, whose first snapshot is not yet durable.
     pub(super) births: RefCell<BTreeSet<PartitionId>>,
-    /// Participants that said they hold fragments of a group: they report by themselves. Forgotten
-    /// with the process, which only costs a question.
+    /// Participants that confirmed holding fragments of a group, and so will report their release
+    /// themselves. Losing this set in a restart only costs another query.
     pub(super) holders: RefCell<BTreeSet<(PgId, PartitionId)>>,
-    /// Commits that ask what a file's regions have to learn.
+    /// Fetches of a file's truncate state that are in flight.
     pub(super) learning: Learning,
 }
 
 impl PartitionHost {
-    /// The replicas that replay has brought; they follow [`PartitionHost::follow_map`]. (In tests of
-    /// parts, partitions without other members are served at once, and born where the log does not
-    /// know them.)
+    /// Creates the host from the replayed replicas. [`PartitionHost::follow_map`] assigns their
+    /// roles. With `serve_at_once`, partitions without backups are served immediately, and missing
+    /// ones are created.
     pub fn new(
         env: HostEnv,
         journal: &Rc<dyn Journal>,
@@ -209,7 +209,7 @@ impl PartitionHost {
         Partition::new(replica, config, rt, journal, self.meter.clone(), outbox)
     }
 
-    /// Says who keeps the map, and what is done with each partition that is served from now on.
+    /// Connects the host to the membership service, and sets the hook for newly served partitions.
     pub fn join(&self, council: Rc<dyn Council>, on_serve: OnServe) {
         *self.council.borrow_mut() = council;
         *self.on_serve.borrow_mut() = Some(on_serve);
@@ -234,7 +234,7 @@ impl PartitionHost {
         self.replicas.borrow().values().cloned().collect()
     }
 
-    /// Members of a partition besides this node.
+    /// The partition's replicas other than this node.
     pub(super) fn members_of(&self, id: PartitionId) -> Vec<NodeId> {
         let map = self.env.shared.map();
         let Some(entry) = map.partition(id) else { return Vec::new() };
@@ -252,7 +252,7 @@ impl PartitionHost {
         self.replicas().into_iter().filter(|partition| partition.serves())
     }
 
-    /// Memory of metadata, in bytes, as counted.
+    /// Accounted metadata memory, in bytes.
     pub fn metadata_bytes(&self) -> u64 {
         self.meter.memory_bytes()
     }
@@ -266,14 +266,16 @@ impl PartitionHost {
         sum
     }
 
-    /// The partition that a request addresses.
+    /// Returns the partition that a request addresses.
     ///
     /// # Errors
-    /// [`Code::Fenced`] if it is not here, or the caller believes in another configuration.
+    /// [`Code::Fenced`] if this node is not its primary, or the request carries another
+    /// configuration number. [`Code::Busy`] during a takeover or handover.
     pub fn addressed(&self, header: &Header) -> Result<Rc<Partition>, Failure> {
         let id = PartitionId(header.target);
         if header.fence > self.env.shared.map().config(id).0 {
-            // Whoever has the role since then may be this node, and its next look far away.
+            // The newer map may make this node the primary. Fetch it now rather than with the next
+            // lease.
             self.council().refresh_map(None);
         }
         let partition = self.replica(id).ok_or_else(|| not_primary(id))?;
@@ -290,10 +292,10 @@ impl PartitionHost {
         Ok(partition)
     }
 
-    /// Answers a request to a partition about groups or regions.
+    /// Handles a request about parity groups or regions.
     ///
     /// # Errors
-    /// What the request's handler says.
+    /// The handler's failure.
     pub async fn handle(self: Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         let partition = self.addressed(&request.header)?;
         match request.header.kind {
@@ -313,11 +315,11 @@ impl PartitionHost {
         }
     }
 
-    /// Moves the partition's horizon past what is older than the window W, then writes a
-    /// checkpoint (rule 1). For the stream that keeps the log's tail.
+    /// Advances the partition's horizon past the slots older than the window W, then writes a
+    /// checkpoint. See invariant 1 (orphan blocks). Called for the stream that pins the log's tail.
     ///
     /// # Errors
-    /// [`Code::Fenced`] if the partition is not here, or the log's failure.
+    /// [`Code::Fenced`] if this node has no replica, or the log's failure.
     pub async fn checkpoint(self: &Rc<Self>, id: PartitionId) -> Result<(), Failure> {
         let partition =
             self.replica(id).ok_or_else(|| Failure::new(Code::Fenced, "it is not here"))?;
@@ -325,16 +327,18 @@ impl PartitionHost {
         partition.checkpoint().await
     }
 
-    /// Moves the horizon of each partition that remembers what is older than the window W (rule 3). That
-    /// can't be left to checkpoints: it counts for the budget, and a log that takes no commits has none.
+    /// Advances the horizon of each partition with tombstones older than the window W. See
+    /// invariant 3 (idempotent commits). Checkpoints alone are not enough: tombstones count against
+    /// the budget, and a log that accepts no commits is never checkpointed.
     pub(super) async fn forget_old(self: &Rc<Self>) {
         let slot = self.last_old_slot();
         let due = self.partitions().filter(|partition| partition.state().remembers_through(slot));
         join_all(due.map(|partition| async move { self.move_horizon(&partition).await })).await;
     }
 
-    /// Makes the state smaller. It is not waited for in vain: where the logs are full, here or at a
-    /// backup, only checkpoints make the room that this record needs (rule 14).
+    /// Advances the horizon, which shrinks the state. The wait is bounded: if the log is full here
+    /// or on a backup, only a checkpoint can free the space that this record needs. See invariant
+    /// 14 (no deadlock when full).
     async fn move_horizon(self: &Rc<Self>, partition: &Rc<Partition>) {
         let slot = self.last_old_slot();
         let is_old = partition.serves() && slot > partition.state().horizon();
@@ -352,7 +356,8 @@ impl PartitionHost {
         let _ = self.env.rt.timeout(HORIZON_WAIT, moved).await;
     }
 
-    /// Slots below are older than the window W: they may be asked about, and passed by horizons.
+    /// Slots below this one are older than the window W. They may be queried, and horizons may pass
+    /// them.
     pub(super) fn old_slots_end(&self) -> u64 {
         let window = u64::from(self.env.shared.map().window_ticks);
         self.env.shared.tick().0.saturating_sub(window)
@@ -367,7 +372,7 @@ impl PartitionHost {
         partition_of(fid, region, self.env.shared.map().partition_count())
     }
 
-    /// Asks another partition, maybe of this node.
+    /// Calls the primary of another partition, which may be this node.
     pub(super) async fn ask_partition<M: prost::Message>(
         &self,
         kind: Kind,
@@ -393,7 +398,7 @@ impl PartitionHost {
     }
 }
 
-/// The class under which a request may take log space: a client cannot make itself more urgent.
+/// The service class under which a request takes log space. A client cannot raise its priority.
 pub(super) fn class_of(request: &Incoming) -> ServiceClass {
     match request.peer.role {
         Role::Client => request.header.class.max(ServiceClass::Client),

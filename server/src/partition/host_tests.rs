@@ -1,4 +1,4 @@
-//! Partitions behind their requests, over a real log on a simulated disk.
+//! Tests of the partition request handlers, over a real log on a simulated disk.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -88,7 +88,8 @@ fn what_was_acknowledged_survives_a_power_cut_at_any_moment() {
             }
             world.rt.sleep(Duration::from_micros(world.rt.random_below(25_000))).await;
             if seed % 2 == 0 {
-                // Begun while others are in flight; may be cut off half-way.
+                // The checkpoint starts while commits are in flight, and the power cut may
+                // interrupt it.
                 let host = life.host.clone();
                 world.rt.spawn(async move { host.checkpoint(at).await });
                 world.rt.sleep(Duration::from_micros(world.rt.random_below(5_000))).await;
@@ -134,13 +135,13 @@ fn a_small_file_is_committed_in_one_partition_without_asking_another() {
             life.host.partition(at).unwrap().submit(ServiceClass::Client, mutation).await.unwrap();
         };
         change(meet).await;
-        // The region is registered and opened, and takes the group, in one go.
+        // One log round registers the region, opens it and commits the group.
         let partition = life.host.partition(at).unwrap();
         let before = partition.state().applied();
         life.commit(at, &commit).await.unwrap();
         assert_eq!(partition.state().applied() - before, 2);
         assert!(partition.state().files.get(fid).unwrap().is_registered(RegionIndex(0)));
-        // A run that no file has: it would not even be read back from the log.
+        // The region is beyond the maximum file size. Replay could not decode such a record.
         let mut last = (0..=u32::MAX).rev().map(RegionIndex);
         let region = last.find(|region| partition_of(fid, *region, 8) == at).unwrap();
         let mut commit = commit_of(fid, pg_at(at, 990, 2), 0, 10);
@@ -231,7 +232,7 @@ fn rule_3_what_is_gone_is_remembered_for_the_window_and_then_forgotten_without_a
     });
 }
 
-/// A group at home in `at`, of which another partition is said to hold something.
+/// Commits a group with its home in `at` that lists another partition as a participant.
 async fn spread(world: &World, life: &Life, fid: Fid, at: PartitionId) -> (PgId, PartitionId) {
     world.add_file(fid, EPOCH);
     let (pg, other) = (pg_at(at, 990, 1), PartitionId((at.0 + 1) % 8));
@@ -378,7 +379,7 @@ fn rule_5_a_member_that_failed_before_the_commit_is_on_record_and_more_than_k_ar
         let mut map = world.map.borrow().clone();
         map.devices[2].state = 1;
         life.shared.set_map(map);
-        // Forbidden for good: its bytes are written elsewhere, and a late copy must not win.
+        // The cancel is permanent: the client rewrites the data, so a delayed copy must not win.
         let second = commit_of(fid, pg_at(at, 990, 2), 0, 10);
         assert_eq!(code(life.commit(at, &second).await).0, Code::CommitCancelled);
         world.map.borrow_mut().devices[1].state = 0;
@@ -401,7 +402,7 @@ fn rule_7_a_region_learns_the_truncates_that_it_missed_before_it_takes_a_commit(
         assert_eq!(code(life.commit(at, &commit).await).0, Code::RegionUnknown);
         world.change_file(fid, |file| file.run_ends = vec![1]);
         assert_eq!(code(life.commit(at, &commit).await).0, Code::RegionUnknown);
-        // A run that is registered in part, as far as this region.
+        // The run is registered only up to this region.
         world.change_file(fid, |file| file.run_ends = vec![2]);
         life.commit(at, &commit).await.unwrap();
         world.change_file(fid, |file| {
@@ -498,7 +499,7 @@ fn rule_16_inline_groups_have_half_of_the_budget_and_blocks_the_rest() {
         };
         let life = limited.start().await;
         let bytes = vec![7; 4096];
-        // All at once: what is on its way through the log counts as well.
+        // Send all at once: commits in flight count against the budget too.
         let answers = join_all((0..16).map(|n| {
             let mut commit = commit_of(fid, pg_at(at, 990, n), u64::from(n) * 4096, 4096);
             commit.descriptor.body = PgBody::Inline { len: 4096, crc: crc32c(&bytes) };
@@ -575,7 +576,7 @@ fn a_lookup_is_answered_in_pages_that_together_hold_every_fragment() {
         }
         assert_eq!(fragments, 32_000);
         assert!(pages > 1);
-        // Who reads on is told more than he asked for, where it takes little.
+        // A lookup with read-ahead returns more than the requested range, if that is cheap.
         let look = |from: u64, ahead: u64| {
             let partition = life.host.partition(at).unwrap();
             crate::partition::handlers::region::look_up(
@@ -653,7 +654,7 @@ fn a_backup_that_has_answered_nothing_yet_is_sent_what_there_is_after_a_lost_fra
         for _ in 0..3 {
             partition.submit(ServiceClass::Client, horizon()).await.unwrap();
         }
-        // Filled a moment ago: it is a member, and no answer of its has come to this tenure.
+        // A newly promoted backup, which has acknowledged nothing in this tenure.
         let other = NodeId(2);
         partition.with_primary(|primary| primary.followers.insert(other, Follower::member(0)));
         partition.send_again(other);

@@ -1,27 +1,24 @@
-//! Partitions: the metadata of files, as state machines that only their logs change.
+//! Partitions: file metadata, kept as replicated state machines that change only through their
+//! logs.
 //!
-//! | file | what |
+//! | module | responsibility |
 //! |---|---|
-//! | `table` | what tables of a partition have in common: how to add one |
-//! | `mutation`, `pg_mutation`, `region_mutation` | what changes a partition |
-//! | `state`, `apply_commit` | the tables, and how a mutation is applied |
-//! | `pg`, `pg_slots`, `pg_snapshot` | parity groups: records, stubs, what is left of dead ones |
-//! | `small_groups` | which files have many inline groups |
-//! | `region_table`, `region`, `fragment_map`, `fragment_leaves`, `region_snapshot` | which bytes lie where |
-//! | `record`, `snapshot` | what the log holds |
-//! | `journal` | what is asked of the commit log |
-//! | `engine`, `tail`, `replay` | numbers, logs, applies; what is logged and not applied; what a restart brings |
-//! | `host` | the partitions of a node, and which one a request addresses |
-//! | `role`, `roles` | primary, member, filling, begun anew; how the map decides that |
-//! | `primary`, `replicator`, `senders` | what followers have, and how they get the rest |
-//! | `member`, `serve_replica` | what a follower does with it |
-//! | `takeover`, `filling` | how a primary begins; how a node becomes a backup |
-//! | `serve_commit`, `learning`, `serve_pg`, `serve_region` | what requests do, step by step |
-//! | `background`, `degraded` | what is done unasked: freeing, reporting, asking, counting |
+//! | `state`, `apply_commit` | the tables of a partition, and how mutations are applied |
+//! | `table`, `mutation` | the table interface, and the mutation type |
+//! | `pg` | parity groups: records, stubs and tombstones |
+//! | `region` | regions and their fragment maps |
+//! | `file`, `session` | file records and client sessions |
+//! | `record`, `snapshot`, `replay` | log formats and recovery |
+//! | `replication` | numbering, logging and replicating mutations; takeover and backfill |
+//! | `host` | this node's replicas, and request dispatch |
+//! | `handlers` | commit, parity group and region requests |
+//! | `background`, `degraded` | freeing blocks, reporting releases, counting degraded groups |
 //!
-//! Limits: the bytes of inline groups live in the state, and travel in every snapshot of their
-//! partition; half of the budget of metadata is theirs, and what is beyond it goes into blocks
-//! (decision 9). Groups with members that were gone at their commit are marked, and not rebuilt yet.
+//! Limits:
+//!
+//! - Inline data is part of the state, so every snapshot of its partition contains it. It may use
+//!   half of the metadata budget; further data goes into blocks (decision 9).
+//! - Groups that had absent members at commit are marked, but not yet rebuilt.
 
 pub mod apply_commit;
 pub mod background;

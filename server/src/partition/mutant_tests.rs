@@ -1,5 +1,4 @@
-//! Each planted error does the harm that its rule prevents, so that the simulator has something to
-//! find.
+//! Each mutant causes the harm that its invariant prevents, so the simulator has something to find.
 
 use bb_proto::meta::{FragmentState, PgStatus, PgStatusReply, decode, encode};
 use bb_proto::{Fragment, Incarnation, Kind, NodeId, OpId, TruncateEpoch};
@@ -15,7 +14,7 @@ use crate::process_id::ProcessId;
 
 const START: u64 = 1 << REGION_LOG2;
 
-/// Makes the error until it is dropped.
+/// Enables a mutant until it is dropped.
 struct Made;
 
 impl Made {
@@ -72,7 +71,7 @@ impl Subject {
         self.state.apply(&Mutation::Pg(mutation)).pg().unwrap();
     }
 
-    /// Sequence of the group that the first byte lies in, and its state.
+    /// The sequence of the group that stores the first byte, and that byte's state.
     fn first(&self) -> Option<(u32, FragmentState)> {
         let region = self.state.regions.get(self.id)?;
         match region.fragments().pieces(START, START + 1).next()?.place {

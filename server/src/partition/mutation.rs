@@ -1,4 +1,4 @@
-//! What changes a partition, and what a change answers.
+//! The mutations of a partition and their outcomes.
 
 use bb_proto::{Code, DecodeError, Failure, Reader, Writer};
 
@@ -9,7 +9,7 @@ use super::region::mutation::{RegionMutation, RegionOutcome};
 use super::session::{SessionMutation, SessionOutcome};
 use super::table::Encoded;
 
-/// Which table a record is for. Part of the format.
+/// The table that a record applies to. The values are part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum TableKind {
@@ -23,20 +23,20 @@ pub enum TableKind {
     Session = 4,
 }
 
-/// A change of a partition.
+/// A change to a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Mutation {
-    /// Of its parity groups (a commit changes regions along).
+    /// Changes parity groups. A commit also changes regions.
     Pg(PgMutation),
-    /// Of its regions (parity groups lose fragments along).
+    /// Changes regions. Parity groups may lose fragments as a result.
     Region(RegionMutation),
-    /// Of its file records.
+    /// Changes file records.
     File(FileMutation),
-    /// Of its sessions.
+    /// Changes sessions.
     Session(SessionMutation),
 }
 
-/// The answer of a change. The variant is that of the mutation.
+/// The result of applying a mutation. The variant matches the mutation's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// Of [`Mutation::Pg`].
@@ -50,7 +50,7 @@ pub enum Outcome {
 }
 
 impl Mutation {
-    /// The table it is for.
+    /// The table that the mutation applies to.
     pub const fn table(&self) -> TableKind {
         match self {
             Self::Pg(_) => TableKind::Pg,
@@ -60,15 +60,15 @@ impl Mutation {
         }
     }
 
-    /// Bytes of the body of its record.
+    /// Encodes the record body.
     pub fn encode_body(&self) -> Vec<u8> {
         let mut out = Writer::default();
         self.encode(&mut out);
         out.finish()
     }
 
-    /// Its record without numbers: they are not known before the log has room for so many bytes.
-    /// [`number_record`](super::record::number_record) puts them in.
+    /// Encodes the record with a blank header. The sequence is not known until log space is
+    /// reserved; [`number_record`](super::record::number_record) then fills in the header.
     pub fn encode_unnumbered(&self) -> Vec<u8> {
         let body_bytes = match self {
             Self::Pg(mutation) => mutation.encoded_bytes(),
@@ -89,7 +89,7 @@ impl Mutation {
         }
     }
 
-    /// Reads the body of a record for `table`.
+    /// Decodes the body of a record for `table`.
     ///
     /// # Errors
     /// [`DecodeError`].
@@ -112,34 +112,34 @@ fn foreign() -> Failure {
 }
 
 impl Outcome {
-    /// The answer of a change of parity groups.
+    /// Returns the outcome of a parity group mutation.
     ///
     /// # Errors
-    /// If it is of another table: a bug.
+    /// If it belongs to another table, which is a bug.
     pub fn pg(self) -> Result<PgOutcome, Failure> {
         if let Self::Pg(outcome) = self { Ok(outcome) } else { Err(foreign()) }
     }
 
-    /// The answer of a change of regions.
+    /// Returns the outcome of a region mutation.
     ///
     /// # Errors
-    /// If it is of another table: a bug.
+    /// If it belongs to another table, which is a bug.
     pub fn region(self) -> Result<RegionOutcome, Failure> {
         if let Self::Region(outcome) = self { Ok(outcome) } else { Err(foreign()) }
     }
 
-    /// The answer of a change of file records.
+    /// Returns the outcome of a file mutation.
     ///
     /// # Errors
-    /// If it is of another table: a bug.
+    /// If it belongs to another table, which is a bug.
     pub fn file(self) -> Result<FileOutcome, Failure> {
         if let Self::File(outcome) = self { Ok(outcome) } else { Err(foreign()) }
     }
 
-    /// The answer of a change of sessions.
+    /// Returns the outcome of a session mutation.
     ///
     /// # Errors
-    /// If it is of another table: a bug.
+    /// If it belongs to another table, which is a bug.
     pub fn session(self) -> Result<SessionOutcome, Failure> {
         if let Self::Session(outcome) = self { Ok(outcome) } else { Err(foreign()) }
     }

@@ -1,4 +1,4 @@
-//! What home does about members on nodes that are down, and about a partition that was given up.
+//! Tests of parity group members on offline nodes, and of recreated partitions.
 
 use bb_cluster::{ClusterMap, NodeEntry, NodeState};
 use bb_proto::meta::{PgHoldsReply, PgList, PgStatus, PgStatusReply, decode, encode};
@@ -8,7 +8,7 @@ use bb_transport::{Response, Role};
 use super::degraded::Degraded;
 use super::test_world::{EPOCH, Life, WINDOW, World, commit_of, far_region, pg_at, simulate};
 
-/// Device 2, and so the third member of each group, is on another node.
+/// Moves device 2, and so the third member of each group, to a second node.
 fn two_nodes(world: &World) {
     let mut map = world.map.borrow_mut();
     let entry = NodeEntry { id: 2, address: "n2".into(), incarnation: 1, ..NodeEntry::default() };
@@ -47,7 +47,7 @@ fn rule_4_frees_wait_for_a_node_that_is_down_and_hold_up_nobody_else() {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
         let life = world.start().await;
-        // More than one round takes on, each overwritten by the next.
+        // Commit many groups, each overwritten by the next.
         let groups: Vec<PgId> = (1..=40).map(|n| pg_at(at, 990, n)).collect();
         for pg in &groups {
             life.commit(at, &commit_of(fid, *pg, 0, 10)).await.unwrap();
@@ -112,7 +112,8 @@ fn rule_5_a_member_whose_node_went_down_before_the_commit_is_on_record() {
             let home = state.pgs.find(pg).and_then(|pg| pg.home.as_ref()).unwrap();
             assert_eq!(home.absent_members, 0b100);
         }
-        // More than parity makes up for: the client writes it elsewhere.
+        // More members are absent than parity covers, so the client must rewrite the data
+        // elsewhere.
         change(&life, |map| map.devices[0].state = 1);
         let second = commit_of(fid, pg_at(at, 990, 2), 0, 10);
         assert_eq!(code(life.commit(at, &second).await), Code::CommitCancelled);
@@ -127,11 +128,11 @@ fn groups_with_missing_members_are_counted_by_the_map_of_the_moment() {
         world.add_file(fid, EPOCH);
         let life = world.start().await;
         for n in 1..=3 {
-            // One beside the other.
+            // The commits do not overlap.
             let commit = commit_of(fid, pg_at(at, 990, n), u64::from(n) * 100, 10);
             life.commit(at, &commit).await.unwrap();
         }
-        // Counted when the map changes, and now and then.
+        // Groups are recounted periodically and when the map changes.
         world.wait_s(12).await;
         let counts = |groups, unreadable| (groups, unreadable);
         let counted = || {
@@ -210,7 +211,7 @@ fn a_partition_that_began_anew_is_still_there_after_a_power_cut() {
         life.send_as(config, Role::Client, Kind::Commit, at, body).await.unwrap();
         *world.map.borrow_mut() = (*life.shared.map()).clone();
         world.cut(life);
-        // The start of its process.
+        // A restart raises the configuration number.
         world.map.borrow_mut().partitions[at.0 as usize].config = 5;
         world.map.borrow_mut().partitions[at.0 as usize].since = 5;
         let life = world.start().await;

@@ -1,7 +1,7 @@
-//! A mutation as the commit log holds it, and as replicas will send it to each other.
+//! The encoding of a numbered mutation, used in the commit log and between replicas.
 //!
 //! ```text
-//! offset  bytes  what
+//! offset  bytes  field
 //!      0      4  magic "BBPR"
 //!      4      1  version, 1
 //!      5      1  table
@@ -14,8 +14,8 @@
 //!     40         the body: the mutation's own encoding
 //! ```
 //!
-//! The log has a checksum of its own; this one goes with the record to other replicas and into
-//! snapshots, where a logged tail travels along.
+//! The log has its own checksum. This one also protects the record on its way to other replicas and
+//! in the tail of a snapshot.
 
 use bb_erasure::{crc32c, crc32c_append};
 use bb_proto::{ConfigNumber, DecodeError, PartitionId, Reader};
@@ -24,7 +24,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::mutation::{Mutation, TableKind};
 
-/// Bytes of a record before its body.
+/// Size of the record header.
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPR");
@@ -47,10 +47,10 @@ struct RecordWire {
 const _: () = assert!(size_of::<RecordWire>() == RECORD_HEADER_BYTES);
 const CRC_AT: usize = RECORD_HEADER_BYTES - 4;
 
-/// Bytes that are not a record, or one that does not belong here.
+/// An error from decoding or replaying a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Not a record, or damaged.
+    /// The bytes are corrupt or not a record.
     #[error("partition record is damaged: {0}")]
     Damaged(&'static str),
     /// Written by a newer version.
@@ -59,12 +59,12 @@ pub enum RecordError {
     /// The body is not a mutation.
     #[error("partition record: {0}")]
     Body(#[from] DecodeError),
-    /// A mutation is missing before this one.
+    /// A record is missing before this one.
     #[error("{partition}: record {found} follows {applied}")]
     Gap {
         /// The partition.
         partition: PartitionId,
-        /// Sequence of the last one known.
+        /// Sequence of the last known record.
         applied: u64,
         /// Sequence found.
         found: u64,
@@ -74,17 +74,17 @@ pub enum RecordError {
 /// A numbered mutation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// Configuration under which it was numbered.
+    /// The configuration under which the mutation was numbered.
     pub config: ConfigNumber,
-    /// Its number.
+    /// The sequence number.
     pub sequence: u64,
-    /// Every mutation up to this number was committed when it was logged.
+    /// The commit point when this record was logged.
     pub committed: u64,
     /// The mutation.
     pub mutation: Mutation,
 }
 
-/// What stands in the header besides the body.
+/// The header fields that are assigned when a mutation is numbered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Numbers {
     /// As [`Record::config`].
@@ -95,7 +95,7 @@ pub struct Numbers {
     pub committed: u64,
 }
 
-/// Writes the header of a record whose body lies behind room for it.
+/// Fills in the header of a record that consists of a blank header and the body.
 pub fn number_record(record: &mut [u8], numbers: Numbers, table: TableKind) {
     let (header, body) = record.split_at_mut(RECORD_HEADER_BYTES);
     let wire = RecordWire {
@@ -115,7 +115,7 @@ pub fn number_record(record: &mut [u8], numbers: Numbers, table: TableKind) {
 }
 
 impl Record {
-    /// Reads a record.
+    /// Decodes a record.
     ///
     /// # Errors
     /// [`RecordError`].

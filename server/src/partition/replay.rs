@@ -1,4 +1,4 @@
-//! What the log says of partitions when it is opened.
+//! Rebuilds partition replicas from the commit log.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,26 +10,26 @@ use super::replication::tail::{Logged, Tail};
 use super::snapshot::{decode_snapshot, encode_snapshot};
 use super::state::PartitionState;
 
-/// A replica as the log brings it: what is surely committed is applied, the rest is its tail.
+/// A recovered replica. Records known to be committed are applied, and the rest form its tail.
 pub struct Replica {
-    /// What committed mutations have made.
+    /// The committed state.
     pub state: PartitionState,
-    /// What else is logged.
+    /// The logged records that are not known to be committed.
     pub tail: Tail,
 }
 
 impl Replica {
-    /// A replica that holds nothing yet.
+    /// Creates an empty replica.
     pub fn born(partition: PartitionId) -> Self {
         Self::of(PartitionState::new(partition))
     }
 
-    /// One that begins anew, in place of what was given up before configuration `born`.
+    /// Creates an empty replica of an abandoned partition, as of configuration `born`.
     pub fn reborn(partition: PartitionId, born: ConfigNumber) -> Self {
         Self::of(PartitionState::reborn(partition, born))
     }
 
-    /// State and tail as a checkpoint holds them.
+    /// Encodes the state and tail as a snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         encode_snapshot(&self.state, self.tail.records().map(|logged| logged.record.as_slice()))
     }
@@ -40,7 +40,7 @@ impl Replica {
         Self { state, tail }
     }
 
-    /// Reads a snapshot: state and tail.
+    /// Decodes a snapshot.
     ///
     /// # Errors
     /// [`RecordError`].
@@ -51,8 +51,7 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Takes in a record as it was logged: behind the tail, or in the place of one that was
-    /// numbered under an older configuration.
+    /// Replays a record. It extends the tail, or replaces a record of an older configuration.
     ///
     /// # Errors
     /// [`RecordError`].
@@ -60,7 +59,8 @@ impl Replica {
         let record = Record::decode(bytes)?;
         let (applied, found) = (self.tail.applied(), record.sequence);
         if found <= applied {
-            // The log repeats what a snapshot has; nothing else is ever logged there.
+            // The snapshot already covers this record. No other record is ever logged at that
+            // sequence.
             return Ok(());
         }
         if found > self.tail.end() + 1 {
@@ -89,25 +89,25 @@ impl Replica {
         true
     }
 
-    /// Applies all of the tail: what a configuration without backups decides.
+    /// Applies the whole tail. Without backups, every logged record is committed.
     pub fn commit_all(&mut self) {
         while self.apply_next() {}
     }
 }
 
-/// Takes in what the log delivers of partitions' streams, in its order.
+/// Collects the replicas from the partition streams, in log order.
 #[derive(Default)]
 pub struct PartitionReplay {
     replicas: BTreeMap<PartitionId, Replica>,
 }
 
 impl PartitionReplay {
-    /// Nothing yet.
+    /// Creates an empty collector.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The partition is what `bytes` say, whatever was delivered before.
+    /// Replaces the partition's replica with a snapshot.
     ///
     /// # Errors
     /// [`RecordError`].
@@ -116,7 +116,7 @@ impl PartitionReplay {
         Ok(())
     }
 
-    /// A record that was logged.
+    /// Replays a record.
     ///
     /// # Errors
     /// [`RecordError`].
@@ -125,12 +125,12 @@ impl PartitionReplay {
         replica.take(partition, bytes)
     }
 
-    /// The partition's stream was retired: it is not here any more.
+    /// Removes a partition whose stream was retired.
     pub fn retired(&mut self, partition: PartitionId) {
         self.replicas.remove(&partition);
     }
 
-    /// The replicas that the log brought.
+    /// Returns the recovered replicas.
     pub fn finish(self) -> BTreeMap<PartitionId, Replica> {
         self.replicas
     }

@@ -1,7 +1,7 @@
-//! A partition at one point, as a checkpoint holds it.
+//! The encoding of a partition snapshot, used for checkpoints and backfill.
 //!
 //! ```text
-//! offset  bytes  what
+//! offset  bytes  field
 //!      0      4  magic "BBPS"
 //!      4      4  version, 1
 //!      8      8  length of the state
@@ -23,13 +23,12 @@ use super::table::{take_u32, take_u64};
 const MAGIC: u32 = u32::from_le_bytes(*b"BBPS");
 const VERSION: u32 = 1;
 
-/// Where the length of the state stands.
+/// Position of the state's length field.
 const LENGTH_AT: Range<usize> = 8..16;
-/// Room for what an empty partition has: the head, the lengths of its tables, the checksum.
+/// Enough for an empty partition: the header, the table lengths and the checksum.
 const EMPTY_BYTES: usize = 128;
 
-/// The bytes of a snapshot. They are written once, into memory of the size that they will need: a
-/// partition may be large.
+/// Encodes a snapshot. The buffer is preallocated, because a partition can be large.
 pub fn encode_snapshot<'a>(
     state: &PartitionState,
     tail: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
@@ -54,7 +53,7 @@ pub fn encode_snapshot<'a>(
     bytes
 }
 
-/// The state and the tail of a snapshot of `partition`.
+/// Decodes a snapshot of `partition` into its state and tail records.
 ///
 /// # Errors
 /// [`RecordError`].

@@ -1,4 +1,4 @@
-//! The state of a partition: what its committed mutations have made.
+//! The state of a partition: the result of applying its committed mutations.
 
 use bb_proto::{ConfigNumber, DecodeError, PartitionId, Reader, Tick, Writer};
 
@@ -29,7 +29,7 @@ pub struct PartitionState {
 }
 
 impl PartitionState {
-    /// Nothing yet.
+    /// Creates an empty state.
     pub fn new(id: PartitionId) -> Self {
         Self {
             id,
@@ -42,17 +42,17 @@ impl PartitionState {
         }
     }
 
-    /// Nothing yet, in place of what was given up before configuration `born`.
+    /// Creates the empty state of an abandoned partition, as of configuration `born`.
     pub fn reborn(id: PartitionId, born: ConfigNumber) -> Self {
         Self { applied_config: born, ..Self::new(id) }
     }
 
-    /// Which partition.
+    /// The partition id.
     pub const fn id(&self) -> PartitionId {
         self.id
     }
 
-    /// Number of the last mutation applied, 0 for none.
+    /// Sequence of the last applied mutation, or 0.
     pub const fn applied(&self) -> u64 {
         self.applied
     }
@@ -62,24 +62,24 @@ impl PartitionState {
         self.applied_config
     }
 
-    /// The slot up to which no new parity group is accepted.
+    /// No new parity group with a slot up to this one is accepted.
     pub const fn horizon(&self) -> Tick {
         self.pgs.horizon()
     }
 
-    /// True if a horizon at `slot` would let ids of groups or marks of dropped regions be forgotten.
+    /// Whether a horizon at `slot` would expire any group or region tombstone.
     pub(super) fn remembers_through(&self, slot: Tick) -> bool {
         let marks = self.regions.dropped.values().copied();
         self.pgs.remembered.oldest().into_iter().chain(marks).any(|tick| tick <= slot)
     }
 
-    /// A deliberate error.
+    /// For a mutant: resets the horizon.
     #[cfg(feature = "planted")]
     pub(super) const fn drop_horizon(&mut self) {
         self.pgs.drop_horizon();
     }
 
-    /// Memory of all tables, as counted for the budget (rule 16).
+    /// Memory of all tables, as accounted for invariant 16 (metadata budget).
     pub fn memory_bytes(&self) -> u64 {
         self.pgs.memory_bytes()
             + self.regions.memory_bytes()
@@ -87,7 +87,7 @@ impl PartitionState {
             + self.sessions.memory_bytes()
     }
 
-    /// True while something that was begun on the backing file system has not ended.
+    /// Whether any logged operation on the backing file system is unfinished.
     pub fn has_intents(&self) -> bool {
         let in_files = self.files.iter().any(|(_, record)| {
             let rare = record.rare();
@@ -143,8 +143,8 @@ impl PartitionState {
         PgOutcome::Done
     }
 
-    /// Registers and opens in one step: between two, the file could be dropped, or cut, without this
-    /// region's learning of it.
+    /// Registers and opens a region atomically. With two steps, the region could miss a drop or
+    /// truncate in between.
     fn open_region(&mut self, id: RegionId) -> RegionOutcome {
         if self.regions.get(id).is_some() {
             return RegionOutcome::Done;
@@ -171,7 +171,8 @@ impl PartitionState {
     }
 }
 
-/// A table with its length before it. It is written where it stays: that of groups has all inline bytes.
+/// Writes a length-prefixed table in place. That avoids a copy of the group table, which contains
+/// all inline data.
 fn put_table(out: &mut Writer, encode: impl FnOnce(&mut Writer)) {
     put_u32(out, 0);
     let start = out.written().len();

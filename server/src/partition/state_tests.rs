@@ -1,4 +1,4 @@
-//! The state machine: rules, conditions, and that replay ends where life did.
+//! Tests of the partition state machine: invariants, mutation conditions and deterministic replay.
 
 use bb_proto::meta::{FragmentState, Guard};
 use bb_proto::{
@@ -302,7 +302,8 @@ fn rule_9_sync_marks_clean_only_what_is_unchanged() {
     write(&mut state, pg(1, 1), &[(0, 0, 100)]);
     assert_eq!(begin(&mut state, 1, OURS, ALL), RegionOutcome::Bytes(100));
     write(&mut state, pg(1, 2), &[(20, 0, 10)]);
-    // Same group and range, other place in the group: not what was written.
+    // The second fragment has the right group and range but another group offset, so it must not
+    // become clean.
     let written = vec![written(pg(1, 1), 0, 0, 50), written(pg(1, 1), 50, 51, 10)];
     let end = RegionMutation::SyncEnd { id: REGION, op: OpId(1), written };
     assert_eq!(
@@ -368,7 +369,7 @@ fn rule_9_packing_replaces_only_bytes_that_still_lie_in_the_packed_groups() {
     write(&mut state, pg(1, 1), &[(0, 0, 30)]);
     write(&mut state, pg(1, 2), &[(30, 0, 30)]);
     begin(&mut state, 1, OURS, Range { start: 50, end: 60 });
-    // Both were read; then some of it is written again.
+    // The packer has read both groups, and then a part is overwritten.
     write(&mut state, pg(1, 3), &[(20, 0, 20)]);
     let mut packing = commit(pg(1, 4), &[(0, 100, 60)]);
     packing.packed = vec![pg(1, 1), pg(1, 2), pg(1, 9)];
@@ -409,7 +410,7 @@ fn rule_9_a_prestage_brings_nothing_that_it_read_before_a_purge() {
     let stage =
         RegionMutation::StageBegin { id: REGION, op: OpId(1), process: OURS, range, epoch: EPOCH };
     assert_eq!(region(&mut state, stage), RegionOutcome::Bytes(60));
-    // The file changed behind our back: what was read of it is out of date.
+    // After an out-of-band change, the data that the prestage read is stale.
     region(&mut state, RegionMutation::Purge { id: REGION, range: ALL, mode: PurgeMode::Clean });
     let mut staged = commit(pg(1, 3), &[(0, 0, 60)]);
     staged.stage = OpId(1);
@@ -516,7 +517,7 @@ fn bytes(state: &PartitionState) -> Vec<u8> {
     out.finish()
 }
 
-/// What must hold whatever was applied.
+/// Checks the invariants that hold after any mutation.
 fn check_invariants(state: &PartitionState) {
     let (mut named, mut fragments) = (std::collections::BTreeMap::new(), 0);
     for (_, region) in state.regions.iter() {
@@ -586,12 +587,12 @@ proptest! {
         let mut damaged = bytes(&state);
         let at = at.index(damaged.len());
         damaged[at] ^= with;
-        // Behind the checksum of a snapshot this cannot happen; it must not panic all the same.
+        // A snapshot's checksum would catch this, but decoding must still not panic.
         let _ = PartitionState::decode(&mut Reader::new(&damaged));
     }
 }
 
-/// The file's record, as its open makes it.
+/// Creates the file's record, as an open does.
 fn meet(state: &mut PartitionState) {
     change(
         state,
@@ -618,7 +619,7 @@ fn a_region_is_registered_and_opened_in_one_step_with_what_the_record_says_then(
     assert_eq!(state.apply(&logged(told)).pg().unwrap(), APPLIED);
     let record = state.files.get(FID).unwrap();
     assert_eq!((record.size, record.mtime_ns), (10, 99));
-    // Again, as from another commit that met it at the same time.
+    // Repeat it, as a concurrent commit to the same region would.
     assert_eq!(region(&mut state, RegionMutation::Open { id: REGION }), RegionOutcome::Done);
     assert!(state_at(&state, 0).is_some());
 }
@@ -627,7 +628,7 @@ fn a_region_is_registered_and_opened_in_one_step_with_what_the_record_says_then(
 fn rule_7_a_truncate_that_comes_before_a_region_is_opened_refuses_what_was_written_before_it() {
     let mut state = PartitionState::new(HOME);
     meet(&mut state);
-    // Between the look at the record, and what was logged because of it.
+    // The truncate lands after the handler read the record, and before its mutations are applied.
     let begin = FileChange::TruncateBegin {
         size: 0,
         session: SessionId(2),
@@ -650,7 +651,7 @@ fn a_region_of_a_file_that_is_being_dropped_is_not_opened() {
     assert_eq!(region(&mut state, RegionMutation::Open { id: REGION }), gone, "no record");
     meet(&mut state);
     change(&mut state, FileChange::DropBegin);
-    // Nobody would ask it to drop anything: the list of regions was made.
+    // The drop has already listed the regions, so a new one would leak.
     assert_eq!(region(&mut state, RegionMutation::Open { id: REGION }), gone);
     assert!(state.regions.get(REGION).is_none());
     change(&mut state, FileChange::DropEnd);

@@ -1,118 +1,121 @@
-//! What every table of a partition has in common.
+//! The interface and encoding helpers shared by all tables of a partition.
 //!
-//! A partition is a few tables: parity groups and regions (this module), files and sessions
-//! (`crate::files`). Each has a mutation type and an outcome type. The engine numbers and logs
-//! mutations, and applies the committed ones in log order, on every replica.
+//! A partition has four tables: parity groups, regions, files and sessions. Each has a mutation
+//! type and an outcome type. The engine numbers and logs mutations, and every replica applies the
+//! committed ones in log order.
 //!
-//! **What `apply` may use**: the table, the mutation, and [`ApplyContext`]. No clock, no map, no
-//! device, nothing that lives in memory only: what a decision needs besides the state travels in
-//! the mutation (a tick, an incarnation, which members are gone). Conditions are checked in
-//! `apply`, not before: what a handler saw before it logged may have changed by then. A mutation
-//! whose conditions do not hold changes nothing, and its outcome says why.
+//! **`apply` must be deterministic.** It may use only the table, the mutation and [`ApplyContext`]:
+//! no clock, map, device or unreplicated state. Any other input, such as a tick, an incarnation or
+//! the absent members, travels in the mutation.
 //!
-//! **Snapshots** are canonical: two tables with the same contents encode to the same bytes,
-//! however they came about. So replicas can be compared, and replay is tested byte by byte.
+//! **Conditions are checked in `apply`**, because the state that a handler saw before logging may
+//! have changed. If its conditions do not hold, a mutation changes nothing and its outcome gives
+//! the reason.
+//!
+//! **Snapshots are canonical.** Tables with the same contents encode to the same bytes, whatever
+//! their history. Replicas can therefore be compared, and replay is tested byte for byte.
 
 use bb_proto::{DecodeError, Fid, PartitionId, PgId, Reader, RegionIndex, SessionId, Tick};
 use bb_proto::{TruncateEpoch, Writer};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// What `apply` may know besides table and mutation: the same on every replica and in replay.
+/// The additional inputs of `apply`, which are the same on every replica and in replay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ApplyContext {
     /// The partition.
     pub partition: PartitionId,
-    /// Number of the mutation in the partition's log, rising by one. Unique, so that it can serve
-    /// as the source of new ids.
+    /// The mutation's sequence in the partition's log. It is unique, so new ids can be derived from
+    /// it.
     pub sequence: u64,
 }
 
 /// A value with a fixed little-endian encoding.
 pub trait Encoded: Sized {
-    /// Adds the bytes to `out`.
+    /// Appends the encoding to `out`.
     fn encode(&self, out: &mut Writer);
 
-    /// Takes the value off the front of `reader`.
+    /// Decodes a value from the front of `reader`.
     ///
     /// # Errors
-    /// [`DecodeError`]; damaged or foreign bytes never panic.
+    /// [`DecodeError`]. Invalid input never causes a panic.
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
 }
 
-/// A table of a partition. Its own encoding is its snapshot: canonical, see the module.
+/// A table of a partition. Its encoding is its snapshot, and must be canonical.
 pub trait Table: Default + Encoded {
-    /// What changes it. The encoding is what is logged.
+    /// The table's mutations. Their encoding is what gets logged.
     type Mutation: Encoded;
-    /// What a change answers.
+    /// The result of a mutation.
     type Outcome;
 
     /// Applies a mutation.
     fn apply(&mut self, context: &ApplyContext, mutation: &Self::Mutation) -> Self::Outcome;
 
-    /// Memory that the contents take, in bytes, as counted for the budget (rule 16). Cheap: kept
-    /// along, not summed up.
+    /// Memory in bytes, as accounted for invariant 16 (metadata budget). This must be cheap: keep a
+    /// running total.
     fn memory_bytes(&self) -> u64;
 }
 
-/// What a partition's regions and commits ask of its file records, where it holds them: it is the
-/// partition of (file, region 0). Pure functions of the table.
+/// The access that regions and commits need to a file record in their own partition. A file's
+/// record is in the partition of its region 0. All methods are deterministic.
 pub trait FileRecords {
-    /// What the regions of `fid` have to know: `None` if there is no such record (never was, or
-    /// dropped).
+    /// Returns the truncate state of `fid` for a region at epoch `after`, or `None` if the file has
+    /// no record.
     fn region_terms(&self, fid: Fid, after: TruncateEpoch) -> Option<RegionTerms>;
 
-    /// Registers a region, and says with what it is to be opened: nothing older than the newest truncate
-    /// can cut what is not there yet. `None` if there is no such record, or no file is that large.
+    /// Registers a region and returns the state to open it with. Only the latest truncate matters,
+    /// because the region has no data yet. Returns `None` if the file has no record or the region
+    /// is beyond the maximum file size.
     fn open_region(&mut self, fid: Fid, region: RegionIndex) -> Option<RegionTerms>;
 
-    /// A commit brought bytes up to `size` (0 for no further than they went), written under truncate
-    /// epoch `epoch`: the size of the record is raised if that epoch is still the current one (rule 7).
-    /// `mtime_ns` is when they were written, 0 if that is not told.
+    /// Raises the file size to `size` (0 = unchanged) after a commit, if `epoch` is still the
+    /// current truncate epoch. See invariant 7 (truncate). `mtime_ns` is the time of the write, or
+    /// 0 if it is not given.
     fn raise(&mut self, fid: Fid, epoch: TruncateEpoch, size: u64, mtime_ns: i64);
 }
 
-/// What a file record tells a region that meets a file, or a newer epoch, for the first time.
+/// A file's truncate state, which a region needs when it is opened or has fallen behind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RegionTerms {
     /// log2 of the file's region size in bytes.
     pub region_log2: u8,
     /// The newest truncate epoch.
     pub epoch: TruncateEpoch,
-    /// The smallest size of the truncates after the epoch asked about; `u64::MAX` if there was
+    /// The smallest size of the truncates after the requested epoch, or `u64::MAX` if there were
     /// none.
     pub size: u64,
     /// True until the newest truncate is done on the backing file system, too.
     pub truncating: bool,
 }
 
-/// Puts one fixed value.
+/// Encodes a little-endian `u64`.
 pub fn put_u64(out: &mut Writer, value: u64) {
     out.put(&U64::new(value));
 }
 
-/// Puts one fixed value.
+/// Encodes a little-endian `u32`.
 pub fn put_u32(out: &mut Writer, value: u32) {
     out.put(&U32::new(value));
 }
 
-/// Puts one fixed value.
+/// Encodes a byte.
 pub fn put_u8(out: &mut Writer, value: u8) {
     out.put(&value);
 }
 
-/// Puts the length of a list or byte string.
+/// Encodes the length of a list or byte string.
 pub fn put_len(out: &mut Writer, len: usize) {
     put_u32(out, u32::try_from(len).expect("lists of a partition have fewer than 2^32 entries"));
 }
 
-/// Puts a byte string with its length before it.
+/// Encodes a length-prefixed byte string.
 pub fn put_bytes(out: &mut Writer, bytes: &[u8]) {
     put_len(out, bytes.len());
     out.put(bytes);
 }
 
-/// Takes one value.
+/// Decodes a little-endian `u64`.
 ///
 /// # Errors
 /// [`DecodeError`].
@@ -120,7 +123,7 @@ pub fn take_u64(reader: &mut Reader<'_>) -> Result<u64, DecodeError> {
     Ok(reader.take::<U64>()?.get())
 }
 
-/// Takes one value.
+/// Decodes a little-endian `u32`.
 ///
 /// # Errors
 /// [`DecodeError`].
@@ -128,7 +131,7 @@ pub fn take_u32(reader: &mut Reader<'_>) -> Result<u32, DecodeError> {
     Ok(reader.take::<U32>()?.get())
 }
 
-/// Takes one value.
+/// Decodes a byte.
 ///
 /// # Errors
 /// [`DecodeError`].
@@ -136,7 +139,7 @@ pub fn take_u8(reader: &mut Reader<'_>) -> Result<u8, DecodeError> {
     Ok(*reader.take::<u8>()?)
 }
 
-/// Takes a truth value.
+/// Decodes a boolean.
 ///
 /// # Errors
 /// [`DecodeError`].
@@ -148,7 +151,7 @@ pub fn take_bool(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     }
 }
 
-/// Takes the length of a list.
+/// Decodes the length of a list.
 ///
 /// # Errors
 /// [`DecodeError`].
@@ -156,7 +159,7 @@ pub fn take_len(reader: &mut Reader<'_>) -> Result<usize, DecodeError> {
     usize::try_from(take_u32(reader)?).map_err(|_| DecodeError::Field("length"))
 }
 
-/// Takes a byte string with its length before it.
+/// Decodes a length-prefixed byte string.
 ///
 /// # Errors
 /// [`DecodeError`].
@@ -165,7 +168,7 @@ pub fn take_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> 
     reader.take_bytes(len)
 }
 
-/// Puts a list with its length before it.
+/// Encodes a length-prefixed list.
 pub fn put_list<T: Encoded>(out: &mut Writer, list: &[T]) {
     put_len(out, list.len());
     for item in list {
@@ -173,13 +176,13 @@ pub fn put_list<T: Encoded>(out: &mut Writer, list: &[T]) {
     }
 }
 
-/// Takes a list with its length before it.
+/// Decodes a length-prefixed list.
 ///
 /// # Errors
 /// [`DecodeError`].
 pub fn take_list<T: Encoded>(reader: &mut Reader<'_>) -> Result<Vec<T>, DecodeError> {
     let len = take_len(reader)?;
-    // Grows as it is read: a damaged length must not reserve memory.
+    // Do not preallocate: a corrupt length must not reserve memory.
     let mut list = Vec::new();
     for _ in 0..len {
         list.push(T::decode(reader)?);

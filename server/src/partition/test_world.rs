@@ -1,4 +1,4 @@
-//! A node with partitions on a simulated disk, for tests. Other parts answer from a script.
+//! A test fixture: one node with partitions on a simulated disk. The rest of the cluster is faked.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,18 +35,18 @@ pub const REGION_LOG2: u8 = 20;
 pub const EPOCH: TruncateEpoch = TruncateEpoch(5);
 const RING_BYTES: u64 = 32 << 20;
 
-/// What the rest of the cluster says and does.
+/// The fake rest of the cluster.
 pub struct Elsewhere {
     rt: Rt,
     host: RefCell<Option<Rc<PartitionHost>>>,
     pub files: RefCell<BTreeMap<Fid, FileState>>,
-    /// Blocks freed, with how often.
+    /// How often each block was freed.
     pub freed: RefCell<BTreeMap<(PgId, u32), u32>>,
-    /// Requests to free, by device.
+    /// Number of `FreeBlocks` requests, by device.
     pub asked_to_free: RefCell<BTreeMap<DeviceId, u32>>,
-    /// Devices that do not answer.
+    /// Devices that do not reply.
     pub silent_devices: RefCell<BTreeSet<DeviceId>>,
-    /// Answers of these kinds are lost, so often.
+    /// The number of replies to drop, by request kind.
     pub lost_answers: RefCell<BTreeMap<Kind, u32>>,
 }
 
@@ -115,7 +115,7 @@ fn peer(role: Role) -> Rc<Peer> {
     Rc::new(Peer { connection: 1, role, host: "test".into(), proven: None })
 }
 
-/// One machine through several lives of its server.
+/// One machine, across restarts of its server.
 pub struct World {
     pub rt: Rt,
     pub disk: SimDisk,
@@ -126,7 +126,7 @@ pub struct World {
     pub config: HostConfig,
 }
 
-/// One life.
+/// One incarnation of the server.
 pub struct Life {
     pub host: Rc<PartitionHost>,
     pub shared: Rc<Shared>,
@@ -235,7 +235,7 @@ pub fn simulate<F: Future>(seed: u64, test: impl FnOnce(Rc<World>) -> F) -> F::O
 }
 
 impl World {
-    /// Starts a server on what the log holds.
+    /// Starts a server from the log's contents.
     pub async fn start(&self) -> Life {
         let process = self.rt.new_domain();
         let dev: DeviceRef = self.disk.attach();
@@ -272,12 +272,12 @@ impl World {
         drop(life);
     }
 
-    /// Lets time pass, for the background.
+    /// Advances virtual time, so that background work runs.
     pub async fn wait_s(&self, seconds: u64) {
         self.rt.sleep(Duration::from_secs(seconds)).await;
     }
 
-    /// A file of which all regions are registered.
+    /// Adds a file whose regions are all registered.
     pub fn add_file(&self, fid: Fid, epoch: TruncateEpoch) {
         let state = FileState {
             known: true,
@@ -290,7 +290,7 @@ impl World {
         self.elsewhere.files.borrow_mut().insert(fid, state);
     }
 
-    /// Changes what the file record says.
+    /// Modifies a file's fake record.
     pub fn change_file(&self, fid: Fid, change: impl FnOnce(&mut FileState)) {
         change(self.elsewhere.files.borrow_mut().get_mut(&fid).expect("added"));
     }
@@ -302,7 +302,7 @@ impl World {
 }
 
 impl Life {
-    /// Another handle of the same life, for tasks.
+    /// Clones the handle, for use in a task.
     pub fn clone_for_test(life: &Self) -> Self {
         Self {
             host: life.host.clone(),
@@ -324,7 +324,7 @@ impl Life {
         self.deliver(3, role, kind, target, body, payload).await
     }
 
-    /// The same under another configuration than the first.
+    /// Like `send`, with an explicit configuration number.
     pub async fn send_as(
         &self,
         config: u64,

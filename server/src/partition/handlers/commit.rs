@@ -1,5 +1,5 @@
-//! Commits: what can be refused before the log is bothered, what a region has to learn first, and
-//! then the log.
+//! The commit handler. It rejects what it can before using the log, brings lagging regions up to
+//! the file's truncate epoch, and then logs the commit.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -27,10 +27,10 @@ use crate::partition::replication::engine::{Partition, Promise, Weight};
 use crate::partition::table::{FileRecords, RegionTerms};
 use crate::planted::{self, Planted};
 
-/// How often a commit may find a region behind again: truncates that follow each other this fast
-/// are the caller's to sort out.
+/// Maximum attempts to catch a region up. If truncates arrive faster than that, the caller must
+/// retry.
 const LEARN_ATTEMPTS: usize = 4;
-/// Regions in a run of the file record.
+/// Regions per run in the file record.
 const REGIONS_PER_RUN: u32 = 1024;
 
 impl PartitionHost {
@@ -48,7 +48,8 @@ impl PartitionHost {
             return Err(Failure::new(Code::Denied, "the group belongs to another session"));
         }
         if !trusted && (commit.stage != OpId(0) || !commit.packed.is_empty()) {
-            // It would make bytes clean that the backing file system may not have, or pass the budget.
+            // A client could otherwise mark bytes as clean that the backing file system lacks, or
+            // bypass the budget.
             return Err(Failure::new(Code::Denied, "only servers bring prestaged or packed bytes"));
         }
         let tick = self.env.shared.tick();
@@ -91,8 +92,8 @@ impl PartitionHost {
         Err(Failure::new(Code::Busy, "the file is being truncated again and again"))
     }
 
-    /// Logs what the regions have to learn first, and the group behind it in the same go; each is
-    /// judged when it is applied. Nothing where a region is behind again.
+    /// Logs the catch-up mutations and then the commit, in one batch. Each is checked when it is
+    /// applied. Returns `None` if a region has fallen behind again.
     async fn take_in(
         &self,
         partition: &Rc<Partition>,
@@ -135,9 +136,9 @@ impl PartitionHost {
         }
     }
 
-    /// Metadata has a budget (rule 16), and inline groups have half of it: their bytes stay in the
-    /// log and in its snapshots, and the client puts what is refused into blocks. Not a condition of
-    /// the mutation: what is refused here has not been logged. What is taken counts at once.
+    /// Reserves memory for a commit under invariant 16 (metadata budget). Inline data gets half of
+    /// the budget, because it stays in the log and in snapshots; the client writes rejected inline
+    /// data to blocks instead. The check precedes logging and is not a condition of the mutation.
     fn check_budget(
         &self,
         partition: &Partition,
@@ -161,15 +162,15 @@ impl PartitionHost {
         let claimed = self.meter.claimed();
         let enough = claimed.memory_bytes <= self.config.metadata_bytes_max
             && (inline_bytes == 0 || claimed.inline_bytes <= self.config.inline_bytes_max());
-        // What is packed takes less than before.
+        // Always admit packing, because it reduces memory use.
         if !enough && commit.packed.is_empty() && !planted::is(Planted::IgnoreBudget) {
             return Err(Failure::new(Code::NoSpace, "the memory for metadata is used up"));
         }
         Ok(promise)
     }
 
-    /// Members (bit = index) whose blocks the map does not have at hand (rule 5): the device was given
-    /// up since it was written to, or its node went down. Home's to say; a participant's stub follows.
+    /// Returns the bitmap of members whose device has failed or whose node is down. See invariant 5
+    /// (member identity). Only the home decides this; a participant gets 0.
     fn absent_members(&self, partition: &Partition, commit: &Commit) -> u32 {
         let PgBody::Blocks { members, .. } = &commit.descriptor.body else { return 0 };
         if commit.descriptor.pg.home != partition.id() {
@@ -184,9 +185,9 @@ impl PartitionHost {
         absent.fold(0, |bits, (index, _): (u32, _)| bits | 1 << index)
     }
 
-    /// Too many of a group's members went away before its commit: its client, who still has the
-    /// bytes, writes them elsewhere. Forbidden in the log, since a copy of the commit may be on its
-    /// way (rule 3).
+    /// Cancels a commit that has too many absent members. The client still has the data and writes
+    /// it elsewhere. The cancel is logged, because a duplicate of the commit may be in flight: see
+    /// invariant 3 (idempotent commits).
     async fn forbid(
         &self,
         partition: &Rc<Partition>,
@@ -202,8 +203,8 @@ impl PartitionHost {
         }
     }
 
-    /// What the regions of the commit that are behind have to learn of a file whose record is here,
-    /// too: nothing has to be asked, and a small file costs one round of the log.
+    /// Returns the catch-up mutations for the commit's regions when the file record is in this
+    /// partition. No request is needed, so a small file costs one log round.
     fn own_lessons(
         &self,
         partition: &Rc<Partition>,
@@ -232,7 +233,7 @@ impl PartitionHost {
         Ok(lessons)
     }
 
-    /// The regions that a commit writes to, all of them of this partition.
+    /// Returns the regions that a commit writes to. All must belong to this partition.
     fn regions_of(
         &self,
         partition: &Partition,
@@ -250,8 +251,8 @@ impl PartitionHost {
         })
     }
 
-    /// What the regions of the commit that are behind have to learn of a file whose record is in another
-    /// partition (rule 7).
+    /// Returns the catch-up mutations for the commit's regions when the file record is in another
+    /// partition. See invariant 7 (truncate).
     async fn lessons(
         &self,
         partition: &Rc<Partition>,
@@ -282,15 +283,14 @@ impl PartitionHost {
         if at.is_some_and(|epoch| epoch >= wanted) {
             return Ok(None);
         }
-        // A region that is opened holds nothing that an older truncate could cut. It matters only
-        // whether the newest is still under way, and where that cuts.
+        // A new region holds no data for older truncates to remove. It needs only the size of the
+        // latest truncate, and whether that is still in progress.
         let before = TruncateEpoch(wanted.0.saturating_sub(1));
         let terms = self.terms(id.fid, at.unwrap_or(before), Some(id.region), class).await?;
         truncate(id, wanted, &terms).map(Some)
     }
 
-    /// What the file record, in another partition, says to a region that has seen truncates up to
-    /// `after`.
+    /// Fetches the file's truncate state from its partition, for a region at epoch `after`.
     async fn terms(
         &self,
         fid: Fid,
@@ -327,13 +327,13 @@ impl PartitionHost {
         let question = FileStat { fid: fid.into(), counts: false, truncates_after: Some(after.0) };
         match self.ask_partition(Kind::FileStat, class, owner, &question).await {
             Ok(answer) => decode(&answer.body),
-            // For good: no such file, or the record's partition is lost.
+            // Permanent errors: the file does not exist, or its partition is lost.
             Err(CallError::Refused(failure, _))
                 if matches!(failure.kind(), Code::StaleFile | Code::Errno) =>
             {
                 Err(failure)
             }
-            // Whatever it is, it passes: the commit can be sent again.
+            // Any other error is transient, so the client may retry the commit.
             Err(error) => Err(Failure::new(Code::Busy, format!("asking the file record: {error}"))),
         }
     }
@@ -347,7 +347,8 @@ fn not_reached() -> Failure {
     Failure::new(Code::Invalid, "an epoch that the file has not reached")
 }
 
-/// A region learns what the file record says, which must be at least at `wanted`.
+/// Builds the mutation that brings a region to the file's truncate state, which must be at least at
+/// epoch `wanted`.
 fn truncate(
     id: RegionId,
     wanted: TruncateEpoch,
@@ -360,7 +361,7 @@ fn truncate(
     Ok(RegionMutation::Truncate { id, region_log2, epoch, size, done: !truncating })
 }
 
-/// True if more members are absent than parity makes up for.
+/// Whether more members are absent than there are parity blocks.
 fn has_too_few(commit: &Commit, absent: u32) -> bool {
     match &commit.descriptor.body {
         PgBody::Blocks { parity, .. } => absent.count_ones() > u32::from(*parity),
@@ -368,14 +369,14 @@ fn has_too_few(commit: &Commit, absent: u32) -> bool {
     }
 }
 
-/// Whether the file record, as it says of itself, has this region.
+/// Whether the region is registered in the file record.
 fn is_registered(file: &FileState, region: RegionIndex) -> bool {
     let run = region.0 / REGIONS_PER_RUN;
     let in_part = |end: &u32| region.0 < *end && (*end - 1) / REGIONS_PER_RUN == run;
     file.runs.contains(&run) || file.run_ends.iter().any(in_part)
 }
 
-/// The payload of an inline group, at home.
+/// Validates and returns the payload of an inline group at its home. Empty in all other cases.
 fn inline_bytes(
     commit: &Commit,
     partition: &Partition,

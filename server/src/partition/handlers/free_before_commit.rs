@@ -1,4 +1,4 @@
-//! A planted error ([`Planted::FreeBeforeCommit`]): not part of any program that is shipped.
+//! The `FreeBeforeCommit` mutant, an injected bug. Release builds do not contain it.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,7 @@ use crate::partition::replication::engine::Partition;
 use crate::planted::{self, Planted};
 
 impl PartitionHost {
-    /// Has the blocks of groups that `commit` will leave without a byte freed before it is in the
-    /// log.
+    /// Frees the blocks of the groups that `commit` fully overwrites, before the commit is logged.
     pub(crate) fn free_before_commit(&self, partition: &Partition, commit: &Commit) {
         if !planted::is(Planted::FreeBeforeCommit) {
             return;
@@ -38,7 +37,7 @@ impl PartitionHost {
     }
 }
 
-/// Groups at home here that lose their last byte to `commit`.
+/// The groups with their home here that lose their last byte to `commit`.
 fn overwritten(partition: &Partition, commit: &Commit) -> Vec<PgDescriptor> {
     let state = partition.state();
     let fid = commit.capability.fid;

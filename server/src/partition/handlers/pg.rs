@@ -1,4 +1,4 @@
-//! What is asked about parity groups: cancels, outcomes, releases.
+//! Handlers for parity group requests: cancel, status, release, holds and inline reads.
 
 use std::rc::Rc;
 
@@ -41,7 +41,8 @@ impl PartitionHost {
         Ok(Response::body(encode(&CancelCommitReply { committed })))
     }
 
-    /// Rule 1: "unknown" is for good, because the horizon in the log is past the group's slot.
+    /// Reports the commit status of groups. "Unknown" is final, because the logged horizon is past
+    /// the group's slot. See invariant 1 (orphan blocks).
     pub(crate) async fn serve_pg_status(
         &self,
         partition: &Rc<Partition>,
@@ -58,7 +59,8 @@ impl PartitionHost {
         let began_anew = self.began_anew(partition.id());
         let state = partition.state();
         let entries = pgs.iter().map(|pg| match status(&state, *pg, old) {
-            // What it held before is not known: the block may be all that is left (rule 1).
+            // A recreated partition has lost its records, and the block may be the only remaining
+            // copy (invariant 1).
             entry if began_anew && entry.state == UNKNOWN && state.pgs.fate(*pg).is_none() => {
                 PgStatusEntry { state: UNDECIDED, ..entry }
             }
@@ -68,8 +70,8 @@ impl PartitionHost {
         Ok(Response::body(encode(&PgStatusReply { entries })))
     }
 
-    /// Moves the horizon past those of the slots that are older than the window W. The others stay
-    /// open: a client may still be about to commit.
+    /// Advances the horizon past those of `slots` that are older than the window W. Younger slots
+    /// stay open, because a client may still commit.
     async fn settle_slots(
         &self,
         partition: &Rc<Partition>,
@@ -96,7 +98,8 @@ impl PartitionHost {
         Ok(Response::body(encode(&Done {})))
     }
 
-    /// Logs that `participant` holds nothing of these groups, as far as they are on record.
+    /// Logs that `participant` has released these groups. Groups that are unknown or already
+    /// released are skipped.
     pub(crate) async fn log_release(
         &self,
         partition: &Rc<Partition>,
@@ -114,8 +117,9 @@ impl PartitionHost {
         Ok(())
     }
 
-    /// Rule 2: "I hold none" is for good as well, and who holds some reports by itself when it does no
-    /// more. What is too young to be settled, by the tick that is known here, is neither.
+    /// Reports whether this participant holds fragments of each group. See invariant 2 (partial
+    /// commits). "Not held" is final, and a holder later reports its release itself. A group that
+    /// is too young to decide by this node's tick is reported as open.
     pub(crate) async fn serve_pg_holds(
         &self,
         partition: &Rc<Partition>,
@@ -139,7 +143,7 @@ impl PartitionHost {
         Ok(Response::body(encode(&PgHoldsReply { held: held.collect(), open })))
     }
 
-    /// True if the operator once gave the partition up, and it began anew, empty.
+    /// Whether the partition was abandoned and recreated empty.
     fn began_anew(&self, id: PartitionId) -> bool {
         self.env.shared.map().partition(id).is_some_and(|entry| entry.born != 0)
             && !planted::is(Planted::UnknownAfterLostState)
@@ -168,7 +172,7 @@ impl PartitionHost {
     }
 }
 
-/// True if nothing can change any more whether the group was committed here.
+/// Whether it is final that the group was, or was not, committed here.
 fn is_decided(state: &PartitionState, pg: PgId) -> bool {
     pg.slot <= state.horizon() || state.pgs.find(pg).is_some() || state.pgs.fate(pg).is_some()
 }

@@ -1,4 +1,4 @@
-//! What is asked about regions: lookups, truncates, drops, counts.
+//! Handlers for region requests: lookup, truncate, drop and byte counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -20,12 +20,12 @@ use crate::partition::region::mutation::{RegionId, RegionMutation, RegionOutcome
 use crate::partition::replication::engine::Partition;
 use crate::partition::state::PartitionState;
 
-/// Bytes of a page of a lookup: well below the longest body.
+/// Size of one page of a lookup reply, well below the maximum body size.
 const PAGE_BYTES: usize = 512 << 10;
-/// Of what lies behind the range that was asked for, so much is told: more would take longer than to
-/// ask again.
+/// Reply size up to which fragments past the requested range are added. More would take longer than
+/// a second request.
 const AHEAD_BYTES: usize = 24 << 10;
-/// Bytes that the encoding of a group takes, beside those of its members.
+/// Encoded size of a group without its members, and of one member.
 const GROUP_BYTES: usize = 57;
 const MEMBER_BYTES: usize = 8;
 
@@ -47,8 +47,8 @@ impl PartitionHost {
         Ok(Response::body(reply.encode()))
     }
 
-    /// Applies a truncate and waits until no sync of this process is under way in the region; or
-    /// hears that one is done (rule 7).
+    /// Applies a truncate and waits until the region has no sync in flight, or records that a
+    /// truncate is complete. See invariant 7 (truncate).
     pub(crate) async fn serve_truncate(
         &self,
         partition: &Rc<Partition>,
@@ -69,7 +69,7 @@ impl PartitionHost {
                         || (region.epoch() == epoch
                             && !(wanted.done && region.truncating().is_some()))
                 }
-                // The end of a truncate that this region never heard of: nothing is here.
+                // The truncate is complete and the region is not open, so there is nothing to do.
                 None => wanted.done,
             }
         };
@@ -180,11 +180,11 @@ pub fn byte_counts(region: &Region) -> ByteCounts {
     }
 }
 
-/// Fragments of `offset .. end` of a file, as many as fit a page, each group with what permits to
-/// read it; and of the `ahead` bytes behind that, where these are few.
+/// Returns one page of the fragments in `offset .. end`, with a read permission for each group.
+/// Fragments in the next `ahead` bytes are added while the reply stays small.
 ///
 /// # Errors
-/// [`Code::Invalid`] for a range across a region's border.
+/// [`Code::Invalid`] if the range crosses a region boundary.
 pub fn look_up(
     state: &PartitionState,
     fid: Fid,

@@ -1,6 +1,5 @@
-//! Who is asking a file's record what its regions have to learn. When many ranks come to a new
-//! region of their file at once, one of them asks and the others wait for what it brings: else the
-//! partition of the record would hear the same question from each.
+//! Single-flight fetch of a file's truncate state. When many ranks reach a new region at once, one
+//! request goes to the file's partition and the others wait for it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,11 +10,11 @@ use bb_runtime::sync::Notify;
 
 type Key = (PartitionId, Fid);
 
-/// The files that somebody is asking about.
+/// The fetches in flight.
 #[derive(Default)]
 pub(crate) struct Learning(RefCell<BTreeMap<Key, Rc<Notify>>>);
 
-/// Somebody asks, until this is dropped.
+/// Marks a fetch as in flight until it is dropped.
 pub(crate) struct Asking<'a> {
     learning: &'a Learning,
     key: Key,
@@ -23,7 +22,7 @@ pub(crate) struct Asking<'a> {
 }
 
 impl Learning {
-    /// Waits until whoever asks about the file has done so. False, at once, if nobody does.
+    /// Waits for the fetch in flight for `key`. Returns false at once if there is none.
     pub(crate) async fn wait(&self, key: Key) -> bool {
         let asked = self.0.borrow().get(&key).cloned();
         let Some(asked) = asked else { return false };
@@ -31,7 +30,8 @@ impl Learning {
         true
     }
 
-    /// The caller asks. (Whoever has waited often enough does so beside another.)
+    /// Registers the caller's fetch. A caller that has waited too often may start one alongside
+    /// another.
     pub(crate) fn begin(&self, key: Key) -> Asking<'_> {
         let ended = Rc::new(Notify::new());
         self.0.borrow_mut().insert(key, ended.clone());

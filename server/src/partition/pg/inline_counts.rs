@@ -1,23 +1,23 @@
-//! How many inline groups each file has at its home: whoever packs them must not look at all groups to
-//! find those few files that have many.
+//! Counts the inline groups of each file at their home. The packer uses the counts to find the few
+//! files with many inline groups without a full scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bb_proto::Fid;
 
-/// Fewer of a file are never packed.
+/// A file with fewer inline groups is never packed.
 pub const SEVERAL: usize = 2;
 
-/// Inline groups on record, by file.
+/// Inline group counts by file.
 #[derive(Default, Debug)]
 pub struct SmallGroups {
     counts: BTreeMap<Fid, usize>,
-    /// Files that have at least [`SEVERAL`].
+    /// Files with at least [`PACKABLE_GROUPS_MIN`] inline groups.
     several: BTreeSet<Fid>,
 }
 
 impl SmallGroups {
-    /// One more of this file.
+    /// Counts one more inline group of `fid`.
     pub(crate) fn add(&mut self, fid: Fid) {
         let count = self.counts.entry(fid).or_default();
         *count += 1;
@@ -26,7 +26,7 @@ impl SmallGroups {
         }
     }
 
-    /// One less.
+    /// Counts one inline group fewer.
     pub(crate) fn remove(&mut self, fid: Fid) {
         let count = self.counts.get_mut(&fid).expect("it was added");
         *count -= 1;
@@ -37,7 +37,8 @@ impl SmallGroups {
         }
     }
 
-    /// Files that have at least `least` (never less than [`SEVERAL`]), and how many; in order.
+    /// Returns the files with at least `least` inline groups and their counts, in id order. Files
+    /// with fewer than [`PACKABLE_GROUPS_MIN`] are never returned.
     pub fn files(&self, least: usize) -> impl Iterator<Item = (Fid, usize)> + '_ {
         let counted = self.several.iter().map(|fid| (*fid, self.counts[fid]));
         counted.filter(move |(_, count)| *count >= least)
@@ -55,7 +56,7 @@ mod tests {
         let mut found = 0;
         for _ in 0..20_000 {
             if all.is_empty() || rng.u32(..100) < 51 {
-                // The lower the number, the more groups.
+                // Lower file ids get more groups.
                 let fid = Fid(u128::from(rng.u32(..12) * rng.u32(..12)));
                 small.add(fid);
                 all.push(fid);

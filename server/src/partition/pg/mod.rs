@@ -1,15 +1,15 @@
-//! Parity groups of a partition: records at home, stubs at participants, and the ids of those that
-//! are gone.
+//! The parity group table of a partition. It holds a full record for each group whose home is here,
+//! a stub for each group in which this partition is a participant, and tombstones.
 //!
 //! ```text
-//!            commit                  no fragment is left anywhere      every member has freed
-//! (nothing) --------> on record ----------------------------> dead ---------------> remembered
-//!     \---- cancel ------------------------------------------------------------------/
+//!          commit           no fragment is left anywhere         every member has freed
+//! (none) ---------> live -------------------------------> dead -------------------------> tombstone
+//!    \---- cancel ------------------------------------------------------------------------/
 //! ```
 //!
-//! The mutation that takes the last reference makes a group dead; what is applied is committed, so
-//! members can be told to free from then on (rule 4). Ids are remembered until the horizon has
-//! passed their slot (rule 3).
+//! A group dies with the mutation that removes its last reference. Applied mutations are committed,
+//! so its blocks can be freed from then on: see invariant 4 (block identity). A tombstone stays
+//! until the horizon passes its slot: see invariant 3 (idempotent commits).
 
 pub(crate) mod inline_counts;
 pub mod mutation;
@@ -28,59 +28,61 @@ use mutation::InlineBytes;
 use slab::PgSlots;
 use tombstones::Remembered;
 
-/// What became of a group that is not on record (any more).
+/// Why a group has a tombstone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Fate {
-    /// Was committed here; nothing is left.
+    /// The group was committed here and has since been removed.
     Gone = 1,
-    /// Its commit was forbidden.
+    /// The group's commit was cancelled.
     Cancelled = 2,
 }
 
-/// A partition that took fragments of a group.
+/// A partition, other than the home, that received fragments of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Participant {
-    /// Which.
+    /// The partition.
     pub partition: PartitionId,
-    /// It holds no fragment any more (rule 2: a set, not a counter).
+    /// The partition no longer holds any fragment. Invariant 2 (partial commits) requires a flag
+    /// per participant, not a counter.
     pub released: bool,
 }
 
-/// What only home knows of a group.
+/// The part of a group's record that only its home has.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HomeRecord {
-    /// Who else took fragments; sorted, without home.
+    /// The other partitions that received fragments, sorted.
     pub participants: Vec<Participant>,
-    /// Members (bit = index) that were not active at commit: to be rebuilt (rule 5).
+    /// Bitmap of the members that were unavailable at commit and need a rebuild. See invariant 5
+    /// (member identity).
     pub absent_members: u32,
-    /// Members that have freed their block.
+    /// Bitmap of the members that have freed their block.
     pub freed_members: u32,
-    /// No reference is left: members are being told to free.
+    /// No reference is left, and the blocks are being freed.
     pub dead: bool,
 }
 
-/// A group.
+/// A parity group's record or stub.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pg {
-    /// The file that it belongs to.
+    /// The file that the group belongs to.
     pub fid: Fid,
-    /// Where its bytes are.
+    /// Where the group's data is stored.
     pub descriptor: PgDescriptor,
-    /// At home: the rest of the record. A stub at a participant has none.
+    /// The rest of the record at the home, or `None` in a participant's stub.
     pub home: Option<Box<HomeRecord>>,
-    /// Bytes of an inline group, at home.
+    /// The data of an inline group, at its home.
     pub inline: InlineBytes,
-    /// Bytes that fragments of this partition name.
+    /// Bytes referenced by this partition's fragments.
     live_bytes: u64,
 }
 
-/// Sums over the groups of a partition, kept along.
+/// Running totals over the groups of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PgTotals {
-    /// Bytes that fragments name.
+    /// Bytes referenced by fragments.
     pub live_bytes: u64,
-    /// Bytes that groups on record here occupy on devices, parity included (home only).
+    /// Device space, including parity, of the groups whose home is here.
     pub allocated_bytes: u64,
     /// Bytes of inline groups.
     pub inline_bytes: u64,
@@ -88,21 +90,21 @@ pub struct PgTotals {
     pub record_bytes: u64,
 }
 
-/// Memory of a record or stub besides its members: its slot, its entry in the index, that of its file
-/// among those with small groups, the overhead of an allocation. Measured in `tests/metadata_bytes.rs`.
+/// Memory of a record or stub without its members: slab entry, index entry, inline count and
+/// allocator overhead. `tests/metadata_bytes.rs` measures it.
 const PG_BYTES: u64 = 208;
-/// Memory of home's part, besides the participants.
+/// Memory of a [`HomeRecord`] without its participants.
 const HOME_BYTES: u64 = 72;
-/// Memory of an id in a list of those that somebody waits for.
+/// Memory of an id in one of the work lists.
 const LISTED_BYTES: u64 = 64;
 
 impl Pg {
-    /// Bytes that fragments of this partition name (rule 15).
+    /// Bytes referenced by this partition's fragments. See invariant 15 (space reclamation).
     pub const fn live_bytes(&self) -> u64 {
         self.live_bytes
     }
 
-    /// Bytes that its blocks occupy on devices.
+    /// Device space of the group's blocks, in bytes.
     pub fn allocated_bytes(&self) -> u64 {
         match &self.descriptor.body {
             PgBody::Blocks { block_log2, members, .. } => (members.len() as u64) << block_log2,
@@ -124,26 +126,28 @@ impl Pg {
     }
 }
 
-/// Memory of a record with so many members: home's, with its participants, or a stub.
+/// Memory of a group with `members` members: a home record if `participants` is given, otherwise a
+/// stub.
 pub fn record_bytes(members: u64, participants: Option<usize>) -> u64 {
     let home = participants.map_or(0, |others| HOME_BYTES + others as u64 * 8);
     PG_BYTES + members * 8 + home
 }
 
-/// Changes of how many bytes fragments name, gathered while a mutation is applied: a group that
-/// loses its last fragment to the same mutation that gives it a new one must not die in between.
+/// Changes to the groups' referenced bytes, collected while one mutation is applied. They take
+/// effect together, so that a group that loses its last fragment and gains a new one does not die
+/// in between.
 #[derive(Default, Debug)]
 pub struct Ledger {
     entries: Vec<(PgRef, i64)>,
 }
 
 impl Ledger {
-    /// Fragments name `bytes` more of `pg`. Zero to have it looked at.
+    /// Adds `bytes` to the referenced bytes of `pg`. Zero only schedules a liveness check.
     pub fn add(&mut self, pg: PgRef, bytes: u32) {
         self.entries.push((pg, i64::from(bytes)));
     }
 
-    /// Fragments name `bytes` less of `pg`.
+    /// Subtracts `bytes` from the referenced bytes of `pg`.
     pub fn sub(&mut self, pg: PgRef, bytes: u32) {
         self.entries.push((pg, -i64::from(bytes)));
     }
@@ -155,36 +159,37 @@ pub struct PgTable {
     pub(super) horizon: Tick,
     slots: PgSlots,
     pub(super) remembered: Remembered,
-    /// Released here, home does not know yet.
+    /// Groups released here whose home has not acknowledged the release.
     pub(super) owed: BTreeSet<PgId>,
     dead: BTreeSet<PgId>,
-    /// Dead groups whose remaining members are on nodes that are down. Of this replica's memory
-    /// only: they wait for another map.
+    /// Dead groups whose unfreed members are all on offline nodes. They wait for a new map. This
+    /// set is not replicated.
     parked: BTreeSet<PgId>,
-    /// At home, without a fragment here, some participant silent.
+    /// Groups with their home here and no local fragment, for which a participant has not reported
+    /// a release.
     silent: BTreeSet<PgId>,
     small: SmallGroups,
     totals: PgTotals,
 }
 
 impl PgTable {
-    /// The slot up to which no new group is accepted.
+    /// No new group with a slot up to this one is accepted.
     pub const fn horizon(&self) -> Tick {
         self.horizon
     }
 
-    /// A deliberate error.
+    /// For a mutant: resets the horizon.
     #[cfg(feature = "planted")]
     pub(super) const fn drop_horizon(&mut self) {
         self.horizon = Tick(0);
     }
 
-    /// Sums.
+    /// The running totals.
     pub const fn totals(&self) -> PgTotals {
         self.totals
     }
 
-    /// Inline groups, by file.
+    /// Inline group counts by file.
     pub const fn small(&self) -> &SmallGroups {
         &self.small
     }
@@ -194,12 +199,12 @@ impl PgTable {
         self.slots.len()
     }
 
-    /// True without records and stubs.
+    /// Whether there are no records or stubs.
     pub fn is_empty(&self) -> bool {
         self.slots.len() == 0
     }
 
-    /// Memory, as counted.
+    /// Accounted memory, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let dead = self.dead.len() + self.parked.len();
         let listed = self.owed.len() + dead + self.silent.len();
@@ -209,17 +214,17 @@ impl PgTable {
             + listed as u64 * LISTED_BYTES
     }
 
-    /// A group on record (dead ones included).
+    /// Looks up a group by id, including dead groups.
     pub fn find(&self, id: PgId) -> Option<&Pg> {
         self.reference(id).map(|at| self.get(at))
     }
 
-    /// The local name of a group on record.
+    /// Returns the table index of a group.
     pub fn reference(&self, id: PgId) -> Option<PgRef> {
         self.slots.find(id)
     }
 
-    /// A group by its local name.
+    /// Returns a group by table index.
     pub fn get(&self, at: PgRef) -> &Pg {
         self.slots.get(at).expect("fragments name groups on record")
     }
@@ -228,17 +233,17 @@ impl PgTable {
         self.slots.get_mut(at).expect("fragments name groups on record")
     }
 
-    /// What became of a group that is not on record.
+    /// Returns a group's tombstone, if it has one.
     pub fn fate(&self, id: PgId) -> Option<Fate> {
         self.remembered.get(id)
     }
 
-    /// Groups, in no order that means anything.
+    /// All groups, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (PgRef, &Pg)> {
         self.slots.iter()
     }
 
-    /// Names of the groups, in the order of their ids.
+    /// The table indexes of all groups, sorted by group id.
     pub fn in_order(&self) -> Vec<PgRef> {
         let mut all: Vec<(PgId, PgRef)> =
             self.iter().map(|(at, pg)| (pg.descriptor.pg, at)).collect();
@@ -246,12 +251,12 @@ impl PgTable {
         all.into_iter().map(|(_, at)| at).collect()
     }
 
-    /// Dead groups of which members can be told, in order.
+    /// The dead groups that are not parked, in id order.
     pub fn dead(&self) -> impl Iterator<Item = &Pg> {
         self.dead.iter().filter_map(|id| self.find(*id))
     }
 
-    /// Nobody can be told of these dead groups for now.
+    /// Parks dead groups whose blocks cannot be freed under the current map.
     pub fn park(&mut self, ids: &[PgId]) {
         for id in ids {
             if self.dead.remove(id) {
@@ -260,27 +265,27 @@ impl PgTable {
         }
     }
 
-    /// The map is another: there may be somebody to tell now.
+    /// Unparks all groups after a map change.
     pub fn unpark(&mut self) {
         self.dead.append(&mut self.parked);
     }
 
-    /// Groups that were released here and whose homes do not know yet.
+    /// Groups released here whose home has not acknowledged the release.
     pub fn owed(&self) -> impl Iterator<Item = PgId> + '_ {
         self.owed.iter().copied()
     }
 
-    /// Groups at home that only silent participants keep alive.
+    /// Groups with their home here that only unreported participants keep alive.
     pub fn silent(&self) -> impl Iterator<Item = &Pg> {
         self.silent.iter().filter_map(|id| self.find(*id))
     }
 
-    /// True if members are to be told to free, or homes that something was released.
+    /// Whether there are blocks to free or releases to report.
     pub fn has_work(&self) -> bool {
         !self.dead.is_empty() || !self.owed.is_empty()
     }
 
-    /// Puts a group on record. It has no fragments yet.
+    /// Inserts a group, which has no fragments yet.
     pub fn insert(
         &mut self,
         fid: Fid,
@@ -295,13 +300,13 @@ impl PgTable {
         self.slots.put(pg)
     }
 
-    /// From a snapshot: the group was dead.
+    /// Marks a group loaded from a snapshot as dead.
     pub(super) fn note_dead(&mut self, id: PgId) {
         self.dead.insert(id);
     }
 
-    /// From a snapshot, when all fragments are counted: finds again what waits for silent
-    /// participants.
+    /// Finishes loading a snapshot: sets the referenced bytes and rebuilds the set of silent
+    /// groups.
     ///
     /// # Errors
     /// The id of a group that should have died before the snapshot was taken.
@@ -325,8 +330,7 @@ impl PgTable {
         Ok(())
     }
 
-    /// Carries out what a mutation has changed; afterwards groups without references are released
-    /// or dead.
+    /// Applies a mutation's reference changes. A group left without references is released or dies.
     pub fn settle(&mut self, ledger: &Ledger) {
         for (at, change) in &ledger.entries {
             let pg = self.get_mut(*at);
@@ -336,7 +340,7 @@ impl PgTable {
                 self.totals.live_bytes.checked_add_signed(*change).expect("the sum of those");
         }
         for (at, _) in &ledger.entries {
-            // Named twice, a group may be gone by now (its slot is free, not given again).
+            // A group listed twice may already be removed. Its index has not been reused yet.
             if self.slots.get(*at).is_some() {
                 self.check_references(*at);
             }
@@ -371,7 +375,7 @@ impl PgTable {
         }
     }
 
-    /// Takes a group off the record; its id is remembered.
+    /// Removes a group and leaves a tombstone.
     fn drop_record(&mut self, at: PgRef) {
         if let Some(pg) = self.slots.take(at) {
             self.count(&pg, false);
@@ -380,7 +384,7 @@ impl PgTable {
     }
 
     fn remember(&mut self, id: PgId, fate: Fate) {
-        // At or below the horizon no commit is accepted anyway.
+        // No commit at or below the horizon is accepted, so none needs a tombstone.
         if id.slot > self.horizon {
             self.remembered.insert(id, fate);
         }
@@ -403,7 +407,7 @@ impl PgTable {
         }
     }
 
-    /// Forbids a commit; true if it had been applied before.
+    /// Cancels a commit. Returns true, and changes nothing, if it was already applied.
     pub fn cancel(&mut self, id: PgId) -> bool {
         if self.reference(id).is_some() || self.fate(id) == Some(Fate::Gone) {
             return true;
@@ -412,13 +416,13 @@ impl PgTable {
         false
     }
 
-    /// Moves the horizon; never back.
+    /// Advances the horizon and expires the tombstones that it passes. It never moves back.
     pub fn move_horizon(&mut self, slot: Tick) {
         self.horizon = self.horizon.max(slot);
         self.remembered.forget_through(self.horizon);
     }
 
-    /// A participant holds no fragment of `id` any more.
+    /// Records that `participant` no longer holds any fragment of `id`.
     pub fn release(&mut self, participant: PartitionId, id: PgId) {
         let Some(at) = self.reference(id) else { return };
         let Some(home) = &mut self.get_mut(at).home else { return };
@@ -429,12 +433,12 @@ impl PgTable {
         self.check_references(at);
     }
 
-    /// Home knows that `id` was released here.
+    /// Records that the home has acknowledged this partition's release of `id`.
     pub fn release_acked(&mut self, id: PgId) {
         self.owed.remove(&id);
     }
 
-    /// Members of a dead group have freed their blocks.
+    /// Records that `members` of a dead group have freed their blocks.
     pub fn freed(&mut self, id: PgId, members: u32) {
         let Some(at) = self.reference(id) else { return };
         let pg = self.get_mut(at);

@@ -1,4 +1,4 @@
-//! Changes of parity groups, as they are logged.
+//! Mutations of parity groups and their log encoding.
 
 use std::ops::Deref;
 use std::rc::Rc;
@@ -12,9 +12,9 @@ use crate::partition::table::{
     take_u32, take_u64,
 };
 
-/// Bytes of an inline group, held once by the record that brings them and by the table that keeps
-/// them. None take no memory. Others lie apart from their count of holders: a page with something before
-/// it takes a quarter more, because allocators know few sizes.
+/// The data of an inline group, shared by the log record and the table. Empty data allocates
+/// nothing. The data is allocated separately from its reference count, because a page plus a header
+/// falls into a size class that is 25 % larger.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct InlineBytes(Option<Rc<Box<[u8]>>>);
 
@@ -31,80 +31,81 @@ impl Deref for InlineBytes {
     }
 }
 
-/// A commit, with what its conditions need besides the partition's state.
+/// A commit, plus the inputs needed to apply it that are not in the partition's state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CommitRecord {
-    /// As the client sent it.
+    /// The commit as the client sent it.
     pub commit: Commit,
-    /// Members (bit = index) that the map did not have as active when this was logged: the group
-    /// is born in need of a rebuild (rule 5).
+    /// Bitmap of the members that were unavailable when the commit was logged, and need a rebuild.
+    /// See invariant 5 (member identity).
     pub absent_members: u32,
-    /// Bytes of an inline group, at home; else empty.
+    /// The data of an inline group at its home; otherwise empty.
     pub inline: InlineBytes,
 }
 
-/// Members of one dead group that have freed their blocks, or never will have to.
+/// Members of one dead group that have freed their blocks or have failed permanently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FreedMembers {
     /// The group.
     pub pg: PgId,
-    /// Bit = index.
+    /// Bitmap by member index.
     pub members: u32,
 }
 
 /// A change of parity groups.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PgMutation {
-    /// Puts a group on record (at home, or its stub at a participant) and its fragments into the
-    /// maps of the regions.
+    /// Inserts a group's record (at its home) or stub (at a participant), and maps its fragments.
     Commit(Box<CommitRecord>),
-    /// Forbids a commit that has not been applied (rule 3).
+    /// Cancels a commit that has not been applied. See invariant 3 (idempotent commits).
     Cancel {
         /// The group.
         pg: PgId,
     },
-    /// No group of a slot up to this one is accepted any more; ids up to it are forgotten.
+    /// Advances the horizon. New groups up to this slot are rejected, and their tombstones expire.
     Horizon {
         /// The slot.
         slot: Tick,
     },
-    /// A participant holds no fragment of these groups (rule 2). At home.
+    /// At the home: a participant no longer holds fragments of these groups. See invariant 2
+    /// (partial commits).
     Release {
         /// The participant.
         participant: PartitionId,
         /// The groups.
         pgs: Vec<PgId>,
     },
-    /// Home has logged that these were released here. At the participant.
+    /// At a participant: the home has logged the release of these groups.
     ReleaseAcked {
         /// The groups.
         pgs: Vec<PgId>,
     },
-    /// Members have freed blocks of dead groups (rule 4). At home.
+    /// At the home: members have freed the blocks of dead groups. See invariant 4 (block identity).
     Freed {
-        /// Which.
+        /// The groups and their freed members.
         groups: Vec<FreedMembers>,
     },
 }
 
-/// Why a commit was not applied. Nothing has changed.
+/// Why a commit was rejected. The state is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CommitRefusal {
-    /// Its slot is at or below the horizon.
+    /// The group's slot is at or below the horizon.
     BehindHorizon,
-    /// It was cancelled.
+    /// The commit was cancelled.
     Cancelled,
     /// A region is at this newer truncate epoch.
     OldEpoch(TruncateEpoch),
-    /// A region is not open here, or at this older epoch: it has to learn the file's terms first.
+    /// A region is not open here or is at this older epoch. It must first catch up with the file's
+    /// truncate state.
     RegionBehind(TruncateEpoch),
     /// The file was dropped.
     FileDropped,
-    /// It breaks a rule of the protocol.
+    /// The commit violates the protocol.
     Invalid(&'static str),
 }
 
-/// What a change of parity groups answers.
+/// The outcome of a parity group mutation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PgOutcome {
     /// The commit is applied.
@@ -112,14 +113,14 @@ pub enum PgOutcome {
         /// True if it had been applied before.
         duplicate: bool,
     },
-    /// The commit is not applied.
+    /// The commit was rejected.
     Refused(CommitRefusal),
-    /// Answer to a cancel.
+    /// The outcome of a cancel.
     Cancelled {
         /// True if the commit had been applied before: the cancel has no effect.
         committed: bool,
     },
-    /// Nothing to say.
+    /// The mutation has no result.
     Done,
 }
 
@@ -135,7 +136,7 @@ impl Encoded for FreedMembers {
 }
 
 impl PgMutation {
-    /// About how many bytes it takes: room for those that are large.
+    /// An estimate of the encoded size, for preallocation.
     pub(crate) fn encoded_bytes(&self) -> usize {
         match self {
             Self::Commit(record) => {
@@ -158,8 +159,8 @@ impl Encoded for PgMutation {
             Self::Commit(record) => {
                 put_u8(out, 1);
                 put_u32(out, record.absent_members);
-                // The layout of the wire: it is fixed, checked on decoding, and versioned with
-                // the record around it.
+                // Reuse the wire layout. It is fixed, validated on decoding, and covered by the
+                // record's version.
                 put_bytes(out, &record.commit.encode());
                 put_bytes(out, &record.inline);
             }

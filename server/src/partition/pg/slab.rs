@@ -1,6 +1,6 @@
-//! Where the groups of a partition lie in memory: in slabs, so that a table that grows neither moves
-//! what it holds nor keeps room for as much again; and by their ids in a hash table, which a commit
-//! looks into several times.
+//! In-memory storage of a partition's parity groups. Slabs let the table grow without moving
+//! entries or doubling its capacity. A hash index finds groups by id, which each commit does
+//! several times.
 
 use std::hash::BuildHasher;
 
@@ -11,19 +11,19 @@ use rustc_hash::FxBuildHasher;
 use super::Pg;
 use crate::partition::region::fragment_map::PgRef;
 
-/// Groups of a slab, which alone grows as vectors do: a partition with few groups has little.
+/// Groups per slab. Only the last slab grows, so a partition with few groups stays small.
 const SLAB: usize = 32;
 
-/// Groups by their local names, and these by ids.
+/// Groups by table index, with an index from group id to table index.
 #[derive(Default, Debug)]
 pub(crate) struct PgSlots {
     slabs: Vec<Vec<Option<Pg>>>,
-    /// Names that are not in use.
+    /// Unused table indexes.
     free: Vec<PgRef>,
     index: HashTable<Named>,
 }
 
-/// An entry of the index. It keeps the hash, so that the index grows without a look at any group.
+/// An index entry. It stores the hash, so that rehashing does not touch the groups.
 #[derive(Clone, Copy, Debug)]
 struct Named {
     hash: u32,
@@ -31,7 +31,7 @@ struct Named {
 }
 
 impl Named {
-    /// The table takes a place from the lower bits and a mark from the highest.
+    /// The hash table takes the bucket from the low bits and the tag from the high bits.
     const fn spread(self) -> u64 {
         spread(self.hash)
     }
@@ -46,19 +46,19 @@ fn hash_of(id: PgId) -> u32 {
 }
 
 impl PgSlots {
-    /// A group, if there is one of that name.
+    /// Returns the group at `at`, if any.
     pub(crate) fn get(&self, at: PgRef) -> Option<&Pg> {
         let at = at.0 as usize;
         self.slabs.get(at / SLAB)?.get(at % SLAB)?.as_ref()
     }
 
-    /// The same, to be changed. Its id must stay.
+    /// Returns the group at `at` for modification. Its id must not change.
     pub(crate) fn get_mut(&mut self, at: PgRef) -> Option<&mut Pg> {
         let at = at.0 as usize;
         self.slabs.get_mut(at / SLAB)?.get_mut(at % SLAB)?.as_mut()
     }
 
-    /// The name of the group with this id.
+    /// Returns the table index of the group with this id.
     pub(crate) fn find(&self, id: PgId) -> Option<PgRef> {
         let hash = hash_of(id);
         let is_it = |named: &Named| {
@@ -67,12 +67,12 @@ impl PgSlots {
         self.index.find(spread(hash), is_it).map(|named| named.at)
     }
 
-    /// How many there are.
+    /// Number of groups.
     pub(crate) fn len(&self) -> usize {
         self.index.len()
     }
 
-    /// All of them, in no order that means anything.
+    /// All groups, in arbitrary order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PgRef, &Pg)> {
         (0..)
             .map(PgRef)
@@ -80,7 +80,7 @@ impl PgSlots {
             .filter_map(|(at, pg)| Some((at, pg.as_ref()?)))
     }
 
-    /// Puts a group in, whose id is not there yet; its name may have been another's before.
+    /// Inserts a group whose id is not present. The returned index may have been used before.
     pub(crate) fn put(&mut self, pg: Pg) -> PgRef {
         let hash = hash_of(pg.descriptor.pg);
         let at = self.place(pg);
@@ -104,7 +104,7 @@ impl PgSlots {
         PgRef(u32::try_from(before + slab.len() - 1).expect("the metadata budget is smaller"))
     }
 
-    /// Takes a group out.
+    /// Removes a group.
     pub(crate) fn take(&mut self, at: PgRef) -> Option<Pg> {
         let index = at.0 as usize;
         let pg = self.slabs.get_mut(index / SLAB)?.get_mut(index % SLAB)?.take()?;

@@ -1,5 +1,5 @@
-//! Parity groups in a snapshot: canonical, in the order of their ids. Byte counts of fragments are
-//! not stored: they follow from the regions.
+//! The snapshot encoding of parity groups. It is canonical: groups are sorted by id. Referenced
+//! bytes are not stored, because they follow from the regions.
 
 use bb_proto::{DecodeError, Fid, PartitionId, PgBody, PgDescriptor, PgId, Reader, Tick, Writer};
 
@@ -41,7 +41,7 @@ impl Encoded for HomeRecord {
 }
 
 impl PgTable {
-    /// Adds the bytes to `out`. `order` is what [`PgTable::in_order`] gives.
+    /// Encodes the table. `order` must come from [`PgTable::in_order`].
     pub fn encode(&self, order: &[PgRef], out: &mut Writer) {
         put_u64(out, self.horizon().0);
         put_len(out, order.len());
@@ -62,8 +62,8 @@ impl PgTable {
         put_list(out, &self.owed().collect::<Vec<PgId>>());
     }
 
-    /// Groups get the local names 0, 1, 2, ... in the order of their ids. Live bytes are all zero:
-    /// the regions' ledger brings them.
+    /// Decodes the table. Groups get the indexes 0, 1, 2, ... in id order. Referenced bytes are
+    /// zero until the regions are decoded.
     ///
     /// # Errors
     /// [`DecodeError`].

@@ -1,5 +1,5 @@
-//! Ids of groups that are not on record, and what became of them, until the horizon has passed them.
-//! By slot: those of a slot are forgotten together, without a look at any other, and need not name it.
+//! Tombstones of removed and cancelled parity groups, kept until the horizon passes them. They are
+//! grouped by slot, so a slot expires without a scan and its entries need not store it.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use rustc_hash::FxHashSet;
 
 use super::Fate;
 
-/// Memory of an id, where a slot has many.
+/// Memory per tombstone in a slot that has many.
 const ID_BYTES: u64 = 40;
-/// Memory of a slot besides. Both are measured in `tests/metadata_bytes.rs`.
+/// Memory overhead per slot. `tests/metadata_bytes.rs` measures both values.
 const SLOT_BYTES: u64 = 240;
 
-/// See the module.
+/// The tombstones of a partition.
 #[derive(Default, Debug)]
 pub(crate) struct Remembered {
     slots: BTreeMap<Tick, Slot>,
@@ -45,7 +45,7 @@ impl Rest {
 }
 
 impl Remembered {
-    /// One more. What is known of it already stays.
+    /// Adds a tombstone. An existing one for the same id is kept.
     pub(crate) fn insert(&mut self, id: PgId, fate: Fate) {
         let (slot, rest) = (self.slots.entry(id.slot).or_default(), Rest::of(id));
         let (all, others) = match fate {
@@ -57,7 +57,7 @@ impl Remembered {
         }
     }
 
-    /// What became of a group.
+    /// Returns a group's tombstone, if it has one.
     pub(crate) fn get(&self, id: PgId) -> Option<Fate> {
         let (slot, rest) = (self.slots.get(&id.slot)?, Rest::of(id));
         if slot.gone.contains(&rest) {
@@ -66,7 +66,7 @@ impl Remembered {
         slot.cancelled.contains(&rest).then_some(Fate::Cancelled)
     }
 
-    /// Forgets those of this slot and all before.
+    /// Expires all slots up to and including `horizon`.
     pub(crate) fn forget_through(&mut self, horizon: Tick) {
         while let Some(first) = self.slots.first_entry().filter(|first| *first.key() <= horizon) {
             let slot = first.remove();
@@ -74,22 +74,22 @@ impl Remembered {
         }
     }
 
-    /// The oldest slot of which there are any.
+    /// The oldest slot that has tombstones.
     pub(crate) fn oldest(&self) -> Option<Tick> {
         self.slots.keys().next().copied()
     }
 
-    /// How many there are.
+    /// Number of tombstones.
     pub(crate) const fn len(&self) -> usize {
         self.len
     }
 
-    /// Memory, as counted.
+    /// Accounted memory, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.len as u64 * ID_BYTES + self.slots.len() as u64 * SLOT_BYTES
     }
 
-    /// All of them, in order.
+    /// All tombstones, in id order.
     pub(crate) fn in_order(&self) -> impl Iterator<Item = (PgId, Fate)> {
         self.slots.iter().flat_map(|(tick, slot)| {
             let gone = slot.gone.iter().map(|rest| (*rest, Fate::Gone));

@@ -1,38 +1,39 @@
-//! Which bytes of a region lie where: a map of fragments that do not overlap.
+//! The extent map of a region: non-overlapping fragments that map file ranges to parity groups.
 //!
-//! Fragments that continue each other, in the file and in the group, are one. Byte counts are kept
-//! along. How fragments lie in memory: [`super::fragment_leaves`].
+//! Fragments that are contiguous in both the file and the group are merged. Byte counts are
+//! maintained incrementally. [`super::fragment_leaves`] describes the memory layout.
 
 use bb_proto::meta::FragmentState;
 
 use super::leaves::Leaves;
 
-/// A parity group, as the fragments of one partition name it: its place in the partition's table.
-/// Lives in memory only; snapshots number the groups anew.
+/// The index of a parity group in its partition's table. It exists only in memory; snapshots
+/// renumber the groups.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PgRef(pub u32);
 
-/// A prestage, as the placeholders of one region name it.
+/// The index of a prestage in its region, as placeholders store it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct StageRef(pub u32);
 
 /// What a fragment points at.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Place {
-    /// Bytes of a group.
+    /// Data stored in a parity group.
     Pg {
         /// The group.
         pg: PgRef,
-        /// Offset in its data, in bytes.
+        /// Byte offset in the group's data.
         pg_offset: u32,
         /// State of the bytes.
         state: FragmentState,
     },
-    /// Nothing yet: a prestage may put bytes here as long as nobody else does (rule 9).
+    /// A range reserved by a prestage, which may fill it unless a write gets there first. See
+    /// invariant 9 (sync against writes).
     Placeholder(StageRef),
 }
 
-/// A fragment, or a part of one.
+/// A fragment or a part of one, with its location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Piece {
     /// Offset in the file, in bytes.
@@ -44,12 +45,12 @@ pub struct Piece {
 }
 
 impl Piece {
-    /// First offset behind it.
+    /// The exclusive end offset.
     pub const fn end(&self) -> u64 {
         self.offset + self.len as u64
     }
 
-    /// The part of it inside `start .. end`, which it overlaps.
+    /// Returns the part inside `start .. end`. The extent must overlap that range.
     fn clipped(&self, start: u64, end: u64) -> Self {
         let from = self.offset.max(start);
         let to = self.end().min(end);
@@ -58,7 +59,7 @@ impl Piece {
         Self { offset: from, len, place: self.place.advanced(skipped) }
     }
 
-    /// True if `next` goes on where this ends.
+    /// Whether `next` is contiguous with this extent, in the file and in the group.
     fn continues_in(&self, next: &Self) -> bool {
         self.end() == next.offset
             && self.len.checked_add(next.len).is_some()
@@ -75,16 +76,16 @@ impl Place {
     }
 }
 
-/// Bytes by state, and how many fragments.
+/// Byte counts by state, and the number of fragments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
-    /// Bytes only here.
+    /// Bytes that are only in the buffer.
     pub dirty: u64,
     /// Bytes being synchronized.
     pub pending: u64,
-    /// Bytes that the backing file system has, too.
+    /// Bytes that are also on the backing file system.
     pub clean: u64,
-    /// Bytes given up.
+    /// Clean bytes that are marked for purging.
     pub deletable: u64,
     /// Fragments, placeholders included.
     pub fragments: u64,
@@ -117,12 +118,12 @@ impl Counts {
         }
     }
 
-    /// All bytes that lie in groups.
+    /// Total bytes stored in groups.
     pub const fn bytes(&self) -> u64 {
         self.dirty + self.pending + self.clean + self.deletable
     }
 
-    /// Replaces what was counted as `before` by `after`.
+    /// Subtracts `before` and adds `after`.
     pub const fn replace(&mut self, before: &Self, after: &Self) {
         self.dirty = self.dirty - before.dirty + after.dirty;
         self.pending = self.pending - before.pending + after.pending;
@@ -151,12 +152,12 @@ impl FragmentMap {
         self.counts
     }
 
-    /// True if there is nothing, not even a placeholder.
+    /// Whether the map has no fragments and no placeholders.
     pub const fn is_empty(&self) -> bool {
         self.counts.fragments == 0
     }
 
-    /// First offset behind the last byte that lies in a group, 0 if there is none.
+    /// The exclusive end of the last stored byte, or 0 if there is none.
     pub fn end(&self) -> u64 {
         self.leaves
             .backwards()
@@ -164,7 +165,7 @@ impl FragmentMap {
             .map_or(0, |piece| piece.end())
     }
 
-    /// What lies in `start .. end`, in order, cut to it.
+    /// The extents in `start .. end`, in order and clipped to that range.
     pub fn pieces(&self, start: u64, end: u64) -> impl Iterator<Item = Piece> + '_ {
         let before = self.leaves.before(start).filter(|piece| piece.end() > start && start < end);
         before
@@ -173,7 +174,7 @@ impl FragmentMap {
             .map(move |piece| piece.clipped(start, end))
     }
 
-    /// The parts of `start .. end` where nothing lies.
+    /// The unmapped parts of `start .. end`.
     pub fn gaps(&self, start: u64, end: u64) -> Vec<(u64, u64)> {
         let mut gaps = Vec::new();
         let mut at = start;
@@ -189,9 +190,9 @@ impl FragmentMap {
         gaps
     }
 
-    /// Takes out what lies in `start .. end`.
+    /// Removes and returns the extents in `start .. end`.
     pub fn remove(&mut self, start: u64, end: u64) -> Vec<Piece> {
-        // Mostly, bytes are written where none were.
+        // Fast path: most writes go to an unmapped range.
         let is_free = self.leaves.before(end).is_none_or(|last| last.end() <= start);
         if start >= end || is_free {
             return Vec::new();
@@ -205,7 +206,7 @@ impl FragmentMap {
         removed
     }
 
-    /// Puts `piece` where nothing lies.
+    /// Inserts `extent`. Its range must be unmapped.
     pub fn insert(&mut self, mut piece: Piece) {
         debug_assert!(self.pieces(piece.offset, piece.end()).next().is_none(), "occupied");
         if let Some(before) = self.leaves.before(piece.offset)
@@ -223,8 +224,8 @@ impl FragmentMap {
         self.put(&piece);
     }
 
-    /// Gives pieces in `start .. end` the state that `decide` says; others stay. Returns how many
-    /// bytes it changed.
+    /// Sets each extent in `start .. end` to the state that `decide` returns, if any. Returns the
+    /// number of bytes changed.
     pub fn set_states(
         &mut self,
         start: u64,

@@ -1,4 +1,4 @@
-//! The fragment map against an array with one cell per byte.
+//! Checks the fragment map against a model with one cell per byte.
 
 use bb_proto::meta::FragmentState;
 use proptest::prelude::*;
@@ -36,7 +36,7 @@ fn place() -> impl Strategy<Value = Place> {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => (0..80_u64, 1..16_u32, place()).prop_map(|(o, l, p)| Step::Replace(o, l, p)),
-        // Offsets in the group that follow the file's make fragments continue each other.
+        // Group offsets equal to the file offsets make fragments mergeable.
         4 => (0..80_u64, 1..16_u32, state()).prop_map(|(o, l, state)| {
             let pg_offset = u32::try_from(o).unwrap();
             Step::Replace(o, l, Place::Pg { pg: PgRef(7), pg_offset, state })

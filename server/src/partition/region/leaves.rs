@@ -1,19 +1,18 @@
-//! How the fragments of a region lie in memory: 16 bytes each, sorted, in leaves of up to 128 that
-//! are allocated as large as they need to be.
+//! The in-memory layout of a region's fragments: 16 bytes each, sorted, in leaves of up to 128.
 //!
 //! ```text
 //! first leaf: 0x0000_1000 len ref tail | 0x0000_9000 len ref tail | ...        (in the map itself)
 //! rest:       B-tree, lower bound of the offsets in a leaf -> leaf
 //! ```
 //!
-//! A fragment keeps the low 32 bits of its offset; the others are those of its leaf's lower bound:
-//! a leaf never reaches over a multiple of 4 GiB. No region of the default size meets one, and most
-//! regions of small files have one leaf and no tree.
+//! A fragment stores the low 32 bits of its offset. The high bits, called the window, come from its
+//! leaf's lower bound, so a leaf never crosses a multiple of 4 GiB. No region of the default size
+//! crosses one, and most regions of small files have one leaf and no tree.
 //!
-//! A full leaf is halved, except where fragments come in ascending order: then it stays full and a
-//! new one begins behind it. Leaves are not kept roomy for what may come: their capacity grows and
-//! shrinks in steps of 8, so that half a leaf costs half the memory. A leaf that has become small is
-//! united with a neighbour. Prices: `tests/metadata_bytes.rs`.
+//! A full leaf is split in half, unless fragments arrive in ascending order: then it stays full and
+//! a new leaf starts after it. Capacity grows and shrinks in steps of 8, so a half-full leaf costs
+//! half the memory. A small leaf is merged with a neighbor. `tests/metadata_bytes.rs` measures the
+//! cost.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -22,8 +21,8 @@ use bb_proto::meta::FragmentState;
 
 use super::fragment_map::{PgRef, Piece, Place, StageRef};
 
-/// A fragment, packed: of `tail`, the lowest 3 bits are the tag, those above the offset in the group
-/// (below 2^24: 16 blocks of 1 MiB).
+/// A packed fragment. The lowest 3 bits of `tail` are the state tag. The rest is the offset in the
+/// group, which is below 2^24 (16 blocks of 1 MiB).
 #[derive(Clone, Copy)]
 struct Slot {
     low: u32,
@@ -34,12 +33,12 @@ struct Slot {
 
 const _: () = assert!(size_of::<Slot>() == 16);
 const PLACEHOLDER: u32 = 4;
-/// Fragments of a leaf: inserting moves half of its 2 KiB.
+/// Maximum number of fragments in a leaf. An insert moves half of its 2 KiB on average.
 const LEAF_MAX: usize = 128;
-/// Leaves with fewer are united with a neighbour, where both then have at most [`UNITED_MAX`].
+/// A leaf with fewer fragments is merged with a neighbor, if the result has at most [`MERGED_MAX`].
 const LEAF_SMALL: usize = 48;
 const UNITED_MAX: usize = 112;
-/// Capacity of leaves grows in such steps.
+/// The step by which leaf capacity grows.
 const STEP: usize = 8;
 
 impl Slot {
@@ -93,29 +92,29 @@ const fn tag_state(tag: u32) -> FragmentState {
     }
 }
 
-/// Sorted; never empty once it is in the tree.
+/// Sorted by offset. A leaf in the tree is never empty.
 type Leaf = Vec<Slot>;
 
-/// Which leaf.
+/// Identifies a leaf.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Which {
     First,
-    /// That of the tree with this lower bound.
+    /// The leaf in the tree with this lower bound.
     Rest(u64),
 }
 
 /// The leaves of a region.
 #[derive(Default)]
 pub(crate) struct Leaves {
-    /// Lies before all others. Empty only if there are no others.
+    /// The leaf with the lowest offsets. It is empty only if there are no others.
     first: Leaf,
     first_window: u32,
-    /// By lower bound of the offsets; that of the next leaf is the upper one.
+    /// The other leaves, by lower bound. The next leaf's bound is the upper bound.
     rest: BTreeMap<u64, Leaf>,
 }
 
 impl Leaves {
-    /// The leaf that would hold `offset`, if there is a leaf up to there.
+    /// Returns the last leaf whose lower bound is at most `offset`, or the first leaf.
     fn which(&self, offset: u64) -> Which {
         self.rest
             .range(..=offset)
@@ -137,7 +136,7 @@ impl Leaves {
         }
     }
 
-    /// All leaves behind one, in order.
+    /// The leaves after `leaf_id`, in order.
     fn behind(&self, which: Which) -> impl DoubleEndedIterator<Item = (u64, &Leaf)> {
         let after = match which {
             Which::First => Bound::Unbounded,
@@ -146,14 +145,14 @@ impl Leaves {
         self.rest.range((after, Bound::Unbounded)).map(|(bound, leaf)| (*bound, leaf))
     }
 
-    /// The leaf before one.
+    /// The leaf before `leaf_id`.
     fn ahead(&self, which: Which) -> Option<Which> {
         let Which::Rest(bound) = which else { return None };
         let before = self.rest.range(..bound).next_back();
         Some(before.map_or(Which::First, |(bound, _)| Which::Rest(*bound)))
     }
 
-    /// Fragments that begin at `start` or behind it, in order.
+    /// Fragments that begin at or after `start`, in order.
     pub(crate) fn from(&self, start: u64) -> impl Iterator<Item = Piece> + '_ {
         let which = self.which(start);
         let (window, leaf) = self.leaf(which);
@@ -162,7 +161,7 @@ impl Leaves {
         unpacked(window, &leaf[skipped..]).chain(rest)
     }
 
-    /// All fragments, the last first.
+    /// All fragments in reverse order.
     pub(crate) fn backwards(&self) -> impl Iterator<Item = Piece> + '_ {
         let first = unpacked(self.first_window, &self.first);
         let rest = self.behind(Which::First);
@@ -187,8 +186,9 @@ impl Leaves {
         Some(slot.unpack(window)).filter(|piece| piece.offset == offset)
     }
 
-    /// Puts `piece` in the place of the fragment that begins where it does, and returns that: if both its
-    /// neighbours are in its leaf, and `may` agrees to the three.
+    /// Replaces the fragment that starts at the same offset as `extent`, and returns the old one.
+    /// Does nothing unless both neighbors are in the same leaf and `allow` accepts the three
+    /// fragments.
     pub(crate) fn replace_if(
         &mut self,
         piece: &Piece,
@@ -204,7 +204,7 @@ impl Leaves {
         })
     }
 
-    /// Adds a fragment. None begins there.
+    /// Adds a fragment. No other may start at its offset.
     pub(crate) fn insert(&mut self, piece: &Piece) {
         let which = self.room_for(piece.offset);
         let (window, leaf) = self.leaf(which);
@@ -218,7 +218,7 @@ impl Leaves {
         leaf.insert(at, Slot::pack(piece));
     }
 
-    /// The leaf for a new fragment at `offset`, which has room for it.
+    /// Returns the leaf for a new fragment at `offset`, splitting or creating one if necessary.
     fn room_for(&mut self, offset: u64) -> Which {
         let which = self.which(offset);
         let (window, leaf) = self.leaf(which);
@@ -227,7 +227,7 @@ impl Leaves {
             return which;
         }
         if window_of(offset) < window {
-            // Before the first: that goes to the tree, under a bound that all of it is above.
+            // The offset is in a lower window than the first leaf. Move that leaf into the tree.
             let first = std::mem::take(&mut self.first);
             let old = self.rest.insert(u64::from(self.first_window) << 32, first);
             assert!(old.is_none(), "the first leaf lies before all others");
@@ -245,7 +245,7 @@ impl Leaves {
         if position(window, leaf, offset) < LEAF_MAX {
             return self.halve(which, offset);
         }
-        // Behind a full leaf: it stays full.
+        // The offset is past the end of a full leaf, which stays full.
         let next = self.behind(which).next().map(|(bound, leaf)| (bound, leaf.len()));
         match next {
             Some((bound, len)) if window_of(bound) == window && len < LEAF_MAX => {
@@ -258,7 +258,7 @@ impl Leaves {
         Which::Rest(offset)
     }
 
-    /// Halves a full leaf. Returns the half for `offset`.
+    /// Splits a full leaf, and returns the half that covers `offset`.
     fn halve(&mut self, which: Which, offset: u64) -> Which {
         let (window, _) = self.leaf(which);
         let leaf = self.leaf_mut(which);
@@ -271,7 +271,7 @@ impl Leaves {
         if offset < bound { which } else { Which::Rest(bound) }
     }
 
-    /// Takes out the `count` fragments that begin in `start .. end`.
+    /// Removes the `count` fragments that begin in `start .. end`.
     pub(crate) fn remove(&mut self, start: u64, end: u64, count: usize) {
         let mut left = count;
         let mut which = self.which(start);
@@ -294,7 +294,7 @@ impl Leaves {
                 _ => Which::First,
             };
         }
-        // Where it began, a few may be left as well.
+        // The leaf at `start` may have become small too.
         self.tidy(self.which(start));
     }
 
@@ -310,8 +310,7 @@ impl Leaves {
         }
     }
 
-    /// A leaf has lost fragments: it goes if it is empty, and is united with a neighbour if it is
-    /// small.
+    /// Compacts a leaf after a removal: drops it if it is empty, and merges it if it is small.
     fn tidy(&mut self, which: Which) {
         let (window, leaf) = self.leaf(which);
         let len = leaf.len();
@@ -334,7 +333,7 @@ impl Leaves {
         shrink(self.leaf_mut(which));
     }
 
-    /// Takes the leaf at `bound`, the next one, into `which`.
+    /// Merges the next leaf, whose lower bound is `bound`, into `leaf_id`.
     fn unite(&mut self, which: Which, bound: u64) {
         let next = self.rest.remove(&bound).expect("a neighbour");
         let leaf = self.leaf_mut(which);
@@ -344,7 +343,7 @@ impl Leaves {
     }
 }
 
-/// Where in a leaf the first fragment at `offset` or behind it is.
+/// Index of the first fragment in `leaf` that begins at or after `offset`.
 fn position(window: u32, leaf: &[Slot], offset: u64) -> usize {
     match window_of(offset).cmp(&window) {
         std::cmp::Ordering::Less => 0,
@@ -360,7 +359,7 @@ fn unpacked(window: u32, leaf: &[Slot]) -> impl DoubleEndedIterator<Item = Piece
     leaf.iter().map(move |slot| slot.unpack(window))
 }
 
-/// Capacity of a leaf that shall hold so many: exact for the few of a small file.
+/// Capacity for a leaf of `len` fragments. It is exact for the one or two of a small file.
 const fn capacity_for(len: usize) -> usize {
     match len {
         ..=2 => len,

@@ -1,5 +1,5 @@
-//! Leaves against a map from offset to fragment, with enough of them that leaves are halved, united
-//! and dropped, on both sides of a multiple of 4 GiB.
+//! Checks the leaves against a model map. There are enough fragments to split, merge and drop
+//! leaves, on both sides of a multiple of 4 GiB.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use proptest::prelude::*;
 use super::{LEAF_MAX, Leaf, Leaves, STEP, Slot};
 use crate::partition::region::fragment_map::{PgRef, Piece, Place};
 
-/// Where most of it happens: two windows meet in its middle.
+/// Start of the tested range, which has a window boundary in its middle.
 const START: u64 = (3 << 32) - (1 << 20);
 const SPACE: u64 = 2 << 20;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// So many from there, so far apart; a negative distance goes down.
+    /// Inserts `count` fragments from `at`, `stride` bytes apart. A negative stride descends.
     Insert {
         at: u64,
         count: u64,
@@ -25,7 +25,7 @@ enum Step {
         at: u64,
         len: u64,
     },
-    /// Another window, far away.
+    /// Inserts a fragment in a distant window.
     Far(u64),
 }
 
@@ -128,7 +128,7 @@ fn memory_stays_in_use_in_whatever_order_fragments_come_and_go() {
         let mut leaves = Leaves::default();
         (0..COUNT).for_each(|number| leaves.insert(&piece(order(number) * 8)));
         assert!(mean_fill(&leaves) > 0.85, "{name}: {}", mean_fill(&leaves));
-        // Nine of ten go.
+        // Remove nine of every ten.
         for number in (0..COUNT).filter(|number| number % 10 != 0) {
             let offset = order(number) * 8;
             leaves.remove(offset, offset + 1, 1);

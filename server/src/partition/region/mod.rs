@@ -1,4 +1,4 @@
-//! One region of a file: its fragments, its truncate epoch, and what is under way in it.
+//! One region of a file: its fragments, its truncate epoch, and its syncs and prestages in flight.
 
 pub mod fragment_map;
 pub(crate) mod leaves;
@@ -17,31 +17,30 @@ use crate::process_id::ProcessId;
 use fragment_map::{FragmentMap, PgRef, Piece, Place, StageRef};
 use mutation::{PurgeMode, Range, RegionOutcome, RegionRefusal};
 
-/// A sync that may be writing to the backing file system (rule 10).
+/// A sync that may be writing to the backing file system. See invariant 10 (fencing).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Intent {
-    /// Who writes.
+    /// The writing process.
     pub process: ProcessId,
-    /// Where. Intents of a region never overlap.
+    /// The range being written. Intents of a region never overlap.
     pub range: Range,
 }
 
-/// A prestage that is under way.
+/// A prestage in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stage {
-    /// Who stages.
+    /// The prestaging process.
     pub process: ProcessId,
-    /// How its placeholders name it.
+    /// The index that its placeholders store.
     pub local: StageRef,
 }
 
-/// What a sync has written, with the group as this partition names it (`None`: not on record any
-/// more).
+/// A fragment that a sync has written, with its group resolved to a table index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WrittenPiece {
-    /// The group.
+    /// The group, or `None` if it no longer exists.
     pub pg: Option<PgRef>,
-    /// Which bytes.
+    /// The range that was written.
     pub fragment: Fragment,
 }
 
@@ -50,7 +49,7 @@ pub struct WrittenPiece {
 pub struct Region {
     pub(super) region_log2: u8,
     pub(super) epoch: TruncateEpoch,
-    /// A truncate is applied here and not done on the backing file system: it cuts here.
+    /// The new size, while a truncate is applied here but not yet on the backing file system.
     pub(super) truncating: Option<u64>,
     pub(super) fragments: FragmentMap,
     pub(super) intents: BTreeMap<OpId, Intent>,
@@ -58,7 +57,7 @@ pub struct Region {
 }
 
 impl Region {
-    /// A region without bytes, with all truncates up to `epoch` behind it.
+    /// Creates an empty region at truncate epoch `epoch`.
     pub fn new(region_log2: u8, epoch: TruncateEpoch) -> Self {
         Self {
             region_log2,
@@ -70,43 +69,44 @@ impl Region {
         }
     }
 
-    /// log2 of its size in bytes.
+    /// log2 of the region size in bytes.
     pub const fn region_log2(&self) -> u8 {
         self.region_log2
     }
 
-    /// The newest truncate that it has applied.
+    /// The epoch of the last applied truncate.
     pub const fn epoch(&self) -> TruncateEpoch {
         self.epoch
     }
 
-    /// While a truncate is not done on the backing file system: where it cuts, in bytes.
+    /// The new size in bytes, while a truncate is not yet done on the backing file system.
     pub const fn truncating(&self) -> Option<u64> {
         self.truncating
     }
 
-    /// Its fragments.
+    /// The fragment map.
     pub const fn fragments(&self) -> &FragmentMap {
         &self.fragments
     }
 
-    /// Syncs under way, by operation.
+    /// Syncs in flight, by operation.
     pub const fn intents(&self) -> &BTreeMap<OpId, Intent> {
         &self.intents
     }
 
-    /// Prestages under way, by operation.
+    /// Prestages in flight, by operation.
     pub const fn stages(&self) -> &BTreeMap<OpId, Stage> {
         &self.stages
     }
 
-    /// Bytes that an application wrote replace what was there.
+    /// Maps data written by an application as dirty, replacing whatever the range held.
     pub fn write(&mut self, pg: PgRef, fragment: &Fragment, ledger: &mut Ledger) {
         self.cut_out(fragment.offset, fragment.end(), ledger);
         self.put(pg, fragment, FragmentState::Dirty, ledger);
     }
 
-    /// Bytes that a prestage brings replace what is left of its placeholders (rule 9).
+    /// Maps prestaged data as clean, but only over the prestage's remaining placeholders. See
+    /// invariant 9 (sync against writes).
     pub fn stage(&mut self, op: OpId, pg: PgRef, fragment: &Fragment, ledger: &mut Ledger) {
         if planted::is(Planted::PrestageOverwrites) {
             self.cut_out(fragment.offset, fragment.end(), ledger);
@@ -123,8 +123,8 @@ impl Region {
         }
     }
 
-    /// Bytes of several groups that were packed into one replace what still lies in those, and keep its
-    /// state (rule 9). What a sync is writing stays where the sync has read it.
+    /// Remaps the data that is still stored in the `packed` groups to `pg`, and keeps its state
+    /// (invariant 9). Pending data stays in the group from which the sync read it.
     pub fn pack(
         &mut self,
         packed: &BTreeSet<PgRef>,
@@ -134,7 +134,7 @@ impl Region {
     ) {
         let pieces = self.fragments.pieces(fragment.offset, fragment.end());
         let held = pieces.filter_map(|piece| match piece.place {
-            // A byte of the file is in a group once, so its place in it need not be compared.
+            // A group stores each file byte at most once, so the group offset need not be compared.
             Place::Pg { pg, state, .. }
                 if packed.contains(&pg) || planted::is(Planted::PackOverwrites) =>
             {
@@ -142,7 +142,7 @@ impl Region {
             }
             _ => None,
         });
-        // Most lie side by side, and will be one piece: they are replaced in one go.
+        // Most extents are adjacent and will merge, so replace them in runs.
         let mut runs: Vec<(Piece, FragmentState)> = Vec::new();
         for (piece, state) in held {
             match runs.last_mut() {
@@ -157,7 +157,7 @@ impl Region {
         }
     }
 
-    /// `fragment` of `pg` takes the place of `piece`, which lies in its range.
+    /// Remaps the range of `extent` to the matching part of `fragment`, which must contain it.
     fn replace(
         &mut self,
         piece: &Piece,
@@ -197,12 +197,12 @@ impl Region {
         self.cut_out(0, u64::MAX, ledger)
     }
 
-    /// Applies a truncate, once per epoch (rule 7).
+    /// Applies a truncate, once per epoch. See invariant 7 (truncate).
     pub fn truncate(&mut self, epoch: TruncateEpoch, size: u64, done: bool, ledger: &mut Ledger) {
         if epoch > self.epoch {
             self.cut_out(size, u64::MAX, ledger);
             self.epoch = epoch;
-            // Two truncates whose ends were both missed: the backing file system may still have
+            // If an earlier truncate is also unfinished, the backing file system may have stale
             // bytes from the smaller size on.
             self.truncating = Some(self.truncating.map_or(size, |before| before.min(size)));
         }
@@ -211,14 +211,14 @@ impl Region {
         }
     }
 
-    /// The backing file system has been truncated up to `epoch`.
+    /// Records that the backing file system has been truncated up to `epoch`.
     pub fn truncate_done(&mut self, epoch: TruncateEpoch) {
         if epoch >= self.epoch {
             self.truncating = None;
         }
     }
 
-    /// Dirty bytes of the range become pending, and the intent is on record.
+    /// Marks the dirty bytes in `range` as pending, and records the intent.
     pub fn sync_begin(&mut self, op: OpId, process: ProcessId, range: Range) -> RegionOutcome {
         if let Some(refusal) = self.sync_refusal(op, process, range) {
             return RegionOutcome::Refused(refusal);
@@ -244,13 +244,15 @@ impl Region {
             return Some(RegionRefusal::Overlap);
         }
         let overlapping = self.intents.values().filter(|intent| intent.range.overlaps(range));
-        // Whose writes could land after ours: they must have ended, or their writer be gone.
+        // An overlapping sync's writes could land after ours, so it must have ended or its process
+        // must be fenced.
         overlapping.map(|intent| intent.process == process).min().map(|ours| {
             if ours { RegionRefusal::Overlap } else { RegionRefusal::PredecessorUnproven }
         })
     }
 
-    /// What was written and has not changed meanwhile is clean; the rest is dirty again.
+    /// Ends a sync. Written bytes that have not changed become clean. The other pending bytes
+    /// become dirty again.
     pub fn sync_end(&mut self, op: OpId, written: &[WrittenPiece]) -> RegionOutcome {
         let Some(intent) = self.intents.remove(&op) else {
             return RegionOutcome::Refused(RegionRefusal::UnknownOperation);
@@ -276,8 +278,8 @@ impl Region {
         })
     }
 
-    /// `process` is proven gone: what it was writing is dirty again, what it was staging is given
-    /// up.
+    /// Cleans up after a fenced process: its pending bytes become dirty, and its prestages are
+    /// aborted.
     pub fn process_gone(&mut self, process: ProcessId) -> u64 {
         let mut bytes = 0;
         for op in keys(&self.intents, |intent| intent.process == process) {
@@ -291,13 +293,14 @@ impl Region {
         bytes
     }
 
-    /// Placeholders of `op` cover what nothing covers in the range.
+    /// Begins a prestage by covering the unmapped parts of `range` with placeholders.
     pub fn stage_begin(&mut self, op: OpId, process: ProcessId, range: Range) -> RegionOutcome {
         if range.start >= range.end {
             return RegionOutcome::Refused(RegionRefusal::Invalid("an empty range"));
         }
         if range.end - range.start > 1 << self.region_log2 {
-            // A placeholder is at most 4 GiB long: the whole of what offsets can say would be billions.
+            // A placeholder covers at most 4 GiB, so an unbounded range could create billions of
+            // them.
             let why = RegionRefusal::Invalid("a range longer than a region");
             return RegionOutcome::Refused(why);
         }
@@ -325,13 +328,13 @@ impl Region {
         RegionOutcome::Bytes(gaps.iter().map(|(start, end)| end - start).sum())
     }
 
-    /// The smallest local name that no stage has.
+    /// The smallest unused prestage index.
     pub(super) fn free_stage(&self) -> StageRef {
         let taken = |number: &u32| self.stages.values().any(|stage| stage.local.0 == *number);
         StageRef((0..u32::MAX).find(|number| !taken(number)).expect("fewer stages than numbers"))
     }
 
-    /// What is left of the placeholders of `op` goes.
+    /// Ends a prestage and removes its remaining placeholders.
     pub fn stage_end(&mut self, op: OpId) -> RegionOutcome {
         let Some(stage) = self.stages.remove(&op) else {
             return RegionOutcome::Refused(RegionRefusal::UnknownOperation);
@@ -349,7 +352,7 @@ impl Region {
         RegionOutcome::Bytes(bytes)
     }
 
-    /// Drops bytes of the range, or marks them for it.
+    /// Drops the bytes in `range`, or marks them as deletable.
     pub fn purge(&mut self, range: Range, mode: PurgeMode, ledger: &mut Ledger) -> u64 {
         let Range { start, end } = range;
         match mode {
@@ -363,8 +366,8 @@ impl Region {
                     Place::Pg { state, .. } => {
                         matches!(state, FragmentState::Clean | FragmentState::Deletable)
                     }
-                    // What a prestage is about to bring it may have read long ago: from the file as
-                    // it was before somebody changed it behind our back, perhaps.
+                    // Drop placeholders too. The prestage may have read its data before an
+                    // out-of-band change.
                     Place::Placeholder(_) => true,
                 };
                 let pieces: Vec<Piece> =
@@ -375,14 +378,13 @@ impl Region {
     }
 }
 
-/// True for bytes that may move to another group: nobody is writing them to the backing file system, and
-/// they are not about to go.
+/// Whether bytes in this state may be packed: they are neither being synced nor about to be purged.
 pub const fn is_packed(state: FragmentState) -> bool {
     matches!(state, FragmentState::Dirty | FragmentState::Clean)
 }
 
 impl Piece {
-    /// True for pending bytes that lie where `written` says they were read from.
+    /// Whether the extent is pending and still stored where the sync read it.
     fn is_pending_at(&self, written_pg: Option<PgRef>, written: &Fragment) -> bool {
         let Place::Pg { pg, pg_offset, state: FragmentState::Pending } = self.place else {
             return false;
@@ -393,7 +395,7 @@ impl Piece {
 }
 
 impl Range {
-    /// True if a byte is in both.
+    /// Whether the ranges share a byte.
     pub const fn overlaps(&self, other: Self) -> bool {
         self.start < other.end && other.start < self.end
     }

@@ -1,4 +1,4 @@
-//! Changes of regions, as they are logged.
+//! Mutations of regions and their log encoding.
 
 use bb_proto::{
     DecodeError, Fid, Fragment, Incarnation, NodeId, OpId, PgId, Reader, RegionIndex, Tick,
@@ -10,12 +10,12 @@ use crate::partition::table::{
 };
 use crate::process_id::ProcessId;
 
-/// Names a region.
+/// Identifies a region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RegionId {
     /// The file.
     pub fid: Fid,
-    /// The region of it.
+    /// The region's index in the file.
     pub region: RegionIndex,
 }
 
@@ -24,16 +24,16 @@ pub struct RegionId {
 pub struct Range {
     /// First offset.
     pub start: u64,
-    /// First offset behind it.
+    /// The exclusive end offset.
     pub end: u64,
 }
 
-/// Bytes that a sync has written to the backing file system, and from where it read them.
+/// Bytes that a sync has written to the backing file system, and the group that it read them from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Written {
     /// The group.
     pub pg: PgId,
-    /// Where in the file and in the group.
+    /// The range in the file and in the group.
     pub fragment: Fragment,
 }
 
@@ -41,19 +41,19 @@ pub struct Written {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum PurgeMode {
-    /// Nothing yet: clean bytes become deletable.
+    /// Drops nothing, but marks clean bytes as deletable.
     Mark = 1,
     /// Clean and deletable bytes, and placeholders.
     Clean = 2,
-    /// All bytes, also dirty and pending ones, and placeholders.
+    /// All bytes, including dirty and pending ones, and placeholders.
     All = 3,
 }
 
 /// A change of a region.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RegionMutation {
-    /// The region learns a truncate (rule 7), or the terms of a file that it has not met yet: it
-    /// is opened if it is not, and cut at `size`. Once per epoch.
+    /// Applies a truncate at `size`, once per epoch. It also opens the region if necessary. See
+    /// invariant 7 (truncate).
     Truncate {
         /// The region.
         id: RegionId,
@@ -61,66 +61,67 @@ pub enum RegionMutation {
         region_log2: u8,
         /// The epoch.
         epoch: TruncateEpoch,
-        /// The size of the file, in bytes; `u64::MAX` where nothing was cut.
+        /// The new file size in bytes, or `u64::MAX` if nothing was truncated.
         size: u64,
         /// True if the backing file system has been truncated, too.
         done: bool,
     },
-    /// A region of a file whose record is in this partition is met for the first time: it is registered
-    /// there, and opened with what the record says when this is applied (rule 7). Nothing where it is
-    /// open, or its file is gone.
+    /// Opens a region whose file record is in this partition. It registers the region in the
+    /// record, and takes the record's truncate state at apply time (invariant 7). It has no effect
+    /// if the region is open or the file is gone.
     Open {
         /// The region.
         id: RegionId,
     },
-    /// The backing file system has been truncated, too.
+    /// Records that the backing file system has been truncated too.
     TruncateDone {
         /// The region.
         id: RegionId,
         /// Up to this epoch.
         epoch: TruncateEpoch,
     },
-    /// The intent of a sync (rules 9, 10): dirty bytes of the range become pending.
+    /// Logs the intent of a sync, and marks the dirty bytes in the range as pending. See invariants
+    /// 9 (sync against writes) and 10.
     SyncBegin {
         /// The region.
         id: RegionId,
-        /// The operation; unique.
+        /// The unique operation id.
         op: OpId,
         /// The process that will write.
         process: ProcessId,
-        /// Which bytes.
+        /// The range to sync.
         range: Range,
     },
-    /// The end of a sync.
+    /// Ends a sync.
     SyncEnd {
         /// The region.
         id: RegionId,
         /// The operation.
         op: OpId,
-        /// What is safe on the backing file system: clean now, unless it changed meanwhile. The
-        /// rest of what the operation made pending is dirty again. Empty after an error.
+        /// The data that is durable on the backing file system; empty after an error. It becomes
+        /// clean unless it has changed. The operation's other pending bytes become dirty again.
         written: Vec<Written>,
     },
-    /// A process is proven gone (rule 10): what it was about to write is dirty again, what it was
-    /// staging is given up. In all regions of the partition.
+    /// Cleans up all regions of the partition after a process was fenced (invariant 10). Its
+    /// pending bytes become dirty, and its prestages are aborted.
     ProcessGone {
         /// The process.
         process: ProcessId,
     },
-    /// A prestage begins (rule 9): placeholders cover what no fragment covers.
+    /// Begins a prestage by covering unmapped ranges with placeholders (invariant 9).
     StageBegin {
         /// The region.
         id: RegionId,
-        /// The operation; unique.
+        /// The unique operation id.
         op: OpId,
-        /// The process that stages.
+        /// The prestaging process.
         process: ProcessId,
-        /// Which bytes.
+        /// The range to prestage.
         range: Range,
         /// Truncate epoch at which the operation began.
         epoch: TruncateEpoch,
     },
-    /// A prestage has ended: what is left of its placeholders goes.
+    /// Ends a prestage and removes its remaining placeholders.
     StageEnd {
         /// The region.
         id: RegionId,
@@ -131,21 +132,21 @@ pub enum RegionMutation {
     Purge {
         /// The region.
         id: RegionId,
-        /// Which bytes.
+        /// The range to purge.
         range: Range,
-        /// Of which states.
+        /// The states to purge.
         mode: PurgeMode,
     },
-    /// Drops everything of the region, for good: the file is gone.
+    /// Drops the region permanently, because its file was removed.
     Drop {
         /// The region.
         id: RegionId,
-        /// The tick: commits of groups sealed up to it are refused.
+        /// The current tick. Commits of groups sealed up to it are rejected.
         tick: Tick,
     },
 }
 
-/// Why a region refused. Nothing has changed.
+/// Why a region mutation was rejected. The state is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionRefusal {
     /// The region is not open here.
@@ -156,20 +157,20 @@ pub enum RegionRefusal {
     Truncating,
     /// Another operation of this process has an intent in the range.
     Overlap,
-    /// A predecessor that is not proven gone has an intent in the range.
+    /// An earlier process that is not yet fenced has an intent in the range.
     PredecessorUnproven,
     /// The region is at another truncate epoch.
     Epoch(TruncateEpoch),
     /// No such operation.
     UnknownOperation,
-    /// It breaks a rule.
+    /// The mutation is invalid.
     Invalid(&'static str),
 }
 
-/// What a change of a region answers.
+/// The outcome of a region mutation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionOutcome {
-    /// Done.
+    /// The mutation has no result.
     Done,
     /// Bytes that became pending, clean, covered by placeholders, or were dropped.
     Bytes(u64),
@@ -180,7 +181,7 @@ pub enum RegionOutcome {
         /// Bytes of the operation that are dirty (again).
         dirty_again: u64,
     },
-    /// Not done.
+    /// The mutation was rejected.
     Refused(RegionRefusal),
 }
 
@@ -338,7 +339,7 @@ impl Encoded for RegionMutation {
     }
 }
 
-/// Takes the logarithm of a region size: 1 MiB to 1 TiB.
+/// Decodes log2 of a region size, which must be 1 MiB to 1 TiB.
 pub(crate) fn take_region_log2(reader: &mut Reader<'_>) -> Result<u8, DecodeError> {
     let log2 = take_u8(reader)?;
     if (20..=40).contains(&log2) { Ok(log2) } else { Err(DecodeError::Field("region_log2")) }

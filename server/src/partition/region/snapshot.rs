@@ -1,5 +1,5 @@
-//! Regions in a snapshot. A fragment names its group by the place of that in the snapshot, a
-//! placeholder its prestage likewise: so the bytes do not depend on names that live in memory.
+//! The snapshot encoding of regions. Fragments refer to groups and prestages by their position in
+//! the snapshot, so the bytes do not depend on in-memory indexes.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ use crate::process_id::ProcessId;
 struct FragmentRecord {
     offset: U64,
     len: U32,
-    /// Number of the group in the snapshot, or of the stage in the region.
+    /// Position of the group in the snapshot, or of the prestage in the region.
     reference: U32,
     /// Bits 0 to 2: state, 4 for a placeholder. From bit 3: offset in the group.
     tail: U32,
@@ -33,7 +33,7 @@ const _: () = assert!(size_of::<FragmentRecord>() == 20);
 const PLACEHOLDER: u32 = 4;
 
 impl RegionTable {
-    /// Adds the bytes to `out`. Groups are named by their place in `order`, that of the snapshot.
+    /// Encodes the table. Groups are referenced by their position in `order`, the snapshot's order.
     pub fn encode(&self, order: &[PgRef], out: &mut Writer) {
         let places: FxHashMap<PgRef, u32> = order.iter().copied().zip(0..).collect();
         put_len(out, self.regions.len());
@@ -48,8 +48,8 @@ impl RegionTable {
         }
     }
 
-    /// Takes the table off `reader`; `groups` is the number of groups in the snapshot. What the
-    /// fragments name goes to `ledger`.
+    /// Decodes the table. `groups` is the number of groups in the snapshot. The fragments'
+    /// references are added to `refs`.
     ///
     /// # Errors
     /// [`DecodeError`].

@@ -1,4 +1,4 @@
-//! The regions of a partition.
+//! The region table of a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,23 +9,23 @@ use super::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRefusal, Wr
 use super::{Region, WrittenPiece};
 use crate::partition::pg::{Ledger, PgTable};
 
-/// Memory of a fragment: 16 bytes, and its share of what its leaf takes besides and has not filled
-/// (measured in `tests/metadata_bytes.rs`); a placeholder counts like one.
+/// Memory of a fragment or placeholder: 16 bytes plus its share of leaf overhead and spare
+/// capacity. `tests/metadata_bytes.rs` measures it.
 pub const FRAGMENT_BYTES: u64 = 24;
-/// Memory of a region besides its fragments, and what the room of a small leaf may cost more.
+/// Memory of a region without its fragments, including the extra spare capacity of a small leaf.
 const REGION_BYTES: u64 = 448;
-/// Memory of the mark that a dropped region leaves.
+/// Memory of a dropped region's tombstone.
 const DROPPED_BYTES: u64 = 64;
 
 /// The regions of a partition.
 #[derive(Default, Debug)]
 pub struct RegionTable {
     pub(crate) regions: BTreeMap<RegionId, Region>,
-    /// Dropped regions, and when: a commit that is still on its way must not open them again. Kept
-    /// until the horizon refuses every group that was sealed by then.
+    /// Tombstones of dropped regions, with the tick of the drop. They stop a delayed commit from
+    /// reopening a region, and stay until the horizon rejects every group sealed by then.
     pub(crate) dropped: BTreeMap<RegionId, Tick>,
     pub(crate) totals: Counts,
-    /// Regions that have applied a truncate whose end they have not heard of.
+    /// Regions with a truncate that is not known to be complete.
     pub(crate) truncating: BTreeSet<RegionId>,
 }
 
@@ -51,7 +51,7 @@ impl RegionTable {
         self.totals
     }
 
-    /// Memory, as counted.
+    /// Accounted memory, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         self.totals.fragments * FRAGMENT_BYTES
             + self.regions.len() as u64 * REGION_BYTES
@@ -60,7 +60,8 @@ impl RegionTable {
 
     /// log2 of the region size of a file, if any region of it is open here.
     pub fn region_log2(&self, fid: Fid) -> Option<u8> {
-        // Most files have region 0 here and no other: one search instead of two for a range's ends.
+        // Fast path: most files have only region 0 here, and a point lookup is cheaper than a
+        // range.
         let first = RegionId { fid, region: RegionIndex(0) };
         if let Some(region) = self.regions.get(&first) {
             return Some(region.region_log2());
@@ -69,18 +70,18 @@ impl RegionTable {
         next.map(|(_, region)| region.region_log2())
     }
 
-    /// True if the file was dropped here, as far as that still matters.
+    /// Whether the file has a tombstone here.
     pub fn is_dropped(&self, fid: Fid) -> bool {
         let first = RegionId { fid, region: RegionIndex(0) };
         self.dropped.range(first..).next().is_some_and(|(id, _)| id.fid == fid)
     }
 
-    /// Regions in which a truncate is under way, in order.
+    /// Regions with an unfinished truncate, in order.
     pub fn truncating(&self) -> impl Iterator<Item = RegionId> + '_ {
         self.truncating.iter().copied()
     }
 
-    /// Changes an open region, keeping the sums along.
+    /// Modifies an open region and updates the totals.
     pub(crate) fn change<T>(
         &mut self,
         id: RegionId,
@@ -98,12 +99,12 @@ impl RegionTable {
         Some(result)
     }
 
-    /// Marks of dropped regions up to `horizon` are not needed any more.
+    /// Expires the tombstones up to `horizon`.
     pub fn forget_dropped(&mut self, horizon: Tick) {
         self.dropped.retain(|_, tick| *tick > horizon);
     }
 
-    /// Applies a mutation; what groups lose goes to `ledger`.
+    /// Applies a mutation. Dropped references are added to `refs`.
     pub fn apply(
         &mut self,
         mutation: &RegionMutation,
@@ -112,7 +113,7 @@ impl RegionTable {
     ) -> RegionOutcome {
         let not_open = RegionOutcome::Refused(RegionRefusal::NotOpen);
         match mutation {
-            // Opened before by whoever has the file's record.
+            // The partition state handles this, because it needs the file record.
             RegionMutation::Open { .. } => RegionOutcome::Done,
             RegionMutation::Truncate { .. } => self.truncate(mutation, ledger),
             RegionMutation::TruncateDone { id, epoch } => {

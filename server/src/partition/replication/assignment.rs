@@ -1,4 +1,4 @@
-//! The map decides which replicas this node has, and what they are.
+//! Applies the cluster map: decides which replicas this node holds, and their roles.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -15,8 +15,9 @@ use crate::partition::replay::Replica;
 use crate::planted::{self, Planted};
 
 impl PartitionHost {
-    /// Takes over what the map says now. `authoritative`: this process is active in it, and it is
-    /// at least as new as its first lease, so that replicas which it does not name are removed.
+    /// Updates all replicas to match the current map. `authoritative` means that this process is
+    /// active in the map, and the map is at least as new as its first lease. Only then are unlisted
+    /// replicas removed.
     pub fn follow_map(self: &Rc<Self>, authoritative: bool) {
         let map = self.env.shared.map();
         let restarted = self.restarted(&map);
@@ -34,7 +35,7 @@ impl PartitionHost {
         self.outbox.keep(|node| map.node(node).is_some());
     }
 
-    /// Nodes whose processes are others than when this was asked last.
+    /// Returns the nodes whose incarnation has changed since the last call.
     fn restarted(&self, map: &ClusterMap) -> BTreeSet<NodeId> {
         let mut known = self.incarnations.borrow_mut();
         let now = map.nodes.iter().map(|node| (NodeId(node.id), node.incarnation));
@@ -43,8 +44,8 @@ impl PartitionHost {
             .collect()
     }
 
-    /// What the earlier process of a node was sent, the next one does not have: its filling begins
-    /// anew, also where no map was seen that did not name it.
+    /// Restarts the backfills of restarted nodes, even if no map without them was seen. A new
+    /// incarnation does not have what the previous one was sent.
     fn forget_fillings(
         &self,
         id: PartitionId,
@@ -67,7 +68,7 @@ impl PartitionHost {
             return;
         }
         let Some(partition) = self.replica(id) else {
-            // An older map may name what was given away since.
+            // A stale map may list a replica that has since moved away.
             if authoritative && (entry.primary == me || entry.backups.contains(&me)) {
                 tracing::error!(partition = id.0, "the map names a replica that is not here");
                 self.council().damaged(self.env.shared.node, "a replica is not there");
@@ -99,9 +100,9 @@ impl PartitionHost {
         }
     }
 
-    /// True for a partition that was given up and begins anew here, where that has not happened yet:
-    /// nothing is here, or only what is void. (A node that dies before its first snapshot is durable
-    /// finds nothing; alone in the configuration, it has nobody who could have more.)
+    /// Whether an abandoned partition must still be recreated here, because the local replica is
+    /// missing or stale. A node that crashed before its first snapshot was durable recreates it
+    /// again. That is safe, because there is no other replica that could have more.
     fn must_be_born(&self, id: PartitionId, entry: &PartitionEntry) -> bool {
         if entry.born == 0 || !entry.backups.is_empty() {
             return false;
@@ -110,7 +111,7 @@ impl PartitionHost {
             || self.births.borrow().contains(&id)
     }
 
-    /// Makes the empty partition durable; then the map is followed as usual.
+    /// Makes the empty partition durable, then processes the map again.
     fn begin_anew(self: &Rc<Self>, id: PartitionId, born: u64) {
         if !self.births.borrow_mut().insert(id) {
             return;
@@ -134,7 +135,7 @@ impl PartitionHost {
                     host.adopt_replica(replica);
                     host.follow_map(false);
                 }
-                // Only its own log can fail it; then the node ends.
+                // This fails only if the log has failed, which stops the node.
                 Err(failure) => tracing::error!(partition = id.0, %failure, "cannot begin anew"),
             }
         });
@@ -145,7 +146,7 @@ impl PartitionHost {
         match partition.phase() {
             Some(Phase::Serving | Phase::Draining | Phase::HandingOver) if same_tenure => {
                 if newer {
-                    // Where it was giving the role away, the map has decided that it stays.
+                    // A new configuration in the same tenure cancels any handover.
                     partition.set_phase(Phase::Serving);
                     let nodes = |list: &[u32]| list.iter().copied().map(NodeId).collect();
                     let backups: BTreeSet<NodeId> = nodes(&entry.backups);
@@ -163,7 +164,7 @@ impl PartitionHost {
         }
     }
 
-    /// A take-over has ended well.
+    /// Starts serving after a successful takeover.
     pub(crate) fn begin_to_serve(self: &Rc<Self>, partition: &Rc<Partition>, config: ConfigNumber) {
         tracing::debug!(partition = partition.id().0, config = config.0, "serves");
         if let Some(hook) = &*self.on_serve.borrow() {
@@ -171,12 +172,12 @@ impl PartitionHost {
         }
         partition.set_phase(Phase::Serving);
         partition.send_on(Pace::AtOnce);
-        // A member whose process is new has forgotten it, and there may be no record to travel with.
+        // A restarted backup has lost the commit point, and there may be no record to carry it.
         partition.tell_commit_point();
         self.fill_new(partition);
     }
 
-    /// What the replicas of this node do, for status.
+    /// Counts this node's replicas by role, for status.
     pub fn replica_counts(&self) -> ReplicaCounts {
         let mut counts = ReplicaCounts::default();
         for partition in self.replicas() {
@@ -192,7 +193,7 @@ impl PartitionHost {
         counts
     }
 
-    /// A replica that the map names no more.
+    /// Removes a replica that the map no longer lists.
     fn remove(&self, partition: &Rc<Partition>) {
         partition.discard();
         self.replicas.borrow_mut().remove(&partition.id());
@@ -205,12 +206,13 @@ impl PartitionHost {
                     }
                 });
             }
-            // It never got as far as the log.
+            // The replica was never written to the log.
             Err(failure) => tracing::debug!(%failure, "nothing to remove from the log"),
         }
     }
 
-    /// A replica that a snapshot brings: nothing is taken by it before it is durable.
+    /// Installs a replica from a snapshot. It stays `Absent`, and accepts no records, until it is
+    /// durable.
     pub(crate) fn adopt_replica(&self, replica: Replica) -> Rc<Partition> {
         let id = replica.state.id();
         if let Some(old) = self.replicas.borrow_mut().remove(&id) {
@@ -232,7 +234,8 @@ fn follow(partition: &Rc<Partition>) {
     partition.set_role(role);
 }
 
-/// What a node has of an earlier time is not believed, unless it turns out that it was counted in.
+/// Distrusts a replica left from an earlier configuration until a backfill replaces it, or the map
+/// turns out to list it as a backup.
 fn await_filling(partition: &Rc<Partition>) {
     if !matches!(&*partition.role.borrow(), Role::Filling(_) | Role::Absent) {
         partition.set_role(Role::Absent);

@@ -1,4 +1,5 @@
-//! A primary fills nodes that shall become backups.
+//! Backfill: the primary sends a snapshot and the records after it to a node that will become a
+//! backup.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -13,19 +14,20 @@ use super::role::{Follower, Phase};
 use crate::partition::host::PartitionHost;
 use crate::planted::{self, Planted};
 
-/// Bytes of one piece of a snapshot.
+/// Size of one snapshot chunk.
 const PIECE_BYTES: usize = 512 << 10;
-/// Records kept for a node that is being filled, in bytes; beyond, it begins again.
+/// Maximum bytes of records retained for a backfill target. Beyond this, its backfill restarts.
 const KEPT_BYTES_MAX: usize = 64 << 20;
-/// Records that a node may lack when it begins to count: those that come while it answers.
+/// Maximum lag, in records, at which commits start to wait for a backfill target. It allows for the
+/// records that arrive during one round trip.
 const ON_ITS_WAY: u64 = 1_000;
-/// Snapshots that a node sends at a time: so many are in memory.
+/// Maximum number of snapshots that a node sends, and so holds in memory, at a time.
 pub(crate) const SNAPSHOTS_MAX: u64 = 4;
-/// Pause after a piece that was not taken.
+/// Delay before a failed chunk or snapshot is retried.
 const AGAIN: Duration = Duration::from_millis(100);
 
 impl PartitionHost {
-    /// Begins to fill the nodes that the map says, and that are not being filled.
+    /// Starts a backfill for each target in the map that has none yet.
     pub(crate) fn fill_new(self: &Rc<Self>, partition: &Rc<Partition>) {
         if partition.phase() != Some(Phase::Serving) {
             return;
@@ -42,10 +44,11 @@ impl PartitionHost {
         }
     }
 
-    /// A filling node has lost what it was sent, or needs what is kept no more.
+    /// Restarts the backfill of a target that has lost its state or needs records that are no
+    /// longer retained.
     pub(crate) fn fill_again(self: &Rc<Self>, partition: &Rc<Partition>, node: NodeId) {
         let anew = partition.with_primary(|primary| {
-            // One that counts may become a member at any time: nothing is committed without it.
+            // A target that commits already wait for may be promoted at any time, so it must stay.
             let may_go = |follower: &Follower| follower.filling && !follower.counts;
             let goes = primary.followers.get(&node).is_some_and(may_go);
             goes.then(|| primary.followers.remove(&node)).is_some()
@@ -54,15 +57,15 @@ impl PartitionHost {
             partition.forget_kept();
             self.fill_new(partition);
         } else {
-            // A member that has no replica says so itself when it follows the map.
+            // A backup without a replica reports that itself when it processes the map.
             partition.send_again(node);
         }
     }
 
-    /// Sends a snapshot, then lets records follow.
+    /// Sends a snapshot, then registers the node as a follower so that records follow.
     async fn fill(self: &Rc<Self>, partition: &Rc<Partition>, node: NodeId) {
         let Some(since) = partition.tenure() else { return };
-        // What one process was sent, the next one does not have.
+        // Data sent to one incarnation does not count for the next.
         let process = |host: &Self| host.env.shared.map().node(node).map(|entry| entry.incarnation);
         let filled = process(self);
         let still = |host: &Self| {
@@ -71,7 +74,7 @@ impl PartitionHost {
                 && host.filling_of(partition.id()).contains(&node)
         };
         while still(self) {
-            // Many may be waited for; few have their snapshots in memory.
+            // Many backfills may be pending, but only a few hold a snapshot in memory.
             let _room = self.snapshot_room.acquire(1).await;
             if !still(self) {
                 break;
@@ -142,7 +145,7 @@ impl PartitionHost {
         }
     }
 
-    /// Something was acknowledged: a filling node may have everything now.
+    /// Called after an acknowledgement. Reports a backfill target that has caught up.
     pub(crate) fn follower_moved(self: &Rc<Self>, partition: &Rc<Partition>, node: NodeId) {
         if partition.phase() != Some(Phase::Serving) {
             return;
@@ -151,9 +154,9 @@ impl PartitionHost {
         let ask = partition.with_primary(|primary| {
             let follower = primary.followers.get_mut(&node).filter(|f| f.filling && f.answered)?;
             match follower.target {
-                // Under load it never has everything: there is always something on its way.
+                // Under load the lag never reaches zero, because records are always in flight.
                 None if follower.acked + ON_ITS_WAY >= end || planted::is(Planted::FillHalf) => {
-                    // From now on nothing is committed without it.
+                    // From now on, commits wait for this node.
                     follower.counts = !planted::is(Planted::FillHalf);
                     follower.target = Some(end);
                 }
@@ -169,7 +172,8 @@ impl PartitionHost {
         }
     }
 
-    /// Looks after nodes that are being filled: begins, begins again, asks again.
+    /// Periodic upkeep: starts backfills, restarts those that lag too far, and reports completed
+    /// ones again.
     pub(crate) fn tend_fillings(self: &Rc<Self>) {
         for partition in self.partitions() {
             let filling = self.filling_of(partition.id());

@@ -1,5 +1,5 @@
-//! What a member (or filling) replica does with what its primary sends: `docs/replication.md`, "A
-//! partition's replicas".
+//! The follower side of replication: how a backup or backfill target handles its primary's
+//! requests. See `docs/replication.md`.
 
 use std::rc::Rc;
 
@@ -14,13 +14,13 @@ use crate::partition::record::Record;
 use crate::planted::{self, Planted};
 
 impl Partition {
-    /// Older configurations than this are refused.
+    /// The oldest configuration that this replica accepts.
     pub(crate) fn bound_to(&self) -> ConfigNumber {
         self.config.get().max(self.promised.get())
     }
 
-    /// Takes one entry of a `Replicate` frame: appends its record if it is new. It is durable when
-    /// [`Partition::durable_through`] says so.
+    /// Handles one entry of a `Replicate` frame, and appends its record if it is new. Use
+    /// [`Partition::durable_through`] to wait until it is durable.
     pub(crate) fn take_entry(
         self: &Rc<Self>,
         entry: &ReplicateEntry<'_>,
@@ -46,8 +46,8 @@ impl Partition {
         verdict.err().unwrap_or(ReplicateVerdict::Logged)
     }
 
-    /// What has been compared with this sender's chain; at least the state, which is the same
-    /// everywhere.
+    /// Returns how far the log is known to match this sender's. That is at least the applied state,
+    /// which is the same on all replicas.
     fn begin_match(&self, config: ConfigNumber, applied: u64) -> Option<Matched> {
         let mut role = self.role.borrow_mut();
         let (Role::Member(matched) | Role::Filling(matched)) = &mut *role else { return None };
@@ -64,7 +64,8 @@ impl Partition {
         }
     }
 
-    /// How far the entry shows that the chains are the same.
+    /// Checks the entry against the tail and appends it if necessary. Returns the last matching
+    /// sequence.
     fn compare(
         self: &Rc<Self>,
         entry: &ReplicateEntry<'_>,
@@ -74,7 +75,7 @@ impl Partition {
     ) -> Result<u64, ReplicateVerdict> {
         let before = entry.sequence.checked_sub(1).ok_or(ReplicateVerdict::Gap)?;
         if before < applied {
-            // Committed here, so it is the same there.
+            // The record is committed here, so it matches the sender's.
             return Ok(applied);
         }
         if self.tail.borrow().config_at(before) != Some(entry.previous) {
@@ -95,7 +96,7 @@ impl Partition {
         Ok(entry.sequence)
     }
 
-    /// Takes away the tail from `sequence` on: another chain won.
+    /// Truncates the tail from `sequence` on, because it conflicts with the primary's log.
     pub(crate) fn cut(&self, sequence: u64) {
         let cut = self.tail.borrow_mut().cut(sequence);
         for answer in cut.into_iter().filter_map(|logged| logged.answer) {
@@ -103,7 +104,7 @@ impl Partition {
         }
     }
 
-    /// Appends somebody else's record behind the tail.
+    /// Appends a record received from another replica.
     pub(crate) fn log_record(
         self: &Rc<Self>,
         bytes: &[u8],
@@ -117,8 +118,8 @@ impl Partition {
         Ok(())
     }
 
-    /// What was compared under `config`, once it is durable; `None` if a newer configuration came
-    /// in between.
+    /// Returns the durable sequence that matches the sender of `config`, or `None` if a newer
+    /// configuration has superseded it.
     pub(crate) fn acknowledgement(&self, config: ConfigNumber) -> Option<u64> {
         if config < self.bound_to() && !planted::is(Planted::IgnoreConfiguration) {
             return None;
@@ -133,11 +134,11 @@ impl Partition {
         }
     }
 
-    /// Promises to refuse configurations older than `config`, and says what is here, all of it
-    /// durable.
+    /// Promises to reject configurations older than `config`, waits until the tail is durable, and
+    /// reports this replica's position.
     ///
     /// # Errors
-    /// [`Code::Fenced`] if a newer one was promised; the log's failure.
+    /// [`Code::Fenced`] if a newer configuration is known or was promised, or the log's failure.
     pub(crate) async fn promise(
         &self,
         config: ConfigNumber,
@@ -165,7 +166,7 @@ impl Partition {
         })
     }
 
-    /// Records of the tail from `from` on, of so many bytes at the most (but one at the least).
+    /// Returns tail records starting at `from`: at most `bytes_max` bytes, but at least one record.
     ///
     /// # Errors
     /// [`Code::Fenced`] if another configuration was promised.

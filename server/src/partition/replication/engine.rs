@@ -1,12 +1,14 @@
-//! A replica that lives: numbers mutations (the primary), has them logged, applies them in order.
+//! The replication engine of one replica. The primary numbers each mutation; every replica logs
+//! mutations and applies them in order.
 //!
 //! ```text
-//! submit -> admit -> number + append (one turn) -> durable -> committed -> apply -> outcome
+//! submit -> admit -> number + append (no await) -> durable -> committed -> apply -> outcome
 //! ```
 //!
-//! Many mutations are on their way at once. They are applied strictly in log order, and only when
-//! they are committed: logged by every member of the configuration. [`Partition::commit_point`]
-//! says how far that is; whatever may have moved it ends with [`Partition::advance`].
+//! Many mutations are in flight at once. They are applied strictly in log order, and only once they
+//! are committed, that is, logged by every replica of the configuration.
+//! [`Partition::commit_point`] returns the last committed sequence. Any code that may move it must
+//! then call [`Partition::advance`].
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -39,21 +41,22 @@ pub struct Partition {
     pub(crate) role: RefCell<Role>,
     /// The map's configuration number.
     pub(crate) config: Cell<ConfigNumber>,
-    /// Older configurations are refused.
+    /// The highest configuration promised to a primary. Older ones are rejected.
     pub(crate) promised: Cell<ConfigNumber>,
-    /// Commit point as others have told it.
+    /// The commit point reported by other replicas.
     pub(crate) told: Cell<u64>,
-    /// Wakes with everything that happens to the tail.
+    /// Notified on every change to the tail.
     pub(crate) progress: Notify,
     changed: Notify,
     flow: RefCell<Flow>,
     outbox: Rc<dyn Outbox>,
     meter: Rc<Meter>,
-    /// Operations on the backing file system that the log does not name one by one.
+    /// Number of operations in flight on the backing file system that have no log record of their
+    /// own.
     pub(crate) works: Cell<usize>,
 }
 
-/// An operation on the backing file system is under way that the log does not name.
+/// Marks an unlogged operation on the backing file system as in flight until it is dropped.
 pub struct Work<'a>(&'a Partition);
 
 impl Drop for Work<'_> {
@@ -65,31 +68,32 @@ impl Drop for Work<'_> {
     }
 }
 
-/// Who sends what a primary has logged to the other members.
+/// Sends a primary's records to the other replicas.
 pub trait Outbox {
-    /// The partition has records that `node` has not been sent: at once, or with the next ones
-    /// that somebody waits for.
+    /// Signals that the partition has unsent records for `node`. `pace` says whether to send them
+    /// at once or with the next awaited record.
     fn ready(&self, partition: PartitionId, node: NodeId, pace: Pace);
 
-    /// The commit point has moved: `node` shall hear of it soon.
+    /// Signals that the commit point has moved, so that `node` is notified soon.
     fn committed(&self, partition: PartitionId, node: NodeId);
 }
 
-/// What the replicas of a node count together.
+/// Memory accounting shared by all replicas of a node.
 #[derive(Default)]
 pub struct Meter {
-    /// Memory of all tables, in bytes (rule 16).
+    /// Memory of all tables, in bytes. See invariant 16 (metadata budget).
     memory_bytes: Cell<u64>,
-    /// The part of it that is the bytes of inline groups.
+    /// The share of that memory used by inline data.
     pub inline: InlineMeter,
-    /// What commits will add that are on their way through the log.
+    /// Memory reserved by commits in flight.
     promised: Cell<Weight>,
-    /// Wakes whoever frees dead groups and reports released ones.
+    /// Wakes the task that frees dead groups and reports releases.
     pub work: Notify,
 }
 
 impl Meter {
-    /// Nothing yet; inline groups are packed above so many bytes, at least so many at a time.
+    /// Creates an empty meter. Inline groups are packed above `pack_above_bytes`, at least
+    /// `groups_min` at a time.
     pub fn new(pack_above_bytes: u64, groups_min: usize) -> Self {
         let inline = InlineMeter { high: pack_above_bytes, groups_min, ..InlineMeter::default() };
         Self { inline, ..Self::default() }
@@ -100,7 +104,7 @@ impl Meter {
         self.memory_bytes.get()
     }
 
-    /// What the tables take (inline bytes: their part of it), with all that is promised.
+    /// Memory in use plus all reservations.
     pub fn claimed(&self) -> Weight {
         let promised = self.promised.get();
         Weight {
@@ -109,8 +113,8 @@ impl Meter {
         }
     }
 
-    /// Counts what a commit will add until the promise is dropped, which is when it was applied, or
-    /// never will be: many at once do not pass a budget that has room for one.
+    /// Reserves the memory that a commit will add, so that concurrent commits cannot overrun the
+    /// budget together. Drop the reservation once the commit is applied or has failed.
     pub fn promise(&self, weight: Weight) -> Promise<'_> {
         let all = self.promised.get();
         self.promised.set(Weight {
@@ -126,30 +130,32 @@ impl Meter {
     }
 }
 
-/// What the bytes of inline groups take: too much of it is packed into groups of blocks.
+/// Tracks the memory used by inline data. Above a high watermark, inline groups are packed into
+/// blocks.
 #[derive(Default)]
 pub struct InlineMeter {
     bytes: Cell<u64>,
-    /// More is too much.
+    /// The high watermark, in bytes.
     high: u64,
-    /// So many of a region are worth packing.
+    /// The minimum number of inline groups in a region that is worth packing.
     pub groups_min: usize,
-    /// Wakes when it becomes too much.
+    /// Notified when usage crosses the high watermark.
     pub crowded: Notify,
 }
 
 impl InlineMeter {
-    /// How much it is.
+    /// Current usage in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes.get()
     }
 
-    /// True if it is too much.
+    /// Whether usage is above the high watermark.
     pub fn is_crowded(&self) -> bool {
         self.bytes.get() > self.high
     }
 
-    /// True while packing goes on that has begun.
+    /// Whether usage is above the low watermark (half of the high one), down to which packing
+    /// continues.
     pub fn is_to_shrink(&self) -> bool {
         self.bytes.get() > self.high / 2
     }
@@ -163,16 +169,16 @@ impl InlineMeter {
     }
 }
 
-/// What somebody adds to the meter.
+/// An amount of metadata memory.
 #[derive(Clone, Copy, Default)]
 pub struct Weight {
-    /// Of tables, in all.
+    /// Total bytes.
     pub memory_bytes: u64,
-    /// The part of it that is the bytes of inline groups.
+    /// The share used by inline data.
     pub inline_bytes: u64,
 }
 
-/// See [`Meter::promise`].
+/// See [`MemoryMeter::reserve`].
 pub struct Promise<'a> {
     meter: &'a Meter,
     weight: Weight,
@@ -194,7 +200,7 @@ impl Weight {
     }
 }
 
-/// Appends on their way to the log.
+/// Appends that are not yet durable.
 #[derive(Default)]
 struct Flow {
     appends: VecDeque<(u64, ConfigNumber, JournalFuture<()>)>,
@@ -203,7 +209,7 @@ struct Flow {
 }
 
 impl Partition {
-    /// A replica as replay has brought it: a member of `config`.
+    /// Creates a replica from replayed state, as a backup in `config`.
     pub fn new(
         replica: Replica,
         config: ConfigNumber,
@@ -233,18 +239,18 @@ impl Partition {
         })
     }
 
-    /// Which one.
+    /// The partition id.
     pub const fn id(&self) -> PartitionId {
         self.id
     }
 
-    /// The state that all committed mutations have made. Never held across an await.
+    /// Borrows the committed state. Do not hold the borrow across an await.
     pub fn state(&self) -> Ref<'_, PartitionState> {
         self.state.borrow()
     }
 
-    /// What is known of a file; where it was met and that is not applied yet, the record that it
-    /// will have then.
+    /// Returns a file's record. If the mutation that creates it is logged but not yet applied,
+    /// returns the record that it will create.
     pub fn file(&self, fid: Fid) -> Option<FileRecord> {
         let state = self.state.borrow();
         if let Some(record) = state.files.get(fid) {
@@ -259,7 +265,7 @@ impl Partition {
         })
     }
 
-    /// True if a file's record may go with a mutation that is not applied yet.
+    /// Whether an unapplied mutation may remove the file's record.
     pub fn forgets(&self, fid: Fid) -> bool {
         self.tail.borrow().records().any(|logged| match &logged.mutation {
             Mutation::File(FileMutation { fid: of, change }) => {
@@ -269,23 +275,23 @@ impl Partition {
         })
     }
 
-    /// The role is not given away before what is returned is dropped.
+    /// Blocks a handover until the returned guard is dropped.
     pub fn begin_work(&self) -> Work<'_> {
         self.works.set(self.works.get() + 1);
         Work(self)
     }
 
-    /// Wakes with every mutation that is applied.
+    /// Notified after each applied mutation.
     pub const fn changed(&self) -> &Notify {
         &self.changed
     }
 
-    /// The configuration number that requests have to name.
+    /// The configuration number that requests must carry.
     pub fn config(&self) -> ConfigNumber {
         self.config.get()
     }
 
-    /// Configuration of the last record that is here.
+    /// The configuration of this replica's last record.
     pub(crate) fn newest_config(&self) -> ConfigNumber {
         self.tail.borrow().end_config()
     }
@@ -294,23 +300,22 @@ impl Partition {
         self.config.set(config);
     }
 
-    /// True while this node serves the partition (as far as roles go; leases are another matter), be
-    /// it only to end what was begun.
+    /// Whether this node is the partition's serving or draining primary. This does not check the
+    /// lease.
     pub fn serves(&self) -> bool {
         matches!(self.role.borrow().phase(), Some(Phase::Serving | Phase::Draining))
     }
 
-    /// Numbers `mutation`, has it logged, and applies it when it is committed. The outcome is that
-    /// of applying it: whether its conditions held there.
+    /// Numbers and logs `mutation`, applies it once it is committed, and returns the outcome. The
+    /// outcome says whether its conditions held when it was applied.
     ///
-    /// Two calls that are under way together are ordered by who gets room in the log first: await
-    /// one before the other where the order matters. Once it is appended, dropping the future does
-    /// not take it back.
+    /// Concurrent calls are ordered by which gets log space first, so await one before the next if
+    /// order matters. Dropping the future does not undo a mutation that was already appended.
     ///
     /// # Errors
-    /// [`Code::Busy`] when the log is full or has failed: then the mutation may be found logged
-    /// after a restart. [`Code::Fenced`] when this node is not, or no longer, the primary: the
-    /// mutation may yet be committed.
+    /// [`Code::Busy`] if the log is full or has failed; the mutation may still be found in the log
+    /// after a restart. [`Code::Fenced`] if this node is not, or no longer, the primary; the
+    /// mutation may still commit.
     pub async fn submit(
         self: &Rc<Self>,
         class: ServiceClass,
@@ -319,11 +324,13 @@ impl Partition {
         self.submit_within(self.tenure(), class, mutation).await
     }
 
-    /// The same for what follows from something that was learnt in a tenure of this node. In a later one it
-    /// means nothing: another node may have served in between.
+    /// Like [`Partition::submit`], for a mutation based on information from `tenure`. That
+    /// information is stale in a later tenure, because another node may have been the primary in
+    /// between.
     ///
     /// # Errors
-    /// As [`Partition::submit`]; [`Code::Fenced`] in another tenure, and nothing was appended.
+    /// As [`Partition::submit`]. In another tenure it fails with [`Code::Fenced`] and appends
+    /// nothing.
     pub async fn submit_within(
         self: &Rc<Self>,
         tenure: Option<u64>,
@@ -335,12 +342,12 @@ impl Partition {
         receiver.await.unwrap_or_else(|_| Err(stopped()))
     }
 
-    /// The same for what nobody waits for. It has its place when this returns: what is submitted
-    /// from then on is applied after it. It becomes durable with the next mutation that somebody
-    /// waits for, or in a few milliseconds, and costs no write and no message of its own.
+    /// Like [`Partition::submit`], but returns as soon as the mutation is appended. Later
+    /// submissions are applied after it. It becomes durable with the next awaited mutation or
+    /// within a few milliseconds, and usually needs no write or message of its own.
     ///
     /// # Errors
-    /// As [`Partition::submit`]; nothing was appended then.
+    /// As [`Partition::submit`]. Nothing was appended.
     pub async fn submit_unawaited(
         self: &Rc<Self>,
         class: ServiceClass,
@@ -349,7 +356,7 @@ impl Partition {
         self.enter(self.tenure(), class, mutation, None).await
     }
 
-    /// Numbers a mutation and gives it its place, in one turn.
+    /// Reserves log space, then numbers and appends the mutation with no await in between.
     async fn enter(
         self: &Rc<Self>,
         tenure: Option<u64>,
@@ -377,7 +384,7 @@ impl Partition {
         Ok(())
     }
 
-    /// A record has got its place in the log: it is the end of the tail now.
+    /// Adds a record that was appended to the log to the end of the tail.
     pub(crate) fn appended(
         self: &Rc<Self>,
         sequence: u64,
@@ -392,7 +399,7 @@ impl Partition {
         }
     }
 
-    /// Tells whoever sends that there is something to send.
+    /// Signals the replicator of every follower that there are records to send.
     pub(crate) fn send_on(&self, pace: Pace) {
         if let Role::Primary(primary) = &*self.role.borrow() {
             primary.followers.keys().for_each(|node| self.outbox.ready(self.id, *node, pace));
@@ -416,14 +423,14 @@ impl Partition {
         }
     }
 
-    /// Sequence up to which everything is committed, as far as this replica knows.
+    /// The highest sequence that this replica knows to be committed.
     pub(crate) fn commit_point(&self) -> u64 {
         let tail = self.tail.borrow();
         let known = self.role.borrow().commit_point(self.told.get(), tail.durable());
         known.min(tail.durable()).max(tail.applied())
     }
 
-    /// Applies what is committed.
+    /// Applies all committed records.
     pub(crate) fn advance(&self) {
         let point = self.commit_point();
         let before = self.tail.borrow().applied();
@@ -436,7 +443,7 @@ impl Partition {
         self.progress.notify_all();
     }
 
-    /// Has all followers hear how far everything is committed.
+    /// Schedules a commit point notice to every follower.
     pub(crate) fn tell_commit_point(&self) {
         if let Role::Primary(primary) = &*self.role.borrow() {
             primary.followers.keys().for_each(|node| self.outbox.committed(self.id, *node));
@@ -456,13 +463,13 @@ impl Partition {
             self.meter.work.notify_all();
         }
         if let Some(answer) = next.answer {
-            // Whoever asked may be gone; the mutation stands.
+            // The submitter may have gone away. The mutation is applied regardless.
             let _ = answer.send(Ok(outcome));
         }
         self.changed.notify_all();
     }
 
-    /// The log has failed: nothing that is not applied now ever will be by this process.
+    /// Handles a failed log. This process applies no further record.
     fn fail(&self, failure: &Failure) {
         {
             let mut flow = self.flow.borrow_mut();
@@ -477,31 +484,31 @@ impl Partition {
         self.progress.notify_all();
     }
 
-    /// Why the log can take nothing more, if so.
+    /// The log's failure, if it has failed.
     pub(crate) fn failure(&self) -> Option<Failure> {
         self.flow.borrow().failed.clone()
     }
 
-    /// Tells whoever waits for records of the tail that this node cannot say what becomes of them.
+    /// Fails all waiters on the tail with `Fenced`: the outcome of their mutations is unknown.
     pub(crate) fn drop_answers(&self) {
         for answer in self.tail.borrow_mut().take_answers() {
             let _ = answer.send(Err(not_primary(self.id)));
         }
     }
 
-    /// Waits until all that is appended is durable.
+    /// Waits until all appended records are durable.
     ///
     /// # Errors
-    /// The log's failure.
+    /// If the log fails.
     pub(crate) async fn all_durable(&self) -> Result<(), Failure> {
         let end = self.tail.borrow().end();
         self.durable_through(end).await
     }
 
-    /// Waits until everything up to `sequence` is durable, or was cut away.
+    /// Waits until all records up to `sequence` are durable or truncated.
     ///
     /// # Errors
-    /// The log's failure.
+    /// If the log fails.
     pub(crate) async fn durable_through(&self, sequence: u64) -> Result<(), Failure> {
         loop {
             let progress = self.progress.notified();
@@ -518,23 +525,23 @@ impl Partition {
         }
     }
 
-    /// The state and the logged tail behind it: all that has been appended so far.
+    /// Encodes the state and the tail, which together cover every appended record.
     pub fn snapshot(&self) -> Vec<u8> {
         let tail = self.tail.borrow();
         encode_snapshot(&self.state.borrow(), tail.records().map(|logged| logged.record.as_slice()))
     }
 
-    /// Writes a checkpoint; done when the log starts there.
+    /// Writes a checkpoint and waits until the stream starts there.
     ///
     /// # Errors
-    /// The log's failure.
+    /// If the log fails.
     pub async fn checkpoint(&self) -> Result<(), Failure> {
-        // Nothing may be appended between taking the snapshot and handing it over: no await.
+        // No await here: nothing may be appended between taking the snapshot and submitting it.
         let written = self.journal.checkpoint(self.id, self.snapshot())?;
         written.await
     }
 
-    /// The replica leaves this node: its memory is not counted any more.
+    /// Discards the replica's state and releases its memory from the meter.
     pub(crate) fn discard(&self) {
         self.drop_answers();
         *self.role.borrow_mut() = Role::Absent;
@@ -543,14 +550,14 @@ impl Partition {
         self.progress.notify_all();
     }
 
-    /// The bytes of the state alone, without a tail: equal on equal replicas.
+    /// Encodes the state without the tail. Equal replicas give equal bytes.
     pub fn state_bytes(&self) -> Vec<u8> {
         let mut out = Writer::default();
         crate::partition::table::Encoded::encode(&*self.state.borrow(), &mut out);
         out.finish()
     }
 
-    /// Where it stands, for whoever looks for an error.
+    /// Describes the replica's progress, for test failures.
     #[cfg(test)]
     pub fn describe(&self) -> String {
         let tail = self.tail.borrow();
@@ -566,13 +573,13 @@ impl Partition {
         )
     }
 
-    /// A deliberate error: forgets up to which slot no new group is accepted.
+    /// For a mutant: resets the horizon.
     #[cfg(feature = "planted")]
     pub(crate) fn drop_horizon(&self) {
         self.state.borrow_mut().drop_horizon();
     }
 
-    /// What the other members have, for status.
+    /// The sequence that each follower has acknowledged, for status.
     pub fn followers(&self) -> BTreeMap<NodeId, u64> {
         match &*self.role.borrow() {
             Role::Primary(primary) => {

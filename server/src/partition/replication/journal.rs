@@ -1,4 +1,4 @@
-//! What the engine needs of the commit log.
+//! The interface through which the replication engine uses the commit log.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,22 +12,22 @@ use crate::context::Stream;
 /// A future of the journal.
 pub type JournalFuture<T> = Pin<Box<dyn Future<Output = Result<T, Failure>>>>;
 
-/// Room for one record. What is not used goes back when it is dropped.
+/// A log reservation for one record. Unused space is released on drop.
 pub trait Ticket {
-    /// Gives `record` its place behind everything appended before, at once. The result resolves
-    /// when it, and everything before it, is durable; `pace` says how soon.
+    /// Appends `record` immediately. The future resolves when it and all earlier records are
+    /// durable. `pace` says how soon to flush.
     ///
     /// # Errors
-    /// The log's failure; nothing was appended.
+    /// If the log has failed. Nothing was appended.
     fn append(self: Box<Self>, record: &[u8], pace: Pace) -> Result<JournalFuture<()>, Failure>;
 }
 
-/// Room for several records.
+/// A log reservation for several records.
 pub trait FrameTicket {
-    /// Gives `record` its place, as [`Ticket::append`].
+    /// Appends `record`, like [`Ticket::append`].
     ///
     /// # Errors
-    /// The log's failure, or more than was admitted; nothing was appended.
+    /// If the log has failed, or the record exceeds the reservation. Nothing was appended.
     fn append(
         &mut self,
         partition: PartitionId,
@@ -35,9 +35,10 @@ pub trait FrameTicket {
     ) -> Result<JournalFuture<()>, Failure>;
 }
 
-/// The durable end of a partition: a stream of the commit log.
+/// Durable storage for partitions: one commit log stream each.
 pub trait Journal {
-    /// Waits for room for a record of so many bytes (rule 14: space is given by class).
+    /// Waits for log space for one record. Space is granted by service class: see invariant 14 (no
+    /// deadlock when full).
     fn admit(
         &self,
         partition: PartitionId,
@@ -45,23 +46,23 @@ pub trait Journal {
         bytes: usize,
     ) -> JournalFuture<Box<dyn Ticket>>;
 
-    /// Waits for room for records of these sizes, all of it.
+    /// Waits for log space for all records of these sizes at once.
     fn admit_frame(
         &self,
         class: ServiceClass,
         bytes: Vec<usize>,
     ) -> JournalFuture<Box<dyn FrameTicket>>;
 
-    /// The partition's stream ends: it is not here any more.
+    /// Retires the stream of a partition that has left this node.
     ///
     /// # Errors
-    /// The log's failure.
+    /// If the log has failed.
     fn retire(&self, partition: PartitionId) -> Result<JournalFuture<()>, Failure>;
 
-    /// Has the stream start at `snapshot`, which stands for everything appended so far.
+    /// Restarts the stream at `snapshot`, which must cover all records appended so far.
     ///
     /// # Errors
-    /// The log's failure.
+    /// If the log has failed.
     fn checkpoint(
         &self,
         partition: PartitionId,

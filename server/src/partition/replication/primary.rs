@@ -1,4 +1,5 @@
-//! What a primary knows of its followers, and what they are sent.
+//! The primary side of replication: tracks each follower's progress and selects the records to
+//! send.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,27 +15,27 @@ use crate::partition::session::{SessionChange, SessionMutation};
 use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 
-/// An entry of a `Replicate` frame, on its way out.
+/// An outgoing entry of a `Replicate` frame.
 pub(crate) struct Sending {
     pub committed: u64,
     pub sequence: u64,
     pub previous: ConfigNumber,
-    /// `None`: only the commit point.
+    /// `None` if the entry carries only the commit point.
     pub record: Option<RecordBytes>,
 }
 
-/// What a refusal by a follower means.
+/// How a gap reported by a follower is resolved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lack {
-    /// It is sent again from there.
+    /// The missing records will be resent.
     SentAgain,
-    /// What it needs is not kept here any more.
+    /// The missing records are no longer retained.
     Forgotten,
 }
 
 impl Partition {
-    /// Takes a role. What was known to be committed stays known; whoever waits for records that
-    /// this node numbered under another role is told that their outcome is unknown.
+    /// Changes the role and preserves the commit point. Unless the new role is primary, waiters on
+    /// the tail fail with an unknown outcome.
     pub(crate) fn set_role(&self, role: Role) {
         let point = self.commit_point();
         self.told.set(point);
@@ -46,7 +47,7 @@ impl Partition {
         self.advance();
     }
 
-    /// Begins a tenure: nothing is served, nothing new is committed yet.
+    /// Begins a tenure. Nothing is served or newly committed until the takeover completes.
     pub(crate) fn begin_tenure(&self, since: u64) {
         self.drop_answers();
         self.tail.borrow_mut().keep_nothing();
@@ -55,7 +56,7 @@ impl Partition {
         self.set_role(Role::Primary(Primary { since, phase, followers, snapshots }));
     }
 
-    /// Changes what is known of the tenure; nothing happens where this node is not the primary.
+    /// Runs `change` on the primary's state. Returns `None` if this node is not the primary.
     pub(crate) fn with_primary<T>(&self, change: impl FnOnce(&mut Primary) -> T) -> Option<T> {
         match &mut *self.role.borrow_mut() {
             Role::Primary(primary) => Some(change(primary)),
@@ -77,7 +78,8 @@ impl Partition {
         self.advance();
     }
 
-    /// Takes no new requests, to give the role away. False if that is not to be done now.
+    /// Stops accepting new requests in order to hand over. Returns false unless this node is
+    /// serving in `config`.
     pub fn begin_hand_over(&self, config: ConfigNumber) -> bool {
         let may = self.config() == config && self.phase() == Some(Phase::Serving);
         if may {
@@ -86,16 +88,16 @@ impl Partition {
         may
     }
 
-    /// Goes on serving: the role was not given away.
+    /// Resumes serving after an abandoned handover.
     pub fn end_hand_over(&self, config: ConfigNumber) {
         if self.config() == config && self.phase() == Some(Phase::Draining) {
             self.set_phase(Phase::Serving);
         }
     }
 
-    /// Waits until all that `process`, this one, has begun has ended: no intent on the backing file
-    /// system, no record that is not committed. In that very turn the partition is closed: nothing is
-    /// numbered any more. False if the map has decided otherwise meanwhile.
+    /// Waits until `process`, which is this one, has no intent on the backing file system and no
+    /// uncommitted record. The partition is then closed to new mutations, with no await in between.
+    /// Returns false if the configuration or role changes meanwhile.
     pub async fn drained(self: &Rc<Self>, config: ConfigNumber, process: ProcessId) -> bool {
         loop {
             let progress = self.progress.notified();
@@ -112,7 +114,8 @@ impl Partition {
                     self.set_phase(Phase::HandingOver);
                     return true;
                 }
-                // It lives on: nobody could prove that it makes nothing more.
+                // End the blanket create intent. This process keeps running, so its successor could
+                // never fence it.
                 let change = SessionChange::StandingEnd { process };
                 let end = SessionMutation { session: SessionId(0), change };
                 if self.submit(ServiceClass::Client, Mutation::Session(end)).await.is_err() {
@@ -124,12 +127,12 @@ impl Partition {
         }
     }
 
-    /// The members are these from now on (filling nodes join by themselves). Whoever was filled
-    /// and is a member now counts.
+    /// Updates the followers for a new configuration. Commits now wait for promoted backfill
+    /// targets. New targets are added when their snapshot is installed.
     pub(crate) fn set_members(&self, members: &BTreeSet<NodeId>, filling: &BTreeSet<NodeId>) {
         let applied = self.tail.borrow().applied();
         self.with_primary(|primary| {
-            // A member that is filling now was taken down in between: it begins anew.
+            // A backup that is now a backfill target went down in between, so it starts over.
             primary.followers.retain(|node, follower| {
                 members.contains(node) || follower.filling && filling.contains(node)
             });
@@ -139,7 +142,7 @@ impl Partition {
                 follower.next = follower.next.max(applied + 1);
                 primary.followers.insert(*node, follower);
             }
-            // What was asked for under the configuration before is void.
+            // A promotion requested under the previous configuration is stale.
             for follower in primary.followers.values_mut().filter(|f| f.filling) {
                 *follower = Follower::filled(follower.acked);
             }
@@ -150,7 +153,7 @@ impl Partition {
         self.tell_commit_point();
     }
 
-    /// Entries that `node` has not been sent, of about so many bytes.
+    /// Returns unsent entries for `node`, up to about `budget` bytes, and marks them as sent.
     pub(crate) fn take_entries(&self, node: NodeId, budget: &mut usize) -> Vec<Sending> {
         let committed = self.commit_point();
         let tail = self.tail.borrow();
@@ -173,7 +176,8 @@ impl Partition {
         taken.unwrap_or_default()
     }
 
-    /// The commit point alone, behind the last record that `node` was sent.
+    /// Returns an entry that carries only the commit point, positioned after the last record sent
+    /// to `node`.
     pub(crate) fn commit_entry(&self, node: NodeId) -> Option<Sending> {
         let committed = self.commit_point();
         let tail = self.tail.borrow();
@@ -184,7 +188,7 @@ impl Partition {
         })?
     }
 
-    /// True if there is something that `node` has not been sent.
+    /// Whether there are unsent records for `node`.
     pub(crate) fn has_entries(&self, node: NodeId) -> bool {
         let end = self.tail.borrow().end();
         let ready = self.with_primary(|primary| {
@@ -194,7 +198,8 @@ impl Partition {
         ready.unwrap_or(false)
     }
 
-    /// `node` has logged everything up to `matched`, it says under `config`.
+    /// Handles an acknowledgement under `config` that `node` has logged all records up to
+    /// `matched`.
     pub(crate) fn acknowledged(&self, node: NodeId, config: ConfigNumber, matched: u64) {
         if config != self.config.get() {
             return;
@@ -210,7 +215,7 @@ impl Partition {
         self.advance();
     }
 
-    /// `node` lacks what comes behind `matched`.
+    /// Handles a report that `node` lacks the records after `matched`.
     pub(crate) fn lacks(&self, node: NodeId, config: ConfigNumber, matched: u64) -> Lack {
         if config != self.config.get() {
             return Lack::SentAgain;
@@ -220,7 +225,7 @@ impl Partition {
         self.with_primary(|primary| {
             let Some(follower) = primary.followers.get_mut(&node) else { return Lack::SentAgain };
             if matched < follower.acked {
-                // An answer that was overtaken. (Should it have lost something: see `verify`.)
+                // The reply was reordered. Real data loss is detected by `verify_backup`.
                 follower.next = follower.acked + 1;
                 return Lack::SentAgain;
             }
@@ -233,8 +238,8 @@ impl Partition {
         .unwrap_or(Lack::SentAgain)
     }
 
-    /// What `node` was sent and has not acknowledged is sent again, as far as it is still here: one that
-    /// was just filled may have acknowledged nothing to this tenure, and says itself if it lacks more.
+    /// Resends the unacknowledged records that are still held. A newly backfilled node may have
+    /// acknowledged nothing in this tenure; it reports a gap if it needs older records.
     pub(crate) fn send_again(&self, node: NodeId) {
         let first = self.tail.borrow().first();
         self.with_primary(|primary| {
@@ -245,7 +250,7 @@ impl Partition {
         self.send_on(Pace::AtOnce);
     }
 
-    /// Records that every node which is being filled has need not be kept.
+    /// Drops the retained records that every backfill target already has.
     pub(crate) fn forget_kept(&self) {
         let needed = self.with_primary(|primary| {
             let joined = primary.followers.values().filter(|f| f.filling).map(|f| f.acked);
@@ -257,7 +262,7 @@ impl Partition {
         }
     }
 
-    /// What is kept for nodes that are being filled has become too much: they begin again.
+    /// Restarts the lagging backfills if the retained records exceed the limit.
     pub(crate) fn drop_slow_fillings(&self, kept_bytes_max: usize) {
         if self.tail.borrow().kept_bytes() > kept_bytes_max {
             self.with_primary(|primary| primary.followers.retain(|_, f| !f.filling || f.counts));

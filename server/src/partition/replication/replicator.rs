@@ -1,4 +1,4 @@
-//! Sends the records of many partitions to one other node, in order, several frames under way.
+//! Sends the records of many partitions to one peer, in order, with several frames in flight.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -18,47 +18,47 @@ use bb_transport::Outgoing;
 use super::primary::{Lack, Sending};
 use crate::partition::host::PartitionHost;
 
-/// Bytes of records in a frame, about.
+/// Approximate maximum bytes of records per frame.
 const FRAME_BYTES: usize = 256 << 10;
-/// Frames under way to one node.
+/// Maximum number of frames in flight to one node.
 const FRAMES_MAX: u32 = 4;
-/// How long one frame waits for its answer.
+/// Deadline of one frame.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// Pause after a frame that was not taken.
+/// Initial and maximum backoff after a failed frame.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// A commit point that moved waits so long for a record to travel with.
+/// How long a commit point update waits to be piggybacked on a record.
 const NOTICE: Duration = Duration::from_millis(50);
-/// A record that nobody waits for waits so long for others to travel with.
+/// How long an unawaited record waits to be batched with others.
 const LINGER: Duration = Duration::from_millis(5);
 
-/// The way to one node.
+/// The replication stream to one node.
 pub(crate) struct Replicator {
     rt: Rt,
     node: NodeId,
     ready: RefCell<BTreeSet<PartitionId>>,
-    /// With records that nobody waits for.
+    /// Partitions with unsent records that no caller waits for.
     unawaited: RefCell<BTreeSet<PartitionId>>,
     notices: RefCell<BTreeSet<PartitionId>>,
-    /// A task will have them sent.
+    /// A timer is pending that will send the unawaited records.
     is_lingering: Cell<bool>,
-    /// Something to send, or a place to send it from.
+    /// Notified when there are records to send or a frame has completed.
     wake: Notify,
-    /// A commit point to tell.
+    /// Notified when there is a commit point to send.
     noticed: Notify,
     under_way: Cell<u32>,
     pause: Cell<Duration>,
     ended: Cell<bool>,
 }
 
-/// What a frame held.
+/// An encoded frame and the partitions in it.
 struct Frame {
     body: Vec<u8>,
     parts: Vec<PartitionId>,
 }
 
 impl Replicator {
-    /// Nothing is sent yet.
+    /// Starts the replicator's tasks.
     pub(crate) fn start(host: &Rc<PartitionHost>, node: NodeId) -> Rc<Self> {
         let replicator = Rc::new(Self {
             rt: host.env.rt.clone(),
@@ -80,7 +80,7 @@ impl Replicator {
         replicator
     }
 
-    /// A partition has something to send that can wait for others.
+    /// Marks a partition as having records that can wait for a batch.
     pub(crate) fn mark_unawaited(self: &Rc<Self>, partition: PartitionId) {
         self.unawaited.borrow_mut().insert(partition);
         if self.is_lingering.replace(true) {
@@ -95,21 +95,21 @@ impl Replicator {
         });
     }
 
-    /// A partition has something to send.
+    /// Marks a partition as having records to send now.
     pub(crate) fn mark(&self, partition: PartitionId) {
         if self.ready.borrow_mut().insert(partition) {
             self.wake.notify_all();
         }
     }
 
-    /// A partition's commit point has moved.
+    /// Marks a partition's commit point as changed.
     pub(crate) fn note(&self, partition: PartitionId) {
         if self.notices.borrow_mut().insert(partition) {
             self.noticed.notify_all();
         }
     }
 
-    /// The node gets nothing more.
+    /// Stops the replicator.
     pub(crate) fn end(&self) {
         self.ended.set(true);
         self.wake.notify_all();
@@ -123,7 +123,7 @@ impl Replicator {
             let rt = strong.env.rt.clone();
             let may_send = || self.under_way.get() < FRAMES_MAX && self.pause.get().is_zero();
             if may_send() && !self.ready.borrow().is_empty() {
-                // What comes in one go leaves in one frame.
+                // Yield, so that records submitted in the same burst share a frame.
                 rt.pause().await;
             }
             let frame = if may_send() { self.fill(&strong) } else { None };
@@ -138,7 +138,7 @@ impl Replicator {
         }
     }
 
-    /// Commit points travel with records; where none come, alone.
+    /// Sends the commit points that no record has carried in time.
     async fn run_notices(self: Rc<Self>, host: Weak<PartitionHost>) {
         while !self.ended.get() {
             let noticed = self.noticed.notified();
@@ -193,7 +193,7 @@ impl Replicator {
         if parts.is_empty() {
             return None;
         }
-        // In one piece of memory: a frame is up to 256 KiB, and growing moves it.
+        // Allocate once: a frame is up to 256 KiB, and growing it would copy.
         let mut body = Writer::with_capacity(bytes);
         for (id, config, entries) in all {
             entries.iter().for_each(|entry| put(&mut body, id, config, entry));
@@ -220,7 +220,7 @@ impl Replicator {
         self.wake.notify_all();
     }
 
-    /// Records that were not acknowledged, and the commit point, go out once more.
+    /// Schedules the unacknowledged records and the commit point to be resent.
     fn send_again(&self, host: &PartitionHost, id: PartitionId) {
         if let Some(partition) = host.replica(id) {
             partition.send_again(self.node);
@@ -233,7 +233,7 @@ impl Replicator {
         let pause = (self.pause.get() * 2).clamp(PAUSE_MIN, PAUSE_MAX);
         self.pause.set(pause);
         host.env.rt.sleep(pause).await;
-        // Another frame may have set a longer one; it will end by itself.
+        // Another frame may have set a longer backoff, and will clear it itself.
         if self.pause.get() == pause {
             self.pause.set(Duration::ZERO);
         }
@@ -248,7 +248,7 @@ impl Replicator {
         }
     }
 
-    /// True if the node could not take everything now.
+    /// Handles a frame's acknowledgements. Returns true if the sender should back off.
     fn take_acks(&self, host: &Rc<PartitionHost>, acks: &[ReplicateAck]) -> bool {
         let mut pause = false;
         for ack in acks {
@@ -256,7 +256,7 @@ impl Replicator {
             let Some(partition) = host.replica(id) else { continue };
             let config = ConfigNumber(ack.config);
             if config != partition.config() && ack.verdict() != ReplicateVerdict::Fenced {
-                // An answer to an older configuration says nothing about this one.
+                // Ignore a reply to an older configuration.
                 continue;
             }
             match ack.verdict() {
@@ -284,7 +284,7 @@ impl Replicator {
 }
 
 impl Sending {
-    /// What it takes of a frame.
+    /// The entry's encoded size.
     fn bytes(&self) -> usize {
         REPLICATE_ENTRY_BYTES + self.record.as_ref().map_or(0, |record| record.len())
     }

@@ -1,4 +1,4 @@
-//! What a node is to a partition, and what a primary knows of the others.
+//! The role of a replica, and a primary's view of its followers.
 
 use std::collections::BTreeMap;
 
@@ -9,84 +9,84 @@ use crate::planted::{self, Planted};
 /// The role of this node's replica.
 #[derive(Debug)]
 pub(crate) enum Role {
-    /// Follows a primary.
+    /// A backup, which follows the primary.
     Member(Matched),
-    /// Gets everything, and does not count yet.
+    /// A backfill target. It receives all records, but is not yet a replica in the map.
     Filling(Matched),
-    /// Numbers.
+    /// The primary, which numbers mutations.
     Primary(Primary),
-    /// Was discarded.
+    /// The replica is discarded or not trusted.
     Absent,
 }
 
-/// How far a follower's records are known to be those of the sender.
+/// How far a follower's log is known to match the sender's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Matched {
     /// The sender's configuration.
     pub config: ConfigNumber,
-    /// Sequence of the last record that was compared.
+    /// Sequence of the last matching record.
     pub end: u64,
 }
 
-/// Where a primary is in its tenure.
+/// The phase of a primary's tenure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
-    /// Asks the members what they have: serves nothing, commits nothing new.
+    /// Querying the replicas' logs. Nothing is served or newly committed.
     Asking,
-    /// Has all members log the chosen tail.
+    /// Replicating the chosen tail to all replicas.
     Spreading,
-    /// Serves.
+    /// Serving requests.
     Serving,
-    /// Gives its role away: takes no new requests, and ends what was begun.
+    /// Preparing a handover: new requests are rejected while operations in flight finish.
     Draining,
-    /// Has ended everything: what it knows is what the next primary will know.
+    /// Drained and waiting for the handover. The next primary will have the same state.
     HandingOver,
 }
 
-/// What a primary knows.
+/// The state of a primary.
 #[derive(Debug)]
 pub(crate) struct Primary {
-    /// Its tenure.
+    /// The configuration number at which this tenure began.
     pub since: u64,
     pub phase: Phase,
     pub followers: BTreeMap<NodeId, Follower>,
-    /// Snapshots on their way: where they end.
+    /// The last sequence in each snapshot that is being sent.
     pub snapshots: BTreeMap<NodeId, u64>,
 }
 
-/// What a primary knows of another node that gets its records.
+/// A primary's view of a backup or backfill target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Follower {
     /// The next record to be sent.
     pub next: u64,
-    /// Everything up to here is logged there.
+    /// The follower has logged all records up to this sequence.
     pub acked: u64,
-    /// Its acknowledgement is needed.
+    /// Commits wait for this follower.
     pub counts: bool,
-    /// It is not a member yet.
+    /// The follower is a backfill target.
     pub filling: bool,
-    /// It has acknowledged something under this configuration: it has not been taken out, and taken in
-    /// again, in between.
+    /// The follower has acknowledged under this configuration, so it was not removed and re-added
+    /// unnoticed.
     pub answered: bool,
-    /// Where a filling node must be before its membership is asked for.
+    /// The sequence that a backfill target must reach before its promotion is requested.
     pub target: Option<u64>,
 }
 
 impl Follower {
-    /// A member that has everything up to `acked`.
+    /// A backup that has all records up to `acked`.
     pub const fn member(acked: u64) -> Self {
         let next = acked + 1;
         Self { next, acked, counts: true, filling: false, answered: false, target: None }
     }
 
-    /// A filling node that has everything up to `acked`, as it said before.
+    /// A backfill target that has all records up to `acked`.
     pub const fn filled(acked: u64) -> Self {
         Self { counts: false, filling: true, ..Self::member(acked) }
     }
 }
 
 impl Role {
-    /// A member that has compared nothing yet.
+    /// A backup that has matched no record yet.
     pub fn member() -> Self {
         Self::Member(Matched::default())
     }
@@ -99,8 +99,8 @@ impl Role {
         }
     }
 
-    /// Sequence up to which everything is committed, if `durable` is durable here and others have
-    /// told of `told`.
+    /// Returns the commit point, given the locally `durable` sequence and the commit point
+    /// `reported` by other replicas.
     pub fn commit_point(&self, told: u64, durable: u64) -> u64 {
         match self {
             Self::Member(matched) | Self::Filling(matched) => told.min(matched.end),

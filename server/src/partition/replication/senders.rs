@@ -1,4 +1,4 @@
-//! The ways to other nodes: one replicator each, made when there is something to send.
+//! The replicators of a node: one per peer, created on first use.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ pub(crate) struct Senders {
 }
 
 impl Senders {
-    /// The host whose records are sent.
+    /// Sets the host whose records are sent.
     pub(crate) fn belong_to(&self, host: &Rc<PartitionHost>) {
         *self.host.borrow_mut() = Rc::downgrade(host);
     }
@@ -34,14 +34,14 @@ impl Senders {
         Some(new)
     }
 
-    /// Something is there for a node.
+    /// Signals that `partition` has records for `node`.
     pub(crate) fn ready_for(&self, partition: PartitionId, node: NodeId) {
         if let Some(replicator) = self.to(node) {
             replicator.mark(partition);
         }
     }
 
-    /// Only these nodes get anything from now on.
+    /// Stops the replicators of all nodes that `wanted` rejects.
     pub(crate) fn keep(&self, wanted: impl Fn(NodeId) -> bool) {
         self.replicators.borrow_mut().retain(|node, replicator| {
             let wanted = wanted(*node);
@@ -70,20 +70,20 @@ impl Outbox for Senders {
     }
 }
 
-/// What replicas ask of those who keep the map.
+/// The calls from replicas to the membership service.
 pub trait Council {
-    /// A node's log has lost what it had acknowledged (rule 12).
+    /// Reports that a node's log has lost acknowledged records. See invariant 12 (log corruption).
     fn damaged(&self, node: NodeId, why: &str);
 
-    /// A filling node has everything and counts already: it shall become a backup. To be repeated
-    /// until the partition's configuration is another one.
+    /// Requests the promotion of a backfill target that has caught up, and for which commits
+    /// already wait. The caller repeats this until the partition's configuration changes.
     fn filled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId);
 
-    /// Somebody knows a newer map.
+    /// Requests a newer map, from `from` or from the leader.
     fn refresh_map(&self, from: Option<NodeId>);
 }
 
-/// Keeps to itself: for a node without others.
+/// Ignores all calls. It is used until a membership service is attached.
 pub struct NoCouncil;
 
 impl Council for NoCouncil {

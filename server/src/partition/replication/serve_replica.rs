@@ -1,4 +1,4 @@
-//! What other servers ask of this node's replicas.
+//! Handlers for replication requests from other servers.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,10 +18,10 @@ use crate::partition::host::PartitionHost;
 use crate::partition::record::Record;
 use crate::planted::{self, Planted};
 
-/// Bytes of records in one answer to `FetchTail`, about.
+/// Approximate maximum bytes of records in a `FetchTail` reply.
 const FETCH_BYTES: usize = 512 << 10;
 
-/// What became of a partition's entries in a frame.
+/// The result of one partition's entries in a frame.
 struct Taken {
     verdict: ReplicateVerdict,
     config: ConfigNumber,
@@ -29,10 +29,10 @@ struct Taken {
 }
 
 impl PartitionHost {
-    /// Answers another server about replicas.
+    /// Handles a replication request.
     ///
     /// # Errors
-    /// What the request's handler says.
+    /// The handler's failure.
     pub async fn handle_replica(self: Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         check_server(&request.peer)?;
         let body = request.body.as_slice();
@@ -70,14 +70,14 @@ impl PartitionHost {
         }
         let map = self.env.shared.map();
         if entries.iter().any(|entry| entry.config > map.config(entry.partition)) {
-            // The sender repeats what was refused for it.
+            // The sender has a newer map. It resends the entries that are rejected meanwhile.
             self.council().refresh_map(None);
         }
         let sizes = entries.iter().map(|entry| entry.record.len()).filter(|len| *len > 0).collect();
         let mut room = self.journal.admit_frame(ServiceClass::Replication, sizes).await?;
         let mut taken: BTreeMap<PartitionId, Taken> = BTreeMap::new();
         for (entry, record) in entries.iter().zip(records) {
-            // Behind one that was not taken, nothing of the partition is.
+            // After a rejected entry, skip the partition's remaining entries.
             if taken.get(&entry.partition).is_some_and(|t| t.verdict != ReplicateVerdict::Logged) {
                 continue;
             }
@@ -101,8 +101,8 @@ impl PartitionHost {
         Taken { verdict, config, end: partition.tail.borrow().end() }
     }
 
-    /// Waits until everything is durable, then says what was taken: nothing for a configuration
-    /// that is older than what was promised meanwhile.
+    /// Waits until the records are durable, then builds the acknowledgements. A configuration older
+    /// than one promised meanwhile gets none.
     async fn acknowledge(
         &self,
         taken: BTreeMap<PartitionId, Taken>,
@@ -170,7 +170,7 @@ impl PartitionHost {
         if have < piece.total {
             return Ok(InstallSnapshotReply { have });
         }
-        // A repetition of the last piece is answered alike, and not before.
+        // A retry of the last chunk gets the same reply, but only once the snapshot is installed.
         let whole = self.incoming.borrow_mut().finish(&piece)?;
         let Some(snapshot) = whole else { return Ok(InstallSnapshotReply { have }) };
         let result = self.install(id, piece.since, &snapshot).await;
@@ -181,7 +181,7 @@ impl PartitionHost {
         result.map(|()| InstallSnapshotReply { have })
     }
 
-    /// True if this node is to be filled by the primary of that tenure.
+    /// Whether this node is a backfill target of the primary with tenure `since`.
     fn is_filled_by(&self, id: PartitionId, since: u64) -> bool {
         let map = self.env.shared.map();
         map.partition(id).is_some_and(|entry| {
@@ -190,7 +190,7 @@ impl PartitionHost {
         })
     }
 
-    /// Makes a snapshot from elsewhere this node's filling replica.
+    /// Installs a received snapshot as this node's backfilling replica.
     async fn install(
         self: &Rc<Self>,
         id: PartitionId,
@@ -218,7 +218,7 @@ fn stale(id: PartitionId) -> Failure {
     Failure::new(Code::Fenced, format!("partition {id} is not filled here by that primary"))
 }
 
-/// Snapshots on their way in.
+/// Snapshots being received.
 #[derive(Default)]
 pub(crate) struct IncomingSnapshots {
     pieces: BTreeMap<PartitionId, Pieces>,
@@ -234,18 +234,18 @@ struct Pieces {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
     Coming,
-    /// All bytes are here, and not yet durable as a replica.
+    /// All bytes have arrived, but are not yet durable.
     Installing,
     Installed,
 }
 
-/// Room for a snapshot is asked for in records of this size.
+/// Log space for a snapshot is reserved in units of this size.
 const ROOM_BYTES: usize = 32 << 10;
-/// A snapshot cannot be longer.
+/// Maximum size of a snapshot.
 const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
 
 impl IncomingSnapshots {
-    /// Takes in a piece; says how much there is.
+    /// Adds a chunk, and returns the number of bytes received so far.
     fn take(&mut self, piece: &InstallSnapshot) -> Result<u64, Failure> {
         let id = PartitionId(piece.partition);
         if piece.total > SNAPSHOT_BYTES_MAX {
@@ -273,7 +273,7 @@ impl IncomingSnapshots {
         Ok(pieces.bytes.len() as u64)
     }
 
-    /// The whole snapshot, once; `None` when it is installed.
+    /// Returns the complete snapshot the first time, and `None` once it is installed.
     fn finish(&mut self, piece: &InstallSnapshot) -> Result<Option<Vec<u8>>, Failure> {
         let id = PartitionId(piece.partition);
         let pieces = self.pieces.get_mut(&id).ok_or_else(|| stale(id))?;
@@ -300,14 +300,14 @@ impl IncomingSnapshots {
         }
     }
 
-    /// The partition is filled no more.
+    /// Discards the partition's incoming snapshot.
     pub(crate) fn forget(&mut self, id: PartitionId) {
         self.pieces.remove(&id);
     }
 }
 
 impl Partition {
-    /// The snapshot of a filling replica is durable: records behind it may come.
+    /// Starts accepting records, once the backfill snapshot is durable.
     fn installed(&self) {
         self.set_role(super::role::Role::Filling(super::role::Matched::default()));
     }
@@ -330,13 +330,13 @@ mod tests {
         };
         assert_eq!(incoming.take(&piece).unwrap(), 4);
         assert_eq!(incoming.finish(&piece).unwrap(), Some(vec![1, 2, 3, 4]));
-        // The network brings it again, while the log takes its time.
+        // A duplicate arrives while the log write is in progress.
         assert_eq!(incoming.take(&piece).unwrap(), 4);
         assert_eq!(incoming.finish(&piece).unwrap_err().kind(), Code::Busy);
         incoming.installed(&piece);
         assert_eq!(incoming.take(&piece).unwrap(), 4);
         assert_eq!(incoming.finish(&piece).unwrap(), None);
-        // What did not become durable is sent again.
+        // A snapshot that did not become durable must be resent.
         incoming.forget(PartitionId(3));
         assert_eq!(incoming.finish(&piece).unwrap_err().kind(), Code::Fenced);
     }

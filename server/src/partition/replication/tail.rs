@@ -1,5 +1,5 @@
-//! The logged tail of a replica: what is appended and not applied yet, and what is kept of the
-//! applied for nodes that are being filled.
+//! The tail of a replica's log: records that are appended but not yet applied. During a backfill it
+//! also retains applied records that the target still needs.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -9,43 +9,44 @@ use futures_channel::oneshot;
 
 use crate::partition::mutation::{Mutation, Outcome};
 
-/// The bytes of a record: in the vector that they were encoded into, so that nothing is copied.
+/// An encoded record. It stays in the vector that it was encoded into, to avoid a copy.
 pub type RecordBytes = Rc<Vec<u8>>;
 
 /// A record of the tail.
 pub struct Logged {
-    /// As appended: a snapshot carries it along, other replicas get it.
+    /// The encoded record, for snapshots and for other replicas.
     pub record: RecordBytes,
-    /// Configuration under which it was numbered: with its sequence, its name.
+    /// The configuration under which the record was numbered. Together with the sequence, it
+    /// identifies the record.
     pub config: ConfigNumber,
-    /// What it says.
+    /// The decoded mutation.
     pub mutation: Mutation,
-    /// Who waits for its outcome.
+    /// The submitter that waits for the outcome, if any.
     pub answer: Option<oneshot::Sender<Result<Outcome, Failure>>>,
 }
 
-/// Applied records that somebody still has to get.
+/// An applied record that a backfill target still needs.
 struct Kept {
     record: RecordBytes,
     config: ConfigNumber,
 }
 
-/// The records behind the state, in order.
+/// The records after the applied state, in order.
 pub struct Tail {
     applied: u64,
     applied_config: ConfigNumber,
     durable: u64,
     records: VecDeque<Logged>,
-    /// The last ones that were applied, ending at `applied`; empty unless `keeping`.
+    /// The most recently applied records, ending at `applied`. Empty unless `retaining`.
     kept: VecDeque<Kept>,
     kept_bytes: usize,
     keeping: bool,
-    /// Configuration of the record before the first kept one.
+    /// Configuration of the record before the first retained one.
     before_kept: ConfigNumber,
 }
 
 impl Tail {
-    /// Nothing behind a state that has applied so much.
+    /// Creates an empty tail after sequence `applied`.
     pub const fn new(applied: u64, applied_config: ConfigNumber) -> Self {
         Self {
             applied,
@@ -64,7 +65,7 @@ impl Tail {
         self.applied
     }
 
-    /// Its configuration.
+    /// Configuration of the last applied record.
     pub const fn applied_config(&self) -> ConfigNumber {
         self.applied_config
     }
@@ -74,7 +75,7 @@ impl Tail {
         self.applied + self.records.len() as u64
     }
 
-    /// The first record that is here, or would be.
+    /// Sequence of the oldest record held, or of the next record if there is none.
     pub fn first(&self) -> u64 {
         self.applied + 1 - self.kept.len() as u64
     }
@@ -84,20 +85,20 @@ impl Tail {
         self.records.back().map_or(self.applied_config, |logged| logged.config)
     }
 
-    /// Sequence up to which all is durable here.
+    /// All records up to this sequence are durable on this node.
     pub fn durable(&self) -> u64 {
         self.durable
     }
 
-    /// The record of that number and configuration, and everything before it, is durable. It may
-    /// have been cut meanwhile.
+    /// Marks a record and all before it as durable. This has no effect if the record has been
+    /// truncated since.
     pub fn note_durable(&mut self, sequence: u64, config: ConfigNumber) {
         if sequence > self.durable && self.config_at(sequence) == Some(config) {
             self.durable = sequence;
         }
     }
 
-    /// Configuration of a record, as long as it is known.
+    /// Configuration of a record, if it is still known.
     pub fn config_at(&self, sequence: u64) -> Option<ConfigNumber> {
         if sequence > self.applied {
             return self.logged(sequence).map(|logged| logged.config);
@@ -117,7 +118,7 @@ impl Tail {
         self.records.get(at)
     }
 
-    /// The bytes of a record, as long as they are known.
+    /// The encoded record, if it is still held.
     pub fn record(&self, sequence: u64) -> Option<RecordBytes> {
         if sequence > self.applied {
             return self.logged(sequence).map(|logged| logged.record.clone());
@@ -127,17 +128,17 @@ impl Tail {
         self.kept.get(at).map(|kept| kept.record.clone())
     }
 
-    /// All records, oldest first.
+    /// The unapplied records, oldest first.
     pub fn records(&self) -> impl ExactSizeIterator<Item = &Logged> + Clone {
         self.records.iter()
     }
 
-    /// Adds a record behind the end.
+    /// Appends a record.
     pub fn push(&mut self, logged: Logged) {
         self.records.push_back(logged);
     }
 
-    /// Takes away the record of that number and everything behind it.
+    /// Removes and returns the records from sequence `from` on.
     pub fn cut(&mut self, from: u64) -> Vec<Logged> {
         let at = usize::try_from(from.saturating_sub(self.applied + 1)).unwrap_or(usize::MAX);
         self.durable = self.durable.min(from.saturating_sub(1)).max(self.applied);
@@ -147,7 +148,7 @@ impl Tail {
         self.records.split_off(at).into()
     }
 
-    /// The oldest record, to be applied now.
+    /// Removes the oldest record, which the caller must apply.
     pub fn pop(&mut self) -> Option<Logged> {
         let front = self.records.pop_front()?;
         if self.keeping {
@@ -162,7 +163,7 @@ impl Tail {
         Some(front)
     }
 
-    /// From now on, applied records are kept.
+    /// Starts retaining applied records.
     pub fn keep(&mut self) {
         if !self.keeping {
             self.keeping = true;
@@ -170,7 +171,7 @@ impl Tail {
         }
     }
 
-    /// Records up to this number need not be kept any more.
+    /// Drops the retained records up to sequence `through`.
     pub fn forget(&mut self, through: u64) {
         while self.first() <= through.min(self.applied) {
             let Some(front) = self.kept.pop_front() else { break };
@@ -179,7 +180,7 @@ impl Tail {
         }
     }
 
-    /// Nothing is kept any more.
+    /// Stops retaining, and drops all retained records.
     pub fn keep_nothing(&mut self) {
         self.keeping = false;
         self.kept.clear();
@@ -187,12 +188,12 @@ impl Tail {
         self.before_kept = self.applied_config;
     }
 
-    /// Bytes of applied records that are kept.
+    /// Total size of the retained records.
     pub const fn kept_bytes(&self) -> usize {
         self.kept_bytes
     }
 
-    /// Takes away everybody who waits, for them to be told.
+    /// Removes and returns all waiters, so that the caller can fail them.
     pub fn take_answers(&mut self) -> Vec<oneshot::Sender<Result<Outcome, Failure>>> {
         self.records.iter_mut().filter_map(|logged| logged.answer.take()).collect()
     }

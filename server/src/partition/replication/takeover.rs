@@ -1,4 +1,4 @@
-//! A node that finds itself the primary: what it does before it serves.
+//! Takeover: a new primary reconciles the replicas' logs before it serves the partition.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,18 +17,18 @@ use crate::partition::host::PartitionHost;
 use crate::partition::record::Record;
 use crate::planted::{self, Planted};
 
-/// How long one question waits.
+/// Timeout of one request.
 const ASK: Duration = Duration::from_secs(2);
-/// Pause before it is asked again.
+/// Delay before a retry.
 const AGAIN: Duration = Duration::from_millis(50);
 
 type Statuses = BTreeMap<NodeId, ReplicaStatusReply>;
 
 impl PartitionHost {
-    /// Takes over; ends when the partition is served, or its configuration is another one.
+    /// Runs the takeover until the partition is served or its configuration changes.
     pub(crate) async fn take_over(self: Rc<Self>, partition: Rc<Partition>, config: ConfigNumber) {
         if let Err(failure) = self.try_take_over(&partition, config).await {
-            // Only its own log can fail it; then the node ends.
+            // This fails only if the local log has failed, which stops the node.
             tracing::error!(partition = partition.id().0, %failure, "cannot take over");
         }
     }
@@ -47,7 +47,7 @@ impl PartitionHost {
             let point = partition.commit_point();
             let committed = statuses.values().map(|s| s.committed).max().unwrap_or(0).max(point);
             if self.find_damaged(partition, &statuses, committed) {
-                // The map will say what comes next.
+                // Wait for the map to remove the corrupt replica.
                 return Ok(());
             }
             partition.told.set(committed);
@@ -88,7 +88,8 @@ impl PartitionHost {
         Ok(())
     }
 
-    /// Asks every other member, until all have answered; `None` if the configuration changes.
+    /// Queries the other replicas until all have replied. Returns `None` if the configuration
+    /// changes.
     async fn ask_members(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -137,12 +138,14 @@ impl PartitionHost {
         answer.map(|answer| answer.body).map_err(|error| error.to_string())
     }
 
-    /// A member's process is another one: its log must hold what it had acknowledged (rule 12).
+    /// Checks that a restarted backup's log still has all acknowledged records. See invariant 12
+    /// (log corruption).
     pub(crate) async fn verify(self: Rc<Self>, partition: Rc<Partition>, node: NodeId) {
         loop {
             let config = partition.config();
             let Some(acked) = partition.followers().get(&node).copied() else { return };
-            // One that has no replica (any more) may know a newer map, which this node is about to hear of.
+            // A node without a replica may have a newer map that this node has yet to see. Retry in
+            // that case.
             if let Ok(status) = self.ask_member(&partition, config, node).await
                 && partition.config() == config
                 && status.unusable.is_empty()
@@ -155,7 +158,7 @@ impl PartitionHost {
                     );
                     self.council().damaged(node, &why);
                 }
-                // It has forgotten how far all is committed.
+                // The backup lost the commit point in its restart.
                 partition.send_again(node);
                 self.outbox.committed(partition.id(), node);
                 return;
@@ -164,7 +167,8 @@ impl PartitionHost {
         }
     }
 
-    /// A member whose log ends below what is committed has lost something (rule 12).
+    /// Reports each replica whose log ends below the commit point (invariant 12). Returns true if
+    /// there is one.
     fn find_damaged(&self, partition: &Partition, statuses: &Statuses, committed: u64) -> bool {
         if planted::is(Planted::IgnoreShortLog) {
             return false;
@@ -185,8 +189,9 @@ impl PartitionHost {
         any
     }
 
-    /// Makes the tail with the highest (configuration, sequence) this node's own. False if whoever
-    /// has it is bound no more: its process is another one, and all are asked again.
+    /// Adopts the tail with the highest (configuration, sequence). Returns false if it cannot be
+    /// fetched, for example because its holder restarted and lost its promise. The caller then
+    /// queries all replicas again.
     async fn adopt_best(
         &self,
         partition: &Rc<Partition>,
@@ -225,7 +230,7 @@ impl PartitionHost {
         Ok(true)
     }
 
-    /// Logs fetched records that are not here; returns how many were taken in.
+    /// Logs the fetched records that are missing here. Returns the number of records processed.
     async fn adopt(
         &self,
         partition: &Rc<Partition>,

@@ -1,4 +1,4 @@
-//! Replicas under crashes, lost messages, cut-off nodes and changes of the map.
+//! Replication under crashes, message loss, network partitions and map changes.
 
 #![expect(clippy::cast_possible_truncation, reason = "small numbers, drawn by lot")]
 
@@ -22,7 +22,7 @@ fn simulate<F: Future<Output = ()>>(seed: u64, run: impl FnOnce(bb_runtime::Rt) 
     executor.trace_hash()
 }
 
-/// Waits until every partition has all its copies and nothing is under way.
+/// Waits until every partition is fully replicated and idle.
 async fn settle(world: &Rc<World>, copies: usize) {
     for _ in 0..2_000 {
         world.refill(copies);
@@ -65,7 +65,7 @@ fn check(world: &World, seed: u64) {
     }
 }
 
-/// Writers at work for as long as `chaos` runs.
+/// Runs writers until `nemesis` completes.
 async fn with_writers<F: Future<Output = ()>>(world: &Rc<World>, chaos: F) {
     let stop = Rc::new(std::cell::Cell::new(false));
     let writers: Vec<_> = (0..6)
@@ -106,7 +106,7 @@ fn a_member_that_starts_again_hears_from_its_new_primary_how_far_all_is_committe
         world.write(PartitionId(0)).await;
         rt.sleep(Duration::from_secs(1)).await;
         let entry = world.map.borrow().partitions[0].clone();
-        // The third knows it, and has nothing that must be sent.
+        // The third node knows the commit point and has nothing to send.
         let ended = [NodeId(entry.primary), NodeId(entry.backups[0])];
         ended.iter().for_each(|node| world.kill(*node));
         ended.iter().rev().for_each(|node| world.start(*node));
@@ -132,7 +132,7 @@ fn a_member_that_was_replaced_while_it_started_again_is_not_called_damaged() {
             map.partitions[0].config += 1;
         });
         rt.sleep(Duration::from_secs(1)).await;
-        // The primary hears of the other process, and not yet that it is no member any more.
+        // The primary sees the restart, but not yet that the node is no longer a backup.
         world.show(primary, before);
         rt.sleep(Duration::from_secs(1)).await;
         world.unaware.set(None);
@@ -208,13 +208,13 @@ fn a_role_is_given_away_after_the_last_file_that_was_being_made_and_without_a_st
     });
 }
 
-/// One thing that goes wrong, and what a cluster does about it.
+/// Injects one random fault and the cluster's reaction to it.
 async fn one_fault(world: &Rc<World>, copies: usize) {
     let rt = &world.rt;
     let node = NodeId(1 + rt.random_below(u64::from(world.node_count())) as u32);
     match rt.random_below(4) {
         0 => {
-            // Faster than anybody notices.
+            // Restart before the failure is detected.
             world.kill(node);
             rt.sleep(Duration::from_millis(rt.random_below(50))).await;
             world.start(node);
@@ -227,7 +227,7 @@ async fn one_fault(world: &Rc<World>, copies: usize) {
             world.start(node);
         }
         2 => {
-            // Goes on working for itself, and comes back as another process.
+            // The isolated node keeps running, and later rejoins as a new incarnation.
             world.cut_off.borrow_mut().insert(node);
             rt.sleep(Duration::from_millis(rt.random_below(500))).await;
             world.take_down(node);
@@ -241,7 +241,7 @@ async fn one_fault(world: &Rc<World>, copies: usize) {
             world.start(node);
         }
         _ => {
-            // All at once.
+            // All nodes crash at once.
             let all: Vec<NodeId> = (1..=world.node_count()).map(NodeId).collect();
             all.iter().for_each(|node| world.kill(*node));
             for node in all {
@@ -270,7 +270,7 @@ fn storm(seed: u64) -> u64 {
             for _ in 0..8 {
                 rt.sleep(Duration::from_millis(rt.random_below(1_500))).await;
                 one_fault(&world, copies).await;
-                // At most one node is down at a time: K is at least one.
+                // At most one node is down at a time, because K may be 1.
                 settle_members(&world, copies).await;
             }
         })
@@ -281,7 +281,7 @@ fn storm(seed: u64) -> u64 {
     })
 }
 
-/// Waits until the next fault cannot take the last copy.
+/// Waits until every partition has a backup, so that the next fault cannot destroy the last copy.
 async fn settle_members(world: &Rc<World>, copies: usize) {
     for _ in 0..3_000 {
         let enough = world.map.borrow().partitions.iter().all(|entry| !entry.backups.is_empty());

@@ -1,5 +1,5 @@
-//! Several nodes with replicas, in memory: logs that lose what was not durable, a network that
-//! loses, delays, repeats, and a map that the test changes as a Raft leader would.
+//! An in-memory cluster of replicas. Its logs lose writes that are not durable; its network drops,
+//! delays and duplicates messages; and the test changes the map as a Raft leader would.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ use crate::partition::{Council, Mutation, PartitionReplay, PartitionState};
 
 pub const PARTITIONS: u32 = 4;
 
-/// What a log holds.
+/// An entry of the simulated log.
 #[derive(Clone)]
 enum Kept {
     Record(Rc<[u8]>),
@@ -34,13 +34,13 @@ enum Kept {
     Retired,
 }
 
-/// A log that survives its node.
+/// A log that survives a crash of its node.
 #[derive(Default)]
 pub struct Disk {
     entries: RefCell<Vec<(PartitionId, Kept)>>,
     durable: Cell<usize>,
     written: bb_runtime::sync::Notify,
-    /// Takes nothing but snapshots.
+    /// The log is full and accepts only snapshots.
     full: Cell<bool>,
 }
 
@@ -126,24 +126,24 @@ impl Journal for Log {
     }
 }
 
-/// A node that runs.
+/// A running node.
 pub struct Life {
     pub host: Rc<PartitionHost>,
     shared: Rc<Shared>,
     rt: Rt,
-    /// Has no lease any more: nobody believes its answers.
+    /// The node has lost its lease, so its replies do not count.
     fenced: Cell<bool>,
 }
 
-/// Everything.
+/// The simulated cluster.
 pub struct World {
     pub rt: Rt,
     pub map: RefCell<ClusterMap>,
     lives: RefCell<BTreeMap<NodeId, Rc<Life>>>,
     disks: BTreeMap<NodeId, Rc<Disk>>,
-    /// Nodes that hear nobody and are heard by nobody.
+    /// Nodes isolated from the network.
     pub cut_off: RefCell<BTreeSet<NodeId>>,
-    /// A node that hears of no map.
+    /// A node that receives no map updates.
     pub unaware: Cell<Option<NodeId>>,
     pub rough: Cell<bool>,
     pub problems: RefCell<Vec<String>>,
@@ -186,7 +186,7 @@ impl Council for Leader {
         let world = self.world.upgrade().expect("the world outlives its nodes");
         let rt = world.rt.clone();
         rt.clone().spawn(async move {
-            // A command may wait for long in an election; much may have happened until it is executed.
+            // An election can delay a command, and the map may change a lot before it is applied.
             let longest = if world.rough.get() && rt.random_below(4) == 0 { 2_000 } else { 20 };
             rt.sleep(Duration::from_millis(rt.random_below(longest))).await;
             world.change(|map| {
@@ -209,7 +209,7 @@ impl Council for Leader {
 }
 
 impl World {
-    /// So many nodes; each partition on `copies` of them.
+    /// Creates `nodes` nodes with `copies` replicas of each partition.
     pub fn new(rt: &Rt, nodes: u32, copies: u32) -> Rc<Self> {
         let node = |id: u32| NodeEntry {
             id,
@@ -260,7 +260,7 @@ impl World {
                     }
                     let end = disk.entries.borrow().len();
                     rt.sleep(Duration::from_micros(20 + rt.random_below(2_000))).await;
-                    // A crash may have taken some away.
+                    // A crash may have discarded some entries.
                     disk.durable.set(end.min(disk.entries.borrow().len()));
                     disk.written.notify_all();
                 }
@@ -270,7 +270,7 @@ impl World {
         world
     }
 
-    /// Changes the map, and tells everybody, sooner or later.
+    /// Changes the map and delivers it to each node after a random delay.
     pub fn change(self: &Rc<Self>, change: impl FnOnce(&mut ClusterMap)) {
         change(&mut self.map.borrow_mut());
         self.map.borrow_mut().epoch += 1;
@@ -291,7 +291,7 @@ impl World {
         });
     }
 
-    /// Gives a map to a node, if it is newer than what it has.
+    /// Installs `map` on a node if it is newer than the node's.
     pub fn show(&self, node: NodeId, map: ClusterMap) {
         if let Some(life) = self.life(node).filter(|life| life.shared.map().epoch < map.epoch) {
             life.shared.set_map(map);
@@ -300,12 +300,12 @@ impl World {
         }
     }
 
-    /// Logs take nothing but snapshots, or everything.
+    /// Sets whether all logs are full.
     pub fn fill_logs(&self, full: bool) {
         self.disks.values().for_each(|disk| disk.full.set(full));
     }
 
-    /// A node's process begins.
+    /// Starts a node's process.
     pub fn start(self: &Rc<Self>, node: NodeId) {
         assert!(!self.lives.borrow().contains_key(&node), "it runs");
         let incarnation = {
@@ -328,7 +328,7 @@ impl World {
         let rt = self.rt.new_domain();
         let disk = self.disks[&node].clone();
         if incarnation == 1 {
-            // Those of the first map are born with it.
+            // Create the replicas that the first map assigns to this node.
             let mut entries = disk.entries.borrow_mut();
             for (id, entry) in self.map.borrow().numbered() {
                 if entry.members().any(|member| member == node.0) {
@@ -367,7 +367,7 @@ impl World {
         self.lives.borrow_mut().insert(node, life);
     }
 
-    /// A node's process ends; of what was not durable, a part is lost.
+    /// Crashes a node. A random suffix of its non-durable entries is lost.
     pub fn kill(&self, node: NodeId) {
         let Some(life) = self.lives.borrow_mut().remove(&node) else { return };
         self.rt.kill(life.rt.domain());
@@ -378,7 +378,7 @@ impl World {
         disk.durable.set(kept);
     }
 
-    /// Where every replica stands, for messages.
+    /// Describes every replica, for failure messages.
     pub fn describe(&self) -> String {
         let mut text = format!("{:#?}\n", self.map.borrow().partitions);
         for (node, life) in &*self.lives.borrow() {
@@ -398,7 +398,7 @@ impl World {
         self.disks.len() as u32
     }
 
-    /// Takes a node down, as the leader does when its lease has run out.
+    /// Marks a node down, as the leader does once its lease has expired.
     pub fn take_down(self: &Rc<Self>, node: NodeId) {
         if let Some(life) = self.lives.borrow().get(&node) {
             life.fenced.set(true);
@@ -424,7 +424,7 @@ impl World {
         });
     }
 
-    /// Gives every partition that lacks a copy a node to be filled.
+    /// Assigns a backfill target to every partition that lacks a replica.
     pub fn refill(self: &Rc<Self>, copies: usize) {
         self.change(|map| {
             let active: Vec<u32> = map
@@ -496,7 +496,7 @@ impl World {
         }
     }
 
-    /// Has one more thing remembered, at whoever serves the partition; again until it is.
+    /// Logs one new tombstone through the partition's primary, with retries.
     pub async fn write(self: &Rc<Self>, partition: PartitionId) {
         self.next_pg.set(self.next_pg.get() + 1);
         let pg = PgId {
@@ -507,7 +507,7 @@ impl World {
         };
         for _ in 0..200 {
             let primary = NodeId(self.map.borrow().partitions[partition.0 as usize].primary);
-            // Now and then a client has an old map.
+            // Sometimes the client has a stale map.
             let primary = match self.rt.random_below(10) {
                 0 => NodeId(1 + self.rt.random_below(u64::from(self.node_count())) as u32),
                 _ => primary,
@@ -539,7 +539,7 @@ impl World {
         }
     }
 
-    /// What of the acknowledged is not known by whoever serves.
+    /// Returns the acknowledged writes that the current primaries lack.
     pub fn lost(&self) -> Vec<(PartitionId, PgId)> {
         let mut lost = Vec::new();
         for (at, pg) in &*self.acked.borrow() {
