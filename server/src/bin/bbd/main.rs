@@ -1,4 +1,4 @@
-//! `bbd`: the server.
+//! `bbd`, the Burstbay server.
 
 #[cfg(feature = "mimalloc")]
 mod allocator;
@@ -14,12 +14,12 @@ use bb_transport::auth::{ClusterKey, KeyError};
 use clap::{CommandFactory, Parser, Subcommand};
 use sd_notify::NotifyState;
 
-/// Burstbay's server: keeps data on the devices of this node and moves it to and from the backing
+/// The Burstbay server. It stores data on this node's devices and moves it to and from the backing
 /// file system.
 #[derive(Parser)]
 #[command(name = "bbd", version)]
 struct Arguments {
-    /// Configuration of the node.
+    /// Path of the node's configuration file.
     #[arg(long, short, default_value = "/etc/burstbay/bb.conf", global = true)]
     config: PathBuf,
     #[command(subcommand)]
@@ -28,44 +28,56 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Serve until SIGTERM or SIGINT. Where the cluster goes on without this process (it was cut
-    /// off, or paused for too long), it starts itself anew, under the same process number. Exit
-    /// status: 2 = the configuration is wrong, 3 = a device or the log cannot be used or the cluster
-    /// has given this node up, 75 = to be started anew by the supervisor, 1 = anything else.
+    /// Run the server until SIGTERM or SIGINT.
+    ///
+    /// If the cluster marks this node down (after a network partition or a long stall), the server
+    /// restarts itself under the same process ID.
+    ///
+    /// Exit status: 0 = clean shutdown; 2 = invalid configuration; 3 = a device or the commit log
+    /// is unusable, or the node was removed from the cluster; 75 = the supervisor must restart the
+    /// server; 1 = any other error.
     Run {
-        /// Go on for good without this device of the cluster map; can be given several times. What
-        /// it held is reconstructed from the others.
+        /// Mark this device as failed permanently and start without it. DEVICE is its id in the
+        /// cluster map. Reads reconstruct its data from the other devices. May be repeated.
         #[arg(long, value_name = "DEVICE")]
         give_up: Vec<u32>,
-        /// End with status 75 instead of starting anew (as `restart = false` under `[node]` does).
+        /// Exit with status 75 instead of restarting (same as `restart = false` in `[node]`).
         #[arg(long)]
         no_restart: bool,
-        /// For tests of placement: each operation of the data devices takes so many times as long.
+        /// For placement tests: slow down every data device operation by this factor.
         #[arg(long, value_name = "TIMES", default_value_t = 1, hide = true)]
         testing_slow_devices: u32,
-        /// The same for the commit log.
+        /// For tests: slow down every commit log operation by this factor.
         #[arg(long, value_name = "TIMES", default_value_t = 1, hide = true)]
         testing_slow_log: u32,
     },
-    /// Make the devices, the commit log and the backing file system those of a new cluster.
+    /// Format this node's devices and commit log, and create or join a cluster.
+    ///
+    /// The node joins an existing cluster if the configuration sets `join`. Otherwise this command
+    /// creates a new cluster and marks the backing file system as belonging to it.
     Format {
-        /// Format what holds something, too, unless a server is using it. What it holds is lost
+        /// Overwrite devices that contain data, which is then lost. Devices in use by a running
+        /// server are still refused.
         #[arg(long)]
         force: bool,
-        /// Don't write zeros through files first: quicker now, slower at each first write.
+        /// Do not zero-fill device files. Formatting is faster, but the first write to each block
+        /// is slower.
         #[arg(long)]
         sparse: bool,
     },
-    /// Check the configuration and say what it amounts to.
+    /// Validate the configuration and print a summary.
     Check,
-    /// Say what the commit log holds and whether `run` would get through it. Reads only. The
-    /// server must be down. Exit status: 0 = it would, 4 = it would not, 2 or 3 = the log could
-    /// not be looked at.
+    /// Summarize the commit log and check whether `bbd run` could replay it.
+    ///
+    /// This command only reads. The server must be stopped.
+    ///
+    /// Exit status: 0 = replay would succeed; 4 = replay would fail; 2 = invalid configuration; 3 =
+    /// the log could not be inspected.
     LogInspect {
         /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// List the records, too (with --json a line for each, before the report's).
+        /// Also list every record (with --json: one line per record, before the report).
         #[arg(long)]
         records: bool,
     },
@@ -75,7 +87,7 @@ enum Command {
     /// Print completions for a shell.
     #[command(hide = true)]
     Completions {
-        /// Which shell.
+        /// The shell to print completions for.
         shell: clap_complete::Shell,
     },
 }
@@ -133,7 +145,7 @@ fn run(path: &Path, give_up: &[u32], slower: Slower, no_restart: bool) -> Result
     let give_up: Vec<DeviceId> = give_up.iter().copied().map(DeviceId).collect();
     match daemon::run(&config, &give_up, slower, || notify(&[NotifyState::Ready])) {
         Err(error @ DaemonError::MustRestart(_)) if config.node.restart && !no_restart => {
-            // To a service manager this is a reload: the same process, ready again in a moment.
+            // Report the restart to the service manager as a reload: the process ID stays the same.
             let why = error.to_string();
             match NotifyState::monotonic_usec_now() {
                 Ok(time) => notify(&[NotifyState::Reloading, time, NotifyState::Status(&why)]),
@@ -145,7 +157,7 @@ fn run(path: &Path, give_up: &[u32], slower: Slower, no_restart: bool) -> Result
     }
 }
 
-/// Tells systemd, where it started us.
+/// Notifies systemd, if it started this process.
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::warn!(%error, "cannot notify the service manager");
@@ -209,7 +221,7 @@ fn check(path: &Path) -> Result<(), DaemonError> {
     }
     if config.auth.munge {
         println!("users are proven by munge, cluster key {}", config.auth.key.display());
-        // The first server's key is made by `bbd format`.
+        // `bbd format` creates the key on the first server, so it may not exist yet.
         match ClusterKey::load(&config.auth.key) {
             Ok(_) => {}
             Err(error @ KeyError::Missing { .. }) => println!("note: {error}"),
@@ -224,7 +236,7 @@ fn check(path: &Path) -> Result<(), DaemonError> {
     Ok(())
 }
 
-/// A node alone that cannot hold a whole parity group.
+/// Returns a note if the first node has too few devices for a full-width parity group.
 fn too_few_devices(config: &Config) -> Option<String> {
     let (data, parity) = (config.cluster.data, config.cluster.parity);
     let (has, needs) = (config.devices.len(), usize::from(data) + usize::from(parity));
@@ -237,7 +249,7 @@ fn too_few_devices(config: &Config) -> Option<String> {
     })
 }
 
-/// The program's page, then a section for each command.
+/// Prints the man page, with a section for each subcommand.
 fn print_man() -> Result<(), DaemonError> {
     let failed = |error| DaemonError::Os { doing: "print the man page", error };
     render_man(&Arguments::command(), &mut std::io::stdout().lock()).map_err(failed)
