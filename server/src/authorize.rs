@@ -1,8 +1,10 @@
-//! Who may ask what (rule 17): the one place that believes a peer.
+//! Authorization. This is the only module that decides whether to trust a peer: see invariant 17
+//! (client trust).
 //!
-//! With authentication "none" nothing is proven: what a client says of itself is believed, and its
-//! capabilities are looked at, not checked. With munge ([`crate::security`]) each request is judged
-//! by the user who its connection has proven to be.
+//! With authentication "none", a client's claimed identity is trusted. The rights in its
+//! capabilities are enforced, but their signatures are not verified. With munge
+//! ([`crate::security`]), each request is authorized as the user that its connection authenticated
+//! as.
 
 use bb_proto::meta::Credentials;
 use bb_proto::{Capability, Code, Failure, Fid, Permission, PgId, Rights};
@@ -11,14 +13,14 @@ use bb_transport::{Peer, Role};
 use crate::context::Shared;
 use crate::planted::{self, Planted};
 
-/// User number that nobody has: it means "leave it" to the kernel.
+/// A user id that no user has: the kernel reserves it to mean "unchanged".
 const NOBODY: u32 = u32::MAX;
 
 fn denied(why: impl Into<String>) -> Failure {
     Failure::new(Code::Denied, why)
 }
 
-/// Only servers may ask this.
+/// Checks that the peer is a server.
 ///
 /// # Errors
 /// [`Code::Denied`].
@@ -29,7 +31,8 @@ pub fn check_server(peer: &Peer) -> Result<(), Failure> {
     }
 }
 
-/// The user of a client's connection, where users are proven at all.
+/// Returns the authenticated user of a client connection. Returns `None` for a server, or if
+/// authentication is off.
 fn proven(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
     match (shared.security(), peer.role, peer.proven) {
         (None, ..) | (_, Role::Server, _) => Ok(None),
@@ -38,18 +41,18 @@ fn proven(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
     }
 }
 
-/// The user whom a new session or operation belongs to.
+/// Returns the owner of a new session or operation.
 ///
 /// # Errors
-/// [`Code::Denied`] for a connection without proof where one is needed.
+/// [`Code::Denied`] if authentication is on and the connection is not authenticated.
 pub fn owner(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
     proven(shared, peer)
 }
 
-/// What belongs to a user is that user's alone. Root has its own.
+/// Checks that the peer owns the session. Root is not exempt.
 ///
 /// # Errors
-/// [`Code::Denied`]; [`Code::NoSession`] for what began before users were proven.
+/// [`Code::Denied`], or [`Code::NoSession`] for a session opened before authentication was enabled.
 pub fn check_session(shared: &Shared, owner: Option<u32>, peer: &Peer) -> Result<(), Failure> {
     let Some(uid) = proven(shared, peer)? else { return Ok(()) };
     match owner {
@@ -59,7 +62,7 @@ pub fn check_session(shared: &Shared, owner: Option<u32>, peer: &Peer) -> Result
     }
 }
 
-/// An operation can be looked at and cancelled by who started it, and by root.
+/// Checks that the peer may query or cancel an operation. Only its owner and root may.
 ///
 /// # Errors
 /// [`Code::Denied`].
@@ -71,12 +74,14 @@ pub fn check_operation(shared: &Shared, owner: Option<u32>, peer: &Peer) -> Resu
     }
 }
 
-/// As whom a request acts on the backing file system. Root acts for others (a mount does) and is
-/// believed. Everybody else acts as who it is, in a group that it is in, and in all the groups that
-/// this server knows: a claim to be in fewer would get around a file that denies them something.
+/// Returns the credentials with which a request acts on the backing file system.
+///
+/// Root's claims are trusted, because a mount acts for other users. Any other user acts as itself,
+/// with a primary group that it belongs to and all supplementary groups known to this server.
+/// Claiming fewer groups could bypass a file mode that denies access to one of them.
 ///
 /// # Errors
-/// EPERM for a user or group of somebody else's; [`Code::Busy`] where the groups can't be had.
+/// EPERM if the claimed user or group is not the peer's. [`Code::Busy`] if the group lookup fails.
 pub async fn acting(
     shared: &Shared,
     claimed: Credentials,
@@ -104,8 +109,8 @@ pub async fn acting(
     Ok(Credentials { groups, ..claimed })
 }
 
-/// Nobody gives itself the rights of a server: they are believed to servers only. And nobody makes
-/// a capability: it has the signature that it got at open, for this bearer.
+/// Checks that a capability is authentic. Only servers may claim server rights. With authentication
+/// on, a client's capability must carry the signature issued to that user at open.
 ///
 /// # Errors
 /// [`Code::Denied`].
@@ -121,7 +126,7 @@ pub fn check_claim(shared: &Shared, capability: &Capability, peer: &Peer) -> Res
     }
 }
 
-/// Checks that a capability permits what its bearer wants.
+/// Checks that a capability is authentic and grants `wanted`.
 ///
 /// # Errors
 /// [`Code::Denied`].
@@ -139,9 +144,9 @@ pub fn check_capability(
     }
 }
 
-/// Checks that the blocks of a group may be read: by the session that wrote them, with a capability
-/// of the file; by everybody else with the permission that came with the file's fragment map, in
-/// the place of the signature.
+/// Checks that the peer may read the blocks of a group. The session that wrote them needs only a
+/// capability for the file. Any other reader needs the group permission from a lookup reply, passed
+/// in the capability's signature field.
 ///
 /// # Errors
 /// [`Code::Denied`].
@@ -166,15 +171,15 @@ pub fn check_block_read(
     }
 }
 
-/// A capability as it is handed out, to a session of `owner`.
+/// Signs a capability for a session of `owner`.
 pub fn signed(shared: &Shared, capability: Capability, owner: Option<u32>) -> Capability {
     let Some(security) = shared.security() else { return capability };
     let signature = security.signer().sign(&capability, owner.unwrap_or(NOBODY));
     Capability { signature, ..capability }
 }
 
-/// Permission to read a group of a file, for the user (a proven one) who is told its fragments;
-/// nothing where none is needed.
+/// Returns the permission for the authenticated `user` to read a group of a file, or `None` if none
+/// is needed.
 pub fn group_permission(shared: &Shared, pg: PgId, fid: Fid, user: Option<u32>) -> Permission {
     Some(shared.security()?.signer().sign_group(pg, fid, user?))
 }

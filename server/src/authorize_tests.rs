@@ -1,4 +1,4 @@
-//! Rule 17 where users are proven: what is forged, somebody else's, or claimed is refused.
+//! Tests of invariant 17 (client trust): forged, stolen and falsely claimed rights are rejected.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,7 +16,7 @@ const USER: u32 = 1000;
 const OTHER: u32 = 1001;
 const FID: Fid = Fid(7);
 
-/// Everybody but root is in group 50 and one of their own number.
+/// A group database in which every user is in group 50 and in the group with its own id.
 struct Fake {
     works: Rc<Cell<bool>>,
 }
@@ -114,7 +114,7 @@ fn rule_17_blocks_of_a_group_are_read_with_its_files_permission_or_by_the_sessio
     let check =
         |capability: &Capability, pg, uid| check_block_read(&shared, capability, pg, &user(uid));
     check(&given, pg(5), USER).unwrap();
-    // Its own file's capability says nothing of the groups of other sessions.
+    // A file capability does not cover groups written by other sessions.
     assert!(is_denied(check(&given, pg(6), USER)));
     let permit = |pg, fid, uid| {
         let signature = group_permission(&shared, pg, fid, Some(uid)).expect("one is needed");
@@ -129,7 +129,7 @@ fn rule_17_blocks_of_a_group_are_read_with_its_files_permission_or_by_the_sessio
     ] {
         assert!(is_denied(check(&other, wanted, uid)));
     }
-    // And it permits nothing else.
+    // A group permission is not valid as a capability.
     let reading = check_capability(&shared, &permit(pg(5), FID, USER), Rights::READ, &user(USER));
     assert!(is_denied(reading));
 }
@@ -159,7 +159,7 @@ fn rule_17_a_claim_to_be_somebody_else_or_in_a_group_of_others_is_refused() {
         let acting = world.act(&claim(USER, gid), &user(USER)).unwrap();
         assert_eq!(acting, Credentials { groups: vec![50, 60, USER], ..claim(USER, gid) });
     }
-    // Groups left out do not help against a file that denies them something.
+    // Omitting groups must not bypass a file mode that denies one of them.
     let fewer = Credentials { groups: vec![], ..claim(USER, 60) };
     assert_eq!(world.act(&fewer, &user(USER)).unwrap().groups, [50, 60, USER]);
     for (uid, gid) in [(0, 0), (OTHER, OTHER), (USER, 0), (USER, 7)] {

@@ -1,4 +1,4 @@
-//! What every part of a server shares, and how log streams are named.
+//! State shared by all parts of a server, and the ids of commit log streams.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -18,30 +18,30 @@ use crate::bfs::{Bfs, Writers};
 use crate::lease::Lease;
 use crate::process_id::ProcessId;
 
-/// How often who waits for a primary looks whether it still is one.
+/// How often a call to a primary checks the map for a change of primary.
 const LOOK_AT_MAP: Duration = Duration::from_millis(100);
 
-/// Whose records a log stream holds. Part of the format: the kind is the top byte.
+/// The owner of a log stream. The encoding is part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Stream {
-    /// The map's Raft log, where this node votes.
+    /// The Raft log of the cluster map, if this node is a voter.
     Map,
     /// A page of a device's block table.
     Blocks {
         /// The device.
         device: DeviceId,
-        /// Which part of the device: each page covers a fixed range of it.
+        /// The page number. Each page covers a fixed range of the device.
         page: u32,
     },
     /// A partition.
     Partition(PartitionId),
-    /// What a node knows of itself.
+    /// The node's local state.
     Node,
 }
 
 impl Stream {
-    /// The number under which the log knows it: kind in bits 56 to 63, device in 24 to 55, page in
-    /// 0 to 23; or partition in 0 to 31.
+    /// Encodes the stream id. Bits 56 to 63 hold the kind. A block table has the device in bits 24
+    /// to 55 and the page in bits 0 to 23. A partition has its id in bits 0 to 31.
     pub fn id(self) -> StreamId {
         StreamId(match self {
             Self::Map => 1 << 56,
@@ -54,7 +54,7 @@ impl Stream {
         })
     }
 
-    /// The reverse; `None` for a kind of a newer version.
+    /// Decodes a stream id. Returns `None` for a kind from a newer version.
     #[expect(clippy::cast_possible_truncation, reason = "the fields are cut out of the number")]
     pub const fn from_id(id: StreamId) -> Option<Self> {
         Some(match id.0 >> 56 {
@@ -70,20 +70,20 @@ impl Stream {
     }
 }
 
-/// What every part of a server has in hand. Cheap to clone.
+/// The resources that every part of a server uses. Cheap to clone.
 #[derive(Clone)]
 pub struct Context {
-    /// Time, chance, tasks.
+    /// The runtime: clock, randomness and tasks.
     pub rt: Rt,
-    /// Buffers.
+    /// The buffer pool.
     pub pool: BufPool,
     /// The commit log.
     pub log: Rc<Log>,
-    /// Sends messages to other parts of the cluster, this node included.
+    /// Sends requests to any node, including this one.
     pub caller: Rc<dyn Caller>,
     /// The backing file system.
     pub bfs: Rc<dyn Bfs>,
-    /// What changes while the server runs.
+    /// The node's mutable view of the cluster.
     pub shared: Rc<Shared>,
 }
 
@@ -91,30 +91,30 @@ pub struct Context {
 pub struct Shared {
     /// This node.
     pub node: NodeId,
-    /// Where it listens.
+    /// This node's listen address.
     pub address: Address,
-    /// Its other endpoints, which it announces to the map.
+    /// This node's additional endpoints, which it announces in the map.
     pub rails: Vec<Rail>,
     /// Incarnation of this process.
     pub incarnation: Incarnation,
-    /// What allows this node to serve as a primary.
+    /// The lease that allows this node to serve as a primary.
     pub lease: Lease,
-    /// Files that are written on the backing file system.
+    /// The files that are being written on the backing file system.
     pub writers: Writers,
     security: OnceCell<Security>,
     map: RefCell<Rc<ClusterMap>>,
-    /// Of nodes of the map that were asked for: a frame of records goes to the same few.
+    /// Cache of node addresses. Replication frames go to the same few nodes.
     addresses: RefCell<BTreeMap<NodeId, Address>>,
     tick: Cell<Tick>,
 }
 
 impl Shared {
-    /// This life of this process.
+    /// Identifies this incarnation of this node.
     pub const fn process(&self) -> ProcessId {
         ProcessId { node: self.node, incarnation: self.incarnation }
     }
 
-    /// The view at start.
+    /// Creates the view at start-up.
     pub fn new(
         rt: &Rt,
         node: NodeId,
@@ -137,13 +137,13 @@ impl Shared {
         }
     }
 
-    /// From now on clients are believed only what they prove. Without it, everything.
+    /// Enables authentication. Unless this is called, clients are trusted.
     pub fn secure(&self, secured: Secured) {
         let security = Security::new(secured, &self.map().cluster);
         assert!(self.security.set(security).is_ok(), "a server has one key");
     }
 
-    /// What proofs are checked with; nothing where clients are trusted.
+    /// The signer and group database for authorization, or `None` if clients are trusted.
     pub fn security(&self) -> Option<&Security> {
         self.security.get()
     }
@@ -153,7 +153,7 @@ impl Shared {
         self.map.borrow().clone()
     }
 
-    /// Takes over a newer map.
+    /// Installs a newer map.
     pub fn set_map(&self, map: ClusterMap) {
         *self.map.borrow_mut() = Rc::new(map);
         self.addresses.borrow_mut().clear();
@@ -164,16 +164,17 @@ impl Shared {
         self.tick.get()
     }
 
-    /// Moves the tick on; never back.
+    /// Advances the tick. It never goes backwards.
     pub fn set_tick(&self, tick: Tick) {
         self.tick.set(self.tick.get().max(tick));
     }
 
-    /// Asks the primary of a partition, and waits for its answer no longer than it is the primary:
-    /// a node that was taken down will not say so. What is asked may be asked again.
+    /// Calls the primary of a partition. The call ends early if the primary changes, because a
+    /// failed node never replies. The request must be safe to retry.
     ///
     /// # Errors
-    /// As the call; [`CallError::Disconnected`] where the role has moved, or nobody has it.
+    /// The call's error, or [`CallError::Disconnected`] if the primary changed or the partition is
+    /// down.
     pub async fn ask_primary(
         &self,
         rt: &Rt,
@@ -183,7 +184,7 @@ impl Shared {
     ) -> Result<Answer, CallError> {
         let (address, config) = match Primary::of(&self.map(), partition) {
             Primary::At { address, config, .. } => (address, config),
-            // Not asked in vain for a whole deadline: whoever asks tries again.
+            // Fail fast instead of waiting for the deadline. The caller retries.
             Primary::Down => return Err(CallError::Disconnected { maybe_sent: false }),
             Primary::Lost => {
                 return Err(CallError::Refused(partition_lost(partition), Vitals::default()));
@@ -205,7 +206,7 @@ impl Shared {
         }
     }
 
-    /// Where a node listens.
+    /// Returns the listen address of a node.
     pub fn address_of(&self, node: NodeId) -> Option<Address> {
         if let Some(known) = self.addresses.borrow().get(&node) {
             return Some(known.clone());
@@ -215,7 +216,8 @@ impl Shared {
         Some(address)
     }
 
-    /// The address of the node that drives a device, and the incarnation to fence with.
+    /// Returns the address of the node that owns `device`, and the device's incarnation for
+    /// fencing.
     pub fn driver(&self, device: DeviceId) -> Option<(Address, u64)> {
         let map = self.map();
         let entry = map.device(device)?;

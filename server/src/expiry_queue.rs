@@ -1,22 +1,22 @@
-//! What has ended and is remembered for a while: says which to forget, without a look at the others.
+//! An expiry queue for finished items. It finds the keys to evict without a scan.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bb_runtime::Instant;
 
-/// How long and how many are remembered.
+/// The retention policy.
 #[derive(Clone, Copy)]
 pub struct Retention {
-    /// After their end.
+    /// How long a key is retained after it was added.
     pub time: Duration,
-    /// The last so many stay, however old they are.
+    /// The newest `min` keys are retained regardless of age.
     pub min: usize,
-    /// No more than the last so many stay, however young they are.
+    /// At most `max` keys are retained, regardless of age.
     pub max: usize,
 }
 
-/// Keys, in the order in which they ended.
+/// Keys in the order in which their items finished.
 pub struct Recent<K>(VecDeque<(Instant, K)>);
 
 impl<K> Default for Recent<K> {
@@ -26,9 +26,9 @@ impl<K> Default for Recent<K> {
 }
 
 impl<K> Recent<K> {
-    /// `key` has ended `now`. Calls `forget` for those that need not be remembered any more, oldest first.
+    /// Adds `key` at time `now`. Calls `evict` for each expired key, oldest first.
     pub fn push(&mut self, now: Instant, key: K, kept: Retention, mut forget: impl FnMut(K)) {
-        // Before it is added: a queue that is full would double its room.
+        // Evict first: pushing to a full queue would double its capacity.
         while self.0.len() >= kept.min {
             let is_full = self.0.len() >= kept.max;
             let old = self.0.pop_front_if(|(ended, _)| is_full || now.since(*ended) > kept.time);
@@ -43,7 +43,7 @@ impl<K> Recent<K> {
 mod tests {
     use super::*;
 
-    /// What is forgotten when 0, 1, 2, ... end at these seconds.
+    /// Returns the keys evicted when keys 0, 1, 2, ... are added at these seconds.
     fn forgotten(seconds: &[u64]) -> Vec<usize> {
         let kept = Retention { time: Duration::from_secs(10), min: 2, max: 4 };
         let (mut recent, mut gone) = (Recent::default(), Vec::new());

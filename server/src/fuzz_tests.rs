@@ -1,5 +1,5 @@
-//! What partitions, the map stream and an administrator write, with bytes that nobody of ours
-//! wrote. Checksums are put right, so that what is behind them is reached.
+//! Fuzzes the decoders of partition records, snapshots, node records and the configuration.
+//! Checksums are repaired after mutation, so that the code behind them is reached.
 
 use bb_erasure::{crc32c, crc32c_append};
 use bb_fuzz::{Counting, Target};
@@ -155,7 +155,7 @@ fn sessions() -> Vec<SessionMutation> {
     ]
 }
 
-/// A short life of a partition, with every kind of mutation.
+/// A short history of a partition that contains every kind of mutation.
 pub(crate) fn life() -> Vec<Mutation> {
     let freed = vec![FreedMembers { pg: pg(1), members: 3 }];
     let mut life: Vec<Mutation> = regions().into_iter().take(1).map(Mutation::Region).collect();
@@ -186,7 +186,7 @@ fn record(sequence: u64, mutation: &Mutation) -> Vec<u8> {
     record
 }
 
-/// Length before each.
+/// Concatenates records, each prefixed with its length.
 fn joined(records: &[Vec<u8>]) -> Vec<u8> {
     let with_len = |record: &Vec<u8>| {
         let len = u16::try_from(record.len()).expect("short records");
@@ -214,7 +214,7 @@ fn repair_record(record: &mut [u8]) {
     record[RECORD_HEADER_BYTES - 4..RECORD_HEADER_BYTES].copy_from_slice(&crc);
 }
 
-/// Records one after the other, as replay gets them: read and applied.
+/// Decodes and applies a sequence of records, as replay does.
 #[test]
 fn fuzz_partition_records() {
     let records: Vec<Vec<u8>> = (1..).zip(&life()).map(|(n, m)| record(n, m)).collect();
@@ -242,7 +242,7 @@ fn fuzz_partition_records() {
             for (id, mut replica) in replay.finish() {
                 replica.commit_all();
                 let state = replica.state;
-                // What replay brought can be checkpointed and read back.
+                // The replayed state must survive a snapshot round trip.
                 let snapshot = encode_snapshot(&state, std::iter::empty());
                 let (again, _) = decode_snapshot(id, &snapshot).expect("its own snapshot");
                 assert_eq!(again.applied(), state.applied());
@@ -253,7 +253,7 @@ fn fuzz_partition_records() {
     .check();
 }
 
-/// Each kind of mutation by itself: table, then body.
+/// Decodes single mutations: a table byte, then the body.
 #[test]
 fn fuzz_mutations() {
     let all = life();
@@ -268,7 +268,7 @@ fn fuzz_mutations() {
         name: "mutations",
         crate_dir: DIR,
         seeds,
-        // The record's checksum covers them.
+        // A mutation has no checksum of its own.
         repair: None,
         memory_bytes_max: (16 << 10, 64),
         run: &|bytes| {
@@ -297,7 +297,7 @@ fn fuzz_partition_snapshots() {
         crate_dir: DIR,
         seeds: vec![("good-full", whole), ("good-empty", empty), ("bad-other", other)],
         repair: Some(&|bytes| {
-            // The length of the state is what stands between the magic and everything else.
+            // Recompute the trailing checksum.
             let Some(at) = bytes.len().checked_sub(4) else { return };
             let crc = crc32c(&bytes[..at]).to_le_bytes();
             bytes[at..].copy_from_slice(&crc);
@@ -397,7 +397,7 @@ fn fuzz_configurations() {
             ("bad-unknown", format!("{CONF}surprise = 1\n").into_bytes()),
         ],
         repair: None,
-        // A parser of text, run once at start: the bound only says that it has one.
+        // The parser runs once at start-up, so this only checks that its memory is bounded.
         memory_bytes_max: (256 << 10, 1024),
         run: &|bytes| {
             let text = String::from_utf8_lossy(bytes);

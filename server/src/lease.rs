@@ -1,4 +1,4 @@
-//! What allows a node to serve as a primary.
+//! The lease that allows a node to serve as a primary.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -8,29 +8,29 @@ use bb_runtime::{Instant, Rt};
 
 use crate::planted::{self, Planted};
 
-/// A node's lease. It counts only under a map that is at least as new as it says.
+/// A node's lease. A grant is valid only once the node has a map of at least the grant's epoch.
 pub struct Lease {
     rt: Rt,
     until: Cell<Instant>,
-    /// A lease that counts when a newer map is in force: until when, under which epoch.
+    /// The expiry time and epoch of a grant that has not taken effect yet.
     next: Cell<Option<(Instant, u64)>>,
     held: Cell<bool>,
     ended: Cell<bool>,
 }
 
 impl Lease {
-    /// None yet.
+    /// Creates a lease that has not been granted.
     pub fn new(rt: Rt) -> Self {
         let until = Cell::new(rt.now());
         Self { rt, until, next: Cell::new(None), held: Cell::new(false), ended: Cell::new(false) }
     }
 
-    /// One was granted, of that length, under `epoch`; it was asked for at `asked`.
+    /// Records a grant under `epoch`. It lasts for `length` from the time of the request.
     pub fn granted(&self, asked: Instant, length: Duration, epoch: u64) {
         self.next.set(Some((asked + length, epoch)));
     }
 
-    /// True while this node may answer for its partitions; `epoch` is that of the map in force.
+    /// Whether this node may reply as a primary. `epoch` is the epoch of its current map.
     pub fn is_valid(&self, epoch: u64) -> bool {
         if let Some((until, since)) = self.next.get()
             && epoch >= since
@@ -43,31 +43,32 @@ impl Lease {
         !self.ended.get() && (self.rt.now() < self.until.get() || forever)
     }
 
-    /// True once a lease has counted: the map is not one from before this process.
+    /// Whether a grant has ever taken effect, which proves that the map does not predate this
+    /// process.
     pub fn was_held(&self) -> bool {
         self.held.get()
     }
 
-    /// No lease counts any more.
+    /// Invalidates the lease permanently.
     pub fn end(&self) {
         self.ended.set(true);
     }
 }
 
-/// Since when the leader has refused a lease without a break.
+/// Tracks how long the leader has continuously denied a lease.
 #[derive(Default)]
 pub(crate) struct Refused(Option<Instant>);
 
 impl Refused {
-    /// Once more; for how long now.
+    /// Records a denial, and returns the time since the first one.
     pub fn again(&mut self, now: Instant) -> Duration {
         now.since(*self.0.get_or_insert(now))
     }
 }
 
-/// `exit_ms`: a process that the leader refuses a lease for so long ends, and is started anew. Twice
-/// what it takes the leader to give up a silent node and to take its roles away: what can come true
-/// in the map has come true by then, so the process is one that the map can neither keep nor drop.
+/// `exit_ms`: a process restarts after it has been denied a lease for this long. It is twice the
+/// time that the leader needs to mark a silent node down. Any pending map change has been applied
+/// by then, so only a new incarnation can make progress.
 pub(crate) fn exit_after(map: &ClusterMap) -> Duration {
     let lease = u64::from(map.lease_ms) + u64::from(map.drift_ms);
     Duration::from_millis(2 * (lease + 3 * u64::from(map.suspect_ms)))

@@ -1,4 +1,5 @@
-//! The server as a library: block store, partitions, residency, and what ties them together.
+//! The Burstbay server as a library: block store, metadata partitions, membership, sync and
+//! prestage, and the node that combines them.
 
 pub mod auth;
 pub mod lease;

@@ -1,5 +1,5 @@
-//! What a server needs so that it need not believe clients: the cluster's key, and who is in which
-//! group. Without it (authentication "none") every claim of a client is believed.
+//! Capability signing and the group database, which a server needs in order to authorize untrusted
+//! clients. With authentication "none", neither is used.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,53 +11,54 @@ use bb_transport::auth::{ClusterKey, SubKey};
 /// Groups of a user.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UserGroups {
-    /// All of them, the primary one among them.
+    /// All group ids, including the primary one.
     pub groups: Vec<u32>,
 }
 
-/// The future of a question about a user.
+/// The result of a group lookup.
 pub type GroupsFuture = Pin<Box<dyn Future<Output = Result<Rc<UserGroups>, String>>>>;
 
-/// The server's own knowledge of users. A user that it does not know has no groups.
+/// The server's source of group memberships. An unknown user has no groups.
 pub trait GroupDatabase {
-    /// The groups of a user. Fails when nobody can say.
+    /// Looks up a user's groups. Fails if the database is unavailable.
     fn groups_of(&self, uid: u32) -> GroupsFuture;
 }
 
-/// What `bb.conf` brings with authentication by munge.
+/// The inputs for authorization with munge.
 #[derive(Clone)]
 pub struct Secured {
     /// The cluster's key.
     pub key: ClusterKey,
-    /// Who is in which group.
+    /// The group database.
     pub groups: Rc<dyn GroupDatabase>,
 }
 
-/// The same, in use.
+/// The authorization state of a running server.
 pub struct Security {
     signer: Signer,
     groups: Rc<dyn GroupDatabase>,
 }
 
 impl Security {
-    /// For a server of this cluster.
+    /// Derives the signing keys for `cluster`.
     pub fn new(secured: Secured, cluster: &[u8]) -> Self {
         Self { signer: Signer::new(&secured.key, cluster), groups: secured.groups }
     }
 
-    /// Signs and checks.
+    /// The signer of capabilities and group permissions.
     pub const fn signer(&self) -> &Signer {
         &self.signer
     }
 
-    /// Who is in which group.
+    /// The group database.
     pub fn groups(&self) -> &dyn GroupDatabase {
         &*self.groups
     }
 }
 
-/// Signs what clients carry between servers. The user is signed too, and not carried: it is the
-/// one who the bearer's connection has proven to be, so what was stolen is of no use to others.
+/// Signs the tokens that clients carry between servers. The signature covers the user id, which the
+/// verifier takes from the authenticated connection. A stolen token is therefore useless to another
+/// user.
 #[derive(Clone, Copy, Debug)]
 pub struct Signer {
     capability: SubKey,
@@ -65,30 +66,30 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// With keys made from the cluster's.
+    /// Derives the keys from the cluster key.
     pub fn new(key: &ClusterKey, cluster: &[u8]) -> Self {
         let capability = key.sub_key("capability", cluster);
         Self { capability, group: key.sub_key("parity group", cluster) }
     }
 
-    /// The signature of a capability in the hand of `uid`.
+    /// Signs a capability for `uid`.
     pub fn sign(&self, capability: &Capability, uid: u32) -> [u8; 16] {
         self.capability.sign(&capability_message(capability, uid))
     }
 
-    /// True if this capability was given to `uid`.
+    /// Whether this capability was issued to `uid`.
     pub fn is_given(&self, capability: &Capability, uid: u32) -> bool {
         self.capability.verify(&capability_message(capability, uid), &capability.signature)
     }
 
-    /// Permission for `uid` to read the blocks of a group, which holds bytes of the file `fid`.
-    /// Devices know groups, not files: without it, whoever may read one file could ask for the
-    /// blocks of any.
+    /// Signs a permission for `uid` to read the blocks of a group of file `fid`. Devices know
+    /// groups but not files, so without it a reader of one file could request the blocks of any
+    /// file.
     pub fn sign_group(&self, pg: PgId, fid: Fid, uid: u32) -> [u8; 16] {
         self.group.sign(&group_message(pg, fid, uid))
     }
 
-    /// True if `signature` is such a permission.
+    /// Whether `signature` is such a permission.
     pub fn is_group_given(&self, pg: PgId, fid: Fid, uid: u32, signature: &[u8; 16]) -> bool {
         self.group.verify(&group_message(pg, fid, uid), signature)
     }

@@ -1,4 +1,4 @@
-//! The groups of users, from this machine's own database (`/etc/group`, LDAP, whatever NSS asks).
+//! Looks up users' Unix groups through NSS (`/etc/group`, LDAP and so on).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,20 +10,20 @@ use bb_runtime::{Instant, Rt, ThreadPool};
 
 use super::signer::{GroupDatabase, GroupsFuture, UserGroups};
 
-/// How long an answer is used again: a change of a user's groups takes effect after it.
+/// How long a result is cached. A change of a user's groups takes effect after this time.
 const KEPT: Duration = Duration::from_secs(60);
-/// The database may hang; the other threads go on with other users.
+/// A lookup may hang. The other threads keep serving other users.
 const THREADS: usize = 4;
 const QUEUE_MAX: usize = 256;
-/// Room for a user's entry, which grows until it is enough.
+/// Initial and maximum size of the `getpwuid_r` buffer.
 const ENTRY_BYTES: usize = 4 << 10;
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// More than the kernel gives a process.
+/// The kernel's limit on the groups of a process.
 const GROUPS_MAX: usize = 65_536;
 
 type Known = Rc<RefCell<BTreeMap<u32, (Instant, Rc<UserGroups>)>>>;
 
-/// This machine's database, asked in threads.
+/// This machine's group database, queried on a thread pool and cached.
 pub struct OsGroups {
     rt: Rt,
     threads: ThreadPool,
@@ -31,7 +31,7 @@ pub struct OsGroups {
 }
 
 impl OsGroups {
-    /// Nobody is known yet.
+    /// Creates the database with an empty cache.
     pub fn new(rt: &Rt) -> Self {
         let threads = ThreadPool::new("groups", THREADS, QUEUE_MAX);
         Self { rt: rt.clone(), threads, known: Known::default() }
@@ -58,21 +58,21 @@ impl GroupDatabase for OsGroups {
     }
 }
 
-/// Asks the database. A user that it does not know has no groups.
+/// Looks up a user's groups. An unknown user has none.
 fn ask(uid: u32) -> Result<Vec<u32>, String> {
     let mut room = vec![0; ENTRY_BYTES];
     loop {
         let mut found = std::ptr::null_mut();
-        // SAFETY: all zeros is a value of this struct of integers and pointers.
+        // SAFETY: all-zero is valid for this struct of integers and pointers.
         let mut entry: libc::passwd = unsafe { std::mem::zeroed() };
         let len = room.len();
-        // SAFETY: places for the entry, its strings (`len` bytes) and the result.
+        // SAFETY: the entry, the buffer of `len` bytes and the result pointer are writable.
         let error = unsafe {
             libc::getpwuid_r(uid, &raw mut entry, room.as_mut_ptr(), len, &raw mut found)
         };
         match error {
             0 if found.is_null() => return Ok(Vec::new()),
-            // SAFETY: the entry is there, and its name lies in `room`, which lives.
+            // SAFETY: the entry was found, and its name points into the buffer, which is live.
             0 => return groups_of(unsafe { CStr::from_ptr(entry.pw_name) }, entry.pw_gid),
             libc::ENOENT | libc::ESRCH | libc::EPERM => return Ok(Vec::new()),
             libc::EINTR => {}
@@ -89,7 +89,7 @@ fn groups_of(name: &CStr, primary: u32) -> Result<Vec<u32>, String> {
     let mut groups = vec![0; 64];
     loop {
         let mut count = libc::c_int::try_from(groups.len()).unwrap_or(libc::c_int::MAX);
-        // SAFETY: a name that ends with a zero, and room for `count` groups.
+        // SAFETY: `name` is NUL-terminated, and `groups` has space for `count` entries.
         let all = unsafe {
             libc::getgrouplist(name.as_ptr(), primary, groups.as_mut_ptr(), &raw mut count)
         };

@@ -23,11 +23,10 @@ impl<'de> Deserialize<'de> for Bytes {
     }
 }
 
-/// Reads a size: digits and an optional binary unit (KiB, MiB, GiB, TiB, or K, M, G, T for the
-/// same).
+/// Parses a size: digits and an optional binary unit (KiB, MiB, GiB, TiB, or K, M, G, T).
 ///
 /// # Errors
-/// A sentence for people.
+/// A message for the administrator.
 pub fn parse_bytes(text: &str) -> Result<Bytes, String> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());

@@ -1,4 +1,4 @@
-//! Checks the values of a file and converts them, collecting every error with its line.
+//! Validates and converts the raw configuration, and collects every error with its line number.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,14 +10,15 @@ use super::raw::{RawAuth, RawCluster, RawConfig, RawNode};
 use super::{AuthConfig, BfsConfig, ClusterConfig, Config, NodeConfig};
 use crate::node::PARTITIONS_MAX;
 
-/// Smallest buffer pool: room for every service class (rule 14).
+/// The smallest buffer pool that has space for every service class. See invariant 14 (no deadlock
+/// when full).
 const BUFFER_BYTES_MIN: u64 = 64 << 20;
 
-/// The first reactor has something to do for each request of all others: more than so many would
-/// only wait for it.
+/// The first reactor does part of the work of every request, so more reactors would only wait for
+/// it.
 const REACTORS_MAX: u32 = 64;
-/// Buffers for each reactor: so much that each has room for a payload of every service class
-/// (rule 14), half of all buffers being the connections'.
+/// Buffer space per reactor: enough for one payload of every service class (invariant 14), given
+/// that connections get half of the pool.
 const REACTOR_BUFFER_BYTES_MIN: u64 = 2 * Part::bytes_min(1);
 
 pub(super) struct Check<'a> {
@@ -161,11 +162,12 @@ pub(super) fn is_address(text: &str) -> bool {
     })
 }
 
-/// True for `0.0.0.0`, `[::]` and the like: good to listen on, but nobody elsewhere can connect to it.
+/// Whether the host is a wildcard such as `0.0.0.0` or `[::]`. Peers cannot connect to such an
+/// address.
 pub(super) fn is_unspecified(text: &str) -> bool {
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let address = host.parse::<IpAddr>();
-    // "0" is what resolvers take for 0.0.0.0, too.
+    // Resolvers also accept "0" for 0.0.0.0.
     ["0", "*"].contains(&host) || address.is_ok_and(|a| a.to_canonical().is_unspecified())
 }

@@ -1,4 +1,4 @@
-//! `bb.conf`: what an administrator says of one node, checked as a whole before anything starts.
+//! `bb.conf`, the configuration of one node. The whole file is validated before anything starts.
 
 mod bytes;
 mod check;
@@ -18,12 +18,12 @@ use raw::RawConfig;
 pub use bytes::{Bytes, parse_bytes};
 pub use store::StoreConfig;
 
-/// The whole file.
+/// The validated configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// This node.
     pub node: NodeConfig,
-    /// Its endpoints beside `listen`.
+    /// The node's endpoints in addition to `listen`.
     pub rails: Vec<bb_proto::Rail>,
     /// The commit log.
     pub log: StoreConfig,
@@ -31,33 +31,35 @@ pub struct Config {
     pub devices: Vec<StoreConfig>,
     /// The backing file system.
     pub bfs: BfsConfig,
-    /// What clients and servers have to prove.
+    /// Authentication of clients and servers.
     pub auth: AuthConfig,
-    /// What `bbd format` puts into the cluster map.
+    /// The settings that `bbd format` writes to the cluster map.
     pub cluster: ClusterConfig,
 }
 
 /// `[node]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// Number of the node, from 1.
+    /// The node id, starting at 1.
     pub id: u32,
-    /// Where it listens, `host:port`.
+    /// The listen address, `host:port`.
     pub listen: String,
-    /// Memory for buffers.
+    /// Size of the buffer pool.
     pub buffer_bytes: u64,
-    /// Threads that serve connections, the one that owns devices, log and partitions among them.
+    /// Number of threads that serve connections, including the one that owns the devices, log and
+    /// partitions.
     pub reactors: u32,
-    /// Does not take cores from other processes when it wakes.
+    /// Use `SCHED_BATCH`, so that wake-ups do not preempt other processes.
     pub batch_scheduling: bool,
-    /// Take huge pages for buffers: reserved ones where enough are free, or else transparent ones.
+    /// Use huge pages for buffers: reserved ones if enough are free, otherwise transparent ones.
     pub huge_pages: bool,
-    /// Memory for metadata; beyond it clients are slowed down, then refused (rule 16).
+    /// Memory limit for metadata. Clients are throttled and then refused as it is reached. See
+    /// invariant 16 (metadata budget).
     pub metadata_bytes_max: u64,
-    /// Votes, and holds neither data nor partitions.
+    /// The node votes but holds no data or partitions.
     pub witness: bool,
-    /// A process that the cluster goes on without starts itself anew; else it ends with status 75
-    /// and leaves that to its supervisor.
+    /// Whether the process restarts itself after the cluster marks it down. Otherwise it exits with
+    /// status 75 and leaves the restart to its supervisor.
     pub restart: bool,
     /// A command to a user-space NVMe controller that takes longer causes a reset.
     pub nvme_timeout: Duration,
@@ -66,25 +68,25 @@ pub struct NodeConfig {
 /// `[bfs]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BfsConfig {
-    /// Its root directory.
+    /// The root directory of the backing file system.
     pub path: PathBuf,
-    /// Threads for calls that block.
+    /// Number of threads for blocking calls.
     pub threads: usize,
 }
 
 /// `[auth]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthConfig {
-    /// Users are proven by munge; else clients are trusted.
+    /// Whether munge authenticates users. Otherwise clients are trusted.
     pub munge: bool,
-    /// The cluster's key.
+    /// Path of the cluster key.
     pub key: PathBuf,
-    /// Where munged listens, if it is not Debian's place.
+    /// Path of munged's socket, if it differs from Debian's default.
     pub munge_socket: Option<PathBuf>,
 }
 
 impl AuthConfig {
-    /// What an operator has to know of authentication "none".
+    /// The warning for authentication method "none".
     pub const TRUSTED: &str = "clients are trusted (method \"none\" under [auth]): whoever can \
                                connect can act as any user, root included, and as a server";
 }
@@ -100,17 +102,18 @@ pub struct ClusterConfig {
     pub partitions: u32,
     /// Region size of new files, a power of two.
     pub region_bytes: u64,
-    /// Rendezvous placement instead of least loaded.
+    /// Use rendezvous placement instead of least-loaded placement.
     pub deterministic: bool,
-    /// Nodes of a cluster that exists: `bbd format` joins it. What is above is that cluster's then.
+    /// Addresses of nodes in an existing cluster. If set, `bbd format` joins that cluster and
+    /// ignores the fields above.
     pub join: Vec<String>,
 }
 
-/// Everything that is wrong with a file, each with its line.
+/// All errors in a configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigErrors {
     path: PathBuf,
-    /// Line (from 1; 0 = the file as a whole) and sentence.
+    /// Line number (from 1; 0 = the whole file) and message.
     pub errors: Vec<(usize, String)>,
 }
 
@@ -135,10 +138,10 @@ impl Config {
         std::iter::once(&self.log).chain(&self.devices)
     }
 
-    /// Reads and checks a file.
+    /// Reads and validates a file.
     ///
     /// # Errors
-    /// Everything that is wrong with it.
+    /// All errors in the file.
     pub fn load(path: &Path) -> Result<Self, ConfigErrors> {
         let text = std::fs::read_to_string(path).map_err(|error| ConfigErrors {
             path: path.to_owned(),
@@ -147,10 +150,10 @@ impl Config {
         Self::parse(&text).map_err(|errors| ConfigErrors { path: path.to_owned(), errors })
     }
 
-    /// Checks a text.
+    /// Parses and validates the text of a file.
     ///
     /// # Errors
-    /// Lines and sentences.
+    /// The line number and message of each error.
     pub fn parse(text: &str) -> Result<Self, Vec<(usize, String)>> {
         let mut check = Check { text, errors: Vec::new() };
         let raw: RawConfig = toml::from_str(text).map_err(|error| {

@@ -1,4 +1,4 @@
-//! `[[rail]]`: the endpoints of a server beside `listen`.
+//! `[[rail]]`: a server's endpoints in addition to `listen`.
 
 use std::net::SocketAddr;
 

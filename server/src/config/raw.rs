@@ -1,4 +1,4 @@
-//! The file as TOML gives it: unchecked values with their positions, and the defaults.
+//! The configuration as parsed from TOML: unvalidated values with their positions, and defaults.
 
 use std::path::PathBuf;
 
@@ -23,7 +23,7 @@ pub(super) struct RawConfig {
     pub(super) auth: RawAuth,
     #[serde(default)]
     pub(super) cluster: RawCluster,
-    /// The client library's, which reads the same file.
+    /// The table of the client library, which reads the same file.
     #[serde(default, rename = "client")]
     _client: serde::de::IgnoredAny,
 }

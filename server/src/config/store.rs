@@ -9,7 +9,7 @@ use toml::Spanned;
 use super::Bytes;
 use super::check::Check;
 
-/// Smallest commit log: below it checkpoints would follow each other without a pause.
+/// The smallest commit log. A smaller one would be checkpointed continuously.
 const LOG_BYTES_MIN: u64 = 64 << 20;
 /// Smallest data device.
 const DEVICE_BYTES_MIN: u64 = 64 << 20;
@@ -19,7 +19,7 @@ const DEVICE_BYTES_MIN: u64 = 64 << 20;
 pub struct StoreConfig {
     /// The device and its provider.
     pub address: DeviceAddress,
-    /// For files: the size that `bbd format` gives it.
+    /// For a file: the size with which `bbd format` creates it.
     pub size_bytes: Option<u64>,
 }
 
@@ -133,7 +133,7 @@ impl Check<'_> {
 
     fn namespace(&mut self, raw: &RawStore) -> Option<u32> {
         let Some(namespace) = &raw.namespace else { return Some(1) };
-        // All ones addresses every namespace.
+        // The id 0xFFFFFFFF is the broadcast value for all namespaces.
         let id = u32::try_from(*namespace.get_ref()).ok().filter(|id| (1..u32::MAX).contains(id));
         self.require(namespace, id.is_some(), "namespace must be 1 to 4294967294");
         id

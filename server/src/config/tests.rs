@@ -34,7 +34,7 @@ fn the_example_is_good_also_with_its_defaults_written_out() {
     let example = include_str!("../../../docs/bb.conf");
     let config = Config::parse(example).expect("good");
     assert!(config.cluster.join.is_empty() && config.node.restart);
-    // Comments of one `#` and a key are settings.
+    // Uncomment the lines that show a default.
     let is_setting = |line: &str| line.contains(" = ") && !line.contains("join");
     let all: Vec<&str> = example
         .lines()

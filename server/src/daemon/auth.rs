@@ -1,4 +1,4 @@
-//! What `[auth]` means for a process.
+//! Sets up authentication from the `[auth]` table.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -11,8 +11,7 @@ use crate::auth::signer::Secured;
 use crate::auth::unix_groups::OsGroups;
 use crate::config::AuthConfig;
 
-/// How this process proves itself and has others prove themselves. Each of its reactors makes a
-/// method of its own of it.
+/// The authentication settings of this process. Each reactor builds its own [`Method`] from them.
 #[derive(Clone)]
 pub(super) struct Auth {
     key: Option<ClusterKey>,
@@ -20,7 +19,7 @@ pub(super) struct Auth {
 }
 
 impl Auth {
-    /// Looks whether what is configured works here, before anything is served.
+    /// Checks that the configured method works on this machine, before anything is served.
     pub fn begin(config: &AuthConfig) -> Result<Self, DaemonError> {
         let munge_socket = config.munge_socket.clone();
         if !config.munge {
@@ -31,7 +30,7 @@ impl Auth {
         Ok(Self { key, munge_socket })
     }
 
-    /// For the connections of one reactor.
+    /// Builds the method for one reactor's connections.
     pub fn method(&self) -> Rc<dyn Method> {
         let Some(key) = &self.key else { return NoAuth::shared() };
         let munged = LibMunge::in_threads(self.munge_socket.clone());
@@ -40,7 +39,7 @@ impl Auth {
         Rc::new(Munge::server(Rc::new(munged), uid, key.clone()))
     }
 
-    /// What clients have to prove.
+    /// The key and group database for authorizing clients, or `None` if authentication is off.
     pub fn secured(&self, rt: &Rt) -> Option<Secured> {
         let key = self.key.clone()?;
         Some(Secured { key, groups: Rc::new(OsGroups::new(rt)) })

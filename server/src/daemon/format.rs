@@ -1,4 +1,4 @@
-//! `bbd format`: makes files, formats devices, marks the backing file system.
+//! `bbd format`: creates device files, formats the devices and marks the backing file system.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -22,31 +22,33 @@ use crate::blockstore::Uuid;
 use crate::config::{Config, StoreConfig};
 use crate::node::{self, JoinPlan, Plan, StartError};
 
-/// W of rule 1: longer than a client may hold a sealed group plus a fail-over.
+/// The window W of invariant 1 (orphan blocks). It exceeds the time for which a client may hold a
+/// sealed group, plus a failover.
 const WINDOW_TICKS: u32 = 60;
 
 /// A device is blank if it starts with this many zero bytes.
 const BLANK_BYTES: usize = 1 << 20;
 
-/// What was made.
+/// The result of a format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormatReport {
-    /// UUID of the new cluster.
+    /// UUID of the cluster.
     pub cluster: String,
-    /// The cluster's key was made, here: every other server needs a copy.
+    /// This format created the cluster key. Every other server needs a copy.
     pub key_made: bool,
-    /// The node's number.
+    /// The node id.
     pub node: u32,
-    /// Bytes of all data devices.
+    /// Total capacity of the data devices.
     pub device_bytes: u64,
     /// Number of data devices.
     pub devices: usize,
 }
 
-/// Formats the node that `config` describes, as a cluster of one. With `force` whatever the
-/// devices hold is overwritten, unless a server has them open; with `sparse` files are not written
-/// through first (rule 13: each first write is then a good deal slower). `progress` is told what, bytes
-/// done, bytes in all.
+/// Formats the node that `config` describes, and creates or joins a cluster.
+///
+/// With `force`, existing data is overwritten unless a server has the device open. With `sparse`,
+/// files are not zero-filled, which makes each first write much slower: see invariant 13 (volatile
+/// caches). `progress` receives a label, the bytes done and the total bytes.
 ///
 /// # Errors
 /// [`DaemonError`].
@@ -59,23 +61,23 @@ pub fn format(
     check_providers(config)?;
     let founds = config.cluster.join.is_empty();
     let key_made = config.auth.munge && founds && ClusterKey::create(&config.auth.key)?;
-    // A server that cannot prove itself is better told before its devices are written through.
+    // Report authentication errors before the slow zero-fill.
     let auth = Auth::begin(&config.auth)?;
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
     let rt = executor.rt();
     let pool = pool(config)?;
     let mut opener = opener(config, &rt, &uring, &pool);
     let stores = || config.devices.iter().chain([&config.log]);
-    // Before any file is created or removed.
+    // This must happen before any file is created or removed.
     executor.block_on(claim_namespaces(&mut opener, &pool, stores(), force))?;
-    // All of them before the first is removed: a server that runs must lose none.
+    // Lock all files before removing the first, so that a running server loses none.
     let held = if force { executor.block_on(hold(&rt, stores()))? } else { Vec::new() };
     for store in stores() {
         if let DeviceAddress::Path(path) = &store.address {
             prepare(path, store.size_bytes, force, sparse, progress)?;
         }
     }
-    // Those that stayed are opened, and locked, as devices now.
+    // The remaining files are locked again when they are opened as devices.
     drop(held);
     let mut device_bytes = 0;
     let (cluster, node) = executor.block_on(async {
@@ -104,10 +106,10 @@ pub fn format(
     })
 }
 
-/// How long a cluster is asked to take a node in.
+/// How long to retry joining a cluster.
 const JOIN_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Finds the cluster that is to be joined.
+/// Fetches the map of the cluster to join.
 async fn join_plan(
     config: &Config,
     auth: &Auth,
@@ -126,7 +128,7 @@ async fn join_plan(
         let settings = ClientConfig::new(identity(role, cluster), pool.clone());
         Client::new(rt, Tcp::network(uring), settings)
     };
-    // A stranger may ask for the map; only a server of the cluster may ask for more.
+    // Any client may fetch the map. Joining needs a server connection with the cluster's UUID.
     let stranger = caller(Role::Client, Vec::new());
     let mut why = String::new();
     for peer in &config.cluster.join {
@@ -174,17 +176,17 @@ fn plan(config: &Config, bfs: [u8; 16]) -> Plan {
         region_log2: cluster.region_bytes.trailing_zeros(),
         window_ticks: WINDOW_TICKS,
         deterministic: cluster.deterministic,
-        // Files were written through when they were made; block devices need none of it.
+        // Files were zero-filled when they were created, and block devices do not need it.
         write_through: false,
     }
 }
 
-/// Between two tries to lock a file, and how many: the ring of a server that was killed keeps its
-/// files open for some time.
+/// Delay between attempts to lock a file, and the number of attempts. The `io_uring` of a killed
+/// server keeps its files open for a while.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 const LOCK_TRIES: u32 = 60;
 
-/// Locks the files that are there, as a server does that has them open.
+/// Locks the existing device files, as a running server does.
 async fn hold(
     rt: &Rt,
     stores: impl Iterator<Item = &StoreConfig>,
@@ -192,7 +194,7 @@ async fn hold(
     let mut held = Vec::new();
     for store in stores {
         let DeviceAddress::Path(path) = &store.address else { continue };
-        // Block devices are never removed, and refused when they are opened.
+        // Block devices are never removed. One that is in use is refused when it is opened.
         if !path.is_file() {
             continue;
         }
@@ -240,7 +242,7 @@ async fn claim_namespaces(
     Ok(())
 }
 
-/// Makes a file where there is none; refuses what holds something.
+/// Creates a device file if it is missing. Without `force`, refuses one that is not blank.
 fn prepare(
     file: &Path,
     size_bytes: Option<u64>,
@@ -250,7 +252,7 @@ fn prepare(
 ) -> Result<(), DaemonError> {
     let path = file.display().to_string();
     let failed = |error| DaemonError::Create { path: path.clone(), error };
-    // What a link leads to is replaced, not the link: the new file belongs on that file system.
+    // Replace the target of a symbolic link, so that the new file is on the same file system.
     let place = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     match std::fs::metadata(&place) {
         Ok(found) if found.is_file() && force && size_bytes.is_some() => {
@@ -268,7 +270,7 @@ fn prepare(
     create_file(&place, bytes, !sparse, |done| progress(&path, done, bytes)).map_err(failed)
 }
 
-/// True if the first MiB holds nothing but zeros: no file system, no device of ours.
+/// Whether the first MiB is all zeros, which rules out a file system and a Burstbay device.
 fn is_blank(path: &Path) -> std::io::Result<bool> {
     use std::io::Read;
     let mut first = Vec::new();
@@ -276,11 +278,11 @@ fn is_blank(path: &Path) -> std::io::Result<bool> {
     Ok(first.iter().all(|byte| *byte == 0))
 }
 
-/// UUID of the backing file system, which is marked if it is not yet.
+/// Returns the UUID of the backing file system, and marks it first if necessary.
 fn marked_bfs(config: &Config) -> Result<[u8; 16], DaemonError> {
     let path = &config.bfs.path;
     let mut fresh = [0_u8; 16];
-    // SAFETY: sixteen writable bytes.
+    // SAFETY: `fresh` is 16 writable bytes.
     if unsafe { libc::getrandom(fresh.as_mut_ptr().cast(), fresh.len(), 0) } != 16 {
         let error = std::io::Error::last_os_error();
         return Err(DaemonError::Os { doing: "draw a UUID", error });

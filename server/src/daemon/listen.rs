@@ -30,7 +30,8 @@ impl Listeners<'_> {
         Ok(())
     }
 
-    /// Serves `service` everywhere, in this reactor and in the further ones that `terms` asks for.
+    /// Serves `service` on the main address and all rails, with the number of reactors in
+    /// `settings`.
     pub async fn serve(
         &self,
         service: Rc<dyn Service>,

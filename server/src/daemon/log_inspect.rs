@@ -1,5 +1,5 @@
-//! `bbd log-inspect`: says what the commit log of a server that is down holds, and whether the
-//! server would get through it.
+//! `bbd log-inspect`: summarizes the commit log of a stopped server and checks whether replay would
+//! succeed.
 
 use std::io::{self, Write};
 
@@ -12,23 +12,23 @@ use super::{DaemonError, check_providers, open_devices, opener};
 use crate::config::Config;
 use crate::node::{LogInspection, RecordLine, ReplayVerdict, StartError, inspect_log};
 
-/// Enough to read ahead in the log and to look at a superblock.
+/// Enough for log read-ahead and for reading a superblock.
 const BUFFER_BYTES: usize = 32 << 20;
 
-/// What to print.
+/// Output options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Show {
-    /// JSON: the report as the last line, and before it a line for each record.
+    /// Print JSON: one line per listed record, then the report as the last line.
     pub json: bool,
-    /// Each record.
+    /// List every record.
     pub records: bool,
 }
 
-/// Looks at the log that `config` names and writes what it finds to `out`.
+/// Inspects the configured log and writes a report to `out`.
 ///
 /// # Errors
-/// [`DaemonError::LogInUse`] while a server runs, [`DaemonError::Replay`] after a report that says
-/// that a start would be refused, and what a start could meet before it reads the log.
+/// [`DaemonError::LogInUse`] while a server runs; [`DaemonError::Replay`], after the report, if
+/// replay would fail; or any error that a start could hit before it reads the log.
 pub fn log_inspect(config: &Config, show: Show, out: &mut dyn Write) -> Result<(), DaemonError> {
     check_providers(config)?;
     let map_failed = |error| DaemonError::Os { doing: "map memory for buffers", error };
@@ -39,7 +39,7 @@ pub fn log_inspect(config: &Config, show: Show, out: &mut dyn Write) -> Result<(
     let mut opener = opener(config, &rt, &uring, &pool);
     let mut printed = Ok(());
     let report = executor.block_on(async {
-        // A server that runs has this open exclusively: what it changes cannot be read meanwhile.
+        // A running server holds the log exclusively, so it cannot change during the inspection.
         let log = match opener.open(&config.log.address).await {
             Err(error) if error.is_in_use() => return Err(DaemonError::LogInUse(error)),
             other => other?,
@@ -58,7 +58,7 @@ pub fn log_inspect(config: &Config, show: Show, out: &mut dyn Write) -> Result<(
         if show.json { print_json(out, &report) } else { print_report(out, &report) }
     });
     match printed {
-        // Whoever read it has seen enough.
+        // The reader closed the pipe, as `head` does.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
         Err(error) => return Err(DaemonError::Os { doing: "write the report", error }),
         Ok(()) => {}

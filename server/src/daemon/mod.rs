@@ -1,6 +1,6 @@
-//! A node as a process: configuration, ring, sockets, signals.
+//! Runs a node as a process: configuration, `io_uring`, sockets and signals.
 //!
-//! The program `bbd` is a few lines over this, so that another program can start a server, too.
+//! `bbd` is a thin wrapper around this module, so other programs can embed a server.
 
 mod auth;
 mod format;
@@ -25,10 +25,10 @@ pub use log_inspect::{Show, log_inspect};
 pub use restart::Restart;
 pub use run::{Slower, run};
 
-/// Why the process ends.
+/// An error that ends the process.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// The configuration.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(#[from] ConfigErrors),
     /// The configuration needs a provider that this build lacks.
@@ -39,43 +39,43 @@ pub enum DaemonError {
         /// The missing provider.
         source: AttachError,
     },
-    /// No ring.
+    /// `io_uring` cannot be set up.
     #[error(transparent)]
     Ring(#[from] UringError),
     /// A device cannot be opened.
     #[error(transparent)]
     Open(#[from] bb_nvme::OpenError),
-    /// A device or the log cannot be made.
+    /// A device file or log file cannot be created.
     #[error("cannot make {path}: {error}")]
     Create {
-        /// Its path.
+        /// The file's path.
         path: String,
-        /// The system's answer.
+        /// The OS error.
         error: std::io::Error,
     },
-    /// Something is there already.
+    /// A device to be formatted already contains data.
     #[error(
         "{path} holds something already. `--force` formats it all the same; what it holds is lost"
     )]
     Occupied {
-        /// Its path.
+        /// The device's path or address.
         path: String,
     },
     /// A device cannot be read.
     #[error("cannot read {device}: {source}")]
     Unreadable {
-        /// Its address.
+        /// The device's address.
         device: String,
         /// The device's error.
         source: bb_nvme::DeviceError,
     },
-    /// The backing file system.
+    /// The backing file system cannot be used.
     #[error("backing file system: {0}")]
     Bfs(#[from] SetupError),
     /// The node cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// Nobody can connect.
+    /// A listener cannot be opened.
     #[error("cannot listen on {address}: {why}")]
     Listen {
         /// The address.
@@ -86,42 +86,47 @@ pub enum DaemonError {
     /// The commit log has failed while the node was serving.
     #[error("the commit log has failed, so nothing can be acknowledged any more: {0}")]
     LogFailed(LogError),
-    /// A reactor beside the first one is gone.
+    /// A secondary reactor exited unexpectedly.
     #[error("a reactor has ended by itself: its connections are lost")]
     ReactorEnded,
-    /// The cluster goes on without this process: one with a new incarnation may take its place.
+    /// The cluster has dropped this incarnation. A new one may rejoin.
     #[error("this process ends, to be started anew: {0}")]
     MustRestart(String),
-    /// The cluster will not have this node back with this log.
+    /// The cluster refuses this node with its current log.
     #[error("{0}. It is not started anew: `bbd format` makes it a new node")]
     GivenUp(String),
-    /// A server runs.
+    /// A running server holds the log.
     #[error("{0}. A server has its log for itself while it runs: stop it first")]
     LogInUse(bb_nvme::OpenError),
-    /// The cluster's key.
+    /// The cluster key cannot be used.
     #[error("cluster key: {0}")]
     Key(#[from] KeyError),
-    /// Users cannot be proven.
+    /// munge does not work on this machine.
     #[error("{0}")]
     Munge(#[from] MungeError),
-    /// The report says that a start would be refused.
+    /// The inspection found that replay would fail.
     #[error("replay would fail: {0}")]
     Replay(String),
-    /// Something of the operating system.
+    /// A system call failed.
     #[error("{doing}: {error}")]
     Os {
-        /// What was tried.
+        /// The failed operation, as "cannot ...".
         doing: &'static str,
-        /// The system's answer.
+        /// The OS error.
         error: std::io::Error,
     },
 }
 
 impl DaemonError {
-    /// Exit code of the process: 2 = the configuration is wrong (or what it names under
-    /// `[auth]`), 3 = a device or the log cannot be
-    /// used, or the cluster has given the node up, 4 = the log was looked at and would not be replayed,
-    /// 75 = to be started anew, 1 = anything else.
+    /// The exit status of the process.
+    ///
+    /// | status | meaning |
+    /// |---|---|
+    /// | 2 | invalid configuration, including the key and munge setup of `[auth]` |
+    /// | 3 | a device or the log is unusable, or the node was removed from the cluster |
+    /// | 4 | `log-inspect` found that replay would fail |
+    /// | 75 | the server must be restarted |
+    /// | 1 | any other error |
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Config(_) | Self::Unsupported { .. } | Self::Key(_) | Self::Munge(_) => 2,

@@ -1,9 +1,10 @@
-//! The reactors of a process beside the first one.
+//! The secondary reactors of a process.
 //!
-//! The first reactor owns devices, log, partitions and the node's part in the cluster; it accepts
-//! connections and keeps those of the control and metadata lanes. Each further one owns clients'
-//! connections: handshake and authentication, receiving into pool buffers, decoding, sending. Their
-//! requests go to the first reactor and come back as answers ([`bb_transport::relay`]).
+//! The first reactor owns the devices, the log, the partitions and cluster membership. It accepts
+//! all connections and keeps those of the control and metadata lanes. Each secondary reactor owns
+//! client connections: handshake, authentication, receiving into pool buffers, decoding and
+//! sending. It relays requests to the first reactor and gets the replies back
+//! ([`bb_transport::relay`]).
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -26,32 +27,32 @@ use futures_util::{FutureExt, future};
 use super::DaemonError;
 use super::auth::Auth;
 
-/// So much longer than its server may take to stop is waited for a reactor.
+/// Extra time to wait for a reactor, beyond the stop timeout of its server.
 const END_LIMIT: Duration = Duration::from_secs(1);
 
-/// What the servers of all reactors have in common.
+/// Settings shared by the servers of all reactors.
 #[derive(Clone)]
 pub(super) struct Terms {
-    /// How many reactors there are.
+    /// Number of reactors.
     pub reactors: u32,
-    /// Where they listen.
+    /// The listen address.
     pub address: String,
-    /// What they call themselves.
+    /// The host name to present in the handshake.
     pub host: String,
     /// UUID of the cluster.
     pub cluster: Vec<u8>,
     /// Incarnation of the process.
     pub incarnation: u64,
-    /// How they prove themselves, and have others do so.
+    /// Authentication settings.
     pub auth: Auth,
-    /// Buffers.
+    /// The buffer pool.
     pub pool: BufPool,
-    /// About peers.
+    /// Rate limiter for log messages about peers.
     pub complaints: Complaints,
 }
 
 impl Terms {
-    /// Settings of the server in this reactor: 0 is the first one.
+    /// Returns the server configuration for a reactor. Reactor 0 is the first.
     pub fn server(&self, reactor: u32) -> ServerConfig {
         let identity = Identity {
             role: Role::Server,
@@ -71,14 +72,14 @@ impl Terms {
     }
 }
 
-/// The further reactors, as listeners see them.
+/// Channels through which listeners pass connections to the secondary reactors.
 #[derive(Default)]
 pub(super) struct Takers {
     pub tcp: Vec<Taker>,
     pub verbs: Vec<Taker<ConnectRequest>>,
 }
 
-/// What a further reactor is started with.
+/// The start arguments of a secondary reactor.
 struct Seat {
     number: u32,
     relay: RelayEnd,
@@ -88,7 +89,7 @@ struct Seat {
     ended: oneshot::Sender<ServerStats>,
 }
 
-/// The reactors beside the first one, which run until they are told to stop.
+/// The secondary reactors, which run until they are stopped.
 pub(super) struct Others {
     threads: Reactors<()>,
     hosts: Vec<Host>,
@@ -98,8 +99,8 @@ pub(super) struct Others {
 }
 
 impl Others {
-    /// Starts them, with `service` for their requests. They get their connections through the takers
-    /// that come back.
+    /// Starts the reactors, which relay their requests to `service`. Also returns the channels for
+    /// passing connections to them.
     pub fn start(
         rt: &Rt,
         service: &Rc<dyn Service>,
@@ -135,7 +136,7 @@ impl Others {
         Ok((Self { threads, hosts, stops, ended, all_ended: false }, takers))
     }
 
-    /// Ends when one of them does, untold: something in it has panicked.
+    /// Resolves when a reactor exits without being stopped, which means that it panicked.
     pub async fn one_ended(&self) {
         future::poll_fn(|cx| {
             let mut ended = self.ended.borrow_mut();
@@ -148,11 +149,10 @@ impl Others {
         .await;
     }
 
-    /// Has each of them answer what it has taken, for at most `limit`; then drops what still runs
-    /// for them.
+    /// Lets each reactor finish its requests for at most `limit`, then cancels the rest.
     pub async fn stop(&mut self, rt: &Rt, limit: Duration) {
         for stop in self.stops.drain(..) {
-            // One that has panicked hears nothing.
+            // The send fails if the reactor has panicked.
             let _ = stop.send(limit);
         }
         let ended = future::join_all(self.ended.take());
@@ -168,31 +168,31 @@ impl Others {
         self.hosts.iter().for_each(Host::stop);
     }
 
-    /// Waits for the threads, after they were stopped.
+    /// Joins the threads. Call `stop` first.
     pub fn join(self) {
         if self.all_ended {
-            // They have said that they end; one that panics at the very end has told that itself.
+            // All reactors have reported their exit. A later panic has already printed its message.
             drop(self.threads.join());
         }
     }
 }
 
-/// What a reactor has served: 0 is the first one.
+/// Logs the totals of a stopped reactor. Reactor 0 is the first.
 pub(super) fn log_stopped(reactor: u32, stats: ServerStats) {
     let (connections, requests) = (stats.accepted, stats.requests);
     tracing::info!(reactor, connections, requests, "a reactor serves no more");
 }
 
-/// The life of one of them.
+/// The main task of a secondary reactor.
 async fn serve(rt: &Rt, uring: &Uring, seat: Seat, terms: &Terms) {
     let listener = Tcp::listen_to(uring, seat.handed, Address::from(terms.address.as_str()));
     let relay = Relay::start(rt, seat.relay);
     let server = Server::start(rt, listener, relay, terms.server(seat.number));
     let verbs = Verbs::new(rt, uring, &terms.pool);
     server.add_listener(verbs.listen_to(seat.verbs, server.address().clone()));
-    // Where the first one is gone without a word, there is nobody who could answer.
+    // If the first reactor is gone, no request can complete, so stop at once.
     let limit = seat.stop.await.unwrap_or_default();
     server.stop(limit).await;
-    // The first one has stopped waiting where this fails.
+    // The send fails if the first reactor has stopped waiting.
     let _ = seat.ended.send(server.stats());
 }

@@ -1,5 +1,5 @@
-//! A process that has to end starts itself anew: the same program, arguments and process number,
-//! so that a service manager sees one process that was away for a moment.
+//! Restart by `exec`. The program, arguments and process ID stay the same, so a service manager
+//! sees one process that was briefly unavailable.
 
 use std::ffi::OsString;
 use std::io;
@@ -10,16 +10,17 @@ use std::time::{Duration, Instant};
 
 use super::DaemonError;
 
-/// How many restarts in a row came soon after each other: from one process image to the next.
+/// Passes the number of consecutive quick restarts to the next process image.
 const VARIABLE: &str = "BB_QUICK_RESTARTS";
-/// A process that lived for so long begins with the shortest pause again.
+/// The backoff is reset after a process has run for this long.
 const LONG_LIFE: Duration = Duration::from_secs(60);
-/// The first pause; it doubles.
+/// The initial backoff, which doubles with each quick restart.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The longest pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// What is needed to start anew, noted at the start: the file may be replaced meanwhile.
+/// The state needed for a restart. It is captured at start-up, because the executable may be
+/// replaced later.
 pub struct Restart {
     program: PathBuf,
     arguments: Vec<OsString>,
@@ -28,10 +29,10 @@ pub struct Restart {
 }
 
 impl Restart {
-    /// To be called first of all.
+    /// Captures the program path and arguments. Call it first at start-up.
     ///
     /// # Errors
-    /// The system does not say what program this is.
+    /// If the path of the executable cannot be determined.
     pub fn noted() -> Result<Self, DaemonError> {
         let failed = |error| DaemonError::Os { doing: "find this program", error };
         let quick = std::env::var(VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
@@ -43,14 +44,14 @@ impl Restart {
         })
     }
 
-    /// Waits a little, longer each time, and becomes a new process. Returns where a signal says to
-    /// end instead (`Ok`), or where the program cannot be started.
+    /// Sleeps for the backoff, then executes the program again. Returns `Ok` if a termination
+    /// signal arrives first.
     ///
-    /// To be called when everything has returned: the kernel waits for calls on the backing file
-    /// system that hang, and only then gives the process's locks free.
+    /// Call it only after the server has stopped. The kernel waits for hung calls on the backing
+    /// file system before it releases the process's locks.
     ///
     /// # Errors
-    /// The system's.
+    /// If the wait or the `exec` fails.
     pub fn start_anew(&self) -> Result<(), DaemonError> {
         let quick = if self.started.elapsed() >= LONG_LIFE { 0 } else { self.quick };
         let pause = pause(quick);
@@ -65,7 +66,7 @@ impl Restart {
         };
         command.arg0(name).args(rest).env(VARIABLE, quick.saturating_add(1).to_string());
         close_descriptors_on_exec();
-        // Only an error returns.
+        // `exec` returns only on failure.
         Err(DaemonError::Os { doing: "start anew", error: command.exec() })
     }
 }
@@ -86,9 +87,9 @@ fn now() -> Instant {
     Instant::now()
 }
 
-/// True if SIGTERM or SIGINT, which are blocked since the server began, comes within that time.
+/// Whether SIGTERM or SIGINT arrives within the given time. Both are blocked since start-up.
 fn signalled_within(pause: Duration) -> io::Result<bool> {
-    // SAFETY: all-zero is a valid `timespec`, and on every platform of ours its fields are these.
+    // SAFETY: all-zero is a valid `timespec` on every supported platform.
     let mut limit: libc::timespec = unsafe { std::mem::zeroed() };
     limit.tv_sec = libc::time_t::try_from(pause.as_secs()).unwrap_or(libc::time_t::MAX);
     limit.tv_nsec = pause.subsec_nanos().into();

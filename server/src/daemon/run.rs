@@ -1,4 +1,4 @@
-//! `bbd run`: serves until a signal says stop.
+//! `bbd run`: serves until SIGTERM or SIGINT.
 
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::rc::Rc;
@@ -23,26 +23,25 @@ use crate::config::{AuthConfig, Config};
 use crate::node::{Node, Parts, SESSION_LEASE};
 use crate::partition::HostConfig;
 
-/// How long requests that run may take to end after a signal. Some wait for other servers, which may
-/// wait for this one: the sooner it is gone, the sooner all go on.
+/// How long requests in flight may run after a signal. It is short because some of them wait for
+/// other servers, which may in turn wait for this one.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
-/// The same where the cluster goes on without this process: its answers are worth nothing, and its
-/// successor is waited for.
+/// The same timeout after a fatal error or loss of membership. This process's replies no longer
+/// count, and the cluster is waiting for its next incarnation.
 const END_LIMIT: Duration = Duration::from_millis(200);
 
-/// For tests: how many times as long operations of this node's devices shall take.
+/// For tests: factors by which device operations are slowed down.
 #[derive(Clone, Copy, Debug)]
 pub struct Slower {
-    /// Those of data devices.
+    /// The factor for the data devices.
     pub devices: u32,
-    /// Those of the commit log's.
+    /// The factor for the commit log device.
     pub log: u32,
 }
 
-/// Serves as the node that `config` describes, in this thread and those of further reactors, until
-/// SIGTERM or SIGINT. `ready` is
-/// called once requests are answered. The operator gives up the devices `give_up`: their blocks are
-/// reconstructed from others from now on.
+/// Runs the node that `config` describes until SIGTERM or SIGINT, on this thread and any secondary
+/// reactors. `ready` is called once the node has joined the cluster. The devices in `give_up` are
+/// marked as permanently failed, and reads reconstruct their blocks from then on.
 ///
 /// # Errors
 /// [`DaemonError`].
@@ -53,7 +52,7 @@ pub fn run(
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
     check_providers(config)?;
-    // Both before any thread is started: none of them takes the signal, all have the policy.
+    // Do both before starting any thread, so that all inherit the signal mask and the policy.
     let signals = block_signals()?;
     if config.node.batch_scheduling {
         wake_without_preempting();
@@ -207,7 +206,7 @@ async fn serve(
     outcome
 }
 
-/// Waits for a signal, or for something without which nothing can be served to fail.
+/// Waits for a termination signal or a fatal error.
 async fn until_stopped(
     uring: &Uring,
     node: &Node,

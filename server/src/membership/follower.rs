@@ -1,4 +1,4 @@
-//! How a node begins, keeps its lease, and takes over new maps.
+//! The tasks of every node: joining the cluster, renewing the lease and fetching new maps.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use bb_proto::{Code, Kind, NodeId, Tick};
 use super::{AGAIN, Council};
 use crate::lease::{Refused, exit_after};
 
-/// Pause between reports of filled replicas.
+/// Interval between reports of completed backfills.
 const REPORT: Duration = Duration::from_millis(200);
 
 impl Council {
@@ -67,7 +67,7 @@ impl Council {
                 },
                 Err(failure) => {
                     tracing::debug!(%failure, "no lease yet");
-                    // The leader was reached, and does not want this process.
+                    // The leader is reachable but denies this process a lease.
                     if failure.kind() == Code::Denied
                         && refused.again(self.rt.now()) >= exit_after(&map)
                     {
@@ -75,7 +75,7 @@ impl Council {
                         return self.end_process(why.to_owned());
                     }
                     self.rt.sleep(AGAIN.min(pause)).await;
-                    // The leader may have taken us down: the map says so.
+                    // The leader may have marked this node down. The map would show that.
                     self.fetch_map(None).await;
                 }
             }
@@ -92,12 +92,12 @@ impl Council {
         }
         self.shared.lease.is_valid(self.shared.map().epoch);
         if !held && self.shared.lease.was_held() {
-            // From now on the map is believed about replicas that it does not name.
+            // The map is now recent enough to delete the local replicas that it does not list.
             self.follow_replicas();
         }
     }
 
-    /// Asks somebody for the newest map.
+    /// Fetches the latest map from `from`, or from the leader.
     pub(super) async fn fetch_map(self: &Rc<Self>, from: Option<NodeId>) {
         let ask = GetMap { epoch: self.shared.map().epoch, deltas: true };
         let answer = match from {
@@ -121,7 +121,8 @@ impl Council {
         };
         match map {
             Ok(map) => self.put_in_force(map),
-            // Another one came in between; or the sender is of another version, and says so often.
+            // Either another update arrived first, or the sender runs another version. The latter
+            // repeats often, so log at debug level.
             Err(error) => tracing::debug!(%error, "a map is not taken over"),
         }
     }

@@ -1,5 +1,5 @@
-//! A primary gives its role to another member because the leader asked: the only way in which a process
-//! loses that role and lives on.
+//! Handover of the primary role to a backup at the leader's request. It is the only way in which a
+//! running process loses that role.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use bb_proto::ConfigNumber;
 use super::Council;
 use crate::partition::Partition;
 
-/// How long requests are held up while what was begun ends; after that the role stays here.
+/// How long new requests are blocked while operations in flight drain. After that the handover is
+/// abandoned.
 pub(super) const DRAIN: Duration = Duration::from_secs(2);
 
 impl Council {
@@ -26,7 +27,7 @@ impl Council {
         let process = self.shared.process();
         let drained = self.rt.timeout(DRAIN, partition.drained(config, process)).await;
         if !drained.unwrap_or(false) {
-            // Nobody has been asked yet, so this node simply goes on.
+            // Nothing has been proposed yet, so this node can simply resume.
             partition.end_hand_over(config);
             return;
         }
@@ -34,7 +35,7 @@ impl Council {
         if executed {
             return self.fetch_map(None).await;
         }
-        // The command may still come true late: it is outdated by one that keeps the role here.
+        // The command may still be applied later. Supersede it with one that keeps the role here.
         loop {
             let map = self.shared.map();
             let entry = map.partition(partition.id()).cloned().unwrap_or_default();
@@ -48,7 +49,7 @@ impl Council {
         }
     }
 
-    /// True if the change came true.
+    /// Proposes the change, and returns whether it was applied.
     async fn reconfigure(&self, change: NewReplicas) -> bool {
         let partition = change.partition;
         let executed =

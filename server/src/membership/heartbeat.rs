@@ -1,4 +1,4 @@
-//! Heartbeats: each node watches a few others, and tells the leader who does not answer.
+//! Heartbeats. Each node monitors a few peers and reports unresponsive ones to the leader.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use bb_transport::{Address, Outgoing};
 
 use super::Council;
 
-/// When each process that is watched was last heard, or first watched.
+/// When each monitored process last replied, or when monitoring began.
 type Answers = Rc<RefCell<BTreeMap<(NodeId, u64), Instant>>>;
 
 impl Council {
@@ -44,7 +44,7 @@ impl Council {
     async fn beat(&self, process: (NodeId, u64), answers: &Answers) {
         let (node, incarnation) = process;
         let ask = self.heartbeat(node.0, incarnation);
-        // A refusal says that the process which the map means is no more.
+        // A rejection means that the incarnation in the map no longer exists, so it does not count.
         if self.ask(node, Kind::Heartbeat, &ask).await.is_ok()
             && let Some(heard) = answers.borrow_mut().get_mut(&process)
         {
@@ -56,8 +56,8 @@ impl Council {
         Heartbeat { from: self.shared.node.0, node, incarnation, epoch: self.shared.map().epoch }
     }
 
-    /// The leader tells all nodes that there is a newer map. Those that do not vote would hear of it
-    /// with their next leases, and whoever asks them for roles that they have now would wait.
+    /// Notifies all active nodes of a new map epoch. Otherwise non-voters would learn of it only
+    /// with their next lease, and requests for their new roles would wait until then.
     pub(super) fn tell_of_map(&self) {
         let map = self.shared.map();
         let others =

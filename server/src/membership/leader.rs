@@ -1,4 +1,5 @@
-//! What the Raft leader does in its term.
+//! The duties of the Raft leader: advancing the tick, granting leases, detecting failures and
+//! running the planner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,12 +18,12 @@ use super::raft::voter::Voter;
 use super::{Council, Leading, outcome};
 use crate::planted::{self, Planted};
 
-/// How often the leader looks around.
+/// Interval of the leader's main loop.
 const LOOK: Duration = Duration::from_millis(100);
-/// Looks from one plan to the next.
+/// Iterations of the main loop per planning round.
 const LOOKS_PER_PLAN: u32 = 5;
-/// A primary that did not hand over in the configuration in which it was asked is asked again after
-/// so long: several times what it may take (requests to it wait for up to two seconds each time).
+/// Time before a handover that did not happen is requested again in the same configuration. It is
+/// several times the drain timeout, because each attempt blocks requests for up to two seconds.
 const ASK_AGAIN: Duration = Duration::from_secs(20);
 /// Length of a tick.
 const TICK: Duration = Duration::from_secs(1);
@@ -36,7 +37,8 @@ impl Council {
             }
             if voter.is_leader() {
                 self.lead(&voter).await;
-                // Where nothing could be confirmed, the group decides within an election's time.
+                // If leadership could not be confirmed, the group resolves it within an election
+                // timeout.
                 self.rt.sleep(LOOK).await;
             } else {
                 changed.await;
@@ -48,11 +50,11 @@ impl Council {
         let term = voter.consensus.term();
         tracing::info!(term, "leads the cluster");
         *self.leading.borrow_mut() = Leading { term, ..Leading::default() };
-        // Nothing is decided by a state that the group has gone beyond.
+        // Never decide on a stale state.
         if voter.consensus.read_barrier().await.is_err() {
             return;
         }
-        // Whoever led before may have gone before it told of its last decisions.
+        // The previous leader may have failed before it announced its last changes.
         self.tell_of_map();
         let (mut ticked, mut looks) = (self.rt.now(), 0);
         while voter.is_leader() && voter.consensus.term() == term && !self.stopping.get() {
@@ -77,7 +79,7 @@ impl Council {
         Duration::from_nanos(self.rt.now().as_nanos())
     }
 
-    /// Proposes, and does not wait.
+    /// Proposes a command without waiting for the result.
     fn order(&self, voter: &Rc<Voter>, command: Command) {
         let voter = voter.clone();
         self.rt.spawn(async move {
@@ -89,14 +91,14 @@ impl Council {
         });
     }
 
-    /// Since when each node is what it is.
+    /// Records when each node entered its current state and incarnation.
     fn note_states(&self, voter: &Voter) {
         let now = self.now();
         let state = voter.replicated.state();
         let mut leading = self.leading.borrow_mut();
         let leading = &mut *leading;
-        // Those that were there when we were elected have had all the time since. One that has joined may
-        // have started before it was seen here.
+        // Nodes that existed at the election count from the election. A node that joined later may
+        // have started before this loop noticed it.
         let are_all_new = leading.states.is_empty();
         for node in &state.map.nodes {
             let id = NodeId(node.id);
@@ -139,10 +141,10 @@ impl Council {
         for name in active {
             let is_damaged = self.leading.borrow().damaged.contains(&NodeId(name.node));
             if is_damaged {
-                // Also a process that has just begun gets no lease.
+                // This also denies a lease to a process that has just started.
                 self.leading.borrow_mut().going.insert(NodeId(name.node));
             }
-            // One after the other: no more may go than the map lets go.
+            // Decide one node at a time, so that no more go down than the map allows.
             let judgement =
                 self.heard_by(voter, |state, heard| may_take_down(state, NodeId(name.node), heard));
             if judgement == Judgement::Stays {
@@ -188,8 +190,8 @@ impl Council {
         self.ask_for_handovers(voter, next.handovers);
     }
 
-    /// Each primary is asked once per configuration, and again later: it may have had no time, or the
-    /// question was lost.
+    /// Requests each handover once per configuration, and retries later. The primary may not have
+    /// drained in time, or the request may have been lost.
     fn ask_for_handovers(&self, voter: &Rc<Voter>, wanted: Vec<bb_cluster::NewReplicas>) {
         let now = self.now();
         let mut by_node: BTreeMap<NodeId, Reconfigure> = BTreeMap::new();
@@ -216,7 +218,7 @@ impl Council {
         }
     }
 
-    /// The Raft group's members follow the map.
+    /// Makes the Raft group's membership match the map.
     fn change_voters(&self, voter: &Rc<Voter>) {
         let wanted: BTreeSet<VoterNumber> = voter
             .replicated
@@ -251,7 +253,7 @@ impl Council {
         if barrier.is_err() {
             return Err(self.not_leader());
         }
-        // One turn from here on.
+        // No await from here on: the checks and the grant must be atomic.
         self.follow_state(&voter);
         let now = self.now();
         let node = NodeId(ask.node);

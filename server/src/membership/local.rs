@@ -1,5 +1,5 @@
-//! What a node knows of itself, in a stream of its log: its number, its incarnation, and a map
-//! from which it finds the others after a restart.
+//! The node's local state, stored in its own log stream: its id, its incarnation, and a map with
+//! which it finds its peers after a restart.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,13 +13,13 @@ use prost::Message;
 
 use crate::context::Stream;
 
-/// Pause before something is tried again.
+/// Delay before a retry.
 const AGAIN: Duration = Duration::from_millis(100);
 
 /// Version of the records of this stream.
 const FORMAT_VERSION: u32 = 1;
 
-/// One record, and also the snapshot of the stream: fields that are set replace what was.
+/// A record or snapshot of the stream. Fields that are set replace the previous values.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct LocalRecord {
     #[prost(uint32, tag = "1")]
@@ -34,7 +34,7 @@ struct LocalRecord {
     node: Option<u32>,
 }
 
-/// What the stream says after replay.
+/// The local state after replay.
 #[derive(Clone, Debug, Default)]
 pub struct LocalState {
     map: Vec<u8>,
@@ -49,10 +49,10 @@ impl LocalState {
         Self { map: map.encode_map(), tick: 1, incarnation: 0, node: node.0 }
     }
 
-    /// Takes in a record or a snapshot.
+    /// Applies a record or a snapshot.
     ///
     /// # Errors
-    /// Why it cannot be read.
+    /// A message if the bytes cannot be decoded.
     pub fn replay(&mut self, bytes: &[u8]) -> Result<(), String> {
         let record = LocalRecord::decode(bytes).map_err(|error| format!("node record: {error}"))?;
         if record.version > FORMAT_VERSION {
@@ -67,7 +67,7 @@ impl LocalState {
         Ok(())
     }
 
-    /// The bytes of a snapshot.
+    /// Encodes a snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         LocalRecord {
             version: FORMAT_VERSION,
@@ -79,15 +79,15 @@ impl LocalState {
         .encode_to_vec()
     }
 
-    /// The last map that was noted.
+    /// The last map that was persisted.
     ///
     /// # Errors
-    /// When there is none, or it cannot be used.
+    /// If there is none, or it is invalid.
     pub fn map(&self) -> Result<ClusterMap, MapError> {
         ClusterMap::decode_map(&self.map)
     }
 
-    /// A tick that was reached.
+    /// A lower bound on the cluster's tick.
     pub const fn tick(&self) -> Tick {
         Tick(self.tick)
     }
@@ -97,13 +97,13 @@ impl LocalState {
         Incarnation(self.incarnation)
     }
 
-    /// This node's number.
+    /// This node's id.
     pub const fn node(&self) -> NodeId {
         NodeId(self.node)
     }
 }
 
-/// Keeps the stream while the node runs.
+/// Maintains the local state stream while the node runs.
 pub struct Local {
     rt: Rt,
     log: Rc<Log>,
@@ -111,15 +111,16 @@ pub struct Local {
 }
 
 impl Local {
-    /// Goes on from what replay said.
+    /// Continues from the replayed state.
     pub fn new(rt: Rt, log: Rc<Log>, state: LocalState) -> Rc<Self> {
         Rc::new(Self { rt, log, state: RefCell::new(state) })
     }
 
-    /// Logs that an incarnation begins. Nothing may be said to anybody before it is durable.
+    /// Logs the start of an incarnation. The process must not send any message until this is
+    /// durable.
     ///
     /// # Errors
-    /// When the log fails.
+    /// If the log fails.
     pub async fn begin(&self, incarnation: Incarnation) -> Result<(), LogError> {
         let record = LocalRecord {
             version: FORMAT_VERSION,
@@ -133,8 +134,8 @@ impl Local {
         Ok(())
     }
 
-    /// A newer map: remembered in the log where it says something new about who is where. (Voters
-    /// find everything in their own stream; this costs little there.)
+    /// Persists a newer map if its devices, addresses or voters differ. This is redundant on a
+    /// voter, but cheap.
     pub(super) fn note_map(self: &Rc<Self>, map: &ClusterMap) {
         let known = self.state.borrow().map();
         let same = known.is_ok_and(|known| {
@@ -149,7 +150,7 @@ impl Local {
         self.state.borrow_mut().map = map.encode_map();
         let this = self.clone();
         self.rt.spawn(async move {
-            // A map can be longer than a record.
+            // Use a checkpoint, because a map can exceed the maximum record size.
             loop {
                 let written = match this.log.checkpoint(Stream::Node.id(), this.snapshot()) {
                     Ok(append) => append.durable.await,
@@ -157,7 +158,7 @@ impl Local {
                 };
                 match written {
                     Ok(()) => return,
-                    // That one may be older.
+                    // The checkpoint in progress may hold an older map.
                     Err(LogError::CheckpointUnderWay { .. }) => this.rt.sleep(AGAIN).await,
                     Err(error) => {
                         tracing::warn!(%error, "the map was not noted in the log");
@@ -168,7 +169,7 @@ impl Local {
         });
     }
 
-    /// Bytes of a snapshot, for the checkpointer.
+    /// Encodes a snapshot for the checkpointer.
     pub fn snapshot(&self) -> Vec<u8> {
         self.state.borrow().snapshot()
     }

@@ -1,18 +1,17 @@
-//! A node's part in the cluster: votes on the map, follows it, holds a lease, watches others.
+//! Cluster membership: a node votes on the cluster map, follows it, holds a lease and monitors its
+//! peers.
 //!
-//! | file | what |
+//! | module | responsibility |
 //! |---|---|
-//! | `local` | what a node knows of itself, in its log |
-//! | `store`, `machine`, `net` | what the Raft crate needs: a stream of the log, the map, messages |
-//! | `voter` | a voter's Raft group |
-//! | `lease` | what allows this node to serve |
-//! | `follow` | start, renewals, new maps |
-//! | `propose` | commands to the leader, whoever that is |
-//! | `lead` | what the leader does: the tick, leases, who is dead, what comes next |
-//! | `handover` | a primary gives its role away |
-//! | `leave` | a process that ends in good order gives everything away first |
-//! | `watch` | heartbeats |
-//! | `serve` | what other nodes ask |
+//! | `local` | the node's own persistent state |
+//! | `raft` | a voter: Raft storage, state machine and network |
+//! | `follower` | joining, lease renewal and map updates |
+//! | `propose` | sending commands to the leader |
+//! | `leader` | the tick, lease grants, failure detection and planning |
+//! | `handover` | moving the primary role to a backup |
+//! | `shutdown` | handing over all roles before a clean exit |
+//! | `heartbeat` | monitoring peers |
+//! | `serve` | request handlers |
 //!
 //! `docs/replication.md` is the specification.
 
@@ -49,14 +48,14 @@ pub use raft::voter::{VoterError, found};
 
 use raft::voter::Voter;
 
-/// How long one message between nodes waits for its answer.
+/// Timeout of one request between nodes.
 const ASK: Duration = Duration::from_secs(1);
-/// Said of a node whose log the map does not take any more.
+/// The error for a node that may not rejoin with its current log.
 const GIVEN_UP: &str = "the cluster has given this node up: it comes back only formatted";
-/// Pause before something that failed is tried again.
+/// Delay before a retry.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// A node's part in its cluster.
+/// The membership service of one node.
 pub struct Council {
     rt: Rt,
     log: Rc<Log>,
@@ -64,57 +63,57 @@ pub struct Council {
     shared: Rc<Shared>,
     local: Rc<Local>,
     voter: RefCell<Option<Rc<Voter>>>,
-    /// Answers "what has changed since": of the map that is in force here.
+    /// Computes deltas up to this node's current map.
     history: RefCell<MapHistory>,
     partitions: RefCell<Weak<PartitionHost>>,
-    /// This process's `Started` was applied, and the map that says so is in force.
+    /// This process's `Started` command was applied, and the current map shows it.
     joined: Cell<bool>,
     changed: Notify,
-    /// Why this process has to end, if it has.
+    /// Why this process must exit, if it must.
     ending: RefCell<Option<String>>,
-    /// The cluster has given this node up: another process with this log would have to end, too.
+    /// The node was removed from the cluster or its log is corrupt, so a restart would not help.
     given_up: Cell<bool>,
-    /// Who was the leader when somebody knew.
+    /// The last known leader.
     leader: Cell<Option<NodeId>>,
-    /// Filling replicas that the leader has to hear of.
+    /// Completed backfills to report to the leader.
     filled: RefCell<BTreeSet<FilledReplica>>,
     leading: RefCell<Leading>,
     limits: PlanLimits,
     stopping: Cell<bool>,
-    /// Nodes whose damaged logs are being reported.
+    /// Nodes whose corrupt logs are being reported.
     reporting: RefCell<BTreeSet<NodeId>>,
     fetching: Cell<bool>,
 }
 
-/// What a leader remembers of its term; empty for others.
+/// The leader's state for its term. Empty on other nodes.
 #[derive(Default)]
 struct Leading {
     term: u64,
     grants: u64,
     last_grants: BTreeMap<NodeId, u64>,
-    /// Nodes whose logs are damaged, and which may have a lease.
+    /// Nodes that have a corrupt log and may still hold a lease.
     damaged: BTreeSet<NodeId>,
     leases: BTreeMap<NodeId, LeaseSeen>,
     suspicions: Vec<Suspicion>,
     going: BTreeSet<NodeId>,
     filled: BTreeSet<FilledReplica>,
     states: BTreeMap<NodeId, (i32, u64, Duration)>,
-    /// What was asked of primaries last, and when.
+    /// The configuration and time of the last handover request for each partition.
     handed: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
 }
 
-/// What a council begins with.
+/// The inputs of [`Membership::new`].
 pub struct Begin {
-    /// This node as its log knows it.
+    /// The node's local state.
     pub local: Rc<Local>,
-    /// What the log holds of a voter.
+    /// The replayed Raft log.
     pub ballots: Ballots,
-    /// How much the planner does at a time, where this node leads.
+    /// Rate limits of the planner, used while this node is the leader.
     pub limits: PlanLimits,
 }
 
 impl Council {
-    /// Nothing is said to anybody before [`Council::start`].
+    /// Creates the service. It does not announce the node until [`Membership::start`].
     pub fn new(ctx: &Context, begin: Begin) -> Result<Rc<Self>, VoterError> {
         let map = ctx.shared.map();
         let council = Rc::new(Self {
@@ -142,14 +141,14 @@ impl Council {
         Ok(council)
     }
 
-    /// Begins: joins the cluster as a new process, then follows the map. `partitions` follow it.
+    /// Joins the cluster as a new incarnation, and then keeps `partitions` in step with the map.
     pub fn start(self: &Rc<Self>, partitions: &Rc<PartitionHost>) {
         *self.partitions.borrow_mut() = Rc::downgrade(partitions);
         let this = self.clone();
         self.rt.spawn(async move { this.run().await });
     }
 
-    /// Waits until this process has its place in the map.
+    /// Waits until the map shows this incarnation.
     pub async fn joined(&self) {
         loop {
             let changed = self.changed.notified();
@@ -160,13 +159,13 @@ impl Council {
         }
     }
 
-    /// True once this process has its place in the map.
+    /// Whether the map shows this incarnation.
     pub fn has_joined(&self) -> bool {
         self.joined.get()
     }
 
-    /// Waits until this process has to end, and says why. It is to be started anew, unless it
-    /// [`Council::is_given_up`].
+    /// Waits until this process must exit, and returns the reason. The caller should restart it
+    /// unless [`Membership::is_removed`].
     pub async fn must_end(&self) -> String {
         loop {
             let changed = self.changed.notified();
@@ -177,13 +176,13 @@ impl Council {
         }
     }
 
-    /// True if the cluster will not have this node back with this log: it is for the operator to
-    /// say what becomes of it.
+    /// Whether the cluster refuses this node with its current log. The operator must then
+    /// intervene.
     pub fn is_given_up(&self) -> bool {
         self.given_up.get()
     }
 
-    /// No process with this log can serve.
+    /// Exits without a restart: no process can serve with this log.
     fn end_for_good(&self, why: String) {
         self.given_up.set(true);
         self.end_process(why);
@@ -196,7 +195,7 @@ impl Council {
         self.changed.notify_all();
     }
 
-    /// The node stops: nothing is begun any more.
+    /// Stops the service, ends the lease and shuts the voter down.
     pub fn stop(&self) {
         self.stopping.set(true);
         self.shared.lease.end();
@@ -205,36 +204,36 @@ impl Council {
         }
     }
 
-    /// Epoch and leader, for status.
+    /// The current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         let voter = self.voter.borrow();
         let known = voter.as_ref().and_then(|voter| voter.leader_node(&self.shared.map()));
         known.or(self.leader.get())
     }
 
-    /// Term of the Raft group as this node knows it; 0 where it is no voter.
+    /// The Raft term as this node knows it, or 0 if it is not a voter.
     pub fn term(&self) -> u64 {
         self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.term())
     }
 
-    /// Members of the Raft group as this node knows them; none where it is no voter.
+    /// The Raft voters as this node knows them. Empty if it is not a voter.
     pub fn raft_voters(&self) -> Vec<u64> {
         let voter = self.voter.borrow();
         let known = voter.as_ref().map(|voter| voter.consensus.status().voters);
         known.unwrap_or_default().into_iter().map(|number| number.0).collect()
     }
 
-    /// The bytes that the log's stream of votes starts with.
+    /// Checkpoints the Raft stream. Returns `None` if this node is not a voter.
     pub(crate) fn checkpoint_votes(&self) -> Option<raft::storage::Written> {
         self.voter.borrow().as_ref().map(|voter| voter.store.checkpoint_now())
     }
 
-    /// The bytes that the log's stream of the node starts with.
+    /// The node's local state.
     pub(crate) const fn local(&self) -> &Rc<Local> {
         &self.local
     }
 
-    /// A newer map is in force from now on.
+    /// Installs `map` if it is newer than the current one, and acts on it.
     fn put_in_force(self: &Rc<Self>, map: ClusterMap) {
         let before = self.shared.map();
         if map.epoch <= before.epoch {
@@ -298,7 +297,7 @@ impl crate::partition::Council for Rc<Council> {
     }
 }
 
-/// What a command came to, for logs.
+/// Describes a command's result for log messages.
 fn outcome(executed: &Executed) -> &str {
     if executed.void.is_empty() { "done" } else { &executed.void }
 }

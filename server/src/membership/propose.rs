@@ -1,4 +1,4 @@
-//! Commands for the map, to the Raft leader, whoever that is.
+//! Sends requests and map commands to the current Raft leader.
 
 use std::rc::Rc;
 
@@ -14,7 +14,7 @@ use super::{AGAIN, ASK, Council, GIVEN_UP, outcome};
 use crate::planted::{self, Planted};
 
 impl Council {
-    /// Asks one node.
+    /// Calls one node.
     pub(super) async fn ask<M: Message>(
         &self,
         node: NodeId,
@@ -32,7 +32,8 @@ impl Council {
         }
     }
 
-    /// Asks the leader, or whoever may know who that is.
+    /// Calls the leader. If it is unknown, calls a random voter and remembers the leader hint in
+    /// its reply.
     pub(super) async fn ask_leader<M: Message>(
         &self,
         kind: Kind,
@@ -65,7 +66,7 @@ impl Council {
         }
     }
 
-    /// Proposes once.
+    /// Proposes a command without retrying.
     pub(super) async fn propose_once(&self, command: &Command) -> Result<Executed, Failure> {
         let own = self.voter.borrow().clone().filter(|voter| voter.is_leader());
         if let Some(voter) = own {
@@ -77,8 +78,8 @@ impl Council {
         decode(&reply.outcome)
     }
 
-    /// Who is reported as damaged may be serving: its roles go to others when no lease of it can be valid
-    /// any more, and the leader sees to that.
+    /// Defers a `Damaged` command for an active node, which may still be serving. The leader
+    /// proposes the command itself once the node's leases have expired.
     pub(super) fn check_role(&self, voter: &Voter, command: &Command) -> Result<(), Failure> {
         let Some(Change::Damaged(name)) = &command.change else { return Ok(()) };
         let is_serving = voter.replicated.state().map.is_active(name.node);
@@ -92,7 +93,7 @@ impl Council {
         Err(Failure::new(Code::Busy, "it may still have a lease"))
     }
 
-    /// Proposes as the leader.
+    /// Proposes a command on this node, which must be the leader.
     pub(super) async fn propose_here(
         voter: &Rc<Voter>,
         command: Vec<u8>,
@@ -105,7 +106,7 @@ impl Council {
         }
     }
 
-    /// Proposes until it is executed, or void.
+    /// Retries a proposal until it is applied or rejected.
     pub(super) async fn propose(&self, change: Change) -> Executed {
         let command = Command::new(change);
         loop {
@@ -119,7 +120,7 @@ impl Council {
         }
     }
 
-    /// Tells the map that this process begins; `Err` if the map never wants one with this log back.
+    /// Announces this incarnation with `Started`. Fails if the node may never rejoin with this log.
     pub(super) async fn announce(self: &Rc<Self>) -> Result<(), String> {
         let started = Started {
             node: self.shared.node.0,
@@ -141,7 +142,7 @@ impl Council {
         }
     }
 
-    /// A device of this node has failed for good: the map says so from now on.
+    /// Marks a device of this node as permanently failed in the map.
     pub async fn give_up_device(self: &Rc<Self>, device: DeviceId) {
         let incarnation = self.shared.map().device_incarnation(device).0;
         let name = DeviceName { device: device.0, incarnation };
@@ -150,7 +151,8 @@ impl Council {
         self.fetch_map(None).await;
     }
 
-    /// It is the log that is damaged, in whatever process: one that begins meanwhile has the same.
+    /// Reports a node's log as corrupt. Retries if the node restarts meanwhile, because the new
+    /// incarnation has the same log.
     pub(super) async fn report_damage(self: &Rc<Self>, node: NodeId, why: &str) {
         loop {
             let known = self.shared.map().node(node).cloned();

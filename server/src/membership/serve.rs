@@ -1,4 +1,4 @@
-//! What other nodes (and clients, for the map) ask of a council.
+//! Handlers for membership requests from other nodes, and for map requests from clients.
 
 use std::rc::Rc;
 
@@ -18,10 +18,10 @@ use crate::authorize::check_server;
 use crate::partition::Council as _;
 
 impl Council {
-    /// Answers a request about the cluster.
+    /// Handles a membership request.
     ///
     /// # Errors
-    /// What the request's handler says.
+    /// The handler's failure.
     pub async fn handle(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         let body = request.body.as_slice();
         if request.header.kind == Kind::GetMap {
@@ -65,7 +65,7 @@ impl Council {
         self.map_update(ask.epoch, ask.deltas)
     }
 
-    /// The map in force is that of this voter's state.
+    /// Installs the map and tick from this voter's applied state.
     pub(super) fn follow_state(self: &Rc<Self>, voter: &Voter) {
         let newer = {
             let state = voter.replicated.state();
@@ -77,7 +77,7 @@ impl Council {
         }
     }
 
-    /// What leads from an epoch to the map in force.
+    /// Returns the update from `epoch` to the current map.
     pub(super) fn map_update(&self, epoch: u64, deltas: bool) -> GetMapReply {
         let map = self.shared.map();
         if !deltas {
@@ -105,7 +105,7 @@ impl Council {
 
     async fn take_proposal(self: &Rc<Self>, ask: Propose) -> Result<ProposeReply, Failure> {
         let voter = self.leading_voter()?;
-        // What cannot be read is void when it is executed.
+        // A command that cannot be decoded is rejected when it is applied.
         if let Ok(command) = Command::decode_command(&ask.command) {
             self.check_role(&voter, &command)?;
         }

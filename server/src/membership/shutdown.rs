@@ -1,9 +1,8 @@
-//! A process that ends in good order: its roles go to others while it still answers, then the lead of
-//! the Raft group, then its place in the map. Without the last, writers would wait for a backup that
-//! is gone until the leader has given it up.
+//! Graceful shutdown. While the process still serves, it hands over its primary roles, transfers
+//! Raft leadership, and then marks itself down in the map. Without the last step, writers would
+//! wait for the missing backup until the leader detects the failure.
 //!
-//! All of it is bounded: what cannot be given away in time is found by the others as if the process
-//! had died.
+//! Every step has a timeout. The cluster handles whatever is left as it would after a crash.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,15 +16,15 @@ use super::handover::DRAIN;
 use super::{AGAIN, Council};
 use crate::partition::Partition;
 
-/// For all partitions: the time in which each ends what it began, and two ways through the map.
+/// Timeout for handing over all partitions: the drain timeout plus two map updates.
 const HAND_OVER_LIMIT: Duration = Duration::from_secs(3);
-/// For the lead, and for the map to say that this process is down: an election's time each.
+/// Timeout for the leadership transfer, and again for `Down`: one election timeout each.
 const MAP_LIMIT: Duration = Duration::from_secs(1);
-/// Partitions in one command, which must stay far below the largest entry of the log.
+/// Keeps a command far below the maximum size of a log entry.
 const CHANGES_PER_COMMAND: usize = 1024;
 
 impl Council {
-    /// Gives away what this process has, as far as others can take it, within five seconds.
+    /// Hands this process's roles over to other nodes as far as possible, within five seconds.
     pub async fn leave_in_order(self: &Rc<Self>) {
         if !self.joined.get() || self.ending.borrow().is_some() || !self.has_company() {
             return;
@@ -33,7 +32,7 @@ impl Council {
         let began = self.rt.now();
         let given = self.rt.timeout(HAND_OVER_LIMIT, self.hand_over_all()).await;
         let lead = self.rt.timeout(MAP_LIMIT, self.give_lead_away()).await;
-        // What is left here has no primary from now on: the map may name others at once.
+        // The remaining partitions stop serving now, so the map may fail them over at once.
         self.shared.lease.end();
         let down = self.rt.timeout(MAP_LIMIT, self.go_down()).await;
         tracing::info!(
@@ -45,7 +44,7 @@ impl Council {
         );
     }
 
-    /// True if another node could take something.
+    /// Whether another node is active.
     fn has_company(&self) -> bool {
         let map = self.shared.map();
         map.nodes.iter().any(|node| node.id != self.shared.node.0 && node.is_active())
@@ -62,7 +61,7 @@ impl Council {
         });
         let mut drains: FuturesUnordered<_> =
             wanted.map(|(partition, change)| self.drain(partition, change)).collect();
-        // Those that have nothing under way go together, and the others as they come.
+        // Idle partitions go in one command. The others follow as they finish draining.
         while let Some(first) = drains.next().await {
             let mut changes: Vec<NewReplicas> = first.into_iter().collect();
             while changes.len() < CHANGES_PER_COMMAND
@@ -79,7 +78,8 @@ impl Council {
         }
     }
 
-    /// The heir of a partition whose primary this is: whoever would follow if it died.
+    /// If this node is the primary, returns the change that promotes the backup that a failover
+    /// would choose.
     fn without_this(&self, id: PartitionId, entry: &PartitionEntry) -> Option<NewReplicas> {
         let me = self.shared.node;
         let heir = fail_over(id, entry, me).filter(|next| next.primary != me.0)?;
@@ -93,8 +93,8 @@ impl Council {
         Some(NewReplicas { partition: id.0, entry: next })
     }
 
-    /// The change to propose, once nothing of the partition is under way here. One that has no time
-    /// for that goes on until the end.
+    /// Drains the partition and returns the change to propose. A partition that does not drain in
+    /// time keeps serving until shutdown.
     async fn drain(&self, partition: Rc<Partition>, change: NewReplicas) -> Option<NewReplicas> {
         let config = ConfigNumber(change.entry.config);
         if !partition.begin_hand_over(config) {
@@ -121,7 +121,7 @@ impl Council {
         }
     }
 
-    /// Asks for this process's own end: without a lease it is none already.
+    /// Proposes `Down` for this process, which has already ended its lease.
     async fn go_down(self: &Rc<Self>) {
         let name = NodeName { node: self.shared.node.0, incarnation: self.shared.incarnation.0 };
         let executed = self.propose(Change::Down(name)).await;
@@ -130,8 +130,8 @@ impl Council {
         }
     }
 
-    /// The command as this leader proposes it. A process asks for its own end without knowing the
-    /// term: it has ended its lease for good, so that whichever term it comes true in does no harm.
+    /// Adds the leader's term to a `Down` that has none. A process proposes its own `Down` without
+    /// knowing the term. That is safe in any term, because it has ended its lease permanently.
     pub(super) fn in_term(command: Vec<u8>, term: u64) -> Vec<u8> {
         match Command::decode_command(&command) {
             Ok(Command { change: Some(Change::Down(name)), term: 0, .. }) => {

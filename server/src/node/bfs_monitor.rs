@@ -1,4 +1,4 @@
-//! What the operator is told of the backing file system: asked when somebody wants to know.
+//! On-demand health probe of the backing file system, for status requests.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -8,21 +8,22 @@ use bb_runtime::{Instant, Rt};
 
 use crate::bfs::BfsFuture;
 
-/// How long a look may take before it counts as a problem, too.
+/// A probe that takes longer than this counts as a problem.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The last look at the backing file system. One at a time: a look at one that hangs takes a thread.
+/// The state of the probe. Only one runs at a time, because a hung probe occupies a thread.
 #[derive(Default)]
 pub(super) struct BfsWatch {
-    /// Since when a look is under way.
+    /// When the probe in flight started.
     since: Cell<Option<Instant>>,
-    /// What the last one found.
+    /// The error from the last probe, or empty.
     found: RefCell<String>,
 }
 
 impl BfsWatch {
-    /// What is wrong with the backing file system, in words; empty if it is there, is ours, and
-    /// answers within a second. `check` is asked unless an earlier look has no answer yet.
+    /// Describes what is wrong with the backing file system. The result is empty if it is mounted,
+    /// belongs to this cluster and responds within a second. Calls `check` unless a probe is still
+    /// in flight.
     pub(super) async fn problem(
         self: &Rc<Self>,
         rt: &Rt,
@@ -36,7 +37,7 @@ impl BfsWatch {
                 watch.found.replace(found);
                 watch.since.set(None);
             });
-            // Goes on after this: it may be answered late, and is the only one until then.
+            // The probe keeps running after the timeout, and no other starts until it finishes.
             let _ = rt.timeout(PATIENCE, look).await;
         }
         self.since.get().map_or_else(

@@ -1,5 +1,5 @@
-//! Keeping the log short: the stream that begins first writes a snapshot, again and again, while
-//! everything is served.
+//! The checkpointer. It keeps the commit log short by repeatedly snapshotting the stream with the
+//! oldest record, while the node serves.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use bb_proto::Code;
 use super::Node;
 use crate::context::Stream;
 
-/// How often the checkpointer looks. A log of the smallest size fills by half in no less.
+/// Polling interval. Even the smallest log takes at least this long to fill by half.
 const LOOK: Duration = Duration::from_millis(100);
-/// Share of the ring, in thousandths, above which snapshots are written. Replay reads no more than
-/// this and what comes while the snapshots are written.
+/// Ring usage, in thousandths, above which snapshots are written. Replay reads at most this much,
+/// plus what is appended while the snapshots are written.
 const START_PERMILLE: u64 = 400;
 
 impl Node {
-    /// Keeps the log below its mark for as long as the node runs.
+    /// Keeps log usage below the threshold until the node stops.
     pub(super) async fn run_checkpoints(self: Rc<Self>) {
         loop {
             self.ctx.rt.sleep(LOOK).await;
@@ -29,7 +29,7 @@ impl Node {
                 match self.checkpoint(stream).await {
                     Ok(()) => {}
                     Err(error) if error.kind() == LogErrorKind::Caller => {
-                        // Somebody else's snapshot of this stream is under way.
+                        // Another snapshot of this stream is in progress.
                         self.ctx.rt.sleep(LOOK).await;
                     }
                     Err(error) => {
@@ -50,13 +50,13 @@ impl Node {
         let append = match Stream::from_id(id) {
             Some(Stream::Map) => match self.council.checkpoint_votes() {
                 Some(written) => return written.await,
-                // What a voter that is no more has left.
+                // The stream belongs to a former voter.
                 None => self.ctx.log.retire(id)?,
             },
             Some(Stream::Node) => self.ctx.log.checkpoint(id, self.council.local().snapshot())?,
             Some(Stream::Blocks { device, page }) => match self.stores.get(&device) {
                 Some(store) => store.checkpoint(page)?,
-                // What a device that was given up has left: it would keep the log's tail for ever.
+                // The stream belongs to a failed device, and would pin the log's tail forever.
                 None => self.ctx.log.retire(id)?,
             },
             Some(Stream::Partition(partition)) => {

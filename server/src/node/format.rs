@@ -1,4 +1,4 @@
-//! Making a new node, for a new cluster or for one that exists: what `bbd format` does.
+//! Formats a node, for a new cluster or an existing one. This is the core of `bbd format`.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,15 +25,15 @@ use crate::membership::{LocalState, found};
 use crate::partition::PartitionState;
 use crate::partition::snapshot::encode_snapshot;
 
-/// Most partitions of a cluster: each has a stream in the log, which has a table of 65,536 streams.
+/// Maximum number of partitions. Each needs one of the commit log's 65,536 streams.
 pub const PARTITIONS_MAX: u32 = 32_768;
 
-/// What a new cluster shall be.
+/// The parameters of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Number of the first node.
+    /// Id of the first node.
     pub node: u32,
-    /// Where it listens.
+    /// The first node's listen address.
     pub address: String,
     /// UUID of the backing file system, from its marker.
     pub bfs: [u8; 16],
@@ -47,15 +47,15 @@ pub struct Plan {
     pub partitions: u32,
     /// log2 of the region size of new files, in bytes.
     pub region_log2: u32,
-    /// W of rule 1, in ticks.
+    /// The window W of invariant 1 (orphan blocks), in ticks.
     pub window_ticks: u32,
-    /// Rendezvous placement instead of least loaded.
+    /// Use rendezvous placement instead of least-loaded placement.
     pub deterministic: bool,
-    /// Write zeros through devices first (rule 13).
+    /// Zero-fill the devices first. See invariant 13 (volatile caches).
     pub write_through: bool,
 }
 
-/// How far a format is: what is being written, bytes done, bytes in all.
+/// A progress callback. It receives the device name, the bytes done and the total bytes.
 pub type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 
 fn uuid(rt: &Rt) -> [u8; 16] {
@@ -65,11 +65,11 @@ fn uuid(rt: &Rt) -> [u8; 16] {
     bits.to_be_bytes()
 }
 
-/// Formats the log and the data devices and logs the first map: a new cluster of this node alone.
-/// What they held is lost.
+/// Creates a single-node cluster: formats the log and the data devices, and logs the first map.
+/// Existing data is lost.
 ///
 /// # Errors
-/// [`StartError`]; then nothing of it can be started.
+/// [`StartError`]. The node cannot be started after a failed format.
 pub async fn format(
     rt: &Rt,
     pool: &BufPool,
@@ -108,8 +108,8 @@ pub async fn format(
     Ok(map)
 }
 
-/// Formats a node for a cluster that exists, which gives it its numbers. Repeated after a failure,
-/// it gets new ones; the old ones stay unused.
+/// Formats a node for an existing cluster, which assigns the node and device ids. A retry after a
+/// failure gets new ids, and the old ones stay unused.
 ///
 /// # Errors
 /// [`StartError`].
@@ -151,23 +151,24 @@ pub async fn join(
     Ok(node)
 }
 
-/// How a node joins a cluster.
+/// The parameters for joining a cluster.
 pub struct JoinPlan {
-    /// The cluster's map, as one of its nodes gave it.
+    /// The cluster's map, fetched from one of its nodes.
     pub map: ClusterMap,
-    /// Where the node will listen.
+    /// The new node's listen address.
     pub address: String,
-    /// It votes, and holds nothing.
+    /// The node votes but holds no data or partitions.
     pub witness: bool,
-    /// Write zeros through devices first (rule 13).
+    /// Zero-fill the devices first (invariant 13).
     pub write_through: bool,
-    /// Reaches the cluster's nodes.
+    /// Sends requests to the cluster's nodes.
     pub caller: Rc<dyn Caller>,
-    /// How long the cluster is asked.
+    /// How long to retry.
     pub patience: Duration,
 }
 
-/// Asks whoever leads for numbers; the map that names them.
+/// Proposes `Join` to each node until the leader accepts it. Returns the node id, the device ids
+/// and a map that contains them.
 async fn ask_to_join(
     rt: &Rt,
     plan: &JoinPlan,
@@ -186,7 +187,7 @@ async fn ask_to_join(
                 let wait = Duration::from_secs(2);
                 plan.caller.call(&address, Outgoing::new(kind, ServiceClass::Control, wait, body))
             };
-            // Asked twice, it gives the same numbers.
+            // `Join` is idempotent: a retry returns the same ids.
             let both = async {
                 let proposed = ask(Kind::Propose, body.clone()).await?;
                 let asked = GetMap { epoch: 0, deltas: false };
@@ -212,7 +213,8 @@ async fn ask_to_join(
             let map = ClusterMap::decode_map(&reply.map)?;
             return Ok((NodeId(executed.node), executed.devices, map));
         }
-        // Another method of authentication, or another cluster key: asking again does not help.
+        // Every node rejected the handshake, so the authentication method or the cluster key
+        // differs. A retry cannot help.
         if rejections == plan.map.nodes.len() {
             break;
         }
@@ -221,7 +223,7 @@ async fn ask_to_join(
     Err(refused(last))
 }
 
-/// Formats devices under these numbers and UUIDs; returns their usable bytes.
+/// Formats devices with the given ids and UUIDs, and returns their usable sizes in bytes.
 async fn format_devices(
     pool: &BufPool,
     devices: &[DeviceRef],
@@ -264,8 +266,8 @@ async fn format_log(
     Ok(Rc::new(Log::open(rt, pool, device, Options::default(), &mut nothing).await?))
 }
 
-/// Each partition begins as a stream of its own: one that is missing later was lost, and is not
-/// taken for empty.
+/// Writes an empty snapshot for each partition. A stream that is missing later is then known to be
+/// lost rather than empty.
 async fn bear_partitions(log: &Log, count: u32) -> Result<(), StartError> {
     let mut written = Vec::new();
     for id in (0..count).map(PartitionId) {
@@ -279,18 +281,18 @@ async fn bear_partitions(log: &Log, count: u32) -> Result<(), StartError> {
 }
 
 async fn note_node(log: &Log, node: NodeId, map: &ClusterMap) -> Result<(), StartError> {
-    // A map can be longer than a record.
+    // Use a checkpoint, because a map can exceed the maximum record size.
     let first = LocalState::new(node, map).snapshot();
     Ok(log.checkpoint(Stream::Node.id(), first)?.durable.await?)
 }
 
-/// Length of a lease: a writer's pause when its server dies is a little more.
+/// Lease length. When a server fails, its writers stall for slightly longer than this.
 const LEASE_MS: u32 = 3_000;
-/// 1 % of a lease and 100 ms.
+/// 1 % of the lease plus 100 ms.
 const DRIFT_MS: u32 = 130;
-/// Pause between heartbeats.
+/// Heartbeat interval.
 const HEARTBEAT_MS: u32 = 250;
-/// Eight lost heartbeats: a busy server answers late, which is no death.
+/// Eight missed heartbeats, so that a busy server is not mistaken for a failed one.
 const SUSPECT_MS: u32 = 2_000;
 
 fn first_map(plan: &Plan, identity: LogIdentity, devices: Vec<DeviceEntry>) -> ClusterMap {
@@ -338,7 +340,7 @@ mod tests {
 
     use super::*;
 
-    /// A leader whose first answer to each question is lost.
+    /// A leader whose first reply to each kind of request is lost.
     struct Leader {
         state: RefCell<ClusterState>,
         asked: RefCell<Vec<Kind>>,

@@ -1,5 +1,4 @@
-//! What a commit log holds, and whether a start would get through it: for an administrator whose
-//! server does not start. Reads only.
+//! Read-only inspection of a commit log, for diagnosing a server that does not start.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,19 +16,19 @@ use super::start::expecting;
 use crate::blockstore::{self, DEVICE_PAGE};
 use crate::context::Stream;
 
-/// Whose a stream is.
+/// The owner of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "owner", content = "number")]
 pub enum Owner {
-    /// Votes on the cluster map.
+    /// The Raft log of the cluster map.
     Map,
-    /// What the node knows of itself.
+    /// The node's local state.
     Node,
     /// A device's block store.
     Device(u32),
     /// A partition.
     Partition(u32),
-    /// Nothing that this version knows.
+    /// A stream kind that this version does not know.
     Unknown(u64),
 }
 
@@ -57,24 +56,24 @@ impl fmt::Display for Owner {
     }
 }
 
-/// A record, for a listing.
+/// One record in a listing.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct RecordLine {
-    /// Its position.
+    /// The record's position.
     pub lsn: Lsn,
-    /// Whose it is.
+    /// The owner of the record's stream.
     #[serde(flatten)]
     pub owner: Owner,
-    /// Page of a device.
+    /// The block table page, for a device's record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub page: Option<u32>,
-    /// What it is.
+    /// The name of the record type.
     pub kind: &'static str,
     /// Bytes of payload.
     pub payload_bytes: usize,
 }
 
-/// How many records of a kind there are between the tail and the end.
+/// Totals of the records between the log's tail and its end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Kind {
     /// Records.
@@ -90,43 +89,43 @@ impl Kind {
     }
 }
 
-/// What there is of one owner.
+/// Totals for one owner.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct StreamSum {
     /// Streams in the superblock's table.
     pub streams: u64,
-    /// Of these, how many begin with a whole snapshot.
+    /// The number of these streams that start with a complete snapshot.
     pub snapshots: u64,
-    /// The oldest start: what keeps the tail.
+    /// The oldest start of these streams, which pins the log's tail.
     pub oldest_start: Option<Lsn>,
     /// Records between the tail and the end.
     pub records: Kind,
-    /// Snapshots that were ended between the tail and the end.
+    /// Snapshots completed between the tail and the end.
     pub checkpoints: u64,
 }
 
-/// What a start would get out of the log.
+/// The predicted result of replay.
 #[derive(Clone, Debug, Serialize)]
 pub enum ReplayVerdict {
-    /// It would succeed.
+    /// Replay would succeed.
     WouldSucceed {
         /// Where the log ends.
         end: Lsn,
         /// Epoch of the cluster map.
         map_epoch: u64,
-        /// Process starts so far, as the node counts them.
+        /// The node's last incarnation.
         incarnation: u64,
-        /// Partitions that have a state.
+        /// Number of partition replicas.
         partitions: usize,
     },
-    /// It would be refused.
+    /// Replay would fail.
     WouldFail {
-        /// Why.
+        /// The reason.
         why: String,
     },
 }
 
-/// All that there is to say.
+/// The inspection report.
 #[derive(Clone, Debug, Serialize)]
 pub struct LogInspection {
     /// UUID of the log.
@@ -139,33 +138,33 @@ pub struct LogInspection {
     pub groups: u64,
     /// Bytes of ring between the tail and the end.
     pub used_bytes: u64,
-    /// Process start of the last group.
+    /// The incarnation that wrote the last group.
     pub last_incarnation: Option<u64>,
     /// "External durable through" pairs of the last group that has some.
     pub externals: Vec<(u64, Lsn)>,
-    /// By owner.
+    /// Totals by owner.
     #[serde(serialize_with = "as_list")]
     pub streams: BTreeMap<Owner, StreamSum>,
-    /// By kind.
+    /// Totals by record type.
     pub kinds: BTreeMap<&'static str, Kind>,
-    /// Where the walk over the groups ends.
+    /// The position at which the scan stopped.
     pub end: Lsn,
-    /// Why it ends there.
+    /// Why the scan stopped there.
     pub ending: Option<Ending>,
-    /// Groups behind the end.
+    /// Number of groups found beyond the end.
     pub strays: u64,
     /// The first of them.
     pub first_stray: Option<StrayReport>,
-    /// Data devices that say who they are.
+    /// Data devices with a readable superblock.
     pub devices: Vec<u32>,
-    /// Data devices that do not, and why.
+    /// The other data devices, each with its error.
     pub unusable: Vec<(String, String)>,
-    /// What a start would say.
+    /// The predicted result of replay.
     pub replay: ReplayVerdict,
 }
 
 impl LogInspection {
-    /// True if the log would be replayed.
+    /// Whether replay would succeed.
     pub const fn is_well(&self) -> bool {
         matches!(self.replay, ReplayVerdict::WouldSucceed { .. })
     }
@@ -185,7 +184,7 @@ fn as_list<S: serde::Serializer>(
     serializer.collect_seq(streams.iter().map(|(owner, sum)| Line { owner, sum }))
 }
 
-/// What the walk over the groups has added up.
+/// Totals accumulated during the scan.
 #[derive(Default)]
 struct Sums {
     groups: u64,
@@ -243,12 +242,12 @@ impl Sums {
     }
 }
 
-/// Walks over the log on `log`, then replays it as a start would, without writing anything.
-/// `devices` are the data devices that could be opened, `unusable` the others: a log can be looked
-/// at without them. `visit` gets each record.
+/// Scans the log on `log`, then does a dry run of replay. Nothing is written. `devices` are the
+/// data devices that could be opened, and `unusable` are the others; inspection works without them.
+/// `visit` is called for each record.
 ///
 /// # Errors
-/// If there is no log that could be walked over.
+/// If the device holds no log that can be scanned.
 pub async fn inspect_log(
     rt: &Rt,
     pool: &BufPool,
@@ -287,7 +286,7 @@ pub async fn inspect_log(
     })
 }
 
-/// Replays as a start would. Also returns which data devices are there.
+/// Does a dry run of replay. Also returns the ids of the readable data devices.
 async fn verdict(
     rt: &Rt,
     pool: &BufPool,

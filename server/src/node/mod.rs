@@ -1,14 +1,14 @@
-//! A node: the parts of a server, put together.
+//! A node: assembles the parts of a server.
 //!
-//! | file | what |
+//! | module | responsibility |
 //! |---|---|
-//! | `format` | makes a new node |
-//! | `start` | brings a node back from its log and devices, in the order in which that is safe |
-//! | `replay` | sorts what the log holds |
-//! | `serve` | who answers which request |
+//! | `format` | formats a new node |
+//! | `start` | recovers a node from its log and devices, in a safe order |
+//! | `replay` | dispatches log records to the owners of their streams |
+//! | `serve` | routes requests |
 //! | `checkpoint` | keeps the log short |
-//! | `bfs_watch` | what the status says of the backing file system |
-//! | `inspect`, `record_names` | what a log holds, for people, without changing it |
+//! | `bfs_watch` | probes the backing file system for status requests |
+//! | `inspect`, `record_names` | read-only inspection of a log |
 
 mod bfs_monitor;
 mod checkpoint;
@@ -41,44 +41,44 @@ pub use format::{JoinPlan, PARTITIONS_MAX, Plan, Progress, format, join};
 pub use inspect::{Kind, LogInspection, Owner, RecordLine, ReplayVerdict, inspect_log};
 pub use start::{Parts, RecoveryNews, SESSION_LEASE, check_bfs};
 
-/// Why a node cannot start (or be formatted).
+/// An error from starting or formatting a node.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A data device.
+    /// A data device cannot be used.
     #[error(transparent)]
     Device(#[from] OpenError),
-    /// The commit log.
+    /// The commit log cannot be used.
     #[error("commit log: {0}")]
     Log(#[from] LogError),
-    /// The map in the log.
+    /// The log contains no valid cluster map.
     #[error("commit log: {0}. `bbd format` makes a node")]
     Map(#[from] bb_cluster::MapError),
-    /// The voter's log.
+    /// The Raft voter cannot start.
     #[error(transparent)]
     Voter(#[from] VoterError),
-    /// The backing file system.
+    /// The backing file system cannot be used.
     #[error("backing file system: {0}")]
     Bfs(#[from] BfsError),
-    /// Another backing file system than the one that the cluster was formatted with.
+    /// The mounted backing file system is not the one that the cluster was formatted with.
     #[error(
         "the backing file system has UUID {found}, the cluster was formatted with {expected}. \
          Is the right one mounted?"
     )]
     OtherBfs {
-        /// What is mounted.
+        /// UUID of the mounted file system.
         found: crate::blockstore::Uuid,
-        /// What the map says.
+        /// UUID in the cluster map.
         expected: crate::blockstore::Uuid,
     },
-    /// The cluster does not take the node in.
+    /// The node cannot join the cluster.
     #[error("cannot join the cluster: {0}")]
     Join(String),
-    /// The devices of the configuration are not those of the map.
+    /// The configured devices do not match the cluster map.
     #[error("{0}")]
     Devices(String),
 }
 
-/// A node that serves.
+/// A running node.
 pub struct Node {
     ctx: Context,
     council: Rc<Council>,
@@ -93,12 +93,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// What its parts share.
+    /// The resources that the node's parts share.
     pub const fn context(&self) -> &Context {
         &self.ctx
     }
 
-    /// Its part in the cluster.
+    /// The node's membership service.
     pub const fn council(&self) -> &Rc<Council> {
         &self.council
     }
@@ -113,25 +113,25 @@ impl Node {
         self.partitions.replicas()
     }
 
-    /// Where the written part of a block is on one of this node's devices, in bytes.
+    /// The byte range that the written part of a block occupies on one of this node's devices.
     pub fn place_of(&self, device: DeviceId, pg: PgId, index: u8) -> Option<Range<u64>> {
         self.stores.get(&device)?.place_of(pg, index)
     }
 
-    /// True while this node may answer for the partitions that it serves.
+    /// Whether this node may reply as the primary of its partitions.
     pub fn has_lease(&self) -> bool {
         self.ctx.shared.lease.is_valid(self.ctx.shared.map().epoch)
     }
 
-    /// Ends in good order, after the transport has been stopped: everything acknowledged is
-    /// durable anyway; this spares the next start the search for a torn tail.
+    /// Shuts the node down. Stop the transport first. Acknowledged data is already durable; a clean
+    /// close only saves the next start from searching for a torn tail.
     ///
     /// # Errors
-    /// The log's failure.
+    /// If the log fails.
     pub async fn stop(&self) -> Result<(), LogError> {
         self.stopping.set(true);
         self.council.stop();
-        // Mutations of background work that was under way may still be on their way to the log.
+        // Background work may still have mutations in flight to the log.
         self.ctx.rt.sleep(Duration::from_millis(10)).await;
         self.ctx.log.close().await
     }

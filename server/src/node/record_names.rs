@@ -1,4 +1,4 @@
-//! Names of log records, for people. The matches are exhaustive, so that a new kind gets one.
+//! Display names of log records. The matches are exhaustive, so every new record type gets a name.
 
 use bb_commitlog::StreamId;
 
@@ -11,7 +11,7 @@ use crate::partition::record::Record;
 use crate::partition::region::mutation::RegionMutation;
 use crate::partition::session::SessionChange;
 
-/// What the payload of a record of `stream` is.
+/// Returns the name of a record of `stream`.
 pub(super) fn name(stream: StreamId, payload: &[u8]) -> &'static str {
     match Stream::from_id(stream) {
         Some(Stream::Map) => "votes",
@@ -24,7 +24,7 @@ pub(super) fn name(stream: StreamId, payload: &[u8]) -> &'static str {
     }
 }
 
-/// What cannot be read: a replay will say why.
+/// The name of a record that cannot be decoded. Replay reports the reason.
 const UNKNOWN: &str = "unreadable";
 
 const fn mutation(mutation: &Mutation) -> &'static str {
@@ -94,7 +94,7 @@ mod tests {
     use crate::fuzz_tests::life;
     use crate::partition::Mutation;
 
-    /// Rows of the page's tables of mutations: by table and kind, the name and the size.
+    /// Parses the mutation tables of the format document into (table, kind) -> (name, size).
     fn documented() -> BTreeMap<(u8, u8), (String, String)> {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/format-partitions.md");
         let page = std::fs::read_to_string(page).expect("the page");
@@ -117,7 +117,7 @@ mod tests {
         rows
     }
 
-    /// Where the kind stands in the body.
+    /// Offset of the kind byte in the body.
     fn kind_at(table: u8) -> usize {
         [0, 0, 16, 8][usize::from(table) - 1]
     }
@@ -139,7 +139,7 @@ mod tests {
             seen.insert((table, kind));
         }
         assert_eq!(seen, documented.keys().copied().collect(), "all of them, and no other");
-        // And the source knows no others.
+        // The code must not accept any undocumented kind.
         for table in 1..=4 {
             let next = 1 + documented.keys().filter(|(of, _)| *of == table).count();
             let mut body = vec![0; 200];

@@ -1,4 +1,4 @@
-//! Sorting what the log holds to those whose streams they are.
+//! Dispatches replayed log records to the owners of their streams.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::context::Stream;
 use crate::membership::{Ballots, LocalState};
 use crate::partition::PartitionReplay;
 
-/// What replay has brought back.
+/// The state recovered by replay.
 #[derive(Default)]
 pub(super) struct Replayed {
     pub(super) local: LocalState,
@@ -50,8 +50,8 @@ impl Replayed {
             },
             Some(Stream::Blocks { device, page }) => {
                 let Some(store) = self.stores.get_mut(&device) else {
-                    // Whether it may be absent is for the map to say, which may come later. What
-                    // it has left here goes with the first checkpoint that comes to it.
+                    // The device is absent. The map, which may be replayed later, decides whether
+                    // that is allowed. The checkpointer retires the leftover stream.
                     return Ok(());
                 };
                 match event {

@@ -1,4 +1,4 @@
-//! Who answers which request.
+//! Routes each request to its handler.
 
 use std::rc::Rc;
 
@@ -18,8 +18,8 @@ impl Service for Node {
             let leased = needs_lease(request.header.kind);
             let addressed = if leased { self.tenure_of(&request) } else { None };
             let answer = self.route(request).await;
-            // After the answer was computed, in one turn with its leaving: what a successor has
-            // changed since cannot be missing in it.
+            // Check the lease after computing the reply, with no await before it is sent. The reply
+            // then cannot miss a change made by a later primary.
             if leased && !self.has_lease() {
                 return Err(Failure::new(Code::Fenced, "this node has no lease now"));
             }
@@ -50,7 +50,7 @@ impl Service for Node {
     }
 }
 
-/// What only the primary of a partition may answer.
+/// Whether only a primary with a valid lease may reply to this kind of request.
 const fn needs_lease(kind: Kind) -> bool {
     matches!(
         kind,
@@ -83,7 +83,7 @@ const fn needs_lease(kind: Kind) -> bool {
 }
 
 impl Node {
-    /// The partition that a request addresses, and under which tenure of this node.
+    /// Returns the addressed partition and this node's tenure as its primary.
     fn tenure_of(&self, request: &Incoming) -> Option<(Rc<Partition>, u64)> {
         if request.header.kind == Kind::SessionOpen {
             return None;
@@ -93,8 +93,8 @@ impl Node {
         Some((partition, tenure))
     }
 
-    /// The future of a request has room for whatever is not boxed here: only what moves blocks is not,
-    /// so that a small read does not have to pay for two kilobytes of a commit's state.
+    /// The returned future is as large as its largest unboxed branch. Only block I/O is unboxed, so
+    /// that a small read does not pay for the two kilobytes of a commit's state.
     async fn route(&self, request: Incoming) -> Result<Response, Failure> {
         match request.header.kind {
             Kind::Ping => Ok(Response::default()),
@@ -128,7 +128,8 @@ impl Node {
             | Kind::Filled
             | Kind::HandOver => boxed(|| self.council.handle(request)).await,
             Kind::SessionOpen => boxed(|| self.sessions.open(&request)).await,
-            // A session is over: from a server to each node, once for all of its partitions.
+            // A server announces the end of a session once per node, for all of that node's
+            // partitions.
             Kind::SessionClose if request.header.target == WHOLE_NODE => {
                 let partitions = self.partitions.partitions();
                 boxed(|| self.files.end_session_here(partitions, &request)).await
@@ -209,7 +210,7 @@ impl Node {
         Ok(Response::body(meta::encode(&status)))
     }
 
-    /// The devices of this node: those that serve, and those that the map has given up.
+    /// The status of this node's devices, including those that the map lists as failed.
     fn device_status(&self) -> Vec<DeviceStatus> {
         let map = self.ctx.shared.map();
         map.devices

@@ -1,10 +1,10 @@
-//! Bringing a node back, in the order in which that is safe.
+//! Node start-up. The order of the steps matters:
 //!
-//! 1. Superblocks say who the devices are; the log is replayed into tables.
-//! 2. The map says whether these are the right devices and the right backing file system.
-//! 3. The new incarnation takes its lock on the backing file system and is logged.
-//! 4. Blocks that may be torn are read and checked.
-//! 5. Only then anything is served.
+//! 1. Identify the devices by their superblocks, and replay the log into tables.
+//! 2. Check the devices and the backing file system against the map.
+//! 3. Take the new incarnation's lock on the backing file system, and log the incarnation.
+//! 4. Read and verify the blocks that may be torn.
+//! 5. Start serving.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -33,55 +33,55 @@ use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 use crate::residency::Residency;
 
-/// Usual lease of a session: several lost renewals, and a server that restarts.
+/// The default session lease. It outlasts several lost renewals and a server restart.
 pub const SESSION_LEASE: Duration = Duration::from_secs(60);
 
-/// What a node is made of.
+/// The resources and settings from which a node is started.
 pub struct Parts {
-    /// Where it listens; the map is corrected if it says something else.
+    /// The listen address. It replaces the one in the map.
     pub address: Address,
-    /// Its other endpoints.
+    /// The node's additional endpoints.
     pub rails: Vec<bb_proto::Rail>,
-    /// Buffers.
+    /// The buffer pool.
     pub pool: BufPool,
     /// The commit log's device.
     pub log: DeviceRef,
-    /// How the log is opened; what it must be is filled in.
+    /// Options for opening the log. Start-up fills in the expected identity.
     pub log_options: Options,
     /// The data devices, in any order.
     pub devices: Vec<DeviceRef>,
-    /// Data devices that could not be opened: name and reason. The node starts without them if
-    /// the map has given them up.
+    /// The name and error of each data device that could not be opened. The node starts without
+    /// them only if they are marked as failed.
     pub unusable: Vec<(String, String)>,
-    /// Devices that the operator gives up: their blocks are reconstructed from others.
+    /// Devices that the operator marks as failed. Reads reconstruct their blocks.
     pub give_up: Vec<DeviceId>,
     /// The backing file system.
     pub bfs: Rc<dyn Bfs>,
-    /// Reaches every node, this one too.
+    /// Sends requests to any node, including this one.
     pub caller: Rc<dyn Caller>,
     /// Settings of the block stores.
     pub blocks: blockstore::Config,
-    /// A client that is not heard of for so long is dead; also how long clients have after a
-    /// restart to show what they have open.
+    /// A session expires after this long without a renewal. It is also the grace period in which
+    /// clients reclaim their open files after a restart.
     pub session_lease: Duration,
-    /// Settings of the partitions; the budget of memory comes from below.
+    /// Settings of the partitions. The memory budget is taken from `metadata_bytes_max`.
     pub host: HostConfig,
-    /// Memory for metadata (rule 16).
+    /// Memory limit for metadata. See invariant 16 (metadata budget).
     pub metadata_bytes_max: u64,
-    /// How much the planner does at a time, where this node leads.
+    /// Rate limits of the planner, used while this node is the leader.
     pub plan: PlanLimits,
-    /// What clients have to prove; without it they are trusted.
+    /// The key and group database for authorizing clients. `None` means that clients are trusted.
     pub security: Option<Secured>,
 }
 
-/// Tells an operator how a start goes on.
+/// A callback that reports the recovery progress of a device.
 pub type RecoveryNews<'a> = &'a dyn Fn(&str, RecoveryProgress);
 
 impl Node {
-    /// Starts a node. When this returns it can answer requests.
+    /// Starts a node. It can handle requests when this returns.
     ///
     /// # Errors
-    /// [`StartError`]; nothing was served and nothing was lost.
+    /// [`StartError`]. Nothing was served and nothing was lost.
     pub async fn start(
         rt: &Rt,
         mut parts: Parts,
@@ -106,7 +106,7 @@ impl Node {
         let journal: Rc<dyn Journal> = ctx.log.clone();
         let host_config = HostConfig {
             metadata_bytes_max,
-            // Nothing is served before the map says that this process is the primary.
+            // Serve a partition only once the map names this incarnation as its primary.
             serve_at_once: false,
             ..parts.host
         };
@@ -142,7 +142,7 @@ impl Node {
         Ok(node)
     }
 
-    /// What the operator gives up, the map gives up.
+    /// Marks the operator's `--give-up` devices as failed in the map, once this node has joined.
     fn give_up_devices(&self, devices: Vec<DeviceId>) {
         let council = self.council.clone();
         self.ctx.rt.spawn(async move {
@@ -168,7 +168,8 @@ impl Node {
     }
 }
 
-/// What is done with each partition that this node serves from now on: like a restart.
+/// Returns the hook that runs when this node becomes a partition's primary. It recovers the
+/// partition's services as after a restart.
 fn on_serve(
     names: &Rc<dyn Namespace>,
     files: &Rc<FileService>,
@@ -190,7 +191,7 @@ fn on_serve(
     })
 }
 
-/// The newest map that the log knows: as a voter, or as a node.
+/// Returns the newer of the maps in the Raft stream and in the node's local stream.
 fn newest_map(replayed: &Replayed) -> Result<ClusterMap, StartError> {
     let noted = replayed.local.map()?;
     let voted = replayed.ballots.recovered().machine();
@@ -203,7 +204,7 @@ fn newest_map(replayed: &Replayed) -> Result<ClusterMap, StartError> {
 
 type Devices = BTreeMap<DeviceId, DeviceRef>;
 
-/// Asks the devices who they are. One that cannot say joins the unusable ones.
+/// Reads the superblocks. A device whose superblock cannot be read is added to `unusable`.
 async fn identify(parts: &mut Parts) -> Result<(Vec<Superblock>, Devices), StartError> {
     let mut superblocks: Vec<Superblock> = Vec::new();
     let mut devices = BTreeMap::new();
@@ -226,8 +227,8 @@ async fn identify(parts: &mut Parts) -> Result<(Vec<Superblock>, Devices), Start
     Ok((superblocks, devices))
 }
 
-/// Groups of a code that this build lacks are read while all their data blocks are there. Whoever
-/// started the wrong build should not learn that from the first lost device.
+/// Warns if this build lacks the cluster's erasure code. Reads still work while all data blocks are
+/// available, so the operator would otherwise find out only when a device fails.
 fn warn_of_codec(map: &ClusterMap) {
     let id = CodecId(u8::try_from(map.codec).unwrap_or(u8::MAX));
     if let Err(error) = codec(id) {
@@ -235,8 +236,9 @@ fn warn_of_codec(map: &ClusterMap) {
     }
 }
 
-/// The map after the operator has given up devices. Its epoch stays: the next one is the cluster's to give,
-/// and whoever had it already would not be told of it.
+/// Marks devices as failed in the local copy of the map. The epoch is unchanged: only the cluster
+/// assigns epochs, and a node that claimed the next one would never fetch the real map of that
+/// epoch.
 fn without(mut map: ClusterMap, give_up: &[DeviceId]) -> ClusterMap {
     for entry in &mut map.devices {
         if give_up.contains(&DeviceId(entry.id)) && entry.state() != DeviceState::Failed {
@@ -247,8 +249,8 @@ fn without(mut map: ClusterMap, give_up: &[DeviceId]) -> ClusterMap {
 }
 
 impl Node {
-    /// A device that fails is given up, in the map: clients place nothing there any more and
-    /// reconstruct what it held.
+    /// Marks the device as failed in the map when it fails. Clients then stop placing blocks on it
+    /// and reconstruct the blocks that it held.
     fn watch(self: &Rc<Self>, id: DeviceId, store: &BlockStore) {
         let node = Rc::downgrade(self);
         store.on_failure(move |why| {
@@ -272,7 +274,7 @@ async fn open_log(
     Ok(Log::open(rt, &parts.pool, &parts.log, options, replayed).await?)
 }
 
-/// Options that refuse the log of other devices for what it is, before anything is replayed.
+/// Returns options that reject a log belonging to other devices, before replay starts.
 pub(super) fn expecting(mut options: Options, superblocks: &[Superblock]) -> Options {
     let first = superblocks.first();
     if let Some(first) = first.filter(|_| !planted::is(Planted::TrustAnyDevice)) {
@@ -282,8 +284,8 @@ pub(super) fn expecting(mut options: Options, superblocks: &[Superblock]) -> Opt
     options
 }
 
-/// The devices must be the map's, and those of this log; all that the map has not given up must be
-/// there.
+/// Checks that the devices belong to this log and this map, and that every device not marked as
+/// failed is present.
 fn check_devices(
     map: &ClusterMap,
     me: NodeId,
@@ -332,10 +334,10 @@ fn check_devices(
     Err(StartError::Devices(text))
 }
 
-/// The backing file system must be the cluster's.
+/// Checks that the backing file system belongs to the cluster.
 ///
 /// # Errors
-/// [`StartError::OtherBfs`].
+/// [`StartError::WrongBfs`].
 pub fn check_bfs(map: &ClusterMap, bfs: &dyn Bfs) -> Result<(), StartError> {
     let found = bfs.uuid();
     let expected: [u8; 16] = map.bfs.as_slice().try_into().unwrap_or_default();
@@ -345,9 +347,9 @@ pub fn check_bfs(map: &ClusterMap, bfs: &dyn Bfs) -> Result<(), StartError> {
     Err(StartError::OtherBfs { found: Uuid(found), expected: Uuid(expected) })
 }
 
-/// What the log can keep of metadata. It is always enough for a log that is not larger than a
-/// quarter of the ring; a third of that is left for the replicas that come from nodes that are down
-/// and for those whose primary, on another node, does not see this log.
+/// Limits the metadata budget to what the log can checkpoint, which is a quarter of the ring. A
+/// third of that is reserved for replicas taken over from failed nodes, and for backups, whose
+/// primaries cannot see this log's usage.
 fn metadata_budget(wanted_bytes: u64, log: &Log) -> u64 {
     let ring_bytes = log.usage().ring_bytes;
     let log_bytes = ring_bytes / 6;
@@ -396,7 +398,7 @@ async fn recover_stores(
     for (id, device) in devices {
         let map = ctx.shared.map();
         if map.device(id).is_none_or(|entry| entry.state() == DeviceState::Failed) {
-            // Given up once, it comes back only formatted, under another number.
+            // A failed device returns only after a format, under a new id.
             replayed.stores.remove(&id);
             continue;
         }

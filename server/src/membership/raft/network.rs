@@ -1,4 +1,4 @@
-//! Messages between voters.
+//! Transport of Raft messages between voters.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use super::state_machine::Replicated;
 use crate::context::Shared;
 use crate::membership::ASK;
 
-/// Sends to whoever has a voter number in the newest map that this node knows.
+/// Sends Raft messages, resolving voter ids with the newest map that this node has.
 pub(crate) struct VoterNet {
     pub(crate) rt: Rt,
     pub(crate) caller: Rc<dyn Caller>,
@@ -26,12 +26,13 @@ pub(crate) struct VoterNet {
     pub(crate) moved: Rc<Moved>,
 }
 
-/// Voters that listen elsewhere than the map says: what it said when they were heard, and where they are.
+/// Voters whose address differs from the map. Each entry holds the address in the map at the time,
+/// and the actual address.
 #[derive(Default)]
 pub(crate) struct Moved(RefCell<BTreeMap<VoterNumber, (String, String)>>);
 
 impl Moved {
-    /// A voter has said where it is.
+    /// Records the address that a voter reported.
     pub(crate) fn heard(&self, map: &ClusterMap, from: VoterNumber, address: &str) {
         let Some(in_map) = address_in(map, from) else { return };
         if address.is_empty() || in_map == address {
@@ -41,7 +42,7 @@ impl Moved {
         }
     }
 
-    /// Where a voter is that has this address in the map.
+    /// Returns the actual address of a voter whose address in the map is `in_map`.
     fn find(&self, voter: VoterNumber, in_map: String) -> String {
         match self.0.borrow().get(&voter) {
             Some((before, now)) if *before == in_map => now.clone(),
@@ -56,14 +57,14 @@ fn address_in(map: &ClusterMap, voter: VoterNumber) -> Option<String> {
 
 impl Net for VoterNet {
     fn send(&self, to: VoterNumber, messages: Vec<Vec<u8>>) {
-        // A voter's own log may be ahead of the map in force, or (a new voter's) behind it.
+        // The voter's applied state may be ahead of the current map or, on a new voter, behind it.
         let known = address_in(&self.replicated.state().map, to);
         let Some(address) = known.or_else(|| address_in(&self.shared.map(), to)) else { return };
         let address = self.moved.find(to, address);
         let own_address = self.shared.address.0.to_string();
         let body = encode(&RaftMessages { messages, from: self.own.0, address: own_address });
         let request = Outgoing::new(Kind::Raft, ServiceClass::Control, ASK, body);
-        // Lost messages are the library's business.
+        // Raft tolerates lost messages.
         self.rt.spawn(self.caller.call(&Address::from(address.as_str()), request));
     }
 }

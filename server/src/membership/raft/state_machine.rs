@@ -1,4 +1,4 @@
-//! The map as the Raft group's log drives it.
+//! The Raft state machine that holds the cluster map.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -8,34 +8,34 @@ use bb_consensus::{Machine, Position, SnapshotRefused};
 use bb_runtime::sync::Notify;
 use prost::Message;
 
-/// What a voter's log has made of the map. Shared with whoever reads it.
+/// The state that a voter has applied, shared with its readers.
 #[derive(Default)]
 pub struct Replicated {
     state: RefCell<ClusterState>,
-    /// Wakes with every command.
+    /// Notified after every command.
     pub changed: Notify,
 }
 
 impl Replicated {
-    /// A state to begin with.
+    /// Creates the shared state.
     pub fn new(state: ClusterState) -> Rc<Self> {
         Rc::new(Self { state: RefCell::new(state), changed: Notify::new() })
     }
 
-    /// The state. Never held across an await.
+    /// Borrows the state. Do not hold the borrow across an await.
     pub fn state(&self) -> std::cell::Ref<'_, ClusterState> {
         self.state.borrow()
     }
 }
 
-/// The machine of the Raft group.
+/// Applies Raft log entries to the shared state.
 pub(crate) struct MapMachine(pub(crate) Rc<Replicated>);
 
 impl Machine for MapMachine {
     fn apply(&mut self, position: Position, data: &[u8]) -> Vec<u8> {
         let executed = match Command::decode_command(data) {
             Ok(command) => self.0.state.borrow_mut().execute(position.term, &command),
-            // All voters refuse it alike; `bbd` refuses to run beside newer ones at the handshake.
+            // All voters reject it alike, because the handshake refuses peers of a newer version.
             Err(error) => Executed { void: error.to_string(), ..Executed::default() },
         };
         self.0.changed.notify_all();

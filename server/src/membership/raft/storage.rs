@@ -1,7 +1,7 @@
-//! A voter's log: one stream of the commit log.
+//! A voter's Raft storage, kept as one stream of the commit log.
 //!
-//! The commit log asks a stream for a snapshot when it keeps the ring's tail. So the snapshot of
-//! this stream is a bundle: the voter's last checkpoint, and the records behind it.
+//! The commit log requests a snapshot from any stream that pins the tail of its ring. The snapshot
+//! of this stream is therefore a bundle of the last Raft checkpoint and all records after it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ use crate::partition::table::{put_bytes, put_len, put_u32, take_bytes, take_len,
 const MAGIC: u32 = u32::from_le_bytes(*b"BBVB");
 const VERSION: u32 = 1;
 
-/// What replay brings of a voter's stream.
+/// A voter's stream as recovered by replay.
 #[derive(Default)]
 pub struct Ballots {
     recovered: Recovered,
@@ -30,10 +30,10 @@ pub struct Ballots {
 }
 
 impl Ballots {
-    /// Takes in a snapshot of the stream.
+    /// Loads a snapshot of the stream.
     ///
     /// # Errors
-    /// Why it cannot be read.
+    /// A message if it cannot be decoded.
     pub fn snapshot(&mut self, bytes: &[u8]) -> Result<(), String> {
         let text = |error: &dyn std::fmt::Display| format!("the voter's snapshot: {error}");
         let mut reader = Reader::new(bytes);
@@ -57,10 +57,10 @@ impl Ballots {
         reader.finish().map_err(|e| text(&e))
     }
 
-    /// Takes in a record.
+    /// Applies a record.
     ///
     /// # Errors
-    /// Why it cannot be read.
+    /// A message if it cannot be decoded.
     pub fn record(&mut self, bytes: &[u8]) -> Result<(), String> {
         let text = |error: RecoverError| format!("the voter's record: {error}");
         self.recovered.record(bytes).map_err(text)?;
@@ -68,7 +68,7 @@ impl Ballots {
         Ok(())
     }
 
-    /// What the voter had.
+    /// The recovered Raft state.
     pub const fn recovered(&self) -> &Recovered {
         &self.recovered
     }
@@ -78,7 +78,7 @@ impl Ballots {
     }
 }
 
-/// What the stream holds, for a snapshot at any time.
+/// An in-memory copy of the stream, from which a snapshot can be made at any time.
 #[derive(Default)]
 pub(crate) struct Mirror {
     checkpoint: Vec<u8>,
@@ -97,39 +97,40 @@ impl Mirror {
     }
 }
 
-/// Resolves when it is in the log.
+/// Resolves when the write is durable.
 pub type Written = Pin<Box<dyn Future<Output = Result<(), LogError>>>>;
 
 enum Step {
     Append(Vec<Vec<u8>>),
     Checkpoint(Vec<u8>),
-    /// The commit log wants the stream to begin anew.
+    /// Rewrites the stream as a snapshot, so that the commit log can trim its ring.
     Again,
 }
 
-/// A step, and who waits for it.
+/// A queued operation and the channel for its result.
 type Queued = (Step, oneshot::Sender<Result<(), LogError>>);
 
-/// The stream, written in the order of calls.
+/// Writes the stream in call order.
 pub struct LogStore {
     rt: Rt,
     log: Rc<Log>,
     mirror: RefCell<Mirror>,
     queue: RefCell<VecDeque<Queued>>,
     busy: Cell<bool>,
-    /// The log takes one snapshot of a stream at a time, and two may want one: the voter and the ring.
+    /// The log accepts one snapshot per stream at a time, but both Raft and the checkpointer
+    /// request them.
     snapshots: Semaphore,
 }
 
 impl LogStore {
-    /// Goes on with what the stream holds.
+    /// Continues from the replayed contents.
     pub(crate) fn new(rt: Rt, log: Rc<Log>, mirror: Mirror) -> Rc<Self> {
         let (queue, busy) = (RefCell::default(), Cell::new(false));
         let snapshots = Semaphore::new(1);
         Rc::new(Self { rt, log, mirror: RefCell::new(mirror), queue, busy, snapshots })
     }
 
-    /// Has the stream begin anew, for the ring's sake.
+    /// Rewrites the stream as a snapshot, so that the commit log can trim its ring.
     pub(crate) fn checkpoint_now(self: &Rc<Self>) -> Written {
         self.enqueue(Step::Again)
     }
@@ -153,7 +154,8 @@ impl LogStore {
             let Some((step, done)) = next else { break };
             match self.write(step).await {
                 Ok(written) => {
-                    // The next one may go before this is durable: the log keeps the order.
+                    // The next write need not wait until this one is durable: the log preserves the
+                    // order.
                     self.rt.spawn(async move {
                         let _ = done.send(written.await);
                     });
@@ -201,7 +203,7 @@ impl LogStore {
     }
 }
 
-/// The store as a voter sees it.
+/// Implements the consensus crate's storage trait.
 pub(crate) struct Handle(pub(crate) Rc<LogStore>);
 
 impl Store for Handle {

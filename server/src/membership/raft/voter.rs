@@ -1,4 +1,4 @@
-//! A node that votes.
+//! Starts and runs this node's Raft voter.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -16,31 +16,31 @@ use super::storage::{Ballots, Handle, LogStore, Mirror};
 use crate::context::Stream;
 use crate::membership::Council;
 
-/// A voter that cannot begin.
+/// An error from starting a voter.
 #[derive(Debug, thiserror::Error)]
 pub enum VoterError {
-    /// Its log.
+    /// The Raft log cannot be loaded.
     #[error("the voter's log: {0}")]
     Start(#[from] StartError),
-    /// What another voter has left there.
+    /// The stream of a previous voter cannot be retired.
     #[error("the voter's log: {0}")]
     Log(#[from] LogError),
-    /// A new group.
+    /// A new Raft group cannot be created.
     #[error("the first map: {0}")]
     Create(#[from] CreateError),
 }
 
-/// A node's voice in the Raft group.
+/// This node's member of the Raft group.
 pub(crate) struct Voter {
     pub(crate) consensus: Consensus,
     pub(crate) replicated: Rc<Replicated>,
     pub(crate) store: Rc<LogStore>,
     pub(crate) moved: Rc<Moved>,
-    /// A change of the group is under way.
+    /// A change of voters is in progress.
     pub(crate) changing: Cell<bool>,
 }
 
-/// Makes the group of a new cluster, with one voter: what `bbd format` does.
+/// Creates the Raft group of a new cluster, with a single voter. `bbd format` calls this.
 ///
 /// # Errors
 /// [`VoterError`].
@@ -62,7 +62,7 @@ impl Voter {
         self.consensus.role() == Role::Leader
     }
 
-    /// The node that leads.
+    /// The node that is the Raft leader, if known.
     pub(crate) fn leader_node(&self, map: &ClusterMap) -> Option<NodeId> {
         let number = self.consensus.leader()?;
         let known = |map: &ClusterMap| {
@@ -73,7 +73,7 @@ impl Voter {
 }
 
 impl Council {
-    /// Begins to vote, if the map, or what the log holds, says that this node does.
+    /// Starts the voter if the map lists this node as one.
     pub(crate) fn begin_voting(self: &Rc<Self>, ballots: Ballots) -> Result<(), VoterError> {
         let map = self.shared.map();
         let Some(number) = map.node(self.shared.node).map(|node| node.voter).filter(|n| *n != 0)
@@ -122,23 +122,24 @@ impl Council {
         Ok(())
     }
 
-    /// What was logged under another number belongs to a voter that is no more: it is gone from the
-    /// log before the first record of this one, or the next replay would meet two voters' records.
+    /// Retires the stream of a previous voter id. This must precede the new voter's first record,
+    /// or the next replay would mix the records of two voters.
     fn forget_votes(&self) -> Result<(), VoterError> {
         match self.log.retire(Stream::Map.id()) {
-            // The log keeps the order: what follows is not durable before this is.
+            // The log preserves the order, so no later record becomes durable before the
+            // retirement.
             Ok(_) | Err(LogError::UnknownStream { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// The map says whether this node votes, and under which number.
+    /// Starts voting, or restarts the process, if the map has given this node a new voter id.
     pub(crate) fn follow_voting(self: &Rc<Self>) {
         let map = self.shared.map();
         let wanted = map.node(self.shared.node).map_or(0, |node| node.voter);
         let own = self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.number().0);
         if wanted == own || wanted == 0 {
-            // One that votes no more leads nothing; it is forgotten at the next start.
+            // A removed voter cannot lead. It is discarded at the next start.
             return;
         }
         if own != 0 {
@@ -149,7 +150,7 @@ impl Council {
         }
     }
 
-    /// Takes over what the group decides.
+    /// Installs each map that the Raft group commits.
     async fn follow_votes(self: Rc<Self>, voter: &Rc<Voter>) {
         loop {
             let (applied, role) =
