@@ -256,13 +256,13 @@ pub struct Executed {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// The bytes are not a command.
-    #[error("command cannot be read: {0}")]
+    #[error("cannot decode command: {0}")]
     Decode(String),
     /// Written by a newer version.
-    #[error("command has version {0}, this program knows up to {COMMAND_VERSION}")]
+    #[error("command has version {0}; this program supports up to {COMMAND_VERSION}")]
     Newer(u32),
     /// The command contains no change.
-    #[error("command without a change")]
+    #[error("command contains no change")]
     Empty,
 }
 

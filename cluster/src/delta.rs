@@ -133,7 +133,7 @@ impl MapDelta {
             return Err(MapError::NotTheBase { has: map.epoch, base: self.base });
         }
         if self.rest.epoch <= self.base {
-            return Err(MapError::Inconsistent("a delta that leads back"));
+            return Err(MapError::Inconsistent("a delta does not advance the epoch"));
         }
         self.rest.check_version()?;
         let mut next = ClusterMap {
@@ -162,14 +162,14 @@ impl MapDelta {
         for at in 0..count {
             id = id
                 .checked_add(self.steps[at])
-                .ok_or(MapError::Inconsistent("a partition out of range"))?;
+                .ok_or(MapError::Inconsistent("a partition id is out of range"))?;
             let entry = partitions
                 .get_mut(id as usize)
-                .ok_or(MapError::Inconsistent("a partition out of range"))?;
+                .ok_or(MapError::Inconsistent("a partition id is out of range"))?;
             let replicas = self
                 .replicas
                 .get(self.which[at] as usize)
-                .ok_or(MapError::Inconsistent("a combination out of range"))?;
+                .ok_or(MapError::Inconsistent("a replica set index is out of range"))?;
             *entry = PartitionEntry {
                 config: self.configs[at],
                 since: self.configs[at].saturating_sub(self.tenures[at]),

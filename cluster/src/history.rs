@@ -76,7 +76,7 @@ impl MapHistory {
     /// `changed`. The update is the shorter of the delta and the whole map. It is the whole map if
     /// `from` predates the history.
     pub fn update(&mut self, map: &ClusterMap, from: u64) -> MapUpdate {
-        debug_assert_eq!(map.epoch, self.epoch, "the history belongs to this map");
+        debug_assert_eq!(map.epoch, self.epoch, "the history must belong to this map");
         if from >= self.epoch {
             return MapUpdate::Current;
         }

@@ -240,16 +240,16 @@ pub struct ClusterMap {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MapError {
     /// The bytes are not a map.
-    #[error("cluster map cannot be read: {0}")]
+    #[error("cannot decode the cluster map: {0}")]
     Decode(String),
     /// Written by a newer version.
-    #[error("cluster map has format {0}, this program knows up to {FORMAT_VERSION}")]
+    #[error("cluster map has format {0}; this program supports up to {FORMAT_VERSION}")]
     Newer(u32),
     /// The map violates an invariant.
     #[error("cluster map is inconsistent: {0}")]
     Inconsistent(&'static str),
     /// The delta applies to a different map.
-    #[error("changes lead on from epoch {base}, the map has epoch {has}")]
+    #[error("map delta applies to epoch {base}, but the map has epoch {has}")]
     NotTheBase {
         /// Epoch of the map.
         has: u64,
@@ -283,7 +283,7 @@ impl ClusterMap {
 
     pub(crate) fn check(&self) -> Result<(), MapError> {
         if self.cluster.len() != 16 || self.bfs.len() != 16 {
-            return Err(MapError::Inconsistent("UUIDs have 16 bytes"));
+            return Err(MapError::Inconsistent("a UUID is not 16 bytes long"));
         }
         if self.partitions.is_empty() {
             return Err(MapError::Inconsistent("no partitions"));
@@ -295,13 +295,13 @@ impl ClusterMap {
         if !self.partitions.iter().all(|p| p.all_nodes().all(known))
             || !self.devices.iter().all(|d| known(d.node))
         {
-            return Err(MapError::Inconsistent("an entry names an unknown node"));
+            return Err(MapError::Inconsistent("an entry refers to an unknown node"));
         }
         if !(1..=16).contains(&self.data) || self.parity > 4 {
-            return Err(MapError::Inconsistent("geometry outside of 1+0 to 16+4"));
+            return Err(MapError::Inconsistent("the geometry is not between 1+0 and 16+4"));
         }
         if !(20..=40).contains(&self.region_log2) {
-            return Err(MapError::Inconsistent("region size outside of 1 MiB to 1 TiB"));
+            return Err(MapError::Inconsistent("the region size is not between 1 MiB and 1 TiB"));
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ fn replay(steps: &[(u8, u32, u32, u32)], each: impl Fn(&ClusterState, &ClusterSt
         let before = state.clone();
         let executed = state.execute(TERM, &command);
         if !executed.void.is_empty() {
-            assert_eq!(before, state, "a void command changed something: {}", executed.void);
+            assert_eq!(before, state, "a rejected command changed the state: {}", executed.void);
         }
         each(&before, &state, &command);
     }
@@ -45,7 +45,7 @@ proptest! {
     fn replicas_that_execute_the_same_log_are_equal_byte_for_byte(steps in steps()) {
         let copy = std::cell::RefCell::new(cluster(4, 12, 1));
         replay(&steps, |_, after, command| {
-            let sent = Command::decode_command(&command.encode_command()).expect("whole");
+            let sent = Command::decode_command(&command.encode_command()).expect("decodes");
             copy.borrow_mut().execute(TERM, &sent);
             assert_eq!(copy.borrow().encode_snapshot(), after.encode_snapshot());
         });
@@ -68,9 +68,9 @@ proptest! {
         for base in &old {
             let got = match history.update(&first.map, base.epoch) {
                 MapUpdate::Current => base.clone(),
-                MapUpdate::Whole(bytes) => ClusterMap::decode_map(&bytes).expect("whole"),
+                MapUpdate::Whole(bytes) => ClusterMap::decode_map(&bytes).expect("decodes"),
                 MapUpdate::Delta(bytes) => {
-                    let delta = MapDelta::decode_delta(&bytes).expect("whole");
+                    let delta = MapDelta::decode_delta(&bytes).expect("decodes");
                     for other in old.iter().filter(|other| other.epoch != base.epoch) {
                         let refused = matches!(delta.apply(other), Err(MapError::NotTheBase { .. }));
 prop_assert!(refused);

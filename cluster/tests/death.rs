@@ -63,7 +63,7 @@ fn two_reporters_and_silence_take_a_node_down_when_its_lease_is_over() {
     leader.suspicions = vec![suspicion(&leader.state, 2, 3, 20_500, 22_400)];
     assert_eq!(leader.judge(3, 22_500), Judgement::Stays, "one reporter is not enough");
     leader.suspicions.push(suspicion(&leader.state, 4, 3, 20_500, 22_400));
-    assert_eq!(leader.judge(3, 21_900), Judgement::Stays, "it has renewed lately");
+    assert_eq!(leader.judge(3, 21_900), Judgement::Stays, "the node renewed recently");
     assert_eq!(leader.judge(3, 22_500), Judgement::GoesAt(ms(23_130)));
     assert_eq!(leader.judge(3, 23_129), Judgement::GoesAt(ms(23_130)));
     assert_eq!(leader.judge(3, 23_130), Judgement::GoesNow);
@@ -100,7 +100,7 @@ fn who_goes_already_goes_on_going_and_no_other_one_with_k_of_one() {
     leader.going.insert(NodeId(3));
     assert_eq!(leader.judge(3, 22_000), Judgement::GoesAt(ms(23_130)));
     assert_eq!(leader.judge(4, 90_000), Judgement::Stays);
-    assert_eq!(leader.judge(1, 90_000), Judgement::Stays, "the leader judges others");
+    assert_eq!(leader.judge(1, 90_000), Judgement::Stays, "the leader never marks itself down");
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn settle(state: &mut ClusterState, chance: u64) -> usize {
             assert!(executed.not_changed.is_empty(), "{executed:?}");
         }
     }
-    panic!("the planner does not come to rest");
+    panic!("the planner does not converge");
 }
 
 /// Checks that a majority stays active if voters are added one by one and then removed.
@@ -113,7 +113,7 @@ proptest! {
         }
         settle(&mut state, chance);
         is_full_and_even(&state.map);
-        prop_assert_eq!(settle(&mut state, chance + 1), 0, "at rest it stays");
+        prop_assert_eq!(settle(&mut state, chance + 1), 0, "a converged cluster needs no plan");
     }
 }
 

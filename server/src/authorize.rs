@@ -27,7 +27,7 @@ fn denied(why: impl Into<String>) -> Failure {
 pub fn check_server(peer: &Peer) -> Result<(), Failure> {
     match peer.role {
         Role::Server => Ok(()),
-        Role::Client => Err(denied("only servers ask this")),
+        Role::Client => Err(denied("only servers may send this request")),
     }
 }
 
@@ -37,7 +37,7 @@ fn proven(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
     match (shared.security(), peer.role, peer.proven) {
         (None, ..) | (_, Role::Server, _) => Ok(None),
         (Some(_), Role::Client, Some(proven)) => Ok(Some(proven.uid)),
-        (Some(_), Role::Client, None) => Err(denied("this connection has proven nobody")),
+        (Some(_), Role::Client, None) => Err(denied("the connection is not authenticated")),
     }
 }
 
@@ -58,7 +58,7 @@ pub fn check_session(shared: &Shared, owner: Option<u32>, peer: &Peer) -> Result
     match owner {
         Some(owner) if owner == uid => Ok(()),
         Some(_) => Err(denied("the session belongs to another user")),
-        None => Err(Failure::new(Code::NoSession, "the session is nobody's")),
+        None => Err(Failure::new(Code::NoSession, "the session was opened without authentication")),
     }
 }
 
@@ -92,7 +92,7 @@ pub async fn acting(
         Some(uid) => uid,
     };
     if claimed.uid != uid {
-        let why = format!("user {uid} asks in the name of user {}", claimed.uid);
+        let why = format!("user {uid} may not act as user {}", claimed.uid);
         return Err(Failure::errno(libc::EPERM, why));
     }
     let Some(security) = shared.security() else { return Ok(claimed) };
@@ -120,7 +120,7 @@ pub fn check_claim(shared: &Shared, capability: &Capability, peer: &Peer) -> Res
     }
     match (proven(shared, peer)?, shared.security()) {
         (Some(uid), Some(security)) if !security.signer().is_given(capability, uid) => {
-            Err(denied("the capability was not given to this user"))
+            Err(denied("the capability was not issued to this user"))
         }
         _ => Ok(()),
     }
@@ -165,7 +165,7 @@ pub fn check_block_read(
     check_claim(shared, capability, peer)?;
     match proven(shared, peer)? {
         Some(_) if capability.session != pg.session => {
-            Err(denied("the group may hold another file's bytes"))
+            Err(denied("no permission to read this parity group"))
         }
         _ => Ok(()),
     }

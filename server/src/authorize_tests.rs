@@ -101,7 +101,7 @@ fn rule_17_a_capability_that_was_changed_or_not_signed_or_given_to_another_is_re
     }
     assert!(is_denied(check(&given, &user(OTHER))), "stolen");
     assert!(is_denied(check(&given, &user(0))), "root has its own sessions");
-    assert!(is_denied(check(&given, &peer(Role::Client, None))), "nobody");
+    assert!(is_denied(check(&given, &peer(Role::Client, None))), "not authenticated");
     check(&Capability::server(FID), &peer(Role::Server, Some(0))).unwrap();
     assert!(is_denied(check_capability(&shared, &given, Rights::WRITE, &user(USER))));
 }

@@ -34,19 +34,21 @@ impl ClusterState {
     /// If the command is newer than this program. [`Command::decode_command`] rejects such
     /// commands.
     pub fn execute(&mut self, term: u64, command: &Command) -> Executed {
-        assert!(command.version <= COMMAND_VERSION, "a voter stops at a newer command");
+        assert!(command.version <= COMMAND_VERSION, "cannot apply a command of a newer version");
         let mut executed = Executed::default();
         let lease_before = self.longest_lease_ms();
         let outcome = match &command.change {
-            None => Err("command without a change".into()),
+            None => Err("command contains no change".into()),
             // A deposed leader's command must not take effect after its successor has granted
             // leases.
             Some(_) if command.term != 0 && command.term != term => {
-                Err(format!("proposed in term {}, this is term {term}", command.term))
+                Err(format!("proposed in term {}, but the current term is {term}", command.term))
             }
-            Some(Change::Down(_)) if command.term == 0 => Err("proposed by no leader".into()),
+            Some(Change::Down(_)) if command.term == 0 => {
+                Err("Down must carry the leader's term".into())
+            }
             Some(Change::Create(map)) => self.create(map),
-            Some(_) if self.map.epoch == 0 => Err("there is no cluster yet".into()),
+            Some(_) if self.map.epoch == 0 => Err("the cluster has not been created".into()),
             Some(change) => self.change(change, &mut executed),
         };
         match outcome {
@@ -69,7 +71,7 @@ impl ClusterState {
         let tick = self.tick;
         let map = &mut self.map;
         match change {
-            Change::Create(_) => Err("there is a cluster already".into()),
+            Change::Create(_) => Err("the cluster already exists".into()),
             Change::Tick(tick) => self.advance(Tick(tick.tick)),
             Change::Join(join) => nodes::join(map, join, executed),
             Change::Started(started) => nodes::started(map, started),
@@ -85,7 +87,7 @@ impl ClusterState {
 
     fn advance(&mut self, tick: Tick) -> Outcome {
         if tick < self.tick {
-            return Err(format!("the tick is {} already", self.tick.0));
+            return Err(format!("the tick is already {}", self.tick.0));
         }
         self.tick = tick;
         Ok(Effect::Nothing)
@@ -97,7 +99,7 @@ impl ClusterState {
             return if same {
                 Ok(Effect::Nothing)
             } else {
-                Err("there is a cluster already".into())
+                Err("the cluster already exists".into())
             };
         }
         // Validate the map with the epoch that it will have after this command.

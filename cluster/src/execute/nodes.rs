@@ -20,13 +20,15 @@ pub(super) fn join(map: &mut ClusterMap, join: &Join, executed: &mut Executed) -
     let id = known.map_or(map.next_node, |n| n.id);
     if let Some(node) = known {
         if node.has_left() || node.damaged {
-            return Err(format!("node {id} was given up: format it, and it joins as a new one"));
+            return Err(format!(
+                "node {id} was removed from the cluster; format it to join as a new node"
+            ));
         }
         if node.witness != join.witness {
             return Err(format!("node {id} cannot become or cease to be a witness"));
         }
     } else if id >= NODES_MAX {
-        return Err(format!("the map holds no more than {NODES_MAX} nodes"));
+        return Err(format!("the cluster map is limited to {NODES_MAX} nodes"));
     }
     let numbers = device_numbers(map, id, join)?;
     let is_new = known.is_none();
@@ -64,22 +66,22 @@ pub(super) fn join(map: &mut ClusterMap, join: &Join, executed: &mut Executed) -
 
 fn check_names(join: &Join) -> Result<(), String> {
     if join.log.len() != 16 || join.devices.iter().any(|d| d.uuid.len() != 16) {
-        return Err("UUIDs have 16 bytes".into());
+        return Err("a UUID must be 16 bytes long".into());
     }
     if join.address.is_empty() || join.address.len() > NAME_BYTES_MAX {
-        return Err(format!("an address has 1 to {NAME_BYTES_MAX} bytes"));
+        return Err(format!("an address must be 1 to {NAME_BYTES_MAX} bytes long"));
     }
     if join.slice.len() > NAME_BYTES_MAX {
-        return Err(format!("a slice's name has up to {NAME_BYTES_MAX} bytes"));
+        return Err(format!("a slice name must be at most {NAME_BYTES_MAX} bytes long"));
     }
     if join.witness && !join.devices.is_empty() {
-        return Err("a witness has no devices".into());
+        return Err("a witness must not have devices".into());
     }
     let twice = |(at, d): (usize, &crate::NewDevice)| {
         join.devices[..at].iter().any(|other| other.uuid == d.uuid)
     };
     if join.devices.iter().enumerate().any(twice) {
-        return Err("the same device twice".into());
+        return Err("a device is listed twice".into());
     }
     Ok(())
 }
@@ -93,7 +95,7 @@ fn device_numbers(map: &ClusterMap, node: u32, join: &Join) -> Result<Vec<u32>, 
             Some(known) => Err(format!("device {} belongs to node {}", known.id, known.node)),
             None => {
                 let number = next;
-                next = next.checked_add(1).ok_or("no device numbers are left")?;
+                next = next.checked_add(1).ok_or("device ids are exhausted")?;
                 Ok(number)
             }
         };
@@ -105,13 +107,13 @@ fn device_numbers(map: &ClusterMap, node: u32, join: &Join) -> Result<Vec<u32>, 
 pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
     let entry = node(map, started.node)?;
     if entry.log != started.log {
-        return Err(format!("node {} has another log", entry.id));
+        return Err(format!("node {} is registered with a different commit log", entry.id));
     }
     if entry.has_left() {
-        return Err(format!("node {} was given up", entry.id));
+        return Err(format!("node {} was removed from the cluster", entry.id));
     }
     if entry.damaged {
-        return Err(format!("the log of node {} is damaged", entry.id));
+        return Err(format!("the commit log of node {} is corrupt", entry.id));
     }
     if started.incarnation == entry.incarnation && entry.is_active() {
         return Ok(Effect::Nothing);
@@ -120,7 +122,7 @@ pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
         return Err(format!("node {} has incarnation {}", entry.id, entry.incarnation));
     }
     if started.address.is_empty() || started.address.len() > NAME_BYTES_MAX {
-        return Err(format!("an address has 1 to {NAME_BYTES_MAX} bytes"));
+        return Err(format!("an address must be 1 to {NAME_BYTES_MAX} bytes long"));
     }
     let is_valid = |rail: &bb_proto::Rail| (1..=NAME_BYTES_MAX).contains(&rail.address.len());
     if started.rails.len() > bb_proto::Rail::PER_NODE_MAX || !started.rails.iter().all(is_valid) {
@@ -151,16 +153,16 @@ pub(super) fn down(map: &mut ClusterMap, tick: Tick, name: NodeName) -> Outcome 
         return Err(format!("node {} has incarnation {}", entry.id, entry.incarnation));
     }
     if entry.has_left() {
-        return Err(format!("node {} has left", entry.id));
+        return Err(format!("node {} was removed from the cluster", entry.id));
     }
     if entry.state == NodeState::Down as i32 {
         return Ok(Effect::Nothing);
     }
     if entry.voter != 0 && !super::voters::majority_without(map, name.node) {
-        return Err(format!("without node {} no majority of the voters is active", entry.id));
+        return Err(format!("the voters would lose quorum without node {}", entry.id));
     }
     if went_down_lately(map, tick, name.node) >= map.backups.max(1) as usize {
-        return Err(format!("as many nodes as K went down within {MASS_TICKS} ticks"));
+        return Err(format!("K nodes already went down within {MASS_TICKS} ticks"));
     }
     take_down(map, tick, name.node);
     Ok(Effect::Changed)
@@ -226,12 +228,12 @@ pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut Executed)
     }
     let is_down = entry.state == NodeState::Down as i32;
     if !is_down && entry.voter != 0 {
-        return Err(format!("node {} votes: another has to take its place first", leave.node));
+        return Err(format!("node {} is a voter and must be replaced first", leave.node));
     }
     let held: Vec<u32> =
         map.numbered().filter(|(_, p)| p.names(leave.node)).map(|(id, _)| id).collect();
     if !is_down && !held.is_empty() {
-        return Err(format!("node {} serves {} partitions", leave.node, held.len()));
+        return Err(format!("node {} still holds {} partitions", leave.node, held.len()));
     }
     executed.last_replicas.clone_from(&held);
     if !held.is_empty() && !leave.give_up {
@@ -243,7 +245,7 @@ pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut Executed)
     }
     let others: Vec<u32> = map.data_nodes().map(|n| n.id).filter(|id| *id != leave.node).collect();
     if !held.is_empty() && others.is_empty() {
-        return Err("no active node is left to begin its partitions anew".into());
+        return Err("no active node is left to recreate the partitions on".into());
     }
     for id in held {
         let entry = &mut map.partitions[id as usize];

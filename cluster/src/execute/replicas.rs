@@ -32,7 +32,7 @@ pub(super) fn reconfigure(
     match first_reason {
         _ if changed => Ok(Effect::Changed),
         None => Ok(Effect::Nothing),
-        Some(why) => Err(format!("nothing was changed, first because {why}")),
+        Some(why) => Err(format!("no partition was changed; first reason: {why}")),
     }
 }
 
@@ -53,17 +53,17 @@ fn next_entry(map: &ClusterMap, change: &NewReplicas) -> Result<PartitionEntry, 
     next.filling.sort_unstable();
     next.born = now.born;
     next.lost = now.lost;
-    ensure(next.all_nodes().count() <= REPLICAS_MAX, "that are too many replicas")?;
+    ensure(next.all_nodes().count() <= REPLICAS_MAX, "there are too many replicas")?;
     let named: BTreeSet<u32> = next.all_nodes().collect();
-    ensure(named.len() == next.all_nodes().count(), "a node has two parts")?;
+    ensure(named.len() == next.all_nodes().count(), "a node is listed twice")?;
     let holds_data = |id: &u32| map.node(NodeId(*id)).is_some_and(|n| n.holds_data());
     ensure(holds_data(&now.primary), "the partition is down")?;
-    ensure(named.iter().all(holds_data), "a node is unknown, away or a witness")?;
-    ensure(now.members().any(|m| m == next.primary), "the new primary was no member")?;
-    ensure(next.backups.iter().all(|b| now.names(*b)), "a new backup was not filling before")?;
+    ensure(named.iter().all(holds_data), "a node is unknown, offline or a witness")?;
+    ensure(now.members().any(|m| m == next.primary), "the new primary is not a replica")?;
+    ensure(next.backups.iter().all(|b| now.names(*b)), "a new backup was not backfilled")?;
     // A replica may be removed only if a backfilled one replaces it, or if it is surplus.
     let wanted = now.member_count().min(1 + map.backups as usize);
-    ensure(next.member_count() >= wanted, "a replica would leave without another in its place")?;
+    ensure(next.member_count() >= wanted, "a replica would be removed without a replacement")?;
     next.config += 1;
     next.since = if next.primary == now.primary { now.since } else { next.config };
     Ok(next)

@@ -18,18 +18,27 @@ pub(super) fn settings(map: &mut ClusterMap, new: Settings) -> Outcome {
     let heartbeat_ms = new.heartbeat_ms.unwrap_or(map.heartbeat_ms);
     let suspect_ms = new.suspect_ms.unwrap_or(map.suspect_ms);
     let deterministic = new.deterministic.unwrap_or(map.deterministic);
-    ensure((1..=16).contains(&data) && parity <= 4, "geometry outside of 1+0 to 16+4")?;
-    ensure(backups <= BACKUPS_MAX, "more copies of the metadata than are possible")?;
-    ensure(parity <= backups, "no geometry may survive more than the metadata does")?;
+    ensure((1..=16).contains(&data) && parity <= 4, "the geometry must be between 1+0 and 16+4")?;
+    ensure(backups <= BACKUPS_MAX, "too many metadata backups")?;
+    ensure(
+        parity <= backups,
+        "the geometry must not have more parity blocks than the metadata has backups",
+    )?;
     // Check the times only if the command sets one: an old single-node map may have none.
     let times = [new.lease_ms, new.drift_ms, new.heartbeat_ms, new.suspect_ms];
     if times.iter().any(Option::is_some) {
-        ensure(LEASE_MS.contains(&lease_ms), "a lease takes 100 ms to 20 s")?;
-        ensure(DRIFT_MS.contains(&drift_ms), "drift takes 1 ms to 20 s")?;
+        ensure(LEASE_MS.contains(&lease_ms), "the lease must be 100 ms to 20 s")?;
+        ensure(DRIFT_MS.contains(&drift_ms), "the drift must be 1 ms to 20 s")?;
         let pauses = [heartbeat_ms, suspect_ms];
-        ensure(pauses.iter().all(|ms| PAUSE_MS.contains(ms)), "a time takes 1 ms to 10 minutes")?;
-        ensure(drift_ms >= lease_ms / 100, "drift is at least 1 % of the lease")?;
-        ensure(suspect_ms > heartbeat_ms, "suspicion needs more than one heartbeat")?;
+        ensure(
+            pauses.iter().all(|ms| PAUSE_MS.contains(ms)),
+            "the heartbeat interval and suspect timeout must be 1 ms to 10 minutes",
+        )?;
+        ensure(drift_ms >= lease_ms / 100, "the drift must be at least 1 % of the lease")?;
+        ensure(
+            suspect_ms > heartbeat_ms,
+            "the suspect timeout must exceed the heartbeat interval",
+        )?;
     }
     let before = values(map);
     map.data = data;

@@ -29,12 +29,12 @@ fn is_majority(
 pub(super) fn voters(map: &mut ClusterMap, wanted: &Voters) -> Outcome {
     let changes: BTreeMap<u32, &Voter> = wanted.voters.iter().map(|v| (v.node, v)).collect();
     if changes.len() != wanted.voters.len() {
-        return Err("a node twice".into());
+        return Err("a node is listed twice".into());
     }
     for voter in &wanted.voters {
         let node = map.node(NodeId(voter.node)).ok_or("a node is not in the map")?;
         if node.voter != voter.seen {
-            return Err(format!("node {} has voter number {}", node.id, node.voter));
+            return Err(format!("node {} has voter id {}", node.id, node.voter));
         }
         if voter.votes && voter.seen == 0 && !node.is_active() {
             return Err(format!("node {} is not active", node.id));
@@ -43,7 +43,7 @@ pub(super) fn voters(map: &mut ClusterMap, wanted: &Voters) -> Outcome {
     let will = |n: &NodeEntry| changes.get(&n.id).map_or(n.voter != 0, |v| v.votes);
     let alive = NodeEntry::is_active;
     if !is_majority(map, will, alive) || !is_majority(map, |n| n.voter != 0, alive) {
-        return Err("no majority of the voters would be active".into());
+        return Err("the voters would lose quorum".into());
     }
     let mut changed = false;
     for voter in changes.values() {

@@ -51,7 +51,7 @@ impl Round<'_> {
                     .filter(fits)
                     .min_by_key(|(id, entry)| (entry.primary == *from, *id));
                 if let Some((id, entry)) = found {
-                    debug_assert!(few < many, "a move makes two nodes more equal");
+                    debug_assert!(few < many, "a move must reduce the imbalance");
                     return Some((*id, entry, *from, *to));
                 }
             }

@@ -147,14 +147,14 @@ pub fn check_step(before: &ClusterState, after: &ClusterState, command: &Command
     assert!(new.next_voter >= old.next_voter);
     for node in &new.nodes {
         let had = old.nodes.iter().find(|n| n.id == node.id);
-        assert!(had.is_some() || node.id >= old.next_node, "a node's number is used again");
+        assert!(had.is_some() || node.id >= old.next_node, "a node id was reused");
         let voted = had.is_some_and(|n| n.voter == node.voter);
-        assert!(voted || node.voter == 0 || node.voter >= old.next_voter, "a vote is used again");
+        assert!(voted || node.voter == 0 || node.voter >= old.next_voter, "a voter id was reused");
     }
     for device in &new.devices {
         let had = old.devices.iter().find(|d| d.id == device.id);
-        assert!(had.is_some() || device.id >= old.next_device, "a device's number is used again");
-        assert!(had.is_none_or(|d| d.uuid == device.uuid), "a device's number was given away");
+        assert!(had.is_some() || device.id >= old.next_device, "a device id was reused");
+        assert!(had.is_none_or(|d| d.uuid == device.uuid), "a device id moved to another UUID");
     }
     for (old, new) in old.partitions.iter().zip(&new.partitions) {
         if old == new {

@@ -79,7 +79,7 @@ fn ask(uid: u32) -> Result<Vec<u32>, String> {
             libc::ERANGE if len < ENTRY_BYTES_MAX => room.resize(len * 2, 0),
             error => {
                 let error = std::io::Error::from_raw_os_error(error);
-                return Err(format!("the group database does not know user {uid}: {error}"));
+                return Err(format!("cannot look up user {uid}: {error}"));
             }
         }
     }
@@ -112,6 +112,6 @@ mod tests {
     #[test]
     fn root_is_in_its_group_and_who_is_not_known_is_in_none() {
         assert!(ask(0).expect("known").contains(&0));
-        assert!(ask(4_000_000_123).expect("answered").is_empty());
+        assert!(ask(4_000_000_123).expect("lookup succeeds").is_empty());
     }
 }

@@ -37,7 +37,9 @@ pub fn parse_bytes(text: &str) -> Result<Bytes, String> {
         "m" | "mib" => 20,
         "g" | "gib" => 30,
         "t" | "tib" => 40,
-        unit => return Err(format!("unknown unit \"{unit}\" in \"{text}\" (KiB, MiB, GiB, TiB)")),
+        unit => {
+            return Err(format!("unknown unit \"{unit}\" in \"{text}\"; use KiB, MiB, GiB or TiB"));
+        }
     };
     number.checked_mul(1 << shift).map(Bytes).ok_or_else(|| format!("\"{text}\" is too large"))
 }

@@ -40,10 +40,10 @@ impl Check<'_> {
 
     pub(super) fn convert(&mut self, raw: &RawConfig) -> Config {
         let node = raw.node.get_ref();
-        self.require(&node.id, *node.id.get_ref() > 0, "node numbers begin at 1");
+        self.require(&node.id, *node.id.get_ref() > 0, "id must be at least 1");
         self.require(&node.listen, is_address(node.listen.get_ref()), "listen must be host:port");
-        let text = "listen is where other nodes and clients find this one: write its name or address \
-                    instead of one that stands for all";
+        let text = "listen must not be a wildcard address: other nodes and clients connect to this node \
+             there, so give its name or address";
         self.require(&node.listen, !is_unspecified(node.listen.get_ref()), text);
         let text = format!("buffers must be at least {} MiB", BUFFER_BYTES_MIN >> 20);
         self.require(&node.buffers, node.buffers.get_ref().0 >= BUFFER_BYTES_MIN, text);
@@ -65,10 +65,10 @@ impl Check<'_> {
         let auth = self.auth(&raw.auth);
         let cluster = self.cluster(&raw.cluster);
         let joins = !cluster.join.is_empty();
-        self.require(&raw.node, joins || !node.witness, "a witness needs a cluster to join");
-        let text = "a witness holds no data: it has no devices";
+        self.require(&raw.node, joins || !node.witness, "a witness must set `join` in [cluster]");
+        let text = "a witness stores no data; remove the [[device]] tables";
         self.require(&raw.node, !node.witness || devices.is_empty(), text);
-        let text = "there are no devices";
+        let text = "no data devices are configured; add a [[device]] table";
         self.require(&raw.node, node.witness || !devices.is_empty(), text);
         Config {
             node: NodeConfig {
@@ -97,7 +97,7 @@ impl Check<'_> {
         let good = (1..=REACTORS_MAX).contains(&count);
         self.require(&node.reactors, good, format!("reactors must be 1 to {REACTORS_MAX}"));
         let needed = u64::from(count) * REACTOR_BUFFER_BYTES_MIN;
-        let text = format!("{count} reactors need buffers of {} MiB at least", needed >> 20);
+        let text = format!("buffers must be at least {} MiB for {count} reactors", needed >> 20);
         let enough = count < 2 || needed <= node.buffers.get_ref().0;
         self.require(&node.reactors, !good || enough, text);
     }
@@ -120,7 +120,7 @@ impl Check<'_> {
 
     fn cluster(&mut self, raw: &RawCluster) -> ClusterConfig {
         for peer in &raw.join {
-            self.require(peer, is_address(peer.get_ref()), "join must list host:port");
+            self.require(peer, is_address(peer.get_ref()), "each entry of join must be host:port");
         }
         let parts = raw.geometry.get_ref().split_once('+');
         let geometry = parts.and_then(|(n, k)| Some((n.parse().ok()?, k.parse().ok()?)));

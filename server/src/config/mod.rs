@@ -87,8 +87,8 @@ pub struct AuthConfig {
 
 impl AuthConfig {
     /// The warning for authentication method "none".
-    pub const TRUSTED: &str = "clients are trusted (method \"none\" under [auth]): whoever can \
-                               connect can act as any user, root included, and as a server";
+    pub const TRUSTED: &str = "authentication is off (method \"none\" in [auth]), so clients are trusted: anyone who \
+         can connect can act as any user, including root, or as a server";
 }
 
 /// `[cluster]`
@@ -145,7 +145,7 @@ impl Config {
     pub fn load(path: &Path) -> Result<Self, ConfigErrors> {
         let text = std::fs::read_to_string(path).map_err(|error| ConfigErrors {
             path: path.to_owned(),
-            errors: vec![(0, format!("cannot be read: {error}"))],
+            errors: vec![(0, format!("cannot read the configuration: {error}"))],
         })?;
         Self::parse(&text).map_err(|errors| ConfigErrors { path: path.to_owned(), errors })
     }

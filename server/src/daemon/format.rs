@@ -264,7 +264,9 @@ fn prepare(
         Err(error) => return Err(failed(error)),
     }
     let Some(bytes) = size_bytes else {
-        let error = std::io::Error::other("it does not exist, and the configuration gives no size");
+        let error = std::io::Error::other(
+            "the file does not exist; set `size` in the configuration to create it",
+        );
         return Err(failed(error));
     };
     create_file(&place, bytes, !sparse, |done| progress(&path, done, bytes)).map_err(failed)
@@ -285,7 +287,7 @@ fn marked_bfs(config: &Config) -> Result<[u8; 16], DaemonError> {
     // SAFETY: `fresh` is 16 writable bytes.
     if unsafe { libc::getrandom(fresh.as_mut_ptr().cast(), fresh.len(), 0) } != 16 {
         let error = std::io::Error::last_os_error();
-        return Err(DaemonError::Os { doing: "draw a UUID", error });
+        return Err(DaemonError::Os { context: "cannot generate a UUID", error });
     }
     match posix::format(path, fresh) {
         Ok(()) | Err(SetupError::AlreadyFormatted { .. }) => {}

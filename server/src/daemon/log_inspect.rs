@@ -31,7 +31,7 @@ pub struct Show {
 /// replay would fail; or any error that a start could hit before it reads the log.
 pub fn log_inspect(config: &Config, show: Show, out: &mut dyn Write) -> Result<(), DaemonError> {
     check_providers(config)?;
-    let map_failed = |error| DaemonError::Os { doing: "map memory for buffers", error };
+    let map_failed = |error| DaemonError::Os { context: "cannot map memory for buffers", error };
     // SPDK needs reserved huge pages.
     let pool = BufPool::new(BUFFER_BYTES, config.node.huge_pages).map_err(map_failed)?;
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
@@ -60,7 +60,7 @@ pub fn log_inspect(config: &Config, show: Show, out: &mut dyn Write) -> Result<(
     match printed {
         // The reader closed the pipe, as `head` does.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
-        Err(error) => return Err(DaemonError::Os { doing: "write the report", error }),
+        Err(error) => return Err(DaemonError::Os { context: "cannot write the report", error }),
         Ok(()) => {}
     }
     match report.replay {
@@ -85,7 +85,7 @@ fn print_report(out: &mut dyn Write, report: &LogInspection) -> io::Result<()> {
     writeln!(out, "log {} of cluster {}", report.log, report.cluster)?;
     writeln!(
         out,
-        "superblock: generation {}, start {}, {} of 4 copies whole, nonce {}",
+        "superblock: generation {}, incarnation {}, {} of 4 copies valid, nonce {}",
         superblock.generation,
         superblock.incarnation,
         superblock.copies_whole,
@@ -106,11 +106,11 @@ fn print_report(out: &mut dyn Write, report: &LogInspection) -> io::Result<()> {
     if let Some(stray) = &report.first_stray {
         writeln!(
             out,
-            "behind the end: {} groups, first LSN {} of start {} at {}",
+            "beyond the end: {} groups, first is LSN {} of incarnation {} at {}",
             report.strays, stray.lsn, stray.incarnation, stray.found_at
         )?;
     }
-    writeln!(out, "\n{:<26} streams  snapshots  oldest start    records       bytes", "whose")?;
+    writeln!(out, "\n{:<26} streams  snapshots  oldest start    records       bytes", "owner")?;
     for (owner, sum) in &report.streams {
         let oldest = sum.oldest_start.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string());
         writeln!(
@@ -134,8 +134,8 @@ fn print_report(out: &mut dyn Write, report: &LogInspection) -> io::Result<()> {
     match &report.replay {
         ReplayVerdict::WouldSucceed { end, map_epoch, incarnation, partitions } => writeln!(
             out,
-            "replay would succeed: {} groups up to LSN {end}; map epoch {map_epoch}, node start \
-             {incarnation}, {partitions} partitions with a state",
+            "replay would succeed: {} groups up to LSN {end}; map epoch {map_epoch}, node \
+             incarnation {incarnation}, {partitions} partition replicas",
             report.groups
         ),
         ReplayVerdict::WouldFail { why } => writeln!(out, "replay would fail: {why}"),
@@ -145,10 +145,10 @@ fn print_report(out: &mut dyn Write, report: &LogInspection) -> io::Result<()> {
 fn why(report: &LogInspection) -> String {
     match &report.ending {
         Some(Ending::TornTail { why }) => {
-            format!("{why}; nothing that is known to have been durable is missing")
+            format!("{why}; no record known to be durable is missing")
         }
-        Some(Ending::Damaged { why, proof }) => format!("damaged: {why}; {proof}"),
-        Some(Ending::Unreadable { why }) => format!("cannot be read: {why}"),
+        Some(Ending::Damaged { why, proof }) => format!("corrupt: {why}; {proof}"),
+        Some(Ending::Unreadable { why }) => format!("unreadable: {why}"),
         None => "not reached".to_owned(),
     }
 }

@@ -46,7 +46,7 @@ pub enum DaemonError {
     #[error(transparent)]
     Open(#[from] bb_nvme::OpenError),
     /// A device file or log file cannot be created.
-    #[error("cannot make {path}: {error}")]
+    #[error("cannot create {path}: {error}")]
     Create {
         /// The file's path.
         path: String,
@@ -54,9 +54,7 @@ pub enum DaemonError {
         error: std::io::Error,
     },
     /// A device to be formatted already contains data.
-    #[error(
-        "{path} holds something already. `--force` formats it all the same; what it holds is lost"
-    )]
+    #[error("{path} already contains data; use --force to overwrite it")]
     Occupied {
         /// The device's path or address.
         path: String,
@@ -84,19 +82,22 @@ pub enum DaemonError {
         why: String,
     },
     /// The commit log has failed while the node was serving.
-    #[error("the commit log has failed, so nothing can be acknowledged any more: {0}")]
+    #[error("the commit log has failed, so the server cannot acknowledge writes: {0}")]
     LogFailed(LogError),
     /// A secondary reactor exited unexpectedly.
-    #[error("a reactor has ended by itself: its connections are lost")]
+    #[error("a reactor thread exited unexpectedly, and its connections are lost")]
     ReactorEnded,
     /// The cluster has dropped this incarnation. A new one may rejoin.
-    #[error("this process ends, to be started anew: {0}")]
+    #[error("the server must restart: {0}")]
     MustRestart(String),
     /// The cluster refuses this node with its current log.
-    #[error("{0}. It is not started anew: `bbd format` makes it a new node")]
+    #[error(
+        "{0}; not restarting. To rejoin as a new, empty node, set `join` in [cluster] and run \
+         `bbd format --force`"
+    )]
     GivenUp(String),
     /// A running server holds the log.
-    #[error("{0}. A server has its log for itself while it runs: stop it first")]
+    #[error("{0}. A running server holds its commit log exclusively; stop it first")]
     LogInUse(bb_nvme::OpenError),
     /// The cluster key cannot be used.
     #[error("cluster key: {0}")]
@@ -108,10 +109,10 @@ pub enum DaemonError {
     #[error("replay would fail: {0}")]
     Replay(String),
     /// A system call failed.
-    #[error("{doing}: {error}")]
+    #[error("{context}: {error}")]
     Os {
         /// The failed operation, as "cannot ...".
-        doing: &'static str,
+        context: &'static str,
         /// The OS error.
         error: std::io::Error,
     },
@@ -152,12 +153,13 @@ fn pool(config: &Config) -> Result<BufPool, DaemonError> {
     } else {
         BufPool::new(bytes, false)
     };
-    let pool = pool.map_err(|error| DaemonError::Os { doing: "map memory for buffers", error })?;
+    let pool =
+        pool.map_err(|error| DaemonError::Os { context: "cannot map memory for buffers", error })?;
     let stats = pool.stats();
     tracing::info!(
         mib = stats.total_bytes >> 20,
         pages = ?stats.pages,
-        "memory for buffers is mapped"
+        "mapped the buffer pool"
     );
     Ok(pool)
 }

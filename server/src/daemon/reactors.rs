@@ -163,7 +163,7 @@ impl Others {
                     log_stopped(number, stats);
                 }
             }
-            Err(_) => tracing::warn!("a reactor does not end"),
+            Err(_) => tracing::warn!("a reactor did not stop in time"),
         }
         self.hosts.iter().for_each(Host::stop);
     }
@@ -180,7 +180,7 @@ impl Others {
 /// Logs the totals of a stopped reactor. Reactor 0 is the first.
 pub(super) fn log_stopped(reactor: u32, stats: ServerStats) {
     let (connections, requests) = (stats.accepted, stats.requests);
-    tracing::info!(reactor, connections, requests, "a reactor serves no more");
+    tracing::info!(reactor, connections, requests, "reactor stopped");
 }
 
 /// The main task of a secondary reactor.

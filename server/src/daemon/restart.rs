@@ -34,7 +34,8 @@ impl Restart {
     /// # Errors
     /// If the path of the executable cannot be determined.
     pub fn noted() -> Result<Self, DaemonError> {
-        let failed = |error| DaemonError::Os { doing: "find this program", error };
+        let failed =
+            |error| DaemonError::Os { context: "cannot find the path of this executable", error };
         let quick = std::env::var(VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
         Ok(Self {
             program: std::env::current_exe().map_err(failed)?,
@@ -55,8 +56,10 @@ impl Restart {
     pub fn start_anew(&self) -> Result<(), DaemonError> {
         let quick = if self.started.elapsed() >= LONG_LIFE { 0 } else { self.quick };
         let pause = pause(quick);
-        tracing::info!(pause_ms = u64::try_from(pause.as_millis()).unwrap_or(0), "starts anew");
-        if signalled_within(pause).map_err(|error| DaemonError::Os { doing: "wait", error })? {
+        tracing::info!(backoff_ms = u64::try_from(pause.as_millis()).unwrap_or(0), "restarting");
+        if signalled_within(pause)
+            .map_err(|error| DaemonError::Os { context: "cannot wait for signals", error })?
+        {
             return Ok(());
         }
         let mut command = Command::new(&self.program);
@@ -67,7 +70,7 @@ impl Restart {
         command.arg0(name).args(rest).env(VARIABLE, quick.saturating_add(1).to_string());
         close_descriptors_on_exec();
         // `exec` returns only on failure.
-        Err(DaemonError::Os { doing: "start anew", error: command.exec() })
+        Err(DaemonError::Os { context: "cannot restart", error: command.exec() })
     }
 }
 

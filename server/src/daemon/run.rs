@@ -85,7 +85,7 @@ fn slower_device(rt: &Rt, device: DeviceRef, times: u32) -> DeviceRef {
     if times <= 1 {
         return device;
     }
-    tracing::warn!(device = device.info().name, times, "made slower, for a test");
+    tracing::warn!(device = device.info().name, times, "slowing the device down for a test");
     Rc::new(SlowDevice::new(rt, device, times))
 }
 
@@ -94,7 +94,7 @@ fn bfs_limits(config: &Config) -> Limits {
     Limits { name_threads: threads, data_threads: threads, ..Limits::default() }
 }
 
-#[expect(clippy::too_many_arguments, reason = "what a process is made of, put together once")]
+#[expect(clippy::too_many_arguments, reason = "assembles the whole process, once")]
 async fn serve(
     config: &Config,
     give_up: &[DeviceId],
@@ -198,7 +198,7 @@ async fn serve(
     if outcome.is_ok()
         && let Err(error) = node.stop().await
     {
-        tracing::warn!(%error, "the commit log could not be closed; nothing is lost");
+        tracing::warn!(%error, "failed to close the commit log; no data is lost");
     }
     if let Some(others) = others {
         others.join();
@@ -239,7 +239,8 @@ async fn until_stopped(
     };
     match future::select(signal, std::pin::pin!(failed)).await {
         future::Either::Left((signal, _)) => {
-            signal.map_err(|error| DaemonError::Os { doing: "wait for signals", error })?;
+            signal
+                .map_err(|error| DaemonError::Os { context: "cannot wait for signals", error })?;
             tracing::info!("stopping");
             Ok(())
         }
@@ -248,9 +249,9 @@ async fn until_stopped(
 }
 
 fn block_signals() -> Result<OwnedFd, DaemonError> {
-    let failed = |doing| {
+    let failed = |context| {
         let error = std::io::Error::last_os_error();
-        DaemonError::Os { doing, error }
+        DaemonError::Os { context, error }
     };
     // SAFETY: `set` is initialised by sigemptyset before it is used, and lives through all calls.
     unsafe {
@@ -259,11 +260,11 @@ fn block_signals() -> Result<OwnedFd, DaemonError> {
         libc::sigaddset(&raw mut set, libc::SIGTERM);
         libc::sigaddset(&raw mut set, libc::SIGINT);
         if libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) != 0 {
-            return Err(failed("block signals"));
+            return Err(failed("cannot block signals"));
         }
         let fd = libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK);
         if fd < 0 {
-            return Err(failed("make a signal descriptor"));
+            return Err(failed("cannot create a signalfd"));
         }
         Ok(OwnedFd::from_raw_fd(fd))
     }

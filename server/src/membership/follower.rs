@@ -63,15 +63,15 @@ impl Council {
                         self.take_lease(asked, &reply);
                         self.rt.sleep(pause).await;
                     }
-                    Err(failure) => tracing::warn!(%failure, "a lease cannot be read"),
+                    Err(failure) => tracing::warn!(%failure, "cannot decode a lease reply"),
                 },
                 Err(failure) => {
-                    tracing::debug!(%failure, "no lease yet");
+                    tracing::debug!(%failure, "lease request failed; will retry");
                     // The leader is reachable but denies this process a lease.
                     if failure.kind() == Code::Denied
                         && refused.again(self.rt.now()) >= exit_after(&map)
                     {
-                        let why = "the leader has refused it a lease for too long";
+                        let why = "the leader has denied this node a lease for too long";
                         return self.end_process(why.to_owned());
                     }
                     self.rt.sleep(AGAIN.min(pause)).await;
@@ -106,7 +106,7 @@ impl Council {
         };
         match answer.and_then(|body| decode::<GetMapReply>(&body)) {
             Ok(reply) => self.take_update(&reply),
-            Err(failure) => tracing::debug!(%failure, "no map yet"),
+            Err(failure) => tracing::debug!(%failure, "failed to fetch the cluster map"),
         }
     }
 
@@ -123,7 +123,7 @@ impl Council {
             Ok(map) => self.put_in_force(map),
             // Either another update arrived first, or the sender runs another version. The latter
             // repeats often, so log at debug level.
-            Err(error) => tracing::debug!(%error, "a map is not taken over"),
+            Err(error) => tracing::debug!(%error, "ignoring a cluster map update"),
         }
     }
 
@@ -142,7 +142,7 @@ impl Council {
                 continue;
             }
             if let Err(failure) = self.ask_leader(Kind::Filled, &Filled { replicas }).await {
-                tracing::debug!(%failure, "filled replicas were not reported yet");
+                tracing::debug!(%failure, "failed to report completed backfills; will retry");
             }
             self.rt.sleep(REPORT).await;
         }

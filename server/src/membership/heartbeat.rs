@@ -72,7 +72,7 @@ impl Council {
     async fn suspect(&self, (node, incarnation): (NodeId, u64)) {
         let report = Suspect { reporter: self.shared.node.0, node: node.0, incarnation };
         if let Err(failure) = self.ask_leader(Kind::Suspect, &report).await {
-            tracing::debug!(node = node.0, %failure, "a suspicion was not reported");
+            tracing::debug!(node = node.0, %failure, "failed to report an unresponsive node");
         }
     }
 }

@@ -48,7 +48,7 @@ impl Council {
 
     async fn lead(self: &Rc<Self>, voter: &Rc<Voter>) {
         let term = voter.consensus.term();
-        tracing::info!(term, "leads the cluster");
+        tracing::info!(term, "elected Raft leader");
         *self.leading.borrow_mut() = Leading { term, ..Leading::default() };
         // Never decide on a stale state.
         if voter.consensus.read_barrier().await.is_err() {
@@ -85,8 +85,8 @@ impl Council {
         self.rt.spawn(async move {
             match Self::propose_here(&voter, command.encode_command()).await {
                 Ok(executed) if executed.void.is_empty() => {}
-                Ok(executed) => tracing::debug!(outcome = outcome(&executed), "void"),
-                Err(failure) => tracing::debug!(%failure, "a command was not executed"),
+                Ok(executed) => tracing::debug!(outcome = outcome(&executed), "command rejected"),
+                Err(failure) => tracing::debug!(%failure, "failed to propose a command"),
             }
         });
     }
@@ -151,7 +151,10 @@ impl Council {
                 continue;
             }
             if self.leading.borrow_mut().going.insert(NodeId(name.node)) {
-                tracing::warn!(node = name.node, "does not answer, and is taken down");
+                tracing::warn!(
+                    node = name.node,
+                    "node is unresponsive or its log is corrupt; marking it down"
+                );
             }
             if judgement == Judgement::GoesNow || planted::is(Planted::SkipLeaseWait) {
                 let change = if is_damaged { Change::Damaged(name) } else { Change::Down(name) };
@@ -238,9 +241,14 @@ impl Council {
         self.rt.spawn(async move {
             let change = voter.consensus.change_voters(wanted.clone());
             match rt.timeout(Duration::from_secs(60), change).await {
-                Ok(Ok(())) => tracing::info!(?wanted, "the voters are these now"),
-                Ok(Err(error)) => tracing::debug!(%error, "the voters are not changed"),
-                Err(_) => tracing::warn!(?wanted, "new voters do not catch up"),
+                Ok(Ok(())) => tracing::info!(?wanted, "changed the Raft voters"),
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, "failed to change the Raft voters; will retry")
+                }
+                Err(_) => tracing::warn!(
+                    ?wanted,
+                    "new Raft voters did not catch up within 60 s; will retry"
+                ),
             }
             voter.changing.set(false);
         });
@@ -268,7 +276,10 @@ impl Council {
             entry.state() == NodeState::Active && entry.incarnation == ask.incarnation
         });
         if !active || leading.going.contains(&node) {
-            return Err(Failure::new(Code::Denied, "this process is down, or is being taken down"));
+            return Err(Failure::new(
+                Code::Denied,
+                "this incarnation is down or is being marked down",
+            ));
         }
         let seen = leading.leases.entry(node).or_default();
         let last = leading.last_grants.get(&node).copied();

@@ -56,7 +56,10 @@ impl LocalState {
     pub fn replay(&mut self, bytes: &[u8]) -> Result<(), String> {
         let record = LocalRecord::decode(bytes).map_err(|error| format!("node record: {error}"))?;
         if record.version > FORMAT_VERSION {
-            return Err(format!("node record of newer version {}", record.version));
+            return Err(format!(
+                "node record has version {}, which is newer than this program",
+                record.version
+            ));
         }
         if let Some(map) = record.map {
             self.map = map;
@@ -161,7 +164,7 @@ impl Local {
                     // The checkpoint in progress may hold an older map.
                     Err(LogError::CheckpointUnderWay { .. }) => this.rt.sleep(AGAIN).await,
                     Err(error) => {
-                        tracing::warn!(%error, "the map was not noted in the log");
+                        tracing::warn!(%error, "failed to write the cluster map to the commit log");
                         return;
                     }
                 }

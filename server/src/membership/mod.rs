@@ -51,7 +51,7 @@ use raft::voter::Voter;
 /// Timeout of one request between nodes.
 const ASK: Duration = Duration::from_secs(1);
 /// The error for a node that may not rejoin with its current log.
-const GIVEN_UP: &str = "the cluster has given this node up: it comes back only formatted";
+const GIVEN_UP: &str = "this node was removed from the cluster or its commit log is corrupt";
 /// Delay before a retry.
 const AGAIN: Duration = Duration::from_millis(100);
 
@@ -189,7 +189,7 @@ impl Council {
     }
 
     fn end_process(&self, why: String) {
-        tracing::warn!(why, "this process ends");
+        tracing::warn!(why, "this process must exit");
         self.shared.lease.end();
         self.ending.borrow_mut().get_or_insert(why);
         self.changed.notify_all();
@@ -256,7 +256,7 @@ impl Council {
             Some(node) if node.is_active() && node.incarnation == self.shared.incarnation.0 => {
                 self.follow_replicas();
             }
-            _ => self.end_process("the map says that this process is down".to_owned()),
+            _ => self.end_process("the cluster has marked this node down".to_owned()),
         }
     }
 
@@ -269,7 +269,7 @@ impl Council {
 
 impl crate::partition::Council for Rc<Council> {
     fn damaged(&self, node: NodeId, why: &str) {
-        tracing::error!(node = node.0, why, "a log has lost what it had acknowledged");
+        tracing::error!(node = node.0, why, "a node's commit log has lost acknowledged records");
         if self.reporting.borrow_mut().insert(node) {
             let (this, why) = (self.clone(), why.to_owned());
             self.rt.spawn(async move {

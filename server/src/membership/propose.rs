@@ -22,8 +22,10 @@ impl Council {
         message: &M,
     ) -> Result<Vec<u8>, Failure> {
         let busy = |why: &dyn std::fmt::Display| Failure::new(Code::Busy, why.to_string());
-        let address =
-            self.shared.address_of(node).ok_or_else(|| busy(&"the map does not know it"))?;
+        let address = self
+            .shared
+            .address_of(node)
+            .ok_or_else(|| busy(&"the node is not in the cluster map"))?;
         let request = Outgoing::new(kind, ServiceClass::Control, ASK, encode(message));
         match self.caller.call(&address, request).await {
             Ok(answer) => Ok(answer.body),
@@ -90,7 +92,7 @@ impl Council {
         if leading.term == voter.consensus.term() {
             leading.damaged.insert(NodeId(name.node));
         }
-        Err(Failure::new(Code::Busy, "it may still have a lease"))
+        Err(Failure::new(Code::Busy, "the node may still hold a lease"))
     }
 
     /// Proposes a command on this node, which must be the leader.
@@ -113,7 +115,7 @@ impl Council {
             match self.propose_once(&command).await {
                 Ok(executed) => return executed,
                 Err(failure) => {
-                    tracing::debug!(%failure, "a command was not executed yet");
+                    tracing::debug!(%failure, "failed to propose a command; will retry");
                     self.rt.sleep(AGAIN).await;
                 }
             }
@@ -130,7 +132,7 @@ impl Council {
             rails: self.shared.rails.clone(),
         };
         let executed = self.propose(Change::Started(started)).await;
-        tracing::debug!(outcome = outcome(&executed), "this process was announced");
+        tracing::debug!(outcome = outcome(&executed), "announced this incarnation");
         self.fetch_map(None).await;
         let map = self.shared.map();
         let place = map.node(self.shared.node);
@@ -147,7 +149,7 @@ impl Council {
         let incarnation = self.shared.map().device_incarnation(device).0;
         let name = DeviceName { device: device.0, incarnation };
         let executed = self.propose(Change::DeviceFailed(name)).await;
-        tracing::warn!(%device, outcome = outcome(&executed), "given up in the map");
+        tracing::warn!(%device, outcome = outcome(&executed), "marked the device as failed in the cluster map");
         self.fetch_map(None).await;
     }
 
@@ -163,14 +165,16 @@ impl Council {
             match self.propose_once(&Command::new(Change::Damaged(name))).await {
                 Ok(executed) => {
                     let outcome = outcome(&executed);
-                    tracing::warn!(node = node.0, why, outcome, "reported as damaged");
+                    tracing::warn!(node = node.0, why, outcome, "reported a corrupt commit log");
                     self.fetch_map(None).await;
                     let now = self.shared.map().node(node).map(|node| node.incarnation);
                     if executed.void.is_empty() || now == Some(entry.incarnation) {
                         return;
                     }
                 }
-                Err(failure) => tracing::debug!(%failure, "damage is not on record yet"),
+                Err(failure) => {
+                    tracing::debug!(%failure, "failed to report a corrupt commit log; will retry")
+                }
             }
             self.rt.sleep(AGAIN).await;
         }

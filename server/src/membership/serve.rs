@@ -52,7 +52,10 @@ impl Council {
                 encode(&Done {})
             }
             kind => {
-                return Err(Failure::new(Code::Unsupported, format!("{kind:?} is not for nodes")));
+                return Err(Failure::new(
+                    Code::Unsupported,
+                    format!("{kind:?} is not a membership request"),
+                ));
             }
         };
         Ok(Response::body(answer))
@@ -98,7 +101,7 @@ impl Council {
         voter.moved.heard(&self.shared.map(), from, &messages.address);
         for message in &messages.messages {
             if let Err(error) = voter.consensus.step(from, message) {
-                tracing::debug!(%error, from = messages.from, "a vote was not taken");
+                tracing::debug!(%error, from = messages.from, "dropped a Raft message");
             }
         }
     }

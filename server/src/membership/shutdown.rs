@@ -36,11 +36,11 @@ impl Council {
         self.shared.lease.end();
         let down = self.rt.timeout(MAP_LIMIT, self.go_down()).await;
         tracing::info!(
-            roles = given.is_ok(),
-            lead = lead.is_ok(),
-            place = down.is_ok(),
-            milliseconds = u64::try_from(self.rt.now().since(began).as_millis()).unwrap_or(0),
-            "gave away what it had"
+            handover_finished = given.is_ok(),
+            leadership_released = lead.is_ok(),
+            down_proposed = down.is_ok(),
+            elapsed_ms = u64::try_from(self.rt.now().since(began).as_millis()).unwrap_or(0),
+            "handed over partitions and Raft leadership before shutdown"
         );
     }
 
@@ -73,7 +73,7 @@ impl Council {
                 continue;
             }
             let executed = self.propose(Change::Reconfigure(Reconfigure { changes })).await;
-            tracing::debug!(kept = executed.not_changed.len(), "roles were given away");
+            tracing::debug!(kept = executed.not_changed.len(), "handed over partitions");
             self.fetch_map(None).await;
         }
     }
@@ -126,7 +126,7 @@ impl Council {
         let name = NodeName { node: self.shared.node.0, incarnation: self.shared.incarnation.0 };
         let executed = self.propose(Change::Down(name)).await;
         if !executed.void.is_empty() {
-            tracing::info!(why = executed.void, "the map keeps its place");
+            tracing::info!(why = executed.void, "could not mark this node down before shutdown");
         }
     }
 

@@ -47,7 +47,7 @@ impl BfsWatch {
                 if seconds < PATIENCE.as_secs() {
                     return self.found.borrow().clone();
                 }
-                format!("no answer for {seconds} s")
+                format!("no reply for {seconds} s")
             },
         )
     }
@@ -84,10 +84,10 @@ mod tests {
                     Ok(())
                 })
             };
-            assert_eq!(watch.problem(&rt, hangs).await, "no answer for 1 s");
+            assert_eq!(watch.problem(&rt, hangs).await, "no reply for 1 s");
             rt.sleep(Duration::from_secs(4)).await;
-            let none = || -> BfsFuture<()> { panic!("one look is under way") };
-            assert_eq!(watch.problem(&rt, none).await, "no answer for 5 s");
+            let none = || -> BfsFuture<()> { panic!("a probe is already in flight") };
+            assert_eq!(watch.problem(&rt, none).await, "no reply for 5 s");
             answered.notify_all();
             rt.sleep(Duration::from_millis(1)).await;
             assert_eq!(watch.problem(&rt, well).await, "");

@@ -178,7 +178,7 @@ async fn ask_to_join(
     let body = encode(&Propose { command });
     let refused = |why: String| StartError::Join(why);
     let give_up = rt.now() + plan.patience;
-    let mut last = "no node answers".to_owned();
+    let mut last = "no node replied".to_owned();
     while rt.now() < give_up {
         let mut rejections = 0;
         for node in &plan.map.nodes {

@@ -47,7 +47,7 @@ impl Owner {
 impl fmt::Display for Owner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Map => f.write_str("votes on the map"),
+            Self::Map => f.write_str("cluster map (Raft)"),
             Self::Node => f.write_str("node"),
             Self::Device(id) => write!(f, "blocks of device {id}"),
             Self::Partition(id) => write!(f, "partition {id}"),

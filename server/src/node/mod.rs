@@ -7,7 +7,7 @@
 //! | `replay` | dispatches log records to the owners of their streams |
 //! | `serve` | routes requests |
 //! | `checkpoint` | keeps the log short |
-//! | `bfs_watch` | probes the backing file system for status requests |
+//! | `bfs_probe` | probes the backing file system for status requests |
 //! | `inspect`, `record_names` | read-only inspection of a log |
 
 mod bfs_monitor;
@@ -51,7 +51,7 @@ pub enum StartError {
     #[error("commit log: {0}")]
     Log(#[from] LogError),
     /// The log contains no valid cluster map.
-    #[error("commit log: {0}. `bbd format` makes a node")]
+    #[error("commit log: {0}. If this node is new, run `bbd format` first")]
     Map(#[from] bb_cluster::MapError),
     /// The Raft voter cannot start.
     #[error(transparent)]
@@ -61,8 +61,8 @@ pub enum StartError {
     Bfs(#[from] BfsError),
     /// The mounted backing file system is not the one that the cluster was formatted with.
     #[error(
-        "the backing file system has UUID {found}, the cluster was formatted with {expected}. \
-         Is the right one mounted?"
+        "the backing file system has UUID {found}, but the cluster was formatted with \
+         {expected}; check `path` in [bfs] and that the right file system is mounted there"
     )]
     OtherBfs {
         /// UUID of the mounted file system.

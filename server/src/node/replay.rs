@@ -46,7 +46,7 @@ impl Replayed {
             },
             Some(Stream::Node) => match event {
                 Event::Snapshot(bytes) | Event::Record(bytes) => self.local.replay(bytes),
-                Event::Retired => Err("a node cannot be retired".to_owned()),
+                Event::Retired => Err("the node's own stream cannot be retired".to_owned()),
             },
             Some(Stream::Blocks { device, page }) => {
                 let Some(store) = self.stores.get_mut(&device) else {
@@ -70,7 +70,7 @@ impl Replayed {
                 }
             }
             .map_err(|error| text(&error)),
-            None => Err("a kind of stream that this version does not know".to_owned()),
+            None => Err("unknown stream kind; the log may be from a newer version".to_owned()),
         }
     }
 }

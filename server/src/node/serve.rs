@@ -21,12 +21,12 @@ impl Service for Node {
             // Check the lease after computing the reply, with no await before it is sent. The reply
             // then cannot miss a change made by a later primary.
             if leased && !self.has_lease() {
-                return Err(Failure::new(Code::Fenced, "this node has no lease now"));
+                return Err(Failure::new(Code::Fenced, "this node has no valid lease"));
             }
             if addressed.is_some_and(|(partition, tenure)| {
                 !partition.serves() || partition.tenure() != Some(tenure)
             }) {
-                return Err(Failure::new(Code::Fenced, "the partition is served by another now"));
+                return Err(Failure::new(Code::Fenced, "the partition's primary has changed"));
             }
             answer
         })
@@ -102,7 +102,7 @@ impl Node {
             Kind::PutBlock | Kind::GetBlock | Kind::FreeBlocks => {
                 let device = DeviceId(request.header.target);
                 let store = self.stores.get(&device).ok_or_else(|| {
-                    Failure::new(Code::Fenced, format!("device {device} is not driven here"))
+                    Failure::new(Code::Fenced, format!("device {device} is not on this node"))
                 })?;
                 store.serve(request).await
             }
@@ -153,7 +153,7 @@ impl Node {
             | Kind::RegionOperation
             | Kind::ReadThrough => boxed(|| self.residency.serve(request)).await,
             Kind::Hello | Kind::Auth => {
-                Err(Failure::new(Code::Invalid, "only the first frames of a connection"))
+                Err(Failure::new(Code::Invalid, "handshake frame on an established connection"))
             }
         }
     }

@@ -218,8 +218,11 @@ async fn identify(parts: &mut Parts) -> Result<(Vec<Superblock>, Devices), Start
             }
         };
         if devices.insert(superblock.device, device.clone()).is_some() {
-            let text =
-                format!("{name} is a copy of another configured device: {}", superblock.uuid);
+            let text = format!(
+                "{name} has the same device id as another configured device (UUID {}); \
+                     remove the duplicate from the configuration",
+                superblock.uuid
+            );
             return Err(StartError::Devices(text));
         }
         superblocks.push(superblock);
@@ -232,7 +235,7 @@ async fn identify(parts: &mut Parts) -> Result<(Vec<Superblock>, Devices), Start
 fn warn_of_codec(map: &ClusterMap) {
     let id = CodecId(u8::try_from(map.codec).unwrap_or(u8::MAX));
     if let Err(error) = codec(id) {
-        tracing::warn!(%error, "lost blocks of this cluster's groups cannot be reconstructed");
+        tracing::warn!(%error, "this build lacks the cluster's erasure code, so it cannot reconstruct lost blocks");
     }
 }
 
@@ -255,7 +258,7 @@ impl Node {
         let node = Rc::downgrade(self);
         store.on_failure(move |why| {
             let Some(node) = node.upgrade() else { return };
-            tracing::error!(device = %id, why, "a data device is given up");
+            tracing::error!(device = %id, why, "data device failed; marking it as failed in the cluster map");
             let rt = node.ctx.rt.clone();
             rt.spawn(async move {
                 node.council.give_up_device(id).await;
@@ -296,7 +299,9 @@ fn check_devices(
     let identity = log.identity();
     let ClusterUuid(cluster) = identity.cluster;
     if map.cluster != cluster {
-        return Err(StartError::Devices("the map in the log is another cluster's".to_owned()));
+        return Err(StartError::Devices(
+            "the cluster map in the commit log belongs to another cluster".to_owned(),
+        ));
     }
     let expected = Expected { cluster: Uuid(cluster), nonce: identity.nonce };
     for superblock in superblocks {
@@ -319,17 +324,22 @@ fn check_devices(
         .collect();
     if missing.is_empty() {
         for (name, why) in unusable {
-            tracing::warn!(name, why, "starting without a device that was given up");
+            tracing::warn!(
+                name,
+                why,
+                "starting without an unusable device; all active devices are present"
+            );
         }
         return Ok(());
     }
-    let mut text = format!("devices {missing:?} of the cluster map are not there");
+    let mut text = format!("devices {missing:?} of the cluster map are missing");
     for (_, why) in unusable {
         text.push_str(". ");
         text.push_str(why);
     }
     text.push_str(
-        ". Bring them back, or start with --give-up N: what they held is then reconstructed",
+        ". Restore them, or start with --give-up N for each to mark it as failed permanently; \
+         reads then reconstruct its data from parity",
     );
     Err(StartError::Devices(text))
 }
@@ -355,7 +365,7 @@ fn metadata_budget(wanted_bytes: u64, log: &Log) -> u64 {
     let log_bytes = ring_bytes / 6;
     if log_bytes < wanted_bytes {
         tracing::info!(
-            "a log of {} MiB keeps {} MiB of metadata, of {} MiB in the configuration",
+            "the {} MiB commit log limits metadata to {} MiB (metadata_memory is {} MiB)",
             ring_bytes >> 20,
             log_bytes >> 20,
             wanted_bytes >> 20

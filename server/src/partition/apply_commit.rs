@@ -84,7 +84,7 @@ impl PartitionState {
         let mut behind = None;
         for fragment in &commit.fragments {
             let Some(id) = region_of(fid, fragment, region_log2) else {
-                return Some(CommitRefusal::Invalid("a fragment crosses a region's border"));
+                return Some(CommitRefusal::Invalid("a fragment crosses a region boundary"));
             };
             let epoch = self.regions.get(id).map(super::region::Region::epoch);
             newest = newest.max(epoch.unwrap_or_default());
@@ -138,7 +138,7 @@ impl PartitionState {
         ledger: &mut Ledger,
     ) {
         let fid = commit.capability.fid;
-        let id = region_of(fid, fragment, region_log2).expect("judged before");
+        let id = region_of(fid, fragment, region_log2).expect("validated by check_commit");
         self.regions
             .change(id, |region| {
                 if commit.stage != OpId(0) {
@@ -149,7 +149,7 @@ impl PartitionState {
                     region.write(at, fragment, ledger);
                 }
             })
-            .expect("judged before: the region is open");
+            .expect("check_commit found the region open");
     }
 }
 

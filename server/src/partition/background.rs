@@ -101,7 +101,7 @@ impl PartitionHost {
             PgList { pgs: pgs.iter().map(|pg| (*pg).into()).collect(), participant: participant.0 };
         let answer = self.ask_partition(Kind::PgRelease, ServiceClass::Reclaim, home, &list).await;
         if let Err(error) = answer {
-            tracing::debug!(%home, %error, "a release was not reported yet");
+            tracing::debug!(%home, %error, "failed to report a release to the home partition; will retry");
             return;
         }
         let acked = PgMutation::ReleaseAcked { pgs: pgs.to_vec() };
@@ -113,7 +113,7 @@ impl PartitionHost {
     async fn log(&self, partition: PartitionId, mutation: Mutation) {
         let Some(partition) = self.partition(partition) else { return };
         if let Err(failure) = partition.submit(ServiceClass::Reclaim, mutation).await {
-            tracing::debug!(%failure, "background work was not logged");
+            tracing::debug!(%failure, "failed to log a background mutation");
         }
     }
 
@@ -189,7 +189,7 @@ impl PartitionHost {
             Ok(_) => blocks.to_vec(),
             Err(_) if planted::is(Planted::ForgetUnfreed) => blocks.to_vec(),
             Err(error) => {
-                tracing::debug!(%device, %error, "blocks were not freed yet");
+                tracing::debug!(%device, %error, "failed to free blocks; will retry");
                 Vec::new()
             }
         }
@@ -243,7 +243,7 @@ impl PartitionHost {
             && let Err(failure) =
                 self.log_release(&partition, participant, released.into_iter()).await
         {
-            tracing::debug!(%failure, "a release was not logged");
+            tracing::debug!(%failure, "failed to log a release");
         }
     }
 

@@ -281,7 +281,9 @@ impl PartitionHost {
         let partition = self.replica(id).ok_or_else(|| not_primary(id))?;
         match partition.phase() {
             Some(Phase::Serving) => {}
-            Some(_) => return Err(Failure::new(Code::Busy, "the partition is being taken over")),
+            Some(_) => {
+                return Err(Failure::new(Code::Busy, "the partition is changing its primary"));
+            }
             None => return Err(not_primary(id)),
         }
         let ignores = planted::is(Planted::IgnoreConfiguration);
@@ -310,7 +312,7 @@ impl PartitionHost {
             Kind::RegionDrop => self.serve_drop(&partition, &request).await,
             Kind::RegionStat => self.serve_region_stat(&partition, &request),
             kind => {
-                Err(Failure::new(Code::Unsupported, format!("{kind:?} is not for a partition")))
+                Err(Failure::new(Code::Unsupported, format!("{kind:?} is not a partition request")))
             }
         }
     }
@@ -321,8 +323,9 @@ impl PartitionHost {
     /// # Errors
     /// [`Code::Fenced`] if this node has no replica, or the log's failure.
     pub async fn checkpoint(self: &Rc<Self>, id: PartitionId) -> Result<(), Failure> {
-        let partition =
-            self.replica(id).ok_or_else(|| Failure::new(Code::Fenced, "it is not here"))?;
+        let partition = self.replica(id).ok_or_else(|| {
+            Failure::new(Code::Fenced, "this node has no replica of the partition")
+        })?;
         self.move_horizon(&partition).await;
         partition.checkpoint().await
     }
@@ -349,7 +352,7 @@ impl PartitionHost {
         let moved = self.env.rt.spawn(async move {
             let horizon = Mutation::Pg(PgMutation::Horizon { slot });
             if let Err(failure) = partition.submit(ServiceClass::Control, horizon).await {
-                tracing::debug!(partition = partition.id().0, %failure, "its horizon has not moved");
+                tracing::debug!(partition = partition.id().0, %failure, "failed to advance the horizon");
             }
             this.horizons.borrow_mut().remove(&partition.id());
         });

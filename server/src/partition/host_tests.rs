@@ -110,7 +110,10 @@ fn what_was_acknowledged_survives_a_power_cut_at_any_moment() {
             acked_by_then.count_ones()
         });
     }
-    assert!((100..issued_in_all - 100).contains(&acked_in_all), "cut in the middle of things");
+    assert!(
+        (100..issued_in_all - 100).contains(&acked_in_all),
+        "the power cuts must interrupt commits"
+    );
 }
 
 #[test]
@@ -228,7 +231,11 @@ fn rule_3_what_is_gone_is_remembered_for_the_window_and_then_forgotten_without_a
         assert_eq!(code(life.commit(at, &commit).await).0, Code::BehindHorizon);
         let applied = partition.state().applied();
         remembered_at(2000).await;
-        assert_eq!(partition.state().applied(), applied, "who has nothing to forget logs nothing");
+        assert_eq!(
+            partition.state().applied(),
+            applied,
+            "a partition without tombstones logs nothing"
+        );
     });
 }
 
@@ -250,7 +257,7 @@ fn rule_2_a_participant_that_never_got_its_commit_is_asked_and_refuses_it_from_t
         let life = world.start().await;
         let (pg, other) = spread(&world, &life, fid, at).await;
         world.wait_s(60).await;
-        assert_eq!(world.freed(pg, 0), 0, "too young to ask");
+        assert_eq!(world.freed(pg, 0), 0, "the group is too young to query");
         life.shared.set_tick(Tick(990 + WINDOW + 1));
         world.wait_s(60).await;
         assert_eq!([0, 1, 2].map(|index| world.freed(pg, index)), [1; 3]);
@@ -324,7 +331,7 @@ fn rule_3_a_cancel_and_a_commit_exclude_each_other() {
         let (first, second) = (pg_at(at, 990, 1), pg_at(at, 990, 2));
         let others = ask(first, SessionId(first.session.0 + 1));
         let denied = life.send(Role::Client, Kind::CancelCommit, at, others, None).await;
-        assert_eq!(code(denied).0, Code::Denied, "rule 17");
+        assert_eq!(code(denied).0, Code::Denied, "invariant 17 (client trust)");
         assert!(!cancel(first).await);
         let refused = life.commit(at, &commit_of(fid, first, 0, 10)).await;
         assert_eq!(code(refused).0, Code::CommitCancelled);
@@ -422,7 +429,11 @@ fn rule_7_a_region_learns_the_truncates_that_it_missed_before_it_takes_a_commit(
         assert_eq!(code(old), (Code::OldTruncateEpoch, 9));
         world.change_file(fid, |file| file.truncating = false);
         world.wait_s(30).await;
-        assert_eq!(look_up(&life, fid, at).zeros_from, u64::MAX, "the region asks for the end");
+        assert_eq!(
+            look_up(&life, fid, at).zeros_from,
+            u64::MAX,
+            "the region polls for the truncate's end"
+        );
     });
 }
 
@@ -455,7 +466,7 @@ fn rule_7_a_truncate_is_answered_when_the_syncs_of_the_region_have_ended() {
             sender.send(Role::Server, Kind::RegionTruncate, at, sent, None).await
         });
         world.wait_s(2).await;
-        assert!(!waiting.is_finished(), "a sync is under way");
+        assert!(!waiting.is_finished(), "a sync is in flight");
         submit(&life, at, RegionMutation::SyncEnd { id, op: OpId(1), written: vec![] }).await;
         waiting.await.unwrap().unwrap();
         life.send(Role::Server, Kind::RegionTruncate, at, truncate, None).await.unwrap();
@@ -514,7 +525,7 @@ fn rule_16_inline_groups_have_half_of_the_budget_and_blocks_the_rest() {
         }
         assert_eq!(taken, 8, "half of 64 KiB");
         let blocks = commit_of(fid, pg_at(at, 991, 1), 16 * 4096, 4096);
-        life.commit(at, &blocks).await.expect("blocks have room");
+        life.commit(at, &blocks).await.expect("blocks fit the budget");
     });
 }
 
@@ -531,10 +542,10 @@ fn rule_17_a_capability_must_permit_what_is_asked() {
         assert_eq!(code(life.commit(at, &commit).await).0, Code::Denied, "not for clients");
         commit.capability.rights = bb_proto::Rights::WRITE;
         commit.stage = OpId(1);
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::Denied, "prestages are servers'");
+        assert_eq!(code(life.commit(at, &commit).await).0, Code::Denied, "only servers prestage");
         commit.stage = OpId(0);
         commit.capability.session = bb_proto::SessionId(2);
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::Denied, "another's group");
+        assert_eq!(code(life.commit(at, &commit).await).0, Code::Denied, "another session's group");
     });
 }
 

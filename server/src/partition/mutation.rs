@@ -108,7 +108,7 @@ impl Mutation {
 }
 
 fn foreign() -> Failure {
-    Failure::new(Code::Unknown, "an outcome of another table")
+    Failure::new(Code::Unknown, "internal error: the outcome belongs to another table")
 }
 
 impl Outcome {

@@ -61,7 +61,7 @@ fn rule_4_frees_wait_for_a_node_that_is_down_and_hold_up_nobody_else() {
             assert_eq!([0, 1, 2].map(|index| world.freed(*pg, index)), [1, 1, 0]);
             assert!(on_record(&life, *pg), "until every member has acked");
         }
-        assert!(told.unwrap_or(0) <= 5, "a node that is down is not asked: {told:?}");
+        assert!(told.unwrap_or(0) <= 5, "an offline node gets no requests: {told:?}");
         assert_eq!(life.host.partition(at).unwrap().state().pgs.dead().count(), 0);
         change(&life, active);
         world.wait_s(5).await;
@@ -147,10 +147,10 @@ fn groups_with_missing_members_are_counted_by_the_map_of_the_moment() {
         change(&life, |map| map.devices[0].state = 1);
         world.wait_s(2).await;
         assert_eq!(counted(), counts(3, 3));
-        assert_eq!(life.host.degraded().crowded, 0, "one of these two is given up");
+        assert_eq!(life.host.degraded().crowded, 0, "one of the two has failed");
         change(&life, active);
         world.wait_s(2).await;
-        assert_eq!(counted(), counts(3, 0), "one is back, one is given up");
+        assert_eq!(counted(), counts(3, 0), "one is back and one has failed");
     });
 }
 
@@ -184,11 +184,11 @@ fn rule_1_a_partition_that_began_anew_never_says_unknown_of_what_it_may_have_hel
         world.wait_s(1).await;
         let partition = life.host.partition(at).expect("served again");
         assert_eq!(partition.config(), ConfigNumber(4));
-        assert!(partition.state().pgs.is_empty(), "what it held is void");
+        assert!(partition.state().pgs.is_empty(), "the old state is discarded");
         drop(partition);
         let question = || encode(&PgStatus { pgs: vec![pg.into()], settle: true });
         let reply: PgStatusReply = ask(&life, at, Kind::PgStatus, question()).await;
-        assert_eq!(reply.entries[0].state, 3, "undecided, for ever");
+        assert_eq!(reply.entries[0].state, 3, "undecided forever");
         let list = encode(&PgList { pgs: vec![pg.into()], participant: at.0 });
         let reply: PgHoldsReply = ask(&life, at, Kind::PgHolds, list).await;
         assert_eq!(reply.held, [true]);
@@ -219,6 +219,6 @@ fn a_partition_that_began_anew_is_still_there_after_a_power_cut() {
         world.wait_s(1).await;
         let partition = life.host.partition(at).expect("served");
         assert!(partition.state().pgs.find(new).is_some());
-        assert_eq!(partition.state().pgs.len(), 1, "the old one stays void");
+        assert_eq!(partition.state().pgs.len(), 1, "the old state stays discarded");
     });
 }

@@ -51,16 +51,16 @@ const CRC_AT: usize = RECORD_HEADER_BYTES - 4;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The bytes are corrupt or not a record.
-    #[error("partition record is damaged: {0}")]
+    #[error("partition record is corrupt: {0}")]
     Damaged(&'static str),
     /// Written by a newer version.
-    #[error("partition record has version {0}, this program knows up to {VERSION}")]
+    #[error("partition record has version {0}; this program supports up to {VERSION}")]
     Newer(u8),
     /// The body is not a mutation.
     #[error("partition record: {0}")]
     Body(#[from] DecodeError),
     /// A record is missing before this one.
-    #[error("{partition}: record {found} follows {applied}")]
+    #[error("partition {partition}: records are missing between {applied} and {found}")]
     Gap {
         /// The partition.
         partition: PartitionId,
@@ -124,16 +124,16 @@ impl Record {
         let wire: &RecordWire = reader.take().map_err(|_| RecordError::Damaged("too short"))?;
         let body = reader.rest();
         if wire.magic.get() != MAGIC {
-            return Err(RecordError::Damaged("magic"));
+            return Err(RecordError::Damaged("bad magic number"));
         }
         if wire.version > VERSION {
             return Err(RecordError::Newer(wire.version));
         }
         if u32::try_from(body.len()) != Ok(wire.body_len.get()) {
-            return Err(RecordError::Damaged("length"));
+            return Err(RecordError::Damaged("wrong length"));
         }
         if crc32c_append(crc32c(&bytes[..CRC_AT]), body) != wire.crc.get() {
-            return Err(RecordError::Damaged("checksum"));
+            return Err(RecordError::Damaged("checksum mismatch"));
         }
         Ok(Self {
             config: ConfigNumber(wire.config.get()),

@@ -67,9 +67,7 @@ impl Replica {
             return Err(RecordError::Gap { partition, applied: self.tail.end(), found });
         }
         if self.tail.config_at(found).is_some_and(|held| held > record.config) {
-            return Err(RecordError::Damaged(
-                "a record of an older configuration replaces another",
-            ));
+            return Err(RecordError::Damaged("a record replaces one of a newer configuration"));
         }
         self.tail.cut(found);
         self.tail.push(Logged {

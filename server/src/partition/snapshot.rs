@@ -64,11 +64,11 @@ pub fn decode_snapshot(
     let (bytes, crc) =
         bytes.split_last_chunk::<4>().ok_or(RecordError::Damaged("snapshot too short"))?;
     if crc32c(bytes) != u32::from_le_bytes(*crc) {
-        return Err(RecordError::Damaged("snapshot checksum"));
+        return Err(RecordError::Damaged("snapshot checksum mismatch"));
     }
     let mut reader = Reader::new(bytes);
     if take_u32(&mut reader)? != MAGIC {
-        return Err(RecordError::Damaged("snapshot magic"));
+        return Err(RecordError::Damaged("bad snapshot magic number"));
     }
     let version = take_u32(&mut reader)?;
     if version > VERSION {

@@ -148,7 +148,7 @@ fn rule_2_home_frees_when_the_set_of_participants_has_released_however_often_one
         apply(&mut state, release(OTHER));
         assert_eq!(state.pgs.dead().count(), 0);
     }
-    assert_eq!(state.pgs.silent().count(), 1, "one participant is left to be asked");
+    assert_eq!(state.pgs.silent().count(), 1, "one participant has not reported");
     apply(&mut state, release(PartitionId(2)));
     assert_eq!(state.pgs.dead().count(), 1);
     assert_eq!(state.pgs.silent().count(), 0);
@@ -179,7 +179,7 @@ fn rule_3_a_commit_that_comes_again_changes_nothing_also_when_the_group_is_gone(
     assert_eq!(state.pgs.fate(pg(1, 1)), Some(Fate::Gone));
     assert_eq!(write(&mut state, pg(1, 1), &[(0, 0, 10)]), DUPLICATE);
     apply(&mut state, PgMutation::Horizon { slot: Tick(1) });
-    assert_eq!(state.pgs.fate(pg(1, 1)), None, "forgotten once the horizon has passed");
+    assert_eq!(state.pgs.fate(pg(1, 1)), None, "the tombstone expires with the horizon");
     let refused = PgOutcome::Refused(CommitRefusal::BehindHorizon);
     assert_eq!(write(&mut state, pg(1, 1), &[(0, 0, 10)]), refused);
     assert_eq!(write(&mut state, pg(1, 2), &[(0, 0, 10)]), DUPLICATE, "this one still lives");
@@ -206,7 +206,7 @@ fn rule_4_a_dead_record_stays_until_every_member_has_acked() {
     let freed =
         |members| PgMutation::Freed { groups: vec![FreedMembers { pg: pg(1, 1), members }] };
     apply(&mut state, freed(7));
-    assert!(state.pgs.find(pg(1, 1)).is_some(), "acks for a living group mean nothing");
+    assert!(state.pgs.find(pg(1, 1)).is_some(), "acks for a live group are ignored");
     write(&mut state, pg(1, 2), &[(0, 0, 10)]);
     apply(&mut state, freed(3));
     assert!(state.pgs.find(pg(1, 1)).is_some());
@@ -538,9 +538,13 @@ fn check_invariants(state: &PartitionState) {
         });
         assert!(live > 0 || waits, "{:?} is leaked", pg.descriptor.pg);
         assert!(live == 0 || !pg.home.as_ref().is_some_and(|home| home.dead));
-        assert_eq!(state.pgs.fate(pg.descriptor.pg), None, "on record and remembered");
+        assert_eq!(
+            state.pgs.fate(pg.descriptor.pg),
+            None,
+            "a group has both a record and a tombstone"
+        );
     }
-    assert!(named.is_empty(), "fragments name a group that is not on record");
+    assert!(named.is_empty(), "fragments reference a missing group");
 }
 
 proptest! {

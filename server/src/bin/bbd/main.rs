@@ -187,7 +187,8 @@ fn format(path: &Path, force: bool, sparse: bool) -> Result<(), DaemonError> {
     );
     if report.key_made {
         println!(
-            "{} was made: every other server of the cluster needs a copy of it before `bbd format`",
+            "created cluster key {}; copy it to every other server before running `bbd format` \
+             there",
             config.auth.key.display()
         );
     }
@@ -200,7 +201,7 @@ fn format(path: &Path, force: bool, sparse: bool) -> Result<(), DaemonError> {
 fn check(path: &Path) -> Result<(), DaemonError> {
     let config = Config::load(path)?;
     daemon::check_providers(&config)?;
-    println!("{}: good", path.display());
+    println!("{}: configuration is valid", path.display());
     let reactors = match config.node.reactors {
         1 => "1 reactor".to_owned(),
         count => format!("{count} reactors"),
@@ -220,7 +221,7 @@ fn check(path: &Path) -> Result<(), DaemonError> {
         println!("{role} {} ({})", store.address, store.address.provider().name());
     }
     if config.auth.munge {
-        println!("users are proven by munge, cluster key {}", config.auth.key.display());
+        println!("authentication: munge, cluster key {}", config.auth.key.display());
         // `bbd format` creates the key on the first server, so it may not exist yet.
         match ClusterKey::load(&config.auth.key) {
             Ok(_) => {}
@@ -242,16 +243,20 @@ fn too_few_devices(config: &Config) -> Option<String> {
     let (has, needs) = (config.devices.len(), usize::from(data) + usize::from(parity));
     (config.cluster.join.is_empty() && has < needs).then(|| {
         format!(
-            "note: a parity group of {data}+{parity} has {needs} blocks, this node {has} devices: \
-             until others join, groups have fewer data blocks{}",
-            if has > usize::from(parity) { "" } else { ", and nothing can be written" }
+            "note: geometry {data}+{parity} needs {needs} devices, but this node has {has}; \
+             until more nodes join, {}",
+            if has > usize::from(parity) {
+                "parity groups have fewer data blocks"
+            } else {
+                "nothing can be written"
+            }
         )
     })
 }
 
 /// Prints the man page, with a section for each subcommand.
 fn print_man() -> Result<(), DaemonError> {
-    let failed = |error| DaemonError::Os { doing: "print the man page", error };
+    let failed = |error| DaemonError::Os { context: "cannot print the man page", error };
     render_man(&Arguments::command(), &mut std::io::stdout().lock()).map_err(failed)
 }
 

@@ -35,10 +35,10 @@ impl Ballots {
     /// # Errors
     /// A message if it cannot be decoded.
     pub fn snapshot(&mut self, bytes: &[u8]) -> Result<(), String> {
-        let text = |error: &dyn std::fmt::Display| format!("the voter's snapshot: {error}");
+        let text = |error: &dyn std::fmt::Display| format!("Raft snapshot: {error}");
         let mut reader = Reader::new(bytes);
         if take_u32(&mut reader).map_err(|e| text(&e))? != MAGIC {
-            return Err(text(&"magic"));
+            return Err(text(&"bad magic number"));
         }
         let version = take_u32(&mut reader).map_err(|e| text(&e))?;
         if version > VERSION {
@@ -62,7 +62,7 @@ impl Ballots {
     /// # Errors
     /// A message if it cannot be decoded.
     pub fn record(&mut self, bytes: &[u8]) -> Result<(), String> {
-        let text = |error: RecoverError| format!("the voter's record: {error}");
+        let text = |error: RecoverError| format!("Raft record: {error}");
         self.recovered.record(bytes).map_err(text)?;
         self.records.push(bytes.to_vec());
         Ok(())
@@ -143,7 +143,7 @@ impl LogStore {
             self.rt.spawn(async move { this.drain().await });
         }
         Box::pin(async move {
-            let gone = || Err(LogError::Failed("the voter's store has ended".to_owned()));
+            let gone = || Err(LogError::Failed("the Raft storage has stopped".to_owned()));
             receiver.await.unwrap_or_else(|_| gone())
         })
     }
@@ -251,9 +251,9 @@ mod tests {
             let ring = store.checkpoint_now();
             let voter = Handle(store.clone()).checkpoint(vec![1; 1 << 20]);
             let next = Handle(store.clone()).append(vec![vec![2; 100]]);
-            ring.await.expect("that of the ring");
-            voter.await.expect("the voter's own");
-            next.await.expect("what follows it");
+            ring.await.expect("ring checkpoint");
+            voter.await.expect("Raft checkpoint");
+            next.await.expect("append after the checkpoints");
         });
     }
 }

@@ -20,13 +20,13 @@ use crate::membership::Council;
 #[derive(Debug, thiserror::Error)]
 pub enum VoterError {
     /// The Raft log cannot be loaded.
-    #[error("the voter's log: {0}")]
+    #[error("Raft log: {0}")]
     Start(#[from] StartError),
     /// The stream of a previous voter cannot be retired.
-    #[error("the voter's log: {0}")]
+    #[error("Raft log: {0}")]
     Log(#[from] LogError),
     /// A new Raft group cannot be created.
-    #[error("the first map: {0}")]
+    #[error("cannot create the Raft group: {0}")]
     Create(#[from] CreateError),
 }
 
@@ -143,10 +143,10 @@ impl Council {
             return;
         }
         if own != 0 {
-            return self.end_process(format!("it votes under number {wanted} from now on"));
+            return self.end_process(format!("this node's voter id changed to {wanted}"));
         }
         if let Err(error) = self.begin_voting(Ballots::default()) {
-            self.end_process(format!("it cannot vote: {error}"));
+            self.end_process(format!("cannot start the Raft voter: {error}"));
         }
     }
 
@@ -159,7 +159,7 @@ impl Council {
                 if self.stopping.get() {
                     return;
                 }
-                return self.end_process(format!("the voter has stopped: {why}"));
+                return self.end_process(format!("the Raft voter has stopped: {why}"));
             }
             self.follow_state(voter);
             futures_util::future::select(Box::pin(applied), Box::pin(role)).await;

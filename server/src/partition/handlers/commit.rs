@@ -50,7 +50,10 @@ impl PartitionHost {
         if !trusted && (commit.stage != OpId(0) || !commit.packed.is_empty()) {
             // A client could otherwise mark bytes as clean that the backing file system lacks, or
             // bypass the budget.
-            return Err(Failure::new(Code::Denied, "only servers bring prestaged or packed bytes"));
+            return Err(Failure::new(
+                Code::Denied,
+                "only servers may commit prestaged or packed data",
+            ));
         }
         let tick = self.env.shared.tick();
         if id.slot > tick {
@@ -89,7 +92,7 @@ impl PartitionHost {
             drop(learning);
             attempts += 1;
         }
-        Err(Failure::new(Code::Busy, "the file is being truncated again and again"))
+        Err(Failure::new(Code::Busy, "the file was truncated repeatedly during the commit"))
     }
 
     /// Logs the catch-up mutations and then the commit, in one batch. Each is checked when it is
@@ -130,7 +133,9 @@ impl PartitionHost {
             CommitRefusal::OldEpoch(current) => {
                 Failure::new(Code::OldTruncateEpoch, "").with_value(current.0)
             }
-            CommitRefusal::RegionBehind(_) => Failure::new(Code::Busy, "a region is behind"),
+            CommitRefusal::RegionBehind(_) => {
+                Failure::new(Code::Busy, "a region is behind the file's truncate epoch")
+            }
             CommitRefusal::FileDropped => Failure::new(Code::StaleFile, "the file was dropped"),
             CommitRefusal::Invalid(why) => Failure::new(Code::Invalid, why),
         }
@@ -164,7 +169,7 @@ impl PartitionHost {
             && (inline_bytes == 0 || claimed.inline_bytes <= self.config.inline_bytes_max());
         // Always admit packing, because it reduces memory use.
         if !enough && commit.packed.is_empty() && !planted::is(Planted::IgnoreBudget) {
-            return Err(Failure::new(Code::NoSpace, "the memory for metadata is used up"));
+            return Err(Failure::new(Code::NoSpace, "the server's metadata memory is exhausted"));
         }
         Ok(promise)
     }
@@ -197,9 +202,10 @@ impl PartitionHost {
         let mutation = Mutation::Pg(PgMutation::Cancel { pg });
         match partition.submit(class, mutation).await?.pg()? {
             PgOutcome::Cancelled { committed: true } => Ok(Response::default()),
-            _ => {
-                Err(Failure::new(Code::CommitCancelled, "too many of the group's members are gone"))
-            }
+            _ => Err(Failure::new(
+                Code::CommitCancelled,
+                "too many members of the parity group are unavailable",
+            )),
         }
     }
 
@@ -224,7 +230,10 @@ impl PartitionHost {
                     Some(truncate(id, commit.epoch, &terms)?)
                 }
                 None if !has_run(id.region.0 / REGIONS_PER_RUN, known.region_log2) => {
-                    return Err(Failure::new(Code::Invalid, "no file is that large"));
+                    return Err(Failure::new(
+                        Code::Invalid,
+                        "the offset exceeds the maximum file size",
+                    ));
                 }
                 None if known.epoch < commit.epoch => return Err(not_reached()),
                 None => Some(RegionMutation::Open { id }),
@@ -247,7 +256,7 @@ impl PartitionHost {
         };
         let regions: Option<_> = commit.fragments.iter().map(region).collect();
         regions.ok_or_else(|| {
-            Failure::new(Code::Invalid, "a fragment does not lie in a region of the partition")
+            Failure::new(Code::Invalid, "a fragment is not within one region of this partition")
         })
     }
 
@@ -334,7 +343,9 @@ impl PartitionHost {
                 Err(failure)
             }
             // Any other error is transient, so the client may retry the commit.
-            Err(error) => Err(Failure::new(Code::Busy, format!("asking the file record: {error}"))),
+            Err(error) => {
+                Err(Failure::new(Code::Busy, format!("cannot fetch the file record: {error}")))
+            }
         }
     }
 }
@@ -344,7 +355,7 @@ fn stale() -> Failure {
 }
 
 fn not_reached() -> Failure {
-    Failure::new(Code::Invalid, "an epoch that the file has not reached")
+    Failure::new(Code::Invalid, "the truncate epoch is newer than the file's")
 }
 
 /// Builds the mutation that brings a region to the file's truncate state, which must be at least at
@@ -390,10 +401,18 @@ fn inline_bytes(
     }
     let bytes = request.payload.as_deref().unwrap_or_default();
     if u32::try_from(bytes.len()) != Ok(*len) {
-        return Err(Failure::new(Code::Invalid, "an inline group without its bytes"));
+        return Err(Failure::new(
+            Code::Invalid,
+            "the payload length differs from the inline group's length",
+        ));
     }
-    if crc32c(bytes) != *crc {
-        return Err(Failure::new(Code::Corrupt, "the bytes of the inline group"));
+    let actual = crc32c(bytes);
+    if actual != *crc {
+        let pg = commit.descriptor.pg;
+        let detail = format!(
+            "inline parity group {pg}: CRC32C mismatch (expected {crc:#010x}, got {actual:#010x})"
+        );
+        return Err(Failure::new(Code::Corrupt, detail));
     }
     Ok(bytes.into())
 }

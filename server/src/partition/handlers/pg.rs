@@ -165,7 +165,7 @@ impl PartitionHost {
             .env
             .pool
             .try_alloc(pg.inline.len())
-            .ok_or_else(|| Failure::new(Code::Busy, "no buffer"))?;
+            .ok_or_else(|| Failure::new(Code::Busy, "the buffer pool is exhausted"))?;
         buf.set_len(pg.inline.len());
         buf.copy_from_slice(&pg.inline);
         Ok(Response { body: Vec::new(), payload: vec![buf.freeze()] })

@@ -39,7 +39,8 @@ impl PartitionHost {
         let capability = Capability::from(&lookup.capability);
         check_capability(&self.env.shared, &capability, Rights::READ, &request.peer)?;
         let end = lookup.offset.checked_add(lookup.len).filter(|_| lookup.len > 0);
-        let end = end.ok_or_else(|| Failure::new(Code::Invalid, "an impossible range"))?;
+        let end =
+            end.ok_or_else(|| Failure::new(Code::Invalid, "the range is empty or overflows"))?;
         let user = request.peer.proven.map(|proven| proven.uid);
         let permit = |pg| group_permission(&self.env.shared, pg, capability.fid, user);
         let reply =
@@ -59,8 +60,8 @@ impl PartitionHost {
         let id = self.region_here(partition, wanted.fid.into(), wanted.region)?;
         let epoch = TruncateEpoch(wanted.epoch);
         let region_log2 = u8::try_from(wanted.region_log2).ok().filter(|l| (20..=40).contains(l));
-        let region_log2 =
-            region_log2.ok_or_else(|| Failure::new(Code::Invalid, "an impossible region size"))?;
+        let region_log2 = region_log2
+            .ok_or_else(|| Failure::new(Code::Invalid, "the region size is out of range"))?;
         let known = {
             let state = partition.state();
             match state.regions.get(id) {
@@ -197,7 +198,7 @@ pub fn look_up(
     let Some(region_log2) = state.regions.region_log2(fid) else { return Ok(reply) };
     let number = offset >> region_log2;
     if number != (end - 1) >> region_log2 {
-        return Err(Failure::new(Code::Invalid, "the range crosses a region's border"));
+        return Err(Failure::new(Code::Invalid, "the range crosses a region boundary"));
     }
     let wanted = end;
     let end = end.saturating_add(ahead).min((number + 1) << region_log2);

@@ -65,7 +65,7 @@ mod tests {
         executor.block_on(async {
             let learning = Rc::new(Learning::default());
             let (this, other) = ((PartitionId(1), Fid(1)), (PartitionId(1), Fid(2)));
-            assert!(!learning.wait(this).await, "nobody asks");
+            assert!(!learning.wait(this).await, "no fetch is in flight");
             let asking = learning.begin(this);
             let ended = Rc::new(Cell::new(0));
             for _ in 0..3 {
@@ -82,7 +82,7 @@ mod tests {
             drop(asking);
             rt.sleep(Duration::from_secs(1)).await;
             assert_eq!(ended.get(), 3);
-            assert!(learning.0.borrow().contains_key(&this), "another asks now");
+            assert!(learning.0.borrow().contains_key(&this), "the second fetch is still in flight");
             drop(beside);
             assert!(learning.0.borrow().is_empty());
         });

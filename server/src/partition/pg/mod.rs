@@ -226,11 +226,11 @@ impl PgTable {
 
     /// Returns a group by table index.
     pub fn get(&self, at: PgRef) -> &Pg {
-        self.slots.get(at).expect("fragments name groups on record")
+        self.slots.get(at).expect("fragments reference only existing groups")
     }
 
     fn get_mut(&mut self, at: PgRef) -> &mut Pg {
-        self.slots.get_mut(at).expect("fragments name groups on record")
+        self.slots.get_mut(at).expect("fragments reference only existing groups")
     }
 
     /// Returns a group's tombstone, if it has one.
@@ -294,7 +294,7 @@ impl PgTable {
         inline: InlineBytes,
     ) -> PgRef {
         let id = descriptor.pg;
-        assert!(self.reference(id).is_none(), "{id:?} is on record");
+        assert!(self.reference(id).is_none(), "{id:?} already exists");
         let pg = Pg { fid, descriptor, home: home.map(Box::new), inline, live_bytes: 0 };
         self.count(&pg, true);
         self.slots.put(pg)
@@ -336,8 +336,11 @@ impl PgTable {
             let pg = self.get_mut(*at);
             pg.live_bytes =
                 pg.live_bytes.checked_add_signed(*change).expect("no byte is released twice");
-            self.totals.live_bytes =
-                self.totals.live_bytes.checked_add_signed(*change).expect("the sum of those");
+            self.totals.live_bytes = self
+                .totals
+                .live_bytes
+                .checked_add_signed(*change)
+                .expect("the total covers every group");
         }
         for (at, _) in &ledger.entries {
             // A group listed twice may already be removed. Its index has not been reused yet.

@@ -110,7 +110,7 @@ impl PgSlots {
         let pg = self.slabs.get_mut(index / SLAB)?.get_mut(index % SLAB)?.take()?;
         let hash = hash_of(pg.descriptor.pg);
         let entry = self.index.find_entry(spread(hash), |named| named.at == at);
-        entry.expect("what has a place is in the index").remove();
+        entry.expect("every stored group is indexed").remove();
         self.free.push(at);
         Some(pg)
     }

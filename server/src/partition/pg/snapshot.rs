@@ -93,7 +93,7 @@ impl PgTable {
             let fate = match take_u8(reader)? {
                 1 => Fate::Gone,
                 2 => Fate::Cancelled,
-                _ => return Err(DecodeError::Field("fate")),
+                _ => return Err(DecodeError::Field("tombstone")),
             };
             table.remembered.insert(id, fate);
         }

@@ -54,8 +54,8 @@ impl Piece {
     fn clipped(&self, start: u64, end: u64) -> Self {
         let from = self.offset.max(start);
         let to = self.end().min(end);
-        let skipped = u32::try_from(from - self.offset).expect("less than the piece's length");
-        let len = u32::try_from(to - from).expect("less than the piece's length");
+        let skipped = u32::try_from(from - self.offset).expect("less than the extent's length");
+        let len = u32::try_from(to - from).expect("less than the extent's length");
         Self { offset: from, len, place: self.place.advanced(skipped) }
     }
 

@@ -45,7 +45,7 @@ impl Slot {
     fn pack(piece: &Piece) -> Self {
         let (reference, tail) = match piece.place {
             Place::Pg { pg, pg_offset, state } => {
-                assert!(pg_offset < 1 << 29, "a group is smaller");
+                assert!(pg_offset < 1 << 29, "the offset in the group is too large");
                 (pg.0, pg_offset << 3 | state_tag(state))
             }
             Place::Placeholder(stage) => (stage.0, PLACEHOLDER),
@@ -230,7 +230,7 @@ impl Leaves {
             // The offset is in a lower window than the first leaf. Move that leaf into the tree.
             let first = std::mem::take(&mut self.first);
             let old = self.rest.insert(u64::from(self.first_window) << 32, first);
-            assert!(old.is_none(), "the first leaf lies before all others");
+            assert!(old.is_none(), "the first leaf must precede all others");
             self.first_window = window_of(offset);
             return Which::First;
         }

@@ -235,7 +235,7 @@ impl Region {
 
     fn sync_refusal(&self, op: OpId, process: ProcessId, range: Range) -> Option<RegionRefusal> {
         if range.start >= range.end {
-            return Some(RegionRefusal::Invalid("an empty range"));
+            return Some(RegionRefusal::Invalid("the range is empty"));
         }
         if self.truncating.is_some() {
             return Some(RegionRefusal::Truncating);
@@ -296,12 +296,12 @@ impl Region {
     /// Begins a prestage by covering the unmapped parts of `range` with placeholders.
     pub fn stage_begin(&mut self, op: OpId, process: ProcessId, range: Range) -> RegionOutcome {
         if range.start >= range.end {
-            return RegionOutcome::Refused(RegionRefusal::Invalid("an empty range"));
+            return RegionOutcome::Refused(RegionRefusal::Invalid("the range is empty"));
         }
         if range.end - range.start > 1 << self.region_log2 {
             // A placeholder covers at most 4 GiB, so an unbounded range could create billions of
             // them.
-            let why = RegionRefusal::Invalid("a range longer than a region");
+            let why = RegionRefusal::Invalid("the range is longer than a region");
             return RegionOutcome::Refused(why);
         }
         if self.truncating.is_some() {

@@ -169,7 +169,9 @@ impl RegionTable {
             return RegionOutcome::Refused(RegionRefusal::Dropped);
         }
         if self.region_log2(id.fid).is_some_and(|log2| log2 != *region_log2) {
-            return RegionOutcome::Refused(RegionRefusal::Invalid("another region size"));
+            return RegionOutcome::Refused(RegionRefusal::Invalid(
+                "the region size differs from the file's",
+            ));
         }
         self.regions
             .entry(*id)

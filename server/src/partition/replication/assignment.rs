@@ -70,8 +70,12 @@ impl PartitionHost {
         let Some(partition) = self.replica(id) else {
             // A stale map may list a replica that has since moved away.
             if authoritative && (entry.primary == me || entry.backups.contains(&me)) {
-                tracing::error!(partition = id.0, "the map names a replica that is not here");
-                self.council().damaged(self.env.shared.node, "a replica is not there");
+                tracing::error!(
+                    partition = id.0,
+                    "the cluster map assigns this node a replica that is missing from its commit \
+                     log"
+                );
+                self.council().damaged(self.env.shared.node, "an assigned replica is missing");
             }
             return;
         };
@@ -116,7 +120,10 @@ impl PartitionHost {
         if !self.births.borrow_mut().insert(id) {
             return;
         }
-        tracing::warn!(partition = id.0, "begins anew, empty: what it held was given up");
+        tracing::warn!(
+            partition = id.0,
+            "recreating an abandoned partition empty; its previous contents are lost"
+        );
         let replica = Replica::reborn(id, ConfigNumber(born));
         let snapshot = replica.snapshot();
         if let Some(void) = self.replicas.borrow_mut().remove(&id) {
@@ -136,7 +143,9 @@ impl PartitionHost {
                     host.follow_map(false);
                 }
                 // This fails only if the log has failed, which stops the node.
-                Err(failure) => tracing::error!(partition = id.0, %failure, "cannot begin anew"),
+                Err(failure) => {
+                    tracing::error!(partition = id.0, %failure, "failed to recreate the partition")
+                }
             }
         });
     }
@@ -166,7 +175,7 @@ impl PartitionHost {
 
     /// Starts serving after a successful takeover.
     pub(crate) fn begin_to_serve(self: &Rc<Self>, partition: &Rc<Partition>, config: ConfigNumber) {
-        tracing::debug!(partition = partition.id().0, config = config.0, "serves");
+        tracing::debug!(partition = partition.id().0, config = config.0, "takeover complete");
         if let Some(hook) = &*self.on_serve.borrow() {
             hook(partition);
         }
@@ -202,7 +211,7 @@ impl PartitionHost {
             Ok(written) => {
                 self.env.rt.spawn(async move {
                     if let Err(failure) = written.await {
-                        tracing::error!(%failure, "a replica was not removed from the log");
+                        tracing::error!(%failure, "failed to remove a replica from the commit log");
                     }
                 });
             }

@@ -135,7 +135,11 @@ impl PartitionHost {
                     }
                 }
                 Err(why) => {
-                    tracing::debug!(node = node.0, why, "a piece of a snapshot was not taken");
+                    tracing::debug!(
+                        node = node.0,
+                        why,
+                        "failed to send a snapshot chunk; will retry"
+                    );
                     self.env.rt.sleep(AGAIN).await;
                 }
             }
@@ -167,7 +171,12 @@ impl PartitionHost {
         });
         if ask.flatten().is_some() {
             let config = partition.config().0;
-            tracing::debug!(partition = partition.id().0, config, node = node.0, "is filled");
+            tracing::debug!(
+                partition = partition.id().0,
+                config,
+                node = node.0,
+                "backfill complete"
+            );
             self.council().filled(partition.id(), partition.config(), node);
         }
     }

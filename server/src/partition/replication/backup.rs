@@ -90,7 +90,7 @@ impl Partition {
             None => {}
         }
         self.log_record(entry.record, record, room).map_err(|failure| {
-            tracing::warn!(partition = self.id.0, %failure, "a replicated record is not logged");
+            tracing::warn!(partition = self.id.0, %failure, "failed to log a replicated record");
             ReplicateVerdict::Busy
         })?;
         Ok(entry.sequence)
@@ -152,7 +152,7 @@ impl Partition {
         let point = self.commit_point();
         let tail = self.tail.borrow();
         let unusable = match &*self.role.borrow() {
-            Role::Filling(_) => "it is being filled",
+            Role::Filling(_) => "the replica is being backfilled",
             Role::Absent => "there is no replica",
             Role::Member(_) | Role::Primary(_) => "",
         };
@@ -184,7 +184,10 @@ impl Partition {
         let mut left = bytes_max;
         for sequence in from..=tail.end() {
             let Some(record) = tail.record(sequence) else {
-                return Err(Failure::new(Code::Invalid, "that record is applied and forgotten"));
+                return Err(Failure::new(
+                    Code::Invalid,
+                    "the record was applied and is no longer retained",
+                ));
             };
             if record.len() > left && !records.is_empty() {
                 break;

@@ -562,7 +562,7 @@ impl Partition {
     pub fn describe(&self) -> String {
         let tail = self.tail.borrow();
         format!(
-            "config {} promised {} told {} applied {} durable {} end {} {:?}",
+            "config {} promised {} reported {} applied {} durable {} end {} {:?}",
             self.config.get(),
             self.promised.get(),
             self.told.get(),
@@ -591,9 +591,9 @@ impl Partition {
 }
 
 fn stopped() -> Failure {
-    Failure::new(Code::Busy, "the partition stops")
+    Failure::new(Code::Busy, "the partition is shutting down")
 }
 
 pub(crate) fn not_primary(id: PartitionId) -> Failure {
-    Failure::new(Code::Fenced, format!("partition {id} is not served here"))
+    Failure::new(Code::Fenced, format!("this node is not the primary of partition {id}"))
 }

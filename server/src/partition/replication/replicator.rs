@@ -207,7 +207,7 @@ impl Replicator {
         let pause = match answer {
             Ok(reply) => self.take_acks(host, &reply.acks),
             Err(why) => {
-                tracing::debug!(node = self.node.0, why, "a frame of records was not taken");
+                tracing::debug!(node = self.node.0, why, "replication frame failed; will resend");
                 frame.parts.iter().for_each(|id| self.send_again(host, *id));
                 true
             }
@@ -240,7 +240,8 @@ impl Replicator {
     }
 
     async fn call(&self, host: &PartitionHost, body: Vec<u8>) -> Result<ReplicateReply, String> {
-        let address = host.env.shared.address_of(self.node).ok_or("the map does not know it")?;
+        let address =
+            host.env.shared.address_of(self.node).ok_or("the node is not in the cluster map")?;
         let request = Outgoing::new(Kind::Replicate, ServiceClass::Replication, DEADLINE, body);
         match host.env.caller.call(&address, request).await {
             Ok(answer) => decode(&answer.body).map_err(|failure| failure.to_string()),

@@ -44,7 +44,7 @@ impl PartitionHost {
             kind => {
                 return Err(Failure::new(
                     Code::Unsupported,
-                    format!("{kind:?} is not for replicas"),
+                    format!("{kind:?} is not a replication request"),
                 ));
             }
         };
@@ -62,7 +62,7 @@ impl PartitionHost {
                 bytes => {
                     let record = Record::decode(bytes).map_err(|error| invalid(&error))?;
                     if record.sequence != entry.sequence {
-                        return Err(invalid(&"an entry and its record have different numbers"));
+                        return Err(invalid(&"an entry and its record have different sequences"));
                     }
                     Some(record)
                 }
@@ -209,13 +209,16 @@ impl PartitionHost {
         let partition = self.adopt_replica(replica);
         written.await?;
         partition.installed();
-        tracing::debug!(partition = id.0, "a snapshot is installed");
+        tracing::debug!(partition = id.0, "installed a backfill snapshot");
         Ok(())
     }
 }
 
 fn stale(id: PartitionId) -> Failure {
-    Failure::new(Code::Fenced, format!("partition {id} is not filled here by that primary"))
+    Failure::new(
+        Code::Fenced,
+        format!("this node is not a backfill target of that primary for partition {id}"),
+    )
 }
 
 /// Snapshots being received.
@@ -249,7 +252,7 @@ impl IncomingSnapshots {
     fn take(&mut self, piece: &InstallSnapshot) -> Result<u64, Failure> {
         let id = PartitionId(piece.partition);
         if piece.total > SNAPSHOT_BYTES_MAX {
-            return Err(Failure::new(Code::Invalid, "a snapshot this long"));
+            return Err(Failure::new(Code::Invalid, "the snapshot is too large"));
         }
         let named = (piece.since, piece.snapshot);
         let known = self.pieces.get(&id).map(|pieces| (pieces.since, pieces.snapshot));
@@ -261,7 +264,7 @@ impl IncomingSnapshots {
             let empty = Pieces { since, snapshot, bytes: Vec::new(), progress: Progress::Coming };
             self.pieces.insert(id, empty);
         }
-        let pieces = self.pieces.get_mut(&id).expect("it was put in above");
+        let pieces = self.pieces.get_mut(&id).expect("inserted above");
         if pieces.progress != Progress::Coming {
             return Ok(piece.total);
         }
@@ -283,7 +286,9 @@ impl IncomingSnapshots {
         }
         match before {
             Progress::Coming => Ok(Some(std::mem::take(&mut pieces.bytes))),
-            Progress::Installing => Err(Failure::new(Code::Busy, "it is being installed")),
+            Progress::Installing => {
+                Err(Failure::new(Code::Busy, "the snapshot is being installed"))
+            }
             Progress::Installed => {
                 pieces.progress = before;
                 Ok(None)

@@ -227,7 +227,7 @@ mod tests {
         tail.pop();
         tail.pop();
         assert_eq!(known(&tail), [None, Some(1), Some(2), Some(3), Some(3), None]);
-        assert_eq!(tail.record(11).expect("kept")[0], 2);
+        assert_eq!(tail.record(11).expect("retained")[0], 2);
         tail.forget(11);
         assert_eq!(known(&tail), [None, None, Some(2), Some(3), Some(3), None]);
         assert!(tail.record(11).is_none() && tail.record(12).is_some());

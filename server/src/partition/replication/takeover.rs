@@ -29,7 +29,7 @@ impl PartitionHost {
     pub(crate) async fn take_over(self: Rc<Self>, partition: Rc<Partition>, config: ConfigNumber) {
         if let Err(failure) = self.try_take_over(&partition, config).await {
             // This fails only if the local log has failed, which stops the node.
-            tracing::error!(partition = partition.id().0, %failure, "cannot take over");
+            tracing::error!(partition = partition.id().0, %failure, "failed to take over the partition");
         }
     }
 
@@ -102,8 +102,16 @@ impl PartitionHost {
                 }
                 match self.ask_member(partition, config, node).await {
                     Ok(status) if status.unusable.is_empty() => return Some(Some((node, status))),
-                    Ok(status) => tracing::debug!(node = node.0, why = status.unusable, "not yet"),
-                    Err(why) => tracing::debug!(node = node.0, why, "a member does not answer"),
+                    Ok(status) => tracing::debug!(
+                        node = node.0,
+                        why = status.unusable,
+                        "a replica is not ready for the takeover; will retry"
+                    ),
+                    Err(why) => tracing::debug!(
+                        node = node.0,
+                        why,
+                        "a replica did not reply during the takeover; will retry"
+                    ),
                 }
                 if planted::is(Planted::TakeOverWithoutAll) {
                     return Some(None);
@@ -132,7 +140,8 @@ impl PartitionHost {
         kind: Kind,
         message: &M,
     ) -> Result<Vec<u8>, String> {
-        let address = self.env.shared.address_of(node).ok_or("the map does not know it")?;
+        let address =
+            self.env.shared.address_of(node).ok_or("the node is not in the cluster map")?;
         let request = Outgoing::new(kind, ServiceClass::Replication, ASK, encode(message));
         let answer = self.env.caller.call(&address, request).await;
         answer.map(|answer| answer.body).map_err(|error| error.to_string())
@@ -153,7 +162,7 @@ impl PartitionHost {
                 if status.logged < acked && !planted::is(Planted::IgnoreShortLog) {
                     let end = status.logged;
                     let why = format!(
-                        "partition {}: its log ends at {end}, it had acknowledged {acked}",
+                        "partition {}: the log ends at record {end}, but {acked} was acknowledged",
                         partition.id()
                     );
                     self.council().damaged(node, &why);
@@ -181,7 +190,7 @@ impl PartitionHost {
         for (node, end) in ends.into_iter().filter(|(_, end)| *end < committed) {
             any = true;
             let why = format!(
-                "partition {}: its log ends at {end}, {committed} is committed",
+                "partition {}: the log ends at record {end}, but {committed} is committed",
                 partition.id()
             );
             self.council().damaged(node, &why);
@@ -214,7 +223,11 @@ impl PartitionHost {
             let records = match self.ask_node(*node, Kind::FetchTail, &ask).await {
                 Ok(body) => decode::<FetchTailReply>(&body)?.records,
                 Err(why) => {
-                    tracing::debug!(node = node.0, why, "a tail is not fetched");
+                    tracing::debug!(
+                        node = node.0,
+                        why,
+                        "failed to fetch a replica's tail; will retry"
+                    );
                     self.env.rt.sleep(AGAIN).await;
                     return Ok(false);
                 }
@@ -247,7 +260,11 @@ impl PartitionHost {
             let record = match Record::decode(bytes) {
                 Ok(record) if record.sequence == sequence => record,
                 other => {
-                    tracing::warn!(?other, sequence, "a fetched record is not what it should be");
+                    tracing::warn!(
+                        ?other,
+                        sequence,
+                        "a fetched record is corrupt or has the wrong sequence"
+                    );
                     return Ok(sequence - first);
                 }
             };

@@ -1,6 +1,6 @@
 //! Replication under crashes, message loss, network partitions and map changes.
 
-#![expect(clippy::cast_possible_truncation, reason = "small numbers, drawn by lot")]
+#![expect(clippy::cast_possible_truncation, reason = "small random numbers")]
 
 mod world;
 
@@ -42,16 +42,16 @@ async fn settle(world: &Rc<World>, copies: usize) {
             return;
         }
     }
-    panic!("the cluster does not become whole: {}", world.describe());
+    panic!("the cluster did not become healthy: {}", world.describe());
 }
 
 fn check(world: &World, seed: u64) {
     assert_eq!(*world.problems.borrow(), Vec::<String>::new(), "seed {seed}");
-    assert_eq!(world.lost(), [], "seed {seed}: acknowledged, and not known");
+    assert_eq!(world.lost(), [], "seed {seed}: acknowledged writes were lost");
     for (at, entry) in (0..).map(PartitionId).zip(&world.map.borrow().partitions) {
         let bytes = |node: u32| {
             let life = world.life(NodeId(node)).expect("all are up");
-            let replica = life.host.replica(at).expect("a member has a replica");
+            let replica = life.host.replica(at).expect("a listed node has a replica");
             let applied = replica.state().applied();
             (applied, replica.state_bytes())
         };
@@ -177,7 +177,7 @@ fn rule_14_a_checkpoint_waits_for_no_room_that_only_checkpoints_make() {
         for _ in 0..3 {
             let written = host.checkpoint(PartitionId(0));
             let written = rt.timeout(Duration::from_secs(5), written).await;
-            written.expect("it waits for room").expect("it is written");
+            written.expect("the checkpoint must not wait for log space").expect("it is written");
         }
         world.fill_logs(false);
         settle(&world, 2).await;

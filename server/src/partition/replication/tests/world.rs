@@ -179,7 +179,7 @@ struct Leader {
 impl Council for Leader {
     fn damaged(&self, node: NodeId, why: &str) {
         let world = self.world.upgrade().expect("the world outlives its nodes");
-        world.problems.borrow_mut().push(format!("node {node} is called damaged: {why}"));
+        world.problems.borrow_mut().push(format!("node {node} was reported as corrupt: {why}"));
     }
 
     fn filled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId) {
@@ -307,7 +307,7 @@ impl World {
 
     /// Starts a node's process.
     pub fn start(self: &Rc<Self>, node: NodeId) {
-        assert!(!self.lives.borrow().contains_key(&node), "it runs");
+        assert!(!self.lives.borrow().contains_key(&node), "the node is already running");
         let incarnation = {
             let mut map = self.map.borrow_mut();
             let entry = &mut map.nodes[node.0 as usize - 1];
