@@ -1,5 +1,6 @@
-//! Measures the log on a real device: `log_speed [DIRECTORY]` makes a file of 1 GiB there and
-//! removes it. Appends of several sizes and depths, then the replay of a ring that is nearly full.
+//! Benchmarks the log on a real device. `log_speed [DIRECTORY]` creates a temporary 1 GiB file
+//! there. It measures appends at several sizes and queue depths, then the replay of a nearly full
+//! ring.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;

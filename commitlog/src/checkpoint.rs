@@ -1,4 +1,4 @@
-//! Snapshots of streams, written between other traffic.
+//! Checkpoints: stream snapshots, written in chunks and interleaved with other records.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -14,20 +14,23 @@ use crate::log::{Append, Inner, Log};
 use crate::space::CHECKPOINT_RANK;
 use crate::streams::Start;
 
-/// Chunks on their way at a time: the device stays busy, and others' records wait for little.
+/// Enough to keep the device busy without delaying other records much.
 const CHUNKS_IN_FLIGHT: usize = 2;
 
 impl Log {
-    /// Writes a snapshot of `stream` as of now: records appended from now on are replayed after it.
-    /// It is written in chunks between other traffic; once all is durable (that is what the result
-    /// waits for) the stream starts here, and what lies before keeps the ring no longer.
+    /// Writes a snapshot of `stream`. Records appended after this call are replayed after the
+    /// snapshot.
     ///
-    /// A stream that held nothing begins with it. Its snapshot counts only when it is whole: until
-    /// then a restart delivers the records after it and not the snapshot.
+    /// The snapshot is written in chunks, interleaved with other records. The result resolves when
+    /// all chunks are durable. The stream then starts at the snapshot, and its earlier records no
+    /// longer pin the tail. An empty stream begins with the snapshot.
+    ///
+    /// If the process restarts before the snapshot is complete, replay skips the snapshot but still
+    /// delivers the later records.
     ///
     /// # Errors
-    /// [`LogError::CheckpointUnderWay`], [`LogError::Full`] (not even room for the begin record),
-    /// or the log's failure.
+    /// [`LogError::CheckpointUnderWay`], [`LogError::Full`] if not even the begin record fits, or
+    /// [`LogError::Failed`].
     pub fn checkpoint(&self, stream: StreamId, snapshot: Vec<u8>) -> Result<Append, LogError> {
         let inner = &self.inner;
         inner.check_alive()?;
@@ -56,7 +59,7 @@ async fn write_snapshot(
     at: Start,
     snapshot: &[u8],
 ) -> Result<(), LogError> {
-    // One at a time: several half-written ones could fill the ring together.
+    // Write one snapshot at a time: several partial ones could together fill the ring.
     let _turn = inner.snapshot_turn.acquire(1).await;
     let chunk_bytes = inner.record_bytes_max() - size_of::<ChunkHeader>();
     let mut on_their_way: VecDeque<Durable> = VecDeque::new();

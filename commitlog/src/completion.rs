@@ -1,4 +1,4 @@
-//! A result that many wait for.
+//! A one-shot result with many waiters.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -40,8 +40,8 @@ impl Completion {
     }
 }
 
-/// Resolves when a record and everything before it is durable. Dropping it changes nothing for the
-/// record.
+/// Resolves when a record and all earlier records are durable. Dropping it does not cancel the
+/// write.
 #[must_use = "a record that nobody waits for may be lost"]
 pub struct Durable {
     completion: Completion,
@@ -49,7 +49,7 @@ pub struct Durable {
 }
 
 impl Durable {
-    /// The result, if it is known.
+    /// Returns the result if it is ready.
     pub fn peek(&self) -> Option<Result<(), LogError>> {
         self.completion.state.borrow().result.clone()
     }

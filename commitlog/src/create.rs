@@ -10,13 +10,13 @@ use crate::options::FormatOptions;
 use crate::superblock::{Superblock, check_geometry};
 
 impl Log {
-    /// Makes `dev` an empty log. What it held is lost. `progress` is told bytes done and bytes in
-    /// all.
+    /// Formats `dev` as an empty log, destroying its contents. Calls `progress` with the bytes
+    /// written and the total.
     ///
-    /// A format that is interrupted leaves something that is not a log.
+    /// An interrupted format leaves a device that is not recognized as a log.
     ///
     /// # Errors
-    /// [`LogError::Geometry`], [`LogError::DeviceTooSmall`], or the device's.
+    /// [`LogError::Geometry`], [`LogError::DeviceTooSmall`] or [`LogError::Device`].
     pub async fn format(
         rt: &Rt,
         pool: &BufPool,
@@ -32,7 +32,7 @@ impl Log {
             let needed_bytes = RING_OFFSET + ring_bytes;
             return Err(LogError::DeviceTooSmall { needed_bytes, capacity_bytes: device_bytes });
         }
-        // An old superblock goes first and durably, so that no half of two logs can be opened.
+        // Erase old superblocks durably first, so that a mix of two logs can never be opened.
         for copy in 0..SUPERBLOCK_COPIES {
             let block = zeros(pool, 4096).await;
             dev.write(copy * SUPERBLOCK_STRIDE, block, Durability::Durable).await?;

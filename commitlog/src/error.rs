@@ -1,94 +1,94 @@
-//! What can go wrong, and what a caller can do about it.
+//! Commit log errors and their classification.
 
 use bb_nvme::DeviceError;
 
 use crate::ids::{ClusterUuid, LogUuid, Lsn, Nonce, StreamId};
 
-/// Why the log refused or failed.
+/// An error from the commit log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// No superblock: never formatted, or a format that did not finish.
+    /// There is no superblock. The device was never formatted, or the format was interrupted.
     #[error("{device}: not a commit log (format it first, or check the path)")]
     NotALog {
         /// The device.
         device: String,
     },
-    /// Superblocks are there and none is whole.
+    /// Superblocks exist, but none is valid.
     #[error("{device}: every copy of the superblock is damaged")]
     SuperblockDamaged {
         /// The device.
         device: String,
     },
-    /// Written by a newer release.
+    /// The log was written by a newer release.
     #[error(
         "commit log format version {found} is newer than {supported}, which this release reads"
     )]
     NewerVersion {
         /// Version found.
         found: u32,
-        /// Newest version known here.
+        /// Newest supported version.
         supported: u32,
     },
-    /// Another log than the one expected.
+    /// The log's UUID is not the expected one.
     #[error("this is log {found}, expected {expected}")]
     WrongLog {
-        /// As configured.
+        /// The configured UUID.
         expected: LogUuid,
-        /// As found.
+        /// The UUID on the device.
         found: LogUuid,
     },
-    /// A log of another cluster.
+    /// The log belongs to another cluster.
     #[error("this log belongs to cluster {found}, not to {expected}")]
     WrongCluster {
-        /// As configured.
+        /// The configured UUID.
         expected: ClusterUuid,
-        /// As found.
+        /// The UUID on the device.
         found: ClusterUuid,
     },
     /// The log and the data devices were not formatted together.
     #[error("log nonce {found} does not match the data devices' {expected}")]
     WrongNonce {
-        /// The data devices'.
+        /// The data devices' nonce.
         expected: Nonce,
-        /// The log's.
+        /// The log's nonce.
         found: Nonce,
     },
-    /// The device is smaller than the log on it: truncated, or swapped.
+    /// The device is smaller than the log. It may have been truncated or swapped.
     #[error("device holds {capacity_bytes} bytes, the log on it needs {needed_bytes}")]
     DeviceTooSmall {
-        /// What the log needs.
+        /// Size of the log.
         needed_bytes: u64,
-        /// What the device has.
+        /// Size of the device.
         capacity_bytes: u64,
     },
-    /// Sizes that no log can have.
+    /// The ring size, the group size or a position is invalid.
     #[error("a log cannot have this geometry: {0}")]
     Geometry(String),
-    /// Something that was durable is not there any more. What this log says is incomplete: it must
-    /// not be served from.
+    /// Durable records are missing or corrupt. The log is incomplete and must not be used to serve
+    /// requests.
     #[error("log is damaged at LSN {lsn}: {detail}")]
     Damaged {
-        /// Where the undamaged part ends.
+        /// End of the intact part.
         lsn: Lsn,
-        /// What showed it.
+        /// The evidence of corruption.
         detail: String,
     },
     /// The device could not read a part of the log that may hold records.
     #[error("log cannot be read at LSN {lsn}: {source}")]
     Unreadable {
-        /// Where.
+        /// Position of the failed read.
         lsn: Lsn,
-        /// The device's answer.
+        /// The device error.
         source: DeviceError,
     },
-    /// The receiver of the replay refused.
+    /// The replay receiver rejected a record or snapshot.
     #[error("replay was refused: {0}")]
     Replay(#[from] ReplayError),
     /// The device failed while the log was formatted or opened.
     #[error(transparent)]
     Device(#[from] DeviceError),
-    /// The log has failed (its device did not take a write). Nothing that has not been acknowledged
-    /// yet ever will be; the process must stop serving.
+    /// A write to the log device failed. No further record will be acknowledged, and the process
+    /// must stop serving.
     #[error("the log has failed: {0}")]
     Failed(String),
     /// The log was closed.
@@ -97,68 +97,68 @@ pub enum LogError {
     /// The record is too large.
     #[error("a record of {bytes} bytes is larger than {bytes_max}")]
     RecordTooLarge {
-        /// Its size.
+        /// Size of the record.
         bytes: usize,
-        /// The largest.
+        /// Maximum record size.
         bytes_max: usize,
     },
-    /// The reservation does not cover the record. A bug of the caller.
+    /// The reservation does not cover the record. This is a bug in the caller.
     #[error("record needs a reservation of {needed_bytes} bytes, {left_bytes} are left")]
     Unreserved {
-        /// What the record may take from the ring.
+        /// Worst-case ring space for the record.
         needed_bytes: u64,
-        /// What the reservation has left.
+        /// Space left in the reservation.
         left_bytes: u64,
     },
-    /// The ring has no room, or never can have.
+    /// The request does not fit in the ring now, or can never fit.
     #[error("no room for {needed_bytes} bytes in the log's ring")]
     Full {
-        /// What was asked.
+        /// Space requested.
         needed_bytes: u64,
     },
-    /// More streams than the superblock can list.
+    /// The superblock's stream table is full.
     #[error("a log holds at most {streams_max} streams")]
     TooManyStreams {
         /// The limit.
         streams_max: usize,
     },
-    /// The stream holds nothing.
+    /// The stream is empty or retired.
     #[error("stream {stream} holds nothing")]
     UnknownStream {
-        /// Which.
+        /// The stream.
         stream: StreamId,
     },
     /// A checkpoint of the stream is still being written.
     #[error("a checkpoint of stream {stream} is under way")]
     CheckpointUnderWay {
-        /// Which.
+        /// The stream.
         stream: StreamId,
     },
     /// The stream was retired while its checkpoint was being written.
     #[error("stream {stream} was retired during its checkpoint")]
     Retired {
-        /// Which.
+        /// The stream.
         stream: StreamId,
     },
 }
 
-/// What a caller can do about a [`LogError`].
+/// Classifies a [`LogError`] by how the caller should react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogErrorKind {
-    /// Wrong or unusable device: the operator must look at the configuration.
+    /// The device is wrong or unusable. The operator must check the configuration.
     Refused,
-    /// The log lost something durable: this node's replicas are not to be trusted.
+    /// The log lost durable records. This node's replicas cannot be trusted.
     Damaged,
     /// The log device failed: eject the node.
     Failed,
-    /// Wait, or write a checkpoint.
+    /// The log is full. Wait, or write a checkpoint.
     NoSpace,
-    /// A misuse that is a bug of the caller.
+    /// The caller misused the API.
     Caller,
 }
 
 impl LogError {
-    /// What a caller can do about it.
+    /// Classifies the error.
     pub fn kind(&self) -> LogErrorKind {
         match self {
             Self::NotALog { .. }
@@ -184,7 +184,7 @@ impl LogError {
     }
 }
 
-/// Why the receiver of a replay refused a record.
+/// The reason why the replay receiver rejected a record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("stream {stream} at LSN {lsn}: {why}")]
 pub struct ReplayError {

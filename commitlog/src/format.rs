@@ -1,7 +1,7 @@
-//! The format on the device, version 1. All numbers are little-endian.
+//! The on-disk format, version 1. All integers are little-endian.
 //!
 //! ```text
-//! offset           bytes       what
+//! offset           bytes       contents
 //! 0                2 MiB       superblock, even generations, first copy
 //! 2 MiB            2 MiB       superblock, even generations, second copy
 //! 4 MiB            2 MiB       superblock, odd generations, first copy
@@ -9,16 +9,17 @@
 //! 8 MiB            ring_bytes  the ring: groups, each at a multiple of 4 KiB
 //! ```
 //!
-//! A superblock is one [`SuperblockHeader`] block followed by the stream table
-//! ([`StreamEntry`] each), all under one CRC. Two generations, so that a torn write leaves the one
-//! before; two copies of each, so that one rotten block costs nothing.
+//! A superblock is one [`SuperblockHeader`] block followed by a table of [`StreamEntry`]. One CRC
+//! covers both. Two generations are kept, so that a torn write leaves the previous one intact. Each
+//! generation has two copies, so that one corrupt block loses nothing.
 //!
-//! A group is written with one write. It is a [`GroupHeader`], `external_count` times
-//! [`ExternalEntry`], then records; `written_bytes` are on the device (filled up with zeros to
-//! 4 KiB), the next group begins `span_bytes` further (more than was written where the rest of a
-//! lap is skipped). A group never straddles the end of the ring, a record never its group.
+//! A group is the unit of group commit and is written with one write. It consists of a
+//! [`GroupHeader`], `external_count` [`ExternalEntry`] items and the records. It occupies
+//! `written_bytes`, zero-padded to 4 KiB. The next group begins `span_bytes` later, which is more
+//! than `written_bytes` if the rest of a lap (one pass around the ring) is skipped. A group never
+//! straddles the end of the ring, and a record never straddles groups.
 //!
-//! A record is a [`RecordHeader`] and its payload, filled up with zeros to 8 bytes.
+//! A record is a [`RecordHeader`] and its payload, zero-padded to 8 bytes.
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -36,11 +37,11 @@ const SUPERBLOCK_ROOM: usize = 2 << 20;
 pub const SUPERBLOCK_COPIES: u64 = 4;
 /// Where the ring begins, in bytes.
 pub const RING_OFFSET: u64 = SUPERBLOCK_STRIDE * SUPERBLOCK_COPIES;
-/// Unit of groups, in bytes.
+/// Alignment of groups, in bytes.
 pub const BLOCK: usize = 4096;
-/// Streams that the table has room for.
+/// Capacity of the stream table.
 pub const STREAMS_MAX: usize = 65_536;
-/// "External durable through" pairs that a group has room for.
+/// Maximum number of [`ExternalEntry`] items in a group.
 pub const EXTERNALS_MAX: usize = 64;
 
 const _: () = assert!(BLOCK as u64 == bb_nvme::BLOCK_BYTES);
@@ -58,42 +59,43 @@ const _: () = assert!(
     "a group's header area must fit its first block"
 );
 
-/// Head of a superblock.
+/// Superblock header.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned, Clone, Copy)]
 #[repr(C)]
 pub struct SuperblockHeader {
-    /// [`SUPERBLOCK_MAGIC`]: tells a log from anything else.
+    /// [`SUPERBLOCK_MAGIC`]. Identifies the device as a log.
     pub magic: [u8; 8],
-    /// [`VERSION`]: a newer one is refused.
+    /// [`VERSION`]. A newer version is rejected.
     pub version: U32,
-    /// CRC32C of this block with this field zero, and of the table: torn writes, rot.
+    /// CRC32C of this block (with this field zeroed) and the table. Detects torn writes and bit
+    /// rot.
     pub crc: U32,
-    /// Rises by one with each superblock written; the newest whole one counts.
+    /// Incremented with each superblock write. The newest valid generation wins.
     pub generation: U64,
-    /// Names the log: groups of an older log on the same device don't match.
+    /// Identifies the log. Groups left by an older log on the same device do not match it.
     pub log_uuid: [u8; 16],
-    /// Names the cluster: a log of another cluster is refused.
+    /// Identifies the cluster. A log of another cluster is rejected.
     pub cluster_uuid: [u8; 16],
-    /// Shared with the data devices: a log of other devices is refused.
+    /// Shared with the data devices. A log formatted with other devices is rejected.
     pub nonce: U64,
-    /// Size of the device when it was formatted: a truncated or swapped device is refused.
+    /// Size of the device at format time. Detects a truncated or swapped device.
     pub device_bytes: U64,
     /// Where the ring begins.
     pub ring_offset: U64,
     /// Size of the ring.
     pub ring_bytes: U64,
-    /// Largest group; bounds what a reader must hold.
+    /// Maximum group size. Bounds a reader's memory use.
     pub group_bytes_max: U32,
-    /// Entries of the table.
+    /// Number of entries in the stream table.
     pub stream_count: U32,
-    /// Process starts so far: an incarnation's groups differ from those that a crash cut off.
+    /// Number of times the log was opened. Distinguishes new groups from those cut off by a crash.
     pub incarnation: U64,
     /// LSN of the oldest group that is still needed; replay begins there.
     pub trim: U64,
-    /// All below was durable when this was written, and the table is as of here: a log that ends
-    /// before is damaged.
+    /// Everything below this LSN was durable when the superblock was written, and the table is
+    /// valid as of this LSN. A log that ends earlier is corrupt.
     pub durable_through: U64,
-    /// When the log was formatted, in nanoseconds since 1970 (for people).
+    /// Format time, in nanoseconds since 1970. Informational.
     pub formatted_at: U64,
     /// Zero.
     pub reserved: [u8; 64],
@@ -109,39 +111,40 @@ pub struct StreamEntry {
     pub start: U64,
     /// Bytes from the beginning of the group to that record.
     pub within_group: U32,
-    /// [`START_IS_SNAPSHOT`]: a snapshot whose end went missing is damage.
+    /// [`START_IS_SNAPSHOT`]. If it is set, a missing snapshot end record means corruption.
     pub flags: U32,
 }
 
-/// The record begins a snapshot that is whole.
+/// The stream's first record begins a complete snapshot.
 pub const START_IS_SNAPSHOT: u32 = 1;
 
-/// Head of a group.
+/// Group header.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned, Clone, Copy)]
 #[repr(C)]
 pub struct GroupHeader {
-    /// [`GROUP_MAGIC`]: what is not a group at all.
+    /// [`GROUP_MAGIC`]. Detects blocks that are not groups.
     pub magic: [u8; 8],
-    /// [`VERSION`]: a newer one is refused.
+    /// [`VERSION`]. A newer version is rejected.
     pub version: U32,
     /// Size of this header with the external entries.
     pub header_bytes: U16,
     /// External entries that follow.
     pub external_count: U16,
-    /// Names the log: groups of an older log on the same device.
+    /// Identifies the log. Detects groups left by an older log on the same device.
     pub log_uuid: [u8; 16],
-    /// The superblock's nonce: groups of another format of the same log.
+    /// The superblock's nonce. Detects groups from before the same log was reformatted.
     pub nonce: U64,
-    /// Process start that wrote it: groups that a crash had cut off.
+    /// The incarnation that wrote the group. Detects groups cut off by a crash.
     pub incarnation: U64,
-    /// Rises by one with each group: a group that is missing.
+    /// Incremented with each group. Detects a missing group.
     pub sequence: U64,
-    /// Its position (the lap is `lsn / ring_bytes`): groups of an earlier lap, misdirected writes.
+    /// Position of the group (its lap is `lsn / ring_bytes`). Detects groups from an earlier lap
+    /// and misdirected writes.
     pub lsn: U64,
-    /// All below was durable when this was submitted: what is missing there is damage, not a torn
-    /// tail.
+    /// Everything below this LSN was durable when the group was submitted. A gap below it is
+    /// corruption, not a torn tail.
     pub durable_through: U64,
-    /// The superblock's trim point when this was submitted: a superblock that fell back.
+    /// The superblock's trim point when the group was submitted. Detects a rolled-back superblock.
     pub trim: U64,
     /// Distance to the next group.
     pub span_bytes: U32,
@@ -149,11 +152,12 @@ pub struct GroupHeader {
     pub written_bytes: U32,
     /// Bytes of records after the header.
     pub payload_bytes: U32,
-    /// Records in it.
+    /// Number of records.
     pub record_count: U32,
-    /// `header_crc` of the group before: a stale group behind a torn tail never joins the log.
+    /// `header_crc` of the previous group. Keeps a stale group beyond a torn tail from joining the
+    /// log.
     pub previous_crc: U32,
-    /// CRC32C of the records: torn writes, rot.
+    /// CRC32C of the records. Detects torn writes and bit rot.
     pub payload_crc: U32,
     /// CRC32C of the header (with this field zero) and the external entries.
     pub header_crc: U32,
@@ -161,7 +165,8 @@ pub struct GroupHeader {
     pub reserved: [u8; 20],
 }
 
-/// "Everything up to this LSN is durable elsewhere", with a tag that only the caller understands.
+/// An external durability mark: data stored outside the log for records up to this LSN is durable.
+/// The tag is opaque to the log.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned, Clone, Copy)]
 #[repr(C)]
 pub struct ExternalEntry {
@@ -171,7 +176,7 @@ pub struct ExternalEntry {
     pub through: U64,
 }
 
-/// Head of a record.
+/// Record header.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned, Clone, Copy)]
 #[repr(C)]
 pub struct RecordHeader {
@@ -183,26 +188,26 @@ pub struct RecordHeader {
     pub reserved: [u8; 3],
     /// The stream.
     pub stream: U64,
-    /// CRC32C of this header (with this field zero) and the payload: damage in memory between
-    /// append and group, and after the group was verified.
+    /// CRC32C of this header (with this field zeroed) and the payload. Detects memory corruption
+    /// before the group is sealed and after it is verified.
     pub crc: U32,
     /// Zero.
     pub reserved_2: U32,
 }
 
-/// What a record is.
+/// The type of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
 #[repr(u8)]
 pub enum RecordType {
-    /// The caller's.
+    /// A record appended by the caller.
     Data = 1,
-    /// A snapshot of the stream, as of here, follows in chunks. Payload: its size (8 bytes).
+    /// Begins a snapshot of the stream as of this LSN. Payload: the snapshot's size (8 bytes).
     SnapshotBegin = 2,
-    /// A piece of a snapshot. Payload: [`ChunkHeader`], bytes.
+    /// One chunk of a snapshot. Payload: [`ChunkHeader`], then the bytes.
     SnapshotChunk = 3,
-    /// The snapshot is whole. Payload: [`SnapshotEnd`].
+    /// Completes a snapshot. Payload: [`SnapshotEnd`].
     SnapshotEnd = 4,
-    /// The stream holds nothing any more.
+    /// Discards the stream's contents.
     Retire = 5,
 }
 
@@ -215,41 +220,41 @@ impl RecordType {
     }
 }
 
-/// Head of a chunk's payload.
+/// Header of a snapshot chunk's payload.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned, Clone, Copy)]
 #[repr(C)]
 pub struct ChunkHeader {
-    /// LSN of the snapshot's begin: a chunk of a snapshot that was given up.
+    /// LSN of the snapshot's begin record. Detects chunks of an abandoned snapshot.
     pub begin: U64,
     /// Bytes of the snapshot before this chunk.
     pub offset: U64,
 }
 
-/// Payload of a snapshot's end.
+/// Payload of a snapshot's end record.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned, Clone, Copy)]
 #[repr(C)]
 pub struct SnapshotEnd {
-    /// LSN of the snapshot's begin.
+    /// LSN of the snapshot's begin record.
     pub begin: U64,
     /// Size of the snapshot.
     pub total_bytes: U64,
-    /// CRC32C of the snapshot: a missing or repeated chunk.
+    /// CRC32C of the snapshot. Detects a missing or duplicated chunk.
     pub crc: U32,
     /// Zero.
     pub reserved: U32,
 }
 
-/// Bytes that a record with this payload takes.
+/// Size of a record with this payload, including header and padding.
 pub(crate) const fn framed_bytes(payload_bytes: usize) -> usize {
     size_of::<RecordHeader>() + payload_bytes.next_multiple_of(8)
 }
 
-/// A `usize` in a format's `u32`.
+/// Converts a size to its on-disk form.
 pub(crate) fn le32(value: usize) -> U32 {
     U32::new(u32::try_from(value).expect("sizes within a group fit 32 bits"))
 }
 
-/// A format's `u32` as a size.
+/// Converts an on-disk size to `usize`.
 pub(crate) fn size(value: U32) -> usize {
     value.get() as usize
 }

@@ -1,4 +1,4 @@
-//! The decoders of the log meet bytes that nobody of ours wrote, under checksums that fit.
+//! Fuzzes the log's decoders with arbitrary bytes under valid checksums.
 
 use bb_fuzz::{Counting, Target, crc_slot};
 use zerocopy::FromBytes;
@@ -22,7 +22,7 @@ const CRC_OF_HEADER: usize = 104;
 const CRC_OF_PAYLOAD: usize = 100;
 const CRC_OF_RECORD: usize = 16;
 
-/// A group of these records.
+/// Encodes a group that holds `records`.
 fn group(records: &[(RecordType, u64, Vec<u8>)], externals: &[(u64, u64)]) -> Vec<u8> {
     let head = header_bytes(externals.len());
     let mut bytes = vec![0; head];
@@ -62,7 +62,7 @@ fn snapshot_records(stream: u64) -> Vec<(RecordType, u64, Vec<u8>)> {
     ]
 }
 
-/// Checksums from the inside out: records, payload, header.
+/// Recomputes the checksums from the inside out: records, payload, header.
 fn repair_group(bytes: &mut [u8]) {
     let Ok((header, _)) = GroupHeader::read_from_prefix(bytes) else { return };
     let head = usize::from(header.header_bytes.get()).max(HEADER);
@@ -84,7 +84,7 @@ fn repair_group(bytes: &mut [u8]) {
     }
 }
 
-/// As the pass over the ring does it.
+/// Decodes a group the way replay does.
 fn run_group(bytes: &[u8]) -> bool {
     let mut block = bytes.to_vec();
     block.resize(bytes.len().next_multiple_of(BLOCK).max(BLOCK), 0);
@@ -155,7 +155,7 @@ fn run_superblock(bytes: &[u8]) -> bool {
     if check(&found, 64 << 20).is_err() {
         return false;
     }
-    // What a reader of the ring adds up.
+    // The ring reader computes this sum, so it must not overflow.
     let lap_end = found.trim + found.ring_bytes;
     lap_end >= found.durable_through
 }

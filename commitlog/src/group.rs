@@ -1,4 +1,4 @@
-//! Groups in memory: how they are filled, and how one that was read is checked.
+//! Encoding and validation of groups.
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
@@ -35,7 +35,7 @@ pub(crate) fn push_record(
     bytes.resize(at + framed_bytes(payload_bytes), 0);
 }
 
-/// What a group's header says besides its sizes; filled in when it is submitted.
+/// The group header fields that are filled in at submission.
 pub(crate) struct Stamp<'a> {
     pub(crate) identity: &'a LogIdentity,
     pub(crate) incarnation: u64,
@@ -46,7 +46,7 @@ pub(crate) struct Stamp<'a> {
     pub(crate) span_bytes: usize,
     pub(crate) record_count: u32,
     pub(crate) previous_crc: u32,
-    /// Pairs that the header area has room for.
+    /// Number of external entries for which the header area has space.
     pub(crate) external_slots: usize,
 }
 
@@ -102,7 +102,8 @@ pub(crate) fn seal(
     crc
 }
 
-/// A header that was read and verified by itself.
+/// A decoded group header that passed its own checks. Its link to the previous group is not yet
+/// verified.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupInfo {
     pub(crate) lsn: u64,
@@ -121,7 +122,7 @@ pub(crate) struct GroupInfo {
     pub(crate) externals: Vec<(u64, u64)>,
 }
 
-/// Why something is not the group that was looked for.
+/// The reason why a block is not the expected group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NotAGroup {
     NoMagic,
@@ -143,8 +144,8 @@ impl NotAGroup {
     }
 }
 
-/// Checks the header in `block` (4 KiB) against what the log at `lsn` may look like; at any
-/// position where that is `None`.
+/// Validates the header in `block` (4 KiB) as that of the group at `lsn`. With `None`, any position
+/// is accepted.
 pub(crate) fn parse_header(
     block: &[u8],
     identity: &LogIdentity,
@@ -156,7 +157,7 @@ pub(crate) fn parse_header(
     if header.magic != GROUP_MAGIC {
         return Err(NotAGroup::NoMagic);
     }
-    // Version before the rest: a newer format may have that elsewhere.
+    // Check the version first: a newer format may lay out the other fields differently.
     if header.version.get() > VERSION {
         let mut ours = block.to_vec();
         let header_of_ours = GroupHeader { version: U32::new(VERSION), ..header };
@@ -222,7 +223,7 @@ impl GroupInfo {
         self.lsn + self.span_bytes as u64
     }
 
-    /// The records' bytes, if they are what was written.
+    /// Returns the records' bytes if their checksum matches.
     pub(crate) fn payload<'a>(&self, group: &'a [u8]) -> Result<&'a [u8], NotAGroup> {
         let payload = &group[self.header_bytes..self.header_bytes + self.payload_bytes];
         if bb_erasure::crc32c(payload) == self.payload_crc {
@@ -237,14 +238,14 @@ impl GroupInfo {
         Lsn(self.lsn + (self.header_bytes + offset) as u64)
     }
 
-    /// Whether this group was written right after one with these marks.
+    /// Whether this group directly follows the group that produced `link`.
     pub(crate) fn follows(&self, link: &Link) -> bool {
         self.previous_crc == link.crc
             && self.sequence == link.sequence
             && self.incarnation >= link.incarnation
     }
 
-    /// What the next group must refer to.
+    /// The values that the next group must carry.
     pub(crate) fn link(&self) -> Link {
         Link {
             crc: self.header_crc,
@@ -254,12 +255,12 @@ impl GroupInfo {
     }
 }
 
-/// What a group must say to follow the one before.
+/// The values that a group must carry to follow its predecessor.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Link {
     pub(crate) crc: u32,
     pub(crate) sequence: u64,
-    /// At least this one.
+    /// The minimum incarnation.
     pub(crate) incarnation: u64,
 }
 
@@ -271,12 +272,12 @@ pub(crate) struct RecordView<'a> {
     pub(crate) body: &'a [u8],
 }
 
-/// Walks over the records of a payload.
+/// Iterates over the records of a payload.
 pub(crate) struct Records<'a> {
     info: &'a GroupInfo,
     payload: &'a [u8],
     at: usize,
-    /// Off only for the planted error that trusts torn records.
+    /// Disabled only by the mutant that trusts torn records.
     check: bool,
 }
 

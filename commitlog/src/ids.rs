@@ -1,16 +1,19 @@
-//! The log's own words.
+//! Identifiers and priority classes.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// Names a stream. Opaque to the log: the caller packs what it needs (kind and device, partition).
+/// Identifies a stream. The value is opaque to the log. The server packs a kind and a device or
+/// partition number into it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
 pub struct StreamId(pub u64);
 
-/// A position in the log, in bytes. It never wraps; its lap is `lsn / ring_bytes`, its place on the
-/// device `ring_offset + lsn % ring_bytes`. A record's LSN names its first byte. Records that a
-/// crash cut off leave their LSNs to others: an LSN is a name only once it is durable.
+/// Log sequence number: a byte position in the log that never wraps.
+///
+/// Its lap is `lsn / ring_bytes`, and its device offset is `ring_offset + lsn % ring_bytes`. A
+/// record's LSN is that of its first byte. The LSNs of records lost in a crash are reused, so an
+/// LSN identifies a record only once the record is durable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize)]
 pub struct Lsn(pub u64);
 
@@ -26,18 +29,18 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// On whose behalf a record is written, from the most to the least urgent. A class gets ring space
-/// only while what the classes before it may need is left over.
+/// Priority class of a record, from highest to lowest. A class gets ring space only if the reserves
+/// of all higher classes stay free.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
 pub enum Class {
-    /// The few records without which a node cannot start. Nobody writes checkpoints before that, so
-    /// they may take from what is kept for those: waiting for room would be for ever.
+    /// The few records that a node must write to start. They may use the checkpoint reserve: no
+    /// checkpoint runs before startup completes, so waiting for space would deadlock.
     Start,
-    /// Raft, leases, horizons: what keeps the cluster alive.
+    /// Raft, leases and horizons: the records that keep the cluster available.
     Control,
     /// Records that another node's primary waits for.
     Replication,
-    /// Records that give space back, such as frees.
+    /// Records that release space, such as frees.
     Reclaim,
     /// Records that a client waits for.
     Client,
@@ -45,25 +48,25 @@ pub enum Class {
     Rebuild,
 }
 
-/// Names one log: drawn when it is formatted, never used again.
+/// Identifies a log. Generated at format time and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
 pub struct LogUuid(pub [u8; 16]);
 
-/// Names the cluster that the log belongs to.
+/// Identifies the cluster that the log belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
 pub struct ClusterUuid(pub [u8; 16]);
 
-/// Shared by a log and the data devices that were formatted with it: a log that meets other data
-/// devices, or an older copy of itself, is refused.
+/// Shared by a log and the data devices formatted with it. It detects a log that is paired with
+/// other data devices or comes from an earlier format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
 pub struct Nonce(pub u64);
 
-/// Who a log is.
+/// The identity of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize)]
 pub struct LogIdentity {
-    /// Names this log.
+    /// The log's UUID.
     pub log: LogUuid,
-    /// Names its cluster.
+    /// The cluster's UUID.
     pub cluster: ClusterUuid,
     /// Shared with its data devices.
     pub nonce: Nonce,

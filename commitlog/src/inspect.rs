@@ -1,4 +1,4 @@
-//! Looking at a log without changing it: what an operator sees when something is wrong.
+//! Read-only inspection of a log, for diagnosis.
 
 use bb_nvme::DeviceRef;
 use bb_runtime::{BufPool, Rt};
@@ -15,13 +15,13 @@ use crate::superblock;
 /// The newest superblock.
 #[derive(Clone, Debug, Serialize)]
 pub struct SuperblockReport {
-    /// Who the log is.
+    /// The log's identity.
     pub identity: LogIdentity,
-    /// How often it was written.
+    /// Number of superblock writes.
     pub generation: u64,
-    /// Process starts.
+    /// Number of times the log was opened.
     pub incarnation: u64,
-    /// Copies of any generation that are whole, of four.
+    /// Number of valid copies, of any generation, out of four.
     pub copies_whole: usize,
     /// Size of the ring.
     pub ring_bytes: u64,
@@ -29,7 +29,7 @@ pub struct SuperblockReport {
     pub group_bytes_max: usize,
     /// Where replay begins.
     pub trim: Lsn,
-    /// All below was durable when it was written.
+    /// Everything below this LSN was durable when the superblock was written.
     pub durable_through: Lsn,
     /// When the log was formatted, in nanoseconds since 1970.
     pub formatted_at_ns: u64,
@@ -37,14 +37,14 @@ pub struct SuperblockReport {
     pub streams: Vec<StreamReport>,
 }
 
-/// A line of the superblock's table.
+/// An entry of the superblock's stream table.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct StreamReport {
     /// The stream.
     pub stream: StreamId,
-    /// Its first record that counts.
+    /// The first record that replay delivers.
     pub start: Lsn,
-    /// That record begins a whole snapshot.
+    /// Whether that record begins a complete snapshot.
     pub snapshot: bool,
 }
 
@@ -53,11 +53,11 @@ pub struct StreamReport {
 pub struct GroupReport {
     /// Its position.
     pub lsn: Lsn,
-    /// Its number.
+    /// Its sequence number.
     pub sequence: u64,
-    /// Process start that wrote it.
+    /// The incarnation that wrote it.
     pub incarnation: u64,
-    /// What it knew to be durable.
+    /// Everything below this LSN was durable when the group was submitted.
     pub durable_through: Lsn,
     /// The tail when it was written.
     pub trim: Lsn,
@@ -65,7 +65,7 @@ pub struct GroupReport {
     pub written_bytes: usize,
     /// Distance to the next group.
     pub span_bytes: usize,
-    /// "External durable through" pairs.
+    /// External durability marks, as (tag, LSN).
     pub externals: Vec<(u64, Lsn)>,
     /// Its records.
     pub records: Vec<RecordReport>,
@@ -76,73 +76,73 @@ pub struct GroupReport {
 pub struct RecordReport {
     /// Its position.
     pub lsn: Lsn,
-    /// What it is.
+    /// Its type.
     pub record_type: RecordType,
     /// Its stream.
     pub stream: StreamId,
     /// Bytes of payload.
     pub payload_bytes: usize,
-    /// The payload: what it is only the log's user knows.
+    /// The payload, which is opaque to the log.
     #[serde(skip)]
     pub body: Vec<u8>,
 }
 
-/// Something after the place where the log ends.
+/// A group found beyond the end of the log.
 #[derive(Clone, Debug, Serialize)]
 pub struct StrayReport {
-    /// Where it lies, as an LSN of the lap that was expected there.
+    /// Its location, as an LSN of the lap expected there.
     pub found_at: Lsn,
-    /// What it says its LSN is.
+    /// The LSN in its header.
     pub lsn: Lsn,
-    /// Process start that wrote it.
+    /// The incarnation that wrote it.
     pub incarnation: u64,
-    /// What it knew to be durable. Past the log's end: the log is damaged.
+    /// The durable LSN in its header. A value beyond the end of the log proves corruption.
     pub durable_through: Lsn,
 }
 
-/// Why the log ends where it ends.
+/// The reason why the log ends.
 #[derive(Clone, Debug, Serialize)]
 pub enum Ending {
-    /// Nothing that was durable is missing.
+    /// No durable record is missing.
     TornTail {
-        /// What is at the end.
+        /// What was found at the end.
         why: String,
     },
-    /// Something that was durable is missing.
+    /// Durable records are missing.
     Damaged {
-        /// What is at the end.
+        /// What was found at the end.
         why: String,
-        /// What proves it.
+        /// The evidence of corruption.
         proof: String,
     },
-    /// The device does not say.
+    /// A read failed.
     Unreadable {
-        /// Its error.
+        /// The device error.
         why: String,
     },
 }
 
-/// What there is to see, in the order of the log.
+/// One result of an inspection. Results come in log order.
 #[derive(Clone, Debug, Serialize)]
 pub enum Finding {
     /// A group of the log.
     Group(GroupReport),
-    /// The end of what can be replayed.
+    /// The end of the replayable log.
     End {
-        /// Where.
+        /// Its position.
         lsn: Lsn,
-        /// Why.
+        /// The reason.
         ending: Ending,
     },
-    /// A group behind the end: of a crash, of an earlier lap, or proof of damage.
+    /// A group beyond the end: a leftover of a crash or an earlier lap, or evidence of corruption.
     Stray(StrayReport),
 }
 
-/// Walks over the log on `dev`, reading only. `visit` gets everything up to the end, then the
-/// groups behind the end that bear on the verdict, then the end itself.
+/// Scans the log on `dev` without writing. `visit` receives every group up to the end, then the
+/// stray groups that help to classify the end, then the end itself.
 ///
 /// # Errors
-/// As [`crate::Log::open`], for a device on which there is no log.
+/// As [`crate::Log::open`], if the device holds no usable log.
 pub async fn inspect(
     rt: &Rt,
     pool: &BufPool,

@@ -1,13 +1,16 @@
-//! The commit log: what makes metadata durable. An append-only ring of groups on a device of its
-//! own, with checkpoints of the streams in it.
+//! The commit log, which makes metadata durable.
+//!
+//! The log is an append-only ring on a dedicated device. Each record belongs to a *stream*, such as
+//! a partition or a data device. Records are written in *groups* (group commit). A checkpoint
+//! writes a snapshot of one stream, which lets the tail advance past that stream's older records.
 //!
 //! ```text
-//! append ----> forming group ----> one durable write ----> acknowledged, in order
-//! checkpoint -> chunks in between -----------------------> the stream starts here, tail moves
-//! open -------> one pass from the tail: latest snapshots, records after them, a new incarnation
+//! append -----> forming group --> one durable write --> acknowledged, in order
+//! checkpoint -> interleaved chunks -------------------> the stream starts here, the tail advances
+//! open -------> one pass from the tail: latest snapshots, later records, a new incarnation
 //! ```
 //!
-//! [`format`] describes what is on the device.
+//! [`format`] describes the on-disk layout.
 
 #[cfg(all(feature = "planted", not(debug_assertions)))]
 compile_error!("the feature `planted` switches on deliberate errors: never in a release build");

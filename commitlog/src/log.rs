@@ -1,4 +1,4 @@
-//! The open log: what callers hold.
+//! The open log: space reservation, append, retire and close.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -20,12 +20,12 @@ use crate::space::{CHECKPOINT_RANK, Space, rank};
 use crate::streams::{Start, Streams};
 use crate::superblock::Superblock;
 
-/// Longest time that a record waits for another one to be written with ([`Pace::WithNext`]).
+/// Maximum time that a [`Pace::WithNext`] record waits to share a write with another record.
 const LINGER: Duration = Duration::from_millis(5);
-/// Groups' memory that is kept: one is filled while another one is sealed.
+/// Number of group buffers cached for reuse. One is filled while another is sealed.
 const IDLE_BYTES_MAX: usize = 2;
 
-/// A commit log, open for appending. Clones are the same log.
+/// A commit log, open for appending. Clones refer to the same log.
 #[derive(Clone)]
 pub struct Log {
     pub(crate) inner: Rc<Inner>,
@@ -41,34 +41,33 @@ pub(crate) struct Inner {
     pub(crate) options: Options,
     pub(crate) state: RefCell<State>,
     pub(crate) space: RefCell<Space>,
-    /// Something to write, or a place to write it from.
+    /// Signaled when there is a group to write or a write buffer becomes free.
     pub(crate) wake_writer: Notify,
-    /// Wakes whoever waits for the log to run dry, with each group.
+    /// Signaled after each group write, for tasks that wait for the log to drain.
     pub(crate) changed: Notify,
-    /// Wakes whoever waits for the log to fail.
+    /// Signaled when the log fails.
     pub(crate) failing: Notify,
-    /// One snapshot at a time: several half-written ones could fill the ring together.
+    /// Allows one snapshot at a time: several partial ones could together fill the ring.
     pub(crate) snapshot_turn: Semaphore,
 }
 
 pub(crate) struct State {
-    /// As last written.
+    /// The superblock as last written.
     pub(crate) superblock: Superblock,
     pub(crate) superblock_busy: bool,
     /// LSN of the next group that is opened.
     pub(crate) next_lsn: u64,
     pub(crate) next_sequence: u64,
     pub(crate) forming: Option<Forming>,
-    /// Somebody waits for a record of the forming group.
+    /// A caller is waiting for a record in the forming group.
     pub(crate) is_pressing: bool,
-    /// A task will have it written that nobody waits for.
+    /// A timer is running that will submit the deferred records.
     pub(crate) is_lingering: bool,
-    /// Full groups that wait for a place in flight.
+    /// Full groups that wait for a write buffer.
     pub(crate) closed: VecDeque<Forming>,
     pub(crate) in_flight: VecDeque<InFlight>,
     pub(crate) idle_buffers: Vec<BufMut>,
-    /// Memory of groups that were written, for those that are filled next: one that grew does not
-    /// have to grow again.
+    /// Buffers of written groups. Reusing them avoids growing a new vector for each group.
     pub(crate) idle_bytes: Vec<Vec<u8>>,
     pub(crate) previous_crc: u32,
     pub(crate) durable_through: u64,
@@ -83,7 +82,7 @@ pub(crate) struct State {
 pub(crate) struct Forming {
     pub(crate) lsn: u64,
     pub(crate) bytes: Vec<u8>,
-    /// Bytes it may grow to: the largest group, or the end of the lap.
+    /// Maximum size of the group, bounded by `group_bytes_max` and by the end of the lap.
     pub(crate) limit: usize,
     /// Distance to the next group, once that is known.
     pub(crate) span: usize,
@@ -102,18 +101,18 @@ pub(crate) struct InFlight {
 /// When a record is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Pace {
-    /// As soon as there is a place for its group.
+    /// As soon as a write buffer is free.
     AtOnce,
-    /// With the next record that somebody waits for, or after 5 ms: for what nobody waits for. It
-    /// costs no write of its own then.
+    /// Together with the next [`Pace::AtOnce`] record, or after 5 ms. This saves a write for
+    /// records that no caller waits for.
     WithNext,
 }
 
-/// A record that was given its place.
+/// The result of an append.
 pub struct Append {
-    /// Its position.
+    /// The record's position.
     pub lsn: Lsn,
-    /// Resolves when it and everything before it is durable.
+    /// Resolves when the record and all earlier records are durable.
     pub durable: Durable,
 }
 
@@ -139,19 +138,19 @@ pub struct LogStats {
 pub struct Usage {
     /// Size of the ring.
     pub ring_bytes: u64,
-    /// Bytes from the tail, as the superblock has it, to the head.
+    /// Bytes from the superblock's tail to the head.
     pub used_bytes: u64,
-    /// Bytes promised to reservations.
+    /// Bytes held by reservations.
     pub reserved_bytes: u64,
-    /// Bytes that are left, reserves included.
+    /// Free bytes, including the reserves.
     pub free_bytes: u64,
-    /// Bytes that clients can still have.
+    /// Free bytes available to [`Class::Client`].
     pub client_free_bytes: u64,
-    /// Streams that hold something.
+    /// Number of non-empty streams.
     pub streams: usize,
 }
 
-/// Room in the ring that was promised. What is not used goes back when it is dropped.
+/// Reserved ring space. The unused part is released on drop.
 #[must_use]
 pub struct Reservation {
     inner: Rc<Inner>,
@@ -159,7 +158,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Ring bytes left in it.
+    /// Bytes left in the reservation.
     pub fn left_bytes(&self) -> u64 {
         self.left
     }
@@ -175,17 +174,17 @@ impl Drop for Reservation {
 }
 
 impl Log {
-    /// Waits for room for one record of `payload_bytes`.
+    /// Reserves space for one record of `payload_bytes`, waiting if necessary.
     ///
     /// # Errors
-    /// [`LogError::Full`] where even an empty ring has no such room for the class,
-    /// [`LogError::RecordTooLarge`], or the log's failure.
+    /// [`LogError::Full`] if the record would not fit for this class even in an empty ring,
+    /// [`LogError::RecordTooLarge`] or [`LogError::Failed`].
     pub async fn admit(&self, class: Class, payload_bytes: usize) -> Result<Reservation, LogError> {
         let cost = self.inner.cost(payload_bytes)?;
         self.inner.admit(rank(class), cost).await
     }
 
-    /// Waits for room for several records, so that an operation takes all it needs before it
+    /// Reserves space for several records at once, so that an operation has all its space before it
     /// begins.
     ///
     /// # Errors
@@ -202,7 +201,8 @@ impl Log {
         self.inner.admit(rank(class), cost).await
     }
 
-    /// Room for one record now, or `None` where its class would have to wait.
+    /// Reserves space for one record without waiting. Returns `None` if the class would have to
+    /// wait.
     ///
     /// # Errors
     /// As [`Log::admit`].
@@ -220,12 +220,12 @@ impl Log {
         Ok(taken.then(|| Reservation { inner: self.inner.clone(), left: cost }))
     }
 
-    /// Gives `record` its place after everything that was appended before, at once, and has it
-    /// written. Uses a part of `reservation`.
+    /// Assigns `record` the next LSN immediately and schedules its write. Consumes part of
+    /// `reservation`.
     ///
     /// # Errors
     /// [`LogError::Unreserved`], [`LogError::RecordTooLarge`], [`LogError::TooManyStreams`],
-    /// [`LogError::Closed`] or the log's failure; nothing was appended then.
+    /// [`LogError::Closed`] or [`LogError::Failed`]. On error nothing is appended.
     pub fn append(
         &self,
         stream: StreamId,
@@ -235,7 +235,7 @@ impl Log {
         self.append_at(Pace::AtOnce, stream, reservation, record)
     }
 
-    /// The same, written at a `pace`.
+    /// Like [`Log::append`], but `pace` selects when the record is written.
     ///
     /// # Errors
     /// As [`Log::append`].
@@ -264,11 +264,11 @@ impl Log {
         Ok(Append { lsn: at.lsn, durable })
     }
 
-    /// The stream holds nothing any more: its records and snapshots are not replayed and no longer
-    /// keep the ring. A later record of it starts it anew.
+    /// Discards a stream. Its records and snapshots are no longer replayed and no longer pin the
+    /// tail. A later append starts the stream again from empty.
     ///
     /// # Errors
-    /// [`LogError::UnknownStream`], [`LogError::Full`], or the log's failure.
+    /// [`LogError::UnknownStream`], [`LogError::Full`] or [`LogError::Failed`].
     pub fn retire(&self, stream: StreamId) -> Result<Append, LogError> {
         self.inner.check_alive()?;
         if !self.inner.state.borrow().streams.is_open(stream) {
@@ -280,13 +280,12 @@ impl Log {
         Ok(Append { lsn: at.lsn, durable })
     }
 
-    /// The stream that keeps the tail where it is, and where it starts: the next one to write a
-    /// checkpoint of.
+    /// The stream that pins the tail, and its start. This is the next stream to checkpoint.
     pub fn oldest(&self) -> Option<(StreamId, Lsn)> {
         self.inner.state.borrow().streams.oldest().map(|(stream, start)| (stream, start.lsn))
     }
 
-    /// What its device has done since it was opened.
+    /// I/O statistics of the log device since it was opened.
     pub fn device_stats(&self) -> DeviceStats {
         self.inner.dev.stats()
     }
@@ -314,7 +313,7 @@ impl Log {
         }
     }
 
-    /// Everything below is durable.
+    /// Everything below this LSN is durable.
     pub fn durable_through(&self) -> Lsn {
         Lsn(self.inner.state.borrow().durable_through)
     }
@@ -324,11 +323,14 @@ impl Log {
         Lsn(self.inner.state.borrow().head())
     }
 
-    /// Has the next groups say that what `tag` stands for is durable through `lsn` (the server: a
-    /// data device, and every block whose put record lies at or below). Never goes back.
+    /// Records in subsequent groups that the external data identified by `tag` is durable through
+    /// `lsn`. The mark never decreases.
+    ///
+    /// The server uses one tag per data device. The mark covers every block whose put record is at
+    /// or below `lsn`.
     ///
     /// # Errors
-    /// [`LogError::Full`] past [`crate::format::EXTERNALS_MAX`] tags.
+    /// [`LogError::Full`] if there would be more than [`crate::format::EXTERNALS_MAX`] tags.
     pub fn note_external_durable(&self, tag: u64, lsn: Lsn) -> Result<(), LogError> {
         let mut state = self.inner.state.borrow_mut();
         let count = state.externals.len();
@@ -340,17 +342,17 @@ impl Log {
         Ok(())
     }
 
-    /// The newest LSN noted for `tag`: now, or as the log said when it was opened.
+    /// The highest LSN recorded for `tag`, by this process or in the replayed log.
     pub fn external_durable(&self, tag: u64) -> Option<Lsn> {
         self.inner.state.borrow().externals.get(&tag).map(|lsn| Lsn(*lsn))
     }
 
-    /// Who the log is.
+    /// The log's identity.
     pub fn identity(&self) -> LogIdentity {
         self.inner.identity
     }
 
-    /// Process starts of this log, this one included.
+    /// Number of times the log was opened, including this time.
     pub fn incarnation(&self) -> u64 {
         self.inner.state.borrow().superblock.incarnation
     }
@@ -365,7 +367,7 @@ impl Log {
         self.inner.state.borrow().stats
     }
 
-    /// Why the log has failed, if it has.
+    /// The error that failed the log, if any.
     pub fn failure(&self) -> Option<LogError> {
         self.inner.state.borrow().failed.clone().map(LogError::Failed)
     }
@@ -381,11 +383,12 @@ impl Log {
         }
     }
 
-    /// Makes everything durable, then writes one more group that says so: a tail that goes missing
-    /// after a graceful stop is damage, not a torn tail. Nothing can be appended afterwards.
+    /// Makes all records durable, then writes one more group that records this. After a clean
+    /// shutdown, a missing tail is therefore detected as corruption and not taken for a torn write.
+    /// Later appends fail.
     ///
     /// # Errors
-    /// The log's failure.
+    /// [`LogError::Failed`].
     pub async fn close(&self) -> Result<(), LogError> {
         self.inner.check_alive()?;
         self.inner.state.borrow_mut().closing = true;
@@ -404,7 +407,7 @@ impl Log {
         self.inner.wake_writer.notify_all();
         match last {
             Some(durable) => durable.await,
-            // No room for it: what it would add is a better diagnosis, not durability.
+            // The ring has no space for the final group. It only improves diagnosis, so skip it.
             None => Ok(()),
         }
     }
@@ -415,7 +418,7 @@ impl Inner {
         self.group_bytes_max / 4
     }
 
-    /// Ring bytes that a record may take at worst: a group of its own.
+    /// Worst-case ring space for a record, which is when the record is alone in its group.
     pub(crate) fn cost(&self, payload_bytes: usize) -> Result<u64, LogError> {
         let bytes_max = self.record_bytes_max();
         if payload_bytes > bytes_max {
@@ -442,7 +445,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Room for a small record of the checkpoint rank, without waiting.
+    /// Reserves space for a small record at the checkpoint rank, without waiting.
     pub(crate) fn take_urgent(&self, payload_bytes: usize) -> Result<u64, LogError> {
         let needed_bytes = self.cost(payload_bytes)?;
         if self.space.borrow_mut().take_urgent(CHECKPOINT_RANK, needed_bytes) {
@@ -485,14 +488,14 @@ impl Inner {
         Ok(Reservation { inner: self.clone(), left: cost })
     }
 
-    /// Uses `left` of the reservation: for the log's own records.
+    /// Consumes `cost` bytes of the reservation for one of the log's own records.
     pub(crate) fn spend(&self, reservation: &mut Reservation, cost: u64) -> u64 {
         assert!(reservation.left >= cost, "the log reserves what it writes");
         reservation.left -= cost;
         cost
     }
 
-    /// Serves those who wait for room.
+    /// Grants free space to waiting reservations.
     pub(crate) fn grant(&self) {
         let wakers = {
             let mut space = self.space.borrow_mut();
@@ -506,7 +509,7 @@ impl Inner {
         }
     }
 
-    /// Puts a record into the forming group and has it written; `cost` was reserved for it.
+    /// Adds a record to the forming group and schedules the write. The caller has reserved `cost`.
     pub(crate) fn place(
         &self,
         cost: u64,
@@ -519,13 +522,13 @@ impl Inner {
         placed
     }
 
-    /// Has the forming group written.
+    /// Schedules the write of the forming group.
     fn press(&self) {
         self.state.borrow_mut().is_pressing = true;
         self.wake_writer.notify_all();
     }
 
-    /// Has the forming group written in a while, if it is not sooner.
+    /// Ensures that the forming group is written within [`LINGER`].
     fn linger(self: &Rc<Self>) {
         if std::mem::replace(&mut self.state.borrow_mut().is_lingering, true) {
             return;
@@ -561,7 +564,7 @@ impl Inner {
         placed
     }
 
-    /// Nothing is acknowledged any more.
+    /// Fails the log and all its waiters. No further record is acknowledged.
     pub(crate) fn fail(&self, why: &str) {
         let (completions, wakers) = {
             let mut state = self.state.borrow_mut();
@@ -594,12 +597,13 @@ impl Drop for Inner {
         for group in state.closed.drain(..).chain(state.forming.take()) {
             group.completion.resolve(Err(LogError::Closed));
         }
-        // The writer looks, finds nobody, and ends.
+        // Wake the writer task so that it sees the log is gone and exits.
         self.wake_writer.notify_all();
     }
 }
 
-/// Undoes the wait of an admission that is dropped before its turn, or between grant and poll.
+/// Cancels a waiting reservation whose future is dropped, either before the grant or between the
+/// grant and the next poll.
 struct WaitGuard<'a> {
     inner: &'a Inner,
     waiter: Rc<crate::space::Waiter>,
@@ -615,13 +619,13 @@ impl Drop for WaitGuard<'_> {
         if self.waiter.granted.get() {
             self.inner.space.borrow_mut().give(self.cost);
         }
-        // Those behind may fit where this one did not.
+        // Later waiters may fit even though this one did not.
         self.inner.grant();
     }
 }
 
 impl State {
-    /// Where the ring is taken up to, the forming group included.
+    /// The end of the used part of the ring, including the forming group.
     pub(crate) fn head(&self) -> u64 {
         self.forming.as_ref().map_or(self.next_lsn, |group| {
             group.lsn + group.bytes.len().next_multiple_of(BLOCK) as u64
@@ -648,7 +652,7 @@ impl State {
         if self.forming.is_none() {
             let group = self.open_group(inner);
             if full(&group) {
-                // Only an empty group fits before the end of the lap: it leads over the gap.
+                // Only an empty group fits before the end of the lap. It bridges the gap.
                 self.forming = Some(group);
                 self.close_forming(inner, true);
                 self.forming = Some(self.open_group(inner));
@@ -682,8 +686,8 @@ impl State {
         }
     }
 
-    /// Ends the forming group. `for_room`: because the next record did not fit, in which case the
-    /// rest of a lap is skipped.
+    /// Closes the forming group. `is_full` means that the next record did not fit. In that case a
+    /// group that is bounded by the end of the lap spans the rest of the lap.
     pub(crate) fn close_forming(&mut self, inner: &Inner, for_room: bool) {
         let Some(mut group) = self.forming.take() else { return };
         self.is_pressing = false;
@@ -694,7 +698,7 @@ impl State {
         self.closed.push_back(group);
     }
 
-    /// Takes the memory of a group that was sealed.
+    /// Caches the buffer of a sealed group for reuse.
     pub(crate) fn keep_bytes(&mut self, mut bytes: Vec<u8>) {
         if self.idle_bytes.len() < IDLE_BYTES_MAX {
             bytes.clear();
@@ -702,7 +706,7 @@ impl State {
         }
     }
 
-    /// A group even if there is nothing to say, where the ring has room for it.
+    /// Schedules a group even if it has no records, provided that the ring has space.
     pub(crate) fn force_group(&mut self, inner: &Inner) -> Option<Durable> {
         if self.forming.is_none() {
             if self.next_lsn + BLOCK as u64 > inner.space.borrow().trim() + inner.ring_bytes {

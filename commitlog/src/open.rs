@@ -1,4 +1,4 @@
-//! Opening a log: find its end, deliver what it holds, start a new incarnation.
+//! Opening a log: find its end, replay its contents and start a new incarnation.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -21,11 +21,11 @@ use crate::streams::Streams;
 use crate::superblock::{self, Found, Superblock};
 use crate::writer;
 
-/// Room in the ring, beyond a group, that is never given away: each restart takes a block of it
-/// before it can trim.
+/// Ring space, in addition to one group, that is never reserved. Each restart uses one block of it
+/// before the tail can advance.
 const RESTART_ROOM: u64 = 32 * BLOCK as u64;
 
-/// What the pass over the ring found.
+/// The result of the recovery pass.
 struct Recovered {
     streams: Streams,
     externals: BTreeMap<u64, u64>,
@@ -35,15 +35,15 @@ struct Recovered {
 }
 
 impl Log {
-    /// Opens the log on `dev` and delivers what it holds to `replay`. `pool` must be able to spare
-    /// about ten buffers of 1 MiB.
+    /// Opens the log on `dev` and delivers its contents to `replay`. `pool` must have about ten
+    /// free buffers of 1 MiB.
     ///
-    /// On return the log has a new incarnation and everything that was delivered is durable.
+    /// On return the log has a new incarnation, and everything delivered is durable.
     ///
     /// # Errors
-    /// Each variant of [`LogError`] says what is wrong; nothing on the device was changed unless it
-    /// is [`LogError::Failed`]. [`LogError::Damaged`] and [`LogError::Unreadable`] come after a
-    /// part may have been delivered, which is to be thrown away.
+    /// See [`LogError`]. The device is unchanged unless the error is [`LogError::Failed`].
+    /// [`LogError::Damaged`] and [`LogError::Unreadable`] can follow a partial replay, which the
+    /// caller must discard.
     pub async fn open(
         rt: &Rt,
         pool: &BufPool,
@@ -52,7 +52,8 @@ impl Log {
         replay: &mut dyn Replay,
     ) -> Result<Self, LogError> {
         let (superblock, recovered) = read_back(rt, pool, dev, &options, replay).await?;
-        // What was read may sit in a volatile cache; it must not be claimed as durable before.
+        // The replayed data may still be in a volatile cache. Flush it before recording it as
+        // durable.
         dev.flush().await?;
         let log = start(rt, pool, dev, options, superblock, recovered).await?;
         let first = log.inner.state.borrow_mut().force_group(&log.inner);
@@ -65,9 +66,8 @@ impl Log {
     }
 }
 
-/// Does what [`Log::open`] does up to the point where it would write, with the same checks: what
-/// an operator asks when a server does not start. Nothing on the device changes. Returns where the
-/// log ends.
+/// Replays the log with the same checks as [`Log::open`], but writes nothing. Used to diagnose a
+/// server that does not start. Returns the end of the log.
 ///
 /// # Errors
 /// As [`Log::open`].
@@ -82,7 +82,7 @@ pub async fn dry_replay(
     Ok(Lsn(recovered.end))
 }
 
-/// Everything of opening a log that only reads.
+/// The read-only part of opening a log.
 async fn read_back(
     rt: &Rt,
     pool: &BufPool,
@@ -98,7 +98,7 @@ async fn read_back(
     Ok((superblock, recovered))
 }
 
-/// The newest superblock, if it can be used.
+/// Reads and validates the newest superblock.
 pub(crate) async fn load_superblock(
     dev: &DeviceRef,
     pool: &BufPool,
@@ -117,7 +117,7 @@ pub(crate) async fn load_superblock(
     Ok(superblock)
 }
 
-/// How to read the ring that `superblock` describes.
+/// The parameters for reading the ring that `superblock` describes.
 pub(crate) fn source(
     rt: &Rt,
     pool: &BufPool,
@@ -194,7 +194,8 @@ async fn recover(
                 }
                 #[cfg(feature = "planted")]
                 Err(_) if options.faults.trust_torn_record => break,
-                // The group is what was written, so this was wrong when it was written.
+                // The group's checksum matches, so the record was already corrupt when it was
+                // written.
                 Err(what) => {
                     let detail = what.to_owned();
                     return Err(LogError::Damaged { lsn: Lsn(lsn), detail });
@@ -202,8 +203,8 @@ async fn recover(
             }
         }
         check_count(&info, count, options)?;
-        // Each process gives the LSNs from its first group on to records of its own. What the one
-        // before it had noted of them was said of records that were lost.
+        // A new incarnation reuses the LSNs from its first group on. External marks that the
+        // previous incarnation set beyond that point refer to lost records.
         if link.is_some_and(|link| link.incarnation != info.incarnation) {
             cap(&mut externals, lsn);
         }
@@ -215,18 +216,18 @@ async fn recover(
         lsn = info.end();
     };
     look_past_the_end(&mut reader, superblock, options, lsn, &gap).await?;
-    // LSNs past the end will be used again, for other records.
+    // LSNs past the end will be reused for other records.
     cap(&mut externals, lsn);
     let link = link.unwrap_or(Link {
         crc: 0,
-        // Nothing before it is known: a sequence that no earlier group can have reached.
+        // No group was found. Start at a sequence number that no earlier group can have reached.
         sequence: superblock.generation << 32,
         incarnation: superblock.incarnation,
     });
     Ok(Recovered { streams: delivery.finish()?, externals, end: lsn, link })
 }
 
-/// Nothing is known to be durable elsewhere past `end`.
+/// Clamps all external durability marks to `end`.
 fn cap(externals: &mut BTreeMap<u64, u64>, end: u64) {
     for through in externals.values_mut() {
         *through = end.min(*through);
@@ -246,8 +247,8 @@ fn check_count(info: &GroupInfo, count: u32, options: &Options) -> Result<(), Lo
     Err(LogError::Damaged { lsn: Lsn(info.lsn), detail })
 }
 
-/// A torn tail, or damage? A later group that knew the gap to be durable means damage, and so does
-/// a superblock that did (DESIGN.md, rule 12).
+/// Distinguishes a torn tail from corruption. The log is corrupt if a later group or the superblock
+/// records the gap as durable. See invariant 12 (log corruption).
 async fn look_past_the_end(
     reader: &mut RingReader,
     superblock: &Superblock,
@@ -280,7 +281,7 @@ async fn look_past_the_end(
     Ok(())
 }
 
-/// A group that was written after the tail had moved on proves that the newest superblock is
+/// A group whose trim point is ahead of the superblock's proves that the newest superblock is
 /// missing.
 fn check_trim(group: &GroupInfo, superblock: &Superblock) -> Result<(), LogError> {
     if group.trim <= superblock.trim {
@@ -292,7 +293,7 @@ fn check_trim(group: &GroupInfo, superblock: &Superblock) -> Result<(), LogError
     Err(LogError::Damaged { lsn: Lsn(group.lsn), detail })
 }
 
-/// A log that appends after what was recovered, with a new incarnation that is on the device.
+/// Makes a new incarnation durable and returns a log that appends after the recovered end.
 async fn start(
     rt: &Rt,
     pool: &BufPool,

@@ -1,4 +1,4 @@
-//! What a caller chooses when it formats or opens a log.
+//! Options for formatting and opening a log.
 
 use crate::ids::{ClusterUuid, LogIdentity, LogUuid, Nonce};
 use crate::space::Reserves;
@@ -6,19 +6,19 @@ use crate::space::Reserves;
 /// How a log is formatted.
 #[derive(Clone, Debug)]
 pub struct FormatOptions {
-    /// Who it is.
+    /// The identity of the new log.
     pub identity: LogIdentity,
-    /// Size of the ring; all of the device behind the superblocks where this is `None`.
+    /// Size of the ring. `None` uses all space after the superblocks.
     pub ring_bytes: Option<u64>,
     /// Largest group: a power of two, 16 KiB to 1 MiB. A record is at most a quarter of it.
     pub group_bytes_max: usize,
-    /// Writes zeros through the whole ring, so that its file has all its blocks: a flush that must
-    /// also commit a file system's journal costs 2.6 times as much.
+    /// Zero-fill the ring so that a backing file has all its blocks allocated. A flush that must
+    /// also commit the file system's journal costs 2.6 times as much.
     pub zero_ring: bool,
 }
 
 impl FormatOptions {
-    /// A ring as large as the device, groups of up to 1 MiB, written through.
+    /// The defaults: a zero-filled ring as large as the device, and groups of up to 1 MiB.
     pub fn new(identity: LogIdentity) -> Self {
         Self { identity, ring_bytes: None, group_bytes_max: 1 << 20, zero_ring: true }
     }
@@ -27,14 +27,14 @@ impl FormatOptions {
 /// How a log is opened.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// What it must be; what is `None` is not checked.
+    /// The expected identity.
     pub expect: Expect,
-    /// Groups that may be on their way to the device at a time. Each holds a buffer of the largest
-    /// group from the pool for as long as the log is open.
+    /// Maximum number of group writes in flight. Each takes a pool buffer of the maximum group size
+    /// for as long as the log is open.
     pub groups_in_flight: usize,
-    /// Reads of up to 1 MiB that the replay keeps under way.
+    /// Number of reads, of up to 1 MiB each, that replay keeps in flight.
     pub reads_in_flight: usize,
-    /// Ring space by class; a share of the ring where this is `None`.
+    /// Reserves by class. `None` selects [`Reserves::for_ring`].
     pub reserves: Option<Reserves>,
     /// Deliberate errors.
     #[cfg(feature = "planted")]
@@ -60,14 +60,14 @@ impl Options {
     }
 }
 
-/// What a log must be to be opened.
+/// The identity that a log must have to be opened. Fields that are `None` are not checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Expect {
-    /// This log.
+    /// The log's UUID.
     pub log: Option<LogUuid>,
-    /// A log of this cluster.
+    /// The cluster's UUID.
     pub cluster: Option<ClusterUuid>,
-    /// The log of these data devices.
+    /// The data devices' nonce.
     pub nonce: Option<Nonce>,
 }
 
@@ -79,6 +79,6 @@ pub struct PlantedLogFaults {
     pub trust_torn_record: bool,
     /// Acknowledges when a group is submitted.
     pub ack_before_durable: bool,
-    /// Takes damage for a torn tail.
+    /// Mistakes corruption for a torn tail.
     pub ignore_damage: bool,
 }

@@ -1,4 +1,4 @@
-//! One sequential pass over the ring, with several large reads under way.
+//! A sequential pass over the ring, with several large reads in flight.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use crate::format::{BLOCK, RING_OFFSET};
 use crate::group::{GroupInfo, NotAGroup, parse_header};
 use crate::ids::LogIdentity;
 
-/// Reads what lies between two LSNs, forwards.
+/// Reads the ring forward between two LSNs.
 pub(crate) struct RingReader {
     rt: Rt,
     pool: BufPool,
@@ -20,11 +20,11 @@ pub(crate) struct RingReader {
     reads_in_flight: usize,
     /// Where the next read begins.
     ahead: u64,
-    /// Nothing is read from here on.
+    /// Reading stops at this LSN.
     end: u64,
     reads: VecDeque<Read>,
     chunks: VecDeque<Chunk>,
-    /// A group that lies in two chunks.
+    /// Scratch space for a group that straddles two chunks.
     joined: Vec<u8>,
     pub(crate) bytes_read: u64,
 }
@@ -42,19 +42,19 @@ struct Chunk {
     bad: Vec<(u64, DeviceError)>,
 }
 
-/// What is at a position.
+/// The result of reading at an LSN.
 pub(crate) enum Look<'a> {
     /// A group, and its bytes. Its records are not verified yet.
     Group(GroupInfo, &'a [u8]),
-    /// Something else.
+    /// The block is not the expected group.
     Not(NotAGroup),
-    /// The device does not say.
+    /// The read failed.
     Unreadable(DeviceError),
     /// The end of the window.
     End,
 }
 
-/// Where and how to read.
+/// The parameters of a [`RingReader`].
 pub(crate) struct RingSource {
     pub(crate) rt: Rt,
     pub(crate) pool: BufPool,
@@ -89,7 +89,7 @@ impl RingReader {
         self.end
     }
 
-    /// What is at `lsn`, which must not lie before an earlier question.
+    /// Reads the group at `lsn`, which must not be lower than in any earlier call.
     pub(crate) async fn group_at(&mut self, lsn: u64) -> Look<'_> {
         if lsn >= self.end {
             return Look::End;
@@ -123,8 +123,8 @@ impl RingReader {
         Look::Group(info, self.contiguous(lsn, written).expect("just checked"))
     }
 
-    /// A valid header where `lsn` would be, of whatever lap or position: for the look past a gap.
-    /// What it says about durability is true wherever it landed.
+    /// Returns a valid header of any lap or position that is stored at the location of `lsn`. Used
+    /// to scan past a gap: a header's durable LSN holds even if its write was misdirected.
     pub(crate) async fn header_at(&mut self, lsn: u64) -> Option<GroupInfo> {
         self.load(lsn, lsn + BLOCK as u64).await;
         if self.bad_within(lsn, BLOCK).is_some() {
@@ -135,7 +135,7 @@ impl RingReader {
         parse_header(block, &self.identity, None, max).ok()
     }
 
-    /// Has `from..to` in memory, and nothing before it.
+    /// Loads `from..to` into memory and drops earlier chunks.
     async fn load(&mut self, from: u64, to: u64) {
         while self.chunks.front().is_some_and(|chunk| chunk.end() <= from) {
             self.chunks.pop_front();
@@ -173,7 +173,7 @@ impl RingReader {
         self.bytes_read += read.len as u64;
         match read.task.await {
             Ok(Ok(data)) => Chunk { lsn: read.lsn, data, bad: Vec::new() },
-            // Block by block, to see which ones: a large read fails as a whole.
+            // A large read fails as a whole. Retry block by block to find the bad blocks.
             _ => self.salvage(read.lsn, read.len).await,
         }
     }

@@ -1,4 +1,4 @@
-//! What a restart gets back: for each stream its latest whole snapshot and the records after it.
+//! Replay: delivers each stream's latest complete snapshot and the records after it.
 
 use std::collections::BTreeMap;
 
@@ -10,30 +10,30 @@ use crate::group::RecordView;
 use crate::ids::{Lsn, StreamId};
 use crate::streams::{Start, Streams};
 
-/// Receives what the log holds when it is opened, in the order of the log. Streams interleave.
+/// Receives the log's contents, in log order, when the log is opened. Streams interleave.
 ///
-/// When opening fails, what was delivered before is to be thrown away.
+/// If the open fails, the receiver must discard everything that was delivered.
 pub trait Replay {
-    /// The stream is what `bytes` say, as of `lsn`, whatever was delivered of it before.
+    /// Replaces the stream's state with the snapshot `bytes`, taken at `lsn`.
     ///
     /// # Errors
-    /// What the receiver cannot take; the log is not opened then.
+    /// If the receiver rejects the data. The open then fails.
     fn snapshot(&mut self, stream: StreamId, lsn: Lsn, bytes: &[u8]) -> Result<(), ReplayError>;
 
-    /// A record, after what was delivered of the stream before.
+    /// Delivers the stream's next record.
     ///
     /// # Errors
     /// As [`Replay::snapshot`].
     fn record(&mut self, stream: StreamId, lsn: Lsn, bytes: &[u8]) -> Result<(), ReplayError>;
 
-    /// The stream holds nothing any more, whatever was delivered of it before.
+    /// Discards everything delivered so far for the stream.
     ///
     /// # Errors
     /// As [`Replay::snapshot`].
     fn retired(&mut self, stream: StreamId, lsn: Lsn) -> Result<(), ReplayError>;
 }
 
-/// For a log in which nothing is, or nothing that anybody wants.
+/// Ignores the log's contents.
 impl Replay for () {
     fn snapshot(&mut self, _: StreamId, _: Lsn, _: &[u8]) -> Result<(), ReplayError> {
         Ok(())
@@ -56,10 +56,10 @@ struct Pending {
     held: Vec<(Lsn, Vec<u8>)>,
 }
 
-/// Decides what of the log is delivered.
+/// Selects the records and snapshots to deliver.
 pub(crate) struct Delivery<'a> {
     receiver: &'a mut dyn Replay,
-    /// Starts as of `table_lsn`. What lies before them is void.
+    /// Stream starts as of `table_lsn`. Records before a stream's start are obsolete.
     table: BTreeMap<StreamId, Start>,
     table_lsn: Lsn,
     pending: BTreeMap<StreamId, Pending>,
@@ -87,7 +87,8 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// A group of `incarnation` begins. Snapshots of an earlier one will never end.
+    /// Begins a group written by `incarnation`. Incomplete snapshots of an earlier incarnation are
+    /// abandoned.
     pub(crate) fn group(&mut self, incarnation: u64) -> Result<(), LogError> {
         if incarnation != self.incarnation {
             self.incarnation = incarnation;
@@ -169,7 +170,7 @@ impl<'a> Delivery<'a> {
         Ok(())
     }
 
-    /// The log ends here.
+    /// Ends the replay.
     pub(crate) fn finish(mut self) -> Result<Streams, LogError> {
         self.give_up_snapshots()?;
         Ok(self.streams)
@@ -177,7 +178,7 @@ impl<'a> Delivery<'a> {
 
     fn give_up_snapshots(&mut self) -> Result<(), LogError> {
         for (stream, pending) in std::mem::take(&mut self.pending) {
-            // The table knew that it was whole.
+            // The stream table records this snapshot as complete.
             if self.table.get(&stream).is_some_and(|start| start.is(pending.at.lsn, true)) {
                 return Err(damaged(pending.at.lsn, "the end of a snapshot is missing"));
             }

@@ -1,9 +1,9 @@
-//! Room in the ring, reserved by class (DESIGN.md, rule 14).
+//! Ring space reservation by priority class. See invariant 14 (no deadlock when full).
 //!
-//! Each rank has a floor: what must stay free after it took its part. Checkpoints have a reserve
-//! that nobody else may touch, because only they move the tail (but for the few records of a start,
-//! without which there are none); above it each class leaves the
-//! reserves of the classes before it alone. Whoever waits is served by rank, then by arrival.
+//! Each class maps to a rank. Each rank has a floor: the space that must remain free after its
+//! reservation. The floor is the sum of the reserves of all higher ranks. Only checkpoints advance
+//! the tail, so they have the highest rank. They share it with the few startup records, which must
+//! be written before any checkpoint can run. Waiters are served by rank, then in arrival order.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,9 +12,9 @@ use std::task::Waker;
 
 use crate::ids::Class;
 
-/// Checkpoints and starts, then the five other classes.
+/// One rank for checkpoints and startup records, and one for each of the five other classes.
 pub(crate) const RANKS: usize = 6;
-/// The rank of checkpoints and retirements, and of what must come before them.
+/// The rank of checkpoints, retirements and startup records.
 pub(crate) const CHECKPOINT_RANK: usize = 0;
 
 pub(crate) const fn rank(class: Class) -> usize {
@@ -28,26 +28,26 @@ pub(crate) const fn rank(class: Class) -> usize {
     }
 }
 
-/// Ring bytes that only some may use.
+/// Ring space set aside for each priority class, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reserves {
-    /// For checkpoints, and the few records of a start. It must hold the snapshots of all streams that together pin the tail;
-    /// the sum of all snapshots is always enough.
+    /// For checkpoints and startup records. It must hold the snapshots of all streams that together
+    /// pin the tail. The sum of all snapshots is always enough.
     pub checkpoint_bytes: u64,
     /// For [`Class::Control`] and checkpoints.
     pub control_bytes: u64,
-    /// For [`Class::Replication`] and those before it.
+    /// For [`Class::Replication`] and higher classes.
     pub replication_bytes: u64,
-    /// For [`Class::Reclaim`] and those before it.
+    /// For [`Class::Reclaim`] and higher classes.
     pub reclaim_bytes: u64,
-    /// For [`Class::Client`] and those before it: what rebuild must leave.
+    /// For [`Class::Client`] and higher classes. Rebuild cannot use it.
     pub client_bytes: u64,
 }
 
 impl Reserves {
-    /// A quarter of the ring for checkpoints, a sixteenth for each of replication and reclaim, a
-    /// thirty-second for control, an eighth that rebuild leaves to clients: clients fill a little
-    /// more than half.
+    /// The default reserves: 1/4 of the ring for checkpoints, 1/32 for control, 1/16 each for
+    /// replication and reclaim, and 1/8 for clients. Clients can fill a little more than half of
+    /// the ring.
     pub fn for_ring(ring_bytes: u64) -> Self {
         Self {
             checkpoint_bytes: ring_bytes / 4,
@@ -81,14 +81,14 @@ pub(crate) struct Waiter {
     pub(crate) waker: RefCell<Option<Waker>>,
 }
 
-/// The ring's accounts.
+/// Space accounting for the ring.
 pub(crate) struct Space {
-    /// Ring bytes without what is always kept for the end of a lap and for restarts.
+    /// Ring size less the slack for the end of a lap and for restarts.
     usable: u64,
     floors: [u64; RANKS],
-    /// LSN below which the superblock says that nothing is needed.
+    /// The tail, as recorded in the superblock.
     trim: u64,
-    /// LSN up to which groups have their place.
+    /// The end of the space assigned to groups.
     head: u64,
     reserved: u64,
     queues: [VecDeque<Rc<Waiter>>; RANKS],
@@ -135,7 +135,7 @@ impl Space {
         self.queues.iter().any(|queue| !queue.is_empty())
     }
 
-    /// Takes `cost` now, unless somebody of this or a more urgent rank waits.
+    /// Reserves `cost` if it fits and no request of the same or a higher rank is waiting.
     pub(crate) fn try_take(&mut self, rank: usize, cost: u64) -> bool {
         let others = self.queues[..=rank].iter().any(|queue| !queue.is_empty());
         let fits = !others && self.fits(rank, cost);
@@ -145,7 +145,7 @@ impl Space {
         fits
     }
 
-    /// Takes `cost` now for something small that cannot wait, past those who do.
+    /// Reserves `cost` if it fits, bypassing the waiters. For small records that cannot wait.
     pub(crate) fn take_urgent(&mut self, rank: usize, cost: u64) -> bool {
         let fits = self.fits(rank, cost);
         if fits {
@@ -165,12 +165,12 @@ impl Space {
         waiter
     }
 
-    /// Gives back what was not used.
+    /// Releases unused reserved space.
     pub(crate) fn give(&mut self, cost: u64) {
         self.reserved -= cost;
     }
 
-    /// `cost` that was reserved has become a place in the ring.
+    /// Converts a reservation of `cost` into used space.
     pub(crate) fn settle(&mut self, cost: u64, head: u64) {
         self.reserved -= cost;
         self.set_head(head);
@@ -184,15 +184,15 @@ impl Space {
         self.trim = trim;
     }
 
-    /// Serves those who wait, as far as there is room. The wakers are for the caller to wake once
-    /// it has let go of the accounts.
+    /// Grants space to waiters for as long as they fit. The caller must release its borrow of
+    /// `Space` before it calls the returned wakers.
     #[must_use]
     pub(crate) fn grant(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
         for rank in 0..RANKS {
             while let Some(waiter) = self.queues[rank].front() {
                 if !waiter.gone.get() {
-                    // A smaller request of a later rank must not starve this one.
+                    // A smaller request of a lower rank must not starve this one.
                     if !self.fits(rank, waiter.cost) {
                         return wakers;
                     }
@@ -206,7 +206,7 @@ impl Space {
         wakers
     }
 
-    /// Lets everybody look again: the log has failed.
+    /// Dequeues all waiters after the log has failed, and returns their wakers.
     pub(crate) fn abandon(&mut self) -> Vec<Waker> {
         let queues = std::mem::take(&mut self.queues);
         queues.iter().flatten().filter_map(|waiter| waiter.waker.borrow_mut().take()).collect()

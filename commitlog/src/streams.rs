@@ -1,4 +1,4 @@
-//! Where each stream starts: what the ring must keep.
+//! Tracks the start of each stream, which determines how much of the ring must be retained.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -9,7 +9,7 @@ use crate::ids::{Lsn, StreamId};
 pub(crate) struct Start {
     pub(crate) lsn: Lsn,
     pub(crate) group: Lsn,
-    /// The record begins a snapshot that is whole.
+    /// Whether the record begins a complete snapshot.
     pub(crate) snapshot: bool,
 }
 
@@ -21,11 +21,11 @@ impl Start {
 
 #[derive(Default)]
 struct Entry {
-    /// Oldest first. More than one only while a retirement is on its way to the device.
+    /// Oldest first. There is more than one only while a retire record is not yet durable.
     starts: VecDeque<Start>,
     /// False after a retirement, until the next record.
     open: bool,
-    /// Begin of the snapshot that is being written.
+    /// LSN of the begin record of the snapshot in progress.
     snapshot: Option<Lsn>,
 }
 
@@ -50,12 +50,12 @@ impl Streams {
         self.entries.contains_key(&stream)
     }
 
-    /// A stream as the superblock's table has it.
+    /// Adds a stream from the superblock's table.
     pub(crate) fn load(&mut self, stream: StreamId, start: Start) {
         self.note_record(stream, start);
     }
 
-    /// A record was appended: it starts its stream if that held nothing.
+    /// Notes an appended record. If its stream was empty, the record becomes the stream's start.
     pub(crate) fn note_record(&mut self, stream: StreamId, at: Start) {
         let entry = self.entries.entry(stream).or_default();
         if entry.open {
@@ -68,7 +68,7 @@ impl Streams {
         }
     }
 
-    /// A snapshot begins. False while another one of the stream is being written.
+    /// Notes the beginning of a snapshot. Returns false if the stream already has one in progress.
     pub(crate) fn begin_snapshot(&mut self, stream: StreamId, at: Start) -> bool {
         if self.snapshot_of(stream).is_some() {
             return false;
@@ -82,14 +82,14 @@ impl Streams {
         self.entries.get(&stream)?.snapshot
     }
 
-    /// The snapshot that began at `start` is whole and durable: the stream starts there.
+    /// Moves the stream's start to `start`, where a now complete and durable snapshot begins.
     pub(crate) fn end_snapshot(&mut self, stream: StreamId, start: Start) {
         let Some(entry) = self.entries.get_mut(&stream) else { return };
         if entry.snapshot == Some(start.lsn) {
             entry.snapshot = None;
         }
         let Some(front) = entry.starts.front().copied() else { return };
-        // A retirement between begin and end leaves nothing that this could be the start of.
+        // If the stream was retired during the snapshot, the snapshot cannot be its start.
         let live = entry.open && entry.starts.back().is_some_and(|last| last.lsn <= start.lsn);
         if live && front.lsn <= start.lsn {
             self.by_start.remove(&(front.lsn, stream));
@@ -99,14 +99,14 @@ impl Streams {
         }
     }
 
-    /// The snapshot that was being written never will be whole.
+    /// Abandons the snapshot in progress.
     pub(crate) fn forget_snapshot(&mut self, stream: StreamId) {
         if let Some(entry) = self.entries.get_mut(&stream) {
             entry.snapshot = None;
         }
     }
 
-    /// A retirement was appended at `lsn`; its effect waits until it is durable.
+    /// Notes a retire record at `lsn`. It takes effect when it is durable.
     pub(crate) fn retire(&mut self, stream: StreamId, lsn: Lsn) {
         if let Some(entry) = self.entries.get_mut(&stream) {
             entry.open = false;
@@ -115,7 +115,7 @@ impl Streams {
         }
     }
 
-    /// Everything below `through` is durable: retirements there take effect.
+    /// Applies the retire records below `through`, which are now durable.
     pub(crate) fn durable(&mut self, through: Lsn) {
         while let Some((lsn, stream)) = self.retiring.front().copied()
             && lsn < through
@@ -144,12 +144,12 @@ impl Streams {
         entry.starts.front().map(|start| (*stream, *start))
     }
 
-    /// The group up to which nothing is needed, given what is durable.
+    /// The LSN to which the tail can advance, given that the log is durable through `durable`.
     pub(crate) fn trim_target(&self, durable: Lsn) -> Lsn {
         self.oldest().map_or(durable, |(_, start)| start.group.min(durable))
     }
 
-    /// The table as of `durable`: later starts are found again by the replay.
+    /// The stream table as of `durable`. Replay rediscovers later starts.
     pub(crate) fn table(&self, durable: Lsn) -> Vec<(StreamId, Start)> {
         self.entries
             .iter()

@@ -1,4 +1,4 @@
-//! The superblock: who the log is, where it begins, and where each stream starts.
+//! The superblock: the log's identity, its tail and the start of each stream.
 
 use bb_nvme::{BLOCK_BYTES, Device, DeviceError, Durability};
 use bb_runtime::{BufPool, SLAB_BYTES_MAX};
@@ -13,7 +13,7 @@ use crate::format::{
 use crate::ids::{ClusterUuid, LogIdentity, LogUuid, Lsn, Nonce, StreamId};
 use crate::streams::Start;
 
-/// Largest position and count that sums can be made with.
+/// Upper bound on positions and counters, so that sums cannot overflow.
 const LSN_MAX: u64 = 1 << 62;
 
 /// A superblock in memory.
@@ -31,12 +31,12 @@ pub(crate) struct Superblock {
     pub(crate) table: Vec<(StreamId, Start)>,
 }
 
-/// What the four places held.
+/// The result of reading the four superblock copies.
 pub(crate) struct Found {
     pub(crate) newest: Option<Superblock>,
-    /// Copies that were whole.
+    /// Number of valid copies.
     pub(crate) whole: usize,
-    /// Copies that bore the magic and were not whole.
+    /// Number of copies that were unreadable, or had the magic number but were invalid.
     pub(crate) damaged: usize,
     pub(crate) newer_version: Option<u32>,
 }
@@ -97,7 +97,7 @@ impl Superblock {
         Ok(())
     }
 
-    /// Reads a copy: whole blocks, with all of the table.
+    /// Decodes one copy. `bytes` consists of whole blocks and includes the entire table.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (header, _) = SuperblockHeader::read_from_prefix(bytes).ok()?;
         if header.version.get() > VERSION || !checksum_fits(bytes, header.version.get()) {
@@ -137,13 +137,13 @@ impl Superblock {
 
 #[cfg(test)]
 impl Superblock {
-    /// As [`find`] reads a copy.
+    /// Decodes one copy the way [`find`] does.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         bytes.starts_with(&SUPERBLOCK_MAGIC).then(|| Self::decode(bytes))?
     }
 }
 
-/// Whether the checksum is that of `bytes`, if their version were this one.
+/// Whether the checksum of `bytes` matches when the version field is set to `version`.
 fn checksum_fits(bytes: &[u8], version: u32) -> bool {
     let mut unsigned = bytes.to_vec();
     unsigned[8..12].copy_from_slice(&version.to_le_bytes());
@@ -151,8 +151,8 @@ fn checksum_fits(bytes: &[u8], version: u32) -> bool {
     bytes[12..16] == bb_erasure::crc32c(&unsigned).to_le_bytes()
 }
 
-/// The version of a copy that a newer release wrote. Where the checksum fits as soon as the version
-/// is ours, that alone is damaged.
+/// Returns the version of a copy written by a newer release. If the checksum matches with the
+/// current version substituted, the version field is merely corrupt.
 fn newer_version(bytes: &[u8]) -> Option<u32> {
     let (header, _) = SuperblockHeader::read_from_prefix(bytes).ok()?;
     let version = header.version.get();
@@ -162,7 +162,7 @@ fn newer_version(bytes: &[u8]) -> Option<u32> {
 /// Reads all copies.
 ///
 /// # Errors
-/// The device's, when no copy could be read.
+/// [`LogError::Device`] if a read failed and no copy is valid.
 pub(crate) async fn find(dev: &dyn Device, pool: &BufPool) -> Result<Found, LogError> {
     let mut found = Found { newest: None, whole: 0, damaged: 0, newer_version: None };
     let mut unreadable = None;
@@ -200,7 +200,7 @@ pub(crate) async fn find(dev: &dyn Device, pool: &BufPool) -> Result<Found, LogE
     }
 }
 
-/// The bytes under a copy's CRC, if there is a superblock.
+/// Reads the bytes that a copy's CRC covers. Returns `None` if the magic number is absent.
 async fn read_copy(
     dev: &dyn Device,
     pool: &BufPool,
@@ -226,13 +226,13 @@ async fn read_copy(
     Ok(Some(bytes))
 }
 
-/// Checks that the superblock describes a log that can be on this device.
+/// Checks that the superblock is consistent and that the log fits on the device.
 pub(crate) fn check(superblock: &Superblock, capacity_bytes: u64) -> Result<(), LogError> {
     let needed_bytes = RING_OFFSET.saturating_add(superblock.ring_bytes);
     if needed_bytes > capacity_bytes {
         return Err(LogError::DeviceTooSmall { needed_bytes, capacity_bytes });
     }
-    // Positions are counted in bytes written: no ring lives long enough to come near this.
+    // Positions count bytes written, so no real log comes near this limit.
     let positions = superblock.trim.max(superblock.durable_through);
     let counts = superblock.generation.max(superblock.incarnation);
     if positions > LSN_MAX || counts > LSN_MAX {
@@ -245,7 +245,7 @@ pub(crate) fn check(superblock: &Superblock, capacity_bytes: u64) -> Result<(), 
     check_geometry(superblock.ring_bytes, superblock.group_bytes_max)
 }
 
-/// Checks sizes.
+/// Validates the ring size and the maximum group size.
 pub(crate) fn check_geometry(ring_bytes: u64, group_bytes_max: usize) -> Result<(), LogError> {
     let group_ok = group_bytes_max.is_power_of_two()
         && (4 * BLOCK..=SLAB_BYTES_MAX).contains(&group_bytes_max);

@@ -1,4 +1,4 @@
-//! Moving the tail: the superblock says so durably before any of the space is used again.
+//! Advancing the tail. The new tail is durable in the superblock before any freed space is reused.
 
 use std::rc::Rc;
 
@@ -6,18 +6,18 @@ use crate::ids::Lsn;
 use crate::log::Inner;
 use crate::superblock::Superblock;
 
-/// The tail is moved once it can advance by this share of the ring, or earlier if somebody waits
-/// for room: each move costs two superblock writes.
+/// Each trim costs two superblock writes. The tail therefore advances only when it gains the ring
+/// size divided by this number, or when a reservation is waiting.
 const WORTHWHILE_SHARE: u64 = 32;
 
 impl Inner {
-    /// Starts to move the tail if that is worth a superblock.
+    /// Starts a trim if the gain justifies a superblock write.
     pub(crate) fn trim_if_worthwhile(self: &Rc<Self>) {
         let waiting = self.space.borrow().waiting();
         self.trim(waiting);
     }
 
-    /// Starts to move the tail; for a small gain only if somebody lacks room.
+    /// Starts a trim. A small gain is taken only if a reservation is `waiting`.
     pub(crate) fn trim(self: &Rc<Self>, waiting: bool) {
         let superblock = {
             let mut state = self.state.borrow_mut();

@@ -1,4 +1,4 @@
-//! Group commit: what was appended while groups are being written gathers in the next one.
+//! Group commit. Records appended while groups are in flight accumulate in the next group.
 
 use std::rc::{Rc, Weak};
 
@@ -9,8 +9,8 @@ use crate::group::{Stamp, seal};
 use crate::ids::Lsn;
 use crate::log::{Forming, InFlight, Inner};
 
-/// Submits groups until the log is dropped or fails. There is no timer: a group leaves when there
-/// is a place for it and nothing else is left to do.
+/// Submits groups until the log is dropped or fails. There is no timer: a group is submitted when a
+/// write buffer is free and the executor has no other ready task.
 pub(crate) async fn run(weak: Weak<Inner>) {
     let Some((rt, wake)) =
         weak.upgrade().map(|inner| (inner.rt.clone(), inner.wake_writer.clone()))
@@ -25,7 +25,7 @@ pub(crate) async fn run(weak: Weak<Inner>) {
         }
         if inner.can_submit() {
             drop(inner);
-            // What comes in one go leaves in one group: each costs a write and a flush.
+            // Let a burst of appends join one group, because each group costs a write and a flush.
             rt.pause().await;
             let Some(inner) = weak.upgrade() else { return };
             while inner.can_submit() {
@@ -46,7 +46,7 @@ impl Inner {
             && (state.forming.is_some() && state.is_pressing || !state.closed.is_empty())
     }
 
-    /// Seals the oldest group that waits and starts its write.
+    /// Seals the oldest waiting group and starts its write.
     fn submit(self: &Rc<Self>) {
         let (lsn, buf) = {
             let mut state = self.state.borrow_mut();
@@ -110,7 +110,7 @@ impl Inner {
         self.group_written(lsn);
     }
 
-    /// The buffer, once the device has let go of it, or another one.
+    /// Recovers the write buffer, or allocates a new one if the device still references it.
     async fn take_back(&self, view: Buf) -> BufMut {
         match view.try_into_mut() {
             Ok(mut buf) => {
@@ -121,7 +121,7 @@ impl Inner {
         }
     }
 
-    /// Acknowledges, in order, what is durable now.
+    /// Marks a group as written and acknowledges, in order, the groups that are now durable.
     fn group_written(self: &Rc<Self>, lsn: u64) {
         let mut acknowledged = Vec::new();
         {

@@ -69,7 +69,7 @@ fn a_record_that_nobody_waits_for_is_written_with_the_next_or_in_a_while() {
         let late = with_next(3).await;
         world.rt.sleep(Duration::from_millis(50)).await;
         assert_eq!(late.durable.peek(), Some(Ok(())), "none came");
-        // A graceful end writes what waits.
+        // A clean close writes deferred records.
         let last = with_next(4).await;
         log.close().await.unwrap();
         assert_eq!(last.durable.peek(), Some(Ok(())));
@@ -109,7 +109,7 @@ fn a_snapshot_replaces_what_came_before_and_is_followed_by_what_came_after() {
         let snapshot: Vec<u8> =
             (0..50_000_u32).flat_map(|i| i.to_le_bytes()).take(70_000).collect();
         let checkpoint = log.checkpoint(StreamId(1), snapshot.clone()).unwrap();
-        // While its chunks are on their way.
+        // Append while the snapshot's chunks are in flight.
         let during = append(&log, 1, b"during").await.unwrap();
         assert_eq!(
             log.checkpoint(StreamId(1), Vec::new()).err(),

@@ -1,4 +1,4 @@
-//! What the tests of the log share: a simulated world, and a receiver that remembers.
+//! Shared test helpers: a simulated disk and a replay receiver that records its input.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,7 +17,7 @@ pub const RING_AT: u64 = bb_commitlog::format::RING_OFFSET;
 pub const IDENTITY: LogIdentity =
     LogIdentity { log: LogUuid([7; 16]), cluster: ClusterUuid([9; 16]), nonce: Nonce(4711) };
 
-/// What one stream got back.
+/// The replayed contents of one stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Content {
     pub snapshot: Option<(Lsn, Vec<u8>)>,
@@ -62,7 +62,7 @@ pub struct World {
     pub disk: SimDisk,
 }
 
-/// Runs `test` on virtual time with an empty disk that has room for a small log.
+/// Runs `test` in virtual time with an empty disk large enough for a small log.
 pub fn simulate<F: Future>(seed: u64, test: impl FnOnce(World) -> F) -> F::Output {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
@@ -94,7 +94,7 @@ impl World {
         Ok((log, received, process))
     }
 
-    /// What opening it would give.
+    /// Replays the log without opening it.
     pub async fn dry_replay(&self) -> Result<(Lsn, Received), LogError> {
         let dev: DeviceRef = self.disk.attach();
         let mut received = Received::default();
@@ -104,7 +104,7 @@ impl World {
         Ok((end, received))
     }
 
-    /// Ends a process without warning.
+    /// Kills the process.
     pub fn crash(&self, log: Log, process: &Rt) {
         self.rt.kill(process.domain());
         self.disk.process_crash();

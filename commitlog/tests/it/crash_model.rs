@@ -1,4 +1,5 @@
-//! The log against a model, with crashes and power cuts at any moment and a ring that wraps.
+//! Checks the log against a model, with crashes and power cuts at random times and a ring that
+//! wraps.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use proptest::prelude::*;
 
 const STREAMS: u64 = 5;
 
-/// A stream's state is the list of its records' numbers; its snapshot spells that list out.
+/// A stream's state is the list of its record ids. Its snapshot encodes that list.
 type Ids = Vec<u32>;
 
 #[derive(Clone, Debug)]
@@ -34,7 +35,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// What every stream must be when the log ends at `end`.
+    /// The expected state of every stream if the log ends at `end`.
     fn as_of(&self, end: Lsn) -> BTreeMap<StreamId, Ids> {
         let mut state: BTreeMap<StreamId, Ids> = BTreeMap::new();
         for ((_, stream), change) in self.changes.range(..(end, StreamId(0))) {
@@ -48,7 +49,7 @@ impl Model {
         state
     }
 
-    /// A crash took what lies past `end`.
+    /// Drops the changes past `end`, which a crash lost.
     fn cut(&mut self, end: Lsn) {
         let lost = self.acknowledged.is_some_and(|lsn| lsn >= end);
         assert!(!lost, "{:?} was acknowledged, the log ends at {end:?}", self.acknowledged);
@@ -100,7 +101,7 @@ async fn client(rt: Rt, log: Log, model: Shared) {
     }
 }
 
-/// Several records in one turn, so that groups have several blocks.
+/// Appends several records without yielding, so that groups span several blocks.
 async fn burst(rt: &Rt, log: &Log, model: &Shared) -> Result<(), LogError> {
     for _ in 0..rt.random_below(5) {
         append(rt, log, model, StreamId(rt.random_below(STREAMS)), false).await?;
@@ -159,7 +160,7 @@ async fn checkpoint(log: &Log, model: &Shared, stream: StreamId) -> Result<(), L
     log.checkpoint(stream, snapshot)?.durable.await
 }
 
-/// What a server does: writes a checkpoint of whatever keeps the tail.
+/// Checkpoints the stream that pins the tail, as a server does.
 async fn keep_room(rt: Rt, log: Log, model: Shared) {
     loop {
         let usage = log.usage();
@@ -181,8 +182,8 @@ pub async fn lives(world: World, options: Options, rounds: u64, round_us: u64, m
     let mut deaths_in_recovery = 0;
     for _ in 0..rounds {
         let (log, received, process) = world.open_with(options.clone()).await.unwrap();
-        // The end of what was recovered: the group of the new incarnation follows, and before it
-        // perhaps that of one that died while it recovered.
+        // Find the recovered end. The new incarnation's first group follows it, possibly after the
+        // group of an incarnation that crashed during recovery.
         let last_end = log.durable_through().0 - 4096;
         let ends = (0..=deaths_in_recovery).map(|groups| Lsn(last_end - groups * 4096));
         let mut ends = ends.filter(|end| states(&received) == model.borrow().as_of(*end));
@@ -203,7 +204,7 @@ pub async fn lives(world: World, options: Options, rounds: u64, round_us: u64, m
         } else {
             world.cut(log, &process);
         }
-        // Now and then the next process dies while it recovers.
+        // Sometimes the next process crashes during recovery.
         if world.rt.random_below(3) == 0 {
             let process = world.rt.new_domain();
             let dev: bb_nvme::DeviceRef = world.disk.attach();
@@ -249,8 +250,8 @@ fn long_lives_wrap_the_ring_many_times_and_tear_writes() {
     assert!(counts.get(FaultKind::TornWrite) > 0, "{counts:?}");
 }
 
-/// One life, then damage anywhere in the ring. The next start sees it, or what it delivers is what
-/// was appended up to some point.
+/// Runs one incarnation, then corrupts random blocks of the ring. The next open must either detect
+/// the corruption or deliver a prefix of the appended records.
 async fn damaged_life(world: World, model: Shared) -> bool {
     world.format().await;
     let (log, _, process) = world.open().await.unwrap();
@@ -275,7 +276,8 @@ async fn damaged_life(world: World, model: Shared) -> bool {
         Ok((log, received, _)) => {
             let end = Lsn(log.durable_through().0 - 4096);
             assert_eq!(states(&received), model.borrow().as_of(end));
-            // What was acknowledged is there, but for groups that none after them vouches for.
+            // Acknowledged records survive, except in groups that no later group records as
+            // durable.
             let lost = model.borrow().acknowledged.filter(|lsn| *lsn >= end);
             assert!(lost.is_none_or(|lsn| lsn.0 - end.0 < 8 * 16_384), "{lost:?} from {end:?}");
             false

@@ -1,4 +1,5 @@
-//! A torn tail is the end of the log; anything else that is missing is damage (rule 12).
+//! A torn tail is the end of the log. Any other gap is corruption. See invariant 12 (log
+//! corruption).
 
 use bb_commitlog::{Expect, Log, LogError, LogErrorKind, Lsn, Nonce, Options};
 use bb_nvme::{DeviceRef, FaultKind, SimImage};
@@ -32,7 +33,7 @@ fn after_a_graceful_stop_rot_anywhere_is_found_or_harmless() {
         for block in 0..head / 4096 {
             world.disk.restore(&image);
             world.disk.rot(RING_AT + block * 4096);
-            // Looking at it first gives the same answer, and changes nothing.
+            // A dry replay gives the same result and changes nothing.
             let ring = || world.disk.peek(RING_AT, usize::try_from(RING).unwrap());
             let rotten = ring();
             let looked = world.dry_replay().await;
@@ -50,7 +51,7 @@ fn after_a_graceful_stop_rot_anywhere_is_found_or_harmless() {
                 }
             }
         }
-        // All but padding, and the last group, which says only what the one before knew.
+        // Every block is detected except padding and the last group, which holds no records.
         assert!(found >= 100, "{found} of {}", head / 4096);
     });
 }
@@ -91,7 +92,7 @@ fn an_unreadable_block_in_the_log_has_its_own_error() {
         world.disk.break_block(RING_AT + 20 * 4096);
         let error = world.open().await.err().unwrap();
         assert!(matches!(error, LogError::Unreadable { .. }), "{error}");
-        // Behind the end it costs nothing, and neither does one error that does not come back.
+        // A bad block beyond the end is harmless, and so is a transient read error.
         let (_, _, whole_again) = {
             let world = &world;
             closed_log(world).await
@@ -112,7 +113,7 @@ fn rule_12_a_torn_last_group_is_the_end_of_the_log() {
         commit(&log, 1, b"whole").await;
         let lsn = commit(&log, 1, &vec![1; 4000]).await;
         world.crash(log, &process);
-        // The second block of the group never made it.
+        // The second block of the group did not reach the disk.
         world.disk.poke(RING_AT + lsn.0 / 4096 * 4096 + 4096 - 16, &[0xEE; 16]);
         let (log, received, process) = world.open().await.unwrap();
         assert_eq!(received.records(1), [b"whole".to_vec()]);
@@ -130,7 +131,7 @@ fn the_stale_tail_of_an_earlier_incarnation_never_joins_the_log() {
         let (log, _, process) = world.open().await.unwrap();
         commit(&log, 1, b"whole").await;
         let old = world.disk.image();
-        // Three groups of one block each, on their way at the same time.
+        // Three groups of one block each are in flight together.
         let mut lsns = Vec::new();
         for i in 0..3_u8 {
             lsns.push(append(&log, 1, &[i; 3000]).await.unwrap().lsn);
@@ -140,14 +141,14 @@ fn the_stale_tail_of_an_earlier_incarnation_never_joins_the_log() {
         let torn_at = lsns[0].0 / 4096 * 4096;
         assert_eq!(lsns[2].0 / 4096 * 4096, torn_at + 2 * 4096, "a group each");
         world.crash(log, &process);
-        // The first of them is torn; the two behind it are whole.
+        // The first is torn, and the other two are intact.
         let was = world.disk.peek(RING_AT + torn_at, 4096);
         world.disk.poke(RING_AT + torn_at, &vec![0; 4096]);
         assert!(was.starts_with(b"BBLOGGR"));
         drop(old);
         let (log, received, process) = world.open().await.unwrap();
         assert_eq!(received.records(1), [b"whole".to_vec()]);
-        // The new incarnation's group has taken the torn one's place; the stale one follows it.
+        // The new incarnation's group has replaced the torn one. The stale group follows it.
         assert_eq!(log.durable_through(), Lsn(torn_at + 4096));
         assert!(world.disk.peek(RING_AT + torn_at + 4096, 8).starts_with(b"BBLOGGR"));
         world.crash(log, &process);
@@ -281,7 +282,8 @@ fn an_external_mark_past_the_end_never_covers_records_that_come_later() {
         let (log, _, process) = world.open().await.unwrap();
         commit(&log, 1, b"a").await;
         let end = log.durable_through();
-        // Of a record that the crash takes: the group that says so is the last one.
+        // The mark refers to a record lost in the crash. The group that carries the mark is the
+        // last one.
         log.note_external_durable(3, Lsn(end.0 + (100 << 10))).unwrap();
         commit(&log, 1, b"b").await;
         let end = log.durable_through();
@@ -291,7 +293,7 @@ fn an_external_mark_past_the_end_never_covers_records_that_come_later() {
         while log.head().0 < end.0 + (200 << 10) {
             commit(&log, 1, &[7; 4000]).await;
         }
-        // However often the group is read again.
+        // The mark stays clamped on every later replay of that group.
         world.cut(log, &process);
         let (log, _, process) = world.open().await.unwrap();
         assert_eq!(log.external_durable(3), Some(end));

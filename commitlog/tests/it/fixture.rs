@@ -1,7 +1,7 @@
-//! A log image of version 1 that must replay forever, and what `inspect` says about it.
+//! A version 1 log image that every release must be able to replay and inspect.
 //!
-//! The image lists the blocks that are not all zeros: `offset`, then runs of `count`x`byte` or
-//! `=hex`. To make one for a new version of the format, run the ignored test and keep the old ones.
+//! The image lists the non-zero blocks: `offset`, then runs of `count`x`byte` or `=hex`. For a new
+//! format version, run the ignored test to generate another image, and keep the old ones.
 
 use std::fmt::Write;
 

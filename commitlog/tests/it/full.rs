@@ -1,4 +1,4 @@
-//! A full ring never deadlocks (rule 14).
+//! A full ring never deadlocks. See invariant 14 (no deadlock when full).
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn rule_14_a_ring_full_of_client_records_goes_on_after_a_checkpoint() {
         let soon = Duration::from_millis(10);
         let mut acknowledged = 0_u32;
         for _lap in 0..20 {
-            // Until admission blocks.
+            // Append until admission blocks.
             loop {
                 let record = [&acknowledged.to_le_bytes()[..], &[7; 3000]].concat();
                 match world.rt.timeout(soon, append(&log, 1, &record)).await {
@@ -24,7 +24,7 @@ fn rule_14_a_ring_full_of_client_records_goes_on_after_a_checkpoint() {
                 acknowledged += 1;
             }
             assert!(world.rt.timeout(soon, log.admit(Class::Rebuild, 10)).await.is_err());
-            // Every class above still gets through, each into its own reserve.
+            // Each higher class can still append, using its own reserve.
             for class in [Class::Reclaim, Class::Replication, Class::Control] {
                 let mut taken = 0;
                 while let Some(mut room) = log.try_admit(class, 3000).unwrap() {
@@ -35,16 +35,16 @@ fn rule_14_a_ring_full_of_client_records_goes_on_after_a_checkpoint() {
                 }
                 assert!(taken > 3, "{class:?} got {taken}");
             }
-            // So does a start, which cannot wait for a checkpoint.
+            // So can startup records, which cannot wait for a checkpoint.
             assert!(log.try_admit(Class::Start, 3000).unwrap().is_some());
-            // A client waits while the checkpoint is written, and is served by it.
+            // A client blocks during the checkpoint and resumes when the checkpoint frees space.
             let (waiting, log2) = (world.rt.clone(), log.clone());
             let waiter =
                 waiting.spawn(async move { append(&log2, 2, b"served").await.map(|a| a.lsn) });
             world.rt.yield_now().await;
             let snapshot = acknowledged.to_le_bytes().repeat(10_000);
             let first = log.checkpoint(StreamId(1), snapshot).unwrap();
-            // What the waiter wrote in the lap before keeps the tail, too.
+            // The waiter's record from the previous lap also pins the tail.
             log.checkpoint(StreamId(2), Vec::new()).unwrap().durable.await.unwrap();
             first.durable.await.unwrap();
             waiter.await.unwrap().unwrap();
@@ -164,7 +164,7 @@ fn asking_without_waiting_moves_the_tail_too() {
         while let Some(room) = log.try_admit(Class::Client, 100).unwrap() {
             held.push(room);
         }
-        // A few blocks: not worth a superblock while nobody lacks room.
+        // This frees only a few blocks, which does not justify a trim unless a reservation fails.
         log.checkpoint(StreamId(1), Vec::new()).unwrap().durable.await.unwrap();
         held.truncate(held.len() - 1);
         let used = log.usage().used_bytes;
