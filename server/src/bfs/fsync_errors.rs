@@ -1,8 +1,8 @@
-//! A failed fsync says so once.
+//! Shares fsync errors among all writers of a file.
 //!
-//! When the kernel could not write bytes of a file back, the next fsync through a descriptor hears of it,
-//! and no other one does: the pages pass for clean from then on. So of several who write parts of a file,
-//! and make them durable each by himself, all must hear what one of them was told.
+//! The kernel reports a writeback error only to the next fsync on a descriptor, and then treats the
+//! pages as clean. Several tasks may write parts of one file and fsync separately. An error that
+//! one of them receives must therefore reach all of them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,24 +22,24 @@ pub struct Writers {
 }
 
 struct File {
-    /// One fsync at a time: the next must know what this one was told.
+    /// Allows one fsync at a time, because each must see the previous one's error.
     turn: Semaphore,
-    /// Those that have begun.
+    /// Number of fsyncs started.
     begun: Cell<u64>,
-    /// Those that failed, and how the last one did.
+    /// Number of failed fsyncs. `error` holds the last error.
     failed: Cell<u64>,
     error: RefCell<Option<BfsError>>,
 }
 
-/// Somebody who writes a file.
+/// One task's registration as a writer of a file.
 pub struct Writer {
     file: Rc<File>,
-    /// Failures before he began: they are not his.
+    /// The failure count at registration. Earlier failures do not affect this writer.
     before: u64,
 }
 
 impl Writers {
-    /// Somebody is about to write.
+    /// Registers a writer. Call it before writing.
     pub fn begin(&self, fid: Fid) -> Writer {
         let mut files = self.files.borrow_mut();
         let file = files.get(&fid).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -56,10 +56,12 @@ impl Writers {
 }
 
 impl Writer {
-    /// Makes durable what he has written. One fsync serves all who asked before it began.
+    /// Makes this writer's data durable. One fsync serves all callers that arrived before it
+    /// started.
     ///
     /// # Errors
-    /// That of the fsync, or of another one of the file since he began: it may have been about his bytes.
+    /// The error of this fsync, or of any other fsync of the file since this writer registered,
+    /// because that may have concerned its data.
     pub async fn fsync(&self, bfs: &dyn Bfs, binding: &Binding) -> Result<(), BfsError> {
         let File { turn, begun, failed, error } = &*self.file;
         let asked = begun.get();

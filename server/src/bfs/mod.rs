@@ -1,8 +1,8 @@
-//! The backing file system: what a server asks of it, whoever answers.
+//! The interface to the backing file system (BFS), implemented by [`posix`] and by the simulator.
 //!
-//! Namespace calls run with the caller's credentials; calls by [`Binding`] run as the server. A
-//! call may hang for minutes inside a kernel and finish late, also after its future was dropped
-//! and after the process died: nothing here fences it (rule 10).
+//! Calls by path run with the caller's credentials. Calls by [`Binding`] run with the server's. A
+//! call can hang in the kernel for minutes and complete late, even after its future was dropped or
+//! the process was killed. This module does not fence such calls. See invariant 10 (fencing).
 
 mod fsync_errors;
 pub mod posix;
@@ -19,24 +19,24 @@ pub use fsync_errors::{Writer, Writers};
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BfsError {
-    /// The file system's answer.
+    /// An errno from the file system.
     #[error("{}", std::io::Error::from_raw_os_error(*.0))]
     Errno(i32),
-    /// The file system is not there, or is not the one that belongs to this cluster (rule 11).
-    /// Says nothing about any file.
+    /// The file system is not mounted or does not belong to this cluster. See invariant 11 (BFS
+    /// identity). This error implies nothing about any file.
     #[error("backing file system unavailable: {0}")]
     Unavailable(String),
 }
 
-/// The future of a call.
+/// The future that a BFS call returns.
 pub type BfsFuture<T> = Pin<Box<dyn Future<Output = Result<T, BfsError>>>>;
 
-/// What a call answered, if this is still the file system with our marker (rule 11): one that was
-/// unmounted beneath us says "no such file" of everything. To be asked wherever an error would say
-/// something about a file.
+/// Returns `result`, but passes on an errno only if the BFS still has this cluster's marker
+/// (invariant 11). An unmounted BFS reports `ENOENT` for every path. Use this wherever an error
+/// would lead to a conclusion about a file.
 ///
 /// # Errors
-/// The call's own, or that of [`Bfs::check`].
+/// The error in `result`, or that of [`Bfs::check`].
 pub async fn confirmed<T>(bfs: &dyn Bfs, result: Result<T, BfsError>) -> Result<T, BfsError> {
     if let Err(BfsError::Errno(_)) = result
         && !bfs.checks_errors()
@@ -46,33 +46,32 @@ pub async fn confirmed<T>(bfs: &dyn Bfs, result: Result<T, BfsError>) -> Result<
     result
 }
 
-/// A file as a name lookup found it.
+/// The result of a lookup, open or mkdir.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Attributes; `size` is the backing file system's own.
+    /// The attributes. `size` is the size on the BFS and ignores buffered data.
     pub attributes: Attributes,
-    /// Identity. For regular files, directories and everything else that has a handle.
+    /// The file's identity. Any type of file has one.
     pub binding: Binding,
     /// True if this call created it.
     pub created: bool,
 }
 
-/// What was asked of it since the process began.
+/// Statistics of BFS calls since the process started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct BfsCalls {
-    /// Calls that have ended.
+    /// Number of completed calls.
     pub count: u64,
-    /// Time that they took, each by itself.
+    /// Sum of their durations, in microseconds.
     pub took_us: u64,
 }
 
 /// A page of a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirPage {
-    /// Entries in byte order of their names, without "." and "..", and without our own hidden
-    /// names.
+    /// Entries in byte order of their names, without ".", ".." and Burstbay's private directory.
     pub entries: Vec<DirEntry>,
-    /// True if nothing follows.
+    /// True if this is the last page.
     pub last: bool,
 }
 
@@ -85,22 +84,26 @@ pub struct Times {
     pub mtime_ns: Option<i64>,
 }
 
-/// Names in the root of the backing file system that belong to Burstbay and are hidden from
-/// applications: the marker, lock files, files that were unlinked while open.
+/// Burstbay's private directory in the BFS root, hidden from applications. It holds the marker, the
+/// lock files and the hidden links of files that were unlinked while open.
 pub const OWN_DIRECTORY: &str = ".burstbay";
 
 /// A backing file system.
 ///
-/// Paths are absolute within it, raw bytes, without ".." components. All writes of a file's bytes
-/// go through [`Bfs::write`] and [`Bfs::truncate`], so that a simulated one sees every one.
+/// Paths are raw bytes, absolute within the file system, and have no ".." components. All changes
+/// to file data go through [`Bfs::write`] and [`Bfs::truncate`], so that the simulator sees every
+/// one.
 pub trait Bfs {
-    /// Checks through the held root descriptor that this is still the file system with our marker.
-    /// To be called before each batch of work (rule 11), and at once after an answer that shall be
-    /// confirmed: one that begins while another file system is there fails, whatever is there when
-    /// it ends.
+    /// Checks through the held root descriptor that the file system still has this cluster's marker
+    /// (invariant 11).
+    ///
+    /// Call it before each batch of work, and immediately after a result that needs confirming. A
+    /// check that starts while another file system is at the path fails, even if the right one is
+    /// back when it ends.
     fn check(&self) -> BfsFuture<()>;
 
-    /// True if a call that ends with an error number has made this check itself, after it.
+    /// True if the implementation runs [`Bfs::check`] itself after every call that fails with an
+    /// errno.
     fn checks_errors(&self) -> bool {
         false
     }
@@ -108,26 +111,27 @@ pub trait Bfs {
     /// UUID from the marker, 16 bytes.
     fn uuid(&self) -> [u8; 16];
 
-    /// What was asked of it. Nothing where nobody counts.
+    /// Call statistics. Zero if the implementation keeps none.
     fn calls(&self) -> BfsCalls {
         BfsCalls::default()
     }
 
-    /// Takes this incarnation's lock file, for as long as the process lives.
+    /// Takes this incarnation's lock file and holds it until the process exits.
     fn hold(&self, process: ProcessId) -> BfsFuture<()>;
 
-    /// True if the process of `incarnation` is proven gone: its lock can be taken. False while
-    /// that cannot be proven.
+    /// Returns true if `process` is fenced, which means that its lock file can be locked. False
+    /// means that the process may still be running.
     fn proven_gone(&self, process: ProcessId) -> BfsFuture<bool>;
 
-    /// Looks a name up.
+    /// Looks up a path.
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<Found>;
 
-    /// Opens a file as open(2) would, with all its checks, creating it where the flags say so, and
-    /// lets it go again. `O_TRUNC` is masked out: truncation has its own order (rule 7).
+    /// Opens a file with all the checks of open(2), creating it if the flags say so, and closes it
+    /// again. `O_TRUNC` is masked out, because truncation has its own protocol. See invariant 7
+    /// (truncate).
     fn open(&self, caller: &Credentials, path: &[u8], flags: i32, mode: u32) -> BfsFuture<Found>;
 
-    /// Makes a directory.
+    /// Creates a directory.
     fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<Found>;
 
     /// Removes an empty directory.
@@ -166,49 +170,53 @@ pub trait Bfs {
     /// Checks permissions as access(2).
     fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()>;
 
-    /// Space.
+    /// Reports file system usage, as statvfs(3).
     fn statvfs(&self) -> BfsFuture<Space>;
 
-    /// Gives a file a hidden name in our own directory, so that it lives on when its last other
-    /// name is removed: for files that are unlinked, or renamed over, while open. Well if it has
-    /// that name already.
+    /// Creates a hidden hard link to a file in the private directory, so that the file survives the
+    /// removal of its last visible link. Used for files that are unlinked or renamed over while
+    /// open. Succeeds if the link already exists.
     fn keep(&self, binding: &Binding, name: &str) -> BfsFuture<()>;
 
-    /// Removes a hidden name. Well if it is gone already.
+    /// Removes a hidden link. Succeeds if it does not exist.
     fn remove_hidden(&self, name: &str) -> BfsFuture<()>;
 
-    /// Attributes of a bound file. `ESTALE` if it exists no more.
+    /// Returns a file's attributes, or `ESTALE` if the file no longer exists.
     fn stat(&self, binding: &Binding) -> BfsFuture<Attributes>;
 
-    /// Reads up to `buf.len()` bytes; gives back the buffer and how many there were (fewer only at
-    /// the end of the file).
+    /// Reads up to `buf.len()` bytes. Returns the buffer and the byte count, which is short only at
+    /// end of file.
     fn read(&self, binding: &Binding, offset: u64, buf: BufMut) -> BfsFuture<(BufMut, usize)>;
 
-    /// Writes all bytes of `pieces`, each at its offset; these are sorted. An fsync is to follow.
+    /// Writes each buffer completely at its offset. The buffers are sorted by offset. The caller
+    /// must follow up with an fsync.
     fn write(&self, binding: &Binding, pieces: Vec<(u64, Buf)>) -> BfsFuture<()>;
 
-    /// Makes written bytes durable. What could not be written is told once, and to one caller only: see
+    /// Makes written data durable. A writeback error is reported only once, to one caller. See
     /// [`Writer::fsync`].
     fn fsync(&self, binding: &Binding) -> BfsFuture<()>;
 
-    /// Closes what is kept open of a file to write it: until then nobody can run it as a program.
+    /// Closes the cached writable descriptor of a file. While it is open, the file cannot be
+    /// executed.
     fn release(&self, binding: &Binding) -> BfsFuture<()>;
 
-    /// Closes what is kept open of files that others have deleted: until then their space is not free.
+    /// Closes the cached descriptors of files that were deleted out of band, so that their space is
+    /// freed.
     fn release_deleted(&self) -> BfsFuture<()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Makes inode and name of a file durable: fsync of the directory it is in.
+    /// Makes a file's inode and directory entry durable with an fsync of its parent directory.
     fn fsync_name(&self, binding: &Binding) -> BfsFuture<()>;
 
-    /// The same for files of one directory, with one fsync of it. Tells for each whether it was found there
-    /// under its name: of others [`Bfs::fsync_name`] finds out where they are.
+    /// Like [`Bfs::fsync_name`] for several files in one directory, with a single fsync. Returns
+    /// for each file whether it was found there under the given name. The caller must use
+    /// [`Bfs::fsync_name`] for the others.
     fn fsync_names(&self, directory: &[u8], files: Vec<(Vec<u8>, Binding)>)
     -> BfsFuture<Vec<bool>>;
 
-    /// Makes durable what has been removed from a directory; with `None`, from any, which can take very
-    /// long. False if there is no such directory (any more): then it isn't.
+    /// Makes removals from `directory` durable. `None` syncs the whole file system, which can take
+    /// very long. Returns false, and syncs nothing, if the directory does not exist.
     fn fsync_removals(&self, directory: Option<&[u8]>) -> BfsFuture<bool>;
 
     /// Sets the size.

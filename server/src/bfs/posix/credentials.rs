@@ -1,11 +1,12 @@
-//! Threads that act as the caller.
+//! Runs BFS calls with the caller's credentials.
 //!
-//! On Linux credentials belong to a thread; glibc's wrappers change those of all threads, so the
-//! raw system calls are used. Changing the effective user id away from 0 also takes the thread's
-//! capabilities away, and changing it back gives them back. The umask belongs to a structure that
-//! threads share until one of them leaves it with unshare(CLONE_FS); each thread that ever acts
-//! for a caller does so, and the kernel then applies the caller's umask where POSIX wants it (not
-//! below directories with a default ACL).
+//! On Linux, credentials are per thread. The glibc wrappers change all threads, so this module uses
+//! raw system calls. Changing the effective uid from 0 drops the thread's capabilities, and
+//! changing it back restores them.
+//!
+//! Threads share the umask until they call `unshare(CLONE_FS)`. Every thread that acts for a caller
+//! does so. The kernel then applies the caller's umask as POSIX requires, which excludes
+//! directories with a default ACL.
 
 use std::cell::Cell;
 
@@ -14,10 +15,10 @@ use bb_proto::meta::Credentials;
 use super::sys::check;
 use crate::bfs::BfsError;
 
-/// Leaves an id as it is, in setresuid and setresgid.
+/// Tells setresuid and setresgid to leave an id unchanged.
 const UNCHANGED: libc::c_long = -1;
 
-/// What the server's own threads have.
+/// The server's own credentials.
 #[derive(Clone, Debug)]
 pub(super) struct Own {
     uid: u32,
@@ -26,21 +27,21 @@ pub(super) struct Own {
 }
 
 impl Own {
-    /// Those of the calling thread.
+    /// Reads the credentials of the calling thread.
     pub(super) fn of_this_thread() -> Result<Self, BfsError> {
         // SAFETY: these two cannot fail.
         let (uid, gid) = unsafe { (libc::geteuid(), libc::getegid()) };
-        // SAFETY: with 0 only the number of groups is asked for.
+        // SAFETY: a size of 0 only queries the number of groups.
         let count = check(unsafe { libc::getgroups(0, std::ptr::null_mut()) })?;
         let mut groups = vec![0; usize::try_from(count).unwrap_or(0)];
-        // SAFETY: there is room for `count` groups.
+        // SAFETY: the buffer holds `count` groups.
         let count = check(unsafe { libc::getgroups(count, groups.as_mut_ptr()) })?;
         groups.truncate(usize::try_from(count).unwrap_or(0));
         Ok(Self { uid, gid, groups })
     }
 
-    /// True if threads of this user lose their capabilities when they act as somebody else, and
-    /// get them back: only then a caller has its own rights and no more.
+    /// True if a thread loses its capabilities when it switches to another user and regains them
+    /// when it switches back. Otherwise a caller would get more than its own permissions.
     pub(super) fn can_act_for_others(&self) -> bool {
         const NO_SETUID_FIXUP: libc::c_int = 1 << 2;
         // SAFETY: takes no pointers.
@@ -50,7 +51,7 @@ impl Own {
 }
 
 thread_local! {
-    /// The umask of this thread, once it has one of its own.
+    /// This thread's umask, once it is unshared.
     static UMASK: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
@@ -60,7 +61,7 @@ pub(super) fn as_caller<T>(
     caller: &Credentials,
     call: impl FnOnce() -> Result<T, BfsError>,
 ) -> Result<T, BfsError> {
-    // These mean "leave it": the call would run as the server.
+    // The kernel reads these ids as "unchanged", so the call would run as the server.
     if caller.uid == u32::MAX || caller.gid == u32::MAX {
         return Err(BfsError::Errno(libc::EINVAL));
     }
@@ -75,10 +76,11 @@ pub(super) fn as_caller<T>(
         UMASK.set(Some(umask));
     }
     if (caller.uid, caller.gid) == (own.uid, own.gid) && caller.groups == own.groups {
-        // Six system calls that would change nothing.
+        // Skip six system calls that would change nothing.
         return call();
     }
-    // Made before the first change: a failure half-way is undone, too, and so is a panic.
+    // Create the guard before the first change, so that it also undoes a partial failure or a
+    // panic.
     let restore = Restore { own };
     set_groups(&caller.groups)?;
     set_id(libc::SYS_setresgid, caller.gid)?;
@@ -94,12 +96,12 @@ struct Restore<'a> {
 
 impl Drop for Restore<'_> {
     fn drop(&mut self) {
-        // The user first: that brings the capabilities back which the others need.
+        // Restore the uid first. That brings back the capabilities needed to restore the groups.
         let restored = set_id(libc::SYS_setresuid, self.own.uid)
             .and_then(|()| set_id(libc::SYS_setresgid, self.own.gid))
             .and_then(|()| set_groups(&self.own.groups));
         if let Err(error) = restored {
-            // The next call on this thread would run with a stranger's rights.
+            // The next call on this thread would run with another user's permissions.
             tracing::error!(%error, "a thread cannot get its own credentials back");
             std::process::abort();
         }
@@ -113,7 +115,7 @@ fn set_id(call: libc::c_long, id: u32) -> Result<(), BfsError> {
 }
 
 fn set_groups(groups: &[u32]) -> Result<(), BfsError> {
-    // SAFETY: the pointer is good for as many groups as are named; affects this thread only.
+    // SAFETY: the pointer is valid for `groups.len()` ids. The call affects this thread only.
     let result = unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) };
     if result < 0 { Err(super::sys::last_error()) } else { Ok(()) }
 }

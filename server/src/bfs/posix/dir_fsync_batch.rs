@@ -1,14 +1,14 @@
-//! One fsync of a directory for all who wait for it.
+//! Batches directory fsyncs: concurrent callers for one directory share a single call.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::bfs::BfsError;
 
-/// What is made durable, by device and inode.
+/// Identifies a directory by device and inode.
 pub(super) type Id = ((u32, u32), u64);
 
-/// Who is under way, for each directory that anybody waits for.
+/// The fsync state of each directory that has waiters.
 #[derive(Default)]
 pub(super) struct Turns {
     all: Mutex<BTreeMap<Id, Arc<Turn>>>,
@@ -22,10 +22,10 @@ struct Turn {
 
 #[derive(Default)]
 struct State {
-    /// Turns that have begun, and that have ended: one at a time.
+    /// Number of fsyncs started and, below, completed. At most one is in flight.
     begun: u64,
     ended: u64,
-    /// The last that failed, and how.
+    /// The number and error of the last failed fsync.
     failed: Option<(u64, BfsError)>,
 }
 
@@ -34,16 +34,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Turns {
-    /// Returns once a call of `sync` that began after this one has ended. Of those who wait for the
-    /// same `id`, one makes the call.
+    /// Returns after a call of `sync` that started after this call has completed. Among the callers
+    /// that wait for the same `id`, only one runs `sync`.
     ///
     /// # Errors
-    /// Those of that call, or of a later one.
+    /// The error of that `sync` call or of a later one.
     pub fn sync(&self, id: Id, sync: impl Fn() -> Result<(), BfsError>) -> Result<(), BfsError> {
         let turn = lock(&self.all).entry(id).or_default().clone();
         let result = turn.wait(sync);
         let mut all = lock(&self.all);
-        // Under the lock, so that the last one to leave sees that it is.
+        // Drop under the lock, so that the last caller sees that it is the last.
         drop(turn);
         if all.get(&id).is_some_and(|turn| Arc::strong_count(turn) == 1) {
             all.remove(&id);
@@ -89,7 +89,7 @@ mod tests {
 
     const ID: Id = ((8, 1), 7);
 
-    /// What a call takes.
+    /// Simulates the duration of an fsync.
     fn pause(time: Duration) {
         let nothing = Mutex::new(());
         drop(Condvar::new().wait_timeout(lock(&nothing), time));
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn what_was_there_before_a_call_began_is_durable_when_it_returns_and_many_share_one() {
         let turns = Turns::default();
-        // What is there, what the last fsync found there, and fsyncs.
+        // Entries created, entries covered by the last fsync, and number of fsyncs.
         let (there, durable, calls) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
         let one = || {
             for _ in 0..50 {

@@ -1,4 +1,4 @@
-//! Bound files that are kept open, the least recently used closed first.
+//! An LRU cache of open file descriptors, keyed by BFS handle.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use bb_proto::meta::Binding;
 
-/// A file, and whether it is open for writing.
+/// Handle type, handle bytes, and whether the descriptor is writable.
 type Key = (i32, Vec<u8>, bool);
 
 struct Entry {
@@ -15,7 +15,7 @@ struct Entry {
     used: u64,
 }
 
-/// The open files.
+/// The descriptor cache.
 pub(super) struct Descriptors {
     max: usize,
     clock: u64,
@@ -23,12 +23,13 @@ pub(super) struct Descriptors {
 }
 
 impl Descriptors {
-    /// None yet, at most `max`.
+    /// Creates an empty cache for at most `max` descriptors.
     pub(super) const fn new(max: usize) -> Self {
         Self { max, clock: 0, entries: BTreeMap::new() }
     }
 
-    /// An open descriptor of a file, with which it can be written if `writable`.
+    /// Returns a cached descriptor for a file. If `writable` is set, only a writable one is
+    /// returned.
     pub(super) fn get(&mut self, binding: &Binding, writable: bool) -> Option<Arc<OwnedFd>> {
         self.clock += 1;
         let mut key = (binding.handle_type, binding.handle.clone(), true);
@@ -40,7 +41,7 @@ impl Descriptors {
         Some(entry.fd.clone())
     }
 
-    /// Keeps a descriptor.
+    /// Caches a descriptor, evicting the least recently used one if the cache is full.
     pub(super) fn put(&mut self, binding: &Binding, writable: bool, fd: Arc<OwnedFd>, inode: u64) {
         self.clock += 1;
         if self.entries.len() >= self.max {
@@ -53,29 +54,30 @@ impl Descriptors {
         self.entries.insert(key, Entry { fd, inode, used: self.clock });
     }
 
-    /// Closes a file of which a name was removed: while we hold it open, its space is not freed.
+    /// Evicts a file after an unlink. An open descriptor would keep its space allocated.
     pub(super) fn forget_inode(&mut self, inode: u64) {
         self.entries.retain(|_, entry| entry.inode != inode);
     }
 
-    /// Closes a file.
+    /// Evicts all descriptors of a file.
     pub(super) fn forget(&mut self, binding: &Binding) {
         for writable in [false, true] {
             self.entries.remove(&(binding.handle_type, binding.handle.clone(), writable));
         }
     }
 
-    /// Closes what a file can be written with.
+    /// Evicts the writable descriptor of a file.
     pub(super) fn forget_writable(&mut self, binding: &Binding) {
         self.entries.remove(&(binding.handle_type, binding.handle.clone(), true));
     }
 
-    /// All of them, to be looked at without keeping others waiting, or any of them open.
+    /// Returns weak references to all descriptors, so that the caller can scan them without holding
+    /// the lock or keeping them open.
     pub(super) fn all(&self) -> Vec<Weak<OwnedFd>> {
         self.entries.values().map(|entry| Arc::downgrade(&entry.fd)).collect()
     }
 
-    /// Keeps this one no longer.
+    /// Evicts one descriptor.
     pub(super) fn forget_descriptor(&mut self, fd: &Arc<OwnedFd>) {
         self.entries.retain(|_, entry| !Arc::ptr_eq(&entry.fd, fd));
     }

@@ -1,4 +1,4 @@
-//! Calls by binding, as the server.
+//! Operations by BFS handle, run with the server's credentials.
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,11 +11,13 @@ use super::root::{Root, own_name, raw};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, Times};
 
-/// From so many bytes in a row on, the file system is told to write them out while the next are fetched.
+/// A contiguous write of at least this size starts writeback immediately, so that it overlaps with
+/// fetching the next data.
 const WRITE_OUT_BYTES_MIN: usize = 1 << 20;
 
 impl Inner {
-    /// An open descriptor of a bound file, and its state. `ESTALE` if it has no name any more.
+    /// Returns an open descriptor for a file, and its attributes. Fails with `ESTALE` if the file
+    /// has no links left.
     fn bound(
         &self,
         binding: &Binding,
@@ -50,7 +52,7 @@ impl Inner {
         if self.root().files().get(binding, false).is_some() {
             return Ok(self.bound(binding, false)?.1);
         }
-        // Not opened for it: the binding may be a symbolic link's or a device's.
+        // Use `O_PATH`, because the handle may refer to a symbolic link or a device.
         if binding.bfs != self.uuid {
             return Err(BfsError::Errno(libc::ESTALE));
         }
@@ -116,28 +118,28 @@ impl Inner {
         sys::set_times(self.bound(binding, false)?.0.as_fd(), times)
     }
 
-    /// A directory's entry and the inode that it names are durable together or not at all (decision
-    /// 12), so all new files of a directory share one fsync of it.
+    /// A directory entry and its inode become durable atomically (decision 12), so all new files in
+    /// a directory can share one fsync of that directory.
     pub(super) fn fsync_name(&self, binding: &Binding) -> Result<(), BfsError> {
         let (fd, attributes) = self.bound(binding, true)?;
         let root = self.root();
         match parent_of(&root, &fd, attributes.inode) {
             Some(parent) => self.fsync_directory(&parent),
-            // The kernel has forgotten where it lies (a file opened by its handle long after its
-            // name was last used): make everything durable.
+            // The kernel no longer knows the file's path. This happens if the file is opened by
+            // handle long after its name was last used. Sync the whole file system.
             // SAFETY: takes no pointers.
             None => sys::check(unsafe { libc::syncfs(raw(&fd)) }).map(drop),
         }
     }
 
-    /// One fsync for all who wait for the same directory.
+    /// Fsyncs a directory. Concurrent callers for the same directory share one fsync.
     fn fsync_directory(&self, directory: &OwnedFd) -> Result<(), BfsError> {
         let status = sys::status(directory.as_fd(), c"")?;
         let id = (status.dev, status.attributes.inode);
         self.directories.sync(id, || fsync(directory))
     }
 
-    /// The same for names that are gone.
+    /// Makes removals from a directory durable. See `Bfs::fsync_removals`.
     pub(super) fn fsync_removals(&self, directory: Option<&[u8]>) -> Result<bool, BfsError> {
         let root = self.root();
         let Some(path) = directory else {
@@ -150,13 +152,13 @@ impl Inner {
         }
     }
 
-    /// The same for files of which it is known where they lie.
+    /// Makes the entries of several files in a known directory durable. See `Bfs::fsync_names`.
     pub(super) fn fsync_names(
         &self,
         directory: &[u8],
         files: &[(Vec<u8>, Binding)],
     ) -> Result<Vec<bool>, BfsError> {
-        // Renamed or removed since: each file is looked for by itself.
+        // The directory was renamed or removed. The caller must locate each file individually.
         let Ok(parent) = open_directory(&self.root(), directory) else {
             return Ok(vec![false; files.len()]);
         };
@@ -164,7 +166,7 @@ impl Inner {
             let Ok(name) = CString::new(name.as_slice()) else { return false };
             self.binding_of(parent.as_fd(), &name).is_ok_and(|there| there == *binding)
         };
-        // Before the fsync: what is there when it begins is durable when it ends.
+        // Check before the fsync: only entries that exist when it starts are durable when it ends.
         let found: Vec<bool> = files.iter().map(is_there).collect();
         if found.contains(&true) {
             self.fsync_directory(&parent)?;
@@ -172,7 +174,7 @@ impl Inner {
         Ok(found)
     }
 
-    /// Gives an open file a second name in our own directory. False if it has it already.
+    /// Links an open file into the private directory. Returns false if that link already exists.
     pub(super) fn link_hidden(
         &self,
         root: &Root,
@@ -193,7 +195,7 @@ impl Inner {
         match linked {
             Ok(_) => Ok(true),
             Err(BfsError::Errno(libc::EEXIST)) => {
-                // Ours from before a crash, or somebody else's?
+                // The link may be left over from before a crash, or it may refer to another file.
                 let there = sys::status(root.own.as_fd(), &name)?.attributes.inode;
                 let same = there == sys::status(file.as_fd(), c"")?.attributes.inode;
                 if same { Ok(false) } else { Err(BfsError::Errno(libc::EEXIST)) }
@@ -229,14 +231,14 @@ fn open(root: &Root, binding: &Binding, writable: bool) -> Result<OwnedFd, BfsEr
     sys::open_handle(root.fd.as_fd(), binding.handle_type, &binding.handle, flags)
 }
 
-/// A directory, to make it durable.
+/// Opens a directory for fsync.
 fn open_directory(root: &Root, path: &[u8]) -> Result<OwnedFd, BfsError> {
     let path = CString::new([b"./", path].concat());
     let path = path.map_err(|_| BfsError::Errno(libc::EINVAL))?;
     sys::open_beneath(root.fd.as_fd(), &path, libc::O_RDONLY | libc::O_DIRECTORY, 0)
 }
 
-/// The directory in which the kernel says an open file lies, if the file is found there.
+/// Opens the parent directory that the kernel reports for an open file, if the file is still in it.
 fn parent_of(root: &Root, fd: &OwnedFd, inode: u64) -> Option<OwnedFd> {
     let path = sys::path_of(fd.as_fd()).ok()?;
     let top = sys::path_of(root.fd.as_fd()).ok()?;

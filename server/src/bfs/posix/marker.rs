@@ -1,22 +1,22 @@
-//! The marker: what makes a directory the backing file system of one cluster.
+//! The marker file, which identifies a directory as the backing file system of one cluster.
 
 use bb_erasure::crc32c;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Name in our own directory.
+/// The marker's name in the private directory.
 pub(super) const NAME: &str = "marker";
 
 const MAGIC: u64 = u64::from_le_bytes(*b"BBMARKER");
 const VERSION: u32 = 1;
 
-/// The file, 64 bytes, written once by format.
+/// The marker's layout: 64 bytes, written once at format time.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
 #[repr(C)]
 struct MarkerFile {
     magic: U64,
     version: U32,
-    /// CRC32C of this struct with zero here: against a marker that was cut or edited.
+    /// CRC32C of this struct with this field zeroed. Detects a truncated or edited marker.
     crc: U32,
     uuid: [u8; 16],
     reserved: [u8; 32],
@@ -27,7 +27,7 @@ const _: () = assert!(size_of::<MarkerFile>() == 64);
 /// A marker that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MarkerError {
-    /// Another length, magic number or checksum.
+    /// The length, magic number or checksum is wrong.
     #[error("it is damaged, or something else's")]
     Damaged,
     /// Written by a newer version.

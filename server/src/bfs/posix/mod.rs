@@ -1,9 +1,9 @@
-//! Any POSIX directory as a backing file system.
+//! A POSIX directory as the backing file system.
 //!
-//! Every path is resolved beneath a held root descriptor, as the caller; every file is known by
-//! its handle. Blocking calls run on two pools of threads, one for names and one for data, so that
-//! a long write-out does not hold up a create. What comes in: paths, bindings, buffers. What goes
-//! out: attributes, bindings, bytes. It decides nothing about Burstbay's own state.
+//! Paths are resolved beneath a held root descriptor with the caller's credentials. Files are
+//! identified by their kernel file handles. Blocking calls run on two thread pools, one for
+//! namespace operations and one for data, so that a long writeback does not delay a create. This
+//! module makes no decisions about Burstbay's own state.
 
 mod credentials;
 mod dir_fsync_batch;
@@ -30,16 +30,16 @@ pub use self::root::{SetupError, format};
 use super::{Bfs, BfsCalls, BfsError, BfsFuture, DirPage, Found, Times};
 use crate::process_id::ProcessId;
 
-/// How much of the machine it may use.
+/// Resource limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Threads for calls by path. Each blocks for a round trip to the file system's servers.
     pub name_threads: usize,
-    /// Threads for calls by binding.
+    /// Threads for calls by handle.
     pub data_threads: usize,
-    /// Calls that may wait for a thread of each kind.
+    /// Maximum number of queued calls per thread pool.
     pub waiting_max: usize,
-    /// Bound files that are kept open.
+    /// Capacity of the descriptor cache.
     pub files_max: usize,
 }
 
@@ -56,22 +56,21 @@ pub struct PosixBfs {
     data: ThreadPool,
 }
 
-/// What the threads work with.
+/// State shared with the pool threads.
 struct Inner {
     path: PathBuf,
     uuid: [u8; 16],
     own: Own,
     files_max: usize,
     current: Mutex<Arc<Root>>,
-    /// Lock files of this process, open until it ends.
+    /// Lock files of this process. They stay open until it exits.
     locks: Mutex<Vec<OwnedFd>>,
-    /// Directories whose entries are being made durable.
+    /// Directory fsyncs in flight.
     directories: dir_fsync_batch::Turns,
 }
 
 impl PosixBfs {
-    /// Takes the directory `path`, which must have been formatted, and checks that everything
-    /// needed works there.
+    /// Opens the formatted directory `path` and checks that it supports all required operations.
     ///
     /// # Errors
     /// [`SetupError`].
@@ -111,9 +110,11 @@ impl PosixBfs {
         })
     }
 
-    /// Makes a call on a thread of `pool`, at once: it is made also if the future is dropped. An error
-    /// counts only if this is the backing file system (rule 11): looked at by the same thread, since
-    /// to make a file begins with one (that there is none), and a way to a thread and back costs more.
+    /// Submits `call` to `pool` immediately. The call runs even if the future is dropped.
+    ///
+    /// An errno is trusted only if the file system is still the BFS. See invariant 11 (BFS
+    /// identity). The same thread runs that check, because every create begins with a failed lookup
+    /// and a second round trip to the pool would cost more than the check.
     fn run<T: Send + 'static>(
         &self,
         pool: &ThreadPool,
@@ -143,7 +144,7 @@ impl Inner {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Finds out, with the marker, whether files here have an identity and can be opened by it.
+    /// Uses the marker to test that files have a stable identity and can be opened by handle.
     fn probe(&self) -> Result<(), SetupError> {
         let root = self.root();
         let open = |error| SetupError::Open { path: shown(&self.path), error };
@@ -167,8 +168,8 @@ impl Inner {
         }
     }
 
-    /// Rule 11: the held root must carry our marker, and be what the path leads to. A file system
-    /// that was mounted again takes the place of the old one.
+    /// Checks invariant 11: the path must lead to the held root, and the root must have this
+    /// cluster's marker. If the file system was remounted, the new root replaces the old one.
     fn check(&self) -> Result<(), BfsError> {
         let lost = |why: String| BfsError::Unavailable(format!("{}: {why}", shown(&self.path)));
         let held = self.root();
@@ -191,7 +192,7 @@ impl Inner {
         let flags = libc::O_RDWR | libc::O_CREAT;
         let fd = self.root().open_own(&lock_name(process), flags)?;
         if !sys::try_lock(fd.as_fd())? {
-            // Two processes with one incarnation: neither may go on as if it were alone.
+            // Another process has the same incarnation number. Do not continue.
             return Err(BfsError::Errno(libc::EWOULDBLOCK));
         }
         self.locks.lock().unwrap_or_else(PoisonError::into_inner).push(fd);
@@ -199,11 +200,12 @@ impl Inner {
     }
 
     fn proven_gone(&self, process: ProcessId) -> Result<bool, BfsError> {
-        // A file system that is not ours has no lock files either: that proves nothing.
+        // Another file system would lack the lock file too, which would prove nothing.
         self.check()?;
         match self.root().open_own(&lock_name(process), libc::O_RDWR) {
             Ok(fd) => sys::try_lock(fd.as_fd()),
-            // Each process takes its lock before it touches anything else here.
+            // Every process takes its lock before any other BFS operation, so this one never did
+            // any.
             Err(BfsError::Errno(libc::ENOENT)) => Ok(true),
             Err(error) => Err(error),
         }
@@ -225,8 +227,8 @@ impl Inner {
     }
 }
 
-/// Lock file of a process. An empty file for each start; kept, since a missing one counts as
-/// proof only for a process that never got here.
+/// The name of a process's lock file. Each start creates an empty one. They are never removed,
+/// because a missing lock file must mean that the process never reached the BFS.
 fn lock_name(process: ProcessId) -> String {
     format!("lock.{}.{}", process.node, process.incarnation)
 }

@@ -1,4 +1,4 @@
-//! Calls by path, as the caller.
+//! Operations by path, run with the caller's credentials.
 
 use std::collections::BinaryHeap;
 use std::ffi::{CStr, CString};
@@ -11,7 +11,7 @@ use super::root::{Root, is_own, raw};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, DirPage, Found, OWN_DIRECTORY, Times};
 
-/// A path, cut before its last component.
+/// A path, split before its last component.
 struct Name {
     /// Relative to the root; "." for the root itself.
     whole: CString,
@@ -42,7 +42,7 @@ impl Name {
 const NO_SUCH_FILE: BfsError = BfsError::Errno(libc::ENOENT);
 
 impl Inner {
-    /// Opens what a path names, for everything but its contents.
+    /// Opens a path with `O_PATH`.
     fn resolve(
         &self,
         root: &Root,
@@ -54,7 +54,8 @@ impl Inner {
         self.open_there(root, caller, &Name::parse(path)?.whole, flags)
     }
 
-    /// Opens what is there. Only a symbolic link can lead to our own directory by another name.
+    /// Opens an existing file. Only a symbolic link can reach the private directory under another
+    /// name, so a path without links needs no further check.
     fn open_there(
         &self,
         root: &Root,
@@ -76,14 +77,15 @@ impl Inner {
         Ok(fd)
     }
 
-    /// Our own directory and what is in it do not exist for callers.
+    /// Fails with `ENOENT` for the private directory and its contents, which are hidden from
+    /// callers.
     fn refuse_own(&self, root: &Root, caller: &Credentials, fd: &OwnedFd) -> Result<(), BfsError> {
         let inode = sys::status(fd.as_fd(), c"")?.attributes.inode;
         if is_own(root, fd, inode, caller.uid == 0) { Err(NO_SUCH_FILE) } else { Ok(()) }
     }
 
-    /// Opens the directory in which a name is to change, and gives that name. For the root itself
-    /// the answer is `of_root`.
+    /// Opens the parent directory of `path` and returns it with the last component. For the root
+    /// itself, fails with the errno `root_errno`.
     fn parent(
         &self,
         root: &Root,
@@ -98,24 +100,25 @@ impl Inner {
         if last.as_bytes() == OWN_DIRECTORY.as_bytes()
             && sys::status(fd.as_fd(), c"")?.attributes.inode == root.inode
         {
-            // Said to be there only to somebody who wants to make or replace it.
+            // Only an attempt to create or replace the private directory reveals that it exists.
             return Err(BfsError::Errno(libc::EACCES));
         }
         Ok((fd, last))
     }
 
-    /// Identity of an open file.
+    /// Returns the BFS handle of an open file.
     pub(super) fn binding(&self, fd: &OwnedFd) -> Result<Binding, BfsError> {
         self.binding_of(fd.as_fd(), c"")
     }
 
-    /// Identity of a file in an open directory; with an empty name, of the open file itself.
+    /// Returns the BFS handle of `name` in the directory `fd`, or of `fd` itself if `name` is
+    /// empty.
     pub(super) fn binding_of(&self, fd: BorrowedFd<'_>, name: &CStr) -> Result<Binding, BfsError> {
         let (handle_type, handle) = sys::handle_of(fd, name)?;
         let birth_ns = if has_generation(handle_type, &handle) {
             0
         } else {
-            // 0 stands for "not needed", so a birth at the epoch is moved by a nanosecond.
+            // 0 means "not needed", so a birth time of exactly 0 is stored as 1.
             let birth = sys::status(fd, name)?.birth_ns;
             let birth = birth.ok_or(BfsError::Errno(libc::EOPNOTSUPP))?;
             if birth == 0 { 1 } else { birth }
@@ -139,7 +142,7 @@ impl Inner {
         self.found(&fd, false)
     }
 
-    /// Makes a file where nothing is.
+    /// Creates a file exclusively.
     fn make(
         &self,
         root: &Root,
@@ -158,7 +161,7 @@ impl Inner {
                 return made;
             }
         }
-        // Refuses our own directory before anything is made there.
+        // This rejects the private directory before anything is created in it.
         let (dir, last) = self.parent(root, caller, path, libc::EISDIR)?;
         as_caller(&self.own, caller, || sys::open_beneath(dir.as_fd(), &last, flags, mode))
     }
@@ -176,16 +179,18 @@ impl Inner {
             | libc::O_DIRECTORY
             | libc::O_NOFOLLOW
             | libc::O_NOATIME;
-        // O_TMPFILE has more bits than its O_DIRECTORY.
+        // `O_TMPFILE` includes the `O_DIRECTORY` bit, so test all of its bits.
         if flags & libc::O_TMPFILE == libc::O_TMPFILE {
             return Err(BfsError::Errno(libc::EOPNOTSUPP));
         }
         let mut kept = flags & KEPT;
         if flags & libc::O_TRUNC != 0 && kept & libc::O_ACCMODE == libc::O_RDONLY {
-            // The kernel asks for write permission then; without O_TRUNC it would not.
+            // `O_TRUNC` requires write permission. It is masked out, so request write access
+            // explicitly.
             kept |= libc::O_RDWR;
         }
-        // A FIFO must not keep the thread, nor a terminal become the server's.
+        // A FIFO must not block the thread, and a terminal must not become the controlling
+        // terminal.
         let open_flags = kept | libc::O_NONBLOCK | libc::O_NOCTTY;
         let root = self.root();
         if kept & libc::O_CREAT != 0 {
@@ -198,7 +203,8 @@ impl Inner {
         let existing = open_flags & !(libc::O_CREAT | libc::O_EXCL);
         let (fd, created) = match self.open_there(&root, caller, &name.whole, existing) {
             Err(NO_SUCH_FILE) if kept & libc::O_CREAT != 0 => {
-                // It is a link to nothing, or was removed a moment ago: the kernel decides.
+                // The name is a dangling symbolic link or was just removed. Let the kernel handle
+                // it.
                 let fd = as_caller(&self.own, caller, || {
                     sys::open_beneath(root.fd.as_fd(), &name.whole, open_flags, mode)
                 })?;
@@ -235,7 +241,7 @@ impl Inner {
         self.found(&fd, true)
     }
 
-    /// Removes a name: `flags` of unlinkat.
+    /// Removes a directory entry. `flags` are those of unlinkat(2).
     pub(super) fn remove(
         &self,
         caller: &Credentials,
@@ -302,8 +308,8 @@ impl Inner {
         let flags = libc::O_RDONLY | libc::O_DIRECTORY;
         let fd = self.open_there(&root, caller, &name.whole, flags)?;
         let is_root = sys::status(fd.as_fd(), c"")?.attributes.inode == root.inode;
-        // The kernel's order is no order: the smallest names after `after` are picked in one pass,
-        // in memory for `limit` of them. The price: each call reads the whole directory.
+        // The kernel returns entries in arbitrary order. Select the `limit` smallest names after
+        // `after` in one pass with bounded memory. Each call therefore reads the whole directory.
         let mut smallest: BinaryHeap<(Vec<u8>, u64, u32)> = BinaryHeap::new();
         let mut last = true;
         for_each_entry(fd, |name, inode, kind| {
@@ -333,7 +339,7 @@ impl Inner {
         mode: u32,
     ) -> Result<(), BfsError> {
         let fd = self.resolve(&self.root(), caller, path, false)?;
-        // fchmod takes no O_PATH descriptor; the name under /proc stands for this very file.
+        // fchmod rejects an `O_PATH` descriptor. The name under /proc refers to the same file.
         let name = sys::proc_name(fd.as_fd());
         as_caller(&self.own, caller, || {
             // SAFETY: name is a C string.
@@ -351,7 +357,7 @@ impl Inner {
         let fd = self.resolve(&self.root(), caller, path, false)?;
         let (uid, gid) = (uid.unwrap_or(u32::MAX), gid.unwrap_or(u32::MAX));
         as_caller(&self.own, caller, || {
-            // SAFETY: an empty C string; the largest id means "leave it".
+            // SAFETY: the path is an empty C string. An id of `u32::MAX` means "unchanged".
             sys::check(unsafe {
                 libc::fchownat(raw(&fd), c"".as_ptr(), uid, gid, libc::AT_EMPTY_PATH)
             })
@@ -378,7 +384,8 @@ impl Inner {
         let fd = self.resolve(&self.root(), caller, path, false)?;
         let flags = libc::AT_EMPTY_PATH | libc::AT_EACCESS;
         as_caller(&self.own, caller, || {
-            // SAFETY: an empty C string. The raw call, since glibc's wrapper takes no empty path.
+            // SAFETY: the path is an empty C string. The glibc wrapper rejects that, hence the raw
+            // call.
             let result = unsafe {
                 libc::syscall(libc::SYS_faccessat2, fd.as_raw_fd(), c"".as_ptr(), mode, flags)
             };
@@ -387,9 +394,10 @@ impl Inner {
     }
 }
 
-/// Takes from a program the right to run as its owner or group, as the kernel does when somebody writes
-/// into it who may not give that. The kernel can't: what is written comes with a sync, from the server, and
-/// by then the owner may have given the right anew. So it goes when the file is opened to be written.
+/// Clears the setuid and setgid bits, as the kernel does when an unprivileged user writes to a
+/// file. The kernel cannot do it here: the server writes the data later, during sync, and by then
+/// the owner may have set the bits again. They are therefore cleared when the file is opened for
+/// writing.
 fn without_privileges(fd: &OwnedFd, mode: u32) -> Result<u32, BfsError> {
     let mut taken = libc::S_ISUID;
     if mode & libc::S_IXGRP != 0 {
@@ -403,22 +411,22 @@ fn without_privileges(fd: &OwnedFd, mode: u32) -> Result<u32, BfsError> {
     Ok(mode & !taken)
 }
 
-/// True if a path without symbolic links may lead to our own directory.
+/// True if a path without symbolic links may lead to the private directory.
 fn may_name_own(path: &CStr) -> bool {
     let own = OWN_DIRECTORY.as_bytes();
     path.to_bytes().get(..own.len()).is_some_and(|first| first.eq_ignore_ascii_case(own))
 }
 
-/// True if a handle of this type holds the inode's generation, or a number that the file system
-/// never uses again. Anything else is completed by the birth time.
+/// True if the handle contains the inode generation, or a number that the file system never reuses.
+/// Other handles are supplemented with the birth time.
 fn has_generation(kind: i32, handle: &[u8]) -> bool {
     const INO32_GEN: i32 = 0x01;
     const BTRFS: i32 = 0x4d;
     const INO64_GEN: i32 = 0x81;
     const LUSTRE: i32 = 0x97;
     match kind {
-        // Two words: inode, generation (ext4, XFS, many others). Three: generation, inode
-        // (tmpfs). A file system that keeps no generation leaves it 0.
+        // Two words are inode and generation (ext4, XFS and many others). Three words are
+        // generation and inode (tmpfs). A file system without generations reports 0.
         INO32_GEN => match handle.len() {
             8 => handle[4..8] != [0; 4],
             12 => handle[..4] != [0; 4],
@@ -446,7 +454,8 @@ fn for_each_entry(fd: OwnedFd, mut each: impl FnMut(&[u8], u64, u32)) -> Result<
     let _ = fd.into_raw_fd();
     let stream = Stream(stream);
     loop {
-        // SAFETY: errno is this thread's. It alone tells the end from an error.
+        // SAFETY: errno is thread-local. Only errno distinguishes the end of the stream from an
+        // error.
         unsafe { *libc::__errno_location() = 0 };
         // SAFETY: the stream is open.
         let entry = unsafe { libc::readdir64(stream.0) };

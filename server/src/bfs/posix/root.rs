@@ -1,4 +1,4 @@
-//! The held root: what everything is resolved beneath, and how it is known to be ours.
+//! The held root descriptor, beneath which all paths are resolved, and formatting of a BFS.
 
 use std::ffi::CString;
 use std::io::Write;
@@ -16,35 +16,35 @@ use crate::bfs::{BfsError, OWN_DIRECTORY};
 /// Why a directory cannot be used as a backing file system.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetupError {
-    /// It cannot be opened.
+    /// The directory cannot be opened.
     #[error("cannot open {path}: {error}")]
     Open {
         /// The directory.
         path: String,
-        /// Why.
+        /// The cause.
         error: BfsError,
     },
-    /// Not mounted, or never formatted.
+    /// The file system is not mounted or was never formatted.
     #[error("{path} has no marker: is it mounted, and was it formatted?")]
     NoMarker {
         /// The directory.
         path: String,
     },
-    /// The marker is there, but cannot be used.
+    /// The marker exists but is invalid.
     #[error("the marker of {path} cannot be used: {error}")]
     Marker {
         /// The directory.
         path: String,
-        /// Why.
+        /// The cause.
         error: MarkerError,
     },
-    /// It belongs to a cluster already.
+    /// The directory already belongs to a cluster.
     #[error("{path} has a marker already (remove {OWN_DIRECTORY} there to give it away)")]
     AlreadyFormatted {
         /// The directory.
         path: String,
     },
-    /// Files cannot be told from later ones of the same inode number.
+    /// A file cannot be distinguished from a later file with the same inode number.
     #[error(
         "files on {path} have neither a handle with a generation nor a birth time: a file that is \
          deleted and made again could not be told from the old one"
@@ -53,27 +53,27 @@ pub enum SetupError {
         /// The directory.
         path: String,
     },
-    /// The kernel gives no handles for it.
+    /// The file system does not support file handles.
     #[error("{path} is on a file system without file handles: {error}")]
     NoHandles {
         /// The directory.
         path: String,
-        /// What name_to_handle_at said.
+        /// The error from `name_to_handle_at` or `open_by_handle_at`.
         error: BfsError,
     },
-    /// The process may not do what it must.
+    /// The process lacks required privileges.
     #[error(
         "a server with a backing file system must run as root, with CAP_DAC_READ_SEARCH (to open \
          files by handle), CAP_SETUID and CAP_SETGID (to act as the caller): {missing}"
     )]
     Privileges {
-        /// What went wrong.
+        /// The check that failed.
         missing: String,
     },
     /// A call failed.
     #[error("cannot {doing}: {error}")]
     Os {
-        /// What was tried.
+        /// The operation.
         doing: String,
         /// Why it failed.
         error: BfsError,
@@ -84,22 +84,22 @@ fn io_error(error: &std::io::Error) -> BfsError {
     BfsError::Errno(error.raw_os_error().unwrap_or(libc::EIO))
 }
 
-/// An open root. Another takes its place when the file system was mounted again.
+/// An open BFS root. It is replaced when the file system is remounted.
 pub(super) struct Root {
     /// Open for reading, since open_by_handle_at takes no O_PATH descriptor.
     pub fd: OwnedFd,
-    /// Our own directory.
+    /// The private directory.
     pub own: OwnedFd,
     pub inode: u64,
     pub own_inode: u64,
     dev: (u32, u32),
     mount: u64,
-    /// Bound files that are open, on this very mount.
+    /// Cached descriptors of files on this mount.
     pub files: Mutex<Descriptors>,
 }
 
 impl Root {
-    /// Opens `path` and our own directory in it.
+    /// Opens `path` and its private directory.
     pub(super) fn open(path: &Path, files_max: usize) -> Result<Self, BfsError> {
         let flags = libc::O_DIRECTORY | libc::O_CLOEXEC;
         let file = std::fs::File::options().read(true).custom_flags(flags).open(path);
@@ -135,27 +135,27 @@ impl Root {
         Ok(bytes)
     }
 
-    /// Opens a file of our own directory.
+    /// Opens a file in the private directory.
     pub(super) fn open_own(&self, name: &str, flags: i32) -> Result<OwnedFd, BfsError> {
         sys::open_beneath(self.own.as_fd(), &own_name(name)?, flags | libc::O_NOFOLLOW, 0o600)
     }
 
-    /// The open bound files.
+    /// Locks the descriptor cache.
     pub(super) fn files(&self) -> std::sync::MutexGuard<'_, Descriptors> {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Checks a name of our own: one component, and not the directory itself.
+/// Validates a name in the private directory: a single component other than "." and "..".
 pub(super) fn own_name(name: &str) -> Result<CString, BfsError> {
     let plain = !name.is_empty() && name != "." && name != ".." && !name.contains('/');
     CString::new(name).ok().filter(|_| plain).ok_or(BfsError::Errno(libc::EINVAL))
 }
 
-/// Makes `path` a backing file system: writes the marker, durably.
+/// Formats `path` as a backing file system by writing the marker durably.
 ///
 /// # Errors
-/// [`SetupError::AlreadyFormatted`], and whatever the system says.
+/// [`SetupError::AlreadyFormatted`] or [`SetupError::Os`].
 pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
     let os = |doing: String| {
         move |error: std::io::Error| SetupError::Os { doing, error: io_error(&error) }
@@ -168,7 +168,7 @@ pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
         _ => {}
     }
     let name = own.join(marker::NAME);
-    // Written under another name first: a crash leaves no half marker.
+    // Write under a temporary name first, so that a crash leaves no partial marker.
     let draft = own.join("marker.new");
     if std::fs::symlink_metadata(&name).is_ok() {
         return Err(SetupError::AlreadyFormatted { path: path.display().to_string() });
@@ -183,8 +183,8 @@ pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
         .map_err(os(format!("write {}", name.display())))
 }
 
-/// True if `fd` lies in our own directory, or is it. A caller that is not root cannot get there,
-/// since the directory has mode 0700; root could, by a symbolic link.
+/// True if `fd` is the private directory or a file in it. The directory has mode 0700, so only root
+/// can reach its contents, through a symbolic link.
 pub(super) fn is_own(root: &Root, fd: &OwnedFd, inode: u64, caller_is_root: bool) -> bool {
     if inode == root.own_inode {
         return true;
@@ -198,12 +198,12 @@ pub(super) fn is_own(root: &Root, fd: &OwnedFd, inode: u64, caller_is_root: bool
     path.strip_prefix(own.as_slice()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
-/// The path as bytes, for messages.
+/// Formats a path for messages.
 pub(super) fn shown(path: &Path) -> String {
     String::from_utf8_lossy(path.as_os_str().as_bytes()).into_owned()
 }
 
-/// Number of a descriptor, for the kernel.
+/// The raw descriptor number.
 pub(super) fn raw(fd: &OwnedFd) -> libc::c_int {
     fd.as_raw_fd()
 }

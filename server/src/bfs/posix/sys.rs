@@ -1,4 +1,4 @@
-//! The system calls that the standard library has no safe form of.
+//! Safe wrappers for system calls that the standard library does not offer.
 
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -8,22 +8,22 @@ use bb_runtime::Buf;
 
 use crate::bfs::{BfsError, Times};
 
-/// Longest file handle that the kernel gives: MAX_HANDLE_SZ.
+/// Maximum size of a kernel file handle (`MAX_HANDLE_SZ`).
 pub(super) const HANDLE_BYTES_MAX: usize = 128;
 
-/// How often a lookup is repeated that lost against a concurrent rename: openat2 answers EAGAIN
-/// then. Rare; the bound only keeps a hostile renamer from holding a thread for ever.
+/// Number of attempts for an `openat2` that fails with `EAGAIN` because it raced with a rename.
+/// That is rare. The limit only keeps a hostile process from occupying a thread forever.
 const RACES_MAX: u32 = 64;
 
-/// Most pieces of one pwritev: the kernel's UIO_MAXIOV.
+/// Maximum number of iovecs per `pwritev` (`UIO_MAXIOV`).
 const PIECES_MAX: usize = 1024;
 
-/// The error of the call that has just failed.
+/// The errno of the last failed call.
 pub(super) fn last_error() -> BfsError {
     BfsError::Errno(std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
 }
 
-/// Whether a call succeeded.
+/// Converts a negative return value to the errno.
 pub(super) fn check(result: libc::c_int) -> Result<libc::c_int, BfsError> {
     if result < 0 { Err(last_error()) } else { Ok(result) }
 }
@@ -32,8 +32,8 @@ fn check_long(result: libc::c_long) -> Result<libc::c_long, BfsError> {
     if result < 0 { Err(last_error()) } else { Ok(result) }
 }
 
-/// Resolves `path` beneath `root`: symbolic links, absolute ones too, end within it, no other
-/// file system is entered, and /proc's magic links are not followed.
+/// Opens `path` beneath `root`. Symbolic links, including absolute ones, resolve within `root`.
+/// Mount points are not crossed, and the magic links of /proc are not followed.
 pub(super) fn open_beneath(
     root: BorrowedFd<'_>,
     path: &CStr,
@@ -43,7 +43,7 @@ pub(super) fn open_beneath(
     open_with(root, path, flags, mode, 0)
 }
 
-/// The same without any symbolic link: ELOOP where there is one.
+/// Like [`open_beneath`], but fails with `ELOOP` on any symbolic link.
 pub(super) fn open_without_links(
     root: BorrowedFd<'_>,
     path: &CStr,
@@ -88,7 +88,7 @@ fn open_with(
 
 fn owned(fd: libc::c_long) -> OwnedFd {
     let fd = libc::c_int::try_from(fd).expect("file descriptors are ints");
-    // SAFETY: the kernel has just given us this descriptor, nobody else knows of it.
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
@@ -100,7 +100,8 @@ struct RawHandle {
     data: [u8; HANDLE_BYTES_MAX],
 }
 
-/// Handle type and handle of a file in an open directory; with an empty name, of the open file itself.
+/// Returns the handle type and handle of `name` in the directory `fd`, or of `fd` itself if `name`
+/// is empty.
 pub(super) fn handle_of(fd: BorrowedFd<'_>, name: &CStr) -> Result<(i32, Vec<u8>), BfsError> {
     let mut raw = RawHandle {
         bytes: u32::try_from(HANDLE_BYTES_MAX).expect("small"),
@@ -108,7 +109,7 @@ pub(super) fn handle_of(fd: BorrowedFd<'_>, name: &CStr) -> Result<(i32, Vec<u8>
         data: [0; HANDLE_BYTES_MAX],
     };
     let mut mount = 0;
-    // SAFETY: the name is a C string, and the handle has room for `bytes` bytes, as it says.
+    // SAFETY: `name` is a C string, and the handle's buffer holds `raw.bytes` bytes.
     check(unsafe {
         libc::name_to_handle_at(
             fd.as_raw_fd(),
@@ -138,7 +139,7 @@ pub(super) fn open_handle(
         data: [0; HANDLE_BYTES_MAX],
     };
     raw.data[..handle.len()].copy_from_slice(handle);
-    // SAFETY: the handle holds as many bytes as it says.
+    // SAFETY: the handle's buffer holds `raw.bytes` bytes.
     let fd = check(unsafe {
         libc::open_by_handle_at(
             mount.as_raw_fd(),
@@ -149,10 +150,10 @@ pub(super) fn open_handle(
     Ok(owned(fd.into()))
 }
 
-/// What statx says, as far as it is wanted here.
+/// The fields of `statx` that are used here.
 pub(super) struct Status {
     pub attributes: Attributes,
-    /// Birth in ns since 1970, where the file system keeps one.
+    /// Birth time in nanoseconds since 1970, if the file system records it.
     pub birth_ns: Option<i64>,
     pub dev: (u32, u32),
     pub mount: u64,
@@ -164,7 +165,8 @@ impl Status {
     }
 }
 
-/// State of an open file, or of `name` in an open directory (never following a link).
+/// Calls `statx` on `name` in the directory `fd`, or on `fd` itself if `name` is empty. Never
+/// follows a symbolic link.
 pub(super) fn status(fd: BorrowedFd<'_>, name: &CStr) -> Result<Status, BfsError> {
     // SAFETY: all zeros is a valid statx buffer.
     let mut raw: libc::statx = unsafe { std::mem::zeroed() };
@@ -195,7 +197,7 @@ pub(super) fn status(fd: BorrowedFd<'_>, name: &CStr) -> Result<Status, BfsError
     })
 }
 
-/// The path by which the kernel knows an open file now.
+/// The current path of an open file, as the kernel reports it.
 pub(super) fn path_of(fd: BorrowedFd<'_>) -> Result<Vec<u8>, BfsError> {
     use std::os::unix::ffi::OsStringExt;
     std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd()))
@@ -203,12 +205,12 @@ pub(super) fn path_of(fd: BorrowedFd<'_>) -> Result<Vec<u8>, BfsError> {
         .map_err(|error| BfsError::Errno(error.raw_os_error().unwrap_or(libc::EIO)))
 }
 
-/// A name under /proc that stands for an open file, for calls that take no O_PATH descriptor.
+/// The /proc path of an open file, for calls that reject an `O_PATH` descriptor.
 pub(super) fn proc_name(fd: BorrowedFd<'_>) -> CString {
     CString::new(format!("/proc/self/fd/{}", fd.as_raw_fd())).expect("no zero byte in it")
 }
 
-/// Sets times of an open file (an O_PATH descriptor will do).
+/// Sets the times of an open file. Accepts an `O_PATH` descriptor.
 pub(super) fn set_times(fd: BorrowedFd<'_>, times: Times) -> Result<(), BfsError> {
     let spec = |ns: Option<i64>| match ns {
         None => libc::timespec { tv_sec: 0, tv_nsec: libc::UTIME_OMIT },
@@ -225,7 +227,7 @@ pub(super) fn set_times(fd: BorrowedFd<'_>, times: Times) -> Result<(), BfsError
     .map(drop)
 }
 
-/// Reads from `offset` on until the buffer is full or the file ends; gives the number of bytes.
+/// Reads from `offset` until the buffer is full or the file ends. Returns the number of bytes read.
 pub(super) fn read_all(fd: BorrowedFd<'_>, offset: u64, buf: &mut [u8]) -> Result<usize, BfsError> {
     let offset = i64::try_from(offset).map_err(|_| BfsError::Errno(libc::EINVAL))?;
     let mut len = 0;
@@ -260,7 +262,8 @@ pub(super) fn write_all<'a>(
     let mut rest = pieces.as_mut_slice();
     while !rest.is_empty() {
         let count = libc::c_int::try_from(rest.len().min(PIECES_MAX)).expect("small");
-        // SAFETY: each piece points into a Buf that outlives this call; the kernel only reads.
+        // SAFETY: each iovec points into a `Buf` that outlives this call. The kernel only reads
+        // them.
         let written = unsafe { libc::pwritev(fd.as_raw_fd(), rest.as_ptr(), count, offset) };
         if written < 0 {
             match last_error() {
@@ -278,7 +281,7 @@ pub(super) fn write_all<'a>(
         while left > 0 {
             let first = &mut rest[0];
             if left < first.iov_len {
-                // SAFETY: stays within the piece.
+                // SAFETY: the pointer stays within the iovec.
                 first.iov_base = unsafe { first.iov_base.byte_add(left) };
                 first.iov_len -= left;
                 break;
@@ -290,8 +293,8 @@ pub(super) fn write_all<'a>(
     Ok(())
 }
 
-/// Has written bytes sent on from the kernel's cache, where that can be asked for. It does not wait for them, so
-/// that an error which they meet later is still told to the next fsync.
+/// Starts writeback of a range, if the file system supports that. It does not wait, so a later
+/// writeback error is still reported to the next fsync.
 pub(super) fn begin_write_out(fd: BorrowedFd<'_>, offset: u64, len: usize) -> Result<(), BfsError> {
     let (offset, len) = (offset.cast_signed(), (len as u64).cast_signed());
     // SAFETY: takes no pointers.
@@ -303,9 +306,9 @@ pub(super) fn begin_write_out(fd: BorrowedFd<'_>, offset: u64, len: usize) -> Re
     }
 }
 
-/// Tries to take an exclusive lock that belongs to the open file description: it ends when the
-/// process does, and never because another part of the process closes the same file. False if
-/// another process has it.
+/// Tries to take an exclusive open file description (OFD) lock. The lock is released when the
+/// process exits, but not when other code in the process closes the same file. Returns false if
+/// another process holds it.
 pub(super) fn try_lock(fd: BorrowedFd<'_>) -> Result<bool, BfsError> {
     // SAFETY: all zeros is a valid flock; start 0 and length 0 mean the whole file.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };

@@ -1,4 +1,4 @@
-//! What only a real file system under a real kernel can show. They run as root, as CI does.
+//! Tests that need a real file system and kernel. They run as root, as in CI.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use super::*;
 const UUID: [u8; 16] = [5; 16];
 const O_NEW: i32 = libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY;
 
-/// A directory that is gone at the end.
+/// A temporary directory, removed on drop.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -77,7 +77,7 @@ fn the_kernel_checks_the_callers_rights_and_not_the_servers() {
         bfs.mkdir(&alice, b"/dir", 0o777).await.expect("mkdir");
         assert_eq!(errno(bfs.unlink(&bob, b"/dir/x").await), libc::ENOENT);
         assert_eq!(errno(bfs.open(&bob, b"/dir/x", O_NEW, 0o666).await), libc::EACCES);
-        // Group rights come with the supplementary groups.
+        // Supplementary groups grant group permissions.
         let file = scratch.bfs_path().join("shared");
         std::fs::write(&file, b"x").expect("write");
         std::os::unix::fs::chown(&file, Some(0), Some(5000)).expect("chown");
@@ -108,7 +108,7 @@ fn a_thread_never_keeps_a_callers_credentials_or_umask() {
         assert_eq!(file.attributes.mode & 0o777, 0o666);
         assert_eq!(file.attributes.uid, 4002);
         assert_eq!(errno(bfs.mkdir(&strict, b"/.burstbay", 0o700).await), libc::EACCES);
-        // -1 would mean "stay who you are", which is root.
+        // A uid of -1 would mean "unchanged", which is root.
         let nobody = user(u32::MAX);
         assert_eq!(errno(bfs.open(&nobody, b"/n", O_NEW, 0o666).await), libc::EINVAL);
         let identity = bfs
@@ -154,9 +154,9 @@ fn no_path_leads_out_of_the_root() {
         }
         assert_eq!(errno(bfs.lookup(&root, b"/../secret", false).await), libc::EINVAL);
         assert_eq!(errno(bfs.rename(&root, b"/inside", b"/d/../x", 0).await), libc::EINVAL);
-        // Absolute links are read beneath the root, as the clients' mount point does.
+        // Absolute links resolve beneath the root, as they do under a client's mount point.
         bfs.lookup(&root, b"/d/good", false).await.expect("inside");
-        // Another file system below the root has handles of its own.
+        // A link that points above the root resolves to the root.
         let parent = bfs.lookup(&root, b"/parent", false).await.expect("the root again");
         assert_eq!(parent.attributes.inode, std::fs::metadata(&top).expect("stat").ino());
     });
@@ -202,7 +202,8 @@ fn a_file_that_is_deleted_and_made_again_is_another_and_the_old_one_is_stale() {
         let mut buf = pool.alloc(4096).await;
         buf.fill(7);
         bfs.write(&old.binding, vec![(0, buf.freeze())]).await.expect("write");
-        // Behind our back, while our descriptor is open: the inode number may be taken at once.
+        // Recreate the file out of band while its descriptor is cached. The inode number may be
+        // reused immediately.
         std::fs::remove_file(scratch.bfs_path().join("f")).expect("remove");
         std::fs::write(scratch.bfs_path().join("f"), b"").expect("write");
         let new = bfs.open(&root, b"/f", libc::O_RDWR, 0).await.expect("open");
@@ -213,7 +214,7 @@ fn a_file_that_is_deleted_and_made_again_is_another_and_the_old_one_is_stale() {
         let buf = pool.alloc(4096).await;
         assert_eq!(errno(bfs.read(&old.binding, 0, buf).await), libc::ESTALE);
         assert_eq!(bfs.stat(&new.binding).await.expect("stat").size, 0);
-        // Now with the number really taken again, as far as this file system does that.
+        // Now let the file system actually reuse inode numbers, if it does so.
         bfs.unlink(&root, b"/f").await.expect("unlink");
         let mut seen = std::collections::BTreeMap::new();
         for _ in 0..20 {
@@ -246,7 +247,7 @@ fn a_root_that_vanished_or_was_replaced_is_noticed() {
         std::fs::remove_dir_all(&path).expect("remove");
         std::fs::rename(&aside, &path).expect("rename");
         bfs.check().await.expect("ours again");
-        // Mounted again: the same marker under another root.
+        // Simulate a remount: the same marker under a new root.
         let mount_again = || {
             let copy = std::process::Command::new("cp").arg("-a").args([&path, &aside]).status();
             assert!(copy.expect("cp").success());
@@ -278,7 +279,7 @@ fn only_a_process_that_has_ended_is_proven_gone() {
             Ok(false),
             "asking changes nothing"
         );
-        // The lock ends with its descriptor, as it does with the process.
+        // Closing the descriptor releases the lock, as a process exit does.
         bfs.inner.locks.lock().expect("lock").clear();
         assert_eq!(successor.proven_gone(ProcessId::new(1, 1)).await, Ok(true));
     });
@@ -296,7 +297,7 @@ fn what_cannot_be_used_is_refused_with_a_reason() {
     assert!(matches!(open(), SetupError::Marker { .. }));
     let missing = PosixBfs::open(&path.join("none"), Limits::default()).err().expect("refused");
     assert!(matches!(missing, SetupError::Open { .. }));
-    // /proc has neither handles nor room for a marker.
+    // /proc supports neither handles nor creating a marker.
     assert!(format(std::path::Path::new("/proc"), UUID).is_err());
 }
 
@@ -304,7 +305,7 @@ fn what_cannot_be_used_is_refused_with_a_reason() {
 fn without_the_privileges_that_it_needs_it_does_not_start() {
     let scratch = Scratch::new();
     format(&scratch.bfs_path(), UUID).expect("format");
-    // Another user's thread: credentials belong to threads.
+    // Credentials are per thread, so run one thread as another user.
     let path = scratch.bfs_path();
     let own = Own::of_this_thread().expect("own");
     let caller = Credentials { umask: 0, ..user(4001) };
@@ -355,7 +356,7 @@ fn whoever_may_write_a_program_does_not_get_its_owners_rights() {
         assert_eq!(mode(), 0o6777);
         let found = bfs.open(&user(4001), b"/program", libc::O_WRONLY, 0).await.expect("write");
         assert_eq!((mode(), found.attributes.mode & 0o7777), (0o777, 0o777));
-        // Without execution by the group, the bit means something else.
+        // Without group execute permission, the setgid bit has another meaning and stays.
         set(0o2666);
         bfs.open(&user(4001), b"/program", libc::O_RDWR, 0).await.expect("write");
         assert_eq!(mode(), 0o2666);
