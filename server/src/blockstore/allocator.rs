@@ -1,12 +1,12 @@
-//! Who owns which part of a device.
+//! The space allocator of a data device.
 //!
-//! The data area is cut into chunks of 1 MiB. A chunk serves one size class (4 KiB, 8 KiB, ...
-//! 1 MiB) at a time, in slots of that size, and any class once it is empty. So no class has to be
-//! sized beforehand, and a device full of small blocks that were freed takes large ones again.
+//! The data area is divided into chunks of 1 MiB. A chunk is divided into slots of one size class
+//! (4 KiB, 8 KiB, ... 1 MiB). An empty chunk can take any class. No class needs a fixed share, and
+//! space freed by small blocks can hold large ones again.
 //!
-//! The lowest free slot of a class is taken first, and new chunks behind the last one taken: what
-//! is written together lies together, and a freed chunk has time to be unmapped. The same calls
-//! always give the same addresses.
+//! The allocator takes the lowest free slot of a class first, and takes new chunks after the last
+//! one it took (next fit). Blocks written together are thus adjacent, and a freed chunk has time to
+//! be unmapped. Allocation is deterministic.
 
 use super::bitmap::BitTree;
 
@@ -19,12 +19,12 @@ pub const BLOCK_LOG2_MIN: u8 = 12;
 
 const CLASSES: usize = (CHUNK_LOG2 - BLOCK_LOG2_MIN) as usize + 1;
 
-/// Where a block lies in the data area.
+/// The location of a block in the data area.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Address {
-    /// Which chunk.
+    /// Index of the chunk.
     pub chunk: u32,
-    /// Which slot of it, in units of the chunk's class.
+    /// Index of the slot within the chunk, in units of the chunk's size class.
     pub slot: u8,
 }
 
@@ -38,10 +38,10 @@ impl Address {
 /// Why space cannot be claimed at an address that a log record names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ClaimError {
-    /// It lies behind the end of the device.
+    /// The address is beyond the end of the device.
     #[error("the address lies behind the end of the device")]
     Outside,
-    /// Another block lies there, or the chunk serves another class.
+    /// The slot is in use, or the chunk has another size class.
     #[error("the address belongs to another block")]
     Taken,
 }
@@ -85,18 +85,18 @@ struct Chunk {
     free: Slots,
     /// Slots in use; the chunk is empty at 0.
     used: u16,
-    /// log2 of the slot size in bytes; 0 while it serves no class.
+    /// log2 of the slot size in bytes, or 0 if the chunk has no size class.
     block_log2: u8,
 }
 
 const _: () = assert!(size_of::<Chunk>() == 24);
 
-/// The space of one device.
+/// The allocator state of one device.
 pub struct Space {
     chunks: Vec<Chunk>,
-    /// Chunks that serve no class and may be taken.
+    /// Chunks that have no size class and can be allocated.
     empty: BitTree,
-    /// Those of them that an unmap would help.
+    /// Empty chunks that have not been unmapped since their last use.
     stale: BitTree,
     /// Per class: chunks with a free slot.
     partial: [BitTree; CLASSES],
@@ -104,7 +104,7 @@ pub struct Space {
     unmapping: usize,
     /// Where the search for an empty chunk begins.
     cursor: usize,
-    /// Empty chunks that only rebuild and repack may take.
+    /// Number of empty chunks that only rebuild and repack may use.
     reserve_chunks: usize,
     used_bytes: u64,
 }
@@ -119,7 +119,8 @@ fn slots_of(block_log2: u8) -> usize {
 }
 
 impl Space {
-    /// Empty space of `chunks`, of which the last `reserve_chunks` are not for clients.
+    /// Creates an allocator with `chunks` empty chunks, of which `reserve_chunks` are not for
+    /// clients.
     pub fn new(chunks: u32, reserve_chunks: u32) -> Self {
         let bound = chunks as usize;
         let mut empty = BitTree::new(bound);
@@ -139,7 +140,8 @@ impl Space {
         }
     }
 
-    /// Takes a slot; `None` when there is none (for those who may not touch the reserve: left).
+    /// Allocates a slot. Returns `None` if there is none, or if only the reserve is left and the
+    /// caller may not use it.
     pub fn allocate(&mut self, block_log2: u8, may_use_reserve: bool) -> Option<Address> {
         let class = class_of(block_log2);
         let at = match self.partial[class].first() {
@@ -162,7 +164,7 @@ impl Space {
         })
     }
 
-    /// Takes the slot that a record names, while the log is replayed.
+    /// Allocates a specific slot, during log replay.
     ///
     /// # Errors
     /// [`ClaimError`].
@@ -184,10 +186,11 @@ impl Space {
         Ok(())
     }
 
-    /// Gives a slot back.
+    /// Frees a slot.
     ///
     /// # Panics
-    /// When it was not taken: space given twice is data lost, so the process must not go on.
+    /// If the slot is not allocated. A double free would lead to data loss, so the process must
+    /// stop.
     pub fn release(&mut self, address: Address) {
         let (at, slot) = (address.chunk as usize, usize::from(address.slot));
         let chunk = &mut self.chunks[at];
@@ -228,7 +231,7 @@ impl Space {
         }
     }
 
-    /// Takes up to `chunks_max` neighbouring empty chunks that wait for an unmap out of use.
+    /// Takes up to `chunks_max` adjacent chunks that await an unmap out of the free pool.
     pub fn begin_unmap(&mut self, chunks_max: u32) -> Option<UnmapRun> {
         let first = self.stale.first()?;
         let mut count = 0;
@@ -243,8 +246,8 @@ impl Space {
         Some(UnmapRun { first, count })
     }
 
-    /// Puts the chunks back into use, whether the device has done it or refused: it is not asked
-    /// again until something else is freed there.
+    /// Returns the chunks to the free pool, whether or not the unmap succeeded. They are not
+    /// unmapped again until they have been used and freed.
     #[expect(clippy::needless_pass_by_value, reason = "a run ends once")]
     pub fn end_unmap(&mut self, run: UnmapRun) {
         for at in run.first..run.first + run.count {
@@ -258,22 +261,22 @@ impl Space {
         self.chunks.len() as u64 * CHUNK_BYTES
     }
 
-    /// Bytes in slots that are taken.
+    /// Bytes in allocated slots.
     pub const fn used_bytes(&self) -> u64 {
         self.used_bytes
     }
 
-    /// Bytes in empty chunks that wait for an unmap, or are in one.
+    /// Bytes in empty chunks that await an unmap or are being unmapped.
     pub const fn unmap_bytes(&self) -> u64 {
         (self.stale.len() + self.unmapping) as u64 * CHUNK_BYTES
     }
 
-    /// Bytes in empty chunks that a client may still have.
+    /// Bytes in empty chunks that are available to clients.
     pub const fn client_free_bytes(&self) -> u64 {
         (self.empty.len() + self.unmapping).saturating_sub(self.reserve_chunks) as u64 * CHUNK_BYTES
     }
 
-    /// True if an allocation failed only because chunks are being unmapped.
+    /// True while chunks are being unmapped. A failed allocation may then succeed later.
     pub const fn is_unmapping(&self) -> bool {
         self.unmapping > 0
     }
@@ -288,7 +291,7 @@ impl Space {
     }
 }
 
-/// Chunks that are being unmapped and belong to nobody else.
+/// Chunks that are being unmapped and cannot be allocated.
 #[must_use]
 #[derive(Debug, PartialEq, Eq)]
 pub struct UnmapRun {
@@ -327,7 +330,7 @@ mod tests {
         ]
     }
 
-    /// Byte ranges that are taken: all the allocator has to be right about.
+    /// The allocated byte ranges, which are all that the allocator must get right.
     type Model = BTreeMap<u64, u64>;
 
     fn take(model: &mut Model, offset: u64, len: u64, capacity: u64) {
@@ -380,7 +383,7 @@ mod tests {
                             let (offset, len) = run.range();
                             take(&mut model, offset, len, capacity);
                             model.remove(&offset);
-                            // Nobody gets what is being unmapped.
+                            // Chunks being unmapped are never allocated.
                             if let Some(other) = space.allocate(20, true) {
                                 let at = other.offset(20);
                                 prop_assert!(at < offset || at >= offset + len);

@@ -1,5 +1,5 @@
-//! A set of small numbers that finds its smallest member fast: bits, and for every 64 words of
-//! bits one word above that says which of them are not empty.
+//! A hierarchical bitmap that finds its lowest set bit quickly. Each word of an upper level records
+//! which of 64 words in the level below are non-zero.
 
 /// A set of numbers below a fixed bound.
 pub(super) struct BitTree {
@@ -24,17 +24,17 @@ impl BitTree {
         }
     }
 
-    /// How many numbers are in it.
+    /// Number of elements.
     pub(super) const fn len(&self) -> usize {
         self.count
     }
 
-    /// True if `at` is in it.
+    /// True if `at` is in the set.
     pub(super) fn contains(&self, at: usize) -> bool {
         self.levels[0][at / WORD] & 1 << (at % WORD) != 0
     }
 
-    /// Puts `at` in; true if it was not.
+    /// Inserts `at`. Returns true if it was absent.
     pub(super) fn insert(&mut self, mut at: usize) -> bool {
         if self.contains(at) {
             return false;
@@ -52,7 +52,7 @@ impl BitTree {
         true
     }
 
-    /// Takes `at` out; true if it was in.
+    /// Removes `at`. Returns true if it was present.
     pub(super) fn remove(&mut self, mut at: usize) -> bool {
         if !self.contains(at) {
             return false;
@@ -69,12 +69,12 @@ impl BitTree {
         true
     }
 
-    /// The smallest member.
+    /// The smallest element.
     pub(super) fn first(&self) -> Option<usize> {
         self.first_from(0)
     }
 
-    /// The smallest member that is not below `from`.
+    /// The smallest element that is at least `from`.
     pub(super) fn first_from(&self, from: usize) -> Option<usize> {
         let mut at = from;
         for (height, level) in self.levels.iter().enumerate() {
@@ -83,7 +83,7 @@ impl BitTree {
                 let found = at / WORD * WORD + word.trailing_zeros() as usize;
                 return Some(self.descend(height, found));
             }
-            // Nothing left in this word: look above for the next one that is not empty.
+            // This word has no more bits. Search the level above for the next non-zero word.
             at = at / WORD + 1;
         }
         None

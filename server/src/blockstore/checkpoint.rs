@@ -1,5 +1,5 @@
-//! What the log must not keep for ever: each page's stream is cut short by a snapshot of the page,
-//! one page at a time, while others are served.
+//! Checkpoints of the block table. Each page's log stream is replaced by a snapshot of that page,
+//! one page at a time, while requests continue to be served.
 
 use bb_commitlog::{Append, LogError};
 
@@ -8,16 +8,16 @@ use super::record::{DEVICE_PAGE, encode_confirmed, encode_page};
 use super::table::State;
 
 impl BlockStore {
-    /// Every page that may have a stream in the log: the device's own, then the parts of it.
+    /// All pages that may have a log stream: [`DEVICE_PAGE`], then the pages of the data area.
     pub fn pages(&self) -> impl Iterator<Item = u32> + use<> {
         std::iter::once(DEVICE_PAGE).chain(0..self.state.borrow().table.page_count())
     }
 
-    /// What the records of a page's stream amount to now; `None` where that is nothing, so that
-    /// the stream can be retired. It must be handed to the log before anything else runs.
+    /// Encodes the current state of a page. Returns `None` if the page is empty, so that its stream
+    /// can be retired. The caller must pass the snapshot to the log before it yields.
     ///
     /// # Panics
-    /// When there is no such page.
+    /// If the page does not exist.
     pub fn snapshot(&self, page: u32) -> Option<Vec<u8>> {
         let state = self.state.borrow();
         if page == DEVICE_PAGE {
@@ -31,11 +31,11 @@ impl BlockStore {
             .then(|| encode_page(state.table.page(page)))
     }
 
-    /// Gives the log a snapshot of a page (or retires its stream), so that it need not keep what
-    /// lies before. Await `durable` for the result; the page is served meanwhile.
+    /// Writes a snapshot of a page or retires its stream, so that the log can drop the page's
+    /// earlier records. Await `durable` for the result. The page is served meanwhile.
     ///
     /// # Errors
-    /// The log's.
+    /// The log's error.
     pub fn checkpoint(&self, page: u32) -> Result<Append, LogError> {
         let stream = self.stream(page).id();
         match self.snapshot(page) {

@@ -1,4 +1,4 @@
-//! What can be wrong with a data device, in words for an operator.
+//! Errors from formatting, opening and recovering a data device, worded for an operator.
 
 use bb_commitlog::{Lsn, Nonce};
 use bb_nvme::DeviceError;
@@ -12,7 +12,8 @@ use super::table::BlockKey;
 /// Why a data device cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// No superblock is there: never formatted, overwritten, or another device under this path.
+    /// There is no superblock. The device was never formatted or was overwritten, or the path names
+    /// another device.
     #[error(
         "{device} is not formatted as a data device (or was overwritten). Check the path; \
          `bbd format` makes it one, and destroys what it holds"
@@ -21,7 +22,7 @@ pub enum OpenError {
         /// The device.
         device: String,
     },
-    /// A superblock is there, and no copy of it is whole.
+    /// A superblock exists, but no copy is valid.
     #[error("{device}: both copies of the superblock are damaged. Treat the device as failed")]
     Damaged {
         /// The device.
@@ -32,9 +33,9 @@ pub enum OpenError {
     NewerVersion {
         /// The device.
         device: String,
-        /// What it has.
+        /// The version on the device.
         found: u32,
-        /// Newest known here.
+        /// Newest supported version.
         supported: u32,
     },
     /// Belongs to another cluster.
@@ -42,9 +43,9 @@ pub enum OpenError {
     OtherCluster {
         /// The device.
         device: String,
-        /// Its cluster.
+        /// The cluster UUID on the device.
         found: Uuid,
-        /// Ours.
+        /// This cluster's UUID.
         expected: Uuid,
     },
     /// Was not formatted together with the commit log.
@@ -57,7 +58,7 @@ pub enum OpenError {
         device: String,
         /// Its nonce.
         found: Nonce,
-        /// The log's.
+        /// The log's nonce.
         expected: Nonce,
     },
     /// Smaller than when it was formatted.
@@ -70,17 +71,17 @@ pub enum OpenError {
         /// Its size at format.
         expected: u64,
     },
-    /// Too small for a single block.
+    /// The device is too small for a single block.
     #[error("{device} has {found} bytes; a data device needs {needed} at the least")]
     TooSmall {
         /// The device.
         device: String,
         /// Its size.
         found: u64,
-        /// The least.
+        /// The minimum size.
         needed: u64,
     },
-    /// The device answers with errors.
+    /// An I/O error.
     #[error("{device}: {error}")]
     Device {
         /// The device.
@@ -93,39 +94,39 @@ pub enum OpenError {
     Log {
         /// The device.
         device: String,
-        /// What it answered.
+        /// The log's error.
         failure: Failure,
     },
-    /// The log contradicts itself about this device.
+    /// The log's records for this device are inconsistent.
     #[error("recovery of {device}: {fault}. The commit log is damaged")]
     Replay {
         /// The device.
         device: String,
-        /// The contradiction.
+        /// The inconsistency.
         fault: ReplayFault,
     },
 }
 
-/// A log record that contradicts what came before it: the log is damaged, or was written by a
-/// program with a bug. The server does not start on it.
+/// A log record that is inconsistent with earlier ones. The log is corrupt or was written by a
+/// buggy release. The server does not start with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReplayFault {
-    /// It cannot be read.
+    /// The record cannot be decoded.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// It names a page that the device does not have, or a block of another page.
+    /// The record refers to a page that the device does not have, or to a block of another page.
     #[error("a record names page {0}, where it cannot be")]
     Page(u32),
-    /// Two blocks at one place.
+    /// A block's address is invalid or already in use.
     #[error("{key} at {lsn} cannot lie at {address:?}: {error}")]
     Space {
         /// The block.
         key: BlockKey,
         /// Position of the record.
         lsn: Lsn,
-        /// The place.
+        /// The address.
         address: Address,
-        /// What is wrong.
+        /// The cause.
         error: ClaimError,
     },
     /// The same block was put twice.

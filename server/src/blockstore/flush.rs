@@ -1,5 +1,7 @@
-//! Making data durable (rule 13): one flush at a time, which covers every write that had completed
-//! before it was submitted; a write that is alone on the device is written durably instead.
+//! Durable writes to a data device. See invariant 13 (volatile caches).
+//!
+//! One flush runs at a time and covers every write that completed before it was submitted. A write
+//! that is alone on the device is issued as a durable write instead.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,9 +16,9 @@ pub(super) struct Flusher {
     rt: Rt,
     dev: DeviceRef,
     writes_under_way: Cell<u32>,
-    /// Flushes submitted so far; the last of them is under way while `running`.
+    /// Number of flushes submitted. The last one is in flight while `running` is set.
     submitted: Cell<u64>,
-    /// The last flush that ended well.
+    /// The number of the last successful flush.
     done: Cell<u64>,
     running: Cell<bool>,
     error: RefCell<Option<DeviceError>>,
@@ -45,12 +47,12 @@ impl Flusher {
         })
     }
 
-    /// Writes under way on the device.
+    /// Number of writes in flight.
     pub(super) fn depth(&self) -> u32 {
         self.writes_under_way.get()
     }
 
-    /// Writes `buf`; it survives a power cut when this returns.
+    /// Writes `buf` and returns when it is durable.
     pub(super) async fn write(self: &Rc<Self>, offset: u64, buf: Buf) -> Result<(), DeviceError> {
         self.writes_under_way.set(self.writes_under_way.get() + 1);
         let under_way = UnderWay(&self.writes_under_way);
@@ -66,9 +68,9 @@ impl Flusher {
         self.cover().await
     }
 
-    /// Makes everything durable that has completed before this call.
+    /// Makes all writes durable that completed before this call.
     pub(super) async fn cover(self: &Rc<Self>) -> Result<(), DeviceError> {
-        // The one that is under way may have been submitted before our write completed.
+        // The flush in flight may have been submitted before the caller's write completed.
         let needed = self.submitted.get() + 1;
         loop {
             if let Some(error) = &*self.error.borrow() {
@@ -80,7 +82,7 @@ impl Flusher {
             let changed = self.changed.notified();
             if !self.running.replace(true) {
                 self.submitted.set(self.submitted.get() + 1);
-                // A task of its own: who waits for it may go away.
+                // Use a separate task, because the waiter may be cancelled.
                 self.rt.spawn(self.clone().flush());
             }
             changed.await;
@@ -91,7 +93,7 @@ impl Flusher {
         let number = self.submitted.get();
         match self.dev.flush().await {
             Ok(()) => self.done.set(number),
-            // Never tried again: the kernel counts what it could not write as clean.
+            // Never retry a flush: the kernel marks pages that it failed to write as clean.
             Err(error) => *self.error.borrow_mut() = Some(error),
         }
         self.running.set(false);

@@ -1,7 +1,8 @@
-//! A block goes away: home says so, or nobody ever committed it.
+//! Freeing blocks, either on request of their home partition or because they were never committed.
 //!
-//! The space is used again only once the record is durable (else a restart would bring the old
-//! block back over the new one) and nobody reads it any more (rule 4).
+//! A block's space is reused only after its free record is durable and its last reader has
+//! finished. Otherwise a restart could bring back the old block on top of a new one. See invariant
+//! 4 (block identity).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,16 +19,16 @@ use super::{BlockStore, State as StoreState};
 use crate::planted::{self, Planted};
 
 impl BlockStore {
-    /// Frees blocks. When this returns well, they do not come back after a restart. Blocks that
-    /// are not here are freed already.
+    /// Frees blocks. On success they stay freed after a restart. Unknown blocks count as already
+    /// freed.
     ///
     /// # Errors
-    /// Busy (nothing, or a part, was freed: repeat it), DeviceFailed.
+    /// `Busy` if some or all blocks were not freed and the caller should retry, or `DeviceFailed`.
     pub async fn handle_free(self: &Rc<Self>, keys: Vec<BlockKey>) -> Result<(), Failure> {
         self.free_all(keys, Class::Reclaim, NAMES_PER_RECORD).await
     }
 
-    /// Frees blocks, `at_once` so many, which is what room in the log is asked for.
+    /// Frees blocks in batches of `batch_len`. Log space is reserved per batch.
     pub(super) async fn free_all(
         self: &Rc<Self>,
         keys: Vec<BlockKey>,
@@ -59,7 +60,7 @@ impl BlockStore {
         {
             let state = &mut *self.state.borrow_mut();
             for (page, keys) in &mut groups {
-                // Some may have gone while we waited.
+                // Some may have been freed during the wait.
                 keys.retain(|key| is_freeable(state, *page, *key));
                 let stream = self.stream(*page).id();
                 let append = self.env.log.append(stream, &mut room, &encode_free(keys));
@@ -94,7 +95,8 @@ impl BlockStore {
         }
     }
 
-    /// A put of a block that home has given up is a late repetition; it ends first.
+    /// Waits for pending puts of these blocks. A put of a block that its home has freed is a
+    /// delayed retry, and must complete first.
     async fn wait_for_puts(&self, keys: &[BlockKey]) -> Result<(), Failure> {
         for key in keys {
             loop {
@@ -123,7 +125,7 @@ impl BlockStore {
     }
 }
 
-/// The blocks that are here, by the page whose stream tells of them.
+/// Groups the freeable blocks by page, and thus by log stream.
 fn by_page(state: &StoreState, keys: &[BlockKey]) -> BTreeMap<u32, Vec<BlockKey>> {
     let mut groups: BTreeMap<u32, Vec<BlockKey>> = BTreeMap::new();
     for key in keys {
@@ -137,8 +139,8 @@ fn by_page(state: &StoreState, keys: &[BlockKey]) -> BTreeMap<u32, Vec<BlockKey>
     groups
 }
 
-/// Blocks that are being freed already are freed once more: the answer must wait for a record too,
-/// and two do no harm.
+/// A block that is already being freed is freed again, because this reply must also wait for a
+/// durable record. A duplicate record is harmless.
 fn is_freeable(state: &StoreState, page: u32, key: BlockKey) -> bool {
     let Some(id) = state.table.find(key) else { return false };
     let entry = state.table.get(id);
@@ -151,7 +153,7 @@ fn mark_freeing(state: &mut StoreState, key: BlockKey) {
     }
 }
 
-/// The record is durable. Somebody else may have come first.
+/// Releases a block after its free record is durable. A concurrent free may already have done so.
 fn release(state: &mut StoreState, key: BlockKey) {
     let Some(id) = state.table.find(key) else { return };
     let entry = state.table.get_mut(id);

@@ -1,4 +1,4 @@
-//! The block store's records and superblocks, with bytes that nobody of ours wrote.
+//! Fuzzes the decoders of block store records and superblocks.
 
 use bb_fuzz::{Target, crc_slot};
 use bb_proto::{PartitionId, PgId, SessionId, Tick};
@@ -27,7 +27,7 @@ fn entry(sequence: u32, logs: Logs) -> Entry {
 fn run_record(bytes: &[u8]) -> bool {
     let _ = kind_name(bytes);
     let record = decode_record(bytes).is_ok_and(|record| {
-        // What is read is what would be written.
+        // A decoded record re-encodes to the same length.
         let again = match record {
             PageRecord::Put(entry) => encode_put(&entry),
             PageRecord::Free(keys) => encode_free(&keys),
@@ -59,7 +59,7 @@ fn fuzz_block_records() {
             ("good-page", page),
             ("bad-newer", newer),
         ],
-        // The log's checksum covers them.
+        // The records have no checksum of their own. The log's checksum covers them.
         repair: None,
         memory_bytes_max: (8 << 10, 16),
         run: &run_record,

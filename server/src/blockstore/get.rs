@@ -1,7 +1,11 @@
-//! A block goes out, in whole chunks, with the checksums that it was put with: the reader checks,
-//! so that nothing between device and reader can change a byte unseen. Pages of a chunk go out with what
-//! follows for them from the same checksums: what is not wanted would cost both sides more than all else of
-//! a small read. Only where [`super::page_crcs`] does not know it, the whole chunk is read, and compared here.
+//! The read path.
+//!
+//! A read returns whole chunks with the checksums that they were put with. The client verifies
+//! them, which gives end-to-end protection.
+//!
+//! A small read can request only some 4 KiB pages of a chunk, because transferring the rest would
+//! dominate its cost on both sides. Their checksum is derived from the cached prefix CRCs in
+//! [`super::page_crcs`]. On a cache miss, the server reads the whole chunk and verifies it itself.
 
 use std::ops::Range;
 
@@ -17,18 +21,18 @@ use super::table::{BlockKey, Entry, EntryId, State};
 use super::{BlockStore, State as StoreState};
 use crate::planted::{self, Planted};
 
-/// What to read.
+/// A read request, resolved to device offsets.
 pub(super) struct Wanted {
     pub id: EntryId,
-    /// The whole block on the device: where, and how many bytes have been written.
+    /// The device offset of the whole block and, below, its written size.
     pub block_at: u64,
     pub block_bytes: usize,
-    /// On the device, one for each run of chunks.
+    /// The device offset of each run of chunks.
     offsets: Vec<u64>,
     chunk_crcs: Vec<u32>,
 }
 
-/// Keeps a block's space from being used again while it is read.
+/// Keeps a block's space from being reused while it is read.
 pub(super) struct Pin<'a> {
     store: &'a BlockStore,
     id: EntryId,
@@ -44,7 +48,8 @@ impl BlockStore {
     /// Reads chunks of a block.
     ///
     /// # Errors
-    /// Stale where there is no such block (any more), Denied, Invalid, Busy, DeviceFailed.
+    /// `Stale` if the block does not exist, `Denied`, `Invalid`, `Busy`, `Corrupt` or
+    /// `DeviceFailed`.
     pub async fn handle_get(&self, get: &GetBlock) -> Result<Response, Failure> {
         self.check_alive()?;
         let permitted = get.capability.rights.allows(Rights::READ);
@@ -63,11 +68,11 @@ impl BlockStore {
                     payload: get.runs().map(|run| block.slice(bytes(run))).collect(),
                 });
             }
-            // Much may have happened meanwhile.
+            // The block may have been freed during the await.
             wanted = self.wanted(get)?;
         }
         let part = get.part();
-        // A name stands for the same bytes for ever: what is known of them outlasts a wait.
+        // A block's contents never change, so this CRC stays valid across an await.
         let known = part.as_ref().and_then(|_| self.crc_of_pages(get, &wanted));
         let mut sizes = get.runs().map(|run| run.len() << get.chunk_log2);
         let whole = sizes.next().unwrap_or(0);
@@ -81,16 +86,17 @@ impl BlockStore {
             None => {
                 let wait = self.env.rt.timeout(self.config.wait_max, self.env.pool.alloc(first));
                 let buf = wait.await.map_err(|_| no_buffer())?;
-                // Much may have happened meanwhile.
+                // The block may have been freed during the await.
                 wanted = self.wanted(get)?;
                 buf
             }
         });
         for size in sizes {
-            // Whoever holds buffers waits for no other (rule 14).
+            // Never wait for a buffer while holding another. See invariant 14 (no deadlock when
+            // full).
             bufs.push(self.env.pool.try_alloc(size).ok_or_else(no_buffer)?);
         }
-        // In the same step as the last look.
+        // There is no await between the last lookup and the pin.
         let _pin = self.pin(wanted.id)?;
         let reads =
             wanted.offsets.iter().zip(bufs).map(|(at, buf)| self.dev.read(*at + skipped, buf));
@@ -104,7 +110,7 @@ impl BlockStore {
             (Err(error @ DeviceError::Failed(_)), _) => {
                 Err(self.fail_device("reading a block", &error))
             }
-            // The medium may be bad just here: the reader reconstructs this block.
+            // The medium error may be local to this block. The client reconstructs it.
             (Err(error), _) => Err(Failure::new(Code::DeviceFailed, error.to_string())),
         }
     }
@@ -134,7 +140,7 @@ impl BlockStore {
         Ok(Wanted { id, block_at: start, block_bytes, offsets, chunk_crcs })
     }
 
-    /// Where the written part of a block is on the device, in bytes: for the simulator, which damages it.
+    /// The device byte range of a block's written part. The simulator uses it to inject corruption.
     pub fn place_of(&self, pg: PgId, index: u8) -> Option<Range<u64>> {
         let state = &*self.state.borrow();
         let entry = state.table.get(find_live(state, BlockKey { pg, index })?);
@@ -143,14 +149,14 @@ impl BlockStore {
         Some(start..start + written)
     }
 
-    /// The CRC of the wanted pages of the only chunk, if that is known.
+    /// The CRC of the requested pages of a single-chunk read, if it is cached.
     fn crc_of_pages(&self, get: &GetBlock, wanted: &Wanted) -> Option<u32> {
         let chunk = (usize::from(get.chunk_first), get.chunk_log2, *wanted.chunk_crcs.first()?);
         self.state.borrow().table.page_crcs().of_pages(wanted.id, chunk, &get.pages)
     }
 
-    /// The wanted pages, which is what was read where their CRC was known; else all of their chunk. The
-    /// block is pinned.
+    /// Builds the reply for a read of some pages. `read` holds only those pages if their CRC was
+    /// cached, and otherwise their whole chunk. The block is pinned.
     fn part_of(
         &self,
         get: &GetBlock,
@@ -216,7 +222,7 @@ fn find_live(state: &StoreState, key: BlockKey) -> Option<EntryId> {
     let found = state.table.find(key).filter(|id| is_live(state.table.get(*id)));
     #[cfg(feature = "planted")]
     if found.is_none() && planted::is(Planted::WrongPgServed) {
-        // As if names were addresses: whatever lies where that block was.
+        // Look the block up by its old address, and serve whichever block is there now.
         let address = state.ghosts.get(&key)?;
         let page = state.table.page_of(address.chunk);
         let mut ids = state.table.page_ids(page).iter().copied();

@@ -1,18 +1,24 @@
-//! The block store of one device: who has which block, where, and how it gets there and back.
+//! The block store of one data device.
 //!
-//! ```text
-//! put   check, take space, write data and log record side by side, flush, acknowledge   put.rs
-//! get   find by name, pin, read whole chunks                                            get.rs
-//!       once for all who want pieces of a block at the same time                        together.rs
-//! free  log, wait, give the space back once nobody reads it                             free.rs
-//! ```
+//! | request | steps | module |
+//! |---|---|---|
+//! | put | verify, allocate, write data and log record in parallel, flush, acknowledge | `put` |
+//! | get | look up, pin, read whole chunks | `get`, `read_coalescing` |
+//! | free | log, wait for durability and for readers, release the space | `free` |
 //!
-//! A block is named by parity group and index, never by address (rule 4). The device holds nothing
-//! but a superblock and payload; what is where is in the commit log ([`record`]) and in memory
-//! ([`table`], [`space`]). [`recovery`] brings that back; [`orphans`] gets rid of what nobody
-//! committed; [`unmap`] tells the device what it may forget.
+//! A block is identified by its parity group and index, never by its address. See invariant 4
+//! (block identity). The device holds only a superblock and block data. The mapping is in the
+//! commit log ([`record`]) and in memory ([`table`] and the allocator). [`recovery`] rebuilds it at
+//! startup, [`orphans`] frees blocks that were never committed, and [`unmap`] discards free space.
 //!
-//! Everything runs on the reactor that owns the device: no locks, and nothing here is borrowed
+//! Two terms have a second meaning here:
+//!
+//! - A *chunk* of a block is the range that one CRC covers. A *chunk* of the device is the
+//!   allocator's unit of 1 MiB.
+//! - A *page* of a chunk is 4 KiB. A *page* of the device is a fixed range of its chunks, with its
+//!   own log stream.
+//!
+//! Everything runs on the reactor that owns the device. There are no locks, and no borrow is held
 //! across an await.
 
 mod allocator;
@@ -65,16 +71,16 @@ use flush::Flusher;
 use read_coalescing::Together;
 use table::{EntryId, Table};
 
-/// What a block store needs of the server.
+/// The server resources that a block store uses.
 #[derive(Clone)]
 pub struct Env {
-    /// Time, chance, tasks.
+    /// Clock, random numbers and tasks.
     pub rt: Rt,
     /// Buffers.
     pub pool: BufPool,
     /// The commit log.
     pub log: Rc<Log>,
-    /// Asks home partitions.
+    /// Sends requests to home partitions.
     pub caller: Rc<dyn Caller>,
     /// Map and tick.
     pub shared: Rc<Shared>,
@@ -92,22 +98,23 @@ impl From<&Context> for Env {
     }
 }
 
-/// What can be chosen.
+/// Block store settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Share of the device that only [`ServiceClass::Reclaim`] and above may take, in thousandths:
-    /// without it a full device could not be repacked (rule 15).
+    /// The share of the device, in thousandths, that only [`ServiceClass::Reclaim`] and higher
+    /// classes may use. Without it a full device could not be repacked. See invariant 15 (space
+    /// reclamation).
     pub reserve_permille: u32,
-    /// How long a request may wait for room in the log or for a buffer before it is refused as
-    /// busy.
+    /// How long a request may wait for log space or a buffer before it fails with `Busy`.
     pub wait_max: Duration,
-    /// Time between two looks for blocks that nobody committed.
+    /// Interval between scans for orphan blocks.
     pub orphan_interval: Duration,
-    /// Time between two looks for chunks to unmap.
+    /// Interval between scans for chunks to unmap.
     pub unmap_interval: Duration,
-    /// Freed space is unmapped although the device is busy once it is this share, in thousandths.
+    /// When freed space reaches this share of the device, in thousandths, it is unmapped even if
+    /// the device is busy.
     pub unmap_permille: u32,
-    /// Reads under way while recovery checks blocks.
+    /// Number of reads in flight while recovery verifies blocks.
     pub recovery_reads: usize,
 }
 
@@ -132,9 +139,9 @@ pub struct BlockStore {
     superblock: Superblock,
     state: RefCell<State>,
     flusher: Rc<Flusher>,
-    /// A put or a free has ended, or the device has failed.
+    /// Signaled when a put or free completes, or the store fails.
     settled: Notify,
-    /// What every request is answered from now on.
+    /// Once set, every request fails with this error.
     failed: RefCell<Option<Failure>>,
     on_failure: RefCell<Option<FailureCallback>>,
     load: status::Load,
@@ -147,24 +154,24 @@ type FailureCallback = Box<dyn Fn(&str)>;
 struct State {
     table: Table,
     space: Space,
-    /// Blocks that home has not confirmed, by mint slot.
+    /// Blocks that their home partition has not confirmed, ordered by the slot of their group id.
     unconfirmed: BTreeSet<(Tick, EntryId)>,
-    /// Every block with a slot up to this one was confirmed, or is marked as late.
+    /// Every block with a slot up to this one is confirmed or marked `UnconfirmedLate`.
     confirmed_through: Tick,
-    /// Log positions of puts whose data is not durable yet (rule 12).
+    /// LSNs of puts whose data is not durable yet. See invariant 12 (log corruption).
     data_under_way: BTreeSet<Lsn>,
     data_under_way_max: Lsn,
-    /// Blocks that this start could not read and home has not confirmed, with the log positions of
-    /// their puts, which count as under way: whoever put one may not have been answered. He puts it
-    /// again then.
+    /// Unconfirmed blocks that recovery could not read, with the LSNs of their puts. They count as
+    /// in flight, because the client may not have received a reply and may retry the put.
     unread: BTreeMap<BlockKey, Lsn>,
-    /// Where blocks were that are gone.
+    /// The former addresses of freed blocks.
     #[cfg(feature = "planted")]
     ghosts: BTreeMap<BlockKey, allocator::Address>,
 }
 
 impl State {
-    /// Nobody puts this block again: a restart need not look at it.
+    /// Stops tracking an unreadable block whose put will not be retried, so that a restart need not
+    /// verify it.
     fn forget_unread(&mut self, key: BlockKey) {
         if let Some(lsn) = self.unread.remove(&key) {
             self.data_under_way.remove(&lsn);
@@ -197,28 +204,28 @@ impl BlockStore {
         })
     }
 
-    /// Who the device is.
+    /// The device's superblock.
     pub const fn superblock(&self) -> &Superblock {
         &self.superblock
     }
 
-    /// Starts what goes on in the background, until the store is dropped.
+    /// Starts the background tasks. They run until the store is dropped.
     pub fn start(self: &Rc<Self>) {
         self.env.rt.spawn(orphans::run(Rc::downgrade(self), self.env.rt.clone()));
         self.env.rt.spawn(unmap::run(Rc::downgrade(self), self.env.rt.clone()));
     }
 
-    /// Has `callback` called once, with the reason, when the device fails.
+    /// Registers a callback that is called once, with the reason, when the device fails.
     pub fn on_failure(&self, callback: impl Fn(&str) + 'static) {
         *self.on_failure.borrow_mut() = Some(Box::new(callback));
     }
 
-    /// Why nothing is served any more: the device has failed, or the commit log has.
+    /// The reason why the store has stopped serving, if the device or the commit log has failed.
     pub fn problem(&self) -> Option<String> {
         self.failed.borrow().as_ref().map(|failure| failure.detail.clone())
     }
 
-    /// A request that was meant for another incarnation of the device is for nobody here.
+    /// Rejects a request that is meant for another incarnation of the device.
     fn check_fence(&self, fence: u64) -> Result<(), Failure> {
         if Incarnation(fence) == self.superblock.incarnation {
             return Ok(());
@@ -234,7 +241,7 @@ impl BlockStore {
         }
     }
 
-    /// No request is served from here on. False if that was so already.
+    /// Stops serving requests. Returns false if the store had already stopped.
     fn end(&self, failure: &Failure) -> bool {
         if self.failed.borrow().is_some() {
             return false;
@@ -244,8 +251,7 @@ impl BlockStore {
         true
     }
 
-    /// Nothing that was promised about this device can be kept from here on. The node goes on with
-    /// its other devices.
+    /// Marks the device as failed. The node continues with its other devices.
     fn fail_device(&self, doing: &str, error: &DeviceError) -> Failure {
         let why = format!("{doing}: {error}");
         let failure = Failure::new(Code::DeviceFailed, why.as_str());
@@ -261,15 +267,16 @@ impl BlockStore {
         failure
     }
 
-    /// The node ends, since it can log nothing any more. The device and its blocks are as good as
-    /// before: whoever gave them up would lose all that the node has. To clients this is a restart.
+    /// Stops serving because the log has failed, which ends the process. The device and its blocks
+    /// are intact and must not be reported as failed, or all of the node's data would be abandoned.
+    /// Clients see a restart.
     fn fail_log(&self, error: &LogError) -> Failure {
         let failure = Failure::new(Code::Busy, format!("commit log: {error}"));
         self.end(&failure);
         failure
     }
 
-    /// The log did not take a record: it has failed, or just cannot now.
+    /// Converts the error of a log append or reservation, which may be temporary or fatal.
     fn log_refused(&self, error: &LogError) -> Failure {
         match error.kind() {
             LogErrorKind::NoSpace | LogErrorKind::Caller => {
@@ -287,7 +294,8 @@ impl BlockStore {
         Stream::Blocks { device: self.superblock.device, page }
     }
 
-    /// Room in the log for records of these sizes, or busy (rule 14).
+    /// Reserves log space for records of these sizes, or fails with `Busy`. See invariant 14 (no
+    /// deadlock when full).
     async fn admit(&self, class: Class, sizes: Vec<usize>) -> Result<Reservation, Failure> {
         let admitted = self.env.log.admit_all(class, sizes);
         match self.env.rt.timeout(self.config.wait_max, admitted).await {
@@ -298,7 +306,7 @@ impl BlockStore {
     }
 }
 
-/// The tag under which the log keeps up to where a device's data is durable.
+/// The tag of the device's external durability mark in the log.
 fn external_tag(superblock: &Superblock) -> u64 {
     Stream::Blocks { device: superblock.device, page: DEVICE_PAGE }.id().0
 }

@@ -1,8 +1,10 @@
-//! Blocks that nobody committed (rule 1): a client died, or placed its group elsewhere.
+//! Frees orphan blocks: those that were never committed, because the client died or placed the
+//! group elsewhere. See invariant 1 (orphan blocks).
 //!
-//! A block that home has not confirmed is asked about once it is older than the window W. Home
-//! answers for good: before "unknown" it has moved its horizon, so that no commit can follow. What
-//! is confirmed through a slot is kept in the log, so that a restart asks about newer blocks only.
+//! When an unconfirmed block is older than the commit window, the store queries its home partition.
+//! The reply is final: before it replies "unknown", the home advances its horizon, so that no
+//! commit can follow. The slot through which all blocks are confirmed is logged, so that a restart
+//! queries only newer blocks.
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -21,14 +23,14 @@ use super::{BlockStore, State as StoreState};
 const GROUPS_PER_CALL: usize = 256;
 const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What one look brought.
+/// The result of one orphan scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OrphanReport {
-    /// Blocks asked about.
+    /// Number of blocks queried.
     pub asked: usize,
-    /// Committed, and this device is their place.
+    /// Number of blocks that are committed on this device.
     pub confirmed: usize,
-    /// Freed.
+    /// Number of blocks freed.
     pub freed: usize,
 }
 
@@ -50,7 +52,8 @@ pub(super) async fn run(store: Weak<BlockStore>, rt: Rt) {
 }
 
 impl BlockStore {
-    /// Asks home about every unconfirmed block that is older than the window, and acts on it.
+    /// Queries the home of every unconfirmed block that is older than the commit window, and
+    /// confirms or frees the block.
     pub async fn settle_orphans(self: &Rc<Self>) -> OrphanReport {
         let mut report = OrphanReport::default();
         for (home, keys) in self.candidates() {
@@ -146,12 +149,12 @@ impl BlockStore {
                 };
                 if ours { Verdict::Confirmed } else { Verdict::Free }
             }
-            // Undecided, or a state of a newer version.
+            // The commit is undecided, or the state comes from a newer release.
             _ => Verdict::Later,
         }
     }
 
-    /// Logs the slot through which nothing is left to ask, if it has moved.
+    /// Logs the slot through which all blocks are resolved, if it has advanced.
     async fn keep_confirmed_through(&self) {
         let sizes = vec![encode_confirmed(Tick(0)).len()];
         let Ok(mut room) = self.admit(Class::Reclaim, sizes).await else { return };
@@ -164,7 +167,8 @@ impl BlockStore {
             let stream = self.stream(DEVICE_PAGE).id();
             let append = self.env.log.append(stream, &mut room, &encode_confirmed(through));
             if append.is_ok() {
-                // In the same step: puts from here on are marked as late where they must be.
+                // Update it without an await, so that every later put is marked as late if
+                // necessary.
                 state.confirmed_through = through;
             }
             append
@@ -179,7 +183,7 @@ impl BlockStore {
     }
 
     fn settled_through(&self, state: &StoreState) -> Tick {
-        // Late ones are marked one by one.
+        // Late blocks are marked individually, so they do not hold the slot back.
         let open = state
             .unconfirmed
             .iter()

@@ -1,12 +1,11 @@
-//! Checksums within chunks, so that a read of some pages takes these pages from the device and no more.
+//! A cache of prefix CRCs, which lets a small read fetch only the requested pages from the device.
 //!
-//! A chunk has one checksum, by which it is known for as long as it lives. To compare a page with it takes
-//! the whole chunk. So of each chunk that passes by, the CRCs of its beginnings are kept here: of its
-//! first page, of its first two, and so on, which cost nothing beside the CRC of all. From the one before a
-//! page and the one behind it follows that of the page itself, which nobody has to look at for that.
+//! Each chunk has one CRC, so verifying a single page would require the whole chunk. Computing that
+//! CRC yields the CRC of each prefix (the first page, the first two and so on) at no extra cost.
+//! The CRC of any page range follows from the two prefix CRCs at its ends, without reading the
+//! data.
 //!
-//! This is a cache: what a restart has forgotten, or another block has pushed out, comes back with the next
-//! read of the chunk.
+//! Entries lost to a restart or to eviction are rebuilt by the next read of the chunk.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -16,20 +15,20 @@ use bb_proto::PAGE_LOG2;
 
 use super::table::EntryId;
 
-/// Blocks of which they are kept, for a device. A block of 1 MiB in chunks of 16 KiB has 768 bytes of
-/// them: 48 MiB of memory at the most, for 64 GiB of blocks.
+/// Capacity of the cache per device, in blocks. A 1 MiB block with 16 KiB chunks takes 768 bytes,
+/// so the cache uses at most 48 MiB for 64 GiB of such blocks.
 const BLOCKS_MAX: usize = 1 << 16;
 
-/// Of the chunks of a block, one after the other: the CRCs of their beginnings, each one page longer than
-/// the one before. The whole chunk is not among them. Zeros where they are not known.
+/// The prefix CRCs of each chunk of a block, in order. Each prefix is one page longer than the
+/// previous one, and the whole chunk is excluded. Unknown entries are zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Beginnings(Box<[u32]>);
 
-/// Compares the CRC of each chunk of `bytes` with what `is_right` knows of the chunk with this number; on
-/// the way come those of its beginnings.
+/// Computes the CRC of each chunk of `bytes` and checks it with `is_valid(index, crc)`. Returns the
+/// prefix CRCs computed on the way.
 ///
 /// # Errors
-/// The number of the first chunk that is not right.
+/// The index of the first invalid chunk.
 pub fn check_chunks(
     bytes: &[u8],
     chunk_log2: u8,
@@ -57,15 +56,15 @@ const fn beginnings_of(chunk_log2: u8) -> usize {
     (1 << (chunk_log2 - PAGE_LOG2)) - 1
 }
 
-/// By their number, what so many pages do to the CRC of those before them.
+/// The CRC shift operators, indexed by number of pages.
 static SHIFTS: LazyLock<Vec<Shift>> = LazyLock::new(|| {
     (0..=u8::MAX).map(|pages| Shift::of_bytes(usize::from(pages) << PAGE_LOG2)).collect()
 });
 
-/// Those of the blocks of a device.
+/// A direct-mapped cache of the prefix CRCs of a device's blocks.
 #[derive(Default)]
 pub struct PageCrcs {
-    /// By a block's place in memory, which is low where there are few.
+    /// Indexed by entry id. Ids are small if there are few blocks, so the vector grows on demand.
     slots: Vec<Option<(EntryId, Beginnings)>>,
 }
 
@@ -74,7 +73,7 @@ impl PageCrcs {
         id.number() % BLOCKS_MAX
     }
 
-    /// Keeps those of a block, instead of another's where room is short.
+    /// Caches a block's prefix CRCs, evicting any other block in the same slot.
     pub fn keep(&mut self, id: EntryId, beginnings: Beginnings) {
         if beginnings.0.is_empty() {
             return;
@@ -86,7 +85,7 @@ impl PageCrcs {
         self.slots[slot] = Some((id, beginnings));
     }
 
-    /// Keeps those of one chunk of a block that has so many.
+    /// Caches the prefix CRCs of one chunk of a block that has `chunks` chunks.
     pub fn learn(&mut self, id: EntryId, chunks: usize, chunk: usize, of_chunk: &Beginnings) {
         let count = of_chunk.0.len();
         if self.of(id).is_none() {
@@ -97,8 +96,8 @@ impl PageCrcs {
         }
     }
 
-    /// The CRC of these `pages` of a chunk, together, as it was when the chunk was put, if that is known.
-    /// `crc` is that of the chunk.
+    /// The CRC that the range `pages` of a chunk had when it was put, if it can be derived from the
+    /// cache. `crc` is the whole chunk's CRC.
     pub fn of_pages(
         &self,
         id: EntryId,
@@ -110,7 +109,7 @@ impl PageCrcs {
         if known.iter().all(|crc| *crc == 0) {
             return None;
         }
-        // Of no page: 0. Of all: that of the chunk.
+        // The empty prefix has CRC 0, and the full prefix has the chunk's CRC.
         let through = |page: u8| match usize::from(page) {
             0 => 0,
             page => known.get(page - 1).copied().unwrap_or(crc),
@@ -118,7 +117,7 @@ impl PageCrcs {
         Some(crc32c_combined(through(pages.start), through(pages.end), SHIFTS[pages.len()]))
     }
 
-    /// The block is gone.
+    /// Evicts a block.
     pub fn forget(&mut self, id: EntryId) {
         if self.of(id).is_some() {
             self.slots[Self::slot(id)] = None;

@@ -1,9 +1,11 @@
-//! A block comes in.
+//! The write path.
 //!
-//! The payload is checked first: a block that arrived damaged changes nothing. (At 70 GB/s warm
-//! that takes a 256 KiB block 4 us; overlapping it with the write would need the write to be
-//! submitted within the turn.) Then data and record go to two devices side by side. The record
-//! bears the chunks' checksums, so a restart can tell which of the two was lost.
+//! The payload is verified first, so a block that arrives corrupt changes nothing. At 70 GB/s with
+//! a warm cache, that takes 4 us for a 256 KiB block. Overlapping it with the write would require
+//! submitting the write within the same event-loop iteration.
+//!
+//! The data and the log record are then written to two devices in parallel. The record holds the
+//! chunk checksums, so recovery can tell which of the two was lost.
 
 use std::rc::Rc;
 
@@ -19,14 +21,14 @@ use super::record::{encode_free, encode_put, free_bytes, put_bytes};
 use super::table::{BlockKey, ChunkCrcs, Entry, EntryId, Logs, Standing, State};
 use super::{BlockStore, external_tag, log_class};
 
-/// What there is to know under a block's name.
+/// The result of looking up a put's block key.
 enum Found {
     Nothing,
-    /// The same block: a repeated request.
+    /// The same block exists, so the request is a retry.
     Same,
-    /// The same block, which the last start could not read.
+    /// The same block exists, but recovery could not read it.
     Unread(EntryId),
-    /// Something that will be decided soon.
+    /// Another put of this block is in flight.
     Undecided,
 }
 
@@ -37,12 +39,13 @@ struct Begun {
 }
 
 impl BlockStore {
-    /// Takes a block. When this returns well, it survives a power cut.
+    /// Stores a block. On success it is durable.
     ///
     /// # Errors
-    /// Busy, NoSpace, Corrupt, Denied, SlotAhead, Stale (the block is being freed), DeviceFailed;
-    /// Invalid where another block has that name. After any but DeviceFailed nothing has changed,
-    /// unless the commit log has failed: then the next process knows.
+    /// `Busy`, `NoSpace`, `Corrupt`, `Denied`, `SlotAhead`, `Stale` if the block is being freed,
+    /// `Invalid` if a different block has the same key, or `DeviceFailed`. Any error except
+    /// `DeviceFailed` leaves the store unchanged. If the commit log has failed, the outcome is
+    /// decided by the next recovery.
     pub async fn handle_put(
         self: &Rc<Self>,
         put: PutBlock,
@@ -52,8 +55,8 @@ impl BlockStore {
         self.check_alive()?;
         let beginnings = self.check_put(&put, &payload)?;
         let store = self.clone();
-        // A task of its own: it runs to its end even if the caller gives up half-way, so that
-        // space is never in doubt.
+        // Use a separate task, so that the put completes even if the caller is cancelled. Its space
+        // is then never in doubt.
         let task =
             self.env.rt.spawn(async move { store.put(&put, payload, beginnings, class).await });
         task.await.unwrap_or_else(|_| Err(Failure::new(Code::Busy, "the server is stopping")))
@@ -106,7 +109,8 @@ impl BlockStore {
                 Found::Undecided => settled.await,
                 Found::Nothing => match room.take() {
                     Some(room) => break self.begin(put, crcs, class, room)?,
-                    // The name may be taken while we wait: look again afterwards.
+                    // Another put may take the key during this wait, so look it up again
+                    // afterwards.
                     None => {
                         let sizes = vec![put_bytes(crcs.as_slice().len())];
                         room = Some(self.admit(log_class(class), sizes).await?);
@@ -157,15 +161,15 @@ impl BlockStore {
             State::Live if state.unread.contains_key(&entry.key()) => Ok(Found::Unread(id)),
             State::Live => Ok(Found::Same),
             State::Pending => Ok(Found::Undecided),
-            // A late repetition: home has given the group up.
+            // This is a delayed retry. The home partition has already freed the group.
             State::Freeing | State::Zombie => {
                 Err(Failure::new(Code::Stale, "the block is being freed"))
             }
         }
     }
 
-    /// Takes space and a place in the log, in one step: who sees the block in the table (a
-    /// checkpoint) may rely on its record being in the log before.
+    /// Allocates space and appends the record without yielding. A checkpoint that sees the block in
+    /// the table can therefore rely on its record being earlier in the log.
     fn begin(
         &self,
         put: &PutBlock,
@@ -203,7 +207,7 @@ impl BlockStore {
         Ok(Begun { id, address, append })
     }
 
-    /// Only a write that found no room leaves the device well.
+    /// Converts a write error. Any error other than lack of space fails the device.
     fn not_written(&self, error: &DeviceError) -> Failure {
         if error.lacks_room() {
             return Failure::new(Code::NoSpace, error.to_string());
@@ -211,10 +215,10 @@ impl BlockStore {
         self.fail_device("writing a block", error)
     }
 
-    /// Nobody knows whether the data of this block ever came. Here it is, once more: the same bytes
-    /// go to the same place, whoever reads there meanwhile.
+    /// Rewrites a block that recovery could not read, and whose data may never have arrived. The
+    /// same bytes go to the same address, so concurrent readers are unaffected.
     async fn put_again(&self, id: EntryId, payload: Buf) -> Result<(), Failure> {
-        // A free that comes now must not give the place to somebody else.
+        // The pin keeps a concurrent free from releasing the space for reuse.
         let pin = self.pin(id)?;
         let (key, lsn, offset) = {
             let state = self.state.borrow();
@@ -229,9 +233,9 @@ impl BlockStore {
         Ok(())
     }
 
-    /// A put is on record, and its data found no room (the device is a file, on a file system that is
-    /// full): the block goes, and the device is as good as before. Nobody was told of the block, so
-    /// there is no hurry: its place and its name are taken until the log has room.
+    /// Rolls back a logged put whose data write found no space, which happens if the device is a
+    /// file on a full file system. The device stays healthy. The put was never acknowledged, so
+    /// this can wait for log space. The block's address and key stay reserved until then.
     async fn take_back(&self, id: EntryId) -> Result<(), Failure> {
         let admitted = self.env.log.admit(Class::Reclaim, free_bytes(1)).await;
         let mut room = admitted.map_err(|error| self.log_refused(&error))?;
@@ -242,7 +246,7 @@ impl BlockStore {
             let stream = self.stream(state.table.page_of(entry.chunk)).id();
             let freed = self.env.log.append(stream, &mut room, &encode_free(&[key]));
             let freed = freed.map_err(|error| self.log_refused(&error))?;
-            // In the same step: a checkpoint from here on would bring it back.
+            // Unlink without yielding, or a later checkpoint would bring the block back.
             state.unconfirmed.remove(&(key.pg.slot, id));
             state.table.unlink(id);
             (lsn, freed.durable)
@@ -253,14 +257,14 @@ impl BlockStore {
             let address = state.table.remove(id).address();
             state.space.release(address);
         }
-        // There is no data that a restart would have to look at.
+        // There is no data for recovery to verify.
         self.data_is_durable(lsn);
         self.settled.notify_all();
         Ok(())
     }
 
-    /// Tells the log how far the device's data is durable, so that a restart checks only what was
-    /// put after that (rule 12).
+    /// Marks a put's data as durable and advances the device's durability mark in the log. Recovery
+    /// verifies only the blocks after that mark. See invariant 12 (log corruption).
     fn data_is_durable(&self, lsn: Lsn) {
         self.state.borrow_mut().data_under_way.remove(&lsn);
         self.note_durable_data();
@@ -275,7 +279,7 @@ impl BlockStore {
         if let Err(error) =
             self.env.log.note_external_durable(external_tag(&self.superblock), through)
         {
-            // The next restart checks more than it would have to; nothing else.
+            // The only effect is that the next recovery verifies more blocks.
             tracing::warn!(%error, "cannot note in the commit log up to where data is durable");
         }
     }

@@ -1,6 +1,8 @@
-//! A block that several read piece by piece at the same time, as ranks do that read a shared file in
-//! records which others have written: its pieces lie between each other, and the device reads it once,
-//! whole, for all of them. Who finds a piece damaged asks for it by itself, and so from the device.
+//! Read coalescing.
+//!
+//! When several clients read interleaved ranges of one block (strided reads of a shared file), the
+//! store reads the whole block once and serves them all from that buffer. A client that sees a
+//! checksum mismatch retries that range alone, which goes to the device.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -15,43 +17,43 @@ use super::BlockStore;
 use super::get::Wanted;
 use super::table::BlockKey;
 
-/// Requests for pieces that are remembered.
+/// Number of recent partial reads that are tracked to detect interleaving.
 const REMEMBERED: usize = 16;
 
-/// Blocks that are read whole after one reader has wanted what lay between another's pieces.
+/// Number of blocks that are read whole after an interleaved read was seen.
 const TRUST: u32 = 16;
 
-/// So long a block waits for its other readers.
+/// How long a block stays cached for its other readers.
 const KEPT: Duration = Duration::from_millis(100);
 
-/// Who reads together.
+/// State of read coalescing for one device.
 #[derive(Default)]
 pub(super) struct Together {
-    /// The latest requests for pieces: of which block, and where they ended.
+    /// Recent partial reads: the block, and the chunk at which the read ended.
     asked: RefCell<VecDeque<(BlockKey, usize)>>,
-    /// Blocks that may still be read whole if nobody shows up who wants the rest of one.
+    /// Number of further blocks to read whole unless another interleaved read renews the credit.
     trust: Cell<u32>,
     whole: RefCell<Vec<Rc<Whole>>>,
 }
 
-/// A block that was read whole, or is being read.
+/// A block that was read whole, or whose read is in flight.
 struct Whole {
     key: BlockKey,
     bytes: RefCell<Option<Buf>>,
-    /// It has come, or will not.
+    /// Signaled when the read completes or the entry is removed.
     settled: Notify,
     gone: Cell<bool>,
-    /// Chunks that nobody has taken yet.
+    /// Number of chunks that no reader has consumed yet.
     left: Cell<usize>,
 }
 
 impl Together {
-    /// Takes note of a request for pieces. True where the whole block is worth a read: of blocks just
-    /// before, others wanted what lay between, and of this one they still may.
+    /// Records a partial read. Returns true if the whole block should be read: recent blocks had
+    /// interleaved readers, and this block's other readers may still be to come.
     fn is_worth(&self, key: BlockKey, get: &GetBlock) -> bool {
         let end = get.runs().last().map_or(0, |run| run.end);
         let mut asked = self.asked.borrow_mut();
-        // One who goes on in the same block begins where he has ended.
+        // A sequential reader continues at or after the end of its last read.
         let between = |(other, ended): &(BlockKey, usize)| {
             *other == key && usize::from(get.chunk_first) < *ended
         };
@@ -75,7 +77,7 @@ impl Together {
         gone.settled.notify_all();
     }
 
-    /// The bytes, once they are here.
+    /// Waits for the block's bytes and counts `chunks` as consumed.
     async fn take(&self, whole: &Rc<Whole>, chunks: usize) -> Option<Buf> {
         loop {
             let settled = whole.settled.notified();
@@ -95,7 +97,8 @@ impl Together {
     }
 }
 
-/// Who reads it for all: if that ends early, the others do it themselves.
+/// Held by the task that reads a block for all readers. If it ends early, the others read for
+/// themselves.
 struct Reading<'a> {
     together: &'a Together,
     whole: Rc<Whole>,
@@ -110,8 +113,9 @@ impl Drop for Reading<'_> {
 }
 
 impl BlockStore {
-    /// All bytes of a block of which a request wants pieces, where others want the rest of it. None where
-    /// that is not so, or it does not come: what is wanted is then read by itself.
+    /// Serves a partial read from a whole-block read if other readers are expected for the rest.
+    /// Returns `None` if they are not, or if the read fails. The caller then reads only its own
+    /// ranges.
     pub(super) async fn read_together(&self, get: &GetBlock, wanted: &Wanted) -> Option<Buf> {
         let key = BlockKey { pg: get.pg, index: get.index };
         let chunks = get.runs().map(|run| run.len()).sum();
@@ -124,7 +128,7 @@ impl BlockStore {
         if !together.is_worth(key, get) {
             return None;
         }
-        // What is kept for others must not be what somebody waits for.
+        // Cached blocks must not take buffers that other requests need.
         let stats = self.env.pool.stats();
         if stats.used_bytes > stats.total_bytes / 2 {
             return None;
@@ -140,7 +144,8 @@ impl BlockStore {
         let reading = Reading { together, whole: whole.clone() };
         together.whole.borrow_mut().push(whole.clone());
         let pin = self.pin(wanted.id).ok()?;
-        // An error is for who reads only what he wants: it may be elsewhere in the block.
+        // Ignore errors. The bad sector may be outside the requested ranges, so the fallback read
+        // decides.
         let bytes = self.dev.read(wanted.block_at, buf).await.ok()?;
         drop(pin);
         *whole.bytes.borrow_mut() = Some(bytes.freeze());

@@ -1,14 +1,14 @@
-//! What the block store writes to the commit log, version 1. All numbers are little-endian.
+//! The block store's commit log records, version 1. All integers are little-endian.
 //!
-//! Each page of a device (a fixed range of its chunks) is a stream, so that checkpoints are small
-//! and taken one page at a time; one more stream is about the device as a whole. The log frames
-//! and checks every record; here is what is inside:
+//! Each page of a device (a fixed range of its chunks) has its own stream, so that checkpoints are
+//! small and can be taken one page at a time. One more stream covers the device as a whole. The log
+//! frames and checksums every record. The payloads are:
 //!
 //! ```text
 //! put                head, put, CRC32C per chunk                            page stream
-//! free               head, name * count                                     page stream
+//! free               head, key * count                                      page stream
 //! confirmed through  head, slot                                             device stream
-//! snapshot of page   head, (put, log position of the put, CRCs) * count     page stream
+//! snapshot of page   head, (put, LSN of the put, CRCs) * count              page stream
 //! snapshot of device head, slot                                             device stream
 //! ```
 
@@ -22,10 +22,10 @@ use super::table::{BlockKey, ChunkCrcs, Entry, Logs, Standing, State};
 
 const VERSION: u8 = 1;
 
-/// Names in one free record at the most: 28 KiB, well inside what a group of the log holds.
+/// Maximum number of block keys in one free record. They take 28 KiB, well within one log group.
 pub const NAMES_PER_RECORD: usize = 1000;
 
-/// The page number of the stream about the device as a whole.
+/// The page number of the stream that covers the device as a whole.
 pub const DEVICE_PAGE: u32 = (1 << 24) - 1;
 
 const KIND_PUT: u8 = 1;
@@ -39,7 +39,7 @@ const FLAG_CONFIRMED: u8 = 2;
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct Head {
-    /// A newer one is refused.
+    /// A newer version is rejected.
     version: u8,
     kind: u8,
     /// Zero.
@@ -74,16 +74,16 @@ const _: () = assert!(size_of::<Head>() == 8);
 const _: () = assert!(size_of::<NameWire>() == 28);
 const _: () = assert!(size_of::<PutWire>() == 36);
 
-/// A record that cannot be read.
+/// A record that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// Written by a newer version.
     #[error("block store record of version {0}, this program knows up to {VERSION}")]
     Newer(u8),
-    /// No record of this stream.
+    /// The kind is not valid in this stream.
     #[error("block store record of unknown kind {0}")]
     Kind(u8),
-    /// Sizes or values that cannot be.
+    /// A size or value is invalid.
     #[error("block store record: {0}")]
     Decode(#[from] DecodeError),
 }
@@ -140,17 +140,17 @@ fn write_crcs(out: &mut Writer, crcs: &ChunkCrcs) {
     }
 }
 
-/// Bytes of a put record.
+/// Size of a put record, in bytes.
 pub const fn put_bytes(chunks: usize) -> usize {
     size_of::<Head>() + size_of::<PutWire>() + 4 * chunks
 }
 
-/// Bytes of a free record.
+/// Size of a free record, in bytes.
 pub const fn free_bytes(names: usize) -> usize {
     size_of::<Head>() + names * size_of::<NameWire>()
 }
 
-/// The record of a put.
+/// Encodes a put record.
 pub fn encode_put(entry: &Entry) -> Vec<u8> {
     let mut out = Writer::with_capacity(put_bytes(entry.crcs.as_slice().len()));
     out.put(&head(KIND_PUT, 1)).put(&put_wire(entry));
@@ -158,7 +158,7 @@ pub fn encode_put(entry: &Entry) -> Vec<u8> {
     out.finish()
 }
 
-/// The record of blocks that are freed.
+/// Encodes a free record.
 pub fn encode_free(keys: &[BlockKey]) -> Vec<u8> {
     let mut out = Writer::with_capacity(free_bytes(keys.len()));
     out.put(&head(KIND_FREE, keys.len()));
@@ -168,15 +168,16 @@ pub fn encode_free(keys: &[BlockKey]) -> Vec<u8> {
     out.finish()
 }
 
-/// The record (and the snapshot) of the slot through which everything is confirmed.
+/// Encodes the slot through which all blocks are confirmed. This serves as both record and
+/// snapshot.
 pub fn encode_confirmed(through: Tick) -> Vec<u8> {
     let mut out = Writer::with_capacity(size_of::<Head>() + size_of::<U64>());
     out.put(&head(KIND_CONFIRMED, 1)).put(&U64::new(through.0));
     out.finish()
 }
 
-/// The snapshot of a page: what its records up to now amount to. Blocks whose put is under way
-/// have their record in the log already, so they belong in; those whose free is under way don't.
+/// Encodes the snapshot of a page. Blocks with a put in flight are included, because their record
+/// is already in the log. Blocks with a free in flight are excluded.
 pub fn encode_page<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<u8> {
     let mut out = Writer::default();
     let mut count = 0;
@@ -251,7 +252,7 @@ pub fn decode_record(bytes: &[u8]) -> Result<PageRecord, RecordError> {
     Ok(record)
 }
 
-/// Name of a record's kind, for people; `None` for what this version does not know.
+/// The display name of a record's kind, or `None` if this release does not know it.
 pub fn kind_name(bytes: &[u8]) -> Option<&'static str> {
     Some(match *bytes.get(1)? {
         KIND_PUT => "put",

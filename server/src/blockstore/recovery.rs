@@ -1,13 +1,14 @@
-//! After a start: what the log says, checked against what the device holds where the two may
-//! differ (rule 12).
+//! Recovery at startup: rebuilds the block table from the log and verifies the blocks that may be
+//! torn. See invariant 12 (log corruption).
 //!
-//! A put's record and its data go to two devices side by side, so the log may know of a block
-//! whose data never arrived, or only in part. The log also keeps up to which record all data was
-//! durable: only blocks put after that are read and checked, not terabytes. One whose data does not
-//! match was never acknowledged; it is freed, in the log too. Then the device is flushed: what a
-//! killed process had written may have been read from a cache, and a client that repeats its put is
-//! told "done" without another write. Only a block that could not be read is written once more then:
-//! it may be whole or not.
+//! A put writes its record and its data to two devices in parallel, so the log may list a block
+//! whose data is missing or partial. The log also holds a mark up to which all data is durable.
+//! Only the blocks after that mark are read and verified, not the whole device. A block that fails
+//! verification was never acknowledged, and is freed with a log record.
+//!
+//! The device is then flushed. The verified data may have come from a volatile cache, and a retried
+//! put is acknowledged without another write. Only a block that could not be read is rewritten on a
+//! retry, because it may or may not be intact.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -27,20 +28,20 @@ use super::{BlockStore, Config, Env, State, external_tag};
 use crate::planted::{self, Planted};
 use bb_proto::Tick;
 
-/// Torn blocks that are freed at a time. Each may take a block of the log, of which little may be left
-/// before the first checkpoint.
+/// Number of torn blocks freed per batch. Each may take one block of the log, which may be almost
+/// full before the first checkpoint.
 const TORN_AT_ONCE: usize = 32;
 
-/// Takes what the log holds of one device.
+/// Collects one device's log records during replay.
 pub struct Recovery {
     superblock: Superblock,
-    /// By page: the log may deliver records of one page late, while it waits for the end of a
-    /// snapshot, so until all is there a block may seem to lie in two pages.
+    /// Blocks by page. Replay may delay one page's records until the end of a snapshot, so a block
+    /// can appear in two pages until replay is complete.
     pages: Vec<FxHashMap<BlockKey, Entry>>,
     confirmed_through: Tick,
 }
 
-/// How far recovery is.
+/// The progress of recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RecoveryProgress {
     /// Blocks to check.
@@ -49,18 +50,18 @@ pub struct RecoveryProgress {
     pub blocks_done: usize,
 }
 
-/// What recovery found.
+/// The result of recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RecoveryReport {
-    /// Blocks that the log knows.
+    /// Number of blocks in the log.
     pub blocks: usize,
-    /// Those whose data was read and checked.
+    /// Number of blocks whose data was read and verified.
     pub checked: usize,
-    /// Bytes of those.
+    /// Their size in bytes.
     pub checked_bytes: u64,
-    /// Those that were not whole and were freed.
+    /// Number of torn blocks, which were freed.
     pub torn: usize,
-    /// Those that could not be read; readers will reconstruct them.
+    /// Number of unreadable blocks. Readers will reconstruct them.
     pub unreadable: usize,
 }
 
@@ -72,7 +73,7 @@ struct Suspect {
     crcs: super::table::ChunkCrcs,
 }
 
-/// Blocks that are not what was put, or may not be.
+/// Blocks that failed verification or could not be read.
 #[derive(Default)]
 struct Doubtful {
     torn: Vec<BlockKey>,
@@ -86,7 +87,7 @@ enum Finding {
 }
 
 impl Recovery {
-    /// For a device whose superblock was read and checked.
+    /// Starts recovery for a device whose superblock has been validated.
     pub fn new(superblock: Superblock) -> Self {
         let pages = (0..superblock.pages()).map(|_| FxHashMap::default()).collect();
         Self { superblock, pages, confirmed_through: Tick(0) }
@@ -96,10 +97,10 @@ impl Recovery {
         self.pages.get_mut(page as usize).ok_or(ReplayFault::Page(page))
     }
 
-    /// A snapshot of a page: it replaces what came before.
+    /// Replaces a page's state with a snapshot.
     ///
     /// # Errors
-    /// [`ReplayFault`]: the log cannot be trusted.
+    /// [`ReplayFault`] if the log is inconsistent.
     pub fn snapshot(&mut self, page: u32, bytes: &[u8]) -> Result<(), ReplayFault> {
         if page == DEVICE_PAGE {
             self.confirmed_through = decode_confirmed(bytes)?;
@@ -112,10 +113,10 @@ impl Recovery {
         Ok(())
     }
 
-    /// A record of a page.
+    /// Applies a record to a page.
     ///
     /// # Errors
-    /// [`ReplayFault`]: the log cannot be trusted.
+    /// [`ReplayFault`] if the log is inconsistent.
     pub fn record(&mut self, page: u32, lsn: Lsn, bytes: &[u8]) -> Result<(), ReplayFault> {
         if page == DEVICE_PAGE {
             self.confirmed_through = decode_confirmed(bytes)?;
@@ -136,10 +137,10 @@ impl Recovery {
         }
     }
 
-    /// The page's stream holds nothing any more.
+    /// Clears a page whose stream was retired.
     ///
     /// # Errors
-    /// [`ReplayFault`]: the log cannot be trusted.
+    /// [`ReplayFault`] if the log is inconsistent.
     pub fn retired(&mut self, page: u32) -> Result<(), ReplayFault> {
         if page == DEVICE_PAGE {
             self.confirmed_through = Tick(0);
@@ -161,11 +162,11 @@ impl Recovery {
         }
     }
 
-    /// Checks what may be torn and opens the store. `progress` hears of every block checked.
+    /// Verifies the blocks that may be torn and opens the store. Calls `progress` after each block.
     ///
     /// # Errors
-    /// [`OpenError`]: a log that contradicts itself, a device or log that failed. The node may go
-    /// on without this device.
+    /// [`OpenError`] if the log is inconsistent, or the device or the log fails. The node may
+    /// continue without this device.
     pub async fn finish(
         self,
         env: Env,
@@ -194,7 +195,7 @@ impl Recovery {
             let freed = store.free_all(torn, Class::Start, TORN_AT_ONCE).await;
             freed.map_err(|failure| OpenError::Log { device: device.clone(), failure })?;
         }
-        // What was checked, a restart need not check again.
+        // Advance the durability mark, so that the next recovery skips the verified blocks.
         store.note_durable_data();
         tracing::info!(
             device = %device, blocks = report.blocks, checked = report.checked,
@@ -219,7 +220,7 @@ impl Recovery {
         };
         for blocks in self.pages {
             let mut entries: Vec<Entry> = blocks.into_values().collect();
-            // The same order in every run.
+            // Sort for a deterministic order.
             entries.sort_unstable_by_key(Entry::address);
             for entry in entries {
                 place(&mut state, entry)?;
@@ -251,7 +252,7 @@ fn place(state: &mut State, mut entry: Entry) -> Result<(), ReplayFault> {
     Ok(())
 }
 
-/// Blocks whose data may be torn, in the order of the device.
+/// The blocks whose data may be torn, in device order.
 fn suspects(state: &State, superblock: &Superblock, through: Option<Lsn>) -> Vec<Suspect> {
     if planted::is(Planted::SkipTornCheck) {
         return Vec::new();
@@ -272,8 +273,9 @@ fn suspects(state: &State, superblock: &Superblock, through: Option<Lsn>) -> Vec
 }
 
 impl State {
-    /// What a start could not read is put again by a client that was not answered, and looked at again
-    /// by the next start; until home says that the group is committed, so that he was answered.
+    /// Tracks the unconfirmed blocks that recovery could not read. A client that got no reply may
+    /// retry their put, and every recovery verifies them again. That ends when the home confirms
+    /// the commit, which proves that the put was acknowledged.
     fn doubt(&mut self, unread: &[BlockKey]) {
         for key in unread {
             let Some(id) = self.table.find(*key) else { continue };
@@ -286,7 +288,7 @@ impl State {
     }
 }
 
-/// Reads the suspects; gives back those that are not whole.
+/// Reads and verifies `suspects`. Returns those that are torn or unreadable.
 async fn check(
     pool: &BufPool,
     dev: &DeviceRef,
@@ -310,7 +312,8 @@ async fn check(
                 doubtful.torn.push(suspect.key);
             }
             Finding::Unreadable(error @ DeviceError::Failed(_)) => return Err(error),
-            // It may have been acknowledged: what is there is for home to say.
+            // The put may have been acknowledged. The home partition decides whether the block
+            // stays.
             Finding::Unreadable(error) => {
                 tracing::warn!(block = %suspect.key, %error, "a block cannot be read");
                 report.unreadable += 1;

@@ -1,4 +1,4 @@
-//! From a request to the step that carries it out.
+//! Decodes, authorizes and dispatches block store requests.
 
 use std::rc::Rc;
 
@@ -11,10 +11,10 @@ use super::table::BlockKey;
 use crate::authorize::{check_block_read, check_claim, check_server};
 
 impl BlockStore {
-    /// Answers a request that addresses this device.
+    /// Handles a request addressed to this device.
     ///
     /// # Errors
-    /// Fenced, Invalid for what cannot be read or is not for a device, and those of the steps.
+    /// `Fenced`, `Invalid` for a malformed or unexpected request, or the handler's error.
     pub async fn serve(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         self.check_fence(request.header.fence)?;
         match request.header.kind {
@@ -32,7 +32,7 @@ impl BlockStore {
                 self.handle_get(&get).await
             }
             Kind::FreeBlocks => {
-                // It carries no capability: only home partitions decide.
+                // A free carries no capability. Only home partitions may send it.
                 check_server(&request.peer)?;
                 self.handle_free(names(&decode(&request.body)?)?).await?;
                 Ok(Response::body(encode(&Done {})))

@@ -1,4 +1,4 @@
-//! How a device is doing: for clients that choose where to write, and for people.
+//! Device load and status, for clients that choose where to write and for operators.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use bb_transport::Vitals;
 use super::BlockStore;
 use super::table::EntryId;
 
-/// Writes and reads under way at which a device counts as full.
+/// The queue depth at which a device counts as fully loaded.
 const DEPTH_FULL: u64 = 128;
-/// Time of a put at which a device counts as full, in microseconds.
+/// The put latency at which a device counts as fully loaded, in microseconds.
 const PUT_US_FULL: u64 = 100_000;
-/// Weight of a new put in the mean: the last ten or so count.
+/// A new put has weight 1/8 in the moving average, so about the last ten count.
 const MEAN_SHIFT: u32 = 3;
 
 #[derive(Default)]
@@ -63,18 +63,18 @@ pub(crate) fn device_health(device: &DeviceRef) -> Option<DeviceHealth> {
 }
 
 impl BlockStore {
-    /// Takes a device out of service that failed or was removed while no request was using it.
+    /// Marks the device as failed if it failed or was removed while no request was using it.
     pub(super) fn check_device(&self) {
         if let Some(why) = self.dev.failure() {
             self.fail_device("periodic check", &DeviceError::Failed(why));
         }
     }
 
-    /// What to say of this device with every reply.
+    /// The load report that accompanies every reply.
     pub fn vitals(&self) -> Vitals {
         let depth = u64::from(self.flusher.depth()) + self.load.reads.get();
         let by_depth = depth * 1000 / DEPTH_FULL;
-        // A device without traffic is not slow because its last put was.
+        // An idle device is not reported as slow because of its last put.
         let by_time = if depth == 0 { 0 } else { self.load.put_us.get() * 1000 / PUT_US_FULL };
         let free_bytes = self.state.borrow().space.client_free_bytes();
         let failed = self.failed.borrow().is_some();
@@ -107,7 +107,8 @@ impl BlockStore {
         }
     }
 
-    /// Memory for what is known of the device's blocks and space, in bytes (rule 16).
+    /// Memory used for the device's block table and allocator, in bytes. See invariant 16 (metadata
+    /// budget).
     pub fn memory_bytes(&self) -> usize {
         let state = self.state.borrow();
         // A B-tree is about three quarters full.

@@ -1,14 +1,14 @@
-//! What a data device says of itself, version 1. All numbers are little-endian.
+//! The superblock of a data device, version 1. All integers are little-endian.
 //!
 //! ```text
 //! 0        4 KiB     superblock
-//! 512 KiB  4 KiB     superblock, second copy: half a MiB away from what overwrites the first
+//! 512 KiB  4 KiB     second copy, far enough away to survive an overwrite of the first
 //! 1 MiB              chunk 0
 //! 2 MiB              chunk 1
-//! ...                and so on; what is left at the end is not used
+//! ...                a partial chunk at the end is unused
 //! ```
 //!
-//! It is written by [`format_device`] only. `docs/format-blockstore.md` has the fields.
+//! Only [`format_device`] changes it. `docs/format-blockstore.md` describes the fields.
 
 use std::fmt;
 
@@ -30,13 +30,14 @@ const MAGIC: [u8; 8] = *b"BBDATA\r\n";
 const COPIES: [u64; 2] = [0, 512 << 10];
 const DATA_OFFSET: u64 = 1 << 20;
 const BLOCK_LEN: usize = 4096;
-/// Streams in the log that one device may have, besides the one about the whole device. The
-/// log holds 65,536 streams; 24 devices and 16,384 partitions leave room.
+/// Maximum number of page streams per device, in addition to its device stream. The log holds
+/// 65,536 streams, which is enough for 24 devices and 16,384 partitions.
 const PAGES_MAX: u64 = 1024;
-/// Smallest page, in chunks: below 64 MiB a snapshot's frame would outweigh its content.
+/// log2 of the minimum page size, in chunks. Below 64 MiB, a snapshot's framing would outweigh its
+/// contents.
 const PAGE_LOG2_MIN: u8 = 6;
 
-/// 128 bits that nothing else has.
+/// A 128-bit unique identifier.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Uuid(pub [u8; 16]);
 
@@ -59,41 +60,41 @@ impl fmt::Debug for Uuid {
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
 #[repr(C)]
 struct Wire {
-    /// Something else lies here.
+    /// Detects contents that are not a superblock.
     magic: [u8; 8],
-    /// A newer program wrote it.
+    /// Detects a device written by a newer release.
     version: U32,
-    /// log2 of a page's size in chunks: which stream a block's records are in.
+    /// log2 of a page's size in chunks. Determines which stream holds a block's records.
     page_log2: U32,
-    /// Another device under the same path.
+    /// Detects another device at the same path.
     uuid: [u8; 16],
-    /// Another cluster's device.
+    /// Detects a device of another cluster.
     cluster: [u8; 16],
-    /// The device before it was formatted again.
+    /// Detects that the device was reformatted.
     incarnation: U64,
-    /// A device whose log is another one.
+    /// Detects a device that was formatted with another log.
     nonce: U64,
-    /// Truncated.
+    /// Detects a truncated device.
     capacity_bytes: U64,
-    /// Where chunk 0 is.
+    /// Offset of chunk 0.
     data_offset: U64,
     /// The cluster map's number for (UUID, incarnation).
     device: U32,
-    /// CRC32C of the bytes before: torn, rotten or overwritten.
+    /// CRC32C of the preceding bytes. Detects torn writes, bit rot and overwrites.
     crc: U32,
 }
 
 const _: () = assert!(size_of::<Wire>() == 88);
 const _: () = assert!(BLOCK_LEN as u64 == BLOCK_BYTES);
 
-/// Who a device is.
+/// A decoded superblock: the device's identity and geometry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
     /// Number in the cluster map.
     pub device: DeviceId,
     /// UUID of the device.
     pub uuid: Uuid,
-    /// Times it was formatted.
+    /// Number of times the device was formatted.
     pub incarnation: Incarnation,
     /// The cluster.
     pub cluster: Uuid,
@@ -105,14 +106,14 @@ pub struct Superblock {
     pub page_log2: u8,
 }
 
-/// Who a device is to become.
+/// The identity to give a device at format time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// Number in the cluster map.
     pub device: DeviceId,
     /// UUID of the device.
     pub uuid: Uuid,
-    /// One more than before, or 1.
+    /// One more than the previous incarnation, or 1.
     pub incarnation: Incarnation,
     /// The cluster.
     pub cluster: Uuid,
@@ -120,7 +121,7 @@ pub struct Identity {
     pub nonce: Nonce,
 }
 
-/// What a device must be to be used.
+/// The values that a device's superblock must match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expected {
     /// The cluster.
@@ -130,13 +131,13 @@ pub struct Expected {
 }
 
 impl Superblock {
-    /// Chunks of the data area.
+    /// Number of chunks in the data area.
     pub fn chunks(&self) -> u32 {
         let chunks = (self.capacity_bytes - DATA_OFFSET) / CHUNK_BYTES;
         u32::try_from(chunks).unwrap_or(u32::MAX)
     }
 
-    /// Pages of the data area.
+    /// Number of pages in the data area.
     pub fn pages(&self) -> u32 {
         self.chunks().div_ceil(1 << self.page_log2)
     }
@@ -146,11 +147,10 @@ impl Superblock {
         DATA_OFFSET
     }
 
-    /// Checks that this is the cluster's device, and that its blocks are the ones that the log
-    /// speaks of.
+    /// Checks that the device belongs to this cluster and was formatted with this commit log.
     ///
     /// # Errors
-    /// The variants of [`OpenError`] say what it is instead.
+    /// [`OpenError::OtherCluster`] or [`OpenError::OtherLog`].
     pub fn check(&self, name: &str, expected: &Expected) -> Result<(), OpenError> {
         let device = name.to_owned();
         if planted::is(Planted::TrustAnyDevice) {
@@ -205,7 +205,7 @@ fn decode(block: &[u8]) -> Copy {
     if wire.magic != MAGIC {
         return Copy::Absent;
     }
-    // Version before checksum: a newer format may put that elsewhere.
+    // Check the version before the checksum: a newer format may store the checksum elsewhere.
     if wire.version.get() > VERSION {
         let ours = Wire { version: U32::new(VERSION), ..*wire };
         let only_version_damaged = ours.crc.get() == ours.sum();
@@ -215,7 +215,7 @@ fn decode(block: &[u8]) -> Copy {
     let Some(page_log2) = page_log2.filter(|_| wire.crc.get() == wire.sum()) else {
         return Copy::Broken;
     };
-    // Sums are made with these.
+    // Later arithmetic relies on these bounds.
     let sizes =
         wire.capacity_bytes.get() >= DATA_OFFSET + CHUNK_BYTES && page_log2 >= PAGE_LOG2_MIN;
     if wire.data_offset.get() != DATA_OFFSET || wire.version.get() == 0 || !sizes {
@@ -240,12 +240,14 @@ fn page_log2_for(chunks: u64) -> u8 {
     log2
 }
 
-/// Makes a device an empty data device. With `write_through` the data area is filled with zeros
-/// first, so that a file system underneath has allocated it and flushes need no journal commit
-/// (rule 13); `progress` hears how many bytes are done.
+/// Formats a device as an empty data device.
+///
+/// With `zero_fill`, the data area is first filled with zeros. An underlying file system has then
+/// allocated it, and flushes need no journal commit. See invariant 13 (volatile caches). `progress`
+/// receives the number of bytes done.
 ///
 /// # Errors
-/// [`OpenError::TooSmall`], [`OpenError::Device`].
+/// [`OpenError::TooSmall`] or [`OpenError::Device`].
 pub async fn format_device(
     dev: &DeviceRef,
     pool: &BufPool,
@@ -260,7 +262,8 @@ pub async fn format_device(
         return Err(OpenError::TooSmall { device: name.clone(), found: capacity_bytes, needed });
     }
     let failed = |error| OpenError::Device { device: name.clone(), error };
-    // The old superblock goes first: a format that is cut off leaves no device that looks well.
+    // Erase the old superblock first, so that an interrupted format leaves no device that seems
+    // valid.
     for at in COPIES {
         write_block(dev, pool, at, &[]).await.map_err(failed)?;
     }
@@ -315,10 +318,10 @@ async fn fill_with_zeros(
     Ok(())
 }
 
-/// Reads who a device is, and repairs a damaged copy from the other one.
+/// Reads the superblock and repairs a corrupt copy from the other one.
 ///
 /// # Errors
-/// [`OpenError`] says what is there instead.
+/// [`OpenError`] if there is no usable superblock.
 pub async fn read_superblock(dev: &DeviceRef, pool: &BufPool) -> Result<Superblock, OpenError> {
     let name = &dev.info().name;
     let (superblock, broken) = find_superblock(dev, pool).await?;
@@ -330,7 +333,7 @@ pub async fn read_superblock(dev: &DeviceRef, pool: &BufPool) -> Result<Superblo
     Ok(superblock)
 }
 
-/// Reads who a device is, and changes nothing.
+/// Reads the superblock without writing to the device.
 ///
 /// # Errors
 /// As [`read_superblock`].
@@ -338,7 +341,7 @@ pub async fn peek_superblock(dev: &DeviceRef, pool: &BufPool) -> Result<Superblo
     Ok(find_superblock(dev, pool).await?.0)
 }
 
-/// The superblock, and where a copy of it is damaged.
+/// Returns the superblock and the offsets of its corrupt copies.
 async fn find_superblock(
     dev: &DeviceRef,
     pool: &BufPool,
@@ -379,7 +382,7 @@ async fn find_superblock(
     Ok((superblock, broken))
 }
 
-/// What the fuzz test needs of the layout.
+/// Access to the layout for the fuzz test.
 #[cfg(test)]
 pub(super) mod for_fuzz {
     use super::*;

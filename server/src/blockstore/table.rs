@@ -1,9 +1,11 @@
-//! What a device holds: every block by its name, and by the page of the device that it lies in.
+//! The in-memory table of a device's blocks, indexed by key and by device page.
 //!
-//! Memory per block (rule 16): 64 bytes of entry, 4 in its page's list, 5 to 10 in the index, and
-//! where it has more than one chunk 4 per chunk in an allocation of its own. Beside that there is a
-//! cache of limited size ([`page_crcs`](super::page_crcs)). Nothing here ever moves all entries at
-//! once: the index is cut into shards that grow one at a time, the entries lie in slabs.
+//! Each block takes 64 bytes for its entry, 4 in its page's list and 5 to 10 in the index. A block
+//! with several chunks takes 4 more bytes per chunk in a separate allocation. See invariant 16
+//! (metadata budget). There is also a bounded cache ([`page_crcs`](super::page_crcs)).
+//!
+//! No operation moves all entries at once: the index is split into shards that grow separately, and
+//! the entries are stored in slabs.
 
 use std::hash::BuildHasher;
 
@@ -15,12 +17,13 @@ use rustc_hash::FxBuildHasher;
 use super::allocator::Address;
 use super::page_crcs::PageCrcs;
 
-/// Name of a block: a parity group and an index in it. Never an address (rule 4).
+/// Identifies a block by parity group and index, never by address. See invariant 4 (block
+/// identity).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BlockKey {
     /// The group.
     pub pg: PgId,
-    /// Which of its blocks.
+    /// The block's index in the group.
     pub index: u8,
 }
 
@@ -33,9 +36,9 @@ impl std::fmt::Display for BlockKey {
 /// CRC32C of each chunk of a block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ChunkCrcs {
-    /// A block of one chunk: small blocks are the many ones.
+    /// A block with one chunk. It needs no allocation, because small blocks are the most numerous.
     One(u32),
-    /// A block of several.
+    /// A block with several chunks.
     Many(Box<[u32]>),
 }
 
@@ -65,16 +68,16 @@ impl From<&[u32]> for ChunkCrcs {
     }
 }
 
-/// Where a block is in its life.
+/// The lifecycle state of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
-    /// Its data or its record is not durable yet; nobody was told that it is here.
+    /// The data or the record is not durable yet, and the put is not acknowledged.
     Pending,
-    /// Here.
+    /// The block is durable and readable.
     Live,
-    /// Home says free; the record of that is not durable yet.
+    /// The block is being freed, but the free record is not durable yet.
     Freeing,
-    /// Freed, and out of the index, but somebody still reads its space.
+    /// The block is freed and removed from the index, but still has readers.
     Zombie,
 }
 
@@ -83,47 +86,47 @@ pub enum State {
 pub struct Entry {
     /// The group.
     pub pg: PgId,
-    /// Log position of its put record: its data needs no check after a restart where that lies
-    /// below what was "durable elsewhere" (rule 12).
+    /// LSN of the put record. Recovery skips verification if it is at or below the device's
+    /// durability mark. See invariant 12 (log corruption).
     pub lsn: Lsn,
     /// Checksums of its chunks.
     pub crcs: ChunkCrcs,
-    /// Its chunk of the device.
+    /// The device chunk that holds it.
     pub chunk: u32,
-    /// Where it stands in its page's list.
+    /// Its index in its page's list.
     position: u32,
-    /// How many are reading it.
+    /// Number of readers.
     pub pins: u16,
-    /// Its slot of the chunk.
+    /// Its slot in the device chunk.
     pub slot: u8,
-    /// Which block of the group.
+    /// Its index in the parity group.
     pub index: u8,
     /// log2 of its size, in bytes.
     pub block_log2: u8,
     /// log2 of its chunks' size, in bytes.
     pub chunk_log2: u8,
-    /// Where it is in its life.
+    /// Its lifecycle state.
     pub state: State,
-    /// What home has said of it.
+    /// Whether its home partition has confirmed the commit.
     pub standing: Standing,
 }
 
 const _: () = assert!(size_of::<Option<Entry>>() == 64, "one cache line");
 
-/// What is known of a block's commit (rule 1).
+/// Whether a block is known to be committed. See invariant 1 (orphan blocks).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// Home was not asked, or has not decided.
+    /// The home partition has not been queried, or has not decided.
     Unconfirmed,
-    /// The same, and it was put after the device had confirmed everything through its slot: a
-    /// restart must ask about it all the same.
+    /// Unconfirmed, and put after the device had confirmed all blocks through its slot. A restart
+    /// must still query it.
     UnconfirmedLate,
-    /// Home said that the group is committed and names this device.
+    /// The home partition confirmed that the group is committed and lists this device.
     Confirmed,
 }
 
 impl Entry {
-    /// A block that has just been given space.
+    /// Creates the entry of a newly allocated block.
     pub fn new(key: BlockKey, address: Address, logs: Logs, crcs: ChunkCrcs) -> Self {
         Self {
             pg: key.pg,
@@ -141,12 +144,12 @@ impl Entry {
         }
     }
 
-    /// Its name.
+    /// The block's key.
     pub const fn key(&self) -> BlockKey {
         BlockKey { pg: self.pg, index: self.index }
     }
 
-    /// Where it lies.
+    /// The block's address.
     pub const fn address(&self) -> Address {
         Address { chunk: self.chunk, slot: self.slot }
     }
@@ -166,7 +169,7 @@ pub struct Logs {
     pub chunk: u8,
 }
 
-/// Where an entry is in memory. Used again after the entry is gone.
+/// The index of an entry in the table. It is reused after the entry is removed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct EntryId(u32);
 
@@ -177,13 +180,13 @@ impl EntryId {
         Self(u32::try_from(number).unwrap())
     }
 
-    /// Low where there are few entries.
+    /// The index, which is small if there are few entries.
     pub const fn number(self) -> usize {
         self.0 as usize
     }
 }
 
-/// Entries of a slab: a page of memory.
+/// Entries per slab. A slab is one page of memory.
 const SLAB: usize = 64;
 const SHARDS: usize = 64;
 
@@ -204,7 +207,7 @@ fn hash_of(key: BlockKey) -> u64 {
 }
 
 fn shard_of(hash: u64) -> usize {
-    // Bits that the shard itself uses least: neither its lowest nor its seven highest.
+    // Use bits that the shard's hash table relies on least: neither the lowest nor the top seven.
     usize::try_from(hash >> 40).unwrap_or(0) % SHARDS
 }
 
@@ -213,7 +216,7 @@ fn entry_at(slabs: &[Vec<Option<Entry>>], id: EntryId) -> &Entry {
 }
 
 impl Table {
-    /// Nothing yet, on a device of `pages` pages of `2^page_log2` chunks.
+    /// Creates an empty table for a device of `pages` pages of `2^page_log2` chunks.
     pub fn new(pages: u32, page_log2: u8) -> Self {
         Self {
             slabs: Vec::new(),
@@ -226,44 +229,44 @@ impl Table {
         }
     }
 
-    /// The page that a chunk lies in.
+    /// The page that contains a chunk.
     pub fn page_of(&self, chunk: u32) -> u32 {
         chunk >> self.page_log2
     }
 
-    /// How many pages there are.
+    /// Number of pages.
     pub fn page_count(&self) -> u32 {
         u32::try_from(self.pages.len()).expect("made from 32 bits")
     }
 
-    /// Blocks held, pending ones among them.
+    /// Number of blocks, including pending ones.
     pub fn len(&self) -> usize {
         self.index.iter().map(HashTable::len).sum()
     }
 
-    /// The block with this name.
+    /// Looks up a block by key.
     pub fn find(&self, key: BlockKey) -> Option<EntryId> {
         let hash = hash_of(key);
         self.index[shard_of(hash)].find(hash, |id| entry_at(&self.slabs, *id).key() == key).copied()
     }
 
-    /// An entry.
+    /// Returns an entry.
     ///
     /// # Panics
-    /// When there is none under this id.
+    /// If the id is not in use.
     pub fn get(&self, id: EntryId) -> &Entry {
         entry_at(&self.slabs, id)
     }
 
-    /// An entry, to change it. Name and address must stay.
+    /// Returns an entry for modification. Its key and address must not change.
     ///
     /// # Panics
-    /// When there is none under this id.
+    /// If the id is not in use.
     pub fn get_mut(&mut self, id: EntryId) -> &mut Entry {
         self.slabs[id.0 as usize / SLAB][id.0 as usize % SLAB].as_mut().expect("the id of an entry")
     }
 
-    /// Adds a block whose name is not there yet.
+    /// Adds a block. Its key must not be in the table.
     pub fn insert(&mut self, mut entry: Entry) -> EntryId {
         let key = entry.key();
         assert!(self.find(key).is_none(), "{key} is there already");
@@ -290,7 +293,7 @@ impl Table {
         EntryId(first)
     }
 
-    /// Takes a block's name away; the entry stays until [`Table::remove`].
+    /// Removes a block from the index and its page. The entry stays until [`Table::remove`].
     pub fn unlink(&mut self, id: EntryId) {
         let key = self.get(id).key();
         let hash = hash_of(key);
@@ -314,12 +317,12 @@ impl Table {
         entry
     }
 
-    /// What is known of pages within chunks.
+    /// The cache of prefix CRCs.
     pub const fn page_crcs(&self) -> &PageCrcs {
         &self.page_crcs
     }
 
-    /// The same, to add to it.
+    /// The cache of prefix CRCs, for modification.
     pub const fn page_crcs_mut(&mut self) -> &mut PageCrcs {
         &mut self.page_crcs
     }

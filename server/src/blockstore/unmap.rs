@@ -1,8 +1,8 @@
-//! Tells the device which chunks hold nothing any more: when it is idle, when a large share of it
-//! is waiting, or when the operator asks.
+//! Discards (unmaps) free chunks on the device. This runs when the device is idle, when a large
+//! share of it awaits discard, or on the operator's request.
 //!
-//! Whole chunks only: they are taken out of use until the device has answered, so that an unmap
-//! never meets a write.
+//! Only whole chunks are unmapped. They cannot be allocated until the unmap completes, so an unmap
+//! never races with a write.
 
 use std::rc::Weak;
 
@@ -30,7 +30,7 @@ pub(super) async fn run(store: Weak<BlockStore>, rt: Rt) {
 }
 
 impl BlockStore {
-    /// Has all freed chunks unmapped at the next look, busy or not.
+    /// Requests that the next pass unmap all freed chunks, even if the device is busy.
     pub fn request_unmap(&self) {
         self.unmap_wanted.set(true);
     }
@@ -38,7 +38,7 @@ impl BlockStore {
     async fn unmap_while(&self, idle: bool) {
         let before = self.load.operations();
         loop {
-            // Somebody has come: idle no longer.
+            // Any new operation ends the idle period.
             let still_idle = idle && self.load.operations() == before;
             if !still_idle && !self.unmap_wanted.get() && !self.much_waits() {
                 return;
@@ -57,7 +57,7 @@ impl BlockStore {
         state.space.unmap_bytes() > 0 && state.space.unmap_bytes() >= limit
     }
 
-    /// Unmaps one run of chunks; false if there was none, or the device does not do it.
+    /// Unmaps one run of chunks. Returns false if there is none or the unmap fails.
     pub(super) async fn unmap_some(&self) -> bool {
         let Some(run) = self.state.borrow_mut().space.begin_unmap(RUN_CHUNKS_MAX) else {
             return false;
@@ -66,7 +66,7 @@ impl BlockStore {
         let result = self.dev.unmap(self.superblock.data_offset() + offset, len).await;
         self.state.borrow_mut().space.end_unmap(run);
         if let Err(error) = &result {
-            // It is a hint: the space is as good as before.
+            // Unmap is only a hint, so the space stays usable.
             tracing::debug!(device = %self.dev.info().name, %error, "unmap refused");
         }
         result.is_ok()
