@@ -1,4 +1,5 @@
-//! What is for all partitions is said to each node once, not to each of 16,384 partitions.
+//! Broadcast to all partitions, with one message per node instead of one per partition (up to
+//! 16,384).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,31 +11,33 @@ use futures_util::stream::{self, StreamExt};
 
 use crate::context::Shared;
 
-/// How long one attempt waits for its answer.
+/// Timeout of one attempt.
 const ATTEMPT: Duration = Duration::from_secs(10);
-/// How long a node is told again that does not answer, or is just taking over.
+/// How long to retry a node that does not reply or is still taking over.
 const PATIENCE: Duration = Duration::from_secs(60);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Nodes that are told at once.
+/// Maximum number of requests in flight.
 const NODES_AT_ONCE: usize = 64;
 
-/// The target of a request to a node, for all partitions that it serves.
+/// The request target that addresses all partitions that a node serves.
 pub const WHOLE_NODE: u32 = u32::MAX;
 
-/// A process that serves partitions, and where it listens.
+/// A server process that is a primary, and its address.
 struct Process {
     node: u32,
     incarnation: u64,
     address: Address,
 }
 
-/// Tells every process that the map has as primary of something, until each has answered. Only for
-/// what may be repeated. Who comes in while others are told is told as well; what those had in memory
-/// that are down is gone.
+/// Sends an idempotent request to every process that the map lists as a primary, and retries until
+/// each has replied.
+///
+/// A process that becomes a primary meanwhile also gets the request. Nodes that are down are
+/// skipped, because their in-memory state is gone.
 ///
 /// # Errors
-/// [`Code::Busy`] when one has not answered for long; the first refusal that is for good.
+/// [`Code::Busy`] if a node does not reply within the retry timeout, or the first permanent error.
 pub async fn tell_nodes(
     rt: &Rt,
     caller: &dyn Caller,
@@ -106,7 +109,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts; each node answers after it has been told so often.
+    /// Mock nodes that count requests. Each replies `Busy` until it has received enough of them.
     struct Nodes {
         told: RefCell<BTreeMap<String, u32>>,
         answers_after: u32,
@@ -123,7 +126,7 @@ mod tests {
                 *count
             };
             if &*to.0 == "n2" && count == 1 {
-                // Fails over while it is told.
+                // This node fails over during the broadcast.
                 let mut map = (*self.shared.map()).clone();
                 map.nodes[1].state = NodeState::Down as i32;
                 for entry in map.partitions.iter_mut().filter(|entry| entry.primary == 2) {

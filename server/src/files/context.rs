@@ -1,4 +1,5 @@
-//! What files and namespace need of the node, and how they ask other partitions.
+//! The node services that file and namespace operations use, including requests to other
+//! partitions.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,25 +15,25 @@ use crate::bfs::{Bfs, BfsError};
 use crate::context::{Context, Shared};
 use crate::process_id::ProcessId;
 
-/// How long one attempt waits for its answer.
+/// Timeout of one attempt.
 const ATTEMPT: Duration = Duration::from_secs(10);
-/// How long a question is repeated, while whoever has to answer restarts.
+/// How long a request is retried. This covers a restart of the target.
 const PATIENCE: Duration = Duration::from_secs(60);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Regions that are asked at once. A file has up to 1,024 for each registered run.
+/// Maximum number of region requests in flight. A file has up to 1,024 regions per registered run.
 const REGIONS_AT_ONCE: usize = 64;
 
-/// What files and namespace work with. Cheap to clone.
+/// The node services that file and namespace operations use. Cheap to clone.
 #[derive(Clone)]
 pub struct Parts {
-    /// Time, chance, tasks.
+    /// Clock, random numbers and tasks.
     pub rt: Rt,
     /// Sends messages to partitions, this node's included.
     pub caller: Rc<dyn Caller>,
     /// The backing file system.
     pub bfs: Rc<dyn Bfs>,
-    /// Map, tick, who this is.
+    /// The cluster map, the tick and this node's identity.
     pub shared: Rc<Shared>,
 }
 
@@ -48,7 +49,7 @@ impl From<&Context> for Parts {
 }
 
 impl Parts {
-    /// This life of this process.
+    /// This incarnation of this node.
     pub fn process(&self) -> ProcessId {
         self.shared.process()
     }
@@ -58,7 +59,7 @@ impl Parts {
         partition_of(fid, region, self.shared.map().partition_count())
     }
 
-    /// Asks the partition of a file's record.
+    /// Sends a request to the partition that holds a file's record.
     ///
     /// # Errors
     /// As [`Parts::ask`].
@@ -71,10 +72,10 @@ impl Parts {
         self.ask(kind, self.partition_of(fid, RegionIndex(0)), message).await
     }
 
-    /// Asks a partition until it answers. Only for what may be repeated.
+    /// Sends an idempotent request to a partition's primary and retries until it replies.
     ///
     /// # Errors
-    /// Its refusal, or [`Code::Busy`] when it has not answered for long.
+    /// The partition's error, or [`Code::Busy`] after the retry timeout.
     pub async fn ask<M: prost::Message, R: prost::Message + Default>(
         &self,
         kind: Kind,
@@ -111,7 +112,7 @@ impl Parts {
         Ok(self.shared.ask_primary(&self.rt, &*self.caller, to, request).await?.body)
     }
 
-    /// Tells every node that serves partitions, once for all of its partitions.
+    /// Sends a request once to every node that serves partitions.
     ///
     /// # Errors
     /// As [`tell_nodes`].
@@ -123,10 +124,11 @@ impl Parts {
         tell_nodes(&self.rt, &*self.caller, &self.shared, kind, encode(message)).await
     }
 
-    /// Asks the partitions of regions, many at once; done when all have answered.
+    /// Sends a request to the partition of each region, many in parallel, and waits for all
+    /// replies.
     ///
     /// # Errors
-    /// The first that fails.
+    /// The first error.
     pub async fn ask_regions<M: prost::Message, R: prost::Message + Default>(
         &self,
         kind: Kind,
@@ -146,10 +148,10 @@ impl Parts {
         Ok(())
     }
 
-    /// As [`Parts::ask_regions`], where the answer says nothing.
+    /// Like [`Parts::ask_regions`], for requests with an empty reply.
     ///
     /// # Errors
-    /// The first that fails.
+    /// The first error.
     pub async fn tell_regions<M: prost::Message>(
         &self,
         kind: Kind,
@@ -161,9 +163,9 @@ impl Parts {
     }
 }
 
-/// The id of a file: XXH3-128 over the backing file system's UUID, the handle's type and length
-/// (little-endian, 32 bits each), the handle, and the birth time. Part of the format: every node
-/// computes it.
+/// Computes a file's id: XXH3-128 over the BFS UUID, the handle's type and length (little-endian,
+/// 32 bits each), the handle and the birth time. Every node computes it, so it is part of the
+/// format.
 pub fn fid_of(binding: &Binding) -> Fid {
     let mut bytes = Vec::with_capacity(160);
     bytes.extend_from_slice(&binding.bfs);
@@ -175,12 +177,12 @@ pub fn fid_of(binding: &Binding) -> Fid {
     Fid(xxhash_rust::xxh3::xxh3_128(&bytes))
 }
 
-/// The hidden name of a file that was unlinked while open.
+/// The name of the hidden link that keeps an open file alive after its last unlink (silly-rename).
 pub fn hidden_name(fid: Fid) -> String {
     format!("open.{fid}")
 }
 
-/// What a failed call on the backing file system answers to a client.
+/// Converts a BFS error to the failure that a client receives.
 pub fn refusal(error: &BfsError) -> Failure {
     match error {
         BfsError::Errno(libc::ESTALE) => Failure::new(Code::StaleFile, "the file is gone"),

@@ -1,10 +1,12 @@
-//! What a close or an fsync has acknowledged is found again after a power cut, so the file's name has to
-//! be durable, too (rule 8).
+//! Makes the directory entries of written files durable.
 //!
-//! That takes an fsync of the directory on the backing file system. It begins when a file is opened to be
-//! written, so that a close need not wait for it, nor for a backing file system that is away by then. Files
-//! that wait for the same directory share it, and who opens a file says where it is: so it is found with one
-//! look, not by its handle.
+//! Data acknowledged by close or fsync must be reachable after a power cut, so the file's directory
+//! entry must be durable too. See invariant 8 (namespace operations). That takes an fsync of the
+//! directory on the BFS.
+//!
+//! The fsync starts when a file is opened for writing. A close therefore need not wait for it, or
+//! for a BFS that has become unavailable since. Files in one directory share an fsync. The open
+//! supplies the path, so the entry is found with one lookup instead of by handle.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,28 +22,29 @@ use crate::bfs::confirmed;
 use crate::partition::Partition;
 use crate::planted::{self, Planted};
 
-/// Files that are remembered, at least, as durable: 16 bytes each. Of one that is forgotten the name is made
-/// durable once more.
+/// Minimum number of files cached as durable, at 16 bytes each. An evicted file costs one more
+/// directory fsync.
 const DURABLE: usize = 1 << 15;
 
-/// What is known of the names of files.
+/// Tracks which files have a durable directory entry.
 #[derive(Default)]
 pub(super) struct Names {
-    /// Durable ones: those of now, and those of before.
+    /// Files with a durable entry, in two generations: current and previous.
     durable: RefCell<[BTreeSet<Fid>; 2]>,
-    /// Whose directory is flushed now or next, and who waits for that.
+    /// Files whose directory fsync is in flight or queued, with the tasks that wait for it.
     wanted: RefCell<BTreeMap<Fid, Vec<oneshot::Sender<bool>>>>,
-    /// By directory: whose turn it is after the fsync that is under way.
+    /// For each directory, the files queued for the fsync after the one in flight.
     next: RefCell<BTreeMap<Vec<u8>, Vec<Wanted>>>,
 }
 
-/// A file's name in its directory, and which file that is.
+/// A file's name in its directory, and its BFS handle.
 type Named = (Vec<u8>, Binding);
-/// One whose directory is to be flushed.
+/// A file queued for a directory fsync.
 type Wanted = (Fid, Named);
 
 impl Names {
-    /// A file was opened under this path to be written: who closes it will want its name to be durable.
+    /// Starts the directory fsync for a file that was opened for writing at `path`. Its close will
+    /// need the entry to be durable.
     pub fn opened(self: &Rc<Self>, parts: &Parts, fid: Fid, binding: Binding, path: &[u8]) {
         let Some(cut) = path.iter().rposition(|byte| *byte == b'/') else { return };
         let is_known = self.is_durable(fid) || self.wanted.borrow().contains_key(&fid);
@@ -74,7 +77,7 @@ impl Names {
         now.insert(fid);
     }
 
-    /// One fsync of a directory after the other, for as long as somebody wants it.
+    /// Fsyncs `directory` repeatedly until no file is queued for it.
     async fn sync(&self, parts: &Parts, directory: Vec<u8>) {
         loop {
             let wanted = self.next.borrow_mut().get_mut(&directory).map(std::mem::take);
@@ -85,8 +88,8 @@ impl Names {
             }
             let (fids, files): (Vec<Fid>, Vec<Named>) = wanted.into_iter().unzip();
             let found = parts.bfs.fsync_names(&directory, files).await;
-            // Who closes a file after an error asks again, by its handle. That is no way around the error:
-            // a journal that could not be written takes nothing any more.
+            // After an error, close retries by handle. That cannot mask the error, because a file
+            // system whose journal write failed accepts no further writes.
             let found = found.unwrap_or_default();
             for (at, fid) in fids.into_iter().enumerate() {
                 self.ended(fid, found.get(at) == Some(&true));
@@ -100,13 +103,13 @@ impl Names {
         }
         let waiting = self.wanted.borrow_mut().remove(&fid);
         for one in waiting.unwrap_or_default() {
-            // Who asked may be gone.
+            // The waiter may have been cancelled.
             let _ = one.send(is_durable);
         }
     }
 
-    /// Waits for the fsync that began when the file was opened, if it has not ended. True if the name is
-    /// durable.
+    /// Waits for the fsync that the open started, if it is still pending. Returns true if the entry
+    /// is durable.
     async fn settle(&self, fid: Fid) -> bool {
         if self.is_durable(fid) {
             return true;
@@ -124,10 +127,11 @@ impl Names {
 }
 
 impl FileService {
-    /// Makes inode and name of a file durable on the backing file system. One without a name needs none.
+    /// Makes a file's inode and directory entry durable on the BFS. Does nothing for an unlinked
+    /// file.
     ///
     /// # Errors
-    /// Those of the backing file system, or the file is not known here.
+    /// A BFS error, or `StaleFile` if the file has no record.
     pub(super) async fn make_name_durable(
         &self,
         partition: &Partition,
@@ -140,7 +144,8 @@ impl FileService {
         if record.rare().hidden {
             return Ok(());
         }
-        // It was renamed, or opened elsewhere or long ago, or the file system has refused it or was away.
+        // The file was renamed, was opened on another node or long ago, or the earlier fsync
+        // failed.
         let named = self.parts.bfs.fsync_name(&self.binding(&record.key)).await;
         confirmed(&*self.parts.bfs, named).await.map_err(|error| refusal(&error))?;
         self.names.add(fid);

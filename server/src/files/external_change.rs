@@ -1,4 +1,5 @@
-//! Changes behind our back: what the backing file system has is compared with what it had.
+//! Detects out-of-band changes at open, by comparing a file's size and mtime on the BFS with the
+//! BFS stamp in its record.
 
 use std::rc::Rc;
 
@@ -14,8 +15,9 @@ use crate::partition::file::record::FileRecord;
 use crate::planted::{self, Planted};
 
 impl FileService {
-    /// Before clean data is served after an open: drops it if the file has changed. Dirty data of
-    /// a changed file makes a conflict, which the user settles. The file is locked.
+    /// Runs at open, before clean data is served. If the file changed out of band, its clean data
+    /// is purged. If it also has dirty data, it is marked as in conflict, which the user must
+    /// resolve. The caller holds the file lock.
     pub(super) async fn compare_guard(
         &self,
         partition: &Rc<Partition>,
@@ -27,7 +29,7 @@ impl FileService {
         if record.guard == seen || is_ours(&record) || planted::is(Planted::IgnoreGuard) {
             return Ok(());
         }
-        // What the opener saw may be older than a change of our own: look again.
+        // The opener's stamp may predate one of Burstbay's own changes, so stat the file again.
         let binding = self.binding(&record.key);
         let found = confirmed(&*self.parts.bfs, self.parts.bfs.stat(&binding).await).await;
         let found = found.map_err(|error| refusal(&error))?;
@@ -43,7 +45,7 @@ impl FileService {
             return self.change_within(partition, tenure, fid, conflict).await.map(drop);
         }
         self.purge(&record, fid).await?;
-        // Somebody may have written meanwhile; then it is a conflict after all.
+        // A client may have written meanwhile, which makes this a conflict after all.
         let counts = self.count(fid, &record).await?;
         let change = if counts.dirty > 0 || counts.pending > 0 {
             FileChange::SetConflict { conflict: true }
@@ -53,7 +55,7 @@ impl FileService {
         self.change_within(partition, tenure, fid, change).await.map(drop)
     }
 
-    /// Drops all clean bytes of a file.
+    /// Purges all clean data of a file.
     async fn purge(&self, record: &FileRecord, fid: Fid) -> Result<(), Failure> {
         let op = self.parts.rt.random_u64();
         let binding = self.binding(&record.key);
@@ -75,7 +77,7 @@ impl FileService {
     }
 }
 
-/// True while a difference is our own doing, or known already.
+/// True if a stamp mismatch is explained by a sync or truncate in progress, or by a known conflict.
 fn is_ours(record: &FileRecord) -> bool {
     let rare = record.rare();
     rare.sync.is_some() || rare.truncating.is_some() || rare.conflict

@@ -1,5 +1,8 @@
-//! The last name of a file is gone: its data goes with it, once nobody has it open and the backing
-//! file system agrees (rules 8 and 11). Also what goes on after a restart.
+//! Drops a file's buffered data after its last link is removed.
+//!
+//! The data is dropped only when no client has the file open and the BFS confirms that the file is
+//! gone. See invariants 8 (namespace operations) and 11 (BFS identity). This module also resumes
+//! unfinished drops and truncates after a restart or failover.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,7 +17,7 @@ use crate::partition::Partition;
 use crate::partition::file::{FileChange, FileRecord};
 use crate::planted::{self, Planted};
 
-/// Pause between attempts in the background.
+/// Interval between background retries.
 const RETRY: Duration = Duration::from_secs(1);
 
 impl FileService {
@@ -26,8 +29,9 @@ impl FileService {
         let fid = Fid::from(ask.fid);
         let _lock = self.locks.lock(fid).await;
         let Some(record) = self.record(partition, fid) else {
-            // Nobody has it open, and nothing of it is here. But it may have been open when its name was
-            // removed, and the last close, which forgot it, was faster than this.
+            // The file is not open and has no buffered data. It may still have a hidden link: if it
+            // was open at the unlink, the last close may have removed the record before this
+            // request arrived.
             return self.remove_hidden(fid).await;
         };
         if self.binding(&record.key) != ask.binding {
@@ -37,7 +41,7 @@ impl FileService {
             if !record.rare().hidden {
                 self.change(partition, fid, FileChange::SetHidden { hidden: true }).await?;
             }
-            // After the grace, or with the last close.
+            // Drop the file after the grace period or at the last close.
             self.finish_later(partition, fid);
             return Ok(());
         }
@@ -49,15 +53,15 @@ impl FileService {
         removed.map_err(|error| refusal(&error))
     }
 
-    /// Whether a file has any name on the backing file system, a hidden one included.
+    /// Whether a file has any link on the BFS, including a hidden one.
     async fn has_name(&self, binding: &Binding) -> Result<bool, Failure> {
         let mut found = self.parts.bfs.stat(binding).await;
         if !planted::is(Planted::TrustUnmounted) {
-            // An unmounted one says of every file that it is no more.
+            // An unmounted BFS reports every file as gone.
             found = confirmed(&*self.parts.bfs, found).await;
         }
         match found {
-            // Only this says so; any other error says nothing.
+            // Only `ESTALE` proves that the file is gone.
             Err(BfsError::Errno(libc::ESTALE)) => Ok(false),
             _ if planted::is(Planted::DropBeforeBfsAgreed) => Ok(false),
             Err(error) => Err(refusal(&error)),
@@ -65,8 +69,8 @@ impl FileService {
         }
     }
 
-    /// Drops a file that nobody has open, if it has no name on the backing file system. The file
-    /// is locked.
+    /// Drops a file that is not open, provided that it has no link on the BFS. The caller holds the
+    /// file lock.
     pub(super) async fn drop_file(
         &self,
         partition: &Rc<Partition>,
@@ -76,10 +80,10 @@ impl FileService {
         if !record.rare().dropping {
             let binding = self.binding(&record.key);
             if self.has_name(&binding).await? {
-                // Perhaps only the hidden one.
+                // The hidden link may be the only one.
                 self.remove_hidden(fid).await?;
                 if self.has_name(&binding).await? {
-                    // Another name, or a link made behind our back.
+                    // The file has another hard link, possibly one created out of band.
                     if record.rare().hidden {
                         self.change(partition, fid, FileChange::SetHidden { hidden: false })
                             .await?;
@@ -89,16 +93,16 @@ impl FileService {
             }
             self.change(partition, fid, FileChange::DropBegin).await?;
         }
-        // Read again: a region may have been registered while the backing file system was asked.
+        // Read the record again: a region may have been registered during the BFS calls.
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
         self.parts.tell_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
-        // If it is lost, the next primary drops the regions once more, and ends it.
+        // If this record is lost, the next primary drops the regions again and logs it.
         self.change_in_passing(partition, fid, FileChange::DropEnd).await
     }
 
-    /// Finishes in the background what a file's record says is not finished; leaves it to the next
-    /// primary when this node's tenure ends.
+    /// Completes a file's unfinished truncate or drop in the background. If this node's tenure
+    /// ends, the next primary takes over the work.
     pub(super) fn finish_later(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) {
         let Some(tenure) = partition.tenure() else { return };
         if !self.at_work.borrow_mut().insert((fid, tenure)) {
@@ -107,8 +111,8 @@ impl FileService {
         let (this, partition) = (self.clone(), partition.clone());
         self.parts.rt.spawn(async move {
             loop {
-                // The grace begins again with each partition that this node takes over. Meanwhile
-                // there may be a truncate to finish.
+                // The grace period restarts whenever this node takes over a partition. A truncate
+                // may need finishing meanwhile, so poll.
                 if this.waits_for_grace(&partition, fid) {
                     this.parts.rt.sleep(RETRY).await;
                     continue;
@@ -128,8 +132,9 @@ impl FileService {
         });
     }
 
-    /// True while clients may yet show that they have a file open that lost its last name, and there is
-    /// nothing else to be finished: for a truncate they wait.
+    /// True if the file is unlinked, clients may still reclaim their opens of it, and no other work
+    /// is pending. A pending truncate must not wait for the grace period, because clients wait for
+    /// it.
     fn waits_for_grace(&self, partition: &Partition, fid: Fid) -> bool {
         let only_hidden = |record: FileRecord| {
             let rare = record.rare();
@@ -139,7 +144,7 @@ impl FileService {
             && self.record(partition, fid).is_some_and(only_hidden)
     }
 
-    /// One attempt. An open file without name is left to its last close.
+    /// Makes one attempt. An unlinked file that is still open is left to its last close.
     async fn finish(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -162,13 +167,14 @@ impl FileService {
             return Ok(());
         }
         if self.opens.is_open(fid, self.parts.rt.now()) {
-            // A grace has begun while this waited for the file's turn; no close will come for it.
+            // A grace period began while this task waited for the file lock. No close will trigger
+            // the drop, so retry.
             return Err(Failure::new(Code::Busy, "somebody may yet show that he has it open"));
         }
         self.drop_file(partition, fid).await
     }
 
-    /// After replay: goes on with what the process before left unfinished in a partition.
+    /// Resumes the truncates and drops that the previous primary left unfinished in `partition`.
     pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
         let unfinished: Vec<Fid> = {
             let state = partition.state();

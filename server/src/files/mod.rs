@@ -1,16 +1,18 @@
-//! Files: their records (tables of the partition engine, see `crate::partition::table`) and what
-//! is done with them at the partition of (file, region 0).
+//! File-level operations: open, close, stat, size updates, truncate and deletion.
 //!
-//! | file | what |
+//! Each file that the buffer knows has a *file record* in the partition of its region 0, called the
+//! file's partition. The primary of that partition serves these operations. The records are a table
+//! of the partition engine (see `crate::partition::table`).
+//!
+//! | module | purpose |
 //! |---|---|
-//! | `record`, `mutation`, `file_table` | what is known of a file, how it changes |
-//! | `service` | open, close, stat, size, registration of regions |
-//! | `truncate` | rule 7 |
-//! | `last_name` | the end of a file; what goes on after a restart |
-//! | `guard` | changes behind our back |
-//! | `opens` | who has what open |
-//! | `named` | whose name is durable |
-//! | `peers`, `everybody` | what is asked of other partitions, what is told to all nodes |
+//! | `service` | open, close, stat, size updates, region registration |
+//! | `truncate` | the truncate protocol, invariant 7 (truncate) |
+//! | `last_unlink` | dropping deleted files; resuming work after a restart |
+//! | `external_change` | detecting out-of-band changes at open |
+//! | `opens` | the table of open files, and per-file locks |
+//! | `dir_sync` | making new directory entries durable |
+//! | `context`, `broadcast` | requests to other partitions and to all nodes |
 
 mod broadcast;
 pub mod context;

@@ -1,5 +1,8 @@
-//! Who has which file open. In memory only: after a restart clients show it again with their next
-//! request about the file, and until the grace is over each file counts as open (rule 8).
+//! The table of open files, and per-file locks.
+//!
+//! Opens are kept in memory only. After a restart or failover, each client reclaims its opens with
+//! its next request for the file. Until the grace period for that ends, every file counts as open.
+//! See invariant 8 (namespace operations).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,57 +15,59 @@ use bb_runtime::sync::{Permit, Semaphore};
 
 use crate::expiry_queue::{Recent, Retention};
 
-/// How long the end of a session is remembered: much longer than a request of it can be under way
-/// between servers, or wait for a file's turn. Some 40 bytes each.
+/// How long an ended session is remembered, at about 40 bytes each. This is much longer than a
+/// request can be in flight between servers or wait for a file lock.
 const ENDED_KEPT: Retention =
     Retention { time: Duration::from_secs(3_600), min: 0, max: usize::MAX };
 
 /// One open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Open {
-    /// Whose.
+    /// The session that holds it.
     pub session: SessionId,
-    /// What for.
+    /// The access rights.
     pub rights: Rights,
 }
 
 /// The opens of the files whose records this node has.
 #[derive(Default)]
 pub struct Opens {
-    /// By file and id of the open.
+    /// Opens by file and open id.
     files: RefCell<BTreeMap<(Fid, u64), Open>>,
-    /// The same by session: each node hears of the end of each one, and must not look at those of all.
+    /// An index by session. Every node is notified of every session's end, so ending one must not
+    /// scan all opens.
     sessions: RefCell<BTreeSet<(SessionId, Fid, u64)>>,
     grace_until: std::cell::Cell<Instant>,
-    /// Sessions that have ended: an open of theirs that comes late would never end.
+    /// Ended sessions. A delayed open for one of them is rejected, because it would never be
+    /// closed.
     ended: RefCell<BTreeSet<SessionId>>,
     ends: RefCell<Recent<SessionId>>,
 }
 
 impl Opens {
-    /// None is known yet; until `grace_until` each file counts as open.
+    /// Creates an empty table. Until `grace_until`, every file counts as open.
     pub fn new(grace_until: Instant) -> Self {
         Self { grace_until: std::cell::Cell::new(grace_until), ..Self::default() }
     }
 
-    /// Clients of a partition that is served from now on need time to show their opens: until then each
-    /// file counts as open again.
+    /// Extends the grace period, so that the clients of a newly served partition can reclaim their
+    /// opens. Until then every file counts as open.
     pub fn begin_grace(&self, until: Instant) {
         self.grace_until.set(self.grace_until.get().max(until));
     }
 
-    /// Forgets the opens of files.
+    /// Removes all opens of the files that `which` selects.
     pub fn forget(&self, which: impl Fn(Fid) -> bool) {
         self.files.borrow_mut().retain(|(fid, _), _| !which(*fid));
         self.sessions.borrow_mut().retain(|(_, fid, _)| !which(*fid));
     }
 
-    /// When the grace ends.
+    /// The end of the grace period.
     pub const fn grace_until(&self) -> Instant {
         self.grace_until.get()
     }
 
-    /// Adds one, or shows it again. False if its session has ended.
+    /// Adds or reclaims an open. Returns false if its session has ended.
     #[must_use]
     pub fn add(&self, fid: Fid, open_id: u64, open: Open) -> bool {
         if self.ended.borrow().contains(&open.session) {
@@ -79,14 +84,14 @@ impl Opens {
         true
     }
 
-    /// Ends one.
+    /// Removes an open.
     pub fn remove(&self, fid: Fid, open_id: u64) {
         if let Some(open) = self.files.borrow_mut().remove(&(fid, open_id)) {
             self.sessions.borrow_mut().remove(&(open.session, fid, open_id));
         }
     }
 
-    /// True if somebody has the file open, or may have.
+    /// True if the file is open, or if the grace period has not ended.
     pub fn is_open(&self, fid: Fid, now: Instant) -> bool {
         now < self.grace_until.get() || self.is_known(fid)
     }
@@ -96,8 +101,8 @@ impl Opens {
         self.files.borrow().range((fid, 0)..).next().is_some_and(|((next, _), _)| *next == fid)
     }
 
-    /// Ends a session's opens of the files that are `here`; gives the files, and whether any was
-    /// for writing.
+    /// Removes a session's opens of the files that `here` selects. Returns each file and whether it
+    /// was open for writing.
     pub fn end_session(
         &self,
         session: SessionId,
@@ -119,7 +124,7 @@ impl Opens {
     }
 }
 
-/// One operation at a time for each file, where the order matters.
+/// Per-file locks, for operations whose order matters.
 #[derive(Default)]
 pub struct FileLocks {
     locks: RefCell<BTreeMap<Fid, Weak<Semaphore>>>,
@@ -132,7 +137,7 @@ pub struct FileLock {
 }
 
 impl FileLocks {
-    /// Waits for a file's turn.
+    /// Acquires the lock of a file.
     pub async fn lock(&self, fid: Fid) -> FileLock {
         let semaphore = {
             let mut locks = self.locks.borrow_mut();

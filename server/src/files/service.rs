@@ -1,4 +1,5 @@
-//! Answers what is asked about files, at the partition of (file, region 0).
+//! Request handlers for files. They run on the primary of the file's partition, which is that of
+//! its region 0.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,30 +29,30 @@ use crate::partition::handlers::region::look_up;
 use crate::partition::table::FileRecords;
 use crate::partition::{Mutation, Partition, PartitionHost};
 
-/// The files of this node's partitions.
+/// Serves the files of this node's partitions.
 pub struct FileService {
     pub(super) parts: Parts,
     pub(super) opens: Opens,
     pub(super) names: Rc<Names>,
     pub(super) locks: FileLocks,
-    /// Files for which a task is at work in the background, with the tenure of their partition.
+    /// Files that have a background task, with the tenure of their partition.
     pub(super) at_work: RefCell<BTreeSet<(Fid, u64)>>,
-    /// Turns of these tasks: with the end of a grace, thousands of removed files may be due at once,
-    /// and clients need the backing file system, too.
+    /// Limits concurrent background tasks. When a grace period ends, thousands of deleted files may
+    /// be due at once, and clients need the BFS too.
     pub(super) finishing: Semaphore,
     grace: Duration,
 }
 
-/// Files up to this size are told with their open.
+/// The open reply for a file up to this size includes its fragment map and inline data.
 const START_BYTES_MAX: u64 = 1 << 20;
-/// Where their fragments take no more than this, in bytes.
+/// The open reply omits them if the encoded fragment map exceeds this size, in bytes.
 const START_FRAGMENTS_BYTES_MAX: usize = 2 << 10;
 
-/// Files that are finished in the background at the same time.
+/// Maximum number of files that are finished in the background concurrently.
 const FINISHING: u64 = 16;
 
 impl FileService {
-    /// Starts with no opens known; `grace` is how long clients may take to show theirs.
+    /// Creates the service with no known opens. `grace` is how long clients have to reclaim theirs.
     pub fn new(parts: Parts, grace: Duration) -> Rc<Self> {
         let opens = Opens::new(parts.rt.now() + grace);
         let (locks, at_work) = (FileLocks::default(), RefCell::default());
@@ -60,22 +61,22 @@ impl FileService {
         Rc::new(Self { parts, opens, names, locks, at_work, finishing, grace })
     }
 
-    /// A partition is served from now on whose opens are not known. What this process may remember of
-    /// them is from an earlier tenure: they may have ended elsewhere.
+    /// Starts the grace period for a newly served partition. Opens recorded in an earlier tenure
+    /// are discarded, because they may have been closed on another node.
     pub fn begin_grace(&self, partition: PartitionId) {
         self.opens.forget(|fid| self.parts.partition_of(fid, RegionIndex(0)) == partition);
         self.opens.begin_grace(self.parts.rt.now() + self.grace);
     }
 
-    /// Waits for a file's turn: no truncate of it, and no look at its guard, is under way then.
+    /// Acquires a file's lock, which excludes truncates and BFS stamp checks.
     pub async fn lock(&self, fid: Fid) -> super::opens::FileLock {
         self.locks.lock(fid).await
     }
 
-    /// Answers a request that was addressed to `partition`.
+    /// Handles a request addressed to `partition`.
     ///
     /// # Errors
-    /// What the request's handler says.
+    /// The handler's error.
     pub async fn handle(
         self: Rc<Self>,
         partition: Rc<Partition>,
@@ -116,12 +117,14 @@ impl FileService {
         Ok(Response::body(answer))
     }
 
-    /// A commit, and the end of the open that it says it is the last of: it has brought the last bytes,
-    /// size and time. Where the file's name can't be made durable, the open goes on, and its client is
-    /// told why when it closes it.
+    /// Handles a commit and, if the commit requests it, closes the open. Such a commit carries the
+    /// last data, size and mtime.
+    ///
+    /// If the file's directory entry cannot be made durable, the open stays. The client then gets
+    /// the error from its explicit close.
     ///
     /// # Errors
-    /// What the commit's handler says.
+    /// The commit handler's error.
     pub async fn commit(
         self: &Rc<Self>,
         host: &Rc<PartitionHost>,
@@ -155,7 +158,8 @@ impl FileService {
         self.change_within(partition, partition.tenure(), fid, change).await
     }
 
-    /// For what was learnt of the backing file system: see [`Partition::submit_within`].
+    /// Logs a change only if `tenure` is still current. Use it for state that was read from the
+    /// BFS. See [`Partition::submit_within`].
     pub(super) async fn change_within(
         &self,
         partition: &Rc<Partition>,
@@ -171,7 +175,8 @@ impl FileService {
         }
     }
 
-    /// The same for a change that nobody waits for, and that is made again if it is lost.
+    /// Logs a change without waiting for it to be durable. Use it only for changes that are redone
+    /// if lost.
     pub(super) async fn change_in_passing(
         &self,
         partition: &Rc<Partition>,
@@ -187,7 +192,7 @@ impl FileService {
         partition.file(fid)
     }
 
-    /// The binding in a record.
+    /// Rebuilds the full BFS handle from a record's key.
     pub(super) fn binding(&self, key: &HandleKey) -> Binding {
         Binding {
             bfs: self.parts.bfs.uuid().to_vec(),
@@ -203,7 +208,8 @@ impl FileService {
             return Err(Failure::new(Code::Invalid, "an open without a number"));
         }
         if ask.truncate {
-            // It would have no number, and a copy of it that comes late would cut new data.
+            // Such a truncate would have no sequence number, so a delayed duplicate could destroy
+            // newer data.
             return Err(Failure::new(Code::Unsupported, "truncate in a request of its own"));
         }
         if ask.binding.bfs != self.parts.bfs.uuid() || fid_of(&ask.binding) != fid {
@@ -228,8 +234,8 @@ impl FileService {
                 guard: ask.guard,
             };
             if known.is_none() {
-                // Nobody has to wait for it: what is said of the file later is logged behind it, and a
-                // client whose server forgets it opens the file again.
+                // Do not wait for the log. Later changes to the file are logged after this one, and
+                // if the record is lost, the client opens the file again.
                 self.change_in_passing(partition, fid, meet).await?;
             } else {
                 self.change(partition, fid, meet).await?;
@@ -239,7 +245,7 @@ impl FileService {
         let record = self.record(partition, fid).ok_or_else(stale)?;
         let session = SessionId(ask.session);
         let rights = Rights(ask.rights);
-        // The request may have waited long for the file's turn: longer than its session lived.
+        // The session may have ended while the request waited for the file lock.
         if !self.opens.add(fid, ask.open_id, Open { session, rights }) {
             return Err(session_ended());
         }
@@ -264,7 +270,8 @@ impl FileService {
         })
     }
 
-    /// What is in a small file. Its region 0 is in the same partition as its record.
+    /// Returns the fragment map and inline data of a small file, for the open reply. Region 0 is in
+    /// the same partition as the record.
     fn start(
         &self,
         partition: &Partition,
@@ -287,7 +294,8 @@ impl FileService {
         is_short.then(|| FileStart { fragments, contents: contents.unwrap_or_default() })
     }
 
-    /// Size, append, durable name, and the end of an open.
+    /// Handles a size update or a close: raises size and mtime, makes the directory entry durable,
+    /// reserves an append range and ends the open, each as requested.
     async fn size(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -317,7 +325,7 @@ impl FileService {
             self.change(partition, fid, raise).await?;
         }
         if ask.durable_name {
-            // Size and time are known now, whatever comes of this.
+            // Size and mtime are already logged, even if this fails.
             self.make_name_durable(partition, fid).await?;
         }
         let mut append_at = 0;
@@ -328,7 +336,8 @@ impl FileService {
             }
         }
         if capability.rights.allows(Rights::SERVER) && ask.mtime_ns != 0 {
-            // The namespace has set the times on the backing file system: not somebody else's.
+            // The namespace service has set the times on the BFS. That is not an out-of-band
+            // change.
             self.read_guard_again(partition, fid).await?;
         }
         let record = self.record(partition, fid).ok_or_else(stale)?;
@@ -339,7 +348,7 @@ impl FileService {
         Ok(FileState { append_at, ..self.state(fid, &record) })
     }
 
-    /// After an open has ended: a file without name goes, a record that says nothing too.
+    /// Cleans up after a close: drops an unlinked file, or evicts a redundant record.
     pub(super) fn closed(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -347,21 +356,21 @@ impl FileService {
         record: &FileRecord,
     ) {
         if record.rare().hidden && !self.opens.is_known(fid) {
-            // Waits for the end of a grace that another partition has begun meanwhile.
+            // This also waits out a grace period that another partition has started meanwhile.
             self.finish_later(partition, fid);
         } else if record.is_needless() && !self.opens.is_open(fid, self.parts.rt.now()) {
             let (this, partition) = (self.clone(), partition.clone());
             self.parts.rt.spawn(async move {
                 let _lock = this.locks.lock(fid).await;
                 if !this.opens.is_open(fid, this.parts.rt.now()) {
-                    // Nobody waits for it; a record too many does no harm.
+                    // Best effort: a leftover record is harmless.
                     let _ = this.change_in_passing(&partition, fid, FileChange::Forget).await;
                 }
             });
         }
     }
 
-    /// What is known of a file.
+    /// Builds the `FileState` reply from a record.
     pub(super) fn state(&self, fid: Fid, record: &FileRecord) -> FileState {
         FileState {
             size: record.size,
@@ -397,7 +406,7 @@ impl FileService {
         Ok(state)
     }
 
-    /// Bytes by state over all regions.
+    /// Sums the bytes in each state over all regions.
     pub(super) async fn count(&self, fid: Fid, record: &FileRecord) -> Result<ByteCounts, Failure> {
         let mut sum = ByteCounts::default();
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
@@ -439,10 +448,10 @@ impl FileService {
         Ok(self.state(fid, &record))
     }
 
-    /// A session is over, for all partitions that this node serves.
+    /// Ends a session's opens in all partitions that this node serves.
     ///
     /// # Errors
-    /// [`Code::Denied`] for one who is no server; a body that cannot be read.
+    /// [`Code::Denied`] if the peer is not a server, or a decode error.
     pub async fn end_session_here(
         self: &Rc<Self>,
         served: impl Iterator<Item = Rc<Partition>>,
@@ -455,8 +464,9 @@ impl FileService {
         Ok(Response::body(encode(&Done {})))
     }
 
-    /// A session is over: its files get the size of their regions' highest byte (rule 8), since it
-    /// can't say any more how far it wrote.
+    /// Ends a session's opens. The client can no longer report how far it wrote, so each written
+    /// file's size is raised to the highest byte in its regions. See invariant 8 (namespace
+    /// operations).
     async fn end_session(
         self: &Rc<Self>,
         served: &BTreeMap<PartitionId, Rc<Partition>>,
@@ -484,14 +494,15 @@ impl FileService {
         } else {
             Ok(())
         };
-        // It has ended, whatever came of that; and others may have changed the record meanwhile.
+        // The open has ended even if that failed. Read the record again, because it may have
+        // changed.
         if let Some(record) = self.record(partition, fid) {
             self.closed(partition, fid, &record);
         }
         sized
     }
 
-    /// The file is as large as its regions say.
+    /// Raises the file's size to the end of the data in its regions.
     async fn raise_to_regions(
         &self,
         partition: &Rc<Partition>,
@@ -506,26 +517,26 @@ impl FileService {
         Ok(())
     }
 
-    /// Takes over what the backing file system has after a change of our own.
+    /// Refreshes the BFS stamp after Burstbay itself set the file's times.
     async fn read_guard_again(&self, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
         let tenure = partition.tenure();
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
         let found = self.parts.bfs.stat(&self.binding(&record.key)).await;
         let found = confirmed(&*self.parts.bfs, found).await;
         let found = found.map_err(|error| refusal(&error))?;
-        // The size is compared as before: only the time is ours.
+        // Keep the old size, so that an out-of-band size change is still detected.
         let guard = Guard { size: record.guard.size, mtime_ns: found.mtime_ns };
         let change = FileChange::SetGuard { guard };
         self.change_within(partition, tenure, fid, change).await.map(drop)
     }
 }
 
-/// The file is not known here.
+/// The error for a file that has no record.
 pub(super) fn stale() -> Failure {
     Failure::new(Code::StaleFile, "the file is not known here")
 }
 
-/// The session that holds the file open is over: its client opens another.
+/// The error for an open whose session has ended. The client then opens a new session.
 fn session_ended() -> Failure {
     Failure::new(Code::NoSession, "the session has ended")
 }

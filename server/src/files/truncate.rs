@@ -1,4 +1,5 @@
-//! Truncates (rule 7): intent, regions, backing file system, done. Redone after a crash.
+//! The truncate protocol: log the intent, truncate the regions, truncate on the BFS, log
+//! completion. An unfinished truncate is redone after a crash. See invariant 7 (truncate).
 
 use std::rc::Rc;
 
@@ -34,7 +35,7 @@ impl FileService {
             .iter()
             .find(|begun| begun.session == session && begun.sequence == sequence)
             .map(|begun| begun.epoch);
-        // Somebody's that is not done, this very one or another's, comes first.
+        // First finish any truncate in progress, whether it is this request's or another's.
         if known.rare().truncating.is_some() {
             self.finish_truncate(partition, fid).await?;
         }
@@ -49,7 +50,8 @@ impl FileService {
             if matches!(begun, FileOutcome::Truncating { again: false, .. })
                 && let Err(failure) = self.finish_truncate(partition, fid).await
             {
-                // It has begun, and is finished whatever the client does now.
+                // The intent is logged, so the truncate must complete even if the client does not
+                // retry.
                 self.finish_later(partition, fid);
                 return Err(failure);
             }
@@ -58,7 +60,7 @@ impl FileService {
         Ok(self.state(fid, &record))
     }
 
-    /// Carries the truncate that the record says is under way to its end. The file is locked.
+    /// Completes the truncate that the record shows as in progress. The caller holds the file lock.
     pub(super) async fn finish_truncate(
         &self,
         partition: &Rc<Partition>,
@@ -68,7 +70,8 @@ impl FileService {
         let Some(process) = record.rare().truncating else { return Ok(()) };
         let Some(last) = record.rare().truncates.last().copied() else { return Ok(()) };
         if process != self.parts.process() {
-            // Its call may still hang in a kernel, and would cut what is written after us.
+            // The previous owner's call may still hang in its kernel, and would truncate later
+            // writes.
             let gone = self.parts.bfs.proven_gone(process).await;
             if !gone.map_err(|error| refusal(&error))? {
                 return Err(Failure::new(Code::Busy, "the process before is not proven gone"));
@@ -81,7 +84,7 @@ impl FileService {
         // Regions that registered meanwhile have the newest epoch from the start.
         let done = FileChange::TruncateDone { epoch: last.epoch, guard };
         self.change(partition, fid, done).await?;
-        // A region that does not hear of it asks for itself.
+        // A region that misses this notification queries the file's partition itself.
         if let Err(failure) = self.tell_truncate(&record, fid, last.size, true).await {
             tracing::warn!(%fid, %failure, "a region was not told that a truncate is done");
         }
@@ -106,9 +109,10 @@ impl FileService {
         self.parts.tell_regions(Kind::RegionTruncate, fid, record.regions(), tell).await
     }
 
-    /// Truncates on the backing file system; gives what it has then, nothing if the file is gone. It is
-    /// durable there: our log is going to say that it has happened, and what it forgot in a power cut
-    /// would look like somebody else's change.
+    /// Truncates the file on the BFS and returns its new stamp, or `None` if the file is gone.
+    ///
+    /// The truncate is made durable before the log records it. Otherwise a power cut could undo it,
+    /// which would look like an out-of-band change.
     async fn truncate_bfs(&self, record: &FileRecord, size: u64) -> Result<Option<Guard>, Failure> {
         let bfs = &self.parts.bfs;
         bfs.check().await.map_err(|error| refusal(&error))?;
@@ -124,7 +128,8 @@ impl FileService {
             Err(BfsError::Errno(
                 libc::EFBIG | libc::EINVAL | libc::ENOSPC | libc::EDQUOT | libc::EPERM,
             )) if size >= record.guard.size => {
-                // It only grows, and there it cannot (yet): the size is ours until a sync.
+                // The file only grows, and the BFS cannot extend it now. The record holds the size
+                // until the next sync.
             }
             Err(error) => return Err(refusal(&error)),
         }

@@ -1,4 +1,4 @@
-//! Changes of file records, as they are logged.
+//! Logged mutations of file records, and their encoding.
 
 use bb_proto::Writer;
 use bb_proto::meta::Guard;
@@ -10,81 +10,81 @@ use crate::partition::table::{
 };
 use crate::process_id::ProcessId;
 
-/// A change of one file's record.
+/// A mutation of one file's record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileMutation {
     /// The file.
     pub fid: Fid,
-    /// What changes.
+    /// The change.
     pub change: FileChange,
 }
 
-/// What changes.
+/// A change to a file record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FileChange {
-    /// The file is met: makes the record if there is none.
+    /// Creates the record if it does not exist.
     Meet {
-        /// Identity, which is compared as a whole.
+        /// The file's identity. An existing record must match it exactly.
         key: HandleKey,
         /// log2 of the region size of a new record, in bytes.
         region_log2: u8,
         /// Truncate epoch of a new record: see [`super::FileTable::first_epoch`].
         epoch: TruncateEpoch,
-        /// What the backing file system has.
+        /// The file's size and mtime on the BFS.
         guard: Guard,
     },
-    /// Registers the first regions of a run.
+    /// Registers the first regions of a run. Only registered regions can hold data.
     Register {
         /// The run.
         run: u32,
-        /// How many.
+        /// Number of regions, counted from the start of the run.
         regions: u32,
     },
     /// Raises the size, if the epoch is still the current one.
     Raise {
-        /// Truncate epoch under which it was reached.
+        /// The truncate epoch in which the size was reached.
         epoch: TruncateEpoch,
-        /// The size; 0 for none.
+        /// The new size, or 0 to leave it unchanged.
         size: u64,
-        /// Modification time to take over; 0 for none.
+        /// The new modification time, or 0 to leave it unchanged.
         mtime_ns: i64,
     },
-    /// Reserves room at the end.
+    /// Reserves a range at the end of the file for an append.
     Append {
-        /// So many bytes.
+        /// Length in bytes.
         len: u64,
     },
-    /// The intent of a truncate (rule 7).
+    /// The intent to truncate. See invariant 7 (truncate).
     TruncateBegin {
         /// The new size.
         size: u64,
-        /// Who asks.
+        /// The requesting session.
         session: SessionId,
-        /// His number for it.
+        /// The request's sequence number in that session.
         sequence: ClientSequence,
-        /// The process that will call the backing file system (rule 10).
+        /// The process that will call the BFS. See invariant 10 (fencing).
         process: ProcessId,
     },
-    /// The truncate's intent passes to another process: its own is proven gone.
+    /// Transfers the truncate intent to another process after its owner was fenced.
     TruncateResume {
         /// The new process.
         process: ProcessId,
     },
-    /// The backing file system has been truncated.
+    /// The file has been truncated on the BFS.
     TruncateDone {
         /// The epoch.
         epoch: TruncateEpoch,
-        /// What it has now; none if the file is gone.
+        /// The new BFS stamp, or `None` if the file is gone.
         guard: Option<Guard>,
     },
-    /// What the backing file system has after a change of our own.
+    /// Updates the BFS stamp after Burstbay itself changed the file.
     SetGuard {
-        /// That.
+        /// The new stamp.
         guard: Guard,
     },
-    /// The file changed behind our back, and no bytes of it are here: start again from that.
+    /// Adopts the state on the BFS after an out-of-band change. No data of the file is buffered.
     Rebase {
-        /// What the backing file system has.
+        /// The file's size and mtime on the BFS.
         guard: Guard,
     },
     /// A sync session begins.
@@ -98,69 +98,71 @@ pub enum FileChange {
     SyncEnd {
         /// The operation.
         op: OpId,
-        /// What the backing file system has now; none if that could not be read.
+        /// The new BFS stamp, or `None` if it could not be read.
         guard: Option<Guard>,
     },
-    /// The file changed behind our back while there was dirty data here, or that was settled.
+    /// Sets or clears the conflict flag. A conflict is an out-of-band change to a file that has
+    /// dirty data.
     SetConflict {
         /// Whether there is a conflict.
         conflict: bool,
     },
-    /// Exempts the file from the automatic engine, or not.
+    /// Pins or unpins the file. A pinned file is exempt from automatic sync and purge.
     SetPinned {
-        /// Whether.
+        /// Whether the file is pinned.
         pinned: bool,
     },
-    /// The last name was removed while the file was open, or there is another name after all.
+    /// Set when the last link of an open file is removed. Cleared if the file turns out to have
+    /// another link.
     SetHidden {
-        /// Whether.
+        /// Whether the file has only its hidden link.
         hidden: bool,
     },
-    /// The file is gone: its regions are being dropped.
+    /// The file was deleted, and its regions are being dropped.
     DropBegin,
-    /// Every region has dropped it: the record goes.
+    /// All regions are dropped. Removes the record.
     DropEnd,
-    /// Forgets a record that says nothing any more.
+    /// Removes a record that holds no information beyond what the BFS has.
     Forget,
 }
 
-/// Why a change was refused. Nothing has changed.
+/// The reason why a change was rejected. The record is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileRefusal {
     /// There is no record.
     Unknown,
-    /// The record is of another file: this one was deleted and made again.
+    /// The record belongs to another file: the file was deleted and recreated.
     OtherFile,
     /// The file is being dropped.
     Dropping,
-    /// Another truncate is under way.
+    /// Another truncate is in progress.
     Truncating,
-    /// Another sync session is under way, or this one is not.
+    /// Another sync session is in progress, or the named one is not.
     Syncing,
-    /// The file would be larger than a file can be.
+    /// The file would exceed the maximum file size.
     TooLarge,
     /// The record is still needed.
     Needed,
 }
 
-/// What a change answers.
+/// The result of applying a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileOutcome {
-    /// Done, or had no effect that is wanted.
+    /// The change was applied, or needed no action.
     Done,
-    /// Room was reserved.
+    /// A range was reserved for an append.
     Reserved {
-        /// From here on.
+        /// Its offset.
         at: u64,
     },
-    /// A truncate begins, or had begun before under the same number.
+    /// A truncate has begun, now or for an earlier copy of the same request.
     Truncating {
         /// Its epoch.
         epoch: TruncateEpoch,
         /// True if this is a retry.
         again: bool,
     },
-    /// Not done.
+    /// The change was rejected.
     Refused(FileRefusal),
 }
 

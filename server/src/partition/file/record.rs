@@ -1,4 +1,4 @@
-//! What the partition of (file, region 0) knows of a file.
+//! The file record: per-file state, held by the partition of the file's region 0.
 
 use bb_proto::meta::Guard;
 use bb_proto::{ClientSequence, DecodeError, OpId, Reader, RegionIndex, SessionId};
@@ -10,21 +10,21 @@ use crate::partition::table::{
 };
 use crate::process_id::ProcessId;
 
-/// Regions of a run.
+/// Number of regions in a run. Regions are registered with the file record run by run.
 pub const RUN_REGIONS: u32 = 1024;
 
-/// Truncates that are remembered. A retry is answered from them; regions that have bytes are never
-/// more than one behind, since a truncate is done only when each has applied it.
+/// Number of truncates kept in a record, for recognizing retries. A region that holds data is at
+/// most one truncate behind, because a truncate completes only after every region has applied it.
 const TRUNCATES_MAX: usize = 16;
 
-/// Identity on the backing file system, without its UUID: that is the cluster's.
+/// A BFS handle without the BFS UUID, which is the same for the whole cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HandleKey {
     /// Type of the handle.
     pub handle_type: i32,
     /// The handle.
     pub handle: Box<[u8]>,
-    /// Birth time in ns since 1970, 0 where the handle holds a generation.
+    /// Birth time in nanoseconds since 1970, or 0 if the handle contains a generation.
     pub birth_ns: i64,
 }
 
@@ -35,13 +35,14 @@ pub struct Truncate {
     pub epoch: TruncateEpoch,
     /// The size it gave the file.
     pub size: u64,
-    /// Who asked, so that a retry is known.
+    /// The requesting session. Together with `sequence`, it identifies a retry.
     pub session: SessionId,
-    /// His number for it.
+    /// The request's sequence number in that session.
     pub sequence: ClientSequence,
 }
 
-/// A sync session: several primaries write the file meanwhile (the guard is not compared).
+/// A sync in progress. Several primaries write the file during it, so the BFS stamp is not
+/// compared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SyncSession {
     /// The operation.
@@ -53,59 +54,60 @@ pub struct SyncSession {
 /// A run of regions of which the first `regions` are registered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Run {
-    /// Number: region / 1,024.
+    /// The run's index: region / 1,024.
     pub run: u32,
-    /// How many, from its start.
+    /// Number of registered regions, counted from the start of the run.
     pub regions: u32,
 }
 
-/// What can happen to a file only now and then. Boxed: most records have none of it.
+/// Rarely used fields of a file record. They are boxed because most records have none.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Rare {
     /// Recent truncates, oldest first.
     pub truncates: Vec<Truncate>,
-    /// The process of the newest truncate while it is not done on the backing file system.
+    /// The process that runs the newest truncate, until that truncate completes on the BFS.
     pub truncating: Option<ProcessId>,
     /// Sync session.
     pub sync: Option<SyncSession>,
-    /// Exempt from the automatic engine.
+    /// Exempt from automatic sync and purge.
     pub pinned: bool,
-    /// Changed on the backing file system while there was dirty data here.
+    /// The file changed out of band while it had dirty data.
     pub conflict: bool,
-    /// Its last name was removed while it was open.
+    /// The last link was removed while the file was open.
     pub hidden: bool,
-    /// Its data is being dropped: the record goes when every region has.
+    /// The file's data is being dropped. The record is removed when all regions are done.
     pub dropping: bool,
 }
 
 /// A file record.
 ///
-/// 112 bytes, 16 for the id and about 30 in the map; with a handle of 8 bytes and one run 170 in
-/// all, and 56 more (40 per remembered truncate) while anything of [`Rare`] is there.
+/// It takes 112 bytes, plus 16 for the id and about 30 in the map. With an 8-byte handle and one
+/// run, the total is 170. If any field of [`Rare`] is set, add 56 bytes, and 40 per recorded
+/// truncate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileRecord {
     /// Identity.
     pub key: HandleKey,
-    /// Size in bytes, with dirty data.
+    /// Size in bytes, including dirty data.
     pub size: u64,
-    /// Modification time of the application's last write; 0: the backing file system's holds.
+    /// Time of the application's last write, or 0 if the mtime on the BFS applies.
     pub mtime_ns: i64,
     /// Truncate epoch.
     pub epoch: TruncateEpoch,
-    /// What the backing file system had when we last looked.
+    /// The file's size and mtime on the BFS when they were last checked.
     pub guard: Guard,
     /// log2 of the region size in bytes.
     pub region_log2: u8,
     /// Registered runs, sorted.
     pub runs: Vec<Run>,
-    /// The rest.
+    /// Rarely used fields.
     pub rare: Option<Box<Rare>>,
 }
 
 const _: () = assert!(size_of::<FileRecord>() <= 112);
 
 impl FileRecord {
-    /// What is rare, for reading.
+    /// The rarely used fields, or their defaults.
     pub fn rare(&self) -> &Rare {
         static NONE: Rare = Rare {
             truncates: Vec::new(),
@@ -119,7 +121,7 @@ impl FileRecord {
         self.rare.as_deref().unwrap_or(&NONE)
     }
 
-    /// Changes what is rare; nothing is kept where nothing is left of it.
+    /// Modifies the rarely used fields. Frees their box if all return to their defaults.
     pub fn change_rare<T>(&mut self, change: impl FnOnce(&mut Rare) -> T) -> T {
         let mut rare = self.rare.take().unwrap_or_default();
         let result = change(&mut rare);
@@ -129,7 +131,7 @@ impl FileRecord {
         result
     }
 
-    /// True if the record says nothing that the backing file system does not say.
+    /// True if the record holds no information beyond what the BFS has.
     pub fn is_needless(&self) -> bool {
         self.runs.is_empty()
             && self.size == self.guard.size
@@ -140,7 +142,7 @@ impl FileRecord {
             && !(self.rare().hidden || self.rare().dropping)
     }
 
-    /// Remembers a truncate.
+    /// Adds a truncate to the history.
     pub fn remember(&mut self, truncate: Truncate) {
         self.change_rare(|rare| {
             if rare.truncates.len() == TRUNCATES_MAX {
@@ -152,7 +154,7 @@ impl FileRecord {
         });
     }
 
-    /// What a region has to know that has seen truncates up to `after`.
+    /// The file state needed by a region that has applied truncates up to epoch `after`.
     pub fn terms(&self, after: TruncateEpoch) -> RegionTerms {
         let missed = self.rare().truncates.iter().filter(|t| t.epoch > after).map(|t| t.size);
         RegionTerms {
@@ -170,7 +172,7 @@ impl FileRecord {
         found.is_ok_and(|at| index < self.runs[at].regions)
     }
 
-    /// Registers the first `regions` of a run; true if that changed anything.
+    /// Registers the first `regions` of a run. Returns true if the record changed.
     pub fn register(&mut self, run: u32, regions: u32) -> bool {
         match self.runs.binary_search_by_key(&run, |r| r.run) {
             Ok(at) if self.runs[at].regions >= regions => false,
@@ -192,12 +194,12 @@ impl FileRecord {
             .flat_map(|r| (0..r.regions).map(move |i| RegionIndex(r.run * RUN_REGIONS + i)))
     }
 
-    /// Runs that are registered as a whole: what clients need not register again.
+    /// The fully registered runs, which clients need not register again.
     pub fn whole_runs(&self) -> Vec<u32> {
         self.runs.iter().filter(|r| r.regions == RUN_REGIONS).map(|r| r.run).collect()
     }
 
-    /// First region that is not registered, for each run that is registered in part.
+    /// The first unregistered region of each partly registered run.
     pub fn run_ends(&self) -> Vec<u32> {
         let parts = self.runs.iter().filter(|r| r.regions < RUN_REGIONS);
         parts.map(|r| r.run * RUN_REGIONS + r.regions).collect()

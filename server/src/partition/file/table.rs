@@ -1,4 +1,4 @@
-//! The file records of a partition, and how they change.
+//! A partition's table of file records, and how mutations are applied to it.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use crate::planted::{self, Planted};
 /// Largest offset in a file.
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 
-/// Whether a file may have regions of this size in that run. The last run that a number could name is
-/// left out, so that what follows it has a number, too.
+/// Whether a file with this region size can have the given run of regions. The last representable
+/// run is excluded, so that the index after its end does not overflow.
 pub fn has_run(run: u32, region_log2: u8) -> bool {
     let first = u64::from(run) * u64::from(RUN_REGIONS);
     first <= FILE_BYTES_MAX >> region_log2 && run < u32::MAX / RUN_REGIONS
@@ -25,15 +25,15 @@ pub fn has_run(run: u32, region_log2: u8) -> bool {
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct FileTable {
     records: BTreeMap<Fid, FileRecord>,
-    /// The newest truncate epoch of any record that has gone: a file that comes back must not
-    /// start below what its regions and clients have seen, also if it was truncated more often
-    /// than once a tick.
+    /// The highest truncate epoch of any removed record. A recreated record must not start below an
+    /// epoch that its regions and clients have seen, even if the file was truncated more than once
+    /// per tick.
     epoch_floor: TruncateEpoch,
     memory_bytes: u64,
 }
 
 impl FileTable {
-    /// A record.
+    /// Looks up a record.
     pub fn get(&self, fid: Fid) -> Option<&FileRecord> {
         self.records.get(&fid)
     }
@@ -43,12 +43,12 @@ impl FileTable {
         self.records.iter().map(|(fid, record)| (*fid, record))
     }
 
-    /// How many.
+    /// Number of records.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// True if there are none.
+    /// True if there are no records.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
@@ -60,7 +60,7 @@ impl FileTable {
         }
     }
 
-    /// Changes a record and keeps the count of bytes.
+    /// Modifies a record and updates the memory accounting.
     fn change(
         &mut self,
         fid: Fid,
@@ -75,13 +75,13 @@ impl FileTable {
         outcome
     }
 
-    /// The truncate epoch at which a file begins that is met at `tick`: past all that its regions and
-    /// clients can have seen of an earlier record.
+    /// The initial truncate epoch for a record created at `tick`. It is higher than any epoch that
+    /// regions and clients can have seen for an earlier record.
     pub fn first_epoch(&self, tick: Tick) -> TruncateEpoch {
         TruncateEpoch(tick.0.max(self.epoch_floor.0 + 1))
     }
 
-    /// The record that a file gets which is met like this.
+    /// The record that a `Create` change would create, or `None` for any other change.
     pub fn new_record(met: &FileChange) -> Option<FileRecord> {
         let FileChange::Meet { key, region_log2, epoch, guard } = met else { return None };
         Some(FileRecord {
@@ -114,7 +114,7 @@ impl FileTable {
     }
 }
 
-/// A change of a record that is there.
+/// Applies a change to an existing record.
 fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
     if record.rare().dropping && !matches!(change, FileChange::DropBegin) {
         return FileOutcome::Refused(FileRefusal::Dropping);
@@ -156,7 +156,8 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
     FileOutcome::Done
 }
 
-/// Rule 7: a size that was reached under an old epoch was cut off since.
+/// Invariant 7 (truncate): a size reached in an older epoch has been truncated since, so it is
+/// ignored.
 fn raise(record: &mut FileRecord, epoch: TruncateEpoch, size: u64, mtime_ns: i64) {
     if epoch == record.epoch || planted::is(Planted::OldSizeRaise) {
         record.size = record.size.max(size.min(FILE_BYTES_MAX));
@@ -182,7 +183,7 @@ fn truncate(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             let epoch = TruncateEpoch(record.epoch.0 + 1);
             record.epoch = epoch;
             record.size = *size;
-            // The backing file system's new time holds, until the next write.
+            // The mtime that the truncate sets on the BFS applies until the next write.
             record.mtime_ns = 0;
             record.remember(Truncate {
                 epoch,

@@ -1,4 +1,4 @@
-//! File records against a simple model, through log and snapshot.
+//! Tests of the file table, including replay from the log and from snapshots.
 
 use bb_proto::meta::Guard;
 use bb_proto::{
