@@ -1,6 +1,10 @@
-//! Opens that may make a file, without O_EXCL. Done twice they do no harm; done late they would bring
-//! a removed file back. So what is logged is not each of them, but that this process does such things
-//! (decision 22).
+//! Opening and creating files.
+//!
+//! `open(O_CREAT)` without `O_EXCL` is idempotent, so a retry is safe. However, a call that
+//! completes late on a failed primary could recreate an unlinked file. The primary therefore logs
+//! one *blanket create intent*, which covers all creates first sent up to a given tick, instead of
+//! one intent per create. A new primary serves a retry that such an intent covers only after the
+//! intent's owner is fenced. See decision 22.
 
 use std::rc::Rc;
 
@@ -13,18 +17,18 @@ use crate::partition::session::SessionChange;
 use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 
-/// How far a client's tick may be ahead of this server's, which hears of it later.
+/// How far a client's tick may be ahead of this server's, which may receive each tick later.
 const AHEAD_TICKS: u64 = 5;
 
 impl WriteThrough {
-    /// Opens what is there, or makes it.
+    /// Handles `open(O_CREAT)` without `O_EXCL`: opens the file, creating it if it does not exist.
     pub(super) async fn open_or_make(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         tenure: Option<u64>,
         request: &Request,
     ) -> Result<NamespaceReply, Failure> {
-        // The role is not given away before this has ended.
+        // This guard delays a handover of the primary role until the open has finished.
         let _work = partition.begin_work();
         let (process, sent) = (self.parts.process(), Tick(request.sent_tick));
         if request.again && !planted::is(Planted::SettleUnproven) {
@@ -35,7 +39,8 @@ impl WriteThrough {
             }
         }
         if !partition.state().sessions.may_make(process, sent) {
-            // What is there is opened without: nobody need wait for the end of this process then.
+            // Try the open without `O_CREAT` first. An existing file needs no intent, so a later
+            // primary does not have to wait for this process to be fenced.
             match self.repeatable(&without_creation(request)).await {
                 Err(failure) if failure.errno == libc::ENOENT => {}
                 result => return result,
@@ -53,7 +58,8 @@ impl WriteThrough {
         self.repeatable(request).await
     }
 
-    /// What a process before may still make must be over before its clients are served again.
+    /// Removes the blanket create intent of a previous primary, in the background, once that
+    /// process is fenced. Until then, retries of the creates that it covers are rejected.
     pub(super) fn end_standing(self: &Rc<Self>, partition: &Rc<Partition>, before: ProcessId) {
         let (this, partition) = (self.clone(), partition.clone());
         let tenure = partition.tenure();
@@ -71,7 +77,7 @@ impl WriteThrough {
     }
 }
 
-/// The same that only opens what is there.
+/// A copy of `request` without `O_CREAT`.
 fn without_creation(request: &Request) -> Request {
     let mut request = request.clone();
     if let Some(NamespaceOp::Open(open)) = &mut request.op {
@@ -80,12 +86,12 @@ fn without_creation(request: &Request) -> Request {
     request
 }
 
-/// True for an open that makes a file if there is none, and does no harm if it is done twice.
+/// True for an open with `O_CREAT` but without `O_EXCL`.
 pub(super) const fn may_make(open: &OpOpen) -> bool {
     open.flags & (libc::O_CREAT | libc::O_EXCL) == libc::O_CREAT
 }
 
-/// The same for an operation.
+/// True if the operation needs a blanket create intent.
 pub(super) fn is_standing(op: Option<&NamespaceOp>) -> bool {
     matches!(op, Some(NamespaceOp::Open(open)) if may_make(open))
 }

@@ -1,4 +1,8 @@
-//! Operations that must not be done twice: intent, backing file system, result (rule 8).
+//! Operations that must run exactly once: unlink, rename, mkdir, rmdir and exclusive create.
+//!
+//! The primary logs an intent, calls the BFS and logs the result. An operation with an intent but
+//! no result is in doubt. It is resolved by checking on the BFS whether it took effect. See
+//! invariant 8 (namespace operations).
 
 use std::rc::Rc;
 
@@ -19,20 +23,23 @@ use crate::partition::{Mutation, Partition};
 use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 
-/// How much older than its intent a directory or file may look that the intent made: clocks of
-/// the backing file system's servers differ, and its times are coarse. Nothing was there when the
-/// intent was logged, so this concerns only what somebody else has moved there since.
+/// How much older than its intent a file or directory may appear and still count as created by that
+/// intent. The clocks of BFS servers differ, and BFS timestamps are coarse. The name did not exist
+/// when the intent was logged, so this only matters for an object that another client has moved
+/// there since.
 const CLOCK_SLACK_NS: i64 = 2_000_000_000;
 
-/// Looks at a name whose looks may miss what is there.
+/// Number of lookups that must all fail before a name counts as absent. A single lookup on the BFS
+/// can lose a race and miss an existing entry.
 const LOOKS: u32 = 3;
-/// The same before anything is made: each that makes something waits for them.
+/// Like [`LOOKS`], for the check before a create or mkdir. It is lower because every such operation
+/// waits for these lookups.
 const LOOKS_BEFORE: u32 = 2;
 
 type Number = (SessionId, ClientSequence);
 
 impl WriteThrough {
-    /// A new operation.
+    /// Runs a new operation: checks the names, logs the intent, calls the BFS and logs the result.
     pub(super) async fn begin(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -43,8 +50,8 @@ impl WriteThrough {
         let (source, victim) = match self.look_before(&request).await {
             Ok(victims) => victims,
             Err(failure) => {
-                // Not logged: nothing was begun. A copy of the request that comes late must hear
-                // the same, and not be carried out.
+                // Nothing was started, so nothing is logged. Cache the error, so that a delayed
+                // duplicate of the request gets the same reply and is not executed.
                 self.remember(number, &Err(failure.clone()));
                 return Err(failure);
             }
@@ -70,8 +77,8 @@ impl WriteThrough {
         }
         let result = match self.execute(partition, number, &intent).await {
             Ok(reply) if makes_a_file(&intent) => {
-                // Its client need not wait for the log: if this is lost, it asks no more, or finds
-                // its file (see `forsaken`).
+                // Reply without waiting for the log. If the result record is lost, the client
+                // either does not retry or finds its file (see `resolve_abandoned_create`).
                 let answer = Answer::Done(Box::new(reply.clone()));
                 let end = SessionChange::End { sequence: number.1, answer, gone: Vec::new() };
                 let result = Ok(reply);
@@ -82,15 +89,17 @@ impl WriteThrough {
             result => self.end(partition, number, result).await,
         };
         if final_answer(&result).is_none() {
-            // Its client has the first word.
+            // Give the client a chance to retry before resolving it in the background.
             self.settle_later(partition, number, super::RETRY);
         }
         result
     }
 
-    /// A file that a process before was to make, and whose client does not ask for it (any more). It may
-    /// have been answered, and the file removed since: nothing is made then. If the client asks after
-    /// all, it finds its file, or begins anew.
+    /// Resolves an in-doubt exclusive create that its client is not retrying.
+    ///
+    /// This never creates the file: the client may have received a reply, and the file may have
+    /// been unlinked since. If the client does retry later, it either finds its file or starts the
+    /// operation again.
     pub(super) async fn forsaken(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -113,7 +122,8 @@ impl WriteThrough {
         self.log(partition, number.0, change).await.map(drop)
     }
 
-    /// The process before must be proven gone (rule 10): what it began could still happen.
+    /// Takes over an intent from `previous`, which must be fenced first because its BFS call could
+    /// still complete. See invariant 10 (fencing).
     async fn take_over(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -133,7 +143,7 @@ impl WriteThrough {
         self.parts.bfs.check().await.map_err(|error| undecided(&error))
     }
 
-    /// One in doubt: begun, and its result not known.
+    /// Resolves an in-doubt operation, executing it if it did not take effect.
     pub(super) async fn settle(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -159,8 +169,9 @@ impl WriteThrough {
         result: Result<NamespaceReply, Failure>,
     ) -> Result<NamespaceReply, Failure> {
         let Some(answer) = final_answer(&result) else { return result };
-        // Also where nothing was removed: the file may have been given a hidden name for it. Whether another
-        // client's removal needs that, the file's own server knows.
+        // Notify the file's partition even if nothing was removed, because the attempt may have
+        // created a hidden link. Only that partition knows whether another client's unlink still
+        // needs the link.
         let gone = {
             let state = partition.state();
             let session = state.sessions.iter().find(|(id, _)| *id == number.0);
@@ -178,9 +189,12 @@ impl WriteThrough {
         result
     }
 
-    /// What the names say before anything is logged: identities of what the operation removes or
-    /// moves. What makes something is begun only where nothing is, so that after an I/O error what
-    /// was there before is not taken for our own work; the price is two lookups.
+    /// Looks up the operation's names before the intent is logged. Returns the BFS handles of the
+    /// object to be removed or moved (the source) and of the object that a rename replaces (the
+    /// victim).
+    ///
+    /// A create or mkdir starts only if the name does not exist. Otherwise, after an I/O error, an
+    /// existing object could be mistaken for the operation's result. This costs two lookups.
     async fn look_before(
         &self,
         request: &Request,
@@ -201,8 +215,8 @@ impl WriteThrough {
             Some(
                 NamespaceOp::Mkdir(OpMode { path, .. }) | NamespaceOp::Open(OpOpen { path, .. }),
             ) => {
-                // One look may lose a race. If the call then ends with an I/O error, what another
-                // client has just made would pass for ours.
+                // One lookup may lose a race. If the create then failed with an I/O error, another
+                // client's new file would be mistaken for this one.
                 for _ in 0..LOOKS_BEFORE {
                     match self.ours(look(path).await).await {
                         Err(failure) if failure.errno == libc::ENOENT => {}
@@ -218,7 +232,8 @@ impl WriteThrough {
         })
     }
 
-    /// Whether an operation in doubt was done: its answer then, nothing if it is to be done (again).
+    /// Checks on the BFS whether an in-doubt operation took effect. Returns its reply if it did, or
+    /// `None` if it must be executed.
     async fn outcome(&self, intent: &Intent) -> Result<Option<NamespaceReply>, Failure> {
         let (path, made) = match &intent.request.op {
             Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)) => (&op.path, None),
@@ -229,7 +244,7 @@ impl WriteThrough {
         };
         let found = self.look_again(path).await?;
         match (made, found) {
-            // Nothing there: a creation was not done, a removal was.
+            // The name does not exist: a create did not happen, and a removal did.
             (Some(_), None) => Ok(None),
             (None, found) => {
                 let same =
@@ -250,9 +265,11 @@ impl WriteThrough {
         }
     }
 
-    /// What a name means now, as the server sees it: what the caller may see can have changed. That
-    /// it means nothing is believed only if every look says so: one may lose a race, and what
-    /// follows from it (that a rename was done) can't be taken back.
+    /// Looks up `path` with the server's credentials, because the caller's permissions may have
+    /// changed.
+    ///
+    /// The name counts as absent only if every lookup fails. One lookup may lose a race, and a
+    /// wrong conclusion (such as "the rename happened") cannot be undone.
     async fn look_again(&self, path: &[u8]) -> Result<Option<Found>, Failure> {
         for _ in 0..LOOKS {
             match self.parts.bfs.lookup(&Credentials::default(), path, true).await {
@@ -266,7 +283,8 @@ impl WriteThrough {
         Ok(None)
     }
 
-    /// True if what is there is what the intent made: empty, the caller's, and not older.
+    /// True if `found` is the object that the intent created: it has the right type, is empty,
+    /// belongs to the caller and is not older than the intent.
     async fn is_ours(&self, intent: &Intent, path: &[u8], found: &Found) -> Result<bool, Failure> {
         let attributes = &found.attributes;
         let kind = match intent.request.op {
@@ -286,7 +304,7 @@ impl WriteThrough {
         Ok(page.map_err(|error| undecided(&error))?.entries.is_empty())
     }
 
-    /// Does it on the backing file system.
+    /// Executes the operation on the BFS.
     async fn execute(
         &self,
         partition: &Rc<Partition>,
@@ -322,8 +340,8 @@ impl WriteThrough {
         Ok(NamespaceReply::default())
     }
 
-    /// Where nothing was seen under the new name, the call may replace nothing: the look may have
-    /// missed what is there, or it came since, and its bytes would stay here for ever.
+    /// Renames a file. If the lookup found no target, the rename must not replace one. The lookup
+    /// may have missed it, or it may be new, and its buffered data would never be dropped.
     async fn rename(
         &self,
         partition: &Rc<Partition>,
@@ -339,7 +357,7 @@ impl WriteThrough {
             let flags = libc::RENAME_NOREPLACE;
             match self.rename_over(intent, op, flags).await {
                 Err(failure) if failure.errno == libc::EEXIST => {}
-                // The backing file system does not know the flag.
+                // The BFS does not support `RENAME_NOREPLACE`.
                 Err(failure) if failure.errno == libc::EINVAL => {
                     return self.rename_over(intent, op, op.flags).await;
                 }
@@ -378,7 +396,8 @@ impl WriteThrough {
         Ok(NamespaceReply::default())
     }
 
-    /// Gives a file that is about to lose its last name a hidden one, if a client has it open.
+    /// Silly-rename: creates a hidden link to a file that is about to lose its last link, if a
+    /// client has it open.
     async fn keep_if_open(&self, binding: &Binding) -> Result<(), Failure> {
         let fid = fid_of(binding);
         if planted::is(Planted::DropBeforeBfsAgreed) {
@@ -391,19 +410,19 @@ impl WriteThrough {
         let found = self.parts.bfs.stat(binding).await;
         let attributes = match confirmed(&*self.parts.bfs, found).await {
             Ok(attributes) => attributes,
-            // Gone: then the call itself says what is wrong.
+            // The file is gone. The removal itself will report the error.
             Err(BfsError::Errno(libc::ESTALE)) => return Ok(()),
             Err(error) => return Err(refusal(&error)),
         };
-        // The second one may be the hidden name, left by an attempt before this; where it is not, a
-        // hidden name that was not needed goes with the last close.
+        // With two links, the second may be the hidden link of an earlier attempt. If it is not,
+        // the unneeded hidden link is removed at the last close.
         if attributes.links > 2 {
             return Ok(());
         }
         self.sure(self.parts.bfs.keep(binding, &hidden_name(fid)).await).await
     }
 
-    /// Removes the name of `victim`, if anything is to be removed, by `call`.
+    /// Runs `call`, which removes a link to `victim` if there is one.
     async fn remove(
         &self,
         intent: &Intent,
@@ -416,7 +435,8 @@ impl WriteThrough {
         self.removed(intent, call().await).await
     }
 
-    /// An I/O error says nothing about what was done: then the names tell.
+    /// Checks the result of a removal. After an I/O error the effect is unknown, so the names on
+    /// the BFS decide.
     async fn removed(&self, intent: &Intent, result: Result<(), BfsError>) -> Result<(), Failure> {
         match result {
             Err(error) if is_doubtful(&error) => match self.outcome(intent).await {
@@ -428,14 +448,14 @@ impl WriteThrough {
         }
     }
 
-    /// The same for what makes something.
+    /// Checks the result of a create or mkdir.
     async fn made(
         &self,
         intent: &Intent,
         result: Result<Found, BfsError>,
     ) -> Result<Found, Failure> {
         match result {
-            // In doubt: the next attempt looks whether it is there.
+            // The operation is in doubt. The next attempt checks whether the object exists.
             Err(error) if is_doubtful(&error) => {
                 let detail = format!("it is not known whether it was done: {error}");
                 tracing::warn!(session = intent.request.session, "{detail}");
@@ -446,7 +466,7 @@ impl WriteThrough {
     }
 }
 
-/// While the names cannot be read, what was done is not known.
+/// Converts a BFS error during resolution to a retryable failure. The operation stays in doubt.
 fn undecided(error: &BfsError) -> Failure {
     match error {
         BfsError::Errno(_) => Failure::new(Code::Busy, format!("cannot look: {error}")),

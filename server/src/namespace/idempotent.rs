@@ -1,4 +1,5 @@
-//! Operations that may be done twice, and those that only read.
+//! Idempotent and read-only namespace operations. They need no intent, because running one twice is
+//! harmless.
 
 use bb_proto::meta::{
     Attributes, Done, FileHandle, FileOpen, FileSize, FileStat, FileState, FileTruncate, Guard,
@@ -16,12 +17,14 @@ use crate::files::context::refusal;
 use crate::files::fid_of;
 
 impl WriteThrough {
-    /// Rule 11: "no such file", or "file exists", counts only if this is the backing file system.
+    /// Converts a BFS result. An errno such as `ENOENT` or `EEXIST` is trusted only if the file
+    /// system is still the BFS. See invariant 11 (BFS identity).
     pub(super) async fn sure<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
         confirmed(&*self.parts.bfs, result).await.map_err(|error| refusal(&error))
     }
 
-    /// And what is found counts only if it is on the backing file system, not beneath it.
+    /// Like [`Self::sure`], but also checks that the file found is on the BFS and not in the
+    /// directory beneath its mount point.
     pub(super) async fn ours(&self, result: Result<Found, BfsError>) -> Result<Found, Failure> {
         let found = self.sure(result).await?;
         if found.binding.bfs == self.parts.bfs.uuid() {
@@ -40,7 +43,8 @@ impl WriteThrough {
                 let pass = async |limit| {
                     let page =
                         self.sure(bfs.readdir(caller, &op.path, &op.after, limit).await).await?;
-                    // A listing has no binding: it may be that of the directory beneath.
+                    // A listing carries no BFS handle, so it could come from the directory beneath
+                    // the mount point.
                     bfs.check().await.map_err(|error| refusal(&error))?;
                     Ok(page)
                 };
@@ -73,7 +77,8 @@ impl WriteThrough {
         Ok(NamespaceReply::default())
     }
 
-    /// Attributes of the backing file system under the size and time that applications made.
+    /// Returns the BFS attributes, with size and mtime overridden by the file record, which
+    /// includes buffered writes.
     async fn stat(&self, request: &Request, op: &OpPath) -> Result<NamespaceReply, Failure> {
         let found = self.parts.bfs.lookup(&request.credentials, &op.path, op.no_follow).await;
         let found = self.ours(found).await?;
@@ -112,7 +117,7 @@ impl WriteThrough {
                 let open =
                     |flags| self.parts.bfs.open(&request.credentials, &op.path, flags, op.mode);
                 match open(op.flags).await {
-                    // Whether it was made is not known: if so, it is opened.
+                    // The file may or may not have been created. If it exists, open it.
                     Err(error) if may_make(op) && is_doubtful(&error) => {
                         match open(op.flags & !libc::O_CREAT).await {
                             Err(BfsError::Errno(libc::ENOENT)) => {
@@ -130,21 +135,23 @@ impl WriteThrough {
         self.opened(request, op, found).await
     }
 
-    /// True if the caller has shown that it had the file open with these rights: then it is opened as
-    /// what it is, under whatever name, and its mode does not matter, as for any open file.
+    /// True if the caller proves, with its old capability, that it had the file open with these
+    /// rights. The file is then reopened by handle. As for any open file, its current name and mode
+    /// do not matter.
     fn may_reopen(&self, request: &Request, op: &OpOpen, again: &OpenAgain) -> bool {
         let had = Capability::from(&again.capability);
         let given =
             signed(&self.parts.shared, Capability { signature: [0; 16], ..had }, request.owner);
         let mut wanted = rights_of(op.flags);
         if op.flags & libc::O_TRUNC != 0 {
-            // As the kernel asks for it, whatever else the file is opened for.
+            // As in the kernel, `O_TRUNC` requires write permission in any access mode.
             wanted.0 |= Rights::WRITE.0;
         }
         given == had && had.rights.allows(wanted) && fid_of(&again.binding) == had.fid
     }
 
-    /// The file is open on the backing file system: opens it at its record, and cuts it if asked.
+    /// Completes an open after the BFS call: registers it with the file's partition, and truncates
+    /// the file if `O_TRUNC` is set.
     pub(super) async fn opened(
         &self,
         request: &Request,
@@ -159,7 +166,7 @@ impl WriteThrough {
         let path = if rights.allows(Rights::WRITE) { &op.path[..] } else { &[] };
         let mut file = self.open_record(request, &found, rights, path).await?;
         if found.created {
-            // This answer is kept, and nothing was in the file when it was made.
+            // This reply is stored for retries, and a new file has no data to include.
             file.start = None;
         } else if op.flags & libc::O_TRUNC != 0 {
             let state = self.cut(request, fid_of(&found.binding), 0).await?;
@@ -193,7 +200,7 @@ impl WriteThrough {
         self.parts.ask_file(Kind::FileOpen, fid, &ask).await
     }
 
-    /// Truncates under the number of the request: a copy that comes late is known by it.
+    /// Truncates under the request's operation id, so that a delayed duplicate is recognized.
     async fn cut(&self, request: &Request, fid: Fid, size: u64) -> Result<FileState, Failure> {
         let ask = FileTruncate {
             capability: (&Capability::server(fid)).into(),
@@ -209,7 +216,7 @@ impl WriteThrough {
         request: &Request,
         op: &OpTruncate,
     ) -> Result<NamespaceReply, Failure> {
-        // Permission first: opens for writing as the caller.
+        // Check permission first, by opening the file for writing as the caller.
         let opened = self.parts.bfs.open(&request.credentials, &op.path, libc::O_WRONLY, 0).await;
         let found = self.ours(opened).await?;
         if !is_regular(&found.attributes) {
@@ -252,7 +259,7 @@ impl WriteThrough {
                 mtime_ns,
             };
             match self.parts.ask_file::<_, FileState>(Kind::FileSize, fid, &tell).await {
-                // Nothing of the file is here: the backing file system's time holds.
+                // The file has no record, so the mtime on the BFS applies.
                 Err(failure) if failure.kind() == Code::StaleFile => {}
                 result => drop(result?),
             }
@@ -274,7 +281,7 @@ const fn is_regular(attributes: &Attributes) -> bool {
     attributes.mode & libc::S_IFMT == libc::S_IFREG
 }
 
-/// Says which file something is about, and permits nothing.
+/// A `FileHandle` that identifies a file but grants no rights.
 fn name_of(fid: Fid, state: &FileState) -> FileHandle {
     let (session, rights) = (SessionId(0), Rights(0));
     FileHandle {
@@ -297,10 +304,10 @@ const fn rights_of(flags: i32) -> Rights {
     }
 }
 
-/// The number of the open that a request asks for: another one for each request, never 0, and the same
-/// when a request comes again, or when the file's server is asked again.
+/// Derives the open id from the operation id. It differs between requests and is never 0. It is the
+/// same for a retry, whether by the client or towards the file's partition.
 fn open_id(session: u64, sequence: u64) -> u64 {
-    // An odd factor: requests of one session never meet.
+    // The factor is odd, so the requests of one session never collide.
     (session ^ sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15)).max(1)
 }
 

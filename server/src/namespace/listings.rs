@@ -1,8 +1,9 @@
-//! Directories with more than a page of names.
+//! A cache for paginated listings of large directories.
 //!
-//! Pages are in byte order, so to find one takes a pass over the whole directory. From its second page on, a
-//! listing takes many in one pass. These are its own: none is older than its beginning. Where they are gone, or
-//! another server has them, there is one more pass.
+//! Pages are in byte order, so producing one takes a scan of the whole directory. From its second
+//! page on, a listing reads many pages per scan and caches them. The cache is private to the
+//! listing, so no page is older than the listing's start. If the cached pages have expired or are
+//! on another server, the directory is scanned again.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,16 +17,17 @@ use bb_runtime::sync::{Permit, Semaphore};
 
 use crate::bfs::DirPage;
 
-/// Entries of a page: with the longest names about a quarter of the longest body.
+/// Entries per page. With the longest names, a page is about a quarter of the maximum message body.
 const PAGE_ENTRIES: usize = 1000;
-/// Entries of all listings beyond their page: 40 bytes and a name each. One takes half of what is free.
+/// Capacity of the cache, in entries of 40 bytes plus the name. One listing takes at most half of
+/// the free capacity.
 const KEPT_ENTRIES: u64 = 512 << 10;
-/// How long they are kept for a client that does not come back.
+/// How long a listing stays cached if its client does not continue.
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
-/// What a pass has found behind the last page.
+/// The entries that a scan found beyond the last returned page.
 struct Rest {
-    /// Who may have it, and how he will ask.
+    /// The credentials and the request that the next page must match.
     caller: Credentials,
     next: OpReaddir,
     entries: VecDeque<DirEntry>,
@@ -33,7 +35,7 @@ struct Rest {
     _room: Option<Permit>,
 }
 
-/// Listings that are under way, by their number.
+/// Listings in progress, by listing id.
 pub(super) struct Listings {
     rt: Rt,
     rests: Rc<RefCell<BTreeMap<u64, Rest>>>,
@@ -45,7 +47,7 @@ impl Listings {
         Self { rt, rests: Rc::default(), room: Semaphore::new(KEPT_ENTRIES) }
     }
 
-    /// The page that `op` asks for. `pass` lists so many names behind `op.after`.
+    /// Returns the page that `op` requests. `scan(n)` lists up to `n` names after `op.after`.
     pub(super) async fn page(
         &self,
         caller: &Credentials,
@@ -103,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    /// Its names are the numbers from 1 to `len`.
+    /// A fake directory whose names are the numbers from 1 to `len`.
     struct Directory {
         listings: Listings,
         len: u32,
@@ -117,7 +119,7 @@ mod tests {
             executor.block_on(test(&Self { listings, len, passes: Cell::new(0) }));
         }
 
-        /// Checks the page behind `after`, and gives its last name.
+        /// Checks the page that follows `after` and returns its last name.
         async fn page(&self, uid: u32, path: &[u8], listing: u64, after: u32) -> u32 {
             let name = |number: u32| number.to_be_bytes().to_vec();
             let behind =

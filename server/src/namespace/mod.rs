@@ -1,15 +1,47 @@
-//! Sessions, and the namespace operations that they ask for.
+//! Client sessions and namespace operations: open, create, stat, unlink, rename and the like.
 //!
-//! | file | what |
+//! Burstbay has no directory tree of its own. Each operation runs on the backing file system (BFS)
+//! before the client gets its reply.
+//!
+//! # Terms
+//!
+//! - A *session* is a client's leased registration. It belongs to one partition, whose primary runs
+//!   all its namespace operations.
+//! - An *operation id* is the session id plus a sequence number chosen by the client. A retry
+//!   carries the same id.
+//! - An *intent* is a log record that a primary replicates before it changes the BFS. An operation
+//!   with an intent but no logged result is *in doubt*.
+//! - A *tenure* is one uninterrupted period in which a node is the primary of a partition.
+//! - A server process is *fenced* once another can take its lock file on the BFS, which proves that
+//!   none of its BFS calls can still complete. See invariant 10 (fencing).
+//! - A *tick* is the coarse cluster clock, about one per second.
+//!
+//! # The path of an `open(O_CREAT)`
+//!
+//! 1. [`SessionService::handle`] checks the session and the caller's credentials, and renews the
+//!    lease.
+//! 2. [`WriteThrough`] looks up the operation id. A retry of a completed operation gets the stored
+//!    reply.
+//! 3. With `O_EXCL`, `exactly_once` logs an intent for this operation. Without it, `create` makes
+//!    sure that the primary has logged a blanket create intent, one record that covers all such
+//!    opens up to a tick.
+//! 4. The primary opens or creates the file on the BFS with the caller's credentials, and derives
+//!    the file id from its BFS handle.
+//! 5. It sends `FileOpen` to the file's partition (`crate::files`), which creates the file record,
+//!    registers the open and issues the capability for I/O.
+//! 6. If the file existed and `O_TRUNC` is set, the primary truncates it. Then it replies.
+//!
+//! # Modules
+//!
+//! | module | purpose |
 //! |---|---|
-//! | `session_mutation`, `session_table` | who is there, which operations are in doubt or answered |
-//! | `sessions` | open, renew, close, lease; the door to the namespace |
-//! | `write_through` | the only mode yet: each operation once, on the backing file system |
-//! | `once` | operations that are logged: unlink, rename, mkdir, rmdir, exclusive create |
-//! | `removed` | files that may have lost their last name |
-//! | `standing` | opens that may make a file |
-//! | `repeatable` | the others, and those that only read |
-//! | `listings` | directories with more than a page of names |
+//! | `sessions` | session open, renewal, close and expiry; the entry point of namespace requests |
+//! | `write_through` | duplicate detection and dispatch; recovery after a failover |
+//! | `exactly_once` | logged operations: unlink, rename, mkdir, rmdir, exclusive create |
+//! | `create` | opens, and the blanket create intent |
+//! | `idempotent` | read-only and other idempotent operations |
+//! | `pending_removals` | files that may have lost their last link |
+//! | `listings` | paginated listings of large directories |
 
 mod create;
 mod exactly_once;
@@ -32,26 +64,26 @@ pub use write_through::WriteThrough;
 
 use crate::partition::Partition;
 
-/// Pause between attempts in the background.
+/// Interval between background retries.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The future of an operation.
 pub type NamespaceFuture<T> = Pin<Box<dyn Future<Output = Result<T, Failure>>>>;
 
-/// How names are made, changed and found. Nothing else may assume that a file's name or inode is
-/// already on the backing file system.
+/// Creates, changes and looks up names. Code outside this trait must not assume that a file's name
+/// or inode already exists on the BFS.
 pub trait Namespace {
-    /// Does one operation, once for its session and number; a retry gets the same answer. The
-    /// partition is the session's.
+    /// Performs an operation once per operation id. A retry gets the same reply. `partition` is the
+    /// session's partition.
     fn perform(
         self: Rc<Self>,
         partition: Rc<Partition>,
         request: bb_proto::meta::Namespace,
     ) -> NamespaceFuture<NamespaceReply>;
 
-    /// A session has ended: its answers can be forgotten.
+    /// Discards the cached replies of an ended session.
     fn session_ended(&self, session: SessionId);
 
-    /// After replay: decides what the process before left in doubt in a partition.
+    /// Resolves the operations that the previous primary left in doubt in `partition`.
     fn resume(self: Rc<Self>, partition: &Rc<Partition>);
 }

@@ -1,8 +1,8 @@
-//! Files that may have lost their last name. What is here of them goes only when no power cut can bring the
-//! name back: it would lead to a file whose bytes nobody has any more.
+//! Pending removals: files that may have lost their last link.
 //!
-//! That takes an fsync of the directory on the backing file system, which nobody waits for. Names that were
-//! removed from it meanwhile share the next one.
+//! A file's buffered data is dropped only after the removal is durable on the BFS. Otherwise a
+//! power cut could bring the name back without its data. This takes an fsync of the directory,
+//! which runs in the background. Removals that arrive during one fsync share the next.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,13 +18,14 @@ use crate::partition::Partition;
 use crate::partition::session::{Intent, SessionChange};
 use crate::planted::{self, Planted};
 
-/// Fsyncs that are under way at once. Each has a thread of the backing file system, and clients need these.
+/// Maximum number of directory fsyncs in flight. Each occupies a BFS thread that clients also need.
 const FSYNCS: u64 = 2;
-/// Partitions that are told at once, each of which asks the backing file system.
+/// Maximum number of drop notifications in flight. Each causes BFS calls at its receiver.
 const TOLD: u64 = 32;
 
 pub(super) struct Removals {
-    /// By directory (`None`: it is gone, or not known any more), what was removed since its last fsync began.
+    /// For each directory, the removals since its last fsync started. `None` stands for directories
+    /// that are gone or no longer known.
     next: RefCell<BTreeMap<Option<Vec<u8>>, Vec<Removed>>>,
     fsyncs: Semaphore,
     told: Semaphore,
@@ -37,7 +38,8 @@ impl Default for Removals {
     }
 }
 
-/// One that its partition is to be told of, and who remembers it until then.
+/// A removal to report to the file's partition. `partition` is the session's partition, which holds
+/// the pending removal until then.
 struct Removed {
     fid: Fid,
     binding: Binding,
@@ -45,7 +47,7 @@ struct Removed {
     session: SessionId,
 }
 
-/// The file whose last name an operation may remove, and the directory of that name.
+/// The file whose last link an operation may remove, and the directory of that link.
 pub(super) fn gone_by(intent: &Intent) -> Option<(Fid, Binding, Vec<u8>)> {
     let (binding, path) = match &intent.request.op {
         Some(NamespaceOp::Unlink(op)) => (intent.source.as_ref()?, &op.path),
@@ -56,7 +58,7 @@ pub(super) fn gone_by(intent: &Intent) -> Option<(Fid, Binding, Vec<u8>)> {
     Some((fid_of(binding), binding.clone(), path[..cut].to_vec()))
 }
 
-/// True if a rename removes what its target named.
+/// True if the operation is a rename that replaces its target.
 pub(super) fn replaces(intent: &Intent) -> bool {
     match &intent.request.op {
         Some(NamespaceOp::Rename(op)) => op.flags == 0 && intent.victim != intent.source,
@@ -65,7 +67,8 @@ pub(super) fn replaces(intent: &Intent) -> bool {
 }
 
 impl WriteThrough {
-    /// Tells the partition of a file that its last name may be gone; remembered until it knows.
+    /// Queues a notification to a file's partition that the file may have lost its last link. The
+    /// session table holds the removal until the notification is delivered.
     pub(super) fn tell_gone(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -92,7 +95,7 @@ impl WriteThrough {
 
     async fn settle_removals(self: &Rc<Self>, directory: Option<Vec<u8>>) {
         loop {
-            // More may come while this waits for its turn.
+            // More removals may join the batch while this waits for a permit.
             let turn = self.removals.fsyncs.acquire(1).await;
             let removed = self.removals.next.borrow_mut().get_mut(&directory).map(std::mem::take);
             let removed = removed.unwrap_or_default();
@@ -107,14 +110,14 @@ impl WriteThrough {
                     let this = self.clone();
                     self.parts.rt.spawn(async move { this.tell(one).await });
                 } else {
-                    // With those of all other directories that are gone.
+                    // The directory is gone. Join the batch that syncs the whole file system.
                     self.settle_removal(one, None);
                 }
             }
         }
     }
 
-    /// False if the directory is gone.
+    /// Fsyncs `directory`, retrying on errors. Returns false if it no longer exists.
     async fn make_durable(&self, directory: Option<&[u8]>) -> bool {
         if planted::is(Planted::DropLooseRemoval) {
             return true;
@@ -137,7 +140,7 @@ impl WriteThrough {
             tracing::warn!(%fid, %failure, "a removed file is not dropped yet");
             self.parts.rt.sleep(super::RETRY).await;
         }
-        // If this is not logged, it is told again after a restart.
+        // If this record is lost, the notification is repeated after a restart.
         let told = SessionChange::GoneTold { fid };
         let _ = self.log_in_passing(&partition, session, told).await;
     }

@@ -1,4 +1,4 @@
-//! Sessions: who is there, and for how long; the door to the namespace.
+//! Session handlers and lease expiry. Every namespace request enters here.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,13 +19,13 @@ use crate::files::{FileService, Parts};
 use crate::partition::session::{SessionChange, SessionMutation, SessionOutcome};
 use crate::partition::{Mutation, Partition};
 
-/// Shortest and longest key: 128 random bits at least, so that no two clients draw the same.
+/// Valid key lengths. A key has at least 128 random bits, so that no two clients pick the same one.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=64;
 
 /// Finds a partition of this node.
 pub type FindPartition = Rc<dyn Fn(PartitionId) -> Option<Rc<Partition>>>;
 
-/// The sessions of this node's partitions.
+/// Serves the sessions of this node's partitions.
 pub struct SessionService {
     parts: Parts,
     find: FindPartition,
@@ -35,7 +35,7 @@ pub struct SessionService {
     heard: RefCell<BTreeMap<SessionId, Instant>>,
 }
 
-/// A client's session: XXH3-64 of its key, so that the same key finds the same partition.
+/// Derives a session id as XXH3-64 of the client's key, so that a retry reaches the same partition.
 pub fn session_of_key(key: &[u8]) -> SessionId {
     SessionId(xxhash_rust::xxh3::xxh3_64(key).max(1))
 }
@@ -45,7 +45,7 @@ fn is_known(partition: &Partition, session: SessionId) -> bool {
 }
 
 impl SessionService {
-    /// A session that is not heard of for `lease` is dead.
+    /// Creates the service. A session expires if its client sends nothing for `lease`.
     pub fn new(
         parts: Parts,
         find: FindPartition,
@@ -56,14 +56,15 @@ impl SessionService {
         Rc::new(Self { parts, find, namespace, files, lease, heard: RefCell::default() })
     }
 
-    /// Answers `SessionOpen`, which addresses nobody.
+    /// Handles `SessionOpen`. The request names no partition, so this node forwards it if
+    /// necessary.
     ///
     /// # Errors
-    /// [`Code::Invalid`] for a key that cannot be used; [`Code::Busy`] where nobody serves its
-    /// partition yet; what the log says.
+    /// [`Code::Invalid`] for an unusable key, [`Code::Busy`] if the session's partition has no
+    /// serving primary yet, or a log error.
     pub async fn open(&self, request: &Incoming) -> Result<Response, Failure> {
         let mut open: SessionOpen = decode(&request.body)?;
-        // Passed on by a server, it says whose it is.
+        // A request forwarded by a server already carries its owner.
         if request.peer.role == Role::Client {
             open.owner = authorize::owner(&self.parts.shared, &request.peer)?;
         }
@@ -73,8 +74,8 @@ impl SessionService {
         let session = session_of_key(&open.key);
         let id = partition_of_session(session, self.parts.shared.map().partition_count());
         let Some(partition) = (self.find)(id) else {
-            // Passed on once: the map may name this very process, which is still taking over, and two
-            // with different maps would send it to and fro.
+            // Forward at most once. The map may name this process while it is still taking over,
+            // and two servers with different maps would bounce the request between them.
             if request.peer.role == Role::Server {
                 return Err(Failure::new(Code::Busy, "the session's partition is not served yet"));
             }
@@ -94,10 +95,10 @@ impl SessionService {
         Ok(Response::body(encode(&reply)))
     }
 
-    /// Answers a request that was addressed to `partition`.
+    /// Handles a request addressed to `partition`.
     ///
     /// # Errors
-    /// What the request's handler says.
+    /// The handler's error.
     pub async fn handle(
         self: Rc<Self>,
         partition: Rc<Partition>,
@@ -121,7 +122,7 @@ impl SessionService {
                 self.hear(session);
                 Ok(Response::body(encode(&Done {})))
             }
-            // From a server: the end of a session, for the opens of one partition.
+            // From a server, this ends the session's opens in one partition.
             Kind::SessionClose if request.peer.role == Role::Server => {
                 self.files.clone().handle(partition, request).await
             }
@@ -141,7 +142,7 @@ impl SessionService {
         }
     }
 
-    /// The user whom a session belongs to, if that is the peer's.
+    /// Checks that the session exists and that `peer` may use it. Returns its owner.
     fn known(
         &self,
         partition: &Partition,
@@ -168,7 +169,8 @@ impl SessionService {
         partition.submit(ServiceClass::Client, mutation).await?.session()
     }
 
-    /// Ends a session: its opens first, so that a crash in between leaves a session to end again.
+    /// Ends a session. Its opens are ended first, so that after a crash in between, the session
+    /// still exists and is ended again.
     async fn close(&self, partition: &Rc<Partition>, session: SessionId) -> Result<(), Failure> {
         if !is_known(partition, session) {
             return Ok(());
@@ -181,15 +183,15 @@ impl SessionService {
         Ok(())
     }
 
-    /// A partition is served from now on: each of its sessions has a whole lease to be heard.
+    /// Gives each session of a newly served partition a full lease.
     pub fn begin_lease(&self, partition: &Partition) {
         let now = self.parts.rt.now();
         let ids: Vec<SessionId> = partition.state().sessions.iter().map(|(id, _)| id).collect();
         self.heard.borrow_mut().extend(ids.into_iter().map(|id| (id, now)));
     }
 
-    /// Ends sessions of the partitions that are served whose clients are not heard of, for ever. After a
-    /// restart each has a whole lease to be heard.
+    /// Ends the expired sessions of the served partitions, in an endless loop. After a restart
+    /// every session gets a full lease.
     pub async fn expire(self: Rc<Self>, served: impl Fn() -> Vec<Rc<Partition>>) {
         loop {
             self.parts.rt.sleep(self.lease / 4).await;

@@ -1,11 +1,15 @@
-//! The write-through mode: each operation is done on the backing file system before it is
-//! answered, exactly once for its number (rule 8).
+//! The write-through namespace. Each operation runs on the BFS before the reply is sent, and takes
+//! effect once per operation id. See invariant 8 (namespace operations).
 //!
-//! Operations that cannot be done twice are logged before and after; that a file was made is logged
-//! after its client has been answered (decision 16). The others (chmod, times, opening what exists,
-//! truncate, which has its own log) may be done again after a crash; their answers are kept in memory
-//! only, against requests that arrive twice. Opens that may make a file have a standing intent
-//! (`standing`).
+//! | operations | logged | stored reply |
+//! |---|---|---|
+//! | stat, readdir, access, statvfs | nothing | none |
+//! | chmod, chown, utimens, truncate, open without `O_CREAT` | nothing here; truncate has its own intent | in memory |
+//! | open with `O_CREAT` but without `O_EXCL` | a blanket create intent (see `create`) | in memory |
+//! | unlink, rename, mkdir, rmdir, exclusive create | intent and result (see `exactly_once`) | in the log |
+//!
+//! An operation whose reply is only in memory is idempotent and may run again after a crash. The
+//! result of an exclusive create is logged after the reply is sent (decision 16).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -27,30 +31,31 @@ use crate::partition::session::{Answer, SessionChange, SessionMutation, SessionO
 use crate::partition::{Mutation, Partition};
 use crate::planted::{self, Planted};
 
-/// Number of an operation.
+/// Identifies an operation: the session and the client's sequence number.
 type Number = (SessionId, ClientSequence);
 
 /// Namespace operations that go straight to the backing file system.
 pub struct WriteThrough {
     pub(super) parts: Parts,
-    /// What is being done: a second request of the same number waits for the first.
+    /// Operations in flight. A duplicate request waits for the first to finish.
     in_flight: RefCell<BTreeMap<Number, Notify>>,
-    /// Answers of operations that are not logged.
+    /// Cached replies of operations that are not logged.
     answered: RefCell<BTreeMap<SessionId, Answers>>,
     pub(super) removals: Removals,
     pub(super) listings: Listings,
 }
 
-/// Answers of a session's operations that are not logged.
+/// One session's cached replies.
 #[derive(Default)]
 struct Answers {
-    /// Up to this one they have arrived, and are forgotten: a copy of such a request that comes
-    /// late must not be carried out, for what it met may have changed since.
+    /// The client has received all replies up to this sequence number, so they are discarded. A
+    /// delayed duplicate of such a request must not run, because the namespace may have changed
+    /// since.
     acknowledged: ClientSequence,
     kept: BTreeMap<ClientSequence, Answer>,
 }
 
-/// Marks an operation as being done.
+/// Marks an operation as in flight until it is dropped.
 struct InFlight<'a> {
     mode: &'a WriteThrough,
     number: Number,
@@ -65,14 +70,14 @@ impl Drop for InFlight<'_> {
 }
 
 impl WriteThrough {
-    /// Nothing is under way.
+    /// Creates the namespace with no operation in flight.
     pub fn new(parts: Parts) -> Rc<Self> {
         let (in_flight, answered) = (RefCell::default(), RefCell::default());
         let listings = Listings::new(parts.rt.clone());
         Rc::new(Self { parts, in_flight, answered, removals: Removals::default(), listings })
     }
 
-    /// Waits until nobody else does this operation, and claims it.
+    /// Waits until no other task is running this operation, then claims it.
     async fn claim(&self, number: Number) -> InFlight<'_> {
         loop {
             let waiting = {
@@ -153,7 +158,7 @@ impl WriteThrough {
         result
     }
 
-    /// Keeps an answer that is not logged, against requests that arrive twice.
+    /// Caches a final reply in memory, for duplicate requests.
     pub(super) fn remember(&self, number: Number, result: &Result<NamespaceReply, Failure>) {
         if let Some(answer) = final_answer(result) {
             let mut answered = self.answered.borrow_mut();
@@ -175,7 +180,7 @@ impl WriteThrough {
         partition.submit(ServiceClass::Client, mutation).await?.session()
     }
 
-    /// The same for what nobody waits for.
+    /// Logs a session change without waiting for it to be durable.
     pub(super) async fn log_in_passing(
         &self,
         partition: &Rc<Partition>,
@@ -230,8 +235,8 @@ impl Namespace for WriteThrough {
 }
 
 impl WriteThrough {
-    /// An operation that is in doubt is decided also if its client never asks again; by another
-    /// node, when this one's tenure ends.
+    /// Resolves an in-doubt operation in the background, in case its client never retries. If this
+    /// node's tenure ends, the next primary resolves it.
     pub(super) fn settle_later(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -275,12 +280,13 @@ impl From<Answer> for Result<NamespaceReply, Failure> {
     }
 }
 
-/// True if an operation has no outcome yet: its client, or the server, tries again.
+/// True if the failure is not the operation's final result, so that the client or the server
+/// retries.
 pub(super) fn is_open_ended(failure: &Failure) -> bool {
     matches!(failure.kind(), Code::Busy | Code::BfsUnavailable | Code::Fenced | Code::NoSession)
 }
 
-/// What a retry is to hear, if the result is final.
+/// The reply to store for retries, or `None` if the result is not final.
 pub(super) fn final_answer(result: &Result<NamespaceReply, Failure>) -> Option<Answer> {
     match result {
         Ok(reply) => Some(Answer::Done(Box::new(reply.clone()))),
@@ -289,8 +295,8 @@ pub(super) fn final_answer(result: &Result<NamespaceReply, Failure>) -> Option<A
     }
 }
 
-/// What was let in under one tenure is not begun in another: whoever served in between may have answered
-/// it, and most refusals are remembered only where they were given.
+/// Fails if the tenure in which a request was admitted has ended. Another primary may have replied
+/// to the request in between, and most error replies are cached only on the node that sent them.
 pub(super) fn still_within(partition: &Partition, tenure: Option<u64>) -> Result<(), Failure> {
     if partition.tenure() == tenure {
         return Ok(());
@@ -318,7 +324,8 @@ fn is_read_only(op: Option<&NamespaceOp>) -> bool {
     )
 }
 
-/// What opens a file that was made for this request, and found when nobody asked for it.
+/// Handles the retry of an exclusive create that was resolved in the background, which found the
+/// file but did not open it. Returns a request that opens the existing file.
 fn found_again(request: &Request, answer: &Answer) -> Option<Request> {
     match (&request.op, answer) {
         (Some(NamespaceOp::Open(open)), Answer::Done(reply)) if reply.file.is_none() => {
@@ -330,7 +337,7 @@ fn found_again(request: &Request, answer: &Answer) -> Option<Request> {
     }
 }
 
-/// True for what must not be done twice.
+/// True for operations that are not idempotent and need their own intent.
 fn is_logged(op: Option<&NamespaceOp>) -> bool {
     match op {
         Some(NamespaceOp::Open(open)) => {

@@ -1,4 +1,4 @@
-//! Changes of sessions, as they are logged.
+//! Logged mutations of sessions, and their encoding.
 
 use bb_proto::meta::{Binding, Namespace, NamespaceReply, SessionOpen, decode, encode};
 use bb_proto::{ClientSequence, DecodeError, Failure, Fid, Reader, SessionId, Tick, Writer};
@@ -9,84 +9,83 @@ use crate::partition::table::{
 };
 use crate::process_id::ProcessId;
 
-/// A change of a session.
+/// A mutation of one session.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SessionMutation {
     /// The session.
     pub session: SessionId,
-    /// What changes.
+    /// The change.
     pub change: SessionChange,
 }
 
-// Nothing in a request or reply is a float: equality is total.
+// Requests and replies contain no floats, so equality is total.
 impl Eq for SessionMutation {}
 
-/// What changes.
+/// A change to the session table.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SessionChange {
-    /// It begins. The same key again is the same session.
+    /// Opens the session. Opening it again with the same key has no effect.
     Open(SessionOpen),
-    /// A namespace operation is about to be done on the backing file system.
+    /// The intent of a namespace operation, logged before the BFS call.
     Begin {
-        /// Its number.
+        /// The operation's sequence number.
         sequence: ClientSequence,
-        /// Answers up to this one have arrived.
+        /// The client has received all replies up to this sequence number.
         acknowledged: ClientSequence,
-        /// What is needed to decide it after a crash.
+        /// The information needed to resolve the operation after a crash.
         intent: Box<Intent>,
     },
-    /// It was done, or failed.
+    /// The result of an operation.
     End {
-        /// Its number.
+        /// The operation's sequence number.
         sequence: ClientSequence,
-        /// The answer.
+        /// The reply, stored for retries.
         answer: Answer,
-        /// Files whose last name may be gone: to be told to their partitions.
+        /// Files that may have lost their last link. Their partitions must be notified.
         gone: Vec<(Fid, Binding)>,
     },
-    /// The intent passes to another process: its own is proven gone.
+    /// Transfers an intent to another process after its owner was fenced.
     Resume {
-        /// The operation's number.
+        /// The operation's sequence number.
         sequence: ClientSequence,
         /// The new process.
         process: ProcessId,
     },
-    /// It was begun by a process that is gone, has left nothing, and its client has not asked again:
-    /// as if it had not been begun.
+    /// Discards an intent that had no effect and whose client has not retried.
     Undone {
-        /// The operation's number.
+        /// The operation's sequence number.
         sequence: ClientSequence,
     },
-    /// A process may make files from now on without saying which: those that requests ask for which
-    /// were first sent at this tick or before.
+    /// A blanket create intent. The process may create files without logging each one, for requests
+    /// first sent at or before the given tick.
     Standing {
         /// The process.
         process: ProcessId,
-        /// The tick.
+        /// The last tick covered.
         upto: Tick,
     },
-    /// A process makes no more files in that way: it has said so, or is proven gone.
+    /// Ends the blanket create intent of a process that has given it up or was fenced.
     StandingEnd {
         /// The process.
         process: ProcessId,
     },
-    /// The partition of a file knows that its last name may be gone.
+    /// A file's partition was notified that the file may have lost its last link.
     GoneTold {
         /// The file.
         fid: Fid,
     },
-    /// It ends. Operations in doubt stay until they are decided.
+    /// Closes the session. In-doubt operations stay until they are resolved.
     Close,
 }
 
-/// An operation before it is done.
+/// The record of an operation that is logged before the operation runs on the BFS.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Intent {
-    /// The request as it came, with the caller's credentials.
+    /// The original request, with the caller's credentials.
     pub request: Namespace,
-    /// The process that does it (rule 10).
+    /// The process that executes it. See invariant 10 (fencing).
     pub process: ProcessId,
-    /// Calendar time, in ns since 1970.
+    /// Wall-clock time of the intent, in nanoseconds since 1970.
     pub at_ns: i64,
     /// Identity of the file or directory whose name is removed or moved away.
     pub source: Option<Binding>,
@@ -95,33 +94,33 @@ pub struct Intent {
 }
 
 impl Intent {
-    /// True if `later` is this operation after a file was met under the new name of a rename where
-    /// nothing had been seen.
+    /// True if `later` is the same rename with a victim added, because a file has turned up at a
+    /// target that seemed absent.
     pub fn may_become(&self, later: &Self) -> bool {
         let met = self.victim.is_none() && later.victim.is_some();
         met && self.source == later.source && self.request == later.request
     }
 }
 
-/// What an operation answered.
+/// The result of an operation, stored for retries.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Answer {
-    /// It was done.
+    /// The operation succeeded.
     Done(Box<NamespaceReply>),
-    /// It was not.
+    /// The operation failed.
     Failed(Failure),
 }
 
-/// Why a change was refused, or that it was not.
+/// The result of applying a session change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SessionOutcome {
-    /// Done.
+    /// The change was applied.
     Done,
     /// No such session.
     NoSession,
-    /// The number belongs to a session with another key.
+    /// The session id is in use with another key or owner.
     OtherKey,
-    /// There is an operation of that number already.
+    /// An operation with this sequence number already exists or was acknowledged.
     Known,
 }
 
@@ -211,7 +210,7 @@ impl Encoded for SessionMutation {
     }
 }
 
-/// A protocol buffer inside a record: the record's checksum covers it.
+/// Decodes a protobuf message embedded in a record. The record's checksum covers it.
 pub(crate) fn take_message<M: prost::Message + Default>(
     reader: &mut Reader<'_>,
 ) -> Result<M, DecodeError> {

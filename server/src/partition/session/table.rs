@@ -1,4 +1,5 @@
-//! The sessions of a partition: who is there, which operations are in doubt or answered.
+//! A partition's session table: sessions, their in-doubt operations and stored replies, pending
+//! removals and blanket create intents.
 
 use std::collections::BTreeMap;
 
@@ -14,29 +15,29 @@ use crate::partition::table::{
 };
 use crate::process_id::ProcessId;
 
-/// A session. About 200 bytes, and what its operations take that are not acknowledged yet.
+/// A session. It takes about 200 bytes, plus its unacknowledged operations.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Session {
-    /// Who it is.
+    /// The client's identity.
     pub open: SessionOpen,
-    /// Answers up to this one have arrived: forgotten here.
+    /// The client has received all replies up to this sequence number, so they are discarded.
     pub acknowledged: ClientSequence,
-    /// True once it has ended: it is kept for its operations in doubt only.
+    /// True once the session has ended. It is then kept only for its in-doubt operations.
     pub closed: bool,
     operations: BTreeMap<ClientSequence, Operation>,
 }
 
-/// An operation that is not acknowledged.
+/// An operation whose reply the client has not acknowledged.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Operation {
-    /// It is being done, or in doubt.
+    /// The operation is running or in doubt.
     Begun(Box<Intent>),
-    /// It has been answered.
+    /// The operation has completed.
     Ended(Answer),
 }
 
 impl Session {
-    /// An operation of its.
+    /// Looks up an operation.
     pub fn operation(&self, sequence: ClientSequence) -> Option<&Operation> {
         self.operations.get(&sequence)
     }
@@ -46,7 +47,7 @@ impl Session {
         self.operations.iter().map(|(sequence, operation)| (*sequence, operation))
     }
 
-    /// True while one of them has begun, and its result is not known.
+    /// True if any operation has an intent but no result.
     pub fn is_in_doubt(&self) -> bool {
         self.operations.values().any(|operation| matches!(operation, Operation::Begun(_)))
     }
@@ -54,7 +55,7 @@ impl Session {
     fn acknowledge(&mut self, upto: ClientSequence) {
         self.acknowledged = self.acknowledged.max(upto);
         let acknowledged = self.acknowledged;
-        // One in doubt is never forgotten, whatever a client says.
+        // An in-doubt operation is kept even if the client acknowledges it.
         self.operations.retain(|sequence, operation| {
             *sequence > acknowledged || matches!(operation, Operation::Begun(_))
         });
@@ -70,7 +71,7 @@ impl Session {
 impl Operation {
     fn memory_bytes(&self) -> usize {
         use prost::Message;
-        // The encoded length stands for what the strings in it take.
+        // The encoded length approximates the heap memory of the strings.
         let inner = match self {
             Self::Begun(intent) => intent.request.encoded_len() + 2 * size_of::<Binding>(),
             Self::Ended(Answer::Done(reply)) => reply.encoded_len(),
@@ -84,41 +85,41 @@ impl Operation {
 #[derive(Default, Debug, PartialEq)]
 pub struct SessionTable {
     sessions: BTreeMap<SessionId, Session>,
-    /// Files whose last name may be gone, until their partitions know.
+    /// Files that may have lost their last link and whose partitions are not yet notified.
     gone: BTreeMap<Fid, Binding>,
-    /// Processes that may make files without saying which, and for requests up to which tick.
+    /// Blanket create intents: for each process, the last request tick that its intent covers.
     standing: BTreeMap<ProcessId, Tick>,
     memory_bytes: u64,
 }
 
-/// What a file that is gone takes until its partition knows.
+/// Memory per pending removal.
 const GONE_BYTES: u64 = 200;
-/// What a standing intent takes.
+/// Memory per blanket create intent.
 const STANDING_BYTES: u64 = 36;
 
 impl SessionTable {
-    /// A session that is there and has not ended.
+    /// Looks up a session that has not ended.
     pub fn get(&self, session: SessionId) -> Option<&Session> {
         self.sessions.get(&session).filter(|session| !session.closed)
     }
 
-    /// All sessions, also those that have ended and have operations in doubt.
+    /// All sessions, including ended ones that still have in-doubt operations.
     pub fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
         self.sessions.iter().map(|(id, session)| (*id, session))
     }
 
-    /// Files whose last name may be gone.
+    /// Files that may have lost their last link.
     pub fn gone(&self) -> impl Iterator<Item = (Fid, &Binding)> {
         self.gone.iter().map(|(fid, binding)| (*fid, binding))
     }
 
-    /// True if `process` may make a file without saying which, for a request that was first sent at
-    /// tick `sent`.
+    /// True if `process` has a blanket create intent that covers a request first sent at tick
+    /// `sent`.
     pub fn may_make(&self, process: ProcessId, sent: Tick) -> bool {
         self.standing.get(&process).is_some_and(|upto| sent <= *upto)
     }
 
-    /// Processes that may make files without saying which.
+    /// The processes that have a blanket create intent.
     pub fn makers(&self) -> impl Iterator<Item = ProcessId> {
         self.standing.keys().copied()
     }
@@ -128,7 +129,7 @@ impl SessionTable {
             Some(session) if session.open.key != open.key || session.open.owner != open.owner => {
                 SessionOutcome::OtherKey
             }
-            // A number is never given twice, also while only doubts are left of it.
+            // A closed session that is kept for its in-doubt operations cannot be reopened.
             Some(session) if session.closed => SessionOutcome::NoSession,
             Some(_) => SessionOutcome::Done,
             None => {
@@ -282,7 +283,7 @@ impl Encoded for SessionTable {
                 return Err(DecodeError::Field("file twice"));
             }
         }
-        // Snapshots from before decision 22 end here.
+        // Older snapshots end here. They have no blanket create intents (decision 22).
         let standing = if reader.is_empty() { 0 } else { take_len(reader)? };
         for _ in 0..standing {
             let process = ProcessId::decode(reader)?;

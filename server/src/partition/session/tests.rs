@@ -1,4 +1,4 @@
-//! Sessions through log and snapshot.
+//! Tests of the session table, including replay from the log and from snapshots.
 
 use bb_proto::meta::{Binding, Credentials, Namespace, SessionOpen};
 use bb_proto::{
