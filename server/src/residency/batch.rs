@@ -1,8 +1,9 @@
-//! Which reads and writes bring fragments to the backing file system: pure arithmetic.
+//! Plans the reads and writes of a sync. This module does no I/O.
 //!
-//! Fragments are sorted by file offset and cut into batches. A batch is what is in memory at once:
-//! buffers of up to [`BATCH_BYTES`], that lie in one aligned stretch of the file. What lies side by
-//! side in the file shares a buffer; what lies close together in one group is read with one call.
+//! Fragments are sorted by file offset and split into batches. A batch is the data held in memory
+//! at one time: up to [`BATCH_BYTES`] of buffers, all within one aligned range of the file.
+//! Fragments that are adjacent in the file share a buffer. Fragments that are close together in one
+//! parity group share a read.
 
 use std::collections::BTreeMap;
 
@@ -11,32 +12,32 @@ use bb_runtime::{SLAB_BYTES_MAX, SLAB_BYTES_MIN};
 
 use crate::partition::region::mutation::Written;
 
-/// Bytes of a batch, and how the file is cut into batches.
+/// Maximum size of a batch, and the alignment of batch boundaries in the file.
 pub(super) const BATCH_BYTES: u64 = 4 << 20;
-/// Largest buffer; buffers don't cross multiples of it.
+/// Maximum buffer size. A buffer never crosses a multiple of this file offset.
 const BUFFER_BYTES: u64 = SLAB_BYTES_MAX as u64;
-/// Two ranges of a group with at most so much between them are read at once: a call costs as much
-/// as reading that.
+/// Two ranges of a parity group with at most this gap are read together. A separate request would
+/// cost as much as reading the gap.
 const GAP_BYTES: u32 = 64 << 10;
-/// Longest read: half of a full group.
+/// Maximum read size: half of a full parity group.
 const READ_BYTES_MAX: u32 = 1 << 20;
 
-/// Bytes of the file, and where they lie.
+/// A range of the file and its location in a parity group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Part {
-    /// Which of the round's groups.
+    /// Index into the round's parity groups.
     pub group: usize,
     pub fragment: Fragment,
 }
 
-/// A buffer of a batch: it holds the bytes of the file from `offset` on.
+/// The file range that one buffer of a batch holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Span {
     pub offset: u64,
     pub len: usize,
 }
 
-/// A range of a group, and the parts that are in it.
+/// A range to read from a parity group, and the extents in it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Read {
     pub group: usize,
@@ -45,15 +46,15 @@ pub(super) struct Read {
     pub parts: Vec<Part>,
 }
 
-/// What is read, held and written together.
+/// Extents that are read, buffered and written together.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Batch {
     pub spans: Vec<Span>,
-    /// Sorted by file offset; each lies in one span.
+    /// Sorted by file offset. Each is within one span.
     pub parts: Vec<Part>,
 }
 
-/// All that one round of a sync writes.
+/// The data that one round of a sync writes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Round {
     pub groups: Vec<PgDescriptor>,
@@ -78,7 +79,7 @@ impl Span {
 }
 
 impl Batch {
-    /// Cuts parts, sorted by file offset, into batches.
+    /// Splits extents, sorted by file offset, into batches.
     pub(super) fn all_of(parts: &[Part]) -> Vec<Self> {
         let mut batches: Vec<Self> = Vec::new();
         for whole in parts {
@@ -122,7 +123,7 @@ impl Batch {
         self.parts.push(part);
     }
 
-    /// Memory of its buffers: slabs are powers of two.
+    /// Memory used by the batch's buffers. Slab sizes are powers of two.
     pub(super) fn buffer_bytes(&self) -> u64 {
         self.spans.iter().map(|s| s.len.next_power_of_two().max(SLAB_BYTES_MIN) as u64).sum()
     }
@@ -132,7 +133,7 @@ impl Batch {
         self.spans.partition_point(|span| span.offset <= offset).saturating_sub(1)
     }
 
-    /// What is read for it: by group, ranges that lie close together joined.
+    /// The reads for this batch, by parity group, with nearby ranges merged.
     pub(super) fn reads(&self) -> Vec<Read> {
         let mut by_group: BTreeMap<usize, Vec<Part>> = BTreeMap::new();
         for part in &self.parts {
@@ -161,7 +162,7 @@ impl Batch {
     }
 }
 
-/// Ranges of the file, in order, that `parts` (sorted) cover without a gap.
+/// The contiguous file ranges that the sorted `extents` cover, in order.
 pub(super) fn runs(parts: &[Part]) -> Vec<(u64, u64)> {
     let mut runs: Vec<(u64, u64)> = Vec::new();
     for part in parts {
@@ -173,7 +174,7 @@ pub(super) fn runs(parts: &[Part]) -> Vec<(u64, u64)> {
     runs
 }
 
-/// What the log is told of `parts` (sorted): pieces that continue each other are one.
+/// Converts sorted `extents` to the list for the log record, merging contiguous ones.
 pub(super) fn written(groups: &[PgDescriptor], parts: &[Part]) -> Vec<Written> {
     let mut list: Vec<Written> = Vec::new();
     let name = |part: &Part| -> PgId { groups[part.group].pg };

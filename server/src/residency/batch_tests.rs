@@ -1,4 +1,4 @@
-//! Batches against their parts.
+//! Property tests of batch planning.
 
 use proptest::prelude::*;
 
@@ -10,7 +10,7 @@ fn parts() -> impl Strategy<Value = Vec<Part>> {
         let mut at = 0;
         let mut parts = Vec::new();
         for (gap, len, group, pg_offset) in list {
-            // Every third part continues the one before.
+            // About every third extent is contiguous with the previous one.
             at += if gap % 3 == 0 { 0 } else { gap };
             parts.push(Part { group, fragment: Fragment { offset: at, pg_offset, len } });
             at += u64::from(len);
@@ -19,7 +19,7 @@ fn parts() -> impl Strategy<Value = Vec<Part>> {
     })
 }
 
-/// For each byte range: which bytes of which group.
+/// Merges contiguous extents, for comparison.
 fn joined(parts: &[Part]) -> Vec<Part> {
     let mut list: Vec<Part> = Vec::new();
     for part in parts {

@@ -1,4 +1,4 @@
-//! What goes wrong below, in the words of the protocol.
+//! Converts BFS, region and parity group errors to protocol failures.
 
 use bb_pgio::{ReadError, WriteError};
 use bb_proto::{Code, Failure};
@@ -6,7 +6,8 @@ use bb_proto::{Code, Failure};
 use crate::bfs::{Bfs, BfsError, confirmed};
 use crate::partition::region::mutation::RegionRefusal;
 
-/// What a call on the backing file system came to, if it is still ours (rule 11).
+/// Converts the result of the BFS call `what`. An errno is trusted only if the file system is still
+/// the BFS. See invariant 11 (BFS identity).
 pub(super) async fn confirm<T>(
     bfs: &dyn Bfs,
     result: Result<T, BfsError>,
@@ -15,7 +16,7 @@ pub(super) async fn confirm<T>(
     confirmed(bfs, result).await.map_err(|error| of_bfs(&error, what))
 }
 
-/// A call on the backing file system failed.
+/// Converts the error of the BFS call `what`.
 pub(super) fn of_bfs(error: &BfsError, what: &str) -> Failure {
     match error {
         BfsError::Errno(libc::ESTALE) => {
@@ -31,7 +32,7 @@ pub(super) fn of_bfs(error: &BfsError, what: &str) -> Failure {
     }
 }
 
-/// A region refused.
+/// Converts a region's rejection.
 pub(super) fn of_region(refusal: RegionRefusal) -> Failure {
     match refusal {
         RegionRefusal::NotOpen => Failure::new(Code::RegionUnknown, "the region is not open"),
@@ -52,7 +53,7 @@ pub(super) fn of_region(refusal: RegionRefusal) -> Failure {
     }
 }
 
-/// Bytes could not be read from their group.
+/// Converts a parity group read error.
 pub(super) fn of_read(error: &ReadError) -> Failure {
     let code = match error {
         ReadError::Stale | ReadError::Unreachable => Code::Busy,
@@ -62,7 +63,7 @@ pub(super) fn of_read(error: &ReadError) -> Failure {
     Failure::new(code, error.to_string())
 }
 
-/// A group could not be written.
+/// Converts a parity group write error.
 pub(super) fn of_write(error: &WriteError) -> Failure {
     let code = match &error {
         WriteError::NoSpace { .. } => Code::NoSpace,

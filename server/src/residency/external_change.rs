@@ -1,4 +1,4 @@
-//! Changes behind our back, when an operation on a file begins. The file is locked.
+//! Handles out-of-band changes at the start of a sync or prestage. The caller holds the file lock.
 
 use std::rc::Rc;
 
@@ -13,14 +13,14 @@ use crate::partition::file::record::FileRecord;
 use crate::planted::{self, Planted};
 
 impl Residency {
-    /// Compares what the backing file system has with what it had. Clean bytes of a changed file
-    /// are dropped; dirty ones make a conflict, which `force` settles either way. False if nothing
-    /// of ours is left to be synchronized.
+    /// Compares the file on the BFS with its BFS stamp. If it changed, its clean data is purged. If
+    /// it also has dirty data, that is a conflict, which `job.force` can resolve either way.
+    /// Returns false if nothing is left to sync.
     pub(super) async fn settle_changes(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
         let record = self.settled_record(job)?;
         let found = self.ctx.bfs.stat(&self.binding(&record)).await;
         let mut guard = guard_of(&error::confirm(&*self.ctx.bfs, found, "stat").await?);
-        // Another node may have served, and synchronized, while that took its time.
+        // Another node may have served the partition and synced the file during the stat.
         let record = self.settled_record(job)?;
         let same = record.guard == guard && !record.rare().conflict;
         if same || planted::is(Planted::IgnoreGuard) {
@@ -45,7 +45,7 @@ impl Residency {
             (true, Force::Ours) => {
                 self.purge_all(job, &record, Kind::Purge).await?;
                 if guard.size > record.size {
-                    // What was written behind our end is not ours.
+                    // Remove the data that was written out of band beyond the buffered file's end.
                     let (bfs, binding) = (&*self.ctx.bfs, self.binding(&record));
                     let cut = bfs.truncate(&binding, record.size).await;
                     error::confirm(bfs, cut, "truncate").await?;
@@ -64,8 +64,8 @@ impl Residency {
         }
     }
 
-    /// In all regions, whatever range the operation is for: a change behind our back may be
-    /// anywhere.
+    /// Purges all regions, regardless of the operation's range, because an out-of-band change can
+    /// be anywhere in the file.
     async fn purge_all(
         &self,
         job: &Rc<FileJob>,

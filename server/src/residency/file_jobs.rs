@@ -1,4 +1,4 @@
-//! Operations on files: started once, asked about, awaited, cancelled.
+//! File-level residency jobs: start, deduplication of retries, status, wait and cancel.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,43 +23,43 @@ use crate::expiry_queue::{Recent, Retention};
 use crate::partition::Partition;
 use crate::partition::region::mutation::Range;
 
-/// How long an operation can be asked about after its end.
+/// How long a job's status stays available after it ends.
 const REMEMBERED: Retention = Retention { time: Duration::from_secs(600), min: 2_048, max: 16_384 };
 /// Longest wait within one request.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// What to do about a conflict with a change behind our back.
+/// How to resolve a conflict between dirty data and an out-of-band change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Force {
-    /// Say so and stop.
+    /// Report the conflict and stop.
     Stop,
-    /// Our dirty bytes win.
+    /// The dirty data in the buffer wins.
     Ours,
-    /// Theirs win: all that is here goes.
+    /// The file on the BFS wins. All buffered data is discarded.
     Theirs,
 }
 
-/// An operation on a file.
+/// A residency operation on a file.
 pub(super) struct FileJob {
     pub op: OpId,
     pub fid: Fid,
     pub partition: Rc<Partition>,
-    /// Of this node, when it began. What it has learnt means nothing in a later one: another node may have
-    /// served in between.
+    /// This node's tenure when the job started. The job's state is invalid in a later tenure,
+    /// because another node may have served the partition in between.
     pub tenure: Option<u64>,
     pub residency: Kind,
     pub range: Range,
     pub force: Force,
-    /// User who started it, where users are proven.
+    /// The user who started the job, if authentication is enabled.
     pub owner: Option<u32>,
-    /// Goes on with the sync session of a process that is gone.
+    /// Whether the job resumes the sync session of a previous primary.
     pub resumed: bool,
     pub bytes_total: Cell<u64>,
     pub bytes_done: Cell<u64>,
     cancelled: Cell<bool>,
     result: RefCell<Option<Result<(), Failure>>>,
     ended: Notify,
-    /// Under which number of his a client started it.
+    /// The operation id under which a client started the job.
     number: Option<(SessionId, ClientSequence)>,
 }
 
@@ -90,7 +90,7 @@ impl FileJob {
         }
     }
 
-    /// True for an operation on all of the file.
+    /// True if the job covers the whole file.
     pub(super) const fn is_whole(&self) -> bool {
         self.range.start == 0 && self.range.end == u64::MAX
     }
@@ -99,7 +99,7 @@ impl FileJob {
         self.cancelled.get()
     }
 
-    /// Waits until somebody wants it cancelled.
+    /// Waits until the job is cancelled.
     pub(super) async fn cancelled(&self) {
         loop {
             let changed = self.ended.notified();
@@ -110,7 +110,7 @@ impl FileJob {
         }
     }
 
-    /// Says how it ended. What is left to clean up may still go on.
+    /// Publishes the result. Cleanup may still continue.
     pub(super) fn end(&self, result: Result<(), Failure>) {
         if self.result.borrow().is_some() {
             return;
@@ -135,20 +135,20 @@ impl FileJob {
     }
 }
 
-/// The operations of this process.
+/// The file jobs of this process.
 #[derive(Default)]
 pub(super) struct FileJobs {
     jobs: RefCell<BTreeMap<OpId, Rc<FileJob>>>,
-    /// Under which number of his a client started which: a retry finds it.
+    /// Maps a client's operation id to its job, so that a retry finds the job.
     numbers: RefCell<BTreeMap<(SessionId, ClientSequence), OpId>>,
     done: RefCell<Recent<OpId>>,
     counter: Cell<u64>,
 }
 
 impl FileJobs {
-    /// A number that no other operation has or had: the node in the upper 16 bits, its incarnation
-    /// in the next 24, a count of this process in the lower 24. (After 16 million operations the
-    /// count starts again: those that had the same number are long forgotten.)
+    /// Allocates a unique job id: the node in the upper 16 bits, its incarnation in the next 24 and
+    /// a counter in the lower 24. The counter wraps after 16 million jobs, long after the earlier
+    /// jobs have expired.
     pub(super) fn new_op(&self, shared: &Shared) -> OpId {
         let count = self.counter.get() % 0xFF_FFFF + 1;
         self.counter.set(count);
@@ -170,7 +170,7 @@ impl FileJobs {
         self.jobs.borrow_mut().insert(job.op, job);
     }
 
-    /// Nothing of an operation goes on any more.
+    /// Marks a job as finished, including its cleanup, and expires old jobs.
     fn finished(&self, op: OpId, now: Instant) {
         self.done.borrow_mut().push(now, op, REMEMBERED, |old| {
             if let Some(number) = self.jobs.borrow_mut().remove(&old).and_then(|job| job.number) {
@@ -199,7 +199,7 @@ impl Residency {
             2 => Force::Theirs,
             _ => return Err(invalid("force is 0, 1 or 2")),
         };
-        // Who may read or write may move bytes; who may write may throw some away.
+        // Moving data requires read or write access. Discarding data requires write access.
         let throws_away = residency == Kind::PurgeDirty || force != Force::Stop;
         let writes = capability.rights.allows(Rights::WRITE);
         let rights = if throws_away || writes { Rights::WRITE } else { Rights::READ };
@@ -228,7 +228,7 @@ impl Residency {
         Ok(Response::body(encode(&self.begin(job).state())))
     }
 
-    /// Runs an operation as a task of its own.
+    /// Spawns a job as its own task.
     pub(super) fn begin(self: &Rc<Self>, job: FileJob) -> Rc<FileJob> {
         let job = Rc::new(job);
         self.file_jobs.add(job.clone());
@@ -274,7 +274,7 @@ impl Residency {
             }
         };
         if !wait.is_zero() {
-            // Elapsed: the state says so.
+            // On timeout, the reply shows that the job is still running.
             let _ = self.ctx.rt.timeout(wait, ended).await;
         }
         Ok(Response::body(encode(&job.state())))

@@ -1,4 +1,5 @@
-//! The file's half of an operation: the sync session, and each region asked for its part.
+//! The file-level half of a residency operation. It manages the sync session and sends each region
+//! its request.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,21 +22,22 @@ use crate::partition::file::record::{FileRecord, RUN_REGIONS};
 use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRefusal};
 use crate::planted::{self, Planted};
 
-/// Regions of a file that work at once: at least so many, and so many for each node, so that few nodes have none.
+/// Number of regions of a file that are processed concurrently: a minimum, and a number per node so
+/// that few nodes are idle.
 const REGIONS_AT_ONCE_MIN: usize = 8;
 const REGIONS_PER_NODE: usize = 2;
-/// Regions that are counted at once.
+/// Maximum number of byte count requests in flight.
 const COUNTS_AT_ONCE: usize = 64;
-/// How long one question about a region's part waits for its answer; then it is asked again.
+/// Timeout of one region request. The request is then sent again.
 const ATTEMPT: Duration = Duration::from_secs(10);
-/// How long a region may say "later" before the operation fails.
+/// How long a busy region is retried before the operation fails.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Pause before something is tried again.
+/// Interval between retries.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Pause while the backing file system is not there.
+/// Interval between retries while the BFS is unavailable.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
-/// A region, and how much of it is not on the backing file system.
+/// The regions that hold dirty or pending data, and its total size.
 pub(super) struct Unsaved {
     pub regions: Vec<RegionIndex>,
     pub bytes: u64,
@@ -43,7 +45,7 @@ pub(super) struct Unsaved {
 
 impl Residency {
     pub(super) async fn run_file(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
-        // One at a time for each file: a purge must not meet a sync.
+        // Run one operation per file at a time: a purge must not overlap with a sync.
         let _turn = self.turns.lock(job.fid).await;
         if job.is_cancelled() {
             return Err(cancelled());
@@ -63,7 +65,7 @@ impl Residency {
         let unsaved = self.unsaved(job, &record).await?;
         job.bytes_total.set(unsaved.bytes);
         let grown = job.is_whole() && record.size > record.guard.size;
-        // A truncate that is not done there, after an outage, is waited for.
+        // After a BFS outage, a truncate may still be unfinished. The sync must wait for it.
         let settled = !record.rare().conflict && record.rare().truncating.is_none();
         if unsaved.bytes == 0 && !grown && settled && !job.resumed {
             return Ok(());
@@ -78,7 +80,8 @@ impl Residency {
         loop {
             let result = self.run_regions(job, &regions).await;
             match result {
-                // Its process may still be writing: the session stays open until that is settled.
+                // The previous primary may still be writing. The session stays open until it is
+                // fenced.
                 Err(failure) if job.resumed && failure.kind() == Code::Busy => {
                     tracing::warn!(fid = %job.fid, %failure, "a sync session is not resumed yet");
                     self.ctx.rt.sleep(OUTAGE_PAUSE).await;
@@ -89,8 +92,8 @@ impl Residency {
         }
     }
 
-    /// Compares with what the backing file system had, and logs that the session begins. False if
-    /// there is nothing to do any more.
+    /// Checks for out-of-band changes and logs the start of the sync session. Returns false if
+    /// nothing is left to sync.
     async fn begin_session(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
         let process = self.process();
         self.patiently(job, async || {
@@ -104,9 +107,11 @@ impl Residency {
         .await
     }
 
-    /// The end of a session: the application's time, and the guard read again. What cannot be said
-    /// while the backing file system is away is said when it is back; until then the session is
-    /// open, and nothing is compared.
+    /// Ends the sync session: sets the application's size and mtime on the BFS and records the new
+    /// BFS stamp.
+    ///
+    /// If the BFS is unavailable, this retries until it is back. Until then the session stays open,
+    /// and stamps are not compared.
     async fn end_session(
         &self,
         job: &Rc<FileJob>,
@@ -120,7 +125,8 @@ impl Residency {
             };
             match ended {
                 Ok(size) => return result.and(size),
-                // The file is gone, or its partition is another node's, which goes on with the session.
+                // The file is gone, or another node now serves its partition and resumes the
+                // session.
                 Err(failure) if matches!(failure.kind(), Code::StaleFile | Code::Fenced) => {
                     return result.and(Err(failure));
                 }
@@ -148,7 +154,8 @@ impl Residency {
         if record.rare().truncating.is_none() {
             told = self.tell_size_and_time(job.fid, &record, &binding, whole).await;
         }
-        // Before its state is read, which a close may change. Who can't close it has nothing open.
+        // Close the file before the stat, because a close may change its attributes. If this fails,
+        // no descriptor is open.
         let _ = bfs.release(&binding).await;
         let found = bfs.stat(&binding).await;
         let guard = match confirmed(&**bfs, found).await {
@@ -181,12 +188,13 @@ impl Residency {
         if planted::is(Planted::TrustLooseChange) {
             return set;
         }
-        // The log is going to say what the file has now, also where an error came after the effect. What a
-        // power cut takes back would look like somebody else's change.
+        // The log is about to record the file's current stamp, even if a call took effect and then
+        // failed. Make it durable first: a change undone by a power cut would look like an
+        // out-of-band change.
         let fsync = async || self.ctx.shared.writers.begin(fid).fsync(&**bfs, binding).await;
         let mut durable = fsync().await;
         if durable.is_err() {
-            // Of bytes, an fsync after one that failed says nothing; but these are durable already.
+            // A retried fsync proves nothing about data, but the data is already durable here.
             durable = fsync().await;
         }
         set.and(error::confirm(&*self.ctx.bfs, durable, "making size and times durable").await)
@@ -200,7 +208,7 @@ impl Residency {
     ) -> Result<(), Failure> {
         let bfs = &self.ctx.bfs;
         if grows {
-            // It ends in bytes that nobody wrote. No truncate is under way: the file is locked.
+            // The file ends in a hole. The file lock excludes a concurrent truncate.
             let grown = bfs.truncate(binding, record.size).await;
             error::confirm(&**bfs, grown, "setting the size").await?;
         }
@@ -235,14 +243,14 @@ impl Residency {
         };
         let (from, to) = (index(first)?, index(end - 1)?);
         for run in from / RUN_REGIONS..=to / RUN_REGIONS {
-            // No more than will be touched: each registered region is asked at every truncate, count
-            // and drop of the file.
+            // Register only the regions needed. Every truncate, byte count and drop of the file
+            // contacts each registered region.
             let regions = (to - run * RUN_REGIONS).min(RUN_REGIONS - 1) + 1;
             self.change_file(job, FileChange::Register { run, regions }).await?;
         }
         let regions: Vec<RegionIndex> = (from..=to).map(RegionIndex).collect();
         self.run_regions(job, &regions).await?;
-        // What was here already counts as done.
+        // Data that was already buffered counts as done.
         job.bytes_done.set(job.bytes_total.get());
         Ok(())
     }
@@ -252,7 +260,7 @@ impl Residency {
         let record = self.record(job)?;
         self.run_regions(job, &regions_of(job, &record)).await?;
         if job.residency == Kind::PurgeDirty && job.is_whole() {
-            // Nothing is left of what was written here: the file is what the other side has.
+            // All buffered writes are discarded, so adopt the file's state on the BFS.
             self.patiently(job, async || {
                 let _lock = self.files.lock(job.fid).await;
                 let record = self.settled_record(job)?;
@@ -265,8 +273,8 @@ impl Residency {
         Ok(())
     }
 
-    /// Asks each region for its part. To the end also after a failure: what has begun is waited
-    /// for, because the session must not end before it.
+    /// Runs the operation on each region. After a failure no new request starts, but those in
+    /// flight are awaited, because the sync session must not end before them.
     pub(super) async fn run_regions(
         &self,
         job: &FileJob,
@@ -302,7 +310,7 @@ impl Residency {
         }
     }
 
-    /// One region's part, asked for until there is a result.
+    /// Runs the operation on one region, retrying until there is a result.
     pub(super) async fn run_region(
         &self,
         job: &FileJob,
@@ -326,7 +334,7 @@ impl Residency {
                 let cancel = Box::pin(job.cancelled());
                 match select(asked, cancel).await {
                     Either::Left((result, _)) => result,
-                    // The region's part goes on without its caller: asked again, it stops.
+                    // The region's job continues without its caller. The next request cancels it.
                     Either::Right(_) => continue,
                 }
             };
@@ -338,7 +346,7 @@ impl Residency {
                     Code::Busy if failure.value == UNDER_WAY => {
                         give_up = self.ctx.rt.now() + PATIENCE;
                     }
-                    // Truncated meanwhile: again, on the new terms.
+                    // After a concurrent truncate, the retry uses the new size and epoch.
                     Code::Busy | Code::Fenced | Code::OldTruncateEpoch
                         if self.ctx.rt.now() < give_up =>
                     {
@@ -389,7 +397,7 @@ impl Residency {
         }
     }
 
-    /// Which regions hold bytes that the backing file system has not.
+    /// Finds the regions that hold data not yet on the BFS.
     pub(super) async fn unsaved(
         &self,
         job: &FileJob,
@@ -415,7 +423,8 @@ impl Residency {
         Ok(unsaved)
     }
 
-    /// Tries again what says "later", for a while.
+    /// Retries `attempt` while it fails with `Busy`, up to the retry timeout. A resumed job retries
+    /// without limit.
     async fn patiently<T>(
         &self,
         job: &FileJob,
@@ -450,14 +459,14 @@ impl Residency {
 
     pub(super) fn record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
         if job.tenure.is_none() || job.partition.tenure() != job.tenure {
-            // Its role has moved: whoever started the operation starts it again there.
+            // The primary role has moved. The client restarts the operation on the new primary.
             return Err(Failure::new(Code::Fenced, "the file's partition was another node's"));
         }
         let record = job.partition.file(job.fid).filter(|record| !record.rare().dropping);
         record.ok_or_else(|| Failure::new(Code::StaleFile, "the file is not known here"))
     }
 
-    /// The record while no truncate and no session is under way.
+    /// Returns the file's record, or `Busy` if a truncate or another sync is in progress.
     pub(super) fn settled_record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
         let record = self.record(job)?;
         if record.rare().truncating.is_some() {
@@ -501,8 +510,8 @@ impl Residency {
     }
 }
 
-/// The regions of the job's range that can hold bytes of the file. Bytes behind its size, that a
-/// client has not accounted for yet, are left alone.
+/// The regions in the job's range that can hold file data. Data beyond the file's size, which a
+/// client has not reported yet, is left alone.
 fn regions_of(job: &FileJob, record: &FileRecord) -> Vec<RegionIndex> {
     let bytes = 1_u64 << record.region_log2;
     let end = job.range.end.min(record.size);

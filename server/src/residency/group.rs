@@ -1,4 +1,4 @@
-//! Groups that a server writes: what a prestage brings, and what small groups are packed into.
+//! Writes and commits the parity groups that a server creates for prestage and packing.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,28 +16,28 @@ use super::region::PATIENCE;
 use super::{Residency, error};
 use crate::partition::Partition;
 
-/// How long a commit is waited for.
+/// Timeout of one commit request.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(10);
-/// Pause before a commit is sent again.
+/// Interval between commit retries.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What a commit says of a group besides where its blocks are.
+/// The fields of a commit other than the block locations.
 pub(super) struct Contents {
     /// The file.
     pub fid: Fid,
     /// Truncate epoch of the region under which the bytes were read.
     pub epoch: TruncateEpoch,
-    /// The prestage that brings them, or 0.
+    /// The prestage operation that read the data, or 0.
     pub stage: OpId,
-    /// The groups that they were packed from, if any.
+    /// The inline groups that the data was packed from, if any.
     pub packed: Vec<PgId>,
-    /// Which bytes.
+    /// The file ranges in the group.
     pub fragments: Vec<Fragment>,
 }
 
 impl Residency {
-    /// All buffers of a group, before its first request (rule 14): those of its data, those of its parity,
-    /// and the right to hold them.
+    /// Acquires the budget and all data and parity buffers of a group before its first request. See
+    /// invariant 14 (no deadlock when full).
     pub(super) async fn group_buffers(&self, shape: &Shape) -> (Permit, Vec<BufMut>, Vec<BufMut>) {
         let (block, blocks) = (shape.block_bytes(), shape.geometry.total());
         let permit = self.budget.acquire((blocks * block) as u64).await;
@@ -46,8 +46,8 @@ impl Residency {
         (permit, data, parity)
     }
 
-    /// Waits for the next attempt under another id. After so long whoever asked may try later: the
-    /// horizon is no concern of theirs.
+    /// Sleeps before a retry under a new group id. After `deadline` it fails with `Busy`, because
+    /// the caller can retry later but cannot act on a horizon error.
     async fn try_again(&self, why: &Failure, give_up: Instant) -> Result<(), Failure> {
         if self.ctx.rt.now() >= give_up {
             return Err(Failure::new(
@@ -59,7 +59,8 @@ impl Residency {
         Ok(())
     }
 
-    /// Writes a group and has it committed at its home, `partition`: there are all of its fragments.
+    /// Writes a parity group and commits it at its home, `partition`, which also holds all its
+    /// fragments.
     pub(super) async fn write_group(
         &self,
         partition: &Rc<Partition>,
@@ -72,7 +73,8 @@ impl Residency {
         loop {
             let sequence = self.pg_sequence.get().wrapping_add(1);
             self.pg_sequence.set(sequence);
-            // A tick before the newest, as clients do: others hear of that one later.
+            // Use the previous tick, as clients do, because other nodes may not have the newest one
+            // yet.
             let slot = Tick(self.ctx.shared.tick().0.saturating_sub(1));
             let pg = PgId { slot, session, sequence, home: partition.id() };
             let descriptor = match self.writes.write(&capability, pg, sealed).await {
@@ -129,9 +131,10 @@ impl Residency {
         self.ctx.shared.ask_primary(rt, caller, partition.id(), request).await
     }
 
-    /// The session of this process's own groups: bit 63, then 23 bits of the node, then 40 of its
-    /// incarnation. The numbers in it run through all operations of the process, so no id is used
-    /// twice. (Sessions of clients are hashes: one that is equal is as unlikely as two equal ones.)
+    /// The session id for the groups that this process writes: bit 63, then 23 bits of the node and
+    /// 40 of its incarnation. One sequence counter serves all operations of the process, so no
+    /// group id is used twice. Client session ids are hashes, so a collision with one is as
+    /// unlikely as between two clients.
     fn own_session(&self) -> SessionId {
         let shared = &self.ctx.shared;
         let node = u64::from(shared.node.0 & 0x7F_FFFF);
@@ -139,7 +142,7 @@ impl Residency {
     }
 }
 
-/// True if the group can be written under another id.
+/// True if the write can be retried under a new group id.
 fn is_for_another_id(failure: &Failure) -> bool {
     matches!(failure.kind(), Code::BehindHorizon | Code::CommitCancelled)
 }

@@ -1,8 +1,8 @@
-//! What processes that are gone have left behind (rule 10).
+//! Recovery of the intents that previous primaries left behind. See invariant 10 (fencing).
 //!
-//! An intent of a predecessor says: it may be writing these bytes, now or in an hour, from a
-//! kernel where a call of it hangs. Nothing under it is touched until that process is proven gone.
-//! Then its bytes are dirty again, and what it was staging is given up.
+//! A previous primary's intent means that it may still write that range, possibly much later, from
+//! a call that hangs in its kernel. The range is not touched until that process is fenced. Its data
+//! then becomes dirty again, and its unfinished prestages are abandoned.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -21,17 +21,17 @@ use crate::partition::region::mutation::{Range, RegionMutation, RegionRefusal};
 use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 
-/// Pause between two tries to prove it.
+/// Interval between checks of whether a process is fenced.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
 impl Residency {
-    /// Goes on with the sync sessions that predecessors have begun: their guards can't be compared
-    /// until they are ended. Under the same number, so that who waits for them is answered.
+    /// Resumes the sync sessions of previous primaries. A file's BFS stamp cannot be compared until
+    /// its session ends. The jobs keep their ids, so that waiting clients get the result.
     pub(super) fn resume_sessions(self: &Rc<Self>) {
         self.partitions.all().iter().for_each(|partition| self.resume(partition));
     }
 
-    /// The same for one partition, which is served from now on.
+    /// Resumes the sync sessions of one newly served partition.
     pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
         let ours = self.process();
         let open: Vec<_> = {
@@ -49,9 +49,9 @@ impl Residency {
         }
     }
 
-    /// Waits until the process that began the session is proven gone: a call of it that hangs may
-    /// change the file yet, and the guard that ends the session would be out of date. To be awaited
-    /// before the session is logged as ours.
+    /// Waits until the process that began the sync session is fenced. Otherwise a hung call of that
+    /// process could still change the file and invalidate the final BFS stamp. Call this before
+    /// logging the takeover of the session.
     pub(super) async fn await_predecessor(&self, job: &FileJob) -> Result<(), Failure> {
         loop {
             let session = self.record(job)?.rare().sync.filter(|sync| sync.op == job.op);
@@ -72,7 +72,7 @@ impl Residency {
         }
     }
 
-    /// Makes dirty again what predecessors that are proven gone were writing, in all partitions.
+    /// In all partitions, marks the data that fenced processes were syncing as dirty again.
     pub(super) async fn settle_predecessors(&self) {
         for partition in self.partitions.all() {
             for process in self.left_in(&partition) {
@@ -84,7 +84,7 @@ impl Residency {
         }
     }
 
-    /// Predecessors that have left something in a partition.
+    /// The other processes that have sync or prestage intents in a partition.
     fn left_in(&self, partition: &Partition) -> BTreeSet<ProcessId> {
         let ours = self.process();
         let state = partition.state();
@@ -103,7 +103,7 @@ impl Residency {
         self.change(partition, RegionMutation::ProcessGone { process }).await.map(drop)
     }
 
-    /// True if a process is proven gone. Once gone, gone for good.
+    /// True if `process` is fenced. Fencing is permanent, so a positive result is cached.
     pub(super) async fn is_gone(&self, process: ProcessId) -> Result<bool, Failure> {
         if planted::is(Planted::IgnoreHungWrite) || self.gone.borrow().contains(&process) {
             return Ok(true);
@@ -116,8 +116,8 @@ impl Residency {
         Ok(proven)
     }
 
-    /// Waits until no other operation, of this process or of one before, has an intent in the
-    /// job's range.
+    /// Waits until no other operation, of this or a previous process, has an intent in the job's
+    /// range.
     pub(super) async fn settle_range(
         &self,
         partition: &Rc<Partition>,
@@ -139,7 +139,7 @@ impl Residency {
             if self.ctx.rt.now() >= give_up {
                 return Err(failure);
             }
-            // Elapsed or changed: look again either way.
+            // Check again after either a change or the timeout.
             let _ = self.ctx.rt.timeout(ASK_AGAIN, changed).await;
         }
     }
@@ -151,8 +151,8 @@ impl Residency {
         let same = region.stages().get(&job.order.op).map(|stage| stage.process);
         let same = same.filter(|process| *process != self.process());
         overlapping.map(|intent| intent.process).or(same).or_else(|| {
-            // What another prestage has begun to bring does not count as being here: it may have ended
-            // with its process.
+            // Placeholders of another prestage do not count as buffered data, because that prestage
+            // may have died with its process.
             let Range { start, end } = job.order.range;
             let is_stage = job.order.residency == Kind::Prestage;
             let pieces = region.fragments().pieces(start, end).filter(|_| is_stage);

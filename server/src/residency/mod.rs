@@ -1,23 +1,24 @@
-//! Residency: bytes go to the backing file system (sync), come from it (prestage), and leave the
-//! buffer (purge).
+//! Residency operations. Sync writes dirty data to the backing file system (BFS), prestage reads
+//! data from it into the buffer, and purge removes data from the buffer.
 //!
-//! | file | what |
+//! An operation has two halves. The file-level half runs in the partition of region 0. It owns the
+//! sync session and sends a request to the primary of each region. Only the region-level half
+//! touches the region's data. See invariant 9 (sync against writes). Both halves run as their own
+//! tasks, so a lost connection stops neither.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | `order` | part of an operation for one region: checked, joined, remembered |
-//! | `sync`, `batch` | rounds of a sync; which reads and writes they take |
-//! | `stage` | a prestage of a region |
-//! | `pack` | small groups become large ones |
-//! | `group` | groups that the server writes for both |
-//! | `file_jobs`, `file_run` | operations on files; the file's half of them |
-//! | `changes` | changes behind our back, when an operation begins |
-//! | `region` | the region's half, and purges |
-//! | `predecessors` | what processes that are gone have left behind (rule 10) |
-//! | `read_through` | bytes that no fragment covers |
-//! | `partitions`, `failures` | what is needed of the node; errors in the protocol's words |
-//!
-//! An operation runs in two halves. The file's half (at the partition of region 0) owns the sync
-//! session and asks the primary of each region for its part. The region's half alone touches bytes
-//! of the region (rule 9). Both are tasks of their own: a lost connection stops neither.
+//! | `file_jobs`, `file_run` | file-level jobs and their execution |
+//! | `external_change` | out-of-band changes found at the start of an operation |
+//! | `region_request` | validation and deduplication of region requests |
+//! | `region` | the region-level half, and purge |
+//! | `sync`, `batch` | the rounds of a sync, and planning of their I/O |
+//! | `prestage` | prestage of a region |
+//! | `pack` | packing inline groups into full parity groups |
+//! | `group` | writing parity groups for prestage and packing |
+//! | `intent_recovery` | intents left by previous primaries |
+//! | `read_through` | reads of unbuffered data from the BFS |
+//! | `partitions`, `error` | access to this node's partitions; error conversion |
 
 mod batch;
 mod error;
@@ -57,14 +58,15 @@ use crate::partition::region::mutation::{RegionMutation, RegionOutcome};
 use crate::partition::{Mutation, Partition};
 use crate::process_id::ProcessId;
 
-/// Share of the buffer pool that residency may hold while it waits for more: little enough that
-/// its own waiting never keeps everybody else from buffers (rule 14).
+/// Residency may hold the buffer pool's size divided by this number while it waits for more
+/// buffers. That is small enough never to starve other users. See invariant 14 (no deadlock when
+/// full).
 const POOL_SHARE: u64 = 8;
-/// Least memory to work with: two batches.
+/// Minimum buffer budget: enough for two batches.
 const BUDGET_BYTES_MIN: u64 = 10 << 20;
-/// Pause between looks for what predecessors have left.
+/// Interval between scans for intents of previous primaries.
 const PREDECESSOR_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause between looks for files that are kept open here, and were deleted by others.
+/// Interval between scans for cached descriptors of files that were deleted out of band.
 const DELETED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The residency operations of a node.
@@ -73,26 +75,26 @@ pub struct Residency {
     parts: Parts,
     partitions: Rc<dyn Partitions>,
     files: Rc<FileService>,
-    /// Reads what is synchronized: that makes space, and may use what is reserved for it.
+    /// I/O for the reads of a sync. A sync frees space, so it may use the reclaim reserves.
     reads: PgIo,
-    /// Writes what is prestaged or packed: that can wait.
+    /// I/O for the writes of prestage and packing, at background priority.
     writes: PgIo,
-    /// Bytes of buffers that may be held.
+    /// Buffer budget of sync, prestage and packing, in bytes.
     budget: Semaphore,
-    /// The same for what is read through.
+    /// Buffer budget of read-through, in bytes.
     passing: Semaphore,
     jobs: region_request::Jobs,
     file_jobs: file_jobs::FileJobs,
-    /// One operation at a time for each file.
+    /// Allows one operation per file at a time.
     turns: FileLocks,
-    /// Number of the last parity group that this process wrote.
+    /// Sequence number of the last parity group that this process wrote.
     pg_sequence: Cell<u32>,
-    /// Predecessors that are proven gone.
+    /// Processes known to be fenced.
     gone: RefCell<BTreeSet<ProcessId>>,
     started: Cell<bool>,
 }
 
-/// The cluster as the server itself sees it.
+/// The server's own view of the cluster.
 struct OwnView(Rc<Shared>);
 
 impl View for OwnView {
@@ -108,7 +110,7 @@ impl View for OwnView {
 }
 
 impl Residency {
-    /// Nothing is under way yet.
+    /// Creates the service with no jobs.
     pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
         let io = |class| {
             let view: Rc<dyn View> = Rc::new(OwnView(ctx.shared.clone()));
@@ -139,7 +141,7 @@ impl Residency {
         self.reads.stats().reconstructed
     }
 
-    /// Begins the work in the background. Once, before anything is served.
+    /// Starts the background tasks. Call it once, before serving requests.
     pub fn start(self: &Rc<Self>) {
         if self.started.replace(true) {
             return;
@@ -158,16 +160,16 @@ impl Residency {
         self.ctx.rt.spawn(async move {
             loop {
                 rt.sleep(DELETED_INTERVAL).await;
-                // Where no thread is to be had, the next time.
+                // If no thread is available, the next scan does it.
                 let _ = bfs.release_deleted().await;
             }
         });
     }
 
-    /// Answers a request.
+    /// Handles a residency request.
     ///
     /// # Errors
-    /// What the request's handler says.
+    /// The handler's error.
     pub async fn serve(self: &Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         let partition =
             partitions::addressed(&*self.partitions, &self.ctx.shared, &request.header)?;
@@ -182,13 +184,13 @@ impl Residency {
         }
     }
 
-    /// This life of this process.
+    /// This incarnation of this node.
     fn process(&self) -> ProcessId {
         self.ctx.shared.process()
     }
 
-    /// Has a change of regions logged and applied. It frees, or leads to it: it may use what the
-    /// log reserves for that.
+    /// Logs and applies a region mutation. These mutations free space or lead to that, so they use
+    /// the log's reclaim reserve.
     async fn change(
         &self,
         partition: &Rc<Partition>,
@@ -197,7 +199,8 @@ impl Residency {
         partition.submit(ServiceClass::Reclaim, Mutation::Region(mutation)).await?.region()
     }
 
-    /// The same for what must not be left undone: tried again while the log is short of room.
+    /// Like `change`, but retries while the log is full. For mutations that must not be left
+    /// undone.
     async fn change_for_sure(
         &self,
         partition: &Rc<Partition>,

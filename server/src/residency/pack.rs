@@ -1,8 +1,9 @@
-//! Small groups are packed into large ones on devices, before the memory that holds them is used up.
+//! Packs inline groups into full parity groups on devices, before they exhaust their memory budget.
 //!
-//! A small write that is flushed is a group of its own whose bytes are kept in the log and in memory
-//! (inline). That is the fastest way to make it durable, and no place for it to stay. Many such groups
-//! of one region become one group of full blocks; whatever was written meanwhile stays (rule 9).
+//! A small flushed write becomes an inline group, whose data is kept in the log and in memory. That
+//! is the fastest way to make it durable, but the data cannot stay there. Packing combines many
+//! inline groups of one region into one group of full blocks. Data that is overwritten meanwhile
+//! keeps its new value. See invariant 9 (sync against writes).
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,16 +22,16 @@ use crate::partition::region::fragment_map::Place;
 use crate::partition::region::is_packed;
 use crate::partition::region::mutation::RegionId;
 
-/// Groups that become one at most: the commit names each.
+/// Maximum number of groups packed into one. The commit lists each of them.
 const GROUPS_MAX: usize = 2048;
-/// New groups that are under way at once.
+/// Maximum number of new groups in flight.
 const NEW_AT_ONCE: usize = 2;
-/// Pause after a look that found nothing to pack, though there is too much.
+/// Initial backoff after a pass that packed nothing although memory is above the high watermark.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The same after many: small files, of which each has its own group.
+/// Maximum backoff. It is reached with many small files that each have their own group.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// A fragment of a small group.
+/// A fragment of an inline group.
 struct Small {
     pg: PgId,
     offset: u64,
@@ -39,7 +40,7 @@ struct Small {
     len: usize,
 }
 
-/// Small groups of a region, in the order of the file.
+/// The inline fragments of a region that form one new group, in file order.
 struct Packing {
     fid: Fid,
     epoch: TruncateEpoch,
@@ -47,7 +48,7 @@ struct Packing {
 }
 
 impl Residency {
-    /// Packs whenever small groups take too much memory. Never ends.
+    /// Packs whenever inline groups exceed their high watermark. Never returns.
     pub(super) async fn pack_when_crowded(&self) {
         let mut pause = PAUSE;
         loop {
@@ -64,15 +65,15 @@ impl Residency {
         }
     }
 
-    /// Looks once at all regions, those with the most small groups first. Returns how many bytes it
-    /// packed.
+    /// Makes one pass over all regions, starting with those that have the most inline groups.
+    /// Returns the number of bytes packed.
     async fn pack_round(&self) -> u64 {
         let min = self.partitions.inline().groups_min;
         let mut regions: Vec<(usize, RegionId, Rc<Partition>)> = Vec::new();
         for partition in self.partitions.all() {
             let worth_it = regions_with_small_groups(&partition, min);
             regions.extend(worth_it.into_iter().map(|(id, count)| (count, id, partition.clone())));
-            // There may be many.
+            // There may be many partitions.
             self.ctx.rt.yield_now().await;
         }
         regions.sort_by_key(|(count, id, _)| (std::cmp::Reverse(*count), *id));
@@ -94,8 +95,8 @@ impl Residency {
         packed.fold(0, |sum, bytes| async move { sum + bytes }).await
     }
 
-    /// Makes one group of small ones of a region. Returns how many bytes that were, 0 if it is not worth
-    /// it.
+    /// Packs inline groups of a region into one new group. Returns the number of bytes packed, or 0
+    /// if there are too few groups.
     async fn pack(
         &self,
         partition: &Rc<Partition>,
@@ -119,7 +120,7 @@ impl Residency {
 }
 
 impl Packing {
-    /// What lies in small groups, as much of it as fills the blocks of one new group.
+    /// Collects as many inline fragments as fill the blocks of one new group.
     fn gather(partition: &Partition, id: RegionId, geometry: Geometry) -> Option<Self> {
         let state = partition.state();
         let region = state.regions.get(id)?;
@@ -162,7 +163,7 @@ impl Packing {
         groups
     }
 
-    /// The bytes one after the other, over all blocks; zeros behind them.
+    /// Copies the fragments consecutively into the blocks and pads with zeros.
     fn fill(&self, blocks: Vec<BufMut>, block: usize) -> Vec<Buf> {
         let mut parts = self.parts.iter().map(|part| &part.bytes[part.from..part.from + part.len]);
         let mut rest: &[u8] = &[];
@@ -205,15 +206,16 @@ impl Packing {
     }
 }
 
-/// Regions of files that have enough small groups in a partition, with the number of these.
+/// The regions of the files that have at least `groups_min` inline groups in a partition, each with
+/// its file's count.
 fn regions_with_small_groups(partition: &Partition, least: usize) -> Vec<(RegionId, usize)> {
     let state = partition.state();
     let regions = |(fid, count)| state.regions.of_file(fid).map(move |id| (id, count));
     state.pgs.small().files(least).flat_map(regions).collect()
 }
 
-/// The most of `len` bytes that fill N blocks of a power of two; all of them where that is too little for
-/// more than copies.
+/// The largest size up to `len` that fills N blocks of a power-of-two size. Returns `len` if it is
+/// so small that the group would be replicated.
 fn whole_blocks(geometry: Geometry, len: usize) -> usize {
     let sizes = (12..=20).rev().map(|log2| geometry.data() << log2);
     sizes.into_iter().find(|size| *size <= len).unwrap_or(len)

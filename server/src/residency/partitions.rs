@@ -1,4 +1,4 @@
-//! What residency needs of the partitions of this node.
+//! The interface through which residency accesses this node's partitions.
 
 use std::rc::Rc;
 
@@ -9,13 +9,13 @@ use crate::partition::{InlineMeter, Partition, PartitionHost};
 
 /// The partitions of which this node is the primary.
 pub trait Partitions {
-    /// One of them.
+    /// Looks up a partition.
     fn get(&self, id: PartitionId) -> Option<Rc<Partition>>;
 
-    /// All of them, in order.
+    /// All partitions, in order of their ids.
     fn all(&self) -> Vec<Rc<Partition>>;
 
-    /// What the bytes of inline groups take, of all replicas of the node.
+    /// The memory used by inline groups, over all replicas on this node.
     fn inline(&self) -> &InlineMeter;
 }
 

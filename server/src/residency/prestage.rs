@@ -1,11 +1,11 @@
-//! The prestage of a region (rule 9):
+//! Prestage of a region:
 //!
 //! ```text
-//! placeholders logged -> read the file, write groups, commit them (a few at once) -> end logged
+//! log placeholders -> read the file, write and commit groups (a few in parallel) -> log the end
 //! ```
 //!
-//! A commit of staged bytes replaces only what is still a placeholder: whatever was written
-//! meanwhile stays.
+//! A prestage commit replaces only ranges that are still placeholders, so concurrent writes are
+//! preserved. See invariant 9 (sync against writes).
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -25,12 +25,12 @@ use crate::partition::Partition;
 use crate::partition::region::fragment_map::Place;
 use crate::partition::region::mutation::{Range, RegionMutation, RegionOutcome, RegionRefusal};
 
-/// Groups of a region that are under way at once.
+/// Maximum number of groups in flight per region.
 const GROUPS_AT_ONCE: usize = 2;
-/// Room of the smallest group, without parity.
+/// Space taken by the smallest group, without parity.
 const GROUP_BYTES_MIN: u64 = 4096;
-/// How long a group that finds too few devices with room is tried again. What is silent is avoided
-/// for about a second.
+/// How long a group write is retried if too few devices have space. An unresponsive device is
+/// avoided for about a second.
 const ROOM_PATIENCE: Duration = Duration::from_secs(3);
 const ROOM_PAUSE: Duration = Duration::from_millis(200);
 
@@ -66,15 +66,15 @@ impl Residency {
         }
     }
 
-    /// A region of which nothing was known learns the file's terms.
+    /// Opens the region with the file's region size and epoch, if it is not open yet.
     async fn open_region(&self, job: &Job, partition: &Rc<Partition>) -> Result<(), Failure> {
         let id = job.order.id;
         let known = partition.state().regions.get(id).map(|region| self.check_epoch(job, region));
         if let Some(check) = known {
             return check;
         }
-        // An order that comes late may be about a file that was dropped long ago: opened again, its
-        // region would be nobody's.
+        // A delayed request may refer to a file that was dropped long ago. Reopening its region
+        // would leak it.
         let ask = FileStat { fid: id.fid.into(), counts: false, truncates_after: None };
         let file: FileState = self.parts.ask_file(Kind::FileStat, id.fid, &ask).await?;
         if !file.known {
@@ -110,8 +110,8 @@ impl Residency {
         failure.into_inner().map_or(Ok(bytes), Err)
     }
 
-    /// The geometry of new groups: it shrinks with the number of devices. With too few of them it is
-    /// later that is asked for, not room: most are only away.
+    /// The geometry for new groups, reduced if fewer devices are available. Too few devices gives
+    /// `Busy` and not `NoSpace`, because most are only temporarily offline.
     pub(super) fn stage_geometry(&self) -> Result<Geometry, Failure> {
         let map = self.ctx.shared.map();
         let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
@@ -122,7 +122,8 @@ impl Residency {
             .ok_or_else(|| Failure::new(Code::Busy, "too few devices answer"))
     }
 
-    /// Brings one range: as one group, unless devices were lost since it was cut out.
+    /// Prestages one range. It becomes one group, unless devices were lost since the range was
+    /// planned.
     async fn stage_range(
         &self,
         job: &Job,
@@ -142,8 +143,8 @@ impl Residency {
                     give_up = None;
                 }
                 Err(failure) if matches!(failure.kind(), Code::NoSpace | Code::Busy) => {
-                    // Devices of the group may have failed or fallen silent meanwhile: the map says so
-                    // in a moment, or they are back.
+                    // Devices of the group may have failed or stopped responding. Soon either the
+                    // map shows that or they are back.
                     let until = *give_up.get_or_insert(self.ctx.rt.now() + ROOM_PATIENCE);
                     self.ctx.rt.sleep(ROOM_PAUSE).await;
                     let shrank = self.stage_geometry()?.total() < geometry.total();
@@ -157,7 +158,7 @@ impl Residency {
         Ok(bytes)
     }
 
-    /// Brings one range, as one group. Gives the number of bytes that the file has there.
+    /// Prestages one range as one group. Returns the number of file bytes in the range.
     async fn stage_group(
         &self,
         job: &Job,
@@ -177,7 +178,7 @@ impl Residency {
         for (index, buffer) in data.into_iter().enumerate() {
             let at = range.start + (index * block) as u64;
             let wanted = block.min(len.saturating_sub(index * block));
-            // Behind a short block is the end of the file.
+            // A short block marks the end of the file.
             let wanted = if used == index * block { wanted } else { 0 };
             let (buffer, got) = self.read_block(job, at, buffer, block, wanted).await?;
             used += got;
@@ -199,7 +200,7 @@ impl Residency {
         Ok(used as u64)
     }
 
-    /// A block with `wanted` bytes of the file, or as many as there are, and zeros behind.
+    /// Reads up to `wanted` bytes of the file into a block and pads it with zeros.
     async fn read_block(
         &self,
         job: &Job,
@@ -221,13 +222,14 @@ impl Residency {
     }
 }
 
-/// Most bytes of a group.
+/// Maximum number of data bytes in a group.
 fn window_of(geometry: Geometry) -> u64 {
     Shape::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
 }
 
-/// What the job's placeholders cover, cut at multiples of a group's size. Gaps between fragments share a
-/// group, with what lies between them, while that takes at most twice the room of a group for each.
+/// Splits the ranges under the job's placeholders at multiples of the group size. Separate ranges
+/// share one group, including the data between them, if that takes at most twice the space of one
+/// group per range.
 fn windows(job: &Job, partition: &Partition, window: u64) -> Vec<Range> {
     let state = partition.state();
     let Some(region) = state.regions.get(job.order.id) else { return Vec::new() };

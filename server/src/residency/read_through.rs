@@ -1,5 +1,5 @@
-//! Bytes that no fragment covers, from the backing file system: at the primary of their region,
-//! which is the one that writes them there.
+//! Read-through: serves unbuffered data from the BFS. It runs on the region's primary, which is
+//! also the only node that writes that region to the BFS.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::partition::Partition;
 use crate::partition::region::mutation::RegionId;
 use crate::partition::table::FileRecords;
 
-/// How long a read waits for those before it: less than a client waits for its answer.
+/// How long a read waits for buffer budget. This is shorter than the client's timeout.
 const ROOM_WAIT: Duration = Duration::from_secs(5);
 
-/// What has to be known of a file to read it.
+/// The file state that a read-through needs.
 struct Terms {
     binding: Binding,
     region_log2: u32,
-    /// Bytes from here on are zeros: a truncate is under way.
+    /// Bytes from this offset on read as zeros, because a truncate is in progress.
     zeros_from: u64,
 }
 
@@ -54,8 +54,8 @@ impl Residency {
         {
             return Err(invalid("the bytes belong to another partition"));
         }
-        // Where the backing file system hangs, those who ask again and again must leave others memory (rule
-        // 14).
+        // If the BFS hangs, retried reads must not take all buffers. See invariant 14 (no deadlock
+        // when full).
         let room =
             self.ctx.rt.timeout(ROOM_WAIT, self.passing.acquire(u64::from(wanted.len))).await;
         let _room = room.map_err(|_| {
@@ -66,7 +66,7 @@ impl Residency {
         let read = self.ctx.bfs.read(&terms.binding, wanted.offset, buffer).await;
         let (mut buffer, got) = error::confirm(&*self.ctx.bfs, read, "read").await?;
         buffer.set_len(len);
-        // Looked at after the read: a truncate that began before it counts.
+        // Check after the read, so that any truncate that began before the read is seen.
         let id = RegionId { fid, region };
         let here = partition.state().regions.get(id).and_then(|region| region.truncating());
         let zeros_from = here.unwrap_or(u64::MAX).min(terms.zeros_from);
@@ -76,7 +76,7 @@ impl Residency {
         Ok(Response { body, payload: vec![buffer.freeze()] })
     }
 
-    /// From the file's record: of this node, or asked for.
+    /// Reads the state from the file's record, locally or by a request to its partition.
     async fn terms(&self, fid: Fid) -> Result<Terms, Failure> {
         let stale = || Failure::new(Code::StaleFile, "the file is not known here");
         let owner = self.parts.partition_of(fid, RegionIndex(0));
@@ -97,7 +97,8 @@ impl Residency {
         let file: FileState = self.parts.ask(Kind::FileStat, owner, &ask).await?;
         let binding = file.binding.filter(|_| file.known).ok_or_else(stale)?;
         let zeros_from = if file.truncating {
-            // Its size may have been raised since by who wrote behind the cut.
+            // A write beyond the truncation point may have raised the size since, so query the
+            // truncate's own size.
             let after = Some(file.epoch.saturating_sub(1));
             let ask = FileStat { truncates_after: after, ..ask };
             let cut: FileState = self.parts.ask(Kind::FileStat, owner, &ask).await?;

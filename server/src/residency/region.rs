@@ -1,4 +1,5 @@
-//! The region's half of an operation: at the primary of the region's partition.
+//! The region-level half of a residency operation. It runs on the primary of the region's
+//! partition.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,11 +16,12 @@ use crate::partition::region::Region;
 use crate::partition::region::mutation::{PurgeMode, RegionMutation, RegionOutcome};
 use crate::planted::{self, Planted};
 
-/// How long a region waits for what must end first, before it says "later".
+/// How long a region waits for a conflicting operation before it fails with `Busy`.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
-/// Value of a [`Code::Busy`] that says: the job runs, ask again.
+/// The value of a [`Code::Busy`] failure that means: the job is still running, send the request
+/// again.
 pub(super) const UNDER_WAY: u64 = 1;
-/// How long an answer is waited for where the caller does not say.
+/// How long a request waits for the result if the caller gives no deadline.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
 impl Residency {
@@ -42,14 +44,14 @@ impl Residency {
         let (job, is_new) = self.jobs.join(order);
         if is_new {
             let (this, job) = (self.clone(), job.clone());
-            // A task of its own: once bytes are on their way to the backing file system nobody but
-            // a crash may stop it before the end is logged.
+            // Run the job as its own task. Once a BFS write is in flight, only a crash may stop the
+            // job before its end is logged.
             self.ctx.rt.spawn(async move {
                 let result = this.run(&job, &partition).await;
                 this.jobs.end(&this.ctx.rt, &job, result);
             });
         }
-        // A little less than the caller waits, so that he hears that it is under way.
+        // Wait a little less than the caller does, so that it learns that the job is still running.
         let limit = match request.header.deadline_ms {
             0 => ANSWER_MAX,
             ms => Duration::from_millis(u64::from(ms)) * 3 / 4,
@@ -78,9 +80,9 @@ impl Residency {
         }
     }
 
-    /// Rule 11: before each batch, is it still the file system that it should be? If it is not,
-    /// nothing is said about any byte: dirty ones stay, clean ones too (there is nothing else to
-    /// read them from).
+    /// Checks before each batch that the BFS is still the right file system. See invariant 11 (BFS
+    /// identity). If it is not, no data changes state. Dirty data stays, and so does clean data,
+    /// because there is no other copy to read.
     pub(super) async fn check_bfs(
         &self,
         job: &Job,
@@ -107,7 +109,8 @@ impl Residency {
         }
     }
 
-    /// The operation was made for one truncate epoch: its size holds for that only.
+    /// Checks that the region is at the request's truncate epoch. The request's size is valid only
+    /// in that epoch.
     pub(super) fn check_epoch(&self, job: &Job, region: &Region) -> Result<(), Failure> {
         let epoch = region.epoch();
         if epoch > job.order.epoch {
@@ -120,7 +123,8 @@ impl Residency {
         Ok(())
     }
 
-    /// Waits until `ready` says what it waits for, or the patience is over.
+    /// Calls `ready` after each change to the partition, until it stops returning `Busy` or the
+    /// timeout expires.
     pub(super) async fn wait_until<T>(
         &self,
         partition: &Partition,
@@ -135,7 +139,7 @@ impl Residency {
                     if now >= give_up {
                         return Err(failure);
                     }
-                    // Elapsed or changed: look again either way.
+                    // Check again after either a change or the timeout.
                     let _ = self.ctx.rt.timeout(give_up.since(now), changed).await;
                 }
                 result => return result,

@@ -1,4 +1,4 @@
-//! Part of an operation for one region, checked, and what becomes of it.
+//! Validated region requests, and the table of jobs that deduplicates them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,17 +13,16 @@ use bb_runtime::sync::Notify;
 use crate::expiry_queue::{Recent, Retention};
 use crate::partition::region::mutation::{Range, RegionId};
 
-/// How long results are remembered: much longer than an answer is waited for before the question
-/// is repeated.
+/// How long results are retained. This is much longer than a caller waits before it retries.
 const REMEMBERED: Retention = Retention { time: Duration::from_secs(120), min: 1_024, max: 8_192 };
 
-/// A [`RegionOperation`] whose numbers fit together.
+/// A validated [`RegionOperation`].
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Order {
     pub id: RegionId,
     pub op: OpId,
     pub residency: Residency,
-    /// Within the region and, but for a purge, below the file's size.
+    /// Clamped to the region and, except for a purge, to the file's size.
     pub range: Range,
     pub binding: Binding,
     pub epoch: TruncateEpoch,
@@ -58,7 +57,7 @@ impl Order {
         })
     }
 
-    /// The same order again has the same key.
+    /// The deduplication key, which a retry shares.
     pub(super) fn key(&self) -> JobKey {
         (self.id, self.op, self.residency)
     }
@@ -67,7 +66,7 @@ impl Order {
 type JobKey = (RegionId, OpId, Residency);
 type JobResult = Result<RegionOperationReply, Failure>;
 
-/// An order that is carried out, or was.
+/// A running or completed region request.
 pub(super) struct Job {
     pub order: Order,
     cancelled: Cell<bool>,
@@ -83,7 +82,7 @@ impl Job {
         Ok(())
     }
 
-    /// Waits for the end.
+    /// Waits for the result.
     pub(super) async fn result(&self) -> JobResult {
         loop {
             let ended = self.ended.notified();
@@ -95,8 +94,8 @@ impl Job {
     }
 }
 
-/// What is under way and what was done lately: an order that comes again joins the one that runs,
-/// or gets its result. A failure is not remembered: the order that comes after it tries again.
+/// Running and recently completed jobs. A retry joins the running job or gets its result. Failures
+/// are not retained, so a retry after a failure runs again.
 #[derive(Default)]
 pub(super) struct Jobs {
     jobs: RefCell<BTreeMap<JobKey, Rc<Job>>>,
@@ -104,7 +103,7 @@ pub(super) struct Jobs {
 }
 
 impl Jobs {
-    /// The job of an order, and whether it is new and has to be run.
+    /// Returns the job for a request, and whether it is new and must be started.
     pub(super) fn join(&self, order: Order) -> (Rc<Job>, bool) {
         let mut jobs = self.jobs.borrow_mut();
         if let Some(job) = jobs.get(&order.key()) {
@@ -120,7 +119,7 @@ impl Jobs {
         (job, true)
     }
 
-    /// Has a job stop as soon as it can, if it runs.
+    /// Makes a running job stop as soon as it can.
     pub(super) fn cancel(&self, key: JobKey) {
         if let Some(job) = self.jobs.borrow().get(&key) {
             job.cancelled.set(true);

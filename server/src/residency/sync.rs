@@ -1,12 +1,12 @@
-//! The sync of a region, in rounds:
+//! Sync of a region, in rounds:
 //!
 //! ```text
-//! intent logged -> read groups, write the file (batches, a few at once) -> fsync -> end logged
+//! log the intent -> read groups, write the file (a few batches in parallel) -> fsync -> log the end
 //! ```
 //!
-//! A round is as much as one log record can name. From the intent to the end nothing is given up
-//! half-way: a call on the backing file system that was begun is waited for, however long it
-//! takes, because what it writes late could replace newer bytes (rule 10).
+//! A round covers as many fragments as one log record can list. Once the intent is logged, the
+//! round is never abandoned. Every BFS call is awaited however long it takes, because a late write
+//! could overwrite newer data. See invariant 10 (fencing).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -37,23 +37,27 @@ use crate::partition::region::mutation::{
 use crate::partition::state::PartitionState;
 use crate::planted::{self, Planted};
 
-/// Most fragments of a round: 40 bytes each in the record of its end, which may have 256 KiB.
+/// Maximum number of fragments per round. Each takes 40 bytes in the end record, which is limited
+/// to 256 KiB.
 const ROUND_PARTS: usize = 4_096;
-/// Most bytes of a round: fewer fsyncs with more, but a longer time without progress in the log.
+/// Maximum number of bytes per round. Larger rounds need fewer fsyncs but log their progress less
+/// often.
 const ROUND_BYTES: u64 = 256 << 20;
-/// Batches of a region that are under way at once.
+/// Maximum number of batches in flight per region.
 const BATCHES_AT_ONCE: usize = 3;
-/// Reads of a batch that are under way at once.
+/// Maximum number of reads in flight per batch.
 const READS_AT_ONCE: usize = 8;
-/// How long home is waited for.
+/// Timeout of a request to a parity group's home partition.
 const HOME_DEADLINE: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// What a round has come to.
+/// The progress of a round.
 struct Progress {
     stop: Cell<bool>,
-    /// What the backing file system refused: the round is for nothing.
+    /// The first error that stopped the round, such as a BFS error. No data of the round becomes
+    /// clean.
     failure: RefCell<Option<Failure>>,
-    /// What could not be read: it stays dirty, the rest goes on.
+    /// The first error in reading a parity group. That data stays dirty, and the rest of the round
+    /// continues.
     unread: RefCell<Option<Failure>>,
     written: RefCell<Vec<Part>>,
 }
@@ -65,9 +69,9 @@ impl Residency {
         partition: &Rc<Partition>,
     ) -> Result<RegionOperationReply, Failure> {
         let result = self.sync_rounds(job, partition).await;
-        // That of the file's first region is needed at the end of the session.
+        // The descriptor for region 0 is still needed at the end of the sync session.
         if job.order.id.region != RegionIndex(0) {
-            // Who can't close it has nothing open.
+            // If this fails, no descriptor is open.
             let _ = self.ctx.bfs.release(&job.order.binding).await;
         }
         result
@@ -98,7 +102,7 @@ impl Residency {
         unread.map_or(Ok(reply), Err)
     }
 
-    /// The next bytes that are dirty; waits while the region is being truncated.
+    /// Returns the next dirty range. Waits while the region is being truncated.
     async fn next_round(
         &self,
         job: &Job,
@@ -144,7 +148,8 @@ impl Residency {
             None => Err(error::of_region(RegionRefusal::Dropped)),
         };
         if let Err(failure) = epoch {
-            // Truncated between the look and the intent: the size that we know is out of date.
+            // The file was truncated between planning and the intent, so the request's size is
+            // stale.
             let progress = Progress::failed(failure);
             return self.end_round(job, partition, &writer, &Round::default(), progress).await;
         }
@@ -153,7 +158,7 @@ impl Residency {
         self.end_round(job, partition, &writer, &round, progress).await
     }
 
-    /// Logs what became clean: nothing at all if the backing file system failed.
+    /// Fsyncs the file and logs which fragments became clean. If the BFS failed, none did.
     async fn end_round(
         &self,
         job: &Job,
@@ -180,7 +185,7 @@ impl Residency {
         let unread = progress.unread.into_inner();
         match outcome {
             RegionOutcome::Synced { clean, dirty_again } => {
-                // With what was written since the round was measured, it may have been too much.
+                // Writes since the round was planned may have pushed it over the fragment limit.
                 let last = round.parts.last().filter(|_| round.parts.len() >= ROUND_PARTS);
                 let cut_at = last.map(|part| part.fragment.end());
                 Ok(RoundResult { clean, dirty_again, failure, unread, cut_at })
@@ -217,7 +222,7 @@ impl Residency {
                 }
             }
         };
-        // To the end even after a failure: no write may be left behind.
+        // Drain the stream even after a failure, so that no write is left in flight.
         stream::iter(batches).map(run).buffer_unordered(BATCHES_AT_ONCE).collect::<()>().await;
         progress
     }
@@ -232,7 +237,8 @@ impl Residency {
         progress: &Progress,
     ) -> Result<(), Failure> {
         job.check_cancelled()?;
-        // Before the first request, all buffers of the batch (rule 14).
+        // Take all buffers of the batch before the first request. See invariant 14 (no deadlock
+        // when full).
         let _budget = self.budget.acquire(batch.buffer_bytes().min(2 * BATCH_BYTES)).await;
         let sizes: Vec<usize> = batch.spans.iter().map(|span| span.len).collect();
         let mut buffers = self.reads.take_buffers(&sizes).await;
@@ -253,7 +259,7 @@ impl Residency {
         while let Some((read, result)) = fills.next().await {
             match result {
                 Ok(true) => parts.extend(read.parts),
-                // Overwritten meanwhile, and its group gone: nothing of it is to be written.
+                // The data was overwritten meanwhile and its group is gone, so skip it.
                 Ok(false) => {}
                 Err(failure) => {
                     progress.unread.borrow_mut().get_or_insert(failure);
@@ -274,8 +280,8 @@ impl Residency {
         Ok(())
     }
 
-    /// Reads one range of a group into the buffers of its parts. False if the parts have changed
-    /// since.
+    /// Reads one range of a group into the buffers of its extents. Returns false if the extents
+    /// were replaced meanwhile.
     #[expect(clippy::too_many_arguments, reason = "one step of one loop")]
     async fn fill(
         &self,
@@ -331,8 +337,8 @@ impl Residency {
         fetched.map(|(pieces, _report)| pieces)
     }
 
-    /// A member did not know the block: is the fragment still there, and if so, what does home say
-    /// (rule 4)?
+    /// Handles a `Stale` reply from a member. If the fragment is still current, fetches the group's
+    /// descriptor from its home partition. See invariant 4 (block identity).
     async fn look_again(
         &self,
         job: &Job,
@@ -368,14 +374,14 @@ impl Residency {
     }
 }
 
-/// What a round came to.
+/// The result of a round.
 #[derive(Default)]
 struct RoundResult {
     clean: u64,
     dirty_again: u64,
     failure: Option<Failure>,
     unread: Option<Failure>,
-    /// Where the next one begins, if this one did not get to its end.
+    /// The offset at which the next round starts, if this one did not reach the end of its range.
     cut_at: Option<u64>,
 }
 
@@ -396,7 +402,7 @@ impl Progress {
     }
 }
 
-/// Where the next round of a sync begins and ends; `None` if nothing is dirty.
+/// The range of the next round, or `None` if nothing is dirty.
 fn round_in(region: &Region, range: Range) -> Option<Range> {
     let dirty =
         |piece: &Piece| matches!(piece.place, Place::Pg { state: FragmentState::Dirty, .. });
@@ -413,7 +419,8 @@ fn round_in(region: &Region, range: Range) -> Option<Range> {
     round
 }
 
-/// What the round has to write, as the region has it now: no more than the log can name.
+/// Collects the fragments that the round must write from the region's current state, up to the
+/// limit of one log record.
 fn round_of(state: &PartitionState, job: &Job, range: Range, expected: FragmentState) -> Round {
     let mut round = Round::default();
     let Some(region) = state.regions.get(job.order.id) else { return round };
@@ -433,7 +440,7 @@ fn round_of(state: &PartitionState, job: &Job, range: Range, expected: FragmentS
     round
 }
 
-/// True if any byte of the read still lies where it was read from.
+/// True if the region still maps any byte of the read to this parity group.
 fn is_current(
     partition: &Partition,
     job: &Job,
@@ -452,7 +459,7 @@ fn is_current(
     })
 }
 
-/// The bytes of a batch between two offsets that it holds without a gap, by offset.
+/// Returns the buffer slices, with their file offsets, for a contiguous range of a batch.
 fn cut(batch: &Batch, buffers: &[Buf], start: u64, end: u64) -> Vec<(u64, Buf)> {
     let mut bytes = Vec::new();
     let mut at = start;
@@ -468,7 +475,7 @@ fn cut(batch: &Batch, buffers: &[Buf], start: u64, end: u64) -> Vec<(u64, Buf)> 
     bytes
 }
 
-/// Copies bytes of a group from `pieces`, which hold them.
+/// Copies a range of a group from `chunks`, which must cover it, into `out`.
 fn copy(pieces: &[bb_pgio::Piece], pg_offset: usize, out: &mut [u8]) {
     let end = pg_offset + out.len();
     for piece in pieces {

@@ -1,5 +1,5 @@
-//! A backing file system in memory, with the faults that residency has to live with. Calls run as
-//! tasks of their own: they go on when their process has died.
+//! An in-memory backing file system with fault injection. Writes and truncates run as their own
+//! tasks, so they can complete after their process has died.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use crate::process_id::ProcessId;
 #[derive(Clone, Default)]
 pub struct Contents {
     pub bytes: Vec<u8>,
-    /// What a power cut would leave.
+    /// The contents that survive a power cut.
     pub durable: Vec<u8>,
     pub mtime_ns: i64,
     pub durable_mtime_ns: i64,
@@ -28,20 +28,21 @@ pub struct FakeBfs {
     pub files: RefCell<BTreeMap<Vec<u8>, Contents>>,
     pub unmounted: Cell<bool>,
     pub no_space: Cell<bool>,
-    /// fsync says EIO.
+    /// Every fsync fails with `EIO`.
     pub fsync_fails: Cell<bool>,
-    /// The next fsync says EIO, as a kernel does that could not write pages back.
+    /// The next fsync fails with `EIO` and loses the unsynced data, like a kernel after a writeback
+    /// error.
     pub loses: Cell<bool>,
     /// Processes that hold their locks.
     pub alive: RefCell<BTreeSet<ProcessId>>,
-    /// Reads, writes and lookups wait here while it is shut.
+    /// While this is set, reads, writes and lookups block at the gate.
     pub shut: Cell<bool>,
     pub opened: Notify,
-    /// The next change of a size waits for the gate, too.
+    /// The next truncate also blocks until the gate opens.
     pub resize_hangs: Cell<bool>,
-    /// The next change of times ends with EIO, after its effect.
+    /// The next `set_times` takes effect and then fails with `EIO`.
     pub times_fail: Cell<bool>,
-    /// The next question for attributes waits until the gate is opened.
+    /// The next stat blocks until the gate opens.
     pub stat_hangs: Cell<bool>,
     pub writes: Cell<u32>,
     clock: Cell<i64>,
@@ -89,14 +90,14 @@ impl FakeBfs {
         self.clock.get()
     }
 
-    /// As somebody else would, behind our back.
+    /// Replaces a file's contents out of band.
     pub fn put(&self, handle: &[u8], bytes: &[u8]) {
         let (bytes, durable, mtime_ns) = (bytes.to_vec(), bytes.to_vec(), self.now());
         let file = Contents { bytes, durable, mtime_ns, durable_mtime_ns: mtime_ns };
         self.files.borrow_mut().insert(handle.to_vec(), file);
     }
 
-    /// Its machine loses power, and what was not flushed.
+    /// Simulates a power cut, which loses unsynced changes.
     pub fn lose_power(&self) {
         for file in self.files.borrow_mut().values_mut() {
             file.bytes.clone_from(&file.durable);
@@ -149,7 +150,7 @@ impl Bfs for Mounted {
     fn proven_gone(&self, process: ProcessId) -> BfsFuture<bool> {
         self.call(move |bfs| Ok(!bfs.alive.borrow().contains(&process)))
     }
-    /// Finds nothing, once the gate is open.
+    /// Waits for the gate, then fails with `ENOENT`.
     fn lookup(&self, _: &Credentials, _: &[u8], _: bool) -> BfsFuture<Found> {
         let bfs = self.0.clone();
         Box::pin(async move {
@@ -251,14 +252,14 @@ impl Bfs for Mounted {
     }
     fn fsync(&self, binding: &Binding) -> BfsFuture<()> {
         let binding = binding.clone();
-        // Others write meanwhile.
+        // Give other tasks time to write meanwhile.
         let takes = Duration::from_millis(if self.0.loses.get() { 20 } else { 0 });
         let done = self.call(move |bfs| {
             if bfs.fsync_fails.get() {
                 return Err(BfsError::Errno(libc::EIO));
             }
             if bfs.loses.replace(false) {
-                // What was not durable is lost, and only this caller hears of it.
+                // Unsynced data is lost, and only this caller gets the error.
                 bfs.change(&binding, |file| {
                     file.durable.resize(file.bytes.len(), 0);
                     file.bytes.clone_from(&file.durable);

@@ -1,4 +1,4 @@
-//! The rules that residency keeps, one by one.
+//! Tests of the invariants that residency maintains.
 
 use std::rc::Rc;
 
@@ -75,7 +75,7 @@ fn many_small_gaps_are_staged_in_one_group_and_what_lies_between_is_written_in_o
         life.meet(&world).await;
         life.write_scattered(&world, 500, &[1; 1000], 10, 1000).await;
         (0..100).for_each(|n| put(&mut model, 500 + n * 1000, &[1; 10]));
-        // Too much to be staged for nothing: the last gap has a group of its own.
+        // This dirty range is too large to prestage across, so the last gap gets its own group.
         life.write(&world, 100_000, &vec![2; 799_000]).await;
         model[100_000..899_000].fill(2);
         life.run(Op::Prestage, 0).await.unwrap();
@@ -200,7 +200,7 @@ fn rule_8_what_was_let_in_before_another_node_served_is_not_begun() {
         };
         let moves = async {
             world.wait_ms(100).await;
-            // There its client asks again, hears that there is such a directory, and goes on.
+            // On the other node, the client could retry, get `EEXIST` and move on.
             life.move_to(2, &[1]);
             world.wait_ms(100).await;
             life.move_to(1, &[]);
@@ -249,7 +249,7 @@ fn rule_8_a_file_without_name_goes_though_a_new_grace_began_while_it_waited_for_
         world.bfs.files.borrow_mut().clear();
         let turn = life.files.lock(FID).await;
         life.files.resume(&partition);
-        // The grace of the start is over.
+        // The grace period from startup has ended.
         world.wait_ms(1_500).await;
         life.files.begin_grace(life.partition(1).id());
         drop(turn);
@@ -311,7 +311,7 @@ fn rule_7_what_is_being_cut_is_not_read_again_though_somebody_has_written_behind
             world.bfs.put(HANDLE, &vec![1; usize::try_from(start).unwrap() + 2000]);
             life.meet(&world).await;
             life.elsewhere.set(record_is_elsewhere.then_some(home));
-            // Neither the region nor the backing file system has heard of it yet.
+            // Neither the region nor the BFS has applied the truncate yet.
             life.file(FileChange::TruncateBegin {
                 size: start + 4,
                 session: SessionId(1),
@@ -335,7 +335,7 @@ fn rule_10_nothing_is_written_before_the_intent_is_in_the_log() {
         life.begin(Op::Sync, 0).await.unwrap();
         world.wait_ms(100).await;
         assert!(life.has_intent());
-        // The call hangs; after a crash its intent is known.
+        // The BFS write hangs. After a crash, its intent is recovered from the log.
         world.kill(life, false);
         let life = world.start().await;
         assert!(life.has_intent(), "found in the log");
@@ -360,7 +360,7 @@ fn rule_10_a_predecessors_hung_write_cannot_replace_newer_bytes_that_count_as_cl
         let counts = life.counts().await;
         assert_eq!((counts.clean, world.bfs.writes.get()), (0, 0), "not proven gone");
         assert!(!life.status(op, 0, false).await.ended || counts.dirty > 0);
-        // The hung call finishes late, and only then is its process gone.
+        // The hung write completes late. Only then is its process fenced.
         world.bfs.open_gate();
         world.wait_ms(10).await;
         assert_eq!(world.bfs.get(HANDLE).bytes, [1; 1000]);
@@ -379,7 +379,7 @@ fn rule_10_a_session_is_not_ended_while_its_process_may_still_change_the_file() 
     simulate(13, |world| async move {
         let life = world.start_with_an_empty_file().await;
         life.write(&world, 0, &[1; 1000]).await;
-        // It ends in bytes that nobody wrote: the session gives the file its size when all is clean.
+        // The file ends in a hole, so the session sets the size after all data is clean.
         life.file(FileChange::Raise { epoch: life.epoch(), size: 5000, mtime_ns: 0 }).await;
         world.bfs.resize_hangs.set(true);
         let old = life.shared.incarnation;
@@ -389,7 +389,7 @@ fn rule_10_a_session_is_not_ended_while_its_process_may_still_change_the_file() 
         world.kill(life, false);
         let life = world.start().await;
         world.wait_ms(30_000).await;
-        // The hung call changes the file late; only then is its process gone.
+        // The hung truncate completes late. Only then is its process fenced.
         world.bfs.open_gate();
         world.wait_ms(10).await;
         world.bfs.alive.borrow_mut().remove(&ProcessId::new(1, old.0));
@@ -427,7 +427,7 @@ fn rule_11_an_unmounted_file_system_cleans_nothing_and_drops_nothing() {
 fn rule_11_it_may_also_vanish_in_the_middle_of_a_sync() {
     simulate(5, |world| async move {
         let life = world.start_with_an_empty_file().await;
-        // More regions than work at once: the last ones find it gone.
+        // Use more regions than run concurrently, so that the last ones find the BFS unmounted.
         for region in 0..12_u64 {
             life.write(&world, region << 20, &[3; 1000]).await;
         }
@@ -600,7 +600,7 @@ fn a_prestage_brings_the_file_and_never_replaces_newer_bytes() {
             assert!(state.ended && state.failure.is_none(), "{state:?}");
             let counts = life.counts().await;
             assert_eq!((counts.dirty, counts.clean), (3100, 2_500_001 - 3100), "step {step}");
-            // Every byte is held: a sync of the dirty ones gives the newest of each.
+            // All data is buffered, so a sync must produce the newest value of every byte.
             life.run(Op::Sync, 0).await.unwrap();
             let mut model = before;
             put(&mut model, 1000, &[5; 3000]);
@@ -639,7 +639,7 @@ fn a_prestage_waits_for_devices_that_are_away_instead_of_calling_the_buffer_full
 #[test]
 fn rule_9_what_is_written_while_small_groups_are_packed_stays() {
     const WRITE: usize = 1000;
-    // More than may be for long, with so few groups of the file.
+    // Enough inline data to exceed the packing threshold.
     const WRITES: usize = 26;
     for seed in 0..20 {
         simulate(seed, |world| async move {
@@ -663,7 +663,7 @@ fn rule_9_what_is_written_while_small_groups_are_packed_stays() {
             world.wait_ms(3000).await;
             assert!(life.host.inline().bytes() <= PACK_ABOVE_BYTES);
             assert_eq!(life.counts().await.dirty, model.len() as u64, "bytes stay dirty");
-            // Every byte is held: a sync gives the newest of each.
+            // All data is buffered, so a sync must produce the newest value of every byte.
             life.run(Op::Sync, 0).await.unwrap();
             assert!(world.bfs.get(HANDLE).bytes == model, "seed {seed}");
         });
@@ -688,7 +688,7 @@ fn a_change_behind_our_back_is_a_conflict_until_somebody_decides() {
             assert_eq!(&world.bfs.get(HANDLE).bytes[..10], expected);
             let after = life.stat().await;
             assert_eq!((after.conflict, after.bytes.unwrap().dirty, after.size), (false, 0, 100));
-            // Our own write does not look like somebody else's.
+            // Burstbay's own write is not taken for an out-of-band change.
             life.write(&world, 50, &[4; 10]).await;
             life.run(Op::Sync, 0).await.unwrap();
         });
@@ -754,7 +754,7 @@ fn a_sync_session_is_resumed_after_a_crash_and_its_writes_are_nobody_elses() {
     });
 }
 
-/// Each planted error of residency is found by the test of its rule.
+/// Each residency mutant is caught by the test of its invariant.
 #[cfg(feature = "planted")]
 mod planted_errors {
     use crate::planted::{Planted, set};

@@ -1,4 +1,4 @@
-//! Residency on a simulated node: what may never happen to bytes.
+//! Tests of residency's data safety invariants on a simulated node.
 
 mod fake_bfs;
 mod invariants;

@@ -1,4 +1,5 @@
-//! A node without devices: blocks are kept in memory, everything else is real.
+//! A simulated node for residency tests. Blocks are kept in memory instead of on devices, and the
+//! other services are real.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -45,16 +46,16 @@ pub const PARTITIONS: u32 = 4;
 pub const REGION_LOG2: u8 = 20;
 pub const FID: Fid = Fid(42);
 pub const HANDLE: &[u8] = b"handle";
-/// Bytes of inline groups that are left as they are.
+/// The amount of inline data above which packing starts, in bytes.
 pub const PACK_ABOVE_BYTES: u64 = 16 << 10;
 const RING_BYTES: u64 = 32 << 20;
 
 type Blocks = BTreeMap<(u32, PgId, u8), (Vec<u8>, Vec<u32>)>;
 
-/// What one life serves with.
+/// The services of one incarnation.
 type Services = (Rc<PartitionHost>, Rc<FileService>, Rc<Residency>);
 
-/// What the network reaches.
+/// The simulated network and the endpoints behind it.
 pub struct Net {
     rt: Rt,
     life: RefCell<Option<Services>>,
@@ -71,7 +72,7 @@ impl Caller for ToNet {
         Box::pin(async move {
             net.rt.sleep(Duration::from_micros(net.rt.random_below(500))).await;
             let rt = net.rt.clone();
-            // As over a network: the request goes on when its caller stops waiting.
+            // As over a real network, the request continues after its caller stops waiting.
             let work = rt.spawn(async move { net.answer(request).await });
             match rt.timeout(deadline, work).await {
                 Ok(Ok(answer)) => answer,
@@ -162,7 +163,7 @@ impl Net {
     }
 }
 
-/// The node's partitions as residency sees them: one of them may seem to be another node's.
+/// The node's partitions as residency sees them. One of them can be made to appear remote.
 struct Seen {
     host: Rc<PartitionHost>,
     elsewhere: Rc<Cell<Option<PartitionId>>>,
@@ -184,7 +185,7 @@ impl Partitions for Seen {
     }
 }
 
-/// One machine through several lives of its server.
+/// One machine, across several incarnations of its server.
 pub struct World {
     pub rt: Rt,
     disk: SimDisk,
@@ -195,7 +196,7 @@ pub struct World {
     sequence: Cell<u32>,
 }
 
-/// One life.
+/// One incarnation of the server.
 pub struct Life {
     pub host: Rc<PartitionHost>,
     pub files: Rc<FileService>,
@@ -272,7 +273,7 @@ fn map() -> ClusterMap {
     }
 }
 
-/// Runs `test` on virtual time, with an empty log and a file that the backing file system has.
+/// Runs `test` in virtual time with an empty log and an empty backing file system.
 pub fn simulate<F: Future>(seed: u64, test: impl FnOnce(Rc<World>) -> F) -> F::Output {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
@@ -351,7 +352,7 @@ impl World {
         Life { host, files, names, shared, process, elsewhere, io, caller }
     }
 
-    /// The same, where a file was made and opened that nothing is in yet.
+    /// Starts a server and opens a new, empty file.
     pub async fn start_with_an_empty_file(&self) -> Life {
         self.bfs.put(HANDLE, b"");
         let life = self.start().await;
@@ -359,7 +360,7 @@ impl World {
         life
     }
 
-    /// Kills the process. `gone`: and nothing of it is left in a kernel.
+    /// Kills the process. With `fenced`, its lock on the BFS is released too.
     pub fn kill(&self, life: Life, gone: bool) {
         *self.net.life.borrow_mut() = None;
         self.rt.kill(life.process.domain());
@@ -370,7 +371,7 @@ impl World {
         drop(life);
     }
 
-    /// Blocks take so long to be written from now on.
+    /// Sets the latency of block writes.
     pub fn slow_puts(&self, takes: Duration) {
         self.net.put_takes.set(takes);
     }
@@ -385,7 +386,7 @@ impl World {
     }
 }
 
-/// What servers show each other.
+/// The capability that servers present to each other.
 pub fn server() -> Capability {
     Capability { session: SessionId(7), fid: FID, rights: Rights::SERVER, signature: [0; 16] }
 }
@@ -395,7 +396,7 @@ impl Life {
         self.host.partition(partition_of(FID, RegionIndex(region), PARTITIONS)).unwrap()
     }
 
-    /// All partitions are served by that node from now on, with these backups.
+    /// Makes `node` the primary of all partitions, with these backups.
     pub fn move_to(&self, node: u32, backups: &[u32]) {
         let mut map = (*self.shared.map()).clone();
         map.epoch += 1;
@@ -414,7 +415,7 @@ impl Life {
         self.partition(0).submit(ServiceClass::Client, mutation).await.unwrap();
     }
 
-    /// The file is opened for the first time.
+    /// Creates the file's record, as its first open does.
     pub async fn meet(&self, world: &World) {
         let found = world.bfs.get(HANDLE);
         let guard = Guard { size: found.bytes.len() as u64, mtime_ns: found.mtime_ns };
@@ -458,7 +459,7 @@ impl Life {
         }
     }
 
-    /// What an application writes, as one group of one region.
+    /// Writes data as an application does, as one group in one region.
     pub async fn write(&self, world: &World, offset: u64, bytes: &[u8]) {
         let region = u32::try_from(offset >> REGION_LOG2).unwrap();
         let geometry = bb_erasure::Geometry::new(2, 1).unwrap();
@@ -484,12 +485,12 @@ impl Life {
         self.commit(vec![fragment(offset, 0, bytes.len())], descriptor, Vec::new()).await;
     }
 
-    /// The same as a small group, whose bytes the log keeps.
+    /// Writes data as an inline group.
     pub async fn write_inline(&self, world: &World, offset: u64, bytes: &[u8]) {
         self.write_scattered(world, offset, bytes, bytes.len(), 0).await;
     }
 
-    /// The same in pieces, whose beginnings are `stride` apart.
+    /// Writes an inline group as fragments of `fragment_len` bytes that start `stride` apart.
     pub async fn write_scattered(
         &self,
         world: &World,
@@ -533,7 +534,7 @@ impl Life {
         self.file(raise).await;
     }
 
-    /// Starts an operation; gives its number.
+    /// Starts an operation and returns its id.
     pub async fn begin(&self, residency: Op, force: u32) -> Result<OpId, Failure> {
         let ask = FileOperation {
             capability: (&server()).into(),
@@ -578,7 +579,7 @@ impl Life {
         self.stat().await.bytes.unwrap()
     }
 
-    /// Bytes that no fragment covers.
+    /// Reads unbuffered data from the BFS.
     pub async fn read_through(&self, world: &World, offset: u64, len: u32) -> Vec<u8> {
         let region = u32::try_from(offset >> REGION_LOG2).unwrap();
         let ask = ReadThrough { capability: (&server()).into(), offset, len };
@@ -588,7 +589,7 @@ impl Life {
         answer.unwrap().payload.unwrap().to_vec()
     }
 
-    /// Groups of a region's partition: inline ones, and those in blocks.
+    /// The number of inline groups and of block groups in a region's partition.
     pub fn counts_of_groups(&self, region: u32) -> (usize, usize) {
         let partition = self.partition(region);
         let state = partition.state();
@@ -596,7 +597,7 @@ impl Life {
         (small, state.pgs.len() - small)
     }
 
-    /// True if something of region 0 is under an intent.
+    /// True if region 0 has a sync intent.
     pub fn has_intent(&self) -> bool {
         let partition = self.partition(0);
         let state = partition.state();
