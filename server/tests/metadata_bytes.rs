@@ -1,5 +1,5 @@
-//! What metadata costs (rule 16): memory as an allocator sees it, and bytes of log. Run with
-//! `--no-capture` to see the figures.
+//! Measures the cost of metadata in allocated memory and in log bytes. See invariant 16 (metadata
+//! budget). Run with `--no-capture` to see the figures.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -21,7 +21,7 @@ thread_local! {
     static LIVE: Cell<i64> = const { Cell::new(0) };
 }
 
-/// An allocation takes what it asks for, in units of 16 bytes, and a word of overhead.
+/// An allocation costs its size plus one word of overhead, rounded up to 16 bytes.
 fn cost(layout: Layout) -> i64 {
     i64::try_from((layout.size() + 8).next_multiple_of(16)).unwrap_or(0)
 }
@@ -30,13 +30,13 @@ fn cost(layout: Layout) -> i64 {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let _ = LIVE.try_with(|live| live.set(live.get() + cost(layout)));
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
         let _ = LIVE.try_with(|live| live.set(live.get() - cost(layout)));
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.dealloc(at, layout) }
     }
 }
@@ -67,7 +67,7 @@ fn open(state: &mut PartitionState, region: RegionIndex, region_log2: u8) {
     }));
 }
 
-/// Processor time of this thread, in seconds: other processes take none of it.
+/// CPU time of this thread, in seconds. Other processes do not affect it.
 fn now() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and the clock exists.
@@ -110,10 +110,10 @@ fn commit(sequence: u32, members: u8, fragments: Vec<Fragment>) -> Mutation {
     Mutation::Pg(PgMutation::Commit(Box::new(record)))
 }
 
-/// Where the fragments of a group begin, and how far apart they are.
+/// Maps a group number to the offset of its first fragment and the stride.
 type Order = fn(u32) -> (u64, u64);
 
-/// Fragments that never continue each other: every second kilobyte, from `first`, `step` apart.
+/// Fragments of 1 KiB that never merge, starting at `first` and `step` apart.
 fn scattered(first: u64, step: u64, count: u32) -> Vec<Fragment> {
     (0..count)
         .map(|i| Fragment {
@@ -132,8 +132,7 @@ fn apply(state: &mut PartitionState, mutation: &Mutation) {
 fn a_fragment_takes_at_most_24_bytes_of_memory_in_whatever_order_it_comes() {
     const GROUPS: u32 = 100;
     const EACH: u32 = 1000;
-    // Ascending; interleaved (each group's fragments lie between those of others, as IOR-hard's
-    // do); and descending blocks.
+    // Three orders: ascending, interleaved with other groups (as in IOR-hard), and descending.
     let orders: [(&str, Order); 3] = [
         ("ascending", |n| (u64::from(n) * 2048 * u64::from(EACH), 2048)),
         ("interleaved", |n| (u64::from(n) * 2048, 2048 * u64::from(GROUPS))),
@@ -157,7 +156,7 @@ fn a_fragment_takes_at_most_24_bytes_of_memory_in_whatever_order_it_comes() {
         println!("{name}: {:.1} bytes a fragment, groups included", used as f64 / fragments as f64);
         assert!(used <= 24 * fragments, "{name}: {used} bytes for {fragments} fragments");
         assert!(used <= counted, "{name}: the budget counts {counted}, {used} are used");
-        // What the log can keep is measured by the budget (server/src/node/start.rs).
+        // The budget also bounds the snapshot size in the log (see server/src/node/start.rs).
         let logged = encode_snapshot(&state, std::iter::empty::<&[u8]>()).len() as u64;
         println!("{name}: {:.1} bytes in a snapshot", logged as f64 / fragments as f64);
         assert!(logged <= state.memory_bytes(), "{name}: a snapshot of {logged} bytes");
@@ -168,9 +167,9 @@ const RECORD: u64 = 47_008;
 const GROUP: u64 = 2 << 20;
 const REGION_LOG2: u8 = 26;
 
-/// The groups that `ranks` ranks make of a shared file of strictly interleaved records, so many of
-/// each rank. A record that does not fit goes on in the next group; fragments end at the borders of
-/// regions.
+/// The groups that `ranks` ranks write to a shared file of strictly interleaved records,
+/// `groups_each` per rank. A record that does not fit continues in the next group. Fragments end at
+/// region boundaries.
 fn shared_file(ranks: u64, groups_each: u32) -> Vec<Vec<Fragment>> {
     let mut groups = Vec::new();
     for rank in 0..ranks {
@@ -196,7 +195,7 @@ fn shared_file(ranks: u64, groups_each: u32) -> Vec<Vec<Fragment>> {
     groups
 }
 
-/// In the order in which they arrive: ranks advance at about the same speed.
+/// The order in which the groups arrive if all ranks advance at about the same speed.
 fn arrivals(groups: usize, each: usize) -> Vec<usize> {
     let mut order: Vec<(u64, usize)> = (0..groups)
         .map(|group| {
@@ -255,7 +254,7 @@ fn an_additional_fragment_of_a_shared_file_takes_at_most_24_bytes() {
     }
 }
 
-/// Of a page of a megabyte.
+/// Mean time to look up one record's range, in nanoseconds.
 fn look_up_ns(state: &PartitionState, end: u64) -> f64 {
     const LOOKS: u64 = 100_000;
     let (mut found, start) = (0, now());

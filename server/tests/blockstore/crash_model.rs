@@ -1,4 +1,5 @@
-//! Random work, cut off at random points, again and again; a model knows what must still be there.
+//! A random workload with repeated crashes at random times, checked against a model of which blocks
+//! must exist.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,14 +12,14 @@ use bb_server::blockstore::BlockKey;
 
 use crate::world::{Process, World, content, formatted, key};
 
-/// What is known of a block.
+/// The model's state of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fate {
-    /// A put is under way or was cut off: it may be there, whole, or not.
+    /// A put is in flight or was interrupted. The block is either intact or absent.
     Maybe,
     /// A put was acknowledged, or the block was seen after a restart.
     There,
-    /// A free is under way or was cut off: it may still be there, whole, or not.
+    /// A free is in flight or was interrupted. The block is either intact or absent.
     MaybeGone,
     /// A free was acknowledged, or the block was seen to be gone.
     Gone,
@@ -67,18 +68,18 @@ async fn put_new(process: &Process, model: &Shared) {
     }
 }
 
-/// A client that heard nothing repeats its put; the answer must be the same.
+/// Retries a put, as a client does that got no reply. The result must be the same.
 async fn put_again(process: &Process, model: &Shared) {
     let Some((block, log2)) = pick(process, model, Fate::There) else { return };
     match process.put(block, log2).await {
         Ok(()) => {}
-        // Somebody freed it meanwhile.
+        // Another worker freed it meanwhile.
         Err(failure) => {
             let fate = model.borrow().blocks[&block].1;
             assert!(fate != Fate::There, "{block}: {failure}");
         }
     }
-    // A repeated put after a free brings the block back: only that home can tell.
+    // A put retried after a free brings the block back. Only the home partition can detect that.
     let mut model = model.borrow_mut();
     let entry = model.blocks.get_mut(&block).unwrap();
     if entry.1 != Fate::There {
@@ -109,7 +110,7 @@ async fn free(process: &Process, model: &Shared) {
     let Some((block, log2)) = pick(process, model, Fate::There) else { return };
     set(model, block, Fate::MaybeGone);
     process.free(block).await.unwrap();
-    // A repeated put may be under way.
+    // A retried put may be in flight.
     if process.get(block, log2).await.is_err() {
         set(model, block, Fate::Gone);
     }
@@ -129,7 +130,7 @@ async fn worker(process: Rc<Process>, model: Shared) {
     }
 }
 
-/// Every block is what the model says; what it left open is now decided.
+/// Checks every block against the model, and resolves the model's undecided states.
 async fn judge(process: &Process, model: &Shared) {
     let blocks: Vec<_> = model.borrow().blocks.iter().map(|(key, rest)| (*key, *rest)).collect();
     let (mut count, mut bytes) = (0, 0);
@@ -156,7 +157,7 @@ async fn judge(process: &Process, model: &Shared) {
 async fn live_and_die(world: &World, model: &Shared) {
     let process = Rc::new(world.start().await);
     judge(&process, model).await;
-    // Some operations take so long that whole lives of blocks pass meanwhile.
+    // Make some operations so slow that other blocks are put and freed meanwhile.
     world.data.set_rates(FaultRates { slow_ppm: 5_000, ..FaultRates::default() });
     let tasks: Vec<_> = (0..1 + world.rt.random_below(12))
         .map(|_| process.rt.spawn(worker(process.clone(), model.clone())))
@@ -178,7 +179,7 @@ async fn live_and_die(world: &World, model: &Shared) {
     }
 }
 
-/// One life of a device, from one seed.
+/// Runs the workload through several crashes, from one seed.
 pub fn run(seed: u64) {
     formatted(seed, CHUNKS, |world| async move {
         let model = Shared::default();

@@ -1,4 +1,4 @@
-//! The block store on simulated disks: what it promises, with crashes and power cuts.
+//! Tests of the block store's guarantees on simulated disks, with crashes and power cuts.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod crash_model;

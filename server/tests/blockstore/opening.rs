@@ -1,4 +1,4 @@
-//! A device that is not what it should be is refused, and the error says what it is instead.
+//! Opening a wrong or corrupt device fails with an error that identifies the problem.
 
 use bb_commitlog::Nonce;
 use bb_nvme::DeviceRef;

@@ -1,4 +1,5 @@
-//! Rule 1: what nobody committed is freed, but only after home has said so for good.
+//! Invariant 1 (orphan blocks): an uncommitted block is freed, but only after a final reply from
+//! its home partition.
 
 use bb_proto::{Code, DeviceId, Member, PgBody, PgDescriptor, PgId, Writer};
 use bb_server::blockstore::BlockKey;
@@ -68,7 +69,7 @@ fn a_restart_asks_only_about_what_was_not_confirmed() {
         answer(&world, new, 1, committed(new.pg, [DEVICE; 3]));
         process.put(new, 12).await.unwrap();
         assert_eq!(process.store.settle_orphans().await.confirmed, 10);
-        // A put that comes after its slot was confirmed through must be asked about all the same.
+        // A block that is put after its slot was confirmed must still be queried.
         let late = BlockKey { pg: pg(19, 99), index: 1 };
         answer(&world, late, 3, vec![]);
         process.put(late, 12).await.unwrap();

@@ -1,4 +1,4 @@
-//! What each request answers.
+//! Tests of put, get and free requests.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -150,7 +150,8 @@ fn chunks_that_lie_apart_come_in_one_answer_in_their_order() {
     });
 }
 
-/// Every other stretch of three chunks of a block with sixteen, from the first or the second on.
+/// Requests every second run of three chunks of a 16-chunk block, starting with the first or second
+/// run.
 fn every_other(block: bb_server::blockstore::BlockKey, odd: bool) -> GetBlock {
     let mut runs = (u16::from(odd)..6).step_by(2).map(|n| (3 * n, 3.min(16 - 3 * n)));
     let (chunk_first, chunk_count) = runs.next().unwrap();
@@ -191,22 +192,22 @@ fn what_two_read_between_each_other_the_device_reads_once() {
                 }
             })
         };
-        // One alone gets what he wants, however long he goes on.
+        // A single reader causes only its own ranges to be read, however long it continues.
         read_all(false, 1..=20).await.unwrap();
         assert_eq!(device_read() - read, 20 * (9 << 12));
-        // Two get the rest as well, once it has shown that both are there: each block once.
+        // With two interleaved readers, each block is read once, whole.
         let read = device_read();
         let (one, other) = (read_all(false, 21..=40), read_all(true, 21..=40));
         one.await.unwrap();
         other.await.unwrap();
         assert_eq!(device_read() - read, 20 << 16);
-        // One of them has gone: what is read for him in vain is little, and its memory comes back.
+        // After one reader stops, the wasted reads are bounded and their memory is released.
         let read = device_read();
         read_all(false, 1..=40).await.unwrap();
         assert_eq!(device_read() - read, 16 * (16 << 12) + 24 * (9 << 12));
         world.rt.sleep(Duration::from_millis(200)).await;
         assert_eq!(process.pool.stats().used_bytes, used);
-        // A block that was freed is gone, also for who could still have had it.
+        // A freed block is not served, even if it is still cached.
         read_all(true, 1..=1).await.unwrap();
         process.free(key(1, 0)).await.unwrap();
         let refused = process.store.handle_get(&every_other(key(1, 0), false)).await;
@@ -235,12 +236,12 @@ fn pages_of_a_chunk_come_alone_from_the_device_with_the_checksum_that_they_were_
         };
         let get = GetBlock::decode(&get.encode()).expect("well formed");
         let from = (2 << 14) + (1 << 12);
-        // What the device read for them.
+        // Returns how many bytes the device read for the request.
         let read = async |process: &Process| {
             let before = process.store.status().read_bytes;
             let answer = process.store.handle_get(&get).await?;
             let bytes: Vec<u8> = answer.payload.iter().flat_map(|buf| buf.to_vec()).collect();
-            // Of what was put, whatever was read.
+            // The CRC is that of the data as it was put, whatever was read.
             let crcs = GetBlockReply::decode(&answer.body).unwrap().chunk_crcs;
             let wanted = &all[from..from + (2 << 12)];
             assert_eq!(crcs, [bb_erasure::crc32c(wanted)]);
@@ -248,7 +249,7 @@ fn pages_of_a_chunk_come_alone_from_the_device_with_the_checksum_that_they_were_
             Ok::<_, Failure>((read, bytes == wanted))
         };
         assert_eq!(read(&process).await.unwrap(), (2 << 12, true));
-        // After a restart there is only the checksum of the whole chunk, until it was read once.
+        // After a restart only the whole chunk's CRC is known, until the chunk has been read once.
         world.kill(process);
         let process = world.start().await;
         assert_eq!(read(&process).await.unwrap(), (1 << 14, true));
@@ -258,10 +259,10 @@ fn pages_of_a_chunk_come_alone_from_the_device_with_the_checksum_that_they_were_
             let at = world.data.blocks_in_use().into_iter().find(lies).expect("on the disk");
             world.data.rot(at);
         };
-        // The page before them is none of their business, unless the whole chunk must be looked at.
+        // Corruption in the preceding page does not matter unless the whole chunk must be read.
         rot(2 << 14);
         assert_eq!(read(&process).await.unwrap(), (2 << 12, true));
-        // Who reads them sees it.
+        // The reader detects corruption in the requested pages.
         rot(from);
         assert_eq!(read(&process).await.unwrap(), (2 << 12, false));
         rot(3 << 14);
@@ -317,7 +318,7 @@ fn a_write_that_finds_no_room_is_a_full_device_and_no_failed_one() {
         let before = (process.store.status().blocks, process.store.status().used_bytes);
         for sequence in 2..6 {
             world.data.inject(FaultKind::NoRoom);
-            // The second one waits for the first, and is written.
+            // The second put waits for the first, and then succeeds.
             let puts = join(process.put(key(sequence, 0), 18), process.put(key(sequence, 0), 18));
             let (refused, written) = puts.await;
             assert_eq!(refused.unwrap_err().kind(), Code::NoSpace);
@@ -334,7 +335,7 @@ fn a_write_that_finds_no_room_is_a_full_device_and_no_failed_one() {
         process.put(key(7, 0), 18).await.unwrap();
         world.cut(process);
         let process = world.start().await;
-        // Nothing of the refused ones is left, nor do they make a restart look at what came later.
+        // The rejected puts leave nothing behind and do not make recovery verify later blocks.
         assert_eq!((process.report.blocks, process.report.torn), (2, 0));
         assert!(process.report.checked <= 1, "{:?}", process.report);
         for sequence in [1, 7] {
@@ -421,7 +422,7 @@ fn a_failed_log_costs_a_restart_and_no_device() {
         for put in puts {
             assert_eq!(put.await.unwrap().unwrap_err().kind(), Code::Busy);
         }
-        // Nobody is told that a device is gone: not the cluster, and no client.
+        // No device failure is reported, either to the cluster or to clients.
         assert!(!heard.get());
         let kinds = [
             process.put(key(20, 0), 12).await.unwrap_err().kind(),
@@ -479,7 +480,7 @@ fn rot_is_passed_on_with_the_checksum_that_shows_it() {
 fn rule_4_space_is_not_used_again_while_it_is_read() {
     formatted(10, 2, |world| async move {
         let process = Rc::new(world.start().await);
-        // One chunk for clients: the block fills it.
+        // Clients can use one chunk, and this block fills it.
         let block = key(1, 0);
         process.put(block, 20).await.unwrap();
         world.data.stall();
@@ -535,7 +536,7 @@ fn rule_12_a_restart_checks_only_what_may_be_torn() {
 fn rule_12_a_block_that_a_restart_cannot_read_is_written_when_it_is_put_again() {
     formatted(14, 8, |world| async move {
         let process = world.start().await;
-        // Whether somebody was told of it, the next process does not know.
+        // The next process cannot know whether this put was acknowledged.
         let block = key(1, 0);
         process.put(block, 14).await.unwrap();
         world.cut(process);
@@ -543,7 +544,7 @@ fn rule_12_a_block_that_a_restart_cannot_read_is_written_when_it_is_put_again() 
         let process = world.start().await;
         assert_eq!(process.report.unreadable, 1);
         assert_eq!(process.get_chunks(block, 1, 3).await, Ok(content(block, 14)[4096..].to_vec()));
-        // What comes later does not make it one that was checked.
+        // Later puts do not move the durability mark past the unreadable block.
         for sequence in 2..10 {
             process.put(key(sequence, 0), 14).await.unwrap();
         }
@@ -562,9 +563,9 @@ fn rule_12_a_block_that_a_restart_cannot_read_is_written_when_it_is_put_again() 
     });
 }
 
-/// Takes all that the log gives to anybody but checkpoints.
+/// Fills all log space except the checkpoint reserve.
 async fn fill_log(process: &Process) {
-    // "Everything through slot 0 is confirmed".
+    // A "confirmed through slot 0" record.
     let record = [[1, 3, 0, 0, 1, 0, 0, 0], [0; 8]].concat();
     let stream = Stream::Blocks { device: DEVICE, page: DEVICE_PAGE }.id();
     while let Some(mut room) = process.log.try_admit(Class::Control, record.len()).unwrap() {
@@ -578,7 +579,7 @@ fn rule_14_a_node_starts_though_its_log_was_full_when_the_power_failed() {
         world.has_checkpoints.set(false);
         let process = Rc::new(world.start().await);
         process.put(key(0, 0), 18).await.unwrap();
-        // The records of these come to the log, their data does not come to the device.
+        // The records of these puts reach the log, but their data does not reach the device.
         world.data.stall();
         for sequence in 1..20 {
             let putter = process.clone();
@@ -587,7 +588,7 @@ fn rule_14_a_node_starts_though_its_log_was_full_when_the_power_failed() {
         world.rt.sleep(Duration::from_millis(5)).await;
         for _ in 0..2 {
             fill_log(&process).await;
-            // The tail moves up to the first record that is needed.
+            // Let the tail advance to the first record that is still needed.
             world.rt.sleep(Duration::from_millis(5)).await;
         }
         world.rt.kill(process.rt.domain());
@@ -598,7 +599,7 @@ fn rule_14_a_node_starts_though_its_log_was_full_when_the_power_failed() {
         assert!(process.report.torn > 0, "{:?}", process.report);
         assert!(process.log.try_admit(Class::Control, 100).unwrap().is_none());
         assert_eq!(process.get(key(0, 0), 18).await, Ok(content(key(0, 0), 18)));
-        // What else a node logs before its checkpoints begin.
+        // The other record that a node logs before its checkpoints begin.
         let local = Local::new(process.rt.clone(), process.log.clone(), LocalState::default());
         let begun = world.rt.timeout(Duration::from_secs(1), local.begin(Incarnation(2))).await;
         begun.expect("does not wait for room").expect("logged");

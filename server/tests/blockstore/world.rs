@@ -1,5 +1,5 @@
-//! Two disks that outlive the process, a process on them, and a home partition that says what the
-//! test wants.
+//! The test fixture: two simulated disks that outlive the process, a process that uses them, and a
+//! mock home partition.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -68,7 +68,7 @@ fn map() -> ClusterMap {
     }
 }
 
-/// Answers for every home partition.
+/// A mock that replies for every home partition.
 #[derive(Default)]
 pub struct Home {
     pub answers: RefCell<BTreeMap<PgId, (u32, Vec<u8>)>>,
@@ -124,11 +124,11 @@ pub struct World {
     pub log: SimDisk,
     pub home: Rc<Home>,
     pub tick: Cell<u64>,
-    /// Processes that start now keep the log short.
+    /// Whether newly started processes run the checkpoint task.
     pub has_checkpoints: Cell<bool>,
 }
 
-/// A running server, as far as these tests need one.
+/// The part of a running server that these tests need.
 pub struct Process {
     pub rt: Rt,
     pub pool: BufPool,
@@ -139,7 +139,7 @@ pub struct Process {
     pub report: RecoveryReport,
 }
 
-/// Runs `test` with two empty disks; the data disk has room for `chunks` MiB of blocks.
+/// Runs `test` with two empty disks. The data disk holds `chunks` MiB of blocks.
 pub fn simulate<F: Future>(seed: u64, chunks: u64, test: impl FnOnce(World) -> F) -> F::Output {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
@@ -223,7 +223,7 @@ impl World {
         process.shared.set_tick(Tick(tick));
     }
 
-    /// SIGKILL: what was written stays in the disks' caches.
+    /// Simulates SIGKILL. Written data stays in the disks' caches.
     pub fn kill(&self, process: Process) {
         self.rt.kill(process.rt.domain());
         self.data.process_crash();
@@ -231,7 +231,7 @@ impl World {
         drop(process);
     }
 
-    /// The power fails.
+    /// Simulates a power cut.
     pub fn cut(&self, process: Process) {
         self.rt.kill(process.rt.domain());
         self.data.power_loss();
@@ -240,7 +240,7 @@ impl World {
     }
 }
 
-/// Keeps the ring from filling up, as the server's own does.
+/// Keeps the ring from filling up, like the server's checkpoint task.
 async fn checkpointer(rt: Rt, log: Rc<Log>, store: Rc<BlockStore>) {
     loop {
         rt.sleep(Duration::from_millis(2)).await;
@@ -268,7 +268,7 @@ pub fn capability() -> Capability {
     Capability { session: SESSION, fid: Fid(1), rights, signature: [0; 16] }
 }
 
-/// The bytes of a block: nobody else's look the same.
+/// The contents of a block, which are unique to its key.
 pub fn content(key: BlockKey, block_log2: u8) -> Vec<u8> {
     let seed = u64::from(key.pg.sequence) << 8 | u64::from(key.index);
     let mut rng = fastrand::Rng::with_seed(seed ^ key.pg.slot.0 << 40);
