@@ -42,9 +42,9 @@ impl Replay for Count {
 fn main() {
     let directory = PathBuf::from(std::env::args().nth(1).unwrap_or_else(|| ".".to_owned()));
     let path = directory.join("log_speed.tmp");
-    create_file(&path, RING_OFFSET + RING_BYTES, true, |_| ()).expect("room for the file");
+    create_file(&path, RING_OFFSET + RING_BYTES, true, |_| ()).expect("space for the file");
     measure_all(&path);
-    std::fs::remove_file(&path).expect("ours");
+    std::fs::remove_file(&path).expect("the file was created above");
 }
 
 fn measure_all(path: &Path) {
@@ -103,7 +103,7 @@ async fn append_for_a_while(rt: &Rt, log: &Log, len: usize, depth: u32) {
                     if log.usage().client_free_bytes < RING_BYTES / 2 {
                         let _ = log.checkpoint(StreamId(1), vec![1; 4096]);
                     }
-                    let mut room = log.admit(Class::Client, len).await.expect("room");
+                    let mut room = log.admit(Class::Client, len).await.expect("log space");
                     let append = log.append(StreamId(1), &mut room, &record).expect("appends");
                     append.durable.await.expect("durable");
                 }
@@ -126,7 +126,7 @@ async fn append_for_a_while(rt: &Rt, log: &Log, len: usize, depth: u32) {
 
 async fn fill(rt: &Rt, log: &Log, len: usize) {
     let record = vec![9; len];
-    log.checkpoint(StreamId(1), vec![1; 4096]).expect("room").durable.await.expect("durable");
+    log.checkpoint(StreamId(1), vec![1; 4096]).expect("log space").durable.await.expect("durable");
     while log.usage().client_free_bytes < RING_BYTES / 2 {
         rt.sleep(Duration::from_millis(1)).await;
     }

@@ -42,7 +42,7 @@ impl Completion {
 
 /// Resolves when a record and all earlier records are durable. Dropping it does not cancel the
 /// write.
-#[must_use = "a record that nobody waits for may be lost"]
+#[must_use = "the record may be lost until this future resolves"]
 pub struct Durable {
     completion: Completion,
     place: Option<usize>,

@@ -14,14 +14,15 @@ pub enum LogError {
         device: String,
     },
     /// Superblocks exist, but none is valid.
-    #[error("{device}: every copy of the superblock is damaged")]
+    #[error("{device}: all copies of the commit log superblock are corrupt")]
     SuperblockDamaged {
         /// The device.
         device: String,
     },
     /// The log was written by a newer release.
     #[error(
-        "commit log format version {found} is newer than {supported}, which this release reads"
+        "the commit log has format version {found}, but this release supports up to version \
+         {supported}; use a newer release"
     )]
     NewerVersion {
         /// Version found.
@@ -30,7 +31,7 @@ pub enum LogError {
         supported: u32,
     },
     /// The log's UUID is not the expected one.
-    #[error("this is log {found}, expected {expected}")]
+    #[error("the commit log has UUID {found}, expected {expected}; check the log device path")]
     WrongLog {
         /// The configured UUID.
         expected: LogUuid,
@@ -38,7 +39,9 @@ pub enum LogError {
         found: LogUuid,
     },
     /// The log belongs to another cluster.
-    #[error("this log belongs to cluster {found}, not to {expected}")]
+    #[error(
+        "the commit log belongs to cluster {found}, not to {expected}; check the log device path"
+    )]
     WrongCluster {
         /// The configured UUID.
         expected: ClusterUuid,
@@ -46,7 +49,10 @@ pub enum LogError {
         found: ClusterUuid,
     },
     /// The log and the data devices were not formatted together.
-    #[error("log nonce {found} does not match the data devices' {expected}")]
+    #[error(
+        "the commit log (nonce {found}) and the data devices (nonce {expected}) were not \
+         formatted together; check the device paths"
+    )]
     WrongNonce {
         /// The data devices' nonce.
         expected: Nonce,
@@ -54,7 +60,10 @@ pub enum LogError {
         found: Nonce,
     },
     /// The device is smaller than the log. It may have been truncated or swapped.
-    #[error("device holds {capacity_bytes} bytes, the log on it needs {needed_bytes}")]
+    #[error(
+        "the log device is too small: it has {capacity_bytes} bytes, but the commit log needs \
+         {needed_bytes}"
+    )]
     DeviceTooSmall {
         /// Size of the log.
         needed_bytes: u64,
@@ -62,11 +71,11 @@ pub enum LogError {
         capacity_bytes: u64,
     },
     /// The ring size, the group size or a position is invalid.
-    #[error("a log cannot have this geometry: {0}")]
+    #[error("invalid commit log geometry: {0}")]
     Geometry(String),
     /// Durable records are missing or corrupt. The log is incomplete and must not be used to serve
     /// requests.
-    #[error("log is damaged at LSN {lsn}: {detail}")]
+    #[error("the commit log is corrupt at LSN {lsn}: {detail}")]
     Damaged {
         /// End of the intact part.
         lsn: Lsn,
@@ -74,7 +83,7 @@ pub enum LogError {
         detail: String,
     },
     /// The device could not read a part of the log that may hold records.
-    #[error("log cannot be read at LSN {lsn}: {source}")]
+    #[error("cannot read the commit log at LSN {lsn}: {source}")]
     Unreadable {
         /// Position of the failed read.
         lsn: Lsn,
@@ -82,20 +91,20 @@ pub enum LogError {
         source: DeviceError,
     },
     /// The replay receiver rejected a record or snapshot.
-    #[error("replay was refused: {0}")]
+    #[error("commit log replay failed: {0}")]
     Replay(#[from] ReplayError),
     /// The device failed while the log was formatted or opened.
     #[error(transparent)]
     Device(#[from] DeviceError),
     /// A write to the log device failed. No further record will be acknowledged, and the process
     /// must stop serving.
-    #[error("the log has failed: {0}")]
+    #[error("the commit log has failed: {0}")]
     Failed(String),
     /// The log was closed.
-    #[error("the log is closed")]
+    #[error("the commit log is closed")]
     Closed,
     /// The record is too large.
-    #[error("a record of {bytes} bytes is larger than {bytes_max}")]
+    #[error("a log record of {bytes} bytes exceeds the limit of {bytes_max} bytes")]
     RecordTooLarge {
         /// Size of the record.
         bytes: usize,
@@ -103,7 +112,10 @@ pub enum LogError {
         bytes_max: usize,
     },
     /// The reservation does not cover the record. This is a bug in the caller.
-    #[error("record needs a reservation of {needed_bytes} bytes, {left_bytes} are left")]
+    #[error(
+        "the log record needs {needed_bytes} bytes, but its reservation has only {left_bytes} \
+         left"
+    )]
     Unreserved {
         /// Worst-case ring space for the record.
         needed_bytes: u64,
@@ -111,7 +123,7 @@ pub enum LogError {
         left_bytes: u64,
     },
     /// The request does not fit in the ring now, or can never fit.
-    #[error("no room for {needed_bytes} bytes in the log's ring")]
+    #[error("the commit log has no space for {needed_bytes} bytes")]
     Full {
         /// Space requested.
         needed_bytes: u64,
@@ -123,13 +135,13 @@ pub enum LogError {
         streams_max: usize,
     },
     /// The stream is empty or retired.
-    #[error("stream {stream} holds nothing")]
+    #[error("stream {stream} is empty or retired")]
     UnknownStream {
         /// The stream.
         stream: StreamId,
     },
     /// A checkpoint of the stream is still being written.
-    #[error("a checkpoint of stream {stream} is under way")]
+    #[error("a checkpoint of stream {stream} is already in progress")]
     CheckpointUnderWay {
         /// The stream.
         stream: StreamId,

@@ -73,7 +73,7 @@ pub(crate) fn seal(
         place.copy_from_slice(entry.as_bytes());
         external_count += 1;
     }
-    assert_eq!(external_count, stamp.external_slots, "one pair for each place kept for one");
+    assert_eq!(external_count, stamp.external_slots, "every reserved external entry is filled");
     let mut header = GroupHeader {
         magic: GROUP_MAGIC,
         version: U32::new(VERSION),

@@ -243,7 +243,10 @@ fn check_count(info: &GroupInfo, count: u32, options: &Options) -> Result<(), Lo
     if count == info.record_count {
         return Ok(());
     }
-    let detail = format!("a group of {} records holds {count}", info.record_count);
+    let detail = format!(
+        "the group header lists {} records, but the group holds {count}",
+        info.record_count
+    );
     Err(LogError::Damaged { lsn: Lsn(info.lsn), detail })
 }
 
@@ -263,7 +266,8 @@ async fn look_past_the_end(
     let _ = options;
     if superblock.durable_through > gap {
         let through = superblock.durable_through;
-        let detail = format!("{why}; the superblock says that all below {through} was durable");
+        let detail =
+            format!("{why}; the superblock records the log as durable through LSN {through}");
         return Err(LogError::Damaged { lsn: Lsn(gap), detail });
     }
     let mut lsn = gap;
@@ -272,7 +276,10 @@ async fn look_past_the_end(
             check_trim(&other, superblock)?;
             if other.durable_through > gap {
                 let (at, through) = (other.lsn, other.durable_through);
-                let detail = format!("{why}; group {at} says that all below {through} was durable");
+                let detail = format!(
+                    "{why}; the group at LSN {at} records the log as durable through LSN \
+                     {through}"
+                );
                 return Err(LogError::Damaged { lsn: Lsn(gap), detail });
             }
         }

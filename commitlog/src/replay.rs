@@ -113,7 +113,7 @@ impl<'a> Delivery<'a> {
             }
             RecordType::SnapshotBegin => {
                 let (total, _) = zerocopy::little_endian::U64::read_from_prefix(record.body)
-                    .map_err(|_| damaged(lsn, "a snapshot's begin is cut off"))?;
+                    .map_err(|_| damaged(lsn, "truncated snapshot begin record"))?;
                 if !self.streams.begin_snapshot(stream, at) {
                     return Err(damaged(lsn, "a snapshot begins inside another"));
                 }
@@ -135,7 +135,7 @@ impl<'a> Delivery<'a> {
 
     fn chunk(&mut self, record: &RecordView<'_>) -> Result<(), LogError> {
         let (header, bytes) = ChunkHeader::read_from_prefix(record.body)
-            .map_err(|_| damaged(record.lsn, "a snapshot's chunk is cut off"))?;
+            .map_err(|_| damaged(record.lsn, "truncated snapshot chunk"))?;
         let Some(pending) = self.pending.get_mut(&record.stream) else { return Ok(()) };
         if pending.at.lsn.0 != header.begin.get() {
             return Ok(());
@@ -149,7 +149,7 @@ impl<'a> Delivery<'a> {
 
     fn end_snapshot(&mut self, record: &RecordView<'_>) -> Result<(), LogError> {
         let (end, _) = SnapshotEnd::read_from_prefix(record.body)
-            .map_err(|_| damaged(record.lsn, "a snapshot's end is cut off"))?;
+            .map_err(|_| damaged(record.lsn, "truncated snapshot end record"))?;
         let stream = record.stream;
         let ours = |pending: &mut Pending| pending.at.lsn.0 == end.begin.get();
         if !self.pending.get_mut(&stream).is_some_and(ours) {

@@ -236,11 +236,15 @@ pub(crate) fn check(superblock: &Superblock, capacity_bytes: u64) -> Result<(), 
     let positions = superblock.trim.max(superblock.durable_through);
     let counts = superblock.generation.max(superblock.incarnation);
     if positions > LSN_MAX || counts > LSN_MAX {
-        return Err(LogError::Geometry(format!("a log at LSN {positions}")));
+        return Err(LogError::Geometry(format!(
+            "the superblock has a position or counter out of range (LSN {positions})"
+        )));
     }
     if superblock.trim + superblock.ring_bytes < superblock.durable_through {
         let (trim, through) = (superblock.trim, superblock.durable_through);
-        return Err(LogError::Geometry(format!("a ring of {trim} to {through}")));
+        return Err(LogError::Geometry(format!(
+            "the range from LSN {trim} to LSN {through} is larger than the ring"
+        )));
     }
     check_geometry(superblock.ring_bytes, superblock.group_bytes_max)
 }
@@ -250,11 +254,17 @@ pub(crate) fn check_geometry(ring_bytes: u64, group_bytes_max: usize) -> Result<
     let group_ok = group_bytes_max.is_power_of_two()
         && (4 * BLOCK..=SLAB_BYTES_MAX).contains(&group_bytes_max);
     if !group_ok {
-        let why = format!("groups of {group_bytes_max} bytes: a power of two, 16 KiB to 1 MiB");
+        let why = format!(
+            "the group size is {group_bytes_max} bytes, but must be a power of two from 16 KiB \
+             to 1 MiB"
+        );
         return Err(LogError::Geometry(why));
     }
     if !ring_bytes.is_multiple_of(BLOCK_BYTES) || ring_bytes < 16 * group_bytes_max as u64 {
-        let why = format!("ring of {ring_bytes} bytes: whole blocks, room for 16 groups");
+        let why = format!(
+            "the ring size is {ring_bytes} bytes, but must be a multiple of 4 KiB and hold at \
+             least 16 groups"
+        );
         return Err(LogError::Geometry(why));
     }
     Ok(())

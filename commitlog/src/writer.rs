@@ -53,8 +53,8 @@ impl Inner {
             if state.closed.is_empty() {
                 state.close_forming(self, false);
             }
-            let group = state.closed.pop_front().expect("can_submit was asked");
-            let mut buf = state.idle_buffers.pop().expect("can_submit was asked");
+            let group = state.closed.pop_front().expect("checked by can_submit");
+            let mut buf = state.idle_buffers.pop().expect("checked by can_submit");
             self.seal_into(&mut state, &group, &mut buf);
             let end = group.lsn + group.span as u64;
             state.in_flight.push_back(InFlight {

@@ -330,7 +330,7 @@ fn rule_16_the_budget_counts_what_remembered_ids_take_or_more() {
         assert!(used <= counted, "{each} in a slot: {used} bytes, {counted} counted");
         assert!(counted <= 2 * used, "the budget should not be wasted either");
         state.apply(&Mutation::Pg(PgMutation::Horizon { slot: Tick(u64::from(SLOTS)) }));
-        assert!(live() - before < 1000, "they are forgotten with their slots");
+        assert!(live() - before < 1000, "tombstones expire with their slots");
     }
 }
 

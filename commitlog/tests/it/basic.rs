@@ -58,7 +58,7 @@ fn a_record_that_nobody_waits_for_is_written_with_the_next_or_in_a_while() {
         assert_eq!(
             (alone.durable.peek(), log.stats().groups),
             (None, before),
-            "it waits for another one"
+            "the record is deferred"
         );
         commit(&log, 2, &[2; 100]).await;
         assert_eq!(
@@ -68,7 +68,7 @@ fn a_record_that_nobody_waits_for_is_written_with_the_next_or_in_a_while() {
         );
         let late = with_next(3).await;
         world.rt.sleep(Duration::from_millis(50)).await;
-        assert_eq!(late.durable.peek(), Some(Ok(())), "none came");
+        assert_eq!(late.durable.peek(), Some(Ok(())), "the linger timer wrote the record");
         // A clean close writes deferred records.
         let last = with_next(4).await;
         log.close().await.unwrap();

@@ -292,5 +292,5 @@ fn damage_anywhere_is_found_or_the_log_is_still_true() {
     let seen = (0..60)
         .filter(|seed| simulate(*seed, |world| damaged_life(world, Shared::default())))
         .count();
-    assert!((8..60).contains(&seen), "{seen} of 60 were seen as damage");
+    assert!((8..60).contains(&seen), "{seen} of 60 were detected as corrupt");
 }

@@ -169,7 +169,7 @@ fn one_rotten_superblock_costs_nothing_and_a_torn_one_only_the_newest_trim() {
             world.disk.restore(&image);
             world.disk.poke(copy * (2 << 20) + 9, &[0x10]);
             let (_, received, _) = world.open().await.unwrap();
-            assert_eq!(received, whole, "a version is no newer one because it rots");
+            assert_eq!(received, whole, "a corrupt version field is not taken for a newer version");
         }
         world.disk.restore(&image);
         for copy in 0..4_u64 {
@@ -253,7 +253,7 @@ fn a_failed_write_fails_the_log_and_everybody_who_waits() {
         assert!(matches!(append(&log, 1, b"x").await, Err(LogError::Failed(_))));
         assert!(log.close().await.is_err());
         world.crash(log, &process);
-        assert!(world.open().await.is_ok(), "what is on the device is still a log");
+        assert!(world.open().await.is_ok(), "the device still holds a valid log");
     });
 }
 

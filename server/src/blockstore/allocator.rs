@@ -39,7 +39,7 @@ impl Address {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ClaimError {
     /// The address is beyond the end of the device.
-    #[error("the address lies behind the end of the device")]
+    #[error("the address is beyond the end of the device")]
     Outside,
     /// The slot is in use, or the chunk has another size class.
     #[error("the address belongs to another block")]
@@ -195,8 +195,8 @@ impl Space {
         let (at, slot) = (address.chunk as usize, usize::from(address.slot));
         let chunk = &mut self.chunks[at];
         let mask = 1 << (slot % 64);
-        assert!(chunk.block_log2 != 0, "a slot of an empty chunk was given back");
-        assert!(*chunk.free.word(slot) & mask == 0, "a slot was given back twice");
+        assert!(chunk.block_log2 != 0, "freed a slot of an empty chunk");
+        assert!(*chunk.free.word(slot) & mask == 0, "double free of a slot");
         *chunk.free.word(slot) |= mask;
         chunk.used -= 1;
         let class = class_of(chunk.block_log2);
@@ -419,11 +419,11 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "given back twice")]
+    #[should_panic(expected = "double free")]
     fn giving_a_slot_back_twice_stops_the_process() {
         let mut space = Space::new(1, 0);
-        let address = space.allocate(12, true).expect("room");
-        let _other = space.allocate(12, true).expect("room");
+        let address = space.allocate(12, true).expect("free space");
+        let _other = space.allocate(12, true).expect("free space");
         space.release(address);
         space.release(address);
     }

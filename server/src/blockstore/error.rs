@@ -15,21 +15,24 @@ pub enum OpenError {
     /// There is no superblock. The device was never formatted or was overwritten, or the path names
     /// another device.
     #[error(
-        "{device} is not formatted as a data device (or was overwritten). Check the path; \
-         `bbd format` makes it one, and destroys what it holds"
+        "{device} is not formatted as a data device, or was overwritten; check the path, or run \
+         `bbd format`, which destroys the device's contents"
     )]
     NotFormatted {
         /// The device.
         device: String,
     },
     /// A superblock exists, but no copy is valid.
-    #[error("{device}: both copies of the superblock are damaged. Treat the device as failed")]
+    #[error("{device}: both copies of the superblock are corrupt; treat the device as failed")]
     Damaged {
         /// The device.
         device: String,
     },
     /// Written by a newer release.
-    #[error("{device} has format version {found}, this program knows up to {supported}. Upgrade")]
+    #[error(
+        "{device} has format version {found}, but this release supports up to version \
+         {supported}; use a newer release"
+    )]
     NewerVersion {
         /// The device.
         device: String,
@@ -39,7 +42,7 @@ pub enum OpenError {
         supported: u32,
     },
     /// Belongs to another cluster.
-    #[error("{device} belongs to cluster {found}, not to {expected}. Check the path")]
+    #[error("{device} belongs to cluster {found}, not to {expected}; check the path")]
     OtherCluster {
         /// The device.
         device: String,
@@ -50,8 +53,8 @@ pub enum OpenError {
     },
     /// Was not formatted together with the commit log.
     #[error(
-        "{device} was formatted with another commit log (nonce {found}, the log has {expected}). \
-         What is on it cannot be trusted without its own log"
+        "{device} was formatted with another commit log (device nonce {found}, log nonce \
+         {expected}) and cannot be used without it; check the paths of the device and the log"
     )]
     OtherLog {
         /// The device.
@@ -62,7 +65,10 @@ pub enum OpenError {
         expected: Nonce,
     },
     /// Smaller than when it was formatted.
-    #[error("{device} has {found} bytes and was formatted with {expected}: truncated or swapped")]
+    #[error(
+        "{device} has {found} bytes but was formatted with {expected}; it was truncated or \
+         swapped"
+    )]
     Truncated {
         /// The device.
         device: String,
@@ -72,7 +78,9 @@ pub enum OpenError {
         expected: u64,
     },
     /// The device is too small for a single block.
-    #[error("{device} has {found} bytes; a data device needs {needed} at the least")]
+    #[error(
+        "{device} is too small: it has {found} bytes, but a data device needs at least {needed}"
+    )]
     TooSmall {
         /// The device.
         device: String,
@@ -90,7 +98,7 @@ pub enum OpenError {
         error: DeviceError,
     },
     /// The log failed while the device was recovered.
-    #[error("recovery of {device}: {failure}")]
+    #[error("cannot recover {device}: {failure}")]
     Log {
         /// The device.
         device: String,
@@ -98,7 +106,7 @@ pub enum OpenError {
         failure: Failure,
     },
     /// The log's records for this device are inconsistent.
-    #[error("recovery of {device}: {fault}. The commit log is damaged")]
+    #[error("cannot recover {device} because the commit log is corrupt: {fault}")]
     Replay {
         /// The device.
         device: String,
@@ -115,10 +123,10 @@ pub enum ReplayFault {
     #[error(transparent)]
     Record(#[from] RecordError),
     /// The record refers to a page that the device does not have, or to a block of another page.
-    #[error("a record names page {0}, where it cannot be")]
+    #[error("a record refers to page {0}, which does not exist or does not contain its block")]
     Page(u32),
     /// A block's address is invalid or already in use.
-    #[error("{key} at {lsn} cannot lie at {address:?}: {error}")]
+    #[error("block {key}, logged at LSN {lsn}, cannot be at {address:?}: {error}")]
     Space {
         /// The block.
         key: BlockKey,
@@ -130,7 +138,7 @@ pub enum ReplayFault {
         error: ClaimError,
     },
     /// The same block was put twice.
-    #[error("{key} was put a second time at {lsn}")]
+    #[error("block {key} has a duplicate put record at LSN {lsn}")]
     Twice {
         /// The block.
         key: BlockKey,

@@ -58,7 +58,7 @@ impl BlockStore {
         }
         let mut wanted = self.wanted(get)?;
         let _counted = self.load.read();
-        let no_buffer = || Failure::new(Code::Busy, "no buffer");
+        let no_buffer = || Failure::new(Code::Busy, "no buffer is available for the read");
         if !get.more.is_empty() {
             if let Some(block) = self.read_together(get, &wanted).await {
                 let bytes =
@@ -118,12 +118,15 @@ impl BlockStore {
     fn wanted(&self, get: &GetBlock) -> Result<Wanted, Failure> {
         let state = &*self.state.borrow();
         let key = BlockKey { pg: get.pg, index: get.index };
-        let id = find_live(state, key)
-            .ok_or_else(|| Failure::new(Code::Stale, format!("no block {key} here")))?;
+        let id = find_live(state, key).ok_or_else(|| {
+            Failure::new(Code::Stale, format!("block {key} is not on this device"))
+        })?;
         let entry = state.table.get(id);
         if entry.chunk_log2 != get.chunk_log2 {
-            let detail =
-                format!("chunks of 2^{} bytes, not 2^{}", entry.chunk_log2, get.chunk_log2);
+            let detail = format!(
+                "the block has chunks of 2^{} bytes, not 2^{}",
+                entry.chunk_log2, get.chunk_log2
+            );
             return Err(Failure::new(Code::Invalid, detail));
         }
         let start = self.offset_of(entry.address(), entry.block_log2);
@@ -131,7 +134,10 @@ impl BlockStore {
         for run in get.runs() {
             let Some(crcs) = entry.crcs.as_slice().get(run.clone()).filter(|c| !c.is_empty())
             else {
-                return Err(Failure::new(Code::Invalid, "chunks outside of the block"));
+                return Err(Failure::new(
+                    Code::Invalid,
+                    "the requested chunks are outside the block",
+                ));
             };
             chunk_crcs.extend_from_slice(crcs);
             offsets.push(start + ((run.start as u64) << get.chunk_log2));
@@ -167,7 +173,7 @@ impl BlockStore {
     ) -> Result<Response, Failure> {
         let damaged = || {
             let block = BlockKey { pg: get.pg, index: get.index };
-            Failure::new(Code::Corrupt, format!("{block} does not match its checksum"))
+            Failure::new(Code::Corrupt, format!("block {block} does not match its checksum"))
         };
         let read = read.into_iter().next().map(BufMut::freeze).ok_or_else(damaged)?;
         let unseen = planted::is(Planted::SendPagesUnseen);

@@ -118,14 +118,18 @@ impl BlockStore {
         let answer = match env.shared.ask_primary(&env.rt, &*env.caller, home, request).await {
             Ok(answer) => answer,
             Err(error) => {
-                tracing::debug!(%home, %error, "cannot ask about blocks yet");
+                tracing::debug!(
+                    %home,
+                    %error,
+                    "cannot query the home partition about unconfirmed blocks; will retry"
+                );
                 return None;
             }
         };
         let reply = decode::<PgStatusReply>(&answer.body).ok();
         let reply = reply.filter(|reply| reply.entries.len() == keys.len());
         if reply.is_none() {
-            tracing::warn!(%home, "an answer about parity groups that cannot be one");
+            tracing::warn!(%home, "malformed parity group status reply");
         }
         reply
     }
@@ -135,7 +139,7 @@ impl BlockStore {
             0 | 2 => Verdict::Free,
             1 => {
                 let Ok(descriptor) = PgDescriptor::decode(&mut Reader::new(descriptor)) else {
-                    tracing::warn!(%key, "a descriptor that cannot be read");
+                    tracing::warn!(%key, "cannot decode a parity group descriptor");
                     return Verdict::Later;
                 };
                 if descriptor.pg != key.pg {

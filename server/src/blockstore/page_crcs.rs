@@ -196,10 +196,10 @@ mod tests {
         crcs.keep(other, known);
         assert!(!of(&crcs, one) && of(&crcs, other));
         crcs.forget(one);
-        assert!(of(&crcs, other), "not the one that was forgotten");
+        assert!(of(&crcs, other), "evicting one block keeps the other");
         crcs.forget(other);
         assert!(!of(&crcs, other));
         crcs.keep(one, known_of(&bytes(1), 12));
-        assert!(!of(&crcs, one), "a page has no beginnings");
+        assert!(!of(&crcs, one), "a one-page chunk has no prefixes");
     }
 }

@@ -72,18 +72,25 @@ impl BlockStore {
         }
         let tick = self.env.shared.tick();
         if put.pg.slot > tick {
-            let detail = format!("slot {} lies ahead of tick {tick}", put.pg.slot);
+            let detail = format!("slot {} is ahead of the current tick {tick}", put.pg.slot);
             return Err(Failure::new(Code::SlotAhead, detail).with_value(tick.0));
         }
         if payload.len() != put.block_bytes() {
-            let detail = format!("{} bytes for a block of {}", payload.len(), put.block_bytes());
+            let detail = format!(
+                "the payload has {} bytes, but the block size is {}",
+                payload.len(),
+                put.block_bytes()
+            );
             return Err(Failure::new(Code::Invalid, detail));
         }
         if !(payload.as_ptr() as usize).is_multiple_of(bb_runtime::SLAB_BYTES_MIN) {
-            return Err(Failure::new(Code::Invalid, "the payload does not begin on a page"));
+            return Err(Failure::new(Code::Invalid, "the payload is not page-aligned"));
         }
         if payload.len() >> put.chunk_log2 != put.chunk_crcs.len() {
-            return Err(Failure::new(Code::Invalid, "not one checksum per chunk"));
+            return Err(Failure::new(
+                Code::Invalid,
+                "the number of checksums does not match the number of chunks",
+            ));
         }
         check_chunks(payload, put.chunk_log2, |chunk, crc| put.chunk_crcs[chunk] == crc).map_err(
             |chunk| Failure::new(Code::Corrupt, format!("chunk {chunk} does not match its CRC32C")),
@@ -155,7 +162,10 @@ impl BlockStore {
         let entry = state.table.get(id);
         let same_logs = entry.block_log2 == put.block_log2 && entry.chunk_log2 == put.chunk_log2;
         if !same_logs || entry.crcs != *crcs {
-            return Err(Failure::new(Code::Invalid, "another block has this name"));
+            return Err(Failure::new(
+                Code::Invalid,
+                "a different block with this parity group id and index exists",
+            ));
         }
         match entry.state {
             State::Live if state.unread.contains_key(&entry.key()) => Ok(Found::Unread(id)),
@@ -280,7 +290,7 @@ impl BlockStore {
             self.env.log.note_external_durable(external_tag(&self.superblock), through)
         {
             // The only effect is that the next recovery verifies more blocks.
-            tracing::warn!(%error, "cannot note in the commit log up to where data is durable");
+            tracing::warn!(%error, "cannot record the device's durability mark in the commit log");
         }
     }
 }

@@ -78,13 +78,15 @@ const _: () = assert!(size_of::<PutWire>() == 36);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// Written by a newer version.
-    #[error("block store record of version {0}, this program knows up to {VERSION}")]
+    #[error(
+        "a block store record has version {0}, but this release supports up to version {VERSION}"
+    )]
     Newer(u8),
     /// The kind is not valid in this stream.
     #[error("block store record of unknown kind {0}")]
     Kind(u8),
     /// A size or value is invalid.
-    #[error("block store record: {0}")]
+    #[error("invalid block store record: {0}")]
     Decode(#[from] DecodeError),
 }
 

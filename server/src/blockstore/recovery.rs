@@ -308,14 +308,17 @@ async fn check(
         match finding {
             Finding::Whole => {}
             Finding::Torn => {
-                tracing::info!(block = %suspect.key, "a put was cut off; its space is freed");
+                tracing::info!(
+                    block = %suspect.key,
+                    "freeing a torn block left by an interrupted write"
+                );
                 doubtful.torn.push(suspect.key);
             }
             Finding::Unreadable(error @ DeviceError::Failed(_)) => return Err(error),
             // The put may have been acknowledged. The home partition decides whether the block
             // stays.
             Finding::Unreadable(error) => {
-                tracing::warn!(block = %suspect.key, %error, "a block cannot be read");
+                tracing::warn!(block = %suspect.key, %error, "cannot read a block during recovery");
                 report.unreadable += 1;
                 doubtful.unread.push(suspect.key);
             }

@@ -21,8 +21,9 @@ impl BlockStore {
             Kind::PutBlock => {
                 let put = PutBlock::decode(&request.body).map_err(malformed)?;
                 check_claim(&self.env.shared, &put.capability, &request.peer)?;
-                let payload =
-                    request.payload.ok_or_else(|| Failure::new(Code::Invalid, "no payload"))?;
+                let payload = request
+                    .payload
+                    .ok_or_else(|| Failure::new(Code::Invalid, "the put request has no payload"))?;
                 self.handle_put(put, payload, request.header.class).await?;
                 Ok(Response::default())
             }
@@ -37,7 +38,7 @@ impl BlockStore {
                 self.handle_free(names(&decode(&request.body)?)?).await?;
                 Ok(Response::body(encode(&Done {})))
             }
-            kind => Err(Failure::new(Code::Invalid, format!("{kind:?} is not for a device"))),
+            kind => Err(Failure::new(Code::Invalid, format!("{kind:?} is not a device request"))),
         }
     }
 }
@@ -53,5 +54,5 @@ fn names(free: &FreeBlocks) -> Result<Vec<BlockKey>, Failure> {
         Some(BlockKey { pg: block.pg.into(), index })
     };
     let names: Option<Vec<BlockKey>> = free.blocks.iter().map(name).collect();
-    names.ok_or_else(|| Failure::new(Code::Invalid, "an index that no block can have"))
+    names.ok_or_else(|| Failure::new(Code::Invalid, "the block index is out of range"))
 }

@@ -326,7 +326,7 @@ pub async fn read_superblock(dev: &DeviceRef, pool: &BufPool) -> Result<Superblo
     let name = &dev.info().name;
     let (superblock, broken) = find_superblock(dev, pool).await?;
     for at in broken {
-        tracing::warn!(device = %name, offset = at, "a copy of the superblock was damaged; repaired");
+        tracing::warn!(device = %name, offset = at, "repairing a corrupt copy of the superblock");
         let written = write_block(dev, pool, at, superblock.encode().as_bytes()).await;
         written.map_err(|error| OpenError::Device { device: name.clone(), error })?;
     }

@@ -269,7 +269,7 @@ impl Table {
     /// Adds a block. Its key must not be in the table.
     pub fn insert(&mut self, mut entry: Entry) -> EntryId {
         let key = entry.key();
-        assert!(self.find(key).is_none(), "{key} is there already");
+        assert!(self.find(key).is_none(), "block {key} is already in the table");
         let page = self.page_of(entry.chunk) as usize;
         entry.position = u32::try_from(self.pages[page].len()).expect("slots of a page");
         self.crc_bytes += entry.crcs.heap_bytes();

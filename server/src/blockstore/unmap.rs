@@ -67,7 +67,7 @@ impl BlockStore {
         self.state.borrow_mut().space.end_unmap(run);
         if let Err(error) = &result {
             // Unmap is only a hint, so the space stays usable.
-            tracing::debug!(device = %self.dev.info().name, %error, "unmap refused");
+            tracing::debug!(device = %self.dev.info().name, %error, "unmap failed");
         }
         result.is_ok()
     }

@@ -170,7 +170,7 @@ mod tests {
         let shared = Rc::new(Shared::new(&rt, NodeId(1), address, incarnation, map(), Tick(1)));
         let nodes = Nodes { told: RefCell::default(), answers_after: 1, shared: shared.clone() };
         let end = tell_nodes(&rt, &nodes, &shared, Kind::SessionClose, Vec::new());
-        executor.block_on(end).expect("all are told");
+        executor.block_on(end).expect("the broadcast succeeds");
         let told: Vec<(String, u32)> = nodes.told.into_inner().into_iter().collect();
         let once = ["n1", "n2", "n3", "n4"].map(|node| (node.to_owned(), 1));
         assert_eq!(told, once, "five messages instead of 16,384; the fifth node serves nothing");

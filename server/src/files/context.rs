@@ -93,7 +93,7 @@ impl Parts {
                 },
                 Err(error) => Failure::new(Code::Busy, error.to_string()),
             };
-            tracing::debug!(partition = to.0, ?kind, failure = %last, "asked again");
+            tracing::debug!(partition = to.0, ?kind, failure = %last, "retrying a request");
             if self.rt.now() + pause > give_up {
                 return Err(Failure::new(Code::Busy, format!("partition {to}: {last}")));
             }
@@ -185,7 +185,9 @@ pub fn hidden_name(fid: Fid) -> String {
 /// Converts a BFS error to the failure that a client receives.
 pub fn refusal(error: &BfsError) -> Failure {
     match error {
-        BfsError::Errno(libc::ESTALE) => Failure::new(Code::StaleFile, "the file is gone"),
+        BfsError::Errno(libc::ESTALE) => {
+            Failure::new(Code::StaleFile, "the file no longer exists on the backing file system")
+        }
         BfsError::Errno(errno) => Failure::errno(*errno, ""),
         BfsError::Unavailable(why) => Failure::new(Code::BfsUnavailable, why.clone()),
     }

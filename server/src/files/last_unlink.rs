@@ -124,7 +124,7 @@ impl FileService {
                 let Err(failure) = this.finish(&partition, tenure, fid).await else { break };
                 drop(turn);
                 if failure.kind() != Code::Busy {
-                    tracing::warn!(%fid, %failure, "a file's change is not finished; trying again");
+                    tracing::warn!(%fid, %failure, "cannot finish a truncate or drop; will retry");
                 }
                 this.parts.rt.sleep(RETRY).await;
             }
@@ -169,7 +169,10 @@ impl FileService {
         if self.opens.is_open(fid, self.parts.rt.now()) {
             // A grace period began while this task waited for the file lock. No close will trigger
             // the drop, so retry.
-            return Err(Failure::new(Code::Busy, "somebody may yet show that he has it open"));
+            return Err(Failure::new(
+                Code::Busy,
+                "clients may still reclaim their opens of the file",
+            ));
         }
         self.drop_file(partition, fid).await
     }

@@ -174,8 +174,8 @@ mod tests {
         assert!(opens.add(FID, 1, open(1)));
         assert!(opens.add(FID, 2, open(2)));
         assert_eq!(opens.end_session(SessionId(1), at(10), |_| true), [(FID, false)]);
-        assert!(!opens.add(FID, 1, open(1)), "shown again");
-        assert!(!opens.add(FID, 3, open(1)), "a new one");
+        assert!(!opens.add(FID, 1, open(1)), "a reclaimed open");
+        assert!(!opens.add(FID, 3, open(1)), "a new open");
         assert!(opens.is_open(FID, at(10)), "the other session's");
         opens.remove(FID, 2);
         assert!(!opens.is_open(FID, at(10)));
@@ -186,7 +186,7 @@ mod tests {
         let opens = Opens::new(at(0));
         assert!((1..=5).all(|fid| opens.add(Fid(fid), 2, open(1))));
         assert!(opens.add(Fid(1), 1, Open { rights: Rights::WRITE, ..open(1) }));
-        assert!(opens.add(Fid(2), 2, open(2)), "shown by the client's next session");
+        assert!(opens.add(Fid(2), 2, open(2)), "reclaimed by the client's next session");
         opens.remove(Fid(3), 2);
         opens.forget(|fid| fid == Fid(4));
         assert_eq!(opens.end_session(SessionId(1), at(1), |fid| fid != Fid(5)), [(Fid(1), true)]);

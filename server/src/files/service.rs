@@ -111,7 +111,10 @@ impl FileService {
                 encode(&Done {})
             }
             kind => {
-                return Err(Failure::new(Code::Unsupported, format!("{kind:?} is not for files")));
+                return Err(Failure::new(
+                    Code::Unsupported,
+                    format!("{kind:?} is not a file request"),
+                ));
             }
         };
         Ok(Response::body(answer))
@@ -138,7 +141,11 @@ impl FileService {
         let (response, named) = join(host.clone().handle(request), named).await;
         let response = response?;
         if let Err(failure) = named {
-            tracing::debug!(%fid, %failure, "a name is not durable yet");
+            tracing::debug!(
+                %fid,
+                %failure,
+                "cannot make the directory entry durable; the file stays open"
+            );
             return Ok(response);
         }
         self.opens.remove(fid, open_id);
@@ -205,15 +212,21 @@ impl FileService {
     async fn open(&self, partition: &Rc<Partition>, ask: FileOpen) -> Result<FileHandle, Failure> {
         let fid = Fid::from(ask.fid);
         if ask.open_id == 0 {
-            return Err(Failure::new(Code::Invalid, "an open without a number"));
+            return Err(Failure::new(Code::Invalid, "the open request has no open id"));
         }
         if ask.truncate {
             // Such a truncate would have no sequence number, so a delayed duplicate could destroy
             // newer data.
-            return Err(Failure::new(Code::Unsupported, "truncate in a request of its own"));
+            return Err(Failure::new(
+                Code::Unsupported,
+                "truncate is not supported in a file open request; send it separately",
+            ));
         }
         if ask.binding.bfs != self.parts.bfs.uuid() || fid_of(&ask.binding) != fid {
-            return Err(Failure::new(Code::StaleFile, "another backing file system's file"));
+            return Err(Failure::new(
+                Code::StaleFile,
+                "the file handle does not belong to this cluster's backing file system",
+            ));
         }
         let _lock = self.locks.lock(fid).await;
         let key = HandleKey {
@@ -434,10 +447,13 @@ impl FileService {
         let fid = capability.fid;
         let record = self.record(partition, fid).ok_or_else(stale)?;
         if !has_run(ask.run, record.region_log2) {
-            return Err(Failure::new(Code::Invalid, "no file is that large"));
+            return Err(Failure::new(Code::Invalid, "the maximum file size would be exceeded"));
         }
         if !(1..=RUN_REGIONS).contains(&ask.regions) {
-            return Err(Failure::new(Code::Invalid, "a run has 1 to 1,024 regions"));
+            return Err(Failure::new(
+                Code::Invalid,
+                "the region count of a run must be from 1 to 1,024",
+            ));
         }
         let last = RegionIndex(ask.run * RUN_REGIONS + ask.regions - 1);
         if !record.is_registered(last) {
@@ -477,7 +493,11 @@ impl FileService {
         for (fid, wrote) in ended {
             let Some(partition) = at(fid) else { continue };
             if let Err(failure) = self.end_open(partition, fid, wrote).await {
-                tracing::warn!(%fid, %failure, "size after a dead session is not known");
+                tracing::warn!(
+                    %fid,
+                    %failure,
+                    "cannot update the file size after its session ended"
+                );
             }
         }
     }
@@ -533,7 +553,7 @@ impl FileService {
 
 /// The error for a file that has no record.
 pub(super) fn stale() -> Failure {
-    Failure::new(Code::StaleFile, "the file is not known here")
+    Failure::new(Code::StaleFile, "the server has no record of the file; open it again")
 }
 
 /// The error for an open whose session has ended. The client then opens a new session.
@@ -544,10 +564,14 @@ fn session_ended() -> Failure {
 fn why(refused: FileRefusal) -> Failure {
     match refused {
         FileRefusal::Unknown | FileRefusal::OtherFile => stale(),
-        FileRefusal::Dropping => Failure::new(Code::StaleFile, "the file is being dropped"),
-        FileRefusal::Truncating => Failure::new(Code::Busy, "a truncate is under way"),
-        FileRefusal::Syncing => Failure::new(Code::Busy, "a sync is under way"),
-        FileRefusal::TooLarge => Failure::errno(libc::EFBIG, "no file is that large"),
-        FileRefusal::Needed => Failure::new(Code::Busy, "the record is needed"),
+        FileRefusal::Dropping => Failure::new(Code::StaleFile, "the file was deleted"),
+        FileRefusal::Truncating => {
+            Failure::new(Code::Busy, "a truncate of the file is in progress")
+        }
+        FileRefusal::Syncing => Failure::new(Code::Busy, "a sync of the file is in progress"),
+        FileRefusal::TooLarge => {
+            Failure::errno(libc::EFBIG, "the maximum file size would be exceeded")
+        }
+        FileRefusal::Needed => Failure::new(Code::Busy, "the file record is still in use"),
     }
 }

@@ -74,7 +74,11 @@ impl FileService {
             // writes.
             let gone = self.parts.bfs.proven_gone(process).await;
             if !gone.map_err(|error| refusal(&error))? {
-                return Err(Failure::new(Code::Busy, "the process before is not proven gone"));
+                return Err(Failure::new(
+                    Code::Busy,
+                    "waiting for the server that began an earlier truncate of the file to be \
+                     fenced",
+                ));
             }
             let resume = FileChange::TruncateResume { process: self.parts.process() };
             self.change(partition, fid, resume).await?;
@@ -86,7 +90,7 @@ impl FileService {
         self.change(partition, fid, done).await?;
         // A region that misses this notification queries the file's partition itself.
         if let Err(failure) = self.tell_truncate(&record, fid, last.size, true).await {
-            tracing::warn!(%fid, %failure, "a region was not told that a truncate is done");
+            tracing::warn!(%fid, %failure, "cannot notify a region that a truncate has completed");
         }
         Ok(())
     }

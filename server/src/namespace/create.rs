@@ -35,7 +35,11 @@ impl WriteThrough {
             let state = partition.state();
             let mut before = state.sessions.makers().filter(|maker| *maker != process);
             if before.any(|maker| state.sessions.may_make(maker, sent)) {
-                return Err(Failure::new(Code::Busy, "the process before is not proven gone"));
+                return Err(Failure::new(
+                    Code::Busy,
+                    "waiting for the previous primary, which may still create this file, to be \
+                     fenced",
+                ));
             }
         }
         if !partition.state().sessions.may_make(process, sent) {
@@ -49,7 +53,10 @@ impl WriteThrough {
         while !partition.state().sessions.may_make(process, sent) {
             let now = self.parts.shared.tick();
             if sent.0 > now.0 + AHEAD_TICKS {
-                return Err(Failure::new(Code::Busy, "a tick that this server has not heard of"));
+                return Err(Failure::new(
+                    Code::Busy,
+                    "the request's tick is ahead of this server's cluster clock",
+                ));
             }
             let standing = SessionChange::Standing { process, upto: sent.max(now) };
             self.log(partition, SessionId(0), standing).await?;

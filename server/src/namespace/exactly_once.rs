@@ -72,7 +72,9 @@ impl WriteThrough {
         match partition.submit_within(tenure, ServiceClass::Client, begin).await?.session()? {
             SessionOutcome::Done => {}
             SessionOutcome::Known if planted::is(Planted::RetryTwice) => {}
-            SessionOutcome::Known => return Err(Failure::new(Code::Busy, "it is being done")),
+            SessionOutcome::Known => {
+                return Err(Failure::new(Code::Busy, "the operation is already in progress"));
+            }
             _ => return Err(no_session()),
         }
         let result = match self.execute(partition, number, &intent).await {
@@ -135,7 +137,10 @@ impl WriteThrough {
             let gone = self.parts.bfs.proven_gone(before).await;
             let gone = gone.map_err(|error| undecided(&error))?;
             if !gone && !planted::is(Planted::SettleUnproven) {
-                return Err(Failure::new(Code::Busy, "the process before is not proven gone"));
+                return Err(Failure::new(
+                    Code::Busy,
+                    "waiting for the server that began this operation to be fenced",
+                ));
             }
             let resume = SessionChange::Resume { sequence: number.1, process };
             self.log(partition, number.0, resume).await?;
@@ -158,7 +163,7 @@ impl WriteThrough {
         };
         let (session, sequence) = (number.0.0, number.1.0);
         let failure = result.as_ref().err().map(|failure| failure.to_string());
-        tracing::debug!(session, sequence, failure, "an operation in doubt was looked at");
+        tracing::debug!(session, sequence, failure, "checked an in-doubt operation");
         self.end(partition, number, result).await
     }
 
@@ -240,7 +245,12 @@ impl WriteThrough {
             Some(NamespaceOp::Rename(op)) => (&op.from, None),
             Some(NamespaceOp::Mkdir(op)) => (&op.path, Some(None)),
             Some(NamespaceOp::Open(op)) => (&op.path, Some(Some(op))),
-            _ => return Err(Failure::new(Code::Unsupported, "not an operation that is logged")),
+            _ => {
+                return Err(Failure::new(
+                    Code::Unsupported,
+                    "the operation type does not use an intent",
+                ));
+            }
         };
         let found = self.look_again(path).await?;
         match (made, found) {
@@ -330,7 +340,7 @@ impl WriteThrough {
             }
             Some(NamespaceOp::Unlink(op)) => self.unlink(intent, &op.path).await,
             Some(NamespaceOp::Rename(op)) => self.rename(partition, number, intent, op).await,
-            _ => Err(Failure::new(Code::Unsupported, "not an operation that is logged")),
+            _ => Err(Failure::new(Code::Unsupported, "the operation type does not use an intent")),
         }
     }
 
@@ -375,12 +385,15 @@ impl WriteThrough {
                     };
                     return match self.log(partition, number.0, begin).await? {
                         SessionOutcome::Done => self.rename_over(&intent, op, op.flags).await,
-                        _ => Err(Failure::new(Code::Busy, "it was begun otherwise")),
+                        _ => Err(Failure::new(
+                            Code::Busy,
+                            "the rename is already in progress with a different target",
+                        )),
                     };
                 }
             }
         }
-        Err(Failure::new(Code::Busy, "the new name comes and goes"))
+        Err(Failure::new(Code::Busy, "the rename target is repeatedly being created and removed"))
     }
 
     async fn rename_over(
@@ -442,7 +455,11 @@ impl WriteThrough {
             Err(error) if is_doubtful(&error) => match self.outcome(intent).await {
                 Ok(Some(_)) => Ok(()),
                 Ok(None) => Err(refusal(&error)),
-                Err(_) => Err(Failure::new(Code::Busy, "it is not known whether it was done")),
+                Err(_) => Err(Failure::new(
+                    Code::Busy,
+                    "the outcome of the operation is unknown after an I/O error on the backing \
+                     file system",
+                )),
             },
             result => self.sure(result).await,
         }
@@ -457,7 +474,10 @@ impl WriteThrough {
         match result {
             // The operation is in doubt. The next attempt checks whether the object exists.
             Err(error) if is_doubtful(&error) => {
-                let detail = format!("it is not known whether it was done: {error}");
+                let detail = format!(
+                    "the outcome of the create is unknown after an error on the backing file \
+                     system: {error}"
+                );
                 tracing::warn!(session = intent.request.session, "{detail}");
                 Err(Failure::new(Code::Busy, detail))
             }
@@ -469,7 +489,12 @@ impl WriteThrough {
 /// Converts a BFS error during resolution to a retryable failure. The operation stays in doubt.
 fn undecided(error: &BfsError) -> Failure {
     match error {
-        BfsError::Errno(_) => Failure::new(Code::Busy, format!("cannot look: {error}")),
+        BfsError::Errno(_) => Failure::new(
+            Code::Busy,
+            format!(
+                "cannot check the outcome of the operation on the backing file system: {error}"
+            ),
+        ),
         error => refusal(error),
     }
 }

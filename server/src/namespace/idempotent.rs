@@ -30,7 +30,10 @@ impl WriteThrough {
         if found.binding.bfs == self.parts.bfs.uuid() {
             Ok(found)
         } else {
-            Err(Failure::new(Code::BfsUnavailable, "another file system is mounted there"))
+            Err(Failure::new(
+                Code::BfsUnavailable,
+                "another file system is mounted in place of the backing file system",
+            ))
         }
     }
 
@@ -121,7 +124,10 @@ impl WriteThrough {
                     Err(error) if may_make(op) && is_doubtful(&error) => {
                         match open(op.flags & !libc::O_CREAT).await {
                             Err(BfsError::Errno(libc::ENOENT)) => {
-                                let detail = format!("not known whether it was made: {error}");
+                                let detail = format!(
+                                    "the outcome of the create is unknown after an error on the \
+                                     backing file system: {error}"
+                                );
                                 return Err(Failure::new(Code::Busy, detail));
                             }
                             opened => opened,
@@ -312,7 +318,7 @@ fn open_id(session: u64, sequence: u64) -> u64 {
 }
 
 fn unknown() -> Failure {
-    Failure::new(Code::Unsupported, "an operation that this server does not know")
+    Failure::new(Code::Unsupported, "this server does not support the namespace operation")
 }
 
 #[cfg(test)]
@@ -340,7 +346,7 @@ mod tests {
     fn each_request_opens_under_a_number_of_its_own() {
         let requests = (0..30).flat_map(|session| (0..300).map(move |n| (session, n)));
         let numbers: BTreeSet<u64> = requests.map(|(s, n)| open_id(s, n)).collect();
-        assert_eq!(numbers.len(), 30 * 300 - 1, "0 is none, and 0 and 1 are the same");
+        assert_eq!(numbers.len(), 30 * 300 - 1, "id 0 is reserved and maps to 1");
         assert!(!numbers.contains(&0));
     }
 }

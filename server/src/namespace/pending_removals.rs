@@ -125,7 +125,9 @@ impl WriteThrough {
         loop {
             match self.parts.bfs.fsync_removals(directory).await {
                 Ok(is_durable) => return is_durable,
-                Err(error) => tracing::warn!(%error, "removed names are not durable yet"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot make removals durable on the BFS; will retry");
+                }
             }
             self.parts.rt.sleep(super::RETRY).await;
         }
@@ -137,7 +139,7 @@ impl WriteThrough {
             let turn = self.removals.told.acquire(1).await;
             let Err(failure) = self.tell_drop(fid, &binding).await else { break };
             drop(turn);
-            tracing::warn!(%fid, %failure, "a removed file is not dropped yet");
+            tracing::warn!(%fid, %failure, "cannot drop the data of a deleted file; will retry");
             self.parts.rt.sleep(super::RETRY).await;
         }
         // If this record is lost, the notification is repeated after a restart.

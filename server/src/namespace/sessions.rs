@@ -69,7 +69,7 @@ impl SessionService {
             open.owner = authorize::owner(&self.parts.shared, &request.peer)?;
         }
         if !KEY_BYTES.contains(&open.key.len()) {
-            return Err(Failure::new(Code::Invalid, "a session's key has 16 to 64 bytes"));
+            return Err(Failure::new(Code::Invalid, "a session key must have 16 to 64 bytes"));
         }
         let session = session_of_key(&open.key);
         let id = partition_of_session(session, self.parts.shared.map().partition_count());
@@ -77,14 +77,22 @@ impl SessionService {
             // Forward at most once. The map may name this process while it is still taking over,
             // and two servers with different maps would bounce the request between them.
             if request.peer.role == Role::Server {
-                return Err(Failure::new(Code::Busy, "the session's partition is not served yet"));
+                return Err(Failure::new(
+                    Code::Busy,
+                    "the session's partition has no serving primary yet",
+                ));
             }
             let reply: SessionOpenReply = self.parts.ask(Kind::SessionOpen, id, &open).await?;
             return Ok(Response::body(encode(&reply)));
         };
         match self.log(&partition, session, SessionChange::Open(open)).await? {
             SessionOutcome::Done => {}
-            _ => return Err(Failure::new(Code::Invalid, "that key was used: draw another")),
+            _ => {
+                return Err(Failure::new(
+                    Code::Invalid,
+                    "the session key was already used; generate a new one",
+                ));
+            }
         }
         self.hear(session);
         let reply = SessionOpenReply {
@@ -136,7 +144,7 @@ impl SessionService {
                 Ok(Response::body(encode(&Done {})))
             }
             kind => {
-                let detail = format!("{kind:?} is not for sessions");
+                let detail = format!("{kind:?} is not a session request");
                 Err(Failure::new(Code::Unsupported, detail))
             }
         }
@@ -206,9 +214,13 @@ impl SessionService {
                         .collect()
                 };
                 for session in dead {
-                    tracing::info!(session = session.0, "a session's lease is over");
+                    tracing::info!(session = session.0, "session lease expired");
                     if let Err(failure) = self.close(partition, session).await {
-                        tracing::warn!(session = session.0, %failure, "it is ended later");
+                        tracing::warn!(
+                            session = session.0,
+                            %failure,
+                            "failed to close expired session; will retry"
+                        );
                     }
                 }
             }

@@ -105,7 +105,10 @@ impl WriteThrough {
             return self.read(&request).await;
         }
         if request.sequence == 0 {
-            return Err(Failure::new(Code::Invalid, "a change needs a number"));
+            return Err(Failure::new(
+                Code::Invalid,
+                "a namespace change requires a sequence number",
+            ));
         }
         let tenure = partition.tenure();
         let _claim = self.claim(number).await;
@@ -301,15 +304,15 @@ pub(super) fn still_within(partition: &Partition, tenure: Option<u64>) -> Result
     if partition.tenure() == tenure {
         return Ok(());
     }
-    Err(Failure::new(Code::Fenced, "the partition was served by another meanwhile"))
+    Err(Failure::new(Code::Fenced, "the partition's primary changed during the operation"))
 }
 
 pub(super) fn no_session() -> Failure {
-    Failure::new(Code::NoSession, "the session is not known here")
+    Failure::new(Code::NoSession, "the session is unknown or has expired")
 }
 
 fn was_acknowledged() -> Failure {
-    Failure::new(Code::Invalid, "this answer was acknowledged")
+    Failure::new(Code::Invalid, "duplicate request: the client has already acknowledged its reply")
 }
 
 fn is_read_only(op: Option<&NamespaceOp>) -> bool {

@@ -65,8 +65,8 @@ pub(super) struct Round {
 impl Part {
     fn cut(self, from: u64, to: u64) -> Self {
         let Fragment { offset, pg_offset, .. } = self.fragment;
-        let skipped = u32::try_from(from - offset).expect("within the part");
-        let len = u32::try_from(to - from).expect("within the part");
+        let skipped = u32::try_from(from - offset).expect("within the extent");
+        let len = u32::try_from(to - from).expect("within the extent");
         let fragment = Fragment { offset: from, pg_offset: pg_offset + skipped, len };
         Self { group: self.group, fragment }
     }

@@ -19,14 +19,16 @@ pub(super) async fn confirm<T>(
 /// Converts the error of the BFS call `what`.
 pub(super) fn of_bfs(error: &BfsError, what: &str) -> Failure {
     match error {
-        BfsError::Errno(libc::ESTALE) => {
-            Failure::new(Code::StaleFile, format!("{what}: the file is gone"))
-        }
-        BfsError::Errno(libc::ENOSPC) => {
-            Failure::errno(libc::ENOSPC, format!("{what}: the backing file system is full"))
-        }
+        BfsError::Errno(libc::ESTALE) => Failure::new(
+            Code::StaleFile,
+            format!("{what} failed: the file no longer exists on the backing file system"),
+        ),
+        BfsError::Errno(libc::ENOSPC) => Failure::errno(
+            libc::ENOSPC,
+            format!("{what} failed: the backing file system is full; free space there and retry"),
+        ),
         BfsError::Errno(errno) => {
-            Failure::errno(*errno, format!("{what}: the backing file system's answer"))
+            Failure::errno(*errno, format!("{what} failed on the backing file system"))
         }
         BfsError::Unavailable(why) => Failure::new(Code::BfsUnavailable, why.clone()),
     }
@@ -36,18 +38,23 @@ pub(super) fn of_bfs(error: &BfsError, what: &str) -> Failure {
 pub(super) fn of_region(refusal: RegionRefusal) -> Failure {
     match refusal {
         RegionRefusal::NotOpen => Failure::new(Code::RegionUnknown, "the region is not open"),
-        RegionRefusal::Dropped => Failure::new(Code::StaleFile, "the file was dropped"),
-        RegionRefusal::Truncating => Failure::new(Code::Busy, "a truncate is under way"),
-        RegionRefusal::Overlap => Failure::new(Code::Busy, "another operation is under way here"),
+        RegionRefusal::Dropped => Failure::new(Code::StaleFile, "the file was deleted"),
+        RegionRefusal::Truncating => {
+            Failure::new(Code::Busy, "a truncate of the file is in progress")
+        }
+        RegionRefusal::Overlap => {
+            Failure::new(Code::Busy, "another sync or prestage of this range is in progress")
+        }
         RegionRefusal::PredecessorUnproven => Failure::new(
             Code::Busy,
-            "a former server process may still be writing here: it is not proven gone",
+            "a failed server may still be writing this range to the backing file system; retry \
+             after its process has exited and released its lock file",
         ),
         RegionRefusal::Epoch(epoch) => {
             Failure::new(Code::OldTruncateEpoch, "the file was truncated").with_value(epoch.0)
         }
         RegionRefusal::UnknownOperation => {
-            Failure::new(Code::StaleFile, "the file was dropped meanwhile")
+            Failure::new(Code::StaleFile, "the file was deleted during the operation")
         }
         RegionRefusal::Invalid(why) => Failure::new(Code::Invalid, why),
     }

@@ -38,8 +38,8 @@ impl Residency {
                 self.change_file(job, FileChange::SetConflict { conflict: true }).await?;
                 Err(Failure::new(
                     Code::Conflict,
-                    "the file was changed on the backing file system while it has dirty data \
-                     here: say whose bytes win (force)",
+                    "the file changed both in the buffer and on the backing file system; choose \
+                     with --force buffer or --force backing",
                 ))
             }
             (true, Force::Ours) => {

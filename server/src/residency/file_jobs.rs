@@ -191,13 +191,13 @@ impl Residency {
         let residency = Kind::try_from(wanted.residency).unwrap_or(Kind::None);
         let invalid = |why: &str| Failure::new(Code::Invalid, why);
         if residency == Kind::None {
-            return Err(invalid("no such operation"));
+            return Err(invalid("unknown residency operation"));
         }
         let force = match wanted.force {
             0 => Force::Stop,
             1 => Force::Ours,
             2 => Force::Theirs,
-            _ => return Err(invalid("force is 0, 1 or 2")),
+            _ => return Err(invalid("the force mode must be 0, 1 or 2")),
         };
         // Moving data requires read or write access. Discarding data requires write access.
         let throws_away = residency == Kind::PurgeDirty || force != Force::Stop;
@@ -213,7 +213,10 @@ impl Residency {
             return Ok(Response::body(encode(&job.state())));
         }
         if partition.file(capability.fid).is_none() {
-            return Err(Failure::new(Code::StaleFile, "the file is not known here"));
+            return Err(Failure::new(
+                Code::StaleFile,
+                "the server has no record of the file; open it again",
+            ));
         }
         let end = match wanted.len {
             0 => u64::MAX,
@@ -237,7 +240,7 @@ impl Residency {
             let result = this.run_file(&running).await;
             if let Err(failure) = &result {
                 let op = running.op.0;
-                tracing::info!(op, fid = %running.fid, %failure, "an operation on a file failed");
+                tracing::info!(op, fid = %running.fid, %failure, "residency operation failed");
             }
             running.end(result);
             this.file_jobs.finished(running.op, this.ctx.rt.now());
@@ -251,8 +254,8 @@ impl Residency {
     ) -> Result<Response, Failure> {
         let wanted: OperationStatus = decode(&request.body)?;
         let Some(job) = self.file_jobs.get(OpId(wanted.op)) else {
-            let why = "the operation is not known any more: the server was restarted, or it ended \
-                       long ago. Start it again";
+            let why = "the operation is no longer known, because the server restarted or its \
+                       result expired; start it again";
             let failure = Failure::new(Code::Cancelled, why).with_value(OPERATION_UNKNOWN);
             let failure = Some(failure);
             let state =

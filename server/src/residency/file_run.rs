@@ -83,7 +83,11 @@ impl Residency {
                 // The previous primary may still be writing. The session stays open until it is
                 // fenced.
                 Err(failure) if job.resumed && failure.kind() == Code::Busy => {
-                    tracing::warn!(fid = %job.fid, %failure, "a sync session is not resumed yet");
+                    tracing::warn!(
+                        fid = %job.fid,
+                        %failure,
+                        "cannot resume a sync session; will retry"
+                    );
                     self.ctx.rt.sleep(OUTAGE_PAUSE).await;
                     regions = self.unsaved(job, &self.record(job)?).await?.regions;
                 }
@@ -131,7 +135,11 @@ impl Residency {
                     return result.and(Err(failure));
                 }
                 Err(failure) => {
-                    tracing::warn!(fid = %job.fid, %failure, "a sync session is not ended yet");
+                    tracing::warn!(
+                        fid = %job.fid,
+                        %failure,
+                        "cannot end a sync session; will retry"
+                    );
                     result = result.and(Err(failure));
                     job.end(result.clone());
                     self.ctx.rt.sleep(OUTAGE_PAUSE).await;
@@ -161,7 +169,7 @@ impl Residency {
         let guard = match confirmed(&**bfs, found).await {
             Ok(found) => Some(guard_of(&found)),
             Err(BfsError::Errno(libc::ESTALE)) => {
-                tracing::debug!(fid = %job.fid, "the file is gone at the end of its synchronization");
+                tracing::debug!(fid = %job.fid, "the file was deleted during its sync");
                 None
             }
             Err(error) => return Err(error::of_bfs(&error, "stat")),
@@ -197,7 +205,7 @@ impl Residency {
             // A retried fsync proves nothing about data, but the data is already durable here.
             durable = fsync().await;
         }
-        set.and(error::confirm(&*self.ctx.bfs, durable, "making size and times durable").await)
+        set.and(error::confirm(&*self.ctx.bfs, durable, "fsync of size and times").await)
     }
 
     async fn set_size_and_time(
@@ -452,7 +460,7 @@ impl Residency {
             match self.ctx.bfs.check().await {
                 Ok(()) => return Ok(()),
                 Err(_) if job.resumed => self.ctx.rt.sleep(OUTAGE_PAUSE).await,
-                Err(error) => return Err(error::of_bfs(&error, "looking for the marker")),
+                Err(error) => return Err(error::of_bfs(&error, "checking the marker file")),
             }
         }
     }
@@ -460,20 +468,28 @@ impl Residency {
     pub(super) fn record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
         if job.tenure.is_none() || job.partition.tenure() != job.tenure {
             // The primary role has moved. The client restarts the operation on the new primary.
-            return Err(Failure::new(Code::Fenced, "the file's partition was another node's"));
+            return Err(Failure::new(
+                Code::Fenced,
+                "the primary of the file's partition changed during the operation; start it again",
+            ));
         }
         let record = job.partition.file(job.fid).filter(|record| !record.rare().dropping);
-        record.ok_or_else(|| Failure::new(Code::StaleFile, "the file is not known here"))
+        record.ok_or_else(|| {
+            Failure::new(
+                Code::StaleFile,
+                "the server has no record of the file; it may have been deleted",
+            )
+        })
     }
 
     /// Returns the file's record, or `Busy` if a truncate or another sync is in progress.
     pub(super) fn settled_record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
         let record = self.record(job)?;
         if record.rare().truncating.is_some() {
-            return Err(Failure::new(Code::Busy, "a truncate is under way"));
+            return Err(Failure::new(Code::Busy, "a truncate of the file is in progress"));
         }
         if record.rare().sync.is_some_and(|sync| sync.op != job.op) {
-            return Err(Failure::new(Code::Busy, "another sync is under way"));
+            return Err(Failure::new(Code::Busy, "another sync of the file is in progress"));
         }
         Ok(record)
     }
@@ -496,13 +512,16 @@ impl Residency {
         let submitted = job.partition.submit_within(job.tenure, ServiceClass::Reclaim, mutation);
         match submitted.await?.file()? {
             FileOutcome::Refused(FileRefusal::Syncing) => {
-                Err(Failure::new(Code::Busy, "another sync is under way"))
+                Err(Failure::new(Code::Busy, "another sync of the file is in progress"))
             }
             FileOutcome::Refused(FileRefusal::Truncating) => {
-                Err(Failure::new(Code::Busy, "a truncate is under way"))
+                Err(Failure::new(Code::Busy, "a truncate of the file is in progress"))
             }
             FileOutcome::Refused(refused) => {
-                let detail = format!("the file is not known here: {refused:?}");
+                let detail = format!(
+                    "cannot update the file's record ({refused:?}); the file may have been \
+                     deleted"
+                );
                 Err(Failure::new(Code::StaleFile, detail))
             }
             _ => Ok(()),

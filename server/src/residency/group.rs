@@ -52,7 +52,7 @@ impl Residency {
         if self.ctx.rt.now() >= give_up {
             return Err(Failure::new(
                 Code::Busy,
-                format!("a group is refused again and again: {why}"),
+                format!("a parity group write was rejected until the retry timeout: {why}"),
             ));
         }
         self.ctx.rt.sleep(PAUSE).await;

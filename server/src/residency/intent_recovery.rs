@@ -62,11 +62,15 @@ impl Residency {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(failure) => {
-                    tracing::debug!(fid = %job.fid, %failure, "whether a process is gone is not known");
+                    tracing::debug!(
+                        fid = %job.fid,
+                        %failure,
+                        "cannot check whether the previous primary is fenced"
+                    );
                 }
             }
             if !job.partition.serves() {
-                return Err(Failure::new(Code::Fenced, "the session is another node's now"));
+                return Err(Failure::new(Code::Fenced, "another node has taken over the sync"));
             }
             self.ctx.rt.sleep(ASK_AGAIN).await;
         }
@@ -78,7 +82,7 @@ impl Residency {
             for process in self.left_in(&partition) {
                 if let Err(failure) = self.settle(&partition, process).await {
                     tracing::debug!(partition = partition.id().0, ?process, %failure,
-                        "a former process is not settled");
+                        "cannot recover the intents of a previous primary yet");
                 }
             }
         }
@@ -109,7 +113,7 @@ impl Residency {
             return Ok(true);
         }
         let proven = self.ctx.bfs.proven_gone(process).await;
-        let proven = proven.map_err(|error| error::of_bfs(&error, "looking for a lock"))?;
+        let proven = proven.map_err(|error| error::of_bfs(&error, "checking a lock file"))?;
         if proven {
             self.gone.borrow_mut().insert(process);
         }

@@ -179,7 +179,7 @@ impl Residency {
             Kind::ReadThrough => self.serve_read_through(&partition, &request).await,
             Kind::RegionOperation => self.serve_region(partition, &request).await,
             kind => {
-                Err(Failure::new(Code::Unsupported, format!("{kind:?} is not about residency")))
+                Err(Failure::new(Code::Unsupported, format!("{kind:?} is not a residency request")))
             }
         }
     }
@@ -210,7 +210,10 @@ impl Residency {
         for _ in 0..60 {
             match self.change(partition, mutation.clone()).await {
                 Err(failure) if failure.kind() == Code::Busy => {
-                    tracing::debug!(%failure, "the end of an operation is not logged yet");
+                    tracing::debug!(
+                        %failure,
+                        "cannot log the end of a residency operation; will retry"
+                    );
                 }
                 result => return result,
             }

@@ -84,7 +84,7 @@ impl Residency {
                     Ok(0) => break,
                     Ok(bytes) => sum += bytes,
                     Err(failure) => {
-                        tracing::debug!(fid = %id.fid, %failure, "small groups were not packed");
+                        tracing::debug!(fid = %id.fid, %failure, "cannot pack inline groups");
                         break;
                     }
                 }
@@ -189,7 +189,7 @@ impl Packing {
         let mut fragments: Vec<Fragment> = Vec::new();
         let mut at = 0;
         for part in &self.parts {
-            let len = u32::try_from(part.len).expect("of a small group");
+            let len = u32::try_from(part.len).expect("an inline fragment is small");
             match fragments.last_mut() {
                 Some(last) if last.end() == part.offset => last.len += len,
                 _ => fragments.push(Fragment { offset: part.offset, pg_offset: at, len }),

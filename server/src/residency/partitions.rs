@@ -41,7 +41,10 @@ pub(super) fn addressed(
 ) -> Result<Rc<Partition>, Failure> {
     let id = PartitionId(header.target);
     let Some(partition) = partitions.get(id) else {
-        return Err(Failure::new(Code::Fenced, format!("partition {id} is not served here")));
+        return Err(Failure::new(
+            Code::Fenced,
+            format!("this node is not the primary of partition {id}"),
+        ));
     };
     let config = shared.map().config(id);
     if header.fence != config.0 {

@@ -54,7 +54,12 @@ impl Residency {
             RegionOutcome::Bytes(0) => return Ok(RegionOperationReply::default()),
             RegionOutcome::Bytes(_) => {}
             RegionOutcome::Refused(refusal) => return Err(error::of_region(refusal)),
-            _ => return Err(Failure::new(Code::Unknown, "a prestage answers with bytes")),
+            _ => {
+                return Err(Failure::new(
+                    Code::Unknown,
+                    "internal error: unexpected outcome of a prestage intent",
+                ));
+            }
         }
         let result = self.stage_all(job, partition).await;
         let end = RegionMutation::StageEnd { id, op };
@@ -117,9 +122,9 @@ impl Residency {
         let small = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
         let wanted = Geometry::new(small(map.data), small(map.parity));
         let wanted = wanted.map_err(|e| Failure::new(Code::Invalid, e.to_string()))?;
-        self.writes
-            .usable_geometry(wanted)
-            .ok_or_else(|| Failure::new(Code::Busy, "too few devices answer"))
+        self.writes.usable_geometry(wanted).ok_or_else(|| {
+            Failure::new(Code::Busy, "too few devices are available to write a parity group")
+        })
     }
 
     /// Prestages one range. It becomes one group, unless devices were lost since the range was
@@ -188,7 +193,7 @@ impl Residency {
             return Ok(0);
         }
         let sealed = Sealed::new(shape, filled, parity).map_err(|e| error::of_write(&e))?;
-        let len = u32::try_from(used).expect("a group is smaller");
+        let len = u32::try_from(used).expect("a group's size fits 32 bits");
         let contents = Contents {
             fid: job.order.id.fid,
             epoch: job.order.epoch,

@@ -39,27 +39,30 @@ impl Residency {
         check_capability(&self.ctx.shared, &capability, Rights::READ, &request.peer)?;
         let invalid = |why: &str| Failure::new(Code::Invalid, why);
         if wanted.len == 0 || wanted.len > PAYLOAD_BYTES_MAX {
-            return Err(invalid("a read has from 1 byte to one payload"));
+            return Err(invalid("the read length is zero or exceeds the maximum payload"));
         }
-        let len = usize::try_from(wanted.len).map_err(|_| invalid("an impossible length"))?;
+        let len = usize::try_from(wanted.len).map_err(|_| invalid("invalid read length"))?;
         let end = wanted.offset.checked_add(u64::from(wanted.len));
         let end = end.filter(|end| *end <= crate::partition::file::FILE_BYTES_MAX);
-        let end = end.ok_or_else(|| invalid("no file is that large"))?;
+        let end = end.ok_or_else(|| invalid("the read extends beyond the maximum file size"))?;
         let fid = capability.fid;
         let terms = self.terms(fid).await?;
         let region = u32::try_from(wanted.offset >> terms.region_log2).map(RegionIndex);
-        let region = region.map_err(|_| invalid("no file has such a region"))?;
+        let region =
+            region.map_err(|_| invalid("the read offset is beyond the last possible region"))?;
         if (end - 1) >> terms.region_log2 != u64::from(region.0)
             || self.parts.partition_of(fid, region) != partition.id()
         {
-            return Err(invalid("the bytes belong to another partition"));
+            return Err(invalid(
+                "the read crosses a region boundary or belongs to another partition",
+            ));
         }
         // If the BFS hangs, retried reads must not take all buffers. See invariant 14 (no deadlock
         // when full).
         let room =
             self.ctx.rt.timeout(ROOM_WAIT, self.passing.acquire(u64::from(wanted.len))).await;
         let _room = room.map_err(|_| {
-            Failure::new(Code::Busy, "too much is being read from the backing file system")
+            Failure::new(Code::Busy, "too many reads from the backing file system are in flight")
         })?;
         let mut buffer = self.ctx.pool.alloc(len).await;
         buffer.set_len(len);
@@ -78,7 +81,8 @@ impl Residency {
 
     /// Reads the state from the file's record, locally or by a request to its partition.
     async fn terms(&self, fid: Fid) -> Result<Terms, Failure> {
-        let stale = || Failure::new(Code::StaleFile, "the file is not known here");
+        let stale =
+            || Failure::new(Code::StaleFile, "the server has no record of the file; open it again");
         let owner = self.parts.partition_of(fid, RegionIndex(0));
         if let Some(partition) = self.partitions.get(owner) {
             let state = partition.state();

@@ -57,7 +57,8 @@ impl Residency {
             ms => Duration::from_millis(u64::from(ms)) * 3 / 4,
         };
         let result = self.ctx.rt.timeout(limit, job.result()).await;
-        let under_way = |_| Failure::new(Code::Busy, "it is under way").with_value(UNDER_WAY);
+        let under_way =
+            |_| Failure::new(Code::Busy, "the operation is still running").with_value(UNDER_WAY);
         let reply = result.map_err(under_way)??;
         Ok(Response::body(encode(&reply)))
     }
@@ -76,7 +77,7 @@ impl Residency {
             Kind::Prestage => self.stage(job, partition).await,
             Kind::Purge => self.purge(job, partition, PurgeMode::Clean).await,
             Kind::PurgeDirty => self.purge(job, partition, PurgeMode::All).await,
-            _ => Err(Failure::new(Code::Invalid, "not an operation of a region")),
+            _ => Err(Failure::new(Code::Invalid, "the operation does not apply to a region")),
         }
     }
 
@@ -92,7 +93,7 @@ impl Residency {
         if planted::is(Planted::DropDirtyUnmounted) {
             self.purge(job, partition, PurgeMode::All).await?;
         }
-        Err(error::of_bfs(&error, "looking for the marker"))
+        Err(error::of_bfs(&error, "checking the marker file"))
     }
 
     async fn purge(
@@ -105,7 +106,7 @@ impl Residency {
         match self.change(partition, RegionMutation::Purge { id, range, mode }).await? {
             RegionOutcome::Bytes(bytes) => Ok(RegionOperationReply { bytes, dirty_again: 0 }),
             RegionOutcome::Refused(refusal) => Err(error::of_region(refusal)),
-            _ => Err(Failure::new(Code::Unknown, "a purge answers with bytes")),
+            _ => Err(Failure::new(Code::Unknown, "internal error: unexpected outcome of a purge")),
         }
     }
 
@@ -118,7 +119,10 @@ impl Residency {
             return Err(failure.with_value(epoch.0));
         }
         if epoch < job.order.epoch {
-            return Err(Failure::new(Code::Busy, "the region has not heard of a truncate yet"));
+            return Err(Failure::new(
+                Code::Busy,
+                "the region has not applied the latest truncate yet",
+            ));
         }
         Ok(())
     }

@@ -33,18 +33,18 @@ impl Order {
     pub(super) fn new(wanted: &RegionOperation) -> Result<Self, Failure> {
         let invalid = |why: &str| Failure::new(Code::Invalid, why);
         let region_log2 = u8::try_from(wanted.region_log2).ok().filter(|l| (20..=40).contains(l));
-        let region_log2 = region_log2.ok_or_else(|| invalid("an impossible region size"))?;
+        let region_log2 = region_log2.ok_or_else(|| invalid("invalid region size"))?;
         let residency = Residency::try_from(wanted.residency).unwrap_or(Residency::None);
         let start = u64::from(wanted.region)
             .checked_shl(u32::from(region_log2))
             .filter(|start| start >> region_log2 == u64::from(wanted.region))
-            .ok_or_else(|| invalid("no file has such a region"))?;
+            .ok_or_else(|| invalid("the region index is beyond the maximum file size"))?;
         let end = start.saturating_add(1 << region_log2);
         let mut range = Range { start: wanted.offset.max(start), end: wanted.end.min(end) };
         match residency {
             Residency::Sync | Residency::Prestage => range.end = range.end.min(wanted.size),
             Residency::Purge | Residency::PurgeDirty => {}
-            _ => return Err(invalid("not an operation of a region")),
+            _ => return Err(invalid("the operation does not apply to a region")),
         }
         Ok(Self {
             id: RegionId { fid: Fid::from(wanted.fid), region: RegionIndex(wanted.region) },

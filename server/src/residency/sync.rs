@@ -141,7 +141,12 @@ impl Residency {
             RegionOutcome::Bytes(0) => return Ok(RoundResult::default()),
             RegionOutcome::Bytes(_) => {}
             RegionOutcome::Refused(refusal) => return Err(error::of_region(refusal)),
-            _ => return Err(Failure::new(Code::Unknown, "an intent answers with bytes")),
+            _ => {
+                return Err(Failure::new(
+                    Code::Unknown,
+                    "internal error: unexpected outcome of a sync intent",
+                ));
+            }
         }
         let epoch = match partition.state().regions.get(id) {
             Some(region) => self.check_epoch(job, region),
@@ -191,7 +196,10 @@ impl Residency {
                 Ok(RoundResult { clean, dirty_again, failure, unread, cut_at })
             }
             RegionOutcome::Refused(refusal) => Err(error::of_region(refusal)),
-            _ => Err(Failure::new(Code::Unknown, "the end of a sync answers with counts")),
+            _ => Err(Failure::new(
+                Code::Unknown,
+                "internal error: unexpected outcome of a sync end record",
+            )),
         }
     }
 
@@ -356,7 +364,10 @@ impl Residency {
         let (rt, caller, home) = (&self.ctx.rt, &*self.ctx.caller, descriptor.pg.home);
         let answer = self.ctx.shared.ask_primary(rt, caller, home, request).await;
         let answer = answer.map_err(|error| {
-            Failure::new(Code::Busy, format!("asking the home of a parity group: {error}"))
+            Failure::new(
+                Code::Busy,
+                format!("cannot query home partition {home} of a parity group: {error}"),
+            )
         })?;
         let reply: PgStatusReply = decode(&answer.body)?;
         let bytes = reply.entries.first().filter(|entry| entry.state == 1);
@@ -366,9 +377,10 @@ impl Residency {
         });
         match newer {
             Some(newer) => Ok(Some(newer)),
-            None if is_current(partition, job, read, descriptor, expected) => {
-                Err(Failure::new(Code::Busy, "home does not know the parity group"))
-            }
+            None if is_current(partition, job, read, descriptor, expected) => Err(Failure::new(
+                Code::Busy,
+                format!("home partition {home} has no record of the parity group"),
+            )),
             None => Ok(None),
         }
     }

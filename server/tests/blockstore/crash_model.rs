@@ -90,7 +90,9 @@ async fn put_again(process: &Process, model: &Shared) {
 async fn read(process: &Process, model: &Shared) {
     let Some((block, log2)) = pick(process, model, Fate::There) else { return };
     match process.get(block, log2).await {
-        Ok(bytes) => assert!(bytes == content(block, log2), "{block}: other bytes than were put"),
+        Ok(bytes) => {
+            assert!(bytes == content(block, log2), "{block}: the data differs from what was put");
+        }
         Err(failure) => {
             let fate = model.borrow().blocks[&block].1;
             assert!(failure.kind() == Code::Stale && fate != Fate::There, "{block}: {failure}");
@@ -166,7 +168,7 @@ async fn live_and_die(world: &World, model: &Shared) {
     world.rt.sleep(Duration::from_micros(life)).await;
     assert!(
         !tasks.iter().any(|task| task.is_finished()) && process.store.problem().is_none(),
-        "nothing ends by itself: {:?}",
+        "a worker or the store stopped unexpectedly: {:?}",
         process.store.problem()
     );
     world.rt.kill(process.rt.domain());

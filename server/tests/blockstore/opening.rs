@@ -42,7 +42,11 @@ fn one_damaged_copy_is_repaired_and_two_are_refused() {
         assert_eq!(open(&world).await, Ok(good), "the first copy was repaired");
         for at in COPIES {
             world.data.poke(at + 9, &[0x10]);
-            assert_eq!(open(&world).await, Ok(good), "a version is no newer one because it rots");
+            assert_eq!(
+                open(&world).await,
+                Ok(good),
+                "a corrupt version field is not taken for a newer version"
+            );
         }
         for at in COPIES {
             world.data.poke(at + 20, b"rot");

@@ -42,7 +42,7 @@ fn home_decides_what_becomes_of_a_block() {
         world.set_tick(&process, 111);
         world.home.silent.set(true);
         let report = process.store.settle_orphans().await;
-        assert_eq!((report.confirmed, report.freed), (0, 0), "no answer is no verdict");
+        assert_eq!((report.confirmed, report.freed), (0, 0), "a timeout decides nothing");
         world.home.silent.set(false);
         let report = process.store.settle_orphans().await;
         assert_eq!((report.asked, report.confirmed, report.freed), (5, 1, 3));

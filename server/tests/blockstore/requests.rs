@@ -145,7 +145,7 @@ fn chunks_that_lie_apart_come_in_one_answer_in_their_order() {
         assert_eq!(crcs, bytes.chunks(4096).map(bb_erasure::crc32c).collect::<Vec<_>>());
         for more in [vec![(0, 1)], vec![(2, 1)], vec![(5, 0)], vec![(6, 1), (5, 1)]] {
             let body = GetBlock { more: more.clone(), ..get.clone() }.encode();
-            assert!(GetBlock::decode(&body).is_err(), "{more:?} is in no order, or empty");
+            assert!(GetBlock::decode(&body).is_err(), "{more:?} is unsorted or empty");
         }
     });
 }
@@ -392,7 +392,7 @@ fn a_failed_flush_fails_the_device_for_good() {
             }
         }
         assert!(failed > 0);
-        assert_eq!(heard.borrow().len(), 1, "told once");
+        assert_eq!(heard.borrow().len(), 1, "the callback runs once");
         let kinds = [
             process.put(key(20, 0), 12).await.unwrap_err().kind(),
             process.get(key(0, 0), 12).await.unwrap_err().kind(),
@@ -602,7 +602,7 @@ fn rule_14_a_node_starts_though_its_log_was_full_when_the_power_failed() {
         // The other record that a node logs before its checkpoints begin.
         let local = Local::new(process.rt.clone(), process.log.clone(), LocalState::default());
         let begun = world.rt.timeout(Duration::from_secs(1), local.begin(Incarnation(2))).await;
-        begun.expect("does not wait for room").expect("logged");
+        begun.expect("does not wait for log space").expect("logged");
     });
 }
 

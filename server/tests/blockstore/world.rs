@@ -82,7 +82,7 @@ impl Caller for Home {
             return Box::pin(std::future::ready(Err(CallError::TimedOut)));
         }
         let question: PgStatus = decode(&request.body).unwrap();
-        assert!(question.settle, "members ask for good");
+        assert!(question.settle, "members request a final decision");
         let entries = question.pgs.iter().map(|pg| {
             let pg = PgId::from(*pg);
             self.asked.borrow_mut().push(pg);
@@ -99,7 +99,7 @@ struct Receiver(Recovery);
 fn page_of(stream: StreamId) -> u32 {
     match Stream::from_id(stream) {
         Some(Stream::Blocks { device: DEVICE, page }) => page,
-        other => panic!("a stream that nobody wrote: {other:?}"),
+        other => panic!("unexpected stream: {other:?}"),
     }
 }
 

@@ -102,7 +102,10 @@ impl Drop for Restore<'_> {
             .and_then(|()| set_groups(&self.own.groups));
         if let Err(error) = restored {
             // The next call on this thread would run with another user's permissions.
-            tracing::error!(%error, "a thread cannot get its own credentials back");
+            tracing::error!(
+                %error,
+                "cannot restore the server's credentials on a BFS thread; aborting"
+            );
             std::process::abort();
         }
     }

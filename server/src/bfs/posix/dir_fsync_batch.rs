@@ -135,6 +135,6 @@ mod tests {
             }
         });
         assert!(begun.into_inner() <= 6);
-        turns.sync(ID, || Ok(())).expect("a later one is its own");
+        turns.sync(ID, || Ok(())).expect("a later call gets its own result");
     }
 }

@@ -28,10 +28,13 @@ const _: () = assert!(size_of::<MarkerFile>() == 64);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MarkerError {
     /// The length, magic number or checksum is wrong.
-    #[error("it is damaged, or something else's")]
+    #[error("the file is corrupt or is not a Burstbay marker")]
     Damaged,
     /// Written by a newer version.
-    #[error("it has format {0}, this program knows up to {VERSION}")]
+    #[error(
+        "it has format version {0}, but this release supports up to version {VERSION}; use a \
+         newer release"
+    )]
     Newer(u32),
 }
 

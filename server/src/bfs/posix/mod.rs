@@ -75,10 +75,12 @@ impl PosixBfs {
     /// # Errors
     /// [`SetupError`].
     pub fn open(path: &Path, limits: Limits) -> Result<Self, SetupError> {
-        let own = Own::of_this_thread()
-            .map_err(|error| SetupError::Os { doing: "read own credentials".into(), error })?;
+        let own = Own::of_this_thread().map_err(|error| SetupError::Os {
+            doing: "read the server's credentials".into(),
+            error,
+        })?;
         if !own.can_act_for_others() {
-            let missing = "the effective user is not root, or keeps capabilities when it changes";
+            let missing = "the effective user is not root, or SECBIT_NO_SETUID_FIXUP is set";
             return Err(SetupError::Privileges { missing: missing.into() });
         }
         let root = Root::open(path, limits.files_max).map_err(|error| match error {
@@ -127,7 +129,7 @@ impl PosixBfs {
             if matches!(result, Err(BfsError::Errno(_))) {
                 inner.check()?;
                 if !Arc::ptr_eq(&asked, &inner.root()) {
-                    let why = "it was mounted again, and the answer came from the mount before";
+                    let why = "it was remounted during the operation";
                     return Err(BfsError::Unavailable(why.into()));
                 }
             }
@@ -174,11 +176,16 @@ impl Inner {
         let lost = |why: String| BfsError::Unavailable(format!("{}: {why}", shown(&self.path)));
         let held = self.root();
         let there = Root::open(&self.path, self.files_max);
-        let there = there.map_err(|error| lost(format!("not mounted? {error}")))?;
+        let there = there.map_err(|error| {
+            lost(format!("cannot open .burstbay there: {error}; check the mount"))
+        })?;
         let use_other = !held.same_as(&there);
         let looked_at = if use_other { &there } else { &*held };
-        let bytes = looked_at.marker().map_err(|error| lost(format!("no marker: {error}")))?;
-        let uuid = marker::decode(&bytes).map_err(|error| lost(format!("its marker: {error}")))?;
+        let bytes = looked_at
+            .marker()
+            .map_err(|error| lost(format!("cannot read the marker file: {error}")))?;
+        let uuid = marker::decode(&bytes)
+            .map_err(|error| lost(format!("invalid marker file: {error}")))?;
         if uuid != self.uuid {
             return Err(lost("another cluster's file system is mounted here".into()));
         }

@@ -17,7 +17,7 @@ use crate::bfs::{BfsError, OWN_DIRECTORY};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetupError {
     /// The directory cannot be opened.
-    #[error("cannot open {path}: {error}")]
+    #[error("cannot open the backing file system {path}: {error}")]
     Open {
         /// The directory.
         path: String,
@@ -25,13 +25,16 @@ pub enum SetupError {
         error: BfsError,
     },
     /// The file system is not mounted or was never formatted.
-    #[error("{path} has no marker: is it mounted, and was it formatted?")]
+    #[error(
+        "{path} has no marker file (.burstbay/marker); check that the backing file system is \
+         mounted and was formatted"
+    )]
     NoMarker {
         /// The directory.
         path: String,
     },
     /// The marker exists but is invalid.
-    #[error("the marker of {path} cannot be used: {error}")]
+    #[error("cannot use the marker file {path}/.burstbay/marker: {error}")]
     Marker {
         /// The directory.
         path: String,
@@ -39,22 +42,25 @@ pub enum SetupError {
         error: MarkerError,
     },
     /// The directory already belongs to a cluster.
-    #[error("{path} has a marker already (remove {OWN_DIRECTORY} there to give it away)")]
+    #[error(
+        "{path} is already the backing file system of a cluster; to use it for a new cluster, \
+         remove {path}/.burstbay"
+    )]
     AlreadyFormatted {
         /// The directory.
         path: String,
     },
     /// A file cannot be distinguished from a later file with the same inode number.
     #[error(
-        "files on {path} have neither a handle with a generation nor a birth time: a file that is \
-         deleted and made again could not be told from the old one"
+        "files on {path} have neither a handle with a generation nor a birth time: a recreated \
+         file could not be distinguished from the deleted one; use another file system"
     )]
     NoIdentity {
         /// The directory.
         path: String,
     },
     /// The file system does not support file handles.
-    #[error("{path} is on a file system without file handles: {error}")]
+    #[error("{path} is on a file system that does not support file handles: {error}")]
     NoHandles {
         /// The directory.
         path: String,
@@ -163,7 +169,7 @@ pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
     let own = path.join(OWN_DIRECTORY);
     match std::fs::DirBuilder::new().mode(0o700).create(&own) {
         Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
-            return Err(os(format!("make {}", own.display()))(error));
+            return Err(os(format!("create {}", own.display()))(error));
         }
         _ => {}
     }
@@ -174,7 +180,7 @@ pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
         return Err(SetupError::AlreadyFormatted { path: path.display().to_string() });
     }
     let mut file =
-        std::fs::File::create(&draft).map_err(os(format!("make {}", draft.display())))?;
+        std::fs::File::create(&draft).map_err(os(format!("create {}", draft.display())))?;
     file.write_all(&marker::encode(uuid))
         .and_then(|()| file.sync_all())
         .and_then(|()| std::fs::rename(&draft, &name))

@@ -235,18 +235,24 @@ fn a_root_that_vanished_or_was_replaced_is_noticed() {
     let bfs = scratch.bfs();
     let (path, aside) = (scratch.bfs_path(), scratch.0.join("aside"));
     real().block_on(async {
-        bfs.check().await.expect("well");
+        bfs.check().await.expect("the BFS is available");
         std::fs::rename(&path, &aside).expect("rename");
         assert!(matches!(bfs.check().await, Err(BfsError::Unavailable(_))), "gone");
         std::fs::create_dir(&path).expect("mkdir");
         assert!(matches!(bfs.check().await, Err(BfsError::Unavailable(_))), "empty");
         let gone = bfs.proven_gone(ProcessId::new(1, 1)).await;
-        assert!(matches!(gone, Err(BfsError::Unavailable(_))), "no proof of anything");
+        assert!(
+            matches!(gone, Err(BfsError::Unavailable(_))),
+            "a missing lock file proves nothing here"
+        );
         format(&path, [6; 16]).expect("format");
-        assert!(matches!(bfs.check().await, Err(BfsError::Unavailable(_))), "another's");
+        assert!(
+            matches!(bfs.check().await, Err(BfsError::Unavailable(_))),
+            "another cluster's marker"
+        );
         std::fs::remove_dir_all(&path).expect("remove");
         std::fs::rename(&aside, &path).expect("rename");
-        bfs.check().await.expect("ours again");
+        bfs.check().await.expect("the original BFS is back");
         // Simulate a remount: the same marker under a new root.
         let mount_again = || {
             let copy = std::process::Command::new("cp").arg("-a").args([&path, &aside]).status();
@@ -260,7 +266,10 @@ fn a_root_that_vanished_or_was_replaced_is_noticed() {
         assert!(path.join("d").is_dir(), "the new root is used");
         mount_again();
         let stale = bfs.lookup(&user(0), b"/d", false).await;
-        assert!(matches!(stale, Err(BfsError::Unavailable(_))), "the old root says nothing");
+        assert!(
+            matches!(stale, Err(BfsError::Unavailable(_))),
+            "an errno from the old root is not trusted"
+        );
         bfs.lookup(&user(0), b"/d", false).await.expect("it is there");
     });
 }
@@ -277,7 +286,7 @@ fn only_a_process_that_has_ended_is_proven_gone() {
         assert_eq!(
             successor.proven_gone(ProcessId::new(1, 1)).await,
             Ok(false),
-            "asking changes nothing"
+            "the check has no side effect"
         );
         // Closing the descriptor releases the lock, as a process exit does.
         bfs.inner.locks.lock().expect("lock").clear();
@@ -352,7 +361,7 @@ fn whoever_may_write_a_program_does_not_get_its_owners_rights() {
         let mode = || std::fs::metadata(&file).expect("stat").mode() & 0o7777;
         set(0o6777);
         bfs.open(&user(4001), b"/program", libc::O_RDONLY, 0).await.expect("read");
-        bfs.open(&user(0), b"/program", libc::O_RDWR, 0).await.expect("root may give them");
+        bfs.open(&user(0), b"/program", libc::O_RDWR, 0).await.expect("root keeps the bits");
         assert_eq!(mode(), 0o6777);
         let found = bfs.open(&user(4001), b"/program", libc::O_WRONLY, 0).await.expect("write");
         assert_eq!((mode(), found.attributes.mode & 0o7777), (0o777, 0o777));

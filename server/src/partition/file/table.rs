@@ -283,7 +283,7 @@ impl Encoded for FileTable {
             let record = FileRecord::decode(reader)?;
             table.memory_bytes += record.memory_bytes();
             if table.records.insert(fid, record).is_some() {
-                return Err(DecodeError::Field("file twice"));
+                return Err(DecodeError::Field("duplicate file"));
             }
         }
         Ok(table)

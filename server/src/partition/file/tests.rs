@@ -205,12 +205,12 @@ proptest! {
                 let snapshot = bytes(&live);
                 let mut reader = Reader::new(&snapshot);
                 restored = FileTable::decode(&mut reader).expect("snapshot");
-                reader.finish().expect("whole");
+                reader.finish().expect("no trailing bytes");
             }
             let logged = bytes(mutation);
             let mut reader = Reader::new(&logged);
             let again = FileMutation::decode(&mut reader).expect("record");
-            reader.finish().expect("whole");
+            reader.finish().expect("no trailing bytes");
             prop_assert_eq!(&again, mutation);
             let before: Vec<(Fid, TruncateEpoch)> =
                 live.iter().map(|(fid, record)| (fid, record.epoch)).collect();
@@ -220,7 +220,7 @@ proptest! {
             }
             for (fid, epoch) in before {
                 let after = live.get(fid).map_or(epoch, |record| record.epoch);
-                prop_assert!(after >= epoch, "an epoch never goes back");
+                prop_assert!(after >= epoch, "an epoch never decreases");
             }
             let counted: u64 = live.iter().map(|(_, record)| record.memory_bytes()).sum();
             prop_assert_eq!(live.memory_bytes(), counted);

@@ -273,14 +273,14 @@ impl Encoded for SessionTable {
             let session = Session::decode(reader)?;
             table.memory_bytes += session.memory_bytes();
             if table.sessions.insert(id, session).is_some() {
-                return Err(DecodeError::Field("session twice"));
+                return Err(DecodeError::Field("duplicate session"));
             }
         }
         for _ in 0..take_len(reader)? {
             let fid = Fid::decode(reader)?;
             table.memory_bytes += GONE_BYTES;
             if table.gone.insert(fid, take_message(reader)?).is_some() {
-                return Err(DecodeError::Field("file twice"));
+                return Err(DecodeError::Field("duplicate file"));
             }
         }
         // Older snapshots end here. They have no blanket create intents (decision 22).
@@ -289,7 +289,7 @@ impl Encoded for SessionTable {
             let process = ProcessId::decode(reader)?;
             table.memory_bytes += STANDING_BYTES;
             if table.standing.insert(process, Tick(take_u64(reader)?)).is_some() {
-                return Err(DecodeError::Field("process twice"));
+                return Err(DecodeError::Field("duplicate process"));
             }
         }
         Ok(table)

@@ -105,7 +105,7 @@ fn rule_8_what_is_in_doubt_outlives_acknowledgement_and_session() {
     apply(&mut table, end(1, true, vec![(Fid(9), binding(9))]));
     apply(&mut table, end(2, true, vec![]));
     assert_eq!(table.iter().count(), 0);
-    assert_eq!(table.gone().count(), 1, "until the file's partition knows");
+    assert_eq!(table.gone().count(), 1, "kept until the file's partition is notified");
     apply(&mut table, SessionChange::GoneTold { fid: Fid(9) });
     assert_eq!(table.memory_bytes(), 0);
 }
@@ -160,12 +160,12 @@ proptest! {
                 let snapshot = bytes(&live);
                 let mut reader = Reader::new(&snapshot);
                 restored = SessionTable::decode(&mut reader).expect("snapshot");
-                reader.finish().expect("whole");
+                reader.finish().expect("no trailing bytes");
             }
             let logged = bytes(&mutation);
             let mut reader = Reader::new(&logged);
             let again = SessionMutation::decode(&mut reader).expect("record");
-            reader.finish().expect("whole");
+            reader.finish().expect("no trailing bytes");
             prop_assert_eq!(&again, &mutation);
             let outcome = live.apply(&context(), &mutation);
             if index >= at {

@@ -58,7 +58,7 @@ fn a_sync_of_sparse_overwritten_unaligned_fragments_gives_exactly_these_bytes_du
                 assert!(state.bytes_done > 0 && state.bytes_done == state.bytes_total);
                 let file = world.bfs.get(HANDLE);
                 assert!(file.bytes == model, "seed {seed}, round {round}");
-                assert!(file.durable == model, "clean bytes are durable there");
+                assert!(file.durable == model, "clean data is durable on the BFS");
                 let counts = life.counts().await;
                 assert_eq!((counts.dirty, counts.pending), (0, 0));
             }
@@ -141,7 +141,7 @@ fn an_operation_whose_partition_moves_away_does_not_call_the_file_unknown() {
             world.bfs.open_gate();
         };
         let (state, ()) = join(life.status(op, 60_000, false), moves).await;
-        assert_eq!(state.failure.expect("it did not end well").kind(), Code::Fenced);
+        assert_eq!(state.failure.expect("the operation fails").kind(), Code::Fenced);
     });
 }
 
@@ -152,7 +152,7 @@ fn times_that_were_set_with_an_error_and_a_power_cut_make_no_conflict() {
         life.write(&world, 0, &[1; 1000]).await;
         life.file(FileChange::Raise { epoch: life.epoch(), size: 1000, mtime_ns: 77 }).await;
         world.bfs.times_fail.set(true);
-        let failure = life.run(Op::Sync, 0).await.expect_err("it says so");
+        let failure = life.run(Op::Sync, 0).await.expect_err("the sync reports the error");
         assert_eq!(failure.errno, libc::EIO);
         life.write(&world, 0, &[2; 1000]).await;
         world.bfs.lose_power();
@@ -175,7 +175,7 @@ fn an_operation_does_not_go_on_after_another_node_has_served_its_partition() {
         world.wait_ms(100).await;
         world.bfs.open_gate();
         let state = life.status(op, 60_000, false).await;
-        assert_eq!(state.failure.expect("it went on").kind(), Code::Fenced);
+        assert_eq!(state.failure.expect("the operation must stop").kind(), Code::Fenced);
         life.run(Op::Sync, 0).await.expect("started again");
         assert_eq!(world.bfs.get(HANDLE).bytes, [1; 1000]);
     });
@@ -210,7 +210,7 @@ fn rule_8_what_was_let_in_before_another_node_served_is_not_begun() {
         };
         let (answer, ()) =
             join(life.names.clone().perform(partition.clone(), request), moves).await;
-        assert_eq!(answer.expect_err("it was begun").kind(), Code::Fenced);
+        assert_eq!(answer.expect_err("the request must not run").kind(), Code::Fenced);
     });
 }
 
@@ -234,8 +234,8 @@ fn who_may_only_read_a_file_cannot_cut_it_by_opening_it_again() {
             let request = Request { session: 7, sequence, op, ..Request::default() };
             life.names.clone().perform(partition.clone(), request)
         };
-        ask(1, libc::O_RDONLY).await.expect("it is as it was open");
-        ask(2, libc::O_RDONLY | libc::O_TRUNC).await.expect_err("that is more than he had");
+        ask(1, libc::O_RDONLY).await.expect("a reopen with the same rights succeeds");
+        ask(2, libc::O_RDONLY | libc::O_TRUNC).await.expect_err("O_TRUNC needs write access");
         assert_eq!(world.bfs.get(HANDLE).bytes, [1; 2000]);
     });
 }
@@ -254,7 +254,7 @@ fn rule_8_a_file_without_name_goes_though_a_new_grace_began_while_it_waited_for_
         life.files.begin_grace(life.partition(1).id());
         drop(turn);
         world.wait_ms(500).await;
-        assert!(partition.file(FID).is_some(), "somebody may yet show that he has it open");
+        assert!(partition.file(FID).is_some(), "clients may still reclaim their opens");
         world.wait_ms(5_000).await;
         assert!(partition.file(FID).is_none());
     });
@@ -278,7 +278,7 @@ fn rule_7_a_truncate_of_a_file_without_name_is_finished_before_the_grace_ends() 
         .await;
         life.files.resume(&partition);
         world.wait_ms(800).await;
-        let record = partition.file(FID).expect("open, for all that is known");
+        let record = partition.file(FID).expect("the file counts as open during the grace period");
         assert_eq!(record.rare().truncating, None);
         assert_eq!(world.bfs.get(HANDLE).bytes.len(), 5);
     });
@@ -358,7 +358,7 @@ fn rule_10_a_predecessors_hung_write_cannot_replace_newer_bytes_that_count_as_cl
         let op = life.begin(Op::Sync, 0).await.unwrap();
         world.wait_ms(30_000).await;
         let counts = life.counts().await;
-        assert_eq!((counts.clean, world.bfs.writes.get()), (0, 0), "not proven gone");
+        assert_eq!((counts.clean, world.bfs.writes.get()), (0, 0), "the old process is not fenced");
         assert!(!life.status(op, 0, false).await.ended || counts.dirty > 0);
         // The hung write completes late. Only then is its process fenced.
         world.bfs.open_gate();
@@ -385,7 +385,7 @@ fn rule_10_a_session_is_not_ended_while_its_process_may_still_change_the_file() 
         let old = life.shared.incarnation;
         life.begin(Op::Sync, 0).await.unwrap();
         world.wait_ms(100).await;
-        assert!(!world.bfs.resize_hangs.get() && !life.has_intent(), "no region is at work");
+        assert!(!world.bfs.resize_hangs.get() && !life.has_intent(), "no region has an intent");
         world.kill(life, false);
         let life = world.start().await;
         world.wait_ms(30_000).await;
@@ -440,7 +440,7 @@ fn rule_11_it_may_also_vanish_in_the_middle_of_a_sync() {
         assert_eq!(state.failure.unwrap().kind(), Code::BfsUnavailable);
         let counts = life.counts().await;
         assert_eq!((counts.dirty + counts.clean, counts.pending), (12_000, 0), "nothing dropped");
-        assert!(counts.dirty >= 4_000, "nothing called clean that was not written");
+        assert!(counts.dirty >= 4_000, "unwritten data stays dirty");
         world.bfs.unmounted.set(false);
         life.run(Op::Sync, 0).await.unwrap();
         assert_eq!(life.counts().await.clean, 12_000);
@@ -543,7 +543,10 @@ fn a_prestage_does_not_count_on_what_another_process_had_begun_to_bring() {
         let begin = Mutation::Region(begin);
         life.partition(0).submit(ServiceClass::Client, begin).await.unwrap();
         let op = life.begin(Op::Prestage, 0).await.unwrap();
-        assert!(!life.status(op, 5_000, false).await.ended, "the other one may end without it");
+        assert!(
+            !life.status(op, 5_000, false).await.ended,
+            "the other prestage may never complete"
+        );
         world.bfs.alive.borrow_mut().remove(&before);
         let state = life.status(op, 60_000, false).await;
         assert!(state.ended && state.failure.is_none(), "{state:?}");
@@ -577,7 +580,7 @@ fn rule_14_reads_that_hang_in_the_backing_file_system_leave_memory_for_others() 
                 Err(failure) => later += u32::from(failure.kind() == Code::Busy),
             }
         }
-        assert!((1..READS).contains(&later), "{later} of {READS} are to ask again");
+        assert!((1..READS).contains(&later), "{later} of {READS} failed with Busy");
     });
 }
 
@@ -609,7 +612,7 @@ fn a_prestage_brings_the_file_and_never_replaces_newer_bytes() {
             u32::from(met || !ended)
         });
     }
-    assert!(met > 0, "no write fell into a prestage");
+    assert!(met > 0, "no write overlapped a prestage");
 }
 
 #[test]
@@ -724,7 +727,7 @@ fn a_cancelled_sync_leaves_nothing_pending() {
         world.bfs.shut.set(true);
         let op = life.begin(Op::Sync, 0).await.unwrap();
         world.wait_ms(100).await;
-        assert!(!life.status(op, 0, true).await.ended, "a write is under way");
+        assert!(!life.status(op, 0, true).await.ended, "a write is in flight");
         world.bfs.open_gate();
         let state = life.status(op, 60_000, false).await;
         assert!(state.ended);
