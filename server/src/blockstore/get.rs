@@ -24,7 +24,7 @@ use crate::planted::{self, Planted};
 /// A read request, resolved to device offsets.
 pub(super) struct Wanted {
     pub id: EntryId,
-    /// The device offset of the whole block and, below, its written size.
+    /// The device offset of the whole block. `block_bytes` is its written size.
     pub block_at: u64,
     pub block_bytes: usize,
     /// The device offset of each run of chunks.

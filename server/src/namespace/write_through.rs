@@ -4,9 +4,10 @@
 //! | operations | logged | stored reply |
 //! |---|---|---|
 //! | stat, readdir, access, statvfs | nothing | none |
-//! | chmod, chown, utimens, truncate, open without `O_CREAT` | nothing here; truncate has its own intent | in memory |
-//! | open with `O_CREAT` but without `O_EXCL` | a blanket create intent (see `create`) | in memory |
-//! | unlink, rename, mkdir, rmdir, exclusive create | intent and result (see `exactly_once`) | in the log |
+//! | chmod, chown, utimens, open without `O_CREAT` | nothing | in memory |
+//! | truncate | an intent in the file's partition | in memory |
+//! | open with `O_CREAT`, without `O_EXCL` | a blanket create intent (`create`) | in memory |
+//! | unlink, rename, mkdir, rmdir, exclusive create | intent and result (`exactly_once`) | logged |
 //!
 //! An operation whose reply is only in memory is idempotent and may run again after a crash. The
 //! result of an exclusive create is logged after the reply is sent (decision 16).

@@ -1,7 +1,7 @@
 //! Sync of a region, in rounds:
 //!
 //! ```text
-//! log the intent -> read groups, write the file (a few batches in parallel) -> fsync -> log the end
+//! log the intent -> read groups, write the file (in parallel batches) -> fsync -> log the end
 //! ```
 //!
 //! A round covers as many fragments as one log record can list. Once the intent is logged, the

@@ -22,7 +22,7 @@ struct Turn {
 
 #[derive(Default)]
 struct State {
-    /// Number of fsyncs started and, below, completed. At most one is in flight.
+    /// Number of fsyncs started. `ended` counts the completed ones. At most one is in flight.
     begun: u64,
     ended: u64,
     /// The number and error of the last failed fsync.
