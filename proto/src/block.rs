@@ -1,4 +1,4 @@
-//! Messages about blocks: the path that payload takes.
+//! Data path messages: block reads and writes.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use crate::ids::{Fid, PartitionId, PgId, SessionId, Tick};
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// What a capability permits.
+/// The access rights that a capability grants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Default)]
 pub struct Rights(pub u32);
 
@@ -17,31 +17,31 @@ impl Rights {
     pub const READ: Self = Self(1);
     /// Writing the file's data.
     pub const WRITE: Self = Self(2);
-    /// What servers give each other: everything.
+    /// All rights. Used between servers.
     pub const SERVER: Self = Self(1 << 31);
 
-    /// True if all of `wanted` is permitted.
+    /// True if every right in `wanted` is granted.
     pub const fn allows(self, wanted: Self) -> bool {
         self.0 & Self::SERVER.0 != 0 || self.0 & wanted.0 == wanted.0
     }
 }
 
-/// Permission of a session for one file, handed out at open and carried by every request for the
-/// file's data.
+/// A session's permission to access one file. It is issued at open and accompanies every request
+/// for the file's data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Default)]
 pub struct Capability {
-    /// The session it was given to.
+    /// The session it was issued to.
     pub session: SessionId,
     /// The file.
     pub fid: Fid,
-    /// What it permits.
+    /// The rights it grants.
     pub rights: Rights,
-    /// Signature of the server that handed it out; zero where users are not proven.
+    /// Signature of the issuing server. Zero if authentication is off.
     pub signature: [u8; 16],
 }
 
 impl Capability {
-    /// What a server uses towards other servers for `fid`.
+    /// The capability that a server presents to other servers for `fid`.
     pub const fn server(fid: Fid) -> Self {
         Self { session: SessionId(0), fid, rights: Rights::SERVER, signature: [0; 16] }
     }
@@ -125,7 +125,7 @@ pub struct PutBlock {
     pub pg: PgId,
     /// Permission to write the file.
     pub capability: Capability,
-    /// Which block of the group: `0 ..N` data, `N ..N+K` parity.
+    /// Index of the block in the group: `0..N` is data, `N..N+K` is parity.
     pub index: u8,
     /// log2 of the block's size in bytes, 12 to 20.
     pub block_log2: u8,
@@ -149,7 +149,7 @@ struct PutBlockWire {
 const _: () = assert!(size_of::<PutBlockWire>() == 72);
 
 impl PutBlock {
-    /// Bytes of the body.
+    /// Encodes the request body.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::with_capacity(size_of::<PutBlockWire>() + 4 * self.chunk_crcs.len());
         out.put(&PutBlockWire {
@@ -164,8 +164,8 @@ impl PutBlock {
         out.finish()
     }
 
-    /// Reads a body. Sizes are consistent with each other; whether they fit the payload is for the
-    /// receiver.
+    /// Decodes a request body and checks that its sizes are consistent. The receiver must check
+    /// them against the payload.
     ///
     /// # Errors
     /// [`DecodeError`].
@@ -214,29 +214,30 @@ fn take_crcs(reader: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, DecodeEr
     Ok(reader.take_slice::<U32>(count)?.iter().map(|crc| crc.get()).collect())
 }
 
-/// log2 of the size of a page, in bytes: the smallest part of a chunk that is sent.
+/// log2 of the page size in bytes. A page is the smallest part of a chunk that can be read.
 pub const PAGE_LOG2: u8 = 12;
 
-/// Reads whole chunks of a block, or pages of one. The reply's body is a [`GetBlockReply`], its payload
-/// what was asked for.
+/// Reads whole chunks of a block, or some pages of one chunk. The reply has a [`GetBlockReply`] as
+/// its body and the data as its payload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GetBlock {
     /// The group.
     pub pg: PgId,
     /// Permission to read the file.
     pub capability: Capability,
-    /// Which block of the group.
+    /// Index of the block in the group.
     pub index: u8,
-    /// log2 of the chunk's size, as the group's record says.
+    /// log2 of the chunk size in bytes, from the group's record.
     pub chunk_log2: u8,
     /// First chunk.
     pub chunk_first: u16,
-    /// How many chunks, at least 1.
+    /// Number of chunks, at least 1.
     pub chunk_count: u16,
-    /// More of them, each as first and count, behind the ones before: they follow in the payload.
+    /// Further runs of chunks as (first, count), in ascending order. Their data follows in the
+    /// payload.
     pub more: Vec<(u16, u16)>,
-    /// Of the only chunk that is named, these pages and no others, of `2^PAGE_LOG2` bytes. Empty where whole
-    /// chunks are wanted.
+    /// For a single-chunk request: read only these pages, of `2^PAGE_LOG2` bytes each. Empty to
+    /// read whole chunks.
     pub pages: Range<u8>,
 }
 
@@ -265,7 +266,7 @@ struct RunWire {
 const _: () = assert!(size_of::<RunWire>() == 4);
 
 impl GetBlock {
-    /// Bytes of the body.
+    /// Encodes the request body.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::with_capacity(
             size_of::<GetBlockWire>() + size_of::<RunWire>() * self.more.len(),
@@ -286,7 +287,7 @@ impl GetBlock {
         out.finish()
     }
 
-    /// The chunks, run by run.
+    /// The requested runs of chunks.
     pub fn runs(&self) -> impl Iterator<Item = Range<usize>> + '_ {
         let first = (self.chunk_first, self.chunk_count);
         std::iter::once(first).chain(self.more.iter().copied()).map(|(first, count)| {
@@ -295,13 +296,13 @@ impl GetBlock {
         })
     }
 
-    /// Bytes of the only chunk that are wanted, where these are not all.
+    /// The requested byte range within the chunk, or `None` if whole chunks are requested.
     pub fn part(&self) -> Option<Range<usize>> {
         let at = |page: u8| usize::from(page) << PAGE_LOG2;
         (!self.pages.is_empty()).then(|| at(self.pages.start)..at(self.pages.end))
     }
 
-    /// Reads a body.
+    /// Decodes a request body.
     ///
     /// # Errors
     /// [`DecodeError`].
@@ -343,22 +344,22 @@ impl GetBlock {
     }
 }
 
-/// CRC32Cs of what is in the payload of the same reply.
+/// The checksums of the reply's payload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GetBlockReply {
-    /// One per chunk, in the order of the payload; a single one for pages of a chunk.
+    /// One CRC32C per chunk, in payload order. A request for pages gets a single CRC32C.
     pub chunk_crcs: Vec<u32>,
 }
 
 impl GetBlockReply {
-    /// Bytes of the body.
+    /// Encodes the reply body.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::with_capacity(4 * self.chunk_crcs.len());
         put_crcs(&mut out, &self.chunk_crcs);
         out.finish()
     }
 
-    /// Reads a body.
+    /// Decodes a reply body.
     ///
     /// # Errors
     /// [`DecodeError`].
@@ -366,7 +367,7 @@ impl GetBlockReply {
         Ok(Self { chunk_crcs: Self::crcs(body)?.collect() })
     }
 
-    /// The same for somebody who looks at each once.
+    /// Iterates over the checksums in a reply body without allocating.
     ///
     /// # Errors
     /// [`DecodeError`].

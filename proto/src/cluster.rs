@@ -1,6 +1,8 @@
-//! Messages between servers about the map, leases and replicas: see `docs/replication.md`.
+//! Server-to-server messages for the cluster map, leases and replication. See
+//! `docs/replication.md`.
 //!
-//! Protocol buffers, but for the entries of [`Replicate`], which are many and small.
+//! All are protocol buffers, except the entries of a `Replicate` body, which are numerous and
+//! small.
 
 use prost::Message;
 use zerocopy::little_endian::{U32, U64};
@@ -9,22 +11,23 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use crate::wire::{DecodeError, Reader, Writer};
 use crate::{ConfigNumber, PartitionId};
 
-/// Raft messages to a voter. The answer is empty and comes at once.
+/// Raft messages for a voter. The voter sends an empty reply immediately.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RaftMessages {
     /// Encoded messages (crate consensus), in order.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub messages: Vec<Vec<u8>>,
-    /// Number of the voter that sends them.
+    /// Voter number of the sender.
     #[prost(uint64, tag = "2")]
     pub from: u64,
-    /// Where it listens: the map may have it elsewhere, and is corrected only when there is a leader.
+    /// The sender's address. The cluster map may hold a stale one, which cannot be corrected until
+    /// there is a leader.
     #[prost(string, tag = "3")]
     pub address: String,
 }
 
-/// Filling replicas have everything and count already: from their primary to the Raft leader,
-/// repeated until the map says so.
+/// A primary tells the Raft leader that these replicas are backfilled and already take part in
+/// commits. It resends the message until the cluster map shows the change.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Filled {
     /// The replicas.
@@ -41,13 +44,13 @@ pub struct FilledReplica {
     /// The primary's configuration number.
     #[prost(uint64, tag = "2")]
     pub config: u64,
-    /// The node that was filled.
+    /// The node that was backfilled.
     #[prost(uint32, tag = "3")]
     pub node: u32,
 }
 
-/// The leader would have other primaries: each partition's primary stops serving it and proposes
-/// the change itself.
+/// The Raft leader requests a change of primaries. Each partition's current primary stops serving
+/// it and then proposes the change itself.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct HandOver {
     /// Encoded changes (crate cluster, `Reconfigure`).
@@ -63,7 +66,7 @@ pub struct Propose {
     pub command: Vec<u8>,
 }
 
-/// The command was applied.
+/// Confirms that the command was applied.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ProposeReply {
     /// Epoch of the map afterwards.
@@ -74,7 +77,7 @@ pub struct ProposeReply {
     pub outcome: Vec<u8>,
 }
 
-/// Asks the Raft leader for a lease.
+/// Requests a lease from the Raft leader.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Lease {
     /// The node.
@@ -83,84 +86,86 @@ pub struct Lease {
     /// Incarnation of its process.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// Epoch of its map.
+    /// Epoch of its cluster map.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// Number of the last grant that it has received from this leader, 0 for none: only a request
-    /// that names it shows that the node also hears the leader.
+    /// Number of the last grant received from this leader, or 0. Only a request that echoes this
+    /// number proves that the leader's messages reach the node.
     #[prost(uint64, tag = "4")]
     pub granted: u64,
 }
 
-/// A lease, counted from when it was asked for.
+/// A lease. It runs from the time the request was sent.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct LeaseReply {
-    /// Its length in milliseconds.
+    /// Duration in milliseconds.
     #[prost(uint32, tag = "1")]
     pub lease_ms: u32,
-    /// It counts only under a map of this epoch or a newer one.
+    /// The lease is valid only under a map of this epoch or a later one.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
     /// The current tick.
     #[prost(uint64, tag = "3")]
     pub tick: u64,
-    /// What leads from the caller's map to that epoch: see [`crate::meta::GetMapReply`].
+    /// The update from the caller's map to that epoch. See [`crate::meta::GetMapReply`].
     #[prost(message, optional, tag = "4")]
     pub map: Option<crate::meta::GetMapReply>,
-    /// Number of this grant, rising.
+    /// Number of this grant. Increases monotonically.
     #[prost(uint64, tag = "5")]
     pub grant: u64,
 }
 
-/// Is the process of that incarnation there? Answered by `Done`, or `Fenced` by another one.
+/// Checks that a given incarnation of a node is alive. The reply is `Done`, or `Fenced` from a
+/// different incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Heartbeat {
-    /// Who asks.
+    /// The sending node.
     #[prost(uint32, tag = "1")]
     pub from: u32,
-    /// Who is asked.
+    /// The target node.
     #[prost(uint32, tag = "2")]
     pub node: u32,
-    /// Its incarnation as the map has it.
+    /// The target's incarnation according to the cluster map.
     #[prost(uint64, tag = "3")]
     pub incarnation: u64,
-    /// The epoch of the map that the asker has. Who has an older one asks it for this one.
+    /// Epoch of the sender's map. A target with an older map fetches the new one from the sender.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
 }
 
-/// A node does not answer heartbeats: to the Raft leader.
+/// Reports to the Raft leader that a node does not reply to heartbeats.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Suspect {
-    /// Who says so.
+    /// The reporting node.
     #[prost(uint32, tag = "1")]
     pub reporter: u32,
-    /// Who does not answer.
+    /// The suspected node.
     #[prost(uint32, tag = "2")]
     pub node: u32,
-    /// Its incarnation as the map has it.
+    /// The suspect's incarnation according to the cluster map.
     #[prost(uint64, tag = "3")]
     pub incarnation: u64,
 }
 
-/// A primary that takes over asks a member what it has, and binds it to its configuration.
+/// During takeover, the new primary queries a replica's state and binds the replica to its
+/// configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ReplicaStatus {
     /// The partition.
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// The asker's configuration number: the member refuses older ones from now on.
+    /// The sender's configuration number. The replica rejects older ones from now on.
     #[prost(uint64, tag = "2")]
     pub config: u64,
 }
 
-/// What a member has of a partition.
+/// The state of one replica of a partition.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ReplicaStatusReply {
     /// Sequence of the last mutation applied.
     #[prost(uint64, tag = "1")]
     pub applied: u64,
-    /// Sequence of the last mutation logged; all of it is durable.
+    /// Sequence of the last mutation logged. Everything up to it is durable.
     #[prost(uint64, tag = "2")]
     pub logged: u64,
     /// Configuration number of the last record logged.
@@ -169,21 +174,22 @@ pub struct ReplicaStatusReply {
     /// Configuration number of the last record applied.
     #[prost(uint64, tag = "6")]
     pub applied_config: u64,
-    /// Highest commit point that the member has recorded.
+    /// Highest commit point that the replica has recorded.
     #[prost(uint64, tag = "4")]
     pub committed: u64,
-    /// Empty, or why the replica cannot be used: it is damaged, or was never filled.
+    /// Empty if the replica is usable. Otherwise the reason: it is corrupt, or was never
+    /// backfilled.
     #[prost(string, tag = "5")]
     pub unusable: String,
 }
 
-/// Asks a member for records of its tail.
+/// Requests records from a replica's log tail.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct FetchTail {
     /// The partition.
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// The asker's configuration number.
+    /// The sender's configuration number.
     #[prost(uint64, tag = "2")]
     pub config: u64,
     /// First sequence wanted.
@@ -191,15 +197,15 @@ pub struct FetchTail {
     pub from: u64,
 }
 
-/// Records of a tail, in order; as many as fit. An empty list: there are no more.
+/// As many tail records as fit in a reply, in order. An empty list marks the end.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FetchTailReply {
-    /// The records as the log has them.
+    /// The records, in log format.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub records: Vec<Vec<u8>>,
 }
 
-/// A piece of a snapshot for a filling node.
+/// One chunk of a snapshot, for a replica that is being backfilled.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct InstallSnapshot {
     /// The partition.
@@ -211,25 +217,25 @@ pub struct InstallSnapshot {
     /// The primary's tenure.
     #[prost(uint64, tag = "7")]
     pub since: u64,
-    /// Names the snapshot within the tenure: pieces of different ones never mix, and none is
-    /// installed twice.
+    /// Identifies the snapshot within the tenure, so that chunks of different snapshots never mix
+    /// and no snapshot is installed twice.
     #[prost(uint64, tag = "3")]
     pub snapshot: u64,
     /// Length of the whole snapshot in bytes.
     #[prost(uint64, tag = "4")]
     pub total: u64,
-    /// Where this piece begins.
+    /// Offset of this chunk in the snapshot.
     #[prost(uint64, tag = "5")]
     pub offset: u64,
-    /// The piece.
+    /// The chunk.
     #[prost(bytes = "vec", tag = "6")]
     pub bytes: Vec<u8>,
 }
 
-/// How much of a snapshot has arrived. When all has, it is durable.
+/// Progress of a snapshot transfer. Once all bytes have arrived, the snapshot is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct InstallSnapshotReply {
-    /// Bytes from the beginning: the next piece begins here.
+    /// Bytes received so far, which is the offset of the next chunk.
     #[prost(uint64, tag = "1")]
     pub have: u64,
 }
@@ -239,15 +245,15 @@ pub struct InstallSnapshotReply {
 pub struct ReplicateEntry<'a> {
     /// The partition.
     pub partition: PartitionId,
-    /// The sender's configuration number: fences.
+    /// The sender's configuration number, used for fencing.
     pub config: ConfigNumber,
     /// The sender's commit point.
     pub committed: u64,
-    /// Sequence of the record, or of the next one where there is none.
+    /// Sequence of the record. If the entry has no record, sequence of the next one.
     pub sequence: u64,
-    /// Configuration number of the record before that one: what the member holds there must match.
+    /// Configuration number of the preceding record. The backup's copy of that record must match.
     pub previous: ConfigNumber,
-    /// The record as the log has it; empty: only the commit point.
+    /// The record, in log format. Empty if the entry only carries the commit point.
     pub record: &'a [u8],
 }
 
@@ -264,11 +270,11 @@ struct EntryWire {
 
 const _: () = assert!(size_of::<EntryWire>() == REPLICATE_ENTRY_BYTES);
 
-/// Bytes of an entry of a `Replicate` body before its record.
+/// Size of the header that precedes the record in each `Replicate` entry.
 pub const REPLICATE_ENTRY_BYTES: usize = 40;
 
-/// Adds an entry to a `Replicate` body: configuration u64, commit point u64, sequence u64,
-/// configuration of the record before u64, partition u32, length u32, record.
+/// Appends an entry to a `Replicate` body. The layout is: configuration u64, commit point u64,
+/// sequence u64, configuration of the preceding record u64, partition u32, length u32, record.
 pub fn put_replicate(out: &mut Writer, entry: &ReplicateEntry<'_>) {
     out.put(&EntryWire {
         config: U64::new(entry.config.0),
@@ -281,7 +287,7 @@ pub fn put_replicate(out: &mut Writer, entry: &ReplicateEntry<'_>) {
     out.put(entry.record);
 }
 
-/// The entries of a `Replicate` body.
+/// Decodes the entries of a `Replicate` body.
 ///
 /// # Errors
 /// [`DecodeError`].
@@ -303,46 +309,46 @@ pub fn take_replicate(body: &[u8]) -> Result<Vec<ReplicateEntry<'_>>, DecodeErro
     Ok(entries)
 }
 
-/// What a member did with the entries of one partition.
+/// A backup's result for the entries of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum ReplicateVerdict {
-    /// The same as the sender's, and durable, up to [`ReplicateAck::matched`].
+    /// The backup's log matches the sender's and is durable up to [`ReplicateAck::matched`].
     Logged = 0,
-    /// The configuration number is older than the one that the member knows.
+    /// The backup knows a newer configuration number.
     Fenced = 1,
-    /// Records before are missing or others: go on behind [`ReplicateAck::matched`].
+    /// Earlier records are missing or differ. Resume after [`ReplicateAck::matched`].
     Gap = 2,
-    /// The member's map is older: it fetches it; repeat.
+    /// The backup's cluster map is stale and is being fetched. Retry.
     Behind = 3,
-    /// The member cannot take it now (log full, starting): repeat later.
+    /// The backup cannot accept records now (log full, or starting). Retry later.
     Busy = 4,
-    /// The member has no replica, or a damaged one: it has to be filled.
+    /// The node has no replica, or a corrupt one. It needs a backfill.
     Absent = 5,
 }
 
-/// The answer for one partition of a `Replicate` frame.
+/// The acknowledgement for one partition of a `Replicate` frame.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ReplicateAck {
     /// The partition.
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// What became of its entries.
+    /// The result for its entries.
     #[prost(enumeration = "ReplicateVerdict", tag = "2")]
     pub verdict: i32,
-    /// Sequence up to which all is durable there and compared with the sender's chain.
+    /// Sequence up to which the backup's log is durable and verified against the sender's.
     #[prost(uint64, tag = "3")]
     pub matched: u64,
-    /// Configuration number of the entries that this answers; the sender drops answers under
-    /// another than its present one. For `Fenced`: the one that the member knows.
+    /// Configuration number of the acknowledged entries. The sender ignores acknowledgements for
+    /// any configuration but its current one. For `Fenced`, the number that the backup knows.
     #[prost(uint64, tag = "4")]
     pub config: u64,
 }
 
-/// The answer to a `Replicate` frame: one entry per partition in it.
+/// The reply to a `Replicate` frame.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ReplicateReply {
-    /// The answers.
+    /// One acknowledgement per partition in the frame.
     #[prost(message, repeated, tag = "1")]
     pub acks: Vec<ReplicateAck>,
 }

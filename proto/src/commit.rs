@@ -11,11 +11,11 @@ use crate::wire::{DecodeError, Reader, Writer};
 pub const PG_DATA_BYTES_MAX: usize = 2 << 20;
 /// Bytes of data in the largest inline parity group.
 const INLINE_BYTES_MAX: u32 = 16 << 10;
-/// Most fragments of one commit: its log record must fit a part of a log group. A client seals a
-/// group that has so many, full or not.
+/// Maximum number of fragments in one commit, chosen so that its log record fits in one part of a
+/// log group. A client seals a parity group at this count even if it is not full.
 pub const FRAGMENTS_MAX: usize = 8_192;
 
-/// One block of a parity group: where it is, and the CRC32C of the whole block.
+/// One block of a parity group: its device and its checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Member {
     /// The device (in one incarnation).
@@ -24,7 +24,7 @@ pub struct Member {
     pub crc: u32,
 }
 
-/// Where the bytes of a parity group are.
+/// The location of a parity group's data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PgBody {
     /// In blocks on devices.
@@ -33,7 +33,7 @@ pub enum PgBody {
         data: u8,
         /// Number of parity blocks.
         parity: u8,
-        /// Which erasure code made the parity.
+        /// The erasure code that produced the parity.
         codec: u8,
         /// log2 of the block size in bytes.
         block_log2: u8,
@@ -51,16 +51,16 @@ pub enum PgBody {
     },
 }
 
-/// Everything a reader needs to get at the bytes of a parity group.
+/// Everything a reader needs to fetch a parity group's data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PgDescriptor {
-    /// Its name.
+    /// The group's id.
     pub pg: PgId,
-    /// Where it is.
+    /// The location of its data.
     pub body: PgBody,
 }
 
-/// A byte range of a file that lies in a parity group.
+/// A byte range of a file that is stored in a parity group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, PartialOrd, Ord)]
 pub struct Fragment {
     /// Offset in the file, in bytes.
@@ -72,40 +72,41 @@ pub struct Fragment {
 }
 
 impl Fragment {
-    /// First offset in the file behind the fragment.
+    /// The file offset just past the fragment.
     pub const fn end(&self) -> u64 {
         self.offset + self.len as u64
     }
 }
 
-/// Puts a parity group on record and its fragments into one partition's map.
+/// Records a parity group and inserts its fragments into one partition's fragment map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Commit {
-    /// Permission to write the file, and which file.
+    /// Identifies the file and grants permission to write it.
     pub capability: Capability,
     /// Truncate epoch of the file under which the bytes were written.
     pub epoch: TruncateEpoch,
-    /// New size of the file in bytes if the application extended it, else 0. Only to the partition
-    /// of region 0.
+    /// New file size in bytes if the application extended the file, otherwise 0. Sent only to the
+    /// partition of region 0.
     pub size_raise: u64,
-    /// When the application wrote, in nanoseconds since 1970; 0 to leave the file's time as it is.
-    /// Only to the partition of region 0.
+    /// Time of the write in nanoseconds since 1970, or 0 to leave the file's mtime unchanged. Sent
+    /// only to the partition of region 0.
     pub mtime_ns: i64,
-    /// The open of the file that ends when this is on record, or 0: spares the close of a small file
-    /// a request. Only to the partition of region 0. Not kept in the log.
+    /// Id of an open to close once the commit is recorded, or 0. This saves a request when a small
+    /// file is closed. Sent only to the partition of region 0, and not logged.
     pub closes: u64,
-    /// For what a prestage brings: its operation, whose placeholders the fragments may replace.
-    /// Zero for what an application wrote.
+    /// For prestaged data: the operation whose placeholders the fragments may replace. Zero for
+    /// application writes.
     pub stage: OpId,
-    /// Of a group into which a server packs small ones: those. The fragments replace only bytes that
-    /// still lie in them (rule 9), and the bytes keep their state. Empty for what an application wrote.
+    /// For a group into which a server repacks small groups: the source groups. The fragments
+    /// replace only bytes that are still stored in those groups (invariant 9, sync against writes),
+    /// and the bytes keep their state. Empty for application writes.
     pub packed: Vec<PgId>,
     /// The group.
     pub descriptor: PgDescriptor,
-    /// Every other partition that takes fragments of the group; the list is sent to home only.
+    /// All other partitions that receive fragments of the group. Sent only to the home partition.
     pub participants: Vec<PartitionId>,
-    /// Fragments for the addressed partition, sorted by offset, without overlap, none across a
-    /// region border.
+    /// Fragments for the addressed partition, sorted by offset. They do not overlap or cross a
+    /// region boundary.
     pub fragments: Vec<Fragment>,
 }
 
@@ -164,7 +165,8 @@ impl From<&Fragment> for FragmentWire {
 }
 
 impl FragmentWire {
-    /// The fragment, of a group with `room` bytes, where all below `covered` lies in earlier ones.
+    /// Validates and returns the fragment. It must fit in the group's data and start at or after
+    /// `covered`, the end of the previous fragment.
     pub(crate) fn within(&self, room: u64, covered: u64) -> Result<Fragment, DecodeError> {
         let (offset, pg_offset, len) = (self.offset.get(), self.pg_offset.get(), self.len.get());
         let inside = u64::from(pg_offset) + u64::from(len) <= room;
@@ -189,7 +191,7 @@ pub(crate) fn count_u32(count: usize) -> U32 {
 }
 
 impl PgDescriptor {
-    /// Adds the descriptor to `out`.
+    /// Appends the descriptor to `out`.
     pub fn encode(&self, out: &mut Writer) {
         let mut wire = DescriptorWire {
             pg: self.pg.into(),
@@ -228,7 +230,7 @@ impl PgDescriptor {
         }
     }
 
-    /// Takes a descriptor off the front of `reader`, with consistent numbers.
+    /// Decodes a descriptor from the front of `reader` and checks that its fields are consistent.
     ///
     /// # Errors
     /// [`DecodeError`].
@@ -279,7 +281,7 @@ impl PgDescriptor {
 }
 
 impl Commit {
-    /// Bytes of the body.
+    /// Encodes the request body.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::with_capacity(256 + 16 * self.fragments.len());
         out.put(&CommitWire {
@@ -305,19 +307,21 @@ impl Commit {
         out.finish()
     }
 
-    /// Body of the answer to a commit that an open ends with, if it has ended: the file's name is durable,
-    /// too. Every other answer is empty, and the open is to be closed by a request of its own.
+    /// Reply body that confirms that the commit also closed the open in `closes`, and that the
+    /// file's name is durable. Otherwise the reply is empty, and the client must send a separate
+    /// close.
     pub const OPEN_ENDED: &'static [u8] = &[1];
 
-    /// The open that ends with the commit, and of which file, if there is one: read ahead of the rest of a
-    /// body that is decoded elsewhere.
+    /// Returns the file and the open that the commit closes, if any, without decoding the rest of
+    /// the body.
     pub fn closing(body: &[u8]) -> Option<(Fid, u64)> {
         let wire: &CommitWire = Reader::new(body).take().ok()?;
         let fid = Capability::from(&wire.capability).fid;
         Some((fid, wire.closes.get())).filter(|(_, open_id)| *open_id != 0)
     }
 
-    /// Reads a body. Fragments are sorted, do not overlap in the file, and lie within the group.
+    /// Decodes a request body. Checks that the fragments are sorted, do not overlap in the file,
+    /// and fit in the group.
     ///
     /// # Errors
     /// [`DecodeError`].
@@ -335,7 +339,7 @@ impl Commit {
             return Err(DecodeError::Field("fragment_count"));
         }
         let room = descriptor.data_bytes();
-        // Before memory is reserved for as many: the number may be a lie.
+        // The count is untrusted: check it against the body before allocating.
         let wires = reader.take_slice::<FragmentWire>(count)?;
         let mut fragments: Vec<Fragment> = Vec::with_capacity(count);
         for wire in wires {

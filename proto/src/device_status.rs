@@ -5,7 +5,7 @@ use prost::Message;
 /// State of a device.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DeviceStatus {
-    /// Its number in the map.
+    /// The device's id in the cluster map.
     #[prost(uint32, tag = "1")]
     pub device: u32,
     /// Path or address.
@@ -14,25 +14,25 @@ pub struct DeviceStatus {
     /// Usable bytes.
     #[prost(uint64, tag = "3")]
     pub capacity_bytes: u64,
-    /// Bytes in blocks.
+    /// Bytes allocated to blocks.
     #[prost(uint64, tag = "4")]
     pub used_bytes: u64,
-    /// Freed bytes that wait for unmap.
+    /// Freed bytes that are not unmapped yet.
     #[prost(uint64, tag = "5")]
     pub unmap_bytes: u64,
-    /// Empty = well, else what is wrong.
+    /// Empty if the device is healthy, otherwise a description of the problem.
     #[prost(string, tag = "6")]
     pub problem: String,
-    /// Blocks held.
+    /// Number of blocks stored.
     #[prost(uint64, tag = "7")]
     pub blocks: u64,
-    /// Bytes read since the process began.
+    /// Bytes read since the server started.
     #[prost(uint64, tag = "8")]
     pub read_bytes: u64,
-    /// Bytes written since then.
+    /// Bytes written since the server started.
     #[prost(uint64, tag = "9")]
     pub written_bytes: u64,
-    /// Flushes since then, durable writes among them.
+    /// Flushes since the server started, including durable writes.
     #[prost(uint64, tag = "10")]
     pub flushes: u64,
     /// "io_uring", "vfio" or "spdk". Empty if the device is not open.

@@ -1,16 +1,17 @@
-//! What a server answers when it does not do what was asked.
+//! Error replies.
 
 use std::fmt;
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $value:literal,)*) => {
-        /// Why a request was refused. Callers branch on this; the number is part of the protocol.
+        /// The reason why a request was rejected. Callers branch on it. The numbers are part of the
+        /// protocol.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
         #[repr(u32)]
         pub enum Code { $($(#[$doc])* $name = $value,)* }
 
         impl Code {
-            /// From the number on the wire; numbers of a newer version are [`Code::Unknown`].
+            /// Converts a wire value. Values from a newer version become [`Code::Unknown`].
             pub const fn from_wire(value: u32) -> Self {
                 match value { $($value => Self::$name,)* _ => Self::Unknown }
             }
@@ -19,57 +20,59 @@ macro_rules! codes {
 }
 
 codes! {
-    /// A code of a newer version.
+    /// A code from a newer version.
     Unknown = 0,
-    /// The system call on the backing file system (or a check in its stead) failed; the errno says
-    /// how. Final.
+    /// A system call on the backing file system, or an equivalent check, failed with the given
+    /// errno. Do not retry.
     Errno = 1,
-    /// Cannot be served now (starting, no buffers, log full, device busy). Try again later.
+    /// The server cannot serve the request now (starting, out of buffers, log full, device busy).
+    /// Retry later.
     Busy = 2,
-    /// The addressed partition or device is not here, or its configuration or incarnation is
-    /// another. Fetch the map and try again.
+    /// The addressed partition or device is not on this node, or has a different configuration or
+    /// incarnation. Fetch the cluster map and retry.
     Fenced = 3,
     /// The device holds no such block of that parity group. Fetch the fragment map again.
     Stale = 4,
-    /// The parity group's slot is at or below the horizon: write its bytes again under a new id.
+    /// The parity group's slot is at or below the horizon. Rewrite its data under a new id.
     BehindHorizon = 5,
-    /// The parity group's slot lies above the server's tick: wait and try again.
+    /// The parity group's slot is ahead of the server's tick. Wait and retry.
     SlotAhead = 6,
-    /// The commit was made under an old truncate epoch (the current one is given): send it again
-    /// with that.
+    /// The commit carries a stale truncate epoch. Resend it with the epoch given in the reply.
     OldTruncateEpoch = 7,
-    /// No room for data or metadata here: place the parity group elsewhere; where nowhere is left,
-    /// ENOSPC.
+    /// No space for data or metadata on this node. Place the parity group elsewhere, or fail with
+    /// ENOSPC if no node has space.
     NoSpace = 8,
-    /// The session is not known (expired, or lost): open another, reopen files.
+    /// The session has expired or was lost. Open a new one and reopen the files.
     NoSession = 9,
-    /// The capability does not permit this.
+    /// The capability does not permit the request.
     Denied = 10,
     /// Payload or block contents do not match their checksum.
     Corrupt = 11,
     /// A device failed for this request.
     DeviceFailed = 12,
-    /// The file changed on the backing file system behind our back while it holds dirty data here.
+    /// The file has dirty data in the buffer and was also changed out of band on the backing file
+    /// system.
     Conflict = 13,
-    /// The message is malformed or breaks a rule of the protocol. A bug of the sender.
+    /// The message is malformed or violates the protocol. This indicates a bug in the sender.
     Invalid = 14,
-    /// This server cannot do it yet.
+    /// The server does not support the request.
     Unsupported = 15,
     /// The operation was cancelled.
     Cancelled = 16,
-    /// The commit was cancelled by its client: its bytes must be written again.
+    /// The client cancelled the commit. The data must be written again.
     CommitCancelled = 17,
     /// The region is not registered in the file record: register it and commit again.
     RegionUnknown = 18,
-    /// The backing file system is not mounted, or is not the one that belongs to this cluster.
+    /// The backing file system is not mounted, or does not belong to this cluster.
     BfsUnavailable = 19,
-    /// The file is not known here, or was dropped since it was opened.
+    /// The server has no record of the file, or dropped it after it was opened.
     StaleFile = 20,
-    /// This node does not lead the Raft group; the leader's node number is given, 0 for unknown.
+    /// This node is not the Raft leader. The reply gives the leader's node id, or 0 if it is
+    /// unknown.
     NotLeader = 21,
 }
 
-/// An answer that says no: why, and what the caller needs to go on.
+/// An error reply: the reason, and any value that the caller needs in order to retry.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Failure {
     /// See [`Code`].
@@ -82,13 +85,13 @@ pub struct Failure {
     /// [`Code::OldTruncateEpoch`]: the current epoch; for [`Code::NotLeader`]: the leader's node.
     #[prost(uint64, tag = "3")]
     pub value: u64,
-    /// For people: one sentence.
+    /// A human-readable description.
     #[prost(string, tag = "4")]
     pub detail: String,
 }
 
 impl Failure {
-    /// A refusal with a sentence for people.
+    /// Creates an error with a human-readable description.
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self { code: code as u32, errno: 0, value: 0, detail: detail.into() }
     }
@@ -105,7 +108,7 @@ impl Failure {
         self
     }
 
-    /// What callers branch on. (`code()` is taken by the derived accessor's field.)
+    /// The error code to branch on. Not named `code()`, to avoid a clash with the raw field.
     pub const fn kind(&self) -> Code {
         Code::from_wire(self.code)
     }

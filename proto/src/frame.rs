@@ -5,11 +5,11 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Length of the header.
 pub const HEADER_BYTES: usize = 64;
-/// Longest body. Lists that do not fit are sent in pages.
+/// Maximum body length. Longer lists are paginated.
 pub const BODY_BYTES_MAX: u32 = 1 << 20;
-/// Longest payload: one block, or one piece of a file read through.
+/// Maximum payload length: one block, or the data of one read-through request.
 pub const PAYLOAD_BYTES_MAX: u32 = 1 << 20;
-/// Flag: this frame answers the request with the same id.
+/// Flag: this frame is the reply to the request with the same id.
 pub const FLAG_REPLY: u8 = 1;
 /// Flag of a reply: the body is a [`crate::Failure`].
 pub const FLAG_ERROR: u8 = 2;
@@ -18,13 +18,13 @@ const MAGIC: u32 = u32::from_le_bytes(*b"BBF1");
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $value:literal,)*) => {
-        /// What a frame asks for. A reply carries the kind of its request.
+        /// The request type. A reply carries the kind of its request.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, PartialOrd, Ord)]
         #[repr(u16)]
         pub enum Kind { $($(#[$doc])* $name = $value,)* }
 
         impl Kind {
-            /// From the number on the wire.
+            /// Converts a wire value.
             pub const fn from_wire(value: u16) -> Option<Self> {
                 match value { $($value => Some(Self::$name),)* _ => None }
             }
@@ -37,30 +37,30 @@ kinds! {
     Hello = 1,
     /// A further step of authentication.
     Auth = 2,
-    /// Is anybody there; also carries load and tick.
+    /// Liveness check. The reply also carries the server's load and tick.
     Ping = 3,
 
-    /// Cluster map, if newer than the one that the caller has. Target: none.
+    /// Fetches the cluster map if it is newer than the caller's. Target: none.
     GetMap = 16,
-    /// A client's session begins. Target: none.
+    /// Opens a client session. Target: none.
     SessionOpen = 17,
-    /// The session lives; lists its open files. Target: session's partition.
+    /// Renews a session. Target: session's partition.
     SessionRenew = 18,
-    /// The session ends. Target: session's partition.
+    /// Closes a session. Target: session's partition.
     SessionClose = 19,
     /// State of a node: devices, space, counts. Target: none.
     NodeStatus = 20,
     /// Raft messages between voters. Target: none.
     Raft = 21,
-    /// A command for the map, to the Raft leader. Target: none.
+    /// Proposes a cluster map change to the Raft leader. Target: none.
     Propose = 22,
-    /// A node's lease, from the Raft leader. Target: none.
+    /// Requests a node's lease from the Raft leader. Target: none.
     Lease = 23,
-    /// A node watches another. Target: none.
+    /// Checks that a peer node is alive. Target: none.
     Heartbeat = 24,
-    /// A node does not answer, to the Raft leader. Target: none.
+    /// Reports an unresponsive node to the Raft leader. Target: none.
     Suspect = 25,
-    /// Filling replicas have everything, from their primary to the Raft leader. Target: none.
+    /// A primary reports completed backfills to the Raft leader. Target: none.
     Filled = 26,
     /// The Raft leader asks a primary to hand over. Target: none.
     HandOver = 27,
@@ -69,69 +69,70 @@ kinds! {
     PutBlock = 32,
     /// Reads chunks of a block. Target: device. Payload of the reply: the chunks.
     GetBlock = 33,
-    /// Home tells a member to free blocks. Target: device.
+    /// The home partition tells a member to free blocks. Target: device.
     FreeBlocks = 34,
 
-    /// Fragments of a new parity group, to its home or to a participant. Target: partition.
-    /// Payload: the bytes of an inline group.
+    /// Commits the fragments of a new parity group at its home or at a participant. Target:
+    /// partition. Payload: the data of an inline group.
     Commit = 48,
-    /// Forbids a commit whose outcome the client does not know. Target: home or a participant.
+    /// Cancels a commit whose outcome the client does not know. Target: home or a participant.
     CancelCommit = 49,
-    /// What became of parity groups: asked by members and readers. Target: home.
+    /// Queries the state of parity groups, for members and readers. Target: home.
     PgStatus = 50,
-    /// A participant holds no fragment of these groups any more. Target: home.
+    /// A participant reports that it no longer holds fragments of these groups. Target: home.
     PgRelease = 51,
     /// Home asks a participant whether it still holds fragments. Target: participant.
     PgHolds = 52,
-    /// Fragments and places of a range of a region. Target: partition.
+    /// Fetches the fragments of a range of a region, with their locations. Target: partition.
     Lookup = 53,
-    /// Bytes of an inline parity group. Target: home or participant that has it.
+    /// Reads an inline parity group. Target: home, or a participant that stores it.
     GetInline = 54,
 
-    /// Records of many partitions, from a primary to a member. Target: none.
+    /// Sends log records of many partitions from a primary to a backup. Target: none.
     Replicate = 56,
-    /// What a member has of a partition; binds it to a configuration. Target: none.
+    /// Queries a replica's state and binds it to a configuration. Target: none.
     ReplicaStatus = 57,
-    /// Records of a member's tail. Target: none.
+    /// Fetches records from a replica's log tail. Target: none.
     FetchTail = 58,
-    /// A piece of a snapshot, to a filling node. Target: none.
+    /// Sends a snapshot chunk to a replica that is being backfilled. Target: none.
     InstallSnapshot = 59,
 
     /// Namespace operation on the backing file system. Target: session's partition.
     Namespace = 64,
-    /// A file is opened by its binding. Target: partition of (file, region 0).
+    /// Opens a file by its BFS handle. Target: partition of (file, region 0).
     FileOpen = 65,
-    /// A file is closed; may raise the size. Target: as above.
+    /// Closes a file, and may raise its size. Target: as above.
     FileClose = 66,
-    /// Size, times, epoch, counts. Target: as above.
+    /// Queries size, times, epoch and byte counts. Target: as above.
     FileStat = 67,
     /// Registers runs of regions before the first commit there. Target: as above.
     FileRegions = 68,
-    /// Raises the size, reserves room for an append, makes the name durable. Target: as above.
+    /// Raises the size, reserves a range for an append, or makes the name durable. Target: as
+    /// above.
     FileSize = 69,
     /// Truncates. Target: as above.
     FileTruncate = 70,
-    /// The last name of a file is gone: drops its data. Target: as above.
+    /// Drops the data of a file whose last link is gone. Target: as above.
     FileDrop = 71,
     /// Starts sync, prestage, purge or pin. Target: as above.
     FileOperation = 72,
-    /// Asks, awaits or cancels an operation. Target: as above.
+    /// Queries, waits for or cancels an operation. Target: as above.
     OperationStatus = 73,
 
-    /// A region applies a truncate. Target: partition of the region.
+    /// Applies a truncate to a region. Target: partition of the region.
     RegionTruncate = 80,
-    /// A region drops everything of a file. Target: as above.
+    /// Drops all of a file's data in a region. Target: as above.
     RegionDrop = 81,
-    /// A region synchronizes, stages, purges its part. Target: as above.
+    /// Runs a region's part of a sync, prestage or purge. Target: as above.
     RegionOperation = 82,
-    /// Bytes by state, highest byte. Target: as above.
+    /// Queries a region's bytes by state and its highest offset. Target: as above.
     RegionStat = 83,
-    /// Bytes that no fragment covers, from the backing file system. Target: as above. Payload of
-    /// the reply: the bytes.
+    /// Reads a range that no fragment covers from the backing file system. Target: as above.
+    /// Payload of the reply: the data.
     ReadThrough = 84,
 }
 
-/// Who waits for a request, most urgent first. Also the order in which resources are reserved.
+/// The priority of a request, most urgent first. Resources are reserved in the same order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ServiceClass {
@@ -139,9 +140,9 @@ pub enum ServiceClass {
     Control = 0,
     /// Replication of metadata.
     Replication = 1,
-    /// Freeing, checkpoints, and what makes room.
+    /// Freeing, checkpoints, and other work that reclaims space.
     Reclaim = 2,
-    /// What applications wait for.
+    /// Requests that applications wait for.
     Client = 3,
     /// Rebuild, prestage, background sync.
     Background = 4,
@@ -160,10 +161,10 @@ impl ServiceClass {
     }
 }
 
-/// A frame that cannot be one. The connection it came from is closed.
+/// A malformed frame. The receiver closes the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// Not our magic number.
+    /// Wrong magic number.
     #[error("not a Burstbay frame")]
     Magic,
     /// Header and body do not match their checksum.
@@ -179,37 +180,37 @@ pub enum FrameError {
 
 /// The header of a frame, in host form.
 ///
-/// `fence`, `target`, `deadline_ms`, `node`, `uid` and `job` have their meaning in requests. In a
-/// reply `fence` is the server's tick, `target` its load (0 idle .. 1000 full), `deadline_ms` its
-/// free space in MiB, and `credit_bytes` the payload window that it grants.
+/// The field descriptions apply to requests. A reply reuses three fields: `fence` is the server's
+/// tick, `target` is its load (0 = idle, 1000 = saturated), and `deadline_ms` is its free space in
+/// MiB. `credit_bytes` is the payload window that the server grants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// What is asked or answered.
+    /// The request type.
     pub kind: Kind,
     /// [`FLAG_REPLY`], [`FLAG_ERROR`].
     pub flags: u8,
-    /// Who waits.
+    /// The request's priority.
     pub class: ServiceClass,
     /// Length of the body, in bytes.
     pub body_len: u32,
     /// Length of the payload, in bytes.
     pub payload_len: u32,
-    /// Ties a reply to its request; unique per connection.
+    /// Matches a reply to its request. Unique per connection.
     pub request: u64,
     /// Configuration number of the addressed partition, incarnation of the addressed device, or 0.
     pub fence: u64,
     /// Partition or device addressed, or 0.
     pub target: u32,
-    /// Time that the caller still waits, in milliseconds; 0 = no limit. Relative, since clocks
+    /// The caller's remaining timeout in milliseconds, or 0 for none. It is relative because clocks
     /// differ.
     pub deadline_ms: u32,
-    /// Client's node, as it named itself; for accounting.
+    /// The client's node id, as reported by the client. Used for accounting.
     pub node: u32,
     /// Client's user id; for accounting.
     pub uid: u32,
     /// Client's job id; for accounting.
     pub job: u64,
-    /// In a reply: bytes of payload that the caller may have under way on this connection.
+    /// In a reply: payload bytes that the caller may have in flight on this connection.
     pub credit_bytes: u32,
 }
 
@@ -230,14 +231,16 @@ struct HeaderWire {
     uid: U32,
     job: U64,
     credit_bytes: U32,
-    /// CRC32C of the 60 bytes before and of the body: guards against a peer that is out of step
-    /// and against damage that TCP's checksum lets through. The payload has its own, per chunk.
+    /// CRC32C of the preceding 60 bytes and the body. It detects a peer that has lost frame
+    /// synchronization, and corruption that the TCP checksum misses. The payload has its own
+    /// per-chunk checksums.
     crc: U32,
 }
 
 const _: () = assert!(size_of::<HeaderWire>() == HEADER_BYTES);
 
-/// Extends a CRC32C by `bytes`; given by the caller, so that this crate needs no implementation.
+/// Extends a CRC32C with `bytes`. The caller supplies it, so that this crate needs no
+/// implementation.
 pub type Crc32c<'a> = &'a dyn Fn(u32, &[u8]) -> u32;
 
 /// The checksum of a frame: CRC32C over the first 60 bytes of the header, then the body.
@@ -246,7 +249,7 @@ pub fn frame_crc(header: &[u8; HEADER_BYTES], body: &[u8], crc32c: Crc32c<'_>) -
 }
 
 impl Header {
-    /// A request with every field at rest.
+    /// A request header with all other fields zero.
     pub const fn request(kind: Kind, class: ServiceClass) -> Self {
         Self {
             kind,
@@ -270,7 +273,7 @@ impl Header {
         self.flags & FLAG_REPLY != 0
     }
 
-    /// The bytes of the header, sealed over `body`.
+    /// Encodes the header, with a checksum that also covers `body`.
     pub fn encode(&self, body: &[u8], crc32c: Crc32c<'_>) -> [u8; HEADER_BYTES] {
         let wire = HeaderWire {
             magic: U32::new(MAGIC),
@@ -295,11 +298,11 @@ impl Header {
         bytes
     }
 
-    /// Reads a header. Lengths are within bounds; the checksum is not checked yet, because the
-    /// body has not arrived: see [`Header::verify`].
+    /// Decodes a header and checks its lengths. The checksum cannot be checked until the body
+    /// arrives: see [`Header::verify`].
     ///
     /// # Errors
-    /// [`FrameError`] for anything that no peer of ours would send.
+    /// [`FrameError`] if the header is malformed.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let wire: HeaderWire = zerocopy::transmute!(*bytes);
         if wire.magic.get() != MAGIC {

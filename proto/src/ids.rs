@@ -1,4 +1,4 @@
-//! Names of things. Each is a type of its own, so that two of them cannot be exchanged by mistake.
+//! Identifiers. Each is a newtype, so that they cannot be mixed up.
 
 use std::fmt;
 
@@ -23,36 +23,36 @@ macro_rules! id {
 }
 
 id! {
-    /// A node of the cluster. Never given to another node.
+    /// A node of the cluster. Never reused.
     NodeId(u32)
 }
 id! {
-    /// One device in one incarnation: the cluster map gives each (device UUID, incarnation) a
-    /// number when the device is formatted, and never gives that number to another.
+    /// One incarnation of a device. The cluster map assigns an id to each (device UUID,
+    /// incarnation) when the device is formatted, and never reuses it.
     DeviceId(u32)
 }
 id! {
-    /// A piece of the metadata key space.
+    /// A shard of the metadata key space.
     PartitionId(u32)
 }
 id! {
-    /// A piece of a file's offset space: offset / region size.
+    /// Index of a region in a file: offset / region size.
     RegionIndex(u32)
 }
 id! {
-    /// A client's session. Issued by a server, never used again. Zero is no session.
+    /// A client session. Issued by a server and never reused. Zero means no session.
     SessionId(u64)
 }
 id! {
-    /// Number of a namespace or file operation within its session, rising from 1.
+    /// Sequence number of a namespace or file operation within its session, starting at 1.
     ClientSequence(u64)
 }
 id! {
-    /// The coarse cluster clock, about one step a second; never goes back.
+    /// The coarse cluster clock. It advances about once per second and never goes back.
     Tick(u64)
 }
 id! {
-    /// Rises with each start of a node's process.
+    /// Increases each time a node's server process starts.
     Incarnation(u64)
 }
 id! {
@@ -64,15 +64,15 @@ id! {
     Epoch(u64)
 }
 id! {
-    /// Rises with each truncate of a file. A new file record's starts at the current tick.
+    /// Increases with each truncate of a file. For a new file record it starts at the current tick.
     TruncateEpoch(u64)
 }
 id! {
-    /// A sync, prestage, purge or pin that can be asked about, awaited and cancelled.
+    /// Identifies a sync, prestage, purge or pin, so that it can be queried, awaited and cancelled.
     OpId(u64)
 }
 
-/// Most members (data and parity blocks) of a parity group: 16+4.
+/// Maximum number of members (data and parity blocks) of a parity group: 16+4.
 pub const MEMBERS_MAX: usize = 20;
 
 /// Identity of a file: 128 opaque bits that survive renames.
@@ -91,16 +91,16 @@ impl fmt::Display for Fid {
     }
 }
 
-/// Identity of a parity group. Never used again.
+/// Identity of a parity group. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct PgId {
-    /// Mint slot: the tick at which the client sealed the group.
+    /// The tick at which the client sealed the group.
     pub slot: Tick,
     /// The session that wrote it.
     pub session: SessionId,
-    /// Number within the session.
+    /// Sequence number within the session.
     pub sequence: u32,
-    /// The partition that keeps its record.
+    /// The home partition, which owns the group's record.
     pub home: PartitionId,
 }
 
@@ -116,10 +116,10 @@ impl fmt::Display for PgId {
     }
 }
 
-/// The partition of a region of a file, among `partitions`.
+/// Maps a region of a file to one of `partitions` partitions.
 ///
-/// XXH3-64 over the file's id and the region (little-endian), modulo the number of partitions: part
-/// of the format, since both sides compute it.
+/// The result is XXH3-64 of the file id and the region index (little-endian), modulo the number of
+/// partitions. Clients and servers both compute it, so it is part of the format.
 pub fn partition_of(fid: Fid, region: RegionIndex, partitions: u32) -> PartitionId {
     let mut key = [0_u8; 20];
     key[..16].copy_from_slice(&fid.0.to_le_bytes());

@@ -1,6 +1,6 @@
-//! The vocabulary that all parts of Burstbay share: ids, units, errors, frames and messages.
+//! Types shared by all parts of Burstbay: ids, units, errors, frames and messages.
 //!
-//! `docs/protocol.md` describes what is here for people who write another implementation.
+//! `docs/protocol.md` describes the protocol for other implementations.
 
 mod block;
 pub mod cluster;

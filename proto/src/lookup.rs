@@ -1,4 +1,4 @@
-//! The answer to a lookup: a piece of a file's fragment map.
+//! The reply to a lookup: part of a file's fragment map.
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -6,25 +6,25 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use crate::commit::{Fragment, FragmentWire, PgDescriptor, count_u32};
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// Fragments of a range, sorted by offset, cut to it.
+/// The fragments of a range, sorted by offset and clipped to the range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LookupReply {
-    /// The answer ends here (first offset not covered by it); ask on from here if it is less than
-    /// the end of the range asked for.
+    /// The first offset that this reply does not cover. If it is below the end of the requested
+    /// range, continue from here.
     pub end: u64,
     /// Truncate epoch of the region.
     pub epoch: u64,
-    /// Uncovered bytes from here on are zeros, whatever the backing file system has: a truncate is
-    /// under way. `u64::MAX` where none is.
+    /// While a truncate is in progress, uncovered bytes from this offset on read as zeros,
+    /// regardless of the backing file system. `u64::MAX` otherwise.
     pub zeros_from: u64,
-    /// Each with the group that it lies in, which is one of `groups`.
+    /// Each fragment with the index of its parity group in `groups`.
     pub fragments: Vec<(Fragment, u32)>,
-    /// Where the bytes of the groups are, and what permits to read them.
+    /// The location of each group's data, and the permission to read it.
     pub groups: Vec<(PgDescriptor, Permission)>,
 }
 
-/// Where users are proven: what a request for a group's blocks carries in its capability in the place of
-/// the signature.
+/// If authentication is on: the value that replaces the capability's signature in requests for a
+/// group's blocks.
 pub type Permission = Option<[u8; 16]>;
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
@@ -48,15 +48,15 @@ const _: () = assert!(size_of::<LookupReplyWire>() == 32);
 const _: () = assert!(size_of::<FoundWire>() == 20);
 
 impl LookupReply {
-    /// Bytes that a fragment takes in the body.
+    /// Encoded size of one fragment.
     pub const FRAGMENT_BYTES: usize = size_of::<FoundWire>();
 
-    /// Says that nothing covers the bytes up to `end`.
+    /// A reply with no fragments up to `end`.
     pub const fn nothing(end: u64) -> Self {
         Self { end, epoch: 0, zeros_from: u64::MAX, fragments: Vec::new(), groups: Vec::new() }
     }
 
-    /// Bytes of the body.
+    /// Encodes the reply body.
     pub fn encode(&self) -> Vec<u8> {
         let room = Self::FRAGMENT_BYTES * self.fragments.len() + 96 * self.groups.len();
         let mut out = Writer::with_capacity(size_of::<LookupReplyWire>() + room);
@@ -80,7 +80,8 @@ impl LookupReply {
         out.finish()
     }
 
-    /// Reads a body. Fragments are sorted, do not overlap in the file, and lie within their groups.
+    /// Decodes a reply body. Checks that the fragments are sorted, do not overlap in the file, and
+    /// fit in their groups.
     ///
     /// # Errors
     /// [`DecodeError`].

@@ -1,7 +1,7 @@
-//! Bodies of the requests that are not on the payload's path, as protocol buffers.
+//! Bodies of the requests outside the data path, as protocol buffers.
 //!
-//! The derive gives each message its encoding; there are no `.proto` files. Tags are never used
-//! again for another meaning. Every body lies inside the frame's checksum.
+//! The encoding is derived, so there are no `.proto` files. A tag is never reused for another
+//! meaning. The frame checksum covers every body.
 
 use prost::Message;
 
@@ -17,7 +17,7 @@ pub fn encode<M: Message>(message: &M) -> Vec<u8> {
 /// Decodes a body.
 ///
 /// # Errors
-/// A sentence about what is wrong with it.
+/// [`Code::Invalid`](crate::Code::Invalid) with a description of the problem.
 pub fn decode<M: Message + Default>(body: &[u8]) -> Result<M, crate::Failure> {
     M::decode(body).map_err(|error| crate::Failure::new(crate::Code::Invalid, error.to_string()))
 }
@@ -49,13 +49,13 @@ impl From<PFid> for Fid {
 /// A parity group's id.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct PPgId {
-    /// Mint slot.
+    /// The tick at which the client sealed the group.
     #[prost(uint64, tag = "1")]
     pub slot: u64,
     /// Session.
     #[prost(fixed64, tag = "2")]
     pub session: u64,
-    /// Number within the session.
+    /// Sequence number within the session.
     #[prost(uint32, tag = "3")]
     pub sequence: u32,
     /// Home partition.
@@ -83,19 +83,19 @@ impl From<PPgId> for crate::PgId {
 /// First body on a connection, in both directions.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Hello {
-    /// Oldest protocol version that the sender speaks.
+    /// Oldest protocol version that the sender supports.
     #[prost(uint32, tag = "1")]
     pub version_min: u32,
-    /// Newest protocol version that the sender speaks; in the answer: the one that is used.
+    /// Newest protocol version that the sender supports. In the reply, the negotiated version.
     #[prost(uint32, tag = "2")]
     pub version_max: u32,
     /// 1 = client, 2 = server.
     #[prost(uint32, tag = "3")]
     pub role: u32,
-    /// Cluster's UUID; empty where the client does not know it yet.
+    /// The cluster's UUID. Empty if the client does not know it yet.
     #[prost(bytes = "vec", tag = "4")]
     pub cluster: Vec<u8>,
-    /// Host name, for people.
+    /// Host name, for diagnostics.
     #[prost(string, tag = "5")]
     pub host: String,
     /// Authentication method that the sender proposes or has chosen: "none" or "munge"; "auto" leaves
@@ -108,34 +108,34 @@ pub struct Hello {
     /// Payload window granted to the peer, in bytes.
     #[prost(uint32, tag = "8")]
     pub credit_bytes: u32,
-    /// Incarnation of the answering server.
+    /// Incarnation of the replying server.
     #[prost(uint64, tag = "9")]
     pub incarnation: u64,
 }
 
-/// Asks for the cluster map.
+/// Requests the cluster map.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct GetMap {
-    /// Epoch that the caller has, 0 for none.
+    /// Epoch of the caller's map, or 0 if it has none.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// The caller can take a delta.
+    /// True if the caller accepts a delta.
     #[prost(bool, tag = "2")]
     pub deltas: bool,
 }
 
-/// The cluster map, or nothing where the caller's is current.
+/// The cluster map. Empty if the caller's map is current.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct GetMapReply {
-    /// Encoded map (crate cluster), empty where the caller's is current or `delta` is given.
+    /// Encoded map (crate cluster). Empty if the caller's map is current or `delta` is set.
     #[prost(bytes = "vec", tag = "1")]
     pub map: Vec<u8>,
-    /// Encoded changes from the caller's epoch on (crate cluster), where they are shorter.
+    /// Encoded changes since the caller's epoch (crate cluster), if they are smaller than the map.
     #[prost(bytes = "vec", tag = "2")]
     pub delta: Vec<u8>,
 }
 
-/// Who is calling on the backing file system.
+/// The identity under which calls on the backing file system run.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Credentials {
     /// User.
@@ -155,19 +155,20 @@ pub struct Credentials {
 /// Opens a session.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SessionOpen {
-    /// Chosen by the client, random: the same key gets the same session.
+    /// A random key chosen by the client. A retry with the same key gets the same session.
     #[prost(bytes = "vec", tag = "1")]
     pub key: Vec<u8>,
-    /// Host name, for people.
+    /// Host name, for diagnostics.
     #[prost(string, tag = "2")]
     pub host: String,
-    /// Process, for people.
+    /// Process id, for diagnostics.
     #[prost(uint32, tag = "3")]
     pub pid: u32,
     /// Job, for accounting.
     #[prost(uint64, tag = "4")]
     pub job: u64,
-    /// User whom it belongs to, where users are proven. Servers say it; a client's word is not read.
+    /// The user who owns the session, if authentication is on. Set by servers; a value from a
+    /// client is ignored.
     #[prost(uint32, optional, tag = "5")]
     pub owner: Option<u32>,
 }
@@ -175,13 +176,13 @@ pub struct SessionOpen {
 /// A session was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct SessionOpenReply {
-    /// Its number.
+    /// The session id.
     #[prost(fixed64, tag = "1")]
     pub session: u64,
     /// The current tick.
     #[prost(uint64, tag = "2")]
     pub tick: u64,
-    /// Without a renewal for so long the session is dead, in milliseconds.
+    /// The session expires unless it is renewed within this many milliseconds.
     #[prost(uint32, tag = "3")]
     pub lease_ms: u32,
 }
@@ -192,12 +193,13 @@ pub struct SessionRenew {
     /// The session.
     #[prost(fixed64, tag = "1")]
     pub session: u64,
-    /// Every answer up to this operation has arrived: results may be forgotten.
+    /// The client has received all replies up to this sequence number. The server may discard their
+    /// results.
     #[prost(uint64, tag = "2")]
     pub acknowledged: u64,
 }
 
-/// An empty answer.
+/// An empty reply.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Done {}
 
@@ -215,46 +217,46 @@ pub struct BlockName {
     /// The group.
     #[prost(message, required, tag = "1")]
     pub pg: PPgId,
-    /// Which of its blocks.
+    /// Index of the block in the group.
     #[prost(uint32, tag = "2")]
     pub index: u32,
 }
 
-/// Forbids a commit.
+/// Cancels a commit, so that it can no longer be applied.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CancelCommit {
     /// The group.
     #[prost(message, required, tag = "1")]
     pub pg: PPgId,
-    /// Of the group's session, for writing to its file.
+    /// A capability of the group's session to write the group's file.
     #[prost(message, required, tag = "2")]
     pub capability: PCapability,
 }
 
-/// What became of a cancelled commit. After `committed` the cancel has had no effect.
+/// The outcome of a cancellation.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct CancelCommitReply {
-    /// True if the commit had been applied before.
+    /// True if the commit was already applied. The cancellation then had no effect.
     #[prost(bool, tag = "1")]
     pub committed: bool,
 }
 
-/// Asks home what became of parity groups.
+/// Queries the home partition for the state of parity groups.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PgStatus {
     /// The groups.
     #[prost(message, repeated, tag = "1")]
     pub pgs: Vec<PPgId>,
-    /// True when a member asks: home must then be able to say "unknown" for good, and moves its
-    /// horizon before it does (rule 1).
+    /// Set by a member. A reply of "unknown" must then be final, so the home partition first
+    /// advances its horizon (invariant 1, orphan blocks).
     #[prost(bool, tag = "2")]
     pub settle: bool,
 }
 
-/// Home's answer, one entry per group asked.
+/// The home partition's reply.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PgStatusReply {
-    /// In the order of the question.
+    /// One entry per group, in request order.
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<PgStatusEntry>,
 }
@@ -262,8 +264,8 @@ pub struct PgStatusReply {
 /// State of one parity group at home.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PgStatusEntry {
-    /// 0 = unknown for good (free it), 1 = committed (descriptor given), 2 = dead (free it),
-    /// 3 = undecided (ask later).
+    /// 0 = permanently unknown (free it), 1 = committed (descriptor given), 2 = dead (free it), 3 =
+    /// undecided (retry later).
     #[prost(uint32, tag = "1")]
     pub state: u32,
     /// Encoded [`crate::PgDescriptor`] of a committed group.
@@ -282,19 +284,19 @@ pub struct PgList {
     pub participant: u32,
 }
 
-/// Which of the groups asked about are held, in the order of the question.
+/// Which of the queried groups the participant holds, in request order.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PgHoldsReply {
-    /// One answer per group.
+    /// One flag per group.
     #[prost(bool, repeated, tag = "1")]
     pub held: Vec<bool>,
-    /// True for those of them that count as held because a client may yet commit them there: they are asked
-    /// about again. Servers that know less leave this out.
+    /// True for groups that count as held only because a client may still commit them there. The
+    /// home partition queries these again. Older servers omit this field.
     #[prost(bool, repeated, tag = "2")]
     pub open: Vec<bool>,
 }
 
-/// Asks for the fragments of a range of a region.
+/// Requests the fragments of a range of a region.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Lookup {
     /// Encoded permission: see [`PCapability`].
@@ -303,11 +305,11 @@ pub struct Lookup {
     /// First offset in the file, in bytes.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
-    /// Length in bytes; may not cross the region's border.
+    /// Length in bytes. The range must not cross a region boundary.
     #[prost(uint64, tag = "3")]
     pub len: u64,
-    /// So many bytes behind that range, as far as the region goes, are told as well while the answer
-    /// is short: somebody reads on.
+    /// For sequential reads: also return the fragments of up to this many following bytes, within
+    /// the region, as long as the reply stays small.
     #[prost(uint64, tag = "4")]
     pub ahead: u64,
 }
@@ -324,7 +326,7 @@ pub struct PCapability {
     /// Rights.
     #[prost(uint32, tag = "3")]
     pub rights: u32,
-    /// Signature; zeros where users are not proven.
+    /// Signature. Zeros if authentication is off.
     #[prost(bytes = "vec", tag = "4")]
     pub signature: Vec<u8>,
 }
@@ -351,21 +353,21 @@ impl From<&PCapability> for crate::Capability {
     }
 }
 
-/// State of a fragment, in logs.
+/// State of a fragment, as stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum FragmentState {
-    /// Only here.
+    /// Stored only in the buffer.
     Dirty = 0,
     /// Being written to the backing file system.
     Pending = 1,
     /// The backing file system has the same bytes.
     Clean = 2,
-    /// Clean, and given up: space that can be taken at any time.
+    /// Clean and released. Its space can be reclaimed at any time.
     Deletable = 3,
 }
 
-/// Asks for the bytes of an inline parity group.
+/// Requests the data of an inline parity group.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct GetInline {
     /// Permission.
@@ -376,7 +378,7 @@ pub struct GetInline {
     pub pg: PPgId,
 }
 
-/// The file's identity on the backing file system.
+/// The BFS handle: a file's identity on the backing file system.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Binding {
     /// UUID of the backing file system, from its marker.
@@ -388,12 +390,13 @@ pub struct Binding {
     /// File handle as `name_to_handle_at` gives it, at most 128 bytes.
     #[prost(bytes = "vec", tag = "3")]
     pub handle: Vec<u8>,
-    /// Birth time in nanoseconds since 1970, 0 where the handle holds a generation.
+    /// Birth time in nanoseconds since 1970, or 0 if the handle includes a generation number.
     #[prost(int64, tag = "4")]
     pub birth_ns: i64,
 }
 
-/// What the backing file system had when we last looked: the guard against changes behind our back.
+/// The BFS stamp: a file's size and mtime as last seen on the backing file system. Used to detect
+/// out-of-band changes.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Guard {
     /// Size in bytes.
@@ -413,7 +416,7 @@ pub struct Attributes {
     /// Type and permissions.
     #[prost(uint32, tag = "2")]
     pub mode: u32,
-    /// Number of names.
+    /// Number of hard links.
     #[prost(uint32, tag = "3")]
     pub links: u32,
     /// Owner.
@@ -422,16 +425,16 @@ pub struct Attributes {
     /// Group.
     #[prost(uint32, tag = "5")]
     pub gid: u32,
-    /// Size in bytes, with dirty data.
+    /// Size in bytes, including dirty data.
     #[prost(uint64, tag = "6")]
     pub size: u64,
-    /// Times in nanoseconds since 1970: access.
+    /// Access time in nanoseconds since 1970.
     #[prost(int64, tag = "7")]
     pub atime_ns: i64,
-    /// Modification.
+    /// Modification time in nanoseconds since 1970.
     #[prost(int64, tag = "8")]
     pub mtime_ns: i64,
-    /// Change.
+    /// Status change time in nanoseconds since 1970.
     #[prost(int64, tag = "9")]
     pub ctime_ns: i64,
     /// Space in units of 512 bytes, on the backing file system.
@@ -448,25 +451,26 @@ pub struct Namespace {
     /// The session.
     #[prost(fixed64, tag = "1")]
     pub session: u64,
-    /// Number within the session; a retry carries the same.
+    /// Sequence number within the session. A retry carries the same number.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
-    /// Every answer up to this operation has arrived: results may be forgotten.
+    /// The client has received all replies up to this sequence number. The server may discard their
+    /// results.
     #[prost(uint64, tag = "3")]
     pub acknowledged: u64,
-    /// Who asks.
+    /// The caller's identity.
     #[prost(message, required, tag = "4")]
     pub credentials: Credentials,
-    /// User whom the session belongs to. Servers say it; a client's word is not read.
+    /// The user who owns the session. Set by servers; a value from a client is ignored.
     #[prost(uint32, optional, tag = "5")]
     pub owner: Option<u32>,
-    /// The newest tick that the client knew when it sent this for the first time.
+    /// The latest tick that the client knew when it first sent this request.
     #[prost(uint64, tag = "6")]
     pub sent_tick: u64,
-    /// True if it was sent before, and some server may have begun it.
+    /// True for a retry of a request that a server may already have started.
     #[prost(bool, tag = "7")]
     pub again: bool,
-    /// What is asked.
+    /// The operation.
     #[prost(oneof = "NamespaceOp", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22")]
     pub op: Option<NamespaceOp>,
 }
@@ -475,13 +479,13 @@ pub struct Namespace {
 /// bytes; no component is "..".
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum NamespaceOp {
-    /// Opens, maybe creates, a file.
+    /// Opens a file, and possibly creates it.
     #[prost(message, tag = "10")]
     Open(OpOpen),
     /// Attributes.
     #[prost(message, tag = "11")]
     Stat(OpPath),
-    /// Makes a directory.
+    /// Creates a directory.
     #[prost(message, tag = "12")]
     Mkdir(OpMode),
     /// Removes an empty directory.
@@ -490,7 +494,7 @@ pub enum NamespaceOp {
     /// Removes a name.
     #[prost(message, tag = "14")]
     Unlink(OpPath),
-    /// Renames, maybe over something.
+    /// Renames, possibly replacing the target.
     #[prost(message, tag = "15")]
     Rename(OpTwo),
     /// Lists a directory.
@@ -508,7 +512,7 @@ pub enum NamespaceOp {
     /// Checks permissions as access(2) does; `mode` holds R_OK, W_OK, X_OK bits.
     #[prost(message, tag = "20")]
     Access(OpMode),
-    /// Space of the backing file system and of the buffer.
+    /// Space usage of the backing file system and of the buffer.
     #[prost(message, tag = "21")]
     Statvfs(OpPath),
     /// Changes owner and group.
@@ -528,19 +532,19 @@ pub struct OpOpen {
     /// Permissions of a new file.
     #[prost(uint32, tag = "3")]
     pub mode: u32,
-    /// Where a file is opened again that this client has open: the server has forgotten it, or the
-    /// session is gone.
+    /// Set when the client reopens a file that it has open, because the server lost the open or the
+    /// session expired.
     #[prost(message, optional, tag = "4")]
     pub again: Option<OpenAgain>,
 }
 
-/// A file that was open, whatever its name is now.
+/// Identifies a file to reopen, regardless of its current name.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct OpenAgain {
-    /// Permission that the last open gave.
+    /// The capability from the previous open.
     #[prost(message, required, tag = "1")]
     pub capability: PCapability,
-    /// Which file.
+    /// The file's BFS handle.
     #[prost(message, required, tag = "2")]
     pub binding: Binding,
 }
@@ -567,13 +571,13 @@ pub struct OpMode {
     pub mode: u32,
 }
 
-/// Two paths.
+/// The arguments of a rename.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct OpTwo {
-    /// From.
+    /// Source path.
     #[prost(bytes = "vec", tag = "1")]
     pub from: Vec<u8>,
-    /// To.
+    /// Target path.
     #[prost(bytes = "vec", tag = "2")]
     pub to: Vec<u8>,
     /// Flags of renameat2(2): RENAME_NOREPLACE, RENAME_EXCHANGE.
@@ -590,7 +594,8 @@ pub struct OpReaddir {
     /// Names after this one, in byte order; empty = from the start.
     #[prost(bytes = "vec", tag = "2")]
     pub after: Vec<u8>,
-    /// Drawn by lot, the same for all pages: these may be as old as the first. 0: each is new.
+    /// A random id shared by all pages of one listing. Later pages may be as old as the first. With
+    /// 0, every page is read afresh.
     #[prost(fixed64, tag = "3")]
     pub listing: u64,
 }
@@ -612,10 +617,10 @@ pub struct OpTimes {
     /// The path.
     #[prost(bytes = "vec", tag = "1")]
     pub path: Vec<u8>,
-    /// Access time, ns since 1970; none = leave.
+    /// Access time in nanoseconds since 1970. `None` leaves it unchanged.
     #[prost(int64, optional, tag = "2")]
     pub atime_ns: Option<i64>,
-    /// Modification time, ns since 1970; none = leave.
+    /// Modification time in nanoseconds since 1970. `None` leaves it unchanged.
     #[prost(int64, optional, tag = "3")]
     pub mtime_ns: Option<i64>,
 }
@@ -626,22 +631,23 @@ pub struct OpChown {
     /// The path.
     #[prost(bytes = "vec", tag = "1")]
     pub path: Vec<u8>,
-    /// New owner; none = leave.
+    /// New owner. `None` leaves it unchanged.
     #[prost(uint32, optional, tag = "2")]
     pub uid: Option<u32>,
-    /// New group; none = leave.
+    /// New group. `None` leaves it unchanged.
     #[prost(uint32, optional, tag = "3")]
     pub gid: Option<u32>,
 }
 
-/// Answer to a namespace operation. Which fields are set follows from the operation.
+/// The reply to a namespace operation. The operation determines which fields are set.
 #[derive(Clone, PartialEq, Message)]
 pub struct NamespaceReply {
     /// Attributes (open, stat, mkdir).
     #[prost(message, optional, tag = "1")]
     pub attributes: Option<Attributes>,
-    /// What the client needs for I/O (open of a regular file). For stat: which file it is, with a
-    /// capability that permits nothing; numbers of inodes are given again to other files.
+    /// For an open of a regular file: the handle for I/O. For stat: the file's identity, with a
+    /// capability that grants no rights. The inode number is not enough, because inode numbers are
+    /// reused.
     #[prost(message, optional, tag = "2")]
     pub file: Option<FileHandle>,
     /// A page of a directory, in byte order of the names.
@@ -675,16 +681,16 @@ pub struct Space {
     /// Block size in bytes.
     #[prost(uint64, tag = "1")]
     pub block_bytes: u64,
-    /// Blocks in all.
+    /// Total blocks.
     #[prost(uint64, tag = "2")]
     pub blocks: u64,
-    /// Blocks free.
+    /// Free blocks.
     #[prost(uint64, tag = "3")]
     pub free: u64,
-    /// Inodes in all.
+    /// Total inodes.
     #[prost(uint64, tag = "4")]
     pub files: u64,
-    /// Inodes free.
+    /// Free inodes.
     #[prost(uint64, tag = "5")]
     pub files_free: u64,
     /// Longest name in bytes.
@@ -704,85 +710,87 @@ pub struct FileHandle {
     /// Truncate epoch.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// Size in bytes, with dirty data.
+    /// Size in bytes, including dirty data.
     #[prost(uint64, tag = "4")]
     pub size: u64,
-    /// Number of this open at the file record; given back at close.
+    /// Id of this open in the file record. The client passes it to close.
     #[prost(uint64, tag = "5")]
     pub open_id: u64,
     /// Runs of 1,024 regions that are registered already: number = region / 1024.
     #[prost(uint32, repeated, tag = "6")]
     pub runs: Vec<u32>,
-    /// What the file is on the backing file system, where it was opened.
+    /// The file's BFS handle, if the file was opened.
     #[prost(message, optional, tag = "7")]
     pub binding: Option<Binding>,
-    /// What is in it, if that is little and it was opened to be read.
+    /// The fragment map and data of a small file that was opened for reading.
     #[prost(message, optional, tag = "8")]
     pub start: Option<FileStart>,
 }
 
-/// How a small file begins: to read it then takes fewer requests, or none.
+/// Sent with the open of a small file, so that reading it takes fewer requests or none.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileStart {
     /// Fragments up to the file's size: the body of a [`LookupReply`](crate::LookupReply).
     #[prost(bytes = "vec", tag = "1")]
     pub fragments: Vec<u8>,
-    /// All bytes of the group that they lie in, if it is one, and inline; else nothing.
+    /// The data of the fragments' parity group, if there is only one and it is inline. Otherwise
+    /// empty.
     #[prost(bytes = "vec", tag = "2")]
     pub contents: Vec<u8>,
 }
 
-/// A file is opened: from the session's partition to the file's.
+/// Opens a file. Sent by the session's partition to the file's partition.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileOpen {
     /// The file.
     #[prost(message, required, tag = "1")]
     pub fid: PFid,
-    /// Its binding, which is compared as a whole.
+    /// The file's BFS handle. All of its fields must match.
     #[prost(message, required, tag = "2")]
     pub binding: Binding,
     /// The session it is opened for.
     #[prost(fixed64, tag = "3")]
     pub session: u64,
-    /// Rights asked for (and permitted by the backing file system).
+    /// The requested rights, already checked against the backing file system.
     #[prost(uint32, tag = "4")]
     pub rights: u32,
-    /// What the backing file system has now.
+    /// The file's current size and mtime on the backing file system.
     #[prost(message, required, tag = "5")]
     pub guard: Guard,
     /// O_TRUNC.
     #[prost(bool, tag = "6")]
     pub truncate: bool,
-    /// User whom the session belongs to: the capability is good for connections of that one only.
+    /// The user who owns the session. The capability is valid only on that user's connections.
     #[prost(uint32, optional, tag = "7")]
     pub owner: Option<u32>,
-    /// Number of this open, not 0: the same when the request is repeated, so that it is one open.
+    /// Nonzero id of this open. A retry carries the same id, so that it counts as one open.
     #[prost(fixed64, tag = "8")]
     pub open_id: u64,
-    /// Where it lies, if it is opened to be written: its name is going to be made durable. Else empty.
+    /// The path, if the file is opened for writing, because its name will have to be made durable.
+    /// Otherwise empty.
     #[prost(bytes = "vec", tag = "9")]
     pub path: Vec<u8>,
 }
 
-/// A file is closed, or its size is raised, or its name made durable.
+/// Closes a file, raises its size, or makes its name durable.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileSize {
     /// Permission.
     #[prost(message, required, tag = "1")]
     pub capability: PCapability,
-    /// Truncate epoch under which the size was reached; an old one has no effect.
+    /// Truncate epoch under which the size was reached. With a stale epoch, the size is ignored.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
     /// Size reached, in bytes; 0 for none.
     #[prost(uint64, tag = "3")]
     pub size: u64,
-    /// Reserve so many bytes at the end for an append; the answer says where.
+    /// Number of bytes to reserve at the end of the file for an append. The reply gives the offset.
     #[prost(uint64, tag = "4")]
     pub append: u64,
     /// Make inode and name durable on the backing file system (first fsync of a file).
     #[prost(bool, tag = "5")]
     pub durable_name: bool,
-    /// For a close: the open.
+    /// For a close: the id of the open.
     #[prost(uint64, tag = "6")]
     pub open_id: u64,
     /// Modification time of the application's last write, in ns since 1970; 0 for none.
@@ -793,28 +801,29 @@ pub struct FileSize {
 /// State of a file.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileState {
-    /// Size in bytes, with dirty data.
+    /// Size in bytes, including dirty data.
     #[prost(uint64, tag = "1")]
     pub size: u64,
     /// Truncate epoch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Modification time in ns since 1970 if it is known here, else 0.
+    /// Modification time in nanoseconds since 1970, or 0 if the buffer has none on record.
     #[prost(int64, tag = "3")]
     pub mtime_ns: i64,
-    /// Where an append may write.
+    /// Offset of the range reserved for an append.
     #[prost(uint64, tag = "4")]
     pub append_at: u64,
-    /// True if the file has a record here.
+    /// True if the buffer has a record of the file.
     #[prost(bool, tag = "5")]
     pub known: bool,
-    /// Bytes by state, if they were asked for.
+    /// Bytes by state, if requested.
     #[prost(message, optional, tag = "6")]
     pub bytes: Option<ByteCounts>,
     /// Pinned.
     #[prost(bool, tag = "7")]
     pub pinned: bool,
-    /// The file changed on the backing file system while it has dirty data here.
+    /// True if the file has dirty data in the buffer and was also changed on the backing file
+    /// system.
     #[prost(bool, tag = "8")]
     pub conflict: bool,
     /// log2 of the region size in bytes.
@@ -823,16 +832,17 @@ pub struct FileState {
     /// Runs of 1,024 regions that are registered as a whole.
     #[prost(uint32, repeated, tag = "10")]
     pub runs: Vec<u32>,
-    /// Binding, for other servers.
+    /// The file's BFS handle, for other servers.
     #[prost(message, optional, tag = "11")]
     pub binding: Option<Binding>,
-    /// The newest truncate is not done on the backing file system yet.
+    /// True if the latest truncate has not been applied to the backing file system yet.
     #[prost(bool, tag = "12")]
     pub truncating: bool,
-    /// True if a client has it open, or may have (the grace after a restart is not over).
+    /// True if a client has the file open, or might have because the grace period after a restart
+    /// is still running.
     #[prost(bool, tag = "13")]
     pub open: bool,
-    /// Runs that are registered in part: for each of them the first region that is not.
+    /// For each partly registered run, the first region that is not registered.
     #[prost(uint32, repeated, tag = "14")]
     pub run_ends: Vec<u32>,
 }
@@ -840,19 +850,19 @@ pub struct FileState {
 /// Bytes of a file, region or cluster by state.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ByteCounts {
-    /// Only here.
+    /// Stored only in the buffer.
     #[prost(uint64, tag = "1")]
     pub dirty: u64,
     /// Being synchronized.
     #[prost(uint64, tag = "2")]
     pub pending: u64,
-    /// The same on the backing file system.
+    /// Identical on the backing file system.
     #[prost(uint64, tag = "3")]
     pub clean: u64,
-    /// Given up.
+    /// Clean and released. The space can be reclaimed at any time.
     #[prost(uint64, tag = "4")]
     pub deletable: u64,
-    /// First offset behind the highest byte held.
+    /// The offset just past the highest buffered byte.
     #[prost(uint64, tag = "5")]
     pub end: u64,
     /// Number of fragments.
@@ -863,17 +873,18 @@ pub struct ByteCounts {
     pub groups: u64,
 }
 
-/// Asks for the state of a file.
+/// Requests the state of a file.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileStat {
     /// The file.
     #[prost(message, required, tag = "1")]
     pub fid: PFid,
-    /// Count bytes by state, too (asks every region).
+    /// Also count bytes by state. This queries every region.
     #[prost(bool, tag = "2")]
     pub counts: bool,
-    /// List truncates after this epoch, too (for a region that missed some): the answer's `epoch`
-    /// is the newest and its `size` the smallest of those (`u64::MAX` if there is none).
+    /// Also summarize the truncates after this epoch, for a region that missed some. The reply's
+    /// `epoch` is the latest one, and its `size` is the smallest size among them (`u64::MAX` if
+    /// there is none).
     #[prost(uint64, optional, tag = "3")]
     pub truncates_after: Option<u64>,
 }
@@ -887,8 +898,8 @@ pub struct FileRegions {
     /// Number of the run: region / 1024.
     #[prost(uint32, tag = "2")]
     pub run: u32,
-    /// How many of its regions, from the first, 1 to 1,024: truncate, unlink and sync ask each one
-    /// that is registered, so a small file should not register them all.
+    /// Number of regions to register from the start of the run, 1 to 1,024. Truncate, unlink and
+    /// sync contact every registered region, so a small file should not register them all.
     #[prost(uint32, tag = "3")]
     pub regions: u32,
 }
@@ -902,21 +913,21 @@ pub struct FileTruncate {
     /// New size in bytes.
     #[prost(uint64, tag = "2")]
     pub size: u64,
-    /// Session and number of the operation, so that a retry is answered once.
+    /// The session. With `sequence`, it identifies a retry, so that the truncate is applied once.
     #[prost(fixed64, tag = "3")]
     pub session: u64,
-    /// Number within the session.
+    /// Sequence number within the session.
     #[prost(uint64, tag = "4")]
     pub sequence: u64,
 }
 
-/// The last name of a file is gone.
+/// Reports that the last link to a file is gone.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileDrop {
     /// The file.
     #[prost(message, required, tag = "1")]
     pub fid: PFid,
-    /// The binding it had.
+    /// The file's BFS handle.
     #[prost(message, required, tag = "2")]
     pub binding: Binding,
 }
@@ -925,19 +936,19 @@ pub struct FileDrop {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Residency {
-    /// Nothing; an invalid value.
+    /// Invalid value.
     None = 0,
     /// Write dirty bytes to the backing file system.
     Sync = 1,
-    /// Bring bytes from the backing file system.
+    /// Load data from the backing file system into the buffer.
     Prestage = 2,
     /// Drop clean bytes.
     Purge = 3,
     /// Drop all bytes, dirty ones too.
     PurgeDirty = 4,
-    /// Exempt from the automatic engine.
+    /// Exempt the file from automatic sync and purge.
     Pin = 5,
-    /// End of the exemption.
+    /// Allow automatic sync and purge again.
     Unpin = 6,
 }
 
@@ -947,7 +958,7 @@ pub struct FileOperation {
     /// Permission.
     #[prost(message, required, tag = "1")]
     pub capability: PCapability,
-    /// What.
+    /// The kind of operation.
     #[prost(enumeration = "Residency", tag = "2")]
     pub residency: i32,
     /// First offset in bytes.
@@ -956,24 +967,25 @@ pub struct FileOperation {
     /// Length in bytes; 0 = to the end.
     #[prost(uint64, tag = "4")]
     pub len: u64,
-    /// How to go on after a conflict: 0 = stop, 1 = ours wins, 2 = the backing file system's wins.
+    /// Conflict resolution: 0 = fail, 1 = the buffer's data wins, 2 = the backing file system's
+    /// data wins.
     #[prost(uint32, tag = "5")]
     pub force: u32,
-    /// Session and number, so that a retry finds the operation that it started.
+    /// The session. With `sequence`, it lets a retry find the operation that it started.
     #[prost(fixed64, tag = "6")]
     pub session: u64,
-    /// Number within the session.
+    /// Sequence number within the session.
     #[prost(uint64, tag = "7")]
     pub sequence: u64,
 }
 
-/// Asks about an operation.
+/// Queries an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct OperationStatus {
     /// The operation.
     #[prost(uint64, tag = "1")]
     pub op: u64,
-    /// Wait for its end, for so long at the most, in milliseconds.
+    /// Maximum time to wait for completion, in milliseconds.
     #[prost(uint32, tag = "2")]
     pub wait_ms: u32,
     /// Cancel it.
@@ -981,12 +993,12 @@ pub struct OperationStatus {
     pub cancel: bool,
 }
 
-/// Value of a [`crate::Code::Cancelled`] in an [`OperationState`] that says: whoever answers does not
-/// know the operation. Its process is gone, or the role of the file's primary has moved: start it
-/// again.
+/// The `value` of a [`crate::Code::Cancelled`] failure in an [`OperationState`] when the server
+/// does not know the operation. The server restarted, or the file's partition has a new primary.
+/// The client should start the operation again.
 pub const OPERATION_UNKNOWN: u64 = 1;
 
-/// State of an operation. Also the answer to starting one.
+/// State of an operation. Also the reply to starting one.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct OperationState {
     /// The operation.
@@ -995,10 +1007,10 @@ pub struct OperationState {
     /// True when it has ended.
     #[prost(bool, tag = "2")]
     pub ended: bool,
-    /// Bytes that it has to move, as far as known.
+    /// Bytes to transfer, as far as known.
     #[prost(uint64, tag = "3")]
     pub bytes_total: u64,
-    /// Bytes moved.
+    /// Bytes transferred.
     #[prost(uint64, tag = "4")]
     pub bytes_done: u64,
     /// Why it failed, if it did.
@@ -1006,7 +1018,7 @@ pub struct OperationState {
     pub failure: Option<crate::Failure>,
 }
 
-/// A region applies a truncate, is told that one is done, or drops a file.
+/// Tells a region to apply a truncate, that a truncate is complete, or to drop a file.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RegionTruncate {
     /// The file.
@@ -1049,16 +1061,16 @@ pub struct RegionOperation {
     /// The region.
     #[prost(uint32, tag = "2")]
     pub region: u32,
-    /// The operation; the same id again is answered with the same result.
+    /// The operation. A retry with the same id gets the same result.
     #[prost(uint64, tag = "3")]
     pub op: u64,
-    /// What.
+    /// The kind of operation.
     #[prost(enumeration = "Residency", tag = "4")]
     pub residency: i32,
     /// First offset in bytes.
     #[prost(uint64, tag = "5")]
     pub offset: u64,
-    /// First offset behind the range.
+    /// The offset just past the range.
     #[prost(uint64, tag = "6")]
     pub end: u64,
     /// The file on the backing file system.
@@ -1078,7 +1090,7 @@ pub struct RegionOperation {
     pub cancel: bool,
 }
 
-/// What a region did.
+/// The result of a region's part of an operation.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RegionOperationReply {
     /// Bytes moved or dropped.
@@ -1089,7 +1101,7 @@ pub struct RegionOperationReply {
     pub dirty_again: u64,
 }
 
-/// Asks for bytes of the backing file system that no fragment covers.
+/// Reads a range that no fragment covers from the backing file system.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ReadThrough {
     /// Permission.
@@ -1098,12 +1110,12 @@ pub struct ReadThrough {
     /// Offset in bytes.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
-    /// Length in bytes, at most one payload. Bytes behind the end of the backing file are zeros.
+    /// Length in bytes, at most one payload. Bytes past the end of the backing file read as zeros.
     #[prost(uint32, tag = "3")]
     pub len: u32,
 }
 
-/// The bytes come as payload; transports do not check that.
+/// The checksum of the reply's payload. Transports do not check payloads.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ReadThroughReply {
     /// CRC32C of the payload.
@@ -1126,7 +1138,7 @@ pub struct NodeStatus {
     /// Its devices.
     #[prost(message, repeated, tag = "4")]
     pub devices: Vec<DeviceStatus>,
-    /// Bytes by state over the partitions whose primary it is.
+    /// Bytes by state, summed over the partitions for which the node is primary.
     #[prost(message, required, tag = "5")]
     pub bytes: ByteCounts,
     /// Size of the commit log's ring in bytes.
@@ -1135,60 +1147,61 @@ pub struct NodeStatus {
     /// Bytes of it in use.
     #[prost(uint64, tag = "7")]
     pub log_used_bytes: u64,
-    /// Memory for metadata in bytes, as counted.
+    /// Memory accounted to metadata, in bytes.
     #[prost(uint64, tag = "8")]
     pub metadata_bytes: u64,
-    /// Limit of that memory.
+    /// Limit of metadata memory, in bytes.
     #[prost(uint64, tag = "9")]
     pub metadata_bytes_max: u64,
     /// Process incarnation.
     #[prost(uint64, tag = "10")]
     pub incarnation: u64,
-    /// State of the backing file system: empty = well, else what is wrong.
+    /// Empty if the backing file system is healthy, otherwise a description of the problem.
     #[prost(string, tag = "11")]
     pub bfs_problem: String,
-    /// Blocks that this process reconstructed to synchronize them; those of readers are counted by
-    /// their clients.
+    /// Blocks that this server reconstructed in order to sync them. Clients count their own
+    /// degraded reads.
     #[prost(uint64, tag = "12")]
     pub reconstructed_blocks: u64,
     /// Open sessions.
     #[prost(uint64, tag = "13")]
     pub sessions: u64,
-    /// The node that leads the Raft group as far as this one knows; 0: it knows of none.
+    /// The Raft leader as known to this node, or 0 if unknown.
     #[prost(uint32, tag = "14")]
     pub leader: u32,
-    /// Term of the Raft group, where this node votes; else 0.
+    /// The Raft term if this node is a voter, otherwise 0.
     #[prost(uint64, tag = "15")]
     pub term: u64,
-    /// Voter numbers of the Raft group's members as this node, where it votes, knows them.
+    /// The Raft group's voter numbers as known to this node, if it is a voter.
     #[prost(uint64, repeated, tag = "16")]
     pub voters: Vec<u64>,
-    /// It may serve as a primary now.
+    /// True if the node holds a lease and may serve as a primary.
     #[prost(bool, tag = "17")]
     pub has_lease: bool,
-    /// Its process has its place in the map.
+    /// True if this server process is registered in the cluster map.
     #[prost(bool, tag = "18")]
     pub has_joined: bool,
-    /// What its replicas do.
+    /// The node's replicas by role.
     #[prost(message, required, tag = "19")]
     pub replicas: ReplicaCounts,
-    /// Parity groups with a member whose device was given up or whose node is down, over the
-    /// partitions whose primary it is; counted some seconds ago at the most.
+    /// Parity groups with a member on a failed device or on a node that is down. Covers the
+    /// partitions for which this node is primary, and may be a few seconds old.
     #[prost(uint64, tag = "20")]
     pub degraded_groups: u64,
-    /// Of these, groups that miss more members than they have parity.
+    /// Degraded groups that have lost more members than they have parity blocks.
     #[prost(uint64, tag = "21")]
     pub unreadable_groups: u64,
-    /// Parity groups of which two blocks share a node, counted at the same time.
+    /// Parity groups with two blocks co-located on one node. Counted together with
+    /// `degraded_groups`.
     #[prost(uint64, tag = "22")]
     pub crowded_groups: u64,
-    /// Bytes written to the commit log's device since the process began.
+    /// Bytes written to the commit log device since the server started.
     #[prost(uint64, tag = "23")]
     pub log_written_bytes: u64,
-    /// Flushes of it, durable writes among them.
+    /// Flushes of the commit log device, including durable writes.
     #[prost(uint64, tag = "24")]
     pub log_flushes: u64,
-    /// Bytes read from it.
+    /// Bytes read from the commit log device.
     #[prost(uint64, tag = "25")]
     pub log_read_bytes: u64,
     /// The provider of the commit log's device.
@@ -1197,30 +1210,30 @@ pub struct NodeStatus {
     /// SMART data of the commit log's device, if it reports any.
     #[prost(message, optional, tag = "31")]
     pub log_health: Option<DeviceHealth>,
-    /// Calls on the backing file system that have ended since the process began.
+    /// Calls on the backing file system completed since the server started.
     #[prost(uint64, tag = "26")]
     pub bfs_calls: u64,
-    /// Time that they took, each by itself, in microseconds.
+    /// Sum of the durations of those calls, in microseconds.
     #[prost(uint64, tag = "27")]
     pub bfs_us: u64,
 }
 
-/// Replicas of a node by what they do.
+/// A node's replicas by role.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ReplicaCounts {
-    /// Primaries that serve.
+    /// Primaries that are serving requests.
     #[prost(uint32, tag = "1")]
     pub serving: u32,
-    /// Primaries that take over, or give their role away.
+    /// Primaries that are taking over or handing over.
     #[prost(uint32, tag = "2")]
     pub changing: u32,
     /// Backups.
     #[prost(uint32, tag = "3")]
     pub following: u32,
-    /// Replicas that have a snapshot, and are no backups yet.
+    /// Replicas in backfill: they have a snapshot, but are not backups yet.
     #[prost(uint32, tag = "4")]
     pub filling: u32,
-    /// Replicas that are not believed: they wait for a snapshot, or for their removal.
+    /// Replicas that are not trusted. They are waiting for a snapshot or for removal.
     #[prost(uint32, tag = "5")]
     pub absent: u32,
 }

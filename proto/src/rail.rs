@@ -1,4 +1,4 @@
-//! Rails: the network endpoints of a server beside its main address.
+//! Rails: a server's network endpoints in addition to its main address.
 
 use std::fmt;
 
@@ -73,7 +73,7 @@ pub struct Rail {
 }
 
 impl Rail {
-    /// Most rails of one server.
+    /// Maximum number of rails per server.
     pub const PER_NODE_MAX: usize = 16;
 
     /// A rail at `address`.

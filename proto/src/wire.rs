@@ -2,26 +2,26 @@
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes that do not hold what they should.
+/// A malformed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes end too early.
+    /// The message is truncated.
     #[error("message ends after {have} of {want} bytes")]
     Short {
-        /// Bytes needed at the least.
+        /// Minimum number of bytes needed.
         want: usize,
-        /// Bytes there.
+        /// Number of bytes available.
         have: usize,
     },
-    /// Bytes are left over.
+    /// The message has trailing bytes.
     #[error("{0} bytes too many at the end of the message")]
     Long(usize),
-    /// A field has a value that it must not have.
+    /// A field has an invalid value.
     #[error("field {0} has an impossible value")]
     Field(&'static str),
 }
 
-/// Takes fixed layouts off the front of a byte string.
+/// Decodes fixed layouts from the front of a byte string.
 pub struct Reader<'a> {
     bytes: &'a [u8],
 }
@@ -79,7 +79,7 @@ impl<'a> Reader<'a> {
         self.bytes.is_empty()
     }
 
-    /// All that is left.
+    /// The remaining bytes.
     pub const fn rest(self) -> &'a [u8] {
         self.bytes
     }
@@ -93,30 +93,30 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Puts fixed layouts one after the other.
+/// Encodes fixed layouts one after another.
 #[derive(Default)]
 pub struct Writer {
     bytes: Vec<u8>,
 }
 
 impl Writer {
-    /// Nothing yet, with room for `capacity` bytes.
+    /// An empty writer with `capacity` bytes preallocated.
     pub fn with_capacity(capacity: usize) -> Self {
         Self { bytes: Vec::with_capacity(capacity) }
     }
 
-    /// Adds `value`.
+    /// Appends `value`.
     pub fn put<T: IntoBytes + Immutable + ?Sized>(&mut self, value: &T) -> &mut Self {
         self.bytes.extend_from_slice(value.as_bytes());
         self
     }
 
-    /// The bytes so far: to fill in a length that is known only afterwards.
+    /// The bytes written so far, for patching in a length that is known only later.
     pub fn written(&mut self) -> &mut [u8] {
         &mut self.bytes
     }
 
-    /// The bytes.
+    /// Returns the encoded bytes.
     pub fn finish(self) -> Vec<u8> {
         self.bytes
     }

@@ -1,4 +1,4 @@
-//! What comes from a network, as far as this crate reads it.
+//! Fuzz targets for this crate's decoders of network input.
 
 use bb_fuzz::{Counting, Target};
 use bb_proto::meta::{self, decode, encode};
@@ -31,7 +31,7 @@ fn run_frame(bytes: &[u8]) -> bool {
     let body_len = usize::try_from(header.body_len).expect("at most 1 MiB");
     rest.get(..body_len).is_some_and(|body| {
         let whole = Header::verify(head, body, &sum).is_ok();
-        // What was read is what would be written.
+        // A decoded header must encode to the same bytes.
         assert!(!whole || header.encode(body, &sum) == *head);
         whole
     })
@@ -95,7 +95,7 @@ fn commit(body: PgBody) -> Commit {
     }
 }
 
-/// Kind of body, then the body.
+/// Prefixes a body with a tag that selects its decoder.
 fn tagged(tag: u8, body: Vec<u8>) -> Vec<u8> {
     [vec![tag], body].concat()
 }
@@ -146,7 +146,7 @@ fn fuzz_bodies() {
     let fragments = inline.fragments.iter().map(|fragment| (*fragment, 0)).collect();
     let groups = vec![(inline.descriptor.clone(), Some([7; 16]))];
     let lookup = LookupReply { fragments, groups, ..LookupReply::nothing(1 << 20) };
-    // More fragments than follow: that took the memory of as many once.
+    // The count exceeds the fragments that follow. The decoder must not allocate for it.
     let mut claims_many = inline.encode();
     claims_many[88..92].copy_from_slice(&4096_u32.to_le_bytes());
     Target {
@@ -161,7 +161,7 @@ fn fuzz_bodies() {
             ("bad-short", tagged(3, vec![0; 20])),
             ("bad-count", tagged(3, claims_many)),
         ],
-        // No checksum of their own: the frame's covers them.
+        // Bodies have no checksum to repair: the frame's checksum covers them.
         repair: None,
         memory_bytes_max: (16 << 10, 16),
         run: &run_body,
@@ -169,7 +169,7 @@ fn fuzz_bodies() {
     .check();
 }
 
-/// True if the body is a message of that type, which is then read as it was written.
+/// True if the body decodes as a message of this type and survives a round trip.
 fn reads<M: prost::Message + Default + PartialEq>(body: &[u8]) -> bool {
     decode::<M>(body).is_ok_and(|message| decode::<M>(&encode(&message)) == Ok(message))
 }
