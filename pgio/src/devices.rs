@@ -1,5 +1,5 @@
-//! What is remembered of devices between requests: load and space as reported, times as measured,
-//! requests under way, refusals.
+//! Per-device state for placement and hedging: reported load and free space, measured latency,
+//! requests in flight, and recent failures.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,49 +11,49 @@ use bb_proto::{DeviceId, NodeId};
 use bb_runtime::Instant;
 use bb_transport::Vitals;
 
-/// What one request of ours under way adds to a device's load: a reply that says "idle" is older
-/// than what we sent since.
+/// Load added per local request in flight. The device's last load report does not include requests
+/// sent since.
 const LOAD_PER_REQUEST: u32 = 20;
-/// Load of a device without free space, besides everything else: among devices that are equally
-/// busy the emptier one wins, and a busy empty one does not win against an idle half-full one.
+/// Load added for a full device. The emptier of two equally busy devices wins, but a busy empty
+/// device does not beat an idle half-full one.
 const LOAD_FULL: u64 = 300;
-/// A put that takes so long here makes a device count as fully loaded, whatever it says itself: the
-/// way to it counts, too.
+/// Put latency at which a device counts as fully loaded, regardless of its own report. This
+/// accounts for the network path too.
 const PUT_FULL: Duration = Duration::from_millis(100);
-/// Load of the slowest device: one that takes ten times as long as others shall be told from them
-/// also when these are fully loaded.
+/// Cap on the latency-derived load. It is high enough to distinguish a device that is ten times
+/// slower than fully loaded ones.
 const LOAD_SLOWEST: u64 = 50_000;
-/// What was reported or measured counts half after so long: who is avoided is not asked, and would
-/// be avoided for ever.
+/// Half-life of reported and measured load. An avoided device gets no requests, so without decay it
+/// would be avoided forever.
 const HALF_LIFE: Duration = Duration::from_secs(1);
-/// Weight of a new time in the mean: the last eight or so count.
+/// Weight of a new sample in the moving average: 1/8.
 const MEAN_SHIFT: u32 = 3;
-/// Refused again and again, a device is avoided for up to 2^4 times as long.
+/// After repeated failures, a device is avoided for up to 2^4 times the initial period.
 const STRIKES_MAX: u32 = 4;
-/// A read is never late before this: below it, asking others costs more than it saves.
+/// Minimum delay before a read is hedged. Hedging sooner costs more than it saves.
 const READ_LATE_MIN: Duration = Duration::from_millis(20);
 const READ_LATE_MAX: Duration = Duration::from_secs(1);
-/// A put is never late before this: a device that flushes may take so long.
+/// Minimum time before a put counts as overdue. A device that is flushing may take this long.
 const PUT_LATE_MIN: Duration = Duration::from_secs(1);
 
-/// From then on it is asked now and then whether another device would be clearly faster with a put.
-/// Below it, writing a block twice costs more than it saves.
+/// After this time, a put is checked periodically for whether another device would be clearly
+/// faster. Writing a block twice any sooner costs more than it saves.
 const PUT_SLOW_MIN: Duration = PUT_FULL;
-/// Clearly: so many times.
+/// The factor by which a device must be faster to count as clearly faster.
 const CLEARLY: u64 = 4;
 
 /// Why new groups avoid a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Why {
-    /// It has no room, or it failed: its node says so.
+    /// Its node reports that it is full or has failed.
     Refuses,
-    /// No answer.
+    /// It does not reply.
     Silent,
 }
 
 impl Why {
-    /// Long enough to spare each group the refusal or the wait, short enough to notice freed space
-    /// and a restart.
+    /// The initial avoidance period. It is long enough to spare most groups the error or the
+    /// timeout, and short enough to notice freed space or a restart.
     const fn first(self) -> Duration {
         match self {
             Self::Refuses => Duration::from_secs(2),
@@ -67,7 +67,7 @@ struct Avoid {
     why: Why,
     until: Instant,
     strikes: u32,
-    /// Process of the node: another one is asked at once.
+    /// Incarnation of the device's node. A restart ends the avoidance immediately.
     incarnation: u64,
 }
 
@@ -78,35 +78,35 @@ struct Known {
     free_mib: Option<u32>,
     heard: Instant,
     under_way: u32,
-    /// When the reads under way began.
+    /// Start times of the reads in flight.
     reads: Vec<Instant>,
-    /// When the puts under way began.
+    /// Start times of the puts in flight.
     puts: Vec<Instant>,
-    /// When it last answered a read.
+    /// Time of the last read reply.
     read_answered: Option<Instant>,
     read_ns: u64,
     put_ns: u64,
     avoid: Option<Avoid>,
 }
 
-/// Loads and times by device.
+/// Load and latency statistics by device.
 #[derive(Default)]
 pub(crate) struct Devices {
     known: RefCell<BTreeMap<DeviceId, Known>>,
-    /// Mean time of a put, over all devices.
+    /// Mean put latency over all devices.
     put_ns: Cell<u64>,
-    /// From then on no device is avoided, unless another one is.
+    /// The time at which the last current avoidance ends.
     avoided_until: Cell<Instant>,
 }
 
-/// What a request does.
+/// The kind of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Work {
     Read,
     Put,
 }
 
-/// Counts a request under way until dropped.
+/// Counts a request as in flight until it is dropped.
 pub(crate) struct UnderWay {
     devices: Rc<Devices>,
     device: DeviceId,
@@ -130,13 +130,13 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The mean with one more time in it.
+/// Adds a sample to a moving average.
 fn mean(old: u64, took: Duration) -> u64 {
     let new = nanos(took);
     if old == 0 { new } else { old - (old >> MEAN_SHIFT) + (new >> MEAN_SHIFT) }
 }
 
-/// Load of a device whose puts take so long.
+/// The load that corresponds to a put latency.
 fn load_of_put(put_ns: u64) -> u64 {
     (put_ns.saturating_mul(1000) / nanos(PUT_FULL)).min(LOAD_SLOWEST)
 }
@@ -149,13 +149,13 @@ impl Known {
         }
     }
 
-    /// `usual_put_ns` is the mean over all devices.
+    /// The device's load score. `usual_put_ns` is the mean put latency over all devices.
     fn load(&self, capacity_bytes: u64, usual_put_ns: u64, now: Instant) -> u32 {
         let recent = u64::from(self.load).max(load_of_put(self.put_ns));
         let halves = now.since(self.heard).as_nanos() / HALF_LIFE.as_nanos();
         let recent = recent >> halves.min(63);
-        // What has no answer yet says as much as an answer: else the slowest device looks idle until
-        // its first one, and gets what the others, of which more is known, do not get.
+        // Count the age of puts in flight too. Otherwise the slowest device looks idle until its
+        // first reply, and attracts the blocks that better-known devices do not get.
         let under_way = self.puts.iter().min().map_or(0, |oldest| {
             let at_least = if self.put_ns == 0 { usual_put_ns } else { 0 };
             load_of_put(nanos(now.since(*oldest)).max(at_least))
@@ -164,7 +164,7 @@ impl Known {
         let full = self.free_mib.map_or(0, |free_mib| {
             let capacity_mib = (capacity_bytes >> 20).max(1);
             let used = 1000 - (u64::from(free_mib) * 1000 / capacity_mib).min(1000);
-            // Squared: the last tenth counts for as much as the first half.
+            // Squared, so that the last tenth weighs about as much as the first half.
             used * used * LOAD_FULL / 1_000_000
         });
         let total = recent + full + u64::from(LOAD_PER_REQUEST * self.under_way);
@@ -214,13 +214,13 @@ impl Devices {
         });
     }
 
-    /// The device did its work, in this time.
+    /// Records a successful request and its latency.
     pub(crate) fn well(&self, device: DeviceId, work: Work, took: Duration, now: Instant) {
         self.change(device, |known| match work {
             Work::Read => {
                 known.read_ns = mean(known.read_ns, took);
                 known.read_answered = Some(now);
-                // One without room still reads well.
+                // A successful read does not show that a full device has space again.
                 known.avoid = known.avoid.filter(|avoid| avoid.why == Why::Refuses);
             }
             Work::Put => {
@@ -231,7 +231,7 @@ impl Devices {
         });
     }
 
-    /// The device was given up after this time: what it did has taken so long at least.
+    /// Records that a put was abandoned after `waited`, which is a lower bound on its latency.
     pub(crate) fn took_longer(&self, device: DeviceId, waited: Duration, now: Instant) {
         self.change(device, |known| {
             known.put_ns = known.put_ns.max(nanos(waited));
@@ -239,14 +239,15 @@ impl Devices {
         });
     }
 
-    /// New groups go elsewhere for a while; longer each time it was of no use to come back.
+    /// Steers new groups away from a device for a while. The period doubles if the device fails
+    /// again soon afterwards.
     pub(crate) fn avoid(&self, map: &ClusterMap, device: DeviceId, why: Why, now: Instant) {
         let node = map.device(device).map_or(0, |entry| entry.node);
         self.change(device, |known| {
             known.node = node;
             let pause = |strikes: u32| why.first() * (1 << strikes);
             let strikes = match known.avoid {
-                // Several requests of one moment are one strike.
+                // Concurrent failures count as one strike.
                 Some(avoid) if now < avoid.until => avoid.strikes,
                 Some(avoid) if now < avoid.until + pause(avoid.strikes) * 2 => {
                     (avoid.strikes + 1).min(STRIKES_MAX)
@@ -259,12 +260,12 @@ impl Devices {
         });
     }
 
-    /// False if certainly no device is avoided.
+    /// Fast check: false if no device is being avoided.
     pub(crate) fn may_avoid(&self, now: Instant) -> bool {
         now < self.avoided_until.get()
     }
 
-    /// The same for all devices of the node that drives `device`: the node itself does not answer.
+    /// Avoids all devices on the node of `device`, because the node itself is unreachable.
     pub(crate) fn avoid_node(&self, map: &ClusterMap, device: DeviceId, now: Instant) {
         let Some(node) = map.device(device).map(|entry| entry.node) else { return };
         for entry in map.devices.iter().filter(|entry| entry.node == node) {
@@ -276,14 +277,14 @@ impl Devices {
         self.known.borrow().get(&device).is_some_and(|k| k.is_avoided(map, now).is_some())
     }
 
-    /// True if the device did not answer a moment ago, and has not since.
+    /// True if the device failed to reply recently and has not replied since.
     pub(crate) fn is_silent(&self, map: &ClusterMap, device: DeviceId, now: Instant) -> bool {
         let known = self.known.borrow();
         self.may_avoid(now)
             && known.get(&device).is_some_and(|k| k.is_avoided(map, now) == Some(Why::Silent))
     }
 
-    /// The active devices on active nodes of a slice, with what is known of them.
+    /// The active devices on the active nodes of a slice, with their load scores.
     pub(crate) fn candidates(
         &self,
         map: &ClusterMap,
@@ -297,26 +298,26 @@ impl Devices {
         })
     }
 
-    /// How long a read may take before others are asked.
+    /// How long a read may take before it is hedged.
     pub(crate) fn read_late(&self, device: DeviceId) -> Duration {
         self.known.borrow().get(&device).map_or(READ_LATE_MIN, Known::read_late)
     }
 
-    /// How long a put may take before another device is asked: clearly longer than it usually does,
-    /// here or elsewhere.
+    /// How long a put may take before it is overdue: well above the usual latency of this device
+    /// and of all devices.
     pub(crate) fn put_late(&self, device: DeviceId) -> Duration {
         let own = self.known.borrow().get(&device).map_or(0, |known| known.put_ns);
         let usual = own.max(self.put_ns.get());
         Duration::from_nanos(usual.saturating_mul(8)).max(PUT_LATE_MIN)
     }
 
-    /// How long a put may take before a faster device is looked for.
+    /// How long a put may take before the writer looks for a faster device.
     pub(crate) const fn put_slow() -> Duration {
         PUT_SLOW_MIN
     }
 
-    /// True if `other` would clearly be faster than a put that has been waited for so long: as far as
-    /// is known, not for want of knowing it.
+    /// True if `other` is clearly faster than a put that has taken `waited` so far. A device
+    /// without latency samples does not qualify.
     pub(crate) fn is_clearly_faster(
         &self,
         other: DeviceId,
@@ -330,9 +331,9 @@ impl Devices {
         })
     }
 
-    /// True if devices of other nodes (other devices, where there is one node) have been busy with a
-    /// read for about as long, and none of them has answered any since `began`: then it is not this
-    /// device that is slow.
+    /// True if the delay is not specific to `device`. That is the case if devices on other nodes
+    /// (other devices, with a single node) have had a read in flight for about as long, and none of
+    /// them has replied since `began`.
     pub(crate) fn all_late(&self, device: DeviceId, began: Instant, now: Instant) -> bool {
         let known = self.known.borrow();
         let Some(node) = known.get(&device).map(|known| known.node) else { return false };

@@ -1,4 +1,4 @@
-//! What can go wrong with a parity group.
+//! Errors of parity group reads and writes.
 
 use bb_erasure::ErasureError;
 use bb_proto::Failure;
@@ -6,19 +6,19 @@ use bb_proto::Failure;
 /// Why a parity group could not be written.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WriteError {
-    /// No set of devices with room was left. The caller waits for space, or takes fewer blocks:
-    /// `usable` devices did not refuse.
+    /// Too few devices have free space. The caller can wait for space, or use a geometry that fits
+    /// `usable` devices.
     #[error("no room for a parity group: {usable} devices left, {needed} needed")]
     NoSpace {
-        /// Devices that did not refuse.
+        /// Devices that did not reject the write.
         usable: usize,
         /// Devices that the group needs.
         needed: usize,
     },
-    /// Too few devices answered in time.
+    /// Too few devices replied in time.
     #[error("too few devices answer")]
     Unreachable,
-    /// A refusal that another device would repeat (session, capability, slot).
+    /// An error that any other device would return too (session, capability, slot).
     #[error("refused: {0}")]
     Refused(Failure),
     /// The blocks do not fit the geometry.
@@ -29,24 +29,25 @@ pub enum WriteError {
 /// Why bytes of a parity group could not be read.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ReadError {
-    /// A member does not hold its block (any more): fetch the fragment map again (rule 4).
+    /// A member does not hold the block. Fetch the fragment map again (invariant 4, block
+    /// identity).
     #[error("the fragment map is out of date")]
     Stale,
-    /// More blocks are missing or damaged than parity makes up for.
+    /// More blocks are missing or corrupt than parity can reconstruct.
     #[error("{missing} blocks of the parity group are lost, parity makes up for {parity}")]
     Lost {
-        /// Blocks that are missing or damaged.
+        /// Number of missing or corrupt blocks.
         missing: usize,
-        /// K.
+        /// Number of parity blocks (K).
         parity: usize,
     },
-    /// Too few devices answered in time.
+    /// Too few devices replied in time.
     #[error("too few devices answer")]
     Unreachable,
-    /// A refusal that another device would repeat (session, capability).
+    /// An error that any other device would return too (session, capability).
     #[error("refused: {0}")]
     Refused(Failure),
-    /// The range or the descriptor is impossible, or needs a codec that this build lacks.
+    /// The range or the descriptor is invalid, or needs a codec that this build lacks.
     #[error("parity group cannot be read: {0}")]
     Descriptor(String),
 }

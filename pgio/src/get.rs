@@ -1,4 +1,4 @@
-//! One request for chunks of one block, checked.
+//! Reads chunks of one block from its member and verifies their checksums.
 
 use std::ops::Range;
 
@@ -11,25 +11,25 @@ use crate::devices::Work;
 use crate::io::{PgIo, Place};
 use crate::layout::BlockLayout;
 
-/// Why a member did not give its chunks.
+/// Why a member did not deliver its chunks.
 #[derive(Debug, Clone)]
 pub(crate) enum Miss {
-    /// It does not hold that block.
+    /// The member does not hold the block.
     Stale,
-    /// What came does not match its checksums, or the member knows that it is damaged or lost.
+    /// The data failed its checksum, or the member reports the block as corrupt or lost.
     Lost,
-    /// No answer, or "busy" for too long. Later it may answer.
+    /// The member did not reply, or stayed busy for too long. It may recover.
     Silent,
-    /// Its node is down: it was not asked. Later it may be back, with its blocks.
+    /// The member's node is down, so no request was sent. It may return with its blocks.
     Away,
-    /// Another member would say the same.
+    /// An error that any other member would return too.
     Final(Failure),
 }
 
-/// Which chunks of which block.
+/// A range of chunks in one block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Want {
-    /// Index of the block: `0 ..N` data, `N ..N+K` parity.
+    /// Index of the block: `0..N` is data, `N..N+K` is parity.
     pub index: usize,
     /// The chunks.
     pub chunks: Range<u16>,
@@ -40,7 +40,7 @@ impl Want {
         usize::from(self.chunks.end - self.chunks.start) << layout.shape.chunk_log2
     }
 
-    /// What a member is asked for; only `pages` of the only chunk, where there are any.
+    /// Builds the request. If `pages` is not empty, only those pages of the single chunk are read.
     pub(crate) fn question(
         &self,
         capability: &Capability,
@@ -84,8 +84,8 @@ impl PgIo {
                 Place::Away => return Err(Miss::Away),
                 Place::Gone => return Err(Miss::Lost),
             };
-            // The transfer keeps the sink of a request that failed (rule 6). Another is taken only
-            // if it can be had at once: waiting here while holding others could be for ever.
+            // The transport keeps the buffer of a failed request (invariant 6, late transfers).
+            // Take another only if one is free: waiting while holding other buffers could deadlock.
             let again = || self.pool.try_alloc(bytes);
             let Some(mut buffer) = sink.take().or_else(again) else { return Err(Miss::Silent) };
             buffer.set_len(bytes);
@@ -99,8 +99,8 @@ impl PgIo {
                     let payload = answer.payload.ok_or(Miss::Lost)?;
                     let sizes = (bytes, 1 << layout.shape.chunk_log2);
                     match self.checked(layout, want, sizes, &answer.body, payload) {
-                        // The device, or the way here: a second look tells. Taken for lost, blocks
-                        // that are well would add up to more than parity makes up for.
+                        // A second read shows whether the device or the network corrupted the data.
+                        // Counting healthy blocks as lost could exceed what parity can reconstruct.
                         Err(Miss::Lost) if !std::mem::replace(&mut damaged, true) => continue,
                         result => return result,
                     }
@@ -124,14 +124,15 @@ impl PgIo {
         Err(Miss::Silent)
     }
 
-    /// A device answered what was asked of it at `asked`.
+    /// Records a read reply for a request sent at `sent_at`.
     pub(crate) fn answered(&self, device: DeviceId, vitals: Vitals, asked: Instant) {
         let now = self.rt.turn_began();
         self.note(device, vitals);
         self.devices.well(device, Work::Read, now.since(asked), now);
     }
 
-    /// What came, if it has `bytes` and matches its checksums, of `chunk_bytes` each.
+    /// Returns the payload if it is `bytes` long and matches its checksums, which cover
+    /// `chunk_bytes` each.
     pub(crate) fn checked(
         &self,
         layout: &BlockLayout<'_>,
@@ -150,7 +151,7 @@ impl PgIo {
         let whole = bytes == layout.shape.block_bytes();
         let fits = payload.len() == bytes
             && crc32c_chunks(&payload, chunk_bytes).eq(crcs)
-            // A member's checksum is that of its chunks' checksums, as they came.
+            // A member's checksum is the CRC32C of its chunk checksums, which is the reply body.
             && (!whole || crc32c(body) == member.crc);
         if fits {
             return Ok(payload);

@@ -1,18 +1,18 @@
-//! How many requests may be sent only because others are late: a stalled device must not double the
-//! load.
+//! The hedge budget: limits hedged requests, so that a stalled device does not double the load.
 
 use std::cell::Cell;
 
-/// Requests that earn one more: 5 %.
+/// One hedged request is allowed per this many regular requests (5%).
 const REQUESTS_PER_EXTRA: u64 = 20;
-/// Extra requests that may be saved up: a burst after a quiet time.
+/// Maximum burst of hedged requests.
 const SAVED_MAX: u64 = 32;
-/// What there is at the start: the first reads of a program shall not wait for a stalled device.
+/// Initial balance, so that a program's first reads do not wait for a stalled device.
 const SAVED_AT_START: u64 = 16;
 
-/// A token bucket that is filled by requests, not by time: an idle client saves nothing.
+/// A token bucket that is filled by requests rather than by time, so an idle client gains no
+/// tokens.
 pub(crate) struct Budget {
-    /// In parts of an extra request.
+    /// The balance, in units of 1/`REQUESTS_PER_HEDGE` of a hedged request.
     saved: Cell<u64>,
 }
 
@@ -23,12 +23,12 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// A request was sent that had to be.
+    /// Credits one regular request.
     pub(crate) fn earn(&self) {
         self.saved.set((self.saved.get() + 1).min(SAVED_MAX * REQUESTS_PER_EXTRA));
     }
 
-    /// Takes so many extra requests, all or none.
+    /// Takes tokens for `extra` hedged requests, all or none.
     pub(crate) fn spend(&self, extra: usize) -> bool {
         let cost = extra as u64 * REQUESTS_PER_EXTRA;
         let enough = self.saved.get() >= cost;

@@ -1,4 +1,4 @@
-//! What reading and writing have in common: the cluster, memory, limits.
+//! State shared by reads and writes: the view of the cluster, buffers and timeouts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,38 +18,38 @@ use futures_util::future::{Either, select};
 use crate::devices::{Devices, Why};
 use crate::hedge_budget::Budget;
 
-/// What the owner of a [`PgIo`] knows of the cluster.
+/// The cluster state that the owner of a [`PgIo`] provides.
 pub trait View {
     /// The cluster map.
     fn map(&self) -> Rc<ClusterMap>;
-    /// A server said this of itself: the tick is in it.
+    /// Receives the load report of a reply, which includes the server's tick.
     fn seen(&self, vitals: Vitals);
-    /// Fetches the map again; done when the attempt has ended.
+    /// Fetches the cluster map again. Completes when the attempt ends, successful or not.
     fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>>;
-    /// The slice that is written to; `None` for all. Everything is read from everywhere.
+    /// The slice to write to, or `None` for all nodes. Reads are not restricted.
     fn slice(&self) -> Option<Rc<str>> {
         None
     }
-    /// Gives back buffers that are only kept for later. False if there are none.
+    /// Frees some cached buffers. Returns false if there are none.
     fn make_room(&self) -> bool {
         false
     }
 }
 
-/// How long to wait for what.
+/// Timeouts and request settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// As whom to ask.
+    /// The priority of the requests.
     pub class: ServiceClass,
     /// A put that takes longer goes to another device.
     pub put_timeout: Duration,
     /// A get that takes longer is reconstructed from others.
     pub get_timeout: Duration,
-    /// A member that says "busy" for longer is replaced or reconstructed.
+    /// A member that stays busy for longer is replaced, or its block is reconstructed.
     pub busy_max: Duration,
-    /// Without enough devices that answer, reading or writing a group fails after this.
+    /// A read or write of a group fails after this time if too few devices reply.
     pub give_up: Duration,
-    /// How devices are chosen; as the map says where there is none.
+    /// Whether placement is deterministic. `None` uses the cluster map's setting.
     pub deterministic: Option<bool>,
 }
 
@@ -66,47 +66,47 @@ impl Default for Limits {
     }
 }
 
-/// What was done so far.
+/// Cumulative statistics of parity group reads and writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PgStats {
-    /// Requests for chunks of blocks, extra ones not counted.
+    /// Block read requests, excluding hedged ones.
     pub gets: u64,
-    /// Reads that asked others because a member was late.
+    /// Reads that were hedged because a member was slow.
     pub hedges: u64,
-    /// Extra requests that these sent.
+    /// Extra requests sent by hedged reads.
     pub hedge_gets: u64,
-    /// Hedged reads that ended before the member had answered.
+    /// Hedged reads that completed before the slow member replied.
     pub hedges_won: u64,
-    /// Blocks that were computed from others.
+    /// Blocks that were reconstructed.
     pub reconstructed: u64,
-    /// Requests to write a block, extra ones not counted.
+    /// Block write requests, excluding hedged ones.
     pub puts: u64,
-    /// Blocks that were written to another device because the first refused or did not answer.
+    /// Blocks written to another device because the first one rejected them or did not reply.
     pub puts_replaced: u64,
-    /// Extra requests of these, while the first was late.
+    /// Extra write requests sent while the first one was slow.
     pub hedge_puts: u64,
 }
 
-/// Where requests to a partition go.
+/// The destination of requests to a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Primary {
-    /// To this address, with this configuration number to fence with.
+    /// The partition has a live primary.
     At {
-        /// Where its node listens.
+        /// The address of the primary's node.
         address: Address,
-        /// Configuration number.
+        /// The configuration number, for fencing.
         config: u64,
         /// Incarnation of the node's process.
         incarnation: u64,
     },
-    /// Nowhere now: no replica of it is alive. It is waited for.
+    /// No replica is alive. Callers wait for one to return.
     Down,
-    /// Nowhere: its last replica is damaged, and the operator decides what becomes of it.
+    /// The last replica is corrupt. The administrator must decide how to proceed.
     Lost,
 }
 
 impl Primary {
-    /// What the map says of a partition.
+    /// Looks up a partition's primary in the map.
     pub fn of(map: &ClusterMap, partition: PartitionId) -> Self {
         let entry = map.partition(partition);
         if entry.is_some_and(|entry| entry.lost) {
@@ -123,7 +123,8 @@ impl Primary {
         }
     }
 
-    /// True if a request that was sent there may still be answered: by the same process.
+    /// True if the same server process is still primary, so that a request sent to it may still get
+    /// a reply.
     pub fn is_still(&self, map: &ClusterMap, partition: PartitionId) -> bool {
         let process = |primary: &Self| match primary {
             Self::At { address, incarnation, .. } => Some((address.clone(), *incarnation)),
@@ -133,7 +134,7 @@ impl Primary {
     }
 }
 
-/// The error for what was in a partition that is lost.
+/// The error for data that was in a lost partition.
 pub fn partition_lost(partition: PartitionId) -> Failure {
     let text = format!(
         "partition {partition} is lost: its last replica is damaged, and the operator has to decide"
@@ -141,20 +142,20 @@ pub fn partition_lost(partition: PartitionId) -> Failure {
     Failure::errno(EIO, text)
 }
 
-/// As the system numbers it.
+/// The Linux errno value.
 const EIO: i32 = 5;
 
-/// Where requests to a device go.
+/// The destination of requests to a device.
 pub(crate) enum Place {
-    /// To this address, with this incarnation to fence with.
+    /// The node's address, and the device's incarnation for fencing.
     At(Address, u64),
-    /// Nowhere now: its node is down, and may come back with it.
+    /// The device's node is down, and may return.
     Away,
-    /// Nowhere: it was given up.
+    /// The device has failed permanently, or its node has left.
     Gone,
 }
 
-/// A geometry that was asked for while all devices were well, and what was found.
+/// A cached result of [`PgIo::usable_geometry`], computed while no device was avoided.
 struct Usable {
     map: Rc<ClusterMap>,
     slice: Option<Rc<str>>,
@@ -162,8 +163,8 @@ struct Usable {
     found: Option<Geometry>,
 }
 
-/// The node that drives a device, and the device's incarnation; else why it can't be asked. A device
-/// that the map does not know is one of a map to come: devices that have gone stay in it.
+/// Returns a device's node and the device's incarnation, or the reason why it is unreachable. An
+/// unknown device belongs to a newer map, because removed devices stay in the map.
 fn node_of(map: &ClusterMap, device: DeviceId) -> Result<(&NodeEntry, u64), Place> {
     let entry = map.device(device).ok_or(Place::Away)?;
     let node = map.node(NodeId(entry.node)).ok_or(Place::Gone)?;
@@ -187,11 +188,12 @@ pub struct PgIo {
     pub(crate) stats: Rc<Cell<PgStats>>,
     usable: Rc<RefCell<Option<Usable>>>,
     addresses: Rc<RefCell<BTreeMap<u32, Address>>>,
-    /// Held while an operation takes its buffers. Only one operation at a time holds some and waits
-    /// for more; those that hold all of theirs end without taking another (rule 14).
+    /// Held while an operation allocates its buffers. At most one operation holds some buffers and
+    /// waits for more. Those that hold all of theirs finish without allocating again (invariant 14,
+    /// no deadlock when full).
     taking: Semaphore,
-    /// Bytes of buffers that reads may have while they are under way, with all that they compute
-    /// from: whoever waits for buffers must not wait for those of readers that wait, too.
+    /// Limits the buffer bytes of reads in flight, including reconstruction sources. A task that
+    /// waits for buffers must not depend on readers that are waiting too.
     pub(crate) reads: Semaphore,
     pub(crate) reads_bytes_max: u64,
     #[cfg(feature = "planted")]
@@ -200,17 +202,17 @@ pub struct PgIo {
     pub(crate) hold_and_wait: Rc<std::cell::Cell<bool>>,
 }
 
-/// A request without an answer for so long may have gone to a node that is dead: the map will say so.
-/// Then again after [`LOOK_AGAIN`]: so much longer than the fail-over itself a caller waits at the
-/// most. (One question for all that wait in a process, answered with a few bytes.)
+/// After this long without a reply, the target may be dead, so the cluster map is polled. Polling
+/// repeats every [`MAP_POLL_INTERVAL`], which bounds the delay added to a failover. All waiters in
+/// a process share one poll, and its reply is a few bytes.
 const LOOK_AFTER: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 
-/// Waits for the answer of a call, looking at the map now and then: once `is_current` says no, the
-/// answer is not waited for any more. For requests that may be repeated elsewhere.
+/// Waits for a call's reply while polling the cluster map. Abandons the call once `is_current`
+/// returns false. Use it only for requests that are safe to retry elsewhere.
 ///
 /// # Errors
-/// Those of the call; [`CallError::TimedOut`] where it was given up.
+/// The call's error, or [`CallError::TimedOut`] if it was abandoned.
 pub async fn while_current(
     rt: &Rt,
     view: &dyn View,
@@ -218,7 +220,7 @@ pub async fn while_current(
     is_current: impl Fn() -> bool,
 ) -> Result<Answer, CallError> {
     let mut call = call;
-    // The usual answer comes before there is anything to look at.
+    // Fast path: most replies arrive before the first poll.
     match rt.timeout(LOOK_AFTER, &mut call).await {
         Ok(result) => result,
         Err(_) => Box::pin(while_current_later(rt, view, call, is_current)).await,
@@ -246,15 +248,15 @@ async fn while_current_later(
     }
 }
 
-/// Reads have at least so many bytes of buffers.
+/// Lower bound of the buffer budget for reads, in bytes.
 const READS_BYTES_MIN: u64 = 4 << 20;
 
-/// First wait after a refusal or a lost connection; doubles up to [`BACK_OFF_MAX`].
+/// The first backoff after an error or a lost connection. It doubles up to [`BACK_OFF_MAX`].
 const BACK_OFF_MIN: Duration = Duration::from_millis(5);
 const BACK_OFF_MAX: Duration = Duration::from_millis(500);
 
 impl PgIo {
-    /// Reads and writes over `caller`, with buffers of `pool`.
+    /// Creates an instance that sends requests through `caller` and takes buffers from `pool`.
     pub fn new(
         rt: Rt,
         pool: BufPool,
@@ -298,8 +300,8 @@ impl PgIo {
         self.hold_and_wait.set(true);
     }
 
-    /// Waits for buffers of these sizes, all of them. The caller must hold no other buffer that it
-    /// would only give back after this.
+    /// Waits for buffers of all these sizes. The caller must not hold another buffer that it would
+    /// release only afterwards.
     pub async fn take_buffers(&self, sizes: &[usize]) -> Vec<BufMut> {
         let _one_at_a_time = self.taking.acquire(1).await;
         let mut taken = Vec::with_capacity(sizes.len());
@@ -309,21 +311,21 @@ impl PgIo {
         taken
     }
 
-    /// The same for a read, with a permit to be held while it is under way. One that needs more than
-    /// all reads may have goes alone.
+    /// Like [`Self::take_buffers`], plus a permit to hold while the read is in flight. A read that
+    /// exceeds the whole read budget runs alone.
     pub(crate) async fn take_for_read(&self, sizes: &[usize]) -> (Vec<BufMut>, Permit) {
         let permit = self.permit_read(sizes.iter().sum()).await;
         (self.take_buffers(sizes).await, permit)
     }
 
-    /// The same for one buffer.
+    /// Like [`Self::take_for_read`], for one buffer.
     pub(crate) async fn take_one_for_read(&self, size: usize) -> (BufMut, Permit) {
         let permit = self.permit_read(size).await;
         let _one_at_a_time = self.taking.acquire(1).await;
         (self.take_buffer(size).await, permit)
     }
 
-    /// The same if nothing has to be waited for.
+    /// Like [`Self::take_one_for_read`], but returns `None` instead of waiting.
     pub(crate) fn try_take_for_read(&self, size: usize) -> Option<(BufMut, Permit)> {
         let permit = self.reads.try_acquire(self.share_of_reads(size))?;
         let _one_at_a_time = self.taking.try_acquire(1)?;
@@ -349,12 +351,12 @@ impl PgIo {
         }
     }
 
-    /// Buffers of these sizes if all can be had at once.
+    /// Allocates buffers of all these sizes without waiting, or none.
     pub(crate) fn try_buffers(&self, sizes: &[usize]) -> Option<Vec<BufMut>> {
         sizes.iter().map(|size| self.pool.try_alloc(*size)).collect()
     }
 
-    /// A buffer, for which others are given up that are only kept for later.
+    /// Allocates a buffer without waiting, evicting cached buffers if necessary.
     fn try_buffer(&self, size: usize) -> Option<BufMut> {
         loop {
             match self.pool.try_alloc(size) {
@@ -364,7 +366,7 @@ impl PgIo {
         }
     }
 
-    /// Figures.
+    /// The statistics so far.
     pub fn stats(&self) -> PgStats {
         self.stats.get()
     }
@@ -375,14 +377,14 @@ impl PgIo {
         self.stats.set(stats);
     }
 
-    /// The geometry of a group that is written now: N shrinks where nodes (or devices) are missing,
-    /// refuse or do not answer, K stays. `None` where not even 1+K are there.
+    /// The geometry for a group that is written now. N shrinks if nodes or devices are missing,
+    /// full or unresponsive; K stays. Returns `None` if fewer than 1+K devices exist.
     pub fn usable_geometry(&self, wanted: Geometry) -> Option<Geometry> {
         let (map, now) = (self.view.map(), self.rt.now());
         if self.devices.may_avoid(now) {
             return self.find_geometry(wanted, &map, now);
         }
-        // Each small write asks, and the answer changes with the map only.
+        // Cached: every small write calls this, and the result changes only with the map.
         let slice = self.view.slice();
         if let Some(last) = &*self.usable.borrow()
             && Rc::ptr_eq(&last.map, &map)
@@ -402,18 +404,18 @@ impl PgIo {
         let small = |n: usize| u8::try_from(n).unwrap_or(u8::MAX);
         let (data, parity) = (small(wanted.data()), small(wanted.parity()));
         let full = layout_over(data, parity, &all)?;
-        // Never at the price of blocks that share a node.
+        // Do not avoid devices if that would co-locate blocks on a node.
         let now = layout_over(data, parity, &well).filter(|now| now.apart == full.apart);
         Geometry::new(now.unwrap_or(full).data, parity).ok()
     }
 
-    /// The devices that may take blocks, with what is known of them.
+    /// The devices that may receive blocks, with their load scores.
     pub(crate) fn candidates(&self) -> Vec<Candidate> {
         let slice = self.view.slice();
         self.devices.candidates(&self.view.map(), slice.as_deref(), self.rt.now())
     }
 
-    /// Where requests to a device go, as the map says.
+    /// Looks up a device in the cluster map.
     pub(crate) fn place(&self, device: DeviceId) -> Place {
         match node_of(&self.view.map(), device) {
             Ok((node, incarnation)) => Place::At(self.address_of(node), incarnation),
@@ -421,7 +423,7 @@ impl PgIo {
         }
     }
 
-    /// The same memory for each request to a node.
+    /// Returns a node's address from a cache, to avoid an allocation per request.
     fn address_of(&self, node: &NodeEntry) -> Address {
         let mut known = self.addresses.borrow_mut();
         match known.get(&node.id) {
@@ -450,8 +452,8 @@ impl PgIo {
         }
     }
 
-    /// Waits before attempt number `attempt`, with up to half the time drawn by lot so that clients
-    /// do not come back in step.
+    /// Sleeps before retry number `attempt`. Half of the delay is random jitter, so that clients do
+    /// not retry in lockstep.
     pub(crate) async fn back_off(&self, attempt: u32) {
         let wait = (BACK_OFF_MIN * 2_u32.saturating_pow(attempt.min(10))).min(BACK_OFF_MAX);
         let nanos = u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX);

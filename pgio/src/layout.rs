@@ -1,19 +1,19 @@
-//! Geometry and block sizes: what a parity group with so many bytes looks like.
+//! Chooses the geometry and block size of a parity group from the amount of data.
 
 use bb_erasure::{CodecId, ErasureError, Geometry, codec, default_codec};
 use bb_proto::{Member, PG_DATA_BYTES_MAX, PgBody};
 
 use crate::ReadError;
 
-/// Up to here contents are stored as 1+K copies of one block: below it a group's cost is the number
-/// of device operations, not its bytes.
+/// Data up to this size is stored as 1+K copies of one block. For such small groups the cost is the
+/// number of device operations, not bytes.
 pub const COPIES_BYTES_MAX: usize = 32 << 10;
 
 const BLOCK_LOG2_MIN: u32 = 12;
 const FULL_BLOCK_LOG2_MIN: u32 = 17;
 const BLOCK_LOG2_MAX: u32 = 20;
 
-/// Geometry, code and sizes of a parity group to be written.
+/// The geometry, erasure code, block size and chunk size of a parity group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Shape {
     /// N and K.
@@ -34,13 +34,13 @@ fn small(n: impl TryInto<u8>) -> u8 {
     n.try_into().unwrap_or(u8::MAX)
 }
 
-/// log2 of the chunk size: 4 KiB where the mean fragment is below 64 KiB, else 16 KiB.
+/// log2 of the chunk size: 4 KiB if the mean fragment is below 64 KiB, otherwise 16 KiB.
 pub fn chunk_log2_for(used_bytes: usize, fragments: usize) -> u8 {
     if used_bytes / fragments.max(1) < 64 << 10 { 12 } else { 14 }
 }
 
 impl Shape {
-    /// The shape of a full group: blocks of 2 MiB / N, rounded up to a power of two, from 128 KiB
+    /// The layout of a full group: blocks of 2 MiB / N, rounded up to a power of two, from 128 KiB
     /// to 1 MiB.
     pub fn full(geometry: Geometry, chunk_log2: u8) -> Self {
         let log2 = log2_ceil(PG_DATA_BYTES_MAX.div_ceil(geometry.data()))
@@ -48,8 +48,8 @@ impl Shape {
         Self::with(geometry, log2, chunk_log2)
     }
 
-    /// The smallest shape of at most this geometry that holds `used_bytes`: copies of one block for
-    /// little, else N blocks as small as they may be.
+    /// The smallest layout within `geometry` that holds `used_bytes`. Small data gets copies of one
+    /// block; otherwise the layout has N blocks of the smallest sufficient size.
     pub fn fit(geometry: Geometry, used_bytes: usize, chunk_log2: u8) -> Self {
         if used_bytes <= COPIES_BYTES_MAX
             && let Ok(copies) = Geometry::new(1, small(geometry.parity()))
@@ -66,7 +66,8 @@ impl Shape {
         Self { geometry, codec, block_log2, chunk_log2: chunk_log2.clamp(12, block_log2) }
     }
 
-    /// The same with the code that the cluster map names, where this build has it and it fits.
+    /// Switches to the codec that the cluster map names, if this build has it and it suits the
+    /// geometry.
     #[must_use]
     pub fn coded(mut self, wanted: u32) -> Self {
         let wanted = u8::try_from(wanted).map_or(CodecId::REPLICATION, CodecId);
@@ -87,7 +88,7 @@ impl Shape {
     }
 }
 
-/// The parts of a descriptor that matter for reading blocks, checked.
+/// The validated fields of a descriptor that are needed to read blocks.
 #[derive(Clone, Copy, Debug)]
 pub struct BlockLayout<'a> {
     /// Geometry, code, sizes.
@@ -97,10 +98,10 @@ pub struct BlockLayout<'a> {
 }
 
 impl<'a> BlockLayout<'a> {
-    /// From a descriptor's body; `None` for an inline group.
+    /// Extracts the layout from a descriptor's body. Returns `None` for an inline group.
     ///
     /// # Errors
-    /// [`ReadError::Descriptor`] where the numbers contradict each other.
+    /// [`ReadError::Descriptor`] if the fields are inconsistent.
     pub fn of(body: &'a PgBody) -> Result<Option<Self>, ReadError> {
         let PgBody::Blocks { data, parity, codec, block_log2, chunk_log2, members } = body else {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! A parity group with its parity and checksums, ready to be written, also more than once.
+//! A sealed parity group: data, parity and checksums, ready to be written or rewritten.
 
 use bb_erasure::{codec, crc32c, seal};
 use bb_proto::{DeviceId, Member, PgBody, PgDescriptor, PgId};
@@ -19,11 +19,11 @@ pub struct Sealed {
 }
 
 impl Sealed {
-    /// Checksums and encodes in one pass over memory. `data` are N buffers of one block each, zeros
-    /// behind the bytes in use; `parity` are K buffers of at least a block, contents undefined.
+    /// Computes checksums and parity in one pass over memory. `data` is N buffers of one block
+    /// each, zero-padded. `parity` is K buffers of at least one block, with any contents.
     ///
     /// # Errors
-    /// [`WriteError::Erasure`] where counts or lengths do not fit the shape.
+    /// [`WriteError::Erasure`] if the counts or lengths do not match the layout.
     pub fn new(shape: Shape, data: Vec<Buf>, mut parity: Vec<BufMut>) -> Result<Self, WriteError> {
         for buf in &mut parity {
             buf.set_len(shape.block_bytes());
@@ -41,7 +41,7 @@ impl Sealed {
         Ok(Self { shape, blocks, chunk_crcs, member_crcs })
     }
 
-    /// A block, data before parity.
+    /// The block at `index`. Data blocks come before parity blocks.
     pub fn block(&self, index: usize) -> &Buf {
         &self.blocks[index]
     }

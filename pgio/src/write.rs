@@ -1,6 +1,8 @@
-//! Writing: all blocks in parallel. A member that refuses is replaced by another device, on another
-//! node while there are nodes enough; for one that is late, or slow where another would clearly be
-//! faster, another is written beside it, within a budget, and what is durable first counts.
+//! Writes all blocks of a parity group in parallel.
+//!
+//! A device that rejects its block is replaced, by one on another node as long as there are enough
+//! nodes. A put is hedged within a budget if it is overdue, or if it is slow and another device is
+//! clearly faster. The first durable copy wins.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -19,28 +21,28 @@ use crate::io::{PgIo, Place};
 use crate::sealed::Sealed;
 use crate::{Shape, WriteError};
 
-/// Why a device did not take a block.
+/// Why a device did not store a block.
 enum Refusal {
     NoSpace,
     Failed,
-    /// No answer, or its node is down.
+    /// The device did not reply, or its node is down.
     Silent,
-    /// Another device would say the same.
+    /// An error that any other device would return too.
     Final(Failure),
 }
 
-/// A put on its way.
+/// A put in flight.
 struct Flight {
     device: DeviceId,
     began: Instant,
-    /// When it is looked at again.
+    /// When to check it next.
     due: Instant,
-    /// From when on it is late: its device may not answer at all.
+    /// When it becomes overdue, meaning that the device may never reply.
     late_at: Instant,
     late: bool,
 }
 
-/// One block and where it goes.
+/// The puts of one block, and the device that stored it.
 #[derive(Default)]
 struct Slot {
     flights: Vec<Flight>,
@@ -52,7 +54,8 @@ impl Slot {
         self.flights.iter().map(|flight| flight.device).chain(self.done)
     }
 
-    /// True if it needs a device: it has none, or only such as are late.
+    /// True if the block needs a device: it has no put in flight or, with `also_late`, only overdue
+    /// ones.
     fn wants(&self, also_late: bool) -> bool {
         self.done.is_none() && self.flights.iter().all(|flight| also_late && flight.late)
     }
@@ -65,16 +68,16 @@ enum Event {
 
 type Events<'a> = FuturesUnordered<Pin<Box<dyn Future<Output = Event> + 'a>>>;
 
-/// One group on its way.
+/// The state of one group's write.
 struct Round<'a> {
     io: &'a PgIo,
     capability: &'a Capability,
     pg: PgId,
     sealed: &'a Sealed,
     slots: Vec<Slot>,
-    /// Who refused this group for want of room.
+    /// Devices that had no space for this group.
     full: BTreeSet<DeviceId>,
-    /// Devices that are no more, or that the map has taken away.
+    /// Devices that have failed or were removed from the map.
     failed: BTreeSet<DeviceId>,
     silent: BTreeSet<DeviceId>,
     events: Events<'a>,
@@ -82,16 +85,16 @@ struct Round<'a> {
 }
 
 impl PgIo {
-    /// Waits for the parity buffers of a shape.
+    /// Waits for the parity buffers of a layout.
     pub async fn parity_buffers(&self, shape: &Shape) -> Vec<bb_runtime::BufMut> {
         self.take_buffers(&vec![shape.block_bytes(); shape.geometry.parity()]).await
     }
 
-    /// Writes all blocks of a group. Returns when all members have them durably.
+    /// Writes all blocks of a group. Returns when every block is durable.
     ///
     /// # Errors
-    /// [`WriteError`]. Blocks that were written stay behind as orphans, which their members settle
-    /// with home (rule 1).
+    /// [`WriteError`]. Blocks that were written remain as orphans, which their members resolve with
+    /// the home partition (invariant 1, orphan blocks).
     pub async fn write(
         &self,
         capability: &Capability,
@@ -118,13 +121,14 @@ impl PgIo {
             if devices.len() == total {
                 return Ok(sealed.descriptor(pg, &devices));
             }
-            // Fewer blocks that can be had at once beat waiting for who is away.
+            // A smaller geometry that can be written now is better than waiting for offline nodes.
             let geometry = sealed.shape.geometry;
             let fewer = self.usable_geometry(geometry).is_some_and(|g| g.data() < geometry.data());
             if fewer || round.is_full() || self.rt.now() >= give_up {
                 return Err(round.exhausted());
             }
-            // Too few answer: a server restarts, or a map is under way. Ask all of them again.
+            // Too few devices replied: a server may be restarting, or the map changing. Retry all
+            // of them.
             round.silent.clear();
             self.back_off(attempt).await;
             self.view.refresh().await;
@@ -177,7 +181,7 @@ impl PgIo {
                 Code::NoSpace => return Err(Refusal::NoSpace),
                 Code::DeviceFailed => return Err(Refusal::Failed),
                 _ if self.rt.now() >= patience => return Err(Refusal::Silent),
-                // Damaged on its way, or a tick that has not reached the device's node yet.
+                // Busy, corrupted in transit, or the device's node has not seen the tick yet.
                 Code::Busy | Code::Corrupt | Code::SlotAhead => self.back_off(attempt).await,
                 Code::Fenced => {
                     self.view.refresh().await;
@@ -191,7 +195,7 @@ impl PgIo {
 }
 
 impl<'a> Round<'a> {
-    /// Puts until every block is durable somewhere, or nothing more can be done for now.
+    /// Runs until every block is durable or no put is left in flight.
     async fn run(&mut self) -> Result<(), WriteError> {
         self.place_all();
         loop {
@@ -226,7 +230,7 @@ impl<'a> Round<'a> {
         let (io, capability, pg, sealed) = (self.io, self.capability, self.pg, self.sealed);
         let began = io.rt.now();
         let late_at = began + io.devices.put_late(device);
-        // Where the id says which devices a group has, a slow one is waited for.
+        // With deterministic placement the id selects the devices, so a slow one is not hedged.
         let due = match self.placement() {
             Placement::Deterministic => late_at,
             Placement::LeastLoaded => late_at.min(began + Devices::put_slow()),
@@ -248,13 +252,14 @@ impl<'a> Round<'a> {
         let before = slot.flights.len();
         slot.flights.retain(|flight| flight.device != device);
         if slot.done.is_some() || slot.flights.len() == before {
-            // Nobody waits for it any more.
+            // This put was abandoned.
             return Ok(());
         }
         match result {
             Ok(()) => {
                 slot.done = Some(device);
-                // What another device does with it is settled between that and home (rule 1).
+                // The losing devices resolve their orphan blocks with the home partition (invariant
+                // 1).
                 for other in slot.flights.drain(..) {
                     self.io.devices.took_longer(other.device, now.since(other.began), now);
                 }
@@ -286,8 +291,8 @@ impl<'a> Round<'a> {
         true
     }
 
-    /// Puts whose time is up are late: another device gets the block, too, within the budget. So it
-    /// does while a put only takes long and another device would clearly be faster.
+    /// Checks the puts in flight. Hedges those that are overdue, and slow ones for which another
+    /// device is clearly faster. Both are limited by the budget.
     fn look_at_clock(&mut self) {
         let now = self.io.rt.now();
         let (mut slow, mut late, mut any_late) = (Vec::new(), Vec::new(), false);
@@ -330,7 +335,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Another device gets the block beside one that was waited for so long, if it is clearly faster.
+    /// Hedges a put that has taken `waited` so far, if another device is clearly faster.
     fn hedge(&mut self, index: usize, waited: Duration) {
         let now = self.io.rt.now();
         let faster = |other| self.io.devices.is_clearly_faster(other, waited, now);
@@ -341,7 +346,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Who is down by the map that has come is not waited for.
+    /// Stops waiting for devices that the new cluster map shows as down.
     fn look_at_map(&mut self) {
         for index in 0..self.slots.len() {
             let gone = |d: &DeviceId| !matches!(self.io.place(*d), Place::At(..));
@@ -354,13 +359,13 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Devices for so many blocks, apart from those that hold, are given, or refused one. May be too
-    /// few.
+    /// Chooses devices for `count` blocks, excluding those that hold, are receiving or have
+    /// rejected a block of this group. May return fewer.
     fn choose(&self, count: usize) -> Vec<DeviceId> {
         self.choose_of(count, |_| true)
     }
 
-    /// The same of those for which that is true.
+    /// Like [`Self::choose`], restricted to the devices that `may` accepts.
     fn choose_of(&self, count: usize, may: impl Fn(DeviceId) -> bool) -> Vec<DeviceId> {
         let (io, map, now) = (self.io, self.io.view.map(), self.io.rt.now());
         let all = io.candidates();
@@ -386,7 +391,7 @@ impl<'a> Round<'a> {
         if chosen.len() >= count {
             return chosen;
         }
-        // Rather one that refused another group a moment ago than none.
+        // A device that recently rejected another group is better than none.
         choose(&free)
     }
 
@@ -399,7 +404,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// What keeps the blocks apart: the nodes of the map, not those that happen to answer.
+    /// The failure domain. It follows from the nodes in the map, not from those that currently
+    /// reply.
     fn apart(&self, all: &[Candidate]) -> Apart {
         let geometry = self.sealed.shape.geometry;
         let small = |n: usize| u8::try_from(n).unwrap_or(u8::MAX);
@@ -407,7 +413,8 @@ impl<'a> Round<'a> {
         layout.map_or(Apart::Nodes, |layout| layout.apart)
     }
 
-    /// True if it is for want of room: somebody refused, and nobody is silent or away.
+    /// True if the write failed for lack of space: a device was full, and none was unresponsive or
+    /// offline.
     fn is_full(&self) -> bool {
         self.silent.is_empty() && !self.full.is_empty()
     }

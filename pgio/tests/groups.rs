@@ -1,4 +1,4 @@
-//! Writing and reading parity groups against members that refuse, lose, damage and stay silent.
+//! Writes and reads parity groups against members that are full, failed, corrupt or unresponsive.
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod world;
@@ -64,7 +64,8 @@ fn rot_is_found_by_the_reader_and_made_good() {
         let w = world(&rt, 4);
         let contents = pattern(262_144);
         let d = w.write((2, 1), &contents).await.expect("written");
-        // One byte of a chunk, and, in the other block, chunk and checksum alike.
+        // First corrupt one byte of a chunk. Then, in the other block, corrupt a chunk and fix up
+        // its checksum.
         let first = (devices(&d)[0], pg(1), 0);
         w.members.blocks.borrow_mut().get_mut(&first).expect("held").0[5000] ^= 1;
         let (got, reconstructed) = w.read(&d, 0, 262_144).await.expect("reads");
@@ -91,7 +92,7 @@ fn a_block_that_is_damaged_on_the_way_is_not_lost() {
         let contents = pattern(262_144);
         let d = w.write((2, 1), &contents).await.expect("written");
         let all = devices(&d);
-        // One is lost, which is all that parity makes up for.
+        // One block is lost, which uses up the parity.
         w.fault(all[0], Fault::Failed);
         w.fault(all[1], Fault::DamagedOnTheWay(1));
         let (got, reconstructed) = w.read(&d, 0, 262_144).await.expect("reads");
@@ -177,7 +178,8 @@ fn rule_14_degraded_reads_with_short_buffers_end() {
         let contents = Rc::new(pattern(2 << 20));
         let d = w.write((2, 1), &contents).await.expect("written");
         w.fault(devices(&d)[0], Fault::Failed);
-        // Room for three blocks and a little: two readers cannot both have all they need.
+        // Leave space for about three blocks, so that two readers cannot both get all their
+        // buffers.
         let mut held = Vec::new();
         while w.pool.stats().used_bytes < (POOL_BYTES as u64) - (4 << 20) {
             held.push(w.pool.try_alloc(1 << 20).expect("room"));
@@ -206,7 +208,7 @@ fn rule_14_small_reads_that_meet_damage_hold_nothing_while_they_wait_for_more() 
         let contents = Rc::new(pattern(2 << 20));
         let d = w.write((2, 1), &contents).await.expect("written");
         w.fault(devices(&d)[0], Fault::Failed);
-        // Together they take all that reads may have before any of them knows.
+        // Together the readers use the whole read budget before any of them sees the failure.
         let readers: Vec<_> = (0..64)
             .map(|n| {
                 let (w, d, contents) = (w.clone(), d.clone(), contents.clone());

@@ -1,4 +1,4 @@
-//! Parity groups over several nodes: where blocks go, and what a dead or slow node costs.
+//! Parity groups across several nodes: block placement, and the cost of a dead or slow node.
 
 mod world;
 
@@ -52,14 +52,14 @@ fn a_group_that_does_not_fit_the_nodes_that_answer_is_refused_rather_than_double
         let wanted = Geometry::new(3, 1).expect("valid");
         let started = rt.now();
         let refused = w.write((3, 1), &pattern(100_000)).await;
-        // There is room: nobody has refused for want of it.
+        // Not `NoSpace`: no device reported that it is full.
         assert!(matches!(refused, Err(WriteError::Unreachable)), "{refused:?}");
         assert!(rt.now().since(started) < Duration::from_secs(1), "no waiting for the dead");
         let now = w.io.usable_geometry(wanted).expect("three nodes");
         assert_eq!((now.data(), now.parity()), (2, 1));
         let d = w.write_as(2, (2, 1), &pattern(100_000)).await.expect("written");
         assert_eq!(nodes_of(&d, 4), BTreeSet::from([1, 3, 4]));
-        // It comes back by itself.
+        // The node is used again without intervention.
         w.members.faults.borrow_mut().clear();
         rt.sleep(Duration::from_secs(20)).await;
         assert_eq!(w.io.usable_geometry(wanted), Some(wanted));
@@ -112,7 +112,7 @@ fn a_client_writes_into_its_own_slice_and_reads_from_all() {
 fn a_node_that_dies_under_a_put_is_replaced_long_before_the_put_times_out() {
     run(5, |rt| async move {
         let w = world_of(&rt, 5, 5);
-        // No answer at all: not even a broken connection.
+        // No reply at all, not even a broken connection.
         node_fault(&w, 3, Fault::Silent);
         for sequence in 0..20 {
             let started = rt.now();
@@ -124,8 +124,8 @@ fn a_node_that_dies_under_a_put_is_replaced_long_before_the_put_times_out() {
     });
 }
 
-/// Blocks on the fourth of four nodes with two devices each, whose puts take so long, after four
-/// writers that know nothing have written fifty groups each.
+/// Four writers without latency history write fifty groups each to four nodes with two devices
+/// each. Puts to the fourth node take `slow_ms`. Returns the number of blocks on that node.
 async fn on_a_slow_node(rt: &Rt, slow_ms: u64) -> (Rc<World>, usize) {
     let w = Rc::new(world_of(rt, 4, 8));
     node_fault(&w, 4, Fault::Slow(slow_ms));
@@ -160,7 +160,7 @@ fn a_slow_node_gets_few_blocks_of_those_who_may_choose() {
 fn nobody_waits_for_a_slow_node_when_others_are_clearly_faster() {
     run(21, |rt| async move {
         let started = rt.now();
-        // Not late: it would answer in time.
+        // Slow but not overdue: the node would reply in time.
         let (w, on_it) = on_a_slow_node(&rt, 900).await;
         let took = rt.now().since(started);
         let stats = w.io.stats();
@@ -196,7 +196,7 @@ fn a_map_that_says_the_node_is_down_ends_the_wait_for_its_put() {
     run(6, |rt| async move {
         let w = world_of(&rt, 4, 4);
         node_fault(&w, 2, Fault::Silent);
-        // All nodes are needed, so that no device is left to try meanwhile; the next map says why.
+        // All nodes are needed, so there is no spare device. The next map shows the node as down.
         let next = w.changed(|map| map.nodes[1].state = 1);
         *w.map.next.borrow_mut() = Some(next);
         let started = rt.now();
@@ -234,7 +234,7 @@ fn a_member_that_answers_after_all_wins_against_its_reconstruction() {
         let d = w.write((4, 2), &contents).await.expect("written");
         let all = devices(&d);
         w.fault(all[0], Fault::Slow(25));
-        // Who would have to help is slower still.
+        // The reconstruction sources are slower still.
         (1..6).for_each(|at| w.fault(all[at], Fault::Slow(500)));
         let (got, reconstructed) = w.read(&d, 0, 100).await.expect("reads");
         assert!(got == contents[..100] && reconstructed == 0);
@@ -249,7 +249,7 @@ fn hedged_reads_stay_within_five_percent_under_a_stalled_device() {
         let w = Rc::new(world_of(&rt, 6, 6));
         let contents = Rc::new(pattern(500_000));
         let d = Rc::new(w.write((4, 2), &contents).await.expect("written"));
-        // Late, but never silent: nothing tells that it is dead.
+        // Slow but responsive, so the device is never considered dead.
         w.fault(devices(&d)[0], Fault::Slow(400));
         let readers: Vec<_> = (0..4)
             .map(|reader| {
@@ -282,7 +282,7 @@ fn nobody_is_hedged_when_all_are_equally_slow() {
         for _ in 0..20 {
             w.read(&d, 0, 500_000).await.expect("reads");
         }
-        // From one moment to the next, and again once that is known.
+        // All devices become slow at once. Later reads run with the new latency measured.
         (0..6).for_each(|device| w.fault(device, Fault::Slow(300)));
         for _ in 0..20 {
             assert!(w.read(&d, 0, 500_000).await.expect("reads").0 == contents);
@@ -382,7 +382,7 @@ fn rule_14_a_hedge_takes_only_buffers_that_are_free() {
         let d = w.write((2, 1), &contents).await.expect("written");
         w.fault(devices(&d)[0], Fault::Slow(300));
         let mut held = Vec::new();
-        // Room for what is wanted, and for no more.
+        // Leave space only for the wanted blocks.
         while w.pool.stats().used_bytes < world::POOL_BYTES as u64 - (2 << 20) {
             held.push(w.pool.try_alloc(1 << 20).expect("room"));
         }

@@ -1,4 +1,5 @@
-//! Getting chunks of blocks, from their members or computed from the others.
+//! The general read path, including degraded reads: fetches chunks from their members, and
+//! reconstructs unavailable ones from the other blocks.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,32 +17,33 @@ pub use crate::get::Want;
 use crate::io::{PgIo, Place};
 use crate::layout::BlockLayout;
 
-/// How to read.
+/// Options for a read.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadOptions {
-    /// A member that does not hold its block counts as missing. For when home has confirmed the
-    /// descriptor; before that the fragment map may be out of date (rule 4).
+    /// Treat a member that does not hold its block as missing. Set this only after the home
+    /// partition has confirmed the descriptor. Until then the fragment map may be stale (invariant
+    /// 4, block identity).
     pub stale_is_missing: bool,
 }
 
-/// What happened on the way.
+/// The problems that a successful read encountered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadReport {
     /// Blocks that were reconstructed, in whole or in part.
     pub reconstructed: u32,
-    /// Members that did not give what they should hold, for repair.
+    /// Members whose block was missing or corrupt, for repair.
     pub suspects: Vec<DeviceId>,
 }
 
 impl ReadReport {
-    /// Adds what another read reported.
+    /// Merges the report of another read.
     pub fn add(&mut self, other: Self) {
         self.reconstructed += other.reconstructed;
         self.suspects.extend(other.suspects);
     }
 }
 
-/// A request that is late, and that the caller of [`PgIo::instead`] goes on waiting for.
+/// A slow request that the caller of [`PgIo::hedge_read`] is still waiting for.
 #[derive(Clone, Copy)]
 pub(crate) struct Awaited {
     /// Index of its block.
@@ -50,33 +52,34 @@ pub(crate) struct Awaited {
     pub began: Instant,
 }
 
-/// What is known of each block during one attempt.
+/// The state of each block during one read attempt.
 pub(crate) struct Attempt<'a> {
     pub io: &'a PgIo,
     pub capability: &'a Capability,
     pub pg: PgId,
     pub layout: &'a BlockLayout<'a>,
     pub options: ReadOptions,
-    /// A block may be fetched twice: what was asked for, and what a reconstruction needs.
+    /// The data received, by block index. A block may be fetched twice: once for the caller and
+    /// once for a reconstruction.
     pub held: BTreeMap<usize, Vec<(Range<u16>, Buf)>>,
     pub missed: BTreeMap<usize, Miss>,
 }
 
-/// One attempt ended without a result.
+/// Why an attempt ended without a result.
 pub(crate) enum Stop {
-    /// Members are silent: try later.
+    /// Members are unresponsive. Retry later.
     Later,
-    /// Buffers are short: give back all, then take what a reconstruction needs in one go.
+    /// Out of buffers. Release all of them, then allocate everything for a reconstruction at once.
     Buffers,
     Final(ReadError),
 }
 
 impl PgIo {
-    /// Chunks of blocks, in the order of `wants`, which name each block once. Reconstructs what is
-    /// missing as long as N blocks of the group can be had.
+    /// Reads the chunks in `wants`, which must name each block at most once, and returns them in
+    /// that order. Reconstructs missing chunks as long as N blocks of the group are available.
     ///
     /// # Errors
-    /// [`ReadError`]. Never wrong bytes.
+    /// [`ReadError`]. Corrupt data is never returned.
     pub(crate) async fn gather(
         &self,
         capability: &Capability,
@@ -95,7 +98,7 @@ impl PgIo {
         }
         let map = self.view.map();
         if layout.members.iter().any(|member| map.device(member.device).is_none()) {
-            // Its writer knows a newer one.
+            // The group's writer had a newer cluster map.
             self.view.refresh().await;
         }
         let give_up = self.rt.now() + self.limits.give_up;
@@ -123,8 +126,8 @@ impl PgIo {
         Err(ReadError::Unreachable)
     }
 
-    /// What a request that is late shall bring, from others. Nothing where that takes another attempt,
-    /// or buffers that must be waited for.
+    /// Hedges a slow request by reconstructing its chunks from other blocks. Returns `None` if that
+    /// would need another attempt or a wait for buffers.
     pub(crate) async fn instead(
         &self,
         capability: &Capability,
@@ -146,16 +149,16 @@ impl PgIo {
 
 /// Memory for a reconstruction.
 enum Buffers {
-    /// For all sources, then for all results.
+    /// Buffers for all sources, followed by those for all results.
     All(Vec<BufMut>),
-    /// For some of the results; what else it takes must be free.
+    /// Buffers for some of the results. The rest must be available without waiting.
     Outputs(Vec<BufMut>),
 }
 
 pub(crate) type Done = (Vec<Buf>, ReadReport);
 
 impl<'a> Attempt<'a> {
-    /// Straight from the members; where one misses or is late, from the others.
+    /// Reads from the members directly, and reconstructs the blocks of missing or slow ones.
     async fn run(&mut self, wants: &'a [Want], awaited: Option<Awaited>) -> Result<Done, Stop> {
         let is_awaited = |want: &&Want| awaited.is_some_and(|a| a.index == want.index);
         let (asked, wanted): (Vec<&Want>, Vec<&Want>) = wants.iter().partition(is_awaited);
@@ -163,7 +166,8 @@ impl<'a> Attempt<'a> {
             wanted.into_iter().partition(|want| self.is_away(want.index));
         let mut sizes: Vec<usize> = here.iter().map(|want| want.bytes(self.layout)).collect();
         if let Some(range) = away.first().map(|_| hull(away.iter().copied())) {
-            // What is known to miss is computed from the start: with buffers that are taken now.
+            // Blocks known to be missing are reconstructed from the start, so allocate for that
+            // now.
             let bytes = usize::from(range.end - range.start) << self.layout.shape.chunk_log2;
             sizes.extend(vec![bytes; self.sources(&here, &range) + away.len()]);
         }
@@ -181,7 +185,7 @@ impl<'a> Attempt<'a> {
             self.launch(&mut race, want.clone(), sink);
         }
         match self.run_race(&mut race).await {
-            // What is missing is waited for below, with all these blocks in hand.
+            // Mutant: wait below for the missing buffers while holding these blocks.
             #[cfg(feature = "planted")]
             Err(Stop::Buffers) if self.io.hold_and_wait.get() => {}
             result => result?,
@@ -209,8 +213,8 @@ impl<'a> Attempt<'a> {
         Ok((bufs.ok_or(Stop::Later)?, self.report(reconstructed)))
     }
 
-    /// True if the member is not asked: the map has its node as down, or has given the device up,
-    /// or it did not answer a moment ago and others can make up for it.
+    /// True if the member should be skipped. Either the map shows its node as down or its device as
+    /// failed, or it was unresponsive recently and enough other blocks are available.
     fn is_away(&mut self, index: usize) -> bool {
         let device = self.layout.members[index].device;
         let miss = match self.io.place(device) {
@@ -228,7 +232,7 @@ impl<'a> Attempt<'a> {
         true
     }
 
-    /// True if one more member may miss.
+    /// True if the group can tolerate one more missing member.
     fn can_spare(&self) -> bool {
         let (map, now) = (self.io.view.map(), self.io.rt.now());
         let well = (0..self.layout.members.len()).filter(|index| {
@@ -240,14 +244,15 @@ impl<'a> Attempt<'a> {
         well.count() >= self.layout.shape.geometry.data()
     }
 
-    /// How many blocks must be asked for besides those that are.
+    /// The number of extra blocks that a reconstruction of `range` must fetch.
     fn sources(&self, asked: &[&Want], range: &Range<u16>) -> usize {
         let covers = |have: &Range<u16>| have.start <= range.start && range.end <= have.end;
         let have = asked.iter().filter(|want| covers(&want.chunks)).count();
         self.layout.shape.geometry.data().saturating_sub(have)
     }
 
-    /// With buffers for N sources and all wanted blocks taken at once, while holding none.
+    /// Reconstructs with buffers for N sources and all wanted blocks. They are allocated together
+    /// while no other buffer is held.
     async fn rebuild_all(&mut self, wants: &[Want]) -> Result<Done, Stop> {
         for index in 0..self.layout.members.len() {
             match self.io.place(self.layout.members[index].device) {
@@ -269,7 +274,7 @@ impl<'a> Attempt<'a> {
         Ok((bufs, self.report(u32::try_from(reconstructed).unwrap_or(u32::MAX))))
     }
 
-    /// The chunks `range` of the blocks `missing`, out of those of N others.
+    /// Reconstructs the chunks `range` of the blocks `missing` from N other blocks.
     async fn reconstruct(
         &mut self,
         missing: &[usize],
@@ -280,7 +285,7 @@ impl<'a> Attempt<'a> {
         let bytes = usize::from(range.end - range.start) << self.layout.shape.chunk_log2;
         let have = (0..geometry.total()).filter(|i| self.find(*i, range).is_some()).count();
         let need = geometry.data().saturating_sub(have);
-        // Everybody else, data first: what is there need not be computed.
+        // The remaining members, data blocks first, because those need no decoding.
         let mut others: Vec<Want> = (0..geometry.total())
             .filter(|i| self.find(*i, range).is_none() && !self.missed.contains_key(i))
             .map(|index| Want { index, chunks: range.clone() })
@@ -288,7 +293,7 @@ impl<'a> Attempt<'a> {
         if others.len() < need {
             return Err(self.too_few());
         }
-        // Those that did not answer a moment ago come last.
+        // Recently unresponsive members come last.
         let (map, now) = (self.io.view.map(), self.io.rt.now());
         others.sort_by_key(|want| {
             let device = self.layout.members[want.index].device;
@@ -344,8 +349,8 @@ impl<'a> Attempt<'a> {
         missing.iter().map(take).collect::<Option<Vec<Buf>>>().ok_or(Stop::Later)
     }
 
-    /// A whole computed block must have the checksum that its writer gave it: else one of the
-    /// sources was wrong from the start.
+    /// Checks a fully reconstructed block against the writer's checksum. A mismatch means that one
+    /// of the sources was written wrong.
     fn check_computed(&self, index: usize, range: &Range<u16>, block: &Buf) -> Result<(), Stop> {
         if *range != (0..self.layout.chunks()) {
             return Ok(());
@@ -358,7 +363,8 @@ impl<'a> Attempt<'a> {
         Err(Stop::Final(ReadError::Lost { missing: parity + 1, parity }))
     }
 
-    /// Fetches `first`, and for each that misses the next of `spare`, until `enough` have come.
+    /// Fetches `first`, replacing each failure with the next of `spare`, until `enough` have
+    /// arrived.
     async fn fetch(&mut self, first: Vec<(Want, BufMut)>, spare: &mut Vec<Want>, enough: usize) {
         let (io, capability, pg, layout) = (self.io, self.capability, self.pg, self.layout);
         let get = |want: Want, sink| async move {
@@ -416,7 +422,8 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Too few blocks: for good, if more are lost than parity makes up for.
+    /// The outcome when too few blocks are available. It is final if more are lost than parity can
+    /// reconstruct.
     fn too_few(&self) -> Stop {
         let lost = |miss: &&Miss| matches!(miss, Miss::Lost | Miss::Stale);
         let missing = self.missed.values().filter(lost).count();
@@ -427,10 +434,10 @@ impl<'a> Attempt<'a> {
         Stop::Later
     }
 
-    /// Of an attempt that has all that was wanted; counted here.
+    /// Builds the report of a successful attempt and updates the statistics.
     fn report(&self, reconstructed: u32) -> ReadReport {
         self.io.count(|stats| stats.reconstructed += u64::from(reconstructed));
-        // One that is only away, or did not answer, may still have its block.
+        // An offline or unresponsive member may still have its block.
         let suspects = self
             .missed
             .iter()
@@ -440,7 +447,7 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// The chunks from the first that is wanted to the last.
+/// The smallest range of chunks that covers all of `wants`.
 pub(crate) fn hull<'a>(wants: impl IntoIterator<Item = &'a Want>) -> Range<u16> {
     let mut wants = wants.into_iter().map(|want| want.chunks.clone());
     let first = wants.next().unwrap_or(0..0);

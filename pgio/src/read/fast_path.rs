@@ -1,5 +1,5 @@
-//! The usual small read: one stretch of one block, whose member is well. It is asked for as if nothing
-//! could go wrong, and takes little memory; where something does, [`PgIo::gather`] takes over.
+//! The fast path for small reads: one range of one block on a healthy member. It sends a single
+//! request and uses little memory. On any problem, [`PgIo::gather`] takes over.
 
 use std::future::Future;
 use std::ops::Range;
@@ -18,18 +18,18 @@ use crate::get::Want;
 use crate::io::{PgIo, Place};
 use crate::layout::BlockLayout;
 
-/// What was asked for, and where in it the wanted bytes lie.
+/// A single-request read: the chunks or pages to fetch, and the wanted bytes within them.
 struct Lone<'a> {
     layout: BlockLayout<'a>,
     want: Want,
-    /// Pages of the only chunk; empty where it is whole chunks.
+    /// Pages of the single chunk. Empty if whole chunks are read.
     pages: Range<u8>,
-    /// In the block, in bytes.
+    /// The wanted byte range in the block.
     part: Range<usize>,
 }
 
 impl Lone<'_> {
-    /// Of the block, in bytes: what comes.
+    /// The byte range of the block that the reply contains.
     fn asked(&self) -> Range<usize> {
         let chunks = &self.want.chunks;
         let (log2, at) = (self.layout.shape.chunk_log2, usize::from(chunks.start));
@@ -40,12 +40,12 @@ impl Lone<'_> {
         page(self.pages.start)..page(self.pages.end)
     }
 
-    /// The wanted bytes of what begins at `from` in the block.
+    /// Slices the wanted bytes out of a buffer that starts at offset `from` in the block.
     fn cut(&self, buf: &Buf, from: usize) -> Buf {
         buf.slice(self.part.start - from..self.part.end - from)
     }
 
-    /// The same where all chunks came from others.
+    /// Slices the wanted bytes out of the whole chunks that the general path returned.
     fn cut_done(&self, (mut bufs, report): Done) -> Option<(Buf, ReadReport)> {
         let from = usize::from(self.want.chunks.start) << self.layout.shape.chunk_log2;
         Some((self.cut(&bufs.pop()?, from), report))
@@ -53,9 +53,11 @@ impl Lone<'_> {
 }
 
 impl PgIo {
-    /// `len` bytes from `pg_offset` of the group's data, if these lie in one block, its member is well,
-    /// and nothing has to be waited for before it is asked. The same future gives nothing where more
-    /// than one answer is needed. Either way, [`PgIo::fetch`] does it then.
+    /// Reads `len` bytes at `pg_offset` of the group's data on the fast path.
+    ///
+    /// Returns `None` unless the range is in one block, its member is healthy, and the request can
+    /// be sent without waiting. The future yields `None` if one reply is not enough. In both cases,
+    /// fall back to [`PgIo::fetch`].
     pub fn fetch_at_once<'a>(
         &'a self,
         capability: &'a Capability,
@@ -74,7 +76,7 @@ impl PgIo {
         Some(got.map(|got| got.ok().flatten().map(|(buf, _)| buf)))
     }
 
-    /// The bytes `part` of the block `index`.
+    /// Reads the byte range `part` of block `index`.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -94,14 +96,14 @@ impl PgIo {
         }
         let lone = Lone::new(*layout, index, part);
         let wants = std::slice::from_ref(&lone.want);
-        // In memory of its own: the usual read does without.
+        // Boxed to keep the fast path's future small.
         let done = Box::pin(self.gather(capability, pg, layout, wants, options)).await?;
         lone.cut_done(done).ok_or(ReadError::Unreachable)
     }
 
-    /// The usual way; nothing where something has to be waited for before. Nothing comes of it where it
-    /// takes more: everything that was held is given back then, since what it takes is waited for
-    /// (rule 14).
+    /// Starts a fast-path read, or returns `None` if it would have to wait first. The future yields
+    /// `None` if the general path is needed. It releases all buffers first, because that path waits
+    /// for buffers (invariant 14, no deadlock when full).
     fn lone<'a>(
         &'a self,
         capability: &'a Capability,
@@ -130,7 +132,7 @@ impl PgIo {
         let late = self.devices.read_late(device);
         let mut call = self.caller.call(&address, request);
         Some(async move {
-            // Held until then.
+            // Hold both until the read completes.
             let _ = (&permit, &under_way);
             let answer = match self.rt.timeout(late, &mut call).await {
                 Ok(answer) => answer,
@@ -143,8 +145,8 @@ impl PgIo {
         })
     }
 
-    /// The member that was asked at `began` is late: others are asked as well, if they can be at once;
-    /// whoever is first counts.
+    /// Hedges the request sent at `began`, if that is possible without waiting. The first result
+    /// wins.
     async fn with_others(
         &self,
         capability: &Capability,
@@ -158,7 +160,7 @@ impl PgIo {
         let awaited = Awaited { index: lone.want.index, began };
         let others = self.instead(capability, pg, &lone.layout, wants, options, awaited);
         match select(call, pin!(others)).await {
-            // Where it failed, nobody goes on with what others were asked: they wait for it, too.
+            // If the reply is an error, drop the hedge too: it is still counting on this request.
             Either::Left((answer, _)) => {
                 Ok(self.take(lone, began, answer).map(|buf| (buf, ReadReport::default())))
             }
@@ -166,7 +168,7 @@ impl PgIo {
         }
     }
 
-    /// The wanted bytes of an answer, if it is as it should be.
+    /// Verifies a reply and returns the wanted bytes.
     fn take(
         &self,
         lone: &Lone<'_>,
@@ -195,7 +197,7 @@ impl<'a> Lone<'a> {
     }
 }
 
-/// The pages that a part of a block touches, where they are not a whole chunk or more.
+/// The pages that a range of a block touches, or `None` unless they are a proper part of one chunk.
 fn pages_of(part: &Range<usize>, chunk_log2: u8) -> Option<Range<u8>> {
     let chunk = part.start >> chunk_log2;
     let inside = part.start - (chunk << chunk_log2)..part.end - (chunk << chunk_log2);

@@ -1,11 +1,13 @@
-//! One read against the clock: what is wanted is asked for at once; what misses, or is late, is made
-//! up for by others; what is complete first counts.
+//! Hedged reads. All wanted blocks are requested at once. A missing or slow block is reconstructed
+//! from others, and the first complete result wins.
 //!
-//! A member that misses (its node is down, it refuses, it does not answer) is made up for at once,
-//! whatever that costs. A member that is only late is made up for within the budget, and only where
-//! buffers are free: a read that waits for buffers while it holds some could wait for ever (rule 14).
-//! An answer that is not waited for any more keeps its buffer until it comes, or until its connection
-//! ends: that is the transport's part of rule 6.
+//! A missing member (node down, error, no reply) triggers reconstruction immediately, whatever the
+//! cost. A member that is merely slow is hedged only within the budget and only if buffers are
+//! free. A read that waits for buffers while holding some could deadlock (invariant 14, no deadlock
+//! when full).
+//!
+//! An abandoned request keeps its buffer until the reply arrives or the connection closes. That is
+//! the transport's part of invariant 6 (late transfers).
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -21,10 +23,10 @@ use super::degraded::{Attempt, Awaited, Stop, hull};
 use crate::get::{Miss, Want};
 use crate::io::Place;
 
-/// A member that is late for so long may be on a node that is dead: the map will say so.
+/// After this long without a reply, the member's node may be dead, so the cluster map is refreshed.
 const ASK_MAP_AFTER: Duration = Duration::from_secs(1);
 
-/// What comes next.
+/// A completed request or map refresh.
 enum Event {
     Got(usize, Want, Result<Buf, Miss>),
     MapIsNew,
@@ -32,11 +34,11 @@ enum Event {
 
 type Events<'a> = FuturesUnordered<Pin<Box<dyn Future<Output = Event> + 'a>>>;
 
-/// A request on its way.
+/// A request in flight.
 struct Flight {
     want: Want,
     began: Instant,
-    /// When it is looked at again.
+    /// When to check it next.
     due: Instant,
     late: bool,
 }
@@ -48,13 +50,13 @@ pub(crate) struct Race<'a> {
     next: usize,
     events: Events<'a>,
     asking_map: bool,
-    /// No buffers for what has to be made up for.
+    /// A required reconstruction could not get its buffers.
     short: bool,
-    /// Buffers for what is computed.
+    /// Buffers for reconstructed blocks.
     pub outputs: Vec<BufMut>,
-    /// Buffers for what it is computed from, as far as they were taken beforehand.
+    /// Preallocated buffers for reconstruction sources.
     pub sources: Vec<BufMut>,
-    /// A late member is being made up for.
+    /// True once a slow member has been hedged.
     pub hedged: bool,
 }
 
@@ -73,26 +75,26 @@ impl<'a> Race<'a> {
         }
     }
 
-    /// True if the block was asked for in vain so far, or these chunks of it are on their way.
+    /// True if the block has an overdue request, or these chunks of it are in flight.
     fn has_asked(&self, index: usize, chunks: &Range<u16>) -> bool {
         let mut flights = self.flights.values().filter(|flight| flight.want.index == index);
         flights.any(|flight| flight.late || flight.want.chunks == *chunks)
     }
 }
 
-/// What is missing, and what it takes to compute it.
+/// The missing blocks, and what is needed to reconstruct them.
 struct Lack {
-    /// Wanted blocks that are neither here nor expected in time.
+    /// Wanted blocks that have not arrived and are not expected in time.
     lost: Vec<Want>,
     range: Range<u16>,
-    /// Blocks that must still be asked for.
+    /// Number of blocks that must still be requested.
     more: usize,
-    /// Some of them miss for good, not only for now.
+    /// True if some of the blocks have failed rather than being slow.
     certain: bool,
 }
 
 impl<'a> Attempt<'a> {
-    /// Sends a request into the race.
+    /// Sends a request as part of the read.
     pub(crate) fn launch(&self, race: &mut Race<'a>, want: Want, sink: BufMut) {
         let (io, capability, pg, layout) = (self.io, self.capability, self.pg, self.layout);
         let (now, number) = (io.rt.now(), race.next);
@@ -106,8 +108,8 @@ impl<'a> Attempt<'a> {
         }));
     }
 
-    /// A request that somebody else has sent and waits for: it is late like any other, but its answer
-    /// does not come here.
+    /// Tracks a request that the caller sent and is waiting for. It becomes overdue like any other,
+    /// but its reply is not delivered here.
     pub(crate) fn watch(race: &mut Race<'a>, want: Want, awaited: &Awaited) {
         let flight = Flight { want, began: awaited.began, due: awaited.began, late: false };
         race.flights.insert(race.next, flight);
@@ -115,7 +117,7 @@ impl<'a> Attempt<'a> {
         race.events.push(Box::pin(std::future::pending()));
     }
 
-    /// Runs until all wants are here or can be computed, or nothing more can come.
+    /// Runs until every wanted block has arrived or can be reconstructed, or no request is left.
     pub(crate) async fn run_race(&mut self, race: &mut Race<'a>) -> Result<(), Stop> {
         loop {
             if let Some(lack) = self.lack(race) {
@@ -161,7 +163,8 @@ impl<'a> Attempt<'a> {
         self.check_final()
     }
 
-    /// What misses, given what is on its way in time. `None` where nothing does.
+    /// Determines what is missing, counting on requests that are not overdue. Returns `None` if
+    /// nothing is missing.
     fn lack(&self, race: &Race<'a>) -> Option<Lack> {
         let in_time = |want: &Want| {
             race.flights.values().any(|f| !f.late && f.want.index == want.index)
@@ -181,7 +184,7 @@ impl<'a> Attempt<'a> {
         Some(Lack { lost, range, more, certain })
     }
 
-    /// True if a request is on its way in time that brings these chunks of the block.
+    /// True if a request for these chunks of the block is in flight and not overdue.
     fn comes(&self, race: &Race<'a>, index: usize, range: &Range<u16>) -> bool {
         let covers = |have: &Range<u16>| have.start <= range.start && range.end <= have.end;
         let in_time = |f: &Flight| !f.late && f.want.index == index && covers(&f.want.chunks);
@@ -197,7 +200,7 @@ impl<'a> Attempt<'a> {
         race.wants.iter().all(|want| self.has(want) || lost.contains(want))
     }
 
-    /// Asks others for what is lost: as many as it takes, or none.
+    /// Requests the sources for a reconstruction: all that are needed, or none.
     fn make_up(&mut self, race: &mut Race<'a>, lack: &Lack) {
         let (map, now) = (self.io.view.map(), self.io.rt.now());
         let mut spare: Vec<usize> = (0..self.layout.members.len())
@@ -207,7 +210,7 @@ impl<'a> Attempt<'a> {
                     && !race.has_asked(*index, &lack.range)
             })
             .collect();
-        // Those that answer, data before parity: what is there need not be computed.
+        // Prefer responsive members, then data blocks, because those need no decoding.
         let device = |index: usize| self.layout.members[index].device;
         spare.sort_by_key(|index| (self.io.devices.is_silent(&map, device(*index), now), *index));
         if spare.len() < lack.more {
@@ -239,7 +242,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Requests whose time is up are late, unless all are.
+    /// Marks requests past their hedge delay as overdue, unless all devices are slow.
     fn look_at_clock(&self, race: &mut Race<'a>) {
         let (io, now) = (self.io, self.io.rt.now());
         let mut ask_map = false;
@@ -247,7 +250,8 @@ impl<'a> Attempt<'a> {
             let device = self.layout.members[flight.want.index].device;
             let waited = now.since(flight.began);
             ask_map |= waited >= ASK_MAP_AFTER;
-            // A slow network or a loaded cluster is not this device's fault; but not for ever.
+            // A slow network or a loaded cluster is not this device's fault. The exemption is
+            // time-limited.
             let all = waited < ASK_MAP_AFTER && io.devices.all_late(device, flight.began, now);
             flight.late |= !all;
             flight.due = now + waited.max(Duration::from_millis(1));
@@ -261,7 +265,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Who is down by the map that has come is not waited for.
+    /// Stops waiting for members that the new cluster map shows as down.
     fn look_at_map(&mut self, race: &mut Race<'a>) {
         for flight in race.flights.values() {
             let index = flight.want.index;

@@ -16,23 +16,23 @@ use crate::io::{PgIo, Place, Primary, partition_lost, while_current};
 use crate::layout::BlockLayout;
 use degraded::{ReadOptions, ReadReport, Want};
 
-/// How often inline bytes that came damaged are asked for again.
+/// Number of retries for inline data that fails its checksum.
 const DAMAGED_TRIES: u32 = 2;
 
-/// Bytes of a group's data.
+/// A contiguous range of a group's data.
 #[derive(Clone, Debug)]
 pub struct Piece {
-    /// Where they lie in the group's data, in bytes.
+    /// Offset in the group's data, in bytes.
     pub pg_offset: usize,
     /// The bytes.
     pub bytes: Buf,
 }
 
 impl PgIo {
-    /// Reads `out.len()` bytes from `pg_offset` of the group's data.
+    /// Reads `out.len()` bytes at `pg_offset` of the group's data.
     ///
     /// # Errors
-    /// [`ReadError`]; `out` is undefined then.
+    /// [`ReadError`]. The contents of `out` are then undefined.
     pub async fn read(
         &self,
         capability: &Capability,
@@ -49,7 +49,8 @@ impl PgIo {
         Ok(report)
     }
 
-    /// The same without a copy: the range comes in pieces of at most one block, in order.
+    /// Like [`Self::read`], without a copy. Returns the range as slices of at most one block each,
+    /// in order.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -98,7 +99,7 @@ impl PgIo {
         Ok((wants.iter().zip(bufs).map(cut).collect(), report))
     }
 
-    /// True if a data block of the group is known to be out of reach, and can be computed from others.
+    /// True if a data block of the group is known to be unavailable and can be reconstructed.
     pub fn lacks_data(&self, descriptor: &PgDescriptor) -> bool {
         let PgBody::Blocks { data, members, .. } = &descriptor.body else { return false };
         let (map, now, data) = (self.view.map(), self.rt.now(), usize::from(*data));
@@ -110,8 +111,9 @@ impl PgIo {
             && members.iter().filter(|member| !away(member)).count() >= data
     }
 
-    /// The same stretch, of whole chunks, of every data block, which `pg_offset` names in one of them:
-    /// to compute it for one block takes the others, so that all together cost no more.
+    /// Reads the same chunk-aligned range from every data block. `pg_offset` locates the range in
+    /// any one of them. Reconstructing one block needs the others, so in a degraded group this
+    /// costs no more than reading one.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -142,7 +144,7 @@ impl PgIo {
         Ok(wants.iter().zip(bufs).map(piece).collect())
     }
 
-    /// All bytes of an inline group, from its home partition.
+    /// Reads all data of an inline group from its home partition.
     async fn inline(
         &self,
         capability: &Capability,
@@ -182,7 +184,8 @@ impl PgIo {
                         bytes.filter(|b| b.len() == len && (crc32c(b) == crc || self.trusts()));
                     match good {
                         Some(bytes) => return Ok(bytes),
-                        // Damaged on its way, or at home: there is no other copy to ask for.
+                        // Corrupted in transit or at the home partition. There is no other copy to
+                        // try.
                         None if attempt < DAMAGED_TRIES => {}
                         None => return Err(ReadError::Lost { missing: 1, parity: 0 }),
                     }

@@ -1,4 +1,4 @@
-//! Pieces of one block that lie apart, in one request: for somebody who reads ahead.
+//! Vectored reads: several non-contiguous ranges of one block in one request. Used by readahead.
 
 use std::ops::Range;
 
@@ -11,13 +11,15 @@ use crate::io::{PgIo, Place};
 use crate::layout::BlockLayout;
 use crate::read::Piece;
 
-/// Chunks of a block, first and end.
+/// A range of chunks in a block.
 type Run = Range<usize>;
 
 impl PgIo {
-    /// Bytes of a group's data, in `ranges` that are sorted, apart from each other, and all in one
-    /// block: one piece for each. Nothing is tried twice or computed from other blocks: where this
-    /// gives nothing, [`PgIo::fetch`] says why, or has the bytes.
+    /// Reads `ranges` of a group's data and returns one slice for each. The ranges must be sorted,
+    /// disjoint and in one block.
+    ///
+    /// Does not retry or reconstruct. If it returns `None`, use [`PgIo::fetch`] to get the data or
+    /// the error.
     pub async fn fetch_scattered(
         &self,
         capability: &Capability,
@@ -94,7 +96,8 @@ impl PgIo {
     }
 }
 
-/// The chunks that hold these ranges of a block that begins at `base`. Neighbours become one run.
+/// The runs of chunks that cover these ranges of a block that starts at `base`. Adjacent runs are
+/// merged.
 fn runs_of(ranges: &[Range<usize>], base: usize, chunk_log2: u8) -> Vec<Run> {
     let mut runs: Vec<Run> = Vec::with_capacity(ranges.len());
     for range in ranges {
@@ -108,7 +111,7 @@ fn runs_of(ranges: &[Range<usize>], base: usize, chunk_log2: u8) -> Vec<Run> {
     runs
 }
 
-/// Where the byte at `within` of the block lies in the payload of these runs, one after the other.
+/// Maps offset `within` in the block to its offset in the payload of these runs.
 fn place_in(runs: &[Run], within: usize, chunk_log2: u8) -> usize {
     let chunk = within >> chunk_log2;
     let before: usize = runs.iter().take_while(|run| run.end <= chunk).map(Run::len).sum();

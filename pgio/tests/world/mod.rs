@@ -1,4 +1,4 @@
-//! Members in memory that refuse, lose, damage, dawdle and stay silent, on one node or on many.
+//! In-memory members with injectable faults, on one node or many.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -24,13 +24,13 @@ pub enum Fault {
     Full,
     Failed,
     Silent,
-    /// Answers after so many milliseconds more.
+    /// Delays replies by this many milliseconds.
     Slow(u64),
-    /// No connection to it.
+    /// Connections to the device fail.
     Unconnected,
-    /// Says busy so many times.
+    /// Replies `Busy` this many times.
     Busy(u32),
-    /// So many of its blocks are damaged on their way to the reader.
+    /// This many replies are corrupted in transit.
     DamagedOnTheWay(u32),
 }
 
@@ -43,7 +43,7 @@ pub struct Members {
     pub faults: RefCell<BTreeMap<u32, Fault>>,
     pub gets: Cell<u32>,
     pub puts: Cell<u32>,
-    /// Reported by all.
+    /// The free space that every device reports.
     pub free_mib: Cell<u32>,
 }
 
@@ -131,7 +131,7 @@ impl Members {
 
 pub struct Map {
     pub now: RefCell<Rc<ClusterMap>>,
-    /// What the next refresh brings.
+    /// The map that the next refresh returns.
     pub next: RefCell<Option<ClusterMap>>,
     pub slice: RefCell<Option<Rc<str>>>,
 }
@@ -264,7 +264,7 @@ impl World {
         Ok((out, report.reconstructed))
     }
 
-    /// The map as it is, changed.
+    /// Returns a modified copy of the current map, with the next epoch.
     pub fn changed(&self, change: impl FnOnce(&mut ClusterMap)) -> ClusterMap {
         let mut map = (**self.map.now.borrow()).clone();
         map.epoch += 1;
