@@ -1,4 +1,4 @@
-//! The name by which programs remember the library they were linked with.
+//! Sets the shared library's soname.
 
 fn main() {
     println!("cargo:rustc-cdylib-link-arg=-Wl,-soname,libbb_client.so.1");

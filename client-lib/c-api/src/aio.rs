@@ -1,8 +1,8 @@
 //! Asynchronous reads and writes with callbacks.
 //!
-//! A callback fires exactly once, and only where the submission returned 0. It runs on a thread of
-//! the library that holds no lock, so it may make any call; the control block is the caller's again
-//! before it runs.
+//! A callback runs exactly once, and only if the submission returned 0. It runs on a library thread
+//! that holds no lock, so it may make any call. The library no longer uses the control block at
+//! that point.
 
 use bb_client::blocking::RawBuffer;
 use libc::{c_int, iovec, off_t, ssize_t};
@@ -12,7 +12,7 @@ use crate::ffi_boundary::{Errno, Result};
 use crate::transfer::vectors;
 use crate::{monitor, syscalls};
 
-/// Told of the end.
+/// The completion callback.
 pub type Complete = unsafe extern "C" fn(block: *mut ControlBlock, error: c_int, bytes: ssize_t);
 
 /// `struct ime_aiocb`.
@@ -20,16 +20,16 @@ pub type Complete = unsafe extern "C" fn(block: *mut ControlBlock, error: c_int,
 pub struct ControlBlock {
     fd: c_int,
     iovcnt: c_int,
-    /// Never looked at: programs leave it uninitialised.
+    /// Never read: programs leave it uninitialised.
     flags: u32,
     iov: *const iovec,
     file_offset: off_t,
     complete_cb: Option<Complete>,
-    /// The caller's.
+    /// Reserved for the caller.
     user_context: isize,
 }
 
-// As in the published header, on machines of 64 bits.
+// The layout must match the published header on 64-bit machines.
 const _: () = {
     assert!(size_of::<ControlBlock>() == 48);
     assert!(std::mem::offset_of!(ControlBlock, iovcnt) == 4);
@@ -40,13 +40,13 @@ const _: () = {
     assert!(std::mem::offset_of!(ControlBlock, user_context) == 40);
 };
 
-/// The block on its way to the callback.
+/// A control block and its callback, held until the request completes.
 struct Told {
     block: *mut ControlBlock,
     complete: Complete,
 }
 
-// SAFETY: the caller has given the block away until the callback, which the API runs on any thread.
+// SAFETY: the caller hands the block over until the callback, which the API may run on any thread.
 unsafe impl Send for Told {}
 
 impl Told {
@@ -55,8 +55,8 @@ impl Told {
             Ok(bytes) => (0, ssize_t::try_from(bytes).unwrap_or(ssize_t::MAX)),
             Err(Errno(errno)) => (errno, -1),
         };
-        // SAFETY: the caller's function with the caller's block, as promised. Nothing of the block
-        // is touched afterwards.
+        // SAFETY: this calls the caller's function with the caller's block. The block is not
+        // accessed afterwards.
         unsafe { (self.complete)(self.block, error, bytes) };
     }
 }
@@ -67,13 +67,13 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
     if block.is_null() {
         return Err(Errno(libc::EFAULT));
     }
-    // SAFETY: the caller's promise, and not null. `flags` and `user_context` are not read.
+    // SAFETY: guaranteed by the caller, and not null. `flags` and `user_context` are not read.
     let (fd, iovcnt, iov, offset, complete) = unsafe {
         let at = &raw const *block;
         ((*at).fd, (*at).iovcnt, (*at).iov, (*at).file_offset, (*at).complete_cb)
     };
     let complete = complete.ok_or(Errno(libc::EINVAL))?;
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let all = unsafe { vectors(iov, iovcnt) }?;
     let from = u64::try_from(offset).map_err(|_| Errno(libc::EINVAL))?;
     let told = Told { block, complete };
@@ -99,7 +99,7 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
             }
             told.tell(result);
         };
-        // SAFETY: the caller's promise about the buffers holds until the callback.
+        // SAFETY: the caller guarantees that the buffers stay valid until the callback.
         unsafe { file.start_pwritev(buffers, from, done) };
     } else {
         let done = move |result: bb_client::Result<usize>| {

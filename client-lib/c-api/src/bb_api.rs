@@ -1,4 +1,4 @@
-//! Our own functions: `bb_client.h` is generated from this file (`./x headers`).
+//! Burstbay's own C functions. `bb_client.h` is generated from this file (`./x headers`).
 
 use std::ffi::CStr;
 use std::mem::MaybeUninit;
@@ -17,38 +17,40 @@ pub struct bb_ring {
     _private: [u8; 0],
 }
 
-/// How a request of a ring ended.
+/// The result of a ring request.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub struct bb_ring_completion {
-    /// What the request was given.
+    /// The value that was passed with the request.
     pub user_data: u64,
-    /// Bytes transferred, or an error number with a minus before it.
+    /// The number of bytes transferred, or a negated errno.
     pub result: i64,
 }
 
-/// Version of the library: a static string.
+/// Returns the library's version as a static string.
 #[unsafe(no_mangle)]
 pub extern "C" fn bb_version() -> *const c_char {
     concat!(env!("CARGO_PKG_VERSION"), "\0").as_ptr().cast()
 }
 
-/// A sentence about the last error of a call of this thread; valid until the thread's next call.
+/// Returns a description of the calling thread's last error. It is valid until the thread's next
+/// call.
 #[unsafe(no_mangle)]
 pub extern "C" fn bb_error_text() -> *const c_char {
     ffi_boundary::text()
 }
 
-/// Sets a setting, by its name or that of its environment variable, before the environment and the
-/// configuration file: for tools with a command line. A null value takes it back. To be called
-/// before `ime_native_init`, or after `ime_native_finalize`. Returns 0, or -1 with `errno`.
+/// Overrides a setting, given its name or that of its environment variable. The value takes
+/// precedence over the environment and the configuration file, as a command line option should. A
+/// null value removes the override. Call this before `ime_native_init` or after
+/// `ime_native_finalize`. Returns 0, or -1 with `errno`.
 ///
 /// # Safety
-/// `name` is a string, `value` a string or null.
+/// `name` is a string, and `value` is a string or null.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_set(name: *const c_char, value: *const c_char) -> c_int {
     guard(-1, || {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let (name, value) = unsafe { (text(name)?, text(value)?) };
         let Some(name) = name else { return Err(Errno(libc::EFAULT)) };
         match config::set(name, value) {
@@ -62,19 +64,19 @@ pub unsafe extern "C" fn bb_set(name: *const c_char, value: *const c_char) -> c_
 }
 
 /// # Safety
-/// Null, or a string.
+/// `text` is null or a C string.
 unsafe fn text<'a>(text: *const c_char) -> Result<Option<&'a str>> {
     if text.is_null() {
         return Ok(None);
     }
-    // SAFETY: the caller's promise, and not null.
+    // SAFETY: guaranteed by the caller, and not null.
     let text = unsafe { CStr::from_ptr(text) }.to_str();
     text.map(Some).map_err(|_| Errno(libc::EINVAL))
 }
 
-/// Writes all settings with their values and origins, a line each, and what is wrong with them, into
-/// a buffer of `len` bytes, and a NUL. Returns the length of the whole text without the NUL, which
-/// may be more than there was room for, or -1 with `errno`.
+/// Writes all settings into a buffer of `len` bytes, as NUL-terminated text. Each line has a
+/// setting's value and source, and any errors follow. Returns the length of the full text without
+/// the NUL, which may exceed the buffer, or -1 with `errno`.
 ///
 /// # Safety
 /// `buffer` has `len` writable bytes.
@@ -97,7 +99,7 @@ pub unsafe extern "C" fn bb_settings(buffer: *mut c_char, len: size_t) -> ssize_
         }
         if len > 0 {
             let count = all.len().min(len - 1);
-            // SAFETY: `count` and a NUL are at most the `len` bytes that the caller has promised.
+            // SAFETY: `count` bytes plus the NUL fit in the `len` bytes that the caller guarantees.
             unsafe {
                 std::ptr::copy_nonoverlapping(all.as_ptr(), buffer.cast(), count);
                 buffer.add(count).write(0);
@@ -108,39 +110,40 @@ pub unsafe extern "C" fn bb_settings(buffer: *mut c_char, len: size_t) -> ssize_
 }
 
 /// # Safety
-/// From `bb_ring_create`, and not destroyed.
+/// `ring` is null, or comes from `bb_ring_create` and has not been destroyed.
 unsafe fn ring<'a>(ring: *mut bb_ring) -> Result<&'a CRing> {
-    // SAFETY: the caller's promise; null is checked.
+    // SAFETY: guaranteed by the caller; null is checked.
     unsafe { ring.cast::<CRing>().as_ref() }.ok_or(Errno(libc::EINVAL))
 }
 
-/// Makes a ring with room for `depth` requests that were made and whose ends were not picked up.
-/// Connects to the cluster where that is not done. Returns null with `errno` on failure.
+/// Creates a ring for up to `depth` outstanding requests. A request is outstanding until its
+/// completion is reaped. Connects to the cluster if necessary. Returns null with `errno` on
+/// failure.
 #[unsafe(no_mangle)]
 pub extern "C" fn bb_ring_create(depth: c_uint) -> *mut bb_ring {
     guard(std::ptr::null_mut(), || Ok(Box::into_raw(Box::new(CRing::new(depth as usize)?)).cast()))
 }
 
-/// Waits for everything under way and frees the ring.
+/// Waits for all requests in flight and frees the ring. A null ring is ignored.
 ///
 /// # Safety
-/// From `bb_ring_create`, and not destroyed; null does nothing.
+/// The ring comes from `bb_ring_create` and has not been destroyed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_ring_destroy(ring: *mut bb_ring) {
     guard((), || {
         if !ring.is_null() {
-            // SAFETY: the caller's promise.
+            // SAFETY: guaranteed by the caller.
             CRing::destroy(unsafe { Box::from_raw(ring.cast::<CRing>()) });
         }
         Ok(())
     });
 }
 
-/// Registers buffers, which must stay where they are as long as the ring is. Returns the number of
-/// the first; the others follow. -1 with `errno` on failure.
+/// Registers buffers, which must stay valid for the lifetime of the ring. Returns the index of the
+/// first buffer, or -1 with `errno`. The others have consecutive indexes.
 ///
 /// # Safety
-/// `buffers` has `count` elements, each valid memory.
+/// `buffers` has `count` elements, each describing valid memory.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_ring_register(
     ring: *mut bb_ring,
@@ -148,13 +151,13 @@ pub unsafe extern "C" fn bb_ring_register(
     count: c_uint,
 ) -> c_int {
     guard(-1, || {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let ring = unsafe { self::ring(ring) }?;
         let mut all = Vec::new();
         for first in (0..count as usize).step_by(transfer::VECTORS_MAX) {
             let many = (count as usize - first).min(transfer::VECTORS_MAX);
             let many = c_int::try_from(many).unwrap_or(0);
-            // SAFETY: the caller's promise.
+            // SAFETY: guaranteed by the caller.
             all.extend(unsafe { transfer::vectors(buffers.wrapping_add(first), many) }?);
         }
         let raw = |one: iovec| RawBuffer { address: one.iov_base.cast(), len: one.iov_len };
@@ -163,12 +166,12 @@ pub unsafe extern "C" fn bb_ring_register(
     })
 }
 
-/// Makes a read of `len` bytes from `offset`. It begins with the next submit or wait. Returns 0, or
-/// -1 with `errno`: `EAGAIN` where the ring is full, `EBADF` for a descriptor that is not a file of
-/// the buffer. What a descriptor leads to is looked up once between two calls of submit or wait.
+/// Queues a read of `len` bytes at `offset`. It starts with the next submit or wait. Returns 0, or
+/// -1 with `errno`: `EAGAIN` if the ring is full, or `EBADF` if the descriptor is not a buffer
+/// file. A descriptor is resolved once between two calls of submit or wait.
 ///
 /// # Safety
-/// Until the request has ended, the memory stays writable and nobody else touches it.
+/// Until the request completes, the memory must stay writable and nothing else may access it.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_ring_read(
     ring: *mut bb_ring,
@@ -179,16 +182,16 @@ pub unsafe extern "C" fn bb_ring_read(
     user_data: u64,
 ) -> c_int {
     guard(-1, || {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { self::ring(ring)?.queue(fd, Some(false), (buffer, len), offset, user_data)? };
         Ok(0)
     })
 }
 
-/// Makes a write. As `bb_ring_read`.
+/// Queues a write. Otherwise like `bb_ring_read`.
 ///
 /// # Safety
-/// Until the request has ended, nobody changes the memory.
+/// Until the request completes, the memory must not be modified.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_ring_write(
     ring: *mut bb_ring,
@@ -200,17 +203,17 @@ pub unsafe extern "C" fn bb_ring_write(
 ) -> c_int {
     guard(-1, || {
         let memory = (buffer.cast_mut(), len);
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { self::ring(ring)?.queue(fd, Some(true), memory, offset, user_data)? };
         Ok(0)
     })
 }
 
-/// Makes a read into a part of a registered buffer. As `bb_ring_read`; `EINVAL` for a part that the
-/// buffer does not have.
+/// Queues a read into a part of a registered buffer. Fails with `EINVAL` if the range exceeds the
+/// buffer. Otherwise like `bb_ring_read`.
 ///
 /// # Safety
-/// Until the request has ended, nobody else touches that part.
+/// Until the request completes, nothing else may access that part.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_ring_read_registered(
     ring: *mut bb_ring,
@@ -222,19 +225,19 @@ pub unsafe extern "C" fn bb_ring_read_registered(
     user_data: u64,
 ) -> c_int {
     guard(-1, || {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let ring = unsafe { self::ring(ring) }?;
         let address = ring.part(buffer as usize, buffer_offset, len)?;
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { ring.queue(fd, Some(false), (address, len), offset, user_data)? };
         Ok(0)
     })
 }
 
-/// Makes a write from a part of a registered buffer. As `bb_ring_read_registered`.
+/// Queues a write from a part of a registered buffer. Otherwise like `bb_ring_read_registered`.
 ///
 /// # Safety
-/// Until the request has ended, nobody changes that part.
+/// Until the request completes, that part must not be modified.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_ring_write_registered(
     ring: *mut bb_ring,
@@ -246,48 +249,49 @@ pub unsafe extern "C" fn bb_ring_write_registered(
     user_data: u64,
 ) -> c_int {
     guard(-1, || {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let ring = unsafe { self::ring(ring) }?;
         let address = ring.part(buffer as usize, buffer_offset, len)?;
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { ring.queue(fd, Some(true), (address, len), offset, user_data)? };
         Ok(0)
     })
 }
 
-/// Makes an fsync, which covers the writes that had ended before. As `bb_ring_read`.
+/// Queues an fsync, which covers the writes that have already completed. Otherwise like
+/// `bb_ring_read`.
 ///
 /// # Safety
-/// The ring is from `bb_ring_create`, and not destroyed.
+/// The ring comes from `bb_ring_create` and has not been destroyed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_ring_fsync(ring: *mut bb_ring, fd: c_int, user_data: u64) -> c_int {
     guard(-1, || {
         let none = (std::ptr::null_mut(), 0);
-        // SAFETY: the caller's promise; no memory is lent.
+        // SAFETY: guaranteed by the caller; no memory is lent.
         unsafe { self::ring(ring)?.queue(fd, None, none, 0, user_data)? };
         Ok(0)
     })
 }
 
-/// Hands over the requests that were made since, and does not wait. Returns how many.
+/// Submits the queued requests without waiting. Returns their number.
 ///
 /// # Safety
-/// The ring is from `bb_ring_create`, and not destroyed.
+/// The ring comes from `bb_ring_create` and has not been destroyed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_ring_submit(ring: *mut bb_ring) -> c_int {
     guard(-1, || {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let count = unsafe { self::ring(ring) }?.submit()?;
         Ok(c_int::try_from(count).unwrap_or(c_int::MAX))
     })
 }
 
-/// Hands over the requests that were made since, waits until `min` have ended (or all that there
-/// are), and gives up to `max` ends. With a `min` of 0 it does not wait. Returns how many, or -1
-/// with `errno`.
+/// Submits the queued requests, waits until `min` requests or all outstanding ones have completed,
+/// and stores up to `max` completions. With a `min` of 0 it does not wait. Returns the number of
+/// completions, or -1 with `errno`.
 ///
 /// # Safety
-/// `completions` has room for `max` elements.
+/// `completions` has space for `max` elements.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_ring_wait(
     ring: *mut bb_ring,
@@ -296,13 +300,13 @@ pub unsafe extern "C" fn bb_ring_wait(
     min: c_uint,
 ) -> c_int {
     guard(-1, || {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let ring = unsafe { self::ring(ring) }?;
         if completions.is_null() || max == 0 {
             return Err(Errno(libc::EINVAL));
         }
         let room = completions.cast::<MaybeUninit<bb_ring_completion>>();
-        // SAFETY: the caller's promise; nothing is read from it.
+        // SAFETY: guaranteed by the caller; nothing is read from it.
         let room = unsafe { std::slice::from_raw_parts_mut(room, max as usize) };
         let picked = ring.wait(room, min as usize)?;
         Ok(c_int::try_from(picked).unwrap_or(c_int::MAX))

@@ -1,4 +1,4 @@
-//! Calls on descriptors that move no data.
+//! Calls on descriptors that transfer no data.
 
 use libc::{c_int, off_t};
 
@@ -9,7 +9,7 @@ use crate::{library, syscalls};
 pub fn close(fd: c_int) -> Result<c_int> {
     match find(fd) {
         Ok(Some(named)) => fd_table::close(&named).map(|()| 0),
-        // Also a copy without a file: its number becomes free.
+        // This includes a duplicate whose file is already closed: release its number.
         _ => syscalls::close(fd),
     }
 }
@@ -24,14 +24,14 @@ pub fn fsync(fd: c_int) -> Result<c_int> {
 pub fn ftruncate(fd: c_int, len: off_t) -> Result<c_int> {
     let Some(named) = find(fd)? else { return syscalls::ftruncate(fd, len) };
     let len = u64::try_from(len).map_err(|_| Errno(libc::EINVAL))?;
-    // As ftruncate(2), which has this number for it.
+    // ftruncate(2) reports a read-only descriptor as `EINVAL`.
     named.file.may(true).map_err(|_| Errno(libc::EINVAL))?;
     named.file.file()?.truncate(len)?;
     fd_table::resize(fd, &named.file, len, false);
     Ok(0)
 }
 
-/// The position is the memfd's; what depends on the file's size asks for it first.
+/// The memfd holds the file position. Seeks that depend on the file size query it first.
 pub fn lseek(fd: c_int, offset: off_t, whence: c_int) -> Result<off_t> {
     let by_size = [libc::SEEK_END, libc::SEEK_DATA, libc::SEEK_HOLE].contains(&whence);
     let Some(named) = find(fd)?.filter(|_| by_size) else {
@@ -40,11 +40,11 @@ pub fn lseek(fd: c_int, offset: off_t, whence: c_int) -> Result<off_t> {
     let size = named.file.size()?;
     fd_table::resize(fd, &named.file, size, false);
     if whence == libc::SEEK_END {
-        // Not by the memfd's size, which may have stayed smaller.
+        // Do not use the memfd's size, which may be smaller than the file's.
         let end = off_t::try_from(size).ok().and_then(|size| size.checked_add(offset));
         return syscalls::lseek(fd, end.ok_or(Errno(libc::EOVERFLOW))?, libc::SEEK_SET);
     }
-    // The memfd is one hole; the file counts as one extent, which the call allows.
+    // The memfd is one big hole. Report the file as a single data extent, which lseek(2) permits.
     match u64::try_from(offset) {
         Ok(at) if at < size && whence == libc::SEEK_DATA => {
             syscalls::lseek(fd, offset, libc::SEEK_SET)
@@ -61,7 +61,7 @@ pub fn dup2(old: c_int, new: c_int) -> Result<c_int> {
     fd_table::dup2(old, new)
 }
 
-/// Writes back what all open files hold.
+/// Writes back the buffered data of all open files.
 pub fn sync() -> Result<c_int> {
     let flushed = match library::connected() {
         Some(connection) => connection.client.flush().map_err(Errno::from),

@@ -1,4 +1,5 @@
-//! Settings: from calls of the program, the environment, a file, and defaults, in this order.
+//! Settings. In order of precedence they come from `bb_set`, the environment, the configuration
+//! file, and the defaults.
 
 mod definitions;
 mod file;
@@ -14,43 +15,43 @@ use definitions::{DEFINITIONS, Definition};
 pub use definitions::Effect;
 pub use settings::{LogSettings, Settings};
 
-/// Where a value is from.
+/// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// `bb_set`: a tool's command line.
+    /// `bb_set`, typically from a tool's command line.
     Call,
-    /// This variable.
+    /// The named environment variable.
     Environment(&'static str),
-    /// This file.
+    /// The named configuration file.
     File(String),
-    /// Nobody said anything.
+    /// The built-in default.
     Default,
 }
 
-/// One value.
+/// The value of a setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// As it was written.
+    /// The unparsed text.
     pub text: String,
-    /// Who wrote it.
+    /// Its source.
     pub origin: Origin,
 }
 
-/// All of them, by name.
+/// All settings, by name.
 pub type Values = BTreeMap<&'static str, Value>;
 
-/// What the program has set by calls. Under a lock that is held for a moment only.
+/// The values set with `bb_set`. The lock is held only briefly.
 static CALLS: Mutex<BTreeMap<&'static str, String>> = Mutex::new(BTreeMap::new());
 
 fn definition(name: &str) -> Option<&'static Definition> {
     DEFINITIONS.iter().find(|d| d.name == name || d.variables.contains(&name))
 }
 
-/// Sets a value by its name or that of its environment variable, before everything else. None takes
-/// it back.
+/// Overrides a setting, given its name or that of its environment variable. `None` removes the
+/// override.
 ///
 /// # Errors
-/// A sentence about what is wrong with it.
+/// A message if the name is unknown or the value is invalid.
 pub fn set(name: &str, value: Option<&str>) -> Result<(), String> {
     let definition = definition(name).ok_or_else(|| format!("there is no setting '{name}'"))?;
     let mut calls = CALLS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -66,7 +67,7 @@ pub fn set(name: &str, value: Option<&str>) -> Result<(), String> {
     Ok(())
 }
 
-/// Everything that is said now, and what is wrong with it.
+/// Collects the current value of every setting, and an error message for each invalid one.
 pub fn gather(variable: impl Fn(&str) -> Option<String>) -> (Values, Vec<String>) {
     let calls = CALLS.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let mut errors = Vec::new();
@@ -105,7 +106,7 @@ pub fn gather(variable: impl Fn(&str) -> Option<String>) -> (Values, Vec<String>
     (values, errors)
 }
 
-/// A line for each setting: `name = value (from whom; what it does)`.
+/// Formats one line per setting: `name = value (source; effect)`.
 pub fn show(values: &Values) -> String {
     let mut out = String::new();
     for definition in DEFINITIONS {

@@ -1,4 +1,5 @@
-//! Only where `IM_CLIENT_CATCH_SIGSEGV` asks for it: says where the program crashed, then lets it.
+//! The optional SIGSEGV handler (`IM_CLIENT_CATCH_SIGSEGV`). It logs a backtrace and then lets the
+//! program crash.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,13 +10,13 @@ use crate::syscalls;
 
 static CAUGHT: AtomicBool = AtomicBool::new(false);
 
-/// Installs the handler, once, and never over one of the program's own.
+/// Installs the handler once, unless the program has its own.
 pub fn catch() {
     if CAUGHT.swap(true, Ordering::AcqRel) {
         return;
     }
-    // SAFETY: both are plain structures for which zeros are valid, and the handler takes three
-    // arguments as SA_SIGINFO says.
+    // SAFETY: all-zero is valid for both structures, and the handler takes the three arguments that
+    // SA_SIGINFO requires.
     unsafe {
         let mut old: libc::sigaction = std::mem::zeroed();
         let asked = libc::sigaction(libc::SIGSEGV, std::ptr::null(), &raw mut old);
@@ -30,11 +31,11 @@ pub fn catch() {
     }
 }
 
-/// Back to the instruction, which faults again: the handler is reset by then, and the process ends
-/// as it would have.
+/// Logs the fault and returns to the faulting instruction. The handler has been reset by then, so
+/// the second fault terminates the process as usual.
 extern "C" fn crashed(_: c_int, info: *mut siginfo_t, _: *mut c_void) {
     let mut text = *b"burstbay: SIGSEGV at address 0x0000000000000000; backtrace:\n";
-    // SAFETY: the kernel gives a valid structure.
+    // SAFETY: the kernel passes a valid structure.
     let mut address = unsafe { (*info).si_addr() } as usize;
     for digit in text[31..47].iter_mut().rev() {
         *digit = b"0123456789abcdef"[address & 15];
@@ -43,7 +44,8 @@ extern "C" fn crashed(_: c_int, info: *mut siginfo_t, _: *mut c_void) {
     let fd = log::fd();
     syscalls::write_all(fd, &text);
     let mut frames: [*mut c_void; 64] = [std::ptr::null_mut(); 64];
-    // SAFETY: room for 64 frames. Both functions write to descriptors and memory given here only.
+    // SAFETY: the array holds 64 frames. Both functions write only to the memory and descriptor
+    // given here.
     unsafe {
         let count = libc::backtrace(frames.as_mut_ptr(), 64);
         libc::backtrace_symbols_fd(frames.as_ptr(), count, fd);

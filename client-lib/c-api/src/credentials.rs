@@ -1,21 +1,22 @@
-//! As whom the calling thread acts: the server decides by that.
+//! The calling thread's credentials, which the server uses for permission checks.
 
 use bb_proto::meta::Credentials;
 
 use crate::syscalls;
 
-/// Of the calling thread, for a call that makes nothing new.
+/// The calling thread's credentials, for a call that creates nothing.
 pub fn present() -> Credentials {
     let (uid, gid) = syscalls::file_ids();
     Credentials { uid, gid, groups: syscalls::groups(), umask: 0 }
 }
 
-/// The same, with the mask for modes of what is made.
+/// The calling thread's credentials, including the umask.
 pub fn creating() -> Credentials {
     Credentials { umask: umask(), ..present() }
 }
 
-/// umask(2) can only be read by changing it, which another thread would see.
+/// Reads the umask from /proc. umask(2) can read it only by changing it, which other threads would
+/// see.
 fn umask() -> u32 {
     let mut start = [0; 256];
     let len = syscalls::read_start(c"/proc/thread-self/status", &mut start).unwrap_or(0);
@@ -34,7 +35,8 @@ mod tests {
     #[test]
     fn the_mask_is_the_process_s() {
         assert_eq!(from_status(b"Name:\tx\nUmask:\t0027\nState:"), Some(0o027));
-        // SAFETY: no preconditions; put back at once, and nextest runs each test in a process.
+        // SAFETY: no preconditions. The mask is restored immediately, and nextest runs each test in
+        // its own process.
         let mask = unsafe { libc::umask(0o031) };
         assert_eq!(creating().umask, 0o031);
         // SAFETY: as above.

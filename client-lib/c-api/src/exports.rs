@@ -1,4 +1,4 @@
-//! The functions of IME under both of their names.
+//! Exports the IME functions under both of their names.
 
 use libc::{c_char, c_int, c_void, dev_t, iovec, mode_t, off_t, size_t, ssize_t, stat, statvfs};
 
@@ -6,11 +6,12 @@ use crate::aio::ControlBlock;
 use crate::ffi_boundary::guard;
 use crate::{aio, calls, library, names, residency, transfer};
 
-/// What `ime_native_version` says: programs print it, and some compare it.
+/// The result of `ime_native_version`. Programs print it, and some compare it.
 const VERSION: &str = concat!("1.4.1 (Burstbay ", env!("CARGO_PKG_VERSION"), ")\0");
 
-/// Defines each function twice. A body is a `Result`; the value before it is what a failure returns,
-/// with `errno` set. A body that trusts its caller is marked `unsafe`.
+/// Defines each function under both names. A body yields a `Result`. On failure, the function sets
+/// `errno` and returns the value given before the body. A body that relies on the caller's pointers
+/// is marked `trusting`.
 macro_rules! exports {
     ($($native:ident $native2:ident ($($argument:ident: $type:ty),*) -> $result:ty = $failed:expr,
        $($body:ident)* ($call:expr);)*) => {
@@ -27,7 +28,7 @@ macro_rules! exports {
         )*
     };
     (@body trusting $call:expr) => {
-        // SAFETY: the C caller keeps what the documentation of the function says.
+        // SAFETY: the C caller must meet the function's documented requirements.
         unsafe { $call }
     };
     (@body checked $call:expr) => { $call };

@@ -1,9 +1,10 @@
-//! Descriptors of ours. Each is a memfd kept at the file's size, so that the kernel gives out the
-//! numbers, and fstat, lseek, fcntl and dup2 of the C library work on it.
+//! The descriptor table. Each descriptor of a buffer file is a memfd that is kept at the file's
+//! size. The kernel therefore allocates the numbers, and the C library's fstat, lseek, fcntl and
+//! dup2 work on them.
 //!
-//! What a descriptor is, its memfd's inode says, and not its number: so copies made by anybody are
-//! recognised, and a number that was closed behind our back and given to something else is not ours.
-//! The memfd is sealed against writing: a write(2) past this library fails instead of getting lost.
+//! A descriptor is identified by its memfd's inode, not by its number. This recognizes duplicates
+//! made outside the library, and numbers that were closed outside it and reused. The memfd is
+//! sealed against writing, so a write(2) that bypasses the library fails instead of being lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::ManuallyDrop;
@@ -14,20 +15,20 @@ use crate::ffi_boundary::{Errno, Result, refuse};
 use crate::open_file::OpenFile;
 use crate::{library, syscalls};
 
-/// Against writing, and that said twice, for which nobody else has a reason: by this a memfd of ours is
-/// known also when the table has forgotten it.
+/// Two redundant write seals. Other code has no reason to set both, so they identify this library's
+/// memfds even after they have left the table.
 const SEALS: i32 = libc::F_SEAL_WRITE | libc::F_SEAL_FUTURE_WRITE;
-/// Seals that ours don't have. (The system may add one against execution.)
+/// Seals that this library's memfds never have. (The kernel may add one against execution.)
 const OTHER_SEALS: i32 = libc::F_SEAL_SEAL | libc::F_SEAL_SHRINK | libc::F_SEAL_GROW;
 
 static TABLE: RwLock<Table> = RwLock::new(Table::new());
-/// Where memfds live; 0 until there is one: then nothing is ours.
+/// The device number of memfds. It is 0 until the first buffer file is opened.
 static DEVICE: AtomicU64 = AtomicU64::new(0);
-/// Rises whenever a descriptor begins or ceases to lead to a file.
+/// Increases whenever a descriptor is added or removed.
 static CHANGES: AtomicU64 = AtomicU64::new(0);
 /// The largest size that a memfd can have.
 static SIZE_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
-/// A close that nobody waited for has ended.
+/// Signalled when an asynchronous close completes.
 static CLOSED: Condvar = Condvar::new();
 
 /// All open files.
@@ -46,7 +47,8 @@ impl Table {
         Self { files: BTreeMap::new(), inodes: BTreeMap::new() }
     }
 
-    /// In a child: the parent's files stay the parent's; what is left says how to open them anew.
+    /// Resets the table in a forked child. The parent's open files are leaked and replaced with
+    /// entries that reopen on first use.
     pub fn forget_parent(&mut self) {
         for entry in self.files.values_mut() {
             let own = Arc::new(entry.file.anew());
@@ -54,7 +56,7 @@ impl Table {
         }
     }
 
-    /// The descriptor is gone. The file, if that was its last one.
+    /// Removes a descriptor. Returns the file if this was its last descriptor.
     fn remove_fd(&mut self, fd: i32, inode: u64) -> Option<Arc<OpenFile>> {
         CHANGES.fetch_add(1, Ordering::AcqRel);
         if self.inodes.get(&fd) == Some(&inode) {
@@ -65,7 +67,8 @@ impl Table {
         if entry.fds.is_empty() { self.files.remove(&inode).map(|entry| entry.file) } else { None }
     }
 
-    /// A descriptor of ours has this number now. What had it before was closed behind our back.
+    /// Adds a descriptor. A previous entry with this number was closed outside the library. Returns
+    /// that entry's file if it has no descriptor left.
     fn add_fd(&mut self, fd: i32, inode: u64) -> Option<Arc<OpenFile>> {
         CHANGES.fetch_add(1, Ordering::AcqRel);
         let before = self.inodes.insert(fd, inode).filter(|before| *before != inode);
@@ -75,7 +78,7 @@ impl Table {
                 entry.fds.insert(fd);
                 self.inodes.insert(fd, inode);
             }
-            // Closed meanwhile, by somebody else.
+            // Another thread closed the file meanwhile.
             None => {
                 self.inodes.remove(&fd);
             }
@@ -84,7 +87,7 @@ impl Table {
     }
 }
 
-/// Locks the table, for a moment only.
+/// Locks the table. Hold the lock only briefly.
 pub fn lock() -> RwLockWriteGuard<'static, Table> {
     TABLE.write().unwrap_or_else(PoisonError::into_inner)
 }
@@ -93,12 +96,12 @@ fn read() -> RwLockReadGuard<'static, Table> {
     TABLE.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// True while nothing is open.
+/// True if no file is open.
 pub fn is_empty() -> bool {
     read().files.is_empty()
 }
 
-/// A file of ours with the descriptor by which it was named.
+/// A descriptor and the buffer file that it refers to.
 pub struct Named {
     /// The descriptor.
     pub fd: i32,
@@ -109,17 +112,18 @@ pub struct Named {
     inode: u64,
 }
 
-/// What [`find`] has said of a descriptor holds no longer than this stays the same; and not for long:
-/// close(2) and dup2(2) past this library do not change it.
+/// The table's change counter. A result of [`find`] is invalid once it changes. Do not cache
+/// results for long, because close(2) and dup2(2) outside the library do not change it.
 pub fn changes() -> u64 {
     CHANGES.load(Ordering::Acquire)
 }
 
-/// The file behind a descriptor, or None for one that is not ours, or not open at all.
+/// Returns the buffer file of a descriptor, or `None` if the descriptor is of another kind or not
+/// open.
 ///
 /// # Errors
-/// `EBADF` for a copy that the C library had made, and whose file was closed before the copy was used:
-/// the memfd that is left would read as zeros.
+/// `EBADF` for a duplicate made outside the library whose file was closed before the duplicate was
+/// first used. The remaining memfd would read as zeros.
 pub fn find(fd: i32) -> Result<Option<Named>> {
     let device = DEVICE.load(Ordering::Acquire);
     if device == 0 || fd < 0 {
@@ -147,7 +151,7 @@ pub fn find(fd: i32) -> Result<Option<Named>> {
         };
     };
     if !known {
-        // A copy that the C library has made: from now on it counts.
+        // A duplicate made outside the library. Track it from now on.
         let orphan = lock().add_fd(fd, stat.st_ino);
         drop_orphan(orphan);
     }
@@ -155,20 +159,21 @@ pub fn find(fd: i32) -> Result<Option<Named>> {
     Ok(Some(Named { fd, file, size, inode: stat.st_ino }))
 }
 
-/// A new descriptor: close-on-exec, since it means nothing to another program.
+/// Allocates a descriptor. It is close-on-exec, because it is useless to another program.
 ///
 /// # Errors
-/// Of the system: too many are open.
+/// The kernel's error, typically too many open files.
 pub fn new_descriptor() -> Result<Descriptor> {
     let fd = syscalls::memfd(c"burstbay")?;
     let descriptor = Descriptor { fd };
-    // Linux 5.0 and older know the first one only: there a forgotten memfd is not known as ours.
+    // Linux 5.0 and older have only the first seal. There, a memfd that has left the table is not
+    // recognized.
     syscalls::fcntl(fd, libc::F_ADD_SEALS, SEALS)
         .or_else(|_| syscalls::fcntl(fd, libc::F_ADD_SEALS, libc::F_SEAL_WRITE))?;
     Ok(descriptor)
 }
 
-/// Closed when dropped, unless a file takes it.
+/// A new descriptor. It is closed on drop unless a file is attached to it.
 pub struct Descriptor {
     fd: i32,
 }
@@ -180,10 +185,10 @@ impl Drop for Descriptor {
 }
 
 impl Descriptor {
-    /// Belongs to this file, of `size` bytes, from now on.
+    /// Attaches a file of `size` bytes and adds the descriptor to the table.
     ///
     /// # Errors
-    /// Of the system.
+    /// The kernel's error.
     pub fn give(self, file: OpenFile, size: u64) -> Result<i32> {
         if size > 0 {
             set_size(self.fd, size);
@@ -206,7 +211,7 @@ impl Descriptor {
     }
 }
 
-/// Somebody closed it by close(2): it is written back all the same.
+/// Writes back a file whose last descriptor was closed outside the library.
 fn drop_orphan(orphan: Option<Arc<OpenFile>>) {
     if let Some(file) = orphan {
         tracing::warn!("a descriptor was closed past this library; its file is written back");
@@ -214,7 +219,7 @@ fn drop_orphan(orphan: Option<Arc<OpenFile>>) {
     }
 }
 
-/// Sets the memfd to a size, if `fd` is still this file's.
+/// Sets the memfd's size, if `fd` still refers to this file.
 pub fn resize(fd: i32, file: &OpenFile, size: u64, only_grow: bool) {
     let _one = file.resizing();
     let Ok(Some(named)) = find(fd) else { return };
@@ -224,15 +229,15 @@ pub fn resize(fd: i32, file: &OpenFile, size: u64, only_grow: bool) {
     }
 }
 
-/// Looks how large the system lets this process make a file (`ulimit -f`): once a connection, since each
-/// open and each write that appends would have to ask.
+/// Reads the process's file size limit (`ulimit -f`). This is done once per connection, because
+/// otherwise every open and every extending write would have to read it.
 pub fn learn_size_max() {
     SIZE_MAX.store(syscalls::file_size_max(), Ordering::Relaxed);
 }
 
 fn set_size(fd: i32, size: u64) {
     if size > SIZE_MAX.load(Ordering::Relaxed) {
-        // The attempt would end the program (SIGXFSZ), which may only want to read.
+        // The attempt would raise SIGXFSZ and kill a program that may only want to read.
         tracing::debug!(size, "the limit of file sizes keeps the descriptor smaller");
         return;
     }
@@ -242,10 +247,10 @@ fn set_size(fd: i32, size: u64) {
     }
 }
 
-/// close(2) of a descriptor of ours.
+/// close(2) for a buffer file.
 ///
 /// # Errors
-/// What was written and could not be stored.
+/// Write-back errors.
 pub fn close(named: &Named) -> Result<()> {
     let removed = lock().remove_fd(named.fd, named.inode);
     let last = removed.or_else(|| remove_closed(named.inode));
@@ -257,13 +262,14 @@ pub fn close(named: &Named) -> Result<()> {
         Some(file) => file.close(),
         None => named.file.fsync(),
     };
-    // The number is free again only now: nobody else can have been given it meanwhile.
+    // Release the number last, so that it cannot be reused while the table is being updated.
     let closed = syscalls::close(named.fd).map(drop);
     library::disconnect_unused();
     result.and(closed)
 }
 
-/// Removes copies that were closed past the library. The file, if nothing is left of it.
+/// Removes the duplicates that were closed outside the library. Returns the file if it has no
+/// descriptor left.
 fn remove_closed(inode: u64) -> Option<Arc<OpenFile>> {
     let fds = read().files.get(&inode).map(|entry| entry.fds.clone())?;
     let device = DEVICE.load(Ordering::Acquire);
@@ -286,10 +292,10 @@ fn close_later(file: &Arc<OpenFile>) {
     });
 }
 
-/// Waits for closes that nobody waited for.
+/// Waits for all asynchronous closes.
 ///
 /// # Errors
-/// The first that one of them met since the last call.
+/// Their first error since the last call.
 pub fn wait_for_closes() -> Result<()> {
     let mut state = library::state();
     while state.closes > 0 {
@@ -298,20 +304,20 @@ pub fn wait_for_closes() -> Result<()> {
     state.close_error.take().map_or(Ok(()), Err)
 }
 
-/// dup2(2) where one of the two is ours, or both.
+/// dup2(2), for descriptors that may be buffer files.
 ///
 /// # Errors
-/// Of the system.
+/// The kernel's error.
 pub fn dup2(old: i32, new: i32) -> Result<i32> {
     let ours = find(old)?;
     if old != new
         && let Ok(Some(replaced)) = &find(new)
     {
         if ours.is_none() {
-            // What is not open replaces nothing.
+            // Check `old` first: an invalid descriptor must not close `new`.
             syscalls::fcntl(old, libc::F_GETFD, 0)?;
         }
-        // As with dup2(2) of a file with an error on it: nobody hears of it.
+        // Like dup2(2), do not report errors from closing the replaced file.
         let last = lock().remove_fd(new, replaced.inode);
         let closed = last.map_or_else(|| replaced.file.fsync(), |file| file.close());
         if let Err(Errno(errno)) = closed {

@@ -1,5 +1,5 @@
-//! The boundary: results become return values and `errno`, panics become `EIO`, and nobody's thread is
-//! cancelled within.
+//! The FFI boundary. It converts results to return values and `errno`, converts panics to `EIO`,
+//! and defers thread cancellation during a call.
 
 use std::cell::RefCell;
 use std::ffi::CString;
@@ -14,14 +14,14 @@ unsafe extern "C" {
     fn pthread_setcancelstate(state: c_int, old: *mut c_int) -> c_int;
 }
 
-/// The same number in glibc and musl.
+/// glibc and musl use the same value.
 const PTHREAD_CANCEL_DISABLE: c_int = 1;
 
-/// A number of errno(3).
+/// An errno(3) value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Errno(pub i32);
 
-/// Results with it.
+/// A result with an errno as its error.
 pub type Result<T> = std::result::Result<T, Errno>;
 
 thread_local! {
@@ -36,27 +36,27 @@ impl From<bb_client::Error> for Errno {
     }
 }
 
-/// Keeps a sentence about this thread's last error, for `bb_error_text`.
+/// Stores the message of this thread's last error, for `bb_error_text`.
 pub fn say(text: &str) {
     let text = CString::new(text.replace('\0', " ")).unwrap_or_default();
-    // Not where the thread is ending.
+    // Fails harmlessly while the thread is exiting.
     let _ = TEXT.try_with(|slot| *slot.borrow_mut() = text);
 }
 
-/// An error with a sentence.
+/// Stores the message and returns the errno as an error.
 pub fn refuse<T>(errno: i32, text: &str) -> Result<T> {
     say(text);
     Err(Errno(errno))
 }
 
-/// The sentence; valid until this thread's next call.
+/// The message of this thread's last error. It is valid until the thread's next call.
 pub fn text() -> *const libc::c_char {
     TEXT.try_with(|slot| slot.borrow().as_ptr()).unwrap_or(c"".as_ptr())
 }
 
-/// While it lives, pthread_cancel(3) does not end this thread: it may be driving what all the others
-/// wait for, and the C library ends a thread by unwinding, which Rust answers with an abort of the
-/// process. The thread ends at the next cancellation point of its own.
+/// Disables pthread_cancel(3) for this thread until it is dropped. The thread may be driving the
+/// executor for other threads. The C library also cancels a thread by unwinding, which makes Rust
+/// abort the process. A pending cancellation takes effect at the program's next cancellation point.
 struct Uncancelled(c_int);
 
 impl Uncancelled {
@@ -75,7 +75,7 @@ impl Drop for Uncancelled {
     }
 }
 
-/// Runs a call of the API. `errno` is changed only by a call that fails.
+/// Runs an API call. `errno` changes only if the call fails.
 pub fn guard<R>(failed: R, call: impl FnOnce() -> Result<R>) -> R {
     let _uncancelled = Uncancelled::begin();
     let before = syscalls::errno();

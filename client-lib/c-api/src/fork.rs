@@ -1,7 +1,8 @@
-//! fork(2): the child finds the locks free, and nothing of the parent's connection.
+//! fork(2) handlers. They ensure that the child finds the locks free and does not use the parent's
+//! connection.
 //!
-//! Before a fork the library's two locks are taken, so that no other thread leaves them held in a
-//! child in which it does not exist. Both are held for moments only, so this does not delay anybody.
+//! The library's two locks are taken before a fork, so that no other thread holds them when the
+//! child is created. Both are only ever held briefly, so this adds no noticeable delay.
 
 use std::cell::UnsafeCell;
 use std::sync::{MutexGuard, Once, RwLockWriteGuard};
@@ -11,26 +12,27 @@ use crate::library::{self, State};
 
 type Held = (RwLockWriteGuard<'static, Table>, MutexGuard<'static, State>);
 
-/// Between the two handlers of one fork. Only the thread that holds the locks touches it.
+/// Holds the lock guards between the handlers of one fork. Only the thread that holds the locks
+/// accesses it.
 struct Between(UnsafeCell<Option<Held>>);
 
-// SAFETY: written and read only by the thread that holds the lock on the table, as its guard is
-// made and before it is dropped.
+// SAFETY: only the thread that holds the table lock accesses the cell, after taking the lock and
+// before releasing it.
 unsafe impl Sync for Between {}
 
 static BETWEEN: Between = Between(UnsafeCell::new(None));
 
-/// From now on forks are seen.
+/// Registers the fork handlers, once.
 pub fn watch() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // SAFETY: three functions of the right kind, which live as long as the library.
+        // SAFETY: the three functions have the right signature and live as long as the library.
         unsafe { libc::pthread_atfork(Some(before), Some(in_parent), Some(in_child)) };
     });
 }
 
 unsafe extern "C" fn before() {
-    // In this order everywhere.
+    // This is the lock order everywhere.
     let held = (fd_table::lock(), library::state());
     // SAFETY: this thread holds the lock on the table.
     unsafe { *BETWEEN.0.get() = Some(held) };
@@ -42,7 +44,7 @@ unsafe extern "C" fn in_parent() {
 }
 
 unsafe extern "C" fn in_child() {
-    // SAFETY: this is the only thread, and it holds the lock as its original does in the parent.
+    // SAFETY: this is the only thread, and it inherited the lock from the forking thread.
     let held = unsafe { (*BETWEEN.0.get()).take() };
     if let Some((mut table, mut state)) = held {
         library::forget_parent(&mut state);

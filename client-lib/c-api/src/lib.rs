@@ -1,10 +1,14 @@
-//! The C API: what programs made for IME link with (`ime_native_*`, `ime_client_native2_*`), and
-//! our own additions (`bb_*`).
+//! The C API: the functions that IME programs link with (`ime_native_*`, `ime_client_native2_*`),
+//! and Burstbay's additions (`bb_*`).
 //!
-//! The library lives in other people's processes. No panic and no unwinding leaves it (`guard`), it
-//! takes no signal unless it is asked to (`crash`), what is not ours goes to the kernel by raw
-//! system calls (`raw`), and a fork is survived (`fork`). A descriptor that it hands out is one of
-//! the kernel's (`table`).
+//! The library runs inside application processes, so it follows these rules:
+//!
+//! - No panic or unwinding crosses the FFI boundary.
+//! - It handles no signal unless configured to.
+//! - Paths and descriptors that do not belong to the buffer go to the kernel through raw system
+//!   calls.
+//! - It survives a fork.
+//! - Every descriptor that it returns is a real kernel descriptor.
 
 mod aio;
 mod bb_api;

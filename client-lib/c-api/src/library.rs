@@ -1,8 +1,8 @@
-//! The one state of the library: settings, and the connection to the cluster.
+//! The library's global state: the settings and the connection to the cluster.
 //!
-//! `init` reads the settings; the connection is made when the first path of ours is used. A child
-//! made by fork, and a process whose client has failed, get another connection (*generation*), and
-//! open their files anew in it when they use them.
+//! `init` reads the settings. The library connects when a buffer path is first used. After a fork,
+//! or after the client has failed, the process gets a new connection (a new *generation*) and
+//! reopens each file on first use.
 
 use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,39 +14,39 @@ use crate::config::{self, Settings, Values};
 use crate::ffi_boundary::{Errno, Result, refuse, say};
 use crate::{crash, fd_table, fork, log, monitor};
 
-/// Rises with each fork, in the child, and with each client that failed.
+/// Increases in the child after each fork, and after each failure of the client.
 static GENERATION: AtomicU64 = AtomicU64::new(1);
 static STATE: Mutex<State> = Mutex::new(State::new());
 static CONNECTED: Condvar = Condvar::new();
 
-/// Settings that were read.
+/// The settings as last read.
 #[derive(Clone)]
 pub struct Known {
-    /// As they were written.
+    /// The unparsed values.
     pub values: Arc<Values>,
-    /// Checked; or what is wrong with them.
+    /// The validated settings, or the error message.
     pub settings: std::result::Result<Arc<Settings>, Arc<str>>,
 }
 
-/// What is locked for a moment only: never while a call of the system or of the cluster is made.
+/// The global state. Its lock is held only briefly, never across a system call or a request.
 pub struct State {
     known: Option<Known>,
     initialized: bool,
     connecting: bool,
     connection: Option<Arc<Connection>>,
-    /// Closes that nobody waits for.
+    /// Number of asynchronous closes in flight.
     pub closes: usize,
-    /// The first error that one of them met.
+    /// The first error of an asynchronous close.
     pub close_error: Option<Errno>,
-    /// By `config_ctl`: ratios of the automatic engine, by type.
+    /// The automatic sync and purge ratios set with `config_ctl`, by type.
     pub ratios: [Option<i32>; 2],
 }
 
-/// A client. The last one who holds it ends its session.
+/// A connection to the cluster. Dropping the last reference ends its session.
 pub struct Connection {
     /// The client.
     pub client: Client,
-    /// Of what generation it is.
+    /// The generation in which it was created.
     pub generation: u64,
 }
 
@@ -78,12 +78,13 @@ pub fn state() -> MutexGuard<'static, State> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The present generation.
+/// The current generation.
 pub fn generation() -> u64 {
     GENERATION.load(Ordering::Acquire)
 }
 
-/// In a child: nothing of the parent's connection may be touched, not even to end it.
+/// Resets the state in a forked child. The parent's connection is leaked, because the child must
+/// not use it even to close it.
 pub fn forget_parent(state: &mut State) {
     GENERATION.fetch_add(1, Ordering::AcqRel);
     state.connecting = false;
@@ -91,7 +92,7 @@ pub fn forget_parent(state: &mut State) {
     let _never_dropped = state.connection.take().map(ManuallyDrop::new);
 }
 
-/// Reads settings anew.
+/// Reads the settings and applies those for logging and crash handling.
 fn read_settings() -> Known {
     let (values, errors) = config::gather(|name| std::env::var(name).ok());
     let settings = if errors.is_empty() {
@@ -112,7 +113,7 @@ fn read_settings() -> Known {
     Known { values: Arc::new(values), settings }
 }
 
-/// Reads the settings, unless that is done.
+/// Reads the settings, unless that has been done.
 pub fn init() {
     fork::watch();
     let done = {
@@ -120,7 +121,7 @@ pub fn init() {
         state.initialized && state.known.is_some()
     };
     if !done {
-        // Not under the lock: reading files may come back to us through a shim.
+        // Do not hold the lock: a preloaded shim may route file reads back into this library.
         let known = read_settings();
         let mut state = state();
         if !(state.initialized && state.known.is_some()) {
@@ -130,7 +131,7 @@ pub fn init() {
     }
 }
 
-/// The settings; reads them where nobody has called `init`.
+/// Returns the settings, and reads them first if `init` has not been called.
 pub fn known() -> Known {
     loop {
         if let Some(known) = &state().known {
@@ -140,7 +141,7 @@ pub fn known() -> Known {
     }
 }
 
-/// The same, checked.
+/// Returns the validated settings.
 pub fn settings() -> Result<Arc<Settings>> {
     match known().settings {
         Ok(settings) => Ok(settings),
@@ -148,7 +149,8 @@ pub fn settings() -> Result<Arc<Settings>> {
     }
 }
 
-/// Settings are read again at the next `init`, or before that where nothing is connected.
+/// Marks the settings as changed. They are read again at the next `init`, or on next use if there
+/// is no connection.
 pub fn settings_changed() {
     let mut state = state();
     if state.connection.is_none() {
@@ -156,12 +158,12 @@ pub fn settings_changed() {
     }
 }
 
-/// The connection, if there is one that works.
+/// The current connection, if there is a working one.
 pub fn connected() -> Option<Arc<Connection>> {
     state().connection.clone().filter(|c| c.generation == generation() && !c.client.is_broken())
 }
 
-/// The connection; makes it where there is none.
+/// Returns the connection, and connects first if necessary.
 pub fn connection() -> Result<Arc<Connection>> {
     fork::watch();
     let settings = settings()?;
@@ -207,10 +209,10 @@ fn connect(settings: &Settings) -> Result<Client> {
     })
 }
 
-/// Writes back everything; ends the session where no file is open.
+/// Writes back all buffered data, and ends the session if no file is open.
 ///
 /// # Errors
-/// The first that writing back met, also that of files that were closed without waiting.
+/// The first write-back error, including those of asynchronous closes.
 pub fn finalize() -> Result<()> {
     let mut result = fd_table::wait_for_closes();
     let (connection, known) = {
@@ -233,7 +235,7 @@ pub fn finalize() -> Result<()> {
     result
 }
 
-/// After `finalize`, ends the session with the last file that was open.
+/// After `finalize`, ends the session once the last file is closed.
 pub fn disconnect_unused() {
     if !fd_table::is_empty() {
         return;
@@ -242,7 +244,7 @@ pub fn disconnect_unused() {
     if state.initialized {
         return;
     }
-    // A call in another thread may still hold it: then that one ends the session.
+    // A call on another thread may still hold the connection. That call then ends the session.
     let unused = state.connection.take();
     state.known = None;
     drop(state);

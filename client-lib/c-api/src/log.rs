@@ -1,5 +1,5 @@
-//! The client's log: lines to a file or to standard error, without a lock that a fork could leave
-//! held.
+//! The client's log. It writes lines to a file or to standard error, and waits for no lock that a
+//! fork could leave held.
 
 use std::ffi::CString;
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use crate::config::LogSettings;
 use crate::syscalls;
 
-/// Levels of the Guide: 0 trace, 1 debug, 2 information, 3 warning, 4 error, 5 fatal.
+/// The log level, numbered as in IME: 0 trace, 1 debug, 2 info, 3 warning, 4 error, 5 fatal.
 static LEVEL: AtomicU8 = AtomicU8::new(3);
 static FD: AtomicI32 = AtomicI32::new(libc::STDERR_FILENO);
 static LINES: AtomicU64 = AtomicU64::new(0);
@@ -22,7 +22,7 @@ static LINES_MAX: AtomicU64 = AtomicU64::new(0);
 static ROTATING: AtomicBool = AtomicBool::new(false);
 static PATH: Mutex<Option<CString>> = Mutex::new(None);
 
-/// Where messages go now.
+/// The descriptor of the current log destination.
 pub fn fd() -> i32 {
     FD.load(Ordering::Relaxed)
 }
@@ -39,7 +39,7 @@ fn number(level: Level) -> u8 {
 
 struct Lines;
 
-/// The fields of an event, the message first as it comes.
+/// Collects an event's message and fields, in the order in which they are recorded.
 struct Text(String);
 
 impl Visit for Text {
@@ -53,7 +53,7 @@ impl Visit for Text {
 
 impl Subscriber for Lines {
     fn register_callsite(&self, _: &'static Metadata<'static>) -> Interest {
-        // The level may change.
+        // The level may change at run time.
         Interest::sometimes()
     }
 
@@ -82,7 +82,7 @@ impl Subscriber for Lines {
 
 fn line(level: &str, text: &str) {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: a writable timespec.
+    // SAFETY: `now` is a writable timespec.
     unsafe { libc::clock_gettime(libc::CLOCK_REALTIME, &raw mut now) };
     let (seconds, micros) = (now.tv_sec, now.tv_nsec / 1_000);
     let whole = format!("{seconds}.{micros:06} burstbay[{}] {level}{text}\n", std::process::id());
@@ -93,7 +93,7 @@ fn line(level: &str, text: &str) {
     }
 }
 
-/// The file becomes `FILE.1`, and a new one begins. Who comes second goes on writing.
+/// Renames the log to `FILE.1` and starts a new file. Other threads keep writing meanwhile.
 fn rotate() {
     if ROTATING.swap(true, Ordering::AcqRel) {
         return;
@@ -104,7 +104,7 @@ fn rotate() {
         && syscalls::rename(path, &old).is_ok()
         && let Ok(new) = syscalls::open(path, OPEN, 0o644)
     {
-        // The same number: another thread may be writing to it.
+        // Keep the descriptor number: another thread may be writing to it.
         let _ = syscalls::dup2(new, fd());
         let _ = syscalls::fcntl(fd(), libc::F_SETFD, libc::FD_CLOEXEC);
         let _ = syscalls::close(new);
@@ -115,11 +115,11 @@ fn rotate() {
 
 const OPEN: i32 = libc::O_WRONLY | libc::O_CREAT | libc::O_APPEND | libc::O_CLOEXEC;
 
-/// Takes on settings. The first call makes the library's events go here.
+/// Applies the log settings. The first call installs the subscriber.
 pub fn start(settings: &LogSettings) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // Another subscriber can only be there in tests.
+        // Another subscriber exists only in tests.
         let _ = tracing::subscriber::set_global_default(Lines);
     });
     LEVEL.store(settings.level, Ordering::Relaxed);
@@ -148,7 +148,7 @@ pub fn start(settings: &LogSettings) {
     *path = wanted;
 }
 
-/// An error that the program has no other way to learn of.
+/// Logs an error regardless of the level, for failures that the program cannot otherwise see.
 pub fn error(text: &str) {
     line("ERROR", &format!(" {text}"));
 }

@@ -1,4 +1,4 @@
-//! Counters of what the program did, for `IM_MONITOR_FILE`.
+//! I/O counters for `IM_MONITOR_FILE`.
 
 use std::ffi::CString;
 use std::fmt::Write as _;
@@ -8,7 +8,7 @@ use bb_client::Counters;
 
 use crate::syscalls;
 
-/// What is counted.
+/// A named counter.
 pub struct Counter {
     name: &'static str,
     value: AtomicU64,
@@ -19,7 +19,7 @@ impl Counter {
         Self { name, value: AtomicU64::new(0) }
     }
 
-    /// One more, or so many more.
+    /// Adds `count`.
     pub fn add(&self, count: u64) {
         self.value.fetch_add(count, Ordering::Relaxed);
     }
@@ -27,13 +27,13 @@ impl Counter {
 
 /// Files opened.
 pub static OPENS: Counter = Counter::new("opens");
-/// Reads that have ended well, of all kinds.
+/// Successful reads of all kinds.
 pub static READS: Counter = Counter::new("reads");
-/// Their bytes.
+/// Bytes read.
 pub static READ_BYTES: Counter = Counter::new("read_bytes");
-/// Writes that have ended well, of all kinds.
+/// Successful writes of all kinds.
 pub static WRITES: Counter = Counter::new("writes");
-/// Their bytes.
+/// Bytes written.
 pub static WRITE_BYTES: Counter = Counter::new("write_bytes");
 /// Calls of fsync.
 pub static FSYNCS: Counter = Counter::new("fsyncs");
@@ -48,7 +48,7 @@ pub fn transferred(write: bool, result: Result<usize, i32>) {
     sum.add(bytes as u64);
 }
 
-/// Of connections that have ended; no lock, which a fork could leave held.
+/// Totals of closed connections. They are atomics, because a fork could leave a lock held.
 static REPEATED: Counter = Counter::new("requests_repeated");
 static BLOCK_READS: Counter = Counter::new("block_reads");
 static BLOCK_WRITES: Counter = Counter::new("block_writes");
@@ -56,7 +56,7 @@ static READ_AHEAD: Counter = Counter::new("read_ahead_pieces");
 static KEPT_MAX: Counter = Counter::new("kept_bytes_max");
 static UNACKNOWLEDGED_MAX: Counter = Counter::new("unacknowledged_bytes_max");
 
-/// A connection ends that has done this.
+/// Adds the counters of a connection that is closing.
 pub fn ended(done: Counters) {
     REPEATED.add(done.repeated);
     BLOCK_READS.add(done.gets);
@@ -66,7 +66,8 @@ pub fn ended(done: Counters) {
     UNACKNOWLEDGED_MAX.value.fetch_max(done.unacknowledged_bytes_max, Ordering::Relaxed);
 }
 
-/// Writes all counters, with those of the `present` connection; `%p` in the name is the process.
+/// Writes all counters to `path`, including those of the `present` connection. `%p` in the path is
+/// replaced by the process id.
 pub fn write(path: &str, present: Counters) {
     let path = path.replace("%p", &std::process::id().to_string());
     let mut text = String::new();

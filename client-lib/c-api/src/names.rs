@@ -13,33 +13,33 @@ use crate::open_file::OpenFile;
 use crate::paths::Places;
 use crate::{credentials, fd_table, monitor, syscalls};
 
-/// Flags that mean something to a file of ours. O_DIRECT does not: nothing of the kernel's lies
-/// between the program and the servers.
+/// Open flags that are ignored for buffer files. They include O_DIRECT, because there is no page
+/// cache between the program and the servers.
 const NOT_OURS: c_int = libc::O_DIRECT
     | libc::O_CLOEXEC
     | libc::O_NONBLOCK
     | libc::O_NOCTTY
     | libc::O_NOATIME
     | libc::O_ASYNC
-    | 0o100_000; // O_LARGEFILE as the kernel knows it
+    | 0o100_000; // the kernel's value of O_LARGEFILE
 
-/// What a path leads to.
+/// A path, resolved to the buffer or to the kernel.
 enum Place<'a> {
     Ours(Vec<u8>),
     System(&'a CStr),
 }
 
 /// # Safety
-/// Null, or a string.
+/// `path` is null or a C string.
 unsafe fn place<'a>(path: *const c_char) -> Result<Place<'a>> {
     if path.is_null() {
         return Err(Errno(libc::EFAULT));
     }
-    // SAFETY: the caller's promise, and not null.
+    // SAFETY: guaranteed by the caller, and not null.
     let path = unsafe { CStr::from_ptr(path) };
     let resolved = match library::known().settings {
         Ok(settings) => settings.places.resolve(path)?,
-        // What is not ours works also with settings that are wrong.
+        // Paths outside the buffer work even if the settings are invalid.
         Err(error) => match Places::default().resolve(path) {
             Ok(None) => None,
             _ => return refuse(libc::EINVAL, &error),
@@ -48,22 +48,22 @@ unsafe fn place<'a>(path: *const c_char) -> Result<Place<'a>> {
     Ok(resolved.map_or(Place::System(path), Place::Ours))
 }
 
-/// One call of the cluster as somebody. It holds the connection until it has returned: without that,
-/// `finalize` in another thread would end the session under it.
+/// Makes one client call with the given credentials. It holds the connection until the call
+/// returns, so that `finalize` on another thread cannot end the session meanwhile.
 fn call_as<R>(who: Credentials, call: impl FnOnce(&Client) -> bb_client::Result<R>) -> Result<R> {
     let connection = library::connection()?;
     Ok(call(&connection.client.acting_as(who))?)
 }
 
 /// # Safety
-/// `path` is null or a string; so with all that follow.
+/// `path` is null or a C string.
 pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> Result<c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let path = match unsafe { place(path) }? {
         Place::System(path) => return syscalls::open(path, flags, mode),
         Place::Ours(path) => path,
     };
-    // First: a file must not be made and then not be given.
+    // Allocate the descriptor first, so that the call cannot fail after creating the file.
     let descriptor = fd_table::new_descriptor()?;
     let connection: Arc<Connection> = library::connection()?;
     let creates = flags & libc::O_CREAT != 0;
@@ -78,7 +78,7 @@ pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> Result<c_
 /// # Safety
 /// As [`open`].
 pub unsafe fn access(path: *const c_char, mode: c_int) -> Result<c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { place(path) }? {
         Place::System(path) => syscalls::access(path, mode),
         Place::Ours(path) => {
@@ -91,7 +91,7 @@ pub unsafe fn access(path: *const c_char, mode: c_int) -> Result<c_int> {
 /// # Safety
 /// As [`open`]; `out` is null or writable.
 pub unsafe fn stat(path: *const c_char, out: *mut libc::stat) -> Result<c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { place(path) }? {
         Place::System(path) => syscalls::stat(path, out),
         Place::Ours(path) => {
@@ -99,7 +99,7 @@ pub unsafe fn stat(path: *const c_char, out: *mut libc::stat) -> Result<c_int> {
             if out.is_null() {
                 return Err(Errno(libc::EFAULT));
             }
-            // SAFETY: the caller's promise, and not null.
+            // SAFETY: guaranteed by the caller, and not null.
             unsafe { out.write(as_stat(&attributes)) };
             Ok(0)
         }
@@ -118,7 +118,8 @@ fn as_stat(attributes: &Attributes) -> libc::stat {
     stat.st_rdev = attributes.rdev;
     stat.st_size = i64::try_from(attributes.size).unwrap_or(i64::MAX);
     stat.st_blksize = 1 << 20;
-    // Bytes that are only in the buffer count: by less than the size, tools see a file with holes.
+    // Include data that is only in the buffer. With fewer blocks, tools would treat the file as
+    // sparse.
     let blocks = attributes.blocks.max(attributes.size.div_ceil(512));
     stat.st_blocks = i64::try_from(blocks).unwrap_or(i64::MAX);
     (stat.st_atime, stat.st_atime_nsec) = time(attributes.atime_ns);
@@ -130,7 +131,7 @@ fn as_stat(attributes: &Attributes) -> libc::stat {
 /// # Safety
 /// As [`open`].
 pub unsafe fn unlink(path: *const c_char) -> Result<c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { place(path) }? {
         Place::System(path) => syscalls::unlink(path),
         Place::Ours(path) => {
@@ -142,7 +143,7 @@ pub unsafe fn unlink(path: *const c_char) -> Result<c_int> {
 /// # Safety
 /// As [`open`].
 pub unsafe fn mkdir(path: *const c_char, mode: mode_t) -> Result<c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { place(path) }? {
         Place::System(path) => syscalls::mkdir(path, mode),
         Place::Ours(path) => {
@@ -155,7 +156,7 @@ pub unsafe fn mkdir(path: *const c_char, mode: mode_t) -> Result<c_int> {
 /// # Safety
 /// As [`open`].
 pub unsafe fn rmdir(path: *const c_char) -> Result<c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { place(path) }? {
         Place::System(path) => syscalls::rmdir(path),
         Place::Ours(path) => {
@@ -164,19 +165,19 @@ pub unsafe fn rmdir(path: *const c_char) -> Result<c_int> {
     }
 }
 
-/// Regular files only: the buffer holds data, and nothing else has any.
+/// Supports only regular files, because no other type has data for the buffer.
 ///
 /// # Safety
 /// As [`open`].
 pub unsafe fn mknod(path: *const c_char, mode: mode_t, device: dev_t) -> Result<c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { place(path) }? {
         Place::System(path) => syscalls::mknod(path, mode, device),
         Place::Ours(path) => {
             if ![0, libc::S_IFREG].contains(&(mode & libc::S_IFMT)) {
                 return refuse(libc::EOPNOTSUPP, "only regular files can be made");
             }
-            // For reading: that is permitted whatever the mode is.
+            // Open for reading, which is permitted whatever the mode is.
             let flags = libc::O_RDONLY | libc::O_CREAT | libc::O_EXCL;
             let make = |client: &Client| client.open(&path, flags, mode & 0o7777)?.close();
             call_as(credentials::creating(), make).map(|()| 0)
@@ -189,7 +190,7 @@ pub unsafe fn mknod(path: *const c_char, mode: mode_t, device: dev_t) -> Result<
 pub unsafe fn statvfs(path: *const c_char, out: *mut libc::statvfs) -> Result<c_int> {
     // SAFETY: zeros are a valid `statvfs`.
     let mut space: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { place(path) }? {
         Place::System(path) => {
             let fs = syscalls::statfs(path)?;
@@ -213,13 +214,13 @@ pub unsafe fn statvfs(path: *const c_char, out: *mut libc::statvfs) -> Result<c_
     if out.is_null() {
         return Err(Errno(libc::EFAULT));
     }
-    // SAFETY: the caller's promise, and not null.
+    // SAFETY: guaranteed by the caller, and not null.
     unsafe { out.write(space) };
     Ok(0)
 }
 
-/// True for a path below the buffer's mount; then `out`, of PATH_MAX bytes, gets what follows the
-/// mount point.
+/// True if the path is under the buffer's mount point. In that case, stores the path relative to
+/// the mount point in `out`.
 ///
 /// # Safety
 /// As [`open`]; `out` is null or has PATH_MAX writable bytes.
@@ -227,7 +228,7 @@ pub unsafe fn below_mount(path: *const c_char, out: *mut c_char) -> Result<bool>
     if path.is_null() || out.is_null() {
         return Err(Errno(libc::EFAULT));
     }
-    // SAFETY: the caller's promise, and not null.
+    // SAFETY: guaranteed by the caller, and not null.
     let path = unsafe { CStr::from_ptr(path) };
     let settings = library::settings()?;
     let Some(mut rest) = settings.places.below_mount(path.to_bytes()) else { return Ok(false) };
@@ -238,7 +239,7 @@ pub unsafe fn below_mount(path: *const c_char, out: *mut c_char) -> Result<bool>
     if rest.len() > 4_096 {
         return Err(Errno(libc::ENAMETOOLONG));
     }
-    // SAFETY: the caller's promise; the length was checked.
+    // SAFETY: guaranteed by the caller; the length was checked.
     unsafe { std::ptr::copy_nonoverlapping(rest.as_ptr(), out.cast(), rest.len()) };
     Ok(true)
 }

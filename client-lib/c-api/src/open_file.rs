@@ -1,4 +1,4 @@
-//! An open file of ours, whichever descriptors lead to it.
+//! An open file description of a buffer file. Duplicated descriptors share it.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,17 +11,17 @@ use crate::ffi_boundary::{Errno, Result};
 use crate::library::{self, Connection};
 use crate::monitor;
 
-/// One call of the client moves at most so much: what it plans takes memory by size.
+/// Maximum size of one client read. A read's plan takes memory in proportion to its size.
 const PIECE_BYTES_MAX: usize = 64 << 20;
 
-/// See the module.
+/// An open file description.
 pub struct OpenFile {
-    /// In the cluster.
+    /// The path within the cluster.
     pub path: Vec<u8>,
-    /// Of open(2), without those that only matter at the first open.
+    /// The open(2) flags, without those that apply only to the first open.
     pub flags: i32,
     credentials: Credentials,
-    /// None where it must be opened anew: in a child, and after a failure of the client.
+    /// `None` if the file must be reopened: after a fork, or after a failure of the client.
     backend: Mutex<Option<Backend>>,
     wrote: AtomicBool,
     failed: Mutex<Option<Failed>>,
@@ -30,14 +30,14 @@ pub struct OpenFile {
     size: Mutex<()>,
 }
 
-// The file is dropped before what it belongs to.
+// The field order matters: the file is dropped before its connection.
 struct Backend {
     file: Arc<File>,
     connection: Arc<Connection>,
 }
 
-/// A write that was refused. Programs that did not look learn it again from fsync and close; those
-/// that wrote the same range once more, successfully, do not.
+/// A failed write. fsync and close report it again, for programs that ignored the error. A
+/// successful rewrite of the same range clears it.
 struct Failed {
     errno: Errno,
     range: Range<u64>,
@@ -47,13 +47,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Not the fault of what was written.
+/// True for an error caused by invalid arguments, which loses no data.
 fn is_about_arguments(errno: i32) -> bool {
     matches!(errno, libc::EBADF | libc::EINVAL | libc::EFAULT | libc::EFBIG)
 }
 
 impl OpenFile {
-    /// Opens it.
+    /// Opens a file.
     ///
     /// # Errors
     /// As open(2).
@@ -84,15 +84,15 @@ impl OpenFile {
         }
     }
 
-    /// The same file for a child of this process. Locks nothing: in the child, a lock may be held by
-    /// a thread that is not there.
+    /// A copy for a forked child, which reopens the file on first use. It takes no lock, because a
+    /// thread that does not exist in the child may hold one.
     pub fn anew(&self) -> Self {
         let new = Self::new(self.path.clone(), self.flags, self.credentials.clone(), None);
         new.later.store(self.later.load(Ordering::Relaxed), Ordering::Relaxed);
         new
     }
 
-    /// The client's file; opens it where that must be done.
+    /// Returns the client's file, and reopens it first if necessary.
     ///
     /// # Errors
     /// As open(2).
@@ -103,7 +103,7 @@ impl OpenFile {
                 return Ok(backend.file.clone());
             }
             if self.wrote.swap(false, Ordering::AcqRel) {
-                // Which of it was stored nobody knows.
+                // It is unknown which of the writes were stored.
                 self.refused(0..u64::MAX, Errno(libc::EIO));
             }
             *slot = None;
@@ -115,32 +115,32 @@ impl OpenFile {
         Ok(file)
     }
 
-    /// True where `close` shall not wait.
+    /// True if `close` does not wait for write-back.
     pub fn closes_later(&self) -> bool {
         self.later.load(Ordering::Relaxed)
     }
 
-    /// Sets that.
+    /// Turns asynchronous close on or off.
     pub fn set_closes_later(&self, later: bool) {
         self.later.store(later, Ordering::Relaxed);
     }
 
-    /// One read(2) or write(2) at a time uses the position.
+    /// Serializes the read(2) and write(2) calls that use the file position.
     pub fn positioned(&self) -> MutexGuard<'_, ()> {
         lock(&self.position)
     }
 
-    /// One change of the memfd's size at a time.
+    /// Serializes changes of the memfd's size.
     pub fn resizing(&self) -> MutexGuard<'_, ()> {
         lock(&self.size)
     }
 
-    /// True if writes go to the end.
+    /// True if the file was opened with `O_APPEND`.
     pub fn appends(&self) -> bool {
         self.flags & libc::O_APPEND != 0
     }
 
-    /// Checks what it was opened for.
+    /// Checks that the access mode permits a write, or a read.
     ///
     /// # Errors
     /// `EBADF`.
@@ -149,7 +149,7 @@ impl OpenFile {
         if self.flags & libc::O_ACCMODE == refused { Err(Errno(libc::EBADF)) } else { Ok(()) }
     }
 
-    /// A write has failed.
+    /// Records a failed write.
     fn refused(&self, range: Range<u64>, errno: Errno) {
         if is_about_arguments(errno.0) {
             return;
@@ -164,10 +164,10 @@ impl OpenFile {
         }
     }
 
-    /// A write of `range` has ended; passes its result on.
+    /// Records the result of a write to `range`, and returns it.
     ///
     /// # Errors
-    /// The write's own.
+    /// The write's error.
     pub fn wrote(&self, range: Range<u64>, result: Result<usize>) -> Result<usize> {
         monitor::transferred(true, result.map_err(|errno| errno.0));
         self.wrote.store(true, Ordering::Release);
@@ -187,15 +187,15 @@ impl OpenFile {
         }
     }
 
-    /// An error that a write has left.
+    /// Checks for an earlier failed write.
     ///
     /// # Errors
-    /// That one.
+    /// The error of that write.
     pub fn check(&self) -> Result<()> {
         lock(&self.failed).as_ref().map_or(Ok(()), |failed| Err(failed.errno))
     }
 
-    /// All of `out`, unless the file ends before that.
+    /// Fills `out`, unless the file ends first.
     ///
     /// # Errors
     /// As pread(2).
@@ -221,7 +221,7 @@ impl OpenFile {
         Ok(done)
     }
 
-    /// All of `data`.
+    /// Writes all of `data`.
     ///
     /// # Errors
     /// As pwrite(2).
@@ -231,7 +231,7 @@ impl OpenFile {
         self.wrote(range, result)
     }
 
-    /// All of the buffers, unless the file ends before that.
+    /// Fills all buffers, unless the file ends first.
     ///
     /// # Errors
     /// As preadv(2).
@@ -241,7 +241,7 @@ impl OpenFile {
         result
     }
 
-    /// All of the buffers.
+    /// Writes all buffers.
     ///
     /// # Errors
     /// As pwritev(2).
@@ -251,25 +251,25 @@ impl OpenFile {
         self.wrote(offset..offset.saturating_add(len), result)
     }
 
-    /// Client's cache to the servers.
+    /// Flushes the client's write buffer to the servers.
     ///
     /// # Errors
-    /// Also of writes long before.
+    /// Also reports the errors of earlier writes.
     pub fn fsync(&self) -> Result<()> {
         monitor::FSYNCS.add(1);
         let is_open = lock(&self.backend).is_some();
-        // Else nothing was written in this process.
+        // If the file is not open in this process, nothing was written here.
         let synced = if is_open { self.file().and_then(|file| Ok(file.fsync()?)) } else { Ok(()) };
         let result = self.check().and(synced);
         if let Err(errno) = result {
             monitor::FAILURES.add(1);
-            // What was lost stays lost: nobody is told "durable" after this.
+            // The error is sticky: a later fsync must not report lost data as durable.
             self.refused(0..u64::MAX, errno);
         }
         result
     }
 
-    /// Size as it is in the cluster now.
+    /// Queries the file's current size.
     ///
     /// # Errors
     /// As fstat(2).
@@ -280,7 +280,7 @@ impl OpenFile {
     /// Writes back and closes.
     ///
     /// # Errors
-    /// Of writes before.
+    /// The errors of earlier writes.
     pub fn close(&self) -> Result<()> {
         let backend = lock(&self.backend).take();
         let closed = match &backend {
@@ -294,7 +294,7 @@ impl OpenFile {
         self.check().and(closed)
     }
 
-    /// The same in the background.
+    /// Writes back and closes asynchronously.
     pub fn close_later(&self, done: impl FnOnce(Result<()>) + Send + 'static) {
         let before = self.check();
         let backend = lock(&self.backend).take();

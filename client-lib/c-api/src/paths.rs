@@ -1,30 +1,30 @@
-//! Which paths are ours, and where in the cluster they lead.
+//! Decides which paths belong to the buffer, and maps them to paths in the cluster.
 //!
-//! | path | is |
+//! | path | meaning |
 //! |---|---|
-//! | `ime:///abs`, `ime:/abs` | a path of the backing file system, below its mount point |
+//! | `ime:///abs`, `ime:/abs` | an absolute path under the backing file system's mount point |
 //! | `ime://rel`, `ime:rel` | relative to that mount point |
-//! | below the mount of the buffer | the same path below the backing file system |
-//! | anything else | not ours |
+//! | under the buffer's mount point | the same relative path on the backing file system |
+//! | anything else | not a buffer path |
 //!
-//! The cluster's own paths begin at the root of the backing file system.
+//! Paths in the cluster start at the root of the backing file system.
 
 use std::ffi::{CStr, CString};
 
 use crate::ffi_boundary::{Result, refuse};
 use crate::syscalls;
 
-/// The prefix without slashes, in any case.
+/// The prefix without slashes. It is matched case-insensitively.
 const PREFIX: &[u8] = b"ime:";
 const PATH_BYTES_MAX: usize = 4_095;
 const LINKS_MAX: u32 = 40;
 
-/// Where the two mount points are.
+/// The mount points of the backing file system and of the buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Places {
-    /// Of the backing file system; empty: its paths begin at "/".
+    /// The backing file system's mount point. Empty means "/".
     backing: Vec<u8>,
-    /// Of the buffer; empty: none.
+    /// The buffer's mount point. Empty means none.
     mount: Vec<u8>,
 }
 
@@ -32,14 +32,14 @@ fn trimmed(path: &str) -> Vec<u8> {
     path.trim_end_matches('/').as_bytes().to_vec()
 }
 
-/// What of `path` lies below `directory`: empty, or beginning with "/".
+/// The part of `path` under `directory`. It is empty or starts with "/".
 fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
     let rest = path.strip_prefix(directory)?;
     (rest.is_empty() || rest[0] == b'/').then_some(rest)
 }
 
-/// The path without `//`, `.` and `..`, and beginning with "/". A trailing slash stays: it says
-/// that a directory is meant.
+/// Removes `//`, `.` and `..`, and makes the path start with "/". A trailing slash is kept, because
+/// it requires a directory.
 fn normal(path: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for part in path.split(|byte| *byte == b'/') {
@@ -63,16 +63,16 @@ fn normal(path: &[u8]) -> Vec<u8> {
 }
 
 impl Places {
-    /// Absolute paths, or empty.
+    /// Each argument is an absolute path or empty.
     pub fn new(backing: &str, mount: &str) -> Self {
         Self { backing: trimmed(backing), mount: trimmed(mount) }
     }
 
-    /// The path within the cluster, or None for a path that is not ours.
+    /// Returns the path within the cluster, or `None` if it is not a buffer path.
     ///
     /// # Errors
-    /// `ENAMETOOLONG`; `ENOENT` for a path with the prefix that does not lie in the backing file
-    /// system; `EINVAL` for one with the prefix that lies below the buffer's mount.
+    /// `ENAMETOOLONG`. For a path with the prefix: `ENOENT` if it is outside the backing file
+    /// system, and `EINVAL` if it is under the buffer's mount point.
     pub fn resolve(&self, path: &CStr) -> Result<Option<Vec<u8>>> {
         let path = path.to_bytes();
         let has_prefix =
@@ -87,7 +87,7 @@ impl Places {
         // Two slashes belong to the prefix.
         let rest = rest.strip_prefix(b"//").unwrap_or(rest);
         if rest.first() != Some(&b'/') {
-            // "ime://" alone is the top directory; so is the prefix without anything.
+            // "ime://" and "ime:" alone name the root directory.
             return Ok(Some(normal(rest)));
         }
         let rest = normal(rest);
@@ -103,7 +103,7 @@ impl Places {
         }
     }
 
-    /// What of a path without prefix lies below the buffer's mount.
+    /// For a path without the prefix, the part under the buffer's mount point.
     pub fn below_mount(&self, path: &[u8]) -> Option<Vec<u8>> {
         if self.mount.is_empty() || path.is_empty() || path.len() > PATH_BYTES_MAX {
             return None;
@@ -119,8 +119,8 @@ impl Places {
     }
 }
 
-/// Follows symbolic links as far as the mount: what lies below
-/// it is the cluster's to resolve, and may not even be mounted.
+/// Follows symbolic links as far as the mount point. The cluster resolves the rest, and the buffer
+/// may not even be mounted.
 fn resolve_links(path: &[u8], mount: &[u8]) -> Option<Vec<u8>> {
     let mut todo: Vec<Vec<u8>> = Vec::new();
     push_parts(&mut todo, path);
@@ -155,7 +155,7 @@ fn resolve_links(path: &[u8], mount: &[u8]) -> Option<Vec<u8>> {
                 }
                 push_parts(&mut todo, &target);
             }
-            // Not a link, or not there: it stays as it is.
+            // Not a link, or nonexistent: keep the component.
             _ => at = next,
         }
     }

@@ -1,4 +1,5 @@
-//! What moves data between the buffer and the backing file system, and what tells how much there is.
+//! Calls that move data between the buffer and the backing file system, or report how much is
+//! buffered.
 
 use bb_client::blocking::{File, Operation};
 use bb_proto::meta::{FileState, Residency};
@@ -9,12 +10,12 @@ use crate::ffi_boundary::{Errno, Result, refuse};
 use crate::library;
 use crate::syscalls;
 
-/// Ratios that `config_ctl` knows, by number.
+/// The `config_ctl` type for the sync ratio.
 pub const RATIO_SYNC: u32 = 0;
-/// See above.
+/// The `config_ctl` type for the purge ratio.
 pub const RATIO_PURGE: u32 = 1;
 
-/// These calls mean nothing to other descriptors.
+/// Looks up a descriptor, and fails unless it is a buffer file.
 fn ours(fd: c_int) -> Result<Named> {
     match find(fd)? {
         Some(named) => Ok(named),
@@ -26,7 +27,7 @@ fn ours(fd: c_int) -> Result<Named> {
 }
 
 fn start(file: &File, what: Residency) -> Result<Operation> {
-    // The whole file; a change on the backing file system stops it.
+    // The whole file, without force: an out-of-band change fails the operation.
     Ok(file.start(what, 0, 0, 0)?)
 }
 
@@ -45,7 +46,7 @@ pub fn bfs_sync(fd: c_int, blocking: bool) -> Result<c_int> {
     Ok(0)
 }
 
-/// Clean data that is here already goes first, unless it is to be kept: it may be out of date.
+/// Unless `keep_clean` is set, first purges the clean data in the buffer, which may be stale.
 pub fn prestage(fd: c_int, keep_clean: bool, blocking: bool) -> Result<c_int> {
     let file = ours(fd)?.file.file()?;
     if !keep_clean {
@@ -59,7 +60,7 @@ pub fn prestage(fd: c_int, keep_clean: bool, blocking: bool) -> Result<c_int> {
     Ok(0)
 }
 
-/// Does not wait, as the Guide says.
+/// Does not wait for completion, as IME's Developer Guide specifies.
 pub fn data_release(fd: c_int, clean_only: bool) -> Result<c_int> {
     let file = ours(fd)?.file.file()?;
     let what = if clean_only { Residency::Purge } else { Residency::PurgeDirty };
@@ -87,7 +88,7 @@ pub unsafe fn frag_fstat(
     let counts = [bytes.dirty, bytes.pending, bytes.clean, bytes.deletable];
     for (out, count) in [dirty, syncing, clean, deletable].into_iter().zip(counts) {
         if !out.is_null() {
-            // SAFETY: the caller's promise, and not null.
+            // SAFETY: guaranteed by the caller, and not null.
             unsafe { out.write(size_t::try_from(count).unwrap_or(size_t::MAX)) };
         }
     }
@@ -104,7 +105,7 @@ pub fn async_fd(fd: c_int, on: bool) -> Result<c_int> {
     Ok(0)
 }
 
-/// Kept and shown (`bb_settings`): there is no automatic engine yet.
+/// Stores the ratio for `bb_settings` to display. Automatic sync and purge are not implemented yet.
 pub fn config_ctl(ratio: c_int, kind: u32) -> Result<c_int> {
     if !(0..=100).contains(&ratio) {
         return refuse(libc::EINVAL, "a ratio is a percentage from 0 to 100");

@@ -1,4 +1,4 @@
-//! The ring for C (`bb_ring_*`): many small requests under way from one thread.
+//! The C ring (`bb_ring_*`), with which one thread keeps many small requests in flight.
 
 use std::mem::ManuallyDrop;
 use std::ops::Range;
@@ -14,9 +14,9 @@ use crate::library::{self, Connection};
 use crate::open_file::OpenFile;
 use crate::{credentials, monitor};
 
-/// What `struct bb_ring` hides.
+/// The implementation of the opaque `struct bb_ring`.
 pub struct CRing {
-    // Before the connection: it waits for its requests when it is dropped.
+    // Declared before the connection, because dropping the ring waits for its requests.
     ring: Ring,
     slots: Mutex<Slots>,
     looked: Mutex<Vec<Looked>>,
@@ -30,11 +30,11 @@ struct Slots {
     free: Vec<usize>,
 }
 
-/// So many descriptors are remembered.
+/// Maximum number of cached descriptor lookups.
 const LOOKED_MAX: usize = 16;
 
-/// What a descriptor leads to, looked at since the last submit or wait: a look is a call of the system,
-/// and a request takes few others.
+/// A descriptor lookup, cached until the next submit or wait. A lookup costs a system call, and a
+/// request needs few others.
 #[derive(Clone)]
 struct Looked {
     fd: c_int,
@@ -43,7 +43,7 @@ struct Looked {
     file: Arc<File>,
 }
 
-/// A request: what is needed at its end.
+/// The state needed to complete a request.
 struct Slot {
     user_data: u64,
     kind: Kind,
@@ -51,14 +51,14 @@ struct Slot {
     fd: c_int,
 }
 
-/// What a request does.
+/// The kind of a request.
 #[derive(Clone)]
 pub enum Kind {
-    /// Reads.
+    /// A read.
     Read,
-    /// Writes these bytes.
+    /// A write to this range.
     Write(Range<u64>),
-    /// Makes durable.
+    /// An fsync.
     Fsync,
 }
 
@@ -86,7 +86,7 @@ impl Slots {
 impl CRing {
     pub fn new(depth: usize) -> Result<Self> {
         let connection = library::connection()?;
-        // As whom does not matter: files know.
+        // The credentials do not matter here: each file has its own.
         let ring = connection.client.acting_as(credentials::present()).ring(depth);
         Ok(Self {
             ring,
@@ -97,7 +97,8 @@ impl CRing {
         })
     }
 
-    /// In a child of the process that made it, a ring must not be touched.
+    /// Fails if the ring belongs to an earlier generation. A forked child must not use its parent's
+    /// ring.
     fn check(&self) -> Result<()> {
         if self.connection.generation == library::generation() {
             return Ok(());
@@ -105,7 +106,7 @@ impl CRing {
         refuse(libc::EINVAL, "the ring was made before a fork or a failure: make another")
     }
 
-    /// Registers buffers; the number of the first.
+    /// Registers buffers and returns the index of the first.
     pub fn register(&self, buffers: impl Iterator<Item = RawBuffer>) -> Result<usize> {
         self.check()?;
         let mut all = lock(&self.buffers);
@@ -114,7 +115,7 @@ impl CRing {
         Ok(first)
     }
 
-    /// A part of a registered buffer.
+    /// The address of a part of a registered buffer.
     pub fn part(&self, buffer: usize, from: size_t, len: size_t) -> Result<*mut c_void> {
         let all = lock(&self.buffers);
         let whole = all.get(buffer).ok_or(Errno(libc::EINVAL))?;
@@ -124,10 +125,10 @@ impl CRing {
         }
     }
 
-    /// Makes a request.
+    /// Queues a request.
     ///
     /// # Safety
-    /// The memory is lent until the request has ended.
+    /// The memory must stay valid until the request completes.
     pub unsafe fn queue(
         &self,
         fd: c_int,
@@ -158,7 +159,7 @@ impl CRing {
         let index = lock(&self.slots).put(slot);
         let buffer = RawBuffer { address: address.cast(), len };
         let made = match kind {
-            // SAFETY: the caller's promise.
+            // SAFETY: guaranteed by the caller.
             Kind::Read => unsafe { self.ring.read_raw(&file, buffer, from, index as u64) },
             // SAFETY: as above.
             Kind::Write(_) => unsafe { self.ring.write_raw(&file, buffer, from, index as u64) },
@@ -193,7 +194,7 @@ impl CRing {
         Ok(self.ring.submit())
     }
 
-    /// Waits for `min` ends and gives up to `out.len()`; how many.
+    /// Waits for `min` completions and stores up to `out.len()`. Returns their number.
     pub fn wait(
         &self,
         out: &mut [std::mem::MaybeUninit<bb_ring_completion>],
@@ -241,7 +242,7 @@ impl CRing {
         bb_ring_completion { user_data: slot.user_data, result }
     }
 
-    /// Its end. A parent's ring is left alone.
+    /// Destroys the ring. A ring inherited across a fork is leaked instead.
     pub fn destroy(ring: Box<Self>) {
         if ring.check().is_err() && !ring.connection.client.is_broken() {
             let _never_dropped = ManuallyDrop::new(ring);

@@ -1,5 +1,5 @@
-//! System calls without the C library's functions: under a preloaded shim those would come back to
-//! us.
+//! Raw system calls. They bypass the C library, because a preloaded shim would route its functions
+//! back into this library.
 
 use std::ffi::CStr;
 use std::mem::MaybeUninit;
@@ -8,13 +8,13 @@ use libc::{c_int, c_long, c_void, iovec, mode_t, off_t, size_t};
 
 use crate::ffi_boundary::{Errno, Result};
 
-/// This thread's error number.
+/// This thread's errno.
 pub fn errno() -> i32 {
-    // SAFETY: always a valid address of this thread's.
+    // SAFETY: the address is always valid for the calling thread.
     unsafe { *libc::__errno_location() }
 }
 
-/// Sets it.
+/// Sets this thread's errno.
 pub fn set_errno(errno: i32) {
     // SAFETY: as above.
     unsafe { *libc::__errno_location() = errno };
@@ -32,11 +32,11 @@ fn size(result: c_long) -> Result<isize> {
     check(result).map(|value| isize::try_from(value).unwrap_or(isize::MAX))
 }
 
-/// One system call. Its arguments go to the kernel as they are: the kernel checks addresses.
+/// Makes a system call. The arguments are passed unchanged, and the kernel checks addresses.
 macro_rules! call {
     ($name:ident $(, $argument:expr)*) => {{
-        // SAFETY: the kernel checks addresses and descriptors; memory that the call writes to was
-        // named by the caller of the API for that purpose, or lies in this module.
+        // SAFETY: the kernel checks addresses and descriptors. Any memory that the call writes was
+        // either supplied by the API's caller for that purpose or belongs to this module.
         unsafe { libc::syscall(libc::$name $(, $argument)*) }
     }};
 }
@@ -67,7 +67,7 @@ pub fn pwrite(fd: c_int, buffer: *const c_void, len: size_t, offset: off_t) -> R
     size(call!(SYS_pwrite64, fd, buffer, len, offset))
 }
 
-// The offset comes in two halves; with 64 bits the lower one holds it all.
+// The offset is passed in two halves. On 64-bit machines the lower one holds all of it.
 pub fn preadv(fd: c_int, iov: *const iovec, count: c_int, offset: off_t) -> Result<isize> {
     size(call!(SYS_preadv, fd, iov, count, offset, 0))
 }
@@ -92,7 +92,7 @@ pub fn fcntl(fd: c_int, command: c_int, argument: c_int) -> Result<c_int> {
     int(call!(SYS_fcntl, fd, command, argument))
 }
 
-/// Newer machines have no dup2, and dup3 refuses equal numbers.
+/// Newer architectures have no dup2, and dup3 rejects equal descriptors.
 pub fn dup2(old: c_int, new: c_int) -> Result<c_int> {
     if old == new {
         return fcntl(old, libc::F_GETFD, 0).map(|_| new);
@@ -147,7 +147,7 @@ pub fn memfd(name: &CStr) -> Result<c_int> {
     int(call!(SYS_memfd_create, name.as_ptr(), libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING))
 }
 
-/// The largest size that the system lets this process give a file.
+/// The process's file size limit (`RLIMIT_FSIZE`).
 pub fn file_size_max() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
     let none: *const libc::rlimit = std::ptr::null();
@@ -155,7 +155,7 @@ pub fn file_size_max() -> u64 {
     limit.rlim_cur
 }
 
-/// Where the link leads.
+/// The target of a symbolic link.
 pub fn readlink(path: &CStr) -> Result<Vec<u8>> {
     let mut out = vec![0_u8; 4_096];
     let len = size(call!(SYS_readlinkat, HERE, path.as_ptr(), out.as_mut_ptr(), out.len()))?;
@@ -163,16 +163,16 @@ pub fn readlink(path: &CStr) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// As whom the kernel checks this thread's access to files. A change to an impossible id is none,
-/// and tells the present one.
+/// This thread's file system uid and gid. Setting an invalid id changes nothing and returns the
+/// current one.
 pub fn file_ids() -> (u32, u32) {
     let id = |value: c_long| u32::try_from(value & 0xffff_ffff).unwrap_or(0);
     let nobody = u32::MAX;
     (id(call!(SYS_setfsuid, nobody)), id(call!(SYS_setfsgid, nobody)))
 }
 
-/// This thread's supplementary groups: the C library's function knows nothing else either, but
-/// shims replace it.
+/// This thread's supplementary groups. The C library's function returns the same, but shims replace
+/// it.
 pub fn groups() -> Vec<u32> {
     let mut few = [0_u32; 64];
     let none: *mut u32 = std::ptr::null_mut();
@@ -186,7 +186,7 @@ pub fn groups() -> Vec<u32> {
     many
 }
 
-/// What one read of a file gives.
+/// Reads the start of a file with a single read.
 pub fn read_start(path: &CStr, out: &mut [u8]) -> Result<usize> {
     let fd = open(path, libc::O_RDONLY | libc::O_CLOEXEC, 0)?;
     let len = read(fd, out.as_mut_ptr().cast(), out.len());
@@ -194,7 +194,7 @@ pub fn read_start(path: &CStr, out: &mut [u8]) -> Result<usize> {
     len.map(|len| usize::try_from(len).unwrap_or(0))
 }
 
-/// A whole small file.
+/// Reads a whole small file.
 pub fn read_file(path: &CStr) -> Result<Vec<u8>> {
     let fd = open(path, libc::O_RDONLY | libc::O_CLOEXEC, 0)?;
     let mut out = Vec::new();
@@ -214,7 +214,7 @@ pub fn read_file(path: &CStr) -> Result<Vec<u8>> {
     result.map(|()| out)
 }
 
-/// Writes all of it, or gives up: for messages.
+/// Writes all bytes and ignores errors. Used for log messages.
 pub fn write_all(fd: c_int, mut bytes: &[u8]) {
     while !bytes.is_empty() {
         match write(fd, bytes.as_ptr().cast(), bytes.len()) {

@@ -1,4 +1,4 @@
-//! Reading and writing: at the position of the descriptor, at an offset, with vectors.
+//! Reads and writes: at the file position, at an offset, and vectored.
 
 use libc::{c_int, c_void, iovec, off_t, size_t};
 
@@ -6,7 +6,7 @@ use crate::fd_table::{self, Named, find};
 use crate::ffi_boundary::{Errno, Result};
 use crate::syscalls;
 
-/// What the kernel's own calls take at most.
+/// The kernel's limit on vector elements (`IOV_MAX`).
 pub const VECTORS_MAX: usize = 1_024;
 
 fn offset_of(offset: off_t) -> Result<u64> {
@@ -18,7 +18,7 @@ fn length(len: usize) -> Result<isize> {
 }
 
 /// # Safety
-/// As read(2): `buffer` has room for `len` bytes.
+/// As read(2): `buffer` is writable for `len` bytes.
 unsafe fn room<'a>(buffer: *mut c_void, len: size_t) -> Result<&'a mut [u8]> {
     length(len)?;
     if len == 0 {
@@ -27,7 +27,7 @@ unsafe fn room<'a>(buffer: *mut c_void, len: size_t) -> Result<&'a mut [u8]> {
     if buffer.is_null() {
         return Err(Errno(libc::EFAULT));
     }
-    // SAFETY: the caller's promise; not null, and not longer than an object can be.
+    // SAFETY: guaranteed by the caller. The pointer is not null and the length fits in an `isize`.
     Ok(unsafe { std::slice::from_raw_parts_mut(buffer.cast(), len) })
 }
 
@@ -60,7 +60,7 @@ pub unsafe fn vectors(iov: *const iovec, count: c_int) -> Result<Vec<iovec>> {
     if iov.is_null() {
         return Err(Errno(libc::EFAULT));
     }
-    // SAFETY: the caller's promise, and not null.
+    // SAFETY: guaranteed by the caller, and not null.
     let all = unsafe { std::slice::from_raw_parts(iov, count) };
     let mut sum = 0_usize;
     for one in all {
@@ -73,7 +73,8 @@ pub unsafe fn vectors(iov: *const iovec, count: c_int) -> Result<Vec<iovec>> {
     Ok(all.to_vec())
 }
 
-/// Where bytes go that were written: `O_APPEND` puts them at the end.
+/// Updates the memfd's size after a write, and returns the write's end offset. With `O_APPEND` that
+/// is the end of the file.
 fn after_write(named: &Named, offset: u64, written: usize) -> Result<u64> {
     let end = offset + written as u64;
     if written == 0 {
@@ -99,7 +100,7 @@ fn set_position(fd: c_int, offset: u64) -> Result<()> {
 /// As read(2).
 pub unsafe fn read(fd: c_int, buffer: *mut c_void, len: size_t) -> Result<isize> {
     let Some(named) = find(fd)? else { return syscalls::read(fd, buffer, len) };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let out = unsafe { room(buffer, len) }?;
     named.file.may(false)?;
     let _one = named.file.positioned();
@@ -113,7 +114,7 @@ pub unsafe fn read(fd: c_int, buffer: *mut c_void, len: size_t) -> Result<isize>
 /// As write(2).
 pub unsafe fn write(fd: c_int, buffer: *const c_void, len: size_t) -> Result<isize> {
     let Some(named) = find(fd)? else { return syscalls::write(fd, buffer, len) };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let data = unsafe { bytes(buffer, len) }?;
     named.file.may(true)?;
     let _one = named.file.positioned();
@@ -128,7 +129,7 @@ pub unsafe fn write(fd: c_int, buffer: *const c_void, len: size_t) -> Result<isi
 /// As pread(2).
 pub unsafe fn pread(fd: c_int, buffer: *mut c_void, len: size_t, offset: off_t) -> Result<isize> {
     let Some(named) = find(fd)? else { return syscalls::pread(fd, buffer, len, offset) };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let out = unsafe { room(buffer, len) }?;
     let offset = offset_of(offset)?;
     named.file.may(false)?;
@@ -144,7 +145,7 @@ pub unsafe fn pwrite(
     offset: off_t,
 ) -> Result<isize> {
     let Some(named) = find(fd)? else { return syscalls::pwrite(fd, buffer, len, offset) };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let data = unsafe { bytes(buffer, len) }?;
     let offset = offset_of(offset)?;
     named.file.may(true)?;
@@ -157,7 +158,7 @@ pub unsafe fn pwrite(
 /// As preadv(2).
 pub unsafe fn preadv(fd: c_int, iov: *const iovec, count: c_int, offset: off_t) -> Result<isize> {
     let Some(named) = find(fd)? else { return syscalls::preadv(fd, iov, count, offset) };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let all = unsafe { vectors(iov, count) }?;
     let offset = offset_of(offset)?;
     named.file.may(false)?;
@@ -171,7 +172,7 @@ pub unsafe fn preadv(fd: c_int, iov: *const iovec, count: c_int, offset: off_t) 
 /// As pwritev(2).
 pub unsafe fn pwritev(fd: c_int, iov: *const iovec, count: c_int, offset: off_t) -> Result<isize> {
     let Some(named) = find(fd)? else { return syscalls::pwritev(fd, iov, count, offset) };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let all = unsafe { vectors(iov, count) }?;
     let offset = offset_of(offset)?;
     named.file.may(true)?;

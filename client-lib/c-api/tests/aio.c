@@ -1,4 +1,6 @@
-/* Section 3.5: requests with callbacks. aio DIRECTORY */
+/* Asynchronous requests with callbacks.
+ *
+ * Usage: aio DIRECTORY */
 #include <pthread.h>
 
 #include "check.h"
@@ -33,7 +35,7 @@ static void submit(struct request *r, void (*cb)(struct ime_aiocb *, int, ssize_
     CHECK(ime_native_aio_write(&r->block) == 0);
 }
 
-/* The control block is used again at once, from within. */
+/* Reuses the control block from within its callback. */
 static void next(struct ime_aiocb *block, int err, ssize_t bytes)
 {
     struct request *r = (struct request *)block->user_context;
@@ -97,7 +99,7 @@ int main(int argc, char **argv)
         CHECK(differs(back, LEN, (unsigned)i) == LEN);
     }
 
-    /* 1,024 elements, and the end of the file. */
+    /* A vector of 1,024 elements, then a read at the end of the file. */
     static unsigned char scattered[VECTORS][LEN + 1];
     struct iovec many[VECTORS];
     for (int i = 0; i < VECTORS; i++) {
@@ -116,7 +118,7 @@ int main(int argc, char **argv)
     wait_for(2);
     CHECK(read_error == 0 && read_bytes == 100);
 
-    /* What is refused has no callback. */
+    /* A rejected request gets no callback. */
     block.iovcnt = VECTORS + 1;
     FAILS(ime_native_aio_read(&block), EINVAL);
     block.iovcnt = 1;
@@ -132,7 +134,7 @@ int main(int argc, char **argv)
     FAILS(ime_native_aio_write(&block), EBADF);
     CHECK(ended == 2 && ime_native_close(reader) == 0);
 
-    /* A file of the system's. */
+    /* A descriptor that is not a buffer file. */
     block.fd = open("/dev/zero", O_RDONLY);
     CHECK(ime_native_aio_read(&block) == 0);
     wait_for(3);

@@ -1,4 +1,6 @@
-/* Section 3: what programs rely on. behaviour DIRECTORY DIRECTORY-ON-THE-BFS */
+/* POSIX behaviour that programs rely on.
+ *
+ * Usage: behaviour DIRECTORY DIRECTORY-ON-THE-BFS */
 #include <sys/mman.h>
 
 #include "check.h"
@@ -55,7 +57,7 @@ static void a_descriptor_is_the_kernel_s(const char *dir)
     CHECK(ime_native_pwrite(fd, "x", 1, 999) == 1 && kernel_size(fd) == 1000);
     CHECK(ime_native_ftruncate(fd, 500) == 0 && kernel_size(fd) == 500);
     CHECK(fcntl(fd, F_GETFL) >= 0);
-    /* Copies that the C library makes lead to the same file, and share the position. */
+    /* Duplicates made by the C library refer to the same file and share its position. */
     int copy = fcntl(fd, F_DUPFD, 100), second = dup2(fd, 200);
     CHECK(copy >= 100 && second == 200);
     CHECK(ime_native_lseek(copy, 1, SEEK_SET) == 1 && ime_native_read(second, back, 2) == 2);
@@ -70,16 +72,16 @@ static void a_descriptor_is_the_kernel_s(const char *dir)
     CHECK(memcmp(back, "copy", 4) == 0);
     fd = fcntl(copy, F_DUPFD, 300);
     CHECK(fd >= 300 && ime_native_pread(fd, back, 4, 0) == 4 && ime_native_close(copy) == 0);
-    /* Past the library nothing is written that would be lost. */
+    /* A write that bypasses the library fails instead of being lost. */
     FAILS(write(fd, "lost", 4), EPERM);
-    /* A number that was closed past the library and given away is not ours. */
+    /* A number that was closed outside the library and reused is not a buffer file. */
     int pipes[2];
     CHECK(close(fd) == 0 && pipe(pipes) == 0 && dup2(pipes[0], fd) == fd && close(pipes[0]) == 0);
     pipes[0] = fd;
     CHECK(ime_native_write(pipes[1], "pipe", 4) == 4 && ime_native_read(pipes[0], back, 100) == 4);
     FAILS(ime_native_lseek(pipes[0], 0, SEEK_SET), ESPIPE);
     CHECK(ime_native_close(pipes[0]) == 0 && ime_native_close(pipes[1]) == 0);
-    /* The file that lost its descriptor is well. */
+    /* The file that lost its descriptor is intact. */
     fd = ime_native_open(name_in(dir, "real"), O_RDONLY, 0);
     CHECK(fd >= 0 && kernel_size(fd) == 500 && ime_native_close(fd) == 0);
     close(low);
@@ -91,7 +93,7 @@ static void a_copy_whose_file_was_closed_is_refused(const char *dir)
     char back[8];
     int fd = ime_native_open(name_in(dir, "copied"), O_RDWR | O_CREAT, 0600);
     CHECK(fd >= 0 && ime_native_write(fd, "copied", 6) == 6 && ime_native_lseek(fd, 0, SEEK_SET) == 0);
-    /* The library has never seen the copy when the file is closed: it must not read zeros. */
+    /* The file is closed before the library has seen the duplicate, which must not read zeros. */
     CHECK(dup2(fd, 250) == 250 && ime_native_close(fd) == 0);
     FAILS(ime_native_read(250, back, 8), EBADF);
     FAILS(ime_native_pread(250, back, 8, 0), EBADF);
@@ -102,7 +104,7 @@ static void a_copy_whose_file_was_closed_is_refused(const char *dir)
     FAILS(ime_native_dup2(250, 251), EBADF);
     CHECK(ime_native_close(250) == 0);
     FAILS(ime_native_close(250), EBADF);
-    /* The program's own files in memory are the system's. */
+    /* The program's own memfds are passed to the kernel. */
     fd = memfd_create("own", MFD_ALLOW_SEALING);
     CHECK(fd >= 0 && ime_native_write(fd, "own", 3) == 3 && fcntl(fd, F_ADD_SEALS, F_SEAL_WRITE) == 0);
     CHECK(ime_native_pread(fd, back, 8, 0) == 3 && ime_native_close(fd) == 0);
@@ -157,7 +159,7 @@ static void sizes_are_those_of_the_buffer(const char *dir, const char *bfs)
     snprintf(local, sizeof local, "%s/sized", bfs);
     CHECK(stat(local, &st) == 0 && ime_native_close(fd) == 0);
     CHECK(ime_native_unlink(path) == 0 && stat(local, &st) == -1 && errno == ENOENT);
-    /* What appeared on the backing file system a moment ago opens at once. */
+    /* A file that was just created on the backing file system opens immediately. */
     snprintf(local, sizeof local, "%s/outside", bfs);
     fd = open(local, O_WRONLY | O_CREAT, 0600);
     CHECK(fd >= 0 && write(fd, "outside", 7) == 7 && close(fd) == 0);
@@ -193,7 +195,7 @@ static void errors_have_their_numbers(const char *dir)
     FAILS(ime_native_lseek(fd, -1, SEEK_SET), EINVAL);
     FAILS(ime_native_lseek(fd, 0, 99), EINVAL);
     CHECK(ime_native_pwrite(fd, NULL, 0, 0) == 0);
-    /* Arguments that were wrong are no lost data. */
+    /* Invalid arguments do not count as lost writes. */
     CHECK(ime_native_fsync(fd) == 0 && ime_native_close(fd) == 0);
     FAILS(ime_native_close(fd), EBADF);
     FAILS(ime_native_fsync(fd), EBADF);
@@ -218,7 +220,7 @@ static void appending_goes_to_the_end(const char *dir)
     CHECK(lseek(other, 0, SEEK_CUR) == 6 && ime_native_write(fd, "three", 5) == 5);
     CHECK(ime_native_pread(other, back, 20, 0) == 11 && memcmp(back, "onetwothree", 11) == 0);
     CHECK(ime_native_close(fd) == 0 && ime_native_close(other) == 0);
-    /* As one program opens it. */
+    /* O_APPEND without an access mode, as one known program uses it. */
     fd = ime_native_open(name_in(dir, "log"), O_APPEND, 0);
     CHECK(fd >= 0 && ime_native_read(fd, back, 20) == 11 && ime_native_close(fd) == 0);
 }
@@ -245,7 +247,7 @@ static void the_mask_is_the_caller_s(const char *dir)
 int main(int argc, char **argv)
 {
     CHECK(argc == 3);
-    /* A descriptor from before init is the system's. */
+    /* A descriptor opened before init is passed to the kernel. */
     char back[4];
     int zero = open("/dev/zero", O_RDONLY);
     ime_native_init();

@@ -1,4 +1,6 @@
-/* Reads a file twice in its order; writes into many files at a time. buffers DIRECTORY read|write MIB */
+/* Reads a file sequentially twice, or writes many files at once.
+ *
+ * Usage: buffers DIRECTORY read|write MIB */
 #include "check.h"
 
 static char data[1 << 20];
@@ -13,7 +15,7 @@ static void read_twice(const char *dir, int mib)
     CHECK(ime_native_close(fd) == 0);
 }
 
-/* None is full, so that none is sent before memory is short. */
+/* No parity group fills up, so none is sent until memory runs short. */
 static void write_many(const char *dir, int mib)
 {
     int *fds = calloc(mib, sizeof *fds);

@@ -1,6 +1,7 @@
-/* Threads that are cancelled while they call: each ends between two calls, never within one, in
- * which it may be driving what all the others wait for.
- * cancel DIRECTORY THREADS */
+/* Cancels threads that are making calls. Each must exit between two calls, never within one,
+ * because it may be driving the executor for the other threads.
+ *
+ * Usage: cancel DIRECTORY THREADS */
 #include <pthread.h>
 #include <stdatomic.h>
 #include <time.h>
@@ -15,7 +16,7 @@ static atomic_int over;
 struct worker {
     pthread_t thread;
     int number;
-    /* What has returned, and what was begun. */
+    /* Rounds started and rounds completed. */
     atomic_long begun, ended;
 };
 
@@ -67,7 +68,7 @@ int main(int argc, char **argv)
         void *result = NULL;
         CHECK(pthread_cancel(go[i].thread) == 0 && pthread_join(go[i].thread, &result) == 0);
         CHECK(result == PTHREAD_CANCELED);
-        /* What it had begun, it has ended. */
+        /* The thread completed every round that it started. */
         CHECK(atomic_load(&go[i].begun) == atomic_load(&go[i].ended));
     }
     long before[2] = {atomic_load(&stay[0].ended), atomic_load(&stay[1].ended)};

@@ -1,4 +1,4 @@
-/* What the programs have in common. */
+/* Helpers shared by the test programs. */
 #ifndef CHECK_H
 #define CHECK_H
 
@@ -11,7 +11,7 @@
 #include <ime_native.h>
 #include <im_client_native2.h>
 
-/* Ends the program, with the place and the error, where a condition does not hold. */
+/* Prints the location and the error, and exits, if the condition is false. */
 #define CHECK(condition)                                                                      \
     do {                                                                                      \
         if (!(condition)) {                                                                   \
@@ -22,7 +22,7 @@
         }                                                                                     \
     } while (0)
 
-/* A call that must fail in one way. */
+/* Checks that a call fails with the given errno. */
 #define FAILS(call, number)                     \
     do {                                        \
         errno = 0;                              \
@@ -41,7 +41,7 @@ static inline void fill(void *data, size_t len, unsigned seed)
         bytes[i] = pattern_byte(seed, i);
 }
 
-/* First byte that differs, or len. */
+/* Returns the index of the first byte that differs from the pattern, or len. */
 static inline size_t differs(const void *data, size_t len, unsigned seed)
 {
     const unsigned char *bytes = data;
@@ -51,7 +51,7 @@ static inline size_t differs(const void *data, size_t len, unsigned seed)
     return len;
 }
 
-/* A name in the directory that the test has given to the program (its first argument). */
+/* Returns a path in the test's directory (the program's first argument). */
 static inline const char *name_in(const char *directory, const char *name)
 {
     static _Thread_local char whole[4][PATH_MAX];

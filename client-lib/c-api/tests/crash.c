@@ -1,4 +1,4 @@
-/* Crashes. */
+/* Crashes with SIGSEGV. */
 #include "check.h"
 
 #include <sys/resource.h>

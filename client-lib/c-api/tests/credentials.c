@@ -1,4 +1,6 @@
-/* As root: what the user of the calling thread may do counts. credentials DIRECTORY BFS-DIRECTORY */
+/* Checks that permissions follow the calling thread's credentials. Must run as root.
+ *
+ * Usage: credentials DIRECTORY BFS-DIRECTORY */
 #include <grp.h>
 #include <pthread.h>
 #include <sys/syscall.h>
@@ -7,7 +9,7 @@
 
 static const char *dir;
 
-/* Only this thread becomes somebody else: raw calls. */
+/* Raw system calls change the credentials of this thread only. */
 static void *as_somebody(void *argument)
 {
     (void)argument;
@@ -20,7 +22,7 @@ static void *as_somebody(void *argument)
     FAILS(ime_native_open(name_in(dir, "private"), O_RDONLY, 0), EACCES);
     FAILS(ime_native_access(name_in(dir, "private"), R_OK), EACCES);
     FAILS(ime_native_open(name_in(dir, "new"), O_RDWR | O_CREAT, 0600), EACCES);
-    /* By its group. */
+    /* Access through a supplementary group. */
     int fd = ime_native_open(name_in(dir, "grouped"), O_RDONLY, 0);
     CHECK(fd >= 0 && ime_native_read(fd, back, 4) == 4 && ime_native_close(fd) == 0);
     fd = ime_native_open(name_in(dir, "open/mine"), O_RDWR | O_CREAT, 0600);

@@ -1,4 +1,6 @@
-/* init and finalize, again and again, also with files open. cycles DIRECTORY ROUNDS */
+/* Calls init and finalize repeatedly, also with files open.
+ *
+ * Usage: cycles DIRECTORY ROUNDS */
 #include "check.h"
 
 static int threads_of_this_process(void)
@@ -27,19 +29,19 @@ int main(int argc, char **argv)
         int fd = ime_native_open(name_in(argv[1], "cycled"), O_RDWR | O_CREAT, 0600);
         CHECK(fd >= 0 && ime_native_pwrite(fd, "abcd", 4, round * 4) == 4);
         if (round % 3 == 1) {
-            /* A file that is open survives it. */
+            /* An open file survives finalize. */
             CHECK(ime_native_finalize() == 0);
             CHECK(ime_native_pread(fd, back, 4, round * 4) == 4 && memcmp(back, "abcd", 4) == 0);
             CHECK(ime_native_pwrite(fd, "efgh", 4, round * 4) == 4);
             CHECK(ime_native_close(fd) == 0);
         } else if (round % 3 == 2) {
-            /* Closed without waiting: finalize does. */
+            /* finalize waits for an asynchronous close. */
             CHECK(ime_native_async_fd(fd, 1) == 0 && ime_native_close(fd) == 0);
             CHECK(ime_native_finalize() == 0);
         } else {
             CHECK(ime_native_close(fd) == 0 && ime_native_finalize() == 0);
         }
-        /* Nothing of the library runs; the kernel counts a joined thread a moment longer. */
+        /* No library thread remains. The kernel may count a joined thread for a moment longer. */
         for (int tries = 0; threads_of_this_process() > 1; tries++) {
             CHECK(tries < 5000);
             usleep(1000);

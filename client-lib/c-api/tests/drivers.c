@@ -1,10 +1,12 @@
-/* The calls of known callers, in their order. drivers DIRECTORY */
+/* Replays the call sequences of known applications.
+ *
+ * Usage: drivers DIRECTORY */
 #include <pthread.h>
 #include <sys/wait.h>
 
 #include "check.h"
 
-/* IOR and mdtest, a file: each object is made, written, checked, removed by name. */
+/* IOR and mdtest: each file is created, written, verified, and removed by name. */
 static void ior(const char *dir)
 {
     static char block[262144], back[262144];
@@ -61,7 +63,7 @@ static void ior(const char *dir)
     CHECK(ime_native_rmdir(tree) == 0 && ime_native_finalize() == 0);
 }
 
-/* ROMIO: the prefix may have no slashes; sizes by stat on the name, set by ftruncate. */
+/* ROMIO: the prefix may have no slashes. Sizes are read with stat and set with ftruncate. */
 static void romio(const char *dir)
 {
     char bare[PATH_MAX], back[64];
@@ -89,7 +91,8 @@ static void ompi_done(struct ime_aiocb *block, int err, ssize_t bytes)
     __atomic_store_n(&ompi_ended, 1, __ATOMIC_SEQ_CST);
 }
 
-/* Open MPI: vectors of up to 1,024, asynchronous ones polled; the size by SEEK_END. */
+/* Open MPI: vectors of up to 1,024 elements, polled asynchronous requests, and SEEK_END for the
+ * size. */
 static void openmpi(const char *dir)
 {
     static char parts[1024][37], back[1024 * 37];
@@ -133,7 +136,7 @@ static void fio_done(struct ime_aiocb *block, int err, ssize_t bytes)
     pthread_mutex_unlock(&fio_lock);
 }
 
-/* fio, in each job: the file is laid out, stat right after the open, a queue of vectors. */
+/* A fio job: lays out the file, calls stat right after the open, and queues vectors. */
 static void *fio_job(void *argument)
 {
     static _Thread_local char data[16][8192];
@@ -169,7 +172,8 @@ static void *fio_job(void *argument)
 
 static void fio(const char *dir)
 {
-    /* As threads one after the other (a job waits for any end), then as a child. */
+    /* Run the jobs as threads, one at a time because a job waits for any completion. Then run
+     * one in a child process. */
     for (int i = 0; i < 2; i++) {
         pthread_t job;
         char name[PATH_MAX];
@@ -190,7 +194,8 @@ static void fio(const char *dir)
     CHECK(ime_native_finalize() == 0 && ime_native_finalize() == 0);
 }
 
-/* ADIOS2: write in a loop, fsync, then to the backing file system; finalize with a file open. */
+/* ADIOS2: writes in a loop, fsyncs, syncs to the backing file system, and finalizes with a file
+ * open. */
 static void adios(const char *dir)
 {
     static char data[50000];

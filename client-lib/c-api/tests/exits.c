@@ -1,6 +1,7 @@
-/* Files that are read, written and closed while the program ends: in an atexit handler, and in a
- * destructor, which comes last. What the library keeps for each thread is gone by then. Ends with 0 only
- * if both have done their work. exits DIRECTORY */
+/* Reads, writes and closes files during exit: in an atexit handler, and then in a destructor.
+ * The library's thread-local state is gone by then. Exits with status 0 only if both succeed.
+ *
+ * Usage: exits DIRECTORY */
 #include "check.h"
 
 enum { LEN = 12 << 20, HALF = LEN / 2 };
@@ -34,7 +35,7 @@ int main(int argc, char **argv)
 {
     struct stat st;
     CHECK(argc == 2);
-    /* What the handler reads, nobody shall have read before. */
+    /* Disable readahead, so that the handler's read is not served from the cache. */
     CHECK(bb_set("disable_ra", "1") == 0);
     back = malloc(LEN);
     fd = ime_native_open(name_in(argv[1], "exits"), O_RDWR | O_CREAT, 0600);

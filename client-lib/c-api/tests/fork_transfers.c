@@ -1,5 +1,6 @@
-/* Forks while payload is in flight; parent, child and grandchild all keep transferring.
- * fork_transfers DIRECTORY */
+/* Forks while payload is in flight. Parent, child and grandchild all keep transferring.
+ *
+ * Usage: fork_transfers DIRECTORY */
 #include <sys/wait.h>
 
 #include "check.h"

@@ -1,4 +1,6 @@
-/* Children, with and without init in the parent. forks DIRECTORY COUNT */
+/* Forks children, with and without init in the parent.
+ *
+ * Usage: forks DIRECTORY COUNT */
 #include <sys/wait.h>
 
 #include "check.h"
@@ -46,7 +48,7 @@ int main(int argc, char **argv)
     const char *dir = argv[1];
     int count = atoi(argv[2]);
     char back[8];
-    /* Before this process has used anything. */
+    /* Before this process has used the library. */
     children(dir, 0, count, -1);
     ime_native_init();
     children(dir, count, count, -1);
@@ -57,7 +59,7 @@ int main(int argc, char **argv)
     for (int i = 2 * count; i < 3 * count; i++)
         CHECK(ime_native_pread(fd, back, 5, 100 + i * 8) == 5 && memcmp(back, "child", 5) == 0);
     CHECK(ime_native_close(fd) == 0 && ime_native_finalize() == 0);
-    /* And after the end. */
+    /* After finalize. */
     children(dir, 3 * count, count, -1);
     return 0;
 }

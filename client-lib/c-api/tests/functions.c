@@ -1,4 +1,6 @@
-/* Section 2: every function, under both names. functions DIRECTORY */
+/* Calls every function under both of its names.
+ *
+ * Usage: functions DIRECTORY */
 #define BB_IME_NO_MACROS
 #include "check.h"
 
@@ -187,9 +189,9 @@ static void residency(const struct api *a, const char *dir)
     CHECK(a->frag_fstat(fd, &dirty, &syncing, &clean, &deletable) == 0);
     CHECK(clean == sizeof out && dirty == 0);
     CHECK(a->prestage(fd, true) == 0 && a->bfs_sync(fd, false) == 0);
-    /* What was started must not meet what comes now. */
+    /* Wait for the operations started above, so that they do not race with the next step. */
     CHECK(a->bfs_sync(fd, true) == 0 && a->prestage_blocking(fd, true) == 0);
-    /* What is not synchronized may be given up. */
+    /* data_release may discard data that was never synced. */
     CHECK(a->pwrite(fd, "lost", 4, 0) == 4 && a->data_release(fd, 0) == 0);
     do
         CHECK(a->frag_fstat(fd, &dirty, &syncing, &clean, &deletable) == 0);

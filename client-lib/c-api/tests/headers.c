@@ -1,4 +1,5 @@
-/* Compiles as C99 and as C++17, without a warning; the layout is the published one. */
+/* Checks that the headers compile as C99 and C++17 without warnings, and that the layouts match
+ * the published ones. */
 #include <ime_native.h>
 #include <im_client_native2.h>
 #include <bb_client.h>
@@ -27,11 +28,11 @@ ASSERT(IME_FILE_PREFIX_LEN_NO_FWD_SLASH == 4, bare_prefix_len);
 
 int main(void)
 {
-    /* One argument, two, and the function itself. */
+    /* bfs_sync works as a function pointer, with one argument, and with two. */
     int (*function)(int, bool) = ime_native_bfs_sync;
     bool nothing = function == NULL || ime_native_bfs_sync(-1) == 0;
     nothing = nothing || ime_client_native2_bfs_sync(-1, true) == 0;
-    /* What the header must bring along. */
+    /* Declarations that the header must include. */
     struct statvfs space;
     struct stat status;
     struct iovec vector = {NULL, 0};

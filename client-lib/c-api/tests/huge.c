@@ -1,5 +1,7 @@
-/* One call that moves more than 2 GiB, from and to a small buffer by vectors, and one to a large
- * one. huge DIRECTORY [whole] */
+/* Transfers more than 2 GiB in one call: vectored over a small buffer and, with "whole", through
+ * one large buffer.
+ *
+ * Usage: huge DIRECTORY [whole] */
 #include "check.h"
 
 enum { PART = 2200000, PARTS = 1024 };

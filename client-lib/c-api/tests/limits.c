@@ -1,5 +1,6 @@
-/* Files of the buffer that are larger than the system lets this process make one (ulimit -f).
- * limits DIRECTORY */
+/* Uses buffer files that exceed the process's file size limit (ulimit -f).
+ *
+ * Usage: limits DIRECTORY */
 #include <sys/resource.h>
 
 #include "check.h"
@@ -15,7 +16,7 @@ int main(int argc, char **argv)
     int fd = ime_native_open(path, O_RDWR | O_CREAT, 0600);
     CHECK(fd >= 0 && ime_native_pwrite(fd, data, LEN, 0) == LEN);
     CHECK(ime_native_close(fd) == 0 && ime_native_finalize() == 0);
-    /* SIGXFSZ would end the program. */
+    /* SIGXFSZ would kill the program. */
     CHECK(setrlimit(RLIMIT_FSIZE, &limit) == 0);
     fd = ime_native_open(path, O_RDONLY, 0);
     CHECK(fd >= 0 && ime_native_lseek(fd, 0, SEEK_END) == LEN);

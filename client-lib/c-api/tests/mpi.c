@@ -1,5 +1,7 @@
-/* Every rank uses the library: a shared file in interleaved records, and a file for each.
- * mpirun -n RANKS mpi DIRECTORY */
+/* Every rank uses the library, on a shared file with interleaved records and on a file of its
+ * own.
+ *
+ * Usage: mpirun -n RANKS mpi DIRECTORY */
 #include <mpi.h>
 
 #include "check.h"

@@ -1,6 +1,7 @@
-/* Section 4: names. paths BFS-MOUNT DIRECTORY BUFFER-MOUNT LINK
- * The directory exists below the top of the backing file system; nothing need be mounted at the mount
- * of the buffer; the link is a symbolic link to it. */
+/* Checks all path forms. DIRECTORY exists under the root of the backing file system.
+ * BUFFER-MOUNT need not be mounted, and LINK is a symbolic link to it.
+ *
+ * Usage: paths BFS-MOUNT DIRECTORY BUFFER-MOUNT LINK */
 #include "check.h"
 
 static void made(const char *path)
@@ -42,7 +43,7 @@ int main(int argc, char **argv)
     CHECK(strcmp(converted, "/") == 0);
     CHECK(!ime_client_native2_is_fuse_path_and_convert(bfs, converted));
     CHECK(!ime_client_native2_is_fuse_path_and_convert("relative", converted));
-    /* The prefix goes with paths of the backing file system. */
+    /* The prefix is valid only with paths on the backing file system. */
     snprintf(path[0], PATH_MAX, "ime://%s/%s/f", mount, dir);
     FAILS(ime_native_open(path[0], O_RDONLY, 0), EINVAL);
     FAILS(ime_native_open("ime:///elsewhere/f", O_RDONLY, 0), ENOENT);

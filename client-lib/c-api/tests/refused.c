@@ -1,5 +1,7 @@
-/* A write that could not be stored, ignored by the program, is told again. refused DIRECTORY
- * The command timeout is short, and the servers are stopped when it says "now". */
+/* Checks that fsync and close report a failed write that the program ignored. The test sets a
+ * short command timeout, and stops the servers when the program prints "now".
+ *
+ * Usage: refused DIRECTORY */
 #include "check.h"
 
 int main(int argc, char **argv)

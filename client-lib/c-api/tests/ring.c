@@ -1,4 +1,6 @@
-/* The ring: hundreds of small requests from one thread. ring DIRECTORY */
+/* Keeps hundreds of small ring requests in flight from one thread.
+ *
+ * Usage: ring DIRECTORY */
 #include "check.h"
 
 enum { DEPTH = 256, BLOCKS = 2000, LEN = 4096 };
@@ -61,7 +63,7 @@ int main(int argc, char **argv)
     run(ring, fd, 0, 0);
     struct stat st;
     CHECK(fstat(fd, &st) == 0 && st.st_size == (off_t)BLOCKS * LEN);
-    /* At the end of the file, and beyond what there is. */
+    /* A short read at the end of the file, then invalid requests. */
     CHECK(bb_ring_read(ring, fd, memory[0], LEN, st.st_size - 10, 1) == 0);
     CHECK(bb_ring_submit(ring) == 1 && bb_ring_wait(ring, ends, 1, 1) == 1 && ends[0].result == 10);
     CHECK(bb_ring_wait(ring, ends, 1, 1) == 0);
@@ -69,8 +71,8 @@ int main(int argc, char **argv)
     FAILS(bb_ring_read_registered(ring, fd, 1, 0, 1, 0, 0), EINVAL);
     FAILS(bb_ring_read(ring, 0, memory[0], 1, 0, 0), EBADF);
     FAILS(bb_ring_read(ring, fd, memory[0], 1, -1, 0), EINVAL);
-    /* A number that leads to another file since the last request: the new one is read. (The first had
-       not begun when its file was closed.) */
+    /* After dup2, the descriptor refers to the new file. The earlier request fails, because its
+     * file was closed before it started. */
     int other = ime_native_open(name_in(argv[1], "ring-other"), O_RDWR | O_CREAT, 0600);
     CHECK(other >= 0 && ime_native_pwrite(other, "other", 5, 0) == 5);
     CHECK(bb_ring_read(ring, fd, memory[0], LEN, 0, 1) == 0);
@@ -78,16 +80,16 @@ int main(int argc, char **argv)
     CHECK(bb_ring_wait(ring, ends, 2, 2) == 2);
     int second = ends[0].user_data != 2;
     CHECK(ends[second].result == 5 && memcmp(memory[1], "other", 5) == 0 && ends[!second].result == -EBADF);
-    /* And so it is where only the kernel knows, after a submit. */
+    /* After a submit, a close outside the library is detected too. */
     CHECK(bb_ring_read(ring, fd, memory[0], LEN, 0, 1) == 0 && bb_ring_submit(ring) == 1);
     CHECK(close(fd) == 0);
     FAILS(bb_ring_read(ring, fd, memory[0], LEN, 0, 2), EBADF);
     CHECK(bb_ring_wait(ring, ends, 2, 1) == 1 && ends[0].result == 5);
     fd = other;
-    /* What a write adds shows in the descriptor's size; one that adds nothing leaves it. */
+    /* An extending write updates the descriptor's size. An empty write does not. */
     CHECK(bb_ring_write(ring, fd, "longer", 6, 5, 0) == 0 && bb_ring_write(ring, fd, "", 0, 99, 0) == 0);
     CHECK(bb_ring_wait(ring, ends, 2, 2) == 2 && fstat(fd, &st) == 0 && st.st_size == 11);
-    /* Also where the file was cut after the request was made, and before it began. */
+    /* This also holds if the file is truncated between queueing and starting the request. */
     CHECK(bb_ring_write(ring, fd, "new", 3, 0, 0) == 0 && ime_native_ftruncate(fd, 0) == 0);
     CHECK(bb_ring_wait(ring, ends, 1, 1) == 1 && fstat(fd, &st) == 0 && st.st_size == 3);
     for (int i = 0; i < DEPTH; i++)

@@ -1,5 +1,6 @@
-/* The calls of the Developer Guide's example and of the users' page of Juelich, in their order.
- * samples DIRECTORY */
+/* Replays the examples from IME's Developer Guide and from Juelich's user documentation.
+ *
+ * Usage: samples DIRECTORY */
 #include "check.h"
 
 #define COUNT 255
@@ -33,7 +34,7 @@ static void older(const char *name)
         CHECK(part >= 0);
         done += part;
     }
-    /* Synchronization with one argument does not wait. */
+    /* With one argument, bfs_sync does not wait. */
     CHECK(ime_client_native2_fsync(fd) == 0 && ime_client_native2_bfs_sync(fd) == 0);
     CHECK(ime_client_native2_close(fd) == 0 && ime_client_native2_finalize() == 0);
 }

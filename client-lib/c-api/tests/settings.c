@@ -1,5 +1,7 @@
-/* Prints what bb_settings says. settings [NAME=VALUE]... [-- PATH]: values as from a command line,
- * and a path to open for reading. */
+/* Passes each NAME=VALUE to bb_set, prints the output of bb_settings, and opens PATH for
+ * reading.
+ *
+ * Usage: settings [NAME=VALUE]... [-- PATH] */
 #include "check.h"
 
 int main(int argc, char **argv)

@@ -1,5 +1,7 @@
-/* A signal that the program blocks waits for the program: no thread of the library takes it.
- * signals DIRECTORY */
+/* Checks that a signal that the program blocks stays pending and is not delivered to a library
+ * thread.
+ *
+ * Usage: signals DIRECTORY */
 #include <signal.h>
 #include <time.h>
 
@@ -13,7 +15,7 @@ int main(int argc, char **argv)
     ime_native_init();
     int fd = ime_native_open(name_in(argv[1], "signals"), O_RDWR | O_CREAT, 0600);
     CHECK(fd >= 0 && ime_native_pwrite(fd, "abcd", 4, 0) == 4);
-    /* The library has its thread by now, and the program its mask as it was. */
+    /* The library has started its thread by now, and the program's signal mask is unchanged. */
     CHECK(sigprocmask(SIG_BLOCK, NULL, &now) == 0);
     for (int signal = 1; signal < SIGRTMAX; signal++)
         CHECK(sigismember(&now, signal) != 1);

@@ -1,5 +1,7 @@
-/* Children that are forked while other threads call: whatever these hold at that moment, nobody in
- * the child waits for it. storm DIRECTORY THREADS CHILDREN */
+/* Forks while other threads are making calls. A child must never wait for a lock that those
+ * threads held.
+ *
+ * Usage: storm DIRECTORY THREADS CHILDREN */
 #include <pthread.h>
 #include <sched.h>
 #include <stdatomic.h>
@@ -49,7 +51,7 @@ int main(int argc, char **argv)
     for (int i = 0; i < count; i++)
         CHECK(pthread_create(&threads[i], NULL, work, (void *)(intptr_t)i) == 0);
     for (int i = 0; i < children; i++) {
-        /* Not two forks at the same point of what the threads do. */
+        /* Vary the point in the threads' work at which each fork happens. */
         long before = atomic_load(&calls);
         while (atomic_load(&calls) < before + 1 + i % 3)
             sched_yield();

@@ -1,5 +1,6 @@
-/* Writes, reads and compares for some seconds; says "half" when it is time to take a server away.
- * survive DIRECTORY SECONDS */
+/* Writes, reads and verifies for some seconds. Prints "half" when the test should stop a server.
+ *
+ * Usage: survive DIRECTORY SECONDS */
 #include <time.h>
 
 #include "check.h"

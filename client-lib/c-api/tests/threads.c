@@ -1,5 +1,6 @@
-/* Many threads: each calls init, works, and some call finalize under the others.
- * threads DIRECTORY THREADS ROUNDS */
+/* Many threads call init and do I/O, while some of them call finalize.
+ *
+ * Usage: threads DIRECTORY THREADS ROUNDS */
 #include <pthread.h>
 
 #include "check.h"
@@ -37,7 +38,7 @@ static void *work(void *argument)
     return NULL;
 }
 
-/* No file is open: who calls finalize ends the session, but not what others are calling. */
+/* With no file open, finalize ends the session. It must not break other threads' calls. */
 static void *name(void *argument)
 {
     int number = (int)(intptr_t)argument;

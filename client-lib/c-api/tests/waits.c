@@ -1,5 +1,7 @@
-/* A call while the servers say nothing. waits DIRECTORY
- * They are halted when it says "now", and go on after it has told how the call ended, or before. */
+/* Makes a call while the servers are unresponsive. The test pauses them when the program prints
+ * "now", and resumes them before or after the program prints the call's result.
+ *
+ * Usage: waits DIRECTORY */
 #include "check.h"
 
 int main(int argc, char **argv)

@@ -1,4 +1,6 @@
-/* Writes a file of so many MiB, once. write DIRECTORY MIB */
+/* Writes a new file of MIB mebibytes.
+ *
+ * Usage: write DIRECTORY MIB */
 #include "check.h"
 
 int main(int argc, char **argv)

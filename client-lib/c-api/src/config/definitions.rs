@@ -4,29 +4,29 @@ use std::str::FromStr;
 
 use bb_erasure::Geometry;
 
-/// Whether anything depends on a setting.
+/// Whether a setting has an effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It does what the Guide says.
+    /// It works as IME's Developer Guide describes.
     Works,
-    /// It is kept and shown; what it controls is not there yet.
+    /// It is accepted and displayed, but its feature is not implemented yet.
     NotYet,
-    /// It is kept and shown; what it controlled does not exist in this design.
+    /// It is accepted and displayed, but its feature does not exist in this design.
     None,
 }
 
 /// One setting.
 pub struct Definition {
-    /// In `[client]` of bb.conf, in the section `client` of ime.conf, and with `bb_set`.
+    /// Its name in `[client]` of bb.conf, in the `client` section of ime.conf, and for `bb_set`.
     pub name: &'static str,
-    /// Environment variables, the first one that is set wins.
+    /// Its environment variables. The first one that is set wins.
     pub variables: &'static [&'static str],
     /// Its other names in ime.conf and bb.conf, as section.key.
     pub keys: &'static [&'static str],
     pub default: &'static str,
     pub effect: Effect,
     pub check: fn(&str) -> Result<(), &'static str>,
-    /// Three good values, for the test of precedence.
+    /// Three valid values, for the precedence test.
     #[cfg(test)]
     pub examples: (&'static str, &'static str, &'static str),
 }
@@ -79,7 +79,7 @@ fn absolute(text: &str) -> Result<(), &'static str> {
     if text.is_empty() || text.starts_with('/') { Ok(()) } else { Err("is not an absolute path") }
 }
 
-/// N+K.
+/// Parses a geometry of the form N+K.
 pub fn geometry(text: &str) -> Option<Geometry> {
     let (data, parity) = text.trim().split_once('+')?;
     Geometry::new(data.parse().ok()?, parity.parse().ok()?).ok()
@@ -100,7 +100,7 @@ fn placement(text: &str) -> Result<(), &'static str> {
     }
 }
 
-/// `host:port`, with commas between.
+/// Splits a comma-separated list of `host:port`.
 pub fn server_list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(str::to_owned).collect()
 }
@@ -115,7 +115,7 @@ fn servers(text: &str) -> Result<(), &'static str> {
     if !list.is_empty() && list.iter().all(good) { Ok(()) } else { Err("is not HOST:PORT,...") }
 }
 
-/// Networks as in the Guide: `ib0-verbs,ib1-verbs`.
+/// Checks a list of interfaces in IME's syntax, such as `ib0-verbs,ib1-verbs`.
 fn interfaces(text: &str) -> Result<(), &'static str> {
     let names = bb_client::InterfaceName::parse_list(text);
     names.map(drop).map_err(|_| "is not DEVICE-PROTOCOL,... with the protocols verbs and tcp")
@@ -153,7 +153,8 @@ macro_rules! settings {
     };
 }
 
-/// All of them: where and who, then in the order of the Guide's Appendix C.
+/// All settings: first the file, servers and mount points, then the rest in the order of Appendix C
+/// of IME's Developer Guide.
 pub const DEFINITIONS: &[Definition] = settings! {
     "config_file" ["IM_CLIENT_CFG_FILE"] [] = "", Works, absolute, ("/a", "/b", "/c");
     "servers" ["BB_SERVERS"] [] = "127.0.0.1:7400", Works, servers, ("a:1", "b:2,c:3", "d:4");

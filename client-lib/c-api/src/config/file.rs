@@ -1,4 +1,4 @@
-//! Which configuration file, and what is in it.
+//! Finds and reads the configuration file.
 
 use std::ffi::CString;
 
@@ -6,13 +6,14 @@ use super::syntax::{FileValues, parse};
 use crate::ffi_boundary::Errno;
 use crate::syscalls;
 
-/// Looked for in this order where none was named.
+/// The default configuration files, in search order.
 const USUAL: [&str; 2] = ["/etc/ddn/ime/ime.conf", "/etc/burstbay/bb.conf"];
 
-/// Reads the file that was named, or the first one that exists: values, and its path.
+/// Reads the given file, or else the first default file that exists. Returns its values and its
+/// path.
 ///
 /// # Errors
-/// A sentence.
+/// A message that names the file.
 pub fn read(named: Option<&str>) -> Result<(FileValues, String), String> {
     if let Some(path) = named.filter(|path| !path.is_empty()) {
         return match contents(path) {
@@ -40,7 +41,7 @@ fn contents(path: &str) -> Result<Option<String>, String> {
 
 fn values(path: &str, text: &str) -> Result<(FileValues, String), String> {
     let mut values = parse(text).map_err(|error| format!("{path}: {error}"))?;
-    // The mount's file lies beside it, a fragment of shell.
+    // ime-fuse.conf, a shell fragment in the same directory, may supply the mount points.
     if let Some((directory, _)) = path.rsplit_once('/')
         && let Some(fragment) = contents(&format!("{directory}/ime-fuse.conf"))?
     {

@@ -1,4 +1,4 @@
-//! Settings in their types, and what they make of a client.
+//! Typed settings, and their conversion to client options.
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use super::Values;
 use super::definitions::{geometry, server_list};
 use crate::paths::Places;
 
-/// Everything, checked.
+/// The validated settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Servers to ask for the cluster's map.
+    /// The servers to contact for the cluster map.
     pub servers: Vec<String>,
     /// Network interfaces to use; empty for automatic selection.
     pub interfaces: Vec<InterfaceName>,
-    /// Which paths are ours.
+    /// The mount points that determine which paths belong to the buffer.
     pub places: Places,
-    /// Longest time to connect.
+    /// Timeout of the initial connection.
     pub init_timeout: Duration,
-    /// Longest time for a call.
+    /// Timeout of a call.
     pub command_timeout: Duration,
-    /// A request without an answer is repeated after this.
+    /// How long a request waits for its reply before it is retried.
     pub request_timeout: Option<Duration>,
     pub geometry: Option<Geometry>,
     pub deterministic: Option<bool>,
@@ -35,24 +35,24 @@ pub struct Settings {
     pub monitor_file: String,
 }
 
-/// What is logged, and where to.
+/// The log level and destination.
 #[derive(Clone, Debug, Default)]
 pub struct LogSettings {
-    /// From 0, everything, to 5, next to nothing.
+    /// From 0 (trace) to 5 (fatal).
     pub level: u8,
-    /// Empty: standard error.
+    /// The log file. Empty means standard error.
     pub file: String,
-    /// 0: no limit.
+    /// Lines per file before rotation. 0 means no limit.
     pub lines_max: u64,
-    /// Up to this level, files are not rotated.
+    /// Rotation is disabled at this log level and below.
     pub no_rotation_level: u8,
 }
 
 impl Settings {
-    /// From values that were checked.
+    /// Converts validated values.
     ///
     /// # Errors
-    /// A sentence.
+    /// A message that names the setting.
     pub fn from_values(values: &Values) -> Result<Self, String> {
         let text = |name: &str| values.get(name).map_or("", |value| value.text.trim());
         let number = |name: &str| {
@@ -90,14 +90,14 @@ impl Settings {
         })
     }
 
-    /// Memory for payload: what is written and not acknowledged, and what is kept for reading, may
-    /// take a quarter each (`bb_client::Client`).
+    /// The size of the buffer pool. The write buffer and the read cache may each use a quarter of
+    /// it (see `bb_client::Client`).
     pub fn pool_bytes(&self) -> usize {
         let bytes = 4 * self.read_bytes.max(self.write_bytes).max(8 << 20);
         usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
-    /// For a client of this process.
+    /// The client options for this process.
     pub fn options(&self) -> ClientOptions {
         let usual = ClientOptions::default();
         let job = if self.track_job { std::env::var("SLURM_JOB_ID").ok() } else { None };
@@ -122,7 +122,7 @@ impl Settings {
 
 fn host_name() -> String {
     let mut name = [0_u8; 256];
-    // SAFETY: as many writable bytes as the call is told.
+    // SAFETY: the buffer is writable for the given length.
     let failed = unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len() - 1) } != 0;
     let len = name.iter().position(|byte| *byte == 0).unwrap_or(0);
     if failed { String::new() } else { String::from_utf8_lossy(&name[..len]).into_owned() }
@@ -141,7 +141,7 @@ mod tests {
         Settings::from_values(&values).expect("good").options()
     }
 
-    /// What each does there is shown by client-lib/tests/options.rs and cli/tests/native_api.
+    /// client-lib/tests/options.rs and cli/tests/native_api test the effect of each option.
     #[test]
     fn variables_become_the_options_of_the_client() {
         let usual = options(&[]);

@@ -1,8 +1,8 @@
-//! Both syntaxes of configuration files: TOML, and the one of ime.conf.
+//! Parsers for both configuration file syntaxes: TOML and that of ime.conf.
 //!
-//! No complete ime.conf is public. What is known: sections with keys, `key: value;` on a line, the
-//! value without quotes up to the semicolon, `#` before a comment. The reader takes that, with `=`
-//! as well as `:`, with or without a colon before the brace, with or without quotes.
+//! No complete ime.conf is public. The known syntax has sections, lines of the form `key: value;`
+//! with an unquoted value up to the semicolon, and `#` comments. The parser also accepts `=` for
+//! `:`, a colon before a brace, and quoted values.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use super::definitions::DEFINITIONS;
 /// Values of settings by their names.
 pub type FileValues = BTreeMap<&'static str, String>;
 
-/// Reads a file in either syntax.
+/// Parses a file in either syntax.
 ///
 /// # Errors
-/// Sentences, without the file's name.
+/// A message without the file's name.
 pub fn parse(text: &str) -> Result<FileValues, String> {
     match text.parse::<toml::Table>() {
         Ok(table) => from_toml(&table),
@@ -23,7 +23,7 @@ pub fn parse(text: &str) -> Result<FileValues, String> {
     }
 }
 
-/// A line of the other syntax ends a value with a semicolon, or opens or closes a section.
+/// True if any line has a semicolon, or opens or closes a section.
 fn looks_like_ime(text: &str) -> bool {
     let is = |line: &str| line.contains(';') || line.ends_with(['{', '}']);
     text.lines().map(without_comment).any(is)
@@ -43,7 +43,7 @@ fn from_toml(table: &toml::Table) -> Result<FileValues, String> {
             values.insert(definition.name, text_of(value));
         }
     }
-    // On a server's own machine its file is enough: it says where the cluster is.
+    // A server's own configuration file is enough for a client: it has the cluster's addresses.
     if !values.contains_key("servers") {
         let servers: Vec<String> = [("node", "listen"), ("cluster", "join")]
             .iter()
@@ -56,7 +56,7 @@ fn from_toml(table: &toml::Table) -> Result<FileValues, String> {
     Ok(values)
 }
 
-/// Numbers, flags and lists as the environment would have them.
+/// Formats numbers, flags and lists as they would appear in an environment variable.
 fn text_of(value: &toml::Value) -> String {
     match value {
         toml::Value::String(text) => text.clone(),
@@ -113,7 +113,7 @@ fn key_and_value(part: &str) -> Option<(String, &str)> {
     Some((key, value.trim().trim_matches('"')))
 }
 
-/// Keys that are not ours are the servers'.
+/// Stores a client setting. Other keys belong to the servers and are ignored.
 fn take(sections: &[String], key: &str, value: &str, values: &mut FileValues) {
     let section = sections.join(".");
     let full = if section.is_empty() { key.to_owned() } else { format!("{section}.{key}") };
