@@ -1,4 +1,4 @@
-//! The client: what all its files share.
+//! The client: the state that all its files share.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,19 +26,23 @@ use crate::read::readahead::ReadAhead;
 use crate::rpc::Link;
 use crate::session::Session;
 
-/// How often a session may be lost while the files are opened in it.
+/// Maximum number of sessions to try while reopening files after a session was lost.
 const RECOVERIES: u32 = 4;
-/// So long after a file was opened again, an answer may be older that does not know it.
+/// For this long after a reopen, a `StaleFile` reply may belong to a request that preceded it.
 const FOUND: Duration = Duration::from_secs(1);
 
-/// A client of a cluster. Cheap to clone; clones share session, files and memory.
+/// A client of a cluster. Cheap to clone: clones share the session, open files and memory.
 ///
-/// Memory: written bytes that are not acknowledged stay within `write_back_bytes` (parity, at most
-/// K/N of what is being sealed, comes on top, from the pool), bytes kept for reading within
-/// `read_cache_bytes`, bytes being read within a quarter of the pool (and an eighth for read-ahead from
-/// the backing file system), fragment maps within 64 pages
-/// of 4 MiB a file. So a pool of at least four times `write_back_bytes`, and of 32 MiB, never blocks
-/// itself.
+/// Memory use is bounded as follows:
+///
+/// - Unacknowledged writes stay within `write_back_bytes`. Parity comes on top, from the pool, and
+///   is at most K/N of the data being sealed.
+/// - The read cache stays within `read_cache_bytes`.
+/// - Reads in flight stay within a quarter of the pool, plus an eighth for readahead from the
+///   backing file system.
+/// - Fragment maps stay within 64 pages of 4 MiB per file.
+///
+/// A pool of at least 32 MiB and at least four times `write_back_bytes` therefore cannot deadlock.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Rc<Inner>,
@@ -51,35 +55,34 @@ pub(crate) struct Inner {
     pub io: PgIo,
     pub options: Rc<ClientOptions>,
     pub recovering: Semaphore,
-    /// Nodes that have no room for inline groups, and until when that is believed.
+    /// Nodes that have no space for inline groups, and when that information expires.
     pub full_nodes: RefCell<BTreeMap<NodeId, Instant>>,
     pub nodes: RefCell<BTreeMap<Fid, Rc<Node>>>,
     pub forgotten: Forgotten,
     pub known_names: KnownNames,
     /// Bytes that may still be written before the cluster acknowledges some.
     pub budget: Semaphore,
-    /// Bytes that reads may have under way: a read takes the share of a whole piece before its
-    /// first request, so that reads do not wait for each other's buffers.
+    /// Limits the bytes of reads in flight. A read acquires its whole share before its first
+    /// request, so that reads do not wait for each other's buffers.
     pub reading: Semaphore,
     pub reading_bytes_max: u64,
-    /// Bytes that may be read through ahead of their turn, and have not come.
+    /// Limits the bytes of readahead from the backing file system that are in flight.
     pub passing: Semaphore,
     pub cache: Rc<PgCache>,
     pub readers: Readers<RefCell<ReadAhead>>,
-    /// Notified when a group may be sealed that could not be, or was not there, before: for those
-    /// who wait for memory.
+    /// Wakes tasks that wait for memory when a group becomes sealable.
     pub sealable: Notify,
-    /// Closes of files that were only read, said and not answered.
+    /// Number of background closes of read-only opens in flight.
     pub leaving: Cell<u32>,
-    /// N of new groups is smaller than wanted, and that has been said.
+    /// True once the warning about a reduced N for new groups has been logged.
     pub said_smaller: Cell<bool>,
     #[cfg(feature = "planted")]
     pub planted: Cell<Option<crate::Planted>>,
 }
 
 impl Client {
-    /// Connects to the cluster whose servers (at least one of them) are at `addresses`, and opens a
-    /// session. Repeats until one answers or the command timeout passes.
+    /// Connects to a cluster and opens a session. `addresses` must name at least one of its
+    /// servers. Retries until a server replies or the command timeout expires.
     ///
     /// # Errors
     /// [`Error`].
@@ -94,7 +97,7 @@ impl Client {
         let share = pool.stats().total_bytes / 4;
         options.write_back_bytes = options.write_back_bytes.clamp(2 << 20, share.max(2 << 20));
         options.read_cache_bytes = options.read_cache_bytes.min(share);
-        // A call that gives up earlier cannot wait longer for one request.
+        // A single request must not outlast the call that it belongs to.
         options.request_timeout = options.request_timeout.min(options.command_timeout);
         let options = Rc::new(options);
         let link =
@@ -135,13 +138,13 @@ impl Client {
         Ok(Self { inner, credentials })
     }
 
-    /// The same client, acting as somebody else on the backing file system.
+    /// Returns a handle to the same client that uses other credentials on the backing file system.
     #[must_use]
     pub fn acting_as(&self, credentials: Credentials) -> Self {
         Self { inner: self.inner.clone(), credentials: Rc::new(credentials) }
     }
 
-    /// Plants a deliberate error.
+    /// Enables a mutant (an injected bug).
     #[cfg(feature = "planted")]
     pub fn plant(&self, planted: crate::Planted) {
         self.inner.planted.set(Some(planted));
@@ -153,7 +156,7 @@ impl Client {
         }
     }
 
-    /// What it holds of files and memory, for whoever looks for an error.
+    /// Describes the client's files and memory, for debugging.
     #[cfg(feature = "planted")]
     pub fn describe(&self) -> String {
         let inner = &self.inner;
@@ -169,17 +172,17 @@ impl Client {
         )
     }
 
-    /// Blocks that were read by reconstruction so far.
+    /// Number of blocks reconstructed by degraded reads so far.
     pub fn reconstructed_blocks(&self) -> u64 {
         self.inner.io.stats().reconstructed
     }
 
-    /// What reading and writing parity groups took so far.
+    /// Statistics of parity group reads and writes so far.
     pub fn statistics(&self) -> PgStats {
         self.inner.io.stats()
     }
 
-    /// What the client did so far, in all.
+    /// The client's cumulative counters.
     pub fn counters(&self) -> Counters {
         let groups = self.inner.io.stats();
         Counters {
@@ -195,10 +198,10 @@ impl Client {
         self.inner.link.map()
     }
 
-    /// Writes back everything that any file of the client holds.
+    /// Writes back the buffered data of all files.
     ///
     /// # Errors
-    /// The first that there was.
+    /// The first error that occurred.
     pub async fn flush(&self) -> Result<()> {
         self.inner.flush_all().await
     }
@@ -224,8 +227,8 @@ impl Inner {
         self.planted.get() == Some(error)
     }
 
-    /// Geometry of new groups: what the user or the cluster wants, as far as nodes permit that are
-    /// active and take blocks.
+    /// The geometry for new groups: the user's or the cluster's setting, reduced if too few active
+    /// nodes accept blocks.
     pub fn geometry(&self) -> Option<Geometry> {
         let map = self.link.map();
         let small = |n: u32| u8::try_from(n).unwrap_or(0);
@@ -245,8 +248,8 @@ impl Inner {
         Some(usable)
     }
 
-    /// A server does not know the session `lost`: opens another, and the files in it. Done when that
-    /// is done, also where somebody else had begun with it.
+    /// Replaces the session `lost`, which a server no longer knows, and reopens all files. If
+    /// another task has started the recovery, waits for it to finish.
     async fn recover(self: &Rc<Self>, lost: SessionId) -> Result<()> {
         let _one = self.recovering.acquire(1).await;
         let mut lost = lost;
@@ -262,8 +265,8 @@ impl Inner {
         Err(Error::errno_of(libc::EIO, "servers forget each session at once"))
     }
 
-    /// Opens a file once more. Waits for a backing file system that is away: what is written to the file
-    /// must not be lost for an outage that passes.
+    /// Reopens a file, and retries while the backing file system is unavailable. A transient outage
+    /// must not lose buffered writes.
     async fn reopen_patiently(self: &Rc<Self>, node: &Rc<Node>, give_up: Instant) -> Result<()> {
         let mut attempt = 0;
         loop {
@@ -277,7 +280,7 @@ impl Inner {
         }
     }
 
-    /// False where the new session was lost meanwhile.
+    /// Reopens all files. Returns false if the new session was lost meanwhile.
     async fn reopen_all(self: &Rc<Self>) -> bool {
         let nodes: Vec<Rc<Node>> = self.nodes.borrow().values().cloned().collect();
         let give_up = self.link.give_up();
@@ -291,13 +294,14 @@ impl Inner {
         true
     }
 
-    /// True if `error` says that the session `used` is lost, and another is open now.
+    /// Recovers if `error` reports that the session `used` is lost. Returns true if a new session
+    /// is open.
     pub async fn recovered(self: &Rc<Self>, error: &Error, used: SessionId) -> bool {
         error.is(Code::NoSession) && Box::pin(self.recover(used)).await.is_ok()
     }
 
-    /// The same for a request that carried a capability of that session: true if the file has one
-    /// of another now.
+    /// Like [`Self::recover_session`], for a request that carried a capability of `used`. Returns
+    /// true if the file now has a new capability.
     pub async fn renewed(self: &Rc<Self>, error: &Error, node: &Rc<Node>, used: SessionId) -> bool {
         if error.is(Code::StaleFile) {
             return Box::pin(self.found_again(node)).await;
@@ -305,16 +309,17 @@ impl Inner {
         self.recovered(error, used).await && node.session() != used
     }
 
-    /// A server says that it does not know the file. A record that says nothing yet but that the file
-    /// is open is not durable at once: where the process died that knew it, the next one is told by
-    /// opening the file once more. True if it is open there now.
+    /// Handles a `StaleFile` reply. A file record that holds nothing but an open is not durable
+    /// immediately, so it can be lost when the server crashes. Reopening the file registers it with
+    /// the new server process. Returns true if the file is open there now.
     pub async fn found_again(self: &Rc<Self>, node: &Rc<Node>) -> bool {
         let one = self.recovering.acquire(1).await;
         let process = || self.link.process_of(self.record_partition(node.fid));
         if let Some((told, when)) = node.found_by.get()
             && Some(told) == process()
         {
-            // Others may have asked before it was told. Later it knows what it says.
+            // Requests sent before the reopen may still fail this way. Later replies are
+            // authoritative.
             return self.rt().now().since(when) < FOUND;
         }
         let session = self.session.id();
@@ -330,7 +335,7 @@ impl Inner {
         }
     }
 
-    /// Waits until the file can be written to in the current session; which.
+    /// Waits until the file is writable in the current session, and returns that session.
     pub async fn writable(self: &Rc<Self>, node: &Node) -> Result<SessionId> {
         let session = node.write_capability.get().session;
         if session != self.session.id() {

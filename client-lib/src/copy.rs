@@ -1,19 +1,19 @@
-//! Copies between the program's memory and ours.
+//! Copies between application memory and the client's buffers.
 
-/// The processor tells addresses apart by their place in a page first.
+/// The CPU first compares addresses by their offset within a page.
 const PAGE_BYTES: usize = 4096;
-/// AMD's Zen 3 does `rep movsb` at a tenth of its speed where, within their pages, the target lies so many
-/// bytes behind the source. That is the usual case of a read: our buffers begin with a page, and a large
-/// one from glibc's `malloc` 16 bytes behind one.
+/// On AMD Zen 3, `rep movsb` runs at a tenth of its speed if the destination's page offset exceeds
+/// the source's by this many bytes. Reads usually hit this case: pool buffers are page-aligned, and
+/// a large buffer from glibc's `malloc` starts 16 bytes into a page.
 const SLOW_DISTANCES: std::ops::Range<usize> = 1..32;
-/// glibc takes `rep movsb` for more than about 2 KiB, and vector instructions for less.
+/// glibc uses `rep movsb` above about 2 KiB, and vector instructions below.
 const PIECE_BYTES: usize = 1024;
 
-/// As `to.copy_from_slice(from)`, and as fast wherever the two lie. The row `seq-read-malloc` of the
-/// bench shows that.
+/// Like `to.copy_from_slice(from)`, but equally fast at any alignment. The benchmark
+/// `seq-read-malloc` measures this.
 ///
 /// # Panics
-/// When their lengths differ.
+/// If the lengths differ.
 pub(crate) fn copy(to: &mut [u8], from: &[u8]) {
     assert_eq!(to.len(), from.len());
     if is_slow(to.as_ptr().addr(), from.as_ptr().addr()) {

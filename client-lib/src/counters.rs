@@ -1,4 +1,4 @@
-//! What a client did, for monitoring and for tests of settings.
+//! Client counters, for monitoring and for tests of settings.
 
 /// Counted since the client connected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -7,12 +7,12 @@ pub struct Counters {
     pub gets: u64,
     /// Requests to write a block.
     pub puts: u64,
-    /// Pieces of 256 KiB that were wanted before anybody had asked for them.
+    /// 256 KiB segments requested by readahead.
     pub read_ahead: u64,
-    /// Requests that were sent again because no answer came, or the connection broke.
+    /// Requests retried after a timeout or a broken connection.
     pub repeated: u64,
-    /// Most memory for written bytes that were not acknowledged.
+    /// Peak memory used by unacknowledged writes, in bytes.
     pub unacknowledged_bytes_max: u64,
-    /// Most memory for bytes kept for reading.
+    /// Peak memory used by the read cache, in bytes.
     pub kept_bytes_max: u64,
 }

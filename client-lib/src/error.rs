@@ -3,39 +3,40 @@
 use bb_pgio::{ReadError, WriteError};
 use bb_proto::{Code, Failure};
 
-/// What went wrong with a call. [`Error::errno`] says it in the system's numbers.
+/// The error of a client call. [`Error::errno`] converts it to an errno.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The system's error number: of the backing file system, or of a check in its stead.
+    /// An errno from the backing file system, or from an equivalent check.
     #[error("{}", sentence(*errno, detail))]
     Errno {
-        /// The number.
+        /// The errno.
         errno: i32,
-        /// One sentence.
+        /// A human-readable description.
         detail: String,
     },
-    /// A server refused, and trying again does not help.
+    /// A server rejected the request, and a retry would not help.
     #[error("refused: {0}")]
     Refused(Failure),
-    /// No answer within the command timeout.
+    /// No reply within the command timeout.
     #[error("no answer from the cluster for {seconds} s")]
     TimedOut {
         /// The command timeout.
         seconds: u64,
     },
-    /// Too few devices were there for a parity group, for the command timeout. What it holds is not lost.
+    /// Too few of a parity group's devices were reachable until the command timeout expired. The
+    /// data is not lost.
     #[error("too few devices answer")]
     TooFewDevices,
-    /// Another protocol version, another cluster, or authentication refused.
+    /// The protocol version or the cluster does not match, or authentication failed.
     #[error("the cluster does not accept this client: {0}")]
     Rejected(String),
-    /// The buffer is full, and has been for the command timeout.
+    /// The buffer stayed full until the command timeout expired.
     #[error("no space left in the buffer")]
     NoSpace,
-    /// More of a parity group is lost than its parity makes up for.
+    /// A parity group has lost more blocks than its parity can reconstruct.
     #[error("data lost: {0}")]
     Lost(String),
-    /// A server's answer does not make sense.
+    /// A server sent an invalid reply.
     #[error("answer cannot be understood: {0}")]
     Protocol(String),
 }
@@ -53,7 +54,7 @@ impl Error {
         Self::Errno { errno, detail: detail.into() }
     }
 
-    /// The system's number for it.
+    /// The corresponding errno.
     pub fn errno(&self) -> i32 {
         match self {
             Self::Errno { errno, .. } => *errno,
@@ -64,7 +65,7 @@ impl Error {
                 Code::Unsupported => libc::EOPNOTSUPP,
                 Code::Cancelled => libc::ECANCELED,
                 Code::StaleFile | Code::Stale => libc::ESTALE,
-                // "Later", again and again, for as long as somebody had patience.
+                // The server stayed busy until the timeout expired.
                 Code::Busy => libc::ETIMEDOUT,
                 _ => libc::EIO,
             },
@@ -75,7 +76,7 @@ impl Error {
         }
     }
 
-    /// True for a refusal with this code.
+    /// True if a server rejected the request with this code.
     pub fn is(&self, code: Code) -> bool {
         matches!(self, Self::Refused(failure) if failure.kind() == code)
     }

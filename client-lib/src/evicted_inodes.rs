@@ -1,10 +1,9 @@
-//! Files that were forgotten while something was asked about them.
+//! Detects inodes that were evicted from the client's table while a stat or open was in flight.
 //!
-//! An answer shows a file as the server had it at some time after the question. What this client
-//! wrote before the question, and had not written back by then, is added from the file's
-//! [`Node`](crate::node::Node). Where the file was written back, closed and forgotten before the
-//! answer came, there is nothing to add it from, and the answer may be older than the writing: it
-//! has to be asked for again.
+//! A reply shows the file as the server had it at some time after the request was sent. The client
+//! adds its own buffered writes from the file's [`Inode`](crate::node::Inode). If the file was
+//! written back, closed and evicted before the reply arrived, that state is gone, and the reply may
+//! predate the writes. The caller must then query the server again.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,26 +11,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use bb_proto::Fid;
 use bb_runtime::Instant;
 
-/// Files forgotten since the oldest question under way was asked.
+/// Inodes evicted since the oldest request in flight was sent.
 #[derive(Default)]
 pub(crate) struct Forgotten(RefCell<Table>);
 
 #[derive(Default)]
 struct Table {
-    /// Times of the questions under way, and how many have that time.
+    /// Number of requests in flight, by send time.
     asked: BTreeMap<Instant, u32>,
     at: BTreeMap<Fid, Instant>,
     by_time: BTreeSet<(Instant, Fid)>,
 }
 
 impl Forgotten {
-    /// A question is asked `now`; until the guard goes, what is forgotten is remembered for it.
+    /// Registers a request sent at `now`. Evictions are recorded until the guard is dropped.
     pub fn asking(&self, now: Instant) -> Asking<'_> {
         *self.0.borrow_mut().asked.entry(now).or_default() += 1;
         Asking { table: &self.0, asked: now }
     }
 
-    /// A file is forgotten `now`.
+    /// Records that an inode was evicted at `now`.
     pub fn forget(&self, fid: Fid, now: Instant) {
         let mut table = self.0.borrow_mut();
         if table.asked.is_empty() {
@@ -44,14 +43,14 @@ impl Forgotten {
     }
 }
 
-/// A question under way.
+/// A request in flight.
 pub(crate) struct Asking<'a> {
     table: &'a RefCell<Table>,
     asked: Instant,
 }
 
 impl Asking<'_> {
-    /// True if the file was forgotten after the question was asked, or at the same time.
+    /// True if the inode was evicted at or after the time the request was sent.
     pub fn was_forgotten(&self, fid: Fid) -> bool {
         self.table.borrow().at.get(&fid).is_some_and(|at| *at >= self.asked)
     }
@@ -96,7 +95,7 @@ mod tests {
         forgotten.forget(new, at(3));
         assert!(first.was_forgotten(old) && first.was_forgotten(new));
         assert!(!second.was_forgotten(old) && second.was_forgotten(new));
-        // Again: the last time counts.
+        // The latest eviction counts.
         forgotten.forget(old, at(4));
         assert!(second.was_forgotten(old));
     }
@@ -107,7 +106,7 @@ mod tests {
         forgotten.forget(Fid(1), at(0));
         assert!(forgotten.0.borrow().at.is_empty());
         let mut last = forgotten.asking(at(1));
-        // Questions overlap for ever, as those of a busy program do.
+        // Requests overlap continuously, as in a busy program.
         for second in 2..100 {
             forgotten.forget(Fid(second.into()), at(second));
             last = forgotten.asking(at(second));

@@ -21,15 +21,16 @@ use crate::open_reclaim::about;
 use crate::read::readahead::ReadAhead;
 use crate::rpc::Ask;
 
-/// Buffers of one vectored read that are filled from one read, in bytes.
+/// A vectored read fills small buffers from a single read of up to this many bytes.
 const GATHERED_BYTES_MAX: usize = 1 << 20;
-/// Closes that nobody waits for, at the most: where servers are slower than that, the next one waits.
+/// Maximum number of background closes. Beyond it, a close waits for its reply.
 const LEAVING_MAX: u32 = 64;
-/// So often the size is asked for where answers overtake each other, and room at the end where that
-/// moves.
+/// Maximum attempts of a size query whose replies are reordered, or of an append reservation while
+/// the end of the file moves.
 const SIZE_ATTEMPTS: u32 = 4;
 
-/// An open file. Close it: what is dropped without is closed in the background, its errors lost.
+/// An open file. Close it explicitly: a dropped file is closed in the background, and its errors
+/// are lost.
 pub struct File {
     pub(crate) client: Client,
     pub(crate) node: Rc<Node>,
@@ -37,11 +38,11 @@ pub struct File {
     ahead: Rc<RefCell<ReadAhead>>,
     attributes: Attributes,
     closed: Cell<bool>,
-    /// Writes through it that have begun and not ended.
+    /// Number of writes in progress through this handle.
     writing: Cell<u32>,
 }
 
-/// A write through a file that has begun; dropped when it ends.
+/// Marks a write as in progress until it is dropped.
 struct Writing<'a>(&'a File);
 
 impl Drop for Writing<'_> {
@@ -49,7 +50,7 @@ impl Drop for Writing<'_> {
         let File { writing, closed, node, .. } = self.0;
         writing.set(writing.get() - 1);
         if closed.get() {
-            // Its close waits for that.
+            // A close is waiting for this write.
             node.progress.notify_all();
         }
     }
@@ -63,8 +64,9 @@ impl Client {
     pub async fn open(&self, path: &[u8], flags: i32, mode: u32) -> Result<File> {
         let path = clean(path)?;
         check_flags(flags)?;
-        // What is written back while the server cuts the file would be refused for its epoch, sent
-        // again, and come after the cut. Which file the path names is not known yet.
+        // Data written back while the server truncates the file would be rejected for its epoch,
+        // resent, and applied after the truncate. The path is not resolved yet, so note all dirty
+        // files.
         let dirty_before =
             if flags & libc::O_TRUNC == 0 { Vec::new() } else { self.inner.dirty_files() };
         let asked = self.inner.rt().now();
@@ -86,7 +88,7 @@ impl Client {
         let now = self.inner.rt().now();
         let make = || Node::new(&handle, &path, now);
         let was_forgotten = asking.was_forgotten(fid);
-        // Of this answer and one that came meanwhile, either may be the older.
+        // Another reply arrived meanwhile, and either one may be the older.
         let overtaken = self.inner.nodes.borrow().get(&fid).is_some_and(|node| {
             asked < node.size_heard.get() && handle.size != node.size_acknowledged.get()
         });
@@ -94,11 +96,11 @@ impl Client {
         let node = self.inner.nodes.borrow_mut().entry(fid).or_insert_with(make).clone();
         let was_dirty = node.is_dirty() || dirty_before.contains(&fid);
         let opened = node.opened(&handle, flags, &self.credentials, asked, now);
-        // Close-to-open: what was known before this open may be out of date.
+        // Close-to-open consistency: state cached before this open may be stale.
         node.maps.borrow_mut().forget();
         node.size_asked.set(asked);
         drop(asking);
-        // Of a file that this client knew meanwhile, it may have written what the answer does not show.
+        // If the client had an inode for the file meanwhile, the reply may miss its own writes.
         if is_new
             && !was_forgotten
             && let Some(start) = &handle.start
@@ -115,20 +117,22 @@ impl Client {
             writing: Cell::new(0),
         };
         if was_forgotten || overtaken {
-            // Another open of it was closed meanwhile, maybe after the server answered this one: the
-            // size it told then may not be in that answer. And one that was changed on the backing
-            // file system may be shorter since than what another answer said.
+            // The reply's size may be stale. Another open of the file may have sent a new size in
+            // its close after the server replied to this open. Or the file may have been shortened
+            // on the backing file system since the other reply.
             self.inner.ask_size(&file.node).await?;
         }
         if flags & libc::O_TRUNC != 0 && was_dirty {
-            // The server cut what it had. What this client wrote before must go as well.
+            // The server truncated the data that it had. This client's earlier writes must be
+            // discarded too.
             file.cut(0).await?;
         }
         Ok(file)
     }
 
-    /// Asks for a file that is there as such, also where it could be made: a server that stands still
-    /// may make what it was asked to make when it goes on, and who asked waits for its end.
+    /// Sends the open. If the file is known to exist, tries without `O_CREAT` first. A stalled
+    /// server may still execute a create when it resumes, so a create has to wait until that server
+    /// is fenced.
     async fn ask_to_open(&self, path: &[u8], flags: i32, mode: u32) -> Result<NamespaceReply> {
         let ask = |flags| {
             self.names(NamespaceOp::Open(OpOpen { path: path.to_vec(), flags, mode, again: None }))
@@ -165,7 +169,7 @@ impl File {
         &self.client.inner
     }
 
-    /// What reads before say about the next.
+    /// The readahead state.
     pub(crate) fn ahead(&self) -> &Rc<RefCell<ReadAhead>> {
         &self.ahead
     }
@@ -189,7 +193,8 @@ impl File {
         Ok(())
     }
 
-    /// Reads into `out` from `offset`; how many bytes. Fewer than asked for only at the end.
+    /// Reads into `out` at `offset` and returns the number of bytes read. A short read means end of
+    /// file.
     ///
     /// # Errors
     /// [`Error`].
@@ -197,7 +202,7 @@ impl File {
         self.may(Rights::READ)?;
         let wanted = checked(offset, out.len())?;
         if wanted.end > self.node.size() {
-            // In memory of its own: few calls need it.
+            // Boxed to keep this future small: few calls need it.
             Box::pin(self.inner().freshen_size(&self.node)).await?;
         }
         let end = wanted.end.min(self.node.size());
@@ -208,10 +213,10 @@ impl File {
         Ok(len)
     }
 
-    /// Writes `data` at `offset` (with `O_APPEND`: at the end); all of it.
+    /// Writes all of `data` at `offset`, or at the end of the file with `O_APPEND`.
     ///
     /// # Errors
-    /// [`Error`]. Errors of what is written back later come with fsync and close.
+    /// [`Error`]. Write-back errors are reported by fsync and close.
     pub async fn pwrite(&self, data: &[u8], offset: u64) -> Result<usize> {
         self.writev_at(&[data], offset).await
     }
@@ -268,7 +273,7 @@ impl File {
         let _writing = Writing(self);
         let mut at = offset;
         if self.opened.flags & libc::O_APPEND != 0 {
-            // In memory of its own, here and in `fsync`: few calls need it.
+            // Boxed to keep this future small, here and in `fsync`: few calls need it.
             at = Box::pin(self.inner().reserve(&self.node, len as u64)).await?;
             checked(at, len)?;
         }
@@ -285,11 +290,12 @@ impl File {
     /// Returns when everything written to the file through this client is durable and visible.
     ///
     /// # Errors
-    /// [`Error`], also for what was written long before.
+    /// [`Error`], including errors of earlier writes.
     pub async fn fsync(&self) -> Result<()> {
         let inner = self.inner();
         inner.flush(&self.node).await?;
-        // What others have made durable shows after this: bytes, and the size.
+        // Invalidate the caches, so that data and size made durable by other clients become
+        // visible.
         self.node.maps.borrow_mut().forget();
         self.node.size_asked.set(bb_runtime::Instant::ZERO);
         let node = &self.node;
@@ -317,7 +323,7 @@ impl File {
         Ok(attributes)
     }
 
-    /// Size as this client sees it, without asking.
+    /// The size as this client sees it, without a request to the server.
     pub fn size_hint(&self) -> u64 {
         self.node.size()
     }
@@ -334,7 +340,7 @@ impl File {
 
     async fn cut(&self, size: u64) -> Result<()> {
         let inner = self.inner();
-        // Ours, written before, must be ordered before the cut.
+        // This client's earlier writes must be ordered before the truncate.
         inner.flush(&self.node).await?;
         loop {
             let number = inner.session.number();
@@ -349,8 +355,8 @@ impl File {
             let asked = inner.rt().now();
             match inner.link.ask(inner.record_partition(self.node.fid), &ask).await {
                 Ok(answer) => {
-                    // Perhaps not the newest: another cut, asked for later, may have been answered
-                    // before.
+                    // This may not be the latest state: the reply to a later truncate may have
+                    // arrived first.
                     let state: FileState = meta::decode(&answer.body)?;
                     self.node.saw_state(&state, asked, inner.rt().now());
                     self.node.maps.borrow_mut().forget();
@@ -362,19 +368,20 @@ impl File {
         }
     }
 
-    /// Writes back, tells size and time, and closes.
+    /// Writes back buffered data, sends the size and mtime, and closes the file.
     ///
     /// # Errors
-    /// [`Error`] of asynchronous writes. The file is closed all the same.
+    /// [`Error`] of asynchronous writes. The file is closed regardless.
     pub async fn close(self) -> Result<()> {
         self.close_in_place().await
     }
 
-    /// The same where others still hold it. Once only.
+    /// Like [`Self::close`], for a file that other tasks still reference. Only the first call has
+    /// an effect.
     ///
-    /// Waits for writes that others have begun: the rest of one would be sealed by nobody, and its
-    /// end told to nobody, though both calls say that all is well. Not where something is lost
-    /// already: a close that says so needs no more, and such a write may take very long.
+    /// Waits for writes in progress. Otherwise the rest of such a write would never be sealed and
+    /// its size never sent, although both calls report success. Does not wait if the file already
+    /// has an error: the close reports it anyway, and the write may take very long.
     pub(crate) async fn close_in_place(&self) -> Result<()> {
         if self.closed.replace(true) {
             return Ok(());
@@ -445,7 +452,7 @@ async fn close(inner: Rc<Inner>, node: Rc<Node>, opened: Rc<Opened>) -> Result<(
     node.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
     inner.forget_unused(&node);
     if told.is_err() {
-        // Whatever could not be done, nobody has it open any more.
+        // The close failed, but the server should still release the open.
         leave(inner.clone(), &node, &opened).await;
     }
     flushed?;
@@ -454,21 +461,22 @@ async fn close(inner: Rc<Inner>, node: Rc<Node>, opened: Rc<Opened>) -> Result<(
             node.named_durably.set(true);
             let state: FileState = meta::decode(&answer.body)?;
             if state.known {
-                // Not what was asked for: somebody may have cut the file since.
+                // Use the server's size, not the one that was sent: the file may have been
+                // truncated since.
                 node.saw_state(&state, asked, inner.rt().now());
             }
             Ok(())
         }
-        // Nothing is open there any more: as good as closed.
+        // The session's opens are gone, so the file is effectively closed.
         Err(error) if error.is(Code::NoSession) && raise == 0 && !durable_name => Ok(()),
-        // Somebody has removed it, and nothing was left to say but that its name stays.
+        // The file was removed, and only its name remained to be made durable.
         Err(error) if error.is(Code::StaleFile) && raise == 0 => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Says that an open is over that has nothing else to tell. The answer is not waited for, and what is
-/// never said ends with the session.
+/// Closes an open that has no size or mtime to send, without waiting for the reply. If the request
+/// is lost, the open ends with the session.
 pub(crate) async fn leave(inner: Rc<Inner>, node: &Node, opened: &Opened) {
     let (fid, ask) = (node.fid, about(node, opened, Kind::FileClose));
     let under_way = inner.leaving.replace(inner.leaving.get() + 1);
@@ -482,7 +490,7 @@ pub(crate) async fn leave(inner: Rc<Inner>, node: &Node, opened: &Opened) {
     if under_way >= LEAVING_MAX {
         return told.await;
     }
-    // It leaves now: who calls may not drive any more for a while.
+    // Send the request now: the caller may not drive the executor again for a while.
     let begun = poll_fn(|context| Poll::Ready(told.as_mut().poll(context)));
     if begun.await.is_pending() {
         rt.spawn_boxed(told);
@@ -498,7 +506,7 @@ fn scatter(mut bytes: &[u8], outs: &mut [&mut [u8]]) {
     }
 }
 
-/// The range of a transfer, within what files can be.
+/// The byte range of a transfer. Fails with `EFBIG` beyond the maximum file offset.
 fn checked(offset: u64, len: usize) -> Result<Range<u64>> {
     match offset.checked_add(len as u64) {
         Some(end) if i64::try_from(end).is_ok() => Ok(offset..end),
@@ -513,8 +521,9 @@ impl Inner {
         nodes.values().filter(|node| node.is_dirty()).map(|node| node.fid).collect()
     }
 
-    /// Forgets a file that nobody has open. One with commits without an outcome stays known, since
-    /// later ones must wait for them; but its errors were reported.
+    /// Evicts the inode if the file is no longer open. An inode with in-doubt commits stays,
+    /// because later commits must wait for them. Its error is cleared, because it has been
+    /// reported.
     pub fn forget_unused(&self, node: &Rc<Node>) {
         if !node.opens.borrow().is_empty() {
             return;
@@ -528,8 +537,8 @@ impl Inner {
         }
     }
 
-    /// Asks for size and epoch; again where another answer came meanwhile that says something else,
-    /// and may be the older.
+    /// Queries the size and truncate epoch. Retries if a different reply arrived meanwhile, because
+    /// either one may be the older.
     pub async fn ask_size(self: &Rc<Self>, node: &Rc<Node>) -> Result<FileState> {
         let mut attempt = 0;
         loop {
@@ -551,7 +560,7 @@ impl Inner {
         }
     }
 
-    /// The same, where the last answer is older than maps may be.
+    /// Queries the size if the cached one is older than `map_age_max`.
     pub async fn freshen_size(self: &Rc<Self>, node: &Rc<Node>) -> Result<()> {
         if self.rt().now().since(node.size_asked.get()) >= self.options.map_age_max {
             self.ask_size(node).await?;
@@ -559,18 +568,18 @@ impl Inner {
         Ok(())
     }
 
-    /// Room for `len` bytes at the end of the file; where.
+    /// Reserves `len` bytes at the end of the file and returns their offset.
     ///
-    /// The cluster reserves behind the size that it knows. What this client has written and not
-    /// written back lies beyond that, and must not be overwritten: so its end is told with it.
+    /// The server reserves at the size that it knows. This client's buffered writes may extend
+    /// beyond that and must not be overwritten, so the request includes their end.
     async fn reserve(self: &Rc<Self>, node: &Rc<Node>, len: u64) -> Result<u64> {
         let mut attempt = 0;
         loop {
             let epoch = node.epoch.get();
             let state = self.tell_size(node, node.reached.get(), len, false).await?;
-            // Somebody had cut the file, and the end that was told did not count.
+            // The file was truncated, so the server ignored the size in the request.
             let is_cut = state.epoch > epoch.0 && node.dirty_end() > state.append_at;
-            // Something was written behind it meanwhile.
+            // A write went past the reserved offset meanwhile.
             let is_passed = node.reached.get() > state.append_at;
             attempt += 1;
             if !(is_cut || is_passed) || attempt == SIZE_ATTEMPTS {
@@ -579,7 +588,7 @@ impl Inner {
         }
     }
 
-    /// Raises the size, reserves room at the end, makes the name durable.
+    /// Raises the size, reserves a range at the end of the file, or makes the name durable.
     pub async fn tell_size(
         self: &Rc<Self>,
         node: &Rc<Node>,
@@ -595,7 +604,7 @@ impl Inner {
                 size,
                 append,
                 durable_name,
-                // Shows a server that has restarted what is open here.
+                // Tells a restarted server that the file is open here.
                 open_id: node.opens.borrow().first().map_or(0, |open| open.open_id.get()),
                 mtime_ns: node.mtime_ns.get(),
             });

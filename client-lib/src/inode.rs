@@ -1,5 +1,5 @@
-//! What a client knows of one file, shared by all its opens: unsealed and sealed bytes, size,
-//! errors.
+//! The client's inode: the state of one file that all its opens share. It holds buffered and sealed
+//! writes, the size, and write-back errors.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,39 +19,38 @@ use crate::ranges::subtract;
 use crate::read::map_cache::MapPages;
 use crate::write::packer::{Packer, Placed, cut};
 
-/// A file.
+/// The client's state of one file.
 pub(crate) struct Node {
     pub fid: Fid,
     pub region_log2: u32,
     pub path: RefCell<Vec<u8>>,
     pub opens: RefCell<Vec<Rc<Opened>>>,
-    /// The process (node and incarnation) that was shown the opens, where they were shown by
-    /// themselves.
+    /// The server process (node and incarnation) at which the opens were last reclaimed.
     pub shown_to: Cell<Option<(NodeId, Incarnation)>>,
-    /// What it is on the backing file system: it can be opened again whatever its name is by then.
+    /// The file's BFS handle, which allows a reopen after a rename.
     pub binding: Option<Binding>,
-    /// The process that was told of the file by opening it again, and when.
+    /// The server process at which the file was last reopened after a `StaleFile` reply, and when.
     pub found_by: Cell<Option<((NodeId, Incarnation), Instant)>>,
-    /// Survives the close of the last writer, for commits without an answer.
+    /// Outlives the last writer's close, for in-doubt commits.
     pub write_capability: Cell<Capability>,
     pub epoch: Cell<TruncateEpoch>,
-    /// Size as the cluster acknowledged it.
+    /// The size that the cluster has acknowledged.
     pub size_acknowledged: Cell<u64>,
-    /// End of the furthest write that the acknowledged size does not cover yet; else 0.
+    /// End of the furthest write beyond the acknowledged size, or 0.
     pub reached: Cell<u64>,
-    /// When the acknowledged size was last asked for.
+    /// When the size was last requested.
     pub size_asked: Cell<Instant>,
-    /// When the cluster last said it.
+    /// When a reply last updated the size.
     pub size_heard: Cell<Instant>,
-    /// Time of the last write that the cluster was not told yet, 0 for none.
+    /// Time of the last write, if it has not been sent to the cluster yet. Otherwise 0.
     pub mtime_ns: Cell<i64>,
     pub named_durably: Cell<bool>,
-    /// By run: how many of its regions are registered.
+    /// The number of registered regions in each run.
     pub runs: RefCell<BTreeMap<u32, u32>>,
     pub open_group: RefCell<Option<OpenGroup>>,
-    /// In the order of sealing; those whose commits have no outcome yet.
+    /// Sealed groups whose commits have no outcome yet, in sealing order.
     pub groups: RefCell<Vec<Rc<Group>>>,
-    /// A group got its outcome, or failed.
+    /// Notified when a group is resolved or fails.
     pub progress: Notify,
     /// The first error of an asynchronous write, reported until the last close.
     pub error: RefCell<Option<Error>>,
@@ -62,10 +61,10 @@ pub(crate) struct Node {
 pub(crate) struct Opened {
     pub capability: Cell<Capability>,
     pub open_id: Cell<u64>,
-    /// Its end is under way.
+    /// True once its close has started.
     pub closing: Cell<bool>,
     pub flags: i32,
-    /// As whom it was opened, and is opened again in another session.
+    /// The credentials of the open. A reopen in a new session uses them too.
     pub credentials: Rc<Credentials>,
 }
 
@@ -76,35 +75,35 @@ pub(crate) struct OpenGroup {
     pub permit: Permit,
 }
 
-/// A sealed parity group (under one id or, after refusals, one after the other).
+/// A sealed parity group. It gets a new id each time it has to be rewritten.
 pub(crate) struct Group {
-    /// What of the file it covers, sorted.
+    /// The file ranges that it covers, sorted.
     pub ranges: Vec<Range<u64>>,
-    /// What has not been committed yet.
+    /// The fragments that are not committed yet.
     pub left: RefCell<Vec<Fragment>>,
-    /// The bytes; gone when all is committed or given up.
+    /// The data. Released once the group is committed or has failed.
     pub contents: RefCell<Option<Contents>>,
-    /// No commit of it is without an outcome.
+    /// True if none of its commits is in doubt.
     pub resolved: Cell<bool>,
-    /// Its bytes were given up; the error is on the node.
+    /// True if its data was discarded. The inode holds the error.
     pub failed: Cell<bool>,
-    /// The open that its commit shall end, 0 for none.
+    /// The open that its commit should close, or 0.
     pub closes: Cell<u64>,
-    /// The one that it has ended.
+    /// The open that its commit closed, or 0.
     pub closed: Cell<u64>,
 }
 
 /// Bytes of a sealed group, in slabs of equal size.
 pub(crate) struct Contents {
     pub slabs: Vec<Buf>,
-    /// So many are the file's, or zero. What lies behind them is sent to nobody.
+    /// Number of leading bytes that are file data or zeros. Bytes beyond are never sent.
     pub clean_bytes: usize,
     pub fragments: Vec<Fragment>,
     /// Gives the memory back to the client's budget.
     pub _permit: Permit,
 }
 
-/// Calls `with` for each stretch of one slab in a range of a group.
+/// Splits a range of a group at slab boundaries and calls `with` for each part.
 pub(crate) fn for_slabs(
     slab_bytes: usize,
     pg_offset: usize,
@@ -126,13 +125,13 @@ fn index(offset: u64) -> usize {
 }
 
 impl OpenGroup {
-    /// New bytes that the slabs have room for.
+    /// Free bytes in the slabs.
     pub fn room(&self) -> u32 {
         let have: usize = self.slabs.iter().map(|slab| slab.len()).sum();
         u32::try_from(have).unwrap_or(u32::MAX).saturating_sub(self.packer.used())
     }
 
-    /// Takes a prefix of `data`; how much.
+    /// Copies a prefix of `data` into the group and returns its length.
     pub fn take(&mut self, offset: u64, data: &[u8]) -> usize {
         let room = self.room();
         let mut taken = 0;
@@ -153,7 +152,7 @@ impl OpenGroup {
     }
 }
 
-/// Regions of a run: they are registered together.
+/// Number of regions in a run, the unit of registration.
 pub const RUN_REGIONS: u32 = 1024;
 
 /// The runs of which every region is registered.
@@ -162,7 +161,7 @@ fn whole_runs(handle: &FileHandle) -> impl Iterator<Item = (u32, u32)> + '_ {
 }
 
 impl Node {
-    /// Where its writes stand, for whoever looks for an error.
+    /// Describes the state of the file's writes, for debugging.
     #[cfg(feature = "planted")]
     pub fn describe(&self) -> String {
         let open = self.open_group.borrow();
@@ -203,7 +202,7 @@ impl Node {
         })
     }
 
-    /// Adds an open and takes over what the server said with it.
+    /// Adds an open and applies the state in the server's reply.
     pub fn opened(
         &self,
         handle: &FileHandle,
@@ -225,7 +224,7 @@ impl Node {
         opened
     }
 
-    /// Takes over what the server says at an open.
+    /// Applies the state in the reply to an open.
     pub fn adopt(
         &self,
         capability: &Capability,
@@ -245,23 +244,22 @@ impl Node {
         self.size_acknowledged.get().max(self.reached.get())
     }
 
-    /// Something was written up to here.
+    /// Records a write that ends at `end`.
     pub fn reach(&self, end: u64) {
         if end > self.size() {
             self.reached.set(end);
         }
     }
 
-    /// The cluster says how large the file is. What was written within an earlier, larger size
-    /// counts beyond this one.
+    /// Sets the acknowledged size. Buffered writes within an earlier, larger size now extend it.
     fn saw_size(&self, size: u64) {
         self.size_acknowledged.set(size);
         let reached = self.reached.get().max(self.dirty_end());
         self.reached.set(if reached > size { reached } else { 0 });
     }
 
-    /// The file record says this, to what was asked at `asked`. A newer epoch: somebody cut the
-    /// file meanwhile, and what was acknowledged before no longer makes it longer.
+    /// Applies the reply to a request sent at `sent_at`. A newer epoch means that the file was
+    /// truncated, so sizes acknowledged earlier no longer count.
     pub fn saw_state(&self, state: &FileState, asked: Instant, now: Instant) {
         self.saw_epoch(TruncateEpoch(state.epoch), state.size, asked, now);
     }
@@ -272,19 +270,19 @@ impl Node {
             self.maps.borrow_mut().forget();
             self.cut_to(size);
         } else if epoch < self.epoch.get() {
-            // From before a cut that is known here.
+            // The reply predates a known truncate.
             return;
         } else if asked >= self.size_heard.get() {
             self.saw_size(size);
         } else {
-            // Another answer came while this one was under way, and either may be the older. Of one
-            // epoch the larger is the newer.
+            // Another reply arrived while this request was in flight, and either may be the older.
+            // Within one epoch the larger size is the newer.
             self.saw_size(size.max(self.size_acknowledged.get()));
         }
         self.size_heard.set(now);
     }
 
-    /// A raise of the size to `end`, asked for in `epoch`, was acknowledged.
+    /// Records that a request in `epoch` to raise the size to `end` was acknowledged.
     pub fn raised(&self, epoch: TruncateEpoch, end: u64, now: Instant) {
         if epoch == self.epoch.get() {
             self.saw_size(self.size_acknowledged.get().max(end));
@@ -292,20 +290,21 @@ impl Node {
         }
     }
 
-    /// A commit told the file's time. One that is still under way may tell an older one after it.
+    /// Records that a commit sent the mtime. Keeps it pending while other commits are in flight,
+    /// because they may send an older one.
     pub fn told_time(&self, mtime_ns: i64) {
         if mtime_ns == self.mtime_ns.get() && self.groups.borrow().len() == 1 {
             self.mtime_ns.set(0);
         }
     }
 
-    /// The file was cut: only what is written since counts beyond.
+    /// Applies a truncate. Only unacknowledged writes extend the file beyond `size`.
     pub fn cut_to(&self, size: u64) {
         self.reached.set(self.dirty_end());
         self.saw_size(size);
     }
 
-    /// First offset behind what this client wrote and the cluster has not acknowledged.
+    /// The offset just past this client's unacknowledged writes.
     pub fn dirty_end(&self) -> u64 {
         let sealed = self
             .groups
@@ -331,7 +330,8 @@ impl Node {
             || self.groups.borrow().iter().any(|g| !g.failed.get())
     }
 
-    /// True if nothing of the file is here that was written and may not be read from the cluster yet.
+    /// True if the file has no buffered or uncommitted writes, so that all its data can be read
+    /// from the cluster.
     pub fn has_all_written(&self) -> bool {
         self.open_group.borrow().is_none() && self.groups.borrow().is_empty()
     }
@@ -355,15 +355,16 @@ impl Node {
         }
     }
 
-    /// Keeps the first error.
+    /// Records a write-back error, unless there is one already.
     pub fn fail(&self, error: Error) {
         tracing::warn!(fid = %self.fid, %error, "written data could not be stored");
         self.error.borrow_mut().get_or_insert(error);
     }
 
-    /// Copies what of `range` is still here into `out`. What is left to be read, sorted.
+    /// Copies the locally buffered parts of `range` into `out`. Returns the remaining ranges,
+    /// sorted.
     ///
-    /// Newest first: the open group, then sealed ones from the last to the first.
+    /// Newer data wins: the open group comes first, then the sealed groups from newest to oldest.
     pub fn overlay(&self, range: &Range<u64>, out: &mut [u8]) -> Vec<Range<u64>> {
         let mut holes: Vec<Range<u64>> = std::iter::once(range.clone()).collect();
         if let Some(open) = &*self.open_group.borrow() {
@@ -400,7 +401,7 @@ fn copy_out(
     }
 }
 
-/// The sorted ranges that fragments cover, neighbours joined.
+/// The sorted ranges that the fragments cover, with adjacent ones merged.
 pub(crate) fn ranges_of(fragments: &[Fragment]) -> Vec<Range<u64>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
     for fragment in fragments {
@@ -418,7 +419,7 @@ mod tests {
 
     #[test]
     fn an_open_file_without_dirty_data_costs_less_than_a_kib() {
-        // Apart from its path and the pages of its fragment map.
+        // This excludes its path and its cached map pages.
         let bytes = size_of::<Node>() + size_of::<Opened>() + size_of::<crate::File>();
         assert!(bytes < 1024, "{bytes}");
     }
@@ -445,14 +446,14 @@ mod tests {
         let node = Node::new(&handle, b"/f", at(0));
         let says = |epoch, size| FileState { epoch, size, ..FileState::default() };
         node.reach(700);
-        // Asked before the raise, answered before it, and late.
+        // The request was processed before the raise, but its reply arrives afterwards.
         node.raised(TruncateEpoch(5), 700, at(20));
         node.saw_state(&says(5, 0), at(10), at(30));
         assert_eq!(node.size(), 700);
-        // Asked since: somebody else's change.
+        // A later request shows another client's change.
         node.saw_state(&says(5, 300), at(40), at(50));
         assert_eq!(node.size(), 300);
-        // A cut, and what was said before it.
+        // A truncate, followed by replies that predate it.
         node.saw_state(&says(6, 100), at(60), at(70));
         node.saw_state(&says(5, 300), at(65), at(80));
         node.raised(TruncateEpoch(5), 900, at(90));

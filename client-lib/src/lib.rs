@@ -1,7 +1,8 @@
-//! The client: packs what applications write into parity groups, reads it back, and speaks for them
-//! to the servers. Async and single-threaded; [`blocking`] is for everybody else.
+//! The Burstbay client. It packs application writes into parity groups, reads them back, and sends
+//! file and namespace requests to the servers. The core is async and single-threaded; [`blocking`]
+//! provides a thread-safe synchronous API.
 
-// The cluster in memory that tests share names this crate as users do.
+// The in-memory cluster that the tests share refers to this crate by its external name.
 #[cfg(test)]
 extern crate self as bb_client;
 

@@ -1,4 +1,4 @@
-//! Names that this client has found a file under.
+//! Hints about paths at which this client has found a file.
 
 use std::cell::Cell;
 
@@ -6,8 +6,8 @@ use bb_erasure::crc32c;
 
 const PLACES: usize = 1024;
 
-/// The newest names: 4 KiB, whatever their number. Two names may look the same, and one that was
-/// removed by somebody else is still here: this says only which question to ask first.
+/// A fixed 4 KiB table of recently seen paths. Hashes may collide, and a path that another client
+/// removed stays in the table. A hint therefore only selects which request to try first.
 pub(crate) struct KnownNames([Cell<u32>; PLACES]);
 
 impl Default for KnownNames {
@@ -17,13 +17,13 @@ impl Default for KnownNames {
 }
 
 impl KnownNames {
-    /// A file was there.
+    /// Records that a file exists at `path`.
     pub fn add(&self, path: &[u8]) {
         let (place, mark) = self.place(path);
         place.set(mark);
     }
 
-    /// The name was removed.
+    /// Records that `path` was removed.
     pub fn remove(&self, path: &[u8]) {
         let (place, mark) = self.place(path);
         if place.get() == mark {
@@ -31,7 +31,7 @@ impl KnownNames {
         }
     }
 
-    /// True if a file was there when this client last heard of the name.
+    /// True if a file existed at `path` when this client last saw it.
     pub fn has(&self, path: &[u8]) -> bool {
         let (place, mark) = self.place(path);
         place.get() == mark

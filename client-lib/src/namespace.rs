@@ -1,4 +1,4 @@
-//! Operations on names: numbered, so that a repeated one is carried out once.
+//! Namespace operations. Each has a sequence number, so that a retry is executed only once.
 
 use std::rc::Rc;
 
@@ -14,10 +14,10 @@ use crate::file::leave;
 use crate::inode::{Node, Opened};
 use crate::rpc::Ask;
 
-/// What open(2) takes of a path, and what a frame's body certainly holds.
+/// The longest path that open(2) accepts. It always fits in a frame body.
 const PATH_BYTES_MAX: usize = 4095;
 
-/// A checked path: absolute, no component "..", no NUL, as the protocol wants it.
+/// Validates a path for the protocol: it must be absolute, with no ".." component and no NUL.
 pub(crate) fn clean(path: &[u8]) -> Result<Vec<u8>> {
     if path.is_empty() {
         return Err(Error::errno_of(libc::ENOENT, "empty path"));
@@ -47,7 +47,7 @@ impl Client {
         self.inner.names(&self.credentials, op).await
     }
 
-    /// Attributes; the size includes what this client has not written back yet.
+    /// Returns a file's attributes. The size includes this client's buffered writes.
     ///
     /// # Errors
     /// [`Error`].
@@ -55,7 +55,7 @@ impl Client {
         Ok(self.stat_op(name(path)?).await?.0)
     }
 
-    /// The same of a symbolic link itself.
+    /// Like [`Self::stat`], but does not follow a final symbolic link.
     ///
     /// # Errors
     /// [`Error`].
@@ -63,8 +63,9 @@ impl Client {
         Ok(self.stat_op(OpPath { path: clean(path)?, no_follow: true }).await?.0)
     }
 
-    /// Attributes, and what this client has of the file. By its id: the number of an inode is given
-    /// again when a file is gone, and this client may have more of it.
+    /// Returns the attributes, and this client's inode for the file if it has one. The match is by
+    /// file id, because the inode number of a removed file may be reused while this client still
+    /// has its state.
     async fn stat_op(&self, op: OpPath) -> Result<(Attributes, Option<Rc<Node>>)> {
         let (asked, fid, mut attributes) = loop {
             let asked = self.inner.rt().now();
@@ -78,10 +79,10 @@ impl Client {
         };
         let node = fid.and_then(|fid| self.inner.nodes.borrow().get(&fid).cloned());
         if let Some(node) = &node {
-            // What was written within an earlier, larger size counts as well: somebody else may
-            // have cut the file since.
+            // Buffered writes within an earlier, larger size count too: another client may have
+            // truncated the file since.
             attributes.size = attributes.size.max(node.reached.get()).max(node.dirty_end());
-            // And what the cluster has taken over from it while the answer was on its way.
+            // So do writes that were acknowledged while the stat was in flight.
             if node.size_heard.get() >= asked {
                 attributes.size = attributes.size.max(node.size());
             }
@@ -90,7 +91,7 @@ impl Client {
         Ok((attributes, node))
     }
 
-    /// Makes a directory.
+    /// Creates a directory.
     ///
     /// # Errors
     /// [`Error`].
@@ -117,7 +118,7 @@ impl Client {
         Ok(())
     }
 
-    /// Renames, over what is there. `flags` are those of renameat2(2).
+    /// Renames a file or directory, replacing the target. `flags` are those of renameat2(2).
     ///
     /// # Errors
     /// [`Error`].
@@ -167,7 +168,7 @@ impl Client {
         self.names(NamespaceOp::Chmod(op)).await.map(drop)
     }
 
-    /// Changes owner and group, each where given.
+    /// Changes the owner and group. `None` leaves a value unchanged.
     ///
     /// # Errors
     /// [`Error`].
@@ -176,19 +177,21 @@ impl Client {
         self.names(NamespaceOp::Chown(op)).await.map(drop)
     }
 
-    /// Sets access and modification time, each where given, in nanoseconds since 1970.
+    /// Sets the access and modification times, in nanoseconds since 1970. `None` leaves a value
+    /// unchanged.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn utimens(&self, path: &[u8], atime: Option<i64>, mtime: Option<i64>) -> Result<()> {
         let path = clean(path)?;
-        // What was written before must not bring a later time than the one set now.
+        // Flush first, so that earlier writes do not overwrite the mtime set here.
         self.flush_path(&path).await?;
         let op = OpTimes { path, atime_ns: atime, mtime_ns: mtime };
         self.names(NamespaceOp::Utimens(op)).await.map(drop)
     }
 
-    /// Checks permissions: `mode` is of `R_OK`, `W_OK`, `X_OK`, or 0 for existence.
+    /// Checks permissions. `mode` is a mask of `R_OK`, `W_OK` and `X_OK`, or 0 to test for
+    /// existence.
     ///
     /// # Errors
     /// [`Error`].
@@ -197,7 +200,7 @@ impl Client {
         self.names(NamespaceOp::Access(op)).await.map(drop)
     }
 
-    /// Space of the file system.
+    /// Returns the file system's space and inode usage.
     ///
     /// # Errors
     /// [`Error`].
@@ -212,11 +215,11 @@ impl Client {
     /// [`Error`].
     pub async fn truncate(&self, path: &[u8], size: u64) -> Result<()> {
         let path = clean(path)?;
-        // Which file a path names is for the server to say: any dirty one may be it.
+        // Only the server can resolve the path, so it may name any dirty file.
         self.inner.flush_all().await?;
         self.names(NamespaceOp::Truncate(OpTruncate { path: path.clone(), size })).await?;
         if let (_, Some(node)) = self.stat_op(OpPath { path, no_follow: false }).await? {
-            // Its epoch tells whether this client has heard of the cut.
+            // Pick up the new truncate epoch and size.
             node.maps.borrow_mut().forget();
             self.inner.ask_size(&node).await?;
         }
@@ -228,7 +231,7 @@ impl Client {
         let node = self.inner.nodes.borrow().values().find(same).cloned();
         if let Some(node) = node {
             self.inner.flush(&node).await?;
-            // Its time was told, as far as anybody is concerned.
+            // Treat the write time as sent.
             node.mtime_ns.set(0);
         }
         Ok(())
@@ -250,7 +253,7 @@ impl Inner {
         }
     }
 
-    /// In the current session only.
+    /// Sends a namespace operation in the current session, without session recovery.
     async fn names_once(
         self: &Rc<Self>,
         credentials: &meta::Credentials,
@@ -275,7 +278,7 @@ impl Inner {
         Ok(meta::decode(&answer.body)?)
     }
 
-    /// Opens the file's handles again in the new session.
+    /// Repeats all opens of the file in the current session.
     pub async fn reopen(self: &Rc<Self>, node: &Rc<Node>) -> Result<()> {
         let opens = node.opens.borrow().clone();
         let is_closed =
@@ -300,7 +303,7 @@ impl Inner {
                     opened.open_id.set(handle.open_id);
                     node.adopt(&capability, &handle, asked, self.rt().now());
                     if is_closed(&opened) {
-                        // Meanwhile, and under the number that it had before.
+                        // The open was closed meanwhile under its old id, so close the new one too.
                         leave(self.clone(), node, &opened).await;
                     }
                 }

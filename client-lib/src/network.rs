@@ -1,4 +1,4 @@
-//! A client on the machine's real networks.
+//! Sets up a client on the host's real networks.
 
 use std::rc::Rc;
 
@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
 
-/// An executor over a ring of this thread.
+/// Creates an executor with an `io_uring` for this thread.
 ///
 /// # Errors
 /// The kernel has no usable `io_uring`.
@@ -20,7 +20,7 @@ pub fn executor() -> Result<(Executor, Uring)> {
     uring::executor(&UringOptions::for_library()).map_err(failed)
 }
 
-/// The calling side of a client, over TCP and verbs.
+/// Creates the client's transport, over TCP and verbs.
 pub(crate) fn transport(
     executor: &Executor,
     ring: &Uring,
@@ -44,8 +44,8 @@ pub(crate) fn transport(
 }
 
 impl Client {
-    /// Connects to the cluster whose servers (at least one of them) are at `addresses`, with
-    /// `pool_bytes` of buffers; `executor` runs what this starts. The first map comes over TCP.
+    /// Connects to a cluster, with `pool_bytes` of buffers. `addresses` must name at least one of
+    /// its servers. `executor` runs the client's tasks. The first cluster map is fetched over TCP.
     /// After that the client uses the rails that [`ClientOptions::interfaces`] selects.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Looks at a cluster from outside, without a session: works where nothing is served, too.
+//! Queries a cluster's state without a session, so that it works even if no partition is available.
 
 use std::time::Duration;
 
@@ -16,28 +16,28 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use crate::error::{Error, Result};
 use crate::status::NodeReport;
 
-/// Answers are small.
+/// A small pool is enough, because the replies are small.
 const POOL_BYTES: usize = 4 << 20;
 
-/// Asks servers for the map and for their state.
+/// Queries servers for the cluster map and their status.
 pub struct Observer {
     caller: bb_transport::Client,
     seeds: Vec<Address>,
 }
 
-/// What a cluster says of itself at one time.
+/// A snapshot of a cluster's state.
 pub struct ClusterView {
-    /// The newest map that anybody gave.
+    /// The newest map that any server returned.
     pub map: ClusterMap,
-    /// The nodes of the map, in its order; those that have left are not asked.
+    /// One report per node, in map order. Nodes that have left are omitted.
     pub reports: Vec<NodeReport>,
 }
 
 impl Observer {
-    /// Over TCP; `addresses` are servers, one that answers is enough.
+    /// Creates an observer that uses TCP. At least one server in `addresses` must be reachable.
     ///
     /// # Errors
-    /// No memory.
+    /// Out of memory.
     pub fn over_tcp(
         executor: &Executor,
         ring: &Uring,
@@ -59,11 +59,11 @@ impl Observer {
         Ok(Self { caller, seeds })
     }
 
-    /// Looks once. A server that does not answer within `patience` counts as unreachable; the
-    /// answer of one is enough.
+    /// Polls the cluster once. A server that does not reply within `timeout` counts as unreachable.
+    /// One reply is enough.
     ///
     /// # Errors
-    /// Why nobody gave a map.
+    /// The last error, if no server returned a map.
     pub async fn look(&self, patience: Duration) -> Result<ClusterView> {
         let first = self.first_map(patience).await?;
         self.caller.set_cluster(first.cluster.clone());
@@ -83,11 +83,11 @@ impl Observer {
                 view.map = map;
             }
         }
-        // Nodes that joined since the first map are seen the next time.
+        // Nodes that joined since the first map appear in the next poll.
         Ok(view)
     }
 
-    /// Of all servers at once: a dead one costs no time.
+    /// Queries all seeds in parallel, so that a dead one adds no delay.
     async fn first_map(&self, patience: Duration) -> Result<ClusterMap> {
         let mut answers: FuturesUnordered<_> =
             self.seeds.iter().map(|seed| self.map_of(seed, patience)).collect();

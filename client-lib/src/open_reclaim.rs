@@ -1,6 +1,6 @@
-//! Servers know opens in memory only (rule 8). Where another process serves a file's record than
-//! the one that was shown its opens, it is shown them again, before its grace is over: also those
-//! of files that nobody reads or writes meanwhile.
+//! Open reclaim. Servers track opens only in memory (invariant 8, namespace operations). When a
+//! different server process takes over a file's record, the client reports its opens again before
+//! the grace period ends. This includes idle files.
 
 use std::rc::{Rc, Weak};
 
@@ -14,8 +14,8 @@ use crate::file::leave;
 use crate::inode::{Node, Opened};
 use crate::rpc::Ask;
 
-/// Looks three times a lease, as long as anybody holds the client. The grace of a server is as long
-/// as a lease.
+/// Checks three times per lease, for as long as the client exists. A server's grace period is one
+/// lease long.
 pub(crate) async fn show_opens(client: Weak<Inner>, rt: Rt) {
     loop {
         let Some(wait) = client.upgrade().map(|inner| inner.session.lease() / 3) else { return };
@@ -25,7 +25,7 @@ pub(crate) async fn show_opens(client: Weak<Inner>, rt: Rt) {
         if nodes.is_empty() {
             continue;
         }
-        // Nobody else may ask for anything for a long time.
+        // An idle client may not refresh the map for a long time otherwise.
         inner.link.refresh_map().await;
         for node in nodes {
             let process = inner.link.process_of(inner.record_partition(node.fid));
@@ -37,22 +37,23 @@ pub(crate) async fn show_opens(client: Weak<Inner>, rt: Rt) {
 }
 
 impl Inner {
-    /// Shows all opens of a file. False where that is to be tried again.
+    /// Reclaims all opens of a file. Returns false if it must be retried.
     async fn show(self: &Rc<Self>, node: &Rc<Node>) -> bool {
         let opens = node.opens.borrow().clone();
         for opened in opens.iter().filter(|opened| !opened.closing.get()) {
             let ask = about(node, opened, Kind::FileSize);
             let told = self.link.ask_once(self.record_partition(node.fid), ask).await;
             if opened.closing.get() {
-                // It may have overtaken the end of the open: that is said once more, until it is heard,
-                // or the file would stay for as long as the session. The others don't wait for it.
+                // The reclaim may have arrived after the close. Send the close again, with retries,
+                // or the file would stay open until the session ends. The other opens do not wait
+                // for it.
                 let (this, node, opened) = (self.clone(), node.clone(), opened.clone());
                 self.rt().spawn(async move { leave(this, &node, &opened).await });
                 continue;
             }
             match told {
                 Ok(_) => {}
-                // The session was lost, or the file: whoever uses it next finds that out.
+                // The session or the file was lost. The next call on the file handles that.
                 Err(CallError::Refused(failure, _))
                     if matches!(failure.kind(), Code::NoSession | Code::StaleFile) => {}
                 Err(error) => {
@@ -65,7 +66,7 @@ impl Inner {
     }
 }
 
-/// A request that says nothing of a file but that it is open, or no more.
+/// Builds a request that only identifies an open, to reclaim or close it.
 pub(crate) fn about(node: &Node, opened: &Opened, kind: Kind) -> Ask {
     let body = meta::encode(&FileSize {
         capability: (&opened.capability.get()).into(),

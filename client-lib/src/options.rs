@@ -7,52 +7,53 @@ use bb_proto::meta::Credentials;
 use bb_transport::auth::Choice;
 use bb_transport::rails::InterfaceName;
 
-/// How a client behaves.
+/// The options of a client.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// Host name, for people.
+    /// Host name, for diagnostics.
     pub host: String,
-    /// Process, for people.
+    /// Process id, for diagnostics.
     pub pid: u32,
-    /// Job, for accounting.
+    /// Job id, for accounting.
     pub job: u64,
-    /// As whom to act on the backing file system.
+    /// The identity to use on the backing file system.
     pub credentials: Credentials,
-    /// How servers and this process prove who they are; what the server wants, by default.
+    /// The authentication method. By default the server chooses.
     pub auth: Choice,
-    /// The network interfaces to use. If it is empty, the client uses verbs where both ends have
-    /// it, and TCP otherwise.
+    /// The network interfaces to use. If the list is empty, the client uses verbs if both ends
+    /// support it, and TCP otherwise.
     pub interfaces: Vec<InterfaceName>,
-    /// Geometry of new parity groups; the cluster's where there is none.
+    /// Geometry of new parity groups. `None` uses the cluster's default.
     pub geometry: Option<Geometry>,
-    /// The slice that is written to (its name; empty for the one without a name). Without it, new
-    /// groups go to all nodes. Reads come from everywhere in either case.
+    /// The name of the slice to write to. An empty name selects the unnamed slice, and `None`
+    /// selects all nodes. Reads are not restricted.
     pub slice: Option<String>,
-    /// How long a call waits for a cluster that does not answer, or for space.
+    /// How long a call waits for an unresponsive cluster or for free space.
     pub command_timeout: Duration,
-    /// How long the first connection may take; as long as a call where there is none.
+    /// Timeout of the initial connection. `None` uses `command_timeout`.
     pub connect_timeout: Option<Duration>,
-    /// Where new blocks go: by rendezvous (true) or to the least loaded of two (false); as the
-    /// cluster's map says where there is none.
+    /// Block placement: rendezvous hashing (true), or the less loaded of two devices (false).
+    /// `None` uses the cluster map's setting.
     pub deterministic: Option<bool>,
-    /// How long one request waits for its answer before it is sent again.
+    /// How long a request waits for its reply before it is retried.
     pub request_timeout: Duration,
     /// Bytes of written data, unsealed and sealed, that the cluster has not acknowledged yet.
     /// Limited to a quarter of the buffer pool.
     pub write_back_bytes: u64,
-    /// Sealed and unacknowledged parity groups of one file. It has more than four only while more than a
-    /// quarter of `write_back_bytes` is free.
+    /// Maximum number of sealed, unacknowledged parity groups per file. A file gets more than four
+    /// only while over a quarter of `write_back_bytes` is free.
     pub sealed_per_file_max: usize,
-    /// Bytes of parity groups kept for reading. Limited to a quarter of the buffer pool.
+    /// Size of the read cache, in bytes. Limited to a quarter of the buffer pool.
     pub read_cache_bytes: u64,
-    /// Furthest read-ahead, in bytes.
+    /// Maximum readahead window, in bytes.
     pub read_ahead_bytes: u64,
-    /// Bytes of a file, a power of two, that one question for its fragment map is for: of 4 KiB
-    /// fragments, 4 MiB are an answer of some 50 KiB. Who reads on is told more where it takes little.
+    /// Bytes of a file that one fragment map lookup covers. Must be a power of two. With 4 KiB
+    /// fragments, 4 MiB gives a reply of about 50 KiB. Sequential readers get a larger range if the
+    /// reply stays small.
     pub map_piece_bytes: u64,
-    /// How long a fragment map may be used again.
+    /// How long a cached fragment map stays valid.
     pub map_age_max: Duration,
-    /// Largest contents that travel in their commit instead of in blocks.
+    /// Data up to this size is sent inline with its commit instead of being written to blocks.
     pub inline_bytes_max: usize,
 }
 

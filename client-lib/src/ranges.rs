@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// What is left of `ranges` (sorted, apart) without `hole`.
+/// Removes `hole` from `ranges`, which are sorted and disjoint.
 pub(crate) fn subtract(ranges: &mut Vec<Range<u64>>, hole: &Range<u64>) {
     if ranges.iter().all(|r| hole.end <= r.start || r.end <= hole.start) {
         return;
@@ -19,7 +19,7 @@ pub(crate) fn subtract(ranges: &mut Vec<Range<u64>>, hole: &Range<u64>) {
     *ranges = ranges.iter().flat_map(cut).filter(|r| r.start < r.end).collect();
 }
 
-/// True if a range of `a` and one of `b` (both sorted, apart) have a byte in common.
+/// True if a range of `a` overlaps one of `b`. Both lists are sorted and disjoint.
 pub(crate) fn overlap(a: &[Range<u64>], b: &[Range<u64>]) -> bool {
     let (mut i, mut j) = (0, 0);
     while i < a.len() && j < b.len() {

@@ -1,4 +1,4 @@
-//! sync, prestage, purge, pin: started, asked about, awaited, cancelled.
+//! Residency operations (sync, prestage, purge, pin): start, query, wait and cancel.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,12 +15,12 @@ use crate::file::File;
 use crate::inode::{Node, Opened};
 use crate::rpc::Ask;
 
-/// Longest time that one request waits at the server for an operation's end.
+/// Maximum time that one request waits at the server for an operation to finish.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// An operation that runs at the servers, whether somebody waits for it or not. The primary of the
-/// file's partition knows of it, and nobody else: where that role moves, or its process dies,
-/// [`Operation::wait`] starts it again, which all operations permit.
+/// An operation that runs on the servers, whether or not the client waits for it. Only the primary
+/// of the file's partition tracks it. After a failover or restart, [`Operation::wait`] starts it
+/// again, which is safe because all operations are idempotent.
 #[derive(Clone)]
 pub struct Operation {
     client: Client,
@@ -31,7 +31,7 @@ pub struct Operation {
     cancelled: Rc<Cell<bool>>,
 }
 
-/// What an operation shall do.
+/// The parameters of an operation.
 #[derive(Clone, Copy)]
 struct Wanted {
     residency: Residency,
@@ -40,7 +40,7 @@ struct Wanted {
     force: u32,
 }
 
-/// Starts an operation; its number.
+/// Starts an operation and returns its id.
 async fn start(client: &Client, node: &Rc<Node>, opened: &Opened, wanted: Wanted) -> Result<OpId> {
     let inner = &client.inner;
     loop {
@@ -59,7 +59,7 @@ async fn start(client: &Client, node: &Rc<Node>, opened: &Opened, wanted: Wanted
         match inner.link.ask(partition, &Ask::new(Kind::FileOperation, body)).await {
             Ok(answer) => {
                 let state: OperationState = meta::decode(&answer.body)?;
-                // Purge and the like change what maps say.
+                // Operations such as purge change the fragment map.
                 node.maps.borrow_mut().forget();
                 return Ok(OpId(state.op));
             }
@@ -69,7 +69,7 @@ async fn start(client: &Client, node: &Rc<Node>, opened: &Opened, wanted: Wanted
     }
 }
 
-/// True if the operation did not fail by itself: whoever ran it does not any more.
+/// True if the operation was lost with its server, rather than having failed.
 fn is_lost(failure: &Failure) -> bool {
     match failure.kind() {
         Code::Fenced => true,
@@ -79,9 +79,11 @@ fn is_lost(failure: &Failure) -> bool {
 }
 
 impl File {
-    /// Starts an operation on a range of the file (`len` 0: to the end). What this client wrote is
-    /// written back first. `force` says how to go on after a conflict with a change on the backing
-    /// file system: 0 stop, 1 ours wins, 2 the other's wins.
+    /// Starts an operation on a range of the file. A `len` of 0 means to the end. This client's
+    /// buffered writes are flushed first.
+    ///
+    /// `force` resolves a conflict with an out-of-band change: 0 fails, 1 keeps the buffer's data,
+    /// and 2 keeps the backing file system's data.
     ///
     /// # Errors
     /// [`Error`].
@@ -117,20 +119,20 @@ impl File {
 }
 
 impl Operation {
-    /// Its number.
+    /// The operation's id.
     pub fn id(&self) -> OpId {
         self.id.get()
     }
 
-    /// How far it is.
+    /// Queries the operation's progress.
     ///
     /// # Errors
-    /// [`Error`] of the question, not of the operation.
+    /// [`Error`] of the query, not of the operation.
     pub async fn state(&self) -> Result<OperationState> {
         self.ask(Duration::ZERO, false).await
     }
 
-    /// Stops it, as far as it has not happened yet.
+    /// Cancels the remaining work.
     ///
     /// # Errors
     /// [`Error`] of the request.
@@ -139,11 +141,11 @@ impl Operation {
         self.ask(Duration::ZERO, true).await
     }
 
-    /// Waits for its end, and tells `progress` how far it is every few seconds at the least. One
-    /// that was lost with its server is started again, for as long as the command timeout.
+    /// Waits for the operation to finish, and calls `progress` at least every few seconds. An
+    /// operation that was lost with its server is restarted, until the command timeout expires.
     ///
     /// # Errors
-    /// [`Error`], also the operation's own.
+    /// [`Error`], including the operation's own.
     pub async fn wait(&self, mut progress: impl FnMut(&OperationState)) -> Result<OperationState> {
         let link = &self.client.inner.link;
         let (mut attempt, mut give_up) = (0, None);

@@ -1,4 +1,4 @@
-//! The way to the cluster: the map, the tick, and requests that are repeated until answered.
+//! The RPC layer: caches the cluster map and the tick, and retries requests until they get a reply.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -18,19 +18,19 @@ use crate::error::{Error, Result};
 use crate::options::ClientOptions;
 use crate::read::cache::PgCache;
 
-/// Longest wait for the map from one server.
+/// Timeout for fetching the map from one server.
 const MAP_TIMEOUT: Duration = Duration::from_secs(2);
 const BACK_OFF_MIN: Duration = Duration::from_millis(5);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
 
-/// Cheap to clone.
+/// The client's connection to the cluster. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Link(Rc<Inner>);
 
 struct Inner {
     rt: Rt,
     pool: BufPool,
-    /// What is given up where the pool is empty.
+    /// Evicted from when the pool is empty.
     cache: Rc<PgCache>,
     caller: Rc<dyn Caller>,
     seeds: Vec<Address>,
@@ -38,7 +38,7 @@ struct Inner {
     tick: Cell<Tick>,
     refreshing: Cell<bool>,
     refreshed: Notify,
-    /// The server that answered last.
+    /// The server that last supplied a newer map.
     answers: RefCell<Option<Address>>,
     request_timeout: Duration,
     command_timeout: Duration,
@@ -46,15 +46,15 @@ struct Inner {
     counters: Cell<Counters>,
 }
 
-/// What to ask of a partition.
+/// A request to a partition.
 #[derive(Clone)]
 pub(crate) struct Ask {
     pub kind: Kind,
     pub body: Vec<u8>,
     pub payload: Vec<Buf>,
-    /// Room for the answer's payload.
+    /// Size of the buffer for the reply's payload.
     pub sink_bytes: usize,
-    /// How long the server itself may take to answer, beyond what a request usually takes.
+    /// Extra time that the server may take to reply, on top of the request timeout.
     pub server_wait: Duration,
 }
 
@@ -66,7 +66,7 @@ impl Ask {
 }
 
 impl Link {
-    /// Asks the servers at `seeds` for the map, until one answers.
+    /// Requests the cluster map from the servers at `seeds` until one replies.
     pub async fn connect(
         rt: Rt,
         pool: BufPool,
@@ -110,24 +110,24 @@ impl Link {
         &self.0.rt
     }
 
-    /// Counts something.
+    /// Updates the counters.
     pub fn count(&self, change: impl FnOnce(&mut Counters)) {
         let mut counters = self.0.counters.get();
         change(&mut counters);
         self.0.counters.set(counters);
     }
 
-    /// What was counted.
+    /// The current counters.
     pub fn counters(&self) -> Counters {
         self.0.counters.get()
     }
 
-    /// What was read and is kept.
+    /// The read cache.
     pub fn cache(&self) -> &Rc<PgCache> {
         &self.0.cache
     }
 
-    /// A buffer, if one can be had at once, or by giving up what is kept for later.
+    /// Allocates a buffer without waiting, evicting from the read cache if necessary.
     pub fn try_buffer(&self, bytes: usize) -> Option<BufMut> {
         loop {
             match self.0.pool.try_alloc(bytes) {
@@ -145,7 +145,7 @@ impl Link {
         self.0.tick.get()
     }
 
-    /// Takes over a newer tick.
+    /// Advances the cached tick.
     pub fn saw_tick(&self, tick: Tick) {
         self.0.tick.set(self.0.tick.get().max(tick));
     }
@@ -154,7 +154,7 @@ impl Link {
         self.0.map.borrow().clone()
     }
 
-    /// When a call that begins now gives up.
+    /// The deadline of a call that starts now.
     pub fn give_up(&self) -> bb_runtime::Instant {
         self.0.rt.now() + self.0.command_timeout
     }
@@ -163,8 +163,8 @@ impl Link {
         Error::TimedOut { seconds: self.0.command_timeout.as_secs() }
     }
 
-    /// Waits before attempt number `attempt`, half of it by lot so that clients that lost the same
-    /// server do not come back in step.
+    /// Sleeps before retry number `attempt`. Half of the delay is random jitter, so that clients
+    /// that lost the same server do not retry in lockstep.
     pub async fn back_off(&self, attempt: u32) {
         let wait = (BACK_OFF_MIN * 2_u32.saturating_pow(attempt.min(12))).min(BACK_OFF_MAX);
         let nanos = u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX);
@@ -172,16 +172,17 @@ impl Link {
         self.0.rt.sleep(Duration::from_nanos(nanos / 2 + lot)).await;
     }
 
-    /// Asks a partition until it answers or refuses for good, or the command timeout passes.
+    /// Sends a request to a partition and retries until it succeeds, fails permanently, or the
+    /// command timeout expires.
     ///
-    /// Every request of a client may be repeated: commits by their id, operations on the namespace
-    /// by session and number, the others because they change nothing or say where they lead.
+    /// Every client request is safe to retry. Commits are deduplicated by group id, and namespace
+    /// operations by session and sequence number. All other requests are read-only or idempotent.
     pub async fn ask(&self, partition: PartitionId, ask: &Ask) -> Result<Answer> {
         self.ask_each(partition, |_| ask.clone()).await
     }
 
-    /// The same with a question for each attempt, made from whether a server may have begun an
-    /// earlier one.
+    /// Like [`Self::call`], but builds the request for each attempt. The argument tells whether a
+    /// server may have started an earlier attempt.
     pub async fn ask_each(
         &self,
         partition: PartitionId,
@@ -213,7 +214,7 @@ impl Link {
         Err(self.timed_out())
     }
 
-    /// Asks once.
+    /// Sends a request once.
     pub async fn ask_once(
         &self,
         partition: PartitionId,
@@ -238,7 +239,7 @@ impl Link {
         result
     }
 
-    /// Puts a question on its way.
+    /// Starts a request.
     fn begin(
         &self,
         primary: &Primary,
@@ -248,7 +249,7 @@ impl Link {
     ) -> std::result::Result<CallFuture, CallError> {
         let (address, fence) = match primary {
             Primary::At { address, config, .. } => (address, *config),
-            // Nobody to ask: the caller waits, and looks at the map.
+            // The partition has no primary. The caller backs off and refreshes the map.
             Primary::Down => return Err(CallError::Disconnected { maybe_sent: false }),
             Primary::Lost => {
                 return Err(CallError::Refused(partition_lost(partition), Vitals::default()));
@@ -262,8 +263,8 @@ impl Link {
         Ok(self.0.caller.call(address, request))
     }
 
-    /// Asks any server: for what is addressed to none in particular. Each attempt sends another
-    /// body.
+    /// Sends a request that has no specific target to any server. The body is rebuilt for each
+    /// attempt.
     pub async fn ask_any(&self, kind: Kind, body: impl Fn() -> Vec<u8>) -> Result<Answer> {
         let give_up = self.give_up();
         for attempt in 0.. {
@@ -299,7 +300,7 @@ impl Link {
         Err(self.timed_out())
     }
 
-    /// Asks the node at `address` itself, once.
+    /// Sends one request to the node at `address`.
     pub async fn ask_node(&self, address: &str, kind: Kind) -> Result<Answer> {
         let timeout = self.0.request_timeout;
         let request = Outgoing::new(kind, ServiceClass::Control, timeout, Vec::new());
@@ -318,8 +319,8 @@ impl Link {
         let map = self.map();
         let active = map.nodes.iter().filter(|node| node.is_active());
         let mut all: Vec<Address> = active.map(|n| Address::from(n.address.as_str())).collect();
-        // First whoever answered last; then by lot, so that a dead server costs some clients a
-        // timeout, and not all of them each time.
+        // Start with the preferred server, then go in random order. A dead server then costs some
+        // clients a timeout, not all of them every time.
         let first = self.0.answers.borrow().clone();
         for at in (1..all.len()).rev() {
             let other = self.0.rt.random_below(at as u64 + 1);
@@ -328,14 +329,14 @@ impl Link {
         if let Some(at) = first.and_then(|first| all.iter().position(|other| *other == first)) {
             all.swap(0, at);
         }
-        // Last those that the map has as down, or does not know: it may be out of date.
+        // Seeds that the map shows as down or does not list come last: the map may be stale.
         let more: Vec<Address> =
             self.0.seeds.iter().filter(|seed| !all.contains(seed)).cloned().collect();
         all.extend(more);
         all
     }
 
-    /// The process that serves a partition, as far as the map says.
+    /// The server process that is primary for a partition, according to the map.
     pub fn process_of(&self, partition: PartitionId) -> Option<(NodeId, Incarnation)> {
         let map = self.map();
         let primary = NodeId(map.partition(partition)?.primary);
@@ -343,21 +344,21 @@ impl Link {
         Some((primary, Incarnation(node.incarnation)))
     }
 
-    /// True unless the map says that no process serves at `address`.
+    /// True unless the map shows the node at `address` as inactive.
     fn may_serve(&self, address: &Address) -> bool {
         let map = self.map();
         let mut nodes = map.nodes.iter().filter(|node| *node.address == *address.0);
         nodes.all(bb_cluster::NodeEntry::is_active)
     }
 
-    /// Fetches the map, once for all that ask meanwhile. In a task of its own: whoever asked may stop
-    /// waiting, or wait for something else, and the others must not hang by that.
+    /// Fetches the map once for all concurrent callers. The fetch runs in its own task, because the
+    /// first caller may be cancelled or blocked, and that must not stall the others.
     pub async fn refresh_map(&self) {
         let refreshed = self.0.refreshed.notified();
         if !self.0.refreshing.replace(true) {
             let done = RefreshGuard(self.clone());
             self.0.rt.spawn(async move {
-                // Whoever asked tries again anyway.
+                // The callers retry anyway.
                 let _ = done.0.fetch_map().await;
                 drop(done);
             });
@@ -384,8 +385,8 @@ impl Link {
             self.saw_tick(answer.vitals.tick);
             let before = self.map().epoch;
             let taken = self.take_update(&meta::decode(&answer.body)?);
-            // The next question goes to whoever knew something newer. One that did not may be cut
-            // off from those who do: then it goes to any.
+            // Prefer a server that had a newer map. One that did not may be partitioned from the
+            // rest, so the next request goes to a random server.
             let knows_more = self.map().epoch > before;
             *self.0.answers.borrow_mut() = knows_more.then_some(address);
             return taken;
@@ -399,7 +400,7 @@ impl Link {
             let delta = MapDelta::decode_delta(&reply.delta).map_err(rejected)?;
             match delta.apply(&self.map()) {
                 Ok(map) => map,
-                // Another map came in between: ask again.
+                // The map changed meanwhile. The caller will retry.
                 Err(_) => return Ok(()),
             }
         } else if !reply.map.is_empty() {
@@ -415,7 +416,7 @@ impl Link {
     }
 }
 
-/// Ends a refresh also where its task is dropped, so that nobody waits for it for ever.
+/// Ends a refresh even if its task is dropped, so that waiters do not hang.
 struct RefreshGuard(Link);
 
 impl Drop for RefreshGuard {

@@ -1,4 +1,5 @@
-//! The client's session: opened, renewed, replaced when it was lost; numbers its operations.
+//! The client's session: opens and renews it, replaces it if it is lost, and assigns sequence
+//! numbers to operations.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -12,7 +13,7 @@ use crate::error::Result;
 use crate::options::ClientOptions;
 use crate::rpc::{Ask, Link};
 
-/// A session and the numbers drawn in it.
+/// A session and its sequence numbers.
 pub(crate) struct Session {
     link: Link,
     options: Rc<ClientOptions>,
@@ -23,7 +24,8 @@ pub(crate) struct Session {
     next_pg: Cell<u32>,
 }
 
-/// A numbered operation. Its result may be forgotten by the server once this is dropped.
+/// The sequence number of an operation in flight. Once it is dropped, the server may discard the
+/// operation's result.
 pub(crate) struct Numbered {
     session: Rc<Session>,
     pub id: SessionId,
@@ -57,7 +59,7 @@ impl Session {
 
     async fn open_now(&self) -> Result<()> {
         let rt = self.link.rt();
-        // A new key each time: its partition may be down, and another's is not.
+        // Use a new key for each attempt: this key's partition may be down while another's is up.
         let body = || {
             let mut key = rt.random_u64().to_le_bytes().to_vec();
             key.extend(rt.random_u64().to_le_bytes());
@@ -79,7 +81,7 @@ impl Session {
         Ok(())
     }
 
-    /// How long it lives without being heard of.
+    /// How long the session lives without a renewal.
     pub fn lease(&self) -> Duration {
         self.lease.get()
     }
@@ -88,13 +90,13 @@ impl Session {
         self.id.get()
     }
 
-    /// The partition that keeps the session.
+    /// The partition that owns the session.
     pub fn partition(&self) -> PartitionId {
         partition_of_session(self.id.get(), self.link.map().partition_count())
     }
 
-    /// The server does not know session `lost`: opens another, unless that was done. One call at a
-    /// time. True if this one did it: its caller reopens the files.
+    /// Opens a new session in place of `lost`, unless that has been done. Calls must be serialized.
+    /// Returns true if this call opened it, in which case the caller must reopen the files.
     pub async fn replace(&self, lost: SessionId) -> Result<bool> {
         if self.id.get() != lost {
             return Ok(false);
@@ -104,7 +106,7 @@ impl Session {
         Ok(true)
     }
 
-    /// A number for an operation, kept in flight until it is dropped.
+    /// Allocates a sequence number, which stays in flight until it is dropped.
     pub fn number(self: &Rc<Self>) -> Numbered {
         let sequence = self.next.get();
         self.next.set(sequence + 1);
@@ -112,26 +114,28 @@ impl Session {
         Numbered { session: self.clone(), id: self.id.get(), sequence }
     }
 
-    /// Every answer up to this number has arrived.
+    /// The highest sequence number up to which all replies have arrived.
     pub fn acknowledged(&self) -> u64 {
         self.under_way.borrow().first().copied().unwrap_or_else(|| self.next.get()) - 1
     }
 
-    /// A new parity group's id, minted at the tick before the newest that was heard of. Servers hear
-    /// of a tick with their leases, up to half a second after one another, and refuse a slot that
-    /// lies ahead of theirs: with the newest, a quarter of all blocks would travel twice. A slot that
-    /// is a tick older shortens the window of rule 1 by that, and nothing else.
+    /// Allocates a parity group id. Its slot is one tick before the latest known tick.
+    ///
+    /// Servers learn the tick from their leases, up to half a second apart, and reject a slot that
+    /// is ahead of their tick. With the latest tick, a quarter of all blocks would be sent twice.
+    /// The only cost of the older slot is that the window of invariant 1 (orphan blocks) is one
+    /// tick shorter.
     pub fn mint(&self, home: PartitionId) -> PgId {
         let sequence = self.next_pg.get();
-        // Around after 2^32 groups: the slot is another by then.
+        // Wraps after 2^32 groups. The slot has changed by then.
         self.next_pg.set(sequence.wrapping_add(1));
         let newest = self.link.tick().0;
-        // At the very beginning there is none before it.
+        // The first tick has no predecessor.
         let slot = Tick(newest.saturating_sub(1).max(newest.min(1)));
         PgId { slot, session: self.id.get(), sequence, home }
     }
 
-    /// Ends the session; what does not arrive, the lease ends.
+    /// Closes the session. If the request is lost, the session expires with its lease.
     pub async fn close(&self) {
         let _ = self.link.ask_once(self.partition(), self.renewal(Kind::SessionClose)).await;
     }
@@ -142,13 +146,13 @@ impl Session {
     }
 }
 
-/// Renews three times a lease, as long as anybody holds the session.
+/// Renews the session three times per lease, for as long as it is in use.
 async fn renew(session: Weak<Session>, rt: bb_runtime::Rt) {
     loop {
         let Some(wait) = session.upgrade().map(|s| s.lease.get() / 3) else { return };
         rt.sleep(wait).await;
         let Some(session) = session.upgrade() else { return };
-        // A lost session is replaced by whoever needs it next: until then nothing depends on it.
+        // The next call that needs a lost session replaces it. Nothing depends on it until then.
         if let Err(error) =
             session.link.ask(session.partition(), &session.renewal(Kind::SessionRenew)).await
             && !error.is(Code::NoSession)

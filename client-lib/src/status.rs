@@ -1,4 +1,4 @@
-//! What the nodes of a cluster say of themselves.
+//! Status reports of a cluster's nodes.
 
 use bb_proto::Kind;
 use bb_proto::meta::{self, NodeStatus};
@@ -7,19 +7,19 @@ use futures_util::future::join_all;
 use crate::client::Client;
 use crate::error::Result;
 
-/// A node of the map, and its answer.
+/// A node of the cluster map, and its status.
 #[derive(Debug, Clone)]
 pub struct NodeReport {
-    /// Its number.
+    /// The node's id.
     pub node: u32,
-    /// Where it listens.
+    /// The node's address.
     pub address: String,
-    /// What it says, or why it says nothing.
+    /// The node's status, or the error from querying it.
     pub status: Result<NodeStatus>,
 }
 
 impl Client {
-    /// Fetches the map again and asks every node in it, all at once.
+    /// Refreshes the cluster map and queries all its nodes in parallel.
     pub async fn node_reports(&self) -> Vec<NodeReport> {
         let link = &self.inner.link;
         link.refresh_map().await;

@@ -1,4 +1,4 @@
-//! The blocking client: many threads, one executor that they drive in turn.
+//! The blocking client: many threads that share one executor.
 
 #[expect(dead_code, reason = "made for the other tests")]
 mod fake;
@@ -15,7 +15,7 @@ use bb_runtime::uring::{self, UringOptions};
 use bb_transport::Address;
 use fake::{Fake, Fate};
 
-/// A client over a real ring, with a naive cluster in the same executor. Counts commits.
+/// A client on a real ring, with a fake cluster in the same executor. Counts commits.
 fn connect(commits: &Arc<AtomicU32>) -> Client {
     let (executor, _ring) = uring::executor(&UringOptions::for_library()).expect("io_uring");
     let fake = Fake::new(&executor.rt());
@@ -27,7 +27,7 @@ fn connect(commits: &Arc<AtomicU32>) -> Client {
         Fate::Served
     });
     let pool = BufPool::new(64 << 20, false).expect("memory");
-    // SAFETY: nothing of the executor or the fake is kept here.
+    // SAFETY: no reference to the executor or the fake cluster is retained.
     let platform =
         unsafe { Platform::own(executor, pool, fake.caller(), vec![Address::from("server")]) };
     Client::connect_on(platform, ClientOptions::default()).expect("connects")
@@ -129,7 +129,7 @@ fn a_close_waits_for_the_writes_that_have_begun_and_keeps_all_of_them() {
             ended.fetch_add(1, Ordering::SeqCst);
         });
     }
-    // More than may be sealed at a time: it waits for the cluster.
+    // The write exceeds the limit on sealed groups, so it is still waiting for the cluster.
     file.close_shared().expect("closes");
     assert_eq!(client.stat(b"/f").expect("stats").size, LEN as u64);
     assert!(soon(|| written.load(Ordering::SeqCst) == 1));
@@ -224,7 +224,7 @@ fn a_panic_inside_ends_calls_with_an_error_and_not_the_process() {
         Fate::Served
     });
     let pool = BufPool::new(64 << 20, false).expect("memory");
-    // SAFETY: nothing of the executor or the fake is kept here.
+    // SAFETY: no reference to the executor or the fake cluster is retained.
     let platform =
         unsafe { Platform::own(executor, pool, fake.caller(), vec![Address::from("server")]) };
     let client = Client::connect_on(platform, ClientOptions::default()).expect("connects");
@@ -240,7 +240,7 @@ fn a_panic_inside_ends_calls_with_an_error_and_not_the_process() {
     });
     assert!(client.is_broken());
     assert!(file.pwrite(b"x", 0).is_err());
-    // Whether it ended before the panic or with it, its end is told.
+    // The request completes, whether it finished before the panic or failed with it.
     let mut ended = 0;
     ring.wait(1, 8, |completion| {
         assert_eq!(completion.user_data, 7);

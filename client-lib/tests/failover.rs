@@ -1,4 +1,4 @@
-//! A client of several nodes of which one dies, is mute, or is given up.
+//! A client of several nodes, one of which crashes, hangs or loses a partition.
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
@@ -80,7 +80,7 @@ fn writers_and_readers_go_on_through_the_death_of_any_node() {
             rest.await.expect("runs");
             let pause = rt.now().since(failed_over);
             assert!(pause < Duration::from_secs(4), "node {victim}, mute {mute}: {pause:?}");
-            // A new reader, while the node is still away.
+            // A new reader starts while the node is still down.
             let other = fake.client(quick()).await;
             let started = rt.now();
             let again = open(&other, "/f").await;
@@ -134,7 +134,7 @@ fn a_file_that_a_new_primary_has_not_heard_of_is_opened_there_again() {
     run(12, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
-        // The record that says that the file is open was lost with its primary.
+        // The record of the open was lost with its primary.
         let known = Rc::new(Cell::new(false));
         let heard = known.clone();
         fake.on_request(move |request| match request.kind {
@@ -153,7 +153,7 @@ fn a_file_that_a_new_primary_has_not_heard_of_is_opened_there_again() {
         assert!(known.get());
         file.close().await.expect("closes");
         assert_eq!(read_all(&open(&client, "/f").await, bytes.len()).await, bytes);
-        // One that is gone stays gone: it is looked for once.
+        // A removed file stays removed: the client tries to reopen it only once.
         let lost = open(&client, "/g").await;
         fake.on_request(|request| match request.kind {
             Kind::Commit | Kind::FileSize | Kind::FileRegions | Kind::FileClose => {
@@ -202,7 +202,7 @@ fn what_a_lost_partition_held_is_an_error_and_what_a_down_one_holds_is_waited_fo
         let partition = partition_of(fid, RegionIndex(region), PARTITIONS);
         file.pwrite(&pattern(1, 100_000), at).await.expect("writes");
         file.fsync().await.expect("fsyncs");
-        // Down: its only replica is on a node that is away.
+        // The partition is down: its only replica is on an offline node.
         fake.dead.borrow_mut().insert(3);
         fake.change_map(|map| map.nodes[2].state = 1);
         rt.sleep(Duration::from_secs(2)).await;
@@ -222,7 +222,7 @@ fn what_a_lost_partition_held_is_an_error_and_what_a_down_one_holds_is_waited_fo
         });
         let bytes = read.await.expect("runs").expect("reads");
         assert!(bytes == pattern(1, 100_000)[..1000]);
-        // Lost: at once, with a sentence.
+        // The partition is lost: calls fail immediately, with an explanation.
         rt.sleep(Duration::from_secs(2)).await;
         fake.change_map(|map| {
             let entry = &mut map.partitions[partition.0 as usize];
@@ -244,7 +244,7 @@ fn what_a_lost_partition_held_is_an_error_and_what_a_down_one_holds_is_waited_fo
 #[test]
 fn each_attempt_to_open_a_session_asks_for_another() {
     run(14, |_rt, fake| async move {
-        // The first one's partition is down.
+        // The partition of the first session is down.
         let keys = Rc::new(RefCell::new(Vec::new()));
         let seen = keys.clone();
         fake.on_request(move |request| {
@@ -266,7 +266,7 @@ fn whoever_asks_for_the_map_and_goes_away_holds_up_nobody() {
         run(seed, |rt, fake| async move {
             let client = fake.client(quick()).await;
             let files = [open(&client, "/a").await, open(&client, "/b").await];
-            // Everything is mute in the middle of it, and comes back as it was.
+            // All nodes hang in the middle of the writes, and resume with their state intact.
             let writers: Vec<_> = files
                 .into_iter()
                 .map(|file| {

@@ -1,4 +1,4 @@
-//! Files through the client against a naive cluster: what is written is read, in every weather.
+//! File I/O through the client against the fake cluster, with and without faults.
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
@@ -45,7 +45,7 @@ fn what_one_client_closes_another_reads() {
             assert!(read_all(&file).await == data, "{len}");
             file.close().await.expect("closes");
         }
-        // Of readers, it is said and not waited for.
+        // A read-only close is sent in the background.
         rt.sleep(Duration::from_millis(10)).await;
         let state = fake.state.borrow();
         assert_eq!(state.inline.len(), 3, "small contents travel in their commit");
@@ -105,7 +105,7 @@ fn a_reader_that_closes_while_its_file_is_opened_again_leaves_nothing_open() {
         let read = || client.open(b"/f", libc::O_RDONLY, 0);
         let (first, second) = (read().await.expect("opens"), read().await.expect("opens"));
         let before = fake.served(Kind::FileClose);
-        // The server has forgotten the file. Each open of it is shown again, one after the other.
+        // The server has lost the file's record, so the client repeats each open in turn.
         let refused = Cell::new(false);
         fake.on_request(move |request| match request.kind {
             Kind::Lookup if !refused.replace(true) => {
@@ -121,7 +121,8 @@ fn a_reader_that_closes_while_its_file_is_opened_again_leaves_nothing_open() {
         let (bytes, closed) = futures_util::future::join(read_all(&first), later).await;
         closed.expect("closes");
         assert_eq!(bytes.len(), 3 << 20);
-        // Of the fake's opens, two were there and two came again; a server knows that the first is one.
+        // The fake counts two opens and two reopens. A real server would recognize the first reopen
+        // as the same open.
         rt.sleep(Duration::from_millis(10)).await;
         assert_eq!(fake.state.borrow().files[&b"/f"[..]].opens, 2);
         assert_eq!(fake.served(Kind::FileClose) - before, 2, "under both of its numbers");
@@ -188,12 +189,12 @@ fn the_commit_of_a_small_file_closes_it_and_tells_size_and_time() {
         small.close().await.expect("closes");
         let asked = |kind| fake.state.borrow().served.get(&kind).copied().unwrap_or(0);
         assert_eq!((asked(Kind::Commit), asked(Kind::FileClose), asked(Kind::FileSize)), (1, 0, 0));
-        // Written, and durable before: nothing is left for a commit to say.
+        // After the fsync, no commit is left to carry the close.
         twice.pwrite(&pattern(2, 3_901), 0).await.expect("writes");
         twice.fsync().await.expect("fsync");
         let other = open(&client, "/twice").await;
         other.pwrite(&pattern(3, 100), 5_000).await.expect("writes");
-        // Of two opens, each is ended once.
+        // Each of the two opens is closed once.
         let closed = futures_util::future::join(twice.close(), other.close()).await;
         closed.0.and(closed.1).expect("both close");
         let state = fake.state.borrow();
@@ -216,7 +217,7 @@ fn rule_8_a_close_waits_for_a_durable_name_and_says_where_there_is_none() {
             let refused = file.close().await.expect_err("a power cut could take it away");
             assert_eq!((refused.errno(), named(path.as_bytes())), (libc::EIO, 0), "{path}");
             fake.state.borrow_mut().names_fail = false;
-            // What was written is there all the same.
+            // The data is stored regardless.
             let again = open(&client, path).await;
             assert!(read_all(&again).await == pattern(1, len), "{path}");
             again.close().await.expect("closes");
@@ -300,7 +301,8 @@ fn random_reads_writes_truncates_and_reopens_match_a_byte_array() {
     }
 }
 
-/// Loses requests and answers, lets some arrive late, says busy, moves the horizon, forgets sessions.
+/// Injects faults: drops requests and replies, delays requests, replies busy, advances the horizon
+/// and drops sessions.
 fn bad_weather(rt: &Rt, fake: &Rc<Fake>) {
     let (rt, fake2) = (rt.clone(), Rc::downgrade(fake));
     fake.on_request(move |request| {
@@ -310,7 +312,7 @@ fn bad_weather(rt: &Rt, fake: &Rc<Fake>) {
         if rt.random_below(40) == 0
             && let Some(fake) = fake2.upgrade()
         {
-            // Behind what is minted now.
+            // Keep the horizon below the slot of new groups.
             let slot = fake.tick().saturating_sub(2);
             fake.state.borrow_mut().horizon = slot;
         }
@@ -330,7 +332,7 @@ fn bad_weather(rt: &Rt, fake: &Rc<Fake>) {
     });
 }
 
-/// Writes, fsyncs and checks in bad weather. Panics where a byte is wrong.
+/// Writes, fsyncs and verifies under injected faults. Panics on wrong data.
 fn storm(seed: u64, prepare: impl FnOnce(&Client)) {
     run(seed, |rt, fake| async move {
         let client = fake.client(quick()).await;
@@ -383,7 +385,7 @@ fn planted_errors_are_found() {
     found(Planted::TrustCrc, &|seed, plant| rot(seed, plant));
 }
 
-/// A byte of a data block turns over.
+/// Flips a bit in a data block and reads the file back.
 fn rot(seed: u64, prepare: impl FnOnce(&Client)) {
     run(seed, |_rt, fake| async move {
         let client = fake.client(quick()).await;
@@ -411,7 +413,7 @@ fn rule_3_a_later_overlapping_commit_waits_for_the_outcome_of_the_earlier() {
     (0..5).for_each(|seed| overtaking(seed, |_| {}));
 }
 
-/// The first of two overlapping commits hangs on its way.
+/// Delays the first of two overlapping commits.
 fn overtaking(seed: u64, prepare: impl FnOnce(&Client)) {
     run(seed, |rt, fake| async move {
         let client = fake.client(quick()).await;
@@ -419,7 +421,7 @@ fn overtaking(seed: u64, prepare: impl FnOnce(&Client)) {
         let file = open(&client, "/f").await;
         file.pwrite(&pattern(0, 10), 500_000).await.expect("writes");
         file.fsync().await.expect("fsyncs");
-        // The first commit hangs on the way for longer than its caller waits.
+        // The first commit is delayed for longer than the request timeout.
         let first = Cell::new(true);
         fake.on_request(move |request| {
             if request.kind == Kind::Commit && first.replace(false) {
@@ -530,7 +532,7 @@ fn what_a_block_is_computed_from_is_not_fetched_again_where_it_is_read_itself() 
         let file = open(&client, "/f").await;
         file.pwrite(&pattern(3, LEN), 0).await.expect("writes");
         file.close().await.expect("closes");
-        // Of some groups a data block is gone, of others the parity, or nothing.
+        // Some groups lose a data block, some their parity, and some nothing.
         fake.change_map(|map| map.devices[1].state = DeviceState::Failed.into());
         let reader = fake.client(ClientOptions { read_cache_bytes: 6 << 20, ..quick() }).await;
         let file = reader.open(b"/f", libc::O_RDONLY, 0).await.expect("opens");
@@ -607,7 +609,8 @@ fn a_full_buffer_says_enospc_also_where_a_device_goes_at_the_end_of_the_wait() {
             fake.state.borrow_mut().full = true;
             file.pwrite(&pattern(1, 100_000), 0).await.expect("is taken");
             let (clock, cluster) = (rt.clone(), fake.clone());
-            // From then on a group can have fewer blocks only: it begins anew, with no time left.
+            // The device failure forces a restart with a smaller geometry, just before the
+            // deadline.
             rt.spawn(async move {
                 clock.sleep(Duration::from_millis(119_000 + step * 25)).await;
                 cluster.change_map(|map| {
@@ -689,7 +692,7 @@ fn truncate_cuts_what_was_written_before_and_not_after() {
         let again = a.open(b"/f", libc::O_RDWR | libc::O_TRUNC, 0).await.expect("opens");
         assert!(read_all(&again).await.is_empty(), "unsealed bytes are cut, too");
         again.pwrite(b"new", 0).await.expect("writes");
-        // Somebody else cuts the file: the commit meets a newer epoch.
+        // Another client truncates the file, so the commit has a stale epoch.
         b.truncate(b"/f", 1).await.expect("truncates");
         again.close().await.expect("closes");
         file.close().await.expect("closes");
@@ -746,7 +749,7 @@ fn bytes_that_no_fragment_covers_come_from_the_backing_file_system() {
 
 #[test]
 fn an_open_shows_the_size_of_its_time_also_when_answers_overtake_each_other() {
-    // The older answer comes first, or last.
+    // The older reply arrives first or last.
     for older_ms in [30, 50] {
         run(25, |rt, fake| async move {
             let client = fake.client(quick()).await;
@@ -769,7 +772,7 @@ fn an_open_shows_the_size_of_its_time_also_when_answers_overtake_each_other() {
             let (other, path) = (client.clone(), "/f");
             let older = rt.spawn(async move { open(&other, path).await });
             rt.sleep(Duration::from_millis(1)).await;
-            // Made shorter on the backing file system: no truncate epoch tells of it.
+            // The file is shortened out of band, which does not change the truncate epoch.
             resize(1_000);
             let newer = open(&client, path).await;
             assert!(read_all(&newer).await == pattern(7, 1_000), "{older_ms}");
@@ -784,7 +787,7 @@ fn a_stat_shows_what_was_written_before_it_also_when_the_file_is_closed_before_i
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
         file.pwrite(&pattern(1, 3_000), 0).await.expect("writes");
-        // Answered before the bytes are there, and late.
+        // The stat is served before the write is committed, and its reply is delayed.
         fake.on_request(|request| match request.kind {
             Kind::Namespace => Fate::AnswerLate(Duration::from_millis(50)),
             _ => Fate::Served,
@@ -830,7 +833,7 @@ fn a_stale_fragment_map_is_fetched_again() {
         reader.pread(&mut out, 90_000).await.expect("reads");
         file.pwrite(&pattern(2, 100_000), 0).await.expect("writes");
         file.fsync().await.expect("fsyncs");
-        // The old group is freed while the reader's map still names it.
+        // The old group is freed while the reader's map still lists it.
         {
             let mut state = fake.state.borrow_mut();
             let first = state.applied[0].0;

@@ -1,4 +1,5 @@
-//! A client with little memory: whoever waits for some gets it, whoever has it now (rule 14).
+//! A client with little memory: every task that waits for memory eventually gets it (invariant 14,
+//! no deadlock when full).
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
@@ -18,7 +19,7 @@ async fn client_with(rt: &Rt, fake: &Rc<Fake>, pool: &BufPool, options: ClientOp
         .expect("connects")
 }
 
-/// Longer than anything here takes that does not hang.
+/// A timeout that only a hang exceeds.
 const LONG: Duration = Duration::from_secs(300);
 
 #[test]
@@ -27,7 +28,7 @@ fn writers_that_wait_for_memory_get_it_from_files_that_others_have_begun_since()
         let pool = BufPool::new(32 << 20, false).expect("memory");
         let options = ClientOptions { write_back_bytes: 2 << 20, ..ClientOptions::default() };
         let client = client_with(&rt, &fake, &pool, options).await;
-        // Each has a group of its own, with memory for 1 MiB: two fit at a time.
+        // Each writer has its own group with a 1 MiB slab, so two fit at a time.
         let writers: Vec<_> = (0..12)
             .map(|n| {
                 let client = client.clone();
@@ -53,10 +54,10 @@ fn writers_that_wait_for_memory_get_it_from_files_that_others_have_begun_since()
 fn writers_get_memory_also_after_others_could_not_seal_when_they_began_to_wait() {
     run(2, |rt, fake| async move {
         let pool = BufPool::new(32 << 20, false).expect("memory");
-        // For two groups, and not for a third beside them.
+        // The budget fits two groups but not three.
         let options = ClientOptions { write_back_bytes: 5 << 19, ..ClientOptions::default() };
         let client = client_with(&rt, &fake, &pool, options).await;
-        // Both files have as many sealed groups under way as they may, and one that is open.
+        // Both files have the maximum of sealed groups in flight, plus an open one.
         fake.on_request(|request| match request.kind {
             bb_proto::Kind::Commit => Fate::Late(Duration::from_secs(3)),
             _ => Fate::Served,
@@ -85,7 +86,7 @@ fn writers_get_memory_also_after_others_could_not_seal_when_they_began_to_wait()
 fn files_that_met_enospc_and_are_still_open_keep_no_memory_from_others() {
     run(4, |rt, fake| async move {
         let pool = BufPool::new(32 << 20, false).expect("memory");
-        // For two groups.
+        // The budget fits two groups.
         let options = ClientOptions {
             write_back_bytes: 2 << 20,
             command_timeout: Duration::from_secs(5),
@@ -118,7 +119,7 @@ fn files_that_met_enospc_and_are_still_open_keep_no_memory_from_others() {
 fn files_whose_commits_have_no_outcome_keep_no_memory_from_others() {
     run(5, |rt, fake| async move {
         let pool = BufPool::new(32 << 20, false).expect("memory");
-        // For two groups.
+        // The budget fits two groups.
         let options = ClientOptions {
             write_back_bytes: 2 << 20,
             request_timeout: Duration::from_secs(1),
@@ -200,7 +201,7 @@ fn what_is_kept_of_many_small_files_leaves_memory_for_the_next_read_and_write() 
             assert_eq!(read.expect("memory is found").expect("reads"), 100);
             file.close().await.expect("closes");
         }
-        // A page of memory serves one size at a time, and something is kept in each.
+        // A pool page serves one buffer size at a time, and every page holds cached data.
         let file = reader.open(b"/large", RDWR_CREATE, 0o644).await.expect("opens");
         let write = async {
             file.pwrite(&vec![9; 3 << 20], 0).await.expect("writes");

@@ -1,4 +1,4 @@
-//! What options change, seen by the servers.
+//! The effects of client options, as the servers see them.
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
@@ -15,7 +15,8 @@ const RDWR_CREATE: i32 = libc::O_RDWR | libc::O_CREAT;
 const BLOCK: usize = 100_000;
 const BLOCKS: usize = 24;
 
-/// How many of the blocks go to device 0, which says that it is overloaded, and not to device 1.
+/// The number of blocks written to device 0, which reports that it is overloaded, rather than to
+/// device 1.
 fn blocks_of_the_loaded_device(deterministic: Option<bool>, map_says: bool) -> usize {
     let executor = Executor::simulated(7);
     let rt = executor.rt();
@@ -54,7 +55,7 @@ fn new_blocks_avoid_load_or_go_by_rendezvous_as_the_client_wants_or_else_the_map
     }
 }
 
-/// A file `/f` of so many bytes, each of them 7.
+/// Creates the file `/f` with `len` bytes of value 7.
 async fn write_sevens(fake: &Rc<Fake>, len: usize) {
     let writer = fake.client(ClientOptions::default()).await;
     let file = writer.open(b"/f", RDWR_CREATE, 0o644).await.expect("opens");
@@ -62,7 +63,7 @@ async fn write_sevens(fake: &Rc<Fake>, len: usize) {
     file.close().await.expect("closes");
 }
 
-/// Pieces wanted ahead, and requests for blocks, of reading a file in its order.
+/// Reads a file sequentially. Returns the number of prefetched segments and of block requests.
 fn reading_in_order(read_ahead_bytes: u64) -> (u64, u32) {
     let executor = Executor::simulated(8);
     let rt = executor.rt();
@@ -92,8 +93,8 @@ fn without_read_ahead_each_read_fetches_what_it_was_asked_for_and_nothing_more()
     assert!(ahead > 0 && fewer < single / 2, "{ahead} pieces, {fewer} requests");
 }
 
-/// Reads a file of 4 MiB twice in its order: requests for blocks after each time, and the most that
-/// was kept.
+/// Reads a 4 MiB file sequentially twice. Returns the number of block requests after each pass, and
+/// the peak cache size.
 fn reading_twice(read_cache_bytes: u64) -> (u64, u64, u64) {
     let executor = Executor::simulated(10);
     let rt = executor.rt();
@@ -130,7 +131,7 @@ fn a_file_that_the_cache_cannot_hold_is_read_through_it_and_each_segment_is_fetc
     assert!(kept >= 4 << 20, "{kept}");
 }
 
-/// Questions for the fragment map that reads of 32 KiB take, in an order.
+/// The number of map lookups for 32 KiB reads at these positions.
 fn questions(places: impl Iterator<Item = u64>) -> u32 {
     let executor = Executor::simulated(11);
     let rt = executor.rt();
@@ -167,7 +168,7 @@ fn what_several_want_to_know_at_the_same_time_is_asked_once() {
         write_sevens(&fake, 4 << 20).await;
         let reader = fake.client(ClientOptions::default()).await;
         let file = reader.open(b"/f", libc::O_RDONLY, 0).await.expect("opens");
-        // Three regions, from back to front: nobody reads on.
+        // Read three regions backwards, so that there is no readahead.
         let reads = (0..24_u64).rev().map(|n| {
             let file = &file;
             async move {
@@ -185,8 +186,8 @@ fn what_several_want_to_know_at_the_same_time_is_asked_once() {
 const RECORD: usize = 47_008;
 const RECORDS: usize = 384;
 
-/// Requests for blocks of a new client that reads records of a file in which two clients wrote every
-/// other one, in this order.
+/// Two clients write alternating records of a file, and a third reads them in `order`. Returns the
+/// reader's number of block requests.
 fn reading_records(order: impl Iterator<Item = usize> + 'static) -> u64 {
     let executor = Executor::simulated(9);
     let rt = executor.rt();
@@ -216,8 +217,8 @@ fn reading_records(order: impl Iterator<Item = usize> + 'static) -> u64 {
     })
 }
 
-/// Requests that as many bytes take in segments of 256 KiB, each in one block, and a few for the
-/// first reads, which follow nothing yet.
+/// The number of requests for this many records in 256 KiB segments, plus a few for the reads
+/// before the pattern is detected.
 const fn in_segments(records: usize) -> u64 {
     ((records * RECORD).div_ceil(256 << 10) + 16) as u64
 }
@@ -230,7 +231,7 @@ fn records_at_an_even_distance_that_one_client_wrote_come_in_whole_segments() {
 
 #[test]
 fn records_in_the_order_of_writing_come_in_whole_segments_where_their_distances_are_uneven() {
-    // Now and then one is left out: no distance lasts, and each gap begins anew.
+    // Some records are skipped, so no stride lasts and each gap restarts the detection.
     let gets = reading_records((0..RECORDS).filter(|record| record % 2 == 0 && record % 7 != 6));
     assert!(gets <= in_segments(RECORDS / 2) + 64, "{gets} requests");
 }

@@ -1,5 +1,5 @@
-//! What must not change places: writes through several opens of a file, the size that a file had, and
-//! commits whose answers are lost.
+//! Ordering guarantees: writes through several opens of a file, file sizes, and commits whose
+//! replies are lost.
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
@@ -39,7 +39,7 @@ fn an_append_goes_behind_what_was_written_through_another_open_and_not_written_b
 
 #[test]
 fn an_append_goes_behind_what_is_not_written_back_also_where_another_client_has_cut_the_file() {
-    // Longer than what was written, or shorter.
+    // The append is longer or shorter than the buffered write.
     for len in [2_000, 10] {
         run(2, |_rt, fake| async move {
             let (client, other) = (fake.client(quick()).await, fake.client(quick()).await);
@@ -64,7 +64,8 @@ fn a_write_makes_a_file_longer_that_was_made_shorter_on_the_backing_file_system(
         file.pwrite(&[1; 3_000], 0).await.expect("writes");
         file.fsync().await.expect("fsyncs");
         {
-            // Another client has opened it since. No truncate epoch tells of that.
+            // The file was shortened out of band, and another client has opened it since. The
+            // truncate epoch does not change.
             let state = &mut *fake.state.borrow_mut();
             let record = state.files.get_mut(&b"/f"[..]).expect("made");
             record.fragments.clear();
@@ -85,7 +86,7 @@ fn a_repeated_commit_says_nothing_of_the_size_of_a_file_that_was_cut_since() {
         let (client, other) = (fake.client(quick()).await, fake.client(quick()).await);
         let file = Rc::new(open(&client, RDWR_CREATE).await);
         file.fsync().await.expect("makes its name durable");
-        // One region is where the file's record is, and one before it is elsewhere.
+        // The far region shares the file record's partition. An earlier region is in another one.
         let home = |region| partition_of(Fid(1), RegionIndex(region), PARTITIONS);
         let far = (2..).find(|region| home(*region) == home(0)).expect("one of them");
         let near = (1..far).find(|region| home(*region) != home(0)).expect("one of them");
@@ -128,7 +129,7 @@ fn what_waits_for_a_commit_whose_outcome_nobody_tells_says_so_in_time() {
         let closed = rt.timeout(Duration::from_secs(150), file.close()).await;
         closed.expect("does not wait for ever").expect_err("nothing is durable");
         fake.no_faults();
-        // Rule 3 holds all the same.
+        // Invariant 3 (idempotent commits) still holds.
         let file = open(&client, RDWR_CREATE).await;
         file.pwrite(&[2; 1_000], 0).await.expect("writes");
         file.close().await.expect("closes");
@@ -137,7 +138,7 @@ fn what_waits_for_a_commit_whose_outcome_nobody_tells_says_so_in_time() {
     });
 }
 
-/// A commit is read by its server long after its client has heard that it timed out.
+/// The server processes a commit long after the client has timed it out.
 fn late_commit(what_happens: impl AsyncFnOnce(&Rt, &Rc<Fake>, &Client) + 'static, refuses: bool) {
     run(6, |rt, fake| async move {
         let client = fake.client(quick()).await;

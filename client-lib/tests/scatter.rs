@@ -1,4 +1,5 @@
-//! Files that are read in order, and were not written in it; and many that are read in turns.
+//! Read amplification: sequential reads of files written out of order, and interleaved reads of
+//! many streams.
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
@@ -12,7 +13,7 @@ use fake::{Fake, Fate, RDWR_CREATE, run};
 
 const LEN: usize = 24 << 20;
 
-/// Writes records of a file in the order that `arrange` gives them; returns its bytes.
+/// Writes a file's records in the order that `arrange` produces, and returns its contents.
 async fn write(fake: &Rc<Fake>, record: usize, arrange: impl FnOnce(&mut [usize])) -> Vec<u8> {
     let mut bytes = vec![0; LEN];
     fastrand::Rng::with_seed(1).fill(&mut bytes);
@@ -31,8 +32,8 @@ fn shuffle(places: &mut [usize]) {
     fastrand::Rng::with_seed(2).shuffle(places);
 }
 
-/// Reads it all, a part through each of so many opens in turns, and compares. Returns the bytes
-/// that were fetched for each one, and the requests for them.
+/// Reads and verifies the whole file, interleaving one part per open. Returns the read
+/// amplification and the number of block requests.
 async fn read(fake: &Rc<Fake>, opens: usize, call: usize, expected: &[u8]) -> (f64, u64) {
     let fetched = Rc::new(Cell::new(0));
     let sum = fetched.clone();
@@ -97,7 +98,8 @@ fn records_of_a_few_writers_come_in_whole_segments() {
 fn who_reads_many_streams_in_turns_does_not_fetch_them_again_and_again() {
     run(4, |_rt, fake| async move {
         let bytes = write(&fake, 1 << 20, |_| ()).await;
-        // With room for a segment of each, and without. Until that is known, some is fetched in vain.
+        // With and without cache space for one segment per stream. Some readahead is wasted until
+        // the client detects that.
         for (opens, most) in [(6, 1.2), (32, 4.0)] {
             let (amplification, _) = read(&fake, opens, 16 << 10, &bytes).await;
             assert!(amplification < most, "{amplification} with {opens}");

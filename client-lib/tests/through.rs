@@ -1,4 +1,4 @@
-//! Files whose bytes are on the backing file system, all or some of them.
+//! Read-through of files whose data is partly or wholly on the backing file system.
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
@@ -15,7 +15,7 @@ use fake::{Fake, Fate, RDWR_CREATE, run};
 const LEN: usize = (12 << 20) + 777;
 const LATENCY: Duration = Duration::from_millis(10);
 
-/// An open file, and what it should have.
+/// An open file and its expected contents.
 struct Given {
     fake: Rc<Fake>,
     client: Client,

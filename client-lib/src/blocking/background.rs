@@ -1,5 +1,5 @@
-//! The client's own thread: it drives while no caller does, or while many would take turns, runs
-//! callbacks, and ends the client.
+//! The client's background thread. It drives the executor while no caller does or while many are
+//! waiting, runs callbacks, and shuts the client down.
 
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicBool;
@@ -14,13 +14,13 @@ use super::stopped;
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
 
-/// The background thread takes over when no call was made for so long: a program that makes one
-/// call after the other shall not push it away each time.
+/// The background thread takes the lead after this long without a call. A program that makes
+/// back-to-back calls then does not have to displace it each time.
 const QUIET: Duration = Duration::from_millis(1);
 
-/// The longest that a program which makes one call after the other is left to itself between two such
-/// looks: each is a switch to this thread and back, on a core that somebody else has work for. It is never
-/// left for longer than it has been seen to call without a pause.
+/// Maximum interval between the background thread's checks while a program makes back-to-back
+/// calls. Each check costs two context switches on a core that has other work. The interval never
+/// exceeds the time for which the program has been calling continuously.
 const LEFT_ALONE_MAX: Duration = Duration::from_millis(32);
 
 impl Shared {
@@ -46,8 +46,9 @@ impl Shared {
         Ok(shared)
     }
 
-    /// Stops and waits for the end: what was lost, if anything. Only the first caller learns it; so
-    /// does nobody where the background thread itself calls, from a callback.
+    /// Stops the client, waits for the background thread, and returns any write-back error. Only
+    /// the first caller gets the error. A call from a callback, on the background thread itself,
+    /// does not wait and gets none.
     pub fn stop_and_wait(&self) -> Result<()> {
         self.stop();
         let Some(thread) = lock(&self.background).take() else { return Ok(()) };
@@ -57,7 +58,7 @@ impl Shared {
         thread.join().unwrap_or_else(|_| Err(stopped()))
     }
 
-    /// The background thread ends, and the executor with it.
+    /// Tells the background thread to exit and shut down the executor.
     pub fn stop(&self) {
         lock(&self.turn).stop = true;
         self.idle.notify_all();
@@ -65,7 +66,7 @@ impl Shared {
     }
 
     fn run_background(&self) -> Result<()> {
-        // Threads that it wakes, and servers on the same machine, go on before it looks again.
+        // Let the threads that it wakes, and servers on this host, run before it polls again.
         bb_runtime::wake_without_preempting();
         let mut calls_seen = 0;
         loop {
@@ -78,7 +79,7 @@ impl Shared {
                 break;
             }
             if !lead {
-                // It is callbacks that there are.
+                // Woken only to run callbacks.
                 continue;
             }
             self.drive(None, || {
@@ -90,17 +91,17 @@ impl Shared {
         self.end()
     }
 
-    /// Waits until the lead is this thread's, or there are callbacks, or the end has come.
+    /// Waits until this thread is the leader, callbacks are ready, or the client is stopping.
     fn wait_for_lead(&self, calls_seen: &mut u64) -> MutexGuard<'_, Turn> {
         let mut turn = lock(&self.turn);
         let (mut looked, mut left_alone) = (false, QUIET);
         loop {
-            // Where a crowd has given it the lead, it has that also if there is something else.
+            // Under contention, a caller may have handed the lead to this thread already.
             if turn.stop || turn.leader == Leader::Background || self.later.has_callbacks() {
                 break;
             }
-            // A program that makes one call after the other drives by itself, unless there is
-            // something that it does not wait for.
+            // A program that makes back-to-back calls drives the executor itself, unless
+            // asynchronous requests are pending.
             let calling = turn.calls != *calls_seen;
             let quiet = !calling || self.later.is_urgent();
             let free = turn.leader == Leader::Nobody && turn.waiting.is_empty();
@@ -121,8 +122,7 @@ impl Shared {
         turn
     }
 
-    /// The end of the background thread: nobody calls any more, or nobody shall. Closes what is
-    /// open.
+    /// Shuts the client down when it is dropped or stopped, and closes what is still open.
     fn end(&self) -> Result<()> {
         self.lead_for_the_end();
         let core = lock(&self.core).take();
@@ -141,13 +141,13 @@ impl Shared {
             }
         }
         self.hand_over();
-        // Those that were under way were dropped with the executor, and their callbacks wait here.
+        // Requests in flight were dropped with the executor, and their callbacks are queued.
         self.later.fail_all();
         self.later.run_callbacks();
         ended
     }
 
-    /// Nobody sleeps in the ring any more when this is left.
+    /// Takes the lead for shutdown. On return, no caller is sleeping in the ring.
     fn lead_for_the_end(&self) {
         let mut turn = lock(&self.turn);
         while turn.leader == Leader::Caller {

@@ -1,4 +1,5 @@
-//! One call of a thread: what it lends, and how it learns of the end.
+//! One blocking call: how it lends borrowed data to the executor, and how the caller learns that it
+//! has completed.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,20 +15,20 @@ use crate::error::Result;
 
 pub(super) type LocalFuture<'a, R> = Pin<Box<dyn Future<Output = R> + 'a>>;
 
-/// What a caller wants done.
+/// A caller's unit of work.
 pub(super) trait Job<'a>: Send {
-    /// Makes the future, on the thread that has the executor.
+    /// Creates the job's future, on the thread that holds the executor.
     fn begin(self: Box<Self>, inside: Rc<Inside>) -> LocalFuture<'a, ()>;
 }
 
-/// Where a call's result arrives.
+/// Receives a call's result.
 struct Slot<R> {
     result: Mutex<Option<Result<R>>>,
     done: AtomicBool,
     caller: Thread,
 }
 
-/// Tells the caller that its job was dropped, if it did not end before that.
+/// Wakes the caller if its job is dropped before it completes.
 struct Finish<R> {
     slot: Arc<Slot<R>>,
     shared: Arc<Shared>,
@@ -42,8 +43,8 @@ impl<R> Drop for Finish<R> {
     }
 }
 
-/// A call before it begins. The order of the fields matters: what the job has borrowed is gone
-/// before the caller learns of the end.
+/// A call that has not started. The field order matters: the job's borrows must be dropped before
+/// the caller is woken.
 struct Lent<F, R> {
     job: F,
     finish: Finish<R>,
@@ -58,28 +59,28 @@ where
     fn begin(self: Box<Self>, inside: Rc<Inside>) -> LocalFuture<'a, ()> {
         bb_runtime::boxed(|| async move {
             let Self { job, finish } = *self;
-            // Where this is dropped, the job's future goes before `finish`; where it has ended, it is
-            // gone behind this line.
+            // On cancellation, the job's future is dropped before `finish`. On completion, it is
+            // dropped by the end of this statement.
             let result = job(inside.clone()).await;
             let slot = &finish.slot;
             *lock(&slot.result) = Some(result);
-            // From here on the caller may be gone, with all that it has lent.
+            // From here on, the caller may return and free everything that it has lent.
             slot.done.store(true, Ordering::Release);
             inside.tell(&slot.caller);
         })
     }
 }
 
-/// The job as one that borrows nothing.
+/// Erases the job's lifetime.
 ///
 /// # Safety
-/// The job, and the future that it makes, are gone before `'a` ends.
+/// The job and its future must be dropped before `'a` ends.
 unsafe fn forget_lifetime<'a>(job: Box<dyn Job<'a> + 'a>) -> Box<dyn Job<'static>> {
-    // SAFETY: the caller's promise; the types differ in `'a` only.
+    // SAFETY: guaranteed by the caller. The types differ only in `'a`.
     unsafe { std::mem::transmute::<Box<dyn Job<'a> + 'a>, Box<dyn Job<'static>>>(job) }
 }
 
-/// Something that nobody waits for.
+/// A job that no caller waits for.
 struct Sent<F>(F);
 
 impl<F: FnOnce(&Inside) + Send + 'static> Job<'static> for Sent<F> {
@@ -90,7 +91,7 @@ impl<F: FnOnce(&Inside) + Send + 'static> Job<'static> for Sent<F> {
 }
 
 impl Shared {
-    /// Carries out `job` on the executor, by this thread or by whoever has it, and returns its
+    /// Runs `job` on the executor, on this thread or on the one that holds it, and returns its
     /// result. The job may borrow from the caller.
     pub fn call<'a, R, F, Fut>(self: &Arc<Self>, job: F) -> Result<R>
     where
@@ -104,28 +105,28 @@ impl Shared {
             caller: thread::current(),
         });
         let finish = Finish { slot: slot.clone(), shared: self.clone() };
-        // SAFETY: the job and its future may hold borrows of `'a`, and must be gone, or never be
-        // touched again, before this function is left. It is left only once `done` or `broken` is
-        // set, and nothing in between unwinds: a panic of the executor, on whichever thread, is
-        // caught while that thread holds the lock on it.
-        // - `done` is set in one of two places, and each stands behind the end of the borrows:
-        //   where the job's future has ended and was dropped (`Lent::begin`); or where the drop of
-        //   `finish` finds that this did not happen. `finish` stands behind the job in `Lent`, and
-        //   lives around the future once that has begun, so that these are dropped first. What
-        //   outlives `done` is an empty box.
-        // - `broken` is set under the lock on the executor, which was taken out of it before
-        //   (`give_up`): futures that had begun lie in an executor that nobody polls or drops any
-        //   more. Whoever begins or polls jobs needs that lock, and finds nothing behind it; a
-        //   leader that sleeps without the lock holds nothing of the executor. Jobs that had not
-        //   begun were dropped before `broken` was set, by the same thread.
-        // Only lifetimes are changed.
+        // SAFETY: the job and its future may hold borrows of `'a`. They must be dropped, or never
+        // be touched again, before this function returns. It returns only once `done` or `broken`
+        // is set. Nothing in between unwinds: a panic in the executor is caught by the thread that
+        // holds the executor's lock. The transmute changes only lifetimes.
+        //
+        // - `done` is set in two places, both after the borrows have ended. One is
+        //   `BorrowedJob::begin`, after the job's future has completed and was dropped. The other
+        //   is the drop of `finish`, if that did not happen. `finish` follows the job in
+        //   `BorrowedJob` and outlives the future, so those are dropped first. Only an empty box
+        //   outlives `done`.
+        // - `broken` is set under the executor's lock, after the executor was taken out of it
+        //   (`poison`). Futures that had started are in an executor that is never polled or dropped
+        //   again. Starting or polling a job needs that lock and finds it empty, and a leader that
+        //   sleeps without the lock holds no part of the executor. The same thread dropped the jobs
+        //   that had not started before it set `broken`.
         let job = unsafe { forget_lifetime(Box::new(Lent { job, finish })) };
         self.start(job, || slot.done.load(Ordering::Acquire));
         let result = lock(&slot.result).take();
         result.unwrap_or_else(|| Err(stopped()))
     }
 
-    /// Queues something that nobody waits for.
+    /// Queues a job without waiting for it.
     pub fn send(&self, job: impl FnOnce(&Inside) + Send + 'static) {
         self.submit_all(std::iter::once(Box::new(Sent(job)) as Box<dyn Job<'static>>));
     }

@@ -1,7 +1,7 @@
-//! Requests whose caller does not wait: a callback learns of their end.
+//! Asynchronous requests that report their result through a callback.
 //!
-//! Callbacks run on the background thread, and never while it drives the executor: one may make any
-//! call of this client, also a blocking one.
+//! Callbacks run on the background thread, and never while it drives the executor. A callback may
+//! therefore make any call on this client, including a blocking one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use super::drive::{Shared, lock};
 use super::stopped;
 use crate::error::Result;
 
-/// Told how a request ended.
+/// Receives the result of a request.
 pub(super) type Callback = Box<dyn FnOnce(Result<usize>) + Send>;
 
 /// Memory that a caller lends to a request.
@@ -26,22 +26,23 @@ pub struct RawBuffer {
     pub len: usize,
 }
 
-// SAFETY: an address and a length. What may be done with them is promised where requests are made.
+// SAFETY: this is only an address and a length. The functions that start requests state the
+// conditions for accessing the memory.
 unsafe impl Send for RawBuffer {}
 
 impl RawBuffer {
     /// # Safety
-    /// Readable, and written by nobody, for `'a`.
+    /// The memory must be readable and unmodified for `'a`.
     pub(super) unsafe fn bytes<'a>(self) -> &'a [u8] {
         if self.len == 0 {
             return &[];
         }
-        // SAFETY: the caller's promise; the length is not 0, so the address is not null.
+        // SAFETY: guaranteed by the caller. The length is not 0, so the address is not null.
         unsafe { std::slice::from_raw_parts(self.address, self.len) }
     }
 
     /// # Safety
-    /// Writable, and touched by nobody else, for `'a`.
+    /// The memory must be writable, and nothing else may access it, for `'a`.
     pub(super) unsafe fn bytes_mut<'a>(self) -> &'a mut [u8] {
         if self.len == 0 {
             return &mut [];
@@ -51,7 +52,7 @@ impl RawBuffer {
     }
 }
 
-/// All of them.
+/// The callbacks of all asynchronous requests, pending and ready.
 #[derive(Default)]
 pub(super) struct Later {
     pending: Mutex<Pending>,
@@ -67,7 +68,7 @@ struct Pending {
 }
 
 impl Later {
-    /// True while a request is under way: somebody must drive.
+    /// True while a request is in flight, so that some thread must drive the executor.
     pub fn is_urgent(&self) -> bool {
         self.pending_count.load(Ordering::Acquire) > 0
     }
@@ -85,7 +86,7 @@ impl Later {
         id
     }
 
-    /// Queues the request's callback, if that was not done. True if it was queued now.
+    /// Queues the request's callback. Returns false if it was queued before.
     fn end(&self, id: u64, result: Result<usize>) -> bool {
         let mut pending = lock(&self.pending);
         let callback = pending.callbacks.remove(&id);
@@ -98,7 +99,7 @@ impl Later {
         true
     }
 
-    /// No request that is under way will end by itself any more.
+    /// Fails all requests in flight, after the executor has stopped.
     pub fn fail_all(&self) {
         let ids: Vec<u64> = lock(&self.pending).callbacks.keys().copied().collect();
         for id in ids {
@@ -106,7 +107,7 @@ impl Later {
         }
     }
 
-    /// Runs what is ready. Only on the background thread, which holds no lock.
+    /// Runs the ready callbacks. Call it only on the background thread, with no lock held.
     pub fn run_callbacks(&self) {
         loop {
             let next = {
@@ -121,8 +122,8 @@ impl Later {
     }
 }
 
-/// The end of a request, whether it was carried out or dropped. It stands behind what the request
-/// has borrowed, which is gone before the callback can run.
+/// Completes a request when it is dropped, whether it ran or not. It is declared after the
+/// request's borrows, so those are dropped before the callback can run.
 struct Ending {
     id: u64,
     result: Option<Result<usize>>,
@@ -133,7 +134,7 @@ impl Drop for Ending {
     fn drop(&mut self) {
         let result = self.result.take().unwrap_or_else(|| Err(stopped()));
         if self.shared.later.end(self.id, result) {
-            // Whoever leads may be the background thread itself.
+            // The leader may be the background thread itself.
             self.shared.wake_leader();
             self.shared.wake_background();
         }
@@ -151,7 +152,7 @@ where
 {
     fn begin(self: Box<Self>, inside: Rc<Inside>) -> LocalFuture<'static, ()> {
         Box::pin(async move {
-            // `ending` goes last, also where this is dropped before it has ended.
+            // `completion` is dropped last, also if this future is cancelled.
             let Self { job, mut ending } = *self;
             ending.result = Some(job(inside).await);
         })
@@ -159,7 +160,7 @@ where
 }
 
 impl Shared {
-    /// Carries out `job` in the background; `callback` is called once, whatever happens.
+    /// Runs `job` asynchronously. `callback` is always called exactly once.
     pub fn call_later<F>(self: &Arc<Self>, job: F, callback: Callback)
     where
         F: FnOnce(Rc<Inside>) -> LocalFuture<'static, Result<usize>> + Send + 'static,

@@ -1,4 +1,5 @@
-//! What only one thread at a time touches: the executor, the client, its open files.
+//! The state that one thread at a time may access: the executor, the async client and its open
+//! files.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,13 +14,13 @@ use bb_transport::{Address, Caller};
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
 
-/// An executor, and a transport over it, not shared with anybody.
+/// An executor and a transport on it, both owned exclusively.
 pub struct Platform {
     executor: Executor,
     pool: BufPool,
     caller: Rc<dyn Caller>,
     addresses: Vec<Address>,
-    /// Learns the cluster's UUID.
+    /// The transport, which is given the cluster's UUID after connecting.
     transport: Option<bb_transport::Client>,
 }
 
@@ -44,12 +45,11 @@ impl Platform {
         })
     }
 
-    /// An executor and a transport of the caller's.
+    /// Wraps an executor and a transport that the caller provides.
     ///
     /// # Safety
-    /// Nothing outside of what is passed here may hold on to the executor, its handles, tasks, or
-    /// anything of the transport that is not made for several threads: all of it moves to whichever
-    /// thread leads.
+    /// The caller must not keep any reference to the executor, its handles or its tasks, or to any
+    /// part of the transport that is not thread-safe. All of it moves to whichever thread leads.
     pub unsafe fn own(
         executor: Executor,
         pool: BufPool,
@@ -60,39 +60,43 @@ impl Platform {
     }
 }
 
-/// The executor with everything that lives on it.
+/// The executor and everything that runs on it.
 pub(crate) struct Core {
-    // Before the executor: dropping tasks must find their client alive or gone, not half of it.
+    // Declared before the executor: tasks that are being dropped must see the client either intact
+    // or gone.
     pub inside: Rc<Inside>,
     pub executor: Executor,
-    /// What the leader sleeps with, while it has nothing else of all this.
+    /// Lets the leader sleep without holding the lock on the rest.
     pub sleeper: Arc<dyn Sleeper>,
 }
 
-// SAFETY: a `Core` is full of `Rc`s and `Cell`s, and moves between threads. That is sound because
-// no two threads ever touch any of them at the same time, and each change is seen by the next one:
-// - Everything reachable from a `Core` was made by `Core::connect` on one thread from a `Platform`
-//   whose maker promised (`Platform::own`) or ensured (`Platform::system`) that nothing else holds any
-//   part of it. No `Rc` into it ever leaves: calls get at it through `Job`s, which run under the
-//   lock of the only `Core`, take `Send` values in and give `Send` values out (`Shared::call`).
-// - The `Core` lives in a `Mutex`, which orders the accesses of one thread before the next one's.
-//   Nobody touches it without, also not the leader that sleeps: it has a clone of `sleeper`.
-// - What reaches in from outside the lock is made for it: wakers (`Arc`, atomics and a locked
-//   queue), buffers (`Arc` and a locked pool), `Unpark`, and `Sleeper`, which shares nothing with
-//   the ring but the kernel's object.
-// - Nothing in it is bound to a thread: no thread-locals; the ring is made with `RingOwner::Process`.
+// SAFETY: a `Core` contains `Rc`s and `Cell`s and moves between threads. That is sound because no
+// two threads access them at the same time, and each access happens before the next:
+//
+// - `Core::connect` creates everything reachable from a `Core` on one thread, from a `Platform`
+//   that nothing else references. The caller guarantees that for `Platform::own`, and
+//   `Platform::system` ensures it. No `Rc` escapes: calls reach the state through `Job`s, which run
+//   under the `Core`'s lock and take and return only `Send` values (`Shared::call`).
+// - The `Core` is in a `Mutex`, which orders the accesses. It is never accessed without the lock.
+//   The sleeping leader uses only a clone of `sleeper`.
+// - Everything that reaches in from outside the lock is thread-safe: wakers (`Arc`, atomics and a
+//   locked queue), buffers (`Arc` and a locked pool), `Unpark`, and `Sleeper`, which shares only
+//   the kernel object with the ring.
+// - Nothing in it is bound to a thread. There are no thread-locals, and the ring is created with
+//   `RingOwner::Process`.
 unsafe impl Send for Core {}
 
-/// The client and what callers refer to by number, since they cannot hold it.
+/// The async client, and the files and operations that callers refer to by id because they cannot
+/// hold them.
 pub(crate) struct Inside {
     pub client: crate::Client,
     files: RefCell<BTreeMap<u64, Rc<crate::File>>>,
     operations: RefCell<BTreeMap<u64, crate::Operation>>,
     next: Cell<u64>,
-    /// Callers whose calls have ended, for whoever has the executor to unpark when he has let go
-    /// of it.
+    /// Callers whose calls have completed. The thread that holds the executor unparks them after it
+    /// releases the lock.
     ended: RefCell<Vec<Thread>>,
-    /// Nobody will: they are unparked at once.
+    /// Set at shutdown, when no thread will do that: callers are unparked immediately.
     tell_at_once: Cell<bool>,
 }
 
@@ -125,7 +129,7 @@ impl Inside {
         number
     }
 
-    /// The call of `caller` has ended.
+    /// Records that the call of `caller` has completed.
     pub fn tell(&self, caller: &Thread) {
         if self.tell_at_once.get() {
             caller.unpark();
@@ -134,7 +138,7 @@ impl Inside {
         }
     }
 
-    /// Whom to unpark: others than this thread.
+    /// Takes the threads to unpark. The current thread is never among them.
     pub fn take_ended(&self) -> Vec<Thread> {
         self.ended.take()
     }

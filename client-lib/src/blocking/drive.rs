@@ -1,19 +1,21 @@
-//! Who drives the executor: leader, assistants, followers, background.
+//! The leader/follower protocol that decides which thread drives the executor.
 //!
-//! The executor lies behind a lock. The *leader* makes its turns, one after the other, and does not
-//! hold the lock in between, which is where it sleeps. A thread that calls meanwhile begins its job
-//! by itself, as an *assistant*: under the lock, but without waking anybody. If that is not enough
-//! it becomes a *follower*: it sleeps until its job has ended or it is its turn to lead. Where the
-//! lock is taken, it leaves its job in the inbox.
+//! The executor is behind a lock. The *leader* runs its iterations and releases the lock between
+//! them, when it sleeps. A thread that calls meanwhile starts its own job as an *assistant*, under
+//! the lock and without waking any thread. If the job does not complete, the thread becomes a
+//! *follower* and sleeps until it does or until the thread can lead. If the lock is taken, the
+//! thread leaves its job in the inbox.
 //!
-//! Nothing is slept through:
-//! - What ends, becomes due or is woken wakes the leader ([`Executor::step`], `assist`).
-//! - What the leader looks at else (inbox, `enough`) it looks at after [`Executor::resume`]; whoever
-//!   changes it calls [`Shared::wake_leader`] afterwards.
-//! - A follower enters `waiting` while somebody leads, then looks once more, then parks. Whoever
-//!   ends its job, the lead, or the executor unparks it after that.
+//! No wake-up is lost:
 //!
-//! Followers whose calls have ended are unparked when the lock is free again: they need it next.
+//! - Every completion, timer and task wake-up wakes the leader ([`Executor::step`], `assist`).
+//! - The leader checks everything else (the inbox, `enough`) after [`Executor::resume`]. A thread
+//!   that changes these calls [`Shared::wake_leader`] afterwards.
+//! - A follower enters `waiting` while there is a leader, checks once more, and then parks. The
+//!   thread that completes its job, gives up the lead or stops the executor unparks it afterwards.
+//!
+//! Followers whose calls have completed are unparked after the lock is released, because they need
+//! it next.
 //!
 //! [`Executor::step`]: bb_runtime::Executor::step
 //! [`Executor::resume`]: bb_runtime::Executor::resume
@@ -32,12 +34,12 @@ use super::callbacks::Later;
 use super::core::Core;
 use crate::error::Result;
 
-/// So many followers are a crowd: the lead then goes to the background thread, and stays there.
-/// Each that led for its own call only would hand over at its end, and leave requests behind that
-/// the kernel finishes on the thread that made them, which is a switch to that thread each time.
+/// With this many followers, the lead passes to the background thread and stays there. Otherwise
+/// each leader would hand over after its own call and leave requests behind. The kernel completes
+/// those on the submitting thread, which costs a context switch each.
 const CROWD: usize = 2;
 
-/// The crowd is gone where so many calls in a row had to wait alone.
+/// The background thread gives up that lead after this many consecutive calls have waited alone.
 const LONE_CALLS_MAX: u32 = 16;
 
 /// Everything that threads share.
@@ -47,17 +49,17 @@ pub(crate) struct Shared {
     pub(super) turn: Mutex<Turn>,
     /// The background thread waits here.
     pub(super) idle: Condvar,
-    /// A panic has ended the executor. What it held is never touched again.
+    /// Set after a panic in the executor. Its state is never touched again.
     pub(super) broken: AtomicBool,
-    /// Requests whose caller does not wait.
+    /// Asynchronous requests and their callbacks.
     pub(super) later: Later,
-    /// The background thread, for whoever waits for its end.
+    /// The background thread's handle, for joining it.
     pub(super) background: Mutex<Option<JoinHandle<Result<()>>>>,
 }
 
 pub(super) struct Inbox {
     pub jobs: VecDeque<Box<dyn Job<'static>>>,
-    /// Wakes the leader. Gone once nobody takes jobs out any more.
+    /// Wakes the leader. `None` once the inbox is closed.
     pub leader: Option<Arc<dyn Unpark>>,
 }
 
@@ -70,16 +72,17 @@ pub(super) enum Leader {
 
 pub(super) struct Turn {
     pub leader: Leader,
-    /// Followers: whoever leads next is one of them, or the background thread.
+    /// The followers. The next leader is one of them or the background thread.
     pub waiting: Vec<(u64, Thread)>,
     pub next: u64,
     pub calls: u64,
     pub stop: bool,
-    /// The background thread does nothing, and waits for `idle`.
+    /// True while the background thread is waiting on `idle`.
     pub background_is_free: bool,
-    /// The background thread leads for a crowd: it does not give way to each follower.
+    /// True while the background thread leads for several followers. It does not yield to them
+    /// then.
     pub crowd: bool,
-    /// Followers in a row that waited alone.
+    /// Number of consecutive followers that waited alone.
     pub alone: u32,
 }
 
@@ -88,7 +91,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Inbox {
-    /// Nobody takes jobs out from now on; those that are there.
+    /// Closes the inbox and returns the queued jobs.
     pub fn close(&mut self) -> VecDeque<Box<dyn Job<'static>>> {
         self.leader = None;
         std::mem::take(&mut self.jobs)
@@ -109,7 +112,7 @@ impl Turn {
         }
     }
 
-    /// A thread begins to follow. Its number.
+    /// Registers the current thread as a follower and returns its ticket.
     fn follow(&mut self) -> u64 {
         let number = self.next;
         self.next += 1;
@@ -119,20 +122,20 @@ impl Turn {
         number
     }
 
-    /// The background thread is asked to let a caller lead.
+    /// True if the background thread should yield the lead to a caller.
     pub fn is_contested(&self) -> bool {
         !self.waiting.is_empty() && !self.crowd
     }
 }
 
 impl Shared {
-    /// True where a panic ended the executor: nothing will work any more.
+    /// True after a panic in the executor. All further calls fail.
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire)
     }
 
-    /// Queues jobs for the leader. Where none will ever be carried out any more, they are dropped
-    /// at once, which tells whoever waits for them.
+    /// Queues jobs for the leader. If the inbox is closed, they are dropped immediately, which
+    /// wakes their callers.
     pub(super) fn submit_all(&self, jobs: impl Iterator<Item = Box<dyn Job<'static>>>) {
         let leader = {
             let mut inbox = lock(&self.inbox);
@@ -150,7 +153,7 @@ impl Shared {
         }
     }
 
-    /// The background thread looks at once: there is something that no caller drives.
+    /// Wakes the background thread, for work that no caller drives.
     pub(super) fn wake_background(&self) {
         self.idle.notify_one();
     }
@@ -162,7 +165,7 @@ impl Shared {
         }
     }
 
-    /// Has `job` carried out, by this thread if possible, and waits until `done`.
+    /// Runs `job`, on this thread if possible, and waits until `done`.
     pub(super) fn start(&self, job: Box<dyn Job<'static>>, done: impl Fn() -> bool) {
         let lead = {
             let mut turn = lock(&self.turn);
@@ -178,15 +181,15 @@ impl Shared {
         self.wait(done);
     }
 
-    /// Begins what is queued, where nobody leads who would: its caller does not wait.
+    /// Starts the queued jobs if there is no leader to do so. Does not wait for them.
     pub(super) fn begin_unattended(&self) {
         if lock(&self.turn).leader == Leader::Nobody {
             self.assist(None);
         }
     }
 
-    /// Leads or follows until `done`, or until nothing will be done any more. Whoever makes it true
-    /// unparks this thread and wakes the leader.
+    /// Leads or follows until `done` is true or the executor is broken. The thread that makes it
+    /// true must unpark this thread and wake the leader.
     pub(super) fn wait(&self, done: impl Fn() -> bool) {
         let mut ticket = None;
         let enough = || done() || self.is_broken();
@@ -223,7 +226,7 @@ impl Shared {
         if let Some(number) = ticket {
             let mut turn = lock(&self.turn);
             turn.waiting.retain(|(other, _)| *other != number);
-            // A hand-over may have chosen this thread, which no longer wants it.
+            // A hand-over may have chosen this thread, which no longer needs the lead. Pass it on.
             if turn.leader == Leader::Nobody
                 && let Some((_, next)) = turn.waiting.first()
             {
@@ -232,7 +235,7 @@ impl Shared {
         }
     }
 
-    /// Ends this thread's lead; wakes one who waits for it.
+    /// Gives up the lead and wakes the next leader.
     pub(super) fn hand_over(&self) {
         let mut turn = lock(&self.turn);
         let crowd =
@@ -254,7 +257,7 @@ impl Shared {
         }
     }
 
-    /// Begins `job`, and drives the executor until `enough`. Only for the leader.
+    /// Starts `job` and drives the executor until `enough`. Only the leader may call this.
     pub(super) fn drive(&self, mut job: Option<Box<dyn Job<'static>>>, enough: impl Fn() -> bool) {
         loop {
             let core = lock(&self.core);
@@ -273,7 +276,7 @@ impl Shared {
         }
     }
 
-    /// One turn of the leader's. None where it is enough.
+    /// Runs one iteration of the leader. Returns `None` once `enough` is true.
     fn lead(
         &self,
         led: &Core,
@@ -289,8 +292,8 @@ impl Shared {
         if step == Step::Again && enough() { None } else { Some(step) }
     }
 
-    /// Begins what is queued and `job` on a thread that does not lead. `job` comes back where another one
-    /// is at work just now.
+    /// Starts the queued jobs and `job` on a thread that is not the leader. Returns `job` if
+    /// another thread holds the lock.
     fn assist(&self, job: Option<Box<dyn Job<'static>>>) -> Option<Box<dyn Job<'static>>> {
         let core = match self.core.try_lock() {
             Ok(core) => core,
@@ -315,7 +318,7 @@ impl Shared {
         None
     }
 
-    /// Begins what lies in the inbox, and then `job`.
+    /// Starts the jobs in the inbox, then `job`.
     fn begin_queued(&self, core: &Core, job: Option<Box<dyn Job<'static>>>) {
         let queued = std::mem::take(&mut lock(&self.inbox).jobs);
         let rt = core.executor.rt();
@@ -324,8 +327,8 @@ impl Shared {
         }
     }
 
-    /// A panic has ended the executor: its tasks hold what callers have lent them, and it may be
-    /// anywhere. Everybody who waits learns it.
+    /// Handles a panic in the executor. Its state is undefined and its tasks hold callers' borrows,
+    /// so it is leaked. All waiters are woken.
     fn give_up(&self, mut core: MutexGuard<'_, Option<Core>>) {
         let _never_dropped = core.take().map(ManuallyDrop::new);
         tracing::error!("the client has failed; its calls end with an error from now on");
@@ -343,7 +346,7 @@ impl Shared {
         self.wake_background();
     }
 
-    /// Nobody will take jobs out any more: whatever is queued ends here.
+    /// Closes the inbox and drops the queued jobs.
     pub(super) fn close_inbox(&self) {
         let jobs = lock(&self.inbox).close();
         drop(jobs);

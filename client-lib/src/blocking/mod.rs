@@ -1,12 +1,17 @@
-//! The client for programs with threads of their own, and no executor.
+//! The blocking client, for multi-threaded programs without an executor.
 //!
-//! Any number of threads may call. Each carries out its own call as far as it gets without waiting
-//! (a small write is a copy, an fsync its requests), under a lock, and wakes nobody for that. What
-//! is left is driven by one of them, the *leader*, until its own call is done, and with it
-//! everybody's; it sleeps without the lock. The others sleep until theirs is done or it is their
-//! turn to lead. So a single-threaded program makes progress on its own thread, without a switch to
-//! another. A background thread drives while no caller does (renewals, write-back, read-ahead), and
-//! gives way at once; and where several threads wait, instead of one of them after the other.
+//! Any number of threads may call it. Each thread runs its own call under a lock as far as it can
+//! without waiting, and wakes no other thread for that. A small write is just a copy, and an fsync
+//! just sends its requests.
+//!
+//! One waiting thread, the *leader*, drives the executor for all calls until its own is done. It
+//! sleeps without the lock. The other threads sleep until their call is done or they become the
+//! leader. A single-threaded program therefore makes progress on its own thread, without context
+//! switches.
+//!
+//! A background thread drives the executor while no caller does (session renewal, write-back,
+//! readahead), and yields to a caller immediately. When several threads are waiting, it leads for
+//! all of them, so that they do not pass the lead around.
 
 mod background;
 mod call;
@@ -34,14 +39,14 @@ pub use callbacks::RawBuffer;
 pub use core::Platform;
 pub use ring::{Completion, Ring};
 
-/// A client that many threads may use.
+/// A thread-safe client.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Handle>,
     credentials: Option<Arc<Credentials>>,
 }
 
-/// Stops the background thread with the last client or file.
+/// Stops the background thread when the last client or file is dropped.
 struct Handle {
     shared: Arc<Shared>,
 }
@@ -52,7 +57,8 @@ impl Drop for Handle {
     }
 }
 
-/// An open file. Dropped without [`File::close`] it is closed in the background, its errors lost.
+/// An open file. If it is dropped without [`File::close`], it is closed in the background and its
+/// errors are lost.
 pub struct File {
     shared: Arc<Handle>,
     id: u64,
@@ -60,13 +66,13 @@ pub struct File {
     closed: AtomicBool,
 }
 
-/// An operation at the servers.
+/// A sync, prestage, purge or pin that runs on the servers.
 pub struct Operation {
     shared: Arc<Handle>,
     id: u64,
 }
 
-/// One call, carried out as `$client` by the thread that leads.
+/// Runs one call on the executor, with `$client` bound to the async client.
 macro_rules! as_client {
     ($self:ident, $client:ident, $body:expr) => {{
         let credentials = $self.credentials.clone();
@@ -91,8 +97,8 @@ macro_rules! as_file {
 }
 
 impl Client {
-    /// Connects to the cluster whose servers (at least one of them) are at `addresses`,
-    /// with `pool_bytes` of buffers.
+    /// Connects to a cluster, with `pool_bytes` of buffers. `addresses` must name at least one of
+    /// its servers.
     ///
     /// # Errors
     /// [`Error`].
@@ -101,7 +107,7 @@ impl Client {
         Self::connect_on(platform, options)
     }
 
-    /// Connects over a platform of the caller's: an executor and a transport.
+    /// Connects with an executor and a transport that the caller provides.
     ///
     /// # Errors
     /// [`Error`].
@@ -110,7 +116,7 @@ impl Client {
         Ok(Self { shared: Arc::new(Handle { shared }), credentials: None })
     }
 
-    /// The same client, acting as somebody else on the backing file system.
+    /// Returns a handle to the same client that uses other credentials on the backing file system.
     #[must_use]
     pub fn acting_as(&self, credentials: Credentials) -> Self {
         Self { shared: self.shared.clone(), credentials: Some(Arc::new(credentials)) }
@@ -150,7 +156,7 @@ impl Client {
         as_client!(self, client, client.lstat(path))
     }
 
-    /// Makes a directory.
+    /// Creates a directory.
     ///
     /// # Errors
     /// [`Error`].
@@ -174,7 +180,7 @@ impl Client {
         as_client!(self, client, client.unlink(path))
     }
 
-    /// Renames, over what is there.
+    /// Renames a file or directory, replacing the target.
     ///
     /// # Errors
     /// [`Error`].
@@ -198,7 +204,7 @@ impl Client {
         as_client!(self, client, client.chmod(path, mode))
     }
 
-    /// Changes owner and group, each where given.
+    /// Changes the owner and group. `None` leaves a value unchanged.
     ///
     /// # Errors
     /// [`Error`].
@@ -206,7 +212,8 @@ impl Client {
         as_client!(self, client, client.chown(path, uid, gid))
     }
 
-    /// Sets times, each where given, in nanoseconds since 1970.
+    /// Sets the access and modification times, in nanoseconds since 1970. `None` leaves a value
+    /// unchanged.
     ///
     /// # Errors
     /// [`Error`].
@@ -222,7 +229,7 @@ impl Client {
         as_client!(self, client, client.access(path, mode))
     }
 
-    /// Space of the file system.
+    /// Returns the file system's space and inode usage.
     ///
     /// # Errors
     /// [`Error`].
@@ -238,27 +245,27 @@ impl Client {
         as_client!(self, client, client.truncate(path, size))
     }
 
-    /// Blocks that were read by reconstruction so far.
+    /// Number of blocks reconstructed by degraded reads so far.
     pub fn reconstructed_blocks(&self) -> u64 {
         self.statistics().reconstructed
     }
 
-    /// What reading and writing parity groups took so far.
+    /// Statistics of parity group reads and writes so far.
     pub fn statistics(&self) -> PgStats {
         let count = |inside: &core::Inside| inside.client.statistics();
         self.shared.shared.call(move |inside| async move { Ok(count(&inside)) }).unwrap_or_default()
     }
 
-    /// What the client did so far, in all; nothing of one that has failed.
+    /// The client's cumulative counters. All zero if the client has failed.
     pub fn counters(&self) -> Counters {
         let count = |inside: &core::Inside| inside.client.counters();
         self.shared.shared.call(move |inside| async move { Ok(count(&inside)) }).unwrap_or_default()
     }
 
-    /// Writes back everything that any file of the client holds.
+    /// Writes back the buffered data of all files.
     ///
     /// # Errors
-    /// The first that there was.
+    /// The first error that occurred.
     pub fn flush(&self) -> Result<()> {
         as_client!(self, client, client.flush())
     }
@@ -271,8 +278,8 @@ impl Client {
         as_client!(self, client, client.disconnect())
     }
 
-    /// The same, and the end of the background thread. Calls that are under way elsewhere, and
-    /// later ones, fail with `ESHUTDOWN`. Only the first call says what was lost.
+    /// Like [`Self::disconnect`], and also stops the background thread. Calls in progress on other
+    /// threads, and later calls, fail with `ESHUTDOWN`. Only the first call reports lost writes.
     ///
     /// # Errors
     /// The first error of an asynchronous write.
@@ -280,14 +287,14 @@ impl Client {
         self.shared.shared.stop_and_wait()
     }
 
-    /// True after a failure of the client itself: no call will succeed any more.
+    /// True after an internal failure of the client. All further calls fail.
     pub fn is_broken(&self) -> bool {
         self.shared.shared.is_broken()
     }
 }
 
 impl File {
-    /// Reads into `out` from `offset`; fewer bytes than asked for only at the end.
+    /// Reads into `out` at `offset`. A short read means end of file.
     ///
     /// # Errors
     /// [`Error`].
@@ -319,11 +326,11 @@ impl File {
         as_file!(self, file, file.pwritev(datas, offset))
     }
 
-    /// Starts to read into several buffers and returns. `done` is called exactly once, on the
-    /// client's background thread, from where it may make any call.
+    /// Starts an asynchronous read into several buffers. `done` is called exactly once, on the
+    /// client's background thread, and may make any call.
     ///
     /// # Safety
-    /// Until `done` is called, the buffers stay writable and nobody else touches them.
+    /// Until `done` is called, the buffers must stay writable and nothing else may access them.
     pub unsafe fn start_preadv(
         &self,
         buffers: Vec<RawBuffer>,
@@ -334,7 +341,8 @@ impl File {
         let job = move |inside: std::rc::Rc<core::Inside>| -> call::LocalFuture<'static, _> {
             Box::pin(async move {
                 let file = inside.file(id)?;
-                // SAFETY: lent until `done`, which runs after this block is gone.
+                // SAFETY: the caller lends the buffers until `done`, which runs after this block is
+                // dropped.
                 let whole = |b: RawBuffer| unsafe { b.bytes_mut() };
                 let mut outs: Vec<&mut [u8]> = buffers.into_iter().map(whole).collect();
                 file.preadv(&mut outs, offset).await
@@ -343,11 +351,11 @@ impl File {
         self.shared.shared.call_later(job, Box::new(done));
     }
 
-    /// Starts to write several buffers and returns. `done` is called as with
+    /// Starts an asynchronous write of several buffers. `done` is called as for
     /// [`File::start_preadv`].
     ///
     /// # Safety
-    /// Until `done` is called, the buffers stay readable and nobody changes them.
+    /// Until `done` is called, the buffers must stay readable and unmodified.
     pub unsafe fn start_pwritev(
         &self,
         buffers: Vec<RawBuffer>,
@@ -372,7 +380,7 @@ impl File {
         self.size_at_open
     }
 
-    /// Size as this client sees it, without asking.
+    /// The size as this client sees it, without a request to the server.
     ///
     /// # Errors
     /// [`Error`].
@@ -433,7 +441,8 @@ impl File {
         self.close_shared()
     }
 
-    /// The same where others hold it still: their calls fail with `EBADF` from now on.
+    /// Like [`Self::close`], for a file that other threads still reference. Their calls fail with
+    /// `EBADF` from now on.
     ///
     /// # Errors
     /// [`Error`] of asynchronous writes.
@@ -448,8 +457,7 @@ impl File {
         })
     }
 
-    /// Starts to write back and close, and returns. `done` is called as with
-    /// [`File::start_preadv`].
+    /// Starts an asynchronous write-back and close. `done` is called as for [`File::start_preadv`].
     pub fn start_close(&self, done: impl FnOnce(Result<usize>) + Send + 'static) {
         self.closed.store(true, Ordering::Relaxed);
         let id = self.id;
@@ -477,7 +485,7 @@ impl Drop for File {
 }
 
 impl Operation {
-    /// How far it is.
+    /// Queries the operation's progress.
     ///
     /// # Errors
     /// [`Error`].
@@ -486,7 +494,7 @@ impl Operation {
         self.shared.shared.call(move |inside| async move { inside.operation(id)?.state().await })
     }
 
-    /// Stops it.
+    /// Cancels the remaining work.
     ///
     /// # Errors
     /// [`Error`].
@@ -495,10 +503,10 @@ impl Operation {
         self.shared.shared.call(move |inside| async move { inside.operation(id)?.cancel().await })
     }
 
-    /// Waits for its end.
+    /// Waits for the operation to finish.
     ///
     /// # Errors
-    /// [`Error`], also the operation's own.
+    /// [`Error`], including the operation's own.
     pub fn wait(&self, progress: impl FnMut(&OperationState) + Send) -> Result<OperationState> {
         let id = self.id;
         self.shared
@@ -514,7 +522,7 @@ impl Drop for Operation {
     }
 }
 
-/// What a call finds that meets the end of the executor.
+/// The error of a call after the executor has stopped.
 fn stopped() -> Error {
     Error::errno_of(libc::ESHUTDOWN, "the client was stopped")
 }

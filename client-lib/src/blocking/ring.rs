@@ -1,7 +1,7 @@
-//! A submission and completion ring: one thread keeps hundreds of requests under way.
+//! A submission and completion ring, with which one thread keeps hundreds of requests in flight.
 //!
-//! Requests are collected, handed over together, and their ends picked up in any order. The thread
-//! that waits for ends drives the executor itself, as one in a blocking call does.
+//! Requests are queued, submitted in batches, and reaped in any order. A thread that waits for
+//! completions drives the executor itself, as in a blocking call.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -17,10 +17,11 @@ use super::drive::lock;
 use super::{Client, File, Handle, stopped};
 use crate::error::{Error, Result};
 
-/// A ring of a client. May be used from several threads; each end goes to one of them.
+/// A client's submission and completion ring. Several threads may use it. Each completion is
+/// delivered to one of them.
 ///
-/// Buffers are registered with the ring, which owns them: a request names one by its number, and
-/// nobody gets at it until the request has ended.
+/// The ring owns its registered buffers. A request names one by its index, and the buffer is
+/// inaccessible until the request has completed.
 pub struct Ring {
     shared: Arc<Handle>,
     state: Arc<State>,
@@ -29,10 +30,10 @@ pub struct Ring {
     depth: usize,
 }
 
-/// How a request ended.
+/// The result of a request.
 #[derive(Debug)]
 pub struct Completion {
-    /// What the request was given.
+    /// The value that was passed with the request.
     pub user_data: u64,
     /// Bytes transferred.
     pub result: Result<usize>,
@@ -46,18 +47,18 @@ struct Registered {
 #[derive(Default)]
 struct State {
     inner: Mutex<Inner>,
-    /// Ends that have not been picked up.
+    /// Number of completions that have not been reaped.
     ready: AtomicUsize,
 }
 
 #[derive(Default)]
 struct Inner {
     ended: VecDeque<Completion>,
-    /// Under way: what they were given, and the registered buffer.
+    /// Requests in flight, with their user data and registered buffer.
     flying: BTreeMap<u64, Flying>,
     next: u64,
     waiting: Vec<(Thread, usize)>,
-    /// Registered buffers whose requests have ended.
+    /// Registered buffers whose requests have completed.
     returned: Vec<usize>,
 }
 
@@ -67,7 +68,7 @@ struct Flying {
 }
 
 impl State {
-    /// True if somebody has waited for it.
+    /// Completes a request. Returns true if that satisfied a waiting thread.
     fn end(&self, id: u64, result: Result<usize>) -> bool {
         let mut inner = lock(&self.inner);
         let Some(flying) = inner.flying.remove(&id) else { return false };
@@ -86,7 +87,7 @@ impl State {
     }
 }
 
-/// The end of a request; it stands behind what that has borrowed.
+/// Completes a request when it is dropped. It is declared after the request's borrows.
 struct Ending {
     id: u64,
     result: Option<Result<usize>>,
@@ -123,8 +124,8 @@ impl Job<'static> for Request {
             let carried_out = async move {
                 let file = inside.file(file)?;
                 match what {
-                    // SAFETY: `Ring::queue`'s caller has promised that the memory is lent until the
-                    // request has ended, and `ending` is dropped after this block is.
+                    // SAFETY: the caller of `Ring::queue` guarantees that the memory stays valid
+                    // until the request completes, and `completion` is dropped after this block.
                     What::Read(buffer) => file.pread(unsafe { buffer.bytes_mut() }, offset).await,
                     // SAFETY: as above.
                     What::Write(buffer) => file.pwrite(unsafe { buffer.bytes() }, offset).await,
@@ -137,7 +138,7 @@ impl Job<'static> for Request {
 }
 
 impl Client {
-    /// A ring with room for `depth` requests that were made and not picked up.
+    /// Creates a ring for up to `depth` outstanding requests.
     pub fn ring(&self, depth: usize) -> Ring {
         Ring {
             shared: self.shared.clone(),
@@ -150,17 +151,17 @@ impl Client {
 }
 
 impl Ring {
-    /// Registers a buffer; its number.
+    /// Registers a buffer and returns its index.
     pub fn register(&self, bytes: Box<[u8]>) -> usize {
         let mut buffers = lock(&self.buffers);
         buffers.push(Registered { bytes, requests: 0 });
         buffers.len() - 1
     }
 
-    /// Looks at, or changes, a registered buffer.
+    /// Gives access to a registered buffer.
     ///
     /// # Errors
-    /// `EINVAL` for a number that was not given, `EBUSY` while a request uses it.
+    /// `EINVAL` for an unknown index, `EBUSY` while a request uses the buffer.
     pub fn with_buffer<R>(&self, buffer: usize, look: impl FnOnce(&mut [u8]) -> R) -> Result<R> {
         let mut buffers = lock(&self.buffers);
         self.take_back(&mut buffers);
@@ -177,11 +178,11 @@ impl Ring {
         }
     }
 
-    /// Makes a read into a part of a registered buffer.
+    /// Queues a read into a part of a registered buffer.
     ///
     /// # Errors
-    /// `EAGAIN` when the ring is full, `EINVAL` for a part that the buffer does not have, `EBUSY`
-    /// where another request uses the buffer.
+    /// `EAGAIN` if the ring is full, `EINVAL` if the range exceeds the buffer, `EBUSY` if another
+    /// request uses the buffer.
     pub fn read(
         &self,
         file: &File,
@@ -193,7 +194,7 @@ impl Ring {
         self.registered(file, buffer, part, offset, user_data, What::Read)
     }
 
-    /// Makes a write from a part of a registered buffer.
+    /// Queues a write from a part of a registered buffer.
     ///
     /// # Errors
     /// As [`Ring::read`].
@@ -233,13 +234,13 @@ impl Ring {
         Ok(())
     }
 
-    /// Makes a read into memory of the caller's.
+    /// Queues a read into the caller's memory.
     ///
     /// # Errors
-    /// `EAGAIN` when the ring is full.
+    /// `EAGAIN` if the ring is full.
     ///
     /// # Safety
-    /// Until the request has ended, nobody else touches the memory, and it stays writable.
+    /// Until the request completes, the memory must stay writable and nothing else may access it.
     pub unsafe fn read_raw(
         &self,
         file: &File,
@@ -250,13 +251,13 @@ impl Ring {
         self.queue(file, What::Read(buffer), offset, user_data, None)
     }
 
-    /// Makes a write from memory of the caller's.
+    /// Queues a write from the caller's memory.
     ///
     /// # Errors
-    /// `EAGAIN` when the ring is full.
+    /// `EAGAIN` if the ring is full.
     ///
     /// # Safety
-    /// Until the request has ended, nobody changes the memory, and it stays readable.
+    /// Until the request completes, the memory must stay readable and unmodified.
     pub unsafe fn write_raw(
         &self,
         file: &File,
@@ -267,10 +268,10 @@ impl Ring {
         self.queue(file, What::Write(buffer), offset, user_data, None)
     }
 
-    /// Makes an fsync. It covers writes that had ended before it was made.
+    /// Queues an fsync. It covers the writes that completed before it was queued.
     ///
     /// # Errors
-    /// `EAGAIN` when the ring is full.
+    /// `EAGAIN` if the ring is full.
     pub fn fsync(&self, file: &File, user_data: u64) -> Result<()> {
         self.queue(file, What::Fsync, 0, user_data, None)
     }
@@ -306,7 +307,8 @@ impl Ring {
         Ok(())
     }
 
-    /// Begins what was made since; how many. It goes on in the background, or with the next wait.
+    /// Submits the queued requests and returns their number. They make progress in the background
+    /// or during the next wait.
     pub fn submit(&self) -> usize {
         let count = self.pass_on();
         if count > 0 {
@@ -324,15 +326,15 @@ impl Ring {
         count
     }
 
-    /// Requests that were made and whose ends were not picked up.
+    /// Number of requests that were queued and have not been reaped.
     pub fn outstanding(&self) -> usize {
         let inner = lock(&self.state.inner);
         inner.flying.len() + inner.ended.len()
     }
 
-    /// Hands over what was made, waits until `count` requests have ended (or all that there are),
-    /// and gives up to `max` ends to `each`. How many. With a `count` of 0 it does not wait: what is
-    /// under way goes on in the background.
+    /// Submits the queued requests and waits until `count` requests, or all outstanding ones, have
+    /// completed. Passes up to `max` completions to `each` and returns their number. With a `count`
+    /// of 0 it does not wait, and requests in flight continue in the background.
     pub fn wait(&self, count: usize, max: usize, mut each: impl FnMut(Completion)) -> usize {
         let made = self.pass_on();
         let shared = &self.shared.shared;
@@ -347,7 +349,8 @@ impl Ring {
             }
         };
         if wanted > 0 {
-            // Another thread may pick up what this one waits for: then there is nothing left.
+            // Another thread may reap the completions that this one waits for, leaving none
+            // outstanding.
             let done = || {
                 let ready = self.state.ready.load(Ordering::Acquire);
                 ready >= wanted || ready >= self.outstanding()
@@ -382,7 +385,7 @@ impl Ring {
         picked
     }
 
-    /// Those who wait for what this thread has picked up.
+    /// Wakes the threads that may be waiting for completions that this thread has reaped.
     fn wake_others(&self) {
         let inner = lock(&self.state.inner);
         if !inner.waiting.is_empty() {
@@ -394,7 +397,7 @@ impl Ring {
 }
 
 impl Drop for Ring {
-    /// Waits for what is under way: it uses the ring's buffers.
+    /// Waits for the requests in flight, because they use the ring's buffers.
     fn drop(&mut self) {
         while self.outstanding() > 0 {
             self.wait(usize::MAX, usize::MAX, drop);

@@ -1,4 +1,4 @@
-//! Threads that share a client, with jobs that no request stands behind.
+//! Tests of the leader/follower protocol, with jobs that send no requests.
 
 #[path = "../../tests/fake/mod.rs"]
 #[expect(dead_code, reason = "made for the tests beside this crate")]
@@ -26,13 +26,13 @@ fn connect() -> Arc<Shared> {
     let (executor, _ring) = uring::executor(&UringOptions::for_library()).expect("io_uring");
     let cluster = fake::Fake::new(&executor.rt());
     let pool = BufPool::new(16 << 20, false).expect("memory");
-    // SAFETY: nothing of the executor or the cluster is kept here.
+    // SAFETY: no reference to the executor or the fake cluster is retained.
     let platform =
         unsafe { Platform::own(executor, pool, cluster.caller(), vec![Address::from("server")]) };
     Shared::connect(platform, ClientOptions::default()).expect("connects")
 }
 
-/// What a job of one thread waits for, and a job of another one does.
+/// A counter that one thread's job waits on and another thread's job advances.
 #[derive(Default)]
 struct Gate {
     passed: AtomicU64,
@@ -58,7 +58,7 @@ impl Gate {
     }
 }
 
-/// Nobody waits for it.
+/// A detached job that advances a gate.
 struct Pass(Arc<Gate>);
 
 impl Job<'static> for Pass {
@@ -92,7 +92,7 @@ fn local(shared: &Arc<Shared>, count: &AtomicU64) {
     shared.call(move |_| Box::pin(async move { Ok(job()) })).expect("nothing fails");
 }
 
-/// Times that a thread of this process went to sleep.
+/// Number of voluntary context switches of a thread of this process.
 fn sleeps_of(thread_id: i32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/self/task/{thread_id}/status"));
     let status = status.expect("it lives");
@@ -100,7 +100,7 @@ fn sleeps_of(thread_id: i32) -> u64 {
     line.and_then(|line| line.trim().parse().ok()).expect("a number")
 }
 
-/// Fails loudly where nothing moves any more, instead of never ending.
+/// Runs `work` under a watchdog that aborts if there is no progress, instead of hanging.
 fn watched<R>(moved: &AtomicU64, work: impl FnOnce() -> R) -> R {
     let over = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -142,25 +142,25 @@ fn local_calls_return_by_themselves_while_the_leader_sleeps() {
                 wait_at(&shared, &gate, 1).expect("nothing fails");
             });
             until(|| lock(&shared.turn).leader == Leader::Caller);
-            // It may be about to fall asleep still.
+            // The leader may not be asleep yet.
             (0..100).for_each(|_| local(&shared, &ended));
             let id = i32::try_from(leader.load(Ordering::SeqCst)).expect("small");
             let before = sleeps_of(id);
             (0..2_000).for_each(|_| local(&shared, &ended));
             let sleeps = sleeps_of(id) - before;
-            // Many at once, who meet at the lock.
+            // Many threads contend for the lock.
             thread::scope(|scope| {
                 for _ in 0..8 {
                     scope.spawn(|| (0..1_000).for_each(|_| local(&shared, &ended)));
                 }
             });
-            // Ends the leader's own job, which must wake it.
+            // This completes the leader's own job, which must wake it.
             pass(&shared, &gate).expect("nothing fails");
             sleeps
         })
     });
     assert_eq!(ended.load(Ordering::SeqCst), 10_100);
-    // Its own timers wake it now and then, and before the first of these calls it may be awake.
+    // The leader's timers wake it occasionally, and it may be awake before the first call.
     assert!(sleeps < 200, "the leader was woken {sleeps} times for 2000 local calls");
     shared.stop_and_wait().expect("nothing is lost");
 }
@@ -181,7 +181,7 @@ fn a_program_that_calls_all_the_time_is_looked_at_now_and_then() {
             local(&shared, &ended);
         }
     });
-    // One look for each millisecond, and the program would lose a core as often.
+    // A check every millisecond would take a core from the program just as often.
     let looks = sleeps_of(background) - before;
     assert!(looks < 200, "it looked {looks} times in 400 ms");
     shared.stop_and_wait().expect("nothing is lost");
@@ -191,8 +191,8 @@ fn a_program_that_calls_all_the_time_is_looked_at_now_and_then() {
 fn what_nobody_waits_for_begins_at_once_where_nobody_leads() {
     let shared = connect();
     let begins_at_once = || {
-        // The background thread, where it leads, gives way to a call that must wait; and then waits a
-        // moment before it leads again.
+        // If the background thread leads, it yields to a call that must wait, and then pauses
+        // before it leads again.
         let moment = Duration::from_micros(10);
         let waits = |inside: Rc<Inside>| async move {
             inside.client.inner.rt().sleep(moment).await;
@@ -233,7 +233,7 @@ fn no_call_is_slept_through() {
     shared.stop_and_wait().expect("nothing is lost");
 }
 
-/// Every call passes its thread's gate; some wait before that, or for the neighbour's gate.
+/// Every call advances its thread's gate. Some sleep first, and some wait for the neighbour's gate.
 fn one_call(shared: &Arc<Shared>, number: u64, me: u64, gate: &Arc<Gate>, other: &Arc<Gate>) {
     let (mine, theirs) = (gate.clone(), other.clone());
     let result = shared.call(move |inside| {
@@ -296,7 +296,7 @@ fn a_client_that_is_stopped_waits_for_the_leader_and_drops_the_others_calls() {
             pass(&shared, &first).expect("it is not over yet");
             leader.join().expect("no panic").expect("it had the executor");
             ended.fetch_add(1, Ordering::SeqCst);
-            // The follower may lead once more before the end, or is told of it.
+            // The follower either leads once more before shutdown or gets an error.
             second.passed.fetch_add(1, Ordering::SeqCst);
             shared.wake_leader();
             let _ = pass(&shared, &second);

@@ -1,8 +1,8 @@
-//! Files that are read in another order than they were written in.
+//! Limits read amplification for files that are read in a different order than they were written.
 //!
-//! Who reads in order gets whole segments of groups, because he will want the rest of each. Where a file was
-//! written at random, or by more ranks than the cache has segments, that rest has left the cache by then: each
-//! 4 KiB would cost a segment. Of such files only the pages are fetched that are wanted.
+//! A sequential reader fetches whole segments, because it will want the rest of each. If the file
+//! was written at random, or by more ranks than the cache has segments, the rest is evicted before
+//! it is needed, and every 4 KiB costs a segment. For such files only the wanted pages are fetched.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -18,40 +18,40 @@ use super::map_cache::Granted;
 use super::{Plan, Source, WHOLE_BYTES_MAX, index, segments};
 use crate::client::Inner;
 
-/// The least that a device reads.
+/// The smallest unit that a device reads.
 const PAGE_BYTES: usize = 4096;
-/// Segments are worth it while they have no more than so many bytes for each that is wanted.
+/// Whole segments are used as long as they fetch at most this many bytes per wanted byte.
 const AMPLIFICATION_MAX: u64 = 3;
-/// Fewer segments say nothing, however small the cache is.
+/// Minimum sample size in segments, however small the cache is.
 const SEGMENTS_MIN: usize = 16;
-/// Blocks that are asked for pages at a time.
+/// Number of blocks whose pages are fetched concurrently.
 const BLOCKS_PARALLEL: usize = 64;
 
-/// What whole segments would bring a reader, whether he gets them or not.
+/// Estimates the read amplification of fetching whole segments, by simulating the cache.
 #[derive(Default)]
 pub(crate) struct Amplification {
-    /// What the cache would hold; the same, oldest first; and its size.
+    /// The simulated cache: its keys, the same keys oldest first, and its size.
     kept: FxHashSet<Key>,
     order: VecDeque<Key>,
     kept_bytes: u64,
-    /// What would have been fetched since the last verdict, and what was wanted.
+    /// Bytes that would have been fetched since the last estimate, and bytes that were wanted.
     segment_bytes: u64,
     wanted_bytes: u64,
     is_high: bool,
 }
 
 impl Amplification {
-    /// True if one read by itself would fill a cache with segments of which it wants little.
+    /// True if this read alone would fill the cache with segments of which it uses little.
     pub fn is_high_for(plans: &[Plan], cache_bytes: u64) -> bool {
         plans.len() >= SEGMENTS_MIN && Self::default().add(plans, cache_bytes)
     }
 
-    /// True if little was wanted of the last segments that would have filled the cache.
+    /// True if little was used of the last cacheful of segments.
     pub const fn is_high(&self) -> bool {
         self.is_high
     }
 
-    /// These pieces are read next. Returns [`Amplification::is_high`].
+    /// Accounts for the extents that are read next. Returns [`Amplification::is_high`].
     pub fn add(&mut self, plans: &[Plan], cache_bytes: u64) -> bool {
         let cache_bytes = cache_bytes.max((SEGMENTS_MIN * SEGMENT_BYTES) as u64);
         for plan in plans {
@@ -99,7 +99,7 @@ pub(crate) fn pages(
         .map(move |page| Key::new(pg, page * PAGE_BYTES, PAGE_BYTES))
 }
 
-/// The data block that a piece lies in, if it is one.
+/// The data block that contains the whole range, if there is one.
 fn block_of(descriptor: &Granted, key: Key) -> Option<usize> {
     let PgBody::Blocks { block_log2, .. } = &descriptor.body else { return None };
     let range = key.range();
@@ -108,7 +108,8 @@ fn block_of(descriptor: &Granted, key: Key) -> Option<usize> {
 }
 
 impl Inner {
-    /// Fetches the pages of pieces ahead, and no more than will stay until they are read.
+    /// Prefetches the pages of these extents, but no more than will stay cached until they are
+    /// read.
     pub async fn fetch_pages(self: &Rc<Self>, capability: &Capability, plans: &[Plan]) {
         let room = index(self.options.read_cache_bytes / 4) / PAGE_BYTES;
         let (mut wanted, mut small, mut new) = (Vec::new(), Vec::new(), FxHashSet::default());
@@ -129,17 +130,18 @@ impl Inner {
         join(in_blocks, self.fetch_pieces(capability, small)).await;
     }
 
-    /// Fetches pieces that lie apart in a request for each block, `parallel` at a time. All count as on their way
-    /// at once: the reader would overtake this, and ask for each by itself.
+    /// Prefetches non-contiguous ranges with one request per block, `parallel` at a time. All
+    /// ranges are marked as in flight up front. Otherwise the reader would overtake the prefetch
+    /// and request each one separately.
     pub async fn fetch_scattered(
         self: &Rc<Self>,
         capability: &Capability,
         wanted: Vec<(Rc<Granted>, Key)>,
         parallel: usize,
     ) {
-        // In the order in which they are needed.
+        // Blocks, in the order in which they are needed.
         let (mut blocks, mut places) = (Vec::new(), FxHashMap::default());
-        // In two blocks, or in none.
+        // Ranges that span two blocks or are inline.
         let mut others = Vec::new();
         for (group, key) in wanted {
             let Some(block) = block_of(&group, key) else {
@@ -160,7 +162,7 @@ impl Inner {
                 let (ranges, fetching): (Vec<_>, Vec<_>) = claimed.into_iter().unzip();
                 let got =
                     self.io.fetch_scattered(&group.capability(capability), &group, &ranges).await;
-                // Where nothing came, who reads it asks for it again.
+                // On failure, the reader fetches the range itself.
                 for (fetching, piece) in fetching.into_iter().zip(got.into_iter().flatten()) {
                     let bytes = piece.bytes.len() as u64;
                     fetching.done_with_share(&Rc::new(vec![piece]), bytes);
@@ -169,8 +171,8 @@ impl Inner {
         join(in_blocks, self.fetch_pieces(capability, others)).await;
     }
 
-    /// The pages of a piece, if all of them were fetched ahead. None is held while another is waited for
-    /// (rule 14).
+    /// Returns the pages of an extent if all of them were prefetched. No page is held while waiting
+    /// for another (invariant 14, no deadlock when full).
     pub async fn pages_ahead(
         &self,
         pages: impl Iterator<Item = Key> + Clone,

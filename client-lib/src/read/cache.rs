@@ -1,6 +1,6 @@
-//! Bytes of parity groups kept for reading. Groups never change, so nothing here is ever out of
-//! date; what a file's bytes are is for its fragment map to say. Bytes of the backing file system are
-//! kept under the page of that map which they were read for.
+//! The read cache. It holds segments of parity groups, which are immutable and therefore never
+//! stale. The fragment map determines which of them belong to a file. Data from the backing file
+//! system is keyed by the fragment map page for which it was read.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -13,28 +13,27 @@ use bb_runtime::BufPool;
 use bb_runtime::sync::Notify;
 use rustc_hash::FxHashMap;
 
-/// Size of the pieces that are kept, in bytes.
+/// Size of a cache segment, in bytes.
 pub(crate) const SEGMENT_BYTES: usize = 256 << 10;
 
-/// Pieces of which it is remembered, at the most, that they were read: more than one turn of read-ahead
-/// fetches.
+/// Maximum number of consumed segments to remember. It exceeds what one round of readahead fetches.
 const READ_REMEMBERED: u64 = 128;
 
-/// So few stamps are never looked through for those that count no more.
+/// The LRU queue is not compacted while it has at most this many stamps.
 const STAMPS_MIN: usize = 256;
 
-/// What a piece is of.
+/// The object that an entry is a part of.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Whole {
     Group(PgId),
-    /// A file from `offset` on, under the page of its map with this number.
+    /// A backing file from `offset` on, as read for the map page with this number.
     Backing {
         page: u64,
         offset: u64,
     },
 }
 
-/// A piece.
+/// Identifies a cached range.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Key {
     of: Whole,
@@ -43,7 +42,7 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    /// `len` bytes from `from` of the group's data. No group is as large as a `u32` can say.
+    /// `len` bytes at offset `from` of the group's data. Group sizes fit in a `u32`.
     pub fn new(pg: PgId, from: usize, len: usize) -> Self {
         let small = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
         Self { of: Whole::Group(pg), from: small(from), len: small(len) }
@@ -55,28 +54,28 @@ impl Key {
         Self { of: Whole::Backing { page, offset: range.start }, from: 0, len }
     }
 
-    /// The segment that `at` lies in, of a group with `data_bytes`.
+    /// The segment that contains offset `at` of a group with `data_bytes` of data.
     pub fn segment(pg: PgId, at: usize, data_bytes: usize) -> Self {
         let from = at - at % SEGMENT_BYTES;
         Self::new(pg, from, SEGMENT_BYTES.min(data_bytes.saturating_sub(from)))
     }
 
-    /// True for a whole one.
+    /// True for a full, aligned segment.
     pub const fn is_segment(&self) -> bool {
         self.len() == SEGMENT_BYTES && self.from().is_multiple_of(SEGMENT_BYTES)
     }
 
-    /// Where in the group's data, in bytes.
+    /// Offset in the group's data, in bytes.
     pub const fn from(&self) -> usize {
         self.from as usize
     }
 
-    /// Bytes.
+    /// Length in bytes.
     pub const fn len(&self) -> usize {
         self.len as usize
     }
 
-    /// The same as a range.
+    /// The byte range in the group's data.
     pub const fn range(&self) -> Range<usize> {
         self.from()..self.from() + self.len()
     }
@@ -90,34 +89,36 @@ enum Entry {
         taken: usize,
     },
     Coming(Notify),
-    /// Of a stream: all of it was read, and it went.
+    /// A segment of a stream that was read completely and then dropped.
     Read,
 }
 
-/// Pieces, least recently used first out.
+/// An LRU cache of segments.
 pub(crate) struct PgCache {
     pool: BufPool,
-    /// Limit of the memory that they take, which is more than what is in them.
+    /// Limit on the memory that entries occupy, which exceeds the data they hold.
     limit_bytes: u64,
     used_bytes: Cell<u64>,
     used_bytes_max: Cell<u64>,
     stamp: Cell<u64>,
     page: Cell<u64>,
     entries: RefCell<FxHashMap<Key, Entry>>,
-    /// By stamp, also those that have got a later one, or are gone.
+    /// The LRU queue, by stamp. It includes stale stamps of entries that were used again or
+    /// dropped.
     order: RefCell<VecDeque<(u64, Key)>>,
-    /// Those of which it is remembered that they were read, the latest last.
+    /// Keys of the consumed segments that are remembered, newest last.
     read: RefCell<VecDeque<Key>>,
 }
 
-/// Somebody fetches a piece. Dropped without [`Fetching::done`], others fetch it themselves.
+/// Marks an entry as being fetched. If it is dropped without [`FetchGuard::done`], the waiters
+/// fetch the entry themselves.
 pub(crate) struct Fetching {
     cache: Rc<PgCache>,
     key: Key,
 }
 
 impl PgCache {
-    /// Pieces in buffers of `pool`.
+    /// Creates a cache whose buffers come from `pool`.
     pub fn new(pool: BufPool, limit_bytes: u64) -> Rc<Self> {
         Rc::new(Self {
             pool,
@@ -132,19 +133,19 @@ impl PgCache {
         })
     }
 
-    /// A number that no page of a map has had.
+    /// Allocates a unique number for a map page.
     pub fn next_page(&self) -> u64 {
         self.page.replace(self.page.get() + 1)
     }
 
-    /// The latest stamp from now on is this piece's.
+    /// Marks the entry as most recently used and returns its new stamp.
     fn stamp(&self, key: Key) -> u64 {
         self.stamp.set(self.stamp.get() + 1);
         self.order.borrow_mut().push_back((self.stamp.get(), key));
         self.stamp.get()
     }
 
-    /// Forgets stamps that count no more, once they are most of all.
+    /// Drops stale stamps once they make up most of the LRU queue.
     fn tidy(&self, entries: &FxHashMap<Key, Entry>) {
         let mut order = self.order.borrow_mut();
         if order.len() > STAMPS_MIN.max(2 * entries.len()) {
@@ -152,7 +153,7 @@ impl PgCache {
         }
     }
 
-    /// The piece, if it is here.
+    /// Returns the entry if it is cached.
     pub fn peek(&self, key: Key) -> Option<Rc<Vec<Piece>>> {
         let mut entries = self.entries.borrow_mut();
         let Some(Entry::Here { pieces, stamp, .. }) = entries.get_mut(&key) else { return None };
@@ -162,12 +163,12 @@ impl PgCache {
         Some(pieces)
     }
 
-    /// True if the piece is here or on its way.
+    /// True if the entry is cached or being fetched.
     pub fn knows(&self, key: Key) -> bool {
         matches!(self.entries.borrow().get(&key), Some(Entry::Here { .. } | Entry::Coming(_)))
     }
 
-    /// Who fetches the piece, if it is on its way.
+    /// If the entry is being fetched, returns the notifier that signals completion.
     pub fn coming(&self, key: Key) -> Option<Notify> {
         match self.entries.borrow().get(&key)? {
             Entry::Coming(notify) => Some(notify.clone()),
@@ -175,12 +176,13 @@ impl PgCache {
         }
     }
 
-    /// The caller fetches the piece, unless it is here or on its way.
+    /// Makes the caller responsible for fetching the entry, unless it is cached or being fetched.
     pub fn claim(self: &Rc<Self>, key: Key) -> Option<Fetching> {
         (self.peek(key).is_none() && !self.knows(key)).then(|| self.begin(key))
     }
 
-    /// The piece, once it has come; where nobody brings it, the caller does.
+    /// Waits for any fetch in flight and returns the entry. If it is not cached then, the caller
+    /// must fetch it.
     pub async fn get_or_claim(self: &Rc<Self>, key: Key) -> Result<Rc<Vec<Piece>>, Fetching> {
         while let Some(coming) = self.coming(key) {
             coming.notified().await;
@@ -193,14 +195,14 @@ impl PgCache {
         Fetching { cache: self.clone(), key }
     }
 
-    /// True for what is read through rather than kept: of so much, nothing would be here any more when it
-    /// is read again.
+    /// True if a file is streamed rather than cached. It is so large that its data would be evicted
+    /// before it is read again.
     pub const fn is_stream(&self, file_bytes: u64) -> bool {
         file_bytes > self.limit_bytes
     }
 
-    /// So many bytes of a piece of a stream were read. It goes with the last of them: its memory, which
-    /// the processor still has at hand, takes what is fetched next.
+    /// Records that `len` bytes of a stream's segment were read. The segment is dropped after its
+    /// last byte, so that the next fetch reuses memory that is still in the CPU cache.
     pub fn took(&self, key: Key, len: usize) {
         let mut entries = self.entries.borrow_mut();
         let Some(entry) = entries.get_mut(&key) else { return };
@@ -213,7 +215,8 @@ impl PgCache {
         *entry = Entry::Read;
         let mut read = self.read.borrow_mut();
         read.push_back(key);
-        // No more than the shortest stream has: who begins anew is not too late.
+        // Remember no more segments than the shortest stream has, so that a second pass gets
+        // readahead.
         if read.len() as u64 > READ_REMEMBERED.min(self.limit_bytes / SEGMENT_BYTES as u64)
             && let Some(old) = read.pop_front()
             && matches!(entries.get(&old), Some(Entry::Read))
@@ -222,17 +225,17 @@ impl PgCache {
         }
     }
 
-    /// True if all of a piece was read just now: who wanted it ahead of that has come too late.
+    /// True if the segment was consumed recently. Readahead for it would come too late.
     pub fn was_read(&self, key: Key) -> bool {
         matches!(self.entries.borrow().get(&key), Some(Entry::Read))
     }
 
-    /// The most that was kept.
+    /// Peak memory use, in bytes.
     pub fn used_bytes_max(&self) -> u64 {
         self.used_bytes_max.get()
     }
 
-    /// Gives up the least recently used piece. False if there is none.
+    /// Evicts the least recently used entry. Returns false if the cache is empty.
     pub fn evict(&self) -> bool {
         let (mut entries, mut order) = (self.entries.borrow_mut(), self.order.borrow_mut());
         while let Some((stamp, key)) = order.pop_front() {
@@ -247,20 +250,21 @@ impl PgCache {
     }
 }
 
-/// True if the piece is here, and was not used since it got this stamp.
+/// True if the entry is cached and has not been used since it got this stamp.
 fn has_stamp(entries: &FxHashMap<Key, Entry>, key: Key, wanted: u64) -> bool {
     matches!(entries.get(&key), Some(Entry::Here { stamp, .. }) if *stamp == wanted)
 }
 
 impl Fetching {
-    /// It is here. It is not kept while somebody waits for memory, who has seen everything go that
-    /// was kept before: nobody would give it up again for them.
+    /// Completes the fetch. The data is not cached while a task waits for pool memory. That task
+    /// has already evicted everything, and nothing would evict this entry for it.
     pub fn done(self, pieces: &Rc<Vec<Piece>>) {
         let bytes = pieces.iter().map(|p| p.bytes.slab_bytes() as u64).sum();
         self.done_with_share(pieces, bytes);
     }
 
-    /// The same for pieces that take `bytes` of memory, as their share of what they lie in.
+    /// Like [`Self::done`], for data that shares its buffers with other entries. `bytes` is its
+    /// share.
     pub fn done_with_share(self, pieces: &Rc<Vec<Piece>>, bytes: u64) {
         let cache = self.cache.clone();
         if cache.pool.is_waited_for() {

@@ -1,14 +1,14 @@
-//! Open files that are read in turns share the cache. Without that, what is fetched ahead for one pushes out
-//! what the others have not read yet. Files that are open and not read take nothing.
+//! Divides the read cache among open files whose reads are interleaved. Otherwise readahead for one
+//! file would evict data that the others have not read yet. Idle files get no share.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 
-/// More readers than this count as this many.
+/// Maximum number of readers that are tracked.
 const READERS_MAX: usize = 512;
 
-/// Who has read in some order, the last one first.
+/// The sequential and strided readers, most recent first.
 pub(crate) struct Readers<T>(RefCell<VecDeque<Weak<T>>>);
 
 impl<T> Readers<T> {
@@ -16,7 +16,8 @@ impl<T> Readers<T> {
         Self(RefCell::new(VecDeque::new()))
     }
 
-    /// `reader` reads. Returns how many others have since it last did, and are still there.
+    /// Records a read by `reader`. Returns the number of other live readers that have read since
+    /// its last read.
     pub fn next(&self, reader: &Rc<T>) -> usize {
         let mut readers = self.0.borrow_mut();
         let mut others = 0;
@@ -36,17 +37,18 @@ impl<T> Readers<T> {
     }
 }
 
-/// About how many others are read between two reads of one file.
+/// A moving average of the number of other files that are read between two reads of one file.
 #[derive(Default)]
 pub(crate) struct Turns(Option<u64>);
 
 impl Turns {
-    /// So many there were this time. The first time says nothing, and one long pause is no crowd.
+    /// Adds a sample. The first sample is ignored, and growth is capped so that one long pause has
+    /// little effect.
     pub fn take(&mut self, others: usize) {
         self.0 = Some(self.0.map_or(0, |mean| mean.midpoint((others as u64).min(4 * (mean + 1)))));
     }
 
-    /// This one's part of the cache, if there are others.
+    /// This file's share of the cache, or `None` if it has the cache to itself.
     pub fn share(&self, cache_bytes: u64) -> Option<u64> {
         self.0.filter(|others| *others > 0).map(|others| cache_bytes / (others + 1))
     }

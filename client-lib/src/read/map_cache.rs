@@ -1,4 +1,5 @@
-//! Fragment maps as fetched, kept for at most a second.
+//! The fragment map cache. Pages are fetched on demand and used for at most `map_age_max`, one
+//! second by default.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -12,17 +13,19 @@ use bb_runtime::sync::Notify;
 
 use crate::inode::Node;
 
-/// Pages of one file that are kept at the most: more than read-ahead needs where each record takes one.
+/// Maximum cached pages per file. This exceeds what readahead needs when each record is in a
+/// different page.
 const PAGES_MAX: usize = 256;
-/// And fragments in them.
+/// Maximum cached fragments per file.
 const FRAGMENTS_MAX: usize = 64 << 10;
-/// Fragments that one who reads at random wants to be told at a time: with fewer, less of the map would be kept.
+/// Target number of fragments per page for random reads. With fewer, the page limit would cache
+/// less of the map.
 const PAGE_FRAGMENTS: u64 = (FRAGMENTS_MAX / PAGES_MAX) as u64;
 
-/// A group as a fragment map names it.
+/// A parity group as listed in a fragment map, with the permission to read it.
 pub(crate) struct Granted {
     pub descriptor: PgDescriptor,
-    /// What permits to read its blocks, where users are proven.
+    /// The permission to read its blocks, if authentication is on.
     pub permission: Permission,
 }
 
@@ -35,26 +38,27 @@ impl std::ops::Deref for Granted {
 }
 
 impl Granted {
-    /// What requests for the group's blocks carry.
+    /// The capability for requests to the group's blocks.
     pub fn capability(&self, file: &Capability) -> Capability {
         Capability { signature: self.permission.unwrap_or(file.signature), ..*file }
     }
 }
 
-/// What a partition said of a piece of a file.
+/// The fragment map of one range of a file, as returned by its partition.
 pub(crate) struct MapPage {
     pub range: Range<u64>,
-    /// Sorted by offset, with the group that each lies in.
+    /// The fragments, sorted by offset, each with its parity group.
     pub fragments: Vec<(Fragment, Rc<Granted>)>,
     /// Uncovered bytes from here on are zeros.
     pub zeros_from: u64,
     pub fetched: Instant,
-    /// Under which the bytes of its gaps are kept, once any were read.
+    /// The number under which the read cache keys the data of this page's gaps. Assigned on first
+    /// use.
     pub number: OnceCell<u64>,
 }
 
 impl MapPage {
-    /// Without fragments.
+    /// A page without fragments.
     pub const fn new(range: Range<u64>, fetched: Instant) -> Self {
         Self {
             range,
@@ -66,19 +70,21 @@ impl MapPage {
     }
 }
 
-/// Pages by their start.
+/// The cached pages of one file, by start offset.
 #[derive(Default)]
 pub(crate) struct MapPages {
     pages: BTreeMap<u64, Rc<MapPage>>,
-    /// Rises when what is under way must not be kept: its answer may be older than a commit.
+    /// Increases on invalidation. The reply to a lookup from an earlier generation may predate a
+    /// commit and must not be cached.
     generation: u64,
-    /// What is asked for now, in which generation, and who waits for it.
+    /// Lookups in flight: the range, the generation, and the notifier for waiters.
     asked: Vec<(Range<u64>, u64, Notify)>,
-    /// Bytes of the file for each fragment in the last page, if it had enough of them to say.
+    /// Mean file bytes per fragment in the last page, if it had enough fragments for an estimate.
     fragment_bytes: Option<u64>,
 }
 
-/// A question for a page. Once it is dropped, others ask for themselves where the page is not there.
+/// Marks a lookup as in flight. Once it is dropped, waiters send their own lookup if the page is
+/// still not cached.
 pub(crate) struct Asking {
     node: Rc<Node>,
     range: Range<u64>,
@@ -107,7 +113,7 @@ impl Drop for Asking {
 }
 
 impl MapPages {
-    /// Somebody asks for `at` already: when that has ended, the page may be here.
+    /// If a lookup that covers `at` is in flight, returns a future that completes when it ends.
     pub fn coming(&self, at: u64) -> Option<impl Future<Output = ()> + use<>> {
         let fits = |(range, generation, _): &&(Range<u64>, u64, Notify)| {
             range.contains(&at) && *generation == self.generation
@@ -115,20 +121,20 @@ impl MapPages {
         self.asked.iter().find(fits).map(|(_, _, ended)| ended.notified())
     }
 
-    /// The page that tells of `at`, if there is one that is new enough.
+    /// The cached page that covers `at`, unless it has expired.
     pub fn get(&self, at: u64, now: Instant, age_max: Duration) -> Option<Rc<MapPage>> {
         let (_, page) = self.pages.range(..=at).next_back()?;
         (at < page.range.end && now.since(page.fetched) < age_max).then(|| page.clone())
     }
 
-    /// How much of the map to ask for around a read of `len` bytes at a random place: `most`, a power of two, or
-    /// a smaller one where fragments lie close.
+    /// The size of the map page to request for a random read of `len` bytes. It is `most`, a power
+    /// of two, or a smaller power of two if fragments are dense.
     pub fn piece_bytes(&self, len: u64, most: u64) -> u64 {
         let enough = |bytes: u64| bytes.saturating_mul(PAGE_FRAGMENTS).max(len).min(most);
         self.fragment_bytes.map_or(most, |bytes| enough(bytes).next_power_of_two())
     }
 
-    /// Keeps a page that is known to be newer than all commits of this client.
+    /// Caches a page that is known to be newer than all commits of this client.
     pub fn put_new(&mut self, page: &Rc<MapPage>) {
         self.put(page, self.generation);
     }
@@ -149,19 +155,19 @@ impl MapPages {
         self.pages.insert(page.range.start, page.clone());
     }
 
-    /// The group that the same session wrote next, as far as these pages name it.
+    /// The next group that the same session wrote, among those in the cached pages.
     pub fn group_after(&self, pg: PgId) -> Option<Rc<Granted>> {
         let groups = self.pages.values().flat_map(|page| &page.fragments).map(|(_, group)| group);
         let later = |group: &&Rc<Granted>| is_later(group.pg, pg);
         groups.filter(later).min_by_key(|group| group.pg.sequence).cloned()
     }
 
-    /// How often everything was forgotten.
+    /// The number of invalidations so far.
     pub const fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Forgets everything.
+    /// Drops all pages and starts a new generation.
     pub fn forget(&mut self) {
         self.generation += 1;
         self.pages.clear();

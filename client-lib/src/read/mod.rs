@@ -1,5 +1,6 @@
-//! Reading: what is still here, then the fragment map, then parity groups and the backing file
-//! system, all pieces in parallel.
+//! The read path. A read first copies locally buffered writes, then looks up the rest in the
+//! fragment map, and fetches all extents in parallel from parity groups and the backing file
+//! system.
 
 pub(crate) mod amplification;
 pub(crate) mod cache;
@@ -37,14 +38,14 @@ use map_cache::{Asking, Granted, MapPage};
 use read_through::fill_gaps;
 use readahead::{Order, Reach};
 
-/// How often a map that turns out to be out of date is fetched again.
+/// Maximum attempts of a read whose fragment map turns out to be stale.
 const STALE_TRIES: u32 = 16;
-/// Groups smaller than this are fetched whole: the next read wants the rest.
+/// Groups up to this size are fetched whole, because the next read is likely to want the rest.
 pub(crate) const WHOLE_BYTES_MAX: u64 = 64 << 10;
-/// So many spots are a piece of the map.
+/// A narrow map lookup covers `map_piece_bytes` divided by this.
 const SPOTS: u64 = 4;
 
-/// Where a piece of a read comes from.
+/// Where the data of an extent comes from.
 #[derive(Clone)]
 pub(crate) enum Source {
     Group {
@@ -56,7 +57,7 @@ pub(crate) enum Source {
     Zeros,
 }
 
-/// A piece of a read.
+/// One extent of a read, with its source.
 #[derive(Clone)]
 pub(crate) struct Plan {
     pub range: Range<u64>,
@@ -64,13 +65,13 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// True if it is read through.
+    /// True if the extent is read through from the backing file system.
     pub const fn is_gap(&self) -> bool {
         matches!(self.source, Source::Backing(_))
     }
 }
 
-/// What came for a piece.
+/// The data fetched for an extent.
 enum Got {
     Pieces(usize, Vec<Piece>),
     Gaps(bb_runtime::Buf),
@@ -82,10 +83,10 @@ pub(crate) fn index(n: u64) -> usize {
 }
 
 impl Inner {
-    /// Fills `out` with the bytes of `range`, which lies within the file.
+    /// Fills `out` with the bytes of `range`, which must be within the file.
     ///
-    /// A small read at a random place is one request, most often: it takes little memory, and what
-    /// others take is made when it comes to that.
+    /// A small random read usually takes one request. Its future stays small, and the general path
+    /// is allocated only when needed.
     pub fn read<'a>(
         self: &'a Rc<Self>,
         file: &'a File,
@@ -104,8 +105,8 @@ impl Inner {
         }
     }
 
-    /// Where a small read finds all that it wants, if that is in one group, known, and not here or on
-    /// its way; with the permit that it must have.
+    /// Plans a fast-path read and acquires its permit. The range must be in one fragment of a
+    /// cached map page, and its data must not be cached or in flight.
     fn spot(&self, node: &Node, range: &Range<u64>) -> Option<(Plan, Permit)> {
         if !node.has_all_written() {
             return None;
@@ -128,12 +129,12 @@ impl Inner {
         Some((plan, permit))
     }
 
-    /// False if it takes more than that.
+    /// Runs a fast-path read. Returns false if the general path is needed.
     async fn read_spot(self: &Rc<Self>, file: &File, plan: &Plan, out: &mut [u8]) -> bool {
         let Source::Group { descriptor, pg_offset } = &plan.source else { return false };
         let capability = self.capability_of(&file.node, &file.opened.capability.get());
         let capability = descriptor.capability(&capability);
-        // Pinned where it is: one that is moved before it is waited for takes its memory twice.
+        // Pin in place: a future that is moved before it is awaited takes its space twice.
         let got = pin!(self.io.fetch_at_once(&capability, descriptor, *pg_offset, out.len()));
         let Some(got) = got.as_pin_mut() else { return false };
         self.follow_writing(file, std::slice::from_ref(plan));
@@ -142,7 +143,7 @@ impl Inner {
         true
     }
 
-    /// The same of any read.
+    /// The general read path.
     async fn read_pieces(
         self: &Rc<Self>,
         file: &File,
@@ -151,7 +152,8 @@ impl Inner {
         (order, reach): (Order, Reach),
     ) -> Result<()> {
         let node = &file.node;
-        // First: what leaves the overlay later is in a map that is fetched later.
+        // Apply the overlay before fetching the map. Data that leaves the overlay afterwards is in
+        // that map.
         let mut holes = node.overlay(&range, out);
         let mut confirm = None;
         for attempt in 0..STALE_TRIES {
@@ -168,7 +170,8 @@ impl Inner {
                 Err(Failed::Stale(descriptor)) => {
                     node.maps.borrow_mut().forget();
                     if attempt > 0 {
-                        // The map names it again: home knows whether it is to be believed.
+                        // The new map still lists the group, so ask its home partition to confirm
+                        // the descriptor.
                         confirm = self.ask_home(&descriptor).await?;
                         self.link.back_off(attempt).await;
                     }
@@ -185,7 +188,7 @@ impl Inner {
         Err(Error::Lost("the fragment map names blocks that nobody holds".into()))
     }
 
-    /// Where the bytes of a range are.
+    /// Resolves a range into extents and appends them to `plans`.
     pub async fn plan(
         self: &Rc<Self>,
         node: &Rc<Node>,
@@ -264,7 +267,7 @@ impl Inner {
             partition_of(node.fid, node.region_of(start), self.link.map().partition_count());
         let mut from = start;
         while from < end {
-            // Another session's capability may have come since the read began.
+            // The session may have been replaced since the read began.
             let capability = self.capability_of(node, capability);
             let body = Lookup {
                 capability: (&capability).into(),
@@ -280,7 +283,7 @@ impl Inner {
             };
             from = add_reply(&mut page, &answer.body, from)?;
         }
-        // The next page begins where this one ends, or it would push it out.
+        // End on a page boundary. Otherwise the next page would overlap this one and evict it.
         let told = from.min((start | (region_bytes - 1)).saturating_add(1));
         page.range.end = end.max(told & !(piece_bytes - 1));
         let page = Rc::new(page);
@@ -288,8 +291,8 @@ impl Inner {
         Ok(page)
     }
 
-    /// Keeps what a server has told of a small file with its open, to what was asked at `asked`. What
-    /// cannot be read is asked for when it is wanted.
+    /// Caches the map and data of a small file from the reply to an open sent at `sent_at`.
+    /// Anything that fails to decode is fetched on demand later.
     pub fn keep_start(&self, node: &Node, start: &FileStart, asked: Instant) {
         let mut page = MapPage::new(0..0, asked);
         let Ok(end) = add_reply(&mut page, &start.fragments, 0) else { return };
@@ -351,7 +354,7 @@ impl Inner {
                 }
             }
         };
-        // A small read is one piece, and waits for nothing else.
+        // A small read is a single extent and needs no concurrency.
         if parts.len() == 1
             && let Some(part) = parts.pop()
         {
@@ -366,7 +369,7 @@ impl Inner {
         Ok(())
     }
 
-    /// The pieces that are fetched, but for gaps, each with the order in which its neighbours are read.
+    /// The extents to fetch, excluding gaps, each with the access pattern that applies to it.
     fn parts_of(&self, plans: &[Plan], order: Order) -> Vec<(Plan, Order)> {
         let covered = plans.iter().filter(|plan| !plan.is_gap());
         if order == Order::Scattered
@@ -374,7 +377,7 @@ impl Inner {
         {
             return covered.map(|plan| (plan.clone(), Order::Scattered)).collect();
         }
-        // Several pieces of one group, as of a file in small writes, come in whole segments: once.
+        // Fetch several extents of one group, as in a file of small writes, once in whole segments.
         let mut pieces: BTreeMap<PgId, u32> = BTreeMap::new();
         let group = |plan: &Plan| match &plan.source {
             Source::Group { descriptor, .. } if plans.len() > 1 => Some(descriptor.pg),
@@ -397,7 +400,7 @@ impl Inner {
         parts
     }
 
-    /// A part of a stream was read.
+    /// Marks an extent of a stream as consumed in the read cache.
     fn took(&self, plan: &Plan, order: Order) {
         let Source::Group { descriptor, pg_offset } = &plan.source else { return };
         let len = index(plan.range.end - plan.range.start);
@@ -414,7 +417,8 @@ impl Inner {
         }
     }
 
-    /// Memory that a piece may take: whole segments on both ends, or the one that it lies in.
+    /// The memory that an extent may need: the segment that contains it, or its length plus a
+    /// segment at each end.
     fn share_of(&self, plan: &Plan, order: Order) -> u64 {
         #[cfg(feature = "planted")]
         if self.planted(crate::Planted::HoldAndWait) {
@@ -465,7 +469,7 @@ impl Inner {
         }
     }
 
-    /// Bytes of a group: from the cache, else fetched, as the order of reads wants it.
+    /// Reads a range of a group from the cache, or fetches it as the access pattern dictates.
     async fn group(
         self: &Rc<Self>,
         capability: &Capability,
@@ -480,7 +484,8 @@ impl Inner {
         if let Some(here) = here {
             return Ok(here.iter().flat_map(|pieces| pieces.iter().cloned()).collect());
         }
-        // Of a large read without order, pieces would be held while others are waited for.
+        // Only for a single segment: a large random read would hold some segments while waiting for
+        // others.
         let one = order == Order::Strided || segments.clone().nth(1).is_none();
         let coming = || one && segments.clone().all(|key| self.cache.knows(key));
         if order == Order::Sequential || coming() {
@@ -498,7 +503,7 @@ impl Inner {
             if let Some(pieces) = self.pages_ahead(pages.clone()).await {
                 return Ok(pieces);
             }
-            // Who reads less than a page will want the rest of it.
+            // Cache the page: a caller that reads less than a page is likely to want the rest.
             keep = pages.next().filter(|_| pages.next().is_none());
         }
         if let Some(key) = keep {
@@ -509,7 +514,7 @@ impl Inner {
         Ok(pieces)
     }
 
-    /// A piece of a group: kept, on its way already, or fetched and kept.
+    /// Returns a range of a group through the cache: a hit, a fetch in flight, or a new fetch.
     pub async fn kept(
         self: &Rc<Self>,
         capability: &Capability,
@@ -531,9 +536,9 @@ impl Inner {
         Ok(pieces)
     }
 
-    /// True if segments lie in one block each, and memory for those of all blocks can be had several
-    /// times over: nobody who waits for memory holds any, but who takes more than he must may keep
-    /// them waiting.
+    /// True if each segment is within one block, and the pool has several times the memory for one
+    /// segment of every block. No waiter holds memory, but a read that takes more than it needs
+    /// could delay the waiters.
     fn has_room_for_all(&self, descriptor: &PgDescriptor) -> bool {
         let PgBody::Blocks { block_log2, members, .. } = &descriptor.body else { return false };
         let stats = self.link.pool().stats();
@@ -542,9 +547,9 @@ impl Inner {
             && free / 4 >= (members.len() * SEGMENT_BYTES) as u64
     }
 
-    /// A segment of a group in which a data block is out of reach: with those beside it in the other
-    /// blocks, which it takes to compute the one that is missing, and which are wanted as well by who
-    /// reads in order. So each is fetched once.
+    /// Reads a segment of a degraded group together with the same range of the other data blocks.
+    /// Reconstruction needs those anyway, and a sequential reader wants them too, so each is
+    /// fetched only once.
     async fn kept_across(
         self: &Rc<Self>,
         capability: &Capability,
@@ -576,7 +581,8 @@ impl Inner {
         Ok(mine)
     }
 
-    /// The descriptor as home has it, if the group is committed; else the next map will not name it.
+    /// Returns the home partition's descriptor if the group is committed. If it is not, the next
+    /// fragment map will not list it.
     async fn ask_home(self: &Rc<Self>, stale: &PgDescriptor) -> Result<Option<PgDescriptor>> {
         let body = PgStatus { pgs: vec![stale.pg.into()], settle: false };
         let ask = Ask::new(Kind::PgStatus, meta::encode(&body));
@@ -589,7 +595,7 @@ impl Inner {
     }
 }
 
-/// Bytes that no fragment covers.
+/// Plans a range that no fragment covers.
 fn plan_gap(page: &Rc<MapPage>, gap: Range<u64>, plans: &mut Vec<Plan>) {
     let zeros = page.zeros_from.clamp(gap.start, gap.end);
     if gap.start < zeros {
@@ -600,8 +606,8 @@ fn plan_gap(page: &Rc<MapPage>, gap: Range<u64>, plans: &mut Vec<Plan>) {
     }
 }
 
-/// True if a piece goes on where the last one ends, in the file and in its group: one piece, that a
-/// border of pages of the map has cut. The last one then covers it, too.
+/// Extends the last extent if `range` follows it in both the file and the group, which happens when
+/// a map page boundary splits a fragment. Returns true if it did.
 fn continue_with(last: &mut Plan, range: &Range<u64>, group: &Granted, pg_offset: usize) -> bool {
     let Plan { range: before, source } = last;
     let Source::Group { descriptor, pg_offset: from } = source else { return false };
@@ -624,8 +630,8 @@ pub(crate) fn segments(
         .map(move |segment| Key::segment(pg, segment * SEGMENT_BYTES, data_bytes))
 }
 
-/// Adds a piece; one that comes in whole segments as one for each, so that none of them is held
-/// while another is waited for: its memory may be what that other one waits for (rule 14).
+/// Adds an extent to `parts`. An extent that is read in whole segments is split per segment, so
+/// that no segment is held while another waits for memory (invariant 14, no deadlock when full).
 fn split(plan: &Plan, order: Order, parts: &mut Vec<(Plan, Order)>) {
     let (mut at, end) = (plan.range.start, plan.range.end);
     match &plan.source {
@@ -644,7 +650,7 @@ fn split(plan: &Plan, order: Order, parts: &mut Vec<(Plan, Order)>) {
     }
 }
 
-/// Why a piece did not come.
+/// Why an extent could not be fetched.
 enum Failed {
     Stale(Box<PgDescriptor>),
     Session(bb_proto::SessionId, Error),
@@ -680,14 +686,14 @@ fn decode_descriptor(bytes: &[u8]) -> Result<PgDescriptor> {
     descriptor.map_err(|error| Error::Protocol(error.to_string()))
 }
 
-/// Adds an answer to a page; where to ask on.
+/// Adds a lookup reply to a page. Returns the offset at which to continue.
 fn add_reply(page: &mut MapPage, body: &[u8], from: u64) -> Result<u64> {
     let bad = |what: &str| Error::Protocol(format!("fragment map: {what}"));
     let reply = LookupReply::decode(body).map_err(|error| bad(&error.to_string()))?;
     if reply.end <= from {
         return Err(bad("no progress"));
     }
-    // Within an answer they are sorted; one after the other, only if each keeps to its range.
+    // Each reply is sorted. Consecutive replies are sorted only if each stays within its range.
     let covered = page.fragments.last().map_or(from, |(last, _)| last.end().max(from));
     if reply.fragments.first().is_some_and(|(first, _)| first.offset < covered) {
         return Err(bad("not what was asked for"));

@@ -1,7 +1,8 @@
-//! Bytes that no fragment covers, which a server reads through from the backing file system.
+//! Read-through: a server reads the ranges that no fragment covers from the backing file system.
 //!
-//! Unlike those of groups they change. So what is kept of them belongs to the page of the fragment map that had
-//! no fragment for them: it is newer than that page, and nobody finds it once the page is gone (decision 26).
+//! Unlike parity groups, this data can change. Cached data is therefore tied to the fragment map
+//! page that showed the gap. It is newer than that page, and unreachable once the page is dropped
+//! (decision 26).
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -23,17 +24,19 @@ use crate::error::{Error, Result};
 use crate::inode::Node;
 use crate::rpc::Ask;
 
-/// Gaps with at most so much between them are read at once: a request costs as much as reading that.
+/// Gaps at most this far apart are read with one request. A request costs about as much as reading
+/// this many bytes.
 const BETWEEN_BYTES_MAX: u64 = 64 << 10;
 const SEGMENT: u64 = SEGMENT_BYTES as u64;
 
-/// True for a read that fills a request by itself: segments, and keeping them, would only cost more.
+/// True for a read that fills a request by itself. Splitting it into cached segments would only add
+/// cost.
 pub(crate) const fn is_large(read: &Range<u64>) -> bool {
     read.end - read.start >= PAYLOAD_BYTES_MAX as u64
 }
 
 impl Inner {
-    /// What is asked for to fill the gaps of a read, and in which way.
+    /// The requests that fill the gaps of a read, each with its access pattern.
     pub fn parts_through(
         &self,
         node: &Node,
@@ -42,7 +45,7 @@ impl Inner {
         order: Order,
     ) -> Vec<(Plan, Order)> {
         join_gaps(plans, |page, gap| {
-            // Who writes between his reads, or reads once, has no use for more than he asks for.
+            // A caller that reads once, or writes between reads, gains nothing from extra data.
             let is_first = page.number.get().is_none();
             let segment = kept_range(node, gap, Order::Sequential);
             match order {
@@ -54,7 +57,7 @@ impl Inner {
         })
     }
 
-    /// The bytes of one such part.
+    /// Fetches the data of one such request.
     pub async fn fetch_through(
         &self,
         node: &Node,
@@ -72,7 +75,7 @@ impl Inner {
                     self.cache.took(key, wanted.len());
                     return Ok(bytes.slice(wanted));
                 }
-                // What can't be read may lie beside what is wanted.
+                // The unreadable bytes may be outside the wanted range.
                 Err(error) if kept != *range && is_of_bytes(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -80,8 +83,8 @@ impl Inner {
         self.read_through(node, capability, range).await
     }
 
-    /// Fetches the gaps among `plans` for who will read them in this order, and has asked for all below
-    /// `reached` himself: he may overtake this.
+    /// Prefetches the gaps in `plans` for a reader with this access pattern. The reader may
+    /// overtake the prefetch, so ranges below `reached` are skipped.
     pub async fn read_through_ahead(
         &self,
         node: &Node,
@@ -101,12 +104,13 @@ impl Inner {
             if range.end <= reached() || self.cache.knows(key) {
                 return;
             }
-            // A backing file system may hang for long: others keep their memory (rule 14).
+            // The backing file system may hang, so limit the memory tied up here (invariant 14, no
+            // deadlock when full).
             let Some(_permit) = self.passing.try_acquire(SEGMENT.max(key.len() as u64)) else {
                 return;
             };
             self.link.count(|counters| counters.read_ahead += 1);
-            // Who reads it meets its errors.
+            // Ignore errors: the reader gets them when it reads the range.
             let _ = self.kept_through(node, capability, key, &range).await;
         };
         stream::iter(wanted).for_each_concurrent(AHEAD_PARALLEL, fetch).await;
@@ -116,7 +120,7 @@ impl Inner {
         Key::backing(*page.number.get_or_init(|| self.cache.next_page()), range)
     }
 
-    /// Kept, on its way already, or fetched and kept.
+    /// Returns a range through the cache: a hit, a fetch in flight, or a new fetch.
     async fn kept_through(
         &self,
         node: &Node,
@@ -133,7 +137,7 @@ impl Inner {
         Ok(bytes)
     }
 
-    /// All of a range, which lies in one region: zeros where the file ends before.
+    /// Reads a whole range within one region. Bytes past the end of the backing file are zeros.
     async fn read_through(
         &self,
         node: &Node,
@@ -153,7 +157,7 @@ impl Inner {
             let payload = payload
                 .ok_or_else(|| Error::Protocol("not the bytes that were asked for".into()))?;
             let reply: ReadThroughReply = meta::decode(&answer.body)?;
-            // Unlike blocks, these bytes have no checksum but this one.
+            // Unlike blocks, this data has no other checksum.
             if reply.crc == crc32c(&payload) {
                 return Ok(payload.freeze());
             }
@@ -167,12 +171,13 @@ impl Inner {
     }
 }
 
-/// True for what a file system says of bytes that it can't read.
+/// True for the error that a file system returns for unreadable data.
 const fn is_of_bytes(error: &Error) -> bool {
     matches!(error, Error::Errno { errno: libc::EIO, .. })
 }
 
-/// What is fetched and kept for a range: in order, the segment in which it begins, up to the end of the file.
+/// The range to fetch and cache. For sequential reads it is the segment in which `range` starts,
+/// clipped to the file size.
 fn kept_range(node: &Node, range: &Range<u64>, order: Order) -> Range<u64> {
     if order != Order::Sequential {
         return range.clone();
@@ -181,8 +186,8 @@ fn kept_range(node: &Node, range: &Range<u64>, order: Order) -> Range<u64> {
     start..(start + SEGMENT).min(node.size().max(range.end))
 }
 
-/// The gaps among `plans`, in a part for each request: those that lie close are one, with the fragments between
-/// them. `order_of` is asked at the first gap of each page.
+/// Groups the gaps in `plans` into requests. Nearby gaps are merged, including the fragments
+/// between them. `order_of` is called for the first gap of each page.
 fn join_gaps(
     plans: &[Plan],
     order_of: impl Fn(&MapPage, &Range<u64>) -> Order,
@@ -221,7 +226,8 @@ fn join_gaps(
     parts
 }
 
-/// Copies `bytes` to `to`, which are both those of `part` of the file, where `plans` (sorted) have gaps.
+/// Copies `bytes` to `to` wherever the sorted `plans` have gaps. Both slices correspond to the file
+/// range `part`.
 pub(crate) fn fill_gaps(plans: &[Plan], part: &Range<u64>, bytes: &[u8], to: &mut [u8]) {
     let first = plans.partition_point(|plan| plan.range.end <= part.start);
     let within = plans[first..].iter().take_while(|plan| plan.range.start < part.end);

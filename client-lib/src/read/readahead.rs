@@ -1,4 +1,5 @@
-//! Read-ahead: in the order of the file, at even distances in it, and in the order of writing.
+//! Readahead for three access patterns: sequential, strided, and following the order in which the
+//! file was written.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -20,74 +21,76 @@ use super::{Plan, Source, index, segments};
 use crate::client::Inner;
 use crate::file::File;
 
-/// First window of read-ahead, in bytes; doubles with each turn.
+/// Initial readahead window, in bytes. It doubles with each round.
 const AHEAD_BYTES_MIN: u64 = 1 << 20;
-/// First window in the order of writing: who reads by chance in that order twice loses little.
+/// Initial window for write-order readahead. It is small, so that a coincidental match costs
+/// little.
 const GROUP_BYTES_MIN: u64 = SEGMENT_BYTES as u64;
-/// Pieces that read-ahead fetches at a time.
+/// Number of concurrent readahead fetches.
 pub(crate) const AHEAD_PARALLEL: usize = 8;
-/// Reads that one turn looks ahead at the most: at large distances each needs a page of the map. And
-/// for each that there was at this distance, at the most:
+/// Maximum number of strided reads that one round prefetches. With a large stride, each needs its
+/// own map page. `STRIDES_PER_READ` also limits it per read seen at this stride.
 const STRIDES_MAX: u64 = 512;
 const STRIDES_PER_READ: u64 = 8;
 
-/// How a read follows the ones before it, and so how its bytes are best fetched. In any order, what
-/// is on its way in whole segments is waited for.
+/// The access pattern of a read, which determines how its data is fetched. With any pattern, a read
+/// waits for whole segments that are already in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Order {
-    /// Not at all: what was asked for, and nothing is kept.
+    /// Random: fetch only the requested bytes and cache nothing.
     None,
-    /// At an even distance, or with no room for a segment: what was asked for, which may be on its way.
+    /// Constant stride, or too little cache for a segment: fetch only the requested bytes, which
+    /// may already be in flight.
     Strided,
-    /// What lies beside it will be asked for as well: in whole segments.
+    /// Adjacent data will be read too: fetch whole segments.
     Sequential,
-    /// In the order of the file, which is far from that of its groups: what was asked for, whose pages may be
-    /// on their way.
+    /// Sequential in the file but scattered in its groups: fetch only the requested pages, which
+    /// may already be in flight.
     Scattered,
 }
 
-/// What a reader wants to know of the fragment map, beside where his bytes are.
+/// How much of the fragment map to look up beyond the range being read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Reach {
-    /// Nothing: his next read is far off.
+    /// A small page, because the next read is far away.
     Spot,
-    /// What lies around them.
+    /// The surrounding page.
     Piece,
-    /// And what comes behind that.
+    /// The surrounding page and the range that follows it.
     Onward,
 }
 
-/// What an open file's last reads say about the next.
+/// The readahead state of an open file.
 #[derive(Default)]
 pub(crate) struct ReadAhead {
     last: Range<u64>,
-    /// Distance between the starts of the last two reads, and how many more before had it.
+    /// Distance between the starts of the last two reads, and the number of times it has repeated.
     stride: u64,
     even: u64,
     window: u64,
-    /// Fetched or under way is what begins below.
+    /// Everything that starts below this offset is fetched or in flight.
     done: u64,
     running: bool,
-    /// When the last turn began, and in which generation of the map.
+    /// When the last round began, and the map cache's generation at that time.
     turn: Option<(Instant, u64)>,
-    /// What lies at even distances in the file lies side by side in its groups.
+    /// True if the strided records are contiguous in their groups.
     packed: bool,
-    /// Of what was read ahead in the order of the file.
+    /// The read amplification of sequential readahead.
     amplification: Amplification,
     writing: Writing,
     turns: Turns,
 }
 
-/// A reader that follows the order of writing, which is that of bytes in groups.
+/// Detects a reader that follows the write order, which is the order of the data in the groups.
 #[derive(Default)]
 struct Writing {
-    /// Where the last read ended, and whether its group ends there.
+    /// The group and offset at which the last read ended, and whether that is the end of the group.
     at: Option<(PgId, u64, bool)>,
     window: u64,
 }
 
 impl ReadAhead {
-    /// Takes note of a read; what to fetch ahead of the next ones, as ranges of the file.
+    /// Records a read. Returns its access pattern and the file ranges to prefetch.
     fn follow(&mut self, range: &Range<u64>, size: u64, most: u64) -> (Order, Vec<Range<u64>>) {
         let last = std::mem::replace(&mut self.last, range.clone());
         let from_start = range.start == 0 && range.end >= AHEAD_BYTES_MIN.min(size);
@@ -112,30 +115,31 @@ impl ReadAhead {
         (order, self.strided(range, size, most))
     }
 
-    /// For the last read and those that follow it, where a piece of the map has `piece_bytes`.
+    /// The scope of map lookups for the last read and its readahead, given the map page size.
     fn reach(&self, order: Order, piece_bytes: u64) -> Reach {
         match order {
             Order::None => Reach::Piece,
-            // What lies between would be most of the answer.
+            // Most of a larger reply would describe the skipped ranges.
             _ if self.even > 0 && self.stride > 2 * piece_bytes => Reach::Spot,
             _ => Reach::Onward,
         }
     }
 
-    /// A turn begins. True if, at the pace since the last one, its bytes are read while the pages of the map that
-    /// are here now are used: two turns are a window, and these pages may be half as old as they get.
+    /// Starts a round. Returns true if, at the pace since the last round, its data will be read
+    /// before the cached map pages expire. A window is two rounds, and the pages may already be at
+    /// half their maximum age.
     fn is_in_time(&mut self, now: Instant, generation: u64, map_age_max: Duration) -> bool {
         let last = self.turn.replace((now, generation));
         last.is_some_and(|(began, of)| of == generation && now.since(began) < map_age_max / 4)
     }
 
-    /// Twice as far as the last time.
+    /// Doubles the window.
     fn widen(&mut self, most: u64) {
         self.window = (self.window * 2).max(AHEAD_BYTES_MIN).min(most);
     }
 
-    /// What comes behind `range`. Not for less than half a window, but at the end of the file: few large
-    /// turns instead of many small ones.
+    /// The range to prefetch after `range`. Except at the end of the file it is at least half a
+    /// window, which gives a few large rounds instead of many small ones.
     fn contiguous(&mut self, range: &Range<u64>, size: u64, most: u64) -> Vec<Range<u64>> {
         self.widen(most);
         let from = self.done.max(range.end);
@@ -147,7 +151,7 @@ impl ReadAhead {
         std::iter::once(from..to).collect()
     }
 
-    /// The next reads at the same distance, as many as fill the window.
+    /// The next reads at the same stride, as many as fill the window.
     fn strided(&mut self, range: &Range<u64>, size: u64, most: u64) -> Vec<Range<u64>> {
         if self.running {
             return Vec::new();
@@ -171,8 +175,8 @@ impl ReadAhead {
 }
 
 impl Inner {
-    /// How this read follows the last ones; starts to read ahead of the next. Without read-ahead no
-    /// read fetches more than it was asked for.
+    /// Classifies a read and starts readahead. If readahead is disabled, no read fetches more than
+    /// it requests.
     pub fn follow(self: &Rc<Self>, file: &File, range: &Range<u64>) -> (Order, Reach) {
         let most = self.options.read_ahead_bytes;
         if most == 0 || range.is_empty() {
@@ -180,7 +184,7 @@ impl Inner {
         }
         let mut ahead = file.ahead().borrow_mut();
         let share = ahead.turns.share(self.options.read_cache_bytes).unwrap_or(u64::MAX);
-        // The rest is for what is being read.
+        // The rest of the share is for the data being read.
         let room = (share / 3 * 2).saturating_sub(SEGMENT_BYTES as u64);
         let most = most.max(AHEAD_BYTES_MIN).min(room);
         let (mut order, wanted) = ahead.follow(range, file.node.size(), most);
@@ -188,7 +192,7 @@ impl Inner {
             ahead.turns.take(self.readers.next(file.ahead()));
         }
         if order == Order::Sequential && share.max(range.end - range.start) < SEGMENT_BYTES as u64 {
-            // The rest of its segment would be gone by the next read.
+            // The rest of the segment would be evicted before the next read.
             order = Order::Strided;
         }
         let reach = ahead.reach(order, self.options.map_piece_bytes);
@@ -200,8 +204,8 @@ impl Inner {
         (order, reach)
     }
 
-    /// Reads ahead of one that follows the order of writing: the rest of its group, and then the
-    /// session's next one.
+    /// Readahead for a reader that follows the write order: the rest of the current group, then the
+    /// next group of the same session.
     pub fn follow_writing(self: &Rc<Self>, file: &File, plans: &[Plan]) {
         let (Some(first), Some(last)) = (plans.first(), plans.last()) else { return };
         let (Some(first), Some(last)) = (Place::of(first), Place::of(last)) else { return };
@@ -261,12 +265,12 @@ impl Inner {
             let mut plans = Vec::new();
             for range in &wanted {
                 if inner.plan(&node, &capability, range, reach, &mut plans).await.is_err() {
-                    // Who reads it meets its errors.
+                    // Ignore errors: the reader gets them when it reads the range.
                     break;
                 }
             }
             let packed = !strided || are_packed(&plans);
-            // Before anything is fetched: the next read may want what has not begun yet.
+            // Set this before fetching: the next read may want data whose fetch has not started.
             ahead.borrow_mut().packed = strided && packed;
             let cache_bytes = inner.options.read_cache_bytes;
             let of_groups = async {
@@ -291,8 +295,8 @@ impl Inner {
         });
     }
 
-    /// Fetches pieces of a file: in whole segments where they lie side by side in a group, else only
-    /// themselves.
+    /// Prefetches extents: in whole segments if they are contiguous in their group, otherwise only
+    /// the extents themselves.
     async fn fetch_ahead(self: &Rc<Self>, capability: &Capability, plans: &[Plan], packed: bool) {
         let mut keys = BTreeSet::new();
         let mut wanted = Vec::new();
@@ -318,7 +322,7 @@ impl Inner {
         }
     }
 
-    /// Pieces, in a request for each.
+    /// Prefetches ranges with one request each.
     pub async fn fetch_pieces(
         self: &Rc<Self>,
         capability: &Capability,
@@ -330,7 +334,7 @@ impl Inner {
                 if self.cache.knows(key) || self.cache.was_read(key) {
                     return;
                 }
-                // Who reads it meets its errors.
+                // Ignore errors: the reader gets them when it reads the range.
                 let options = ReadOptions::default();
                 let capability = descriptor.capability(capability);
                 let _ = self.kept(&capability, &descriptor, key, options).await;
@@ -339,7 +343,7 @@ impl Inner {
     }
 }
 
-/// Where a piece lies in its group.
+/// The location of an extent in its group.
 struct Place<'a> {
     group: &'a Rc<Granted>,
     from: u64,
@@ -354,7 +358,7 @@ impl<'a> Place<'a> {
     }
 }
 
-/// True if most of these pieces continue the one before them in its group.
+/// True if most of these extents directly follow their predecessor in its group.
 fn are_packed(plans: &[Plan]) -> bool {
     let continues = |pair: &&[Plan]| match (Place::of(&pair[0]), Place::of(&pair[1])) {
         (Some(one), Some(other)) => one.group.pg == other.group.pg && one.end == other.from,
@@ -370,8 +374,8 @@ mod tests {
     const MOST: u64 = 8 << 20;
     const SIZE: u64 = 1 << 40;
 
-    /// Reads of `len` bytes at multiples of `stride`; how many lie ahead of each that was asked for
-    /// in the same turn. Each turn has ended when the next read comes.
+    /// Issues reads of `len` bytes at multiples of `stride`, and returns the number of ranges that
+    /// each one prefetches. Each round finishes before the next read.
     fn ahead_of(len: u64, stride: u64, reads: u64) -> Vec<u64> {
         let mut ahead = ReadAhead::default();
         let mut wanted = |n: u64| {

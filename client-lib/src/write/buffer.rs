@@ -1,4 +1,5 @@
-//! From the application's bytes to sealed parity groups, within the memory that is granted.
+//! The write buffer: copies application data into parity groups and seals them, within the
+//! write-back memory budget.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -13,20 +14,20 @@ use crate::client::Inner;
 use crate::error::{Error, Result};
 use crate::inode::{Contents, Group, Node, OpenGroup, Opened, ranges_of};
 
-/// First memory of an open group: what small files get by with. Its bytes are copied once more when
+/// Initial buffer size of an open group, enough for a small file. The data is copied once more when
 /// the group outgrows it.
 const FIRST_SLAB_BYTES: usize = 16 << 10;
-/// Sealed groups that a file may have, however little memory that leaves to others.
+/// Number of sealed groups that a file may have regardless of the memory left for other files.
 const SEALED_GRANTED: usize = 4;
 
 impl Inner {
-    /// Takes `data` into the file's open group, and seals it when it is full. Waits while too much
-    /// is unacknowledged.
+    /// Copies `data` into the file's open group, and seals the group when it is full. Waits while
+    /// too much data is unacknowledged.
     pub async fn write(self: &Rc<Self>, node: &Rc<Node>, offset: u64, data: &[u8]) -> Result<()> {
         let mut done = 0;
         while done < data.len() {
             if matches!(*node.error.borrow(), Some(Error::NoSpace)) {
-                // The memory that was waited for is of use to others.
+                // Release the empty group's memory for other files.
                 node.open_group.borrow_mut().take_if(|group| group.packer.is_empty());
                 return Err(Error::NoSpace);
             }
@@ -52,16 +53,17 @@ impl Inner {
         Ok(())
     }
 
-    /// True if the file may have one more sealed group. Many keep a writer going while devices flush; but
-    /// those of a file whose servers don't answer must leave memory to other files (decision 27).
+    /// True if the file may have one more sealed group. A deep queue keeps a writer going while
+    /// devices flush, but a file whose servers are unresponsive must leave memory for other files
+    /// (decision 27).
     fn has_slot(&self, node: &Node) -> bool {
-        // Those that were given up hold no memory, and may wait very long for their outcome.
+        // Failed groups hold no memory, and may stay in doubt for a long time.
         let sealed = node.groups.borrow().iter().filter(|g| !g.failed.get()).count();
         sealed < self.options.sealed_per_file_max
             && (sealed < SEALED_GRANTED || self.budget.free() > self.options.write_back_bytes / 4)
     }
 
-    /// Waits until it may.
+    /// Waits until the file may have one more sealed group.
     async fn wait_for_slot(&self, node: &Node) {
         loop {
             let progress = node.progress.notified();
@@ -72,10 +74,11 @@ impl Inner {
         }
     }
 
-    /// Adds memory to the open group, or begins one.
+    /// Adds a slab to the open group, or starts a new group.
     async fn grow(self: &Rc<Self>, node: &Rc<Node>, want: usize) -> Result<()> {
         let Some(geometry) = self.geometry() else {
-            // Nothing can be written at present: seal waits for devices, so shall the writer.
+            // Too few devices are available. A sealed group would wait for them, so the writer does
+            // too.
             return self.wait_for_devices().await;
         };
         let full = Shape::full(geometry, 14);
@@ -83,7 +86,7 @@ impl Inner {
             None => (want <= FIRST_SLAB_BYTES, 0),
             Some(open) => (false, open.slabs.first().map_or(0, |slab| slab.len())),
         };
-        // A begun group keeps its sizes, also when the cluster's geometry changed meanwhile.
+        // An existing group keeps its slab size, even if the cluster's geometry has changed.
         let outgrown = have == FIRST_SLAB_BYTES && full.block_bytes() > have;
         let size = match have {
             0 if first => FIRST_SLAB_BYTES.min(full.block_bytes()),
@@ -99,7 +102,7 @@ impl Inner {
             return Ok(());
         };
         let mut slab = slab;
-        // Two writers may have begun at once, each with a small first slab: a second one like it
+        // Two concurrent writers may each have allocated a small first slab. Adding the second
         // would leave a group that can neither be filled nor grow.
         let outgrows = slab.len() == FIRST_SLAB_BYTES && full.block_bytes() > slab.len();
         if group.slabs.len() == 1 && group.slabs[0].len() < slab.len() {
@@ -111,7 +114,7 @@ impl Inner {
             group.slabs.push(slab);
             group.permit.merge(permit);
         }
-        // Else another writer was here meanwhile: the loop of the caller looks again.
+        // Otherwise another writer changed the group meanwhile, and the caller's loop checks again.
         Ok(())
     }
 
@@ -130,8 +133,8 @@ impl Inner {
         Err(Error::TooFewDevices)
     }
 
-    /// Memory for written bytes. Where none is granted, open groups are sealed, the fullest first:
-    /// only what is sealed gives memory back without its writer's doing.
+    /// Allocates write buffer memory. If the budget is exhausted, seals open groups, the fullest
+    /// first. Only a sealed group releases its memory without further calls from its writer.
     async fn memory(self: &Rc<Self>, bytes: usize) -> (Permit, BufMut) {
         let permit = match self.budget.try_acquire(bytes as u64) {
             Some(permit) => permit,
@@ -147,8 +150,8 @@ impl Inner {
         }
     }
 
-    /// Waits for memory, and seals meanwhile what could not be sealed before, or was begun since: its
-    /// writer may write no more.
+    /// Waits for memory, and meanwhile seals groups as they become sealable. Their writers may
+    /// never write again.
     async fn sealing_until<T>(self: &Rc<Self>, memory: impl Future<Output = T>) -> T {
         let mut memory = std::pin::pin!(memory);
         loop {
@@ -178,7 +181,7 @@ impl Inner {
         }
     }
 
-    /// Seals the open group, if there is one, and sends it on its way.
+    /// Seals the open group, if there is one, and starts storing it.
     pub fn seal(self: &Rc<Self>, node: &Rc<Node>) {
         let Some(mut open) = node.open_group.borrow_mut().take() else { return };
         if open.packer.is_empty() {
@@ -188,8 +191,8 @@ impl Inner {
         let slab_bytes = open.slabs[0].len();
         let mut clean_bytes = used;
         if used > self.options.inline_bytes_max {
-            // Blocks are views of the slabs, also of what is not in use. What is small travels by
-            // itself, or is copied.
+            // Blocks are views of the slabs, including the unused part, so zero it. Small data is
+            // sent inline or copied.
             for (index, slab) in open.slabs.iter_mut().enumerate() {
                 let from = used.saturating_sub(index * slab_bytes).min(slab_bytes);
                 slab[from..].fill(0);
@@ -217,8 +220,8 @@ impl Inner {
         self.rt().spawn_detached(|| async move { inner.store(&node, &group).await });
     }
 
-    /// Flushes because `opened` is being closed. True if that ended with the commit of what was left to
-    /// write, and all that a close tells was told with it.
+    /// Flushes for the close of `opened`. Returns true if the last commit also closed it, so that
+    /// no separate close is needed.
     pub async fn flush_last(self: &Rc<Self>, node: &Rc<Node>, opened: &Opened) -> Result<bool> {
         self.seal(node);
         let last = match &node.groups.borrow()[..] {
@@ -226,7 +229,7 @@ impl Inner {
             _ => None,
         };
         if let Some(group) = &last {
-            // If its commit is under way already, it is closed by a request of its own.
+            // If the commit is already in flight, this has no effect and a separate close is sent.
             group.closes.set(opened.open_id.get());
         }
         self.flush(node).await?;

@@ -1,4 +1,4 @@
-//! One commit at one partition, repeated until it has an outcome.
+//! Sends one commit to one partition and retries until it has an outcome.
 
 use std::rc::Rc;
 
@@ -21,31 +21,31 @@ pub(crate) struct Part {
     pub fragments: Vec<Fragment>,
 }
 
-/// How a commit ended.
+/// The outcome of a commit.
 pub(crate) enum End {
-    /// It is on record; the open that it was to be the last of has ended with it.
+    /// The commit is recorded. `ended` is true if it also closed the open that it carried.
     Done { ended: bool },
-    /// Not on record under this id, and never will be: write the bytes again under another.
+    /// The commit is not recorded under this id and never will be. Rewrite the data under a new id.
     Again,
-    /// The same, and another would be refused as well.
+    /// The commit is not recorded, and one with a new id would be rejected too.
     Refused(Error),
-    /// No answer for the command timeout: it may be on record, or still come to be.
+    /// No reply within the command timeout. The commit may be recorded, now or later.
     Unknown(Error),
 }
 
-/// What one answer says about going on.
+/// The action to take after one reply.
 enum Step {
     Repeat,
     End(End),
 }
 
 impl Inner {
-    /// Commits `part` of a group at its partition. For home, `others` are the participants. Where that
-    /// is all of the group, and the file's record is there, `closes` is the open that ends with it.
-    /// `capability` is one of the group's session.
+    /// Commits `part` of a group at its partition. For the home partition, `others` lists the
+    /// participants. If `part` is the whole group and the partition holds the file's record,
+    /// `closes` is the open to close with it. `capability` must belong to the group's session.
     ///
-    /// Each write and fsync takes memory for this future, for which glibc has a short way up to 1,032
-    /// bytes.
+    /// Every write and fsync allocates this future. Keep it within 1,032 bytes, the limit of
+    /// glibc's allocation fast path.
     #[expect(clippy::too_many_arguments, reason = "a commit is what it is")]
     pub async fn commit(
         self: &Rc<Self>,
@@ -72,13 +72,15 @@ impl Inner {
             let raise = is_record && end > node.size_acknowledged.get();
             let epoch = node.epoch.get();
             let mtime_ns = if is_record { node.mtime_ns.get() } else { 0 };
-            // Made where it goes: a future that waits keeps room for all that it was made with.
+            // Build the request at the call: a suspended future reserves space for all its live
+            // values.
             let ask = || {
                 let commit = Commit {
                     capability: *capability,
                     epoch,
-                    // Also where the file is known to be longer: it may have been made shorter on the
-                    // backing file system since, and no truncate epoch tells of that.
+                    // Send the size even if the file is known to be longer. It may have been
+                    // shortened on the backing file system since, which does not change the
+                    // truncate epoch.
                     size_raise: if is_record { end } else { 0 },
                     mtime_ns,
                     closes,
@@ -92,8 +94,8 @@ impl Inner {
             };
             let step = match self.link.ask_once(part.partition, ask()).await {
                 Ok(answer) => {
-                    // A commit that was on record already raises nothing. If somebody has cut the file
-                    // since, the size of then is gone, and fsync has to tell this one.
+                    // A commit that was already recorded does not raise the size. If the file was
+                    // truncated since, the earlier size is gone, and fsync must send this one.
                     if raise && (!maybe_applied || epoch == first_epoch) {
                         node.raised(epoch, end, self.rt().now());
                     }
@@ -122,9 +124,10 @@ impl Inner {
         Box::pin(self.settle(part.partition, pg, capability, ended, give_up)).await
     }
 
-    /// Rule 3: a commit without an answer may still be read by its server, however late, also when
-    /// its connection and its session are gone, or when a copy of it was refused. Before its bytes
-    /// go under another id, or newer ones over them, it is forbidden in the log.
+    /// Resolves an in-doubt commit, for invariant 3 (idempotent commits). A server may process an
+    /// unacknowledged commit arbitrarily late, even after its connection and session are gone or a
+    /// retry was rejected. The commit must therefore be cancelled in the log before its data is
+    /// rewritten under a new id or overwritten.
     async fn settle(
         &self,
         partition: PartitionId,
@@ -144,7 +147,8 @@ impl Inner {
         }
     }
 
-    /// Forbids a commit at a partition, unless it is on record there; whether it is.
+    /// Cancels a commit at a partition unless it is already recorded. Returns true if it is
+    /// recorded.
     pub async fn cancel(
         &self,
         partition: PartitionId,
@@ -186,9 +190,10 @@ impl Inner {
         };
         tracing::debug!(partition = %part.partition, %failure, "a commit was refused");
         match failure.kind() {
-            // Corrupt: an inline group's bytes were damaged on the way; ours are whole.
+            // Corrupt: an inline group's data was corrupted in transit. The local copy is intact.
             Code::SlotAhead | Code::Corrupt => Step::Repeat,
-            // A server whose log fails, or whose role ends, may have logged it: the next one finds it.
+            // A server whose log fails or that loses its role may have logged the commit. The next
+            // primary then finds it.
             Code::Busy => {
                 *maybe_applied = true;
                 Step::Repeat
@@ -200,8 +205,8 @@ impl Inner {
             }
             Code::OldTruncateEpoch => {
                 let epoch = TruncateEpoch(failure.value);
-                // Somebody cut the file: what was acknowledged before does not cover these bytes
-                // any more, and without its new size fsync would not raise it.
+                // The file was truncated, so the acknowledged size no longer covers this data.
+                // Without the new size, fsync would not raise it.
                 if let Err(error) = self.ask_size(node).await {
                     return Step::End(End::Refused(error));
                 }
@@ -217,7 +222,7 @@ impl Inner {
                     Err(error) => Step::End(End::Refused(error)),
                 }
             }
-            // These two hold for every copy of it.
+            // These two errors apply to every earlier attempt as well.
             Code::BehindHorizon => {
                 self.link.saw_tick(Tick(failure.value));
                 *maybe_applied = false;
@@ -227,7 +232,8 @@ impl Inner {
                 *maybe_applied = false;
                 Step::End(End::Again)
             }
-            // Metadata may get room again; an inline group can go into blocks instead at once.
+            // Metadata space may be freed, so retry. An inline group can fall back to blocks
+            // immediately instead.
             Code::NoSpace if blocks && self.rt().now() < give_up => Step::Repeat,
             Code::NoSession => {
                 let error = Error::from(failure);

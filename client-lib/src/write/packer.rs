@@ -1,15 +1,16 @@
-//! Packing: which byte of a file goes where in the open parity group. Knows no memory, no network.
+//! The packer: maps the bytes of a file to offsets in the open parity group. It owns no buffers and
+//! does no I/O.
 //!
-//! Extents are taken in the order of writing. Bytes that are in the group already are overwritten
-//! in place, since nobody has seen it yet: so its fragments never overlap, and nothing that was
-//! overwritten is ever sent.
+//! Extents are placed in write order. Bytes that are already in the group are overwritten in place,
+//! because the group has not been sent yet. Its fragments therefore never overlap, and overwritten
+//! data is never sent.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bb_proto::{FRAGMENTS_MAX, Fragment};
 
-/// A stretch of a write that goes to one place in the group.
+/// A part of a write that is contiguous in the group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Placed {
     /// Offset in the file, in bytes.
@@ -26,8 +27,8 @@ pub struct Packer {
     capacity: u32,
     region_log2: u32,
     used: u32,
-    /// By offset in the file: where in the group, how long. None overlaps another or crosses a
-    /// region border.
+    /// Maps a file offset to (offset in the group, length). Extents do not overlap or cross a
+    /// region boundary.
     extents: BTreeMap<u64, (u32, u32)>,
 }
 
@@ -52,17 +53,17 @@ impl Packer {
         self.used == self.capacity || self.extents.len() >= FRAGMENTS_MAX
     }
 
-    /// Places as much of a write of `len` bytes at `offset` as fits, from its start: stretches in
-    /// order, together a prefix of the write. An empty answer: seal the group and try again.
+    /// Places as much of a write of `len` bytes at `offset` as fits. The returned parts are in
+    /// order and form a prefix of the write. If there are none, seal the group and try again.
     ///
-    /// At most `room` new bytes are taken: what the caller has memory for.
+    /// At most `free_bytes` new bytes are placed. This is the buffer space that the caller has.
     pub fn place(&mut self, offset: u64, len: u64, room: u32) -> Vec<Placed> {
         let (mut at, end) = (offset, offset + len);
         let mut left = room.min(self.capacity - self.used);
         let mut placed = Vec::new();
         while at < end {
             let (start, pg_offset, len) = match self.find(at) {
-                // Covered: in place.
+                // Already in the group: overwrite in place.
                 Some((start, pg, len)) => {
                     (at, pg + small(at - start), small(start + u64::from(len) - at))
                 }
@@ -93,7 +94,8 @@ impl Packer {
         (at < start + u64::from(*len)).then_some((*start, *pg, *len))
     }
 
-    /// Adds an extent, as a continuation of the one before where it is one in file and group.
+    /// Adds an extent. Merges it with the previous one if they are adjacent in both the file and
+    /// the group.
     fn insert(&mut self, at: u64, pg_offset: u32, len: u32) {
         if let Some((start, (pg, before))) = self.extents.range_mut(..at).next_back()
             && *start + u64::from(*before) == at
@@ -116,7 +118,7 @@ impl Packer {
         self.extents.iter().map(fragment).collect()
     }
 
-    /// Where the bytes of `range` are that are in the group, sorted.
+    /// The locations of the parts of `range` that are in the group, sorted.
     pub fn lookup(&self, range: &Range<u64>) -> Vec<Placed> {
         let first = self.find(range.start).map_or(range.start, |(start, ..)| start);
         let extents = self.extents.range(first..range.end.max(first));
@@ -124,7 +126,7 @@ impl Packer {
     }
 }
 
-/// The parts of sorted fragments that lie in `range`.
+/// Clips sorted fragments to `range`.
 pub fn cut(fragments: impl Iterator<Item = Fragment>, range: &Range<u64>) -> Vec<Placed> {
     let mut found = Vec::new();
     for fragment in fragments {

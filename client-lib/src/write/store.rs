@@ -1,5 +1,6 @@
-//! Storing one sealed group: blocks, then home, then the participants; again under another id
-//! where one of them refuses it for good.
+//! Stores one sealed group: writes its blocks, commits at the home partition, then commits at the
+//! participants. If a step rejects the group's id permanently, the data is rewritten under a new
+//! id.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -22,40 +23,39 @@ use crate::inode::{Contents, Group, Node, RUN_REGIONS, for_slabs};
 use crate::ranges::overlap;
 use crate::rpc::Ask;
 
-/// So long a node that had no room for an inline group is given none.
+/// How long a node that had no space for an inline group is sent no others.
 const FULL: Duration = Duration::from_secs(1);
 
-/// One id's worth of a sealed group: everything, unless fewer devices are left than when it was
-/// packed.
+/// The part of a sealed group that is stored under one id. It is the whole group, unless fewer
+/// devices are available than when it was packed.
 struct Share {
     fragments: Vec<Fragment>,
-    /// Where in the group its data begins.
+    /// Offset of its data in the sealed group.
     base: usize,
     used: usize,
     shape: Shape,
 }
 
-/// A commit (or the rest of one) whose outcome is not known when its writer gives up, and a
-/// capability of its session.
+/// A commit, or its remaining parts, that was still in doubt at the deadline, with a capability of
+/// its session.
 pub(crate) enum Unresolved {
     Home(PgId, Capability),
     Participants(PgDescriptor, Vec<Part>, Capability),
 }
 
-/// Why a group, or a share of it, is not stored.
+/// Why a group, or a share of it, was not stored.
 enum Stop {
-    /// Nothing is on record: try again under a new id.
+    /// Nothing was recorded. Retry under a new id.
     Again,
-    /// The same at once: blocks take what its home had no room for.
+    /// The home partition has no space for inline data. Retry immediately with blocks.
     Blocks,
-    /// The same, with a smaller shape, because of this: it is what the application hears where
-    /// there is no time left.
+    /// Retry with a smaller geometry. The application gets this error if the deadline has passed.
     Smaller(Error),
     Failed(Error, Vec<Unresolved>),
 }
 
 impl Inner {
-    /// Stores a group. When it returns, the group is resolved and off the file's list.
+    /// Stores a group. On return, the group is resolved and removed from the inode's list.
     pub async fn store(self: Rc<Self>, node: &Rc<Node>, group: &Rc<Group>) {
         let give_up = self.link.give_up();
         while !group.left.borrow().is_empty() {
@@ -80,7 +80,7 @@ impl Inner {
                 }
             }
         }
-        // The next look at the map must find what the overlay shows no longer.
+        // The data leaves the overlay, so the next read must fetch a map that includes it.
         node.maps.borrow_mut().forget();
         group.resolved.set(true);
         *group.contents.borrow_mut() = None;
@@ -101,7 +101,7 @@ impl Inner {
         let mut parts = self.parts(node, &share.fragments);
         let partitions = self.link.map().partition_count();
         let record_at = self.record_partition(node.fid);
-        // Where the file's record is, a commit registers its regions itself.
+        // At the partition of the file record, the commit registers its own regions.
         for part in parts.iter().filter(|part| part.partition != record_at) {
             Box::pin(self.register_all(node, &part.fragments)).await.map_err(failed)?;
         }
@@ -127,7 +127,7 @@ impl Inner {
             group.left.borrow_mut().retain(|f| !share.fragments.contains(f));
         }
         self.wait_for_earlier(node, group, give_up).await.map_err(failed)?;
-        // Home is where the first fragment is.
+        // The home partition is that of the first fragment.
         let home_at = parts.iter().position(|p| p.partition == pg.home).unwrap_or(0);
         let home = parts.swap_remove(home_at);
         let others: Vec<PartitionId> = parts.iter().map(|p| p.partition).collect();
@@ -157,7 +157,7 @@ impl Inner {
         Box::pin(self.commit_parts(node, group, &descriptor, parts, capability, give_up)).await
     }
 
-    /// False while the node of a group's home has no room for inline groups, as it said of another.
+    /// False if the home partition's node recently had no space for an inline group.
     fn takes_inline(&self, home: PartitionId) -> bool {
         let until = self.full_nodes.borrow().get(&self.node_of(home)).copied();
         until.is_none_or(|until| self.rt().now() >= until)
@@ -167,7 +167,7 @@ impl Inner {
         self.full_nodes.borrow_mut().insert(self.node_of(home), self.rt().now() + FULL);
     }
 
-    /// The node that serves a partition; 0 while the map names none.
+    /// The node that is primary for a partition, or 0 if the map has none.
     fn node_of(&self, partition: PartitionId) -> NodeId {
         self.link.process_of(partition).map_or(NodeId(0), |(node, _)| node)
     }
@@ -189,7 +189,7 @@ impl Inner {
         for (part, end) in parts.into_iter().zip(ends) {
             match end {
                 End::Done { .. } => done(group, &part.fragments),
-                // Stays on the list: written again in a new group.
+                // The fragments stay uncommitted and are rewritten in a new group.
                 End::Again => {}
                 End::Refused(error) => failure = Some(error),
                 End::Unknown(error) => {
@@ -207,7 +207,8 @@ impl Inner {
         }
     }
 
-    /// What goes under the next id: all that is left, if it fits what the cluster can take now.
+    /// Selects the data for the next id: as much of the uncommitted data as fits the current
+    /// geometry.
     async fn share(&self, group: &Group, give_up: bb_runtime::Instant) -> Result<Share> {
         for attempt in 0.. {
             if let Some(geometry) = self.geometry() {
@@ -234,7 +235,7 @@ impl Inner {
         Err(Error::TooFewDevices)
     }
 
-    /// Fragments by partition, in order.
+    /// Groups fragments by partition, sorted by partition.
     fn parts(&self, node: &Node, fragments: &[Fragment]) -> Vec<Part> {
         let count = self.link.map().partition_count();
         let mut parts: Vec<Part> = Vec::new();
@@ -279,7 +280,7 @@ impl Inner {
             tracing::debug!(fid = %node.fid, %error, "a group is not written yet");
             self.link.back_off(attempt.max(4)).await;
             self.link.refresh_map().await;
-            // Space may have come to fewer devices than this shape needs.
+            // Space may have been freed on fewer devices than this layout needs.
             if self.geometry().is_some_and(|g| g.data() < share.shape.geometry.data()) {
                 return Err(Stop::Smaller(error.into()));
             }
@@ -304,7 +305,8 @@ impl Inner {
         }
     }
 
-    /// The blocks of a share: views of the slabs where a block lies in one, copies elsewhere.
+    /// Builds and encodes the blocks of a share. A block that is within one slab is a view of it;
+    /// the others are copied.
     async fn encode(&self, group: &Group, share: &Share) -> std::result::Result<Sealed, Stop> {
         let (shape, block_bytes) = (share.shape, share.shape.block_bytes());
         let view = |index: usize| -> Option<Buf> {
@@ -340,9 +342,9 @@ impl Inner {
         Sealed::new(shape, data, parity).map_err(|e| Stop::Failed(e.into(), Vec::new()))
     }
 
-    /// Rule 3: waits until no earlier group of the file that has bytes in common is without an
-    /// outcome. That may take for as long as the earlier one's home is away, and no call waits for
-    /// ever: when the time is over this group is given up, of which no commit was sent.
+    /// Waits until every earlier overlapping group of the file has an outcome, for invariant 3
+    /// (idempotent commits). That can take as long as the earlier group's home partition is down.
+    /// At the deadline this group fails, which is safe because no commit was sent for it.
     async fn wait_for_earlier(
         &self,
         node: &Node,
@@ -371,7 +373,7 @@ impl Inner {
         }
     }
 
-    /// After an error was reported: finds out what became of commits, for as long as it takes.
+    /// Resolves in-doubt commits after their error was reported, without a time limit.
     async fn resolve(self: &Rc<Self>, node: &Rc<Node>, unresolved: Vec<Unresolved>) {
         for commit in unresolved {
             match commit {
@@ -390,9 +392,10 @@ impl Inner {
     async fn cancel_at_last(&self, partition: PartitionId, pg: PgId, capability: &Capability) {
         for attempt in 0.. {
             match self.cancel(partition, pg, capability).await {
-                // An error number: the partition is lost, and nothing can be committed there any more.
+                // An errno means that the partition is lost, so nothing can be committed there any
+                // more.
                 Ok(_) | Err(Error::Errno { .. }) => break,
-                // So is the commit, wherever it is.
+                // The commit would be denied too, whenever it arrives.
                 Err(error) if error.is(Code::Denied) => break,
                 Err(_) => self.link.back_off(attempt).await,
             }
@@ -413,7 +416,7 @@ impl Inner {
             match end {
                 End::Done { .. } => return,
                 End::Unknown(_) => {}
-                // This one is settled; those of before may still be on their way.
+                // This attempt has an outcome, but earlier ones may still be in flight.
                 End::Again | End::Refused(_) => break,
             }
         }
@@ -460,13 +463,13 @@ impl Inner {
         Ok(())
     }
 
-    /// The partition of the file record.
+    /// The partition that holds the file's record.
     pub fn record_partition(&self, fid: bb_proto::Fid) -> PartitionId {
         partition_of(fid, RegionIndex(0), self.link.map().partition_count())
     }
 }
 
-/// The group's bytes are lost, and the file has the error.
+/// Discards the group's data and records the error on the inode.
 fn give_up_on(node: &Node, group: &Group, error: Error) {
     node.fail(error);
     group.failed.set(true);
@@ -474,7 +477,8 @@ fn give_up_on(node: &Node, group: &Group, error: Error) {
     node.progress.notify_all();
 }
 
-/// These fragments of the group are committed. Both lists are in order, and neither overlaps itself.
+/// Removes committed fragments from the group's uncommitted list. Both lists are sorted and
+/// disjoint.
 fn done(group: &Group, fragments: &[Fragment]) {
     let mut left = group.left.borrow_mut();
     if *left == fragments {
@@ -510,7 +514,7 @@ fn without(fragment: &Fragment, gone: &Range<u64>) -> Vec<Fragment> {
     rest
 }
 
-/// The parts of fragments whose bytes lie in `base..limit` of the group, moved to start at 0.
+/// Clips fragments to `base..limit` of the group's data, and rebases them to start at 0.
 fn clip(fragments: &[Fragment], base: usize, limit: usize) -> Vec<Fragment> {
     let small = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let cut = |f: &Fragment| {

@@ -1,5 +1,6 @@
-//! A cluster in memory: one server or some, four devices or more, eight partitions, nothing durable,
-//! everything naive, and one state that all servers see. Requests arrive, and answers leave, after random delays, so they overtake each other.
+//! A fake in-memory cluster with one or more servers, at least four devices and eight partitions.
+//! Nothing is durable, and all servers share one state. Requests and replies are delayed at random,
+//! so they can be reordered.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +34,7 @@ pub fn run<F: Future<Output = ()>>(seed: u64, test: impl FnOnce(Rt, Rc<Fake>) ->
     executor.block_on(test(rt, fake));
 }
 
-/// For clients that are to notice soon what does not answer.
+/// Client options with short timeouts.
 pub fn quick() -> ClientOptions {
     ClientOptions {
         request_timeout: Duration::from_secs(2),
@@ -46,16 +47,16 @@ pub fn quick() -> ClientOptions {
 #[derive(Clone, Debug)]
 pub enum Fate {
     Served,
-    /// Never arrives; the caller waits in vain.
+    /// The request is dropped, and the caller times out.
     Lost,
-    /// Is served, but the answer never comes.
+    /// The request is served, but the reply is dropped.
     AnswerLost,
     /// The connection breaks before anything was sent.
     NotConnected,
     Refused(Failure),
-    /// Arrives after so long.
+    /// The request is delayed by this long.
     Late(Duration),
-    /// Is served at once, and the answer comes after so long.
+    /// The request is served immediately, and the reply is delayed by this long.
     AnswerLate(Duration),
 }
 
@@ -72,7 +73,7 @@ pub struct FakeFile {
     pub mtime_ns: i64,
     /// Bytes on the backing file system.
     pub backing: Vec<u8>,
-    /// Sorted by offset, without overlap: length, group, offset there.
+    /// Disjoint fragments by file offset: (length, group, offset in the group).
     pub fragments: BTreeMap<u64, (u32, PgId, u32)>,
     pub opens: u32,
     pub durable_names: u32,
@@ -96,7 +97,7 @@ pub struct State {
     pub horizon: u64,
     pub failed_devices: BTreeSet<u32>,
     pub full: bool,
-    /// The backing file system makes no name durable.
+    /// Makes every attempt to make a name durable fail.
     pub names_fail: bool,
     pub served: BTreeMap<Kind, u32>,
     pub operations: BTreeMap<u64, u32>,
@@ -107,12 +108,12 @@ pub struct Fake {
     pub state: RefCell<State>,
     pub hook: RefCell<Option<Hook>>,
     pub down: Cell<bool>,
-    /// Nodes whose processes are gone: connections to them break.
+    /// Crashed nodes: connections to them break.
     pub dead: RefCell<BTreeSet<u32>>,
-    /// Nodes that take everything and answer nothing.
+    /// Hung nodes: they accept requests and never reply.
     pub mute: RefCell<BTreeSet<u32>>,
     pub map: RefCell<ClusterMap>,
-    /// What devices say of their load, in thousandths.
+    /// The load that each device reports, in thousandths.
     pub loads: RefCell<BTreeMap<u32, u32>>,
 }
 
@@ -160,7 +161,7 @@ impl Fake {
         Self::over(rt, 1, 4)
     }
 
-    /// A cluster of so many nodes; device d is on node 1 + d % nodes, as are primaries.
+    /// A cluster of `nodes` nodes. Device or partition `d` is on node `1 + d % nodes`.
     pub fn over(rt: &Rt, nodes: u32, devices: u32) -> Rc<Self> {
         let state = State { next_session: 1, next_fid: 1, ..State::default() };
         Rc::new(Self {
@@ -198,7 +199,7 @@ impl Fake {
         self.down.set(false);
     }
 
-    /// The map has a node as down, and its partitions at the others.
+    /// Marks a node as down and moves its partitions to the other nodes.
     pub fn fail_over(&self, node: u32) {
         let map = &mut *self.map.borrow_mut();
         map.epoch += 1;
@@ -229,7 +230,7 @@ impl Fake {
         self.state.borrow().served.get(&kind).copied().unwrap_or(0)
     }
 
-    /// What the file's fragments say, straight from the state: zeros where nothing covers.
+    /// The file's contents according to its committed fragments. Gaps are zeros.
     pub fn contents(&self, path: &[u8]) -> Vec<u8> {
         let state = self.state.borrow();
         let file = &state.files[path];
@@ -344,7 +345,7 @@ impl Caller for Handle {
                     return result;
                 }
                 Fate::Late(by) => {
-                    // Arrives whether or not anybody still waits for it.
+                    // The request arrives even if the caller has timed out.
                     let (late, rt2) = (fake.clone(), rt.clone());
                     let served = rt.spawn(async move {
                         rt2.sleep(by).await;
@@ -377,7 +378,7 @@ fn no_payload(body: Vec<u8>) -> Served {
 }
 
 impl Fake {
-    /// A request that is not for this node, or for another configuration.
+    /// The error for a request that is meant for another node or configuration.
     fn misaddressed(&self, node: u32, request: &Outgoing) -> Option<Failure> {
         let map = self.map.borrow();
         let fits = match request.kind {
@@ -538,7 +539,7 @@ impl Fake {
         if state.applied.contains(&(pg, partition)) {
             return no_payload(Vec::new());
         }
-        // As a server does it: whose session it is matters, and not whether that is still open.
+        // Like the real server, check that the session owns the group, not that it is still open.
         if !commit.capability.rights.allows(Rights::WRITE)
             || commit.capability.session != pg.session
         {
@@ -567,7 +568,7 @@ impl Fake {
             let region = u32::try_from(fragment.offset >> REGION_LOG2).expect("small");
             assert_eq!(fragment.offset >> REGION_LOG2, (fragment.end() - 1) >> REGION_LOG2);
             assert_eq!(partition_of(fid, bb_proto::RegionIndex(region), PARTITIONS), partition);
-            // Where the file's record is, a commit registers its regions itself.
+            // At the partition of the file record, the commit registers its own regions.
             let record_at = partition_of(fid, bb_proto::RegionIndex(0), PARTITIONS);
             if partition == record_at {
                 file.runs.insert(region / 1024);
@@ -613,7 +614,7 @@ impl Fake {
     }
 }
 
-/// What rule 4 in the failure model asks of a commit: every member holds its block already.
+/// Asserts invariant 4 (block identity) for a commit: every member already holds its block.
 fn check_stored(state: &State, commit: &Commit, request: &Outgoing, partition: PartitionId) {
     let pg = commit.descriptor.pg;
     match &commit.descriptor.body {
@@ -688,7 +689,7 @@ fn look_up(state: &State, file: &FakeFile, range: Range<u64>) -> LookupReply {
             continue;
         }
         if reply.fragments.len() == 50 {
-            // A page of an answer: ask on.
+            // The reply is full. The client continues from here.
             reply.end = from;
             break;
         }
@@ -707,7 +708,7 @@ fn look_up(state: &State, file: &FakeFile, range: Range<u64>) -> LookupReply {
     reply
 }
 
-/// What is told with an open.
+/// The data of a small file to send with its open.
 fn start_of(state: &State, file: &FakeFile) -> Option<meta::FileStart> {
     if !(1..=1 << 20).contains(&file.size) {
         return None;
@@ -740,7 +741,7 @@ fn file_size(state: &mut State, request: &Outgoing) -> Served {
     let append_at = file.size;
     file.size += body.append;
     if request.kind == Kind::FileClose {
-        // The end of an open may be said twice.
+        // A close may arrive twice.
         file.opens = file.opens.saturating_sub(1);
     }
     let reply = file_state(file, append_at);
@@ -752,7 +753,7 @@ fn file_state(file: &FakeFile, append_at: u64) -> meta::FileState {
     meta::FileState { size, epoch, mtime_ns, append_at, known: true, ..Default::default() }
 }
 
-/// Cuts everything in a range out of the fragments.
+/// Removes a range from the fragments.
 fn punch(file: &mut FakeFile, from: u64, to: u64) {
     let old = std::mem::take(&mut file.fragments);
     for (offset, (len, pg, pg_offset)) in old {
@@ -876,7 +877,7 @@ fn attributes(inode: u64, mode: u32) -> meta::Attributes {
     meta::Attributes { inode, mode, ..Default::default() }
 }
 
-/// Which file it is, without any rights.
+/// A handle that identifies the file and grants no rights.
 fn name_of(file: &FakeFile) -> meta::FileHandle {
     let capability = Capability {
         session: SessionId(0),
