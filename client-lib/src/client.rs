@@ -240,10 +240,11 @@ impl Inner {
         let smaller = usable.data() < wanted.data();
         if smaller && !self.said_smaller.replace(smaller) {
             tracing::warn!(
-                "too few nodes or devices take blocks for {wanted}: new parity groups are {usable}"
+                "too few nodes or devices are available for {wanted}; new parity groups use \
+                 {usable}"
             );
         } else if !smaller && self.said_smaller.replace(false) {
-            tracing::info!("new parity groups are {usable} again");
+            tracing::info!("new parity groups use {usable} again");
         }
         Some(usable)
     }
@@ -262,7 +263,10 @@ impl Inner {
                 return Ok(());
             }
         }
-        Err(Error::errno_of(libc::EIO, "servers forget each session at once"))
+        Err(Error::errno_of(
+            libc::EIO,
+            "session recovery failed: every new session was lost immediately",
+        ))
     }
 
     /// Reopens a file, and retries while the backing file system is unavailable. A transient outage
@@ -345,7 +349,7 @@ impl Inner {
         if session == self.session.id() {
             return Ok(session);
         }
-        Err(Error::errno_of(libc::ESTALE, "the file could not be opened again"))
+        Err(Error::errno_of(libc::ESTALE, "cannot reopen the file after the session was lost"))
     }
 
     /// Writes back every file.

@@ -15,20 +15,23 @@ pub enum Error {
         detail: String,
     },
     /// A server rejected the request, and a retry would not help.
-    #[error("refused: {0}")]
+    #[error("the server rejected the request: {0}")]
     Refused(Failure),
     /// No reply within the command timeout.
-    #[error("no answer from the cluster for {seconds} s")]
+    #[error(
+        "no reply from the cluster within {seconds} s; check that the servers are running and \
+         reachable"
+    )]
     TimedOut {
         /// The command timeout.
         seconds: u64,
     },
     /// Too few of a parity group's devices were reachable until the command timeout expired. The
     /// data is not lost.
-    #[error("too few devices answer")]
+    #[error("too few devices are reachable; check `bbadm cluster status` and retry")]
     TooFewDevices,
     /// The protocol version or the cluster does not match, or authentication failed.
-    #[error("the cluster does not accept this client: {0}")]
+    #[error("the cluster rejected this client: {0}")]
     Rejected(String),
     /// The buffer stayed full until the command timeout expired.
     #[error("no space left in the buffer")]
@@ -37,7 +40,7 @@ pub enum Error {
     #[error("data lost: {0}")]
     Lost(String),
     /// A server sent an invalid reply.
-    #[error("answer cannot be understood: {0}")]
+    #[error("invalid reply from the server: {0}")]
     Protocol(String),
 }
 
@@ -129,7 +132,7 @@ mod tests {
         let write = Error::from(WriteError::Unreachable);
         assert_eq!((read.errno(), write.errno()), (libc::ETIMEDOUT, libc::ETIMEDOUT));
         assert!(!read.to_string().contains("lost"), "{read}");
-        let later = Error::from(Failure::new(Code::Busy, "too few devices answer"));
+        let later = Error::from(Failure::new(Code::Busy, "too few devices are reachable"));
         assert_eq!(later.errno(), libc::ETIMEDOUT);
         let lost = Error::from(ReadError::Lost { missing: 2, parity: 1 });
         assert_eq!(lost.errno(), libc::EIO);

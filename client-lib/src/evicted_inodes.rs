@@ -59,7 +59,7 @@ impl Asking<'_> {
 impl Drop for Asking<'_> {
     fn drop(&mut self) {
         let table = &mut *self.table.borrow_mut();
-        let others = table.asked.get_mut(&self.asked).expect("counted when it was asked");
+        let others = table.asked.get_mut(&self.asked).expect("counted when the request began");
         *others -= 1;
         if *others > 0 {
             return;

@@ -72,14 +72,15 @@ impl Client {
         let asked = self.inner.rt().now();
         let asking = self.inner.forgotten.asking(asked);
         let reply = self.ask_to_open(&path, flags, mode).await?;
-        let attributes =
-            reply.attributes.ok_or_else(|| Error::Protocol("open without attributes".into()))?;
+        let attributes = reply
+            .attributes
+            .ok_or_else(|| Error::Protocol("open reply has no attributes".into()))?;
         let is = |kind: u32| attributes.mode & libc::S_IFMT == kind;
         if flags & libc::O_DIRECTORY != 0 && !is(libc::S_IFDIR) {
             return Err(Error::errno_of(libc::ENOTDIR, "not a directory"));
         }
         if is(libc::S_IFDIR) {
-            return Err(Error::errno_of(libc::EISDIR, "directories are listed, not opened"));
+            return Err(Error::errno_of(libc::EISDIR, "cannot open a directory as a file"));
         }
         let handle = reply
             .file
@@ -153,13 +154,13 @@ impl Client {
 
 fn check_flags(flags: i32) -> Result<()> {
     if flags & libc::O_PATH != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE {
-        return Err(Error::errno_of(libc::EOPNOTSUPP, "O_PATH and O_TMPFILE are not offered"));
+        return Err(Error::errno_of(libc::EOPNOTSUPP, "O_PATH and O_TMPFILE are not supported"));
     }
     if flags & libc::O_ACCMODE == libc::O_ACCMODE {
-        return Err(Error::errno_of(libc::EINVAL, "no such access mode"));
+        return Err(Error::errno_of(libc::EINVAL, "invalid access mode"));
     }
     if flags & libc::O_DIRECTORY != 0 && flags & libc::O_CREAT != 0 {
-        return Err(Error::errno_of(libc::EINVAL, "O_DIRECTORY does not go with O_CREAT"));
+        return Err(Error::errno_of(libc::EINVAL, "O_DIRECTORY cannot be combined with O_CREAT"));
     }
     Ok(())
 }
@@ -188,7 +189,10 @@ impl File {
         let mode = self.opened.flags & libc::O_ACCMODE;
         let refused = if right == Rights::READ { libc::O_WRONLY } else { libc::O_RDONLY };
         if mode == refused {
-            return Err(Error::errno_of(libc::EBADF, "not opened for this"));
+            return Err(Error::errno_of(
+                libc::EBADF,
+                "the file's access mode does not permit this operation",
+            ));
         }
         Ok(())
     }
@@ -404,7 +408,7 @@ impl Drop for File {
                 (self.client.inner.clone(), self.node.clone(), self.opened.clone());
             self.inner().rt().spawn(async move {
                 if let Err(error) = close(inner, node, opened).await {
-                    tracing::warn!(%error, "a file that was dropped could not be written back");
+                    tracing::warn!(%error, "write-back of a dropped file failed");
                 }
             });
         }
@@ -483,7 +487,7 @@ pub(crate) async fn leave(inner: Rc<Inner>, node: &Node, opened: &Opened) {
     let rt = inner.rt().clone();
     let mut told = bb_runtime::boxed(|| async move {
         if let Err(error) = inner.link.ask(inner.record_partition(fid), &ask).await {
-            tracing::debug!(%fid, %error, "the end of an open was not heard");
+            tracing::debug!(%fid, %error, "background close failed");
         }
         inner.leaving.set(inner.leaving.get() - 1);
     });
@@ -510,7 +514,7 @@ fn scatter(mut bytes: &[u8], outs: &mut [&mut [u8]]) {
 fn checked(offset: u64, len: usize) -> Result<Range<u64>> {
     match offset.checked_add(len as u64) {
         Some(end) if i64::try_from(end).is_ok() => Ok(offset..end),
-        _ => Err(Error::errno_of(libc::EFBIG, "beyond the largest offset")),
+        _ => Err(Error::errno_of(libc::EFBIG, "range exceeds the maximum file offset")),
     }
 }
 

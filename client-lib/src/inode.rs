@@ -357,7 +357,7 @@ impl Node {
 
     /// Records a write-back error, unless there is one already.
     pub fn fail(&self, error: Error) {
-        tracing::warn!(fid = %self.fid, %error, "written data could not be stored");
+        tracing::warn!(fid = %self.fid, %error, "write-back failed; fsync and close will fail");
         self.error.borrow_mut().get_or_insert(error);
     }
 

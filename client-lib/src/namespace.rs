@@ -26,10 +26,10 @@ pub(crate) fn clean(path: &[u8]) -> Result<Vec<u8>> {
         return Err(Error::errno_of(libc::ENAMETOOLONG, "path longer than 4095 bytes"));
     }
     if path.contains(&0) || path[0] != b'/' {
-        return Err(Error::errno_of(libc::EINVAL, "paths are absolute and hold no NUL"));
+        return Err(Error::errno_of(libc::EINVAL, "path must be absolute and contain no NUL byte"));
     }
     if path.split(|b| *b == b'/').any(|part| part == b"..") {
-        return Err(Error::errno_of(libc::EINVAL, "resolve \"..\" before"));
+        return Err(Error::errno_of(libc::EINVAL, "path must not contain a \"..\" component"));
     }
     Ok(path.to_vec())
 }
@@ -39,7 +39,7 @@ fn name(path: &[u8]) -> Result<OpPath> {
 }
 
 fn missing(what: &str) -> Error {
-    Error::Protocol(format!("answer without {what}"))
+    Error::Protocol(format!("missing {what}"))
 }
 
 impl Client {
@@ -307,7 +307,12 @@ impl Inner {
                         leave(self.clone(), node, &opened).await;
                     }
                 }
-                _ => return Err(Error::errno_of(libc::ESTALE, "another file has the name now")),
+                _ => {
+                    return Err(Error::errno_of(
+                        libc::ESTALE,
+                        "cannot reopen: the path now names a different file",
+                    ));
+                }
             }
         }
         node.maps.borrow_mut().forget();

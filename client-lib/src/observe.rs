@@ -91,7 +91,7 @@ impl Observer {
     async fn first_map(&self, patience: Duration) -> Result<ClusterMap> {
         let mut answers: FuturesUnordered<_> =
             self.seeds.iter().map(|seed| self.map_of(seed, patience)).collect();
-        let mut last = Error::Rejected("no server is named".to_owned());
+        let mut last = Error::Rejected("no server address was given".to_owned());
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok(map) => return Ok(map),

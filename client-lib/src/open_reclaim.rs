@@ -57,7 +57,7 @@ impl Inner {
                 Err(CallError::Refused(failure, _))
                     if matches!(failure.kind(), Code::NoSession | Code::StaleFile) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "an open could not be shown again");
+                    tracing::debug!(%error, "failed to reclaim an open; will retry");
                     return false;
                 }
             }

@@ -101,7 +101,7 @@ impl Session {
         if self.id.get() != lost {
             return Ok(false);
         }
-        tracing::warn!("session {lost} is not known any more; opening another");
+        tracing::warn!("session {lost} expired or was lost; opening a new one");
         self.open_now().await?;
         Ok(true)
     }
@@ -157,7 +157,7 @@ async fn renew(session: Weak<Session>, rt: bb_runtime::Rt) {
             session.link.ask(session.partition(), &session.renewal(Kind::SessionRenew)).await
             && !error.is(Code::NoSession)
         {
-            tracing::warn!(%error, "session could not be renewed");
+            tracing::warn!(%error, "failed to renew the session; will retry");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The blocking client: many threads that share one executor.
 
-#[expect(dead_code, reason = "made for the other tests")]
+#[expect(dead_code, reason = "shared with the other tests")]
 mod fake;
 
 use std::sync::Arc;
@@ -220,7 +220,7 @@ fn a_panic_inside_ends_calls_with_an_error_and_not_the_process() {
     let (executor, _ring) = uring::executor(&UringOptions::for_library()).expect("io_uring");
     let fake = Fake::new(&executor.rt());
     fake.on_request(|request| {
-        assert!(request.kind != Kind::FileStat, "planted");
+        assert!(request.kind != Kind::FileStat, "injected panic");
         Fate::Served
     });
     let pool = BufPool::new(64 << 20, false).expect("memory");
@@ -262,7 +262,7 @@ fn a_ring_keeps_many_requests_under_way_and_tells_each_end_once() {
         let buffer = ring.register(vec![0; 4_096].into());
         let other = (n * 7) % REQUESTS;
         ring.read(&file, buffer, 0..4_096, other as u64 * 4_096, other as u64).expect("fits");
-        let taken = ring.read(&file, buffer, 0..10, 0, 0).expect_err("one request a buffer");
+        let taken = ring.read(&file, buffer, 0..10, 0, 0).expect_err("one request per buffer");
         assert!([libc::EBUSY, libc::EAGAIN].contains(&taken.errno()));
     }
     assert_eq!(ring.fsync(&file, 1).expect_err("full").errno(), libc::EAGAIN);

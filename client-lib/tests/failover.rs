@@ -86,7 +86,7 @@ fn writers_and_readers_go_on_through_the_death_of_any_node() {
             let again = open(&other, "/f").await;
             assert!(read_all(&again, 6 << 20).await == *data, "node {victim}");
             assert!(rt.now().since(started) < Duration::from_secs(3));
-            assert_eq!(other.statistics().hedges, 0, "the map says who is down");
+            assert_eq!(other.statistics().hedges, 0, "the map shows the node as down");
         });
     }
 }
@@ -161,7 +161,7 @@ fn a_file_that_a_new_primary_has_not_heard_of_is_opened_there_again() {
             }
             _ => Fate::Served,
         });
-        lost.pwrite(&bytes, 0).await.expect("takes them");
+        lost.pwrite(&bytes, 0).await.expect("is buffered");
         assert_eq!(lost.fsync().await.expect_err("gone").errno(), libc::ESTALE);
     });
 }
@@ -289,7 +289,7 @@ fn whoever_asks_for_the_map_and_goes_away_holds_up_nobody() {
                     writer.await.expect("runs");
                 }
             };
-            rt.timeout(Duration::from_secs(100), all).await.expect("they end");
+            rt.timeout(Duration::from_secs(100), all).await.expect("the writers finish");
         });
     }
 }

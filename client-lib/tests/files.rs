@@ -48,7 +48,7 @@ fn what_one_client_closes_another_reads() {
         // A read-only close is sent in the background.
         rt.sleep(Duration::from_millis(10)).await;
         let state = fake.state.borrow();
-        assert_eq!(state.inline.len(), 3, "small contents travel in their commit");
+        assert_eq!(state.inline.len(), 3, "small files are stored inline");
         assert!(state.files.values().all(|f| f.opens == 0));
     });
 }
@@ -60,7 +60,7 @@ fn a_small_file_is_read_with_its_open() {
         for (n, len) in [3_901, 16_384, 40_000].into_iter().enumerate() {
             let data = pattern(n, len);
             let file = open(&a, "/f").await;
-            file.truncate(0).await.expect("cuts");
+            file.truncate(0).await.expect("truncates");
             file.pwrite(&data, 0).await.expect("writes");
             file.close().await.expect("closes");
             let asked = || [Kind::Lookup, Kind::GetInline, Kind::FileStat].map(|k| fake.served(k));
@@ -109,7 +109,7 @@ fn a_reader_that_closes_while_its_file_is_opened_again_leaves_nothing_open() {
         let refused = Cell::new(false);
         fake.on_request(move |request| match request.kind {
             Kind::Lookup if !refused.replace(true) => {
-                Fate::Refused(Failure::new(Code::StaleFile, "who?"))
+                Fate::Refused(Failure::new(Code::StaleFile, "unknown file"))
             }
             Kind::Namespace => Fate::AnswerLate(Duration::from_millis(100)),
             _ => Fate::Served,
@@ -125,7 +125,7 @@ fn a_reader_that_closes_while_its_file_is_opened_again_leaves_nothing_open() {
         // as the same open.
         rt.sleep(Duration::from_millis(10)).await;
         assert_eq!(fake.state.borrow().files[&b"/f"[..]].opens, 2);
-        assert_eq!(fake.served(Kind::FileClose) - before, 2, "under both of its numbers");
+        assert_eq!(fake.served(Kind::FileClose) - before, 2, "closed under both of its ids");
     });
 }
 
@@ -138,7 +138,7 @@ fn where_there_is_no_room_for_inline_groups_small_writes_go_into_blocks_and_ask_
         fake.on_request(move |request| {
             if request.kind == Kind::Commit && request.payload.iter().any(|part| !part.is_empty()) {
                 counted.set(counted.get() + 1);
-                return Fate::Refused(Failure::new(Code::NoSpace, "the memory is used up"));
+                return Fate::Refused(Failure::new(Code::NoSpace, "metadata memory is full"));
             }
             Fate::Served
         });
@@ -147,7 +147,7 @@ fn where_there_is_no_room_for_inline_groups_small_writes_go_into_blocks_and_ask_
             file.pwrite(&pattern(at, 4096), at as u64 * 4096).await.expect("writes");
             file.fsync().await.expect("fsync");
         }
-        assert_eq!(refused.get(), 1, "of one node");
+        assert_eq!(refused.get(), 1, "the node is tried only once");
         assert_eq!(read_all(&file).await.len(), 20 * 4096);
     });
 }
@@ -162,7 +162,7 @@ fn behind_a_small_write_that_goes_into_blocks_lie_zeros_not_what_was_in_the_memo
         fake.on_request(|request| {
             let inline =
                 request.kind == Kind::Commit && request.payload.iter().any(|p| !p.is_empty());
-            let full = || Fate::Refused(Failure::new(Code::NoSpace, "the memory is used up"));
+            let full = || Fate::Refused(Failure::new(Code::NoSpace, "metadata memory is full"));
             if inline { full() } else { Fate::Served }
         });
         let earlier = fake.state.borrow().blocks.clone();
@@ -214,7 +214,7 @@ fn rule_8_a_close_waits_for_a_durable_name_and_says_where_there_is_none() {
             let file = open(&client, path).await;
             file.pwrite(&pattern(1, len), 0).await.expect("writes");
             fake.state.borrow_mut().names_fail = true;
-            let refused = file.close().await.expect_err("a power cut could take it away");
+            let refused = file.close().await.expect_err("the name is not durable");
             assert_eq!((refused.errno(), named(path.as_bytes())), (libc::EIO, 0), "{path}");
             fake.state.borrow_mut().names_fail = false;
             // The data is stored regardless.
@@ -225,7 +225,7 @@ fn rule_8_a_close_waits_for_a_durable_name_and_says_where_there_is_none() {
         }
         fake.rt.sleep(Duration::from_secs(1)).await;
         let state = fake.state.borrow();
-        assert!(state.files.values().all(|file| file.opens == 0), "each open has ended");
+        assert!(state.files.values().all(|file| file.opens == 0), "every open is closed");
     });
 }
 
@@ -246,7 +246,7 @@ fn rule_7_a_late_answer_of_an_earlier_truncate_says_nothing_of_the_size() {
             file.truncate(300).await
         };
         let (first, second) = futures_util::future::join(file.truncate(5_000), later).await;
-        first.and(second).expect("both cut");
+        first.and(second).expect("both truncate");
         assert_eq!(file.size_hint(), 300);
         file.pwrite(&pattern(1, 100), 400).await.expect("writes");
         file.fsync().await.expect("durable");
@@ -358,7 +358,7 @@ fn storm(seed: u64, prepare: impl FnOnce(&Client)) {
         assert!(got == model[..got.len()], "seed {seed}");
         rt.sleep(Duration::from_secs(20)).await;
         let late = fake.contents(b"/f");
-        assert!(late == model[..late.len()], "late requests change nothing: seed {seed}");
+        assert!(late == model[..late.len()], "delayed requests change nothing: seed {seed}");
     });
 }
 
@@ -463,7 +463,7 @@ fn calls_in_flight_outlive_a_restart_of_the_server() {
         assert!(!write.is_finished() && !mkdir.is_finished());
         fake.down.set(false);
         write.await.expect("runs");
-        mkdir.await.expect("runs").expect("made");
+        mkdir.await.expect("runs").expect("created");
         assert!(read_all(&file).await == pattern(1, 3 << 20));
     });
 }
@@ -584,7 +584,7 @@ fn a_full_buffer_makes_writers_wait_and_then_says_enospc_to_this_file_only() {
         let client = fake.client(quick()).await;
         let (file, other) = (open(&client, "/f").await, open(&client, "/g").await);
         fake.state.borrow_mut().full = true;
-        file.pwrite(&pattern(1, 100_000), 0).await.expect("is taken");
+        file.pwrite(&pattern(1, 100_000), 0).await.expect("is buffered");
         let started = rt.now();
         let error = file.fsync().await.expect_err("full");
         assert_eq!(error.errno(), libc::ENOSPC);
@@ -596,7 +596,7 @@ fn a_full_buffer_makes_writers_wait_and_then_says_enospc_to_this_file_only() {
         assert_eq!(file.close().await.expect_err("reported at close").errno(), libc::ENOSPC);
         let file = open(&client, "/f").await;
         file.pwrite(&pattern(3, 100_000), 0).await.expect("writes");
-        file.close().await.expect("forgotten with the close");
+        file.close().await.expect("close cleared the error");
     });
 }
 
@@ -607,7 +607,7 @@ fn a_full_buffer_says_enospc_also_where_a_device_goes_at_the_end_of_the_wait() {
             let client = fake.client(quick()).await;
             let file = open(&client, "/f").await;
             fake.state.borrow_mut().full = true;
-            file.pwrite(&pattern(1, 100_000), 0).await.expect("is taken");
+            file.pwrite(&pattern(1, 100_000), 0).await.expect("is buffered");
             let (clock, cluster) = (rt.clone(), fake.clone());
             // The device failure forces a restart with a smaller geometry, just before the
             // deadline.
@@ -635,7 +635,7 @@ fn space_that_comes_back_ends_the_wait() {
             f.fsync().await.expect("fsyncs");
         });
         rt.sleep(Duration::from_secs(60)).await;
-        assert!(!write.is_finished(), "more than the client may hold back");
+        assert!(!write.is_finished(), "exceeds the write buffer");
         fake.state.borrow_mut().full = false;
         write.await.expect("runs");
     });
@@ -652,11 +652,11 @@ fn rule_3_a_given_up_commit_is_cancelled_before_a_later_one_overtakes_it() {
             Kind::Commit | Kind::CancelCommit if losing.get() => Fate::Lost,
             _ => Fate::Served,
         });
-        file.pwrite(&pattern(1, 50_000), 0).await.expect("is taken");
+        file.pwrite(&pattern(1, 50_000), 0).await.expect("is buffered");
         assert!(file.fsync().await.is_err());
         assert!(file.close().await.is_err());
         let file = open(&client, "/f").await;
-        file.pwrite(&pattern(2, 50_000), 0).await.expect("is taken");
+        file.pwrite(&pattern(2, 50_000), 0).await.expect("is buffered");
         rt.sleep(Duration::from_secs(1)).await;
         assert!(fake.state.borrow().applied.is_empty(), "waits for the cancel");
         lost.set(false);
@@ -690,7 +690,7 @@ fn truncate_cuts_what_was_written_before_and_not_after() {
         let file = open(&a, "/f").await;
         file.pwrite(&pattern(1, 100_000), 0).await.expect("writes");
         let again = a.open(b"/f", libc::O_RDWR | libc::O_TRUNC, 0).await.expect("opens");
-        assert!(read_all(&again).await.is_empty(), "unsealed bytes are cut, too");
+        assert!(read_all(&again).await.is_empty(), "unsealed data is truncated too");
         again.pwrite(b"new", 0).await.expect("writes");
         // Another client truncates the file, so the commit has a stale epoch.
         b.truncate(b"/f", 1).await.expect("truncates");
@@ -730,7 +730,7 @@ fn bytes_that_no_fragment_covers_come_from_the_backing_file_system() {
         open(&client, "/f").await.close().await.expect("closes");
         {
             let mut state = fake.state.borrow_mut();
-            let file = state.files.get_mut(&b"/f"[..]).expect("made");
+            let file = state.files.get_mut(&b"/f"[..]).expect("created");
             file.backing = pattern(7, 3_000_000);
             file.size = 3_000_000;
         }
@@ -755,7 +755,7 @@ fn an_open_shows_the_size_of_its_time_also_when_answers_overtake_each_other() {
             let client = fake.client(quick()).await;
             let resize = |size: usize| {
                 let mut state = fake.state.borrow_mut();
-                let file = state.files.get_mut(&b"/f"[..]).expect("made");
+                let file = state.files.get_mut(&b"/f"[..]).expect("created");
                 file.backing = pattern(7, size);
                 file.size = size as u64;
             };
@@ -807,7 +807,7 @@ fn a_close_does_not_bring_back_a_size_that_another_client_has_cut() {
         let (closed, kept) = (open(&client, "/f").await, open(&client, "/f").await);
         closed.pwrite(&pattern(1, 3_000), 0).await.expect("writes");
         closed.fsync().await.expect("fsyncs");
-        other.truncate(b"/f", 100).await.expect("cuts");
+        other.truncate(b"/f", 100).await.expect("truncates");
         fake.on_request(|request| match request.kind {
             Kind::Namespace => Fate::AnswerLate(Duration::from_millis(50)),
             _ => Fate::Served,
@@ -858,7 +858,7 @@ fn names_and_operations() {
         client.rename(b"/a", b"/z", 0).await.expect("renames");
         assert_eq!(client.stat(b"/a").await.expect_err("gone").errno(), libc::ENOENT);
         client.unlink(b"/b").await.expect("unlinks");
-        client.mkdir(b"/dir", 0o755).await.expect("makes");
+        client.mkdir(b"/dir", 0o755).await.expect("creates");
         let directory = client.open(b"/dir", libc::O_RDONLY, 0).await.err().expect("no file");
         assert_eq!(directory.errno(), libc::EISDIR);
         let flags = libc::O_RDONLY | libc::O_DIRECTORY;
@@ -867,12 +867,12 @@ fn names_and_operations() {
         assert_eq!(client.stat(b"relative").await.expect_err("no").errno(), libc::EINVAL);
         let file = open(&client, "/z").await;
         file.pwrite(b"12345", 0).await.expect("writes");
-        assert_eq!(client.stat(b"/z").await.expect("stats").size, 5, "what is not sealed counts");
+        assert_eq!(client.stat(b"/z").await.expect("stats").size, 5, "unsealed data counts");
         let operation = file.start(bb_proto::meta::Residency::Sync, 0, 0, 0).await.expect("starts");
         let mut seen = Vec::new();
         operation.wait(|state| seen.push(state.bytes_done)).await.expect("ends");
         assert_eq!(seen, [1, 2, 3]);
-        assert!(operation.cancel().await.expect("answers").failure.is_some());
+        assert!(operation.cancel().await.expect("replies").failure.is_some());
         let readonly = client.open(b"/z", libc::O_RDONLY, 0).await.expect("opens");
         assert_eq!(readonly.pwrite(b"x", 0).await.expect_err("no").errno(), libc::EBADF);
     });
@@ -891,7 +891,7 @@ fn an_operation_that_its_server_does_not_know_any_more_is_started_again_unless_i
         assert_eq!(seen, [1, 2, 3]);
         assert_ne!(operation.id(), before);
         let operation = file.start(bb_proto::meta::Residency::Sync, 0, 0, 0).await.expect("starts");
-        operation.cancel().await.expect("answers");
+        operation.cancel().await.expect("replies");
         fake.state.borrow_mut().operations.clear();
         assert!(operation.wait(|_| ()).await.is_err());
         assert!(fake.state.borrow().operations.is_empty());
@@ -916,9 +916,9 @@ fn written_memory_stays_within_its_bound_over_many_files() {
         for file in files {
             file.close().await.expect("closes");
         }
-        assert_eq!(pool.stats().used_bytes, 0, "all given back");
+        assert_eq!(pool.stats().used_bytes, 0, "all buffers are released");
         let most = pool.stats().used_bytes_max;
-        assert!(most <= 12 << 20, "{most} bytes: 4 MiB of data, parity of what is under way");
+        assert!(most <= 12 << 20, "{most} bytes: 4 MiB of data plus parity in flight");
         for n in 0..60 {
             let bytes = fake.contents(format!("/f{n:02}").as_bytes());
             assert!(bytes == pattern(n, 200_000), "{n}");

@@ -42,11 +42,11 @@ fn writers_that_wait_for_memory_get_it_from_files_that_others_have_begun_since()
             })
             .collect();
         let all = futures_util::future::join_all(writers);
-        let files = rt.timeout(LONG, all).await.expect("nobody waits for ever");
+        let files = rt.timeout(LONG, all).await.expect("no writer hangs");
         for file in files {
             file.expect("runs").close().await.expect("closes");
         }
-        assert_eq!(pool.stats().used_bytes, 0, "all given back");
+        assert_eq!(pool.stats().used_bytes, 0, "all buffers are released");
     });
 }
 
@@ -78,7 +78,7 @@ fn writers_get_memory_also_after_others_could_not_seal_when_they_began_to_wait()
         }
         let third = client.open(b"/third", RDWR_CREATE, 0o644).await.expect("opens");
         let write = third.pwrite(&[3; 300_000], 0);
-        rt.timeout(LONG, write).await.expect("does not wait for ever").expect("writes");
+        rt.timeout(LONG, write).await.expect("does not hang").expect("writes");
     });
 }
 
@@ -101,7 +101,7 @@ fn files_that_met_enospc_and_are_still_open_keep_no_memory_from_others() {
                     let path = format!("/full{n}");
                     let file = client.open(path.as_bytes(), RDWR_CREATE, 0o644).await;
                     let file = file.expect("opens");
-                    let error = file.pwrite(&vec![n; 8 << 20], 0).await.expect_err("no room");
+                    let error = file.pwrite(&vec![n; 8 << 20], 0).await.expect_err("no space");
                     assert_eq!(error.errno(), libc::ENOSPC);
                     file
                 })
@@ -111,7 +111,7 @@ fn files_that_met_enospc_and_are_still_open_keep_no_memory_from_others() {
         fake.state.borrow_mut().full = false;
         let third = client.open(b"/third", RDWR_CREATE, 0o644).await.expect("opens");
         let write = third.pwrite(&[3; 300_000], 0);
-        rt.timeout(LONG, write).await.expect("does not wait for ever").expect("writes");
+        rt.timeout(LONG, write).await.expect("does not hang").expect("writes");
     });
 }
 
@@ -138,8 +138,8 @@ fn files_whose_commits_have_no_outcome_keep_no_memory_from_others() {
         });
         for at in 0..6 {
             for file in &files {
-                file.pwrite(&[1; 1_000], at << 20).await.expect("is taken");
-                let error = file.fsync().await.expect_err("nobody answers");
+                file.pwrite(&[1; 1_000], at << 20).await.expect("is buffered");
+                let error = file.fsync().await.expect_err("no reply");
                 assert_eq!(error.errno(), libc::ETIMEDOUT);
             }
         }
@@ -148,11 +148,11 @@ fn files_whose_commits_have_no_outcome_keep_no_memory_from_others() {
             _ => Fate::Served,
         });
         for file in &files {
-            file.pwrite(&[2; 900_000], 8 << 20).await.expect("is taken");
+            file.pwrite(&[2; 900_000], 8 << 20).await.expect("is buffered");
         }
         let third = client.open(b"/third", RDWR_CREATE, 0o644).await.expect("opens");
         let write = third.pwrite(&[3; 300_000], 0);
-        rt.timeout(LONG, write).await.expect("does not wait for ever").expect("writes");
+        rt.timeout(LONG, write).await.expect("does not hang").expect("writes");
     });
 }
 
@@ -208,6 +208,6 @@ fn what_is_kept_of_many_small_files_leaves_memory_for_the_next_read_and_write() 
             file.fsync().await
         };
         rt.timeout(LONG, write).await.expect("memory is found").expect("is durable");
-        assert!(pool.stats().used_bytes <= 4 << 20, "what is kept is counted by its memory");
+        assert!(pool.stats().used_bytes <= 4 << 20, "the cache accounts for allocated memory");
     });
 }

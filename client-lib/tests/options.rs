@@ -47,7 +47,7 @@ fn blocks_of_the_loaded_device(deterministic: Option<bool>, map_says: bool) -> u
 fn new_blocks_avoid_load_or_go_by_rendezvous_as_the_client_wants_or_else_the_map() {
     for (wanted, map_says) in [(Some(false), true), (Some(false), false), (None, false)] {
         let loaded = blocks_of_the_loaded_device(wanted, map_says);
-        assert!(loaded <= 2, "{wanted:?}, {map_says}: {loaded}, once nothing was known");
+        assert!(loaded <= 2, "{wanted:?}, {map_says}: {loaded}, only before the first load report");
     }
     for (wanted, map_says) in [(Some(true), false), (Some(true), true), (None, true)] {
         let loaded = blocks_of_the_loaded_device(wanted, map_says);
@@ -90,7 +90,7 @@ fn without_read_ahead_each_read_fetches_what_it_was_asked_for_and_nothing_more()
     assert_eq!(none, 0);
     assert!(single >= 128, "{single} requests for 128 reads");
     let (ahead, fewer) = reading_in_order(8 << 20);
-    assert!(ahead > 0 && fewer < single / 2, "{ahead} pieces, {fewer} requests");
+    assert!(ahead > 0 && fewer < single / 2, "{ahead} segments, {fewer} requests");
 }
 
 /// Reads a 4 MiB file sequentially twice. Returns the number of block requests after each pass, and
@@ -127,7 +127,7 @@ fn a_file_that_the_cache_cannot_hold_is_read_through_it_and_each_segment_is_fetc
     assert!((32..=36).contains(&twice), "{twice} requests for 32 segments");
     assert!(kept < 2 << 20, "{kept} bytes, of which a window of 1 MiB is wanted");
     let (once, twice, kept) = reading_twice(8 << 20);
-    assert!(once <= 18 && twice == once, "{once} and {twice} requests: it is all here");
+    assert!(once <= 18 && twice == once, "{once} and {twice} requests: the file is cached");
     assert!(kept >= 4 << 20, "{kept}");
 }
 
@@ -154,9 +154,9 @@ fn questions(places: impl Iterator<Item = u64>) -> u32 {
 #[test]
 fn who_reads_on_asks_for_the_map_of_a_region_and_others_for_that_of_a_piece() {
     let in_order = questions(0..128);
-    assert!(in_order <= 4 + 2, "{in_order} questions for four regions");
+    assert!(in_order <= 4 + 2, "{in_order} lookups for four regions");
     let anywhere = questions((0..128_u8).map(|n| u64::from(n.reverse_bits() >> 1)));
-    assert!((64..=70).contains(&anywhere), "{anywhere} questions for 64 pieces");
+    assert!((64..=70).contains(&anywhere), "{anywhere} lookups for 64 pages");
 }
 
 #[test]

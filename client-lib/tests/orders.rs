@@ -46,7 +46,7 @@ fn an_append_goes_behind_what_is_not_written_back_also_where_another_client_has_
             let end = open(&client, RDWR_CREATE | libc::O_APPEND).await;
             let file = open(&client, RDWR_CREATE).await;
             file.pwrite(&[1; 1_000], 0).await.expect("writes");
-            other.truncate(b"/f", 0).await.expect("cuts");
+            other.truncate(b"/f", 0).await.expect("truncates");
             end.pwrite(&vec![2; len], 0).await.expect("appends");
             file.close().await.and(end.close().await).expect("both close");
             let bytes = fake.contents(b"/f");
@@ -67,7 +67,7 @@ fn a_write_makes_a_file_longer_that_was_made_shorter_on_the_backing_file_system(
             // The file was shortened out of band, and another client has opened it since. The
             // truncate epoch does not change.
             let state = &mut *fake.state.borrow_mut();
-            let record = state.files.get_mut(&b"/f"[..]).expect("made");
+            let record = state.files.get_mut(&b"/f"[..]).expect("exists");
             record.fragments.clear();
             record.backing = vec![1; 1_000];
             record.size = 1_000;
@@ -76,7 +76,7 @@ fn a_write_makes_a_file_longer_that_was_made_shorter_on_the_backing_file_system(
         file.pwrite(&[2; 100], 2_000).await.expect("writes");
         file.fsync().await.expect("fsyncs");
         assert_eq!(size(&fake), 2_100);
-        assert_eq!(fake.served(Kind::FileSize), before, "the commit tells it");
+        assert_eq!(fake.served(Kind::FileSize), before, "the commit carries the size");
     });
 }
 
@@ -100,9 +100,9 @@ fn a_repeated_commit_says_nothing_of_the_size_of_a_file_that_was_cut_since() {
         let flushed = file.clone();
         let flushed = rt.spawn(async move { flushed.fsync().await });
         rt.sleep(Duration::from_millis(500)).await;
-        assert_eq!(size(&fake), at(far) + 1_000, "it is on record");
-        other.truncate(b"/f", 0).await.expect("cuts");
-        file.fstat().await.expect("learns of that");
+        assert_eq!(size(&fake), at(far) + 1_000, "the commit is recorded");
+        other.truncate(b"/f", 0).await.expect("truncates");
+        file.fstat().await.expect("sees the truncate");
         flushed.await.expect("runs").expect("fsyncs");
         file.pwrite(&[2; 1_000], at(near)).await.expect("writes");
         file.fsync().await.expect("fsyncs");
@@ -120,20 +120,20 @@ fn what_waits_for_a_commit_whose_outcome_nobody_tells_says_so_in_time() {
             _ => Fate::Served,
         });
         for _ in 0..2 {
-            file.pwrite(&[1; 1_000], 0).await.expect("is taken");
+            file.pwrite(&[1; 1_000], 0).await.expect("is buffered");
             let flushed = rt.timeout(Duration::from_secs(150), file.fsync()).await;
-            let error = flushed.expect("does not wait for ever").expect_err("nothing is durable");
+            let error = flushed.expect("does not hang").expect_err("nothing is durable");
             assert_eq!(error.errno(), libc::ETIMEDOUT);
         }
-        file.pwrite(&[1; 1_000], 0).await.expect("is taken");
+        file.pwrite(&[1; 1_000], 0).await.expect("is buffered");
         let closed = rt.timeout(Duration::from_secs(150), file.close()).await;
-        closed.expect("does not wait for ever").expect_err("nothing is durable");
+        closed.expect("does not hang").expect_err("nothing is durable");
         fake.no_faults();
         // Invariant 3 (idempotent commits) still holds.
         let file = open(&client, RDWR_CREATE).await;
         file.pwrite(&[2; 1_000], 0).await.expect("writes");
         file.close().await.expect("closes");
-        assert_eq!(fake.state.borrow().cancelled.len(), 1, "of the others no commit was sent");
+        assert_eq!(fake.state.borrow().cancelled.len(), 1, "no commit was sent for the others");
         assert!(fake.contents(b"/f") == [2; 1_000]);
     });
 }
@@ -162,7 +162,7 @@ fn late_commit(what_happens: impl AsyncFnOnce(&Rt, &Rc<Fake>, &Client) + 'static
         flushed.await.expect("runs").expect("fsyncs");
         file.pwrite(&[2; 1_000], 0).await.expect("writes");
         file.fsync().await.expect("fsyncs");
-        assert!(rt.now().as_nanos() < 5_000_000_000, "before it is read");
+        assert!(rt.now().as_nanos() < 5_000_000_000, "the delayed commit has not arrived yet");
         rt.sleep(Duration::from_secs(10)).await;
         assert!(fake.contents(b"/f") == [2; 1_000], "newer bytes were acknowledged");
     });
@@ -189,10 +189,10 @@ fn rule_3_a_commit_that_a_server_may_have_logged_before_it_refused_is_cancelled(
             let client = fake.client(quick()).await;
             let file = open(&client, RDWR_CREATE).await;
             fake.on_request(move |request| match request.kind {
-                Kind::Commit => Fate::Refused(Failure::new(code, "its role has ended")),
+                Kind::Commit => Fate::Refused(Failure::new(code, "no longer the primary")),
                 _ => Fate::Served,
             });
-            file.pwrite(&[1; 1_000], 0).await.expect("is taken");
+            file.pwrite(&[1; 1_000], 0).await.expect("is buffered");
             assert_eq!(file.fsync().await.expect_err("not durable").errno(), libc::ETIMEDOUT);
             rt.sleep(Duration::from_secs(1)).await;
             assert_eq!(fake.state.borrow().cancelled.len(), 1, "{code:?}");

@@ -114,6 +114,9 @@ fn pages_that_could_not_be_fetched_ahead_are_computed_from_parity() {
         fake.state.borrow_mut().failed_devices.insert(1);
         let (_, for_pages) = read(&fake, 1, 4096, &bytes).await;
         let (_, for_parts) = read(&fake, 1, 256, &bytes).await;
-        assert!(for_parts < 3 * for_pages, "pages are kept: {for_parts} and {for_pages} requests");
+        assert!(
+            for_parts < 3 * for_pages,
+            "pages are cached: {for_parts} and {for_pages} requests"
+        );
     });
 }

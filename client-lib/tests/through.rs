@@ -29,7 +29,7 @@ fn put_backing(fake: &Fake, seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     fastrand::Rng::with_seed(seed).fill(&mut bytes);
     let mut state = fake.state.borrow_mut();
-    let file = state.files.get_mut(&b"/f"[..]).expect("made");
+    let file = state.files.get_mut(&b"/f"[..]).expect("exists");
     (file.backing, file.size) = (bytes.clone(), len as u64);
     bytes
 }
@@ -37,7 +37,13 @@ fn put_backing(fake: &Fake, seed: u64, len: usize) -> Vec<u8> {
 fn with_file(len: usize, test: impl AsyncFnOnce(Given)) {
     run(1, |_rt, fake| async move {
         let client = fake.client(ClientOptions::default()).await;
-        client.open(b"/f", RDWR_CREATE, 0o644).await.expect("made").close().await.expect("closes");
+        client
+            .open(b"/f", RDWR_CREATE, 0o644)
+            .await
+            .expect("exists")
+            .close()
+            .await
+            .expect("closes");
         let expected = put_backing(&fake, 0, len);
         let fetched = Rc::new(Cell::new(0));
         let sum = fetched.clone();
@@ -130,7 +136,7 @@ fn what_was_fetched_ahead_is_not_seen_after_an_open_an_fsync_a_truncate_or_a_sec
     for event in ["open", "fsync", "truncate", "second"] {
         with_file(LEN, async |mut given| {
             given.read_each((0..10_000).step_by(1_000), 1_000).await;
-            assert!(given.fetched.get() > 100_000, "something is ahead");
+            assert!(given.fetched.get() > 100_000, "data was prefetched");
             given.expected = put_backing(&given.fake, 1, LEN);
             match event {
                 "open" => drop(given.client.open(b"/f", libc::O_RDONLY, 0).await.expect("opens")),

@@ -394,7 +394,7 @@ mod tests {
         }
         assert_eq!(pauses, [1_000, 2_000, 4_000, 8_000, 16_000, 16_000, 16_000]);
         devices.avoid(&map, d, Why::Silent, at(now + 100_000));
-        assert!(!devices.is_avoided(&map, d, at(now + 101_000)), "old strikes are forgotten");
+        assert!(!devices.is_avoided(&map, d, at(now + 101_000)), "old strikes expire");
         devices.avoid(&map, d, Why::Silent, at(now + 101_000));
         devices.well(d, Work::Put, Duration::from_millis(1), at(now + 101_001));
         assert!(!devices.is_avoided(&map, d, at(now + 101_001)));
@@ -423,7 +423,7 @@ mod tests {
         assert!(load(1, 0) > 260);
         devices.seen(DeviceId(2), vitals(0, 1024), at(0));
         devices.well(DeviceId(2), Work::Put, Duration::from_millis(50), at(0));
-        assert_eq!(load(2, 0), 500, "it says that it is idle, and takes long");
+        assert_eq!(load(2, 0), 500, "reports idle but has high latency");
     }
 
     #[test]
@@ -432,13 +432,13 @@ mod tests {
         let load = |device: usize, ms| devices.candidates(&map, None, at(ms))[device].load;
         devices.well(DeviceId(0), Work::Put, Duration::from_millis(30), at(0));
         let put = devices.begin(&map, DeviceId(1), Work::Put, at(0));
-        assert_eq!(load(1, 0), 320, "as slow as the others until more is known");
+        assert_eq!(load(1, 0), 320, "assumed average until measured");
         assert_eq!(load(1, 60), 620);
-        assert_eq!(load(1, 1_000), 10_020, "told from those that are only fully loaded");
+        assert_eq!(load(1, 1_000), 10_020, "ranks below fully loaded devices");
         drop(put);
         assert_eq!(load(1, 1_000), 0);
         let read = devices.begin(&map, DeviceId(2), Work::Read, at(0));
-        assert_eq!(load(2, 60), 20, "a read tells nothing of puts");
+        assert_eq!(load(2, 60), 20, "a read does not affect put latency");
         drop(read);
     }
 }

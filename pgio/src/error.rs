@@ -8,7 +8,7 @@ use bb_proto::Failure;
 pub enum WriteError {
     /// Too few devices have free space. The caller can wait for space, or use a geometry that fits
     /// `usable` devices.
-    #[error("no room for a parity group: {usable} devices left, {needed} needed")]
+    #[error("no space for a parity group: {usable} devices have space, {needed} are needed")]
     NoSpace {
         /// Devices that did not reject the write.
         usable: usize,
@@ -16,10 +16,10 @@ pub enum WriteError {
         needed: usize,
     },
     /// Too few devices replied in time.
-    #[error("too few devices answer")]
+    #[error("too few devices are reachable")]
     Unreachable,
     /// An error that any other device would return too (session, capability, slot).
-    #[error("refused: {0}")]
+    #[error("the server rejected the request: {0}")]
     Refused(Failure),
     /// The blocks do not fit the geometry.
     #[error(transparent)]
@@ -34,7 +34,9 @@ pub enum ReadError {
     #[error("the fragment map is out of date")]
     Stale,
     /// More blocks are missing or corrupt than parity can reconstruct.
-    #[error("{missing} blocks of the parity group are lost, parity makes up for {parity}")]
+    #[error(
+        "{missing} blocks of the parity group are lost; parity can reconstruct at most {parity}"
+    )]
     Lost {
         /// Number of missing or corrupt blocks.
         missing: usize,
@@ -42,13 +44,13 @@ pub enum ReadError {
         parity: usize,
     },
     /// Too few devices replied in time.
-    #[error("too few devices answer")]
+    #[error("too few devices are reachable")]
     Unreachable,
     /// An error that any other device would return too (session, capability).
-    #[error("refused: {0}")]
+    #[error("the server rejected the request: {0}")]
     Refused(Failure),
     /// The range or the descriptor is invalid, or needs a codec that this build lacks.
-    #[error("parity group cannot be read: {0}")]
+    #[error("cannot read the parity group: {0}")]
     Descriptor(String),
 }
 

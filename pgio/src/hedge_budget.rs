@@ -54,6 +54,6 @@ mod tests {
         assert_eq!(extra, SAVED_AT_START + 10_000 / REQUESTS_PER_EXTRA);
         assert!(!budget.spend(2));
         (0..100_000).for_each(|_| budget.earn());
-        assert!(budget.spend(32) && !budget.spend(1), "a burst has an end");
+        assert!(budget.spend(32) && !budget.spend(1), "the burst is bounded");
     }
 }

@@ -137,7 +137,7 @@ impl Primary {
 /// The error for data that was in a lost partition.
 pub fn partition_lost(partition: PartitionId) -> Failure {
     let text = format!(
-        "partition {partition} is lost: its last replica is damaged, and the operator has to decide"
+        "partition {partition} is lost: its last replica is corrupt; contact the administrator"
     );
     Failure::errno(EIO, text)
 }

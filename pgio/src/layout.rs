@@ -110,7 +110,9 @@ impl<'a> BlockLayout<'a> {
             Geometry::new(*data, *parity).map_err(|e: ErasureError| ReadError::from(e))?;
         let sizes = (12..=20).contains(block_log2) && (12..=*block_log2).contains(chunk_log2);
         if members.len() != geometry.total() || !sizes {
-            return Err(ReadError::Descriptor("members or sizes do not fit the geometry".into()));
+            return Err(ReadError::Descriptor(
+                "member count or sizes do not match the geometry".into(),
+            ));
         }
         let (block_log2, chunk_log2) = (*block_log2, *chunk_log2);
         let shape = Shape { geometry, codec: CodecId(*codec), block_log2, chunk_log2 };

@@ -51,7 +51,7 @@ fn more_than_k_lost_blocks_are_an_error_and_never_wrong_bytes() {
         w.fault(all[0], Fault::Failed);
         w.fault(all[2], Fault::Failed);
         assert!(matches!(w.read(&d, 0, 10).await, Err(ReadError::Lost { missing: 2, parity: 1 })));
-        let (got, _) = w.read(&d, 150_000, 10).await.expect("the third block is well");
+        let (got, _) = w.read(&d, 150_000, 10).await.expect("the remaining block is healthy");
         assert_eq!(got, &pattern(200_000)[150_000..150_010]);
     });
 }
@@ -79,7 +79,7 @@ fn rot_is_found_by_the_reader_and_made_good() {
             crcs[0] = crc32c(&bytes[..4096]);
         }
         let (got, reconstructed) = w.read(&d, 0, 262_144).await.expect("reads");
-        assert!(got == contents && reconstructed == 1, "the descriptor knows the block's checksum");
+        assert!(got == contents && reconstructed == 1, "the descriptor has the block's checksum");
     });
 }
 
@@ -128,7 +128,7 @@ fn a_busy_member_is_asked_again_and_a_full_cluster_says_so() {
     executor.block_on(async {
         let w = world(&rt, 3);
         w.fault(1, Fault::Busy(3));
-        w.write((2, 1), &pattern(100_000)).await.expect("busy passes");
+        w.write((2, 1), &pattern(100_000)).await.expect("busy is transient");
         w.fault(1, Fault::Full);
         let full = w.write((2, 1), &pattern(100_000)).await;
         assert!(matches!(full, Err(WriteError::NoSpace { usable: 2, needed: 3 })), "{full:?}");
@@ -182,7 +182,7 @@ fn rule_14_degraded_reads_with_short_buffers_end() {
         // buffers.
         let mut held = Vec::new();
         while w.pool.stats().used_bytes < (POOL_BYTES as u64) - (4 << 20) {
-            held.push(w.pool.try_alloc(1 << 20).expect("room"));
+            held.push(w.pool.try_alloc(1 << 20).expect("space"));
         }
         let readers: Vec<_> = (0..6)
             .map(|_| {
@@ -223,7 +223,7 @@ fn rule_14_small_reads_that_meet_damage_hold_nothing_while_they_wait_for_more() 
         for reader in readers {
             reader.await.expect("runs");
         }
-        assert!(rt.now().since(begun) < Duration::from_secs(5), "nobody waited for a time limit");
+        assert!(rt.now().since(begun) < Duration::from_secs(5), "no read waited for a timeout");
     });
 }
 

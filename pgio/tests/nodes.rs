@@ -152,7 +152,7 @@ async fn on_a_slow_node(rt: &Rt, slow_ms: u64) -> (Rc<World>, usize) {
 fn a_slow_node_gets_few_blocks_of_those_who_may_choose() {
     run(20, |rt| async move {
         let (_, on_it) = on_a_slow_node(&rt, 80).await;
-        assert!(on_it <= 24, "{on_it} of 600: only until it is known");
+        assert!(on_it <= 24, "{on_it} of 600: only until its latency is measured");
     });
 }
 
@@ -168,7 +168,7 @@ fn nobody_waits_for_a_slow_node_when_others_are_clearly_faster() {
         assert!(stats.hedge_puts > 0 && stats.hedge_puts <= 16 + 600 / 20, "{stats:?}");
         assert!(took < Duration::from_millis(450), "{took:?}");
         let wanted = Geometry::new(3, 1).expect("valid");
-        assert_eq!(w.io.usable_geometry(wanted), Some(wanted), "slow is not silent");
+        assert_eq!(w.io.usable_geometry(wanted), Some(wanted), "a slow node is still usable");
     });
 }
 
@@ -366,11 +366,11 @@ fn reads_go_round_a_silent_member_until_it_has_had_time_to_come_back() {
         for _ in 0..10 {
             w.read(&d, 0, 100).await.expect("reads");
         }
-        assert_eq!(w.members.gets.get() - asked, 20, "two sources each time, not a third in vain");
+        assert_eq!(w.members.gets.get() - asked, 20, "two sources per read and no wasted request");
         w.members.faults.borrow_mut().clear();
         rt.sleep(Duration::from_secs(2)).await;
         let (_, reconstructed) = w.read(&d, 0, 100).await.expect("reads");
-        assert_eq!(reconstructed, 0, "asked again");
+        assert_eq!(reconstructed, 0, "the member is used again");
     });
 }
 
@@ -384,7 +384,7 @@ fn rule_14_a_hedge_takes_only_buffers_that_are_free() {
         let mut held = Vec::new();
         // Leave space only for the wanted blocks.
         while w.pool.stats().used_bytes < world::POOL_BYTES as u64 - (2 << 20) {
-            held.push(w.pool.try_alloc(1 << 20).expect("room"));
+            held.push(w.pool.try_alloc(1 << 20).expect("space"));
         }
         let started = rt.now();
         let (got, reconstructed) = w.read(&d, 0, 2 << 20).await.expect("reads");

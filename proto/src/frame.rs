@@ -168,10 +168,10 @@ pub enum FrameError {
     #[error("not a Burstbay frame")]
     Magic,
     /// Header and body do not match their checksum.
-    #[error("frame checksum does not match")]
+    #[error("frame checksum mismatch")]
     Checksum,
     /// A kind, class or flag that this version does not know.
-    #[error("frame field {0} has an impossible value")]
+    #[error("invalid value in frame field {0}")]
     Field(&'static str),
     /// Body or payload longer than permitted.
     #[error("frame of {0} bytes is too long")]

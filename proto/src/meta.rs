@@ -34,7 +34,7 @@ pub struct PFid {
 }
 
 impl From<Fid> for PFid {
-    #[expect(clippy::cast_possible_truncation, reason = "the two halves are wanted")]
+    #[expect(clippy::cast_possible_truncation, reason = "splits the id into two halves")]
     fn from(fid: Fid) -> Self {
         Self { high: (fid.0 >> 64) as u64, low: fid.0 as u64 }
     }

@@ -6,7 +6,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The message is truncated.
-    #[error("message ends after {have} of {want} bytes")]
+    #[error("truncated message: got {have} of {want} bytes")]
     Short {
         /// Minimum number of bytes needed.
         want: usize,
@@ -14,10 +14,10 @@ pub enum DecodeError {
         have: usize,
     },
     /// The message has trailing bytes.
-    #[error("{0} bytes too many at the end of the message")]
+    #[error("message has {0} trailing bytes")]
     Long(usize),
     /// A field has an invalid value.
-    #[error("field {0} has an impossible value")]
+    #[error("invalid value in field {0}")]
     Field(&'static str),
 }
 

@@ -12,7 +12,7 @@ use crate::ring::CRing;
 use crate::{config, transfer};
 
 /// A submission and completion ring. Any thread may use it.
-#[expect(non_camel_case_types, reason = "a name of C")]
+#[expect(non_camel_case_types, reason = "a C type name")]
 pub struct bb_ring {
     _private: [u8; 0],
 }

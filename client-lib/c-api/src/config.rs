@@ -53,7 +53,7 @@ fn definition(name: &str) -> Option<&'static Definition> {
 /// # Errors
 /// A message if the name is unknown or the value is invalid.
 pub fn set(name: &str, value: Option<&str>) -> Result<(), String> {
-    let definition = definition(name).ok_or_else(|| format!("there is no setting '{name}'"))?;
+    let definition = definition(name).ok_or_else(|| format!("unknown setting '{name}'"))?;
     let mut calls = CALLS.lock().unwrap_or_else(PoisonError::into_inner);
     match value {
         Some(value) => {
@@ -120,7 +120,7 @@ pub fn show(values: &Values) -> String {
         let effect = match definition.effect {
             Effect::Works => "",
             Effect::NotYet => "; not yet in use",
-            Effect::None => "; nothing here depends on it",
+            Effect::None => "; has no effect",
         };
         let _ = writeln!(out, "{} = {} ({origin}{effect})", definition.name, value.text);
     }
@@ -170,7 +170,7 @@ mod tests {
                 let (values, _) = gathered(&environment);
                 assert_eq!(values[definition.name].text, from_call);
                 assert_eq!(values[definition.name].origin, Origin::Call);
-                set(definition.name, None).expect("taken back");
+                set(definition.name, None).expect("unset");
             }
             for path in [path, ime] {
                 std::fs::remove_file(path).expect("removed");

@@ -145,7 +145,7 @@ pub fn find(fd: i32) -> Result<Option<Named>> {
     let Some((file, known)) = found else {
         return match syscalls::fcntl(fd, libc::F_GET_SEALS, 0) {
             Ok(seals) if seals & (SEALS | OTHER_SEALS) == SEALS => {
-                refuse(libc::EBADF, "the file of this descriptor was closed")
+                refuse(libc::EBADF, "the descriptor is a duplicate of a file that has been closed")
             }
             _ => Ok(None),
         };
@@ -214,7 +214,7 @@ impl Descriptor {
 /// Writes back a file whose last descriptor was closed outside the library.
 fn drop_orphan(orphan: Option<Arc<OpenFile>>) {
     if let Some(file) = orphan {
-        tracing::warn!("a descriptor was closed past this library; its file is written back");
+        tracing::warn!("a descriptor was closed outside this library; writing back its file");
         close_later(&file);
     }
 }
@@ -238,12 +238,15 @@ pub fn learn_size_max() {
 fn set_size(fd: i32, size: u64) {
     if size > SIZE_MAX.load(Ordering::Relaxed) {
         // The attempt would raise SIGXFSZ and kill a program that may only want to read.
-        tracing::debug!(size, "the limit of file sizes keeps the descriptor smaller");
+        tracing::debug!(
+            size,
+            "file size exceeds RLIMIT_FSIZE; fstat on the descriptor reports a smaller size"
+        );
         return;
     }
     let size = i64::try_from(size).unwrap_or(i64::MAX);
     if let Err(Errno(errno)) = syscalls::ftruncate(fd, size) {
-        tracing::warn!(errno, "the descriptor cannot show its file's size");
+        tracing::warn!(errno, "cannot resize the descriptor; fstat on it may report a stale size");
     }
 }
 
@@ -321,7 +324,10 @@ pub fn dup2(old: i32, new: i32) -> Result<i32> {
         let last = lock().remove_fd(new, replaced.inode);
         let closed = last.map_or_else(|| replaced.file.fsync(), |file| file.close());
         if let Err(Errno(errno)) = closed {
-            tracing::warn!(errno, "written data was lost with a descriptor that dup2 replaced");
+            tracing::warn!(
+                errno,
+                "write-back failed for a descriptor that dup2 replaced; data was lost"
+            );
         }
     }
     let fd = syscalls::dup2(old, new)?;

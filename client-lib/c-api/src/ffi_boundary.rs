@@ -30,7 +30,7 @@ thread_local! {
 
 impl From<bb_client::Error> for Errno {
     fn from(error: bb_client::Error) -> Self {
-        tracing::debug!(%error, "a call fails");
+        tracing::debug!(%error, "call failed");
         say(&error.to_string());
         Self(error.errno())
     }
@@ -89,7 +89,7 @@ pub fn guard<R>(failed: R, call: impl FnOnce() -> Result<R>) -> R {
             failed
         }
         Err(_) => {
-            say("the library has met a defect of its own");
+            say("internal error in the Burstbay client library");
             syscalls::set_errno(libc::EIO);
             failed
         }
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(syscalls::errno(), libc::E2BIG);
         assert_eq!(guard(-1, || Err(Errno(libc::ENOSPC))), -1);
         assert_eq!(syscalls::errno(), libc::ENOSPC);
-        assert_eq!(guard(-1, || panic!("planted")), -1);
+        assert_eq!(guard(-1, || panic!("injected panic")), -1);
         assert_eq!(syscalls::errno(), libc::EIO);
     }
 }

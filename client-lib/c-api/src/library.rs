@@ -54,7 +54,7 @@ impl Drop for Connection {
     fn drop(&mut self) {
         monitor::ended(self.client.counters());
         if let Err(error) = self.client.shut_down() {
-            log::error(&format!("the session did not end well: {error}"));
+            log::error(&format!("failed to close the session cleanly: {error}"));
         }
     }
 }
@@ -108,7 +108,7 @@ fn read_settings() -> Known {
             }
             tracing::info!("settings:\n{}", config::show(&values));
         }
-        Err(error) => log::error(&format!("settings: {error}")),
+        Err(error) => log::error(&format!("invalid settings: {error}")),
     }
     Known { values: Arc::new(values), settings }
 }

@@ -136,7 +136,7 @@ pub fn start(settings: &LogSettings) {
         Some(Ok(fd)) => fd,
         Some(Err(errno)) => {
             let why = std::io::Error::from_raw_os_error(errno.0);
-            error(&format!("log file {}: {why}", settings.file));
+            error(&format!("cannot open log file {}: {why}", settings.file));
             return;
         }
     };

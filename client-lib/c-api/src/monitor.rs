@@ -96,6 +96,6 @@ pub fn write(path: &str, present: Counters) {
             syscalls::write_all(fd, text.as_bytes());
             let _ = syscalls::close(fd);
         }
-        _ => crate::log::error(&format!("monitor file {path} cannot be written")),
+        _ => crate::log::error(&format!("cannot write monitor file {path}")),
     }
 }

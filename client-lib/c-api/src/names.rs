@@ -175,7 +175,7 @@ pub unsafe fn mknod(path: *const c_char, mode: mode_t, device: dev_t) -> Result<
         Place::System(path) => syscalls::mknod(path, mode, device),
         Place::Ours(path) => {
             if ![0, libc::S_IFREG].contains(&(mode & libc::S_IFMT)) {
-                return refuse(libc::EOPNOTSUPP, "only regular files can be made");
+                return refuse(libc::EOPNOTSUPP, "mknod supports only regular files");
             }
             // Open for reading, which is permitted whatever the mode is.
             let flags = libc::O_RDONLY | libc::O_CREAT | libc::O_EXCL;

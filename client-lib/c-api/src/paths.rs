@@ -95,11 +95,18 @@ impl Places {
             if self.backing.is_empty() {
                 return Ok(below(&rest, &self.mount).map(normal));
             }
-            return refuse(libc::EINVAL, "ime: goes with paths of the backing file system only");
+            return refuse(
+                libc::EINVAL,
+                "the ime: prefix needs a path on the backing file system, not under the buffer's \
+                 mount point",
+            );
         }
         match below(&rest, &self.backing) {
             Some(rest) => Ok(Some(normal(rest))),
-            None => refuse(libc::ENOENT, "not a path of the backing file system"),
+            None => refuse(
+                libc::ENOENT,
+                "path is outside the backing file system; check the mount_point setting",
+            ),
         }
     }
 

@@ -21,7 +21,7 @@ fn ours(fd: c_int) -> Result<Named> {
         Some(named) => Ok(named),
         None => {
             syscalls::fcntl(fd, libc::F_GETFD, 0)?;
-            refuse(libc::EINVAL, "not a file of the buffer")
+            refuse(libc::EINVAL, "the descriptor is not a burst buffer file")
         }
     }
 }
@@ -108,13 +108,15 @@ pub fn async_fd(fd: c_int, on: bool) -> Result<c_int> {
 /// Stores the ratio for `bb_settings` to display. Automatic sync and purge are not implemented yet.
 pub fn config_ctl(ratio: c_int, kind: u32) -> Result<c_int> {
     if !(0..=100).contains(&ratio) {
-        return refuse(libc::EINVAL, "a ratio is a percentage from 0 to 100");
+        return refuse(libc::EINVAL, "the ratio must be a percentage from 0 to 100");
     }
     match kind {
         RATIO_SYNC | RATIO_PURGE => {
             library::state().ratios[kind as usize] = Some(ratio);
             Ok(0)
         }
-        _ => refuse(libc::EINVAL, "no such ratio: 0 is that of synchronization, 1 that of purging"),
+        _ => {
+            refuse(libc::EINVAL, "unknown ratio type; use BB_RATIO_SYNC (0) or BB_RATIO_PURGE (1)")
+        }
     }
 }

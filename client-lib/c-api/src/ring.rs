@@ -103,7 +103,10 @@ impl CRing {
         if self.connection.generation == library::generation() {
             return Ok(());
         }
-        refuse(libc::EINVAL, "the ring was made before a fork or a failure: make another")
+        refuse(
+            libc::EINVAL,
+            "the ring was created before a fork or a client failure; create a new one",
+        )
     }
 
     /// Registers buffers and returns the index of the first.
@@ -121,7 +124,7 @@ impl CRing {
         let whole = all.get(buffer).ok_or(Errno(libc::EINVAL))?;
         match from.checked_add(len) {
             Some(end) if end <= whole.len => Ok(whole.address.wrapping_add(from).cast()),
-            _ => refuse(libc::EINVAL, "the registered buffer is not that large"),
+            _ => refuse(libc::EINVAL, "the range exceeds the registered buffer"),
         }
     }
 
@@ -178,7 +181,7 @@ impl CRing {
             return Ok(found.clone());
         }
         let Some(Named { file: open, .. }) = find(fd)? else {
-            return refuse(libc::EBADF, "a ring takes files of the buffer only");
+            return refuse(libc::EBADF, "a ring accepts only burst buffer files");
         };
         let found = Looked { fd, changes, file: open.file()?, open };
         looked.retain(|l| l.fd != fd);

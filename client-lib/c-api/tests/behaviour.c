@@ -43,7 +43,7 @@ static off_t kernel_size(int fd)
     return st.st_size;
 }
 
-static void a_descriptor_is_the_kernel_s(const char *dir)
+static void descriptors_are_kernel_descriptors(const char *dir)
 {
     char back[100];
     int low = open("/dev/null", O_RDONLY), fd = ime_native_open(name_in(dir, "real"), O_RDWR | O_CREAT, 0600);
@@ -88,7 +88,7 @@ static void a_descriptor_is_the_kernel_s(const char *dir)
     close(next);
 }
 
-static void a_copy_whose_file_was_closed_is_refused(const char *dir)
+static void duplicate_of_closed_file_is_rejected(const char *dir)
 {
     char back[8];
     int fd = ime_native_open(name_in(dir, "copied"), O_RDWR | O_CREAT, 0600);
@@ -110,7 +110,7 @@ static void a_copy_whose_file_was_closed_is_refused(const char *dir)
     CHECK(ime_native_pread(fd, back, 8, 0) == 3 && ime_native_close(fd) == 0);
 }
 
-static void a_copy_of_nothing_replaces_nothing(const char *dir)
+static void dup2_of_invalid_fd_keeps_target(const char *dir)
 {
     char back[8];
     int fd = ime_native_open(name_in(dir, "replaced"), O_RDWR | O_CREAT, 0600);
@@ -121,7 +121,7 @@ static void a_copy_of_nothing_replaces_nothing(const char *dir)
     CHECK(ime_native_write(fd, "!", 1) == 1 && ime_native_close(fd) == 0);
 }
 
-static void anything_else_is_the_system_s(const char *local)
+static void other_paths_go_to_the_kernel(const char *local)
 {
     char path[PATH_MAX], back[20];
     struct stat st;
@@ -168,7 +168,7 @@ static void sizes_are_those_of_the_buffer(const char *dir, const char *bfs)
     CHECK(ime_native_close(fd) == 0);
 }
 
-static void errors_have_their_numbers(const char *dir)
+static void errors_set_errno(const char *dir)
 {
     char byte = 0, longest[300], *huge = malloc(5000);
     struct stat st;
@@ -234,7 +234,7 @@ static void holes_are_found(const char *dir)
     CHECK(ime_native_close(fd) == 0);
 }
 
-static void the_mask_is_the_caller_s(const char *dir)
+static void umask_is_applied(const char *dir)
 {
     struct stat st;
     mode_t before = umask(027);
@@ -253,15 +253,15 @@ int main(int argc, char **argv)
     ime_native_init();
     CHECK(ime_native_read(zero, back, 4) == 4 && ime_native_close(zero) == 0);
     transfers_are_never_short(argv[1]);
-    a_descriptor_is_the_kernel_s(argv[1]);
-    a_copy_whose_file_was_closed_is_refused(argv[1]);
-    a_copy_of_nothing_replaces_nothing(argv[1]);
-    anything_else_is_the_system_s(argv[2]);
+    descriptors_are_kernel_descriptors(argv[1]);
+    duplicate_of_closed_file_is_rejected(argv[1]);
+    dup2_of_invalid_fd_keeps_target(argv[1]);
+    other_paths_go_to_the_kernel(argv[2]);
     sizes_are_those_of_the_buffer(argv[1], argv[2]);
-    errors_have_their_numbers(argv[1]);
+    errors_set_errno(argv[1]);
     appending_goes_to_the_end(argv[1]);
     holes_are_found(argv[1]);
-    the_mask_is_the_caller_s(argv[1]);
+    umask_is_applied(argv[1]);
     CHECK(ime_native_finalize() == 0);
     return 0;
 }

@@ -10,7 +10,7 @@
 static const char *dir;
 
 /* Raw system calls change the credentials of this thread only. */
-static void *as_somebody(void *argument)
+static void *as_other_user(void *argument)
 {
     (void)argument;
     gid_t groups[1] = {5005};
@@ -48,7 +48,8 @@ int main(int argc, char **argv)
     CHECK(ime_native_mkdir(name_in(dir, "open"), 0777) == 0);
     snprintf(local, sizeof local, "%s/open", argv[2]);
     CHECK(chmod(local, 0777) == 0 && chmod(argv[2], 0755) == 0);
-    CHECK(pthread_create(&thread, NULL, as_somebody, NULL) == 0 && pthread_join(thread, NULL) == 0);
+    CHECK(pthread_create(&thread, NULL, as_other_user, NULL) == 0);
+    CHECK(pthread_join(thread, NULL) == 0);
     fd = ime_native_open(name_in(dir, "private"), O_RDONLY, 0);
     CHECK(fd >= 0 && ime_native_close(fd) == 0 && ime_native_finalize() == 0);
     return 0;

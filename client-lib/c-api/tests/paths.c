@@ -4,7 +4,7 @@
  * Usage: paths BFS-MOUNT DIRECTORY BUFFER-MOUNT LINK */
 #include "check.h"
 
-static void made(const char *path)
+static void create_and_check(const char *path)
 {
     struct stat st;
     int fd = ime_native_open(path, O_WRONLY | O_CREAT | O_TRUNC, 0600);
@@ -26,13 +26,13 @@ int main(int argc, char **argv)
     snprintf(path[4], PATH_MAX, "%s/%s/f", mount, dir);
     snprintf(path[5], PATH_MAX, "%s/%s/f", link, dir);
     for (int i = 0; i < 6; i++) {
-        made(path[i]);
+        create_and_check(path[i]);
         /* All the others name the same file. */
         struct stat st;
         for (int k = 0; k < 6; k++)
             CHECK(ime_native_stat(path[k], &st) == 0 && (size_t)st.st_size == strlen(path[i]));
         path[i][0] = path[i][0] == 'i' ? 'I' : path[i][0];
-        made(path[i]);
+        create_and_check(path[i]);
     }
     CHECK(ime_client_native2_is_fuse_path_and_convert(path[4], converted));
     snprintf(path[0], PATH_MAX, "/%s/f", dir);

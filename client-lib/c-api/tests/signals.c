@@ -24,10 +24,10 @@ int main(int argc, char **argv)
         sigaddset(&blocked, some[i]);
     CHECK(sigprocmask(SIG_BLOCK, &blocked, NULL) == 0);
     for (size_t i = 0; i < sizeof some / sizeof *some; i++) {
-        struct timespec patience = {.tv_sec = 10};
+        struct timespec timeout = {.tv_sec = 10};
         CHECK(kill(getpid(), some[i]) == 0);
         CHECK(ime_native_pwrite(fd, "efgh", 4, 4) == 4 && ime_native_fsync(fd) == 0);
-        CHECK(sigtimedwait(&blocked, NULL, &patience) == some[i]);
+        CHECK(sigtimedwait(&blocked, NULL, &timeout) == some[i]);
     }
     CHECK(ime_native_close(fd) == 0 && ime_native_finalize() == 0);
     return 0;

@@ -17,7 +17,7 @@ int main(int argc, char **argv)
     static unsigned char out[300000], back[300000];
     CHECK(argc == 3);
     double start = now(), limit = atof(argv[2]);
-    int said = 0, round = 0;
+    int announced = 0, round = 0;
     char name[30];
     ime_native_init();
     while (now() - start < limit) {
@@ -35,8 +35,8 @@ int main(int argc, char **argv)
         CHECK(differs(back, other_len, (unsigned)other) == other_len);
         CHECK(ime_native_close(fd) == 0);
         round++;
-        if (!said && now() - start > limit / 3) {
-            said = 1;
+        if (!announced && now() - start > limit / 3) {
+            announced = 1;
             puts("half");
             fflush(stdout);
         }

@@ -137,7 +137,7 @@ impl Shared {
             let client = core.inside.client.clone();
             ended = core.executor.block_on(client.disconnect());
             if let Err(error) = &ended {
-                tracing::warn!(%error, "written data was lost when the client was dropped");
+                tracing::warn!(%error, "write-back failed at client shutdown; data was lost");
             }
         }
         self.hand_over();

@@ -331,7 +331,7 @@ impl Shared {
     /// so it is leaked. All waiters are woken.
     fn give_up(&self, mut core: MutexGuard<'_, Option<Core>>) {
         let _never_dropped = core.take().map(ManuallyDrop::new);
-        tracing::error!("the client has failed; its calls end with an error from now on");
+        tracing::error!("the client failed with an internal error; all further calls will fail");
         let inbox_leader = lock(&self.inbox).leader.clone();
         self.close_inbox();
         self.broken.store(true, Ordering::Release);

@@ -524,5 +524,5 @@ impl Drop for Operation {
 
 /// The error of a call after the executor has stopped.
 fn stopped() -> Error {
-    Error::errno_of(libc::ESHUTDOWN, "the client was stopped")
+    Error::errno_of(libc::ESHUTDOWN, "the client has been shut down")
 }

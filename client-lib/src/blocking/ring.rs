@@ -167,7 +167,7 @@ impl Ring {
         self.take_back(&mut buffers);
         let registered = buffers.get_mut(buffer).ok_or_else(no_such_buffer)?;
         if registered.requests > 0 {
-            return Err(Error::errno_of(libc::EBUSY, "a request uses the buffer"));
+            return Err(Error::errno_of(libc::EBUSY, "the buffer is in use by a request"));
         }
         Ok(look(&mut registered.bytes))
     }
@@ -222,12 +222,12 @@ impl Ring {
         self.take_back(&mut buffers);
         let registered = buffers.get_mut(buffer).ok_or_else(no_such_buffer)?;
         if registered.requests > 0 {
-            return Err(Error::errno_of(libc::EBUSY, "a request uses the buffer"));
+            return Err(Error::errno_of(libc::EBUSY, "the buffer is in use by a request"));
         }
         let bytes = registered
             .bytes
             .get_mut(part)
-            .ok_or_else(|| Error::errno_of(libc::EINVAL, "the buffer is not that large"))?;
+            .ok_or_else(|| Error::errno_of(libc::EINVAL, "the range exceeds the buffer"))?;
         let raw = RawBuffer { address: bytes.as_mut_ptr(), len: bytes.len() };
         self.queue(file, what(raw), offset, user_data, Some(buffer))?;
         registered.requests += 1;

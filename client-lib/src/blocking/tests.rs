@@ -1,7 +1,7 @@
 //! Tests of the leader/follower protocol, with jobs that send no requests.
 
 #[path = "../../tests/fake/mod.rs"]
-#[expect(dead_code, reason = "made for the tests beside this crate")]
+#[expect(dead_code, reason = "shared with the integration tests")]
 mod fake;
 
 use std::rc::Rc;
@@ -95,7 +95,7 @@ fn local(shared: &Arc<Shared>, count: &AtomicU64) {
 /// Number of voluntary context switches of a thread of this process.
 fn sleeps_of(thread_id: i32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/self/task/{thread_id}/status"));
-    let status = status.expect("it lives");
+    let status = status.expect("the thread exists");
     let line = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
     line.and_then(|line| line.trim().parse().ok()).expect("a number")
 }
@@ -112,7 +112,7 @@ fn watched<R>(moved: &AtomicU64, work: impl FnOnce() -> R) -> R {
                 still = if now == seen { still + 1 } else { 0 };
                 seen = now;
                 if still > 3_000 {
-                    eprintln!("{seen} calls have ended, and none for 30 s: they sleep through it");
+                    eprintln!("lost wake-up: {seen} calls completed, but none in the last 30 s");
                     std::process::abort();
                 }
             }
@@ -171,9 +171,10 @@ fn a_program_that_calls_all_the_time_is_looked_at_now_and_then() {
     let (tell, told) = std::sync::mpsc::channel();
     let job = |_: Rc<Inside>| -> LocalFuture<'static, Result<usize>> { Box::pin(async { Ok(0) }) };
     // SAFETY: takes no arguments.
-    let callback = Box::new(move |_| tell.send(unsafe { libc::gettid() }).expect("is heard"));
+    let callback =
+        Box::new(move |_| tell.send(unsafe { libc::gettid() }).expect("the receiver exists"));
     shared.call_later(job, callback);
-    let background = told.recv().expect("callbacks are its own");
+    let background = told.recv().expect("the callback runs");
     let before = sleeps_of(background);
     thread::scope(|scope| {
         let over = scope.spawn(|| thread::park_timeout(Duration::from_millis(400)));
@@ -183,7 +184,7 @@ fn a_program_that_calls_all_the_time_is_looked_at_now_and_then() {
     });
     // A check every millisecond would take a core from the program just as often.
     let looks = sleeps_of(background) - before;
-    assert!(looks < 200, "it looked {looks} times in 400 ms");
+    assert!(looks < 200, "the background thread woke {looks} times in 400 ms");
     shared.stop_and_wait().expect("nothing is lost");
 }
 
@@ -205,7 +206,7 @@ fn what_nobody_waits_for_begins_at_once_where_nobody_leads() {
         let passed = gate.passed.load(Ordering::SeqCst) == 1;
         passed && lock(&shared.turn).leader == Leader::Nobody
     };
-    assert!((0..100).any(|_| begins_at_once()), "it takes the background thread each time");
+    assert!((0..100).any(|_| begins_at_once()), "the job always needed the background thread");
     shared.stop_and_wait().expect("nothing is lost");
 }
 
@@ -271,7 +272,7 @@ fn a_panic_on_an_assistants_thread_ends_the_calls_of_all() {
             }
             until(|| lock(&shared.turn).waiting.len() == 4);
             let result: Result<()> =
-                shared.call(|_| Box::pin(async { panic!("planted, with {ended:?} calls ended") }));
+                shared.call(|_| Box::pin(async { panic!("injected panic after {ended:?} calls") }));
             assert!(result.is_err());
         });
     });

@@ -223,7 +223,7 @@ mod tests {
         };
         assert_eq!(after(4 << 20, 47_008), [4096; 3]);
         assert_eq!(after(4 << 20, 128), [32, 128, 4096]);
-        assert_eq!(after(32 << 10, 128), [32, 128, 4096], "it stays");
+        assert_eq!(after(32 << 10, 128), [32, 128, 4096], "the estimate is stable");
         assert_eq!(after(32 << 10, 4096), [4096; 3], "elsewhere in the file");
     }
 }

@@ -185,7 +185,7 @@ impl Inner {
             }
             holes = node.overlay(&range, out);
         }
-        Err(Error::Lost("the fragment map names blocks that nobody holds".into()))
+        Err(Error::Lost("the fragment map refers to blocks that no server holds".into()))
     }
 
     /// Resolves a range into extents and appends them to `plans`.
@@ -559,7 +559,7 @@ impl Inner {
         options: ReadOptions,
     ) -> std::result::Result<Rc<Vec<Piece>>, ReadError> {
         let PgBody::Blocks { data, block_log2, .. } = descriptor.body else {
-            return Err(ReadError::Descriptor("not in blocks".into()));
+            return Err(ReadError::Descriptor("not stored in blocks".into()));
         };
         let inside = key.from() % (1 << block_log2);
         let others = (0..usize::from(data))
@@ -696,7 +696,7 @@ fn add_reply(page: &mut MapPage, body: &[u8], from: u64) -> Result<u64> {
     // Each reply is sorted. Consecutive replies are sorted only if each stays within its range.
     let covered = page.fragments.last().map_or(from, |(last, _)| last.end().max(from));
     if reply.fragments.first().is_some_and(|(first, _)| first.offset < covered) {
-        return Err(bad("not what was asked for"));
+        return Err(bad("fragments outside the requested range"));
     }
     let granted = |(descriptor, permission)| Rc::new(Granted { descriptor, permission });
     let groups: Vec<_> = reply.groups.into_iter().map(granted).collect();

@@ -154,20 +154,25 @@ impl Inner {
         for attempt in 0.. {
             let answer = self.link.ask(partition, &ask).await?;
             let payload = answer.payload.filter(|payload| payload.len() == len as usize);
-            let payload = payload
-                .ok_or_else(|| Error::Protocol("not the bytes that were asked for".into()))?;
+            let payload = payload.ok_or_else(|| {
+                Error::Protocol("read-through payload has the wrong length".into())
+            })?;
             let reply: ReadThroughReply = meta::decode(&answer.body)?;
             // Unlike blocks, this data has no other checksum.
             if reply.crc == crc32c(&payload) {
                 return Ok(payload.freeze());
             }
-            tracing::warn!(host = %self.options.host, "bytes were damaged on their way");
+            tracing::warn!(host = %self.options.host, "read-through checksum mismatch; retrying");
             if self.rt().now() >= give_up {
                 break;
             }
             self.link.back_off(attempt).await;
         }
-        Err(Error::Lost("the network damages what it carries".into()))
+        Err(Error::Lost(
+            "data from the backing file system was repeatedly corrupted in transit; check the \
+             network"
+                .into(),
+        ))
     }
 }
 

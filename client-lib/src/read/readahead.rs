@@ -394,9 +394,12 @@ mod tests {
         let mut total = 0;
         for (seen, count) in (1..).zip(&counts) {
             total += count;
-            assert!(total <= seen + 8 * seen, "{total} after {seen}: a chance costs little");
+            assert!(
+                total <= seen + 8 * seen,
+                "{total} after {seen}: a coincidence must cost little"
+            );
         }
-        assert!(total > 400, "all of them are asked for ahead of their turn");
+        assert!(total > 400, "every read is prefetched");
     }
 
     #[test]
@@ -410,7 +413,7 @@ mod tests {
             assert!(n < 2 || order == Order::Strided);
             for one in wanted {
                 assert!(one.start >= end && one.start > range.start, "read {n}: {one:?}");
-                assert!(one.start < 1_500 * stride, "behind the end of the file");
+                assert!(one.start < 1_500 * stride, "past the end of the file");
                 end = one.end;
             }
             assert!(end.saturating_sub(range.end) / stride * len <= MOST);

@@ -46,7 +46,7 @@ impl Inner {
     ///
     /// Every write and fsync allocates this future. Keep it within 1,032 bytes, the limit of
     /// glibc's allocation fast path.
-    #[expect(clippy::too_many_arguments, reason = "a commit is what it is")]
+    #[expect(clippy::too_many_arguments, reason = "a commit needs all of these")]
     pub async fn commit(
         self: &Rc<Self>,
         node: &Rc<Node>,
@@ -161,7 +161,7 @@ impl Inner {
         Ok(meta::decode::<CancelCommitReply>(&answer.body)?.committed)
     }
 
-    #[expect(clippy::too_many_arguments, reason = "everything that an answer is judged by")]
+    #[expect(clippy::too_many_arguments, reason = "the action depends on all of these")]
     async fn judge(
         self: &Rc<Self>,
         node: &Rc<Node>,
@@ -188,7 +188,7 @@ impl Inner {
             }
             CallError::Rejected(text) => return Step::End(End::Refused(Error::Rejected(text))),
         };
-        tracing::debug!(partition = %part.partition, %failure, "a commit was refused");
+        tracing::debug!(partition = %part.partition, %failure, "commit rejected");
         match failure.kind() {
             // Corrupt: an inline group's data was corrupted in transit. The local copy is intact.
             Code::SlotAhead | Code::Corrupt => Step::Repeat,

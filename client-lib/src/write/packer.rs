@@ -184,7 +184,7 @@ mod tests {
                 prop_assert_eq!(f.offset >> REGION_LOG2, (f.end() - 1) >> REGION_LOG2);
                 for i in 0..f.len {
                     let pg = (f.pg_offset + i) as usize;
-                    prop_assert!(!seen[pg], "a byte of the group belongs to one place of the file");
+                    prop_assert!(!seen[pg], "a group byte maps to one file offset");
                     seen[pg] = true;
                     prop_assert_eq!(file[usize::try_from(f.offset).expect("small") + i as usize], Some(group[pg]));
                 }

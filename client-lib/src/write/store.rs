@@ -277,7 +277,7 @@ impl Inner {
             if self.rt().now() >= give_up {
                 return Err(Stop::Failed(error.into(), Vec::new()));
             }
-            tracing::debug!(fid = %node.fid, %error, "a group is not written yet");
+            tracing::debug!(fid = %node.fid, %error, "parity group write failed; will retry");
             self.link.back_off(attempt.max(4)).await;
             self.link.refresh_map().await;
             // Space may have been freed on fewer devices than this layout needs.

@@ -94,7 +94,7 @@ impl PgIo {
                 && w.chunks.end <= layout.chunks()
         };
         if !wants.iter().all(valid) {
-            return Err(ReadError::Descriptor("chunks outside of the block".into()));
+            return Err(ReadError::Descriptor("chunk range exceeds the block".into()));
         }
         let map = self.view.map();
         if layout.members.iter().any(|member| map.device(member.device).is_none()) {

@@ -222,6 +222,6 @@ mod tests {
         assert_eq!(pages_of(&((5 << 14) + 8192..(6 << 14) + 1), 14), None, "two chunks");
         assert_eq!(pages_of(&(8192..8193), 12), None, "the chunk is a page");
         assert_eq!(pages_of(&(0..1 << 20), 20), None);
-        assert_eq!(pages_of(&((1 << 20) - 1..1 << 20), 20), None, "its number does not fit");
+        assert_eq!(pages_of(&((1 << 20) - 1..1 << 20), 20), None, "the page index overflows a u8");
     }
 }

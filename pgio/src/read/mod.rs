@@ -64,7 +64,7 @@ impl PgIo {
     ) -> Result<(Vec<Piece>, ReadReport), ReadError> {
         let room = usize::try_from(descriptor.data_bytes()).unwrap_or(0);
         if len == 0 || pg_offset.checked_add(len).is_none_or(|end| end > room) {
-            return Err(ReadError::Descriptor("range outside of the group".into()));
+            return Err(ReadError::Descriptor("range exceeds the parity group".into()));
         }
         let Some(layout) = BlockLayout::of(&descriptor.body)? else {
             let bytes =
@@ -125,7 +125,7 @@ impl PgIo {
         len: usize,
         options: ReadOptions,
     ) -> Result<Vec<Piece>, ReadError> {
-        let outside = || ReadError::Descriptor("range outside of the block".into());
+        let outside = || ReadError::Descriptor("range exceeds the block".into());
         let layout = BlockLayout::of(&descriptor.body)?.ok_or_else(outside)?;
         let (block_bytes, log2) = (layout.shape.block_bytes(), layout.shape.chunk_log2);
         let from = pg_offset % block_bytes;

@@ -85,7 +85,7 @@ impl PgIo {
         let right =
             payload.len() == bytes && crc32c_chunks(&payload, 1 << shape.chunk_log2).eq(crcs);
         if !right {
-            tracing::warn!(device = device.0, index, "chunks do not match their checksums");
+            tracing::warn!(device = device.0, index, "chunk checksum mismatch");
             return None;
         }
         let cut = |range: &Range<usize>| {

@@ -227,7 +227,7 @@ impl World {
         let shape = Shape::fit(geometry, contents.len(), 12);
         let data: Vec<Buf> = (0..shape.geometry.data())
             .map(|i| {
-                let mut buf = self.pool.try_alloc_zeroed(shape.block_bytes()).expect("room");
+                let mut buf = self.pool.try_alloc_zeroed(shape.block_bytes()).expect("space");
                 let from = (i * shape.block_bytes()).min(contents.len());
                 let to = (from + shape.block_bytes()).min(contents.len());
                 buf[..to - from].copy_from_slice(&contents[from..to]);

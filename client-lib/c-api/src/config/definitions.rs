@@ -36,7 +36,7 @@ fn any(_: &str) -> Result<(), &'static str> {
 }
 
 fn number<T: FromStr>(text: &str) -> Result<T, &'static str> {
-    text.trim().parse().map_err(|_| "is not a number (0 or more)")
+    text.trim().parse().map_err(|_| "is not a non-negative integer")
 }
 
 fn integer(text: &str) -> Result<(), &'static str> {
@@ -133,7 +133,7 @@ fn minimum_maximum(text: &str) -> Result<(), &'static str> {
     if numbers().all(|part| part.parse::<u64>().is_ok()) && numbers().count() <= 2 {
         Ok(())
     } else {
-        Err("is not a quantity")
+        Err("is not a number or a MIN,MAX pair")
     }
 }
 

@@ -18,7 +18,7 @@ pub fn read(named: Option<&str>) -> Result<(FileValues, String), String> {
     if let Some(path) = named.filter(|path| !path.is_empty()) {
         return match contents(path) {
             Ok(Some(text)) => values(path, &text),
-            Ok(None) => Err(format!("{path}: there is no such file")),
+            Ok(None) => Err(format!("{path}: configuration file not found")),
             Err(error) => Err(error),
         };
     }
@@ -31,9 +31,11 @@ pub fn read(named: Option<&str>) -> Result<(FileValues, String), String> {
 }
 
 fn contents(path: &str) -> Result<Option<String>, String> {
-    let name = CString::new(path).map_err(|_| format!("{path}: holds a NUL"))?;
+    let name = CString::new(path).map_err(|_| format!("{path}: path contains a NUL byte"))?;
     match syscalls::read_file(&name) {
-        Ok(bytes) => String::from_utf8(bytes).map(Some).map_err(|_| format!("{path}: not UTF-8")),
+        Ok(bytes) => String::from_utf8(bytes)
+            .map(Some)
+            .map_err(|_| format!("{path}: file is not valid UTF-8")),
         Err(Errno(libc::ENOENT | libc::ENOTDIR)) => Ok(None),
         Err(Errno(errno)) => Err(format!("{path}: {}", std::io::Error::from_raw_os_error(errno))),
     }

@@ -39,7 +39,7 @@ fn from_toml(table: &toml::Table) -> Result<FileValues, String> {
         let client = client.as_table().ok_or("'client' is not a table")?;
         for (key, value) in client {
             let known = DEFINITIONS.iter().find(|d| d.name == key && d.name != "config_file");
-            let definition = known.ok_or_else(|| format!("[client] has no key '{key}'"))?;
+            let definition = known.ok_or_else(|| format!("unknown key '{key}' in [client]"))?;
             values.insert(definition.name, text_of(value));
         }
     }
@@ -95,7 +95,7 @@ fn parse_ime(text: &str) -> Result<FileValues, String> {
     }
     match sections.last() {
         None => Ok(values),
-        Some(section) => Err(format!("section '{section}' has no end")),
+        Some(section) => Err(format!("section '{section}' has no closing brace")),
     }
 }
 
