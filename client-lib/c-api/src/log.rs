@@ -80,12 +80,42 @@ impl Subscriber for Lines {
     fn exit(&self, _: &Id) {}
 }
 
+/// Formats a Unix time as RFC 3339 in UTC with milliseconds: `2026-03-01T12:34:56.789Z`.
+///
+/// This avoids `gmtime_r` and `localtime_r`. They take the C library's time zone lock, which a fork
+/// can leave held in the child.
+fn rfc3339(seconds: i64, nanoseconds: i64) -> String {
+    let (year, month, day) = civil_date(seconds.div_euclid(86_400));
+    let of_day = seconds.rem_euclid(86_400);
+    let (hour, minute, second) = (of_day / 3_600, of_day / 60 % 60, of_day % 60);
+    let milliseconds = nanoseconds / 1_000_000;
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milliseconds:03}Z")
+}
+
+/// Converts days since 1970-01-01 to a Gregorian (year, month, day).
+///
+/// This is Howard Hinnant's `civil_from_days`. It counts 400-year eras from 0000-03-01, so that a
+/// leap day is the last day of its year.
+const fn civil_date(days: i64) -> (i64, i64, i64) {
+    const DAYS_PER_ERA: i64 = 146_097;
+    const DAYS_BEFORE_1970: i64 = 719_468;
+    let days = days + DAYS_BEFORE_1970;
+    let (era, day_of_era) = (days.div_euclid(DAYS_PER_ERA), days.rem_euclid(DAYS_PER_ERA));
+    let leap_days = day_of_era / 1_460 - day_of_era / 36_524 + day_of_era / (DAYS_PER_ERA - 1);
+    let year_of_era = (day_of_era - leap_days) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let months_since_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
+    let year = era * 400 + year_of_era + (months_since_march + 2) / 12;
+    (year, (months_since_march + 2) % 12 + 1, day)
+}
+
 fn line(level: &str, text: &str) {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `now` is a writable timespec.
     unsafe { libc::clock_gettime(libc::CLOCK_REALTIME, &raw mut now) };
-    let (seconds, micros) = (now.tv_sec, now.tv_nsec / 1_000);
-    let whole = format!("{seconds}.{micros:06} burstbay[{}] {level}{text}\n", std::process::id());
+    let time = rfc3339(now.tv_sec, now.tv_nsec);
+    let whole = format!("{time} burstbay[{}] {level}{text}\n", std::process::id());
     syscalls::write_all(fd(), whole.as_bytes());
     let lines_max = LINES_MAX.load(Ordering::Relaxed);
     if lines_max > 0 && LINES.fetch_add(1, Ordering::Relaxed) + 1 >= lines_max {
@@ -151,4 +181,39 @@ pub fn start(settings: &LogSettings) {
 /// Logs an error regardless of the level, for failures that the program cannot otherwise see.
 pub fn error(text: &str) {
     line("ERROR", &format!(" {text}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timestamps_are_rfc_3339_utc_with_milliseconds() {
+        for (seconds, nanoseconds, expected) in [
+            (0, 0, "1970-01-01T00:00:00.000Z"),
+            (-1, 0, "1969-12-31T23:59:59.000Z"),
+            (951_782_400, 7_000_000, "2000-02-29T00:00:00.007Z"),
+            (1_700_000_000, 123_456_789, "2023-11-14T22:13:20.123Z"),
+            (1_735_689_599, 999_999_999, "2024-12-31T23:59:59.999Z"),
+            (1 << 31, 0, "2038-01-19T03:14:08.000Z"),
+            (4_107_542_400, 0, "2100-03-01T00:00:00.000Z"),
+        ] {
+            assert_eq!(rfc3339(seconds, nanoseconds), expected);
+        }
+    }
+
+    #[test]
+    fn civil_date_matches_the_calendar_for_a_whole_era() {
+        let mut days = 0;
+        for year in 1970..=2370 {
+            let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
+            let lengths = [31, 28 + i64::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
+            for (month, length) in (1..).zip(lengths) {
+                for day in 1..=length {
+                    assert_eq!(civil_date(days), (year, month, day));
+                    days += 1;
+                }
+            }
+        }
+    }
 }
