@@ -1,8 +1,9 @@
-//! Messages that are larger than a frame (snapshots): sent in pieces, a few under way, each
-//! answered, the missing ones sent again; put together by the receiver in order.
+//! Transfer of messages that may exceed one frame (snapshots). The sender splits a message into
+//! chunks, keeps a few in flight and retransmits those that are not acknowledged. The receiver
+//! reassembles them in order.
 //!
-//! One transfer per peer and direction. A receiver keeps one unfinished message per sender, of a
-//! few senders: a peer can't make it hold more than that.
+//! There is one transfer per peer and direction. The receiver keeps one incomplete message for each
+//! of at most `SENDERS_MAX` senders, which bounds the memory that peers can make it hold.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,14 +11,14 @@ use std::rc::Rc;
 use crate::VoterNumber;
 use crate::wire::{PIECE_OVERHEAD_BYTES, Piece, PieceTaken};
 
-/// Pieces under way: enough to hide a round trip, few enough that heartbeats on the same
-/// connection don't wait long behind them.
+/// Chunks in flight: enough to hide a round trip, and few enough not to delay heartbeats on the
+/// same connection.
 const PIECES_UNDER_WAY: usize = 4;
-/// Ticks without an answer after which the pieces under way are sent again.
+/// Ticks without an acknowledgement before the chunks in flight are retransmitted.
 const RESEND_TICKS: u32 = 3;
-/// Ticks without an answer after which the transfer is given up; the library tries again later.
+/// Ticks without an acknowledgement before the transfer is aborted. raft-rs retries later.
 const GIVE_UP_TICKS: u32 = 30;
-/// Senders whose unfinished messages are kept. There is one leader at a time.
+/// Maximum number of senders with an incomplete message. There is only one leader at a time.
 const SENDERS_MAX: usize = 4;
 
 struct Sending {
@@ -35,7 +36,7 @@ struct Receiving {
     done: bool,
 }
 
-/// All transfers of one voter.
+/// All chunked transfers of one voter.
 pub(crate) struct Bulk {
     piece_bytes: usize,
     total_bytes_max: u64,
@@ -45,7 +46,7 @@ pub(crate) struct Bulk {
 }
 
 impl Bulk {
-    /// `first_transfer` is random, so that a restart doesn't continue a transfer of before.
+    /// `first_transfer` is random, so that a restarted voter does not resume an earlier transfer.
     pub(crate) fn new(message_bytes_max: usize, total_bytes_max: u64, first_transfer: u64) -> Self {
         Self {
             piece_bytes: message_bytes_max - PIECE_OVERHEAD_BYTES,
@@ -56,7 +57,7 @@ impl Bulk {
         }
     }
 
-    /// Begins to send; what was on its way to that peer is given up.
+    /// Starts a transfer, replacing any transfer in progress to that peer.
     pub(crate) fn begin(&mut self, to: VoterNumber, bytes: Vec<u8>) -> Vec<Piece> {
         let transfer = self.next_transfer;
         self.next_transfer = transfer.wrapping_add(1);
@@ -65,7 +66,7 @@ impl Bulk {
         self.pieces(to)
     }
 
-    /// The pieces that may leave now.
+    /// Returns the chunks that the send window allows.
     fn pieces(&mut self, to: VoterNumber) -> Vec<Piece> {
         let Some(sending) = self.sending.get_mut(&to) else { return Vec::new() };
         let until = (sending.taken + PIECES_UNDER_WAY * self.piece_bytes).min(sending.bytes.len());
@@ -83,7 +84,8 @@ impl Bulk {
         pieces
     }
 
-    /// A peer has taken pieces: what may leave now, and whether it has all.
+    /// Handles an acknowledgement. Returns the chunks to send next and whether the transfer is
+    /// complete.
     pub(crate) fn taken(&mut self, from: VoterNumber, taken: PieceTaken) -> (Vec<Piece>, bool) {
         let nothing = (Vec::new(), false);
         let Some(sending) = self.sending.get_mut(&from) else { return nothing };
@@ -104,7 +106,7 @@ impl Bulk {
         (self.pieces(from), false)
     }
 
-    /// Time passes: what to send again, and to whom a transfer was given up.
+    /// Advances one tick. Returns the chunks to retransmit and the peers whose transfers timed out.
     pub(crate) fn tick(&mut self) -> (Vec<(VoterNumber, Piece)>, Vec<VoterNumber>) {
         let (mut again, mut given_up) = (Vec::new(), Vec::new());
         let peers: Vec<_> = self.sending.keys().copied().collect();
@@ -122,12 +124,13 @@ impl Bulk {
         (again, given_up)
     }
 
-    /// Nothing more is sent: the leadership is lost.
+    /// Aborts all outgoing transfers. Called when leadership is lost.
     pub(crate) fn stop_sending(&mut self) {
         self.sending.clear();
     }
 
-    /// A piece came: the answer, and the message when it is whole. Nothing where it is too large.
+    /// Handles a received chunk. Returns the acknowledgement, and the message once it is complete.
+    /// Returns `None` if the message is too large or its declared size has changed.
     pub(crate) fn piece(
         &mut self,
         from: VoterNumber,
@@ -141,7 +144,8 @@ impl Bulk {
         let known = self.receiving.get(&from).is_some_and(|r| r.transfer == piece.transfer);
         if !known {
             if offset != 0 {
-                // Its beginning is lost, or it is an old one: the beginning is sent again.
+                // The first chunk was lost, or this transfer is stale. The sender will retransmit
+                // from the start.
                 return Some((PieceTaken { transfer: piece.transfer, offset: 0 }, None));
             }
             if self.receiving.len() >= SENDERS_MAX && !self.receiving.contains_key(&from) {

@@ -1,4 +1,4 @@
-//! What callers see.
+//! The public API of a voter.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -21,50 +21,52 @@ use crate::records::encode_checkpoint;
 use crate::wire::{self, Incoming};
 use crate::{Machine, Net, RecoverError, Recovered, Settings, Store, VoterNumber};
 
-/// What a voter is at the moment.
+/// A voter's current Raft role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Wants to be elected.
+    /// Is running an election.
     Candidate,
-    /// Was elected. Only a read barrier tells whether it still leads.
+    /// Won an election. Only a read barrier confirms that it is still the leader.
     Leader,
 }
 
-/// A voter's state, for people and for tests.
+/// A voter's state, for status output and tests.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
-    /// What it is.
+    /// Current role.
     pub role: Role,
-    /// Its term.
+    /// Current term.
     pub term: u64,
-    /// The leader it knows.
+    /// The leader, if known.
     pub leader: Option<VoterNumber>,
     /// Index of the last entry.
     pub last_index: u64,
-    /// Known to be committed.
+    /// Highest index known to be committed.
     pub commit: u64,
-    /// Applied to the machine.
+    /// Highest index applied to the state machine.
     pub applied: u64,
     /// Index of the last checkpoint.
     pub checkpoint: u64,
-    /// What log and last snapshot take in memory.
+    /// Memory used by the log and the last snapshot.
     pub memory_bytes: u64,
-    /// The voters, as far as applied here.
+    /// The voters, as of the last applied entry.
     pub voters: BTreeSet<VoterNumber>,
-    /// The voters that are being replaced; empty unless a change is under way.
+    /// The voters being replaced. Empty unless a configuration change is in progress.
     pub voters_outgoing: BTreeSet<VoterNumber>,
-    /// Those who are to become voters, and still learn the log.
+    /// Future voters that are still catching up with the log.
     pub learners: BTreeSet<VoterNumber>,
-    /// This voter knows of voters, and is neither one nor to become one, as far as applied here
-    /// (right after a start: as of the last checkpoint). Where this is false it may still have been
-    /// removed: who was away when the change was committed is not told any more. It stands for
-    /// election in vain then, and disturbs nobody; the caller's map knows.
+    /// This node knows the configuration and is neither a voter nor a learner in it, as of the last
+    /// applied entry (right after a start: as of the last checkpoint).
+    ///
+    /// A node may have been removed even if this is false: one that was offline when the change
+    /// committed is never notified. It then starts elections that fail without disrupting the
+    /// group. The caller's cluster map is authoritative.
     pub removed: bool,
 }
 
-/// What others look at without disturbing the core.
+/// State that callers can read without borrowing the core.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct View {
     pub(crate) role: Role,
@@ -81,11 +83,11 @@ pub(crate) struct Inner {
     pub(crate) net: Rc<dyn Net>,
     pub(crate) core: RefCell<Core>,
     pub(crate) inbox: RefCell<VecDeque<(VoterNumber, Incoming)>>,
-    /// Something has come for the task.
+    /// Wakes the voter's task when there is work.
     pub(crate) wake: Notify,
-    /// Role, term or leader.
+    /// Notified when the role, term or leader changes.
     pub(crate) changed: Notify,
-    /// A round is over, or a checkpoint.
+    /// Notified when a Raft round or a checkpoint completes.
     pub(crate) progress: Notify,
     pub(crate) view: Cell<View>,
     pub(crate) next_tick: Cell<Instant>,
@@ -121,7 +123,7 @@ impl Inner {
         self.stopped.borrow().is_some()
     }
 
-    /// Everything about a message that can be judged at once.
+    /// Decodes a message and runs the checks that need no Raft state.
     pub(crate) fn check(&self, from: VoterNumber, bytes: &[u8]) -> Result<Incoming, StepError> {
         let (claimed, incoming) = wire::decode(bytes)?;
         if claimed != from || from == self.number {
@@ -148,8 +150,8 @@ pub struct Consensus {
 }
 
 impl Consensus {
-    /// Makes the first checkpoint of a new group durable. Each of its first voters does this, once,
-    /// with the same set and a machine in the same state, and then starts with what it returns.
+    /// Writes the initial checkpoint of a new group durably. Each initial voter calls this once,
+    /// with the same voter set and an identical state machine, and then starts with the result.
     pub async fn create(
         number: VoterNumber,
         voters: &BTreeSet<VoterNumber>,
@@ -159,7 +161,7 @@ impl Consensus {
         if !possible(voters) || !voters.contains(&number) {
             return Err(CreateError::Impossible { count: voters.len() });
         }
-        // As if an entry had been committed in term 1: the library takes index 0 for "no group".
+        // Pretend that an entry was committed in term 1: raft-rs treats index 0 as "no group".
         let mut hard = HardState::default();
         (hard.term, hard.commit) = (1, 1);
         let voters = voters.iter().map(|voter| voter.0).collect();
@@ -177,9 +179,9 @@ impl Consensus {
         Ok(recovered)
     }
 
-    /// Starts a voter from what its store replayed. The machine is restored from the checkpoint in
-    /// it, if there is one, and then applies what follows. With nothing recovered it waits until a
-    /// leader finds it.
+    /// Starts a voter from the state that its store replayed. The state machine is restored from
+    /// the checkpoint, if there is one, and then applies the later entries. A voter with an empty
+    /// log waits until a leader contacts it.
     pub fn start(
         rt: &Rt,
         number: VoterNumber,
@@ -206,8 +208,8 @@ impl Consensus {
         let node = node.map_err(|error| StartError::Library(error.to_string()))?;
         let mut core = Core::new(number, node, machine, &settings, rt);
         if core.conf.voters == [number.0] && core.conf.voters_outgoing.is_empty() {
-            // Nobody else to wait for. It can be refused only because entries that change the
-            // voters must be applied first; then the election comes by time.
+            // A sole voter need not wait for an election timeout. The campaign fails only if a
+            // configuration change must be applied first; the timeout then starts the election.
             let _ = core.node.campaign();
         }
         let inner = Rc::new(Inner {
@@ -231,7 +233,7 @@ impl Consensus {
         Ok(Self { inner })
     }
 
-    /// Takes in a message from a peer, whom the transport has authenticated.
+    /// Queues a message from a peer that the transport has authenticated.
     pub fn step(&self, from: VoterNumber, message: &[u8]) -> Result<(), StepError> {
         if let Some(reason) = self.stopped() {
             return Err(StepError::Stopped(reason));
@@ -247,8 +249,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Proposes a command; answers with the machine's outcome when it is applied here. Dropping the
-    /// future does not take the proposal back.
+    /// Proposes a command and returns the state machine's result once it is applied locally.
+    /// Dropping the future does not withdraw the proposal.
     pub async fn propose(&self, data: Vec<u8>) -> Result<Vec<u8>, ProposeError> {
         let max = self.inner.settings.proposal_bytes_max;
         if data.is_empty() || data.len() > max {
@@ -263,10 +265,11 @@ impl Consensus {
         outcome.await.unwrap_or(Err(ProposeError::Lost))
     }
 
-    /// Waits until a quorum has confirmed, after this call began, that this voter leads, and until
-    /// everything that was committed before is applied. One barrier serves all callers that wait.
-    /// Takes as long as it takes: without a quorum, until the leader gives up
-    /// (twice `Settings::election_ticks_min` at most).
+    /// Waits until a quorum has confirmed this voter's leadership after the call began, and until
+    /// all entries committed before the call are applied. Concurrent callers share one barrier.
+    ///
+    /// There is no timeout. Without a quorum, the call fails when the leader steps down, after at
+    /// most twice `Settings::election_ticks_min`.
     pub async fn read_barrier(&self) -> Result<(), NotLeader> {
         if self.role() != Role::Leader {
             return Err(self.not_leader());
@@ -277,18 +280,20 @@ impl Consensus {
         outcome.await.unwrap_or(Err(NotLeader { hint: None }))
     }
 
-    /// Makes exactly `wanted` the voters and returns when that is committed and most of them know
-    /// it, durably: from then on the others can be switched off. **Not before**: after an error the
-    /// voters of before must stay until a later call, at whoever leads then, has succeeded.
+    /// Changes the voter set to exactly `wanted`. Returns once the change is committed and a
+    /// majority of the new voters has recorded that durably. The removed voters may be shut down
+    /// then, **but not before**: after an error, they must keep running until a later call on the
+    /// current leader succeeds.
     ///
-    /// Those who are new are learners until they have caught up; then all are added and removed in
-    /// one joint change. One change at a time; others wait. A voter that is added must run (with
-    /// [`Recovered::new`]): until it has caught up nothing else changes. Ends when the leadership
-    /// ends, and after [`Settings::change_timeout_ms`] at the latest. Dropping the future begins no
-    /// further step.
+    /// New voters are learners until they have caught up. All additions and removals then happen in
+    /// one joint change. Concurrent calls are serialized. A new voter must be running (started with
+    /// [`Recovered::new`]), because nothing else changes until it has caught up.
     ///
-    /// A leader that is not wanted leads until the change is through, and then steps down. Those
-    /// who are removed are told so once, and may miss it: see [`Status::removed`].
+    /// The call fails when leadership is lost, or after [`Settings::change_timeout_ms`]. Dropping
+    /// the future prevents further steps from starting.
+    ///
+    /// A leader that is not in `wanted` leads until the change completes, and then steps down.
+    /// Removed voters are notified once and may miss the message: see [`Status::removed`].
     pub async fn change_voters(&self, wanted: BTreeSet<VoterNumber>) -> Result<(), ChangeError> {
         if !possible(&wanted) {
             return Err(ChangeError::Impossible { count: wanted.len() });
@@ -338,9 +343,9 @@ impl Consensus {
         }
     }
 
-    /// Gives the lead to the voter that knows most, where this one leads and there is another. Takes
-    /// no proposals until that one leads, or an election's time has passed in vain: call it again
-    /// then. Who waits finds the change by [`Consensus::changed`].
+    /// Transfers leadership to the most up-to-date voter, if this voter is the leader and another
+    /// voter exists. Proposals are rejected until the transfer completes or an election timeout
+    /// passes; in the latter case, call this again. Wait on [`Consensus::changed`] for the result.
     pub fn give_lead_away(&self) -> bool {
         let given = self.inner.core.borrow_mut().give_lead_away();
         if given {
@@ -358,22 +363,22 @@ impl Consensus {
         self.inner.number
     }
 
-    /// What it is.
+    /// The current role.
     pub fn role(&self) -> Role {
         self.inner.view.get().role
     }
 
-    /// Who leads, as far as is known; may be this voter.
+    /// The leader, if known. May be this voter.
     pub fn leader(&self) -> Option<VoterNumber> {
         self.inner.view.get().leader
     }
 
-    /// The term.
+    /// The current term.
     pub fn term(&self) -> u64 {
         self.inner.view.get().term
     }
 
-    /// Since when it leads, where it leads: not before its election.
+    /// When this voter became the leader, if it is the leader. Never earlier than its election.
     pub fn leading_since(&self) -> Option<Instant> {
         self.inner.view.get().since
     }
@@ -383,7 +388,7 @@ impl Consensus {
         &self.inner.changed
     }
 
-    /// The node ends in good order: nothing is written any more.
+    /// Stops the voter for a clean shutdown. It writes nothing afterwards.
     pub fn end(&self) {
         self.inner.stop(StopReason::Ended);
     }
@@ -393,7 +398,7 @@ impl Consensus {
         self.inner.stopped.borrow().clone()
     }
 
-    /// All there is to know.
+    /// Returns a snapshot of the voter's state.
     pub fn status(&self) -> Status {
         let view = self.inner.view.get();
         let core = self.inner.core.borrow();
@@ -423,10 +428,10 @@ fn config(number: VoterNumber, applied: u64, settings: &Settings) -> Config {
         election_tick: ticks(settings.election_ticks_min),
         heartbeat_tick: ticks(settings.heartbeat_ticks),
         min_election_tick: ticks(settings.election_ticks_min),
-        // Not included.
+        // The upper bound is exclusive.
         max_election_tick: ticks(settings.election_ticks_max) + 1,
         max_size_per_msg: settings.append_bytes_max as u64,
-        // Entries under way to a follower: times append_bytes_max, a few MiB.
+        // Appends in flight per follower. At `append_bytes_max` each, this is a few MiB.
         max_inflight_msgs: 32,
         check_quorum: true,
         pre_vote: true,

@@ -1,4 +1,4 @@
-//! The library's node and everything around it that changes with it. Nothing here waits.
+//! The raft-rs node and the state that changes with it. Nothing in this module blocks or awaits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,16 +17,16 @@ use crate::parts::VoterChange;
 use crate::records::encode_checkpoint;
 use crate::{Machine, Position, Settings, VoterNumber};
 
-/// A learner that lacks no more than this has caught up: the rest is on its way.
+/// A learner within this many entries of the log's end counts as caught up: the rest is in flight.
 const LEARNER_BEHIND_MAX: u64 = 64;
 
 pub(crate) type ProposalAnswer = oneshot::Sender<Result<Vec<u8>, ProposeError>>;
 pub(crate) type BarrierAnswer = oneshot::Sender<Result<(), NotLeader>>;
 
-/// A read barrier that is under way, for everybody who asked before it began.
+/// A read barrier in flight, shared by all callers that requested one before it started.
 pub(crate) struct Reading {
     context: u64,
-    /// What must be applied, once the quorum has answered.
+    /// The index that must be applied. Set once the quorum has confirmed the barrier.
     index: Option<u64>,
     callers: Vec<BarrierAnswer>,
 }
@@ -36,18 +36,18 @@ pub(crate) struct Core {
     pub(crate) node: RawNode<Log>,
     pub(crate) machine: Box<dyn Machine>,
     pub(crate) bulk: Bulk,
-    /// The voters as of what is applied.
+    /// The configuration as of the last applied entry.
     pub(crate) conf: ConfState,
-    /// Where these became the voters (or a later index).
+    /// The index at which `conf` took effect, or a later one.
     pub(crate) conf_index: u64,
-    /// The last `conf_index` that most of the voters are known to know of, durably.
+    /// The last `conf_index` that a majority of the voters has durably recorded as committed.
     pub(crate) settled: u64,
-    /// How long we lead though we are no voter any more.
+    /// Ticks for which this node has remained leader after its own removal.
     leaving_ticks: u32,
     /// Index and term of the last entry applied.
     pub(crate) applied: (u64, u64),
     pub(crate) proposals: Vec<(Vec<u8>, ProposalAnswer)>,
-    /// By index: the term in which it was proposed here, and who waits.
+    /// Proposals by log index: the term in which each was proposed, and its waiter.
     pub(crate) pending: BTreeMap<u64, (u64, ProposalAnswer)>,
     pub(crate) barriers: Vec<BarrierAnswer>,
     reading: Option<Reading>,
@@ -94,7 +94,7 @@ impl Core {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// Whether the voters are known, and we are none, nor to become one.
+    /// Whether the configuration is known and lists this node neither as a voter nor as a learner.
     pub(crate) fn is_removed(&self) -> bool {
         let (me, conf) = (&self.number.0, &self.conf);
         let named = [&conf.voters, &conf.voters_outgoing, &conf.learners];
@@ -110,9 +110,9 @@ impl Core {
         NotLeader { hint: self.leader().filter(|leader| *leader != self.number) }
     }
 
-    /// When we would begin an election: drawn anew with each change of role or term, from the
-    /// runtime. The library draws its own from the thread's generator, but looks at it only within
-    /// `tick`, before which ours is set.
+    /// Draws a new election timeout from the runtime's RNG. Called on every change of role or term.
+    /// raft-rs draws its own from the thread-local RNG, but reads it only in `tick`, and this value
+    /// overrides it before each tick.
     pub(crate) fn draw_election_ticks(&mut self, settings: &Settings, rt: &Rt) {
         let (min, max) = (settings.election_ticks_min, settings.election_ticks_max);
         let ticks = u64::from(min) + rt.random_below(u64::from(max - min) + 1);
@@ -124,12 +124,12 @@ impl Core {
         self.node.tick();
         self.leaving_ticks = if self.is_leaving() { self.leaving_ticks + 1 } else { 0 };
         if !self.is_leader() && self.node.raft.election_elapsed == 0 {
-            // It has just begun one; should it fail, the next is at another time.
+            // An election has just started. If it fails, the next one uses a different timeout.
             self.draw_election_ticks(settings, rt);
         }
     }
 
-    /// Gives all proposals to the library at once: one message to each follower.
+    /// Submits all queued proposals as one batch, so that each follower gets one message.
     pub(crate) fn put_proposals(&mut self) {
         if self.proposals.is_empty() {
             return;
@@ -144,7 +144,7 @@ impl Core {
             answers.push(answer);
         }
         message.set_entries(entries.into());
-        // A follower would forward them, and nobody would know what became of them.
+        // A follower would forward the proposals, and their outcome would be unknown.
         if !self.is_leader() || self.is_leaving() || self.node.step(message).is_err() {
             for answer in answers {
                 let _ = answer.send(Err(self.not_leader().into()));
@@ -157,14 +157,15 @@ impl Core {
         }
     }
 
-    /// Begins a barrier for all who wait, unless one is under way: they get the next one. A new
-    /// leader first commits an entry of its term, before which it doesn't know what is committed.
+    /// Starts a barrier for all waiting callers. If one is already in flight, they wait for the
+    /// next. A new leader must first commit an entry of its own term, because it does not know the
+    /// commit index until then.
     pub(crate) fn begin_barrier(&mut self) {
         if self.barriers.is_empty() {
             return;
         }
-        // Who is no voter has no say in who leads: where only one voter is left, the library would
-        // take us for it.
+        // A removed leader must not confirm its own leadership. With only one voter left, raft-rs
+        // would mistake this node for that voter.
         if !self.is_leader() || self.is_leaving() {
             self.fail_barriers();
             return;
@@ -185,7 +186,7 @@ impl Core {
         self.node.read_index(self.barriers_begun.to_le_bytes().to_vec());
     }
 
-    /// The quorum has confirmed barriers.
+    /// Records the barriers that the quorum has confirmed.
     pub(crate) fn confirmed(&mut self, states: &[ReadState]) {
         for state in states {
             let reading = self.reading.as_mut();
@@ -197,7 +198,7 @@ impl Core {
         }
     }
 
-    /// Ends the barrier under way if what it waits for is applied.
+    /// Completes the barrier in flight if its index has been applied.
     pub(crate) fn end_barrier(&mut self) {
         let applied = self.applied.0;
         let done = |r: &mut Reading| r.index.is_some_and(|index| index <= applied);
@@ -215,7 +216,7 @@ impl Core {
         }
     }
 
-    /// The leadership is over: nobody here learns any more what became of proposals.
+    /// Fails all waiters after leadership is lost. The outcome of their proposals is unknown.
     pub(crate) fn fail_pending(&mut self) {
         for (_, (_, answer)) in std::mem::take(&mut self.pending) {
             let _ = answer.send(Err(ProposeError::Lost));
@@ -225,9 +226,9 @@ impl Core {
         self.change = None;
     }
 
-    /// The next step from the voters there are to the wanted ones: those who are new learn the log
-    /// first, so that the group never waits for a majority that doesn't have it; then all change at
-    /// once. Nothing where somebody still learns, or a step is under way.
+    /// Returns the next step from the current voters toward `wanted`. New voters first catch up as
+    /// learners, so that the group never depends on a majority that lacks the log. All voters then
+    /// change at once. Returns `None` while a learner is catching up or a step is in progress.
     pub(crate) fn next_change(&self, wanted: &BTreeSet<VoterNumber>) -> Option<VoterChange> {
         let raft = &self.node.raft;
         let busy = self.is_leaving()
@@ -249,7 +250,7 @@ impl Core {
         let last = raft.raft_log.last_index();
         let caught_up = |id: &u64| {
             raft.prs().get(*id).is_some_and(|progress| {
-                // Has begun: in a short log, nothing is not far behind.
+                // Require some progress: in a short log, an empty learner is not far behind either.
                 progress.matched > 0 && progress.matched + LEARNER_BEHIND_MAX >= last
             })
         };
@@ -262,13 +263,13 @@ impl Core {
         (!step.add.is_empty() || !step.remove.is_empty()).then_some(step)
     }
 
-    /// Begins a change of voters that was asked for, or ends one whose first half is applied, also
-    /// one that an earlier leader began.
+    /// Proposes a requested configuration change, or leaves a joint configuration that has been
+    /// applied, including one that an earlier leader entered.
     pub(crate) fn drive_change(&mut self) {
         if !self.is_leader() || self.is_leaving() || self.node.raft.has_pending_conf() {
             return;
         }
-        // Refused by the library only where it is no leader: the caller sees that.
+        // raft-rs rejects these only if this node is not the leader, which the caller detects.
         if !self.conf.voters_outgoing.is_empty() {
             let _ = self.node.propose_conf_change(Vec::new(), ConfChangeV2::default());
         } else if let Some(change) = self.change.take() {
@@ -276,30 +277,34 @@ impl Core {
         }
     }
 
-    /// Whether we lead though we are no voter any more: only until the voters know.
+    /// Whether this node is still leader after its own removal. That lasts only until the new
+    /// voters know of the change.
     pub(crate) fn is_leaving(&self) -> bool {
         self.is_leader() && self.is_removed()
     }
 
-    /// An answer to one of our own appends.
+    /// Whether `message` is a reply to an append of the current term.
     pub(crate) fn is_append_answer(&self, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgAppendResponse
             && message.term == self.node.raft.term
     }
 
-    /// What an answer to an append says of its sender, for a leader that leaves. The library must
-    /// not see it: what it commits it counts for itself too, and panics where it is no voter.
+    /// Records the sender's commit index from an append reply, on a removed leader. raft-rs must
+    /// not see the reply: on commit it updates its own progress too, and panics if it is not a
+    /// voter.
     pub(crate) fn note_commit(&mut self, answer: &Message) {
         if let Some(progress) = self.node.raft.mut_prs().get_mut(answer.from) {
             progress.update_committed(answer.commit);
         }
     }
 
-    /// Whether it has just become known that most of the voters know, durably, that they are the
-    /// voters. Before that the group needs those of before: a log may hold the entry that ends
-    /// their time, but it counts only once it is known to be committed, and without them nobody
-    /// could be elected to find out. (Where most know, one of them takes part in each election,
-    /// and tells the others what is committed.)
+    /// Returns true, once per change, when a majority of the voters has durably recorded that the
+    /// configuration is committed.
+    ///
+    /// Until then the group needs the old voters. A log may hold the entry that removes them, but
+    /// the entry takes effect only once it is known to be committed, and no leader could be elected
+    /// without them to establish that. Once a majority knows, every election includes a voter that
+    /// passes the commit index on.
     pub(crate) fn settle(&mut self) -> bool {
         let conf = &self.conf;
         if !self.is_leader() || self.settled == self.conf_index || !conf.voters_outgoing.is_empty()
@@ -314,13 +319,14 @@ impl Core {
         true
     }
 
-    /// Ours is durable too, where it is about the voters.
+    /// The commit index that `voter` has reported. The local one is durable too if it covers a
+    /// configuration change.
     fn commit_known_by(&self, voter: u64) -> u64 {
         self.node.raft.prs().get(voter).map_or(0, |progress| progress.committed_index)
     }
 
-    /// A leader that is no voter any more names its successor and leaves, as soon as most voters
-    /// know that they are, or when that takes longer than an election.
+    /// Makes a removed leader pick a successor and step down, once a majority knows the new
+    /// configuration or an election timeout has passed.
     pub(crate) fn step_down_if_removed(&mut self, settings: &Settings) {
         let settled = self.settled == self.conf_index;
         if !self.is_leaving() || (!settled && self.leaving_ticks < settings.election_ticks_min) {
@@ -334,7 +340,7 @@ impl Core {
         raft.become_follower(raft.term, 0);
     }
 
-    /// The other voter that knows most.
+    /// The most up-to-date other voter.
     fn successor(&self) -> Option<u64> {
         let matched = |id: u64| self.node.raft.prs().get(id).map_or(0, |p| p.matched);
         let knowing = |id: &u64| self.commit_known_by(*id) >= self.conf_index;
@@ -343,7 +349,8 @@ impl Core {
         others.max_by_key(rank).copied()
     }
 
-    /// Begins to give the lead to another voter. False if there is none, or nothing to give.
+    /// Starts a leadership transfer. Returns false if this node is not the leader or has no
+    /// successor.
     pub(crate) fn give_lead_away(&mut self) -> bool {
         let Some(successor) = self.successor().filter(|_| self.is_leader()) else { return false };
         self.node.transfer_leader(successor);
@@ -384,13 +391,13 @@ impl Core {
         self.conf = conf.map_err(|error| StopReason::Log { what: error.to_string() })?;
         self.conf_index = entry.index;
         if self.is_leaving() {
-            // That the change is committed.
+            // Tell the followers that the change is committed.
             self.node.raft.bcast_append();
         }
         Ok(())
     }
 
-    /// A checkpoint at what is applied: its bytes, after the log has gone on with it.
+    /// Takes a snapshot at the applied index, compacts the log, and returns the encoded checkpoint.
     pub(crate) fn compact(&mut self, keep: u64) -> Vec<u8> {
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
@@ -414,8 +421,8 @@ impl Core {
     }
 }
 
-/// The library's form of a change: always through a joint configuration, which we leave ourselves,
-/// so that a new leader leaves one that it finds.
+/// Converts a change to its raft-rs form. Every change uses a joint configuration with an explicit
+/// exit, so that a new leader also exits one that it inherits.
 fn joint(change: &VoterChange) -> ConfChangeV2 {
     let single = |voter: u64, kind| {
         let mut single = ConfChangeSingle { node_id: voter, ..ConfChangeSingle::default() };

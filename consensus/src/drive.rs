@@ -1,5 +1,5 @@
-//! The one task of a voter: takes in what came, makes durable what follows from it, and only then
-//! says so.
+//! The voter's task. It processes incoming messages, persists the resulting state, and only then
+//! sends the messages that depend on that state.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,7 +19,7 @@ type Outgoing = BTreeMap<VoterNumber, Vec<Vec<u8>>>;
 
 impl Inner {
     pub(crate) async fn run(self: Rc<Self>) {
-        // Not all at the same moment.
+        // A random phase keeps the voters from ticking at the same moment.
         let phase = self.rt.random_below(self.tick().as_nanos().try_into().unwrap_or(u64::MAX));
         self.next_tick.set(self.rt.now() + Duration::from_nanos(phase));
         loop {
@@ -39,13 +39,13 @@ impl Inner {
         Duration::from_millis(self.settings.tick_ms)
     }
 
-    /// Until there is nothing more to do.
+    /// Runs Raft rounds until no work is left.
     async fn drive(self: &Rc<Self>) -> Result<(), StopReason> {
         loop {
             if self.is_stopped() {
                 return Ok(());
             }
-            // Here all that the library holds is durable.
+            // At this point all raft-rs state is durable.
             self.tick_if_due();
             self.take_in()?;
             self.settle();
@@ -74,8 +74,8 @@ impl Inner {
         if now < due {
             return;
         }
-        // After a pause (a slow store) the ticks that were missed don't count: heartbeats that came
-        // meanwhile must not look late.
+        // Skip the ticks missed during a stall (a slow store), so that heartbeats that arrived
+        // meanwhile do not appear late.
         let late = now.since(due) > self.tick();
         self.next_tick.set(if late { now + self.tick() } else { due + self.tick() });
         let mut out = Outgoing::new();
@@ -93,7 +93,7 @@ impl Inner {
         self.post(out);
     }
 
-    /// Sees whether the voters of the last change can do without those of before.
+    /// Checks whether the new configuration no longer needs the old voters.
     fn settle(&self) {
         let settled = {
             let mut core = self.core.borrow_mut();
@@ -106,7 +106,8 @@ impl Inner {
         }
     }
 
-    /// Gives the library what came, up to a message that must wait until what is there is durable.
+    /// Feeds queued messages to raft-rs. Stops at a message that must wait until the current state
+    /// is durable.
     fn take_in(&self) -> Result<(), StopReason> {
         let mut out = Outgoing::new();
         let taken = self.take_in_to(&mut out);
@@ -161,7 +162,7 @@ impl Inner {
         }
     }
 
-    /// A message that came in pieces.
+    /// Queues a message that was reassembled from chunks.
     fn take_whole(&self, from: VoterNumber, bytes: &[u8]) {
         match self.check(from, bytes) {
             Ok(Incoming::Raft(message)) => {
@@ -172,12 +173,12 @@ impl Inner {
         }
     }
 
-    /// One round of the library: what it wants durable, then what depends on it.
+    /// One raft-rs `Ready` round: persists the new state, then does the work that depends on it.
     async fn cycle(self: &Rc<Self>) -> Result<(), StopReason> {
         let mut ready = self.core.borrow_mut().node.ready();
-        // A leader's appends may leave before its own copy is durable: it counts itself only then.
-        // But not before its vote for itself is: one that needs no other vote is elected within
-        // the round, and could be elected in the same term again.
+        // A leader may send appends before its own copy is durable, because it counts itself only
+        // afterwards. Its vote for itself must be durable first, though: a sole voter is elected
+        // within this round, and could be elected again in the same term after a crash.
         let early = ready.take_messages();
         let elected = ready.hs().is_some_and(|hard| {
             let core = self.core.borrow();
@@ -201,8 +202,8 @@ impl Inner {
         let messages = {
             let mut core = self.core.borrow_mut();
             let committed = ready.take_committed_entries();
-            // Before changes of voters are applied: the library expects a leader to be a voter
-            // while it counts what is durable.
+            // Advance before applying configuration changes: raft-rs expects the leader to be a
+            // voter while it counts durable entries.
             let mut light = core.node.advance_append(ready);
             let commit = core.node.raft.raft_log.committed;
             core.node.mut_store().hard.commit = commit;
@@ -212,13 +213,13 @@ impl Inner {
             core.node.advance_apply_to(applied);
             light.take_messages()
         };
-        // A leader has just learned what is committed.
+        // A leader may just have advanced the commit index.
         self.persist_entries(None, &[]).await?;
         self.send(&messages);
         Ok(())
     }
 
-    /// A snapshot from the leader replaces log and machine.
+    /// Replaces the log and the state machine with a snapshot from the leader.
     async fn persist_snapshot(&self, ready: &Ready) -> Result<(), StopReason> {
         let snapshot = ready.snapshot();
         if snapshot.is_empty() {
@@ -229,7 +230,7 @@ impl Inner {
         }
         let bytes = {
             let mut core = self.core.borrow_mut();
-            // First, so that a snapshot that we can't read doesn't replace a log that we can.
+            // Restore first, so that an unreadable snapshot never replaces a readable log.
             core.machine.restore(&snapshot.data)?;
             let hard = core.node.raft.hard_state();
             let meta = snapshot.get_metadata();
@@ -237,7 +238,7 @@ impl Inner {
             core.applied = (meta.index, meta.term);
             core.conf_index = meta.index;
             let mut durable = hard;
-            // Entries that may follow it in this round are not in it yet.
+            // The checkpoint does not hold the entries that may follow in this round.
             durable.commit = meta.index;
             let bytes = encode_checkpoint(self.number, &durable, snapshot, &[]);
             let log = core.node.mut_store();
@@ -269,9 +270,10 @@ impl Inner {
                 log.hard = hard.clone();
             }
             log.append(entries);
-            // A commit index alone is worth no write: it goes with the next one, and a leader tells
-            // it again. Except for a change of voters: who forgets that it is through counts votes
-            // of those who are gone, and we answer the leader that we know.
+            // A new commit index alone is not worth a write: it goes out with the next one, and the
+            // leader resends it. A committed configuration change is the exception. A voter that
+            // loses it would count the votes of removed voters, and the reply tells the leader that
+            // it is recorded.
             if entries.is_empty() && !vote_changed && !log.forgets_change() {
                 return Ok(());
             }
@@ -288,7 +290,7 @@ impl Inner {
         }
         let bytes = self.core.borrow_mut().compact(self.settings.keep_entries);
         self.checkpointing.set(true);
-        // Its place in the log is decided now; it is written while we go on.
+        // This call fixes the checkpoint's position in the log. The write runs in the background.
         let durable = self.store.checkpoint(bytes);
         let inner = self.clone();
         self.rt.spawn(async move {
@@ -313,7 +315,8 @@ impl Inner {
                 continue;
             };
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                // Whatever its size: pieces are answered, and the library wants to know.
+                // Chunk every snapshot, whatever its size: chunks are acknowledged, and raft-rs
+                // needs the outcome.
                 let pieces = self.core.borrow_mut().bulk.begin(to, bytes);
                 put_pieces(self.number, &mut out, to, &pieces);
             } else if bytes.len() <= self.settings.message_bytes_max {
@@ -325,14 +328,14 @@ impl Inner {
         self.post(out);
     }
 
-    /// Outside of any borrow: the other side may answer within the call.
+    /// Sends the messages. No borrow may be held, because the peer may reply within the call.
     fn post(&self, out: Outgoing) {
         for (to, messages) in out {
             self.net.send(to, messages);
         }
     }
 
-    /// Sees what has become of us.
+    /// Publishes changes of role, term and leader.
     fn observe(&self) {
         let seen = self.view.get();
         let view = {

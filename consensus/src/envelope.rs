@@ -1,16 +1,17 @@
-//! The envelope around everything that leaves this crate: messages, records, checkpoints.
+//! The common header of messages, log records and checkpoints.
 //!
 //! ```text
-//! 0   magic     which of the three it is
-//! 4   version   of the body's layout; a newer one is refused
-//! 6   kind      of the body
-//! 8   crc       CRC32C over the other header fields and the body
-//! 12  body_len  bytes that follow the header, no more and no less
-//! 16  voter     who wrote it: a record of another voter, or a message under a false name, is refused
+//! 0   magic     message, record or checkpoint
+//! 4   version   layout of the body; a newer version is rejected
+//! 6   kind      type of the body
+//! 8   crc       CRC32C of the other header fields and the body
+//! 12  body_len  exact number of bytes after the header
+//! 16  voter     author; detects another voter's record or a message with a false sender
 //! 24  body
 //! ```
 //!
-//! Bodies are read by hand, not by protobuf's parser: that one recurses as deep as its input asks.
+//! Bodies are parsed by hand, because the protobuf parser's recursion depth is controlled by its
+//! input.
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -20,7 +21,7 @@ use crate::VoterNumber;
 /// The layout that this build writes.
 pub(crate) const VERSION: u16 = 1;
 
-/// Where bytes belong.
+/// The type of an envelope, which selects its magic number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
     Message,
@@ -38,40 +39,40 @@ impl Place {
     }
 }
 
-/// Why bytes were refused.
+/// Why decoding failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Shorter than it must be.
+    /// The input is too short.
     #[error("{what}: cut off")]
     CutOff {
-        /// Which part.
+        /// The part being decoded.
         what: &'static str,
     },
-    /// Longer than it says.
+    /// The input is longer than its declared length.
     #[error("{what}: bytes left over")]
     LeftOver {
-        /// Which part.
+        /// The part being decoded.
         what: &'static str,
     },
-    /// Not ours at all.
+    /// The magic number is wrong.
     #[error("not a consensus message, record or checkpoint: magic {found:#x}")]
     Magic {
-        /// What stands in its place.
+        /// The magic number found.
         found: u32,
     },
     /// Written by a newer version of this program.
     #[error("layout version {found} is newer than {VERSION}, the newest that this build reads")]
     Newer {
-        /// The version it has.
+        /// The version found.
         found: u16,
     },
     /// The checksum does not match.
     #[error("damaged: checksum mismatch")]
     Checksum,
-    /// A field has a value that nothing here writes.
+    /// A field has a value that the encoder never writes.
     #[error("impossible {what}: {value}")]
     Impossible {
-        /// Which field.
+        /// The field.
         what: &'static str,
         /// Its value.
         value: u64,
@@ -99,7 +100,7 @@ impl Header {
     }
 }
 
-/// A body with its header, ready to leave.
+/// Prepends the header to a body.
 pub(crate) fn seal(place: Place, kind: u16, voter: VoterNumber, body: &Writer) -> Vec<u8> {
     let mut header = Header {
         magic: place.magic().into(),
@@ -116,7 +117,7 @@ pub(crate) fn seal(place: Place, kind: u16, voter: VoterNumber, body: &Writer) -
     bytes
 }
 
-/// What was in an envelope: kind, writer, body.
+/// Validates an envelope and returns its kind, author and body.
 pub(crate) fn open(
     place: Place,
     bytes: &[u8],
@@ -126,7 +127,7 @@ pub(crate) fn open(
     if header.magic.get() != place.magic() {
         return Err(DecodeError::Magic { found: header.magic.get() });
     }
-    // Before the checksum: a newer version may compute that in another way.
+    // Check the version first: a newer one may compute the checksum differently.
     if header.version.get() > VERSION {
         return Err(DecodeError::Newer { found: header.version.get() });
     }
@@ -148,7 +149,7 @@ pub(crate) fn open(
     Ok((header.kind.get(), VoterNumber(voter), Reader { rest: body }))
 }
 
-/// Puts a body together.
+/// Encodes a body.
 #[derive(Default)]
 pub(crate) struct Writer {
     bytes: Vec<u8>,
@@ -167,7 +168,7 @@ impl Writer {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// A length, then the bytes.
+    /// Writes a length followed by the bytes.
     pub(crate) fn blob(&mut self, bytes: &[u8]) {
         self.count(bytes.len());
         self.raw(bytes);
@@ -179,7 +180,7 @@ impl Writer {
     }
 }
 
-/// Takes a body apart.
+/// Decodes a body.
 #[derive(Clone, Copy)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -211,8 +212,8 @@ impl<'a> Reader<'a> {
         self.raw(usize::try_from(len).map_err(|_| DecodeError::CutOff { what })?, what)
     }
 
-    /// How many follow, each at least `each_min_bytes` long: so that a wrong count can't make us
-    /// reserve memory for what isn't there.
+    /// Reads an element count and checks that the input can hold that many elements of at least
+    /// `each_min_bytes`, so that a corrupt count cannot cause a large allocation.
     pub(crate) fn count(
         &mut self,
         each_min_bytes: usize,

@@ -1,4 +1,4 @@
-//! What can go wrong, by what a caller can do about it.
+//! Error types, grouped by how a caller can react.
 
 use std::collections::BTreeSet;
 
@@ -10,25 +10,25 @@ use crate::{RecoverError, SnapshotRefused, StoreFailed, VoterNumber};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not the leader (it may be {hint:?})")]
 pub struct NotLeader {
-    /// Who leads, as far as is known.
+    /// The leader, if known.
     pub hint: Option<VoterNumber>,
 }
 
-/// Why a proposal has no outcome.
+/// Why a proposal returned no result.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// It was not proposed.
+    /// The command was not proposed.
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
-    /// The leadership ended on the way: it may be applied, now or later, or never.
+    /// Leadership was lost while the proposal was in flight. It may be applied now, later or never.
     #[error("the leadership was lost: the proposal may or may not be applied")]
     Lost,
     /// Empty, or larger than `Settings::proposal_bytes_max`.
     #[error("a proposal of {bytes} bytes: must be 1 to {max}")]
     Size {
-        /// Its size.
+        /// Size of the proposal.
         bytes: usize,
-        /// The largest allowed.
+        /// The size limit.
         max: usize,
     },
 }
@@ -36,46 +36,47 @@ pub enum ProposeError {
 /// Why the voters were not changed, or may not have been.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChangeError {
-    /// Only the leader can. A change that it began may go on under the next one.
+    /// Only the leader can change the voters. A change that it started may continue under the next
+    /// leader.
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
-    /// It takes longer than `Settings::change_timeout_ms`. What was begun goes on; no further step
-    /// is begun.
+    /// The change exceeded `Settings::change_timeout_ms`. The current step continues, but no
+    /// further step starts.
     #[error("the voters have not changed within {timeout_ms} ms; still learning: {learners:?}")]
     Slow {
-        /// The time it had.
+        /// The timeout.
         timeout_ms: u64,
-        /// New voters that don't have the log yet.
+        /// New voters that have not caught up.
         learners: BTreeSet<VoterNumber>,
     },
-    /// No voter at all, too many, or number 0.
+    /// The set is empty, is too large or contains number 0.
     #[error("{count} voters wanted: must be 1 to {VOTERS_MAX}, none of them number 0")]
     Impossible {
-        /// How many were wanted.
+        /// Size of the requested set.
         count: usize,
     },
 }
 
-/// Why a message was not taken.
+/// Why a message was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StepError {
-    /// Not a message.
+    /// The message cannot be decoded.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// It says that it is from somebody else.
+    /// The sender named in the message is not the authenticated peer.
     #[error("a message of voter {claimed} came from voter {from}")]
     FalseName {
-        /// Who sent it.
+        /// The authenticated peer.
         from: VoterNumber,
-        /// Who wrote it, as it says.
+        /// The sender named in the message.
         claimed: VoterNumber,
     },
-    /// It is for another voter, perhaps one that this node was before.
+    /// The message is for another voter, possibly an earlier identity of this node.
     #[error("a message for voter {to} came to voter {me}")]
     NotForMe {
-        /// Whom it is for.
+        /// The addressee.
         to: VoterNumber,
-        /// Who we are.
+        /// This voter.
         me: VoterNumber,
     },
     /// This voter has stopped.
@@ -83,34 +84,34 @@ pub enum StepError {
     Stopped(StopReason),
 }
 
-/// Why a voter stopped for good. It answers nothing any more; the process must start it anew (or,
-/// with a damaged log, under a new number).
+/// Why a voter stopped permanently. It no longer replies to anything. The process must restart it,
+/// under a new number if its log is corrupt.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StopReason {
-    /// [`crate::Consensus::end`] was called.
+    /// [`crate::Consensus::shutdown`] was called.
     #[error("this node ends")]
     Ended,
-    /// The store failed: what is durable is not known.
+    /// The store failed, so the durable state is unknown.
     #[error(transparent)]
     Store(#[from] StoreFailed),
-    /// The machine can't take in the leader's snapshot.
+    /// The state machine cannot restore the leader's snapshot.
     #[error(transparent)]
     Machine(#[from] SnapshotRefused),
-    /// The leader knows that this voter had acknowledged entries that it doesn't have. It must
-    /// come back under a new number.
+    /// This voter no longer has entries that it acknowledged to the leader. It must rejoin under a
+    /// new number.
     #[error(
         "the log ends at {last}, but acknowledged entries up to {commit} at least: it is damaged"
     )]
     LogLost {
-        /// What the leader knows it had.
+        /// The index up to which the leader knows that the voter had entries.
         commit: u64,
-        /// What it has.
+        /// The last index in the voter's log.
         last: u64,
     },
-    /// An entry of the log that can't be applied.
+    /// A log entry cannot be applied.
     #[error("an entry of the log can't be applied: {what}")]
     Log {
-        /// What is wrong with it.
+        /// The cause.
         what: String,
     },
 }
@@ -118,19 +119,19 @@ pub enum StopReason {
 /// Why a voter did not start.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StartError {
-    /// The log can't be continued.
+    /// The log cannot be recovered.
     #[error(transparent)]
     Recover(#[from] RecoverError),
-    /// The machine can't take in the snapshot in the log.
+    /// The state machine cannot restore the snapshot in the log.
     #[error(transparent)]
     Machine(#[from] SnapshotRefused),
-    /// Settings that can't work.
+    /// The settings are invalid.
     #[error("{0}")]
     Settings(&'static str),
-    /// Voter number 0 means nobody.
+    /// Voter number 0 is reserved for "no voter".
     #[error("0 is no voter number")]
     Number,
-    /// The library refuses the log.
+    /// raft-rs rejected the log.
     #[error("the log can't be continued: {0}")]
     Library(String),
 }
@@ -138,10 +139,10 @@ pub enum StartError {
 /// Why a group was not created.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CreateError {
-    /// No voter at all, too many, number 0, or a set without this voter.
+    /// The set is empty, is too large, contains number 0 or lacks this voter.
     #[error("{count} voters: must be 1 to {VOTERS_MAX}, this one among them, none number 0")]
     Impossible {
-        /// How many.
+        /// Size of the set.
         count: usize,
     },
     /// The store failed.

@@ -1,5 +1,5 @@
-//! The formats of version 1, byte for byte: what is in the fixture is read for ever, and says what
-//! is written out here. And no bytes, however signed, make a decoder panic.
+//! Byte-exact tests of format version 1. The fixture must always decode to the values given here.
+//! No input may make a decoder panic, even with a valid checksum.
 
 use std::fmt::Write;
 
@@ -18,7 +18,7 @@ fn entries() -> Vec<Entry> {
     let change = VoterChange { add: vec![4], learn: vec![5, 6], remove: vec![1, 2] };
     let parts: [(EntryType, &[u8], Vec<u8>); 4] = [
         (EntryType::EntryNormal, b"command", Vec::new()),
-        // Its data is the library's own form, which nobody reads.
+        // The data is the raft-rs encoding, which this crate never parses.
         (EntryType::EntryConfChangeV2, &[8, 2], change.encode()),
         (EntryType::EntryConfChangeV2, b"", Vec::new()),
         (EntryType::EntryNormal, b"", Vec::new()),
@@ -67,7 +67,7 @@ fn message(kind: MessageType) -> Message {
     message
 }
 
-/// One of everything: its name, and its bytes as this build writes them.
+/// One sample of each format: its name and its encoding by this build.
 fn written() -> Vec<(String, Vec<u8>)> {
     let mut all = vec![
         ("checkpoint".to_owned(), encode_checkpoint(VOTER, &hard_state(), &snapshot(), &entries())),
@@ -94,12 +94,12 @@ fn fixture() -> Vec<(String, Vec<u8>)> {
     V1.lines().map(line).collect()
 }
 
-/// Where the log ends that a record follows.
+/// The last log index before the named record.
 fn before(name: &str) -> u64 {
     if name == "record, no entries" { 9 } else { 7 }
 }
 
-/// What bytes say, in words; an error in its words too.
+/// Decodes the bytes and returns the result or the error as text.
 fn read(name: &str, bytes: &[u8]) -> Result<String, String> {
     if name.starts_with("message") {
         return wire::decode(bytes).map(|said| format!("{said:?}")).map_err(|e| e.to_string());
@@ -158,7 +158,7 @@ fn version_1_is_read_for_ever() {
     }
 }
 
-/// Wrong bytes under the right checksum: an older or newer build, or somebody who lies.
+/// Corrupts the bytes and fixes the checksum, as another build or a malicious peer might.
 fn mutate(rng: &mut fastrand::Rng, bytes: &[u8], others: &[(String, Vec<u8>)]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for _ in 0..rng.usize(1..4) {
@@ -171,7 +171,7 @@ fn mutate(rng: &mut fastrand::Rng, bytes: &[u8], others: &[(String, Vec<u8>)]) -
             3 if at + 4 <= bytes.len() => bytes[at..at + 4].fill(0xFF),
             4 if at < bytes.len() => bytes[at] = rng.u8(..4),
             5 => {
-                // The end of another one.
+                // Splice in the tail of another sample.
                 let other = &others[rng.usize(..others.len())].1;
                 bytes.truncate(at);
                 bytes.extend_from_slice(&other[rng.usize(HEADER_BYTES..other.len())..]);
@@ -201,7 +201,7 @@ fn mutations_under_a_good_checksum_are_read_or_refused() {
         match read(name, &mutated) {
             Ok(said) => {
                 taken += 1;
-                // What was taken says the same when it is told on.
+                // An accepted message must survive re-encoding unchanged.
                 if let Ok((from, wire::Incoming::Raft(message))) = wire::decode(&mutated) {
                     assert_eq!(message.from, from.0, "seed {seed}");
                     let again = wire::encode(&message).expect("it travelled");
@@ -214,7 +214,8 @@ fn mutations_under_a_good_checksum_are_read_or_refused() {
     assert!(taken > 1000 && refused > 1000, "{taken} {refused}");
 }
 
-/// For a new version's fixture: `cargo test -p bb-consensus -- --ignored --nocapture this_build`.
+/// Prints the fixture for a new version: `cargo test -p bb-consensus -- --ignored --nocapture
+/// print_fixture`.
 #[test]
 #[ignore = "prints the fixture"]
 fn what_this_build_writes() {

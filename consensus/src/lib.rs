@@ -1,28 +1,29 @@
 //! Raft for the cluster map: a log of commands that a quorum of voters agrees on.
 //!
-//! The protocol is tikv's `raft`; around it are four seams. [`Store`] makes records durable, [`Net`]
-//! carries messages, [`Machine`] is driven by the log, and time and chance come from
-//! [`bb_runtime::Rt`] only, so that whole groups run in simulation: the same seed gives the same
-//! run. [`Consensus`] is what callers see.
+//! The protocol implementation is TiKV's raft-rs (crate `raft`). It reaches its environment through
+//! four interfaces: [`Store`] persists records, [`Net`] carries messages, [`Machine`] is the state
+//! machine that the log drives, and [`bb_runtime::Rt`] is the only source of time and randomness.
+//! Whole groups can therefore run in simulation, where the same seed gives the same run.
+//! [`Consensus`] is the public API.
 //!
-//! # Promises
+//! # Guarantees
 //!
-//! - All machines apply the same commands in the same order, each once.
-//! - A proposal that was answered with its outcome is never lost, as long as no voter loses what
-//!   its store had called durable.
-//! - After [`Consensus::read_barrier`] the machine holds everything that anybody's proposal was
-//!   answered for before the call.
+//! - All state machines apply the same commands in the same order, each once.
+//! - A proposal that returned a result is never lost, provided that no voter loses data that its
+//!   store reported as durable.
+//! - After [`Consensus::read_barrier`], the state machine reflects every proposal that returned a
+//!   result, on any voter, before the call.
 //!
-//! # The caller's duties
+//! # Requirements on the caller
 //!
-//! - A voter number stands for one log. A voter whose log lost anything that was durable must not
-//!   come back under its number: it could vote a second time in the same term. It is removed by
-//!   [`Consensus::change_voters`] and added under a new number. What can be noticed here (records
-//!   that don't follow from each other, a leader that knows of more than we have) is an error or
-//!   stops the voter, but losing the end of a log can't always be noticed.
-//! - [`Consensus::create`] is called once in the life of a group, by its first voters, with the same
-//!   set of voters and the same machine. Everybody else starts with [`Recovered::new`].
-//! - [`Consensus::step`] gets messages of peers that were authenticated as who they say they are.
+//! - A voter number identifies one log. A voter that lost durable data must not rejoin under its
+//!   old number, because it could vote twice in one term. Remove it with
+//!   [`Consensus::change_voters`] and add it under a new number. Detectable loss (inconsistent
+//!   records, or a leader that knows of entries missing here) returns an error or stops the voter,
+//!   but a lost log tail is not always detectable.
+//! - The initial voters call [`Consensus::create`] once in the life of a group, with the same voter
+//!   set and identical state machines. All other voters start with [`Recovered::new`].
+//! - Pass only messages from authenticated peers to [`Consensus::step`].
 
 mod chunking;
 mod consensus;

@@ -1,4 +1,4 @@
-//! The log as the library reads it: in memory what the store has made durable.
+//! The in-memory copy of the durable log, from which raft-rs reads.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -8,8 +8,8 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
 use crate::parts::ENTRY_HEAD_BYTES;
 
-/// Entries, hard state and the last snapshot. The entries may reach back before the snapshot, for
-/// followers that are a little behind.
+/// Entries, hard state and the last snapshot. Some entries from before the snapshot are retained
+/// for followers that lag slightly.
 pub(crate) struct Log {
     pub(crate) hard: HardState,
     pub(crate) snapshot: Snapshot,
@@ -17,9 +17,9 @@ pub(crate) struct Log {
     /// Index and term of the entry before the first one.
     before: (u64, u64),
     bytes_since_snapshot: u64,
-    /// The commit index that a restart finds at least.
+    /// Lower bound on the commit index that a restart would recover.
     pub(crate) commit_durable: u64,
-    /// A voter needs a snapshot that is newer than what we have.
+    /// A follower needs a newer snapshot than the current one.
     pub(crate) snapshot_wanted: Cell<bool>,
 }
 
@@ -33,7 +33,8 @@ impl Log {
         let mut entries = entries;
         let mut before = (meta.index, meta.term);
         if entries.front().is_some_and(|first| first.index <= meta.index) {
-            // The term of what comes before the first kept entry is not known: that one serves.
+            // The term of the entry before the first retained one is unknown, so the first retained
+            // entry takes that role.
             let first = entries.pop_front().expect("just looked at");
             before = (first.index, first.term);
         }
@@ -59,7 +60,7 @@ impl Log {
         self.before.0 + self.entries.len() as u64
     }
 
-    /// Appends what is durable, after cutting the tail where it begins.
+    /// Appends durable entries, first truncating any conflicting tail.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         assert!(
@@ -77,13 +78,14 @@ impl Log {
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// What a checkpoint at `index` keeps of the entries: the last `keep` before it, and all after.
+    /// The entries that a checkpoint at `index` retains: the last `keep` up to it, and all later
+    /// ones.
     pub(crate) fn kept(&self, index: u64, keep: u64) -> Vec<Entry> {
         let from = (index + 1).saturating_sub(keep);
         self.entries.iter().filter(|entry| entry.index >= from).cloned().collect()
     }
 
-    /// Goes on with a newer snapshot of our own, and forgets the entries before what it keeps.
+    /// Installs a newer local snapshot and discards the entries that it does not retain.
     pub(crate) fn compacted(&mut self, snapshot: Snapshot, keep: u64) {
         let index = snapshot.get_metadata().index;
         self.snapshot = snapshot;
@@ -96,7 +98,7 @@ impl Log {
         self.bytes_since_snapshot = newer.map(entry_bytes).sum();
     }
 
-    /// Goes on from a snapshot that the leader sent: nothing of the old log is left.
+    /// Installs a snapshot from the leader and discards the whole log.
     pub(crate) fn install(&mut self, snapshot: Snapshot) {
         let meta = snapshot.get_metadata();
         self.before = (meta.index, meta.term);
@@ -105,7 +107,7 @@ impl Log {
         self.snapshot = snapshot;
     }
 
-    /// Whether a change of voters is known to be committed, and a restart would not know it.
+    /// Whether a configuration change is known to be committed, but that fact is not yet durable.
     pub(crate) fn forgets_change(&self) -> bool {
         let unknown = self.entries.iter().rev().take_while(|e| e.index > self.commit_durable);
         unknown.into_iter().any(|entry| {
@@ -180,8 +182,8 @@ impl Storage for Log {
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot> {
         let meta = self.snapshot.get_metadata();
         let conf = meta.get_conf_state();
-        // A voter that is newer than the snapshot would not find itself in it, and refuse it. One
-        // that is on its way out still counts, and may have to catch up so that it can go.
+        // A voter added after the snapshot would not find itself in it and would reject it. An
+        // outgoing voter still counts, and may have to catch up before it can leave.
         let named = [&conf.voters, &conf.voters_outgoing, &conf.learners];
         let known = named.iter().any(|set| set.contains(&to));
         if known && meta.index >= request_index {

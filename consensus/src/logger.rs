@@ -1,5 +1,5 @@
-//! What the Raft library logs, forwarded to `tracing`. Elections and lost quorums are its
-//! warnings; here they are a day's work, so that only its errors are ours.
+//! Forwards raft-rs log output to `tracing`. raft-rs logs elections and lost quorums as warnings.
+//! They are routine here, so only its errors keep their level.
 
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record, o};
 

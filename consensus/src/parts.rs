@@ -1,4 +1,4 @@
-//! The parts that messages and records share: entries, voters, snapshots.
+//! Encodings that messages and records share: entries, voter sets and snapshots.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use zerocopy::little_endian::{U16, U32, U64};
@@ -6,15 +6,15 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::envelope::{DecodeError, Reader, Writer};
 
-/// Terms and indexes beyond this are never reached by counting: such a number is an error, and
-/// adding to one within the limit can't overflow.
+/// Upper bound on terms and indexes. Counting never reaches it, so a larger value is an error, and
+/// adding to a value within the bound cannot overflow.
 pub(crate) const COUNT_MAX: u64 = 1 << 62;
 
-/// More voters than this are never wanted (the design stops at 7; a joint configuration has two
-/// sets of them).
+/// Upper bound on the size of a voter set. The design allows 7, and a joint configuration has two
+/// sets.
 pub const VOTERS_MAX: usize = 16;
 
-/// A term or an index.
+/// Validates a term or an index.
 pub(crate) fn counted(value: U64, what: &'static str) -> Result<u64, DecodeError> {
     let value = value.get();
     if value > COUNT_MAX { Err(DecodeError::Impossible { what, value }) } else { Ok(value) }
@@ -31,7 +31,7 @@ struct EntryHead {
     context_len: U32,
 }
 
-/// What an entry costs besides its data.
+/// Encoded size of an entry, excluding its data.
 pub(crate) const ENTRY_HEAD_BYTES: usize = 28;
 const _: () = assert!(size_of::<EntryHead>() == ENTRY_HEAD_BYTES);
 
@@ -60,7 +60,7 @@ pub(crate) fn put_entries(out: &mut Writer, entries: &[Entry]) {
     }
 }
 
-/// Entries whose indexes follow each other and whose terms never fall, as in every Raft log.
+/// Decodes entries. As in any Raft log, indexes must be consecutive and terms must not decrease.
 pub(crate) fn take_entries(from: &mut Reader<'_>) -> Result<Vec<Entry>, DecodeError> {
     let count = from.count(ENTRY_HEAD_BYTES, "entries")?;
     let mut entries: Vec<Entry> = Vec::with_capacity(count);
@@ -71,7 +71,7 @@ pub(crate) fn take_entries(from: &mut Reader<'_>) -> Result<Vec<Entry>, DecodeEr
         let mut entry = Entry { index, term, ..Entry::default() };
         entry.set_entry_type(match head.kind.get() {
             0 => EntryType::EntryNormal,
-            // 1, a change of one voter in the old form, is never written here.
+            // Kind 1, the legacy single-voter change, is never written.
             2 => EntryType::EntryConfChangeV2,
             kind => {
                 return Err(DecodeError::Impossible { what: "entry kind", value: kind.into() });
@@ -84,7 +84,7 @@ pub(crate) fn take_entries(from: &mut Reader<'_>) -> Result<Vec<Entry>, DecodeEr
         entry.data = bytes(from, head.data_len)?.into();
         entry.context = bytes(from, head.context_len)?.into();
         if entry.get_entry_type() == EntryType::EntryConfChangeV2 && !entry.data.is_empty() {
-            // Applied later, where an error could only stop the voter.
+            // Validate now: an error at apply time could only stop the voter.
             VoterChange::decode(&entry.context)?;
         }
         let follows = entries.last().is_none_or(|e| e.index + 1 == index && e.term <= term);
@@ -125,7 +125,7 @@ fn put_set(out: &mut Writer, voters: &[u64]) {
     }
 }
 
-/// A set of voters: none twice, no zero, not more than are ever wanted.
+/// Decodes a voter set. Rejects duplicates, number 0 and more than `VOTERS_MAX` voters.
 fn take_set(from: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
     let count = from.count(size_of::<U64>(), "voters")?;
     if count > VOTERS_MAX {
@@ -143,7 +143,7 @@ fn take_set(from: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
 }
 
 pub(crate) fn put_conf_state(out: &mut Writer, conf: &ConfState) {
-    // Nobody is demoted here, and a joint configuration is left by us, not by itself.
+    // This crate never demotes a voter, and always leaves a joint configuration explicitly.
     debug_assert!(conf.learners_next.is_empty() && !conf.auto_leave);
     put_set(out, &conf.voters);
     put_set(out, &conf.voters_outgoing);
@@ -185,13 +185,13 @@ pub(crate) fn take_snapshot(from: &mut Reader<'_>) -> Result<Snapshot, DecodeErr
     Ok(snapshot)
 }
 
-/// What an entry that begins a change of voters carries in its context, in our own layout: the
-/// library's own form of it is protobuf, which is read by the library only, and only at the leader
-/// that wrote it. An entry that ends a change (leaves the joint configuration) is empty.
+/// The context of an entry that starts a configuration change, in this crate's own layout. The
+/// entry's data holds the protobuf form, which only raft-rs reads, and only on the leader that
+/// wrote it. The entry that leaves the joint configuration is empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct VoterChange {
     pub(crate) add: Vec<u64>,
-    /// Who shall have the log, and no vote yet.
+    /// Nodes to add as learners: they receive the log but do not vote yet.
     pub(crate) learn: Vec<u64>,
     pub(crate) remove: Vec<u64>,
 }

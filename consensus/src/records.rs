@@ -1,8 +1,9 @@
-//! What a voter makes durable, and how it is read back.
+//! A voter's durable records and their recovery.
 //!
-//! An *append record* holds the hard state and entries: an entry whose index is not past the end
-//! cuts the tail of the log there. A *checkpoint* holds all of it: hard state, snapshot of the
-//! machine with the voters at that index, and the entries kept around it, also the ones after it.
+//! An *append record* holds the hard state and entries. An entry whose index is not past the end of
+//! the log truncates the log at that index. A *checkpoint* holds the complete state: the hard
+//! state, a state machine snapshot with the configuration at its index, and the retained entries
+//! before and after that index.
 
 use std::collections::VecDeque;
 
@@ -18,12 +19,12 @@ use crate::parts::{
 const KIND_APPEND: u16 = 1;
 const KIND_CHECKPOINT: u16 = 1;
 
-/// A record is cut at about this size, so that no log has to take one of any size: with what is around the
-/// entries it stays below 256 KiB. A single entry can be larger.
+/// Records are split at about this size, so that the store need not accept arbitrarily large ones.
+/// With headers, a record stays below 256 KiB. A single entry can be larger.
 const RECORD_BYTES_MAX: usize = 252 << 10;
 
-/// The records for a hard state and entries, in order. Each one is complete: where only the first
-/// survives a crash, its commit index doesn't point past its entries.
+/// Encodes a hard state and entries as a sequence of records. Each record is self-contained: if
+/// only the first survives a crash, its commit index does not point past its entries.
 pub(crate) fn encode_append(
     voter: VoterNumber,
     hard: &HardState,
@@ -65,32 +66,32 @@ pub(crate) fn encode_checkpoint(
     seal(Place::Checkpoint, KIND_CHECKPOINT, voter, &body)
 }
 
-/// Why what was replayed can't be continued.
+/// Why the replayed log cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// A record or checkpoint can't be read.
+    /// A record or checkpoint cannot be decoded.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// Two voters' records in one stream.
+    /// The log contains records of two different voters.
     #[error("a record of voter {found} in the log of voter {expected}")]
     OtherVoter {
-        /// Whose log it is.
+        /// The owner of the log.
         expected: VoterNumber,
-        /// Whose record it is.
+        /// The author of the record.
         found: VoterNumber,
     },
-    /// The records don't follow from each other: some are missing. The voter must come back under
-    /// a new number.
+    /// The records are inconsistent because some are missing. The voter must rejoin under a new
+    /// number.
     #[error("the log is damaged: {what} (at index {index})")]
     Damaged {
-        /// What does not fit.
+        /// The inconsistency.
         what: &'static str,
-        /// Where.
+        /// The index at which it was found.
         index: u64,
     },
 }
 
-/// What a voter is, put together from its checkpoint and records in the order of replay.
+/// A voter's state, rebuilt from its checkpoint and records in replay order.
 #[derive(Debug, Default)]
 pub struct Recovered {
     pub(crate) voter: Option<VoterNumber>,
@@ -101,8 +102,7 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Nothing replayed yet. A voter that starts with this has an empty log and waits to be found
-    /// by a group that has made it a voter.
+    /// An empty state. A voter that starts with it waits until a group adds and contacts it.
     pub fn new() -> Self {
         Self::default()
     }
@@ -112,7 +112,7 @@ impl Recovered {
         if expected == found { Ok(()) } else { Err(RecoverError::OtherVoter { expected, found }) }
     }
 
-    /// Takes in a checkpoint: everything before it is replaced.
+    /// Replays a checkpoint, which replaces all earlier state.
     pub fn snapshot(&mut self, bytes: &[u8]) -> Result<(), RecoverError> {
         let (kind, voter, mut body) = open(Place::Checkpoint, bytes)?;
         if kind != KIND_CHECKPOINT {
@@ -144,7 +144,7 @@ impl Recovered {
         Ok(())
     }
 
-    /// Takes in a record that follows.
+    /// Replays the next record.
     pub fn record(&mut self, bytes: &[u8]) -> Result<(), RecoverError> {
         let (kind, voter, mut body) = open(Place::Record, bytes)?;
         if kind != KIND_APPEND {
@@ -185,7 +185,7 @@ impl Recovered {
         Ok(())
     }
 
-    /// Whether the whole can be continued; called when everything is replayed.
+    /// Checks the consistency of the recovered state. Called after replay.
     pub(crate) fn check(&self) -> Result<(), RecoverError> {
         let (commit, last) = (self.hard.commit, self.last_index());
         if commit > last {
@@ -206,24 +206,24 @@ impl Recovered {
         !self.used
     }
 
-    /// Whose log it is.
+    /// The owner of the log.
     pub fn voter(&self) -> Option<VoterNumber> {
         self.voter
     }
 
-    /// The term it had reached.
+    /// The recovered term.
     pub fn term(&self) -> u64 {
         self.hard.term
     }
 
-    /// The voters at the last checkpoint (changes after it are in the entries); empty for one that
-    /// never got as far.
+    /// The voters at the last checkpoint; later changes are in the entries. Empty if there is no
+    /// checkpoint.
     pub fn voters_at_checkpoint(&self) -> Vec<VoterNumber> {
         let conf = self.snapshot.get_metadata().get_conf_state();
         conf.voters.iter().map(|&voter| VoterNumber(voter)).collect()
     }
 
-    /// The machine's snapshot at the last checkpoint, and its index.
+    /// The index and the state machine snapshot of the last checkpoint.
     pub fn machine(&self) -> Option<(u64, &[u8])> {
         let index = self.snapshot.get_metadata().index;
         (index > 0).then(|| (index, self.snapshot.get_data()))
@@ -235,7 +235,7 @@ impl Recovered {
         self.entries.back().map_or(snapshot, |entry| entry.index.max(snapshot))
     }
 
-    /// What was known to be committed.
+    /// The recovered commit index.
     pub fn commit(&self) -> u64 {
         self.hard.commit
     }
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
     use crate::Settings;
 
-    /// The largest record of the server's log.
+    /// Maximum record size of the server's commit log.
     const LOG_RECORD_BYTES: usize = 256 << 10;
 
     #[test]

@@ -1,40 +1,39 @@
-//! What can be set, and what holds between the settings.
+//! Tunables and the constraints between them.
 
 use crate::wire::{APPEND_OVERHEAD_BYTES, PIECE_OVERHEAD_BYTES};
 
-/// Times and sizes. All voters of a group should have the same.
+/// Timeouts and size limits. All voters of a group should use the same values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Length of a tick: all times are counted in these.
+    /// Length of a Raft tick, the unit of all `*_ticks` settings.
     pub tick_ms: u64,
-    /// A leader sends a heartbeat every so many ticks. An idle group of V voters sends
-    /// 2 (V - 1) messages in that time.
+    /// Heartbeat interval. An idle group of V voters sends 2 (V - 1) messages per interval.
     pub heartbeat_ticks: u32,
-    /// A follower that hears nothing begins an election after at least so many ticks, and a leader
-    /// that hears from no quorum for as long steps down.
+    /// Minimum election timeout. A leader that has no contact with a quorum for this long steps
+    /// down.
     pub election_ticks_min: u32,
-    /// ... and after at most so many.
+    /// Maximum election timeout.
     pub election_ticks_max: u32,
-    /// The largest message that `Net` takes.
+    /// The largest message that `Net` accepts.
     pub message_bytes_max: usize,
-    /// Entries are sent in messages of about this size: heartbeats queue behind them.
+    /// Approximate size of an append message. Heartbeats queue behind appends.
     pub append_bytes_max: usize,
-    /// The largest proposal. Its entry is one record of the store, which must take that and 128 bytes more.
+    /// The largest proposal. Its entry is a single record, so the store must accept this size plus
+    /// 128 bytes.
     pub proposal_bytes_max: usize,
-    /// The largest snapshot that is taken from a peer.
+    /// The largest snapshot accepted from a peer.
     pub snapshot_bytes_max: u64,
-    /// A checkpoint is written after so many entries ...
+    /// Number of entries that triggers a checkpoint.
     pub checkpoint_entries: u64,
-    /// ... or after so many bytes of them.
+    /// Total size of entries that triggers a checkpoint.
     pub checkpoint_bytes: u64,
-    /// Entries before a checkpoint that are kept for followers that are a little behind; one that
-    /// is further behind gets a snapshot.
+    /// Entries retained before a checkpoint for followers that lag slightly. A follower that is
+    /// further behind gets a snapshot.
     pub keep_entries: u64,
-    /// A change of voters that isn't through after this is given up by whoever waits for it: new
-    /// voters must learn the log in that time.
+    /// How long a caller waits for a voter change. New voters must catch up within this time.
     pub change_timeout_ms: u64,
-    /// Messages that wait while the store is slow. Beyond, the oldest are dropped, as a network
-    /// may.
+    /// Maximum number of messages queued while the store is slow. Beyond it the oldest are dropped,
+    /// as a network might drop them.
     pub inbox_messages_max: usize,
 }
 
@@ -59,7 +58,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// What is wrong with them, if anything.
+    /// Returns the first violated constraint, if any.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         let rules = [
             (self.tick_ms > 0, "tick_ms must not be 0"),

@@ -1,10 +1,10 @@
-//! What this crate needs from its surroundings.
+//! The traits that the embedding server implements.
 
 use std::fmt;
 use std::pin::Pin;
 
-/// The number of a voter: names one log. A voter whose log was lost or damaged comes back under a
-/// new one.
+/// Identifies a voter and its log. A voter whose log was lost or corrupted rejoins under a new
+/// number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VoterNumber(pub u64);
 
@@ -20,23 +20,23 @@ impl fmt::Display for VoterNumber {
     }
 }
 
-/// The store failed, and what it was given may be lost: the voter stops.
+/// The store failed and may have lost the data it was given. The voter stops.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the store of the consensus log failed: {reason}")]
 pub struct StoreFailed {
-    /// What the store says.
+    /// The store's error message.
     pub reason: String,
 }
 
-/// Resolves when it is durable.
+/// Resolves when the write is durable.
 pub type Durable = Pin<Box<dyn Future<Output = Result<(), StoreFailed>>>>;
 
-/// A durable log of records with a checkpoint at its beginning.
+/// A durable log of records that starts with a checkpoint.
 ///
-/// Calls take effect in the order in which they are made (not first polled). What replay gives
-/// after a crash is the last checkpoint that is durable, and a prefix of the records appended
-/// after that call, with at least all those whose future has resolved. While a checkpoint is being
-/// written, records are appended after it.
+/// Calls take effect in call order, not in the order in which their futures are first polled. After
+/// a crash, replay yields the last durable checkpoint and a prefix of the records appended after
+/// that call. The prefix includes every record whose future resolved. Records may be appended while
+/// a checkpoint is being written, and are ordered after it.
 pub trait Store {
     /// Appends records, in order.
     fn append(&self, records: Vec<Vec<u8>>) -> Durable;
@@ -45,41 +45,42 @@ pub trait Store {
     fn checkpoint(&self, snapshot: Vec<u8>) -> Durable;
 }
 
-/// Carries messages to other voters: may lose, repeat, delay and reorder them, and must not block.
+/// Carries messages to other voters. It may drop, duplicate, delay and reorder them, and must not
+/// block.
 pub trait Net {
     /// Sends messages of up to `Settings::message_bytes_max` each, fire and forget. They reach the
     /// peer's `Consensus::step` one by one.
     fn send(&self, to: VoterNumber, messages: Vec<Vec<u8>>);
 }
 
-/// A snapshot that the machine can't take in: of a newer version, or damaged.
+/// The state machine cannot restore a snapshot, because it is corrupt or has a newer version.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the snapshot can't be taken in: {reason}")]
 pub struct SnapshotRefused {
-    /// Why.
+    /// The cause.
     pub reason: String,
 }
 
-/// Where a command stands in the log.
+/// A command's position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Position {
     /// Index of its entry.
     pub index: u64,
-    /// Term in which its proposer led. A command that says in which term it was meant to be
-    /// proposed (`Consensus::term`) can be void in any other.
+    /// The term of the leader that proposed the command. A command that records the term it was
+    /// intended for (`Consensus::term`) can be treated as a no-op in any other term.
     pub term: u64,
 }
 
-/// What the log of commands drives. Called one at a time, never again for the same index, except
-/// that a restart begins anew at a snapshot. A read of it is current right after
-/// `Consensus::read_barrier`. No method may call back into `Consensus`.
+/// The replicated state machine. Calls are serialized, and each index is applied once, except that
+/// a restart replays from a snapshot. A read is up to date right after `Consensus::read_barrier`.
+/// No method may call back into `Consensus`.
 pub trait Machine {
-    /// Applies a command. The outcome depends on the state, the command and its place only.
+    /// Applies a command. The result must depend only on the state, the command and its position.
     fn apply(&mut self, position: Position, data: &[u8]) -> Vec<u8>;
 
-    /// The whole state.
+    /// Serializes the whole state.
     fn snapshot(&self) -> Vec<u8>;
 
-    /// Becomes what a snapshot says, in place of what it is.
+    /// Replaces the state with a snapshot.
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), SnapshotRefused>;
 }

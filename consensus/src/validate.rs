@@ -1,5 +1,5 @@
-//! What a message must not say, given what this voter is. The library panics on some of it, because
-//! it trusts its peers' logs; we don't have to.
+//! Validates a message against this voter's state. raft-rs trusts its peers' logs and panics on
+//! some invalid messages, so they are filtered out first.
 
 use raft::RawNode;
 use raft::eraftpb::{Message, MessageType};
@@ -10,16 +10,16 @@ use crate::log::Log;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Good,
-    /// Nothing that a voter in good order sends. Dropped.
+    /// No correct voter sends this message. It is dropped.
     Nonsense(&'static str),
-    /// The leader knows that we had acknowledged entries that we don't have.
+    /// This voter no longer has entries that it acknowledged to the leader.
     LogLost {
         commit: u64,
         last: u64,
     },
-    /// To be looked at when what the library holds is durable and applied: a vote could make us the
-    /// leader at once, and the library takes a leader's log for durable; and it refuses to stand
-    /// for election while a committed change of voters is not applied.
+    /// Defer the message until the raft-rs state is durable and applied. A vote could make this
+    /// node the leader at once, and raft-rs assumes that a leader's log is durable. It also refuses
+    /// to campaign while a committed configuration change is unapplied.
     Later,
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn judge(node: &RawNode<Log>, message: &Message) -> Verdict {
     let raft = &node.raft;
     let last = raft.raft_log.last_index();
     match message.get_msg_type() {
-        // Older terms are ignored by the library.
+        // raft-rs ignores older terms.
         MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > last => {
             Verdict::LogLost { commit: message.commit, last }
         }
@@ -46,7 +46,7 @@ pub(crate) fn judge(node: &RawNode<Log>, message: &Message) -> Verdict {
                 || !raft.raft_log.unstable_entries().is_empty()
                 || raft.raft_log.unstable_snapshot().is_some() =>
         {
-            // Else it would stand in the way of all others for ever.
+            // Otherwise the deferred message would block the inbox forever.
             assert!(node.has_ready(), "nothing will be done about what it waits for");
             Verdict::Later
         }

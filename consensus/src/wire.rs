@@ -1,4 +1,5 @@
-//! Messages between voters: Raft's own, and the pieces of those that are too large for one frame.
+//! Wire format of the messages between voters: Raft messages, and chunks of messages that may
+//! exceed one frame.
 
 use raft::eraftpb::{Message, MessageType};
 use zerocopy::little_endian::{U16, U32, U64};
@@ -12,7 +13,7 @@ const KIND_RAFT: u16 = 1;
 const KIND_PIECE: u16 = 2;
 const KIND_PIECE_TAKEN: u16 = 3;
 
-/// What came in one message.
+/// A decoded message.
 #[derive(Debug)]
 pub(crate) enum Incoming {
     Raft(Box<Message>),
@@ -20,7 +21,7 @@ pub(crate) enum Incoming {
     PieceTaken(PieceTaken),
 }
 
-/// A part of an encoded message.
+/// A chunk of an encoded message.
 #[derive(Debug)]
 pub(crate) struct Piece {
     pub(crate) transfer: u64,
@@ -29,16 +30,16 @@ pub(crate) struct Piece {
     pub(crate) data: Vec<u8>,
 }
 
-/// The receiver has all bytes of a transfer up to here.
+/// Acknowledges all bytes of a transfer up to `offset`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PieceTaken {
     pub(crate) transfer: u64,
     pub(crate) offset: u64,
 }
 
-/// What a piece costs besides its data.
+/// Encoded size of a chunk, excluding its data.
 pub(crate) const PIECE_OVERHEAD_BYTES: usize = HEADER_BYTES + 24;
-/// What an append message costs besides its entries.
+/// Encoded size of an append message, excluding its entries.
 pub(crate) const APPEND_OVERHEAD_BYTES: usize = HEADER_BYTES + size_of::<Body>() + 64;
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -59,8 +60,8 @@ struct Body {
 }
 const _: () = assert!(size_of::<Body>() == 64);
 
-/// The numbers of the types that travel. All others are for one process only, and a peer that
-/// sends them is refused: proposals and reads are never forwarded here.
+/// Wire numbers of the message types that voters exchange. All other types are local and are
+/// rejected if a peer sends them: proposals and reads are never forwarded.
 pub(crate) const KINDS: [(u16, MessageType); 10] = [
     (1, MessageType::MsgAppend),
     (2, MessageType::MsgAppendResponse),
@@ -74,7 +75,7 @@ pub(crate) const KINDS: [(u16, MessageType); 10] = [
     (10, MessageType::MsgRequestPreVoteResponse),
 ];
 
-/// Nothing where the message is of a type that doesn't travel.
+/// Returns `None` for a local-only message type.
 pub(crate) fn encode(message: &Message) -> Option<Vec<u8>> {
     let (kind, _) = KINDS.iter().find(|(_, kind)| *kind == message.get_msg_type())?;
     let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
@@ -112,8 +113,8 @@ pub(crate) fn encode_piece_taken(from: VoterNumber, taken: PieceTaken) -> Vec<u8
     seal(Place::Message, KIND_PIECE_TAKEN, from, &out)
 }
 
-/// Who wrote a message, and what it says. Everything that can be judged without knowing the state
-/// of the voter is checked here; the rest in `sanity.rs`.
+/// Decodes a message and its sender. Runs all checks that need no voter state; `validate.rs` has
+/// the others.
 pub(crate) fn decode(bytes: &[u8]) -> Result<(VoterNumber, Incoming), DecodeError> {
     let (kind, from, mut body) = open(Place::Message, bytes)?;
     let incoming = match kind {
@@ -180,14 +181,16 @@ fn decode_raft(
     Ok(message)
 }
 
-/// What holds of every message that the library writes, and what it relies on when it reads one.
+/// Checks the invariants that raft-rs maintains in the messages it sends and assumes in those it
+/// receives.
 fn consistent(message: &Message) -> Result<(), DecodeError> {
     let impossible = |what, value| Err(DecodeError::Impossible { what, value });
-    // Term 0 means "from this very process" to the library: such a message would not be checked.
+    // raft-rs treats term 0 as a local message and would skip its term checks.
     if message.term == 0 {
         return impossible("term", 0);
     }
-    // A request for a vote may announce a term that its sender hasn't begun; its log has not.
+    // A vote request may carry a term that its sender has not started yet. Its log cannot be ahead
+    // of that term.
     if message.log_term > message.term && message.get_msg_type() != MessageType::MsgAppendResponse {
         return impossible("term of the log", message.log_term);
     }

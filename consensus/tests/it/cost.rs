@@ -1,4 +1,5 @@
-//! What it costs. Figures for docs: `cargo nextest run -p bb-consensus --run-ignored only cost --no-capture`.
+//! Measures CPU, message and memory cost. To print the figures: `cargo nextest run -p bb-consensus
+//! --run-ignored only cost --no-capture`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Bytes that are not what a voter wrote: from a device, and from the network.
+//! Corrupt input from the device and from the network.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use proptest::prelude::*;
 
 const HEADER_BYTES: usize = 24;
 
-/// Puts the right checksum on wrong bytes.
+/// Fixes up the length and checksum of modified bytes.
 fn sign(bytes: &mut [u8]) {
     let body_len = u32::try_from(bytes.len() - HEADER_BYTES).unwrap();
     bytes[12..16].copy_from_slice(&body_len.to_le_bytes());
@@ -23,7 +23,7 @@ fn sign(bytes: &mut [u8]) {
     bytes[8..12].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// What a voter's disk holds after some work: a checkpoint, then records.
+/// A voter's disk contents after some proposals: a checkpoint followed by records.
 fn written() -> Vec<(bool, Vec<u8>)> {
     simulate(3, |rt| async move {
         let world = World::new(&rt, tight(), 0);
@@ -89,7 +89,7 @@ fn a_record_that_is_missing_from_the_middle_is_damage() {
         match replay(&rest) {
             Err(RecoverError::Damaged { .. }) => noticed += 1,
             Err(error) => panic!("{error}"),
-            // It held only what a later one says too.
+            // A later record superseded the missing one.
             Ok(recovered) => {
                 harmless += 1;
                 assert_eq!(recovered.last_index(), replay(&items).unwrap().last_index());
@@ -130,7 +130,7 @@ proptest! {
             item.1.truncate(HEADER_BYTES + len.index(item.1.len() - HEADER_BYTES));
         }
         sign(&mut item.1);
-        // Whatever it says: read or refused.
+        // Either result is acceptable; only a panic fails the test.
         let _ = replay(&[item]);
     }
 }
@@ -156,7 +156,7 @@ fn messages_that_are_not_messages_are_errors() {
         sign(&mut newer);
         let newer = voter.step(from, &newer).unwrap_err();
         assert_eq!(newer, StepError::Decode(DecodeError::Newer { found: 9 }));
-        // Types that only a voter's own code may use: all numbers that stand for none.
+        // Try every number that is not a wire message type, which covers the local-only types.
         for kind in (0..=u16::MAX).filter(|kind| !(1..=10).contains(kind)) {
             let mut local = bytes.clone();
             local[HEADER_BYTES + 56..HEADER_BYTES + 58].copy_from_slice(&kind.to_le_bytes());
@@ -166,9 +166,9 @@ fn messages_that_are_not_messages_are_errors() {
     });
 }
 
-/// Messages of a real run with fields changed and a good checksum, in any order: a voter refuses
-/// them, believes them, or stops, and never panics. (What it believes may well be wrong: peers are
-/// authenticated.)
+/// Replays messages from a real run in random order, with mutated fields and valid checksums. A
+/// voter may reject them, accept them or stop, but must never panic. It may accept false
+/// information, because authenticated peers are trusted.
 #[test]
 fn a_peer_that_sends_lies_makes_nobody_panic() {
     for seed in seeds(60) {
@@ -216,7 +216,7 @@ fn lies(rt: &Rt, world: &Rc<World>) -> usize {
         let (from, to, mut bytes) = tapped[pick].clone();
         let Some(voter) = world.get(to) else { continue };
         for _ in 0..=rt.random_below(2) {
-            // A number among the fixed fields, or a byte anywhere.
+            // Overwrite one fixed field or one arbitrary byte.
             let small = [rt.random_below(4), rt.random_below(200), rt.random_u64() >> 2];
             let value = small[usize::try_from(rt.random_below(3)).unwrap()];
             let words = (bytes.len() - HEADER_BYTES) / 8;
@@ -229,7 +229,7 @@ fn lies(rt: &Rt, world: &Rc<World>) -> usize {
                 bytes[at] = value.to_le_bytes()[0];
             }
         }
-        // Now and then from the present: the term of the receiver.
+        // Sometimes use the receiver's current term.
         if rt.random_below(2) == 0 && bytes.len() >= HEADER_BYTES + 64 {
             bytes[HEADER_BYTES + 8..HEADER_BYTES + 16].copy_from_slice(&voter.term().to_le_bytes());
         }
@@ -245,7 +245,7 @@ impl Net for Nowhere {
     fn send(&self, _to: VoterNumber, _messages: Vec<Vec<u8>>) {}
 }
 
-/// Works until it is told not to.
+/// A store that fails once `broken` is set.
 #[derive(Default)]
 struct Failing {
     broken: std::cell::Cell<bool>,
@@ -269,7 +269,7 @@ impl Store for Failing {
     }
 }
 
-/// Refuses every snapshot but the empty one.
+/// A state machine that rejects every non-empty snapshot.
 struct Picky;
 
 impl Machine for Picky {

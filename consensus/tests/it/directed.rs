@@ -1,4 +1,4 @@
-//! One fault at a time, each where it hurts most.
+//! Directed tests: one fault at a time, injected at the worst moment.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -26,8 +26,8 @@ fn others(world: &World, leader: VoterNumber) -> Vec<VoterNumber> {
     world.up().into_iter().filter(|number| *number != leader).collect()
 }
 
-/// The leader and one follower with a slow disk acknowledge; that follower crashes at that moment,
-/// the leader too, and the follower decides with the third, which knows of nothing.
+/// The leader and a follower with a slow disk acknowledge an entry, and both crash at once. The
+/// follower restarts and forms a quorum with the third voter, which never saw the entry.
 async fn acknowledged_and_crashed(rt: Rt) -> Option<String> {
     let world = group(&rt, 3, tight(), 0).await;
     let leader = world.wait_leader().await;
@@ -57,7 +57,7 @@ fn what_was_acknowledged_survives_the_crash_of_all_that_acknowledged_it() {
     }
 }
 
-/// A voter helps one candidate to be elected, crashes, and is asked by the other one.
+/// A voter votes for one candidate, crashes, and then gets a vote request from the other.
 async fn voted_and_crashed(rt: Rt) -> Option<String> {
     let world = World::new(&rt, tight(), 0);
     world.create(3).await;
@@ -85,7 +85,7 @@ fn a_voter_that_restarts_does_not_vote_twice_in_a_term() {
     }
 }
 
-/// A leader is cut off and does not know; the others go on.
+/// The leader is partitioned without noticing, while the other voters continue.
 async fn deposed(rt: Rt) -> Option<String> {
     let world = group(&rt, 3, tight(), 0).await;
     let old = world.wait_leader().await;
@@ -165,7 +165,7 @@ fn all_voters_are_replaced_and_the_leader_leaves_last() {
             while world.leader().is_none_or(|leader| !wanted.contains(&leader.number())) {
                 rt.sleep(Duration::from_millis(1)).await;
             }
-            // Named by the old leader: nobody waited for an election timeout.
+            // The old leader picked a successor, so no election timeout had to pass.
             assert!(rt.now().since(changed) < Duration::from_millis(500));
             for number in 1..=3 {
                 world.crash(v(number));
@@ -178,8 +178,8 @@ fn all_voters_are_replaced_and_the_leader_leaves_last() {
     }
 }
 
-/// The voters of before are gone for ever at the very moment at which they are said to be removed;
-/// and the new ones crash, with what was durable at that moment; one of them may stay away.
+/// The old voters stop permanently as soon as the change returns. The new voters in `crashes` then
+/// crash and keep only their durable state. One of them may stay offline.
 fn voters_replaced(before: u64, wanted: &[u64], crashes: &[u64], away: Option<u64>) {
     for seed in seeds(20) {
         simulate(seed, |rt| async move {
@@ -243,8 +243,8 @@ fn whoever_of_the_new_voters_is_left_knows_enough() {
     }
 }
 
-/// Such a voter is elected at its start. Were that not durable when others hear of it, it could be
-/// elected in the same term again.
+/// A sole voter is elected at startup. If it sent messages before its vote was durable, it could be
+/// elected again in the same term.
 #[test]
 fn a_leader_that_needs_no_other_vote_sends_nothing_before_its_own_is_durable() {
     for seed in seeds(10) {
@@ -252,7 +252,7 @@ fn a_leader_that_needs_no_other_vote_sends_nothing_before_its_own_is_durable() {
             let settings = Settings { change_timeout_ms: 1000, ..tight() };
             let world = group(&rt, 1, settings, 0).await;
             let leader = world.wait_leader().await;
-            // A learner that never comes, in the checkpoint, so that it is known at the start.
+            // Put a learner that never starts into the checkpoint, so that it is known at startup.
             leader.change_voters(set(&[1, 9])).await.unwrap_err();
             for _ in 0..60 {
                 assert!(world.propose(&leader).await);
@@ -274,8 +274,9 @@ fn a_leader_that_needs_no_other_vote_sends_nothing_before_its_own_is_durable() {
     }
 }
 
-/// The only new voter learns of it, is elected and acknowledges, while the old leader's disk takes
-/// its time; which then is the leader of an earlier term, in a group of one that is not it.
+/// The only new voter learns of the change, is elected and acknowledges proposals while the old
+/// leader waits for its disk. The old leader then leads an earlier term of a one-voter group to
+/// which it does not belong.
 #[test]
 fn a_leader_that_is_no_voter_any_more_answers_no_barrier() {
     let mut both = 0;
@@ -292,11 +293,11 @@ fn a_leader_that_is_no_voter_any_more_answers_no_barrier() {
                     rt.sleep(Duration::from_micros(10)).await;
                 }
             };
-            // First it became a learner.
+            // Voter 4 becomes a learner first.
             until(&|| old.status().voters == set(&[4])).await;
             let leave = old.status().applied + 1;
             until(&|| old.status().last_index == leave).await;
-            // It is on its way to the disk; the next write takes longer than an election.
+            // The entry is being written. The next write takes longer than an election.
             world.disks.borrow()[&old.number()].slow_us.set(20_000_000);
             until(&|| old.status().commit == leave).await;
             world.blocked.borrow_mut().insert((v(4), old.number()));
@@ -350,7 +351,7 @@ fn a_new_voter_that_never_comes_stops_nobody() {
             let world = group(&rt, 2, tight(), 0).await;
             world.propose_somewhere().await;
             let leader = world.wait_leader().await;
-            // Of 1, 2, 8, 9, two that are not there would be no majority.
+            // With 8 and 9 absent, the set {1, 2, 8, 9} would have no majority.
             let change = leader.change_voters(set(&[1, 2, 8, 9]));
             rt.timeout(Duration::from_secs(5), change).await.unwrap_err();
             assert!(world.propose(&leader).await);
@@ -381,7 +382,7 @@ fn a_change_of_voters_ends_in_time_or_with_the_leadership() {
             for other in others(&world, leader.number()) {
                 world.cut(leader.number(), other, true);
             }
-            // The second waits for the first one's turn.
+            // The second change waits for the first.
             let first = leader.change_voters(set(&[1, 2, 3]));
             let second = leader.change_voters(set(&[1, 2]));
             let both = futures_util::future::join(first, second);
@@ -410,7 +411,7 @@ fn who_was_removed_says_so_if_it_heard_of_it_and_disturbs_nobody_if_not() {
             let term = leader.term();
             rt.sleep(Duration::from_secs(5)).await;
             let heard = world.get(gone).unwrap().status().removed;
-            // From its own log, too.
+            // The voter must reach the same conclusion from its own log.
             world.crash(gone);
             world.start(gone);
             rt.sleep(Duration::from_secs(5)).await;
@@ -513,7 +514,7 @@ fn an_idle_group_is_cheap() {
     });
 }
 
-/// Planted errors are found by the tests above.
+/// The tests above must detect each mutant.
 #[cfg(feature = "planted")]
 mod planted {
     use super::*;
@@ -522,7 +523,7 @@ mod planted {
     fn found<F: Future<Output = Option<String>>>(plant: fn(bool), run: fn(Rt) -> F) {
         plant(true);
         let found = (0..20).find_map(|seed| {
-            // The library's own assertions may be the ones to find it.
+            // An assertion in raft-rs may be what detects the mutant.
             let run = std::panic::catch_unwind(|| simulate(seed, run).0);
             run.unwrap_or_else(|_| Some("panic".to_owned()))
         });

@@ -1,4 +1,4 @@
-//! Groups of voters in simulation: under faults, one fault at a time, with damaged bytes.
+//! Simulated groups of voters under random faults, directed faults and corrupt input.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod cost;

@@ -1,5 +1,6 @@
-//! Whole groups under faults: one order of commands, nothing acknowledged is lost, no stale read,
-//! progress when the faults stop.
+//! Whole groups under a nemesis (random fault injection). Checks that all voters apply one command
+//! order, no acknowledged command is lost, no read is stale, and progress resumes when the faults
+//! stop.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -10,18 +11,18 @@ use crate::world::{World, seeds, simulate, tight};
 use bb_consensus::VoterNumber;
 use bb_runtime::Rt;
 
-/// After the faults have stopped: an election, perhaps two, and a snapshot.
+/// Time allowed after the faults stop: enough for two elections and a snapshot.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy)]
 struct Storm {
     voters: u64,
-    /// Nodes beyond the first voters, for changes; none: no changes.
+    /// Extra nodes for voter changes. Zero disables voter changes.
     spare: u64,
     secs: u64,
 }
 
-/// Runs a storm; the number of commands, and what went wrong.
+/// Runs the nemesis. Returns the number of applied commands and the first violation.
 async fn storm(rt: Rt, storm: Storm) -> (usize, Option<String>) {
     let world = World::new(&rt, tight(), 0);
     world.create(storm.voters).await;
@@ -29,7 +30,7 @@ async fn storm(rt: Rt, storm: Storm) -> (usize, Option<String>) {
     for &number in all.iter().skip(usize::try_from(storm.voters).unwrap()) {
         world.start(number);
     }
-    // From disks that are never caught writing to disks that nearly always are.
+    // The latencies range from a crash almost never interrupting a write to almost always doing so.
     let slow_us = [200, 5_000, 60_000][usize::try_from(rt.random_below(3)).unwrap()];
     for disk in world.disks.borrow().values() {
         disk.slow_us.set(slow_us);
@@ -71,7 +72,7 @@ async fn client(world: Rc<World>, over: Rc<Cell<bool>>) {
         if up.is_empty() {
             continue;
         }
-        // Mostly the leader, now and then somebody who only thinks so.
+        // Usually target the leader, and sometimes a random node, which may be a stale leader.
         let somebody = usize::try_from(world.rt.random_below(up.len() as u64)).unwrap();
         let target = match world.rt.random_below(3) {
             0 => world.get(up[somebody]),
@@ -116,7 +117,7 @@ async fn changer(world: Rc<World>, all: BTreeSet<VoterNumber>, over: Rc<Cell<boo
     }
 }
 
-/// All that are not switched off for good.
+/// Starts every node that is down and not retired.
 fn start_all(world: &Rc<World>, all: &BTreeSet<VoterNumber>) {
     for &number in all {
         if world.get(number).is_none() && !world.retired.borrow().contains(&number) {
@@ -138,7 +139,7 @@ fn fault(world: &Rc<World>, all: &BTreeSet<VoterNumber>) {
                 world.start(number);
             }
         }
-        // Everybody at once: what is left is what was durable.
+        // Crash all nodes at once, so that only durable state survives.
         3 => {
             for number in world.up() {
                 world.crash(number);
@@ -158,7 +159,7 @@ fn fault(world: &Rc<World>, all: &BTreeSet<VoterNumber>) {
             world.blocked.borrow_mut().insert(one_way);
         }
         8 => {
-            // One node alone, in one direction or both: a leader that doesn't know that it was one.
+            // Isolate one node in one or both directions, which creates a stale leader.
             let alone = world.leader().map_or_else(pick, |leader| leader.number());
             let mut blocked = world.blocked.borrow_mut();
             let both = rt.random_below(2) == 0;
@@ -238,7 +239,7 @@ fn the_same_seed_gives_the_same_run() {
     }
 }
 
-/// Planted errors are found by some seed of those that find nothing without them. (A forgotten vote
+/// Each mutant must be detected by one of the seeds that pass without it. (The unpersisted vote
 /// needs `directed.rs`.)
 #[cfg(feature = "planted")]
 mod planted {
@@ -248,7 +249,7 @@ mod planted {
     fn found(plant: fn(bool)) {
         plant(true);
         let found = (0..200).find_map(|seed| {
-            // The library's own assertions may be the ones to find it.
+            // An assertion in raft-rs may be what detects the mutant.
             let run = std::panic::catch_unwind(|| {
                 simulate(seed, |rt| storm(rt, Storm { voters: 3, spare: 0, secs: 25 })).0.1
             });

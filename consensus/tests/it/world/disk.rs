@@ -1,4 +1,4 @@
-//! A store that makes things durable late, and loses at a crash what was not.
+//! A simulated store with write latency. A crash may lose writes that are not yet durable.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -55,8 +55,8 @@ impl Disk {
         }
     }
 
-    /// The process is gone: of what was not durable, a prefix of the records may have survived, or
-    /// the checkpoint.
+    /// Simulates a crash. Of the writes that were not durable, a prefix of the records may survive,
+    /// and so may the checkpoint.
     pub fn crash(&self) {
         self.life.set(self.life.get() + 1);
         self.records_durable_at.set(Instant::ZERO);
@@ -92,7 +92,7 @@ impl Disk {
         Ok(recovered)
     }
 
-    /// All that is on it, in order: checkpoints flagged.
+    /// The stored items in order, each with a flag that marks checkpoints.
     pub fn contents(&self) -> Vec<(bool, Vec<u8>)> {
         let one = |(_, item, _): &(u64, Item, bool)| match item {
             Item::Record(bytes) => (false, bytes.clone()),
@@ -113,7 +113,7 @@ impl Disk {
         });
         Box::pin(async move {
             if told.await.is_err() {
-                // Of an earlier life: nobody is there to be told.
+                // The write belongs to an earlier incarnation, so it never completes.
                 std::future::pending::<()>().await;
             }
             Ok(())
@@ -125,7 +125,8 @@ impl Disk {
     }
 }
 
-/// What a voter holds: the trait is ours to implement, the `Rc` is not.
+/// The voter's handle. A newtype, because the orphan rule forbids implementing `Store` for
+/// `Rc<Disk>`.
 pub struct DiskStore(pub Rc<Disk>);
 
 impl Store for DiskStore {

@@ -1,4 +1,5 @@
-//! A group in one thread, on virtual time: disks, a bad network, machines that compare notes.
+//! A simulated group in one thread on virtual time, with simulated disks, a faulty network and
+//! state machines that are checked against each other.
 
 mod disk;
 
@@ -14,7 +15,7 @@ use bb_runtime::{Executor, Rt};
 
 pub use disk::{Disk, DiskStore};
 
-/// What all machines together have seen: the one order of commands.
+/// The oracle: the single command order that all state machines must agree on.
 #[derive(Default)]
 pub struct Truth {
     pub history: Vec<u64>,
@@ -41,13 +42,13 @@ impl Truth {
         }
     }
 
-    /// The first one is kept: planted errors are looked for by it.
+    /// Records a violation. Only the first is kept; the mutant tests look for it.
     pub fn complain(&mut self, what: String) {
         self.broken.get_or_insert(what);
     }
 }
 
-/// A list of commands; each outcome is its position.
+/// A state machine that lists its commands. The result of a command is its position.
 pub struct ListMachine {
     truth: Rc<RefCell<Truth>>,
     list: Rc<RefCell<Vec<u64>>>,
@@ -61,7 +62,7 @@ impl Machine for ListMachine {
             self.truth.borrow_mut().complain(format!("{index} after {}", self.last_index));
         }
         self.last_index = index;
-        // A test that tells lies may change its length too.
+        // A test that forges messages may change the command's length too.
         let id = data.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
         let position = self.list.borrow().len();
         self.list.borrow_mut().push(id);
@@ -111,9 +112,9 @@ pub struct World {
     pub twice_percent: Cell<u64>,
     pub delay_us: Cell<u64>,
     pub blocked: RefCell<BTreeSet<(VoterNumber, VoterNumber)>>,
-    /// Removed for good, as far as anybody knows: switched off until the voters change again.
+    /// Voters whose removal succeeded. They stay down until the next voter change.
     pub retired: RefCell<BTreeSet<VoterNumber>>,
-    /// What was sent, where a test wants to see it: sender, receiver, bytes.
+    /// If set, records every message sent: sender, receiver and bytes.
     pub tapped: RefCell<Option<Tap>>,
     pub messages: Cell<u64>,
     pub largest: Cell<usize>,
@@ -121,7 +122,7 @@ pub struct World {
     next_id: Cell<u64>,
 }
 
-/// Messages as they were sent.
+/// Captured messages.
 pub type Tap = Vec<(VoterNumber, VoterNumber, Vec<u8>)>;
 
 struct Wire {
@@ -195,7 +196,7 @@ impl World {
         self.voters.borrow().keys().copied().collect()
     }
 
-    /// Starts a voter from its disk; a new disk is an empty one.
+    /// Starts a voter from its disk, or from an empty disk if it has none.
     pub fn start(self: &Rc<Self>, number: VoterNumber) {
         let disk =
             self.disks.borrow_mut().entry(number).or_insert_with(|| Disk::new(&self.rt)).clone();
@@ -222,7 +223,7 @@ impl World {
         (ListMachine { truth, list: list.clone(), last_index: 0, padding: self.padding }, list)
     }
 
-    /// A new group of the voters 1..=count.
+    /// Creates a group of voters `1..=count`.
     pub async fn create(self: &Rc<Self>, count: u64) {
         let voters: BTreeSet<_> = (1..=count).map(VoterNumber).collect();
         for &number in &voters {
@@ -242,7 +243,7 @@ impl World {
         }
     }
 
-    /// The leader of the highest term, among those that are up.
+    /// The running leader with the highest term.
     pub fn leader(&self) -> Option<Consensus> {
         let voters = self.voters.borrow();
         let leaders = voters.values().map(|voter| &voter.consensus);
@@ -262,7 +263,7 @@ impl World {
         self.next_id.replace(self.next_id.get() + 1)
     }
 
-    /// Proposes a new command once; true where it was acknowledged.
+    /// Proposes a new command once. Returns true if it was acknowledged.
     pub async fn propose(&self, at: &Consensus) -> bool {
         let id = self.new_id();
         let outcome =
@@ -277,7 +278,7 @@ impl World {
         true
     }
 
-    /// Proposes until one is acknowledged.
+    /// Proposes commands until one is acknowledged.
     pub async fn propose_somewhere(&self) {
         loop {
             let leader = self.wait_leader().await;
@@ -288,7 +289,7 @@ impl World {
         }
     }
 
-    /// A read with a barrier: must see all that was acknowledged before it began.
+    /// Reads after a barrier. The read must see every command acknowledged before it began.
     pub async fn read(&self, at: VoterNumber) -> bool {
         let Some((consensus, list)) =
             self.voters.borrow().get(&at).map(|v| (v.consensus.clone(), v.list.clone()))
@@ -306,7 +307,7 @@ impl World {
         true
     }
 
-    /// Until all voters, whoever they are by then, have applied the same, which is all of it.
+    /// Waits until all current voters have applied the whole history.
     pub async fn converge(&self) {
         loop {
             let numbers = self.wait_leader().await.status().voters;
@@ -322,7 +323,7 @@ impl World {
         }
     }
 
-    /// Cuts two voters off from each other, or joins them again.
+    /// Partitions two voters from each other, or reconnects them.
     pub fn cut(&self, a: VoterNumber, b: VoterNumber, cut: bool) {
         for way in [(a, b), (b, a)] {
             if cut {
@@ -352,7 +353,7 @@ impl World {
     }
 }
 
-/// No term has two leaders.
+/// Checks that no term has two leaders.
 async fn watch(consensus: Consensus, truth: Rc<RefCell<Truth>>) {
     loop {
         let changed = consensus.changed().notified();
@@ -367,7 +368,7 @@ async fn watch(consensus: Consensus, truth: Rc<RefCell<Truth>>) {
     }
 }
 
-/// Small limits, so that checkpoints, snapshots and pieces happen all the time.
+/// Small limits that make checkpoints, snapshots and chunking frequent.
 pub fn tight() -> Settings {
     Settings {
         message_bytes_max: 2048,
@@ -379,7 +380,7 @@ pub fn tight() -> Settings {
     }
 }
 
-/// Runs a simulated group; what it returns, and the hash over all that happened.
+/// Runs a simulation. Returns its result and the hash of its event trace.
 pub fn simulate<T, F: Future<Output = T>>(seed: u64, run: impl FnOnce(Rt) -> F) -> (T, u64) {
     let executor = Executor::simulated(seed);
     let out = executor.block_on(run(executor.rt()));
