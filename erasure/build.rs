@@ -1,4 +1,4 @@
-//! Links ISA-L when the feature asks for it, and says what to install when it isn't there.
+//! Links ISA-L if the feature `isal` is enabled, and names the package to install if it is missing.
 
 use std::process::Command;
 
@@ -7,8 +7,8 @@ fn main() {
     if std::env::var_os("CARGO_FEATURE_ISAL").is_none() {
         return;
     }
-    // pkg-config only adds a search path for libraries outside the linker's own; without
-    // pkg-config a plain -lisal still finds the distribution's.
+    // pkg-config is needed only for a library outside the linker's default search path. Without
+    // pkg-config, a plain -lisal still finds the distribution's copy.
     match Command::new("pkg-config").args(["--libs-only-L", "libisal"]).output() {
         Ok(found) if found.status.success() => {
             for word in String::from_utf8_lossy(&found.stdout).split_whitespace() {

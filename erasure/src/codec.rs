@@ -1,4 +1,4 @@
-//! The seam between parity groups and the libraries that compute them.
+//! The `Codec` trait, codec ids, and the argument checks that all codecs share.
 
 use std::ops::Range;
 
@@ -7,17 +7,18 @@ use crate::replication::Replication;
 use crate::rs_simd::ReedSolomonSimd;
 use crate::{ErasureError, Geometry};
 
-/// Lengths and column borders are multiples of this: a cache line, and the unit in which
-/// reed-solomon-simd lays out its field elements, so that columns encode like whole blocks.
+/// Block lengths and column boundaries are multiples of this. It is a cache line, and the unit in
+/// which reed-solomon-simd lays out field elements, so encoding by columns gives the same result as
+/// encoding whole blocks.
 pub const LENGTH_UNIT_BYTES: usize = 64;
 
-/// Which code words a parity group holds. Recorded in each parity group: a number is never given
-/// to another code, and a code whose words would change gets a new number.
+/// Identifies the erasure code of a parity group, and is stored with the group. An id is never
+/// reused, and any change to a code's output needs a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CodecId(pub u8);
 
 impl CodecId {
-    /// 1+K copies of one block. Any copy serves a read, without a decoder.
+    /// 1+K copies of one block. Any copy can serve a read without decoding.
     pub const REPLICATION: Self = Self(0);
     /// GF(2^8), polynomial 0x11d, Cauchy matrix: parity row i, column j is 1 / ((N+i) xor j).
     pub const ISAL: Self = Self(1);
@@ -31,11 +32,12 @@ pub trait Codec: Sync {
     /// The number recorded in parity groups.
     fn id(&self) -> CodecId;
 
-    /// A name for people.
+    /// Human-readable name.
     fn name(&self) -> &'static str;
 
-    /// Fills the bytes `columns` of all parity blocks from the same bytes of the data blocks. Lets
-    /// a caller go over memory once, column by column, and do more with each while it is warm.
+    /// Encodes the byte range `columns` of all parity blocks from the same range of the data
+    /// blocks. A caller can make one pass over memory and process each column further while it is
+    /// in the cache.
     fn encode_columns(
         &self,
         geometry: Geometry,
@@ -44,7 +46,7 @@ pub trait Codec: Sync {
         columns: Range<usize>,
     ) -> Result<(), ErasureError>;
 
-    /// Fills the parity blocks.
+    /// Encodes the whole parity blocks.
     fn encode(
         &self,
         geometry: Geometry,
@@ -55,9 +57,11 @@ pub trait Codec: Sync {
         self.encode_columns(geometry, data, parity, 0..len_bytes)
     }
 
-    /// Computes the missing blocks `wanted`, data or parity, from the present ones. `present` has
-    /// N+K entries, `None` for a missing block; at least N must be there. `out[i]` gets block
-    /// `wanted[i]`. Wanting a present block is an error: whoever doubts a block must not offer it.
+    /// Reconstructs the missing blocks `wanted`, data or parity. `present` has N+K entries, with
+    /// `None` for a missing block, and at least N must be present. `out[i]` receives block
+    /// `wanted[i]`.
+    ///
+    /// Requesting a present block is an error. Pass a suspect block as `None`.
     fn reconstruct(
         &self,
         geometry: Geometry,
@@ -67,7 +71,7 @@ pub trait Codec: Sync {
     ) -> Result<(), ErasureError>;
 }
 
-/// The codec that a parity group was written with.
+/// Looks up the codec that a parity group was written with.
 pub fn codec(id: CodecId) -> Result<&'static dyn Codec, ErasureError> {
     match id {
         CodecId::REPLICATION => Ok(&Replication),
@@ -80,7 +84,8 @@ pub fn codec(id: CodecId) -> Result<&'static dyn Codec, ErasureError> {
     }
 }
 
-/// The codec for new parity groups: copies when there is one data block, else the fastest built.
+/// The codec for new parity groups: replication if N = 1, otherwise the fastest codec in this
+/// build.
 pub fn default_codec(geometry: Geometry) -> &'static dyn Codec {
     if geometry.data() == 1 {
         return &Replication;
@@ -91,7 +96,7 @@ pub fn default_codec(geometry: Geometry) -> &'static dyn Codec {
     &ReedSolomonSimd
 }
 
-/// Checks a call of `encode_columns`.
+/// Validates the arguments of `encode_columns`.
 pub(crate) fn check_encode(
     geometry: Geometry,
     data: &[&[u8]],
@@ -113,12 +118,12 @@ pub(crate) fn check_encode(
     check_unit(columns.end.saturating_sub(columns.start))
 }
 
-/// What a checked call of `reconstruct` comes down to.
+/// The validated arguments of `reconstruct`.
 pub(crate) struct Plan {
     /// Length of each block, in bytes.
     pub len_bytes: usize,
-    /// The N blocks to compute from: data before parity, since a present data block costs a copy
-    /// in the decoding matrix where a parity block costs a row of products.
+    /// The N source blocks. Data blocks are preferred: a data block costs a copy in the decoding
+    /// matrix, whereas a parity block costs a row of multiplications.
     sources: [u8; MAX_TOTAL],
     sources_len: usize,
 }
@@ -130,7 +135,7 @@ impl Plan {
     }
 }
 
-/// Checks a call of `reconstruct` and chooses its sources.
+/// Validates the arguments of `reconstruct` and chooses the source blocks.
 pub(crate) fn check_reconstruct(
     geometry: Geometry,
     present: &[Option<&[u8]>],

@@ -1,21 +1,21 @@
-//! CRC32C (Castagnoli), as in iSCSI and ext4: reflected, all ones before and after.
+//! CRC32C (Castagnoli), as in iSCSI and ext4: reflected, with initial and final inversion.
 
 /// CRC32C of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc32c_append(0, bytes)
 }
 
-/// CRC32C of some bytes whose CRC32C is `crc`, followed by `bytes`. `crc` of no bytes is 0.
+/// Extends the CRC32C `crc` with `bytes`. The CRC32C of an empty input is 0.
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
-    // ISA-L folds with carry-less products: 70 GB/s warm where one CRC instruction at a time
-    // makes 9.
+    // ISA-L folds with carry-less multiplication: 70 GB/s on cached data, against 9 GB/s for one
+    // CRC instruction at a time.
     #[cfg(feature = "isal")]
     return crate::isal::crc32c_append(crc, bytes);
     #[cfg(not(feature = "isal"))]
     ::crc32c::crc32c_append(crc, bytes)
 }
 
-/// Chunks up to this size are fetched from memory ahead of their turn.
+/// Chunks up to this size are prefetched.
 const AHEAD_BYTES_MAX: usize = 8 << 10;
 const CACHE_LINE_BYTES: usize = 64;
 
@@ -27,11 +27,11 @@ pub fn crc32c_chunks(bytes: &[u8], chunk_bytes: usize) -> impl Iterator<Item = u
     pieces(bytes, chunk_bytes).map(crc32c)
 }
 
-/// Each `piece_bytes` of `bytes`, in order, for somebody who looks at all of them: the next one is asked
-/// from memory meanwhile. The last one may be short.
+/// Like `bytes.chunks(chunk_bytes)`, but prefetches the next chunk. For callers that read every
+/// chunk. The last chunk may be short.
 ///
 /// # Panics
-/// When `piece_bytes` is 0.
+/// If `chunk_bytes` is 0.
 pub fn pieces(bytes: &[u8], piece_bytes: usize) -> impl Iterator<Item = &[u8]> {
     let mut pieces = bytes.chunks(piece_bytes).peekable();
     std::iter::from_fn(move || {
@@ -43,9 +43,9 @@ pub fn pieces(bytes: &[u8], piece_bytes: usize) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Asks for memory that is read next. The processor does so by itself only within a page and a
-/// stream that it has seen for a while: of chunks of 4 KiB that are in no cache, it had less than
-/// half as many per second as of chunks of 16 KiB.
+/// Prefetches memory that is read next. The hardware prefetcher works only within a page, and only
+/// after it has detected a stream. Without this, uncached 4 KiB chunks were processed at less than
+/// half the throughput of 16 KiB chunks.
 pub(crate) fn fetch_ahead(bytes: &[u8]) {
     if bytes.len() > AHEAD_BYTES_MAX {
         return;
@@ -54,26 +54,26 @@ pub(crate) fn fetch_ahead(bytes: &[u8]) {
     for line in 0..bytes.len().div_ceil(CACHE_LINE_BYTES) {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         let at = bytes.as_ptr().wrapping_add(line * CACHE_LINE_BYTES);
-        // SAFETY: a hint, which faults nowhere; and the address is that of a live slice.
+        // SAFETY: a prefetch never faults, and the address is within a live slice.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(at.cast()) };
     }
 }
 
-/// CRC32C of A followed by B, from both and the length of B in bytes, without their bytes.
+/// CRC32C of A followed by B, computed from their CRCs and the length of B.
 ///
-/// Appending B shifts A's remainder by B's length: a product with x^(8 * length) modulo the
-/// polynomial. The inversions of both sides cancel out. The same sum goes back: from A and from A followed
-/// by B comes B.
+/// Appending B shifts A's remainder by B's length, which is a multiplication by x^(8 * length)
+/// modulo the polynomial. The inversions on both sides cancel out. The same operation also recovers
+/// the CRC of B from the CRCs of A and of A followed by B.
 pub fn crc32c_combined(crc_a: u32, crc_b: u32, shift: Shift) -> u32 {
     product(crc_a, shift.0) ^ crc_b
 }
 
-/// x^(8 * length) for one length: what bytes of that length do to the CRC of those before them.
+/// x^(8 * length): the factor that appending `length` bytes applies to the preceding CRC.
 #[derive(Clone, Copy, Debug)]
 pub struct Shift(u32);
 
 impl Shift {
-    /// Of so many bytes: a product for each bit of that number that is set, but the first.
+    /// The shift for `len_bytes` bytes. Costs one multiplication per set bit after the first.
     pub fn of_bytes(len_bytes: usize) -> Self {
         let bits = len_bytes.trailing_zeros()..usize::BITS - len_bytes.leading_zeros();
         let factors =
@@ -82,10 +82,10 @@ impl Shift {
     }
 }
 
-/// x^0: bit 31, as the CRC is reflected.
+/// x^0, which is bit 31 because the CRC is reflected.
 const ONE: u32 = 1 << 31;
 
-/// x^(8 * 2^i), each the square of the one before.
+/// x^(8 * 2^i). Each entry is the square of the previous one.
 static POWERS: [u32; usize::BITS as usize] = {
     let mut powers = [ONE >> 8; usize::BITS as usize];
     let mut i = 1;
@@ -102,7 +102,7 @@ const fn product(a: u32, mut b: u32) -> u32 {
     let (mut sum, mut bit) = (0, 32);
     while bit > 0 {
         bit -= 1;
-        // All ones or all zeros instead of a branch that nothing can predict.
+        // A mask of all ones or all zeros avoids an unpredictable branch.
         sum ^= b & ((a >> bit) & 1).wrapping_neg();
         b = (b >> 1) ^ (POLYNOMIAL & (b & 1).wrapping_neg());
     }

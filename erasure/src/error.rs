@@ -1,17 +1,17 @@
-//! What can go wrong, and how a caller tells the cases apart.
+//! Error types.
 
 use thiserror::Error;
 
 use crate::{CodecId, Geometry};
 
-/// What a caller can do about an [`ErasureError`].
+/// The category of an [`ErasureError`], which determines how a caller can react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The call itself was wrong: lengths, counts or indexes don't fit the geometry.
+    /// Invalid arguments: lengths, counts or indexes do not match the geometry.
     Usage,
     /// The parity group needs a codec that this build does not have.
     CodecUnavailable,
-    /// Fewer than N blocks are left: the data can't be computed.
+    /// Fewer than N blocks are left, so the data cannot be reconstructed.
     DataLost,
 }
 
@@ -21,18 +21,18 @@ pub enum ErasureError {
     /// A geometry outside 1+0..16+4.
     #[error("geometry {data}+{parity} is outside 1+0 to 16+4")]
     GeometryOutOfRange {
-        /// Data blocks asked for.
+        /// Requested number of data blocks.
         data: u8,
-        /// Parity blocks asked for.
+        /// Requested number of parity blocks.
         parity: u8,
     },
-    /// A geometry that isn't written N+K.
+    /// The text is not of the form N+K.
     #[error("'{text}' is not a geometry: write it as N+K, for example 8+2")]
     GeometrySyntax {
-        /// What was given.
+        /// The rejected text.
         text: String,
     },
-    /// A codec id that no version up to this one has given out.
+    /// A codec id that this version does not know.
     #[error(
         "erasure codec {} is unknown to this version: it was written by a newer one", id.0
     )]
@@ -48,12 +48,12 @@ pub enum ErasureError {
         /// Name of the codec and of the cargo feature.
         name: &'static str,
     },
-    /// The codec can't do this geometry (replication has one data block).
+    /// The codec does not support this geometry (replication requires N = 1).
     #[error("codec {codec} can't encode {geometry}")]
     GeometryUnsupported {
         /// Name of the codec.
         codec: &'static str,
-        /// The geometry asked for.
+        /// The requested geometry.
         geometry: Geometry,
     },
     /// A list of blocks has the wrong number of entries.
@@ -74,13 +74,13 @@ pub enum ErasureError {
         /// Length of the first block, in bytes.
         expected: usize,
     },
-    /// A length or a column border that isn't a multiple of 64 bytes, or no bytes at all.
+    /// A length or column boundary is not a multiple of 64 bytes, or a length is 0.
     #[error("{len_bytes} bytes: lengths and column borders are multiples of 64 bytes, and not 0")]
     BadLength {
-        /// The length or border given.
+        /// The rejected length or boundary.
         len_bytes: usize,
     },
-    /// A column range that ends behind the blocks.
+    /// A column range extends past the end of the blocks.
     #[error("columns end at {end}, blocks at {len_bytes}")]
     ColumnsOutOfRange {
         /// End of the range.
@@ -88,13 +88,13 @@ pub enum ErasureError {
         /// Length of the blocks.
         len_bytes: usize,
     },
-    /// A wanted block that doesn't exist, is wanted twice, or is given as present.
+    /// A requested block is out of range, requested twice, or passed as present.
     #[error("block {index} can't be wanted: it must be one missing block of the group, named once")]
     BadWanted {
         /// The index in question.
         index: usize,
     },
-    /// Chunk size for checksums that isn't a power of two of at least 64 bytes.
+    /// The checksum chunk size is not a power of two of at least 64 bytes.
     #[error("checksum chunks of {chunk_bytes} bytes: must be a power of two, at least 64")]
     BadChunk {
         /// The chunk size given.
@@ -108,18 +108,18 @@ pub enum ErasureError {
         /// Blocks needed (N).
         needed: usize,
     },
-    /// The codec library refused what we believe is valid.
+    /// The codec library rejected arguments that passed validation.
     #[error("codec {codec} failed: {reason}")]
     Library {
         /// Name of the codec.
         codec: &'static str,
-        /// What it said.
+        /// The library's error message.
         reason: String,
     },
 }
 
 impl ErasureError {
-    /// What a caller can do about it.
+    /// The category of this error.
     pub const fn kind(&self) -> ErrorKind {
         match self {
             Self::UnknownCodec { .. } | Self::NotBuilt { .. } => ErrorKind::CodecUnavailable,

@@ -5,11 +5,11 @@ use std::str::FromStr;
 
 use crate::ErasureError;
 
-/// Most data blocks in a parity group.
+/// Maximum number of data blocks in a parity group.
 pub const MAX_DATA: usize = 16;
-/// Most parity blocks in a parity group.
+/// Maximum number of parity blocks in a parity group.
 pub const MAX_PARITY: usize = 4;
-/// Most blocks in a parity group.
+/// Maximum number of blocks in a parity group.
 pub const MAX_TOTAL: usize = MAX_DATA + MAX_PARITY;
 
 /// N data blocks and K parity blocks, from 1+0 to 16+4.
@@ -20,7 +20,7 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// Checks the limits; the only way to make one.
+    /// Creates a geometry. Fails outside 1+0 to 16+4.
     pub const fn new(data: u8, parity: u8) -> Result<Self, ErasureError> {
         if data == 0 || data as usize > MAX_DATA || parity as usize > MAX_PARITY {
             return Err(ErasureError::GeometryOutOfRange { data, parity });
@@ -28,12 +28,12 @@ impl Geometry {
         Ok(Self { data, parity })
     }
 
-    /// N.
+    /// The number of data blocks, N.
     pub const fn data(self) -> usize {
         self.data as usize
     }
 
-    /// K.
+    /// The number of parity blocks, K.
     pub const fn parity(self) -> usize {
         self.parity as usize
     }
@@ -60,7 +60,7 @@ impl FromStr for Geometry {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let syntax = || ErasureError::GeometrySyntax { text: text.to_owned() };
-        // u8::from_str takes a sign: "8++2" must not pass.
+        // `u8::from_str` accepts a sign, but "8++2" must be rejected.
         let number = |digits: &str| {
             if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
                 return Err(syntax());

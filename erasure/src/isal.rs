@@ -1,7 +1,7 @@
 //! ISA-L: Reed-Solomon over GF(2^8) with a Cauchy matrix.
 //!
-//! Every square submatrix of a Cauchy matrix can be inverted, so any N blocks of a group give back
-//! the rest. (ISA-L's other generator, a Vandermonde one, can't promise that for K > 3.)
+//! Every square submatrix of a Cauchy matrix is invertible, so any N blocks of a group can
+//! reconstruct the rest. ISA-L's Vandermonde generator does not guarantee that for K > 3.
 
 mod ffi;
 mod tables;
@@ -19,12 +19,12 @@ use crate::{Codec, CodecId, ErasureError, Geometry};
 
 pub(crate) use self::ffi::crc32c_append;
 
-/// The codec, with the encoding tables of each geometry that was used so far.
+/// The codec, with the encoding tables of each geometry used so far.
 pub(crate) struct Isal {
     encode: EncodeTables,
 }
 
-/// The process's one instance.
+/// The process-wide instance.
 pub(crate) fn isal() -> &'static Isal {
     static ISAL: OnceLock<Isal> = OnceLock::new();
     ISAL.get_or_init(|| Isal { encode: EncodeTables::default() })
@@ -64,8 +64,8 @@ impl Codec for Isal {
             *target = block[columns.clone()].as_mut_ptr();
         }
         let tables = self.encode.get(geometry);
-        // SAFETY: each pointer was just made from a slice of `columns.len()` bytes, N of them
-        // shared and K of them exclusive, and they live until the call returns.
+        // SAFETY: each pointer comes from a slice of `columns.len()` bytes that outlives the call.
+        // The N sources are shared borrows and the K targets are exclusive.
         unsafe { multiply(tables, columns.len(), &sources, &targets) };
         Ok(())
     }
@@ -86,8 +86,8 @@ impl Codec for Isal {
         for (source, block) in sources.iter_mut().zip(blocks) {
             *source = block.as_ptr();
         }
-        // Tables are made for the wanted blocks in ascending order, so that the order in which a
-        // caller names them makes no new cache entry.
+        // Tables list the wanted blocks in ascending order, so that the caller's order does not
+        // create extra cache entries.
         let wanted_mask = mask(wanted.iter().copied());
         let mut targets = [ptr::null_mut::<u8>(); MAX_PARITY];
         for (&index, block) in wanted.iter().zip(out.iter_mut()) {
@@ -97,8 +97,9 @@ impl Codec for Isal {
         let key = DecodeKey { geometry, sources_mask: mask(plan.sources()), wanted_mask };
         with_kept(&DECODE, |cache| {
             let tables = cache.get(key)?;
-            // SAFETY: `check_reconstruct` saw that all blocks have `len_bytes` bytes; N sources
-            // are shared, at most K targets exclusive borrows that outlive the call.
+            // SAFETY: `check_reconstruct` verified that all blocks have `len_bytes` bytes. The N
+            // sources are shared borrows, the at most K targets are exclusive, and all outlive the
+            // call.
             unsafe { multiply(tables, plan.len_bytes, &sources, &targets) };
             Ok(())
         })
@@ -121,13 +122,13 @@ unsafe fn multiply(
     sources: &[*const u8; MAX_DATA],
     targets: &[*mut u8; MAX_PARITY],
 ) {
-    // The library counts in `int`: a gigabyte at a time, whatever the caller brings.
+    // ISA-L takes lengths as `int`, so process at most 1 GiB per call.
     let mut done = 0;
     while done < len_bytes {
         let step = (len_bytes - done).min(1 << 30);
         let mut from = *sources;
         let mut to = *targets;
-        // SAFETY: only pointers that point to `len_bytes` bytes are moved, and `done` is less.
+        // SAFETY: only pointers to `len_bytes` bytes are advanced, and `done < len_bytes`.
         unsafe {
             from[..tables.columns()].iter_mut().for_each(|p| *p = p.add(done));
             to[..tables.rows()].iter_mut().for_each(|p| *p = p.add(done));

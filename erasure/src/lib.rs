@@ -1,12 +1,12 @@
 //! Systematic N+K erasure codes and CRC32C.
 //!
-//! A parity group is N data blocks and K parity blocks of equal length. The data blocks are the
-//! data (systematic): a read without failures decodes nothing. Any N of the N+K blocks give back
-//! the others.
+//! A parity group is N data blocks and K parity blocks of equal length. The data blocks hold the
+//! data unchanged (the code is systematic), so a read without failures needs no decoding. Any N of
+//! the N+K blocks can reconstruct the others.
 //!
-//! Codecs differ in their code words, so each parity group records the [`CodecId`] that wrote it,
-//! and [`codec`] finds the implementation again. [`seal`] does all that a client does to a full
-//! parity group in one pass over memory.
+//! Codecs produce different parity, so each parity group records the [`CodecId`] that wrote it, and
+//! [`codec`] looks up the implementation. [`seal`] encodes and checksums a full parity group in one
+//! pass over memory.
 
 mod codec;
 mod crc;

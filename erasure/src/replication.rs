@@ -5,8 +5,8 @@ use std::ops::Range;
 use crate::codec::{check_encode, check_reconstruct};
 use crate::{Codec, CodecId, ErasureError, Geometry};
 
-/// 1+K copies. A code of its own, because a Cauchy row of one column is a product, not a copy:
-/// a reader would have to decode what it could have served.
+/// 1+K copies. This is a separate codec because a one-column Cauchy row multiplies the data instead
+/// of copying it, so a reader would have to decode.
 pub(crate) struct Replication;
 
 impl Replication {

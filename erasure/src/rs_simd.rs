@@ -1,8 +1,8 @@
 //! reed-solomon-simd: the pure-Rust codec, always built.
 //!
-//! It computes in work buffers of its own: data is copied in and parity out. Columns keep those
-//! copies in the cache while encoding; a decoder has a high fixed cost (transforms over 65,536
-//! field elements), so it takes blocks whole.
+//! The library works in its own buffers, so data is copied in and parity is copied out. Encoding by
+//! columns keeps those copies in the CPU cache. Decoding has a high fixed cost (transforms over
+//! 65,536 field elements), so it processes whole blocks.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -20,7 +20,7 @@ pub(crate) struct ReedSolomonSimd;
 const NAME: &str = "reed-solomon-simd";
 
 thread_local! {
-    /// Kept for their work buffers.
+    /// Cached to reuse their work buffers.
     static ENCODER: RefCell<Option<ReedSolomonEncoder>> = const { RefCell::new(None) };
     static DECODER: RefCell<Option<ReedSolomonDecoder>> = const { RefCell::new(None) };
 }
@@ -76,8 +76,8 @@ impl Codec for ReedSolomonSimd {
     }
 }
 
-/// Hands out the wanted blocks, now that all data blocks are known. The decoder restores data
-/// only: parity is encoded anew.
+/// Fills in the wanted blocks once all data blocks are known. The decoder restores only data, so
+/// parity is re-encoded.
 fn finish<'a>(
     geometry: Geometry,
     len_bytes: usize,
@@ -109,7 +109,7 @@ fn finish<'a>(
     })
 }
 
-/// Encodes column by column; `store` gets each parity block's number, place and bytes.
+/// Encodes column by column. `store` receives each parity block's index, byte range and bytes.
 fn encode(
     geometry: Geometry,
     data: &[&[u8]],

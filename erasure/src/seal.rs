@@ -1,11 +1,11 @@
-//! What a client does to a full parity group: one pass over its memory.
+//! Sealing: encodes and checksums a full parity group in one pass over its memory.
 
 use crate::codec::{check_encode, check_unit};
 use crate::crc::{Shift, crc32c_append, crc32c_combined, fetch_ahead};
 use crate::{Codec, ErasureError, Geometry};
 
-/// Width of a column. 16 + 4 of them are 320 KiB, so that a column is still in the L2 cache for the
-/// encoder when its checksums are done. Other widths have not been measured yet.
+/// Width of a column. With 16+4 blocks a column takes 320 KiB, so it is still in the L2 cache when
+/// the encoder runs after the checksums. Other widths have not been measured.
 pub const COLUMN_BYTES: usize = 16 * 1024;
 
 /// CRC32Cs of all blocks of a sealed parity group, for each chunk and each block.
@@ -28,8 +28,8 @@ impl SealedCrcs {
     }
 }
 
-/// Encodes a parity group and checksums its blocks. The memory of each column is read once from
-/// DRAM: CRC32C of the N, encode the K, CRC32C of the K.
+/// Encodes a parity group and checksums its blocks. Each column is read from DRAM once, to checksum
+/// the data, encode the parity and checksum the parity.
 pub fn seal(
     codec: &dyn Codec,
     geometry: Geometry,
@@ -48,7 +48,7 @@ pub fn seal(
     let mut chunks = vec![0; chunks_per_block * geometry.total()];
     for start in (0..len_bytes).step_by(COLUMN_BYTES) {
         let column = start..len_bytes.min(start + COLUMN_BYTES);
-        // A chunk wider than a column is continued: its entry holds the CRC so far.
+        // A chunk wider than a column is checksummed incrementally: its entry holds the CRC so far.
         let mut checksum = |block: usize, bytes: &[u8], behind: &[u8]| {
             let mut pieces = bytes.chunks(chunk_bytes).enumerate().peekable();
             while let Some((i, piece)) = pieces.next() {
@@ -72,7 +72,8 @@ pub fn seal(
     Ok(SealedCrcs { chunks_per_block, chunks, blocks })
 }
 
-/// Each block's CRC from its chunks' CRCs: a few nanoseconds per chunk, not a second pass.
+/// Combines the chunk CRCs into block CRCs. This takes a few nanoseconds per chunk and avoids a
+/// second pass.
 fn block_crcs(chunks: &[u32], per_block: usize, len_bytes: usize, chunk_bytes: usize) -> Vec<u32> {
     let whole = Shift::of_bytes(chunk_bytes);
     let last = Shift::of_bytes(len_bytes - (per_block - 1) * chunk_bytes);

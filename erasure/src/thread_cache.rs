@@ -1,12 +1,13 @@
-//! What a thread keeps from one call to the next, to save work.
+//! Per-thread caches that stay usable during thread exit.
 
 use std::cell::RefCell;
 use std::thread::LocalKey;
 
-/// Runs `work` with what this thread keeps under `key`.
+/// Runs `work` with this thread's cached value for `key`.
 ///
-/// A thread that is ending has lost it already, and may still call: `exit` destroys the main thread's
-/// locals before it runs the program's own handlers, which close files. Then `work` begins with nothing.
+/// An exiting thread may call this after its thread-locals are destroyed: `exit` destroys those of
+/// the main thread before it runs the program's handlers, which may close files. `work` then gets a
+/// default value.
 pub(crate) fn with_kept<T: Default, R>(
     key: &'static LocalKey<RefCell<T>>,
     work: impl FnOnce(&mut T) -> R,

@@ -1,9 +1,9 @@
-//! What an input costs: the memory in use at the most, on this thread.
+//! Measures the peak memory that an input causes the current thread to allocate.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// The system's allocator, with a count for each thread.
+/// The system allocator with per-thread byte counts.
 pub struct Counting;
 
 thread_local! {
@@ -13,7 +13,7 @@ thread_local! {
 }
 
 fn add(bytes: i64) {
-    // A thread that ends may allocate when its variables are gone.
+    // An exiting thread may allocate after its thread-locals are destroyed.
     let _ = LIVE.try_with(|live| {
         live.set(live.get() + bytes);
         let _ = PEAK.try_with(|peak| peak.set(peak.get().max(live.get())));
@@ -25,7 +25,8 @@ fn signed(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-// SAFETY: all calls go to the system's allocator unchanged; counting allocates nothing.
+// SAFETY: every call is forwarded unchanged to the system allocator, and counting does not
+// allocate.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         add(signed(layout.size()));
@@ -52,8 +53,8 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Runs `work`; also returns how much memory it had in use at the most, beyond what was in use.
-/// Always 0 where [`Counting`] is not the allocator.
+/// Runs `work` and also returns its peak memory use above the starting level. The peak is always 0
+/// unless [`Counting`] is the global allocator.
 pub(crate) fn peak_bytes<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let before = LIVE.get();
     PEAK.set(before);

@@ -1,8 +1,8 @@
-//! Fuzzing decoders with the stable compiler: a corpus in the tree, seeded mutations of it, and a
-//! bound on the memory that an input may cost.
+//! Fuzzes decoders on the stable compiler, with a checked-in corpus, seeded mutations and a limit
+//! on the memory that one input may use.
 //!
-//! A test makes a [`Target`] and calls [`Target::check`]. To have the bound on memory checked, its
-//! binary needs
+//! A test builds a [`Target`] and calls [`Target::check`]. The memory limit is checked only if the
+//! test binary declares:
 //!
 //! ```
 //! #[global_allocator]

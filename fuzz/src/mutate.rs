@@ -2,10 +2,10 @@
 
 use fastrand::Rng;
 
-/// Longest input that a mutation makes, unless the corpus has longer ones.
+/// Maximum length of a mutated input, unless the corpus has longer ones.
 const LEN_MAX: usize = 16 << 10;
 
-/// One to five changes of `bytes`; `others` is the corpus, for splices.
+/// Applies one to five mutations to `bytes`. `others` is the corpus, used for splicing.
 pub(crate) fn mutate(random: &mut Rng, bytes: &mut Vec<u8>, others: &[Vec<u8>]) {
     let len_max = others.iter().map(Vec::len).max().unwrap_or(0).max(LEN_MAX);
     for _ in 0..random.usize(1..=5) {
@@ -45,7 +45,7 @@ fn change(random: &mut Rng, bytes: &mut Vec<u8>, others: &[Vec<u8>]) {
     }
 }
 
-/// Where a length, count or offset may be: what overflows, and what is off by one.
+/// Writes a boundary value that would overflow a length, count or offset, or put it off by one.
 fn extreme(random: &mut Rng, bytes: &mut [u8], at: usize) {
     let len = bytes.len() as u64;
     let values = [

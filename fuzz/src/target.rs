@@ -1,4 +1,4 @@
-//! A decoder, its corpus, and the runs.
+//! A fuzz target: a decoder, its corpus and the loop that runs them.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -8,30 +8,31 @@ use fastrand::Rng;
 use crate::count::peak_bytes;
 use crate::mutate::mutate;
 
-/// Mutations of an ordinary test run.
+/// Number of mutations in a normal test run.
 const MUTATIONS: u64 = 4000;
 
-/// Puts checksums right in bytes that were mutated, as far as they still have any.
+/// Recomputes the checksums of a mutated input, if it is still long enough to have any.
 type Repair<'a> = &'a dyn Fn(&mut Vec<u8>);
 
-/// A decoder and what it is fed with.
+/// A decoder and its inputs.
 pub struct Target<'a> {
-    /// Name, and folder of its corpus.
+    /// The target's name, which is also the name of its corpus directory.
     pub name: &'a str,
-    /// `CARGO_MANIFEST_DIR` of the crate that it is in.
+    /// `CARGO_MANIFEST_DIR` of the crate that holds the corpus.
     pub crate_dir: &'a str,
-    /// What the corpus is made of: file names and contents. Written only on demand, so that bytes
-    /// of earlier versions stay. Names that begin with `good` must be accepted, with `bad` refused.
+    /// File names and contents of the corpus. They are written only on request, so that inputs from
+    /// earlier versions are preserved. Names that start with `good` must be accepted, and names
+    /// that start with `bad` must be rejected.
     pub seeds: Vec<(&'a str, Vec<u8>)>,
-    /// Without it nothing behind a checksum would ever be reached.
+    /// Fixes checksums after a mutation. Without it, no mutation would get past a checksum.
     pub repair: Option<Repair<'a>>,
-    /// Memory that an input may cost, in bytes, and as many times its own length more.
+    /// Memory limit per input: a base in bytes, plus a multiple of the input's length.
     pub memory_bytes_max: (usize, usize),
-    /// True if it accepts the bytes. Must not panic.
+    /// Runs the decoder and returns true if it accepts the input. Must not panic.
     pub run: &'a dyn Fn(&[u8]) -> bool,
 }
 
-/// Shows the input if the decoder panics.
+/// Prints the input if the decoder panics.
 struct Blame<'a> {
     name: &'a str,
     what: String,
@@ -66,11 +67,13 @@ impl Target<'_> {
         accepted
     }
 
-    /// Runs the corpus, then mutations of it: a fixed number from fixed seeds, or for as many
-    /// seconds as `BB_FUZZ_SECONDS` says from the seed `BB_FUZZ_SEED`.
+    /// Runs the corpus and then mutations of it. By default the number of mutations and their seeds
+    /// are fixed. `BB_FUZZ_SECONDS` sets a duration instead, and `BB_FUZZ_SEED` sets the first
+    /// seed.
     ///
     /// # Panics
-    /// If the decoder does, if it takes too much memory, or if the corpus is not what it was.
+    /// If the decoder panics, exceeds the memory limit, or gives the wrong result for a corpus
+    /// file.
     pub fn check(&self) {
         if std::env::var_os("BB_FUZZ_WRITE_CORPUS").is_some() {
             self.write_corpus();
@@ -88,7 +91,7 @@ impl Target<'_> {
         let inputs: Vec<Vec<u8>> = corpus.into_iter().map(|(_, bytes)| bytes).collect();
         let (runs, accepted) = self.mutations(&inputs);
         println!("{}: {} files, {runs} mutations, {accepted} accepted", self.name, inputs.len());
-        // Otherwise all of it ended at a checksum.
+        // Otherwise the mutations tested only the checksum.
         assert!(self.repair.is_none() || accepted > 0, "no mutation got past the checksums");
     }
 
@@ -142,8 +145,8 @@ fn now() -> Instant {
     Instant::now()
 }
 
-/// Writes the checksum that `sum` makes of `bytes` with zeros in its place; nothing if they are
-/// too short to have one.
+/// Zeroes the four bytes at `at`, computes `checksum` over `bytes`, and stores the result there.
+/// Does nothing if `bytes` is too short.
 pub fn crc_slot(bytes: &mut [u8], at: usize, sum: impl Fn(&[u8]) -> u32) {
     if let Some(slot) = bytes.get_mut(at..at + 4) {
         slot.fill(0);
@@ -162,7 +165,7 @@ mod tests {
         Target { name: "self", crate_dir: dir, seeds, repair: None, memory_bytes_max, run }
     }
 
-    /// Length byte, then so many bytes.
+    /// Decodes a length byte followed by that many bytes.
     fn decode(bytes: &[u8], careful: bool) -> bool {
         let Some((len, rest)) = bytes.split_first() else { return false };
         let len = usize::from(*len);

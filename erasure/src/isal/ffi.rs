@@ -1,4 +1,4 @@
-//! The few functions of libisal that we call, declared by hand from its documentation.
+//! Hand-written bindings for the libisal functions in use, based on its documentation.
 
 use std::ffi::c_int;
 
@@ -29,7 +29,7 @@ fn int(value: usize) -> c_int {
 /// The generator: N rows of identity, then K Cauchy rows; N columns.
 pub(super) fn cauchy_matrix(data: usize, parity: usize) -> Vec<u8> {
     let mut matrix = vec![0; (data + parity) * data];
-    // SAFETY: the matrix has m * k bytes, as the function wants.
+    // SAFETY: the matrix has the m * k bytes that the function requires.
     unsafe { gf_gen_cauchy1_matrix(matrix.as_mut_ptr(), int(data + parity), int(data)) };
     matrix
 }
@@ -38,7 +38,7 @@ pub(super) fn cauchy_matrix(data: usize, parity: usize) -> Vec<u8> {
 pub(super) fn inverted(mut matrix: Vec<u8>, n: usize) -> Option<Vec<u8>> {
     assert_eq!(matrix.len(), n * n, "a square matrix");
     let mut inverse = vec![0; n * n];
-    // SAFETY: both matrices have n * n bytes; the first one is ours to destroy.
+    // SAFETY: both matrices have n * n bytes. The input is owned, so the function may overwrite it.
     let result = unsafe { gf_invert_matrix(matrix.as_mut_ptr(), inverse.as_mut_ptr(), int(n)) };
     (result == 0).then_some(inverse)
 }
@@ -49,11 +49,12 @@ pub(super) fn product(a: u8, b: u8) -> u8 {
     unsafe { gf_mul(a, b) }
 }
 
-/// The form of a coefficient matrix that `encode_data` wants: 32 bytes for each coefficient.
+/// Expands a coefficient matrix into the form that `encode_data` requires: 32 bytes per
+/// coefficient.
 pub(super) fn expanded(matrix: &[u8], columns: usize, rows: usize) -> Box<[u8]> {
     assert_eq!(matrix.len(), rows * columns, "one coefficient for each row and column");
     let mut tables = vec![0; 32 * rows * columns].into_boxed_slice();
-    // SAFETY: the lengths are as the function wants: rows * k in, 32 * rows * k out.
+    // SAFETY: the lengths are as required: rows * k bytes in, 32 * rows * k bytes out.
     unsafe { ec_init_tables(int(columns), int(rows), matrix.as_ptr(), tables.as_mut_ptr()) };
     tables
 }
@@ -83,12 +84,12 @@ pub(super) unsafe fn encode_data(
     }
 }
 
-/// CRC32C of `bytes` after bytes whose CRC32C is `crc`.
+/// Extends the CRC32C `crc` with `bytes`.
 pub(crate) fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
-    // The library leaves out the inversions before and after that CRC32C has.
+    // ISA-L omits the initial and final inversion of CRC32C.
     let mut state = !crc;
     for piece in bytes.chunks(1 << 30) {
-        // SAFETY: reads `piece.len()` bytes of a live slice.
+        // SAFETY: reads `chunk.len()` bytes of a live slice.
         state = unsafe { crc32_iscsi(piece.as_ptr(), int(piece.len()), state) };
     }
     !state

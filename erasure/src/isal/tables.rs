@@ -6,7 +6,7 @@ use super::ffi;
 use crate::geometry::{MAX_DATA, MAX_PARITY};
 use crate::{ErasureError, Geometry};
 
-/// A coefficient matrix in the library's form.
+/// A coefficient matrix in ISA-L's expanded form.
 pub(super) struct Tables {
     columns: usize,
     rows: usize,
@@ -18,12 +18,12 @@ impl Tables {
         Self { columns, rows, bytes: ffi::expanded(matrix, columns, rows) }
     }
 
-    /// Source blocks.
+    /// Number of source blocks.
     pub(super) fn columns(&self) -> usize {
         self.columns
     }
 
-    /// Target blocks.
+    /// Number of target blocks.
     pub(super) fn rows(&self) -> usize {
         self.rows
     }
@@ -33,7 +33,7 @@ impl Tables {
     }
 }
 
-/// Encoding tables, each made at its first use: at most 2 KiB each.
+/// Encoding tables, built on first use. Each takes at most 2 KiB.
 #[derive(Default)]
 pub(super) struct EncodeTables {
     by_geometry: [[OnceLock<Tables>; MAX_PARITY + 1]; MAX_DATA],
@@ -49,7 +49,7 @@ impl EncodeTables {
     }
 }
 
-/// Which blocks are computed from which: bit i is block i.
+/// A decoding pattern. Bit i of each mask stands for block i.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct DecodeKey {
     pub(super) geometry: Geometry,
@@ -57,11 +57,12 @@ pub(super) struct DecodeKey {
     pub(super) wanted_mask: u32,
 }
 
-/// A failed node or device gives at most N+K patterns per geometry, so 64 hold two failures at a
-/// time; 128 KiB at most. A miss costs some microseconds (inverting a 16 x 16 matrix).
+/// Cache capacity. A failed node or device causes at most N+K patterns per geometry, so 64 entries
+/// cover two concurrent failures in at most 128 KiB. A miss costs a few microseconds (inverting a
+/// 16 x 16 matrix).
 const CACHED: usize = 64;
 
-/// The most recently used decoding tables, latest last.
+/// LRU cache of decoding tables, most recently used last.
 #[derive(Default)]
 pub(super) struct DecodeCache {
     entries: Vec<(DecodeKey, Tables)>,

@@ -1,5 +1,5 @@
-//! Programs close their files in `atexit` handlers and destructors. By then the thread's locals are gone,
-//! and with them what the codecs keep there.
+//! Programs close files in `atexit` handlers and destructors. The codecs must work there, although
+//! their thread-local caches are already destroyed.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,12 +10,12 @@ use bb_erasure::{Codec, Geometry};
 
 use crate::support::{codecs, group, rebuilt};
 
-/// Calls when it is dropped.
+/// Uses the codec when dropped.
 struct Last(&'static dyn Codec, Sender<bool>);
 
 impl Drop for Last {
     fn drop(&mut self) {
-        // Nobody may unwind out of here: the process would end, and the test not say why.
+        // A panic here would abort the process without a useful test failure.
         let works = catch_unwind(AssertUnwindSafe(|| encodes_and_restores(self.0)));
         let _ = self.1.send(works.unwrap_or(false));
     }
@@ -38,7 +38,8 @@ fn a_thread_that_has_lost_its_locals_encodes_and_restores() {
     for codec in codecs() {
         let (sender, works) = channel();
         let work = move || {
-            // First: locals are destroyed in the opposite order, so that the codec's are gone by then.
+            // Set this first. Thread-locals are destroyed in reverse order, so the codec's are gone
+            // when it is dropped.
             LAST.set(Some(Last(codec, sender)));
             assert!(encodes_and_restores(codec));
         };

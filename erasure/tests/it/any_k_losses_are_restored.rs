@@ -1,11 +1,11 @@
-//! The promise of a code: any K blocks may be lost.
+//! The guarantee of an erasure code: any K lost blocks can be reconstructed.
 
 use crate::support::{codecs, group, rebuilt, subsets};
 use bb_erasure::{CodecId, ErasureError, Geometry, codec};
 use proptest::prelude::*;
 use proptest::sample::{Index, subsequence};
 
-/// Sum over the geometries of the sets of at most K of N+K blocks.
+/// The number of sets of at most K out of N+K blocks, summed over the tested geometries.
 const PATTERNS_PER_CODEC: usize = 1835;
 
 #[test]
@@ -62,7 +62,7 @@ fn replicas_are_copies_and_any_one_restores_the_others() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Large groups: random losses up to K, of which some are wanted, in any order.
+    /// Large groups with up to K random losses, of which a subset is requested in random order.
     #[test]
     fn some_of_the_lost_blocks_are_restored_in_the_order_asked_for(
         (data, parity) in (8_u8..=16, 1_u8..=4),
@@ -86,7 +86,7 @@ proptest! {
         }
     }
 
-    /// One loss too many is an honest error in every geometry.
+    /// K+1 losses return an error in every geometry.
     #[test]
     fn more_than_k_losses_are_refused(
         (data, parity) in (1_u8..=16, 0_u8..=4),

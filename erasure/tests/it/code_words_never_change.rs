@@ -1,12 +1,12 @@
-//! What is on devices must stay decodable: the code words of each codec id are frozen here.
+//! Stored data must stay decodable, so these tests freeze the output of each codec id.
 //!
-//! A failure means that this build writes other code words under an old id. Don't update the
-//! numbers: give the new code a new id, and keep the old one readable.
+//! A failure means that this build writes different parity under an existing id. Do not update the
+//! numbers. Give the new code a new id, and keep the old one readable.
 
 use crate::support::{bytes, group};
 use bb_erasure::{Codec, CodecId, Geometry, codec, crc32c, crc32c_append};
 
-/// CRC32C over all parity bytes of all geometries, and of a few on their own.
+/// CRC32C of all parity bytes of the given geometries.
 fn fingerprint(codec: &dyn Codec, geometries: impl Iterator<Item = Geometry>) -> u32 {
     geometries.fold(0, |crc, geometry| {
         let blocks = group(codec, geometry, 192);
@@ -41,7 +41,7 @@ fn reed_solomon_simd_code_words_are_frozen() {
     check(CodecId::REED_SOLOMON_SIMD, 0xa819_c942, some);
 }
 
-/// The ISA-L code from its definition alone, so that it could be decoded without ISA-L.
+/// Computes the ISA-L code from its definition, which shows that it can be decoded without ISA-L.
 #[test]
 fn isal_code_words_follow_the_documented_matrix() {
     fn product(mut a: u8, mut b: u8) -> u8 {

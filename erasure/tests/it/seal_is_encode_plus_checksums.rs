@@ -1,4 +1,4 @@
-//! One pass by columns gives what separate passes give.
+//! A single pass by columns gives the same result as separate encode and checksum passes.
 
 use crate::support::{bytes, codecs, group, muts, refs};
 use bb_erasure::{ErasureError, Geometry, crc32c, default_codec, seal};
@@ -30,7 +30,8 @@ proptest! {
         }
     }
 
-    /// A column touches its own bytes only, and columns make up the whole.
+    /// Encoding a column writes only that range, and all columns together equal a whole-block
+    /// encode.
     #[test]
     fn columns_encode_like_whole_blocks(
         (data, parity) in (1_u8..=16, 1_u8..=4),

@@ -1,8 +1,8 @@
-//! Blocks and losses for the tests.
+//! Test helpers that build parity groups and loss patterns.
 
 use bb_erasure::{Codec, CodecId, ErasureError, Geometry, codec};
 
-/// The codecs of this build that do all geometries.
+/// The codecs in this build that support every geometry.
 pub fn codecs() -> Vec<&'static dyn Codec> {
     [CodecId::ISAL, CodecId::REED_SOLOMON_SIMD]
         .into_iter()
@@ -10,7 +10,7 @@ pub fn codecs() -> Vec<&'static dyn Codec> {
         .collect()
 }
 
-/// Bytes that look random and are the same in every run: splitmix64.
+/// Deterministic pseudo-random bytes (splitmix64).
 pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed;
     let mut next = || {
@@ -26,7 +26,7 @@ pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
 /// All N+K blocks of a parity group.
 pub fn group(codec: &dyn Codec, geometry: Geometry, len: usize) -> Vec<Vec<u8>> {
     let mut blocks: Vec<_> = (0..geometry.data() as u64).map(|i| bytes(i, len)).collect();
-    // Not zeros: an encoder that forgets to write must be seen.
+    // A non-zero fill exposes an encoder that skips bytes.
     blocks.resize(geometry.total(), vec![0xee; len]);
     let (data, parity) = blocks.split_at_mut(geometry.data());
     codec.encode(geometry, &refs(data), &mut muts(parity)).expect("a group encodes");
@@ -41,7 +41,7 @@ pub fn muts(blocks: &mut [Vec<u8>]) -> Vec<&mut [u8]> {
     blocks.iter_mut().map(Vec::as_mut_slice).collect()
 }
 
-/// Takes `lost` away, asks for `wanted`.
+/// Removes the blocks `lost` and reconstructs `wanted`.
 pub fn rebuilt(
     codec: &dyn Codec,
     geometry: Geometry,

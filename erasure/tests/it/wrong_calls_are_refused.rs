@@ -1,4 +1,4 @@
-//! A wrong call gets an error that names what is wrong, before anything is written.
+//! Invalid arguments return a specific error before any output is written.
 
 use crate::support::{bytes, codecs, group, muts, refs};
 use bb_erasure::{CodecId, ErasureError, ErrorKind, Geometry, codec};
