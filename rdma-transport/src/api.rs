@@ -1,4 +1,4 @@
-//! What the parts above the transport see of it.
+//! The transport's API for callers and services.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use bb_runtime::{Buf, BufMut};
 
 use crate::auth::Proven;
 
-/// Where a server listens, as the cluster map says it.
+/// A server's listening address, as it appears in the cluster map.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Address(pub Rc<str>);
 
@@ -21,25 +21,26 @@ impl From<&str> for Address {
     }
 }
 
-/// A request on its way out.
+/// An outgoing request.
 pub struct Outgoing {
-    /// What is asked.
+    /// The request type.
     pub kind: Kind,
-    /// Who waits.
+    /// The service class, which sets the request's priority and lane.
     pub class: ServiceClass,
     /// Partition or device addressed, or 0.
     pub target: u32,
-    /// Configuration number or incarnation that the caller believes in, or 0.
+    /// The configuration number or incarnation that the caller expects, or 0.
     pub fence: u64,
-    /// How long the caller waits for the answer.
+    /// How long the caller waits for the reply.
     pub deadline: Duration,
     /// The body.
     pub body: Vec<u8>,
-    /// The payload, gathered from these. The provider holds them until the transfer can no longer
-    /// read them, however long the caller waits (rule 6).
+    /// The payload, as a gather list. The provider holds the buffers until the transfer can no
+    /// longer read them, even if the caller stops waiting. See invariant 6 (late transfers).
     pub payload: Vec<Buf>,
-    /// Where the answer's payload goes, straight from the network. Given back in the answer; after
-    /// an error it is gone until the transfer can no longer write to it (rule 6).
+    /// The buffer that receives the reply's payload directly from the network. It is returned in
+    /// the reply. After an error, the provider keeps it until the transfer can no longer write to
+    /// it (invariant 6).
     pub sink: Option<BufMut>,
 }
 
@@ -64,7 +65,7 @@ impl Outgoing {
         self
     }
 
-    /// Says where the answer's payload goes.
+    /// Sets the buffer for the reply's payload.
     #[must_use]
     pub fn with_sink(mut self, sink: BufMut) -> Self {
         self.sink = Some(sink);
@@ -72,56 +73,56 @@ impl Outgoing {
     }
 }
 
-/// What a server says of itself with every reply.
+/// A server's load report, piggybacked on every reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Vitals {
-    /// Its tick.
+    /// The server's current tick.
     pub tick: Tick,
-    /// Load of the addressed device (or of the node), 0 idle to 1000 full.
+    /// Load of the addressed device (or of the node), from 0 (idle) to 1000 (saturated).
     pub load: u32,
     /// Free space on the addressed device (or the node), in MiB.
     pub free_mib: u32,
 }
 
-/// A good answer.
+/// A successful reply, as the caller receives it.
 #[derive(Debug)]
 pub struct Answer {
     /// The body.
     pub body: Vec<u8>,
-    /// The sink of the request, cut to the payload's length (0 if there was none).
+    /// The request's sink, truncated to the payload's length (0 if there was no payload).
     pub payload: Option<BufMut>,
-    /// What the server said of itself.
+    /// The server's load report.
     pub vitals: Vitals,
 }
 
-/// Why there is no good answer.
+/// Why a call failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
-    /// The server said no. Its vitals came along.
+    /// The server returned an error, along with its load report.
     #[error("{0}")]
     Refused(Failure, Vitals),
-    /// No answer in time. The request may have been, or may still be, carried out.
+    /// No reply arrived before the deadline. The request may have been executed, or may still be.
     #[error("no answer in time")]
     TimedOut,
-    /// No connection could be made, so the request was not carried out; or the connection was lost
-    /// before the answer came, so it may have been (`maybe_sent`).
+    /// Connecting failed, so the request was not executed; or the connection was lost before the
+    /// reply arrived, so it may have been (`maybe_sent`).
     #[error("not connected")]
     Disconnected {
         /// True if the request may have reached the server.
         maybe_sent: bool,
     },
-    /// The peer speaks another protocol version, belongs to another cluster, or refused our
-    /// authentication. Trying again does not help.
+    /// The handshake failed: the peer has another protocol version or belongs to another cluster,
+    /// or authentication failed. Retrying does not help.
     #[error("connection refused by the peer: {0}")]
     Rejected(String),
 }
 
-/// The future of a call. Dropping it abandons the answer, not the request.
+/// The future of a call. Dropping it abandons the reply but does not cancel the request.
 pub type CallFuture = Pin<Box<dyn Future<Output = Result<Answer, CallError>>>>;
 
-/// Sends requests. Connections are made, kept, and made again (with back-off) behind it; many
-/// requests are under way on each. It does not repeat requests: that is for the caller, who knows
-/// what may be repeated.
+/// Sends requests. The implementation opens connections, reuses them and reconnects with backoff.
+/// Each connection carries many requests at once. Requests are never retried here, because only the
+/// caller knows which are idempotent.
 pub trait Caller {
     /// Sends `request` to the server at `to`.
     fn call(&self, to: &Address, request: Outgoing) -> CallFuture;
@@ -131,20 +132,20 @@ pub trait Caller {
     fn set_rails(&self, _servers: &[(&str, &[Rail])]) {}
 }
 
-/// Who is at the other end of a connection. Goes with its requests from one reactor to another.
+/// The peer of a connection. It accompanies the connection's requests between reactors.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
     /// Number of the connection, unique within this process.
     pub connection: u64,
-    /// What it is. Where authentication proves something, a server has proven it.
+    /// The peer's role. If authentication is enabled, the server role has been verified.
     pub role: Role,
-    /// What it calls itself, for people.
+    /// The host name that the peer reported, for display.
     pub host: Arc<str>,
-    /// Who it is, where authentication proves that.
+    /// The peer's identity, if authentication established one.
     pub proven: Option<Proven>,
 }
 
-/// What a peer is.
+/// The role of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum Role {
     /// A client.
@@ -153,52 +154,52 @@ pub enum Role {
     Server,
 }
 
-/// A request that has arrived whole: header and body are checked against the frame's checksum, the
-/// payload is in a pool buffer from which a device can write, and is not checked yet.
+/// A fully received request. Its header and body have passed the frame checksum. Its payload is in
+/// a pool buffer that a device can write from, and has not been verified.
 pub struct Incoming {
     /// The header.
     pub header: Header,
     /// The body.
     pub body: Vec<u8>,
-    /// The payload, where there is one.
+    /// The payload, if any.
     pub payload: Option<Buf>,
-    /// Who sent it.
+    /// The sender.
     pub peer: Rc<Peer>,
 }
 
-/// A good answer on its way out.
+/// A successful reply, as a service returns it.
 #[derive(Default)]
 pub struct Response {
     /// The body.
     pub body: Vec<u8>,
-    /// The payload, gathered from these; at most as long as the caller's sink.
+    /// The payload, as a gather list. It must fit the caller's sink.
     pub payload: Vec<Buf>,
 }
 
 impl Response {
-    /// An answer without payload.
+    /// A reply without payload.
     pub const fn body(body: Vec<u8>) -> Self {
         Self { body, payload: Vec::new() }
     }
 }
 
-/// The future of an answer.
+/// The future of [`Service::handle`].
 pub type HandleFuture = Pin<Box<dyn Future<Output = Result<Response, Failure>>>>;
 
-/// An answer, good or not, and what the server says of itself with it.
+/// A request's result and the load report that accompanies it.
 pub type Answered = (Result<Response, Failure>, Vitals);
 
-/// The future of both.
+/// The future of [`Service::handle_with_load`].
 pub type AnswerFuture = Pin<Box<dyn Future<Output = Answered>>>;
 
-/// Answers requests. The same request may arrive twice, and answers may be lost.
+/// Handles requests. A request may arrive twice, and replies may be lost.
 pub trait Service: 'static {
-    /// Answers one request. Runs as a task of its own; it is dropped where it stands when the
-    /// server stops, and goes on when the connection is lost.
+    /// Handles one request, in its own task. The task is cancelled when the server stops, but keeps
+    /// running if the connection is lost.
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture;
 
-    /// As [`Service::handle`], and the vitals of the same moment. Only a service that stands for one
-    /// elsewhere has an answer of its own to this: it gets both from there.
+    /// Like [`Service::handle`], but also returns the load report at completion. Only a proxy
+    /// overrides this, to get both from the service behind it.
     fn answer(self: Rc<Self>, request: Incoming) -> AnswerFuture {
         bb_runtime::boxed(|| async move {
             let (kind, target) = (request.header.kind, request.header.target);
@@ -207,9 +208,9 @@ pub trait Service: 'static {
         })
     }
 
-    /// What to say of this server with a reply to a request of `kind` to `target`.
+    /// The load report for a reply to a request of `kind` to `target`.
     fn vitals(&self, kind: Kind, target: u32) -> Vitals;
 
-    /// A connection was closed.
+    /// Called when a connection has closed.
     fn disconnected(&self, _peer: &Peer) {}
 }

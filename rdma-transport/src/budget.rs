@@ -1,10 +1,11 @@
-//! How much payload peers may have under way, and the buffers behind it (rule 14).
+//! The receive budget: limits the payload that peers have in flight and the buffers that hold it.
+//! See invariant 14 (no deadlock when full).
 //!
-//! The budget is cut into one pot per lane, so that clients can never take what replication needs.
-//! Each connection is granted an equal share of its lane's pot, but at least one frame's payload.
-//! Where there are so many connections that these smallest windows exceed the pot, receiving waits
-//! for the pot: TCP then slows the peers down. That cannot deadlock: a buffer of a pot is only ever
-//! waited for by the receiver of a connection, never by the work that gives it back.
+//! The budget is split into one quota per lane, so that clients can never take the memory that
+//! replication needs. Each connection's window is an equal share of its lane's quota, but at least
+//! one frame's payload. If there are so many connections that these minimum windows exceed the
+//! quota, receivers wait for quota and TCP applies backpressure. This cannot deadlock, because only
+//! a connection's receiver waits for quota, never the work that releases it.
 
 use std::cell::Cell;
 
@@ -14,42 +15,43 @@ use bb_runtime::sync::{Permit, Semaphore};
 
 use crate::link::Lane;
 
-/// Sixteenths of the budget for control, metadata and bulk. Control carries next to no payload;
-/// replication carries inline groups and snapshots.
+/// Sixteenths of the budget for control, metadata and bulk. Control carries almost no payload.
+/// Replication carries inline groups and snapshots.
 const SHARES: [u64; Lane::COUNT] = [1, 3, 12];
 const SHARES_TOTAL: u64 = 16;
 
-/// A payload of the largest size, for which there must always be room.
+/// The largest payload. Every quota must be able to hold one.
 const FRAME: u64 = PAYLOAD_BYTES_MAX as u64;
 
-/// Which part of a process's budget a server is given. All parts together are no more than the
-/// whole, as long as that is [`Part::bytes_min`] or more.
+/// One reactor's share of the process's budget. The shares add up to no more than the budget,
+/// provided that it is at least [`BudgetShare::bytes_min`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Part {
-    /// All of it: a process with one reactor.
+    /// The whole budget, for a process with one reactor.
     #[default]
     Whole,
-    /// The reactor that accepts connections, and keeps those for control and metadata.
+    /// The reactor that accepts connections and serves the control and metadata lanes.
     First {
-        /// How many others there are, at least one.
+        /// Number of other reactors, at least one.
         others: u64,
     },
-    /// One of the others: bulk.
+    /// One of the other reactors, which serve the bulk lane.
     Other {
-        /// How many of these there are, at least one.
+        /// Number of such reactors, at least one.
         others: u64,
     },
 }
 
 impl Part {
-    /// The smallest budget of a process with so many reactors in which every part of every pot has
-    /// room for a frame: 16 MiB for each.
+    /// The smallest budget that gives each reactor space for one frame in every lane: 16 MiB per
+    /// reactor.
     pub const fn bytes_min(reactors: u64) -> u64 {
         SHARES_TOTAL * FRAME * reactors
     }
 
-    /// Its part of the whole pots. Each reactor has a little of each: whoever says at first that
-    /// it wants another lane than it is taken for is served all the same.
+    /// This share of each lane's quota. Every reactor gets at least one frame per lane, so that a
+    /// connection is still served if its handshake names a different lane than the one it was
+    /// routed by.
     fn of(self, whole: [u64; Lane::COUNT]) -> [u64; Lane::COUNT] {
         let [control, metadata, bulk] = whole;
         match self {
@@ -77,14 +79,14 @@ pub(crate) struct Budget {
 impl Budget {
     pub(crate) fn new(bytes: u64, part: Part, window_max: u32) -> Self {
         let pots = part.of(SHARES.map(|share| bytes / SHARES_TOTAL * share)).map(|bytes| {
-            // Less than one frame could never receive one.
+            // A smaller quota could never receive a full frame.
             let bytes = bytes.max(FRAME);
             Pot { bytes, free: Semaphore::new(bytes), connections: Cell::new(0) }
         });
         Self { pots, window_max: window_max.max(PAYLOAD_BYTES_MAX) }
     }
 
-    /// What to grant to a connection of `lane` now.
+    /// The window to grant to a connection on `lane` now.
     pub(crate) fn window(&self, lane: Lane) -> u32 {
         let pot = &self.pots[lane as usize];
         let share = pot.bytes / pot.connections.get().max(1);
@@ -101,7 +103,8 @@ impl Budget {
         count.set(count.get() - 1);
     }
 
-    /// Waits for room for a payload. Counted in whole slabs, as the pool hands them out.
+    /// Reserves quota for a payload, waiting if necessary. Sizes are rounded up to whole slabs, as
+    /// the pool allocates them.
     pub(crate) async fn room(&self, lane: Lane, payload_len: u32) -> Permit {
         let slab = u64::from(payload_len).next_power_of_two().max(SLAB_BYTES_MIN as u64);
         self.pots[lane as usize].free.acquire(slab).await
@@ -126,7 +129,7 @@ mod tests {
                 let all: u64 = first.iter().sum::<u64>() + others * other.iter().sum::<u64>();
                 assert!(all <= bytes, "{reactors} reactors: {all} of {bytes}");
                 assert!(first.iter().chain(&other).all(|pot| *pot >= FRAME));
-                // And hardly less.
+                // Almost none of the budget is left unused.
                 assert!(all + others * 16 > bytes, "{reactors} reactors: {all} of {bytes}");
             }
         }

@@ -1,5 +1,5 @@
-//! One connection of the calling side: requests out, answers in, and who owns which buffer until
-//! when (rule 6).
+//! One client connection. It sends requests, matches replies to them, and owns each request's
+//! buffers until no transfer can touch them. See invariant 6 (late transfers).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,8 +19,8 @@ use crate::{Answer, CallError};
 
 type Outcome = Result<Answer, CallError>;
 
-/// A request without an answer. It owns its buffers until the answer comes or the connection
-/// ends, however long its caller waits.
+/// A request that has no reply yet. It owns its buffers until the reply arrives or the connection
+/// ends, even if its caller stops waiting.
 struct Pending {
     kind: Kind,
     reply: Option<oneshot::Sender<Outcome>>,
@@ -28,13 +28,13 @@ struct Pending {
     /// Of a request whose sink was recycled too early: where that was.
     #[cfg(feature = "planted")]
     recycled: Option<crate::planted::RecycledSink>,
-    /// Held for the transfer only.
+    /// Keeps the payload alive during the transfer.
     _payload: Vec<Buf>,
     payload_bytes: u64,
     deadline: Instant,
-    /// It may have left; before that nobody can answer it.
+    /// The request may have been sent. A reply before that is a protocol error.
     sent: bool,
-    /// Nobody waits for the answer any more.
+    /// The caller has stopped waiting for the reply.
     abandoned: bool,
 }
 
@@ -49,7 +49,7 @@ struct State {
 }
 
 impl State {
-    /// Counts a payload as under way, if the window has room for it.
+    /// Counts a payload as in flight if it fits the window.
     fn take_credit(&mut self, bytes: u64) -> bool {
         let fits = self.under_way_bytes + bytes <= self.window_bytes;
         if fits {
@@ -59,7 +59,7 @@ impl State {
     }
 }
 
-/// A connection past its handshake.
+/// A connection that has completed its handshake.
 pub(crate) struct Conn {
     rt: Rt,
     outbox: Outbox,
@@ -67,11 +67,11 @@ pub(crate) struct Conn {
     config: Rc<ClientConfig>,
     closed: Cell<bool>,
     opened: Instant,
-    /// Something was abandoned, or the connection has ended.
+    /// Notified when a request is abandoned or the connection ends.
     overdue: Notify,
     /// Replies received so far.
     replies: Cell<u64>,
-    /// The first request of an idle connection was queued, or the connection has ended.
+    /// Notified when an idle connection gets a request, or the connection ends.
     busy: Notify,
     remote: Rc<str>,
 }
@@ -126,7 +126,7 @@ impl Conn {
         self.replies.get()
     }
 
-    /// Waits until a request has no reply yet. False if the connection ended first.
+    /// Waits until a request is outstanding. Returns false if the connection ended first.
     pub(crate) async fn until_busy(&self) -> bool {
         while !self.closed.get() && self.state.borrow().pending.is_empty() {
             self.busy.notified().await;
@@ -134,23 +134,23 @@ impl Conn {
         !self.closed.get()
     }
 
-    /// How long it has lived.
+    /// Time since the connection was established.
     pub(crate) fn age(&self) -> Duration {
         self.rt.now().since(self.opened)
     }
 
-    /// How often frames were handed to the system.
+    /// Number of batches sent.
     pub(crate) fn batches(&self) -> u64 {
         self.outbox.batches()
     }
 
-    /// Payload bytes under way, and the window.
+    /// Payload bytes in flight, and the window.
     pub(crate) fn credit(&self) -> (u64, u64) {
         let state = self.state.borrow();
         (state.under_way_bytes, state.window_bytes)
     }
 
-    /// Ends the connection. Callers learn whether their request may have left.
+    /// Closes the connection. Each caller learns whether its request may have been sent.
     pub(crate) fn close(&self, why: &LinkError) {
         if self.closed.replace(true) {
             return;
@@ -167,7 +167,7 @@ impl Conn {
         };
         for mut entry in pending.into_values() {
             if let Some(reply) = entry.reply.take() {
-                // An error here means that the caller has gone.
+                // The send fails only if the caller has stopped waiting.
                 let _ = reply.send(Err(CallError::Disconnected { maybe_sent: entry.sent }));
             }
         }
@@ -231,7 +231,7 @@ impl Conn {
         call
     }
 
-    /// Puts a frame on its way, with the time that its caller still waits.
+    /// Sets the frame's remaining deadline and queues it for sending.
     fn launch(&self, mut frame: Frame) {
         let id = frame.header().request;
         let deadline = {
@@ -246,8 +246,8 @@ impl Conn {
         self.outbox.push(frame, None);
     }
 
-    /// Sends what waits for credit and now has it, in order: one that does not fit holds back
-    /// those behind it, or large ones would starve.
+    /// Sends waiting requests, in order, while credit lasts. A request that does not fit blocks
+    /// those behind it; otherwise large requests would starve.
     fn spend_credit(&self) {
         loop {
             let frame = {
@@ -286,10 +286,11 @@ impl Conn {
             Some(_) => return Err(LinkError::Protocol("a reply to something else")),
             None => None,
         };
-        // Answered before: the network delivered it twice.
+        // A duplicate of a reply that was already handled.
         let Some(sink) = asked else { return recv.skip_payload().await };
         let payload = self.receive_payload(recv, &header, sink).await?;
-        // It stays in the table until here, so that one that hangs in the middle is overdue too.
+        // The request stays in the table until now, so that a reply that stalls midway also becomes
+        // overdue.
         let entry = {
             let mut state = self.state.borrow_mut();
             state.window_bytes = u64::from(header.credit_bytes);
@@ -301,7 +302,7 @@ impl Conn {
         };
         self.spend_credit();
         if let Some(reply) = entry.and_then(|mut entry| entry.reply.take()) {
-            // An error means that nobody waits any more; the sink goes back to its pool now.
+            // If the caller has stopped waiting, the sink returns to its pool now.
             let _ = reply.send(outcome(&header, body, payload)?);
         }
         Ok(())
@@ -332,8 +333,8 @@ impl Conn {
         }
     }
 
-    /// The caller of `id` waits no longer. A request that was not sent is forgotten; another
-    /// keeps its buffers.
+    /// The caller of `id` has stopped waiting. An unsent request is dropped. A sent one keeps its
+    /// buffers.
     fn abandon(&self, id: u64, class: ServiceClass) {
         let dropped = {
             let mut state = self.state.borrow_mut();
@@ -353,12 +354,12 @@ impl Conn {
         };
         drop(dropped);
         self.overdue.notify_all();
-        // It may have held back others.
+        // The request may have been blocking others.
         self.spend_credit();
     }
 
-    /// Waits until abandoned requests have piled up or one has become too old: their buffers can
-    /// then only be had back by ending the connection.
+    /// Waits until there are too many abandoned requests or one is too old. Closing the connection
+    /// is then the only way to reclaim their buffers.
     async fn watch_overdue(&self) -> Option<LinkError> {
         loop {
             if self.closed.get() {
@@ -378,7 +379,7 @@ impl Conn {
                     return Some(LinkError::Protocol("a request got no answer for long"));
                 }
                 Some(end) => {
-                    // Whichever comes first; the loop looks again.
+                    // After either a timeout or a change, the loop checks again.
                     let _ = self.rt.timeout(end.since(self.rt.now()), changed).await;
                 }
                 None => changed.await,
@@ -402,7 +403,7 @@ fn outcome(header: &Header, body: Vec<u8>, payload: Option<BufMut>) -> Result<Ou
     Ok(Err(CallError::Refused(failure, vitals)))
 }
 
-/// Waits for an answer. Dropping it abandons the answer.
+/// A call that is waiting for its reply. Dropping it abandons the reply.
 pub(crate) struct Call {
     conn: Rc<Conn>,
     id: u64,
@@ -417,8 +418,8 @@ impl Call {
         match rt.timeout(left, &mut self.receiver).await {
             Ok(outcome) => {
                 self.finished = true;
-                // Cancelled: the connection had ended before the request was queued, or its
-                // answer made no sense.
+                // The channel is cancelled if the connection ended before the request was queued,
+                // or if the reply was malformed.
                 outcome.unwrap_or(Err(CallError::Disconnected { maybe_sent: true }))
             }
             Err(_) => Err(CallError::TimedOut),

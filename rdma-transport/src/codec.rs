@@ -1,4 +1,4 @@
-//! From bytes to frames. One decoder for every provider, and for the fuzzer.
+//! The frame decoder, shared by all providers and the fuzzer.
 
 use std::ops::Range;
 
@@ -6,48 +6,48 @@ use bb_proto::{HEADER_BYTES, Header, Kind};
 
 use crate::link::{Limits, LinkError};
 
-/// The checksum of frames.
+/// The frame checksum.
 pub(crate) fn crc(seed: u32, bytes: &[u8]) -> u32 {
     bb_erasure::crc32c_append(seed, bytes)
 }
 
-/// Takes bytes as they come, gives heads of frames as they are complete. It never holds more than
-/// was fed to it: a length in a header reserves nothing.
+/// An incremental decoder that yields each frame's head (header and body) once it is complete. It
+/// buffers only the bytes it was fed: a length in a header allocates nothing.
 #[derive(Default)]
 pub struct Decoder {
-    /// What came lies in `start .. end`; behind it is room.
+    /// Received bytes are in `start..end`. The rest is free space.
     bytes: Vec<u8>,
     start: usize,
     end: usize,
-    /// Payload of the last head that has not been taken yet.
+    /// Payload bytes of the last frame that have not been consumed.
     payload_left: usize,
 }
 
 impl Decoder {
-    /// Adds what came from the wire.
+    /// Appends received bytes.
     pub fn feed(&mut self, more: &[u8]) {
         let room = self.make_room(more.len());
         self.bytes[room].copy_from_slice(more);
         self.end += more.len();
     }
 
-    /// Lends its memory, to receive up to `len` bytes into the range. Nothing can be decoded until
-    /// it is given back ([`Decoder::received`]).
+    /// Lends out the buffer, so that up to `len` bytes can be received into the returned range.
+    /// Nothing can be decoded until [`Decoder::received`] returns it.
     pub fn lend(&mut self, len: usize) -> (Vec<u8>, Range<usize>) {
         let room = self.make_room(len);
         (std::mem::take(&mut self.bytes), room)
     }
 
-    /// Takes its memory back, with `len` more bytes from the wire.
+    /// Takes the buffer back, with `len` newly received bytes.
     pub fn received(&mut self, bytes: Vec<u8>, len: usize) {
         self.bytes = bytes;
         self.end += len;
     }
 
-    /// Room for `len` bytes behind what is here.
+    /// Reserves `len` bytes after the buffered data.
     fn make_room(&mut self, len: usize) -> Range<usize> {
-        // Memory that was lent and never came back went with a receive that was dropped: such a
-        // connection is closed, and what it had is lost.
+        // If a lent buffer never came back, its receive was dropped. The connection is then closed,
+        // and the buffered data is lost.
         if self.start == self.end || self.bytes.len() < self.end {
             (self.start, self.end) = (0, 0);
         } else if self.start > self.end / 2 {
@@ -65,11 +65,11 @@ impl Decoder {
         self.bytes.get(self.start..self.end).unwrap_or_default()
     }
 
-    /// Header and body of the next frame, once both are here and match their checksum. What is
-    /// wrong with a header is told before its body has come.
+    /// Returns the header and body of the next frame once both are buffered and match their
+    /// checksum. An invalid header is reported before its body arrives.
     ///
     /// # Errors
-    /// [`LinkError::Frame`] or [`LinkError::Protocol`]; the connection is out of step then.
+    /// [`LinkError::Frame`] or [`LinkError::Protocol`]. The stream is out of sync afterwards.
     pub fn head(&mut self, limits: Limits) -> Result<Option<(Header, Vec<u8>)>, LinkError> {
         if self.payload_left > 0 {
             return Err(LinkError::Protocol("payload was left lying"));
@@ -87,8 +87,8 @@ impl Decoder {
         Ok(Some((header, body)))
     }
 
-    /// What is missing of a body whose header is here, in bytes; no more than what is here, so that a
-    /// header reserves little that does not come.
+    /// Bytes still missing from a body whose header is buffered. Capped at the number of buffered
+    /// bytes, so that a header alone cannot cause a large allocation.
     pub fn missing(&self) -> usize {
         let here = self.here();
         let header = here.first_chunk::<HEADER_BYTES>().map(Header::decode);
@@ -96,17 +96,17 @@ impl Decoder {
         (HEADER_BYTES + header.body_len as usize).saturating_sub(here.len()).min(here.len())
     }
 
-    /// True if `len` bytes of payload came along with the last head.
+    /// Whether `len` bytes of the last frame's payload are already buffered.
     pub fn has_payload(&self, len: usize) -> bool {
         len <= self.payload_left && len <= self.here().len()
     }
 
-    /// Bytes of payload of the last head that have not been taken.
+    /// Payload bytes of the last frame that have not been consumed.
     pub const fn payload_left(&self) -> usize {
         self.payload_left
     }
 
-    /// Moves payload that came along with a head into `into`; says how many bytes.
+    /// Moves buffered payload into `into` and returns the number of bytes moved.
     pub fn take_payload(&mut self, into: &mut [u8]) -> usize {
         let here = self.here().len().min(self.payload_left).min(into.len());
         into[..here].copy_from_slice(&self.here()[..here]);
@@ -114,12 +114,12 @@ impl Decoder {
         here
     }
 
-    /// Drops payload that came along with a head.
+    /// Discards buffered payload.
     pub fn drop_payload(&mut self) {
         self.advance(self.here().len().min(self.payload_left));
     }
 
-    /// `bytes` of payload came another way: straight into their buffer.
+    /// Records that `bytes` of payload were received directly into their destination buffer.
     pub fn payload_came(&mut self, bytes: usize) {
         self.payload_left = self.payload_left.saturating_sub(bytes);
     }
@@ -141,8 +141,8 @@ pub(crate) fn check(header: &Header, limits: Limits) -> Result<(), LinkError> {
     Ok(())
 }
 
-/// Decodes `data` as a stream that comes in pieces of `step` bytes: the target of the fuzzer.
-/// Returns how many frames it held and whether it ended in an error.
+/// The fuzz target: decodes `data` as a stream that arrives `step` bytes at a time. Returns the
+/// number of frames and whether decoding ended in an error.
 pub fn decode_stream(data: &[u8], step: usize, limits: Limits) -> (usize, bool) {
     let mut decoder = Decoder::default();
     let mut frames = 0;
@@ -186,7 +186,7 @@ mod tests {
             let mut decoder = Decoder::default();
             let mut bodies = Vec::new();
             for piece in wire.chunks(step) {
-                // More room than comes, as a socket is asked for more than it has.
+                // Lend more space than is filled, as a short socket read does.
                 let (mut memory, room) = decoder.lend(step + 100);
                 memory[room][..piece.len()].copy_from_slice(piece);
                 decoder.received(memory, piece.len());

@@ -1,4 +1,4 @@
-//! Passes new connections from the reactor that accepts them to the reactor that has the fewest.
+//! Hands new connections from the accepting reactor to the reactor with the fewest connections.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use bb_runtime::mailbox::{self, Receiver, Sender, TrySendError};
 
 use crate::tcp::Socket;
 
-/// Counts a connection of a reactor, from the moment when it was handed over.
+/// Counts a connection against its reactor from hand-over until drop.
 pub(crate) struct Counted(Arc<AtomicUsize>);
 
 impl Drop for Counted {
@@ -17,7 +17,7 @@ impl Drop for Counted {
     }
 }
 
-/// A reactor that takes connections, as the accepting reactor sees it. Each listener has a clone.
+/// The sending end of a hand-over, which stands for one target reactor. Each listener has a clone.
 pub struct Taker<T = Socket> {
     to: Sender<(T, Counted)>,
     connections: Arc<AtomicUsize>,
@@ -29,12 +29,12 @@ impl<T> Clone for Taker<T> {
     }
 }
 
-/// Where the connections arrive.
+/// The receiving end of a hand-over.
 pub struct Handed<T = Socket> {
     at: Receiver<(T, Counted)>,
 }
 
-/// The two ends of a hand-over.
+/// Creates the two ends of a hand-over.
 pub fn hand_over<T: Send>() -> (Taker<T>, Handed<T>) {
     let (to, at) = mailbox::unbounded();
     (Taker { to, connections: Arc::default() }, Handed { at })
@@ -53,7 +53,7 @@ impl<T: Send> Handed<T> {
 /// The reactors that one listener chooses from.
 pub(crate) struct Takers<T> {
     all: Vec<Taker<T>>,
-    /// Which comes first among those that have equally few connections.
+    /// Round-robin position, which breaks ties between equally loaded reactors.
     next: Cell<usize>,
 }
 
@@ -62,7 +62,7 @@ impl<T: Send> Takers<T> {
         Self { all, next: Cell::new(0) }
     }
 
-    /// Hands a connection over, or returns it if no reactor takes it.
+    /// Hands a connection over, or returns it if no reactor accepts it.
     pub(crate) fn give(&self, mut connection: T) -> Result<(), T> {
         let first = self.next.replace(self.next.get().wrapping_add(1));
         let count = self.all.len();

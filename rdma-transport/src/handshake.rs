@@ -1,9 +1,10 @@
-//! The handshake: versions, cluster, who is who, authentication, the first payload window.
+//! The handshake. It negotiates the protocol version, checks the cluster, authenticates the peers
+//! and grants the initial payload window.
 //!
-//! The connecting side sends Hello. The accepting side answers with Hello; while its method of
-//! authentication wants more, its answers lack the reply flag, and each is followed by an Auth from
-//! the connecting side. The answer with the reply flag ends the handshake; one with the error flag
-//! refuses the connection and says why.
+//! The connecting side sends Hello, and the accepting side replies with Hello. While its
+//! authentication method needs more steps, the accepting side's frames lack the reply flag, and the
+//! connecting side follows each with an Auth frame. A frame with the reply flag completes the
+//! handshake. A frame with the error flag rejects the connection and gives the reason.
 
 use std::rc::Rc;
 
@@ -14,36 +15,36 @@ use crate::Role;
 use crate::auth::{self, AuthError, Method, Proven, Received, Step};
 use crate::link::{Frame, Lane, Limits, Link, LinkError};
 
-/// Oldest version of the protocol that this program speaks.
+/// Oldest protocol version that this build supports.
 pub const VERSION_MIN: u32 = 3;
-/// Newest one.
+/// Newest protocol version that this build supports.
 pub const VERSION_MAX: u32 = 3;
 
-/// An exchange that has taken so many steps goes in circles.
+/// Limit on authentication steps, which stops an exchange that never ends.
 const AUTH_STEPS_MAX: usize = 16;
 
-/// What a process says of itself.
+/// The identity that a process presents in the handshake.
 #[derive(Clone)]
 pub struct Identity {
-    /// What it is.
+    /// Client or server.
     pub role: Role,
-    /// Its name, for people.
+    /// Host name, for display.
     pub host: Rc<str>,
     /// UUID of its cluster; empty for a client that has not learned it yet.
     pub cluster: Vec<u8>,
-    /// Incarnation of a server's process, else 0.
+    /// A server's incarnation, or 0 for a client.
     pub incarnation: u64,
-    /// How it proves itself and has others prove themselves.
+    /// The authentication method.
     pub auth: Rc<dyn Method>,
 }
 
-/// What the other side said.
+/// The result of a successful handshake.
 #[derive(Debug)]
 pub(crate) struct Agreed {
     pub(crate) role: Role,
     pub(crate) host: Rc<str>,
     pub(crate) lane: Lane,
-    /// Who it is, where the method of authentication says so.
+    /// The peer's identity, if the authentication method establishes one.
     pub(crate) proven: Option<Proven>,
     /// Window granted to the connecting side.
     pub(crate) credit_bytes: u32,
@@ -54,14 +55,14 @@ pub(crate) struct Agreed {
 pub(crate) enum HelloError {
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// One side does not want the other. Trying again does not help.
+    /// One side rejected the other. Retrying does not help.
     #[error("{0}")]
     Rejected(String),
-    /// The accepting side cannot judge now. Trying again may help.
+    /// The accepting side cannot authenticate peers at the moment. A retry may succeed.
     #[error("{0}")]
     NotNow(String),
-    /// The connecting side cannot prove itself or judge now. Trying again helps where it could before;
-    /// else something is missing on its machine.
+    /// The local authentication service is unavailable. A retry may succeed if it has worked
+    /// before. Otherwise something is missing on this machine.
     #[error("{0}")]
     NotHere(String),
 }
@@ -119,7 +120,7 @@ fn read_hello(body: &[u8]) -> Result<(Hello, Role), LinkError> {
     Ok((hello, role))
 }
 
-/// The connecting side.
+/// Runs the handshake as the connecting side.
 pub(crate) async fn initiate(
     link: &mut Link,
     lane: Lane,
@@ -195,7 +196,7 @@ fn check_answer(answer: &Hello, identity: &Identity) -> Result<(), HelloError> {
     Ok(())
 }
 
-/// The accepting side. `window` says how much payload to grant on a lane.
+/// Runs the handshake as the accepting side. `window` gives the payload window to grant on a lane.
 pub(crate) async fn respond(
     link: &mut Link,
     identity: &Identity,

@@ -1,4 +1,4 @@
-//! Something that happens once.
+//! A one-shot latch that cancels the futures waiting on it.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// Each request of a server waits for its flag, and of a million requests none may leave anything
-/// behind: whoever waits has a place, which is free again when he goes.
+/// A latch that is set once. Every request of a server waits on one, so a finished waiter must
+/// leave no state behind. Each waiter occupies a slot and frees it when dropped.
 #[derive(Clone, Default)]
 pub(crate) struct Flag {
     state: Rc<State>,
@@ -25,7 +25,7 @@ impl Flag {
         if self.state.raised.replace(true) {
             return;
         }
-        // In their places, which their owners give back.
+        // Wake in place: the waiters free their own slots.
         let count = self.state.places.borrow().len();
         for place in 0..count {
             let waker = self.state.places.borrow_mut()[place].take();
@@ -39,13 +39,14 @@ impl Flag {
         self.state.raised.get()
     }
 
-    /// Runs `future` until it is done or the flag is raised; the latter drops it where it stands.
+    /// Runs `future` until it completes or the latch is set. In the latter case, drops it and
+    /// returns `None`.
     pub(crate) fn or<F: Future>(&self, future: F) -> Or<'_, F> {
         Or { future: Some(future), place: None, state: &self.state }
     }
 }
 
-/// See [`Flag::or`].
+/// See [`Latch::or`].
 #[must_use = "futures do nothing unless polled"]
 pub(crate) struct Or<'a, F> {
     future: Option<F>,
@@ -56,7 +57,7 @@ pub(crate) struct Or<'a, F> {
 impl<F: Future> Future for Or<'_, F> {
     type Output = Option<F::Output>;
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        // SAFETY: `future` is moved nowhere: it is polled and dropped in its place.
+        // SAFETY: `future` is never moved. It is polled and dropped in place.
         let (mut future, place, state) = unsafe {
             let this = self.get_unchecked_mut();
             (Pin::new_unchecked(&mut this.future), &mut this.place, this.state)
@@ -65,7 +66,7 @@ impl<F: Future> Future for Or<'_, F> {
             future.set(None);
             return Poll::Ready(None);
         }
-        // Before the future runs, which may raise the flag.
+        // Register first, because polling the future may set the latch.
         state.wait(place, cx.waker());
         let running = future.as_mut().as_pin_mut().expect("not polled after its end");
         let Poll::Ready(output) = running.poll(cx) else { return Poll::Pending };
@@ -129,7 +130,7 @@ mod tests {
                 assert_eq!(task.await, Ok(None));
             }
             assert_eq!(flag.or(async { 1 }).await, None);
-            // The future itself may raise it.
+            // The future itself may set the latch.
             let flag = Flag::default();
             let raises = async {
                 flag.raise();

@@ -1,9 +1,10 @@
-//! Connections, requests and bulk transfer.
+//! Connections, RPC and bulk transfer.
 //!
-//! Callers and services see requests with bodies and payloads; how bytes travel is a provider's
-//! business. The seam is made for one-sided transfers: a request names the memory that holds its
-//! payload and the memory that the answer's payload shall fill; a provider with RDMA lets the
-//! server pull and fill these, TCP sends along.
+//! Callers and services see requests with bodies and payloads. A provider (TCP, RDMA or the
+//! simulator) moves the bytes. The API is designed for one-sided transfers: a request names the
+//! memory that holds its payload and the memory that receives the reply's payload. With RDMA the
+//! server reads and writes that memory directly. With TCP the payload follows its frame in the
+//! stream.
 
 mod api;
 pub mod auth;

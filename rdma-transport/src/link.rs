@@ -1,5 +1,5 @@
-//! What a provider is: connections that carry whole frames. The RPC core above is the same for all
-//! of them.
+//! The provider interface: connections that carry whole frames. The RPC layer above it is the same
+//! for all providers.
 
 use std::fmt;
 use std::future::Future;
@@ -12,7 +12,7 @@ use bb_runtime::{Buf, BufMut};
 use crate::Address;
 use crate::rails::Route;
 
-/// A boxed future of this thread.
+/// A boxed future that is not `Send`.
 pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// Why a connection ended.
@@ -21,35 +21,35 @@ pub enum LinkError {
     /// The peer, or this side, closed it.
     #[error("connection closed")]
     Closed,
-    /// The system says so.
+    /// An I/O error.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// The peer sent what cannot be a frame.
+    /// The peer sent a malformed frame.
     #[error("{0}")]
     Frame(#[from] FrameError),
-    /// The peer sent a frame that breaks a rule.
+    /// The peer violated the protocol.
     #[error("{0}")]
     Protocol(&'static str),
 }
 
 impl LinkError {
-    /// True if the peer misbehaved, rather than went away.
+    /// Whether the peer misbehaved, as opposed to disconnecting.
     pub const fn is_peers_fault(&self) -> bool {
         matches!(self, Self::Frame(_) | Self::Protocol(_))
     }
 }
 
-/// A frame on its way out. The lengths in the header are those of its parts.
+/// An outgoing frame. The lengths in its header match its body and payload.
 pub struct Frame {
     header: Header,
     body: Vec<u8>,
     payload: Vec<Buf>,
-    /// Where the reply's payload goes, on a link that [`LinkSend::is_one_sided`].
+    /// The buffer for the reply's payload, on a link that [`LinkSend::is_one_sided`].
     sink: Option<BufMut>,
 }
 
 impl Frame {
-    /// A frame of these parts, or `None` where one is longer than a frame may carry.
+    /// Builds a frame. Returns `None` if the body or the payload exceeds its size limit.
     pub fn new(mut header: Header, body: Vec<u8>, payload: Vec<Buf>) -> Option<Self> {
         let payload_len: usize = payload.iter().map(|part| part.len()).sum();
         header.body_len = u32::try_from(body.len()).ok()?;
@@ -76,38 +76,38 @@ impl Frame {
         self.sink.take()
     }
 
-    /// All bytes on the wire.
+    /// Total size on the wire.
     pub const fn wire_bytes(&self) -> usize {
         bb_proto::HEADER_BYTES + self.header.body_len as usize + self.header.payload_len as usize
     }
 
-    /// Header, body and payload as they travel, one behind the other.
+    /// The encoded header, the body and the payload, in wire order.
     pub fn into_parts(self) -> ([u8; bb_proto::HEADER_BYTES], Vec<u8>, Vec<Buf>) {
         (self.header.encode(&self.body, &crate::codec::crc), self.body, self.payload)
     }
 
-    /// Header and body in one piece, and the payload that follows.
+    /// The encoded header and the body in one buffer, and the payload that follows them.
     pub fn into_wire(self) -> (Vec<u8>, Vec<Buf>) {
         let (head, body, payload) = self.into_parts();
         ([head.as_slice(), &body].concat(), payload)
     }
 }
 
-/// What a frame may be at this moment of a connection.
+/// Limits on incoming frames in the current state of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Longest body, in bytes.
     pub body_bytes: u32,
     /// Longest payload, in bytes.
     pub payload_bytes: u32,
-    /// Only [`bb_proto::Kind::Hello`] and [`bb_proto::Kind::Auth`] may come.
+    /// Only [`bb_proto::Kind::Hello`] and [`bb_proto::Kind::Auth`] are allowed.
     pub handshake: bool,
 }
 
 impl Limits {
-    /// Until a peer has introduced itself: little memory, no payload.
+    /// Limits during the handshake: a small body and no payload.
     pub const HANDSHAKE: Self = Self { body_bytes: 4096, payload_bytes: 0, handshake: true };
-    /// Afterwards.
+    /// Limits after the handshake.
     pub const ESTABLISHED: Self = Self {
         body_bytes: bb_proto::BODY_BYTES_MAX,
         payload_bytes: bb_proto::PAYLOAD_BYTES_MAX,
@@ -121,11 +121,11 @@ pub type RemotePayload = Box<dyn FnOnce(BufMut) -> LocalFuture<'static, Result<B
 
 /// The receiving half of a connection.
 pub trait LinkRecv {
-    /// Header and body of the next frame, checked against its checksum. Its payload must then be
-    /// taken or skipped.
+    /// Receives the next frame's head (header and body) and verifies its checksum. The caller must
+    /// then receive or skip its payload.
     fn head(&mut self, limits: Limits) -> LocalFuture<'_, Result<(Header, Vec<u8>), LinkError>>;
 
-    /// As [`LinkRecv::head`], where both are here already: nothing has to be waited for.
+    /// Like [`LinkRecv::head`], but returns `None` instead of waiting.
     ///
     /// # Errors
     /// As [`LinkRecv::head`].
@@ -133,16 +133,16 @@ pub trait LinkRecv {
         Ok(None)
     }
 
-    /// Fills `buf`, whose length is that of the payload, with the payload of the last head.
+    /// Receives the last frame's payload into `buf`, which must have the payload's length.
     fn payload(&mut self, buf: BufMut) -> LocalFuture<'_, Result<BufMut, LinkError>>;
 
-    /// As [`LinkRecv::payload`], where all of it is here already. False, and nothing is taken, where it
-    /// is not.
+    /// Like [`LinkRecv::payload`], but only if the whole payload is already buffered. Otherwise
+    /// returns false and consumes nothing.
     fn payload_here(&mut self, _buf: &mut BufMut) -> bool {
         false
     }
 
-    /// Reads past the payload of the last head.
+    /// Discards the last frame's payload.
     fn skip_payload(&mut self) -> LocalFuture<'_, Result<(), LinkError>>;
 
     /// On a one-sided link: takes the payload of the last request without reading it yet, so that
@@ -158,7 +158,8 @@ pub trait LinkRecv {
     }
 }
 
-/// The next head past the handshake, without a future of its own where it is here already.
+/// Receives the next head after the handshake. Avoids allocating a future if it is already
+/// buffered.
 pub(crate) async fn next_head(recv: &mut dyn LinkRecv) -> Result<(Header, Vec<u8>), LinkError> {
     match recv.head_here(Limits::ESTABLISHED)? {
         Some(head) => Ok(head),
@@ -171,7 +172,7 @@ pub trait LinkSend {
     /// Sends these frames in order, in as few system calls as possible.
     fn send(&self, frames: Vec<Frame>) -> LocalFuture<'_, Result<(), LinkError>>;
 
-    /// Ends the connection in both directions; the receiving half sees the end at once.
+    /// Closes both directions. The receiving half sees the close immediately.
     fn close(&self);
 
     /// Waits until the frames sent so far no longer depend on this process, or the connection has
@@ -197,7 +198,7 @@ pub struct Link {
     pub recv: Box<dyn LinkRecv>,
     /// The sending half.
     pub send: Rc<dyn LinkSend>,
-    /// Who is at the other end, without a port: for log lines and their rate.
+    /// The peer's address without a port, for log lines and their rate limit.
     pub remote: Rc<str>,
 }
 
@@ -207,21 +208,21 @@ impl fmt::Debug for Link {
     }
 }
 
-/// Waits for connections.
+/// Accepts connections.
 pub trait Listener {
-    /// The next one.
+    /// Waits for the next connection.
     fn accept(&mut self) -> LocalFuture<'_, Result<Link, LinkError>>;
 
-    /// Where it listens: with the port that the system chose.
+    /// The listening address, including a port that the system assigned.
     fn address(&self) -> Address;
 }
 
-/// A provider, as one process sees it.
+/// One process's handle to a provider.
 pub trait Network {
-    /// Connects. Has no time limit of its own.
+    /// Connects. The caller must apply a timeout.
     fn connect(&self, to: &Address) -> LocalFuture<'static, Result<Link, LinkError>>;
 
-    /// Connects over one of a peer's rails. Has no time limit of its own.
+    /// Connects over one of a peer's rails. The caller must apply a timeout.
     fn connect_route(
         &self,
         route: &Route,
@@ -233,32 +234,33 @@ pub trait Network {
     /// Checks that this process can use verbs rails.
     ///
     /// # Errors
-    /// What is missing.
+    /// Describes what is missing.
     fn check_verbs(&self) -> Result<(), String> {
         Err("this transport has TCP only".to_owned())
     }
 
-    /// Listens.
+    /// Listens on an address.
     fn listen(&self, at: &Address) -> LocalFuture<'static, Result<Box<dyn Listener>, LinkError>>;
 }
 
-/// Which of the connections between two processes carries a request: what is urgent must not
-/// queue behind what is large.
+/// Selects which connection between two processes carries a request, so that urgent requests do not
+/// queue behind large ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Lane {
-    /// Map, leases, heartbeats: load must not look like death.
+    /// Cluster map, leases and heartbeats. Heavy load must not look like a node failure.
     Control = 0,
-    /// Replication, and what makes room.
+    /// Replication and space reclamation.
     Metadata = 1,
-    /// What applications wait for, and rebuild.
+    /// Application I/O and rebuild.
     Bulk = 2,
 }
 
 impl Lane {
-    /// How many there are.
+    /// Number of lanes.
     pub(crate) const COUNT: usize = 3;
 
-    /// The lane of a class. (The Hello of a connection carries a class of its lane in its header.)
+    /// The lane of a service class. A connection's Hello selects its lane by the class in its
+    /// header.
     pub const fn of(class: ServiceClass) -> Self {
         match class {
             ServiceClass::Control => Self::Control,
@@ -267,7 +269,7 @@ impl Lane {
         }
     }
 
-    /// The class that stands for it.
+    /// The service class that represents this lane in a Hello.
     pub const fn class(self) -> ServiceClass {
         match self {
             Self::Control => ServiceClass::Control,

@@ -1,4 +1,5 @@
-//! Calls to a service of the same process: no network, no copy of payload.
+//! Calls to a service in the same process. They bypass the network and avoid copying payload if
+//! possible.
 
 use std::rc::Rc;
 
@@ -24,15 +25,15 @@ impl Local {
         Self {
             rt: rt.clone(),
             service,
-            // No connection of the network has this number.
+            // Network connections never have number 0.
             peer: Rc::new(Peer { connection: 0, role: Role::Server, host, proven: None }),
             account: config.account,
             pool: config.pool.clone(),
         }
     }
 
-    /// As over a network: the request goes on when its caller stops waiting. The sink can be
-    /// dropped then, because nobody but this future ever writes to it.
+    /// Calls the service. As over a network, the request keeps running if its caller stops waiting.
+    /// The sink can be dropped then, because only this future writes to it.
     pub(crate) async fn call(self, request: Outgoing) -> Result<Answer, CallError> {
         let Outgoing { kind, class, target, fence, deadline, body, payload, sink } = request;
         let header = Header {
@@ -69,7 +70,8 @@ impl Local {
         }
     }
 
-    /// One buffer from which a device can write: the caller's own where it is one and aligned.
+    /// Returns the payload in one aligned buffer that a device can write from. Reuses the caller's
+    /// buffer if it already qualifies.
     async fn gather(&self, mut parts: Vec<Buf>) -> Option<Buf> {
         let len: usize = parts.iter().map(|part| part.len()).sum();
         if len == 0 {
@@ -84,7 +86,7 @@ impl Local {
     }
 }
 
-/// Puts an answer's payload into the sink, or another buffer in its place where that saves the
+/// Copies a reply's payload into the sink, or returns the reply's own buffer if that avoids the
 /// copy.
 fn fill(sink: Option<BufMut>, mut parts: Vec<Buf>) -> Result<Option<BufMut>, Failure> {
     let len: usize = parts.iter().map(|part| part.len()).sum();

@@ -1,4 +1,4 @@
-//! One log line for a misbehaving peer, and not more than one per address and interval.
+//! Rate-limited logging of misbehaving peers: at most one line per address and interval.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +8,8 @@ use std::time::Duration;
 use bb_runtime::{Instant, Rt};
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Beyond so many addresses within the interval nothing is logged: a flood must not fill memory.
+/// Maximum number of addresses tracked per interval. Further addresses are not logged, so that a
+/// flood cannot exhaust memory.
 const ADDRESSES_MAX: usize = 1024;
 
 struct Entry {
@@ -16,8 +17,8 @@ struct Entry {
     suppressed: u64,
 }
 
-/// What is known of misbehaving peers. Clones share it: a process has one, whatever the number of
-/// its reactors, so that a peer cannot have a line from each.
+/// Rate limiter for warnings about misbehaving peers. Clones share their state. All reactors of a
+/// process use one limiter, so that a peer cannot cause one line per reactor.
 #[derive(Clone, Default)]
 pub struct Complaints {
     shared: Arc<Mutex<State>>,
@@ -31,8 +32,8 @@ struct State {
 }
 
 impl State {
-    /// Counts a complaint about `remote`. How many were swallowed since its last line, where it is
-    /// time for another one.
+    /// Counts an event from `remote`. If a line is due, returns the number of events suppressed
+    /// since the last one.
     fn note(&mut self, now: Instant, remote: &str) -> Option<u64> {
         self.total += 1;
         if self.entries.len() >= ADDRESSES_MAX {
@@ -72,7 +73,7 @@ impl Complaints {
         }
     }
 
-    /// Connections closed for misbehaviour, and lines logged about them.
+    /// Returns the number of connections closed for misbehaviour and the number of lines logged.
     pub(crate) fn counts(&self) -> (u64, u64) {
         let state = self.lock();
         (state.total, state.lines)

@@ -1,4 +1,4 @@
-//! Frames that wait to be sent. All that one turn of the executor produced leaves in one call.
+//! The send queue. All frames produced in one executor iteration are sent in one call.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -9,9 +9,9 @@ use bb_runtime::{BufPool, Rt};
 
 use crate::link::{Frame, LinkError, LinkSend};
 
-/// So much is handed to the system at once: more would only make urgent frames wait.
+/// Maximum size of a batch. Larger batches would only delay urgent frames.
 const BATCH_BYTES: usize = 4 << 20;
-/// How long a peer may hold memory that others wait for.
+/// How long a stalled peer may hold pool memory that other tasks are waiting for.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 
 struct Queued {
@@ -20,7 +20,7 @@ struct Queued {
     held: Option<Permit>,
 }
 
-/// The queue of one connection. The writer task drains it; nobody waits for a timer.
+/// The send queue of one connection. The writer task drains it without any batching timer.
 pub(crate) struct Outbox {
     link: Rc<dyn LinkSend>,
     queue: RefCell<Vec<Queued>>,
@@ -64,7 +64,7 @@ impl Outbox {
         &*self.link
     }
 
-    /// How often frames were handed to the system.
+    /// Number of batches sent.
     pub(crate) fn batches(&self) -> u64 {
         self.batches.get()
     }
@@ -74,8 +74,8 @@ impl Outbox {
         self.closed.get() || (!self.sending.get() && self.queue.borrow().is_empty())
     }
 
-    /// Sends until the connection ends. A peer that takes nothing for `stall_limit` is gone; where
-    /// others wait for memory of `pool`, much sooner.
+    /// Sends until the connection ends. Closes it if the peer accepts no data for `stall_limit`, or
+    /// for `HOLD_MAX` while other tasks wait for memory from `pool`.
     pub(crate) async fn run(
         &self,
         rt: &Rt,
@@ -115,10 +115,10 @@ impl Outbox {
         }
     }
 
-    /// What to send next, and what is held until it has been sent.
+    /// Dequeues the next batch, with the permits to hold until it is sent.
     fn batch(&self) -> (Vec<Frame>, Option<Permit>) {
         let mut queue = self.queue.borrow_mut();
-        // Stable: within a class the order stays.
+        // The sort is stable, so order within a class is preserved.
         queue.sort_by_key(|queued| queued.frame.header().class);
         let mut bytes = 0;
         let count = queue

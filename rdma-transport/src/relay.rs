@@ -1,14 +1,14 @@
-//! One service for the connections of several reactors.
+//! Lets one service handle the connections of several reactors.
 //!
-//! A reactor that owns connections, and not what requests are about, has a [`Relay`] for a service.
-//! It hands each request, with its payload's buffer, to the reactor of the true service, whose
-//! [`Host`] has it answered there. Nothing is shared but the mailboxes in between: what one turn of
-//! a reactor produces for the other leaves at its end with one look at the mailbox and at most one
-//! wake-up, and what has arrived is taken all at once.
+//! A reactor that owns connections but not the service uses a [`Relay`] as its service. The relay
+//! forwards each request, with its payload buffer, to the service's reactor, where a [`RelayHost`]
+//! runs it. The two share only their mailboxes. All messages from one executor iteration are sent
+//! together, with one mailbox access and at most one wake-up, and the receiver takes all queued
+//! messages at once.
 //!
-//! A request goes on at its service when its connection is lost, as it does without a relay. Where
-//! the host is gone, a request has no answer at all: it may have been carried out, and "no" would be
-//! a lie. Its connection ends without a word then.
+//! As without a relay, a request keeps running if its connection is lost. If the host is gone, a
+//! request gets no reply: it may have been executed, so an error reply could be wrong. Its
+//! connection is eventually closed without one.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,7 +23,7 @@ use crate::latch::Flag;
 use crate::server_conn::{is_too_late, too_late};
 use crate::{AnswerFuture, Answered, HandleFuture, Incoming, Peer, Service, Vitals};
 
-/// To the host. Bounded by the requests that connections may have under way.
+/// A message to the host. The queue is bounded by the connections' limits on requests in flight.
 enum Message {
     Request(Box<Request>),
     Closed(Peer),
@@ -38,25 +38,25 @@ struct Request {
     reply: oneshot::Sender<Answered>,
 }
 
-/// Back to the relay, which passes it on in its own thread.
+/// A message to the relay, which completes the request on its own thread.
 struct Reply {
     to: oneshot::Sender<Answered>,
     answered: Answered,
 }
 
-/// What a [`Relay`] is made of, in its reactor.
+/// The mailbox ends from which a [`Relay`] is started.
 pub struct RelayEnd {
     requests: Sender<Message>,
     replies: Receiver<Reply>,
 }
 
-/// What a [`Host`] is made of, in the reactor of the service.
+/// The mailbox ends from which a [`RelayHost`] is started, on the service's reactor.
 pub struct HostEnd {
     requests: Receiver<Message>,
     replies: Sender<Reply>,
 }
 
-/// The two ends of a relay, for two reactors.
+/// Creates the two ends of a relay.
 pub fn pair() -> (RelayEnd, HostEnd) {
     let (to_host, at_host) = mailbox::unbounded();
     let (to_relay, at_relay) = mailbox::unbounded();
@@ -64,7 +64,7 @@ pub fn pair() -> (RelayEnd, HostEnd) {
     (relay, HostEnd { requests: at_host, replies: to_relay })
 }
 
-/// Messages of one turn.
+/// Batches the messages of one executor iteration.
 struct Batch<T> {
     to: Sender<T>,
     queue: RefCell<Vec<T>>,
@@ -72,12 +72,13 @@ struct Batch<T> {
 }
 
 impl<T: Send + 'static> Batch<T> {
-    /// Starts the task that sends. It runs after whoever was ready when the first message came.
+    /// Starts the sending task. It runs after the tasks that were ready when the first message was
+    /// queued.
     fn start(rt: &Rt, to: Sender<T>, until: Flag) -> Rc<Self> {
         let batch = Rc::new(Self { to, queue: RefCell::default(), changed: Notify::new() });
         let sending = batch.clone();
         rt.spawn(async move {
-            // Ended: by the flag, or because nobody receives.
+            // Ends when the latch is set or the receiver is gone.
             let _ = until.or(sending.run()).await;
         });
         batch
@@ -101,11 +102,11 @@ impl<T: Send + 'static> Batch<T> {
     }
 }
 
-/// Stands for a service that lives with another reactor.
+/// A proxy for a service on another reactor.
 pub struct Relay {
     rt: Rt,
     requests: Rc<Batch<Message>>,
-    /// The newest one that was heard of.
+    /// The latest tick seen in a reply.
     tick: Cell<Tick>,
 }
 
@@ -120,7 +121,7 @@ impl Relay {
                     return;
                 }
                 for Reply { to, answered } in arrived {
-                    // Nobody waits any more where the server was stopped.
+                    // The receiver is gone if the server was stopped.
                     let _ = to.send(answered);
                 }
             }
@@ -154,7 +155,7 @@ impl Service for Relay {
         })
     }
 
-    /// Only for answers that the service does not give: to callers who wait no longer.
+    /// Used only for replies that bypass the service, to requests whose deadline has passed.
     fn vitals(&self, _kind: Kind, _target: u32) -> Vitals {
         Vitals { tick: self.tick.get(), ..Vitals::default() }
     }
@@ -164,18 +165,18 @@ impl Service for Relay {
     }
 }
 
-/// What a host has seen.
+/// Counters of a [`RelayHost`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HostStats {
-    /// Requests that run.
+    /// Requests currently running.
     pub running: u64,
-    /// Requests that were handed to the service so far.
+    /// Total requests passed to the service.
     pub requests: u64,
-    /// Requests answered without a look, because their caller had stopped waiting.
+    /// Requests rejected without running because their deadline had passed.
     pub too_late: u64,
 }
 
-/// Has the requests of a relay answered.
+/// Runs relayed requests on the service's reactor.
 pub struct Host {
     inner: Rc<HostInner>,
 }
@@ -199,7 +200,7 @@ impl Drop for Running {
 }
 
 impl Host {
-    /// Starts, in tasks of `rt`'s domain.
+    /// Starts the host in tasks of `rt`'s domain.
     pub fn start(rt: &Rt, service: Rc<dyn Service>, end: HostEnd) -> Self {
         let HostEnd { mut requests, replies } = end;
         let stopped = Flag::default();
@@ -223,13 +224,13 @@ impl Host {
         Self { inner }
     }
 
-    /// Figures.
+    /// Returns the counters.
     pub fn stats(&self) -> HostStats {
         self.inner.stats.get()
     }
 
-    /// Drops what runs, where it stands. Servers over the relay must have been stopped before, so
-    /// that what was taken has been answered.
+    /// Cancels all running requests. Stop the servers that use the relay first, so that every
+    /// accepted request gets its reply.
     pub fn stop(&self) {
         self.inner.stopped.raise();
     }

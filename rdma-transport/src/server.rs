@@ -1,4 +1,4 @@
-//! The accepting side: who may connect, how many, and how it all ends.
+//! The accepting side: listeners, connection admission and shutdown.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,36 +15,36 @@ use crate::link::{Link, Listener};
 use crate::log_limiter::Complaints;
 use crate::{Address, Service};
 
-/// Settings of a server. Everything that a peer can make it hold is bounded by one of them.
+/// Server settings. They bound every resource that a peer can make the server hold.
 #[derive(Clone)]
 pub struct ServerConfig {
-    /// What it says of itself.
+    /// The identity presented in the handshake.
     pub identity: Identity,
-    /// Where payload is received. `budget_bytes` of it must be nobody else's: that is what makes
-    /// the windows honest.
+    /// The pool for received payload. `budget_bytes` of it must be reserved for this server, so
+    /// that the granted windows are backed by memory.
     pub pool: BufPool,
-    /// Payload under way over all connections, in bytes; at least 16 MiB.
+    /// Limit on payload in flight over all connections, in bytes. At least 16 MiB.
     pub budget_bytes: u64,
-    /// Which part of that is this server's.
+    /// This server's share of the budget.
     pub budget_part: Part,
     /// Largest window of one connection, in bytes.
     pub window_bytes_max: u32,
-    /// Requests of one connection that run at a time; further ones wait in the socket.
+    /// Maximum concurrent requests per connection. Further requests wait in the socket.
     pub requests_max: u64,
-    /// Connections that have not introduced themselves yet. With a further one, the oldest is closed of
-    /// the machine that has most.
+    /// Maximum concurrent handshakes. When another connection arrives, the oldest handshake of the
+    /// machine with the most is closed.
     pub handshakes_max: usize,
-    /// Time for the handshake.
+    /// Handshake timeout.
     pub handshake_limit: Duration,
-    /// A peer that takes none of what is sent for so long is gone; also one that announces a
-    /// payload and does not send it.
+    /// The connection is closed if the peer accepts no data for this long, or does not deliver an
+    /// announced payload within this time.
     pub stall_limit: Duration,
-    /// Shared by the servers of a process.
+    /// Rate limiter for warnings about peers, shared by the servers of a process.
     pub complaints: Complaints,
 }
 
 impl ServerConfig {
-    /// Usual settings.
+    /// The default settings.
     pub fn new(identity: Identity, pool: BufPool) -> Self {
         let budget_bytes = (pool.stats().total_bytes / 2).max(Part::bytes_min(1));
         Self {
@@ -62,25 +62,24 @@ impl ServerConfig {
     }
 }
 
-/// What a server has seen.
+/// Counters of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ServerStats {
-    /// Connections past their handshake.
+    /// Established connections.
     pub connections: u64,
-    /// Connections that got past their handshake so far.
+    /// Total connections that completed their handshake.
     pub accepted: u64,
-    /// Requests that run.
+    /// Requests currently running.
     pub running: u64,
-    /// Requests that were handed to the service so far.
+    /// Total requests passed to the service.
     pub requests: u64,
-    /// Requests answered without a look, because their caller had stopped waiting.
+    /// Requests rejected without running because their deadline had passed.
     pub too_late: u64,
-    /// Most bytes of payload that one connection had under way.
+    /// Peak payload in flight on one connection, in bytes.
     pub under_way_bytes_max: u64,
-    /// Connections closed because the peer broke the protocol; over all servers that share their
-    /// [`Complaints`].
+    /// Connections closed for protocol violations, over all servers that share a [`LogLimiter`].
     pub bad_peers: u64,
-    /// Log lines about these.
+    /// Log lines written about those connections.
     pub bad_peer_lines: u64,
 }
 
@@ -92,15 +91,15 @@ pub(crate) struct ServerInner {
     pub(crate) complaints: Complaints,
     pub(crate) stats: RefCell<ServerStats>,
     pub(crate) changed: Notify,
-    /// No new connections, no new requests.
+    /// Set to stop accepting connections and requests.
     pub(crate) stopping: Flag,
-    /// Nothing goes on.
+    /// Set to cancel all remaining work.
     pub(crate) stopped: Flag,
     strangers: RefCell<Strangers>,
 }
 
-/// Connections that have not introduced themselves, in the order in which they came: from where, and
-/// what ends them.
+/// Connections that are still in their handshake, in arrival order. Each has its remote address and
+/// a latch that cancels it.
 #[derive(Default)]
 struct Strangers {
     came: u64,
@@ -108,7 +107,7 @@ struct Strangers {
 }
 
 impl Strangers {
-    /// Takes one in, and sends another away where there are more than `max`.
+    /// Registers a handshake, evicting another if there are already `max`.
     fn enter(&mut self, remote: &Rc<str>, max: usize) -> (u64, Flag) {
         if self.here.len() >= max {
             let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -127,7 +126,7 @@ impl Strangers {
     }
 }
 
-/// A running server. Dropping the handle lets it run.
+/// A running server. Dropping the handle does not stop it.
 pub struct Server {
     inner: Rc<ServerInner>,
     address: Address,
@@ -168,7 +167,8 @@ impl Server {
                     Ok(link) => server.clone().accepted(link),
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a connection");
-                        // Out of descriptors, mostly: trying at once would only burn the core.
+                        // The usual cause is running out of file descriptors. An immediate retry
+                        // would spin.
                         server.rt.sleep(Duration::from_millis(100)).await;
                     }
                 }
@@ -181,19 +181,19 @@ impl Server {
         &self.address
     }
 
-    /// Figures.
+    /// Returns the counters.
     pub fn stats(&self) -> ServerStats {
         let (bad_peers, bad_peer_lines) = self.inner.complaints.counts();
         ServerStats { bad_peers, bad_peer_lines, ..*self.inner.stats.borrow() }
     }
 
-    /// Accepts nothing more, lets running requests end and their answers leave for at most
-    /// `limit`, then drops what is left and closes all connections. True if all had ended. Must
-    /// not be called from a request's own task.
+    /// Stops accepting connections and requests, and waits up to `limit` for running requests to
+    /// finish and their replies to be sent. Then cancels the rest and closes all connections.
+    /// Returns true if everything finished in time. Must not be called from a request's task.
     pub async fn stop(&self, limit: Duration) -> bool {
         self.inner.stopping.raise();
         let quiet = async {
-            // A connection counts until its last answer has left.
+            // A connection counts until its last reply has been sent.
             while self.inner.stats.borrow().connections > 0 || self.inner.stats.borrow().running > 0
             {
                 self.inner.changed.notified().await;

@@ -1,4 +1,4 @@
-//! One accepted connection: requests in, answers out.
+//! One accepted connection: receives requests, runs them and sends the replies.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,20 +14,20 @@ use crate::outbox::Outbox;
 use crate::server::ServerInner;
 use crate::{Answered, Incoming, Peer, Service, Vitals};
 
-/// What the tasks of one connection share.
+/// State shared by the tasks of one connection.
 struct Connection {
     server: Rc<ServerInner>,
     peer: Rc<Peer>,
     lane: Lane,
     outbox: Outbox,
     slots: Semaphore,
-    /// Payload of requests that have no answer yet.
+    /// Payload bytes of requests that have no reply yet.
     under_way_bytes: Cell<u64>,
-    /// The largest window that was ever granted here: what the peer may believe in.
+    /// The largest window ever granted on this connection. The peer may still be relying on it.
     granted_bytes: Cell<u64>,
 }
 
-/// Counts the connection for as long as it lives, however it ends.
+/// Counts the connection until dropped.
 struct Counted(Rc<ServerInner>, Lane);
 
 impl Counted {
@@ -75,8 +75,8 @@ impl Drop for Running {
 pub(crate) async fn serve(server: Rc<ServerInner>, link: Link, agreed: Agreed) {
     let Link { mut recv, send, remote } = link;
     let counted = Counted::new(server.clone(), agreed.lane);
-    // Drawn, not counted: unique over the reactors of a process without a shared counter, and the
-    // same in each run of one seed.
+    // A random number is unique across the reactors of a process without a shared counter, and is
+    // reproducible for a given seed.
     let number = server.rt.random_u64().max(1);
     let Agreed { role, host, proven, .. } = agreed;
     let peer = Peer { connection: number, role, host: host.as_ref().into(), proven };
@@ -116,7 +116,7 @@ pub(crate) async fn serve(server: Rc<ServerInner>, link: Link, agreed: Agreed) {
 }
 
 impl Connection {
-    /// Takes requests until the connection ends; says why it did.
+    /// Receives requests until the connection ends, and returns the reason.
     async fn receive(self: &Rc<Self>, recv: &mut dyn LinkRecv) -> LinkError {
         loop {
             if let Err(error) = self.receive_one(recv).await {
@@ -126,7 +126,7 @@ impl Connection {
     }
 
     async fn receive_one(self: &Rc<Self>, recv: &mut dyn LinkRecv) -> Result<(), LinkError> {
-        // First, so that a peer with too many requests under way waits in its socket.
+        // Take a slot first, so that a peer with too many requests in flight waits in its socket.
         let slot = self.slots.acquire(1).await;
         let (header, body) = next_head(recv).await?;
         if header.flags != 0 {
@@ -144,7 +144,7 @@ impl Connection {
             let room = self.server.budget.room(self.lane, header.payload_len).await;
             let mut buf = self.server.config.pool.alloc(header.payload_len as usize).await;
             if !recv.payload_here(&mut buf) {
-                // It holds room that others wait for, so it must not dawdle.
+                // The request holds budget that others may be waiting for, so limit the wait.
                 let limit = self.server.config.stall_limit;
                 let received = self.server.rt.timeout(limit, recv.payload(buf)).await;
                 buf = received.map_err(|_| LinkError::Protocol("a payload does not come"))??;
@@ -235,11 +235,11 @@ impl Connection {
         self.outbox.push(frame, Some(slot));
     }
 
-    /// Waits until every request that was taken has been answered and the answers have left.
+    /// Waits until the replies to all accepted requests have been sent.
     async fn drain(&self) {
         let server = &self.server;
         let all = self.slots.acquire(server.config.requests_max);
-        // Slots come back when their answer has been sent.
+        // A slot is released when its reply has been sent.
         if server.stopped.or(all).await.is_some() {
             debug_assert!(self.outbox.is_idle(), "a slot came back before its answer left");
             server.stopped.or(self.outbox.link().flush()).await;
@@ -247,19 +247,19 @@ impl Connection {
     }
 }
 
-/// True if the caller of a request that waited for so long has stopped waiting.
+/// Whether the request's deadline has passed after `waited`.
 pub(crate) fn is_too_late(header: &Header, waited: Duration) -> bool {
     let deadline = Duration::from_millis(u64::from(header.deadline_ms));
     header.deadline_ms > 0 && waited >= deadline
 }
 
-/// The answer to such a request.
+/// The reply to an expired request.
 pub(crate) fn too_late(service: &dyn Service, header: &Header) -> Answered {
     let failure = Failure::new(Code::Busy, "the deadline passed before work began");
     (Err(failure), service.vitals(header.kind, header.target))
 }
 
-/// The header of an answer: the server's state travels in the fields that only requests need.
+/// Builds a reply header. The load report uses header fields that only requests otherwise need.
 pub(crate) fn reply_header(request: &Header, vitals: Vitals, window: u32) -> Header {
     Header {
         flags: FLAG_REPLY,
@@ -281,7 +281,7 @@ fn refusal(mut header: Header, failure: &Failure) -> Frame {
     Frame::new(header, body, Vec::new()).expect("a failure without detail fits a frame")
 }
 
-/// Kept here so that both ends read the fields alike.
+/// Extracts the load report. It is defined next to `reply_header` so that the two stay consistent.
 pub(crate) fn vitals_of(header: &Header) -> Vitals {
     Vitals { tick: bb_proto::Tick(header.fence), load: header.target, free_mib: header.deadline_ms }
 }

@@ -1,4 +1,4 @@
-//! Peers that break the protocol, on purpose or by age.
+//! Peers that violate the protocol or use an incompatible version.
 
 mod common;
 
@@ -156,8 +156,8 @@ fn replies_and_introductions_are_no_requests() {
     });
 }
 
-/// A server that introduces itself well, answers the first request with what `answer` makes of
-/// its header, and goes.
+/// A server that completes the handshake, replies to the first request with the result of
+/// `make_reply`, and disconnects.
 async fn odd_server(
     rt: &Rt,
     net: &SimNet,
@@ -290,7 +290,7 @@ fn authentication_can_take_several_steps_and_fail() {
         config.identity.auth = Rc::new(Countdown { rounds: 3, secret: 7 });
         let server = serve(&rt, &net, config).await;
         let to = server.address().clone();
-        // The initiator speaks first: it takes one step more.
+        // The initiator goes first, so it takes one more step.
         call_with_auth(&rt, &net, &to, 7, 4).await.expect("the right secret");
         for (secret, rounds) in [(8, 4), (7, 9)] {
             let outcome = call_with_auth(&rt, &net, &to, secret, rounds).await;
@@ -325,7 +325,7 @@ fn a_client_without_an_opinion_takes_the_servers_method_and_a_server_has_to_have
     });
 }
 
-/// Its proofs cannot be checked just now.
+/// A method whose accepting side is always temporarily unavailable.
 struct Later;
 
 impl Method for Later {
@@ -346,7 +346,7 @@ impl Exchange for Later {
     }
 }
 
-/// Authentication that this machine offers at times.
+/// A client method that can be switched between available and unavailable.
 struct AtTimes(Cell<bool>);
 
 impl Method for AtTimes {

@@ -1,4 +1,4 @@
-//! What a call promises, over the simulated network.
+//! The guarantees of a call, on the simulated network.
 
 mod common;
 
@@ -214,7 +214,7 @@ fn work_whose_deadline_has_passed_is_not_begun() {
     executor.block_on(async {
         let net = SimNet::new(&rt, SimNetConfig::calm());
         let mut config = ServerConfig::new(identity(Role::Server, "server"), pool(64));
-        // Two payloads of 1 MiB fit the pot; the third waits for its buffer past its deadline.
+        // The quota is at its minimum, so the second payload waits for a buffer past its deadline.
         config.budget_bytes = 0;
         config.window_bytes_max = 1 << 20;
         let (server, echo) = serve(&net, &rt, config).await;
@@ -367,7 +367,7 @@ fn a_partition_lets_nothing_through_and_heals() {
     executor.block_on(async {
         let w = world(&rt, SimNetConfig::calm()).await;
         w.client.call(&w.address, Ask::new(0).request(&w.pool, SECOND).unwrap()).await.unwrap();
-        // One way: the request arrives, its answer does not.
+        // Block one direction: the request arrives, but its reply does not.
         w.net.block(&w.address, &"client".into());
         let call = w.client.call(&w.address, Ask::new(1).request(&w.pool, SECOND).unwrap()).await;
         assert!(matches!(call, Err(CallError::TimedOut)));

@@ -1,4 +1,4 @@
-//! The decoder meets bytes that nobody of ours sent.
+//! Tests the decoders with malformed and hostile input.
 
 use bb_fuzz::{Counting, Target};
 use bb_proto::{HEADER_BYTES, Header, Kind, ServiceClass};
@@ -69,7 +69,8 @@ proptest! {
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
         let (frames, failed) = decode_stream(&bytes, bytes.len(), Limits::ESTABLISHED);
-        // A longer length waits for bytes that never come; that is no frame either.
+        // An increased length makes the decoder wait for bytes that never arrive, so it yields no
+        // frame either.
         prop_assert_eq!(frames, 0);
         prop_assert!(failed || (8..16).contains(&at), "damage at {} was not seen", at);
     }
@@ -135,7 +136,7 @@ fn repair_frame(bytes: &mut [u8], at: usize) {
     head[HEADER_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// True if `decode` finds a frame in `bytes`, whose first byte is the size of the pieces.
+/// Whether `decode` finds a frame in `bytes`. The first byte selects the read size.
 fn accepts(decode: fn(&[u8], usize, Limits) -> (usize, bool), bytes: &[u8]) -> bool {
     let Some((step, rest)) = bytes.split_first() else { return false };
     let step = usize::from(*step) + 1;
@@ -144,16 +145,16 @@ fn accepts(decode: fn(&[u8], usize, Limits) -> (usize, bool), bytes: &[u8]) -> b
     established + handshake > 0
 }
 
-/// What the fuzzer under `fuzz/` runs, over the same inputs.
+/// Runs the cargo-fuzz target under `fuzz/` on the same corpus.
 #[test]
 fn fuzz_decode() {
     Target {
         name: "decode",
         crate_dir: env!("CARGO_MANIFEST_DIR"),
         seeds: Vec::new(),
-        // The first byte is the size of the pieces.
+        // The first byte selects the read size.
         repair: Some(&|bytes| repair_frame(bytes, 1)),
-        // The decoder may keep what came, once in a buffer that doubles, and a body.
+        // The decoder may hold the input once, in a buffer that doubles, plus one body.
         memory_bytes_max: (64 << 10, 8),
         run: &|bytes| accepts(decode_stream, bytes),
     }

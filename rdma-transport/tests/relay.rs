@@ -1,5 +1,5 @@
-//! What a call promises where one reactor has the connections and another one the service. Two
-//! tasks of one executor stand for the two.
+//! The guarantees of a call when one reactor owns the connections and another runs the service. Two
+//! tasks of one executor stand in for the reactors.
 
 mod common;
 
@@ -75,7 +75,7 @@ fn an_answer_brings_body_payload_and_the_vitals_of_the_service() {
         assert_eq!(&*echo.peers.borrow()[0].host, "client");
         let connections: Vec<u64> = echo.peers.borrow().iter().map(|p| p.connection).collect();
         assert_eq!(connections[0], connections[1], "the peer stays the same one");
-        // Buffers, credit and places are back.
+        // Buffers, credit and request slots have all been released.
         assert_eq!(w.client.credit(&w.address, Lane::Bulk).expect("connected").0, 0);
         assert_eq!((w.pool.stats().used_bytes, w.server_pool.stats().used_bytes), (0, 0));
         assert_eq!((host.stats().requests, host.stats().running), (2, 0));
@@ -83,7 +83,7 @@ fn an_answer_brings_body_payload_and_the_vitals_of_the_service() {
     });
 }
 
-/// Notes in which order it begins; answers at once, but each third after a moment.
+/// Records the order in which requests start and finish. Every third request is delayed briefly.
 struct Noting {
     rt: Rt,
     begun: RefCell<Vec<u64>>,
@@ -110,7 +110,7 @@ impl Service for Noting {
 
 #[test]
 fn requests_of_a_connection_begin_in_its_order_and_answers_leave_as_they_are_given() {
-    // The order of reactors: first woken, first run.
+    // Real reactors run tasks in FIFO order.
     let executor = Executor::new(VirtualTime::new(), Order::Fifo, 1);
     let rt = executor.rt();
     executor.block_on(async {
@@ -224,7 +224,8 @@ fn a_host_that_is_gone_never_says_no() {
         let call = rt.spawn(w.client.call(&w.address, slow.request(&w.pool, SECOND).unwrap()));
         rt.sleep(Duration::from_millis(100)).await;
         host.stop();
-        // The one that ran may have been carried out; nobody knows of the other one either.
+        // The running request may have been executed, and the relay cannot tell for the new one
+        // either.
         let after = w.call(Ask::new(2), SECOND).await;
         assert!(matches!(after, Err(CallError::TimedOut)), "{after:?}");
         let call = call.await.expect("ends");
@@ -244,7 +245,7 @@ fn a_request_whose_deadline_passed_in_the_mailbox_is_not_begun() {
         let w = World::new(&rt, Relay::start(&rt, relay), server_pool).await;
         let ask = Ask { put_len: 5000, ..Ask::new(1) };
         assert!(matches!(w.call(ask, SECOND).await, Err(CallError::TimedOut)));
-        // The reactor of the service was busy for that long.
+        // Starting the host only now simulates a reactor that was busy for that long.
         let host = Host::start(&rt, echo.clone(), at_host);
         w.call(Ask::new(2), SECOND).await.expect("an answer");
         assert_eq!(host.stats().too_late, 1);

@@ -1,4 +1,4 @@
-//! One address and one service for the connections of several reactors, which are threads here.
+//! Several reactor threads that share one listening address and one service.
 
 mod common;
 
@@ -23,7 +23,7 @@ use futures_channel::oneshot;
 const SECOND: Duration = Duration::from_secs(1);
 const LONG: Duration = Duration::from_secs(20);
 
-/// What a reactor is started with.
+/// The inputs of one reactor.
 struct Seat {
     relay: RelayEnd,
     handed: Handed,
@@ -104,11 +104,11 @@ impl World {
         assert!(holds(answer.payload.as_deref().unwrap_or(&[]), !ask.id));
     }
 
-    /// Stops all; figures of the first reactor and of the others.
+    /// Stops all reactors. Returns the counters of the first and of the others.
     async fn stop(self) -> (ServerStats, Vec<ServerStats>) {
         self.stops.into_iter().for_each(|stop| stop.send(()).expect("waits"));
         assert!(self.server.stop(LONG).await);
-        // The hosts work on meanwhile.
+        // Join on another thread, so that the relay hosts keep running.
         let (done, joined) = oneshot::channel();
         let others = self.others;
         let thread = std::thread::Builder::new().spawn(move || {
@@ -140,7 +140,7 @@ fn few_connections_are_spread_evenly_and_what_is_urgent_stays_with_the_first() {
             w.call(&client, Ask::new(id), ServiceClass::Replication).await;
             clients.push(client);
         }
-        // All of one reactor go; those that come take their places.
+        // Close all connections of one reactor. The next ones must go to it.
         for client in [clients.remove(3), clients.remove(0)] {
             client.close();
         }
@@ -238,7 +238,7 @@ fn strangers_hold_up_nobody_and_have_one_line_from_all_reactors() {
         };
         assert_eq!(stats.bad_peer_lines, 1);
         for mut stream in garbage.into_iter().chain([silent]) {
-            // The end of the stream, or a reset where something was left unread.
+            // Ends with EOF, or with a reset if the server left data unread.
             let _ = stream.read_to_end(&mut Vec::new());
         }
         w.stop().await;

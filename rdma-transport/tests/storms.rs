@@ -1,4 +1,4 @@
-//! Many calls while everything goes wrong: seeds instead of examples.
+//! Seeded tests that run many calls under a nemesis (random fault injection).
 
 mod common;
 
@@ -18,7 +18,7 @@ use common::{Ask, Echo, holds, identity, listen_on, pool, rail, relayed};
 const CALLS: u64 = 400;
 const POISON: u8 = 0xA5;
 
-/// What became of the calls.
+/// Counts of call outcomes.
 #[derive(Default, Clone, Copy, Debug, PartialEq, Eq)]
 struct Outcomes {
     answered: u64,
@@ -57,7 +57,7 @@ fn ask(rt: &Rt, id: u64) -> Ask {
     }
 }
 
-/// Takes every free buffer and poisons it: whoever writes to memory that was given back is seen.
+/// Allocates and poisons every free buffer, to detect writes to memory that has been released.
 fn poison(pool: &BufPool) -> Vec<BufMut> {
     let mut taken = Vec::new();
     let mut len = 1 << 20;
@@ -82,7 +82,7 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> 
         let net = SimNet::new(&rt, config.clone());
         let to = Address::from("server");
         let mut server_config = ServerConfig::new(identity(Role::Server, "server"), pool(64));
-        // So small that calls wait for it.
+        // Small enough that calls wait for credit.
         server_config.window_bytes_max = 1 << 20;
         let echo = Echo::new(&rt, &server_config.pool);
         let network = net.host(&rt, "server");
@@ -108,7 +108,7 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> 
             rt.clone().spawn(async move {
                 rt.sleep(Duration::from_millis(rt.random_below(20_000))).await;
                 let ask = ask(&rt, id);
-                // Without buffers there is nothing to test; others have them.
+                // Skip the call if other calls hold all buffers.
                 let deadline = Duration::from_millis(1 + rt.random_below(1000));
                 if let Some(request) = ask.request(&pool, deadline) {
                     let began = rt.now();
@@ -122,7 +122,7 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> 
         while left.get() > 0 {
             rt.sleep(Duration::from_secs(1)).await;
         }
-        // Late answers, overdue connections: after that every buffer is back.
+        // Wait for late replies and overdue connections. All buffers must be free afterwards.
         let taken = poison(&pool);
         rt.sleep(Duration::from_secs(60)).await;
         assert!(taken.iter().all(is_poison), "seed {seed}: a buffer was written to after its time");
@@ -132,7 +132,7 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> 
         assert_eq!(server_pool.stats().used_bytes, 0, "seed {seed}: buffers are lost");
         if let Some(host) = host {
             assert_eq!(host.stats().running, 0);
-            // A request whose payload came after its deadline is refused before the relay.
+            // A request whose payload arrived after its deadline is rejected before the relay.
             assert_eq!(host.stats().requests, server.stats().requests - server.stats().too_late);
         }
         (outcomes.get(), net.counters(), server.stats())
@@ -181,7 +181,7 @@ fn every_call_ends_whatever_the_network_does() {
         total.corrupted += n.corrupted;
         total.slow += n.slow;
     }
-    // A fault that never happened tested nothing.
+    // Check that every fault actually occurred.
     for (what, count) in [
         ("lost", total.lost),
         ("duplicated", total.duplicated),
@@ -226,8 +226,7 @@ fn calls_end_alike_where_another_reactor_answers_them() {
 
 #[test]
 fn an_honest_client_never_overruns_its_window() {
-    // Without duplicates, which TCP does not make either: a payload that comes twice is charged
-    // twice.
+    // No duplicates, as on TCP: a payload that arrives twice is charged twice.
     let config = SimNetConfig { duplicate_ppm: 0, corrupt_ppm: 0, ..SimNetConfig::rough() };
     let mut most = 0;
     for seed in 0..seeds() {
@@ -238,7 +237,7 @@ fn an_honest_client_never_overruns_its_window() {
     assert!((900_000..=1 << 20).contains(&most), "the window was never full: {most} bytes");
 }
 
-/// Server lives follow each other, partitions come and go, and clients die in the middle.
+/// Restarts the server repeatedly, with partitions and client crashes in between.
 fn upheaval(seed: u64, rails: &[Rail]) -> (Outcomes, SimNetCounters, u64) {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
@@ -340,8 +339,8 @@ fn one_seed_gives_one_storm() {
     assert_eq!(storm(5, &rough, true, &verbs()), storm(5, &rough, true, &verbs()));
 }
 
-/// A late answer to a request that timed out, while its sink's memory is somebody else's.
-/// True if that memory was written to.
+/// Delivers a late reply to a timed-out request while all free pool memory is poisoned. Returns
+/// true if that memory was overwritten.
 fn late_answer_hits_foreign_memory(rails: &[Rail]) -> bool {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
@@ -362,7 +361,7 @@ fn late_answer_hits_foreign_memory(rails: &[Rail]) -> bool {
         let request = ask.request(&pool, Duration::from_millis(100)).expect("room");
         let outcome = client.call(&to, request).await;
         assert!(matches!(outcome, Err(CallError::TimedOut)));
-        // Leave some for the transport.
+        // Leave one buffer for the transport.
         let mut taken = poison(&pool);
         let spare = taken.iter().rposition(|buf| buf.len() == 1 << 20);
         drop(spare.map(|at| taken.remove(at)));

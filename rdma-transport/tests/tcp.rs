@@ -1,4 +1,4 @@
-//! The same promises over TCP on loopback, with real executors.
+//! The guarantees of a call over loopback TCP, with real executors.
 
 mod common;
 
@@ -129,7 +129,7 @@ fn garbage_from_strangers_costs_their_connection_and_one_line() {
         ];
         for bytes in &attempts {
             let mut stream = TcpStream::connect(&*address).unwrap();
-            // Reset in the middle is an answer, too.
+            // The server may reset the connection during the write.
             let _ = stream.write_all(bytes);
             stream.set_nonblocking(true).unwrap();
             let mut answer = [0; 64];
@@ -169,7 +169,7 @@ fn silent_strangers_are_few_and_do_not_stay() {
             (0..3).map(|_| TcpStream::connect(&*address).unwrap()).collect();
         let magic = Header::request(Kind::Hello, ServiceClass::Control).encode(b"", &|_, _| 0);
         for stream in &mut silent {
-            // A slow loris: a few bytes of a good header.
+            // Slowloris: send only the first bytes of a valid header.
             let _ = stream.write_all(&magic[..10]);
         }
         let pool = pool(4);

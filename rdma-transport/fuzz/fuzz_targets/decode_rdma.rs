@@ -1,4 +1,4 @@
-//! An RDMA stream from an unknown peer, in pieces whose size the first byte gives.
+//! Fuzzes the RDMA stream decoder with untrusted bytes. The first byte selects the read size.
 #![no_main]
 
 use bb_transport::decode_rdma_stream;

@@ -1,4 +1,4 @@
-//! What a client does about authentication.
+//! A client's authentication settings.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -6,16 +6,16 @@ use std::rc::Rc;
 use super::key::own_uid;
 use super::{Exchange, LibMunge, Method, Munge, NoAuth, Proven, Received, Step, StepFuture};
 
-/// In a Hello: the accepting side is to choose.
+/// Method name in a Hello that lets the accepting side choose.
 pub const AUTO: &str = "auto";
 
-/// Which method a client takes.
+/// The authentication method that a client uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Mode {
-    /// What the server names.
+    /// Use the method that the server announces.
     #[default]
     Auto,
-    /// `munge`, or no connection: also the server must prove itself.
+    /// Require `munge`. The connection fails unless the server authenticates too.
     Munge,
 }
 
@@ -36,14 +36,14 @@ impl std::str::FromStr for Mode {
 pub struct Choice {
     /// The method.
     pub mode: Mode,
-    /// Where munged listens; else what `BB_MUNGE_SOCKET` says, else Debian's place.
+    /// Path of munged's socket. Defaults to `BB_MUNGE_SOCKET`, then to libmunge's built-in path.
     pub socket: Option<PathBuf>,
-    /// User that servers run as, besides root and the client's own.
+    /// A uid that servers may run as, in addition to root and the client's own.
     pub server_uid: Option<u32>,
 }
 
 impl Choice {
-    /// The method for an [`crate::Identity`].
+    /// Builds the method for an [`crate::Identity`].
     pub fn method(&self) -> Rc<dyn Method> {
         let munged = Rc::new(LibMunge::inline(self.socket.clone()));
         let mut servers = vec![0, own_uid()];
@@ -56,7 +56,7 @@ impl Choice {
     }
 }
 
-/// What the server names.
+/// Uses the method that the server announces.
 struct Auto {
     munge: Rc<Munge>,
 }
@@ -75,7 +75,7 @@ impl Method for Auto {
     }
 
     fn respond(&self) -> Box<dyn Exchange> {
-        // A side that accepts connections has a method.
+        // Unused: an accepting side always has a concrete method.
         NoAuth.respond()
     }
 }
@@ -95,7 +95,7 @@ impl Exchange for Chosen {
                 let method: &dyn Method =
                     if received.method == NoAuth.name() { &NoAuth } else { &*self.munge };
                 let exchange = self.exchange.insert(method.initiate());
-                // Both begin with nothing, which is what was sent.
+                // Both methods start with an empty message, which has already been sent.
                 exchange.step(Received { bytes: &[], cluster: &[], ..received }).await?;
             }
             self.exchange.as_mut().expect("made above").step(received).await

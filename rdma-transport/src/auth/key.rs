@@ -1,4 +1,4 @@
-//! The secret that the servers of a cluster share: 32 bytes in a file of each.
+//! The cluster key: a 32-byte secret shared by all servers, each of which has a copy in a file.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -7,13 +7,13 @@ use std::path::Path;
 
 use siphasher::sip128::SipHasher24;
 
-/// Bytes of a key.
+/// Length of a key.
 pub const KEY_BYTES: usize = 32;
 
 /// Why a key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// There is none.
+    /// The key file does not exist.
     #[error(
         "{path} does not exist. The first server of a cluster makes it with `bbd format`; every \
          other needs a copy of that file"
@@ -22,30 +22,30 @@ pub enum KeyError {
         /// The file.
         path: String,
     },
-    /// It cannot be read or written.
+    /// The key file cannot be read or written.
     #[error("{path}: {error}")]
     Io {
         /// The file.
         path: String,
-        /// The system's answer.
+        /// The I/O error.
         error: io::Error,
     },
-    /// Others may read it, or have written it.
+    /// The key file's type, owner or mode would let other users read or replace it.
     #[error("{path} {why}: it must be a file of user {uid} with mode 0600 or 0400")]
     Exposed {
         /// The file.
         path: String,
-        /// What is wrong.
+        /// The problem.
         why: &'static str,
-        /// Who may own it.
+        /// The expected owner.
         uid: u32,
     },
-    /// Not a key.
+    /// The key file has the wrong length.
     #[error("{path} has {bytes} bytes: a key has {KEY_BYTES}, any random ones")]
     Length {
         /// The file.
         path: String,
-        /// Its length; one more than a key's means "more".
+        /// The number of bytes read. `KEY_BYTES + 1` stands for any greater length.
         bytes: usize,
     },
 }
@@ -61,13 +61,13 @@ impl std::fmt::Debug for ClusterKey {
 }
 
 impl ClusterKey {
-    /// A key that is known already.
+    /// Wraps existing key bytes.
     pub const fn new(bytes: [u8; KEY_BYTES]) -> Self {
         Self(bytes)
     }
 
-    /// Reads a key's file, which must belong to the user of this process, or to root, and be
-    /// readable to nobody else.
+    /// Reads a key file. It must be owned by this process's user or by root, and be accessible only
+    /// to its owner.
     ///
     /// # Errors
     /// [`KeyError`].
@@ -101,7 +101,7 @@ impl ClusterKey {
         key.map(Self).map_err(|_| KeyError::Length { path: shown, bytes: bytes.len() })
     }
 
-    /// Makes a key's file where there is none. True if it did.
+    /// Creates a key file unless one exists. Returns true if it created one.
     ///
     /// # Errors
     /// [`KeyError::Io`].
@@ -114,13 +114,13 @@ impl ClusterKey {
         if let Some(folder) = path.parent() {
             std::fs::create_dir_all(folder).map_err(failed)?;
         }
-        // Under another name first: a crash leaves no half of a key.
+        // Write under a temporary name, so that a crash cannot leave a partial key.
         let partial = path.with_extension("partial");
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
         let mut file = options.open(&partial).map_err(failed)?;
         file.write_all(&key).and_then(|()| file.sync_all()).map_err(failed)?;
-        // Unlike a rename it never replaces what another process has made meanwhile.
+        // Unlike a rename, a link never replaces a key that another process created concurrently.
         let linked = std::fs::hard_link(&partial, path);
         std::fs::remove_file(&partial).map_err(failed)?;
         match linked {
@@ -130,12 +130,12 @@ impl ClusterKey {
         }
     }
 
-    /// A key for one use in one cluster. Knowing it says nothing of the others.
+    /// Derives a key for one purpose in one cluster. It reveals nothing about other derived keys.
     pub fn sub_key(&self, purpose: &str, cluster: &[u8]) -> SubKey {
         let mut message = purpose.as_bytes().to_vec();
         message.push(0);
         message.extend_from_slice(cluster);
-        // One half after the other, so that both are needed.
+        // Chain both halves of the cluster key, so that the result depends on both.
         let mut key = [0; 16];
         for half in self.0.chunks_exact(16) {
             let half = <&[u8; 16]>::try_from(half).expect("half of 32 bytes");
@@ -146,7 +146,7 @@ impl ClusterKey {
     }
 }
 
-/// A key for one use.
+/// A key derived for one purpose.
 #[derive(Clone, Copy)]
 pub struct SubKey(SipHasher24);
 
@@ -157,30 +157,30 @@ impl std::fmt::Debug for SubKey {
 }
 
 impl SubKey {
-    /// What only who has the key can say of a message: SipHash-2-4 with 128 bits.
+    /// Computes the message authentication code: SipHash-2-4 with a 128-bit output.
     pub fn sign(&self, message: &[u8]) -> [u8; 16] {
         self.0.hash(message).as_bytes()
     }
 
-    /// True if `signature` is that of `message`. Takes as long wherever they differ.
+    /// Checks `signature` against `message` in constant time.
     pub fn verify(&self, message: &[u8], signature: &[u8; 16]) -> bool {
         let right = self.sign(message);
         right.iter().zip(signature).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
     }
 }
 
-/// User of this process.
+/// Effective uid of this process.
 pub(super) fn own_uid() -> u32 {
     // SAFETY: cannot fail.
     unsafe { libc::geteuid() }
 }
 
-/// Bytes that nobody can guess.
+/// Cryptographically secure random bytes.
 pub(super) fn random() -> io::Result<[u8; 32]> {
     let mut bytes = [0_u8; 32];
-    // SAFETY: as many writable bytes as are named.
+    // SAFETY: the buffer is writable for the given length.
     let got = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
-    // So few come whole, or not at all.
+    // `getrandom` never returns a short read for a request this small.
     if usize::try_from(got) == Ok(bytes.len()) {
         Ok(bytes)
     } else {

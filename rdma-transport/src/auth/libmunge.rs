@@ -1,4 +1,5 @@
-//! Debian's libmunge, loaded when it is needed: programs that link this crate need not have it.
+//! Bindings for libmunge. It is loaded on first use, so programs that link this crate do not depend
+//! on it.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
@@ -11,23 +12,24 @@ use super::key::random;
 use super::munge::{Decoded, MungeError, MungeFuture, Munged};
 use crate::dynamic::SharedObject;
 
-/// The library's name, of its second interface.
+/// The library's soname (ABI version 2).
 const LIBRARY: &CStr = c"libmunge.so.2";
-/// Where another socket than Debian's is named.
+/// Environment variable that overrides the default socket path.
 const SOCKET_VARIABLE: &str = "BB_MUNGE_SOCKET";
-/// Calls that wait for a thread: as many as connections may introduce themselves at a time, twice.
+/// Maximum number of calls queued for a thread: twice the number of concurrent handshakes.
 const QUEUE_MAX: usize = 128;
 const THREADS: usize = 4;
 
-// Numbers of libmunge's interface.
+// Constants from libmunge's API.
 const OPTION_SOCKET: c_int = 8;
 const SUCCESS: c_int = 0;
-/// Errors that say nothing of the credential: no memory, no socket, no answer, and the unknown one.
+/// Errors that do not mean a bad credential: internal error, out of memory, socket error and
+/// timeout.
 const NOT_NOW: [c_int; 4] = [1, 5, 6, 7];
 
 type Context = *mut c_void;
 
-/// The functions that are used.
+/// The libmunge functions in use.
 struct Library {
     create: unsafe extern "C" fn() -> Context,
     destroy: unsafe extern "C" fn(Context),
@@ -60,7 +62,7 @@ fn library() -> Result<&'static Library, MungeError> {
 fn load() -> Result<Library, String> {
     let object = SharedObject::open(LIBRARY)?;
     let find = |symbol: &CStr| object.symbol(symbol);
-    // SAFETY: the functions of interface 2 of libmunge have these types.
+    // SAFETY: these are the function signatures of libmunge's ABI version 2.
     unsafe {
         use std::mem::transmute;
         Ok(Library {
@@ -98,7 +100,7 @@ fn load() -> Result<Library, String> {
     }
 }
 
-/// A context for one call.
+/// A libmunge context for one call.
 struct Call {
     library: &'static Library,
     context: Context,
@@ -106,7 +108,7 @@ struct Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        // SAFETY: made by the library, and not used after.
+        // SAFETY: the library created the context, and it is not used afterwards.
         unsafe { (self.library.destroy)(self.context) };
     }
 }
@@ -114,7 +116,7 @@ impl Drop for Call {
 impl Call {
     fn begin(socket: Option<&Path>) -> Result<Self, MungeError> {
         let library = library()?;
-        // SAFETY: takes nothing.
+        // SAFETY: the function takes no arguments.
         let context = unsafe { (library.create)() };
         if context.is_null() {
             return Err(MungeError::NotNow("libmunge gives no context".to_owned()));
@@ -134,16 +136,17 @@ impl Call {
         if result == SUCCESS {
             return Ok(());
         }
-        // SAFETY: a context of the library; the text lives as long as it.
+        // SAFETY: the context is valid, and the returned string lives as long as it does.
         let mut text = unsafe { (self.library.explain)(self.context) };
         if text.is_null() {
-            // SAFETY: takes a number; the text is the library's own.
+            // SAFETY: the function accepts any error number and returns a string that the library
+            // owns.
             text = unsafe { (self.library.name)(result) };
         }
         let why = if text.is_null() {
             format!("munge: error {result}")
         } else {
-            // SAFETY: not null, and ends with a zero.
+            // SAFETY: the pointer is a non-null, NUL-terminated string.
             format!("munge: {}", unsafe { CStr::from_ptr(text) }.to_string_lossy())
         };
         if NOT_NOW.contains(&result) {
@@ -159,7 +162,8 @@ fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> 
     let too_long = |_| MungeError::NotNow("a payload of more than 2 GiB".to_owned());
     let len = c_int::try_from(payload.len()).map_err(too_long)?;
     let mut credential = std::ptr::null_mut();
-    // SAFETY: the payload has `len` bytes; the library puts a new string into `credential`.
+    // SAFETY: the payload has `len` bytes. The library stores a newly allocated string in
+    // `credential`.
     let result = unsafe {
         (call.library.encode)(&raw mut credential, call.context, payload.as_ptr().cast(), len)
     };
@@ -167,7 +171,7 @@ fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> 
     if credential.is_null() {
         return judged.and(Err(MungeError::NotNow("munge gave nothing".to_owned())));
     }
-    // SAFETY: a string of the library's, which ends with a zero; it is ours to free.
+    // SAFETY: the library returned a NUL-terminated string that the caller must free.
     let bytes = unsafe {
         let bytes = CStr::from_ptr(credential).to_bytes().to_vec();
         libc::free(credential.cast());
@@ -182,8 +186,8 @@ fn decode(socket: Option<&Path>, credential: &[u8]) -> Result<Decoded, MungeErro
     let credential = CString::new(credential).map_err(refused)?;
     let (mut payload, mut len) = (std::ptr::null_mut(), 0);
     let (mut uid, mut gid) = (u32::MAX, u32::MAX);
-    // SAFETY: a string that ends with a zero, and places for what the library tells; what it puts
-    // into `payload` is new and has `len` bytes.
+    // SAFETY: the credential is NUL-terminated and the output pointers are valid. The library
+    // stores a new allocation of `len` bytes in `payload`.
     let result = unsafe {
         (call.library.decode)(
             credential.as_ptr(),
@@ -194,11 +198,11 @@ fn decode(socket: Option<&Path>, credential: &[u8]) -> Result<Decoded, MungeErro
             &raw mut gid,
         )
     };
-    // It can be there also with an error: of a credential that is too old, say.
+    // A payload may be returned even on error, for example for an expired credential.
     let mut bytes = Vec::new();
     if !payload.is_null() {
         let len = usize::try_from(len).unwrap_or(0);
-        // SAFETY: `len` bytes of the library's, which are ours to free.
+        // SAFETY: the library returned `len` bytes that the caller must free.
         unsafe {
             bytes.extend_from_slice(std::slice::from_raw_parts(payload.cast::<u8>(), len));
             libc::free(payload);
@@ -208,30 +212,30 @@ fn decode(socket: Option<&Path>, credential: &[u8]) -> Result<Decoded, MungeErro
     Ok(Decoded { payload: bytes, uid, gid })
 }
 
-/// The munged of this machine.
+/// A client of the local munged.
 pub struct LibMunge {
     socket: Option<PathBuf>,
     threads: Option<ThreadPool>,
 }
 
 impl LibMunge {
-    /// For a server: calls go to threads of their own. Without a socket, that of the environment's
-    /// `BB_MUNGE_SOCKET`, else Debian's.
+    /// For a server: runs the calls on a thread pool. The socket defaults to `BB_MUNGE_SOCKET`,
+    /// then to libmunge's built-in path.
     pub fn in_threads(socket: Option<PathBuf>) -> Self {
         Self { threads: Some(ThreadPool::new("munge", THREADS, QUEUE_MAX)), ..Self::inline(socket) }
     }
 
-    /// For a client, which lives in somebody else's process: no threads; each call keeps its
-    /// thread waiting, about a fifth of a millisecond.
+    /// For a client, which runs inside the application's process and starts no threads for this.
+    /// Each call blocks the calling thread for about 0.2 ms.
     pub fn inline(socket: Option<PathBuf>) -> Self {
         let socket = socket.or_else(|| std::env::var_os(SOCKET_VARIABLE).map(PathBuf::from));
         Self { socket, threads: None }
     }
 
-    /// Makes a credential and reads it again: whether munge works here at all.
+    /// Checks that munge works on this machine by encoding and decoding a credential.
     ///
     /// # Errors
-    /// What is missing.
+    /// Describes what is missing or failed.
     pub fn check(&self) -> Result<(), MungeError> {
         let socket = self.socket.as_deref();
         decode(socket, &encode(socket, b"Burstbay asks whether munge works")?).map(drop)

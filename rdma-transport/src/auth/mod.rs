@@ -1,4 +1,4 @@
-//! How peers prove who they are: `none` (everybody is believed) and `munge`.
+//! Peer authentication. The methods are `none`, which trusts every peer, and `munge`.
 
 mod choice;
 mod key;
@@ -16,84 +16,85 @@ pub use key::{ClusterKey, KEY_BYTES, KeyError, SubKey};
 pub use libmunge::LibMunge;
 pub use munge::{Decoded, Munge, MungeError, MungeFuture, Munged};
 
-/// What to do next in an exchange.
+/// The next action in an authentication exchange.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
     /// Send these bytes, then wait for the peer's.
     Continue(Vec<u8>),
-    /// Satisfied; the bytes (there may be none) still go to the peer.
+    /// This side has finished. The bytes, which may be empty, are still sent to the peer.
     Done(Vec<u8>),
 }
 
-/// Who the peer is, as the method has it from somebody who knows.
+/// The peer's authenticated identity.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Proven {
-    /// User.
+    /// User id.
     pub uid: u32,
-    /// Its group when it connected.
+    /// Group id at the time of connecting.
     pub gid: u32,
 }
 
-/// What an exchange goes by.
+/// The input to one step of an exchange.
 #[derive(Clone, Copy, Debug)]
 pub struct Received<'a> {
-    /// The peer's bytes; none at the initiator's first step.
+    /// The peer's message. Empty at the initiator's first step.
     pub bytes: &'a [u8],
-    /// The method that the accepting side named; the initiator's own at its first step.
+    /// The method that the accepting side announced. At the initiator's first step, its own method.
     pub method: &'a str,
-    /// The accepting side's cluster; empty at the initiator's first step.
+    /// The accepting side's cluster UUID. Empty at the initiator's first step.
     pub cluster: &'a [u8],
-    /// What the connecting side says it is.
+    /// The role that the connecting side claims.
     pub role: Role,
 }
 
-/// Why an exchange ends without success.
+/// Why authentication failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AuthError {
-    /// The peer has failed to prove itself, for good.
+    /// The peer's credentials were rejected. Retrying will not help.
     #[error("{0}")]
     Refused(String),
-    /// What proofs are checked with does not work here now.
+    /// The local authentication service is unavailable. A retry may succeed.
     #[error("{0}")]
     NotNow(String),
 }
 
-/// The future of a step: a proof may come from another process.
+/// The future of a step. Steps are asynchronous because they may call another process.
 pub type StepFuture<'a> = Pin<Box<dyn Future<Output = Result<Step, AuthError>> + 'a>>;
 
 /// One side of one exchange.
 pub trait Exchange {
-    /// The next step after the peer's bytes. Fails when the peer has failed to prove itself.
+    /// Processes the peer's message and returns the next step. Fails if the peer cannot be
+    /// authenticated.
     fn step<'a>(&'a mut self, received: Received<'a>) -> StepFuture<'a>;
 
-    /// Once the exchange is over: who the peer is, where the method proves that.
+    /// The peer's identity after the exchange, if the method establishes one.
     fn proven(&self) -> Option<Proven> {
         None
     }
 }
 
-/// A method of authentication.
+/// An authentication method.
 pub trait Method {
-    /// Its name in a Hello.
+    /// The method's name in a Hello.
     fn name(&self) -> &str;
 
-    /// True if the connecting side goes on with what the accepting side names.
+    /// Whether the connecting side agrees to the method that the accepting side announces.
     fn accepts(&self, method: &str) -> bool {
         method == self.name()
     }
 
-    /// The connecting side.
+    /// Starts an exchange as the connecting side.
     fn initiate(&self) -> Box<dyn Exchange>;
 
-    /// The accepting side.
+    /// Starts an exchange as the accepting side.
     fn respond(&self) -> Box<dyn Exchange>;
 }
 
-/// Everybody is believed.
+/// No authentication: every peer is trusted.
 pub struct NoAuth;
 
 impl NoAuth {
-    /// As configurations hold it.
+    /// Returns the method as the shared handle that configurations hold.
     pub fn shared() -> Rc<dyn Method> {
         Rc::new(Self)
     }

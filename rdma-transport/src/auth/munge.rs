@@ -1,20 +1,21 @@
-//! Method `munge`: each side has the munged of its machine vouch for it.
+//! Method `munge`: mutual authentication through each machine's munged.
 //!
 //! ```text
 //! connecting                                      accepting
-//! Hello (nothing)                            ->
+//! Hello (empty)                              ->
 //!                                            <-   Hello: nonce A, 32 bytes
-//! Auth: nonce C, credential over (C, A, ...) ->   uid and gid of the connecting process
-//!                                            <-   Auth, the last: credential over (A, C, ...)
-//! uid of the server
+//! Auth: nonce C, credential over (C, A, ...) ->   learns the peer's uid and gid
+//!                                            <-   final Auth: credential over (A, C, ...)
+//! learns the server's uid
 //! ```
 //!
-//! A credential is encrypted and signed with the key that all munged of a site share, and says
-//! which process made it. It holds both nonces, the cluster, the side and the role, so that it is
-//! good for one connection only. munged refuses what is too old, or was decoded before.
+//! A credential is encrypted and signed with the key that all munged instances of a site share, and
+//! identifies the process that created it. Its payload holds both nonces, the cluster, the side and
+//! the role, so it is valid for one connection only. munged rejects expired and replayed
+//! credentials.
 //!
-//! Between servers it also holds a proof that its maker has the cluster's key: another key is
-//! noticed here, and not as signatures that nobody accepts.
+//! Between servers, the payload also proves possession of the cluster key. A key mismatch is thus
+//! reported during the handshake, and not later as invalid signatures.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -24,20 +25,20 @@ use super::key::ClusterKey;
 use super::{AuthError, Exchange, Method, Proven, Received, Step, StepFuture};
 use crate::Role;
 
-/// Begins what a credential holds: the purpose and its version.
+/// Prefix of a credential's payload: its purpose and version.
 const MAGIC: [u8; 8] = *b"BBMUNGE1";
 const CONNECTING: u8 = b'C';
 const ACCEPTING: u8 = b'A';
 const NONCE_BYTES: usize = 32;
 const PROOF_BYTES: usize = 16;
 
-/// Why munge did not do what it was asked.
+/// Why a munge call failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MungeError {
-    /// The credential is not good.
+    /// The credential is invalid.
     #[error("{0}")]
     Refused(String),
-    /// It does not work here, or not now.
+    /// munge is unavailable on this machine, possibly only temporarily.
     #[error("{0}")]
     NotNow(String),
 }
@@ -51,55 +52,55 @@ impl From<MungeError> for AuthError {
     }
 }
 
-/// What a credential says.
+/// The contents of a credential.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Decoded {
-    /// What it was made over.
+    /// The signed payload.
     pub payload: Vec<u8>,
-    /// User of the process that had it made.
+    /// User id of the process that requested the credential.
     pub uid: u32,
-    /// Its group.
+    /// Group id of that process.
     pub gid: u32,
 }
 
 /// The future of a call.
 pub type MungeFuture<T> = Pin<Box<dyn Future<Output = Result<T, MungeError>>>>;
 
-/// The munged of this machine. Tests have one of their own.
+/// The interface to the local munged. Tests provide a fake.
 pub trait Munged {
-    /// A credential over `payload`, in the name of this process.
+    /// Creates a credential over `payload` for this process.
     fn encode(&self, payload: Vec<u8>) -> MungeFuture<Vec<u8>>;
 
-    /// Who made a credential, and over what; once for each credential.
+    /// Verifies a credential and returns its contents. Each credential can be decoded only once.
     fn decode(&self, credential: Vec<u8>) -> MungeFuture<Decoded>;
 
-    /// Bytes that nobody can guess and that never come again.
+    /// Returns an unpredictable, unique nonce.
     ///
     /// # Errors
-    /// [`MungeError::NotNow`].
+    /// [`MungeError::Unavailable`].
     fn nonce(&self) -> Result<[u8; NONCE_BYTES], MungeError>;
 }
 
-/// The method.
+/// The `munge` authentication method.
 pub struct Munge {
     inner: Rc<Inner>,
 }
 
 struct Inner {
     munged: Rc<dyn Munged>,
-    /// Users that servers run as.
+    /// The uids that servers may run as.
     server_uids: Vec<u32>,
-    /// Servers have it.
+    /// The cluster key. Only servers have it.
     key: Option<ClusterKey>,
 }
 
 impl Munge {
-    /// For a client: servers run as one of `server_uids`.
+    /// For a client. Servers must run as one of `server_uids`.
     pub fn client(munged: Rc<dyn Munged>, server_uids: Vec<u32>) -> Self {
         Self { inner: Rc::new(Inner { munged, server_uids, key: None }) }
     }
 
-    /// For a server: the others run as the same user, and have the same key.
+    /// For a server. Other servers must run as the same user and have the same key.
     pub fn server(munged: Rc<dyn Munged>, own_uid: u32, key: ClusterKey) -> Self {
         Self { inner: Rc::new(Inner { munged, server_uids: vec![own_uid], key: Some(key) }) }
     }
@@ -202,7 +203,7 @@ impl Exchanging {
     }
 }
 
-/// What both sides of a connection have seen.
+/// The handshake values that both sides have seen.
 struct Terms<'a> {
     accepting: Nonce,
     connecting: Nonce,
@@ -210,7 +211,7 @@ struct Terms<'a> {
 }
 
 impl Terms<'_> {
-    /// What a side's credential is made over, but for the proof.
+    /// The payload of one side's credential, without the key proof.
     fn statement(&self, side: u8) -> Vec<u8> {
         let role = match self.received.role {
             Role::Client => 1,
@@ -226,7 +227,7 @@ impl Terms<'_> {
 }
 
 impl Inner {
-    /// What a side's credential is made over.
+    /// The complete payload of one side's credential.
     fn statement(&self, terms: &Terms<'_>, side: u8) -> Vec<u8> {
         let mut out = terms.statement(side);
         let proof = self.proof(terms, &out);

@@ -1,4 +1,5 @@
-//! Rule 17 at the handshake, with a munge of our own: who lies is refused.
+//! Tests of invariant 17 (client trust) in the handshake, with a fake munged: a peer with a false
+//! identity is rejected.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -8,7 +9,7 @@ use futures_util::FutureExt;
 use super::*;
 use crate::auth::KEY_BYTES;
 
-/// The munged of a site: what was encoded, and by whom.
+/// A site's fake munged. It records each credential and its creator.
 #[derive(Default)]
 struct Site {
     made: RefCell<Vec<(Decoded, u64)>>,
@@ -17,7 +18,7 @@ struct Site {
     nonces: Cell<u8>,
 }
 
-/// As munged has it, in seconds.
+/// munged's default credential lifetime, in seconds.
 const TIME_TO_LIVE: u64 = 300;
 
 /// A process of that site.
@@ -69,14 +70,14 @@ fn server(site: &Rc<Site>, uid: u32, key: ClusterKey) -> Munge {
     Munge::server(Rc::new(Process { site: site.clone(), uid }), uid, key)
 }
 
-/// Who the sides of a connection are, and what is done to their bytes on the way.
+/// The two sides of a connection, and how their messages are tampered with.
 struct Connection<'a> {
     connecting: Munge,
     accepting: Munge,
     role: Role,
-    /// Clusters that they believe in.
+    /// The cluster UUID that each side expects.
     clusters: [&'a [u8]; 2],
-    /// Changes what the connecting side sends last.
+    /// Modifies the connecting side's last message.
     tamper: &'a dyn Fn(Vec<u8>) -> Vec<u8>,
 }
 
@@ -87,7 +88,7 @@ impl Connection<'_> {
         Self { connecting, accepting, role, clusters: [b"cluster"; 2], tamper: &|bytes| bytes }
     }
 
-    /// As `hello` does it.
+    /// Runs the exchange as the handshake does.
     fn make(&self) -> Result<Both, String> {
         let (mut c, mut a) = (self.connecting.initiate(), self.accepting.respond());
         let step = |exchange: &mut Box<dyn Exchange>, bytes: &[u8], cluster| {
@@ -126,7 +127,7 @@ fn rule_17_forged_replayed_and_old_credentials_are_refused() {
     let forged =
         Connection { tamper: &|bytes| [&bytes[..NONCE_BYTES], b"xyz"].concat(), ..connect() };
     assert_eq!(forged.refusal(), "forged");
-    // One that was seen on the network, on another connection.
+    // Replay a credential captured on another connection.
     let seen = RefCell::new(Vec::new());
     let see = |bytes: Vec<u8>| {
         seen.replace(bytes.clone());
@@ -135,7 +136,7 @@ fn rule_17_forged_replayed_and_old_credentials_are_refused() {
     Connection { tamper: &see, ..connect() }.make().unwrap();
     let again = |_| seen.borrow().clone();
     assert_eq!(Connection { tamper: &again, ..connect() }.refusal(), "replayed");
-    // The same, towards a machine whose munged has not seen it: it is over another nonce.
+    // Replay it to a machine whose munged has not seen it. The nonce does not match.
     site.decoded.borrow_mut().clear();
     let refusal = Connection { tamper: &again, ..connect() }.refusal();
     assert!(refusal.contains("another connection"), "{refusal}");
@@ -148,7 +149,7 @@ fn rule_17_forged_replayed_and_old_credentials_are_refused() {
         let cut = |bytes: Vec<u8>| bytes[..len].to_vec();
         Connection { tamper: &cut, ..connect() }.refusal();
     }
-    // The server's own words, sent back to it.
+    // Reflect a credential for the accepting side back to the server.
     let mirrored = |bytes: Vec<u8>| {
         let mut mirrored = bytes[..NONCE_BYTES].to_vec();
         let payload = site.made.borrow().last().unwrap().0.payload.clone();
@@ -181,7 +182,7 @@ fn rule_17_nobody_but_the_servers_user_with_the_clusters_key_is_believed_to_be_a
     let (c, a) = connect(server(&site, SERVER, KEY)).make().unwrap();
     assert_eq!(a.proven().map(|p| p.uid), Some(SERVER));
     assert_eq!(c.proven().map(|p| p.uid), Some(SERVER));
-    // A user who has got hold of the key; root without it, as on any node of the cluster.
+    // A user who has stolen the key, and root without the key, as on any compute node.
     let refusal = connect(server(&site, USER, KEY)).refusal();
     assert!(refusal.contains("user 1000"), "{refusal}");
     for without in [client(&site, SERVER), server(&site, SERVER, other_key)] {

@@ -71,7 +71,8 @@ impl Inner {
         }
     }
 
-    /// The attempt of a route that has no working connection; starts one unless one is in flight.
+    /// Returns the connection attempt of a route that is down, starting one unless one is in
+    /// flight.
     pub(super) fn start_attempt(self: &Rc<Self>, routes: &Rc<Routes>, slot: &Rc<Slot>) -> Attempt {
         let mut state = slot.state.borrow_mut();
         if let Some(attempt) = &state.attempt {
@@ -98,7 +99,7 @@ impl Inner {
         attempt
     }
 
-    /// Connects once, after the pause that earlier failures call for.
+    /// Makes one connection attempt, after the backoff from earlier failures.
     async fn attempt(&self, routes: &Routes, slot: &Slot, not_before: Instant) -> Connected {
         let witness = routes.slots().find_map(|other| other.live());
         let dial = async {
@@ -139,14 +140,15 @@ impl Inner {
         state.failures = state.failures.saturating_add(1);
         let pause = self.config.backoff_min.saturating_mul(1 << doublings);
         let pause = pause.min(self.config.backoff_max);
-        // Half of it is random, so that the clients of a restarted server do not come all at once.
+        // Half of the delay is jitter, so that the clients of a restarted server do not all
+        // reconnect at once.
         let nanos = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
         let pause = Duration::from_nanos(nanos / 2 + self.rt.random_below(nanos / 2 + 1));
         state.not_before = self.rt.now() + pause;
         state.retry_at = self.rt.now() + pause * STANDBY_BACKOFF_FACTOR;
     }
 
-    /// An error comes with its cause, for the log.
+    /// Connects and runs the handshake. An error includes its cause for the log.
     async fn dial(&self, route: &Route, lane: Lane) -> Result<Rc<Conn>, (CallError, String)> {
         let mut link = self.network.connect_route(route, lane).await.map_err(|error| {
             tracing::debug!(%route, %error, "cannot connect");

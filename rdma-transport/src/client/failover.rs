@@ -1,8 +1,8 @@
-//! Leaves a rail that has gone silent.
+//! Failover from a rail that has gone silent.
 //!
 //! A dead link reports no error for seconds (verbs) or minutes (TCP), which is longer than a lease.
-//! Silence alone proves nothing, because the server may be slow. So a silent connection is closed
-//! only if it ignores a ping that the same server answers over another route.
+//! Silence alone proves nothing, because the server may be slow. A silent connection is therefore
+//! closed only if a ping gets no reply on it while the same server replies over another route.
 
 use std::pin::pin;
 use std::rc::{Rc, Weak};
@@ -22,8 +22,9 @@ use crate::{Address, CallError};
 /// Longer than any failover, so that a slow server's pings do not end as overdue requests.
 const PING_DEADLINE: Duration = Duration::from_secs(30);
 
-/// A failover takes three of these. For control traffic that must be well below the two seconds
-/// after which a node is suspected. A ping on the bulk lane queues behind payload.
+/// The probe interval. A failover takes three intervals. For control traffic, that must be well
+/// below the two seconds after which a node is suspected. A ping on the bulk lane queues behind
+/// payload.
 const fn interval(lane: Lane) -> Duration {
     Duration::from_millis(match lane {
         Lane::Control => 200,
@@ -42,7 +43,8 @@ struct Watch {
 }
 
 impl Inner {
-    /// Watches the connection of `slot` for as long as it lives, unless a task does already.
+    /// Starts a task that monitors the connection of `slot` for its lifetime, unless one is
+    /// running.
     pub(super) fn watch(self: &Rc<Self>, routes: &Routes, slot: &Rc<Slot>, conn: &Rc<Conn>) {
         if std::mem::replace(&mut slot.state.borrow_mut().is_watched, true) {
             return;
@@ -73,7 +75,7 @@ impl Watch {
                 while !self.other_route_answers().await {
                     self.rt.sleep(interval).await;
                 }
-                // A server that has just resumed answers both pings at about the same time.
+                // A server that has just resumed replies to both pings at about the same time.
                 self.rt.sleep(interval).await;
             };
             let (here, elsewhere) = (pin!(self.ping(&self.conn)), pin!(answered_elsewhere));

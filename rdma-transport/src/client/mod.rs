@@ -1,5 +1,4 @@
-//! The calling side: connections to every peer, made when they are needed and made again when they
-//! are lost.
+//! The calling side. It connects to peers on demand and reconnects when a connection is lost.
 
 mod dial;
 mod failover;
@@ -23,10 +22,10 @@ use crate::rails::{Interface, Policy, Route};
 use crate::{Address, CallError, CallFuture, Caller, Outgoing, Service, Vitals};
 use routes::Routes;
 
-/// For whom requests are made; servers account by it.
+/// The identity to which servers account a client's requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Account {
-    /// Node, as the client names it.
+    /// The client's node id, as the client reports it.
     pub node: u32,
     /// User id.
     pub uid: u32,
@@ -37,31 +36,32 @@ pub struct Account {
 /// Settings of the calling side.
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// What it says of itself.
+    /// The identity presented in the handshake.
     pub identity: Identity,
-    /// For whom it calls.
+    /// The account to which requests are charged.
     pub account: Account,
-    /// For payload that must be gathered on the way to a service of this process.
+    /// Buffers for copying scattered payload on calls to this process's own service.
     pub pool: BufPool,
-    /// Time to connect and introduce itself.
+    /// Timeout for connecting, including the handshake.
     pub connect_limit: Duration,
-    /// Pause after a first failed attempt; doubles with each further one.
+    /// Backoff after the first failed attempt. It doubles with each further failure.
     pub backoff_min: Duration,
-    /// Longest pause.
+    /// Maximum backoff.
     pub backoff_max: Duration,
-    /// Abandoned requests of one connection beyond which it is closed, to have their buffers back.
+    /// Maximum number of abandoned requests per connection. Beyond it, the connection is closed to
+    /// reclaim their buffers.
     pub overdue_max: usize,
-    /// Time after its deadline in which a request's answer may still come; then the connection is
-    /// closed, for the same reason.
+    /// How long after its deadline a request may still get a reply. The connection is then closed
+    /// to reclaim the buffers.
     pub overdue_limit: Duration,
-    /// A peer that takes none of what is sent for so long is gone.
+    /// The connection is closed if the peer accepts no data for this long.
     pub stall_limit: Duration,
     /// The interfaces to use. If it is empty, every rail that this machine supports is used.
     pub interfaces: Vec<Interface>,
 }
 
 impl ClientConfig {
-    /// Usual settings.
+    /// The default settings.
     pub const fn new(identity: Identity, pool: BufPool) -> Self {
         Self {
             identity,
@@ -78,16 +78,16 @@ impl ClientConfig {
     }
 }
 
-/// Figures of the calling side.
+/// Counters of the calling side.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClientStats {
-    /// Attempts to connect.
+    /// Connection attempts.
     pub attempts: u64,
-    /// Attempts that failed.
+    /// Failed connection attempts.
     pub failures: u64,
-    /// Batches of frames that the present connections sent.
+    /// Batches of frames sent by the current connections.
     pub batches: u64,
-    /// Calls that went to this process's own service without a network.
+    /// Calls to this process's own service, which bypass the network.
     pub local_calls: u64,
     /// Connections that were closed because their rail went silent while another one worked.
     pub failovers: u64,
@@ -107,20 +107,20 @@ struct Inner {
     outages: outages::Outages,
     local: RefCell<Option<(Address, Local)>>,
     closed: Flag,
-    /// Some server has accepted us: what authentication needs is there.
+    /// At least one server has accepted this client, so local authentication is known to work.
     is_accepted: Cell<bool>,
     complaints: Complaints,
     stats: Cell<ClientStats>,
 }
 
-/// Calls servers. Cheap to clone.
+/// The RPC client. Cheap to clone.
 #[derive(Clone)]
 pub struct Client {
     inner: Rc<Inner>,
 }
 
 impl Client {
-    /// A caller over `network`; its tasks run in `rt`'s domain.
+    /// Creates a client on `network`. Its tasks run in `rt`'s domain.
     pub fn new(rt: &Rt, network: Rc<dyn Network>, config: ClientConfig) -> Self {
         Self {
             inner: Rc::new(Inner {
@@ -142,25 +142,26 @@ impl Client {
         }
     }
 
-    /// The cluster's UUID has become known; connections made from now on insist on it.
+    /// Sets the cluster UUID once it is known. New connections require the server to match it.
     pub fn set_cluster(&self, cluster: Vec<u8>) {
         *self.inner.cluster.borrow_mut() = cluster;
     }
 
-    /// Calls to `address` go straight to `service`, which lives in this process. Never set in the
-    /// simulator, where a node's messages to itself are to be lost and late like all others.
+    /// Routes calls to `address` directly to `service` in this process. The simulator never sets
+    /// this, so that a node's messages to itself can be lost and delayed like any others.
     pub fn set_local(&self, address: Address, service: Rc<dyn Service>) {
         let local = Local::new(&self.inner.rt, service, &self.inner.config);
         *self.inner.local.borrow_mut() = Some((address, local));
     }
 
-    /// Ends all connections; calls fail from now on. Happens by itself when the last handle and
-    /// the last call are gone, unless the local service holds a handle: it is let go here.
+    /// Closes all connections and fails all later calls. This also happens when the last handle and
+    /// the last call are dropped, unless the local service holds a handle. This method releases
+    /// that service.
     pub fn close(&self) {
         self.inner.close();
     }
 
-    /// Figures.
+    /// Returns the counters.
     pub fn stats(&self) -> ClientStats {
         let routes = self.inner.routes.borrow();
         let slots = routes.values().flat_map(|routes| routes.slots());
@@ -168,7 +169,7 @@ impl Client {
         ClientStats { batches, ..self.inner.stats.get() }
     }
 
-    /// Payload bytes under way to `to` on `lane`, and the window granted there; `None` without a
+    /// Payload bytes in flight to `to` on `lane`, and the granted window. `None` if there is no
     /// connection.
     pub fn credit(&self, to: &Address, lane: Lane) -> Option<(u64, u64)> {
         let routes = self.inner.routes.borrow();
@@ -237,7 +238,7 @@ impl Inner {
         }
     }
 
-    /// True if verbs rails are to be used. Warns once if the user asked for them in vain.
+    /// Whether to use verbs rails. Warns once if the user requested them and they are unavailable.
     fn uses_verbs(&self, is_offered: bool) -> bool {
         let interfaces = &self.config.interfaces;
         let is_named = interfaces.iter().any(|one| one.protocol == RailProtocol::Verbs);
@@ -288,7 +289,7 @@ impl Inner {
         let conn = match self.established(&routes) {
             Some(conn) => conn,
             None => {
-                // In memory of its own: few calls need it.
+                // Boxed, because few calls need this large future.
                 let connected = Box::pin(self.clone().connected(routes));
                 let connected = self.rt.timeout(request.deadline, connected).await;
                 connected.map_err(|_| CallError::TimedOut)??
@@ -305,7 +306,8 @@ impl Inner {
     }
 }
 
-/// A request that no frame can carry: our own bug, told like a refusal.
+/// The error for a request that exceeds the frame size. This is a local bug, reported like a
+/// rejection by the server.
 pub(crate) fn too_long() -> CallError {
     let failure = Failure::new(Code::Invalid, "the request exceeds a frame");
     CallError::Refused(failure, Vitals::default())

@@ -8,7 +8,7 @@ use bb_runtime::Instant;
 use crate::rails::{LOG_TARGET, Route};
 
 /// One failed interface takes down the routes to all servers, in every process of a job. Outages
-/// that follow a warning within this time are logged as information.
+/// within this time after a warning are logged at INFO level.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]

@@ -26,12 +26,12 @@ pub(super) struct Slot {
 pub(super) struct SlotState {
     pub(super) conn: Option<Rc<Conn>>,
     pub(super) attempt: Option<Attempt>,
-    /// Failed attempts in a row.
+    /// Consecutive failed attempts.
     pub(super) failures: u32,
     pub(super) not_before: Instant,
     /// Earliest next attempt while another route carries the requests.
     pub(super) retry_at: Instant,
-    /// A task watches `conn` for silence.
+    /// A task monitors `conn` for silence.
     pub(super) is_watched: bool,
     /// The peer no longer has this route, or the client was closed.
     pub(super) is_retired: bool,
@@ -54,11 +54,12 @@ pub(super) struct Routes {
     /// The peer's main address.
     pub(super) peer: Address,
     pub(super) lane: Lane,
-    /// Best first; none is empty.
+    /// Tiers in order of preference. No tier is empty.
     pub(super) tiers: Vec<Vec<Rc<Slot>>>,
-    /// Since when calls have found no connection.
+    /// When calls first found no connection.
     pub(super) down_since: Cell<Option<Instant>>,
-    /// An attempt has ended. Shared with earlier sets of routes, whose attempts may still run.
+    /// Notified when an attempt ends. Shared with earlier sets of routes, whose attempts may still
+    /// be running.
     pub(super) changed: Notify,
     turn: Cell<usize>,
 }
@@ -97,8 +98,9 @@ impl Routes {
         self.tiers.len() > 1
     }
 
-    /// A connection of the best tier that has one, with that tier and its slot. Bulk requests take
-    /// the tier's connections in turn; the other lanes carry little and stay on one.
+    /// Picks a connection from the best tier that has one, and returns it with its tier and slot.
+    /// Bulk requests use the tier's connections round-robin. The other lanes carry little traffic
+    /// and stay on one.
     pub(super) fn pick(&self) -> Option<(usize, &Rc<Slot>, Rc<Conn>)> {
         self.tiers.iter().enumerate().find_map(|(tier, slots)| {
             let first = if self.lane == Lane::Bulk { self.turn.get() } else { 0 };

@@ -132,8 +132,8 @@ fn system_entries() -> io::Result<Vec<(String, Option<Subnet>)>> {
     }
     let mut entries = Vec::new();
     let mut next = first;
-    // SAFETY: the list is valid until it is freed. Each name ends with a zero, and each address is
-    // null or as long as its family says.
+    // SAFETY: the list is valid until it is freed. Each name is NUL-terminated, and each address is
+    // null or has the length that its family implies.
     unsafe {
         while let Some(entry) = next.as_ref() {
             let ip = |address| socket_address::from_raw(address).map(|address| address.ip());

@@ -38,7 +38,7 @@ impl std::fmt::Display for Route {
     }
 }
 
-/// What decides a process's routes.
+/// The inputs that determine a process's routes.
 pub(crate) struct Policy<'a> {
     pub(crate) role: Role,
     /// The interfaces that the user named; empty for automatic selection.

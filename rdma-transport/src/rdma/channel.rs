@@ -78,9 +78,9 @@ pub(super) struct Channel {
     rt: Rt,
     queue_pair: Rc<dyn QueuePair>,
     state: RefCell<State>,
-    /// Something that the receiver waits for has happened.
+    /// Wakes the receiver when its state changes.
     readable: Notify,
-    /// Something that the sender waits for has happened.
+    /// Wakes the sender when its state changes.
     writable: Notify,
 }
 
@@ -392,7 +392,7 @@ impl Events for Channel {
         state.completed = operation;
         while let Some((_, transfer)) = state.transfers.pop_front_if(|(at, _)| *at <= operation) {
             match transfer {
-                // If the request has gone, its buffer returns to the pool now.
+                // If the request was dropped, its buffer returns to the pool now.
                 Transfer::Read { into, done } => drop(done.send(into)),
                 Transfer::Write { bytes, .. } => state.write_bytes -= bytes,
             }

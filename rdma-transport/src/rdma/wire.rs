@@ -22,7 +22,7 @@ pub(super) const CREDITS_RETURNED_AT: u16 = CREDITS / 2;
 /// Receive buffers of a connection. A message that only returns credits needs no credit: each
 /// returns half of them, so at most two are in flight. No SEND ever finds the queue empty.
 pub(crate) const RECEIVE_BUFFERS: usize = (CREDITS + CREDITS / CREDITS_RETURNED_AT) as usize;
-/// Ranges of one payload: enough for 1 MiB in pieces of 1 KiB.
+/// Maximum ranges per payload: enough for 1 MiB in ranges of 1 KiB.
 pub(super) const PAYLOAD_RANGES_MAX: usize = 1024;
 
 /// Memory of the caller that the server may access.
@@ -102,7 +102,8 @@ pub(super) struct Record {
     pub(super) sink: Option<RemoteRange>,
 }
 
-/// Cuts the stream into records. It holds only bytes that arrived: a length reserves nothing.
+/// Splits the stream into records. It buffers only bytes that have arrived: a length field
+/// allocates nothing.
 #[derive(Default)]
 pub(super) struct RecordDecoder {
     bytes: Vec<u8>,
@@ -120,7 +121,7 @@ impl RecordDecoder {
         self.start = 0;
     }
 
-    /// The next record, once all of it is here.
+    /// Returns the next record once it is fully buffered.
     pub(super) fn next(&mut self, limits: Limits) -> Result<Option<Record>, LinkError> {
         let here = &self.bytes[self.start..];
         let Ok((record, rest)) = RecordHeader::ref_from_prefix(here) else { return Ok(None) };
@@ -162,8 +163,8 @@ impl RecordDecoder {
     }
 }
 
-/// Decodes `data` as an RDMA stream that arrives in pieces of `step` bytes: the fuzzer's target.
-/// Returns the number of records and whether decoding ended in an error.
+/// The fuzz target: decodes `data` as an RDMA stream that arrives `step` bytes at a time. Returns
+/// the number of records and whether decoding ended in an error.
 pub fn decode_rdma_stream(data: &[u8], step: usize, limits: Limits) -> (usize, bool) {
     let mut decoder = RecordDecoder::default();
     let mut records = 0;

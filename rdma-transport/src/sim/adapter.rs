@@ -19,10 +19,10 @@ use super::pipe::{Pipe, WireFrame};
 use crate::link::LinkError;
 use crate::rdma::{Access, Events, LocalRange, QueuePair, RemoteRange};
 
-/// The sender gives up after retransmitting for this long.
+/// The sender fails the connection after retransmitting for this long.
 const RETRY_LIMIT: Duration = Duration::from_secs(2);
 
-/// What a packet is. Its bytes travel beside it.
+/// The type of a packet. Its bytes are stored separately.
 #[derive(Clone, Copy)]
 pub(super) enum Packet {
     Send(u64),
@@ -52,13 +52,13 @@ struct State {
 
 pub(super) struct SimQueuePair {
     net: Rc<Net>,
-    /// Of the process that owns this end.
+    /// The runtime of the process that owns this end.
     rt: Rt,
     out: Rc<Pipe>,
     back: Rc<Pipe>,
     state: RefCell<State>,
     submitted: Notify,
-    /// A packet was swallowed, so no later one may arrive.
+    /// A packet was dropped, so no later one may arrive.
     is_cut: Cell<bool>,
     is_destroyed: Cell<bool>,
 }
@@ -84,7 +84,7 @@ impl SimQueuePair {
         state.unsent.push((packet(number), bytes));
     }
 
-    /// Decides the fate of one packet.
+    /// Sends one packet, applying the configured faults.
     fn transmit(&self, packet: Packet, mut bytes: Vec<u8>) {
         let (net, now) = (&self.net, self.net.rt.now());
         let config = net.config.borrow().clone();
@@ -92,7 +92,7 @@ impl SimQueuePair {
             net.count(|c| c.swallowed += 1);
             self.is_cut.set(true);
             if matches!(packet, Packet::Ack(_)) {
-                // The peer's adapter waits for the acknowledgement, and gives up as well.
+                // The peer's adapter waits for the acknowledgement and times out as well.
                 self.out.end_by(now + RETRY_LIMIT);
             }
             return self.back.end_by(now + RETRY_LIMIT);
@@ -109,7 +109,8 @@ impl SimQueuePair {
         let mut at = now + net.latency() + net.slowness(self.out.from, self.out.to);
         if matches!(packet, Packet::Write(..)) && net.chance(config.late_write_ppm) {
             net.count(|c| c.late_writes += 1);
-            // Spread over orders of magnitude: hedged reads give up within milliseconds.
+            // Spread the delay over orders of magnitude, because hedged reads time out within
+            // milliseconds.
             let longest = u64::try_from(config.late_max.as_nanos()).unwrap_or(u64::MAX);
             at = at + Duration::from_nanos(longest >> net.rt.random_below(12));
         }
@@ -138,7 +139,7 @@ impl SimQueuePair {
             Packet::Probe(number) => self.transmit(Packet::Ack(number), Vec::new()),
             Packet::Write(number, to) => {
                 let target = self.window(to, Access::Write);
-                // SAFETY: the window keeps its pool mapped, and the range lies within the window.
+                // SAFETY: the window keeps its pool mapped, and the range is within the window.
                 unsafe { std::ptr::copy(bytes.as_ptr(), target, bytes.len()) };
                 self.net.count(|c| c.one_sided_bytes += bytes.len() as u64);
                 self.transmit(Packet::Ack(number), Vec::new());
@@ -162,7 +163,7 @@ impl SimQueuePair {
         }
     }
 
-    /// Completes operations in order. A key stays valid until its revocation has its turn.
+    /// Completes operations in order. A key stays valid until its revocation completes.
     fn complete(&self, events: &dyn Events) {
         let mut state = self.state.borrow_mut();
         let before = state.completed;

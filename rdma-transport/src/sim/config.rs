@@ -1,48 +1,49 @@
-//! What goes wrong in a simulated network, and how often it did.
+//! Fault settings and fault counters of the simulated network.
 
 use std::time::Duration;
 
-/// Chances are in parts per million, each drawn per frame unless it says otherwise.
+/// Fault settings. Probabilities are in parts per million, per frame unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SimNetConfig {
-    /// Shortest time on the way.
+    /// Minimum one-way latency.
     pub latency_min: Duration,
-    /// Longest usual time on the way.
+    /// Maximum one-way latency without faults.
     pub latency_max: Duration,
-    /// A frame vanishes, while its connection goes on. TCP would not do that; whoever survives it
-    /// survives TCP.
+    /// A frame is lost while its connection stays up. This is harsher than TCP, so code that
+    /// tolerates it also works on TCP.
     pub loss_ppm: u32,
     /// A frame arrives twice.
     pub duplicate_ppm: u32,
-    /// A frame does not wait for those sent before it.
+    /// A frame may overtake earlier frames.
     pub reorder_ppm: u32,
-    /// A frame arrives late, by up to `late_max`, overtaken by others.
+    /// A frame is delayed by up to `late_max`, and others overtake it.
     pub late_ppm: u32,
-    /// An RDMA WRITE lands late, by up to `late_max`, and holds up its connection.
+    /// An RDMA WRITE is delayed by up to `late_max`, and stalls its connection.
     pub late_write_ppm: u32,
-    /// See `late_ppm`.
+    /// Maximum delay for `late_ppm` and `late_write_ppm`.
     pub late_max: Duration,
-    /// The connection breaks instead of carrying the frame.
+    /// The connection is reset instead of carrying the frame.
     pub reset_ppm: u32,
     /// A bit of header or body flips.
     pub corrupt_ppm: u32,
-    /// A bit of the payload flips. The transport does not check payload; who uses it must.
+    /// A bit of the payload flips. The transport does not verify payload; its consumer must.
     pub corrupt_payload_ppm: u32,
-    /// The receiver takes its time before it takes the frame: up to `slow_max`.
+    /// The receiver stalls for up to `slow_max` before it takes the frame.
     pub slow_ppm: u32,
-    /// See `slow_ppm`.
+    /// Maximum stall for `slow_ppm`.
     pub slow_max: Duration,
-    /// Per host that dies: its peers notice nothing (power loss) until the host is back and
-    /// answers, or `keepalive` has passed; otherwise they are told at once (process killed).
+    /// Per host failure: the connections stay half-open, as after a power loss. Peers notice only
+    /// when the restarted host resets them or `keepalive` expires. Otherwise peers notice
+    /// immediately, as after a killed process.
     pub half_open_ppm: u32,
-    /// After so long a dead peer is noticed even without traffic.
+    /// Time after which a dead peer is detected without traffic.
     pub keepalive: Duration,
-    /// So much can be under way in one direction of a connection before its sender waits, in bytes.
+    /// Bytes that may be in flight in one direction of a connection before the sender blocks.
     pub window_bytes: usize,
 }
 
 impl SimNetConfig {
-    /// Nothing goes wrong.
+    /// No faults.
     pub const fn calm() -> Self {
         Self {
             latency_min: Duration::from_micros(20),
@@ -64,7 +65,7 @@ impl SimNetConfig {
         }
     }
 
-    /// Everything goes wrong now and then.
+    /// Occasional faults of most kinds.
     pub const fn rough() -> Self {
         Self {
             latency_max: Duration::from_millis(2),
@@ -82,45 +83,45 @@ impl SimNetConfig {
     }
 }
 
-/// How often each thing really happened: a fault that never happens tests nothing.
+/// How often each event occurred. Tests use the counts to check that their faults took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct SimNetCounters {
-    /// Connections made.
+    /// Connections established.
     pub connections: u64,
-    /// Attempts that nobody answered or that were turned away.
+    /// Connection attempts that timed out or were refused.
     pub connects_failed: u64,
     /// Frames that were sent.
     pub sent: u64,
     /// Frames that were received.
     pub received: u64,
-    /// Frames that vanished by chance.
+    /// Frames lost at random.
     pub lost: u64,
-    /// Frames that a partition or a dead host swallowed.
+    /// Frames dropped by a partition or a dead host.
     pub swallowed: u64,
     /// Frames that arrived twice.
     pub duplicated: u64,
     /// Frames that overtook another.
     pub reordered: u64,
-    /// Frames that were late.
+    /// Frames that were delayed.
     pub late: u64,
-    /// RDMA WRITEs that were late.
+    /// RDMA WRITEs that were delayed.
     pub late_writes: u64,
     /// Bytes that RDMA READs and WRITEs moved.
     pub one_sided_bytes: u64,
-    /// Frames and packets that a failed rail swallowed.
+    /// Frames and packets dropped by a failed rail.
     pub on_failed_rail: u64,
-    /// Connections that broke.
+    /// Connections that were reset.
     pub resets: u64,
-    /// Frames damaged in header or body.
+    /// Frames with a corrupted header or body.
     pub corrupted: u64,
-    /// Frames damaged in their payload.
+    /// Frames with a corrupted payload.
     pub payloads_corrupted: u64,
-    /// Frames for which the receiver took its time.
+    /// Frames on which the receiver stalled.
     pub slow: u64,
     /// Frames to or from a slow host.
     pub slowed: u64,
-    /// Hosts that died so that peers were told.
+    /// Host failures that peers noticed immediately.
     pub died_loudly: u64,
-    /// Hosts that died so that peers noticed nothing.
+    /// Host failures that left connections half-open.
     pub died_silently: u64,
 }

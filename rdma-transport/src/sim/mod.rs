@@ -1,7 +1,7 @@
-//! A network in memory, on virtual time, with everything that goes wrong in a real one.
+//! An in-memory network on virtual time, with the faults of a real one.
 //!
-//! It lives outside of the processes that it connects: it survives when one is killed, and decides
-//! what its peers notice of that.
+//! The network exists outside the processes that it connects. It survives when one is killed, and
+//! decides what that process's peers observe.
 
 mod adapter;
 mod config;
@@ -29,14 +29,14 @@ use pipe::{Pipe, SimRecv, SimSend};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct HostId(u64);
 
-/// One life of a process at an address.
+/// One incarnation of a process at an address.
 struct Host {
     rt: Rt,
     address: Address,
     alive: bool,
 }
 
-/// Where connections to an address arrive.
+/// The accept queue of a listening address.
 struct Port {
     host: HostId,
     arrived: RefCell<VecDeque<Link>>,
@@ -51,11 +51,11 @@ pub(crate) struct Net {
     ports: RefCell<BTreeMap<Address, Rc<Port>>>,
     /// Both directions of each connection.
     pipes: RefCell<Vec<(Weak<Pipe>, Weak<Pipe>)>>,
-    /// Directions in which nothing passes.
+    /// Blocked directions, as (from, to).
     blocked: RefCell<BTreeSet<(Address, Address)>>,
-    /// Listening addresses whose connections carry nothing.
+    /// Listening addresses whose connections drop all traffic.
     failed_rails: RefCell<BTreeSet<Address>>,
-    /// Hosts whose frames, in both directions, take longer by up to so much.
+    /// Slow hosts, with the maximum extra latency of their frames in both directions.
     slow: RefCell<BTreeMap<Address, Duration>>,
 }
 
@@ -66,7 +66,8 @@ pub struct SimNet {
 }
 
 impl SimNet {
-    /// A network whose chance and time come from `rt`, which should be of the root domain.
+    /// Creates a network that takes time and randomness from `rt`, which should belong to the root
+    /// domain.
     pub fn new(rt: &Rt, config: SimNetConfig) -> Self {
         Self {
             net: Rc::new(Net {
@@ -83,9 +84,9 @@ impl SimNet {
         }
     }
 
-    /// The network as a process sees it that runs in `rt`'s domain and is known as `address`
-    /// (also a client needs one, for partitions). When the domain is killed, the process's
-    /// connections break; for its next life, ask again with the new domain.
+    /// Attaches a process that runs in `rt`'s domain under `address`. Clients need an address too,
+    /// so that they can be partitioned. Killing the domain breaks the process's connections. After
+    /// a restart, call this again with the new domain.
     pub fn host(&self, rt: &Rt, address: impl Into<Address>) -> Rc<dyn Network> {
         let id = {
             let mut hosts = self.net.hosts.borrow_mut();
@@ -101,27 +102,27 @@ impl SimNet {
         Rc::new(SimHost { net: self.net.clone(), host: id })
     }
 
-    /// Changes what goes wrong from now on.
+    /// Replaces the fault settings.
     pub fn set_config(&self, config: SimNetConfig) {
         *self.net.config.borrow_mut() = config;
     }
 
-    /// What goes wrong now.
+    /// The current fault settings.
     pub fn config(&self) -> SimNetConfig {
         self.net.config.borrow().clone()
     }
 
-    /// How often what happened.
+    /// Returns the counters.
     pub fn counters(&self) -> SimNetCounters {
         self.net.counters.get()
     }
 
-    /// Lets nothing pass from `from` to `to`.
+    /// Blocks all traffic from `from` to `to`.
     pub fn block(&self, from: &Address, to: &Address) {
         self.net.blocked.borrow_mut().insert((from.clone(), to.clone()));
     }
 
-    /// Lets nothing pass between `a` and `b`.
+    /// Blocks all traffic between `a` and `b`.
     pub fn partition(&self, a: &Address, b: &Address) {
         self.block(a, b);
         self.block(b, a);
@@ -134,7 +135,8 @@ impl SimNet {
         blocked.remove(&(b.clone(), a.clone()));
     }
 
-    /// Silently drops all traffic of the connections that `rail` accepts, or ends that.
+    /// Fails or restores a rail. A failed rail silently drops all traffic of the connections it
+    /// accepted.
     pub fn set_rail_failed(&self, rail: &Address, is_failed: bool) {
         let mut failed = self.net.failed_rails.borrow_mut();
         if is_failed {
@@ -150,7 +152,7 @@ impl SimNet {
         self.net.blocked.borrow_mut().clear();
     }
 
-    /// Each frame from and to `host` takes longer by up to so much; zero ends that.
+    /// Adds up to `longest` of latency to each frame from and to `host`. Zero removes the delay.
     pub fn slow_down(&self, host: &Address, longest: Duration) {
         let mut slow = self.net.slow.borrow_mut();
         if longest.is_zero() {
@@ -160,7 +162,7 @@ impl SimNet {
         }
     }
 
-    /// Breaks every connection between `a` and `b`.
+    /// Resets every connection between `a` and `b`.
     pub fn reset_between(&self, a: &Address, b: &Address) {
         for (one, other) in self.net.live_pipes() {
             let from = self.net.address(one.from);
@@ -180,7 +182,8 @@ impl Net {
     }
 
     fn chance(&self, ppm: u32) -> bool {
-        // No draw where there is nothing to decide, so that a calm network costs no chance.
+        // Skip the draw for a zero probability, so that a fault-free network consumes no random
+        // numbers.
         ppm > 0 && self.rt.random_below(1_000_000) < u64::from(ppm)
     }
 
@@ -191,7 +194,7 @@ impl Net {
         config.latency_min + Duration::from_nanos(self.rt.random_below(spread.saturating_add(1)))
     }
 
-    /// What a slow host at either end adds.
+    /// Extra latency from a slow host at either end.
     fn slowness(&self, from: HostId, to: HostId) -> Duration {
         let slow = self.slow.borrow();
         if slow.is_empty() {
@@ -229,9 +232,8 @@ impl Net {
         self.failed_rails.borrow().contains(rail)
     }
 
-    /// True if a frame sent now gets to its receiver. One to a process that is gone gets no
-    /// further; where the process has another life, or has closed the connection, the sender is
-    /// told.
+    /// Whether a frame sent now reaches its receiver. A frame to a dead process is dropped. The
+    /// sender sees a reset if the process has restarted or has closed the connection.
     fn reaches(&self, out: &Pipe, back: &Pipe) -> bool {
         if self.is_failed(&out.rail) {
             self.count(|c| c.on_failed_rail += 1);
@@ -259,7 +261,7 @@ impl Net {
         pipes.iter().filter_map(|(one, other)| one.upgrade().zip(other.upgrade())).collect()
     }
 
-    /// Both ends see the connection break.
+    /// Resets a connection at both ends.
     fn reset(&self, one: &Pipe, other: &Pipe) {
         self.count(|c| c.resets += 1);
         let now = self.rt.now();
@@ -268,7 +270,7 @@ impl Net {
         }
     }
 
-    /// One end was closed in an orderly way.
+    /// Handles an orderly close of one end.
     fn closed(&self, out: &Pipe, back: &Pipe) {
         let now = self.rt.now();
         if out.closed_at.get().is_some() || !self.is_alive(out.from) {
@@ -278,15 +280,16 @@ impl Net {
         back.end_by(now);
         back.drop_frames();
         if self.is_blocked(out.from, out.to) || self.is_failed(&out.rail) {
-            // Nobody hears of it, until they ask.
+            // The close is not delivered. The peer notices when it next sends, or at the keepalive
+            // timeout.
             out.end_by(now + self.config.borrow().keepalive);
         } else {
-            // What was sent before arrives first.
+            // Data sent before the close arrives first.
             out.end_by((now + self.latency()).max(out.last_arrival()));
         }
     }
 
-    /// A process is gone.
+    /// Handles the death of a process.
     fn died(&self, host: HostId) {
         let address = {
             let mut hosts = self.hosts.borrow_mut();
@@ -296,7 +299,7 @@ impl Net {
         };
         let ours = self.ports.borrow().get(&address).is_some_and(|port| port.host == host);
         let port = if ours { self.ports.borrow_mut().remove(&address) } else { None };
-        // Dropped outside of the borrow: it may hold connections that nobody has accepted.
+        // Drop outside the borrow: the port may hold connections that were never accepted.
         drop(port);
         let now = self.rt.now();
         let silent = self.chance(self.config.borrow().half_open_ppm);
@@ -308,8 +311,8 @@ impl Net {
                 _ => continue,
             };
             back.drop_frames();
-            // Tasks of the process may have been dropped before this was called, and have closed
-            // their connections as if they had meant to.
+            // The process's tasks may have been dropped just before this call. Their closes at this
+            // same instant do not count as orderly.
             let orderly = out.closed_at.get().is_some_and(|at| at < now);
             if orderly {
                 continue;
@@ -321,7 +324,7 @@ impl Net {
     }
 }
 
-/// Lives in a task of the process's domain, and tells when that is killed.
+/// A guard held by a task in the process's domain. Reports the death when the domain is killed.
 struct Life {
     net: Weak<Net>,
     host: HostId,
@@ -393,7 +396,7 @@ impl Net {
             || self.is_failed(to)
         {
             self.count(|c| c.connects_failed += 1);
-            // As long as the kernel tries; whoever called has less patience.
+            // Wait as long as the kernel would. The caller's own timeout is shorter.
             let patience = self.config.borrow().keepalive;
             self.rt.sleep(patience).await;
             return Err(LinkError::Io(std::io::ErrorKind::TimedOut.into()));

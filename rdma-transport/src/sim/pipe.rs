@@ -1,4 +1,4 @@
-//! One direction of a simulated connection: frames on their way, ordered by when they arrive.
+//! One direction of a simulated connection: the frames in flight, ordered by arrival time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,12 +16,12 @@ use crate::Address;
 use crate::codec::Decoder;
 use crate::link::{Frame, Limits, LinkError, LinkRecv, LinkSend, LocalFuture};
 
-/// A frame as it travels: real bytes, so that the codec is at work in every simulation.
+/// A frame in flight. It holds real encoded bytes, so that every simulation exercises the codec.
 #[derive(Clone)]
 pub(super) struct WireFrame {
     head: Vec<u8>,
     payload: Rc<Vec<u8>>,
-    /// On an RDMA connection: what `payload` is. The head is empty then.
+    /// On an RDMA connection, the type of packet in `payload`. `head` is then empty.
     packet: Option<Packet>,
 }
 
@@ -48,9 +48,9 @@ pub(super) struct Pipe {
     next: Cell<u64>,
     bytes: Cell<usize>,
     last_arrival: Cell<Instant>,
-    /// When the receiver sees the end.
+    /// When the receiver sees the end of the stream.
     end: Cell<Option<Instant>>,
-    /// When this side ended it in an orderly way.
+    /// When the sending side closed the connection.
     pub(super) closed_at: Cell<Option<Instant>>,
     changed: Notify,
 }
@@ -71,13 +71,14 @@ impl Pipe {
         })
     }
 
-    /// The receiver sees the end at `at`; frames that would arrive later never do.
+    /// Makes the receiver see the end of the stream at `at`. Frames that would arrive later are
+    /// lost.
     pub(super) fn end_at(&self, at: Instant) {
         self.end.set(Some(at));
         self.changed.notify_all();
     }
 
-    /// As above, unless it ends earlier anyhow.
+    /// Like `end_at`, unless the stream already ends earlier.
     pub(super) fn end_by(&self, at: Instant) {
         if self.end.get().is_none_or(|end| end > at) {
             self.end_at(at);
@@ -119,14 +120,14 @@ impl Pipe {
         Some(frame)
     }
 
-    /// The next frame, when it arrives.
+    /// Waits for the next frame to arrive.
     pub(super) async fn next(&self, net: &Net) -> Result<WireFrame, LinkError> {
         loop {
             let changed = self.changed.notified();
             let now = net.rt.now();
             let end = self.end.get();
             let arrival = self.next_arrival();
-            // What has arrived before the end is still received.
+            // Frames that arrived before the end are still delivered.
             if arrival.is_some_and(|at| at <= now && end.is_none_or(|end| at <= end))
                 && let Some(frame) = self.take_arrived(now)
             {
@@ -175,7 +176,7 @@ impl SimSend {
         let net = &self.net;
         loop {
             let changed = self.out.changed.notified();
-            // What this side knows of the connection is what reached it on the way back.
+            // This side learns of a close only through the reverse direction.
             if self.out.closed_at.get().is_some() || self.back.is_ended(net.rt.now()) {
                 return Err(LinkError::Closed);
             }
@@ -183,7 +184,7 @@ impl SimSend {
             if self.out.bytes.get() == 0 || self.out.bytes.get() + frame.wire_bytes() <= room {
                 break;
             }
-            // Room may come, or news of the end on the way back.
+            // Wait for window space, or for a close on the reverse direction.
             let news = self.back.changed.notified();
             let (changed, news) = (pin!(changed), pin!(news));
             let either = futures_util::future::select(changed, news);
@@ -204,7 +205,7 @@ impl SimSend {
         self.transmit(WireFrame { head, payload: Rc::new(payload), packet: None })
     }
 
-    /// Decides the fate of one frame.
+    /// Sends one frame, applying the configured faults.
     fn transmit(&self, mut frame: WireFrame) -> Result<(), LinkError> {
         let net = &self.net;
         let config = net.config.borrow().clone();
@@ -240,7 +241,7 @@ impl SimSend {
         if net.chance(config.late_ppm) {
             net.count(|c| c.late += 1);
             let late = u64::try_from(config.late_max.as_nanos()).unwrap_or(u64::MAX);
-            // Outside of the order: others need not wait for it.
+            // A delayed frame does not hold up later ones.
             let order = self.out.last_arrival.get();
             let delay = Duration::from_nanos(net.rt.random_below(late.max(1)));
             self.out.put(at + delay, frame);
@@ -269,7 +270,7 @@ pub(super) struct SimRecv {
     pub(super) net: Rc<Net>,
     pub(super) pipe: Rc<Pipe>,
     pub(super) decoder: Decoder,
-    /// Payload of the last head.
+    /// Payload of the last frame.
     pub(super) payload: Rc<Vec<u8>>,
 }
 
@@ -289,7 +290,8 @@ impl SimRecv {
         self.net.count(|c| c.received += 1);
         self.decoder.feed(&frame.head);
         let Some((header, body)) = self.decoder.head(limits)? else {
-            // On a real network more bytes would have to come; they would not match.
+            // On a real network the decoder would wait for more bytes, and the checksum would then
+            // fail.
             return Err(LinkError::Frame(bb_proto::FrameError::Checksum));
         };
         if HEADER_BYTES + body.len() != frame.head.len()
@@ -297,7 +299,7 @@ impl SimRecv {
         {
             return Err(LinkError::Frame(bb_proto::FrameError::Checksum));
         }
-        // It came whole, so it need not go through the decoder.
+        // The payload arrived in full, so it bypasses the decoder.
         self.decoder.payload_came(frame.payload.len());
         self.payload = frame.payload;
         Ok((header, body))

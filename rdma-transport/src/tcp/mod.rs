@@ -1,4 +1,4 @@
-//! TCP, by way of the reactor's `io_uring`.
+//! The TCP provider, on the reactor's `io_uring`.
 
 mod sharing;
 mod socket;
@@ -17,13 +17,13 @@ use crate::handover::Counted;
 use crate::link::{Lane, Link, LinkError, Listener, LocalFuture, Network};
 use crate::rails::Route;
 
-/// TCP over a ring. Addresses are `host:port`; IPv6 addresses stand in brackets.
+/// TCP over a ring. Addresses are `host:port`, with IPv6 addresses in brackets.
 pub struct Tcp {
     uring: Uring,
 }
 
 impl Tcp {
-    /// Sockets that live on `uring`.
+    /// Creates a provider whose sockets use `uring`.
     pub fn network(uring: &Uring) -> Rc<dyn Network> {
         Rc::new(Self { uring: uring.clone() })
     }
@@ -62,10 +62,10 @@ impl Network for Tcp {
     }
 }
 
-/// A listening socket, and where.
+/// Returns a listening socket and its bound address.
 async fn bind(uring: &Uring, at: &Address) -> std::io::Result<(RingFd, SocketAddr)> {
     let addresses = socket::resolve(&at.0).await?;
-    // Sets SO_REUSEADDR: a restarted server must not wait for old connections to fade.
+    // This sets SO_REUSEADDR, so that a restarted server need not wait for TIME_WAIT to expire.
     let listener = TcpListener::bind(&addresses[..])?;
     let address = listener.local_addr()?;
     Ok((uring.adopt(listener.into()), address))
@@ -81,12 +81,12 @@ async fn connect_one(
     link(uring, &fd)
 }
 
-/// Makes a connected socket ours.
+/// Wraps a connected socket in a [`Link`].
 fn link(uring: &Uring, fd: &RingFd) -> std::io::Result<Link> {
     counted_link(uring, fd, None)
 }
 
-/// The same, for one that somebody counts.
+/// Like `link`, for a connection that counts toward a reactor's load.
 fn counted_link(uring: &Uring, fd: &RingFd, counted: Option<Counted>) -> std::io::Result<Link> {
     let peer = socket::prepare(fd)?;
     let remote: IpAddr = peer.ip().to_canonical();
@@ -108,7 +108,7 @@ impl Listener for Accepting {
         Box::pin(async move {
             loop {
                 let fd = self.uring.accept(&self.fd).await?;
-                // A peer that has gone already is not the listener's trouble.
+                // A peer that has already disconnected is not a listener error.
                 match link(&self.uring, &fd) {
                     Ok(link) => return Ok(link),
                     Err(error) => tracing::debug!(%error, "a connection ended as it began"),

@@ -1,11 +1,13 @@
-//! One address for the connections of several reactors.
+//! Spreads the connections of one listening address over several reactors.
 //!
-//! The first reactor accepts. It looks at the class of a connection's first frame without taking it:
-//! control and metadata (leases, heartbeats, Raft, replication) stay with it, off the paths that
-//! clients keep busy; every other connection goes to the reactor that has the fewest. (SO_REUSEPORT
-//! would spread connections by a hash of their addresses: four of them may well land in one place,
-//! and stay there for days.) Handshake and authentication are the business of the reactor that gets
-//! the connection; the look decides nothing but the place.
+//! The first reactor accepts, and peeks at the service class of each connection's first frame. It
+//! keeps control and metadata connections (leases, heartbeats, Raft, replication), away from the
+//! reactors that clients keep busy. Every other connection goes to the reactor with the fewest
+//! connections. SO_REUSEPORT would distribute by a hash of the addresses instead, which can put
+//! four connections on one reactor for days.
+//!
+//! The peek decides only placement. The reactor that receives the connection runs the handshake and
+//! authentication.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -26,23 +28,25 @@ use crate::handover::{Handed, Taker, Takers};
 use crate::latch::Flag;
 use crate::link::{Lane, Link, LinkError, Listener, LocalFuture};
 
-/// Whoever has not said anything for so long is handed over as he is. His time for the handshake
-/// begins there.
+/// A connection that sends nothing for this long is handed over unclassified. Its handshake timeout
+/// starts after the hand-over.
 const FIRST_WORD_LIMIT: Duration = Duration::from_secs(1);
-/// So many may be waited for at a time; further ones are handed over unheard.
+/// Maximum number of connections waiting for their first frame. Further ones are handed over
+/// unclassified.
 const UNHEARD_MAX: usize = 64;
-/// Out of descriptors, mostly: trying at once would only burn the core.
+/// Delay after a failed accept. The usual cause is running out of file descriptors, so an immediate
+/// retry would spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A connected socket on its way to another reactor.
+/// A connected socket being handed to another reactor.
 pub struct Socket(OwnedFd);
 
 impl Tcp {
-    /// Listens for this reactor and for others. What a dropped listener had not handed over yet is
-    /// closed.
+    /// Listens on behalf of this reactor and others. Dropping the listener closes the connections
+    /// that it has not handed over yet.
     ///
     /// # Errors
-    /// The system's.
+    /// The address cannot be resolved or bound.
     pub async fn listen_and_share(
         rt: &Rt,
         uring: &Uring,
@@ -64,8 +68,7 @@ impl Tcp {
         Ok(Box::new(Keeping { sharing, address }))
     }
 
-    /// The listener of a reactor to which connections are handed over, that were accepted at
-    /// `address`.
+    /// Creates the listener of a reactor that receives connections accepted at `address`.
     pub fn listen_to(uring: &Uring, handed: Handed, address: Address) -> Box<dyn Listener> {
         Box::new(Taking { uring: uring.clone(), handed, address })
     }
@@ -75,9 +78,9 @@ struct Sharing {
     rt: Rt,
     uring: Uring,
     takers: Takers<Socket>,
-    /// Connections that have not said anything yet.
+    /// Connections that are waiting for their first frame.
     unheard: Cell<usize>,
-    /// What stays here.
+    /// Connections that stay on this reactor, and accept errors.
     kept: RefCell<VecDeque<io::Result<RingFd>>>,
     changed: Notify,
     closed: Flag,
@@ -109,7 +112,7 @@ impl Sharing {
         }
     }
 
-    /// The lane of a connection, if its first words say one.
+    /// Peeks at the first frame's header and returns its lane, if it is valid.
     async fn lane(&self, fd: &RingFd) -> Option<Lane> {
         let ready = self.uring.poll_fd(fd, libc::POLLIN);
         self.rt.timeout(FIRST_WORD_LIMIT, ready).await.ok()?.ok()?;
@@ -119,7 +122,7 @@ impl Sharing {
             let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
             libc::recv(fd.as_raw_fd(), head.as_mut_ptr().cast(), head.len(), flags)
         };
-        // A frame's head that comes in pieces is no client of ours.
+        // Burstbay clients never split the first header.
         let whole = usize::try_from(read) == Ok(head.len());
         let header = whole.then(|| Header::decode(&head).ok()).flatten()?;
         Some(Lane::of(header.class))
@@ -127,7 +130,7 @@ impl Sharing {
 
     fn keep(&self, accepted: io::Result<RingFd>) {
         let mut kept = self.kept.borrow_mut();
-        // Each error is followed by a pause, in which connections would wait.
+        // Queue at most one error: the server sleeps after each, which would delay connections.
         if accepted.is_err() && kept.iter().any(Result::is_err) {
             return;
         }
@@ -136,7 +139,7 @@ impl Sharing {
         self.changed.notify_all();
     }
 
-    /// To the reactor with the fewest connections; here where none takes it.
+    /// Hands a connection to the reactor with the fewest, or keeps it if none accepts it.
     fn give(&self, fd: RingFd) {
         match fd.as_fd().try_clone_to_owned().map(|socket| self.takers.give(Socket(socket))) {
             Ok(Ok(())) => {}
@@ -146,7 +149,7 @@ impl Sharing {
     }
 }
 
-/// Counts a connection that has not said anything.
+/// Counts a connection that is waiting for its first frame.
 struct Unheard(Rc<Sharing>);
 
 impl Unheard {
@@ -162,7 +165,7 @@ impl Drop for Unheard {
     }
 }
 
-/// What the accepting reactor keeps for itself.
+/// The listener of the accepting reactor.
 struct Keeping {
     sharing: Rc<Sharing>,
     address: SocketAddr,
@@ -196,7 +199,7 @@ impl Listener for Keeping {
     }
 }
 
-/// What another reactor is given.
+/// The listener of a reactor that receives handed-over connections.
 struct Taking {
     uring: Uring,
     handed: Handed,

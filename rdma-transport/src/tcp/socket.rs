@@ -1,4 +1,4 @@
-//! Making sockets and setting their options; resolving names.
+//! Socket creation, socket options and name resolution.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
@@ -9,7 +9,7 @@ use futures_channel::oneshot;
 
 use crate::socket_address::RawAddress;
 
-/// A dead peer is noticed after 30 + 3 * 10 seconds without traffic.
+/// A dead peer is detected after 30 + 3 * 10 seconds without traffic.
 const KEEPALIVE: [(libc::c_int, libc::c_int); 3] =
     [(libc::TCP_KEEPIDLE, 30), (libc::TCP_KEEPINTVL, 10), (libc::TCP_KEEPCNT, 3)];
 
@@ -21,7 +21,7 @@ pub(super) fn create(address: SocketAddr, source: Option<IpAddr>) -> io::Result<
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel made this descriptor for us.
+    // SAFETY: the descriptor is new and has no other owner.
     let socket = unsafe { OwnedFd::from_raw_fd(fd) };
     if let Some(source) = source {
         // The port is chosen at connect, so that it can be reused towards other servers.
@@ -35,11 +35,11 @@ pub(super) fn create(address: SocketAddr, source: Option<IpAddr>) -> io::Result<
     Ok(socket)
 }
 
-/// Sets the options of a connected socket, and says who is at the other end. SO_RCVBUF and
-/// SO_SNDBUF stay alone: setting them ends the kernel's own tuning, which does better.
+/// Sets the options of a connected socket and returns the peer's address. SO_RCVBUF and SO_SNDBUF
+/// are left unset, because setting them disables the kernel's autotuning, which performs better.
 pub(super) fn prepare(fd: &RingFd) -> io::Result<SocketAddr> {
     let stream = TcpStream::from(fd.as_fd().try_clone_to_owned()?);
-    // On accepted sockets too: without it a third of the speed was left.
+    // Accepted sockets need this too: without it, throughput fell to a third.
     stream.set_nodelay(true)?;
     let (near, far) = (stream.local_addr()?, stream.peer_addr()?);
     set(&stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, &1_i32.to_ne_bytes())?;
@@ -47,8 +47,8 @@ pub(super) fn prepare(fd: &RingFd) -> io::Result<SocketAddr> {
         set(&stream, libc::IPPROTO_TCP, name, &value.to_ne_bytes())?;
     }
     if near.ip() == far.ip() || far.ip().to_canonical().is_loopback() {
-        // Within a machine no other algorithm has anything to measure; BBR, the default of some
-        // systems, paces itself down there. A kernel without cubic keeps its default.
+        // Within one machine, congestion control has nothing to measure, and BBR (the default on
+        // some systems) throttles itself. A kernel without cubic keeps its default.
         let _ = set(&stream, libc::IPPROTO_TCP, libc::TCP_CONGESTION, b"cubic");
     }
     Ok(far)
@@ -67,8 +67,8 @@ fn set(
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// The addresses of `host:port`. A name is looked up on a thread of its own: the resolver blocks,
-/// for seconds where a name server is gone.
+/// Resolves `host:port`. A host name is looked up on its own thread, because the resolver can block
+/// for seconds if a name server is down.
 pub(crate) async fn resolve(text: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
@@ -77,11 +77,11 @@ pub(crate) async fn resolve(text: &str) -> io::Result<Vec<SocketAddr>> {
     let name = text.to_owned();
     let look_up = move || {
         let found = name.to_socket_addrs().map(Iterator::collect::<Vec<_>>);
-        // An error means that nobody waits any more.
+        // The send fails only if the caller has stopped waiting.
         let _ = reply.send(found);
     };
     let builder = std::thread::Builder::new().name("bb-resolve".into());
-    // The process may be a program of somebody else's, with signals of its own.
+    // This may be an application's process, whose signals must not reach this thread.
     bb_runtime::without_signals(|| builder.spawn(look_up))?;
     let found = answer.await.map_err(|_| io::Error::other("the resolver ended"))??;
     if found.is_empty() {

@@ -10,26 +10,26 @@ use crate::codec::Decoder;
 use crate::handover::Counted;
 use crate::link::{Frame, Limits, LinkError, LinkRecv, LinkSend, LocalFuture};
 
-/// Read at a time while heads are looked for, at first: dozens of small frames fit.
+/// Initial read size for frame heads. It holds dozens of small frames.
 const READ_BYTES: usize = 8 << 10;
-/// The same where more was there each time: frames that bring a page each, which otherwise would take
-/// another read for the rest of every second one.
+/// Maximum read size, reached when reads keep filling the buffer. Without this growth, every second
+/// frame with a one-page payload would need an extra read.
 const READ_BYTES_MAX: usize = 32 << 10;
-/// The same behind a longer payload than [`READ_BYTES`]: of one that follows at once, no more than this
-/// is copied on its way.
+/// Read size after a payload longer than [`READ_BYTES`]. It bounds how much of the next payload is
+/// copied instead of received in place.
 const READ_BYTES_MIN: usize = 4 << 10;
-/// A longer body is a piece of its own: the kernel takes another piece sooner than it is copied.
+/// A longer body gets its own iovec, which is cheaper than copying it.
 const COPIED_BYTES_MAX: usize = 1 << 10;
 
 pub(super) struct TcpRecv {
     uring: Uring,
     fd: RingFd,
     decoder: Decoder,
-    /// The last read left nothing behind in the socket.
+    /// The last read emptied the socket.
     is_drained: bool,
-    /// So much is read at a time.
+    /// The current read size.
     read_bytes: usize,
-    /// The connection's reactor has one more for as long as this lives.
+    /// Counts this connection toward its reactor's load.
     _counted: Option<Counted>,
 }
 
@@ -45,9 +45,9 @@ impl TcpRecv {
         }
     }
 
-    /// Feeds the decoder with what comes next.
+    /// Reads from the socket into the decoder.
     async fn read(&mut self) -> Result<(), LinkError> {
-        // The rest of a long body comes in one go, if it is no more than what is here.
+        // Read the rest of a long body at once, up to the amount already buffered.
         let (memory, room) = self.decoder.lend(self.decoder.missing().max(self.read_bytes));
         let wanted = room.len();
         let when = if self.is_drained { Receive::WhenReady } else { Receive::AtOnce };
@@ -73,7 +73,8 @@ impl TcpRecv {
         }
     }
 
-    /// What came along with the head is copied; the rest goes from the socket into the slab.
+    /// Copies the payload bytes that arrived with the head, and receives the rest directly into the
+    /// slab.
     async fn fill(&mut self, mut buf: BufMut) -> Result<BufMut, LinkError> {
         let len = buf.len();
         if len > READ_BYTES {
@@ -144,13 +145,13 @@ impl LinkSend for TcpSend {
     }
 
     fn close(&self) {
-        // It fails where the peer was faster.
+        // This fails if the peer closed first.
         let _ = self.fd.shutdown(Shutdown::Both);
     }
 }
 
-/// Heads and short bodies that follow each other become one piece; long bodies and payloads are sent
-/// from where they lie.
+/// Builds the gather list. Consecutive headers and short bodies are copied into one buffer. Long
+/// bodies and payloads are sent in place.
 fn gather(frames: Vec<Frame>) -> Vec<Part> {
     let mut parts = Vec::with_capacity(2 * frames.len());
     let mut short = Vec::new();

@@ -39,8 +39,8 @@ pub(super) struct Adapter {
 }
 
 impl Adapter {
-    /// Opens a context of our own. The context that librdmacm keeps for a device is inherited
-    /// across fork, and the child cannot use it.
+    /// Opens a private context. The context that librdmacm keeps for a device is inherited across
+    /// fork, and the child cannot use it.
     ///
     /// # Safety
     /// `device` is valid.
@@ -178,7 +178,7 @@ impl Adapter {
         })
     }
 
-    /// How a work request names `range`.
+    /// The scatter-gather entry for `range`.
     pub(super) fn sge(&self, range: &LocalRange) -> io::Result<sys::Sge> {
         let mr = self.register(&range.pool)?;
         // SAFETY: a registration lives as long as the adapter.
@@ -214,7 +214,7 @@ impl CompletionQueue {
     /// Fills the start of `entries`, and returns that part.
     pub(super) fn poll<'a>(&self, entries: &'a mut [sys::Wc]) -> io::Result<&'a [sys::Wc]> {
         let room = i32::try_from(entries.len()).unwrap_or(i32::MAX);
-        // SAFETY: the queue is valid, and `entries` has room for that many.
+        // SAFETY: the queue is valid, and `entries` holds at least `capacity` entries.
         let count =
             unsafe { (self.adapter.ops().poll_cq)(self.as_ptr(), room, entries.as_mut_ptr()) };
         let count = usize::try_from(count).map_err(|_| io::Error::other("ibv_poll_cq failed"))?;

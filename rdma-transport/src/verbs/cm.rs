@@ -27,7 +27,7 @@ const RETRIES: u8 = 7;
 /// The lane follows, so that the server can choose a reactor before it creates the queue pair.
 const GREETING: [u8; 4] = *b"BBR1";
 
-/// Identifiers that are on their way to another reactor keep this alive too.
+/// An event channel. Identifiers that are being handed to another reactor also keep it alive.
 struct RawChannel {
     library: &'static Library,
     pointer: *mut sys::EventChannel,
@@ -72,7 +72,7 @@ pub(super) struct Event {
 pub struct ConnectRequest {
     id: Owned<sys::CmId>,
     channel: Arc<RawChannel>,
-    /// `None` if the peer does not speak this version of the RDMA protocol.
+    /// `None` if the peer does not use this version of the RDMA protocol.
     pub(super) lane: Option<Lane>,
     pub(super) read_depth: u8,
 }
@@ -282,7 +282,7 @@ impl CmId {
         call!(self, rdma_accept, &raw mut parameters)
     }
 
-    /// Tells the peer that the connection has ended. Fails if it never began.
+    /// Notifies the peer that the connection has ended. Fails if it was never established.
     pub(super) fn disconnect(&self) -> io::Result<()> {
         call!(self, rdma_disconnect)
     }

@@ -1,5 +1,5 @@
-//! Checks what the RDMA protocol needs from an adapter and cannot check itself, because an honest
-//! server never uses a key twice. Tests call it; it panics on a violation.
+//! Checks adapter behaviour that the RDMA protocol relies on but never exercises, because a correct
+//! server never reuses a key. Tests call it; it panics on a violation.
 
 use std::cell::Cell;
 use std::net::SocketAddr;

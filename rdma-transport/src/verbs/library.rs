@@ -190,7 +190,7 @@ impl<T> Drop for Owned<T> {
 }
 
 /// # Safety
-/// `text` ends with a zero.
+/// `text` is NUL-terminated.
 pub(super) unsafe fn string(text: *const c_char) -> String {
     // SAFETY: the caller's guarantee.
     unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()

@@ -11,11 +11,11 @@ use crate::Address;
 use crate::handover::{Counted, Handed, Taker, Takers};
 use crate::link::{Lane, Link, LinkError, Listener, LocalFuture};
 
-/// Pause between attempts to listen on a rail that is down.
+/// Interval between attempts to listen on a rail that is down.
 const LISTEN_RETRY: Duration = Duration::from_secs(1);
 
 impl Verbs {
-    /// Listens at an address of this machine. Bulk connections go to `takers`, if there are any.
+    /// Listens at an address of this machine. Bulk connections go to `targets`, if there are any.
     /// If the address has no working adapter, now or later, the listener keeps trying: a server
     /// must start, and keep running, with one rail down.
     ///

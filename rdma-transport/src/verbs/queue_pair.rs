@@ -1,4 +1,4 @@
-//! A reliable connected queue pair: its setup, its completions, and its end.
+//! A reliable connected queue pair: setup, completions and teardown.
 
 use std::cell::RefCell;
 use std::ffi::c_uint;
@@ -192,7 +192,7 @@ impl Endpoint {
     }
 }
 
-/// What one poll found.
+/// The results of one poll.
 #[derive(Default)]
 struct Progress {
     messages: Vec<Vec<u8>>,
@@ -224,7 +224,7 @@ impl VerbsQueuePair {
         polled.map(|()| progress.completed.is_some() || !progress.messages.is_empty())
     }
 
-    /// Polls once per turn of the reactor while completions keep coming, and sleeps on the
+    /// Polls once per reactor iteration while completions keep arriving, and sleeps on the
     /// completion channel otherwise.
     async fn run(&self, events: &Weak<dyn Events>) -> Result<std::convert::Infallible, LinkError> {
         loop {

@@ -14,13 +14,13 @@ use crate::rdma::{Access, LocalRange, RemoteRange};
 
 type Window = Owned<sys::Mw>;
 
-/// What makes a remote key valid.
+/// The object that backs a remote key.
 enum Key {
     Window(Window),
     Registration(Owned<sys::Mr>),
 }
 
-/// A work request, and what it uses until it completes.
+/// A work request and the resources that it holds until it completes.
 #[derive(Default)]
 struct Operation {
     request: sys::SendWr,
@@ -44,7 +44,7 @@ pub(super) struct SendQueue {
     posted: usize,
     completed: u64,
     keys: BTreeMap<u32, Key>,
-    /// Used in turn, because a window's key has only eight bits that change.
+    /// Reused in FIFO order, because only eight bits of a window's key change.
     free_windows: VecDeque<Window>,
     adapter: Rc<Adapter>,
 }
@@ -189,7 +189,7 @@ impl SendQueue {
         Ok(last)
     }
 
-    /// Releases what the operations up to `operation` used.
+    /// Releases the resources of the operations up to `operation`.
     pub(super) fn complete(&mut self, operation: u64) {
         while self.completed < operation && self.posted > 0 {
             let done = self.operations.pop_front().expect("a posted operation");

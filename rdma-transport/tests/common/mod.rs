@@ -1,4 +1,4 @@
-//! A service whose answers can be checked, and the processes around it.
+//! Test helpers: an echo service with verifiable replies, and its setup.
 #![allow(dead_code, clippy::allow_attributes, reason = "each test uses a part of it")]
 
 use std::cell::{Cell, RefCell};
@@ -15,7 +15,7 @@ use bb_transport::{
     HandleFuture, Identity, Incoming, Outgoing, Peer, Response, Role, Server, Service, Vitals,
 };
 
-/// What a test asks for.
+/// The parameters of one echo request.
 #[derive(Clone, Copy, Debug)]
 pub struct Ask {
     pub id: u64,
@@ -66,7 +66,7 @@ impl Ask {
     }
 }
 
-/// Writes a pattern that belongs to `id`.
+/// Writes the test pattern for `id`.
 pub fn fill(bytes: &mut [u8], id: u64) {
     for (at, word) in bytes.chunks_mut(8).enumerate() {
         word.copy_from_slice(&pattern(id, at)[..word.len()]);
@@ -82,7 +82,7 @@ fn pattern(id: u64, at: usize) -> [u8; 8] {
     (id ^ at as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()
 }
 
-/// Echoes; checks every request that reaches it.
+/// An echo service that verifies every request.
 pub struct Echo {
     pub rt: Rt,
     pub pool: BufPool,
@@ -118,7 +118,7 @@ impl Service for Echo {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
         Box::pin(async move {
             if request.body.is_empty() {
-                // The client checks a silent rail.
+                // A ping, with which the client probes a silent rail.
                 return Ok(Response::default());
             }
             let ask = Ask::parse(&request.body);
@@ -158,7 +158,7 @@ impl Service for Echo {
     }
 }
 
-/// The service as another reactor has it: two tasks of one executor stand for the two reactors.
+/// Puts a service behind a relay. Two tasks of one executor stand in for the two reactors.
 pub fn relayed(rt: &Rt, service: Rc<dyn Service>) -> (Rc<Relay>, Host) {
     let (relay, host) = relay::pair();
     (Relay::start(rt, relay), Host::start(rt, service, host))

@@ -1,4 +1,4 @@
-//! Which rail carries a call, while rails fail, heal and change.
+//! Which rail carries a call as rails fail, heal and change.
 
 use bb_proto::RailProtocol::{Tcp, Verbs};
 use bb_proto::ServiceClass::{self, Client as BULK, Control as CONTROL, Replication as METADATA};
@@ -10,7 +10,7 @@ use crate::fixture::{Fixture, MAIN, ms, run, verbs};
 
 const LANES: [ServiceClass; 3] = [CONTROL, METADATA, BULK];
 
-/// Keeps calling for longer than the longest pause between attempts on a standby route.
+/// Keeps calling for longer than the maximum backoff on a standby route.
 async fn settle(f: &Fixture, class: ServiceClass) {
     for _ in 0..15 {
         f.time_to_success(class, ms(1000)).await;

@@ -169,7 +169,7 @@ pub fn run_with(
 }
 
 impl Fixture {
-    /// Sends `ask` in `class` and checks the reply.
+    /// Sends `spec` in `class` and checks the reply.
     pub async fn call(
         &self,
         ask: Ask,
