@@ -1,5 +1,5 @@
-//! Reports what idle reactors cost: `idle_cpu [REACTORS] [TIMER_MS]`. Each waits for two seconds,
-//! with a periodic timer if one is given.
+//! Reports the CPU time of idle reactors: `idle_cpu [REACTORS] [TIMER_MS]`. Each reactor waits for
+//! two seconds, with a periodic timer if one is given.
 
 use std::time::Duration;
 

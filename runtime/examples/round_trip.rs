@@ -1,4 +1,5 @@
-//! What a message between two reactors over loopback TCP costs: `round_trip [BYTES]`.
+//! Measures the round-trip time between two reactors, over loopback TCP and over a mailbox:
+//! `round_trip [BYTES]`.
 
 use std::net::TcpListener;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -36,7 +37,7 @@ async fn answer(uring: Uring, listener: TcpListener, len: usize) {
 async fn ask(rt: Rt, uring: Uring, to: std::net::SocketAddr, len: usize) {
     // SAFETY: takes no pointers.
     let raw = unsafe { libc::socket(libc::AF_INET, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
-    // SAFETY: just made, checked by `connect`.
+    // SAFETY: the descriptor is new and has no other owner. `connect` reports an invalid one.
     let fd = uring.adopt(unsafe { OwnedFd::from_raw_fd(raw) });
     uring.connect(&fd, to).await.expect("connects");
     let (start, mut times, mut bytes) = (rt.now(), Vec::new(), vec![0; len]);

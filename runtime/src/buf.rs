@@ -1,8 +1,9 @@
-//! Aligned buffers from one mapped region, so that devices, rings and network cards can be told
-//! about them once.
+//! A pool of aligned buffers in one mapped region, which can be registered once with devices, rings
+//! and network adapters.
 //!
-//! The region is cut into pages of 1 MiB; a page serves one slab class (4 KiB, 8 KiB, ... 1 MiB) at
-//! a time and goes back when all its slabs are free. So no class has to be sized beforehand.
+//! The region is divided into pages of 1 MiB. A page serves one slab class (4 KiB, 8 KiB, ... 1
+//! MiB) at a time, and returns to the free list when all its slabs are free. No class needs to be
+//! sized in advance.
 
 use std::fmt;
 use std::future::Future;
@@ -31,7 +32,7 @@ struct Shared {
 }
 
 struct State {
-    /// Class of each page, or `None` while the page is free.
+    /// The state of each page.
     pages: Vec<Page>,
     free_pages: Vec<u32>,
     /// Pages of each class with at least one free slab.
@@ -39,7 +40,7 @@ struct State {
     used_bytes: u64,
     used_bytes_max: u64,
     waiting: Vec<Waker>,
-    /// Futures of [`BufPool::alloc`] that have found nothing yet.
+    /// Number of [`BufPool::alloc`] futures that are waiting.
     waiting_count: usize,
 }
 
@@ -50,16 +51,16 @@ struct Page {
     free: [u64; 4],
 }
 
-/// What a pool holds.
+/// Usage of a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoolStats {
     /// Size of the region, in bytes.
     pub total_bytes: u64,
-    /// Bytes in slabs that are handed out.
+    /// Bytes in allocated slabs.
     pub used_bytes: u64,
     /// Largest value of `used_bytes` so far.
     pub used_bytes_max: u64,
-    /// What the region lies in.
+    /// The kind of pages that back the region.
     pub pages: Pages,
 }
 
@@ -73,24 +74,24 @@ const fn class_bytes(class: usize) -> usize {
 }
 
 impl BufPool {
-    /// A pool of `bytes` (rounded up to 2 MiB), in huge pages where the machine has reserved some and
-    /// `try_huge` asks for them.
+    /// Creates a pool of `bytes`, rounded up to 2 MiB. With `try_huge`, it uses reserved huge pages
+    /// if the machine has them.
     ///
     /// # Errors
-    /// The system's, when memory cannot be mapped.
+    /// The memory cannot be mapped.
     pub fn new(bytes: usize, try_huge: bool) -> std::io::Result<Self> {
         let huge = if try_huge { Region::reserved_huge(bytes).ok() } else { None };
         Self::of(huge.map_or_else(|| Region::plain(bytes), Ok)?)
     }
 
-    /// A pool of `bytes` (rounded up to 2 MiB) for direct I/O: in reserved huge pages, or else in
-    /// transparent ones. A buffer is then one piece of physical memory, and one segment of a
-    /// device's request instead of up to 256.
+    /// Creates a pool of `bytes`, rounded up to 2 MiB, for direct I/O. It uses reserved huge pages,
+    /// or else transparent ones. A buffer is then physically contiguous, and takes one segment of a
+    /// device request instead of up to 256.
     ///
-    /// For processes that live long: the kernel may have to compact memory for each huge page.
+    /// Meant for long-lived processes: the kernel may have to compact memory for each huge page.
     ///
     /// # Errors
-    /// The system's, when memory cannot be mapped.
+    /// The memory cannot be mapped.
     pub fn for_devices(bytes: usize) -> std::io::Result<Self> {
         Self::of(Region::reserved_huge(bytes).or_else(|_| Region::transparent_huge(bytes))?)
     }
@@ -124,7 +125,7 @@ impl BufPool {
         Some(BufMut { raw, len })
     }
 
-    /// Waits until a buffer of `len` bytes can be had.
+    /// Allocates a buffer of `len` bytes, waiting until one is free.
     pub fn alloc(&self, len: usize) -> impl Future<Output = BufMut> + use<> {
         let pool = self.clone();
         let mut counted = None;
@@ -135,7 +136,7 @@ impl BufPool {
             }
             counted.get_or_insert_with(|| Counted::new(&pool));
             crate::sync::remember(&mut pool.shared.lock().waiting, cx.waker());
-            // A slab may have come back between the look and the registration.
+            // A slab may have been freed between the first attempt and the registration.
             match pool.try_alloc(len) {
                 Some(buf) => {
                     counted = None;
@@ -146,7 +147,7 @@ impl BufPool {
         })
     }
 
-    /// True while somebody waits for a buffer: no time to keep any for later.
+    /// Whether a task is waiting for a buffer. Caches should not hold on to buffers then.
     pub fn is_waited_for(&self) -> bool {
         self.shared.lock().waiting_count > 0
     }
@@ -158,7 +159,7 @@ impl BufPool {
         Some(buf)
     }
 
-    /// Figures of the pool.
+    /// Returns the pool's usage.
     pub fn stats(&self) -> PoolStats {
         let state = self.shared.lock();
         PoolStats {
@@ -169,7 +170,7 @@ impl BufPool {
         }
     }
 
-    /// Start and length of the region, for registration with a ring or a card.
+    /// Start and length of the region, for registration with a ring or an adapter.
     pub fn region(&self) -> (*mut u8, usize) {
         (self.shared.region.base(), self.shared.region.bytes())
     }
@@ -180,7 +181,7 @@ impl BufPool {
     }
 }
 
-/// Somebody waits for a buffer.
+/// Counts a task that is waiting for a buffer.
 struct Counted(BufPool);
 
 impl Counted {
@@ -256,7 +257,7 @@ struct RawBuf {
 
 impl RawBuf {
     fn ptr(&self) -> *mut u8 {
-        // SAFETY: `offset` lies inside the region: it was computed from a page of the pool.
+        // SAFETY: `offset` is inside the region, because it was computed from a page of the pool.
         unsafe { self.shared.region.base().add(self.offset) }
     }
 }
@@ -276,7 +277,7 @@ impl Drop for RawBuf {
     }
 }
 
-/// A buffer with one owner, who may write to it.
+/// An exclusively owned, writable buffer.
 pub struct BufMut {
     raw: RawBuf,
     len: usize,
@@ -288,21 +289,21 @@ impl BufMut {
         BufPool { shared: self.raw.shared.clone() }
     }
 
-    /// Bytes that fit without another buffer.
+    /// The size of the buffer's slab, which is its maximum length.
     pub fn capacity(&self) -> usize {
         class_bytes(self.raw.class)
     }
 
-    /// Changes the length. Bytes that come into view have undefined (but initialised) contents.
+    /// Changes the length. Newly exposed bytes have unspecified (but initialised) contents.
     ///
     /// # Panics
-    /// When `len` is larger than the capacity.
+    /// If `len` is larger than the capacity.
     pub fn set_len(&mut self, len: usize) {
         assert!(len <= self.capacity(), "a buffer cannot grow past its slab");
         self.len = len;
     }
 
-    /// Gives up the right to write, so that the bytes can be shared.
+    /// Converts the buffer into a shared, read-only one.
     pub fn freeze(self) -> Buf {
         let len = self.len;
         Buf { raw: Arc::new(self.raw), start: 0, len }
@@ -312,7 +313,8 @@ impl BufMut {
 impl Deref for BufMut {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: the slab is mapped, initialised (anonymous memory is zeroed) and ours alone.
+        // SAFETY: the slab is mapped, initialised (anonymous memory is zeroed) and exclusively
+        // owned.
         unsafe { std::slice::from_raw_parts(self.raw.ptr(), self.len) }
     }
 }
@@ -338,10 +340,10 @@ impl Buf {
         BufPool { shared: self.raw.shared.clone() }
     }
 
-    /// A view of a part of this one.
+    /// Returns a view of a subrange.
     ///
     /// # Panics
-    /// When the range does not lie within.
+    /// If the range is out of bounds.
     pub fn slice(&self, range: impl RangeBounds<usize>) -> Buf {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
@@ -357,15 +359,15 @@ impl Buf {
         Buf { raw: self.raw.clone(), start: self.start + from, len: to - from }
     }
 
-    /// What it takes of the pool, whatever part of it is in view, in bytes.
+    /// The size of the underlying slab in bytes, regardless of the range in view.
     pub fn slab_bytes(&self) -> usize {
         class_bytes(self.raw.class)
     }
 
-    /// The buffer for writing again, if nobody else holds a view of it.
+    /// Converts the view back into a writable buffer.
     ///
     /// # Errors
-    /// The view itself, while it is shared.
+    /// Returns the view unchanged if it is shared or does not start at the beginning of its slab.
     pub fn try_into_mut(self) -> Result<BufMut, Buf> {
         let (start, len) = (self.start, self.len);
         if start != 0 {
@@ -381,7 +383,7 @@ impl Buf {
 impl Deref for Buf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: the slab is mapped and initialised, and nobody may write while views exist.
+        // SAFETY: the slab is mapped and initialised, and cannot be written while views exist.
         unsafe { std::slice::from_raw_parts(self.raw.ptr().add(self.start), self.len) }
     }
 }

@@ -1,4 +1,4 @@
-//! What an executor needs from below: a clock, and a way to wait for the outside world.
+//! The interfaces below the executor: a clock, a way to wait for I/O, and polled event sources.
 
 use std::sync::Arc;
 
@@ -6,64 +6,66 @@ use crate::time::{Instant, WallTime};
 
 /// Wakes a parked executor from any thread.
 pub trait Unpark: Send + Sync {
-    /// Makes the current or the next [`Driver::park`] return at once.
+    /// Makes the current or the next [`Driver::park`] return immediately.
     fn unpark(&self);
 }
 
-/// Waits for an executor without touching it, so that others can use it meanwhile.
+/// Sleeps without borrowing the executor, so that other threads can use it meanwhile.
 pub trait Sleeper: Send + Sync {
-    /// Waits until `deadline` (forever where there is none), a completion that nobody has taken,
-    /// or an unpark; now and then for less.
+    /// Sleeps until `deadline` (forever if `None`), an unreaped completion, or an unpark. May
+    /// return early.
     fn sleep(&self, deadline: Option<Instant>);
 }
 
-/// For drivers that are parked at once.
+/// The sleeper of drivers that always sleep in `park`.
 pub(crate) struct NoSleeper;
 
 impl Sleeper for NoSleeper {
     fn sleep(&self, _deadline: Option<Instant>) {}
 }
 
-/// The clock and the waiting room under an executor.
+/// An executor's clock and I/O backend.
 ///
-/// The executor calls [`Driver::poll`] often while it has work and [`Driver::park`] when it has
-/// none. Completions wake tasks through their wakers; the driver knows nothing of tasks.
+/// The executor calls [`Driver::poll`] frequently while it has work, and [`Driver::park`] when it
+/// has none. Completions wake tasks through their wakers, so the driver knows nothing about tasks.
 pub trait Driver {
-    /// Time now.
+    /// The current monotonic time.
     fn now(&self) -> Instant;
-    /// Calendar time now.
+    /// The current wall-clock time.
     fn wall(&self) -> WallTime;
-    /// Hands queued submissions to the outside world and takes finished completions, without
-    /// waiting.
+    /// Submits queued operations and reaps completions, without blocking.
     fn poll(&self);
-    /// True if [`Driver::poll`] would find something that has ended, as far as can be told without
-    /// asking the system.
+    /// Whether [`Driver::poll`] would find a completion, as far as can be determined without a
+    /// system call.
     fn has_news(&self) -> bool {
         false
     }
-    /// Waits until `deadline` (forever where there is none), a completion, or an unpark.
+    /// Blocks until `deadline` (forever if `None`), a completion, or an unpark.
     fn park(&self, deadline: Option<Instant>);
     /// Yields the core between two polls of a busy-wait. Returns false if the caller should sleep
     /// instead.
     fn relax(&self) -> bool {
         false
     }
-    /// As [`Driver::poll`], but leaves completions to the thread that sleeps for them. False where
-    /// not everything could be handed over yet.
+    /// Like [`Driver::poll`], but leaves completions to the thread that is sleeping for them.
+    /// Returns false if some operations could not be submitted yet.
     fn submit(&self) -> bool {
         self.poll();
         true
     }
-    /// A [`Driver::park`] in pieces, for executors that several threads drive in turn: does not
-    /// wait where it can be avoided. True if it is time for [`Sleeper::sleep`]: an unpark ends that
-    /// until [`Driver::end_rest`] is called. Else something may have happened.
+    /// Prepares to sleep. This is the first half of [`Driver::park`], for executors that several
+    /// threads share, and avoids blocking if possible.
+    ///
+    /// Returns true if the caller should now call [`Sleeper::sleep`]. An unpark interrupts that
+    /// sleep until [`Driver::end_rest`] is called. Returns false if there may be new work.
     fn rest(&self, deadline: Option<Instant>) -> bool {
         self.park(deadline);
         false
     }
-    /// Whoever rested is back. Unparks from before that are forgotten: he looks at everything now.
+    /// Ends the sleep that [`Driver::rest`] prepared. Earlier unparks are discarded, because the
+    /// caller is about to check for all work.
     fn end_rest(&self) {}
-    /// What to wait with where [`Driver::rest`] says so.
+    /// The sleeper to use when [`Driver::rest`] returns true.
     fn sleeper(&self) -> Arc<dyn Sleeper> {
         Arc::new(NoSleeper)
     }
@@ -73,9 +75,9 @@ pub trait Driver {
 
 /// A source of events that cannot wake the executor, such as an NVMe completion queue.
 pub trait PollSource {
-    /// Submits queued work and takes completions. Returns true if it made progress.
+    /// Submits queued work and reaps completions. Returns true if it made progress.
     fn poll(&mut self) -> bool;
-    /// How soon the source needs the next poll. Asked before the executor sleeps.
+    /// How soon the source needs the next poll. Called before the executor sleeps.
     fn demand(&self) -> Demand {
         Demand::Occasional
     }

@@ -1,7 +1,10 @@
-//! A single-threaded executor: tasks in domains, timers, and a driver underneath.
+//! A single-threaded executor with timers, on top of a [`Driver`].
 //!
-//! A *domain* is everything that dies together: in the simulator one process of one node. Killing
-//! a domain drops all its tasks at the await where each of them stands.
+//! A *domain* is a group of tasks that are killed together. In the simulator it represents one
+//! process of one node. Killing a domain drops each of its tasks at its current await point.
+//!
+//! An *iteration* of the event loop reads the clock, fires due timers, runs ready tasks and polls
+//! the driver.
 
 mod shared;
 mod sources;
@@ -27,27 +30,28 @@ use timers::{Timer, Timers};
 pub use shared::Step;
 pub use sources::SourceId;
 
-/// Names a group of tasks that die together.
+/// Identifies a group of tasks that are killed together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct DomainId(pub u32);
 
-/// In which order ready tasks run.
+/// The order in which ready tasks run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// First woken, first run.
+    /// In the order in which they were woken.
     Fifo,
-    /// Drawn from the executor's seed: every interleaving that an await permits can happen.
+    /// In an order drawn from the executor's seed, so that any interleaving at await points can
+    /// occur.
     Random,
 }
 
-/// How many tasks run between two looks at the driver. Large enough to batch submissions of one
-/// turn into one system call, small enough that completions are not left lying.
+/// Maximum number of tasks run between two polls of the driver. Large enough to batch an
+/// iteration's submissions into one system call, and small enough to reap completions promptly.
 const TASKS_PER_TURN: usize = 64;
 
-/// How often the end of an executor looks for tasks that the destructors of others have spawned.
+/// How many times a dropping executor checks for tasks that destructors have spawned.
 const SPAWNED_WHILE_ENDING_ROUNDS: usize = 16;
 
-/// How often ready tasks are run before those go on who wait for a pause that does not come.
+/// Maximum number of rounds that [`Rt::until_idle`] waits if the executor never becomes idle.
 const ROUNDS_UNSETTLED_MAX: u32 = 4;
 
 type BoxFuture = Pin<Box<dyn Future<Output = ()>>>;
@@ -55,9 +59,10 @@ type BoxFuture = Pin<Box<dyn Future<Output = ()>>>;
 struct Slot {
     generation: u32,
     domain: DomainId,
-    /// Out of its slot while it is being polled, with its waker.
+    /// The future and its waker. Taken out of the slot while the task is being polled.
     future: Option<(BoxFuture, Waker)>,
-    /// There is a task, or was one: the next is woken by the same, if nobody holds it any more.
+    /// The waker of the current or previous task. The next task reuses it if no other reference
+    /// remains.
     task: Arc<TaskWaker>,
     is_taken: bool,
 }
@@ -76,8 +81,9 @@ struct TaskKey {
 
 struct ReadyQueue {
     ready: Mutex<VecDeque<TaskKey>>,
-    /// `ready` is not empty. Changed under its lock, read without: most looks find nothing. Who pushes
-    /// sets this and reads `parked`, who parks sets that and reads this: one of them sees the other.
+    /// Whether `ready` is non-empty. It is written under the lock and read without it, because most
+    /// checks find the queue empty. A pusher sets this and then reads `parked`. The executor sets
+    /// `parked` and then reads this. At least one of them sees the other's write.
     is_filled: AtomicBool,
     parked: AtomicBool,
     unpark: Arc<dyn Unpark>,
@@ -100,7 +106,8 @@ impl ReadyQueue {
         !self.is_filled.load(Ordering::SeqCst)
     }
 
-    /// Lets `take` have its pick, if there is anything. For the one who runs tasks.
+    /// Lets `take` remove a task, if the queue is not empty. Only the thread that runs tasks may
+    /// call this.
     fn take(
         &self,
         take: impl FnOnce(&mut VecDeque<TaskKey>) -> Option<TaskKey>,
@@ -130,25 +137,25 @@ impl Wake for TaskWaker {
 
 struct Inner {
     driver: Rc<dyn Driver>,
-    /// When this turn began.
+    /// The time at the start of the current iteration.
     turn_began: Cell<Instant>,
     queue: Arc<ReadyQueue>,
-    /// Taken from the queue all at once, which other threads wake tasks through: one lock for many.
+    /// Ready tasks moved out of the cross-thread queue in bulk, so that one lock covers many.
     batch: RefCell<VecDeque<TaskKey>>,
     order: Order,
     slots: RefCell<Vec<Slot>>,
     free: RefCell<Vec<u32>>,
     timers: RefCell<Timers>,
     sources: Sources,
-    /// Those who wait for a pause ([`Rt::pause`]).
+    /// Tasks waiting in [`Rt::until_idle`].
     settling: RefCell<Vec<Waker>>,
-    /// How often ready tasks were run since the first of them began to wait.
+    /// Rounds of ready tasks run since the first of those tasks began to wait.
     rounds_unsettled: Cell<u32>,
     rng: RefCell<fastrand::Rng>,
     trace: Cell<u64>,
     polls: Cell<u64>,
     next_domain: Cell<u32>,
-    /// The one who drives sleeps, until then at the latest, and somebody else may
+    /// Set while the leader thread sleeps, with its deadline. Other threads may then call
     /// [`Executor::assist`].
     resting: Cell<Option<Resting>>,
 }
@@ -158,17 +165,18 @@ pub struct Executor {
     inner: Rc<Inner>,
 }
 
-/// The handle that all code carries: time, chance, tasks. Cheap to clone; belongs to one domain.
+/// The runtime handle, which provides time, randomness and task spawning. Cheap to clone. Each
+/// handle belongs to one domain.
 #[derive(Clone)]
 pub struct Rt {
     inner: Rc<Inner>,
     domain: DomainId,
-    /// How much faster this handle's clock runs than the driver's: not at all, but in simulation.
+    /// Drift of this handle's clock against the driver's. Non-zero only in simulation.
     drift_ppm: i32,
 }
 
 impl Executor {
-    /// An executor over `driver`, with chance drawn from `seed`.
+    /// Creates an executor on `driver`, with its RNG seeded from `seed`.
     pub fn new(driver: Rc<dyn Driver>, order: Order, seed: u64) -> Self {
         let unpark = driver.unparker();
         Self {
@@ -198,7 +206,7 @@ impl Executor {
         }
     }
 
-    /// A virtual-time executor with random task order: the simulator's.
+    /// Creates the simulator's executor: virtual time and random task order.
     pub fn simulated(seed: u64) -> Self {
         Self::new(crate::VirtualTime::new(), Order::Random, seed)
     }
@@ -213,17 +221,17 @@ impl Executor {
         self.rt().new_domain()
     }
 
-    /// Drops every task of `domain` where it stands, as a process that is killed. Must not be
+    /// Drops every task of `domain` at its current await point, like killing a process. Must not be
     /// called from a task of that domain.
     pub fn kill(&self, domain: DomainId) {
         self.rt().kill(domain);
     }
 
-    /// Runs until `future` is done.
+    /// Runs until `future` completes.
     ///
     /// # Panics
-    /// On virtual time, when every task waits and no timer is left: that is a deadlock in the code
-    /// under test.
+    /// On virtual time, if all tasks are waiting and no timer is left. That is a deadlock in the
+    /// code under test.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         let mut future = std::pin::pin!(future);
         let main =
@@ -241,8 +249,8 @@ impl Executor {
         }
     }
 
-    /// Runs what is due and ready, hands over what that has queued, and waits if nothing came of it:
-    /// one look at everything for each time that something happens.
+    /// Runs one iteration: fires due timers, runs ready tasks, submits the I/O that they queued,
+    /// and parks if no new work has appeared.
     fn turn(&self, main_woken: &AtomicBool) {
         let inner = &self.inner;
         inner.fire_timers();
@@ -258,7 +266,7 @@ impl Executor {
         }
         let deadline = inner.deadline();
         inner.queue.parked.store(true, Ordering::SeqCst);
-        // A wake-up between the look above and the flag would otherwise be slept through.
+        // Check again, or a wake-up between the check above and setting `parked` would be lost.
         if !inner.has_ready() && !main_woken.load(Ordering::SeqCst) {
             inner.driver.park(deadline);
         }
@@ -271,13 +279,13 @@ impl Executor {
         }
     }
 
-    /// A hash over which task ran when: two runs of one seed must agree. Without random order it
-    /// holds only what was given to [`Rt::trace`].
+    /// A hash of which task ran when. Two runs with the same seed must give the same hash. In FIFO
+    /// order it covers only the values passed to [`Rt::trace`].
     pub fn trace_hash(&self) -> u64 {
         self.inner.trace.get()
     }
 
-    /// How many times a task was polled.
+    /// Total number of task polls.
     pub fn polls(&self) -> u64 {
         self.inner.polls.get()
     }
@@ -285,7 +293,8 @@ impl Executor {
 
 impl Drop for Executor {
     fn drop(&mut self) {
-        // Tasks hold handles to the executor: break the cycle. Again for what destructors spawn.
+        // Tasks hold handles to the executor, so break the cycle. Repeat for tasks that destructors
+        // spawn.
         for _ in 0..SPAWNED_WHILE_ENDING_ROUNDS {
             let slots = std::mem::take(&mut *self.inner.slots.borrow_mut());
             self.inner.free.borrow_mut().clear();
@@ -317,7 +326,7 @@ impl Wake for MainWaker {
 }
 
 impl Inner {
-    /// Runs ready tasks, but not for long. True if there were any.
+    /// Runs a bounded number of ready tasks. Returns true if there were any.
     fn run_ready(&self) -> bool {
         for ran in 0..TASKS_PER_TURN {
             match self.next_ready() {
@@ -330,8 +339,8 @@ impl Inner {
         true
     }
 
-    /// Wakes those who wait for a pause, if this is one or they have waited for long. True if there
-    /// were any.
+    /// Wakes the tasks in [`Rt::until_idle`] if the executor is idle or they have waited too long.
+    /// Returns true if it woke any.
     fn settle(&self, is_pause: bool) -> bool {
         if self.settling.borrow().is_empty() {
             return false;
@@ -346,7 +355,7 @@ impl Inner {
         true
     }
 
-    /// When there is something to do, unless something happens before that.
+    /// The time of the next timer or source poll.
     fn deadline(&self) -> Option<Instant> {
         self.sources.next_poll(&*self.driver).into_iter().chain(self.next_timer()).min()
     }
@@ -372,7 +381,7 @@ impl Inner {
         })
     }
 
-    /// True if a task is ready, or waits only for others to be done.
+    /// Whether a task is ready, or is only waiting for the executor to become idle.
     fn has_ready(&self) -> bool {
         !self.batch.borrow().is_empty()
             || !self.queue.is_empty()
@@ -409,7 +418,7 @@ impl Inner {
         let Some((mut future, waker)) = taken else { return };
         self.polls.set(self.polls.get() + 1);
         if self.order == Order::Random {
-            // Only a simulation is compared with another run; elsewhere each look at the clock costs.
+            // Only simulations compare traces. Elsewhere, reading the clock would be wasted work.
             self.mix(self.driver.now().as_nanos() ^ (u64::from(key.index) << 40));
         }
         let done = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
@@ -444,7 +453,7 @@ impl Inner {
     }
 }
 
-/// Lets go of the executor once; `again` has the task woken.
+/// Yields once. `again` arranges for the task to be woken.
 async fn step_back(again: impl Fn(&Waker)) {
     let mut is_back = false;
     std::future::poll_fn(|cx| {
@@ -458,35 +467,35 @@ async fn step_back(again: impl Fn(&Waker)) {
     .await;
 }
 
-/// A future in memory of its own, made where it stays. `Box::pin` makes it first and copies it there, with
-/// all the room that it will need: kilobytes.
+/// Constructs a future directly on the heap. `Box::pin` builds it on the stack and then copies its
+/// whole state, which can be kilobytes.
 pub fn boxed<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
     Box::into_pin(Box::write(Box::new_uninit(), make()))
 }
 
 impl Rt {
-    /// Time now.
+    /// The current monotonic time.
     pub fn now(&self) -> Instant {
         self.local_time(self.inner.driver.now())
     }
 
-    /// When the executor last looked at the clock, which it does once before it runs what is ready:
-    /// for time limits and for what is only counted. Never for a lease.
+    /// The time at the start of the executor's current iteration, which saves a clock read. Use it
+    /// for timeouts and statistics, never for a lease.
     pub fn turn_began(&self) -> Instant {
         self.local_time(self.inner.turn_began.get())
     }
 
-    /// Calendar time now.
+    /// The current wall-clock time.
     pub fn wall(&self) -> WallTime {
         self.inner.driver.wall()
     }
 
-    /// A number from the executor's seeded generator.
+    /// A random number from the executor's seeded generator.
     pub fn random_u64(&self) -> u64 {
         self.inner.rng.borrow_mut().u64(..)
     }
 
-    /// A number below `bound`, which must not be 0.
+    /// A random number below `bound`, which must not be 0.
     pub fn random_below(&self, bound: u64) -> u64 {
         self.inner.rng.borrow_mut().u64(..bound)
     }
@@ -503,15 +512,15 @@ impl Rt {
         Rt { inner: self.inner.clone(), domain: DomainId(id), drift_ppm: self.drift_ppm }
     }
 
-    /// A handle in a new domain whose clock, and that of all domains made from it, runs faster by
-    /// so much (slower, if negative): another machine in a simulation. Its instants must not be
-    /// compared with those of other handles.
+    /// A handle in a new domain whose clock runs `drift_ppm` faster (slower if negative), to
+    /// simulate another machine. Domains created from it inherit the drift. Its instants must not
+    /// be compared with those of other handles.
     pub fn new_domain_with_drift(&self, drift_ppm: i32) -> Rt {
         assert!(drift_ppm.unsigned_abs() < 1_000_000, "a clock that stands still or runs back");
         Rt { drift_ppm, ..self.new_domain() }
     }
 
-    /// What this handle's clock says when the driver's says `at`.
+    /// Converts the driver's time `at` to this handle's clock.
     fn local_time(&self, at: Instant) -> Instant {
         if self.drift_ppm == 0 {
             return at;
@@ -519,12 +528,12 @@ impl Rt {
         scaled(at, u128::from(self.rate()), u128::from(PPM), 0)
     }
 
-    /// When the driver's clock says that this handle's has reached `at`.
+    /// Converts this handle's time `at` to the driver's clock.
     fn driver_time(&self, at: Instant) -> Instant {
         if self.drift_ppm == 0 {
             return at;
         }
-        // Rounded up, so that whoever wakes finds the time reached.
+        // Round up, so that a woken task finds its deadline reached.
         let rate = u128::from(self.rate());
         scaled(at, u128::from(PPM), rate, rate - 1)
     }
@@ -533,12 +542,12 @@ impl Rt {
         PPM.saturating_add_signed(self.drift_ppm)
     }
 
-    /// Adds `value` to the trace hash, so that a decision shows in it.
+    /// Mixes `value` into the trace hash, so that the hash reflects a decision.
     pub fn trace(&self, value: u64) {
         self.inner.mix(value);
     }
 
-    /// Drops every task of `domain` where it stands. A task cannot kill its own domain.
+    /// Drops every task of `domain` at its current await point. A task cannot kill its own domain.
     pub fn kill(&self, domain: DomainId) {
         let doomed: Vec<(u32, Option<(BoxFuture, Waker)>)> = {
             let mut slots = self.inner.slots.borrow_mut();
@@ -549,7 +558,8 @@ impl Rt {
                 .map(|(index, slot)| (u32::try_from(index).unwrap_or(u32::MAX), slot.future.take()))
                 .collect()
         };
-        // All slots are given back before the first destructor runs: it may abort another of them.
+        // Free all slots before any destructor runs, because a destructor may abort another of
+        // these tasks.
         let futures: Vec<_> = doomed
             .into_iter()
             .map(|(index, future)| {
@@ -560,7 +570,7 @@ impl Rt {
         drop(futures);
     }
 
-    /// Starts a task in this handle's domain. Dropping the handle lets the task go on.
+    /// Starts a task in this handle's domain. Dropping the [`JoinHandle`] detaches the task.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + 'static,
@@ -572,7 +582,7 @@ impl Rt {
         JoinHandle { state, inner: self.inner.clone(), key }
     }
 
-    /// As [`Rt::spawn`], for a task that nobody waits for or ends: without what that would take.
+    /// Like [`Rt::spawn`], but without the cost of a [`JoinHandle`].
     pub fn spawn_detached<F>(&self, make: impl FnOnce() -> F)
     where
         F: Future<Output = ()> + 'static,
@@ -580,7 +590,7 @@ impl Rt {
         self.spawn_boxed(boxed(make));
     }
 
-    /// As [`Rt::spawn_detached`], for a task that has its memory already.
+    /// Like [`Rt::spawn_detached`], for a future that is already boxed.
     pub fn spawn_boxed(&self, future: Pin<Box<dyn Future<Output = ()>>>) {
         self.inner.insert(self.domain, future);
     }
@@ -595,10 +605,11 @@ impl Rt {
         Sleep { inner: self.inner.clone(), at: self.driver_time(at), timer: None }
     }
 
-    /// Runs `future` for at most `duration`, from the first poll; on [`Elapsed`] it has been dropped.
+    /// Runs `future` for at most `duration`, measured from the first poll. On timeout the future is
+    /// dropped.
     ///
     /// # Errors
-    /// [`Elapsed`] when the time is over first.
+    /// [`Elapsed`] if the timeout expires first.
     pub fn timeout<F: Future>(&self, duration: Duration, future: F) -> Timeout<'_, F> {
         Timeout { rt: self, duration, sleep: None, future: Some(future) }
     }
@@ -608,14 +619,14 @@ impl Rt {
         step_back(Waker::wake_by_ref).await;
     }
 
-    /// Lets all that is ready run first, and what has ended meanwhile: whoever gathers what others
-    /// make has all of it then, and hands it over in one go. No time passes, and under a load without
-    /// a pause it goes on after a few rounds.
+    /// Yields until all ready tasks have run, including those woken by completions meanwhile. A
+    /// task that batches the output of others uses this to collect a full batch. It waits for no
+    /// timer. Under continuous load it returns after a few rounds.
     pub async fn pause(&self) {
         step_back(|waker| self.inner.settling.borrow_mut().push(waker.clone())).await;
     }
 
-    /// Adds a source that the executor polls each turn, until [`Rt::remove_source`].
+    /// Adds a source that the executor polls in every iteration, until [`Rt::remove_source`].
     pub fn add_source(&self, source: Box<dyn PollSource>) -> SourceId {
         self.inner.sources.add(source)
     }
@@ -626,7 +637,7 @@ impl Rt {
     }
 }
 
-/// A clock without drift counts a million of a million.
+/// The rate of a clock without drift, in parts per million.
 const PPM: u32 = 1_000_000;
 
 fn scaled(at: Instant, times: u128, over: u128, round: u128) -> Instant {
@@ -656,7 +667,7 @@ impl Inner {
                 task.key = key;
                 *task.queued.get_mut() = true;
             }
-            // Somebody may still wake the task that was here.
+            // A waker of the slot's previous task is still alive.
             None => slot.task = new(key),
         }
         slot.domain = domain;
@@ -668,7 +679,7 @@ impl Inner {
     }
 }
 
-/// The time given to [`Rt::timeout`] is over.
+/// The timeout of [`Rt::timeout`] has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the time limit has passed")]
 pub struct Elapsed;
@@ -699,10 +710,10 @@ impl<T> Drop for JoinGuard<T> {
     }
 }
 
-/// A task as the executor has it. (An `async` block around the future would hold it twice: where it
-/// came in, and where it is awaited.)
+/// Wraps a future to deliver its result to a [`JoinHandle`]. An `async` block would store the
+/// future twice: once as a capture and once at the await.
 struct Joined<F: Future> {
-    /// Gone once it is done. Declared first: it is dropped before whoever waits hears of it.
+    /// `None` once complete. Declared first, so that it is dropped before the joiner is woken.
     future: Option<F>,
     guard: Option<JoinGuard<F::Output>>,
 }
@@ -710,7 +721,7 @@ struct Joined<F: Future> {
 impl<F: Future> Future for Joined<F> {
     type Output = ();
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // SAFETY: `future` is moved nowhere: it is polled and dropped in its place.
+        // SAFETY: `future` is never moved. It is polled and dropped in place.
         let (mut future, guard) = unsafe {
             let this = self.get_unchecked_mut();
             (Pin::new_unchecked(&mut this.future), &mut this.guard)
@@ -725,12 +736,12 @@ impl<F: Future> Future for Joined<F> {
     }
 }
 
-/// A future with a time limit: see [`Rt::timeout`].
+/// A future with a timeout: see [`Rt::timeout`].
 #[must_use = "futures do nothing unless polled"]
 pub struct Timeout<'a, F> {
     rt: &'a Rt,
     duration: Duration,
-    /// Begun when the future did not end at once.
+    /// Created only if the future is not ready at its first poll.
     sleep: Option<Sleep>,
     future: Option<F>,
 }
@@ -738,8 +749,8 @@ pub struct Timeout<'a, F> {
 impl<F: Future> Future for Timeout<'_, F> {
     type Output = Result<F::Output, Elapsed>;
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        // SAFETY: `future` is moved nowhere: it is polled and dropped in its place. Nothing else
-        // here minds being moved.
+        // SAFETY: `future` is never moved. It is polled and dropped in place. The other fields are
+        // not structurally pinned.
         let (mut future, rt, duration, sleep) = unsafe {
             let this = self.get_unchecked_mut();
             (Pin::new_unchecked(&mut this.future), this.rt, this.duration, &mut this.sleep)
@@ -770,7 +781,7 @@ pub struct JoinHandle<T> {
 }
 
 impl<T> JoinHandle<T> {
-    /// Drops the task at the await where it stands. Must not be called from the task itself.
+    /// Drops the task at its current await point. Must not be called from the task itself.
     pub fn abort(&self) {
         let future = {
             let mut slots = self.inner.slots.borrow_mut();
@@ -783,7 +794,7 @@ impl<T> JoinHandle<T> {
         drop(future);
     }
 
-    /// True once the task has ended, in whatever way.
+    /// Whether the task has completed or been aborted.
     pub fn is_finished(&self) -> bool {
         self.state.borrow().gone
     }
@@ -804,7 +815,7 @@ impl<T> Future for JoinHandle<T> {
 /// Waits for a point in time.
 pub struct Sleep {
     inner: Rc<Inner>,
-    /// By the driver's clock.
+    /// The deadline on the driver's clock.
     at: Instant,
     timer: Option<Timer>,
 }
@@ -815,11 +826,11 @@ impl Future for Sleep {
         if let Some(timer) = self.timer
             && let Some(waker) = self.inner.timers.borrow_mut().waker(timer)
         {
-            // Still waits, and is looked at in each turn: no need to ask for the time.
+            // The timer is still pending and is checked in every iteration, so skip the clock read.
             waker.clone_from(cx.waker());
             return Poll::Pending;
         }
-        // One that has become due since is found in the next turn.
+        // A deadline that passed since the start of this iteration fires in the next one.
         if self.at <= self.inner.turn_began.get() {
             return Poll::Ready(());
         }
@@ -885,7 +896,7 @@ mod tests {
             let (rt2, order) = (rt.clone(), order.clone());
             rt.spawn_detached(|| async move {
                 order.borrow_mut().push(i);
-                // Behind all that are ready by now, whenever they were taken from the queue.
+                // Runs after all tasks that are ready now, whether batched or still queued.
                 rt2.spawn_detached(|| async move { order.borrow_mut().push(100 + i) });
             });
         }
@@ -975,7 +986,7 @@ mod tests {
         assert!(!ran.get());
     }
 
-    /// Does something when it is dropped, as guards in tasks do.
+    /// Runs a closure when dropped, like a guard in a task.
     struct OnDrop<F: FnMut()>(F);
 
     impl<F: FnMut()> Drop for OnDrop<F> {
@@ -1004,7 +1015,7 @@ mod tests {
             *victim.borrow_mut() = Some(doomed.spawn(std::future::pending::<()>()));
             rt.yield_now().await;
             rt.kill(doomed.domain());
-            // A slot that was given back twice would be given out twice.
+            // A slot that was freed twice would be allocated twice.
             let tasks: Vec<_> = (0..8).map(|i| rt.spawn(async move { i })).collect();
             for (i, task) in tasks.into_iter().enumerate() {
                 assert_eq!(task.await, Ok(i));

@@ -1,8 +1,8 @@
-//! The reactor: local tasks, timers, polled sources, messages between reactors and aligned
-//! buffers, on real time around one `io_uring` or on virtual time under one seed.
+//! The async runtime: local tasks, timers, polled sources, mailboxes between reactors, and aligned
+//! buffers. It runs in real time on one `io_uring`, or in virtual time from one seed.
 //!
-//! Everything that makes decisions is written against [`Rt`] and never asks the operating system
-//! for time, chance or threads, so that the same code runs unchanged in the simulator.
+//! All decision-making code is written against [`Rt`] and never gets time, randomness or threads
+//! from the operating system, so the same code runs unchanged in the simulator.
 
 mod buf;
 mod driver;

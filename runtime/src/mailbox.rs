@@ -1,7 +1,8 @@
-//! Messages between executors of different threads (and, the same way, between tasks).
+//! A multi-producer, single-consumer channel between executors on different threads, or between
+//! tasks.
 //!
-//! A mailbox has one receiver and any number of senders. A message wakes the receiver's task, and
-//! through it a reactor that sleeps; a burst of messages wakes it once.
+//! A message wakes the receiver's task, and with it a sleeping reactor. A burst of messages causes
+//! one wake-up.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -20,7 +21,7 @@ struct State<T> {
     receiver: Option<Waker>,
     receiver_gone: bool,
     senders: usize,
-    /// Tasks that wait for room.
+    /// Senders that are waiting for free capacity.
     blocked: Vec<Waker>,
 }
 
@@ -30,17 +31,17 @@ impl<T> Shared<T> {
     }
 }
 
-/// Puts messages into a mailbox.
+/// The sending end of a mailbox.
 pub struct Sender<T> {
     shared: Arc<Shared<T>>,
 }
 
-/// Takes messages out of a mailbox.
+/// The receiving end of a mailbox.
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
 }
 
-/// Why a message was not taken. It comes back.
+/// Why a send failed. Holds the unsent message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrySendError<T> {
     /// The mailbox is full.
@@ -51,17 +52,17 @@ pub enum TrySendError<T> {
     Closed(T),
 }
 
-/// The receiver is gone; here is the message.
+/// The receiver is gone. Holds the unsent message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("nobody receives any more")]
 pub struct Closed<T>(pub T);
 
-/// A mailbox without a limit: for messages whose number something else bounds.
+/// Creates an unbounded mailbox. The caller must limit the number of messages by other means.
 pub fn unbounded<T: Send>() -> (Sender<T>, Receiver<T>) {
     bounded(usize::MAX)
 }
 
-/// A mailbox for at most `capacity` messages (at least one); senders wait for room.
+/// Creates a mailbox for at most `capacity` messages (at least one). Senders wait while it is full.
 pub fn bounded<T: Send>(capacity: usize) -> (Sender<T>, Receiver<T>) {
     let state = State {
         queue: VecDeque::new(),
@@ -97,11 +98,11 @@ impl<T> Sender<T> {
         Ok(())
     }
 
-    /// Sends all of `messages` with one look at the mailbox and one wake-up, and leaves the vector
-    /// empty. Does not wait: what is bounded may hold more than its limit after that.
+    /// Sends all `messages` with one lock acquisition and one wake-up, and leaves the vector empty.
+    /// It never waits, so a bounded mailbox may exceed its capacity.
     ///
     /// # Errors
-    /// [`Closed`]; the messages are still in the vector then.
+    /// [`Closed`]. The messages then remain in the vector.
     pub fn send_all(&self, messages: &mut Vec<T>) -> Result<(), Closed<()>> {
         let waker = {
             let mut state = self.shared.lock();
@@ -117,7 +118,7 @@ impl<T> Sender<T> {
         Ok(())
     }
 
-    /// Waits for room, and sends. Who waits longest is not served first.
+    /// Waits for free capacity and sends. Waiting senders are not served in FIFO order.
     ///
     /// # Errors
     /// [`Closed`], with the message.
@@ -132,7 +133,7 @@ impl<T> Sender<T> {
             }
             let mut state = self.shared.lock();
             if state.receiver_gone || state.queue.len() < self.shared.capacity {
-                // Changed since the look above.
+                // The state changed since `try_send`.
                 cx.waker().wake_by_ref();
             } else {
                 remember(&mut state.blocked, cx.waker());
@@ -173,8 +174,8 @@ impl<T> Receiver<T> {
         std::future::poll_fn(|cx| self.poll_take(cx, |queue| queue.pop_front()))
     }
 
-    /// All messages that are there, at least one; empty when all senders are gone. Cheaper than
-    /// one by one.
+    /// Waits for a message and returns all queued ones, which is cheaper than one at a time.
+    /// Returns an empty queue when all senders are gone.
     pub async fn recv_all(&mut self) -> VecDeque<T> {
         let all = std::future::poll_fn(|cx| {
             self.poll_take(cx, |queue| (!queue.is_empty()).then(|| std::mem::take(queue)))
@@ -199,7 +200,7 @@ impl<T> Receiver<T> {
             }
             (taken, std::mem::take(&mut state.blocked))
         };
-        // All of them: one that was dropped meanwhile must not swallow the only wake-up.
+        // Wake all senders: a single wake-up would be lost if that sender had been dropped.
         for waker in blocked {
             waker.wake();
         }
@@ -215,7 +216,7 @@ impl<T> Drop for Receiver<T> {
             state.receiver = None;
             (std::mem::take(&mut state.blocked), std::mem::take(&mut state.queue))
         };
-        // Without the lock: messages may own senders of this mailbox.
+        // Drop without the lock, because messages may own senders of this mailbox.
         drop(queue);
         for waker in blocked {
             waker.wake();
@@ -307,7 +308,7 @@ mod tests {
             assert_eq!(sender.send_all(&mut messages), Ok(()));
             assert!(messages.is_empty());
             assert_eq!(receiver.recv_all().await, [1, 2, 3]);
-            // Nothing is no message: the receiver goes on waiting.
+            // An empty batch must not wake the receiver.
             assert_eq!(sender.send_all(&mut messages), Ok(()));
             let rt = executor.rt();
             assert!(rt.timeout(Duration::from_millis(1), receiver.recv_all()).await.is_err());

@@ -1,7 +1,7 @@
-//! How many files and connections a process may have open.
+//! The limit on open file descriptors.
 
-/// Lets this process have as many as the system allows it to ask for. What it is given without asking is
-/// meant for programs that use select(2), and less than a server has clients.
+/// Raises the soft `RLIMIT_NOFILE` to the hard limit. The default soft limit is meant for programs
+/// that use select(2), and is lower than a server's number of clients.
 pub fn allow_many_open_files() {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is writable.

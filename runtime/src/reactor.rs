@@ -1,4 +1,4 @@
-//! One thread per core, each with an executor and a ring of its own.
+//! Reactors: one thread per core, each with its own executor and ring.
 
 use std::future::Future;
 use std::io;
@@ -8,23 +8,24 @@ use std::thread::JoinHandle;
 use crate::executor::Rt;
 use crate::uring::{Uring, UringError, UringOptions, executor};
 
-/// How reactors are started.
+/// Options for starting reactors.
 #[derive(Clone, Debug)]
 pub struct ReactorOptions {
-    /// How many.
+    /// Number of reactors.
     pub count: usize,
-    /// Binds each to a core of its own, where there are enough; else the system places them.
+    /// Pins each reactor to its own core, if there are enough cores. Otherwise the kernel places
+    /// them.
     pub pin: bool,
-    /// So many cores come before theirs: those of reactors that run elsewhere in the process.
+    /// Number of leading cores to skip, because other reactors of the process use them.
     pub cores_before: usize,
-    /// Threads are called this, and a number.
+    /// Prefix of the thread names.
     pub name: String,
-    /// Their rings.
+    /// Options for each reactor's ring.
     pub uring: UringOptions,
 }
 
 impl ReactorOptions {
-    /// `count` reactors of a server.
+    /// Options for `count` server reactors.
     pub fn new(count: usize) -> Self {
         let uring = UringOptions::for_reactor();
         let name = "reactor".to_owned();
@@ -32,17 +33,17 @@ impl ReactorOptions {
     }
 }
 
-/// Reactors that run.
+/// Handles to running reactors.
 #[must_use = "dropping it detaches the reactors"]
 pub struct Reactors<T> {
     threads: Vec<JoinHandle<Option<T>>>,
 }
 
-/// Starts reactors. Each runs the future that `make` gives it (called on the reactor's thread with
-/// its index) and ends with it. Returns when all have a ring.
+/// Starts reactors. `make` is called on each reactor's thread with its index, and the reactor exits
+/// when the returned future completes. Returns once all reactors have a ring.
 ///
 /// # Errors
-/// When a thread or a ring cannot be had. No future has been run then.
+/// A thread or a ring cannot be created. No future has run in that case.
 pub fn start<T, M, F>(options: &ReactorOptions, make: M) -> Result<Reactors<T>, UringError>
 where
     T: Send + 'static,
@@ -75,7 +76,7 @@ where
                     }
                 };
                 let _ = ready.send(Ok(()));
-                // Closed without a word: another reactor could not be had.
+                // The channel closes without a message if another reactor failed to start.
                 started.recv().ok()?;
                 let future = make(index, executor.rt(), uring);
                 Some(executor.block_on(future))
@@ -94,7 +95,7 @@ where
 }
 
 impl<T> Reactors<T> {
-    /// Waits for all of them. One that panicked yields what it panicked with.
+    /// Waits for all reactors. A reactor that panicked yields its panic payload.
     pub fn join(self) -> Vec<std::thread::Result<T>> {
         let results = self.threads.into_iter().map(JoinHandle::join);
         results
@@ -107,13 +108,13 @@ impl<T> Reactors<T> {
 fn cores(count: usize) -> io::Result<Vec<usize>> {
     // SAFETY: all zeros is a valid (empty) set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: `set` is valid for writing and as long as is said.
+    // SAFETY: `set` is writable and has the given size.
     if unsafe { libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &raw mut set) } != 0 {
         return Err(io::Error::last_os_error());
     }
     let cores: Vec<usize> = (0..libc::CPU_SETSIZE)
         .filter_map(|core| usize::try_from(core).ok())
-        // SAFETY: `core` lies within the set.
+        // SAFETY: `core` is within the set's range.
         .filter(|core| unsafe { libc::CPU_ISSET(*core, &set) })
         .collect();
     if cores.len() < count {
@@ -130,7 +131,7 @@ fn cores(count: usize) -> io::Result<Vec<usize>> {
 fn pin_to(core: usize) {
     // SAFETY: all zeros is a valid (empty) set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: `core` came out of such a set; `set` is readable and as long as is said.
+    // SAFETY: `core` came from a set of this type. `set` is readable and has the given size.
     let result = unsafe {
         libc::CPU_SET(core, &mut set);
         libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set)

@@ -1,32 +1,32 @@
-//! The memory below a pool of buffers: one anonymous mapping, a multiple of 2 MiB long.
+//! The memory behind a buffer pool: one anonymous mapping whose length is a multiple of 2 MiB.
 
 use std::io;
 
-/// A huge page where ordinary ones have 4 KiB.
+/// Size of a huge page on systems with 4 KiB base pages.
 const HUGE_BYTES: usize = 2 << 20;
 
-/// What a pool's memory lies in.
+/// The kind of pages that back a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pages {
-    /// What the kernel gives unasked.
+    /// The kernel's default pages.
     Plain,
-    /// Transparent huge pages were asked for (`MADV_HUGEPAGE`). The kernel gives ordinary ones
-    /// where it finds none, or is set to `never`.
+    /// Transparent huge pages were requested (`MADV_HUGEPAGE`). The kernel uses base pages if none
+    /// are available or the feature is set to `never`.
     TransparentHuge,
     /// Huge pages that the administrator has reserved (`vm.nr_hugepages`).
     ReservedHuge,
 }
 
 pub(crate) struct Region {
-    /// Start and length of what was mapped; what is used lies within.
+    /// Start and length of the whole mapping, which contains the usable range.
     mapping: (*mut u8, usize),
     base: *mut u8,
     bytes: usize,
     pages: Pages,
 }
 
-// SAFETY: the region is plain memory; who may touch which part of it is decided by the pool, which
-// hands each slab to one owner at a time.
+// SAFETY: the region is plain memory. The pool controls access by giving each slab to one owner at
+// a time.
 unsafe impl Send for Region {}
 // SAFETY: as above.
 unsafe impl Sync for Region {}
@@ -40,13 +40,14 @@ impl Region {
         Self::map(bytes, libc::MAP_HUGETLB | libc::MAP_POPULATE, Pages::ReservedHuge)
     }
 
-    /// Plain pages on a kernel that was built without transparent ones.
+    /// Falls back to plain pages on a kernel without transparent huge pages.
     pub(crate) fn transparent_huge(bytes: usize) -> io::Result<Self> {
-        // Kernels before 6.7 don't align a mapping to huge pages. What is spare is never touched.
+        // Kernels before 6.7 do not align mappings to huge pages, so map extra space. It is never
+        // touched.
         let mut region = Self::plain(bytes.max(1).saturating_add(HUGE_BYTES))?;
         region.base = region.base.map_addr(|address| address.next_multiple_of(HUGE_BYTES));
         region.bytes -= HUGE_BYTES;
-        // SAFETY: the range lies within the mapping, and this advice changes no contents.
+        // SAFETY: the range is within the mapping, and this advice does not change its contents.
         if unsafe { libc::madvise(region.base.cast(), region.bytes, libc::MADV_HUGEPAGE) } == 0 {
             region.pages = Pages::TransparentHuge;
         }
@@ -92,7 +93,7 @@ impl Drop for Region {
 mod tests {
     use super::*;
 
-    /// Whether the kernel knows that huge pages are wanted there: `hg` in proc_pid_smaps(5).
+    /// Whether the mapping at `address` has the huge page advice: `hg` in proc_pid_smaps(5).
     fn is_advised(address: usize) -> bool {
         let holds_it = |line: &str| {
             let (from, to) = line.split(' ').next()?.split_once('-')?;

@@ -1,13 +1,12 @@
-//! How the system shares cores between threads.
+//! Thread scheduling policy.
 
-/// From now on this thread, and each that it starts, does not take a core from others when it wakes,
-/// but waits until they sleep or have had their slice (`SCHED_BATCH`, sched(7)). It finds more to do
-/// at once then, for the same wake-up. Where a core is free it runs at once, as before.
+/// Switches this thread, and the threads it starts later, to `SCHED_BATCH` (see sched(7)). On
+/// wake-up such a thread does not preempt others, but waits until they sleep or use up their time
+/// slice. It then finds more work per wake-up. It still runs immediately if a core is idle.
 ///
-/// A thread that has another policy than the ordinary one keeps it; so does each where the system
-/// refuses.
+/// A thread whose policy is not `SCHED_OTHER` keeps it, as does a thread for which the call fails.
 pub fn wake_without_preempting() {
-    // SAFETY: takes no memory; 0 is this thread.
+    // SAFETY: takes no pointers; 0 is this thread.
     if unsafe { libc::sched_getscheduler(0) } != libc::SCHED_OTHER {
         return;
     }
@@ -25,7 +24,7 @@ mod tests {
     use super::*;
 
     fn policy() -> i32 {
-        // SAFETY: takes no memory; 0 is this thread.
+        // SAFETY: takes no pointers; 0 is this thread.
         unsafe { libc::sched_getscheduler(0) }
     }
 

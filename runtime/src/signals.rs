@@ -1,31 +1,32 @@
-//! Threads that leave the program's signals to the program.
+//! Starts threads that do not receive the application's signals.
 
 use std::mem::MaybeUninit;
 
-/// What a thread does to itself by an instruction: blocked, it would end the process without a word to
-/// whoever has a handler for it.
+/// Synchronous fault signals. They stay unblocked: if blocked, a fault would kill the process
+/// without running the application's handler.
 const OWN_FAULTS: [libc::c_int; 6] =
     [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGTRAP, libc::SIGSYS];
 
-/// The caller's mask, set again when dropped.
+/// Restores the caller's signal mask when dropped.
 struct Before(libc::sigset_t);
 
 impl Drop for Before {
     fn drop(&mut self) {
-        // SAFETY: a set that the system has given.
+        // SAFETY: the set was filled by `pthread_sigmask`.
         unsafe {
             libc::pthread_sigmask(libc::SIG_SETMASK, &raw const self.0, std::ptr::null_mut());
         }
     }
 }
 
-/// Runs `start`, and each thread that it starts never takes a signal that was sent to the process. A
-/// library must start all of its threads so: a signal that the program blocks, to wait for it, would
-/// otherwise go to one of them, and mostly end the process.
+/// Runs `start` with asynchronous signals blocked, so that the threads it starts never receive a
+/// signal sent to the process. A library must start all its threads this way. Otherwise a signal
+/// that the application blocks in order to wait for it would go to one of them, and usually kill
+/// the process.
 pub fn without_signals<R>(start: impl FnOnce() -> R) -> R {
     let (mut all, mut before) = (MaybeUninit::uninit(), MaybeUninit::uninit());
-    // SAFETY: both are writable; `all` is filled before it is used, and `before` by the call: with these
-    // arguments it cannot fail.
+    // SAFETY: both sets are writable. `all` is filled before use, and `before` is filled by the
+    // call, which cannot fail with these arguments.
     let _before = unsafe {
         libc::sigfillset(all.as_mut_ptr());
         for signal in OWN_FAULTS {
@@ -50,7 +51,7 @@ mod tests {
             libc::pthread_sigmask(libc::SIG_SETMASK, std::ptr::null(), now.as_mut_ptr());
             now.assume_init()
         };
-        // SAFETY: a set that the system has given.
+        // SAFETY: the set was filled by `pthread_sigmask`.
         let is_blocked =
             |signal: &libc::c_int| unsafe { libc::sigismember(&raw const now, *signal) } == 1;
         (1..=libc::SIGSYS).filter(is_blocked).collect()

@@ -1,13 +1,12 @@
-//! Waiting between tasks of one executor: no locks, no threads.
+//! Synchronization between the tasks of one executor. It uses no locks and is not thread-safe.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// Adds a waker, unless it was added a moment ago: a task that waits with a time limit, in a loop,
-/// comes again and again. Only the last ones are looked at, so that thousands who wait don't cost
-/// a long search each.
+/// Adds a waker unless it was added recently, as happens when a task waits with a timeout in a
+/// loop. Only the last few entries are searched, which bounds the cost with thousands of waiters.
 pub(crate) fn remember(wakers: &mut Vec<Waker>, waker: &Waker) {
     if !wakers.iter().rev().take(64).any(|known| known.will_wake(waker)) {
         wakers.push(waker.clone());
@@ -32,7 +31,7 @@ struct Waiter {
     waker: RefCell<Option<Waker>>,
 }
 
-/// Gives its amount back when dropped.
+/// Returns its amount to the semaphore when dropped.
 #[must_use]
 pub struct Permit {
     state: Rc<SemaphoreState>,
@@ -40,7 +39,7 @@ pub struct Permit {
 }
 
 impl Semaphore {
-    /// A semaphore with `amount` to give.
+    /// Creates a semaphore with `amount` available.
     pub fn new(amount: u64) -> Self {
         Self {
             state: Rc::new(SemaphoreState {
@@ -50,12 +49,13 @@ impl Semaphore {
         }
     }
 
-    /// What is free now.
+    /// The amount currently available.
     pub fn free(&self) -> u64 {
         self.state.free.get()
     }
 
-    /// Takes `amount` at once, or nothing where it is not free or others wait.
+    /// Takes `amount` without waiting. Returns `None` if it is not available or other tasks are
+    /// waiting.
     pub fn try_acquire(&self, amount: u64) -> Option<Permit> {
         if !self.state.queue.borrow().is_empty() || self.state.free.get() < amount {
             return None;
@@ -64,7 +64,7 @@ impl Semaphore {
         Some(Permit { state: self.state.clone(), amount })
     }
 
-    /// Waits in order of arrival until `amount` is free, and takes it.
+    /// Waits in FIFO order until `amount` is available, and takes it.
     pub async fn acquire(&self, amount: u64) -> Permit {
         if let Some(permit) = self.try_acquire(amount) {
             return permit;
@@ -89,7 +89,7 @@ impl Semaphore {
         Permit { state: self.state.clone(), amount }
     }
 
-    /// Adds `amount` to what can be given.
+    /// Adds `amount` to the semaphore.
     pub fn add(&self, amount: u64) {
         self.state.give(amount);
     }
@@ -120,7 +120,8 @@ impl SemaphoreState {
     }
 }
 
-/// Undoes the wait of a future that is dropped before its turn, or between grant and poll.
+/// Cleans up after an `acquire` future that is dropped while queued, or between its grant and its
+/// next poll.
 struct WaitGuard {
     state: Rc<SemaphoreState>,
     waiter: Rc<Waiter>,
@@ -133,7 +134,7 @@ impl Drop for WaitGuard {
             return;
         }
         self.waiter.gone.set(true);
-        // Those behind may fit where this one did not.
+        // Later waiters may fit now that this one is gone.
         self.state.give(if self.waiter.granted.get() { self.waiter.amount } else { 0 });
     }
 }
@@ -144,12 +145,12 @@ impl Permit {
         self.amount
     }
 
-    /// Never gives the amount back.
+    /// Drops the permit without returning its amount.
     pub fn forget(mut self) {
         self.amount = 0;
     }
 
-    /// Joins another permit of the same semaphore to this one.
+    /// Merges another permit of the same semaphore into this one.
     pub fn merge(&mut self, mut other: Permit) {
         self.amount += std::mem::take(&mut other.amount);
     }
@@ -163,7 +164,7 @@ impl Drop for Permit {
     }
 }
 
-/// Something that happens again and again: wakes whoever waits for the next time.
+/// A recurring event, similar to a condition variable. Each notification wakes all current waiters.
 #[derive(Clone, Default)]
 pub struct Notify {
     state: Rc<NotifyState>,
@@ -176,12 +177,12 @@ struct NotifyState {
 }
 
 impl Notify {
-    /// Nobody waits yet.
+    /// Creates an event with no waiters.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Wakes all who wait.
+    /// Wakes all waiters.
     pub fn notify_all(&self) {
         self.state.count.set(self.state.count.get() + 1);
         if self.state.wakers.borrow().is_empty() {
@@ -191,7 +192,7 @@ impl Notify {
         for waker in wakers.drain(..) {
             waker.wake();
         }
-        // What has room for as many once needs it again.
+        // Keep the allocation for the next round of waiters.
         let mut place = self.state.wakers.borrow_mut();
         if place.capacity() == 0 {
             *place = wakers;

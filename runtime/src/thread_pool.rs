@@ -1,5 +1,5 @@
-//! Threads for calls that block (the backing file system, `ioctl`s of devices). For providers
-//! over the operating system only: what makes decisions never sees it.
+//! A thread pool for blocking calls, such as those to the backing file system and device `ioctl`s.
+//! Only providers that wrap the operating system use it. Decision-making code never does.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -12,14 +12,14 @@ use futures_channel::oneshot;
 use crate::time::Instant;
 use crate::uring::clock;
 
-/// Why a call was not answered.
+/// Why a call returned no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// All threads are busy and the queue is full: earlier calls hang, or there are too many. The
-    /// call was not made.
+    /// All threads are busy and the queue is full, because earlier calls hang or there are too
+    /// many. The call was not run.
     #[error("all threads are busy, and too many calls wait")]
     Full,
-    /// The system gives no thread. The call was not made.
+    /// No thread could be started. The call was not run.
     #[error("cannot start a thread")]
     NoThread,
     /// The call panicked.
@@ -27,28 +27,27 @@ pub enum PoolError {
     Panicked,
 }
 
-/// What a pool does.
+/// A pool's activity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ThreadPoolStats {
     /// Threads that exist.
     pub threads: usize,
-    /// Calls that are being made.
+    /// Calls currently running.
     pub running: usize,
     /// Calls that wait for a thread.
     pub queued: usize,
-    /// Calls that have ended.
+    /// Calls that have completed.
     pub completed: u64,
-    /// Time that these took, each from its beginning on a thread to its end.
+    /// Total run time of the completed calls, excluding time in the queue.
     pub worked: Duration,
-    /// How long the oldest running call has been running: a hung file system shows here.
+    /// How long the oldest running call has been running. This reveals a hung file system.
     pub oldest_running: Option<Duration>,
 }
 
-/// A pool of named threads, started as they are needed. Cheap to clone; usable from any thread.
+/// A pool of named threads that start on demand. Cheap to clone and usable from any thread.
 ///
-/// Each call is independent: one that hangs keeps its thread, and the results of the others are
-/// delivered. When the last clone is gone, the threads make the calls that are queued, and end;
-/// nobody waits for them.
+/// Calls are independent: a hung call occupies its thread but does not delay other results. When
+/// the last clone is dropped, the threads run the queued calls and exit. They are not joined.
 #[derive(Clone)]
 pub struct ThreadPool {
     handle: Arc<Handle>,
@@ -66,7 +65,7 @@ struct Shared {
     work: Condvar,
 }
 
-/// Makes the call; what it returns delivers the answer.
+/// Runs a call and returns a closure that delivers its result.
 type Job = Box<dyn FnOnce() -> Box<dyn FnOnce()> + Send>;
 
 #[derive(Default)]
@@ -83,8 +82,8 @@ struct State {
 }
 
 impl ThreadPool {
-    /// A pool of at most `threads_max` threads, named `name` and a number, and at most `queue_max`
-    /// calls that wait.
+    /// Creates a pool of at most `threads_max` threads, named `name` plus a number, with at most
+    /// `queue_max` queued calls.
     pub fn new(name: &str, threads_max: usize, queue_max: usize) -> Self {
         let shared = Shared {
             name: name.to_owned(),
@@ -96,8 +95,8 @@ impl ThreadPool {
         Self { handle: Arc::new(Handle { shared: Arc::new(shared) }) }
     }
 
-    /// Makes a blocking call on a thread of the pool. Dropping the future abandons the answer; the
-    /// call is made all the same.
+    /// Runs a blocking call on a pool thread. Dropping the future discards the result, but the call
+    /// still runs.
     pub fn run<T, F>(&self, call: F) -> impl Future<Output = Result<T, PoolError>> + use<T, F>
     where
         T: Send + 'static,
@@ -107,7 +106,7 @@ impl ThreadPool {
         let queued = self.handle.shared.queue(Box::new(move || {
             let result = std::panic::catch_unwind(AssertUnwindSafe(call));
             Box::new(move || {
-                // Nobody may be left to hear it.
+                // The caller may have stopped waiting.
                 let _ = sender.send(result);
             })
         }));
@@ -120,7 +119,7 @@ impl ThreadPool {
         }
     }
 
-    /// What the pool does now.
+    /// Returns the pool's current activity.
     pub fn stats(&self) -> ThreadPoolStats {
         let state = self.handle.shared.lock();
         ThreadPoolStats {
@@ -187,7 +186,8 @@ impl Shared {
             }
             state.completed += 1;
             drop(state);
-            // After the books are right, and without the lock: it runs the receiver's waker.
+            // Deliver after the counters are updated, and without the lock, because this runs the
+            // receiver's waker.
             deliver();
             state = self.lock();
         }
@@ -240,7 +240,7 @@ mod tests {
         let executor = real();
         executor.block_on(async {
             let first = pool.run(move || hang.recv().is_ok());
-            // The thread takes the first call in its own time; the queue has one place then.
+            // Wait until the thread has dequeued the first call, which frees the queue's only slot.
             while pool.stats().queued > 0 {
                 executor.rt().yield_now().await;
             }

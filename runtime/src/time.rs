@@ -4,8 +4,8 @@ use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A point on a clock that never goes back and counts while the machine sleeps
-/// (`CLOCK_BOOTTIME`), in nanoseconds. Comparable only within one node.
+/// A point on a monotonic clock that includes suspend time (`CLOCK_BOOTTIME`), in nanoseconds.
+/// Comparable only within one node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(u64);
 
@@ -23,7 +23,7 @@ impl Instant {
         self.0
     }
 
-    /// Time since `earlier`, zero where `earlier` is in the future.
+    /// Time since `earlier`, or zero if `earlier` is later.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -49,7 +49,7 @@ impl fmt::Debug for Instant {
     }
 }
 
-/// Calendar time in nanoseconds since 1970-01-01 UTC. It may jump: for file times and people,
-/// never for decisions.
+/// Wall-clock time in nanoseconds since 1970-01-01 UTC. It may jump, so use it for file times and
+/// display, never for decisions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct WallTime(pub i64);

@@ -1,4 +1,4 @@
-//! A driver whose clock moves only when nobody has anything left to do.
+//! A driver whose clock advances only when all tasks are waiting.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -7,17 +7,17 @@ use std::sync::Arc;
 use crate::driver::{Driver, Unpark};
 use crate::time::{Instant, WallTime};
 
-/// Virtual time: parking moves the clock to the next timer at once.
+/// Virtual time: parking advances the clock to the next timer immediately.
 ///
-/// Parking without a timer means that every task waits for something that can never happen; the
-/// executor then returns from `run` with a deadlock report instead of calling `park`.
+/// Parking without a timer means that no task can ever be woken. The executor then panics with a
+/// deadlock report.
 #[derive(Default)]
 pub struct VirtualTime {
     now: Cell<Instant>,
 }
 
-/// Calendar time at virtual instant zero: 2030-01-01 UTC, so that simulated files never look older
-/// than files that a test made on the host.
+/// Wall-clock time at virtual instant zero: 2030-01-01 UTC, so that simulated files never look
+/// older than files that a test created on the host.
 const EPOCH_NS: i64 = 1_893_456_000_000_000_000;
 
 impl VirtualTime {

@@ -1,16 +1,16 @@
-//! An executor that several threads drive, under a lock of theirs.
+//! Support for an executor that several threads share under an external lock.
 //!
-//! One of them, the *leader*, makes one [`Executor::step`] after the other. Between two of them it
-//! does not hold the lock, and it is there that it sleeps. Meanwhile any other thread may take the
-//! lock and begin tasks with [`Executor::assist`]. Nothing is slept through:
+//! One thread, the *leader*, calls [`Executor::step`] in a loop. It releases the lock between
+//! steps, and sleeps only then. Meanwhile any other thread may take the lock and start tasks with
+//! [`Executor::assist`]. No wake-up is lost:
 //!
-//! - Completions are taken by the leader alone. Whatever comes after its last look ends its sleep,
-//!   or keeps it from beginning, also where the request was submitted by somebody else.
-//! - A task that is woken while nobody runs tasks unparks the leader: `parked` is set from the end
-//!   of a step to the next one, but for the time in which another thread runs tasks. That thread
-//!   sets it again before its last look at the queue.
-//! - A thread that leaves something to do, a request that the kernel did not take, or a timer that
-//!   is due before the leader wakes up, unparks it.
+//! - Only the leader reaps completions. Any completion after its last check ends or prevents its
+//!   sleep, even if another thread submitted the request.
+//! - A task that is woken while no thread is running tasks unparks the leader. `parked` is set
+//!   between steps, except while another thread runs tasks. That thread sets it again before its
+//!   final check of the queue.
+//! - A thread unparks the leader if it leaves work behind: a ready task, a request that the kernel
+//!   did not accept, or a timer that is due before the leader's deadline.
 //! - An unpark between the end of a step and the sleep ends that sleep ([`Driver::rest`]).
 //!
 //! [`Driver::rest`]: crate::Driver::rest
@@ -22,19 +22,19 @@ use super::{Executor, Inner};
 use crate::driver::{Sleeper, Unpark};
 use crate::time::Instant;
 
-/// What the leader does next. It holds no lock while it does.
+/// The leader's next action, which it takes after releasing the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Another step.
+    /// Run another step.
     Again,
-    /// [`Sleeper::sleep`] until then, and another step.
+    /// Call [`Sleeper::sleep`] with this deadline, then run another step.
     Sleep(Option<Instant>),
 }
 
 impl Inner {
-    /// Completions, due timers, ready tasks; true if there was anything to do. It begins with what
-    /// callers have queued: that goes on its way before anything else, and what it and the calls
-    /// before it have left for the kernel takes one system call.
+    /// Processes completions, due timers and ready tasks. Returns true if there was any work. Tasks
+    /// that callers have queued run first, so that their requests start without delay and share one
+    /// system call with earlier unsubmitted ones.
     fn leaders_round(&self) -> bool {
         let begun = self.run_ready();
         self.driver.poll();
@@ -44,15 +44,15 @@ impl Inner {
     }
 }
 
-/// Until when the leader sleeps.
+/// The deadline of the sleeping leader.
 #[derive(Clone, Copy)]
 pub(super) struct Resting {
     until: Option<Instant>,
 }
 
 impl Executor {
-    /// The leader is back, and looks at everything from now on: call it before looking at what
-    /// else an unpark may have been for, and before each [`Executor::step`].
+    /// Marks the leader as awake. Call this before each [`Executor::step`], and before checking any
+    /// other condition that an unpark may signal.
     pub fn resume(&self) {
         self.inner.begin_turn();
         self.inner.resting.set(None);
@@ -60,7 +60,7 @@ impl Executor {
         self.inner.driver.end_rest();
     }
 
-    /// One round of the leader's, which does not wait.
+    /// Runs one non-blocking round on the leader.
     pub fn step(&self) -> Step {
         let inner = &self.inner;
         if inner.leaders_round() {
@@ -68,7 +68,7 @@ impl Executor {
         }
         let until = inner.deadline();
         inner.queue.parked.store(true, Ordering::SeqCst);
-        // A wake-up between the round and the flag would otherwise be slept through.
+        // Check again, or a wake-up between the round and setting `parked` would be lost.
         if !inner.has_ready() && inner.driver.rest(until) {
             inner.resting.set(Some(Resting { until }));
             return Step::Sleep(until);
@@ -77,18 +77,18 @@ impl Executor {
         Step::Again
     }
 
-    /// Begins tasks on a thread that does not lead, runs what is ready, and hands over what that
-    /// has queued.
+    /// Starts tasks from a thread that is not the leader, runs ready tasks, and submits the I/O
+    /// that they queued.
     pub fn assist(&self, begin: impl FnOnce()) {
         let inner = &self.inner;
         inner.begin_turn();
-        // What is woken from here on is run below, or found by the look after that.
+        // A task woken from here on is either run below or found by the final check.
         inner.queue.parked.store(false, Ordering::SeqCst);
         begin();
         inner.run_ready();
         let all_submitted = inner.driver.submit();
         let Some(resting) = inner.resting.get() else {
-            // One who does not sleep looks at all of it before he does.
+            // The leader is awake, and checks for all work before it sleeps.
             return;
         };
         inner.queue.parked.store(true, Ordering::SeqCst);
@@ -99,12 +99,12 @@ impl Executor {
         }
     }
 
-    /// Wakes the leader.
+    /// Returns a handle that wakes the leader.
     pub fn unparker(&self) -> Arc<dyn Unpark> {
         self.inner.queue.unpark.clone()
     }
 
-    /// What the leader sleeps with.
+    /// Returns the sleeper for the leader.
     pub fn sleeper(&self) -> Arc<dyn Sleeper> {
         self.inner.driver.sleeper()
     }

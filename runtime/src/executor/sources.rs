@@ -30,7 +30,7 @@ pub(super) struct Sources {
     next_id: Cell<u64>,
     /// The last sleep for [`Demand::Occasional`]; zero after progress.
     pause: Cell<Duration>,
-    /// Since when work has been outstanding without progress.
+    /// When outstanding work last started waiting without progress.
     waiting_since: Cell<Option<Instant>>,
 }
 
@@ -53,7 +53,7 @@ impl Sources {
         drop(self.list.take());
     }
 
-    /// Polls every source. Returns true if another turn must follow without a sleep.
+    /// Polls every source. Returns true if another iteration must follow without a sleep.
     pub(super) fn poll(&self) -> bool {
         let mut busy = false;
         // The list is not borrowed during a poll, so that a source may add or remove sources.

@@ -1,8 +1,8 @@
-//! Timers, by when they are due.
+//! The timer queue, ordered by deadline.
 //!
-//! Nearly all are time limits of something that ends long before, so what counts is how little it
-//! takes to add one and to take it back. One that is taken back stays in the heap until it is at the
-//! top or until half of all are such. One that is taken back before the next is added never gets there.
+//! Most timers are timeouts that are cancelled long before they fire, so adding and cancelling must
+//! be cheap. A cancelled timer stays in the heap until it reaches the top or half of all entries
+//! are cancelled. A timer that is cancelled before the next one is added never enters the heap.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,10 +10,10 @@ use std::task::Waker;
 
 use crate::time::Instant;
 
-/// Fewer that were taken back are not worth a look at all.
+/// Minimum number of cancelled entries that justifies compacting the heap.
 const GONE_MIN: usize = 64;
 
-/// By time; of several for the same moment, the first that was added comes first.
+/// A heap entry. Entries are ordered by deadline, then by insertion order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Due {
     at: Instant,
@@ -21,7 +21,7 @@ struct Due {
     place: usize,
 }
 
-/// One that waits, as its owner knows it.
+/// A handle to a pending timer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timer {
     number: u64,
@@ -36,17 +36,17 @@ struct Place {
 #[derive(Default)]
 pub(super) struct Timers {
     due: BinaryHeap<Reverse<Due>>,
-    /// The last that was added, while it waits. It is not in the heap.
+    /// The most recently added timer, while it is pending. It is not in the heap.
     newest: Option<Due>,
     places: Vec<Place>,
     free: Vec<usize>,
     next: u64,
-    /// Entries of the heap whose timer was taken back.
+    /// Heap entries whose timer was cancelled.
     gone: usize,
 }
 
 impl Timers {
-    /// The waker is woken by whoever takes it out when it is due.
+    /// Adds a timer. The caller of `take_due` wakes the waker.
     pub fn add(&mut self, at: Instant, waker: Waker) -> Timer {
         let number = self.next;
         self.next += 1;
@@ -67,13 +67,13 @@ impl Timers {
         Timer { number, place }
     }
 
-    /// The waker of one that still waits.
+    /// The timer's waker, if it is still pending.
     pub fn waker(&mut self, timer: Timer) -> Option<&mut Waker> {
         let place = &mut self.places[timer.place];
         place.waker.as_mut().filter(|_| place.number == timer.number)
     }
 
-    /// Takes one back, if it still waits.
+    /// Cancels a timer, if it is still pending.
     pub fn remove(&mut self, timer: Timer) -> Option<Waker> {
         let waker = self.take(timer.number, timer.place)?;
         if self.newest.take_if(|newest| newest.number == timer.number).is_some() {
@@ -88,7 +88,7 @@ impl Timers {
         Some(waker)
     }
 
-    /// When the next is due.
+    /// The earliest deadline.
     pub fn next(&mut self) -> Option<Instant> {
         self.first().map(|first| first.at)
     }
@@ -104,7 +104,7 @@ impl Timers {
         self.newest
     }
 
-    /// Takes out one that is due.
+    /// Removes one due timer and returns its waker.
     pub fn take_due(&mut self, now: Instant) -> Option<Waker> {
         let first = self.first().filter(|first| first.at <= now)?;
         if self.newest.take_if(|newest| *newest == first).is_none() {
@@ -113,7 +113,7 @@ impl Timers {
         self.take(first.number, first.place)
     }
 
-    /// Nobody is woken any more.
+    /// Drops all timers without waking them.
     pub fn clear(&mut self) {
         self.due.clear();
         self.newest = None;

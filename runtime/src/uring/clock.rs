@@ -16,7 +16,7 @@ pub(crate) fn now() -> Instant {
     Instant::from_nanos(seconds.saturating_mul(1_000_000_000) + u64::try_from(ns).unwrap_or(0))
 }
 
-/// Calendar time.
+/// Wall-clock time.
 pub(crate) fn wall() -> WallTime {
     let (seconds, ns) = read(libc::CLOCK_REALTIME);
     WallTime(seconds.saturating_mul(1_000_000_000).saturating_add(ns))

@@ -1,4 +1,5 @@
-//! What the executor sees: a clock, and polite waiting.
+//! The [`Driver`] for a ring. It spins briefly before it sleeps, and stops spinning if other
+//! threads need the core.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,16 +12,18 @@ use super::{RingOwner, Uring, UringError, UringOptions, clock};
 use crate::driver::{Driver, NoSleeper, Sleeper, Unpark};
 use crate::time::{Instant, WallTime};
 
-/// A `sched_yield` with nobody else to run takes well below a microsecond; one that let somebody
-/// run takes at least two context switches and what that somebody had to do.
+/// A `sched_yield` that takes longer than this ran another thread. With no other runnable thread it
+/// takes well below a microsecond. Otherwise it takes at least two context switches plus the other
+/// thread's work.
 const YIELD_GAVE_CORE_AWAY: Duration = Duration::from_micros(5);
 
-/// Somebody who computes takes a scheduler's slice at each yield (4 ms were seen), while a sleeper
-/// that is woken comes before him: with such a neighbour, a round trip takes 16 ms with spinning
-/// and 50 us without. Peers that wait politely themselves give the core back much sooner.
+/// A yield that takes longer than this indicates a CPU-bound thread on the core. That thread gets a
+/// full time slice at each yield (4 ms measured), whereas a woken sleeper preempts it. With such a
+/// neighbour, a round trip takes 16 ms with spinning and 50 us without. Threads that also spin by
+/// yielding return the core much sooner.
 const YIELD_MET_A_HOG: Duration = Duration::from_micros(500);
 
-/// After such a yield there is no spinning for a while, twice as long each time.
+/// Spinning is suspended after such a yield, for a backoff that doubles each time.
 const SPIN_PAUSE_MIN: Duration = Duration::from_millis(20);
 const SPIN_PAUSE_MAX: Duration = Duration::from_secs(2);
 
@@ -28,14 +31,14 @@ const SPIN_PAUSE_MAX: Duration = Duration::from_secs(2);
 pub struct UringDriver {
     ring: Rc<Ring>,
     spin: Duration,
-    /// Something came from outside since the last sleep, so more may be near. After a mere timer
-    /// there is nothing to spin for: it would be most of what an idle server costs.
+    /// An external event has arrived since the last sleep, so more may follow soon. Spinning after
+    /// a mere timer is useless, and would dominate an idle server's CPU time.
     lively: Cell<bool>,
-    /// No spinning before this time, ...
+    /// Spinning is suspended until this time.
     spin_again: Cell<Instant>,
-    /// ... and this much longer after the next yield that gives the core away.
+    /// The current spin backoff.
     spin_pause: Cell<Duration>,
-    /// For a ring whose process has several threads.
+    /// Present only for a ring that several threads share.
     sleeper: Option<Arc<RingSleeper>>,
 }
 
@@ -49,7 +52,7 @@ impl UringDriver {
     pub fn new(options: &UringOptions) -> Result<(Rc<Self>, Uring), UringError> {
         let ring = Ring::new(options)?;
         let sleeper = match options.owner {
-            // Such a ring's completions come to nobody but the thread that enters it.
+            // Only the thread that enters such a ring receives its completions.
             RingOwner::Thread => None,
             RingOwner::Process => Some(Arc::new(ring.sleeper()?)),
         };
@@ -64,7 +67,7 @@ impl UringDriver {
         Ok((driver, Uring { ring }))
     }
 
-    /// Hands over what is queued and takes what has ended. True if anything has.
+    /// Submits queued requests and reaps completions. Returns true if there were any.
     fn turn(&self) -> bool {
         let any = self.ring.turn() > 0;
         if any {
@@ -73,7 +76,8 @@ impl UringDriver {
         any
     }
 
-    /// Spins until there is news (true), or sleeping is the better choice.
+    /// Spins until there is a completion or an unpark (true), or until sleeping is the better
+    /// choice (false).
     fn spin(&self, deadline: Option<Instant>) -> bool {
         let mut now = clock::now();
         let mut until = self.spin_end(now, deadline);
@@ -97,7 +101,7 @@ impl UringDriver {
                 self.stop_spinning(now);
             }
             if gave_way > YIELD_GAVE_CORE_AWAY {
-                // One last look.
+                // Check once more, then stop spinning.
                 until = now;
             }
         }
@@ -109,10 +113,10 @@ impl UringDriver {
         deadline.map_or(until, |deadline| until.min(deadline))
     }
 
-    /// A yield that ended `now` gave a whole slice away.
+    /// Suspends spinning after a yield that ended at `now` and lost a whole time slice.
     fn stop_spinning(&self, now: Instant) {
         let pause = self.spin_pause.get();
-        // Long without such a neighbour: he is new.
+        // Reset the backoff if no CPU-bound neighbour has been seen for a while.
         let all_was_well = now - self.spin_again.get() > pause * 2;
         let pause = if all_was_well { SPIN_PAUSE_MIN } else { (pause * 2).min(SPIN_PAUSE_MAX) };
         self.spin_again.set(now + pause);
@@ -155,7 +159,8 @@ impl Driver for UringDriver {
             self.sleep(deadline);
             self.turn();
         }
-        // Each task that was woken in here has unparked us. That was for this park, not the next.
+        // Tasks woken during this call have unparked the driver. Clear that, so that it does not
+        // end the next park.
         self.ring.wakeup.take();
     }
 
@@ -186,7 +191,7 @@ impl Driver for UringDriver {
             return false;
         }
         self.ring.arm_wakeup();
-        // Where the request that an unpark ends is not with the kernel, it is no time to sleep.
+        // Do not sleep unless the wake-up read has been submitted to the kernel.
         self.ring.submit_queued() && self.ring.wakeup.begin_sleep()
     }
 

@@ -1,13 +1,12 @@
-//! Descriptors that operations keep open.
+//! File descriptors that stay open while operations use them.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::rc::{Rc, Weak};
 
 use super::ring::Ring;
 
-/// A descriptor that is used with a ring. It is closed when the last clone is gone and the last
-/// operation on it has ended, so that an operation can never meet another file that got the same
-/// number.
+/// A descriptor for use with a ring. It is closed once the last clone is dropped and its last
+/// operation has completed, so an operation can never reach another file that reuses the number.
 #[derive(Clone)]
 pub struct RingFd {
     inner: Rc<Inner>,
@@ -28,15 +27,17 @@ impl RingFd {
         self.inner.registered.as_ref().map(|(_, index)| *index)
     }
 
-    /// True if the ring knows the file by index and saves a reference count per operation.
+    /// Whether the file is registered with the ring, which saves a reference count update per
+    /// operation.
     pub fn is_registered(&self) -> bool {
         self.inner.registered.is_some()
     }
 
-    /// Ends a connection in one or both directions, at once; waiting receives then return 0.
+    /// Shuts down one or both directions of a connection immediately. Pending receives then return
+    /// 0.
     ///
     /// # Errors
-    /// The system's.
+    /// The error of shutdown(2).
     pub fn shutdown(&self, how: std::net::Shutdown) -> std::io::Result<()> {
         let how = match how {
             std::net::Shutdown::Read => libc::SHUT_RD,

@@ -35,11 +35,11 @@ pub(super) fn length(len: usize) -> u32 {
 }
 
 impl Uring {
-    /// Reads at `offset` of a file into a part of `buf`. Gives the buffer back, and how many bytes
-    /// there were (fewer than asked for at the end of a file, or after a signal).
+    /// Reads from `offset` into `buf[range]`. Returns the number of bytes read and the buffer. The
+    /// read is short at the end of the file or after a signal.
     ///
     /// # Panics
-    /// When `range` does not lie within `buf`.
+    /// If `range` is out of bounds.
     pub fn read_at(
         &self,
         fd: &RingFd,
@@ -66,8 +66,8 @@ impl Uring {
         }
     }
 
-    /// Writes `buf` at `offset` of a file and says how many bytes were taken. With `durable`
-    /// (`RWF_DSYNC`) they would survive a power cut when it returns.
+    /// Writes `buf` at `offset` and returns the number of bytes written. With `durable`
+    /// (`RWF_DSYNC`), they are on stable storage when the future completes.
     pub fn write_at(
         &self,
         fd: &RingFd,
@@ -90,14 +90,14 @@ impl Uring {
         self.counted(entry, fd, Payload::Buf(buf), Policy::STORAGE)
     }
 
-    /// Makes durable what was written before (`fdatasync`).
+    /// Flushes earlier writes to stable storage (`fdatasync`).
     pub fn fdatasync(&self, fd: &RingFd) -> impl Future<Output = io::Result<()>> + use<> {
         let flags = types::FsyncFlags::DATASYNC;
         let entry = on_fd!(fd, |file| opcode::Fsync::new(file).flags(flags).build());
         self.plain(entry, fd)
     }
 
-    /// Makes durable what was written before, and the file's attributes.
+    /// Flushes earlier writes and the file's attributes to stable storage (`fsync`).
     pub fn fsync(&self, fd: &RingFd) -> impl Future<Output = io::Result<()>> + use<> {
         let entry = on_fd!(fd, |file| opcode::Fsync::new(file).build());
         self.plain(entry, fd)

@@ -1,21 +1,25 @@
-//! The real driver: one `io_uring` under one executor.
+//! The production driver: one `io_uring` per executor.
 //!
-//! Tasks queue operations through a [`Uring`] handle; the driver hands everything that one turn of
-//! the executor has queued to the kernel in one system call and takes completions from shared
-//! memory. The state of an operation, with its buffers and its descriptor, lies in a slab until the
-//! kernel has reported its end: dropping the future of an operation never frees or reuses memory
+//! Tasks queue operations through a [`Uring`] handle. The driver submits everything queued in one
+//! executor iteration with one system call, and reaps completions from shared memory. An
+//! operation's state, including its buffers and descriptor, stays in a slab until the kernel
+//! reports its completion. Dropping an operation's future therefore never frees or reuses memory
 //! that the kernel may still write.
 //!
-//! A ring belongs to one thread ([`RingOwner::Thread`], the servers' reactors: completions are
-//! delivered only when that thread asks, without interrupts) or to a process
-//! ([`RingOwner::Process`], the client library: threads of an application drive it in turn, under
-//! a lock of the library). Linux binds a request to the thread that submitted it, also there: when
-//! that thread exits, the request ends with ECANCELED without having done anything. The ring
-//! queues such a request again from the thread that drives it then, so nobody above notices;
-//! only `connect` cannot be repeated, and looks at the socket instead. A request of a thread that
-//! sits in an uninterruptible system call completes when that call ends; that is the price of
-//! having no thread of our own. Such a ring is also slept in without the lock: the sleeper enters the
-//! kernel with nothing to submit and touches no shared memory, while others submit.
+//! A ring has one of two owners:
+//!
+//! - [`RingOwner::Thread`], for server reactors. Completions are delivered only when that thread
+//!   enters the ring, without interrupts.
+//! - [`RingOwner::Process`], for the client library. The application's threads drive the ring one
+//!   at a time, under the library's lock. One thread may sleep on the ring without the lock while
+//!   others submit: it submits nothing and touches no shared memory.
+//!
+//! Linux ties each request to the thread that submitted it. If that thread exits, the request fails
+//! with ECANCELED without any effect. The ring resubmits such a request from the current thread, so
+//! callers do not notice. Only `connect` cannot be resubmitted; it polls the socket instead.
+//!
+//! If the submitting thread is in an uninterruptible system call, its requests complete only when
+//! that call returns. That is the cost of not having a dedicated thread.
 
 pub(crate) mod clock;
 mod driver;
@@ -40,46 +44,47 @@ pub use driver::UringDriver;
 pub use fd::RingFd;
 pub use net::{Part, Receive};
 
-/// Who may drive a ring.
+/// Which threads may drive a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RingOwner {
     /// The thread that creates it, and no other.
     Thread,
-    /// Any thread of the process, one at a time, beside one that sleeps. Not its children: after a `fork` the ring is not
-    /// mapped in the child, which must leak the executor and everything that holds the ring.
+    /// Any thread of the process, one at a time, plus one sleeping thread. Child processes may not:
+    /// the ring is not mapped after a `fork`, so the child must leak the executor and everything
+    /// that holds the ring.
     Process,
 }
 
-/// How a ring is made.
+/// Options for creating a ring.
 #[derive(Clone, Debug)]
 pub struct UringOptions {
-    /// Who may drive it.
+    /// Which threads may drive the ring.
     pub owner: RingOwner,
-    /// Size of the submission queue. More operations than this may be under way; a turn that
-    /// queues more needs another system call.
+    /// Size of the submission queue. It does not limit the operations in flight, but an iteration
+    /// that queues more needs an extra system call.
     pub submission_entries: u32,
-    /// How long an idle driver spins before it sleeps. Each spin is a `sched_yield`, and the first
-    /// one that gave the core to somebody else ends it.
+    /// How long an idle driver spins before it sleeps. Each spin is a `sched_yield`, and spinning
+    /// ends at the first yield that runs another thread.
     pub spin: Duration,
-    /// Descriptors that can be registered with the ring.
+    /// Maximum number of descriptors registered with the ring.
     pub registered_files: u32,
 }
 
 impl UringOptions {
-    /// What a reactor of a server uses.
+    /// Options for a server reactor.
     pub fn for_reactor() -> Self {
         Self {
             owner: RingOwner::Thread,
             submission_entries: 512,
-            // A round trip over loopback between spinning threads takes 8-15 us, one that wakes a
-            // sleeper over 50: spinning longer than that never pays.
+            // A loopback round trip takes 8-15 us between spinning threads, and over 50 us if it
+            // wakes a sleeper. Spinning longer than that never pays.
             spin: Duration::from_micros(50),
             registered_files: 64,
         }
     }
 
-    /// What the client library uses. It never spins: that took a quarter of its CPU time, was not
-    /// faster where a core was free, and slower where others wanted it.
+    /// Options for the client library, which never spins. Spinning costs a quarter of its CPU time,
+    /// gains nothing on an idle core, and is slower on a contended one.
     pub fn for_library() -> Self {
         Self {
             owner: RingOwner::Process,
@@ -90,7 +95,7 @@ impl UringOptions {
     }
 }
 
-/// Why a ring could not be made.
+/// Why a ring could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum UringError {
     /// The kernel has no `io_uring`, or forbids it.
@@ -99,13 +104,13 @@ pub enum UringError {
          and a container profile that permits it"
     )]
     Unavailable(io::Error),
-    /// The kernel's `io_uring` lacks something that this program needs.
+    /// The kernel's `io_uring` lacks a required feature.
     #[error("this kernel's io_uring is too old ({0}): Linux 6.1 or later is needed")]
     TooOld(io::Error),
-    /// The user may not lock as much memory as the smallest ring needs.
+    /// The locked-memory limit is too low for even the smallest ring.
     #[error("no memory for io_uring ({0}): raise the limit on locked memory (ulimit -l)")]
     Memory(io::Error),
-    /// Something else.
+    /// Any other error.
     #[error("cannot set up io_uring: {0}")]
     Io(#[from] io::Error),
 }
@@ -123,24 +128,26 @@ impl UringError {
 
 /// Queues operations on a ring. Cheap to clone; belongs to the ring's executor.
 ///
-/// Operations are queued when their method is called, not when the future is first polled, and go
-/// to the kernel at the executor's next turn. Dropping the future of a read, write, flush or
-/// allocation abandons only the answer; dropping one that may wait forever (accept, receive, send,
-/// connect, poll) asks the kernel to cancel it. Bytes that a dropped receive had already taken are
-/// lost, and a dropped send may have sent a part: the connection must then be closed.
+/// An operation is queued when its method is called, not when its future is first polled, and is
+/// submitted in the executor's next iteration.
+///
+/// Dropping the future of a read, write, flush or allocation only discards the result. Dropping one
+/// that may wait forever (accept, receive, send, connect, poll) cancels it. A dropped receive loses
+/// the bytes it had already consumed, and a dropped send may have been partly sent. The connection
+/// must then be closed.
 #[derive(Clone)]
 pub struct Uring {
     ring: Rc<ring::Ring>,
 }
 
-/// An executor over a new ring, with chance from the system.
+/// Creates an executor on a new ring, with its RNG seeded by the kernel.
 ///
 /// # Errors
-/// When the kernel has no usable `io_uring`.
+/// The kernel has no usable `io_uring`.
 pub fn executor(options: &UringOptions) -> Result<(Executor, Uring), UringError> {
     let (driver, uring) = UringDriver::new(options)?;
     let mut seed = [0_u8; 8];
-    // SAFETY: eight writable bytes. Fewer than asked for can't happen below 256.
+    // SAFETY: the buffer has eight writable bytes. Requests below 256 bytes are never short.
     if unsafe { libc::getrandom(seed.as_mut_ptr().cast(), 8, 0) } != 8 {
         return Err(io::Error::last_os_error().into());
     }

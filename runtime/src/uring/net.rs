@@ -14,27 +14,28 @@ use super::op::{Payload, Policy, count};
 use super::{RingOwner, Uring};
 use crate::buf::{Buf, BufMut};
 
-/// The kernel takes at most this many pieces in one call.
+/// The kernel accepts at most this many iovecs per call.
 const PIECES_MAX: usize = 1024;
-/// Messages of no more pieces are sent without memory for their list.
+/// Up to this many iovecs are kept on the stack, which avoids an allocation.
 const PIECES_AT_HAND: usize = 8;
 
-/// A piece of what is sent.
+/// One element of a gather list to send.
 #[derive(Debug)]
 pub enum Part {
-    /// Bytes of their own: headers and bodies.
+    /// Owned bytes, for headers and bodies.
     Bytes(Vec<u8>),
-    /// A view of a pool buffer: payload.
+    /// A view of a pool buffer, for payload.
     Buf(Buf),
 }
 
-/// When the kernel looks into a socket first.
+/// When the kernel first tries to read from the socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u16)]
 pub enum Receive {
-    /// When it is asked.
+    /// At submission.
     AtOnce = 0,
-    /// When something has come (`IORING_RECVSEND_POLL_FIRST`): saves a look where there is nothing.
+    /// Once the socket is readable (`IORING_RECVSEND_POLL_FIRST`). This saves an attempt on an
+    /// empty socket.
     WhenReady = 1,
 }
 
@@ -53,7 +54,7 @@ pub(super) struct Address {
     len: libc::socklen_t,
 }
 
-/// What one `sendmsg` needs. Boxed, so that the pointers in `header` stay valid.
+/// The arguments of one `sendmsg`. Boxed, so that the pointers in `header` stay valid.
 pub(super) struct Message {
     parts: Vec<Part>,
     #[expect(dead_code, reason = "the kernel reads it through `header`")]
@@ -75,7 +76,7 @@ impl Uring {
         async move {
             let (result, _) = op.await;
             count(result)?;
-            // SAFETY: the kernel made this descriptor for us.
+            // SAFETY: the kernel just created this descriptor, and it has no other owner.
             let fd = unsafe { OwnedFd::from_raw_fd(result) };
             Ok(RingFd::new(fd, None))
         }
@@ -87,8 +88,8 @@ impl Uring {
         let (start, len) = ((&raw const address.storage).cast(), address.len);
         let entry = on_fd!(fd, |socket| opcode::Connect::new(socket, start, len).build());
         match self.counted(entry, fd, Payload::Address(address), Policy::CONNECT).await {
-            // The thread that began it is gone; the attempt goes on without it. (A non-blocking
-            // socket answers EINPROGRESS by itself.)
+            // The submitting thread exited, but the connection attempt continues. A non-blocking
+            // socket also returns EINPROGRESS.
             Err(error)
                 if matches!(
                     error.raw_os_error(),
@@ -102,11 +103,11 @@ impl Uring {
         }
     }
 
-    /// Receives into a part of `buf` until it is full: the kernel goes on by itself while more is
-    /// under way. Fewer bytes come where the stream ends or is shut down; 0 are its end.
+    /// Receives until `buf[range]` is full (`MSG_WAITALL`). The result is short if the stream ends
+    /// or is shut down, and 0 means end of stream.
     ///
     /// # Panics
-    /// When `range` does not lie within `buf`.
+    /// If `range` is out of bounds.
     pub fn recv(
         &self,
         fd: &RingFd,
@@ -127,11 +128,11 @@ impl Uring {
         }
     }
 
-    /// Receives into a part of a vector's present length what has come, at least a byte; 0 are the
-    /// stream's end.
+    /// Receives the available bytes, at least one, into `bytes[range]`. A result of 0 means end of
+    /// stream.
     ///
     /// # Panics
-    /// When `range` does not lie within `bytes`.
+    /// If `range` is out of bounds.
     pub fn recv_bytes(
         &self,
         fd: &RingFd,
@@ -154,8 +155,8 @@ impl Uring {
 
     /// Sends all parts in order, with as few system calls as the socket permits.
     ///
-    /// On a ring of a process, what the socket takes at once goes past the ring: its completion
-    /// would wake the thread that sleeps there, for nothing.
+    /// On a process-owned ring, data that the socket accepts immediately bypasses the ring, because
+    /// its completion would needlessly wake the sleeping thread.
     pub async fn send(&self, fd: &RingFd, parts: Vec<Part>) -> io::Result<()> {
         let total: usize = parts.iter().map(|part| part.bytes().len()).sum();
         let mut parts = parts;
@@ -186,7 +187,8 @@ impl Uring {
         Ok(())
     }
 
-    /// Waits until a descriptor has one of `events` (`POLLIN`, `POLLOUT`, ..), and says which.
+    /// Waits until a descriptor has one of `events` (`POLLIN`, `POLLOUT`, ...), and returns those
+    /// that occurred.
     pub fn poll_fd(
         &self,
         fd: &RingFd,
@@ -200,7 +202,7 @@ impl Uring {
 }
 
 impl Message {
-    /// A message of what lies behind the first `skip` bytes of `parts`.
+    /// Builds a message from `parts`, skipping the first `skip` bytes.
     fn new(parts: Vec<Part>, skip: usize) -> Box<Self> {
         let mut pieces = Vec::with_capacity(parts.len().min(PIECES_MAX));
         pieces.extend(pieces_of(&parts, skip).take(PIECES_MAX));
@@ -209,7 +211,7 @@ impl Message {
     }
 }
 
-/// What lies behind the first `skip` bytes of `parts`.
+/// The iovecs of `parts`, skipping the first `skip` bytes.
 fn pieces_of(parts: &[Part], mut skip: usize) -> impl Iterator<Item = libc::iovec> {
     parts.iter().filter_map(move |part| {
         let bytes = part.bytes();
@@ -229,7 +231,8 @@ fn header_of(pieces: &mut [libc::iovec]) -> libc::msghdr {
     header
 }
 
-/// Sends as much as the socket takes without waiting: how many bytes, perhaps none.
+/// Sends as much as the socket accepts without blocking. Returns the number of bytes, which may be
+/// 0.
 fn send_now(fd: &RingFd, parts: &[Part]) -> io::Result<usize> {
     if parts.len() > PIECES_AT_HAND {
         let mut pieces: Vec<libc::iovec> = pieces_of(parts, 0).take(PIECES_MAX).collect();
@@ -247,14 +250,14 @@ fn send_now(fd: &RingFd, parts: &[Part]) -> io::Result<usize> {
     unsafe { send_pieces(fd, &mut pieces[..count]) }
 }
 
-/// The same of pieces.
+/// Like `send_now`, for iovecs.
 ///
 /// # Safety
-/// What they point to can be read until this returns.
+/// The memory that the iovecs point to is readable until this returns.
 unsafe fn send_pieces(fd: &RingFd, pieces: &mut [libc::iovec]) -> io::Result<usize> {
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
     let header = header_of(pieces);
-    // SAFETY: the header points to pieces, and these to what the caller keeps.
+    // SAFETY: the header points to the iovecs, whose memory the caller keeps alive.
     let sent = unsafe { libc::sendmsg(fd.as_raw_fd(), &raw const header, flags) };
     let Ok(sent) = usize::try_from(sent) else {
         let error = io::Error::last_os_error();

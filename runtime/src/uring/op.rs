@@ -1,4 +1,4 @@
-//! One operation: what it owns, and the future of its end.
+//! One ring operation: the resources that it owns, and its future.
 
 use std::cell::RefMut;
 use std::future::Future;
@@ -26,24 +26,24 @@ pub(super) enum Payload {
     Wakeup(Box<[u8; 8]>),
 }
 
-/// What to do when the kernel cancels a request that nobody wanted cancelled (its thread is gone).
+/// What to do if the kernel cancels a request because its submitting thread has exited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Rearm {
     /// The caller gets ECANCELED.
     Never,
-    /// Queue it again this often: a file system may itself answer ECANCELED, forever.
+    /// Resubmit at most this many times: a file system may itself keep returning ECANCELED.
     Times(u8),
-    /// Queue it again: this kind of request gets ECANCELED from nowhere else.
+    /// Always resubmit: this kind of request has no other source of ECANCELED.
     Always,
 }
 
-/// How to treat an operation.
+/// How an operation handles cancellation and drop.
 #[derive(Clone, Copy)]
 pub(super) struct Policy {
     pub(super) rearm: Rearm,
-    /// The operation may wait forever: cancel it when nobody wants the answer.
+    /// The operation may wait forever, so cancel it when its future is dropped.
     pub(super) cancel_on_drop: bool,
-    /// A result is a new descriptor, which must be closed when nobody wants it.
+    /// The result is a new descriptor, which must be closed if the future is dropped.
     pub(super) opens_fd: bool,
 }
 
@@ -66,7 +66,7 @@ pub(super) enum Slot {
 }
 
 pub(super) struct Running {
-    /// Kept to queue the operation again.
+    /// Kept for resubmission.
     pub(super) entry: Entry,
     pub(super) payload: Payload,
     pub(super) fd: Option<RingFd>,
@@ -76,7 +76,7 @@ pub(super) struct Running {
     pub(super) cancelled: bool,
 }
 
-/// The end of an operation: the kernel's result and the memory it used.
+/// The future of an operation. It yields the kernel's result and the operation's memory.
 pub(super) struct Op {
     ring: Rc<Ring>,
     index: usize,
@@ -153,18 +153,18 @@ fn abandon(mut slots: RefMut<'_, Vec<Slot>>, index: usize) -> Abandoned {
 }
 
 impl Slot {
-    /// Drops what nobody wants. A descriptor is more than its number.
+    /// Discards an unwanted result, and closes its descriptor if it has one.
     pub(super) fn discard(self) {
         if let Slot::Done { result, opens_fd: true, .. } = self
             && result >= 0
         {
-            // SAFETY: the kernel made this descriptor for an accept whose future is gone.
+            // SAFETY: the kernel created this descriptor for an accept whose future was dropped.
             unsafe { libc::close(result) };
         }
     }
 }
 
-/// The kernel's result as a count.
+/// Converts a completion result to a byte count or an error.
 pub(super) fn count(result: i32) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result))
 }

@@ -1,4 +1,4 @@
-//! Buffers and files that the kernel is told about once.
+//! Registration of buffers and files with the ring.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
@@ -8,9 +8,9 @@ use super::fd::RingFd;
 use super::ring::Ring;
 use crate::buf::BufPool;
 
-/// The kernel takes at most 1 GiB per registered buffer.
+/// The kernel's size limit for one registered buffer.
 const PIECE_BYTES_MAX: usize = 1 << 30;
-/// Size of the table of registered buffers: 4 TiB in pieces of 1 GiB.
+/// Size of the table of registered buffers: 4 TiB in buffers of 1 GiB.
 const PIECES_MAX: u16 = 4096;
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(super) struct Registered {
 }
 
 struct Pool {
-    /// Keeps the region mapped while the ring knows it.
+    /// Keeps the region mapped while it is registered.
     pool: BufPool,
     base: usize,
     bytes: usize,
@@ -30,8 +30,8 @@ struct Pool {
 }
 
 impl Registered {
-    /// Index of the registered buffer that `len` bytes at `start` lie in. A slab never crosses a
-    /// border: slabs lie in pages of 1 MiB, and so do the borders.
+    /// Index of the registered buffer that contains `len` bytes at `start`. A slab never spans two,
+    /// because slabs stay within 1 MiB pages and the boundaries are aligned to those.
     fn piece_of(&self, start: usize, len: usize) -> Option<u16> {
         let pool = self
             .pools
@@ -118,7 +118,7 @@ impl Ring {
         let count = u16::try_from(pieces.len()).map_err(std::io::Error::other)?;
         let end = first_piece.checked_add(count).filter(|end| *end <= PIECES_MAX);
         let end = end.ok_or_else(|| std::io::Error::from_raw_os_error(libc::ENOSPC))?;
-        // Not given back on failure: a part of it may have been registered.
+        // The indexes are not reclaimed on failure, because some may have been registered.
         registered.pieces = end;
         // SAFETY: the region stays mapped: `Pool` keeps the pool alive as long as the ring.
         unsafe { submitter.register_buffers_update(u32::from(first_piece), &pieces, None)? };
@@ -133,25 +133,25 @@ impl Ring {
 }
 
 impl Uring {
-    /// Takes a descriptor, as it is (sockets).
+    /// Takes ownership of a descriptor without registering it. Used for sockets.
     pub fn adopt(&self, fd: OwnedFd) -> RingFd {
         RingFd::new(fd, None)
     }
 
-    /// Takes a descriptor and registers it where the table has room: for the few that see most of
-    /// the traffic (devices).
+    /// Takes ownership of a descriptor and registers it if the table has a free slot. Used for the
+    /// few descriptors with most of the traffic (devices).
     pub fn register_fd(&self, fd: OwnedFd) -> RingFd {
         self.ring.register_file(fd)
     }
 
-    /// Registers a pool's memory: reads and writes from its buffers then save pinning pages each
-    /// time. This touches and pins the whole pool. False if the kernel refused (a warning is
-    /// logged once); everything works without.
+    /// Registers a pool's memory, so that I/O on its buffers need not pin pages each time. This
+    /// faults in and pins the whole pool. Returns false, and warns once, if the kernel refuses. I/O
+    /// still works then.
     pub fn register_pool(&self, pool: &BufPool) -> bool {
         self.ring.register_pool(pool)
     }
 
-    /// Operations that the kernel has not finished.
+    /// Number of operations in flight.
     pub fn operations_running(&self) -> usize {
         self.ring.tasks_running()
     }

@@ -1,4 +1,4 @@
-//! The ring itself: queueing, entering the kernel, taking completions.
+//! The ring: queues requests, enters the kernel and reaps completions.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::VecDeque;
@@ -19,13 +19,13 @@ use super::sleeper::RingSleeper;
 use super::wakeup::Wakeup;
 use super::{RingOwner, UringError, UringOptions};
 
-/// Completions of requests that no slot belongs to (cancellations).
+/// User data of requests that have no slot (cancellations).
 const NOBODY: u64 = u64::MAX;
 
-/// Below this, a ring is of no use.
+/// The smallest useful submission queue.
 const SUBMISSION_ENTRIES_MIN: u32 = 8;
 
-/// How long the end of a ring waits for requests that cannot be cancelled.
+/// How long dropping a ring waits for requests that cannot be cancelled.
 const DRAIN_MS_MAX: u32 = 2000;
 
 pub(super) struct Ring {
@@ -34,7 +34,7 @@ pub(super) struct Ring {
     slots: RefCell<Vec<Slot>>,
     free: RefCell<Vec<usize>>,
     running: Cell<usize>,
-    /// What did not fit into the submission queue.
+    /// Entries that did not fit into the submission queue.
     backlog: RefCell<VecDeque<Entry>>,
     completions: RefCell<Vec<(u64, i32)>>,
     wakeup_armed: Cell<bool>,
@@ -110,8 +110,8 @@ impl Ring {
         index
     }
 
-    /// Queues a request to cancel the operation in slot `index`. A slot is not used again before
-    /// its operation has ended, and the queue keeps its order, so this can't hit a later one.
+    /// Queues a cancellation of the operation in slot `index`. A slot is not reused until its
+    /// operation completes, and the queue is ordered, so this cannot cancel a later operation.
     pub(super) fn cancel(&self, index: usize) {
         self.push(opcode::AsyncCancel::new(index as u64).build().user_data(NOBODY));
     }
@@ -131,8 +131,8 @@ impl Ring {
 
     fn try_push(&self, entry: &Entry) -> bool {
         let mut uring = self.uring();
-        // SAFETY: what the entry points to is owned by the operation's slot until its completion
-        // has been taken from the ring.
+        // SAFETY: the operation's slot owns the memory that the entry points to until its
+        // completion is reaped.
         unsafe { uring.submission().push(entry).is_ok() }
     }
 
@@ -146,8 +146,8 @@ impl Ring {
         }
     }
 
-    /// Hands queued requests to the kernel and takes completions. Enters the kernel only where
-    /// there is something to hand over or it has said that it has work to finish.
+    /// Submits queued requests and reaps completions. Enters the kernel only if there are requests
+    /// to submit or the kernel has flagged pending work.
     pub(super) fn turn(&self) -> usize {
         self.push_backlog();
         let (needed, has_ended) = {
@@ -161,8 +161,7 @@ impl Ring {
         if needed || has_ended { self.reap() } else { 0 }
     }
 
-    /// Hands queued requests to the kernel, and leaves the completions. True if none are left to
-    /// hand over.
+    /// Submits queued requests without reaping completions. Returns true if all were submitted.
     pub(super) fn submit_queued(&self) -> bool {
         self.push_backlog();
         if !self.uring().submission().is_empty() {
@@ -171,14 +170,14 @@ impl Ring {
         self.backlog.borrow().is_empty() && self.uring().submission().is_empty()
     }
 
-    /// For threads that sleep in this ring without holding it.
+    /// Creates a sleeper for a thread that waits on this ring without holding it.
     pub(super) fn sleeper(&self) -> io::Result<RingSleeper> {
         let uring = self.uring();
         // SAFETY: the descriptor is the ring's, which is not closed while it is borrowed here.
         RingSleeper::new(unsafe { BorrowedFd::borrow_raw(uring.as_raw_fd()) })
     }
 
-    /// True if a call of [`Ring::turn`] would find something, as far as shared memory tells.
+    /// Whether [`Ring::submit_and_reap`] would find a completion, judging only by shared memory.
     pub(super) fn has_news(&self) -> bool {
         let mut uring = self.uring();
         let (_, submissions, completions) = uring.split();
@@ -190,7 +189,7 @@ impl Ring {
         self.check(result);
     }
 
-    /// Submits, and sleeps until there is a completion or the time is over.
+    /// Submits, and sleeps until a completion or the timeout.
     pub(super) fn wait(&self, timeout: Option<Duration>) {
         let result = {
             let uring = self.uring();
@@ -208,22 +207,22 @@ impl Ring {
     fn check(&self, result: io::Result<usize>) {
         let Err(error) = result else { return };
         match error.raw_os_error() {
-            // A signal; the time is over; the completion queue is full, or memory is short, and
-            // the requests stay queued until the next turn.
+            // A signal, a timeout, a full completion queue or low memory. Requests stay queued
+            // until the next iteration.
             Some(libc::EINTR | libc::ETIME | libc::EBUSY | libc::EAGAIN | libc::ENOMEM) => {}
             _ => {
                 if !self.complained.replace(true) {
                     tracing::error!(%error, "io_uring_enter fails: this ring makes no progress");
                 }
-                // Nothing will ever complete: at least leave the core to others.
+                // No request will ever complete. Sleep, so that the loop does not occupy the core.
                 let pause = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
-                // SAFETY: `pause` is readable, and the remainder is not asked for.
+                // SAFETY: `delay` is readable, and the remainder pointer may be null.
                 unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
             }
         }
     }
 
-    /// Takes all completions, wakes their tasks, and says how many there were.
+    /// Reaps all completions, wakes their tasks and returns their number.
     pub(super) fn reap(&self) -> usize {
         let mut batch = std::mem::take(&mut *self.completions.borrow_mut());
         batch.extend(self.uring().completion().map(|cqe| (cqe.user_data(), cqe.result())));
@@ -259,7 +258,7 @@ impl Ring {
                 (running.waker, running.fd, None)
             }
         };
-        // Outside of every borrow: these run other people's destructors.
+        // No borrow may be held here, because these run arbitrary destructors.
         if let Some(slot) = discarded {
             self.release(index);
             if let Slot::Done { payload: Payload::Wakeup(_), .. } = &slot {
@@ -273,7 +272,7 @@ impl Ring {
         }
     }
 
-    /// Queues a request again that the kernel cancelled because its thread is gone.
+    /// Resubmits a request that the kernel cancelled because its thread exited.
     fn rearm(&self, index: usize) -> bool {
         let entry = {
             let mut slots = self.slots();
@@ -292,7 +291,7 @@ impl Ring {
         true
     }
 
-    /// Makes sure that an unpark ends the next wait.
+    /// Ensures that an unpark ends the next wait.
     pub(super) fn arm_wakeup(&self) {
         if self.wakeup_armed.replace(true) {
             return;
@@ -305,20 +304,21 @@ impl Ring {
         }
     }
 
-    /// Operations that the kernel has not finished, with the driver's own.
+    /// Operations in flight, including the driver's own.
     pub(super) fn running(&self) -> usize {
         self.running.get()
     }
 
-    /// Operations of tasks that the kernel has not finished.
+    /// Operations in flight for tasks.
     pub(super) fn tasks_running(&self) -> usize {
         self.running.get() - usize::from(self.wakeup_armed.get())
     }
 }
 
 impl Drop for Ring {
-    /// The kernel may write into buffers until it has reported the end of each operation. So all
-    /// are cancelled and waited for; what a hung device still holds then is leaked, not freed.
+    /// The kernel may write to buffers until it reports each operation's completion, so cancel all
+    /// operations and wait for them. Memory that a hung device still holds afterwards is leaked,
+    /// not freed.
     fn drop(&mut self) {
         for slot in self.slots.get_mut() {
             if let Slot::Running(running) = slot {
@@ -349,8 +349,8 @@ fn build(options: &UringOptions) -> Result<IoUring, UringError> {
     let uring = loop {
         match try_build(options.owner, entries) {
             Ok(uring) => break uring,
-            // Newer kernels count the queues as locked memory, of which an ordinary user has
-            // little, for all his processes together. Small queues only cost more system calls.
+            // Newer kernels count the queues as locked memory, and an ordinary user has a small
+            // limit across all processes. Smaller queues only cost more system calls.
             Err(error)
                 if error.raw_os_error() == Some(libc::ENOMEM)
                     && entries / 2 >= SUBMISSION_ENTRIES_MIN =>
@@ -377,7 +377,7 @@ fn try_build(owner: RingOwner, entries: u32) -> io::Result<IoUring> {
     builder
         .dontfork()
         .setup_clamp()
-        // One bad request must not keep the others of its batch from being handed over.
+        // One bad request must not stop the rest of its batch from being submitted.
         .setup_submit_all()
         .setup_cqsize(entries.saturating_mul(4));
     if owner == RingOwner::Thread {

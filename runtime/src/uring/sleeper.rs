@@ -1,4 +1,4 @@
-//! Sleeping in a ring that other threads use meanwhile.
+//! Sleeps on a ring while other threads use it.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -28,10 +28,10 @@ struct Timeout {
     nanoseconds: i64,
 }
 
-/// Sleeps until the ring has a completion. It submits nothing and touches none of the memory that
-/// is shared with the kernel: that belongs to whoever holds the executor.
+/// Sleeps until the ring has a completion. It submits nothing and does not touch the memory shared
+/// with the kernel, which belongs to the thread that holds the executor.
 pub(super) struct RingSleeper {
-    /// A descriptor of its own: the ring may be given up while somebody sleeps in it.
+    /// A duplicate descriptor, because the ring may be dropped while a thread sleeps on it.
     ring: OwnedFd,
     complained: AtomicBool,
 }
@@ -46,9 +46,9 @@ impl RingSleeper {
         let argument =
             WaitArgument { signal_mask: 0, signal_mask_bytes: 0, min_wait_us: 0, timeout };
         let (submit, complete): (libc::c_uint, libc::c_uint) = (0, 1);
-        // SAFETY: the descriptor is a ring's; the argument, and the time that it points to, are
-        // readable during the call and as the flags say. With nothing to submit the kernel reads
-        // no request.
+        // SAFETY: the descriptor is a ring's. The argument and the timeout that it points to match
+        // the flags and are readable during the call. With nothing to submit, the kernel reads no
+        // request.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_io_uring_enter,
@@ -76,15 +76,15 @@ impl Sleeper for RingSleeper {
         });
         let Err(error) = self.enter(timeout.as_ref()) else { return };
         match error.raw_os_error() {
-            // A signal, or the time is over; the rest is short of memory and tried again.
+            // A signal, a timeout or a temporary lack of resources. The caller retries.
             Some(libc::EINTR | libc::ETIME | libc::EBUSY | libc::EAGAIN | libc::ENOMEM) => {}
             _ => {
                 if !self.complained.swap(true, Ordering::Relaxed) {
                     tracing::error!(%error, "cannot wait in the ring: it is looked at again and again");
                 }
-                // Else this would be a loop that takes the whole core.
+                // Without a delay, the caller's loop would occupy the whole core.
                 let pause = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
-                // SAFETY: `pause` is readable, and the remainder is not asked for.
+                // SAFETY: `delay` is readable, and the remainder pointer may be null.
                 unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
             }
         }

@@ -21,7 +21,7 @@ fn scratch_file() -> OwnedFd {
     // SAFETY: the name is a C string.
     let fd = unsafe { libc::memfd_create(c"ring test".as_ptr(), libc::MFD_CLOEXEC) };
     assert!(fd >= 0);
-    // SAFETY: just made.
+    // SAFETY: the descriptor is new and has no other owner.
     unsafe { std::os::fd::FromRawFd::from_raw_fd(fd) }
 }
 
@@ -31,7 +31,7 @@ fn connected() -> (TcpStream, TcpStream) {
     (near, listener.accept().expect("accepts").0)
 }
 
-/// Queues and starts what `future` begins with, without waiting for its end.
+/// Polls `future` once, which queues its operation, without waiting for completion.
 fn begin<F: Future>(future: std::pin::Pin<&mut F>) {
     assert!(future.poll(&mut Context::from_waker(Waker::noop())).is_pending());
 }
@@ -40,7 +40,7 @@ fn begin<F: Future>(future: std::pin::Pin<&mut F>) {
 fn what_is_written_is_read_back_with_and_without_registration() {
     for registered in [false, true] {
         let (executor, uring) = reactor();
-        // Small: ordinary users may lock 8 MiB, for all their processes together.
+        // Keep it small: an ordinary user may lock 8 MiB across all processes.
         let pool = BufPool::new(2 << 20, false).expect("memory");
         if registered {
             assert!(uring.register_pool(&pool));
@@ -112,7 +112,7 @@ fn parts_arrive_in_order_through_a_full_socket() {
         let listener = uring.adopt(listener.into());
         // SAFETY: takes no pointers.
         let raw = unsafe { libc::socket(libc::AF_INET, libc::SOCK_STREAM, 0) };
-        // SAFETY: just made.
+        // SAFETY: the descriptor is new and has no other owner.
         let near: OwnedFd = unsafe { std::os::fd::FromRawFd::from_raw_fd(raw) };
         let near = uring.adopt(near);
         let (u, l) = (uring.clone(), listener.clone());
@@ -120,7 +120,7 @@ fn parts_arrive_in_order_through_a_full_socket() {
         uring.connect(&near, address).await.expect("connects");
         let far = accepted.await.expect("runs").expect("accepts");
 
-        // More parts than one call takes, and more bytes than the socket's buffers.
+        // More parts than one call accepts, and more bytes than the socket buffers hold.
         let mut expected = Vec::new();
         let mut parts = Vec::new();
         for i in 0..1500_u32 {
@@ -164,7 +164,7 @@ fn a_refused_connection_and_a_closed_peer_are_errors() {
         let address = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("port");
         // SAFETY: takes no pointers.
         let raw = unsafe { libc::socket(libc::AF_INET, libc::SOCK_STREAM, 0) };
-        // SAFETY: just made.
+        // SAFETY: the descriptor is new and has no other owner.
         let fd = uring.adopt(unsafe { std::os::fd::FromRawFd::from_raw_fd(raw) });
         let error = uring.connect(&fd, address).await.expect_err("nobody listens");
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
@@ -237,7 +237,8 @@ fn a_connection_that_nobody_takes_is_closed() {
                 begin(accepting.as_mut());
                 rt.yield_now().await;
                 peer = TcpStream::connect(address).expect("connects");
-                // With turns, the accept has ended when it is dropped; without, it ends later.
+                // With extra iterations the accept completes before it is dropped. Without them it
+                // completes afterwards.
                 for _ in 0..turns {
                     rt.sleep(Duration::from_millis(5)).await;
                 }
@@ -273,7 +274,7 @@ fn a_descriptor_is_closed_after_its_last_operation_and_freed_in_the_table() {
             drop(near);
             far.write_all(b"x").expect("open");
             assert_eq!(polling.await.expect("polls") & libc::POLLIN, libc::POLLIN);
-            // Closed with an unread byte in it: a reset.
+            // Closing a socket with unread data resets the connection.
             assert!(far.read(&mut [0]).is_err());
         }
     });
@@ -289,10 +290,10 @@ fn timers_fire_and_other_threads_wake_a_sleeper() {
     for round in 0..20_u64 {
         let (sender, receiver) = futures_channel::oneshot::channel();
         let thread = std::thread::Builder::new().spawn(move || {
-            // Some come during the spin, some during the sleep.
+            // Some wake-ups arrive during the spin, and others during the sleep.
             let pause =
                 libc::timespec { tv_sec: 0, tv_nsec: i64::try_from(round).unwrap() * 10_000 };
-            // SAFETY: `pause` is readable, and the remainder is not asked for.
+            // SAFETY: `delay` is readable, and the remainder pointer may be null.
             unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
             sender.send(round).expect("somebody waits");
         });
@@ -302,7 +303,7 @@ fn timers_fire_and_other_threads_wake_a_sleeper() {
     }
 }
 
-/// What the client library does under its lock: hands the executor from thread to thread.
+/// Moves the executor between threads, as the client library does under its lock.
 struct Moved<T>(T);
 // SAFETY: the tests below use it on one thread at a time, and joining orders the accesses.
 unsafe impl<T> Send for Moved<T> {}
@@ -390,11 +391,11 @@ fn requests_outlive_the_thread_that_submitted_them() {
         let polled = rt.timeout(limit, polling).await.expect("in time").expect("runs");
         assert_eq!(polled.expect("polls") & libc::POLLRDHUP, libc::POLLRDHUP);
     });
-    // The wake-up of a sleeper was armed by a thread that is gone, too.
+    // The wake-up read was also submitted by a thread that has exited.
     let (sender, receiver) = futures_channel::oneshot::channel();
     let thread = std::thread::Builder::new().spawn(move || {
         let pause = libc::timespec { tv_sec: 0, tv_nsec: 20_000_000 };
-        // SAFETY: `pause` is readable, and the remainder is not asked for.
+        // SAFETY: `delay` is readable, and the remainder pointer may be null.
         unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
         sender.send(()).expect("somebody waits");
     });

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::driver::Unpark;
 
-/// An eventfd that a read in the ring waits for, and two flags that save most of its writes: a
-/// driver that spins sees `notified` without any system call.
+/// An eventfd that the ring reads, plus two flags that avoid most writes to it. A spinning driver
+/// sees `notified` without a system call.
 pub(crate) struct Wakeup {
     event: OwnedFd,
     notified: AtomicBool,
@@ -16,13 +16,14 @@ pub(crate) struct Wakeup {
 
 impl Wakeup {
     pub(crate) fn new() -> io::Result<Self> {
-        // Blocking on purpose: io_uring would answer EAGAIN at once on a non-blocking one.
-        // SAFETY: creates a descriptor, touches no memory.
+        // The eventfd must be blocking: io_uring would return EAGAIN immediately on a non-blocking
+        // one.
+        // SAFETY: creates a descriptor and takes no pointers.
         let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor was just made and has no other owner.
+        // SAFETY: the descriptor is new and has no other owner.
         let event = unsafe { OwnedFd::from_raw_fd(fd) };
         Ok(Self { event, notified: AtomicBool::new(false), sleeping: AtomicBool::new(false) })
     }
@@ -31,12 +32,12 @@ impl Wakeup {
         self.event.as_raw_fd()
     }
 
-    /// True once after one or more calls of `unpark`.
+    /// Returns and clears the flag that `unpark` sets.
     pub(crate) fn take(&self) -> bool {
         self.notified.swap(false, Ordering::SeqCst)
     }
 
-    /// Announces a sleep. False if somebody has called `unpark` meanwhile.
+    /// Announces a sleep. Returns false if `unpark` has been called meanwhile.
     pub(crate) fn begin_sleep(&self) -> bool {
         self.sleeping.store(true, Ordering::SeqCst);
         if self.take() {
@@ -58,7 +59,8 @@ impl Unpark for Wakeup {
         let already = self.notified.swap(true, Ordering::SeqCst);
         if !already && self.sleeping.load(Ordering::SeqCst) {
             let one = 1_u64;
-            // SAFETY: eight readable bytes. It cannot block: the counter would have to be at 2^64.
+            // SAFETY: the buffer has eight readable bytes. The write could block only with the
+            // counter near 2^64.
             unsafe { libc::write(self.raw_fd(), (&raw const one).cast(), 8) };
         }
     }

@@ -13,7 +13,7 @@ use crate::executor::{Order, Rt};
 use crate::time::WallTime;
 use crate::uring::{Receive, Uring, UringOptions, executor};
 
-/// An executor behind a lock, and what its leader was seen doing.
+/// An executor behind a lock, with counters of its leader's activity.
 struct Together {
     core: Mutex<Core>,
     unparker: Arc<dyn Unpark>,
@@ -27,7 +27,7 @@ struct Core {
     uring: Uring,
 }
 
-// SAFETY: nothing of it is outside, and it is used under a lock only.
+// SAFETY: no handle into it escapes, and it is used only under the lock.
 unsafe impl Send for Core {}
 
 impl Together {
@@ -66,7 +66,7 @@ impl Together {
         }
     }
 
-    /// Runs `work` while a thread leads, which sleeps when `work` begins.
+    /// Runs `work` alongside a leader thread that is asleep when `work` starts.
     fn beside_a_sleeper<R>(&self, work: impl FnOnce() -> R) -> R {
         thread::scope(|scope| {
             scope.spawn(|| self.lead());
@@ -84,7 +84,7 @@ impl Together {
     }
 }
 
-/// Ends the leader's work, also where a check fails.
+/// Stops the leader, even if an assertion fails.
 struct Stop<'a>(&'a Together);
 
 impl Drop for Stop<'_> {
@@ -110,7 +110,7 @@ fn what_an_assistant_can_end_by_itself_wakes_nobody() {
             });
         }
         assert_eq!(ran.load(Ordering::SeqCst), 1_000);
-        // A debugger, or whoever else stops and continues the process, ends a sleep too.
+        // Stopping and continuing the process, as a debugger does, also ends a sleep.
         let steps = together.steps.load(Ordering::SeqCst) - before;
         assert!(steps < 50, "woken {steps} times for 1000 tasks");
     });
@@ -121,7 +121,7 @@ fn a_timer_of_an_assistant_is_not_slept_through() {
     let together = Together::new();
     let (ended, end) = mpsc::channel();
     together.beside_a_sleeper(|| {
-        // Each is due before all that the leader knows of, which at first sleeps forever.
+        // Each timer is due before the leader's current deadline, which is initially infinite.
         for ms in [400, 200, 20, 1] {
             let ended = ended.clone();
             together.assist(|rt, _| {
@@ -228,7 +228,7 @@ fn a_task_that_another_thread_wakes_runs_though_everybody_sleeps() {
     });
 }
 
-/// Writes down what it is asked for, and always sends the leader to sleep.
+/// A driver that records its calls and always lets the leader sleep.
 #[derive(Default)]
 struct Witness {
     seen: Rc<RefCell<Vec<&'static str>>>,
