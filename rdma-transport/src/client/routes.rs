@@ -1,4 +1,5 @@
-//! The connections to one peer on one lane: one for each route, and which of them a request takes.
+//! The connections to one peer on one lane, one per route, and the choice among them for each
+//! request.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

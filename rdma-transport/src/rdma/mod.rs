@@ -4,7 +4,7 @@
 //! The caller exposes a request's payload and sink under keys of their own, and the server moves
 //! the bytes with RDMA READ and WRITE. The server exposes no memory.
 //!
-//! This module decides who owns which buffer until when. It runs unchanged on a real adapter
+//! This module manages buffer ownership during transfers. It runs unchanged on a real adapter
 //! (`verbs`) and on a simulated one (`sim`).
 
 mod channel;

@@ -43,12 +43,12 @@ pub struct UringDriver {
 }
 
 impl UringDriver {
-    /// A driver over a new ring, and the handle through which tasks use it. With
-    /// [`RingOwner::Thread`](super::RingOwner::Thread), call it on the thread that will run the
+    /// Creates a driver on a new ring, and the handle through which tasks use the ring. With
+    /// [`RingOwner::Thread`](super::RingOwner::Thread), call this on the thread that will run the
     /// executor.
     ///
     /// # Errors
-    /// When the kernel has no usable `io_uring`.
+    /// The kernel has no usable `io_uring`.
     pub fn new(options: &UringOptions) -> Result<(Rc<Self>, Uring), UringError> {
         let ring = Ring::new(options)?;
         let sleeper = match options.owner {

@@ -47,7 +47,7 @@ impl Wakeup {
         true
     }
 
-    /// A write to the eventfd that comes after this only makes the next sleep return early.
+    /// Ends a sleep. A later write to the eventfd only makes the next sleep return early.
     pub(crate) fn end_sleep(&self) {
         self.sleeping.store(false, Ordering::SeqCst);
         self.notified.store(false, Ordering::SeqCst);
