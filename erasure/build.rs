@@ -18,7 +18,8 @@ fn main() {
             }
         }
         Ok(_) => println!(
-            "cargo:warning=pkg-config knows no libisal: install libisal-dev, or build without the feature `isal`"
+            "cargo:warning=pkg-config cannot find libisal: install libisal-dev, or build without \
+             the feature `isal`"
         ),
         Err(_) => {}
     }

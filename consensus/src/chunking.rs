@@ -111,7 +111,7 @@ impl Bulk {
         let (mut again, mut given_up) = (Vec::new(), Vec::new());
         let peers: Vec<_> = self.sending.keys().copied().collect();
         for peer in peers {
-            let sending = self.sending.get_mut(&peer).expect("listed just now");
+            let sending = self.sending.get_mut(&peer).expect("the peer was just listed");
             sending.quiet_ticks += 1;
             if sending.quiet_ticks >= GIVE_UP_TICKS {
                 self.sending.remove(&peer);
@@ -155,7 +155,8 @@ impl Bulk {
                 Receiving { transfer: piece.transfer, total, bytes: Vec::new(), done: false };
             self.receiving.insert(from, fresh);
         }
-        let receiving = self.receiving.get_mut(&from).expect("known, or put in just now");
+        let receiving =
+            self.receiving.get_mut(&from).expect("the entry exists or was just inserted");
         if receiving.total != total {
             return None;
         }
@@ -211,7 +212,7 @@ mod tests {
                     }
                 }
             }
-            assert!(got == [bytes], "once, whole");
+            assert!(got == [bytes], "the message must arrive exactly once and intact");
         }
     }
 

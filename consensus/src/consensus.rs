@@ -102,7 +102,7 @@ impl Inner {
             return;
         }
         if reason != StopReason::Ended {
-            tracing::error!(voter = %self.number, %reason, "the voter stops");
+            tracing::error!(voter = %self.number, %reason, "Raft voter stopped");
         }
         *self.stopped.borrow_mut() = Some(reason);
         let nobody = View { role: Role::Follower, leader: None, since: None, ..self.view.get() };
@@ -175,7 +175,7 @@ impl Consensus {
         let durable = store.checkpoint(bytes.clone());
         durable.await?;
         let mut recovered = Recovered::new();
-        recovered.snapshot(&bytes).expect("just written by us");
+        recovered.snapshot(&bytes).expect("the checkpoint was just encoded");
         Ok(recovered)
     }
 

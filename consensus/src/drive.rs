@@ -128,10 +128,12 @@ impl Inner {
                     }
                     Verdict::Good => {
                         if let Err(error) = core.node.step(*message) {
-                            tracing::debug!(%from, %error, "message not taken");
+                            tracing::debug!(%from, %error, "Raft did not accept a message");
                         }
                     }
-                    Verdict::Nonsense(what) => tracing::warn!(%from, what, "message refused"),
+                    Verdict::Nonsense(what) => {
+                        tracing::warn!(%from, what, "rejected an invalid Raft message");
+                    }
                     Verdict::LogLost { commit, last } => {
                         return Err(StopReason::LogLost { commit, last });
                     }
@@ -142,7 +144,12 @@ impl Inner {
                 },
                 Incoming::Piece(piece) => {
                     let Some((answer, whole)) = core.bulk.piece(from, &piece) else {
-                        tracing::warn!(%from, bytes = piece.total_bytes, "snapshot refused");
+                        tracing::warn!(
+                            %from,
+                            bytes = piece.total_bytes,
+                            "rejected a Raft snapshot chunk: the total size is too large or \
+                             inconsistent"
+                        );
                         continue;
                     };
                     let answer = wire::encode_piece_taken(self.number, answer);
@@ -168,8 +175,13 @@ impl Inner {
             Ok(Incoming::Raft(message)) => {
                 self.inbox.borrow_mut().push_front((from, Incoming::Raft(message)));
             }
-            Ok(_) => tracing::warn!(%from, "pieces within pieces refused"),
-            Err(error) => tracing::warn!(%from, %error, "message refused"),
+            Ok(_) => {
+                tracing::warn!(
+                    %from,
+                    "rejected a chunked Raft message that contains another chunk message"
+                );
+            }
+            Err(error) => tracing::warn!(%from, %error, "rejected a reassembled Raft message"),
         }
     }
 
@@ -311,7 +323,7 @@ impl Inner {
         for message in messages {
             let to = VoterNumber(message.to);
             let Some(bytes) = wire::encode(message) else {
-                debug_assert!(false, "{:?} does not travel", message.get_msg_type());
+                debug_assert!(false, "{:?} is a local-only message type", message.get_msg_type());
                 continue;
             };
             if message.get_msg_type() == MessageType::MsgSnapshot {
@@ -322,7 +334,11 @@ impl Inner {
             } else if bytes.len() <= self.settings.message_bytes_max {
                 out.entry(to).or_default().push(bytes);
             } else {
-                tracing::error!(%to, bytes = bytes.len(), "message too large, not sent");
+                tracing::error!(
+                    %to,
+                    bytes = bytes.len(),
+                    "dropped an outgoing Raft message that exceeds the size limit"
+                );
             }
         }
         self.post(out);

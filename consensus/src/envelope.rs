@@ -43,13 +43,13 @@ impl Place {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The input is too short.
-    #[error("{what}: cut off")]
+    #[error("{what} is truncated")]
     CutOff {
         /// The part being decoded.
         what: &'static str,
     },
     /// The input is longer than its declared length.
-    #[error("{what}: bytes left over")]
+    #[error("{what} has trailing bytes")]
     LeftOver {
         /// The part being decoded.
         what: &'static str,
@@ -61,16 +61,16 @@ pub enum DecodeError {
         found: u32,
     },
     /// Written by a newer version of this program.
-    #[error("layout version {found} is newer than {VERSION}, the newest that this build reads")]
+    #[error("format version {found} is newer than this build supports (up to {VERSION})")]
     Newer {
         /// The version found.
         found: u16,
     },
     /// The checksum does not match.
-    #[error("damaged: checksum mismatch")]
+    #[error("checksum mismatch")]
     Checksum,
     /// A field has a value that the encoder never writes.
-    #[error("impossible {what}: {value}")]
+    #[error("invalid {what}: {value}")]
     Impossible {
         /// The field.
         what: &'static str,
@@ -107,7 +107,9 @@ pub(crate) fn seal(place: Place, kind: u16, voter: VoterNumber, body: &Writer) -
         version: VERSION.into(),
         kind: kind.into(),
         crc: U32::ZERO,
-        body_len: u32::try_from(body.bytes.len()).expect("bodies are limited to far less").into(),
+        body_len: u32::try_from(body.bytes.len())
+            .expect("body size is limited to far less than 4 GiB")
+            .into(),
         voter: voter.0.into(),
     };
     header.crc = header.checksum(&body.bytes).into();

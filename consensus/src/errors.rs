@@ -8,7 +8,7 @@ use crate::{RecoverError, SnapshotRefused, StoreFailed, VoterNumber};
 
 /// Another voter may be the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not the leader (it may be {hint:?})")]
+#[error("not the Raft leader (leader hint: {hint:?})")]
 pub struct NotLeader {
     /// The leader, if known.
     pub hint: Option<VoterNumber>,
@@ -21,10 +21,10 @@ pub enum ProposeError {
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
     /// Leadership was lost while the proposal was in flight. It may be applied now, later or never.
-    #[error("the leadership was lost: the proposal may or may not be applied")]
+    #[error("Raft leadership was lost; the proposal may or may not be applied")]
     Lost,
     /// Empty, or larger than `Settings::proposal_bytes_max`.
-    #[error("a proposal of {bytes} bytes: must be 1 to {max}")]
+    #[error("invalid proposal size {bytes}: must be 1 to {max} bytes")]
     Size {
         /// Size of the proposal.
         bytes: usize,
@@ -42,7 +42,9 @@ pub enum ChangeError {
     NotLeader(#[from] NotLeader),
     /// The change exceeded `Settings::change_timeout_ms`. The current step continues, but no
     /// further step starts.
-    #[error("the voters have not changed within {timeout_ms} ms; still learning: {learners:?}")]
+    #[error(
+        "voter change timed out after {timeout_ms} ms; learners still catching up: {learners:?}"
+    )]
     Slow {
         /// The timeout.
         timeout_ms: u64,
@@ -50,7 +52,7 @@ pub enum ChangeError {
         learners: BTreeSet<VoterNumber>,
     },
     /// The set is empty, is too large or contains number 0.
-    #[error("{count} voters wanted: must be 1 to {VOTERS_MAX}, none of them number 0")]
+    #[error("invalid set of {count} voters: need 1 to {VOTERS_MAX}, none with number 0")]
     Impossible {
         /// Size of the requested set.
         count: usize,
@@ -64,7 +66,7 @@ pub enum StepError {
     #[error(transparent)]
     Decode(#[from] DecodeError),
     /// The sender named in the message is not the authenticated peer.
-    #[error("a message of voter {claimed} came from voter {from}")]
+    #[error("message from voter {from} claims to be from voter {claimed}")]
     FalseName {
         /// The authenticated peer.
         from: VoterNumber,
@@ -72,7 +74,7 @@ pub enum StepError {
         claimed: VoterNumber,
     },
     /// The message is for another voter, possibly an earlier identity of this node.
-    #[error("a message for voter {to} came to voter {me}")]
+    #[error("message for voter {to} was delivered to voter {me}")]
     NotForMe {
         /// The addressee.
         to: VoterNumber,
@@ -89,7 +91,7 @@ pub enum StepError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StopReason {
     /// [`crate::Consensus::shutdown`] was called.
-    #[error("this node ends")]
+    #[error("this node is shutting down")]
     Ended,
     /// The store failed, so the durable state is unknown.
     #[error(transparent)]
@@ -100,7 +102,8 @@ pub enum StopReason {
     /// This voter no longer has entries that it acknowledged to the leader. It must rejoin under a
     /// new number.
     #[error(
-        "the log ends at {last}, but acknowledged entries up to {commit} at least: it is damaged"
+        "the Raft log is corrupt: it ends at index {last}, but this voter acknowledged entries \
+         up to at least {commit}"
     )]
     LogLost {
         /// The index up to which the leader knows that the voter had entries.
@@ -109,7 +112,7 @@ pub enum StopReason {
         last: u64,
     },
     /// A log entry cannot be applied.
-    #[error("an entry of the log can't be applied: {what}")]
+    #[error("cannot apply a Raft log entry: {what}")]
     Log {
         /// The cause.
         what: String,
@@ -129,10 +132,10 @@ pub enum StartError {
     #[error("{0}")]
     Settings(&'static str),
     /// Voter number 0 is reserved for "no voter".
-    #[error("0 is no voter number")]
+    #[error("voter number 0 is reserved")]
     Number,
     /// raft-rs rejected the log.
-    #[error("the log can't be continued: {0}")]
+    #[error("cannot recover the Raft log: {0}")]
     Library(String),
 }
 
@@ -140,7 +143,10 @@ pub enum StartError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CreateError {
     /// The set is empty, is too large, contains number 0 or lacks this voter.
-    #[error("{count} voters: must be 1 to {VOTERS_MAX}, this one among them, none number 0")]
+    #[error(
+        "invalid set of {count} voters: need 1 to {VOTERS_MAX}, including this one, none with \
+         number 0"
+    )]
     Impossible {
         /// Size of the set.
         count: usize,

@@ -79,7 +79,7 @@ fn written() -> Vec<(String, Vec<u8>)> {
     let taken = PieceTaken { transfer: 77, offset: 15 };
     all.push(("message PieceTaken".to_owned(), wire::encode_piece_taken(VOTER, taken)));
     for (_, kind) in wire::KINDS {
-        let bytes = wire::encode(&message(kind)).expect("it travels");
+        let bytes = wire::encode(&message(kind)).expect("a wire message type");
         all.push((format!("message {kind:?}"), bytes));
     }
     all
@@ -138,7 +138,7 @@ fn version_1_is_read_for_ever() {
             Some(kind) => {
                 let kinds = wire::KINDS.map(|(_, kind)| kind);
                 let kind = kinds.into_iter().find(|known| format!("{known:?}") == kind);
-                format!("(v3, Raft({:?}))", message(kind.expect("a kind that travels")))
+                format!("(v3, Raft({:?}))", message(kind.expect("a wire message type")))
             }
             None => {
                 let mut recovered = Recovered { voter: Some(VOTER), ..Recovered::new() };
@@ -204,7 +204,7 @@ fn mutations_under_a_good_checksum_are_read_or_refused() {
                 // An accepted message must survive re-encoding unchanged.
                 if let Ok((from, wire::Incoming::Raft(message))) = wire::decode(&mutated) {
                     assert_eq!(message.from, from.0, "seed {seed}");
-                    let again = wire::encode(&message).expect("it travelled");
+                    let again = wire::encode(&message).expect("a decoded message can be encoded");
                     assert_eq!(read(name, &again), Ok(said), "seed {seed}");
                 }
             }

@@ -35,7 +35,7 @@ impl Log {
         if entries.front().is_some_and(|first| first.index <= meta.index) {
             // The term of the entry before the first retained one is unknown, so the first retained
             // entry takes that role.
-            let first = entries.pop_front().expect("just looked at");
+            let first = entries.pop_front().expect("checked to be non-empty");
             before = (first.index, first.term);
         }
         let newer = entries.iter().filter(|entry| entry.index > meta.index);
@@ -65,13 +65,13 @@ impl Log {
         let Some(first) = entries.first() else { return };
         assert!(
             first.index > self.before.0 && first.index <= self.last() + 1,
-            "the library appends at {}, the log has {}..={}",
+            "raft-rs appends at {}, but the log holds {}..={}",
             first.index,
             self.first(),
             self.last()
         );
         while self.entries.back().is_some_and(|last| last.index >= first.index) {
-            let cut = self.entries.pop_back().expect("just looked at");
+            let cut = self.entries.pop_back().expect("checked to be non-empty");
             self.bytes_since_snapshot = self.bytes_since_snapshot.saturating_sub(entry_bytes(&cut));
         }
         self.bytes_since_snapshot += entries.iter().map(entry_bytes).sum::<u64>();
@@ -91,7 +91,7 @@ impl Log {
         self.snapshot = snapshot;
         let from = (index + 1).saturating_sub(keep);
         while self.entries.front().is_some_and(|first| first.index < from) {
-            let gone = self.entries.pop_front().expect("just looked at");
+            let gone = self.entries.pop_front().expect("checked to be non-empty");
             self.before = (gone.index, gone.term);
         }
         let newer = self.entries.iter().filter(|entry| entry.index > index);
@@ -146,7 +146,7 @@ impl Storage for Log {
             return Err(Error::Store(StorageError::Unavailable));
         }
         let position = |index: u64| {
-            usize::try_from(index - self.first()).expect("an index into what is in memory")
+            usize::try_from(index - self.first()).expect("an index into the in-memory log")
         };
         let max = max_size.into().unwrap_or(u64::MAX);
         let (mut bytes, mut out) = (0, Vec::new());

@@ -36,7 +36,7 @@ pub(crate) const ENTRY_HEAD_BYTES: usize = 28;
 const _: () = assert!(size_of::<EntryHead>() == ENTRY_HEAD_BYTES);
 
 fn length(bytes: &[u8]) -> U32 {
-    u32::try_from(bytes.len()).expect("proposals are limited to far less").into()
+    u32::try_from(bytes.len()).expect("proposal size is limited to far less than 4 GiB").into()
 }
 
 pub(crate) fn put_entries(out: &mut Writer, entries: &[Entry]) {
@@ -89,7 +89,7 @@ pub(crate) fn take_entries(from: &mut Reader<'_>) -> Result<Vec<Entry>, DecodeEr
         }
         let follows = entries.last().is_none_or(|e| e.index + 1 == index && e.term <= term);
         if index == 0 || term == 0 || !follows {
-            return Err(DecodeError::Impossible { what: "order of entries", value: index });
+            return Err(DecodeError::Impossible { what: "entry order", value: index });
         }
         entries.push(entry);
     }
@@ -155,7 +155,7 @@ pub(crate) fn take_conf_state(from: &mut Reader<'_>) -> Result<ConfState, Decode
     let learners = take_set(from)?;
     if let Some(both) = learners.iter().find(|l| voters.contains(l) || voters_outgoing.contains(l))
     {
-        return Err(DecodeError::Impossible { what: "learner that votes", value: *both });
+        return Err(DecodeError::Impossible { what: "learner (it is also a voter)", value: *both });
     }
     let conf = ConfState { voters, voters_outgoing, learners, ..ConfState::default() };
     if conf.voters.is_empty() {
@@ -210,16 +210,16 @@ impl VoterChange {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut from = Reader::new(bytes);
-        let version = from.take::<U32>("change of voters")?.get();
+        let version = from.take::<U32>("voter change")?.get();
         if version != VOTER_CHANGE_VERSION {
             let value = u64::from(version);
-            return Err(DecodeError::Impossible { what: "version of a change of voters", value });
+            return Err(DecodeError::Impossible { what: "voter change version", value });
         }
         let (add, learn) = (take_set(&mut from)?, take_set(&mut from)?);
         let change = Self { add, learn, remove: take_set(&mut from)? };
-        from.end("change of voters")?;
+        from.end("voter change")?;
         if change.add.is_empty() && change.learn.is_empty() && change.remove.is_empty() {
-            return Err(DecodeError::Impossible { what: "change of no voter", value: 0 });
+            return Err(DecodeError::Impossible { what: "voter change size", value: 0 });
         }
         Ok(change)
     }

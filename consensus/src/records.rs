@@ -73,7 +73,7 @@ pub enum RecoverError {
     #[error(transparent)]
     Decode(#[from] DecodeError),
     /// The log contains records of two different voters.
-    #[error("a record of voter {found} in the log of voter {expected}")]
+    #[error("the Raft log of voter {expected} contains a record of voter {found}")]
     OtherVoter {
         /// The owner of the log.
         expected: VoterNumber,
@@ -82,7 +82,7 @@ pub enum RecoverError {
     },
     /// The records are inconsistent because some are missing. The voter must rejoin under a new
     /// number.
-    #[error("the log is damaged: {what} (at index {index})")]
+    #[error("the Raft log is corrupt: {what} (at index {index})")]
     Damaged {
         /// The inconsistency.
         what: &'static str,
@@ -117,7 +117,7 @@ impl Recovered {
         let (kind, voter, mut body) = open(Place::Checkpoint, bytes)?;
         if kind != KIND_CHECKPOINT {
             return Err(
-                DecodeError::Impossible { what: "kind of checkpoint", value: kind.into() }.into()
+                DecodeError::Impossible { what: "checkpoint kind", value: kind.into() }.into()
             );
         }
         self.of_voter(voter)?;
@@ -130,7 +130,7 @@ impl Recovered {
         if entries.first().is_some_and(|first| first.index > meta.index + 1)
             || entries.last().is_some_and(|last| last.index < meta.index)
         {
-            return damaged("entries of the checkpoint do not touch its snapshot");
+            return damaged("gap between the checkpoint's entries and its snapshot");
         }
         let at = entries.iter().find(|entry| entry.index == meta.index);
         if at.is_some_and(|entry| entry.term != meta.term) {
@@ -148,9 +148,7 @@ impl Recovered {
     pub fn record(&mut self, bytes: &[u8]) -> Result<(), RecoverError> {
         let (kind, voter, mut body) = open(Place::Record, bytes)?;
         if kind != KIND_APPEND {
-            return Err(
-                DecodeError::Impossible { what: "kind of record", value: kind.into() }.into()
-            );
+            return Err(DecodeError::Impossible { what: "record kind", value: kind.into() }.into());
         }
         self.of_voter(voter)?;
         let hard = take_hard_state(&mut body)?;
@@ -163,7 +161,10 @@ impl Recovered {
         let vote_changed =
             hard.term == self.hard.term && self.hard.vote != 0 && hard.vote != self.hard.vote;
         if term_back || vote_changed {
-            return Err(RecoverError::Damaged { what: "term or vote goes back", index: hard.term });
+            return Err(RecoverError::Damaged {
+                what: "the term decreased, or the vote changed within a term",
+                index: hard.term,
+            });
         }
         let commit = self.hard.commit.max(hard.commit);
         self.hard = HardState { commit, ..hard };
@@ -176,7 +177,10 @@ impl Recovered {
             return Err(RecoverError::Damaged { what: "entries are missing", index: first });
         }
         if first <= self.hard.commit {
-            return Err(RecoverError::Damaged { what: "committed entries cut off", index: first });
+            return Err(RecoverError::Damaged {
+                what: "committed entries were truncated",
+                index: first,
+            });
         }
         while self.entries.back().is_some_and(|last| last.index >= first) {
             self.entries.pop_back();
@@ -196,7 +200,10 @@ impl Recovered {
         }
         let last_term = self.entries.back().map_or(0, |entry| entry.term);
         if last_term.max(self.snapshot.get_metadata().term) > self.hard.term.max(1) {
-            return Err(RecoverError::Damaged { what: "entries of a later term", index: last });
+            return Err(RecoverError::Damaged {
+                what: "entries have a later term than the hard state",
+                index: last,
+            });
         }
         Ok(())
     }

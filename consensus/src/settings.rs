@@ -69,12 +69,12 @@ impl Settings {
             ),
             (
                 self.election_ticks_max > self.election_ticks_min,
-                "election_ticks_max must be greater than election_ticks_min: two voters that \
-                 always stand at the same time elect nobody",
+                "election_ticks_max must be greater than election_ticks_min: voters with \
+                 identical timeouts split the vote forever",
             ),
             (
                 self.message_bytes_max > PIECE_OVERHEAD_BYTES,
-                "message_bytes_max must hold a piece of a snapshot",
+                "message_bytes_max must hold a snapshot chunk",
             ),
             (
                 self.append_bytes_max.max(self.proposal_bytes_max) + APPEND_OVERHEAD_BYTES

@@ -22,7 +22,7 @@ impl fmt::Display for VoterNumber {
 
 /// The store failed and may have lost the data it was given. The voter stops.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the store of the consensus log failed: {reason}")]
+#[error("Raft log storage failed: {reason}")]
 pub struct StoreFailed {
     /// The store's error message.
     pub reason: String,
@@ -55,7 +55,7 @@ pub trait Net {
 
 /// The state machine cannot restore a snapshot, because it is corrupt or has a newer version.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the snapshot can't be taken in: {reason}")]
+#[error("cannot restore the Raft snapshot: {reason}")]
 pub struct SnapshotRefused {
     /// The cause.
     pub reason: String,

@@ -34,10 +34,10 @@ pub(crate) fn judge(node: &RawNode<Log>, message: &Message) -> Verdict {
         MessageType::MsgAppendResponse
             if message.term == raft.term && !message.reject && message.index > last =>
         {
-            Verdict::Nonsense("acknowledges entries that nobody wrote")
+            Verdict::Nonsense("acknowledges entries past the end of the log")
         }
         MessageType::MsgAppendResponse if message.term == raft.term && message.commit > last => {
-            Verdict::Nonsense("knows of commits that nobody made")
+            Verdict::Nonsense("reports a commit index past the end of the log")
         }
         MessageType::MsgRequestVoteResponse
         | MessageType::MsgRequestPreVoteResponse
@@ -47,7 +47,7 @@ pub(crate) fn judge(node: &RawNode<Log>, message: &Message) -> Verdict {
                 || raft.raft_log.unstable_snapshot().is_some() =>
         {
             // Otherwise the deferred message would block the inbox forever.
-            assert!(node.has_ready(), "nothing will be done about what it waits for");
+            assert!(node.has_ready(), "a message is deferred, but no pending work will unblock it");
             Verdict::Later
         }
         _ => Verdict::Good,

@@ -120,7 +120,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(VoterNumber, Incoming), DecodeErro
     let incoming = match kind {
         KIND_RAFT => Incoming::Raft(Box::new(decode_raft(from, body)?)),
         KIND_PIECE => {
-            let &[transfer, total_bytes, offset] = body.take::<[U64; 3]>("piece")?;
+            let &[transfer, total_bytes, offset] = body.take::<[U64; 3]>("chunk")?;
             let piece = Piece {
                 transfer: transfer.get(),
                 total_bytes: total_bytes.get(),
@@ -129,13 +129,13 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(VoterNumber, Incoming), DecodeErro
             };
             let end = piece.offset.checked_add(piece.data.len() as u64);
             if piece.data.is_empty() || end.is_none_or(|end| end > piece.total_bytes) {
-                return Err(DecodeError::Impossible { what: "piece", value: piece.offset });
+                return Err(DecodeError::Impossible { what: "chunk", value: piece.offset });
             }
             Incoming::Piece(piece)
         }
         KIND_PIECE_TAKEN => {
-            let &[transfer, offset] = body.take::<[U64; 2]>("answer to a piece")?;
-            body.end("answer to a piece")?;
+            let &[transfer, offset] = body.take::<[U64; 2]>("chunk acknowledgement")?;
+            body.end("chunk acknowledgement")?;
             Incoming::PieceTaken(PieceTaken { transfer: transfer.get(), offset: offset.get() })
         }
         kind => return Err(DecodeError::Impossible { what: "message", value: kind.into() }),
@@ -151,17 +151,17 @@ fn decode_raft(
     let kind = KINDS.iter().find(|(number, _)| *number == body.kind.get());
     let Some((_, kind)) = kind else {
         let value = body.kind.get().into();
-        return Err(DecodeError::Impossible { what: "kind of message", value });
+        return Err(DecodeError::Impossible { what: "message kind", value });
     };
     let mut message = Message::default();
     message.set_msg_type(*kind);
     message.from = from.0;
     message.to = body.to.get();
     message.term = counted(body.term, "term")?;
-    message.log_term = counted(body.log_term, "term of the log")?;
+    message.log_term = counted(body.log_term, "log term")?;
     message.index = counted(body.index, "index")?;
     message.commit = counted(body.commit, "commit")?;
-    message.commit_term = counted(body.commit_term, "term of the commit")?;
+    message.commit_term = counted(body.commit_term, "commit term")?;
     message.reject_hint = counted(body.reject_hint, "hint")?;
     message.reject = body.reject.get() != 0;
     message.set_entries(take_entries(&mut bytes)?.into());
@@ -192,13 +192,13 @@ fn consistent(message: &Message) -> Result<(), DecodeError> {
     // A vote request may carry a term that its sender has not started yet. Its log cannot be ahead
     // of that term.
     if message.log_term > message.term && message.get_msg_type() != MessageType::MsgAppendResponse {
-        return impossible("term of the log", message.log_term);
+        return impossible("log term", message.log_term);
     }
     match message.get_msg_type() {
         MessageType::MsgAppend => {
             // (index, term 0) would match every index past the end of the log.
             if (message.index == 0) != (message.log_term == 0) {
-                return impossible("term of the log", message.log_term);
+                return impossible("log term", message.log_term);
             }
             let mut last = (message.index, message.log_term);
             for entry in message.entries.iter() {

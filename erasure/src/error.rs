@@ -49,7 +49,7 @@ pub enum ErasureError {
         name: &'static str,
     },
     /// The codec does not support this geometry (replication requires N = 1).
-    #[error("codec {codec} can't encode {geometry}")]
+    #[error("codec {codec} does not support geometry {geometry}")]
     GeometryUnsupported {
         /// Name of the codec.
         codec: &'static str,
@@ -75,13 +75,15 @@ pub enum ErasureError {
         expected: usize,
     },
     /// A length or column boundary is not a multiple of 64 bytes, or a length is 0.
-    #[error("{len_bytes} bytes: lengths and column borders are multiples of 64 bytes, and not 0")]
+    #[error(
+        "invalid length or column boundary {len_bytes}: must be a non-zero multiple of 64 bytes"
+    )]
     BadLength {
         /// The rejected length or boundary.
         len_bytes: usize,
     },
     /// A column range extends past the end of the blocks.
-    #[error("columns end at {end}, blocks at {len_bytes}")]
+    #[error("column range ends at {end}, past the block length {len_bytes}")]
     ColumnsOutOfRange {
         /// End of the range.
         end: usize,
@@ -89,19 +91,21 @@ pub enum ErasureError {
         len_bytes: usize,
     },
     /// A requested block is out of range, requested twice, or passed as present.
-    #[error("block {index} can't be wanted: it must be one missing block of the group, named once")]
+    #[error("cannot reconstruct block {index}: it is present, out of range or requested twice")]
     BadWanted {
         /// The index in question.
         index: usize,
     },
     /// The checksum chunk size is not a power of two of at least 64 bytes.
-    #[error("checksum chunks of {chunk_bytes} bytes: must be a power of two, at least 64")]
+    #[error(
+        "invalid checksum chunk size {chunk_bytes}: must be a power of two of at least 64 bytes"
+    )]
     BadChunk {
         /// The chunk size given.
         chunk_bytes: usize,
     },
     /// Too many blocks are missing.
-    #[error("{present} blocks present, {needed} needed: the parity group can't be decoded")]
+    #[error("cannot decode the parity group: {present} blocks present, {needed} needed")]
     TooFewBlocks {
         /// Blocks that were given.
         present: usize,

@@ -81,12 +81,12 @@ impl Target<'_> {
         let corpus = self.read_corpus();
         for (name, bytes) in &corpus {
             let accepted = self.one(format!("corpus file {name}"), bytes);
-            assert!(!name.starts_with("good") || accepted, "{name} was accepted once");
-            assert!(!name.starts_with("bad") || !accepted, "{name} was never accepted");
+            assert!(!name.starts_with("good") || accepted, "corpus file {name} must be accepted");
+            assert!(!name.starts_with("bad") || !accepted, "corpus file {name} must be rejected");
         }
         for (name, bytes) in &self.seeds {
             let accepted = self.one(format!("seed {name}"), bytes);
-            assert!(!name.starts_with("good") || accepted, "{name}: what is written is read");
+            assert!(!name.starts_with("good") || accepted, "seed {name} must be accepted");
         }
         let inputs: Vec<Vec<u8>> = corpus.into_iter().map(|(_, bytes)| bytes).collect();
         let (runs, accepted) = self.mutations(&inputs);
@@ -140,7 +140,7 @@ impl Target<'_> {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "a tool for people: --minutes are real ones")]
+#[expect(clippy::disallowed_methods, reason = "--minutes is measured in real time")]
 fn now() -> Instant {
     Instant::now()
 }

@@ -102,7 +102,7 @@ pub enum CallError {
     #[error("{0}")]
     Refused(Failure, Vitals),
     /// No reply arrived before the deadline. The request may have been executed, or may still be.
-    #[error("no answer in time")]
+    #[error("request timed out")]
     TimedOut,
     /// Connecting failed, so the request was not executed; or the connection was lost before the
     /// reply arrived, so it may have been (`maybe_sent`).
@@ -113,7 +113,7 @@ pub enum CallError {
     },
     /// The handshake failed: the peer has another protocol version or belongs to another cluster,
     /// or authentication failed. Retrying does not help.
-    #[error("connection refused by the peer: {0}")]
+    #[error("handshake failed: {0}")]
     Rejected(String),
 }
 

@@ -156,7 +156,11 @@ impl Conn {
             return;
         }
         if why.is_peers_fault() {
-            tracing::warn!(remote = %self.remote, reason = %why, "closed a connection");
+            tracing::warn!(
+                remote = %self.remote,
+                reason = %why,
+                "closed a server connection after a protocol error or timeout"
+            );
         } else {
             tracing::debug!(remote = %self.remote, reason = %why, "connection ended");
         }
@@ -278,12 +282,12 @@ impl Conn {
     async fn receive_one(&self, recv: &mut dyn LinkRecv) -> Result<(), LinkError> {
         let (header, body) = next_head(recv).await?;
         if !header.is_reply() {
-            return Err(LinkError::Protocol("a request where replies are expected"));
+            return Err(LinkError::Protocol("received a request instead of a reply"));
         }
         self.replies.set(self.replies.get() + 1);
         let asked = match self.state.borrow_mut().pending.get_mut(&header.request) {
             Some(entry) if entry.sent && entry.kind == header.kind => Some(entry.sink.take()),
-            Some(_) => return Err(LinkError::Protocol("a reply to something else")),
+            Some(_) => return Err(LinkError::Protocol("reply does not match its request")),
             None => None,
         };
         // A duplicate of a reply that was already handled.
@@ -329,7 +333,7 @@ impl Conn {
                 Ok(Some(if is_here { sink } else { recv.payload(sink).await? }))
             }
             None if len == 0 => Ok(None),
-            _ => Err(LinkError::Protocol("a reply with more payload than there is room for")),
+            _ => Err(LinkError::Protocol("reply payload exceeds the request's buffer")),
         }
     }
 
@@ -372,11 +376,13 @@ impl Conn {
                 (abandoned().count(), abandoned().map(|entry| entry.deadline).min())
             };
             if count > self.config.overdue_max {
-                return Some(LinkError::Protocol("too many requests without an answer"));
+                return Some(LinkError::Protocol("too many timed-out requests have no reply"));
             }
             match oldest.map(|deadline| deadline + self.config.overdue_limit) {
                 Some(end) if end <= self.rt.now() => {
-                    return Some(LinkError::Protocol("a request got no answer for long"));
+                    return Some(LinkError::Protocol(
+                        "a request has no reply long after its deadline",
+                    ));
                 }
                 Some(end) => {
                     // After either a timeout or a change, the loop checks again.
@@ -399,7 +405,7 @@ fn outcome(header: &Header, body: Vec<u8>, payload: Option<BufMut>) -> Result<Ou
         return Ok(Ok(Answer { body, payload, vitals }));
     }
     let failure: Failure =
-        meta::decode(&body).map_err(|_| LinkError::Protocol("a refusal does not decode"))?;
+        meta::decode(&body).map_err(|_| LinkError::Protocol("malformed error reply"))?;
     Ok(Err(CallError::Refused(failure, vitals)))
 }
 

@@ -72,7 +72,7 @@ impl Decoder {
     /// [`LinkError::Frame`] or [`LinkError::Protocol`]. The stream is out of sync afterwards.
     pub fn head(&mut self, limits: Limits) -> Result<Option<(Header, Vec<u8>)>, LinkError> {
         if self.payload_left > 0 {
-            return Err(LinkError::Protocol("payload was left lying"));
+            return Err(LinkError::Protocol("the previous frame's payload was not consumed"));
         }
         let Some((head, rest)) = self.here().split_first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
@@ -133,10 +133,10 @@ impl Decoder {
 pub(crate) fn check(header: &Header, limits: Limits) -> Result<(), LinkError> {
     let introduction = matches!(header.kind, Kind::Hello | Kind::Auth);
     if introduction != limits.handshake {
-        return Err(LinkError::Protocol("frame out of place: handshake"));
+        return Err(LinkError::Protocol("frame type does not match the handshake state"));
     }
     if header.body_len > limits.body_bytes || header.payload_len > limits.payload_bytes {
-        return Err(LinkError::Protocol("frame too long for this moment"));
+        return Err(LinkError::Protocol("frame exceeds the size limit for this connection state"));
     }
     Ok(())
 }
@@ -194,7 +194,7 @@ mod tests {
                     bodies.push(body);
                 }
             }
-            assert_eq!(bodies, (0..20).map(body_of).collect::<Vec<_>>(), "pieces of {step}");
+            assert_eq!(bodies, (0..20).map(body_of).collect::<Vec<_>>(), "reads of {step} bytes");
         }
     }
 
@@ -212,6 +212,6 @@ mod tests {
             decoder.feed(&wire[at..at + len]);
             (at, pieces) = (at + len, pieces + 1);
         }
-        assert!(pieces < 12 && decoder.missing() == 0, "{pieces} pieces");
+        assert!(pieces < 12 && decoder.missing() == 0, "{pieces} reads");
     }
 }

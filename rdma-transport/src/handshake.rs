@@ -84,9 +84,10 @@ fn frame(kind: Kind, flags: u8, lane: Lane, body: Vec<u8>) -> Result<Frame, Link
     let mut header = Header::request(kind, lane.class());
     header.flags = flags;
     if body.len() > Limits::HANDSHAKE.body_bytes as usize {
-        return Err(LinkError::Protocol("authentication step is too long"));
+        return Err(LinkError::Protocol("authentication message exceeds the handshake size limit"));
     }
-    Frame::new(header, body, Vec::new()).ok_or(LinkError::Protocol("impossible frame"))
+    Frame::new(header, body, Vec::new())
+        .ok_or(LinkError::Protocol("handshake frame exceeds the size limit"))
 }
 
 fn hello(identity: &Identity, version: (u32, u32), auth: Vec<u8>, credit_bytes: u32) -> Vec<u8> {
@@ -111,11 +112,11 @@ fn hello(identity: &Identity, version: (u32, u32), auth: Vec<u8>, credit_bytes: 
 
 fn read_hello(body: &[u8]) -> Result<(Hello, Role), LinkError> {
     let hello: Hello =
-        meta::decode(body).map_err(|_| LinkError::Protocol("Hello does not decode"))?;
+        meta::decode(body).map_err(|_| LinkError::Protocol("malformed Hello message"))?;
     let role = match hello.role {
         1 => Role::Client,
         2 => Role::Server,
-        _ => return Err(LinkError::Protocol("Hello with an unknown role")),
+        _ => return Err(LinkError::Protocol("Hello message has an unknown role")),
     };
     Ok((hello, role))
 }
@@ -138,8 +139,8 @@ pub(crate) async fn initiate(
     for _ in 0..AUTH_STEPS_MAX {
         let (header, body) = link.recv.head(Limits::HANDSHAKE).await?;
         if header.flags & FLAG_ERROR != 0 {
-            let failure: Failure =
-                meta::decode(&body).map_err(|_| LinkError::Protocol("refusal does not decode"))?;
+            let failure: Failure = meta::decode(&body)
+                .map_err(|_| LinkError::Protocol("malformed handshake rejection"))?;
             return Err(match failure.kind() {
                 Code::Busy => HelloError::NotNow(failure.to_string()),
                 _ => rejected(failure.to_string()),
@@ -166,7 +167,7 @@ pub(crate) async fn initiate(
         let step = exchange.step(received).await?;
         match (header.is_reply(), step) {
             (true, Step::Done(rest)) if rest.is_empty() => {
-                let agreed = agreed.ok_or_else(|| rejected("no Hello"))?;
+                let agreed = agreed.ok_or_else(|| rejected("the server sent no Hello message"))?;
                 return Ok(Agreed { proven: exchange.proven(), ..agreed });
             }
             (true, _) => return Err(rejected("the server ended authentication early")),
@@ -175,23 +176,26 @@ pub(crate) async fn initiate(
             }
         }
     }
-    Err(rejected("authentication does not end"))
+    Err(rejected("authentication did not complete within the step limit"))
 }
 
 fn check_answer(answer: &Hello, identity: &Identity) -> Result<(), HelloError> {
     if !(VERSION_MIN..=VERSION_MAX).contains(&answer.version_max) {
         return Err(rejected(format!(
-            "the server chose protocol version {}; this program speaks {VERSION_MIN} to \
-             {VERSION_MAX}",
+            "the server chose protocol version {}, but this program supports {VERSION_MIN} to \
+             {VERSION_MAX}; install matching Burstbay releases",
             answer.version_max
         )));
     }
     if !identity.cluster.is_empty() && identity.cluster != answer.cluster {
-        return Err(rejected("the server belongs to another cluster"));
+        return Err(rejected("the server belongs to another cluster; check its address"));
     }
     if !identity.auth.accepts(&answer.auth_method) {
         let (theirs, ours) = (&answer.auth_method, identity.auth.name());
-        return Err(rejected(format!("the server authenticates with {theirs:?}, not {ours:?}")));
+        return Err(rejected(format!(
+            "the server uses authentication method {theirs:?}, but this side is configured for \
+             {ours:?}"
+        )));
     }
     Ok(())
 }
@@ -242,24 +246,28 @@ pub(crate) async fn respond(
         bytes = body;
         kind = Kind::Auth;
     }
-    refuse(link, lane, "authentication does not end".into()).await
+    refuse(link, lane, "authentication did not complete within the step limit".into()).await
 }
 
 fn check_request(asked: &Hello, role: Role, identity: &Identity) -> Result<u32, String> {
     let version = asked.version_max.min(VERSION_MAX);
     if version < VERSION_MIN || version < asked.version_min {
         return Err(format!(
-            "protocol versions {} to {} are not spoken here, only {VERSION_MIN} to {VERSION_MAX}",
+            "the server supports protocol versions {VERSION_MIN} to {VERSION_MAX}, but the \
+             connecting side offers {} to {}; install matching Burstbay releases",
             asked.version_min, asked.version_max
         ));
     }
     let stranger = asked.cluster != identity.cluster;
     if stranger && (role == Role::Server || !asked.cluster.is_empty()) {
-        return Err("this server belongs to another cluster".into());
+        return Err("the server belongs to another cluster; check its address".into());
     }
     let chosen_here = role == Role::Client && asked.auth_method == auth::AUTO;
     if asked.auth_method != identity.auth.name() && !chosen_here {
-        return Err(format!("authentication method {:?} is wanted", identity.auth.name()));
+        return Err(format!(
+            "the server uses authentication method {:?}; configure the same method on both sides",
+            identity.auth.name()
+        ));
     }
     Ok(version)
 }

@@ -68,7 +68,7 @@ impl<F: Future> Future for Or<'_, F> {
         }
         // Register first, because polling the future may set the latch.
         state.wait(place, cx.waker());
-        let running = future.as_mut().as_pin_mut().expect("not polled after its end");
+        let running = future.as_mut().as_pin_mut().expect("not polled after completion");
         let Poll::Ready(output) = running.poll(cx) else { return Poll::Pending };
         future.set(None);
         Poll::Ready(Some(output))

@@ -236,7 +236,7 @@ pub trait Network {
     /// # Errors
     /// Describes what is missing.
     fn check_verbs(&self) -> Result<(), String> {
-        Err("this transport has TCP only".to_owned())
+        Err("this transport supports only TCP".to_owned())
     }
 
     /// Listens on an address.

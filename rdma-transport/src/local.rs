@@ -90,7 +90,7 @@ impl Local {
 /// copy.
 fn fill(sink: Option<BufMut>, mut parts: Vec<Buf>) -> Result<Option<BufMut>, Failure> {
     let len: usize = parts.iter().map(|part| part.len()).sum();
-    let too_long = || Failure::new(Code::Invalid, "the answer's payload exceeds its sink");
+    let too_long = || Failure::new(Code::Invalid, "the reply payload exceeds the request's buffer");
     let Some(mut sink) = sink else {
         return if len == 0 { Ok(None) } else { Err(too_long()) };
     };

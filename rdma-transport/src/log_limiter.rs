@@ -69,7 +69,12 @@ impl Complaints {
     pub(crate) fn closed(&self, rt: &Rt, remote: &str, why: &dyn fmt::Display) {
         let noted = self.lock().note(rt.now(), remote);
         if let Some(suppressed) = noted {
-            tracing::warn!(%remote, reason = %why, suppressed, "closed a connection: bad peer");
+            tracing::warn!(
+                %remote,
+                reason = %why,
+                suppressed,
+                "closed a connection after a handshake or protocol error"
+            );
         }
     }
 

@@ -108,7 +108,7 @@ impl Outbox {
             let error = match sent {
                 Ok(Ok(())) => continue,
                 Ok(Err(error)) => error,
-                Err(_) => LinkError::Protocol("peer takes no data"),
+                Err(_) => LinkError::Protocol("send timed out: the peer is not reading"),
             };
             self.close();
             return error;

@@ -217,15 +217,13 @@ impl ServerInner {
             let agreed = self.stopping.or(leave.or(self.rt.timeout(limit, hello))).await;
             self.strangers.borrow_mut().here.remove(&stranger);
             let complaint = match agreed {
-                Some(None) => {
-                    Some("too many connections have not introduced themselves".to_owned())
-                }
+                Some(None) => Some("too many concurrent handshakes".to_owned()),
                 Some(Some(Ok(Ok(agreed)))) => {
                     return crate::server_conn::serve(self, link, agreed).await;
                 }
                 Some(Some(Ok(Err(HelloError::Link(error))))) if !error.is_peers_fault() => None,
                 Some(Some(Ok(Err(error)))) => Some(error.to_string()),
-                Some(Some(Err(_))) => Some("no handshake in time".to_owned()),
+                Some(Some(Err(_))) => Some("handshake timed out".to_owned()),
                 None => None,
             };
             link.send.close();

@@ -130,7 +130,7 @@ impl Connection {
         let slot = self.slots.acquire(1).await;
         let (header, body) = next_head(recv).await?;
         if header.flags != 0 {
-            return Err(LinkError::Protocol("a reply where requests are expected"));
+            return Err(LinkError::Protocol("received a reply instead of a request"));
         }
         let arrived = self.server.rt.turn_began();
         let mut payload = None;
@@ -147,7 +147,9 @@ impl Connection {
                 // The request holds budget that others may be waiting for, so limit the wait.
                 let limit = self.server.config.stall_limit;
                 let received = self.server.rt.timeout(limit, recv.payload(buf)).await;
-                buf = received.map_err(|_| LinkError::Protocol("a payload does not come"))??;
+                buf = received.map_err(|_| {
+                    LinkError::Protocol("timed out waiting for a request payload")
+                })??;
             }
             payload = Some((buf.freeze(), room));
         }
@@ -227,7 +229,10 @@ impl Connection {
         let frame = match outcome {
             Ok(response) => {
                 Frame::new(header, response.body, response.payload).unwrap_or_else(|| {
-                    refusal(header, &Failure::new(Code::Invalid, "the answer exceeds a frame"))
+                    refusal(
+                        header,
+                        &Failure::new(Code::Invalid, "the reply exceeds the maximum frame size"),
+                    )
                 })
             }
             Err(failure) => refusal(header, &failure),
@@ -241,7 +246,7 @@ impl Connection {
         let all = self.slots.acquire(server.config.requests_max);
         // A slot is released when its reply has been sent.
         if server.stopped.or(all).await.is_some() {
-            debug_assert!(self.outbox.is_idle(), "a slot came back before its answer left");
+            debug_assert!(self.outbox.is_idle(), "a slot was released before its reply was sent");
             server.stopped.or(self.outbox.link().flush()).await;
         }
     }
@@ -255,7 +260,8 @@ pub(crate) fn is_too_late(header: &Header, waited: Duration) -> bool {
 
 /// The reply to an expired request.
 pub(crate) fn too_late(service: &dyn Service, header: &Header) -> Answered {
-    let failure = Failure::new(Code::Busy, "the deadline passed before work began");
+    let failure =
+        Failure::new(Code::Busy, "the request's deadline passed before the server started it");
     (Err(failure), service.vitals(header.kind, header.target))
 }
 

@@ -61,7 +61,7 @@ async fn raw(rt: &Rt, net: &SimNet) -> Link {
 async fn introduced(rt: &Rt, net: &SimNet) -> (Link, Hello) {
     let mut link = raw(rt, net).await;
     link.send.send(vec![hello(|_| {})]).await.expect("open");
-    let (header, body) = link.recv.head(Limits::HANDSHAKE).await.expect("an answer");
+    let (header, body) = link.recv.head(Limits::HANDSHAKE).await.expect("a reply");
     assert_eq!(header.flags, FLAG_REPLY);
     (link, meta::decode(&body).expect("a Hello"))
 }
@@ -112,7 +112,7 @@ fn a_peer_that_overruns_its_window_is_closed() {
         assert!(matches!(link.recv.head(Limits::ESTABLISHED).await, Err(LinkError::Closed)));
         assert_eq!(server.stats().bad_peers, 1);
         rt.sleep(SECOND).await;
-        assert_eq!(server.stats().running, 0, "what had begun goes on to its end");
+        assert_eq!(server.stats().running, 0, "requests that had started run to completion");
     });
 }
 
@@ -135,7 +135,7 @@ fn who_does_not_take_his_answers_keeps_memory_from_nobody() {
         let config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
         let client = Client::new(&rt, net.host(&rt, "client"), config);
         let put = Ask { put_len: 1 << 20, ..Ask::new(100) }.request(&pool, 10 * SECOND);
-        client.call(server.address(), put.expect("room")).await.expect("memory comes back");
+        client.call(server.address(), put.expect("free buffers")).await.expect("memory comes back");
         assert_eq!(server.stats().connections, 1);
     });
 }
@@ -280,7 +280,7 @@ async fn call_with_auth(
     identity.auth = Rc::new(Countdown { rounds, secret });
     let config = ClientConfig::new(identity, pool.clone());
     let client = Client::new(rt, net.host(rt, "client"), config);
-    client.call(to, Ask::new(1).request(&pool, 5 * SECOND).expect("room")).await.map(|_| ())
+    client.call(to, Ask::new(1).request(&pool, 5 * SECOND).expect("free buffers")).await.map(|_| ())
 }
 
 #[test]
@@ -316,10 +316,10 @@ fn a_client_without_an_opinion_takes_the_servers_method_and_a_server_has_to_have
             identity.auth = Choice::default().method();
             let config = ClientConfig::new(identity, pool.clone());
             let client = Client::new(&rt, net.host(&rt, "peer"), config);
-            let request = Ask::new(1).request(&pool, 5 * SECOND).expect("room");
+            let request = Ask::new(1).request(&pool, 5 * SECOND).expect("free buffers");
             client.call(server.address(), request).await.map(|_| ())
         };
-        attempt(Role::Client).await.expect("goes on with none");
+        attempt(Role::Client).await.expect("falls back to method none");
         let refused = attempt(Role::Server).await;
         assert!(matches!(refused, Err(CallError::Rejected(_))), "{refused:?}");
     });
@@ -357,7 +357,7 @@ impl Method for AtTimes {
         if self.0.get() { NoAuth.initiate() } else { Box::new(NotHere) }
     }
     fn respond(&self) -> Box<dyn Exchange> {
-        unreachable!("a client's")
+        unreachable!("only clients use this method")
     }
 }
 
@@ -380,7 +380,10 @@ fn who_could_prove_himself_before_tries_again() {
             Client::new(&rt, net.host(&rt, "client"), ClientConfig::new(identity, pool.clone()));
         let call = || client.call(&"server".into(), Ask::new(1).request(&pool, SECOND).unwrap());
         let server = serve(&rt, &net, server_config()).await;
-        assert!(matches!(call().await, Err(CallError::Rejected(_))), "nothing is there yet");
+        assert!(
+            matches!(call().await, Err(CallError::Rejected(_))),
+            "authentication has never worked"
+        );
         method.0.set(true);
         call().await.expect("accepted");
         server.stop(Duration::ZERO).await;
@@ -406,7 +409,7 @@ fn a_server_that_cannot_check_proofs_just_now_is_asked_again() {
         identity.auth = Rc::new(Later);
         let client =
             Client::new(&rt, net.host(&rt, "client"), ClientConfig::new(identity, pool.clone()));
-        let request = Ask::new(1).request(&pool, 5 * SECOND).expect("room");
+        let request = Ask::new(1).request(&pool, 5 * SECOND).expect("free buffers");
         let outcome = client.call(server.address(), request).await.map(|_| ());
         let again = matches!(outcome, Err(CallError::Disconnected { maybe_sent: false }));
         assert!(again, "{outcome:?}");

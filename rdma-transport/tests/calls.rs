@@ -67,7 +67,7 @@ fn an_answer_brings_body_payload_and_vitals() {
         assert_eq!(w.echo.peers.borrow()[0].role, Role::Client);
         assert_eq!(&*w.echo.peers.borrow()[0].host, "client");
         drop(payload);
-        assert_eq!(w.pool.stats().used_bytes, 0, "nothing is kept behind");
+        assert_eq!(w.pool.stats().used_bytes, 0, "no buffer may leak");
     });
 }
 
@@ -441,7 +441,7 @@ fn the_last_handle_takes_its_connections_with_it() {
 }
 
 fn common_whole(pool: &BufPool, len: usize, id: u64) -> bb_runtime::Buf {
-    let mut buf = pool.try_alloc(len).expect("room");
+    let mut buf = pool.try_alloc(len).expect("free buffers");
     common::fill(&mut buf, id);
     buf.freeze()
 }

@@ -72,7 +72,7 @@ proptest! {
         // An increased length makes the decoder wait for bytes that never arrive, so it yields no
         // frame either.
         prop_assert_eq!(frames, 0);
-        prop_assert!(failed || (8..16).contains(&at), "damage at {} was not seen", at);
+        prop_assert!(failed || (8..16).contains(&at), "missed corruption at {}", at);
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl World {
     }
 
     async fn call(&self, ask: Ask, deadline: Duration) -> Result<(), CallError> {
-        let request = ask.request(&self.pool, deadline).expect("room").to(3, 4);
+        let request = ask.request(&self.pool, deadline).expect("free buffers").to(3, 4);
         let answer = self.client.call(&self.address, request).await?;
         assert_eq!(answer.body, ask.body());
         assert!(holds(answer.payload.as_deref().unwrap_or(&[]), !ask.id));
@@ -66,7 +66,7 @@ fn an_answer_brings_body_payload_and_the_vitals_of_the_service() {
     executor.block_on(async {
         let (w, echo, host) = echo_world(&rt).await;
         let ask = Ask { put_len: 300_000, get_len: 70_000, ..Ask::new(5) };
-        w.call(ask, SECOND).await.expect("an answer");
+        w.call(ask, SECOND).await.expect("a reply");
         let refused = Ask { refuse: true, ..Ask::new(6) };
         match w.call(refused, SECOND).await {
             Err(CallError::Refused(_, vitals)) => assert_eq!(vitals.free_mib, 9),
@@ -124,7 +124,7 @@ fn requests_of_a_connection_begin_in_its_order_and_answers_leave_as_they_are_giv
         for id in 1..300 {
             let (w, answered) = (w.clone(), answered.clone());
             calls.push(rt.spawn(async move {
-                w.call(Ask::new(id), SECOND).await.expect("an answer");
+                w.call(Ask::new(id), SECOND).await.expect("a reply");
                 answered.borrow_mut().push(id);
             }));
         }
@@ -133,7 +133,11 @@ fn requests_of_a_connection_begin_in_its_order_and_answers_leave_as_they_are_giv
         }
         assert_eq!(*service.begun.borrow(), (0..300).collect::<Vec<u64>>());
         assert_eq!(*service.ended.borrow(), *answered.borrow());
-        assert_ne!(*service.begun.borrow(), *answered.borrow(), "slow ones hold up nobody");
+        assert_ne!(
+            *service.begun.borrow(),
+            *answered.borrow(),
+            "slow requests must not block others"
+        );
         assert_eq!(host.stats().requests, 300);
     });
 }
@@ -146,7 +150,7 @@ fn a_request_goes_on_when_its_connection_is_lost_and_everything_comes_back() {
         executor.block_on(async {
             let (w, echo, host) = echo_world(&rt).await;
             let slow = Ask { put_len: 300_000, get_len: 5000, delay_ms: 300, ..Ask::new(1) };
-            let request = slow.request(&w.pool, SECOND).expect("room");
+            let request = slow.request(&w.pool, SECOND).expect("free buffers");
             let call = rt.spawn(w.client.call(&w.address, request));
             rt.sleep(Duration::from_millis(100)).await;
             assert_eq!((echo.running.get(), host.stats().running), (1, 1));
@@ -154,8 +158,8 @@ fn a_request_goes_on_when_its_connection_is_lost_and_everything_comes_back() {
             let call = call.await.expect("ends");
             assert!(matches!(call, Err(CallError::Disconnected { maybe_sent: true })), "{call:?}");
             rt.sleep(Duration::from_millis(100)).await;
-            assert_eq!(echo.disconnected.get(), 1, "the service is told at once");
-            assert_eq!(echo.running.get(), 1, "and goes on");
+            assert_eq!(echo.disconnected.get(), 1, "the service is notified immediately");
+            assert_eq!(echo.running.get(), 1, "the request keeps running");
             rt.sleep(SECOND).await;
             assert_eq!((echo.running.get(), host.stats().running), (0, 0));
             assert_eq!((w.server.stats().running, w.server.stats().connections), (0, 0));
@@ -174,7 +178,7 @@ fn a_graceful_stop_answers_every_request_that_was_taken() {
             let mut calls = Vec::new();
             for id in 0..50 {
                 let ask = Ask { get_len: 9000, delay_ms: 300, ..Ask::new(id) };
-                let request = ask.request(&w.pool, SECOND).expect("room");
+                let request = ask.request(&w.pool, SECOND).expect("free buffers");
                 calls.push(rt.spawn(w.client.call(&w.address, request)));
             }
             while echo.seen.borrow().len() < 50 {
@@ -200,7 +204,7 @@ fn a_stop_drops_what_does_not_end_in_both_reactors() {
     executor.block_on(async {
         let (w, echo, host) = echo_world(&rt).await;
         let slow = Ask { put_len: 70_000, delay_ms: 60_000, ..Ask::new(1) };
-        let request = slow.request(&w.pool, 90 * SECOND).expect("room");
+        let request = slow.request(&w.pool, 90 * SECOND).expect("free buffers");
         let call = rt.spawn(w.client.call(&w.address, request));
         rt.sleep(Duration::from_millis(100)).await;
         assert!(!w.server.stop(SECOND).await);
@@ -247,7 +251,7 @@ fn a_request_whose_deadline_passed_in_the_mailbox_is_not_begun() {
         assert!(matches!(w.call(ask, SECOND).await, Err(CallError::TimedOut)));
         // Starting the host only now simulates a reactor that was busy for that long.
         let host = Host::start(&rt, echo.clone(), at_host);
-        w.call(Ask::new(2), SECOND).await.expect("an answer");
+        w.call(Ask::new(2), SECOND).await.expect("a reply");
         assert_eq!(host.stats().too_late, 1);
         assert_eq!(echo.seen.borrow().keys().collect::<Vec<_>>(), [&2]);
         assert_eq!((w.pool.stats().used_bytes, w.server_pool.stats().used_bytes), (0, 0));

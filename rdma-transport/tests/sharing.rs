@@ -80,8 +80,8 @@ impl World {
             async move {
                 let listening = Tcp::listen_to(&uring, seat.handed, address);
                 let server = Server::start(&rt, listening, Relay::start(&rt, seat.relay), config);
-                seat.stop.await.expect("told");
-                assert!(server.stop(LONG).await, "what was taken is answered");
+                seat.stop.await.expect("the stop signal");
+                assert!(server.stop(LONG).await, "every accepted request gets a reply");
                 server.stats()
             }
         });
@@ -97,9 +97,9 @@ impl World {
     }
 
     async fn call(&self, client: &Client, ask: Ask, class: ServiceClass) {
-        let mut request = ask.request(&self.pool, LONG).expect("room");
+        let mut request = ask.request(&self.pool, LONG).expect("free buffers");
         request.class = class;
-        let answer = client.call(self.server.address(), request).await.expect("an answer");
+        let answer = client.call(self.server.address(), request).await.expect("a reply");
         assert_eq!(answer.body, ask.body());
         assert!(holds(answer.payload.as_deref().unwrap_or(&[]), !ask.id));
     }
@@ -198,7 +198,7 @@ fn a_graceful_stop_of_all_reactors_answers_every_request_that_was_taken() {
         for id in 0..40 {
             let client = w.client();
             let ask = Ask { get_len: 9000, delay_ms: 300, ..Ask::new(id) };
-            let request = ask.request(&pool, LONG).expect("room");
+            let request = ask.request(&pool, LONG).expect("free buffers");
             let to = w.server.address().clone();
             calls.push(rt.spawn(async move { client.call(&to, request).await }));
         }

@@ -125,11 +125,11 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> 
         // Wait for late replies and overdue connections. All buffers must be free afterwards.
         let taken = poison(&pool);
         rt.sleep(Duration::from_secs(60)).await;
-        assert!(taken.iter().all(is_poison), "seed {seed}: a buffer was written to after its time");
+        assert!(taken.iter().all(is_poison), "seed {seed}: a buffer was written after its release");
         drop(taken);
-        assert_eq!(pool.stats().used_bytes, 0, "seed {seed}: buffers are lost");
+        assert_eq!(pool.stats().used_bytes, 0, "seed {seed}: buffers leaked");
         assert_eq!(server.stats().running, 0);
-        assert_eq!(server_pool.stats().used_bytes, 0, "seed {seed}: buffers are lost");
+        assert_eq!(server_pool.stats().used_bytes, 0, "seed {seed}: buffers leaked");
         if let Some(host) = host {
             assert_eq!(host.stats().running, 0);
             // A request whose payload arrived after its deadline is rejected before the relay.
@@ -145,7 +145,7 @@ fn note(outcomes: &Cell<Outcomes>, ask: Ask, result: Result<(Vec<u8>, Option<Buf
     match result {
         Ok((body, payload)) => {
             so_far.answered += 1;
-            assert_eq!(body, ask.body(), "an answer belongs to its request");
+            assert_eq!(body, ask.body(), "the reply must match its request");
             let payload = payload.as_deref().unwrap_or(&[]);
             assert_eq!(payload.len(), ask.get_len as usize);
             assert!(holds(payload, !ask.id));
@@ -292,7 +292,7 @@ fn upheaval(seed: u64, rails: &[Rail]) -> (Outcomes, SimNetCounters, u64) {
         }
         drop(client_rt);
         rt.sleep(Duration::from_secs(60)).await;
-        assert_eq!(pool.stats().used_bytes, 0, "seed {seed}: buffers are lost");
+        assert_eq!(pool.stats().used_bytes, 0, "seed {seed}: buffers leaked");
         (outcomes.get(), net.counters())
     });
     (outcomes, network, executor.trace_hash())
@@ -321,10 +321,10 @@ fn upheavals(rails: &[Rail]) -> SimNetCounters {
         total.died_silently += network.died_silently;
         total.connects_failed += network.connects_failed;
         if seed == 0 {
-            assert_eq!((outcomes, network, trace), upheaval(seed, rails), "one seed, one course");
+            assert_eq!((outcomes, network, trace), upheaval(seed, rails), "same seed, same run");
         }
     }
-    assert!(answered > 100 * seeds(), "{answered} answers");
+    assert!(answered > 100 * seeds(), "{answered} replies");
     for count in [total.swallowed, total.died_loudly, total.died_silently, total.connects_failed] {
         assert!(count > 0, "a fault never happened: {total:?}");
     }
@@ -358,7 +358,7 @@ fn late_answer_hits_foreign_memory(rails: &[Rail]) -> bool {
         let client = Client::new(&rt, net.host(&rt, "client"), client_config);
         client.set_rails(&[("server", rails)]);
         let ask = Ask { get_len: 8192, delay_ms: 500, ..Ask::new(1) };
-        let request = ask.request(&pool, Duration::from_millis(100)).expect("room");
+        let request = ask.request(&pool, Duration::from_millis(100)).expect("free buffers");
         let outcome = client.call(&to, request).await;
         assert!(matches!(outcome, Err(CallError::TimedOut)));
         // Leave one buffer for the transport.

@@ -64,7 +64,7 @@ fn payload_of_every_size_arrives_whole_both_ways() {
                             None => drop(pool.alloc(1 << 20).await),
                         }
                     };
-                    let answer = client.call(&to, request).await.expect("an answer");
+                    let answer = client.call(&to, request).await.expect("a reply");
                     assert_eq!(answer.body, ask.body());
                     let payload = answer.payload.as_deref().unwrap_or(&[]);
                     assert_eq!(payload.len(), get_len as usize);
@@ -137,7 +137,7 @@ fn garbage_from_strangers_costs_their_connection_and_one_line() {
             loop {
                 match stream.read(&mut answer) {
                     Ok(0) => break,
-                    Ok(_) => panic!("strangers get no answer"),
+                    Ok(_) => panic!("an invalid peer must get no reply"),
                     Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                         rt.sleep(Duration::from_millis(2)).await;
                         waited += 1;
@@ -175,13 +175,13 @@ fn silent_strangers_are_few_and_do_not_stay() {
         let pool = pool(4);
         let request = Ask::new(2).request(&pool, LONG).unwrap();
         let answer = client(&rt, &uring, &pool).call(server.address(), request).await;
-        answer.expect("who introduces himself finds a place");
+        answer.expect("a valid handshake evicts a stalled one");
         while server.stats().bad_peers < 3 {
             rt.sleep(Duration::from_millis(10)).await;
         }
         let request = Ask::new(1).request(&pool, LONG).unwrap();
         let answer = client(&rt, &uring, &pool).call(server.address(), request).await;
-        answer.expect("the places are free again");
+        answer.expect("the handshake slots are free again");
     });
 }
 

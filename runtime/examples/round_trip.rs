@@ -44,7 +44,7 @@ async fn ask(rt: Rt, uring: Uring, to: std::net::SocketAddr, len: usize) {
     while rt.now() - start < RUN {
         let before = rt.now();
         uring.send(&fd, vec![Part::Bytes(bytes.clone())]).await.expect("sends");
-        bytes = receive(&uring, &fd, bytes).await.expect("answers");
+        bytes = receive(&uring, &fd, bytes).await.expect("a reply");
         times.push(rt.now() - before);
     }
     report(&format!("TCP, {len} bytes"), times);

@@ -235,7 +235,7 @@ impl State {
         let slabs = SLAB_BYTES_MAX / class_bytes(class);
         let entry = &mut self.pages[page as usize];
         let mask = 1_u64 << (slab % 64);
-        assert!(entry.free[slab / 64] & mask == 0, "a slab was given back twice");
+        assert!(entry.free[slab / 64] & mask == 0, "double free of a slab");
         entry.free[slab / 64] |= mask;
         entry.free_slabs += 1;
         let now_free = entry.free_slabs as usize;
@@ -426,7 +426,7 @@ mod tests {
     #[test]
     fn a_view_keeps_its_slab_and_gives_it_back_for_writing_when_alone() {
         let pool = BufPool::new(2 << 20, false).expect("memory");
-        let mut buf = pool.try_alloc(10_000).expect("room");
+        let mut buf = pool.try_alloc(10_000).expect("a free slab");
         buf[..4].copy_from_slice(b"abcd");
         let view = buf.freeze();
         let tail = view.slice(2..4);
@@ -441,8 +441,8 @@ mod tests {
         let executor = crate::Executor::simulated(1);
         let rt = executor.rt();
         let pool = BufPool::new(2 << 20, false).expect("memory");
-        let first = pool.try_alloc(SLAB_BYTES_MAX).expect("room");
-        let _second = pool.try_alloc(SLAB_BYTES_MAX).expect("room");
+        let first = pool.try_alloc(SLAB_BYTES_MAX).expect("a free slab");
+        let _second = pool.try_alloc(SLAB_BYTES_MAX).expect("a free slab");
         executor.block_on(async {
             let waiting = rt.spawn(pool.alloc(4096));
             assert!(!pool.is_waited_for());
@@ -453,7 +453,7 @@ mod tests {
             assert!(got.len() == 4096 && !pool.is_waited_for());
             let _rest = pool.try_alloc(SLAB_BYTES_MAX);
             drop(rt.timeout(std::time::Duration::from_secs(1), pool.alloc(SLAB_BYTES_MAX)).await);
-            assert!(!pool.is_waited_for(), "who gives up does not wait");
+            assert!(!pool.is_waited_for(), "a cancelled allocation is not a waiter");
         });
     }
 }

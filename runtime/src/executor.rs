@@ -516,7 +516,7 @@ impl Rt {
     /// simulate another machine. Domains created from it inherit the drift. Its instants must not
     /// be compared with those of other handles.
     pub fn new_domain_with_drift(&self, drift_ppm: i32) -> Rt {
-        assert!(drift_ppm.unsigned_abs() < 1_000_000, "a clock that stands still or runs back");
+        assert!(drift_ppm.unsigned_abs() < 1_000_000, "clock drift must be less than 100%");
         Rt { drift_ppm, ..self.new_domain() }
     }
 
@@ -681,7 +681,7 @@ impl Inner {
 
 /// The timeout of [`Rt::timeout`] has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the time limit has passed")]
+#[error("timed out")]
 pub struct Elapsed;
 
 /// The task was aborted, or its domain was killed.
@@ -726,7 +726,7 @@ impl<F: Future> Future for Joined<F> {
             let this = self.get_unchecked_mut();
             (Pin::new_unchecked(&mut this.future), &mut this.guard)
         };
-        let running = future.as_mut().as_pin_mut().expect("not polled after its end");
+        let running = future.as_mut().as_pin_mut().expect("not polled after completion");
         let Poll::Ready(output) = running.poll(cx) else { return Poll::Pending };
         future.set(None);
         if let Some(guard) = guard.take() {
@@ -755,7 +755,7 @@ impl<F: Future> Future for Timeout<'_, F> {
             let this = self.get_unchecked_mut();
             (Pin::new_unchecked(&mut this.future), this.rt, this.duration, &mut this.sleep)
         };
-        let running = future.as_mut().as_pin_mut().expect("not polled after its end");
+        let running = future.as_mut().as_pin_mut().expect("not polled after completion");
         let result = match running.poll(cx) {
             Poll::Ready(output) => Ok(output),
             Poll::Pending => {
@@ -1042,7 +1042,7 @@ mod tests {
             }));
         });
         drop(executor);
-        assert_eq!(ran.get(), 1, "what is spawned too late is dropped, not leaked");
+        assert_eq!(ran.get(), 1, "a task spawned during drop must be dropped, not leaked");
     }
 
     #[test]
@@ -1063,7 +1063,10 @@ mod tests {
         rt.add_source(Box::new(Late(0, Some(sender))));
         assert_eq!(executor.block_on(receiver), Ok(100));
         let waited = rt.now().as_nanos();
-        assert!((90_000_000..100_000_000).contains(&waited), "{waited} ns: politely");
+        assert!(
+            (90_000_000..100_000_000).contains(&waited),
+            "waited {waited} ns; polling must back off"
+        );
     }
 
     #[test]

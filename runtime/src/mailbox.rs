@@ -48,13 +48,13 @@ pub enum TrySendError<T> {
     #[error("the mailbox is full")]
     Full(T),
     /// The receiver is gone.
-    #[error("nobody receives any more")]
+    #[error("the mailbox is closed")]
     Closed(T),
 }
 
 /// The receiver is gone. Holds the unsent message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("nobody receives any more")]
+#[error("the mailbox is closed")]
 pub struct Closed<T>(pub T);
 
 /// Creates an unbounded mailbox. The caller must limit the number of messages by other means.
@@ -243,7 +243,7 @@ mod tests {
                 let (sender, rt2) = (sender.clone(), rt.clone());
                 drop(rt.spawn(async move {
                     for i in 0..50_u32 {
-                        sender.send((who, i)).await.expect("somebody receives");
+                        sender.send((who, i)).await.expect("the receiver is alive");
                         if i % 7 == who {
                             rt2.sleep(Duration::from_micros(10)).await;
                         }
@@ -268,7 +268,7 @@ mod tests {
         let rt = executor.rt();
         let (sender, mut receiver) = bounded(1);
         executor.block_on(async {
-            sender.try_send(0).expect("room");
+            sender.try_send(0).expect("free capacity");
             assert_eq!(sender.try_send(9), Err(TrySendError::Full(9)));
             let (a, b) = (sender.clone(), sender.clone());
             let first = rt.spawn(async move { a.send(1).await });
@@ -288,7 +288,7 @@ mod tests {
         let rt = executor.rt();
         let (sender, receiver) = bounded(1);
         executor.block_on(async {
-            sender.try_send(0).expect("room");
+            sender.try_send(0).expect("free capacity");
             let s = sender.clone();
             let blocked = rt.spawn(async move { s.send(1).await });
             rt.sleep(Duration::from_millis(1)).await;

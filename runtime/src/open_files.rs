@@ -9,6 +9,9 @@ pub fn allow_many_open_files() {
     limit.rlim_cur = limit.rlim_max;
     // SAFETY: `limit` is readable.
     if known != 0 || unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } != 0 {
-        tracing::warn!(error = %std::io::Error::last_os_error(), "the limit of open files stays");
+        tracing::warn!(
+            error = %std::io::Error::last_os_error(),
+            "cannot raise the limit on open files (RLIMIT_NOFILE)"
+        );
     }
 }

@@ -86,7 +86,7 @@ where
     drop(ready_sender);
     for _ in 0..options.count {
         let told = ready.recv();
-        told.map_err(|_| io::Error::other("a reactor panicked while it started"))??;
+        told.map_err(|_| io::Error::other("a reactor panicked during startup"))??;
     }
     for start in &starts {
         let _ = start.send(());
@@ -121,7 +121,7 @@ fn cores(count: usize) -> io::Result<Vec<usize>> {
         tracing::info!(
             cores = cores.len(),
             reactors = count,
-            "fewer cores than reactors: not pinned"
+            "fewer cores than reactors; reactors are not pinned"
         );
         return Ok(Vec::new());
     }

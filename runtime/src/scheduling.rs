@@ -13,7 +13,10 @@ pub fn wake_without_preempting() {
     let ordinary = libc::sched_param { sched_priority: 0 };
     // SAFETY: `ordinary` is readable; 0 is this thread.
     if unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const ordinary) } != 0 {
-        tracing::debug!(error = %std::io::Error::last_os_error(), "the scheduling policy stays");
+        tracing::debug!(
+            error = %std::io::Error::last_os_error(),
+            "cannot set the scheduling policy to SCHED_BATCH"
+        );
     }
 }
 

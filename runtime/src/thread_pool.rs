@@ -17,7 +17,7 @@ use crate::uring::clock;
 pub enum PoolError {
     /// All threads are busy and the queue is full, because earlier calls hang or there are too
     /// many. The call was not run.
-    #[error("all threads are busy, and too many calls wait")]
+    #[error("all worker threads are busy and their queue is full")]
     Full,
     /// No thread could be started. The call was not run.
     #[error("cannot start a thread")]

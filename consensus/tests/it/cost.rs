@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::world::{World, simulate};
 use bb_consensus::Settings;
 
-#[expect(clippy::disallowed_methods, reason = "real time is what is measured")]
+#[expect(clippy::disallowed_methods, reason = "this test measures real time")]
 fn now() -> std::time::Instant {
     std::time::Instant::now()
 }

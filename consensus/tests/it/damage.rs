@@ -203,7 +203,7 @@ fn a_peer_that_sends_lies_makes_nobody_panic() {
             }
             told
         });
-        assert!(told > 100, "seed {seed}: only {told} were taken");
+        assert!(told > 100, "seed {seed}: only {told} messages were accepted");
     }
 }
 

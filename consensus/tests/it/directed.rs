@@ -108,7 +108,7 @@ async fn deposed(rt: Rt) -> Option<String> {
         }
     }
     assert!(answered > 50, "{answered}");
-    assert_ne!(old.role(), Role::Leader, "a leader without a quorum gives up");
+    assert_ne!(old.role(), Role::Leader, "a leader without a quorum must step down");
     assert!(old.read_barrier().await.is_err());
     world.truth.borrow().broken.clone()
 }
@@ -139,7 +139,7 @@ fn a_follower_far_behind_gets_a_snapshot_of_several_frames() {
             world.largest.set(0);
             world.start(behind);
             rt.timeout(Duration::from_secs(20), world.converge()).await.unwrap();
-            assert!(world.largest.get() > frame / 2, "in pieces");
+            assert!(world.largest.get() > frame / 2, "the snapshot must be sent in chunks");
             world.check();
         });
     }
@@ -212,7 +212,7 @@ fn voters_replaced(before: u64, wanted: &[u64], crashes: &[u64], away: Option<u6
                 world.converge().await;
             };
             let goes_on = rt.timeout(Duration::from_secs(15), goes_on).await;
-            assert!(goes_on.is_ok(), "seed {seed}: nobody leads");
+            assert!(goes_on.is_ok(), "seed {seed}: no leader was elected");
             assert_eq!(world.wait_leader().await.status().voters, set(wanted));
             world.check();
         });
@@ -266,7 +266,7 @@ fn a_leader_that_needs_no_other_vote_sends_nothing_before_its_own_is_durable() {
             world.start(v(1));
             rt.sleep(Duration::from_micros(10)).await;
             let sent = || world.tapped.borrow().as_ref().map_or(0, Vec::len);
-            assert_eq!(disk.appends.get(), before + 1, "its vote is on its way to the disk");
+            assert_eq!(disk.appends.get(), before + 1, "the vote must be in flight to the disk");
             assert_eq!(sent(), 0);
             rt.sleep(Duration::from_secs(1)).await;
             assert!(sent() > 0);
@@ -316,7 +316,7 @@ fn a_leader_that_is_no_voter_any_more_answers_no_barrier() {
         })
         .0;
     }
-    assert!(both > 0, "never two who think that they lead");
+    assert!(both > 0, "no run had two simultaneous leaders");
 }
 
 #[test]
@@ -406,7 +406,10 @@ fn who_was_removed_says_so_if_it_heard_of_it_and_disturbs_nobody_if_not() {
             let gone = others(&world, leader.number())[0];
             let wanted = world.up().into_iter().filter(|number| *number != gone).collect();
             world.start(v(9));
-            assert!(!world.get(v(9)).unwrap().status().removed, "was never named");
+            assert!(
+                !world.get(v(9)).unwrap().status().removed,
+                "voter 9 was never in the configuration"
+            );
             leader.change_voters(wanted).await.unwrap();
             let term = leader.term();
             rt.sleep(Duration::from_secs(5)).await;
@@ -427,7 +430,7 @@ fn who_was_removed_says_so_if_it_heard_of_it_and_disturbs_nobody_if_not() {
         .0;
         (told, count) = (told + u64::from(heard), count + 1);
     }
-    assert!(told * 2 >= count, "{told} of {count} heard of it");
+    assert!(told * 2 >= count, "{told} of {count} learned of their removal");
 }
 
 #[test]
@@ -508,7 +511,11 @@ fn an_idle_group_is_cheap() {
         let per_second = (world.messages.get() - before) as f64 / begin.as_secs_f64();
         println!("messages per second of the whole group: {per_second}");
         assert!(per_second <= 21.0, "{per_second}");
-        assert_eq!(world.disks.borrow()[&v(1)].appends.get(), appends, "idle, and writes");
+        assert_eq!(
+            world.disks.borrow()[&v(1)].appends.get(),
+            appends,
+            "an idle group wrote to disk"
+        );
         let status = world.wait_leader().await.status();
         assert!(status.memory_bytes < 10_000, "{status:?}");
     });

@@ -192,7 +192,7 @@ fn weather(voters: u64, spare: u64, count: u64) {
         storms += 1;
         quiet += u64::from(applied < 20);
     }
-    assert!(commands > 0 && quiet * 4 <= storms, "storms in which nothing happens: {quiet}");
+    assert!(commands > 0 && quiet * 4 <= storms, "too many runs made almost no progress: {quiet}");
 }
 
 #[test]

@@ -70,7 +70,10 @@ pub(super) unsafe fn encode_data(
     sources: &[*const u8; MAX_DATA],
     targets: &[*mut u8; MAX_PARITY],
 ) {
-    assert!(tables.columns() <= MAX_DATA && tables.rows() <= MAX_PARITY, "pointers for all");
+    assert!(
+        tables.columns() <= MAX_DATA && tables.rows() <= MAX_PARITY,
+        "the tables exceed the pointer arrays"
+    );
     // SAFETY: see above; the tables hold 32 bytes per row and column (`expanded`).
     unsafe {
         ec_encode_data(

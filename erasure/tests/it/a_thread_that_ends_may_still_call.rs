@@ -29,7 +29,7 @@ fn encodes_and_restores(codec: &dyn Codec) -> bool {
     let geometry = Geometry::new(4, 2).expect("a geometry");
     let blocks = group(codec, geometry, 4_096);
     let lost = [1, 4];
-    let back = rebuilt(codec, geometry, &blocks, &lost, &lost).expect("two may be lost");
+    let back = rebuilt(codec, geometry, &blocks, &lost, &lost).expect("4+2 tolerates two losses");
     lost.iter().zip(&back).all(|(&index, block)| *block == blocks[index])
 }
 

@@ -15,7 +15,10 @@ fn encode_refuses_counts_lengths_and_columns_that_do_not_fit() {
             let result =
                 codec.encode_columns(geometry, &refs(&data), &mut muts(&mut parity), columns);
             if result.is_err() {
-                assert!(parity.iter().flatten().all(|&byte| byte == 0xee), "written to");
+                assert!(
+                    parity.iter().flatten().all(|&byte| byte == 0xee),
+                    "a failed call wrote parity"
+                );
             }
             result
         };

@@ -26,7 +26,9 @@ impl std::str::FromStr for Mode {
         match text {
             AUTO => Ok(Self::Auto),
             "munge" => Ok(Self::Munge),
-            _ => Err(format!("\"{text}\" is not a method of authentication: \"auto\", \"munge\"")),
+            _ => {
+                Err(format!("unknown authentication method \"{text}\"; use \"auto\" or \"munge\""))
+            }
         }
     }
 }
@@ -98,7 +100,7 @@ impl Exchange for Chosen {
                 // Both methods start with an empty message, which has already been sent.
                 exchange.step(Received { bytes: &[], cluster: &[], ..received }).await?;
             }
-            self.exchange.as_mut().expect("made above").step(received).await
+            self.exchange.as_mut().expect("the exchange was created above").step(received).await
         })
     }
 

@@ -15,15 +15,15 @@ pub const KEY_BYTES: usize = 32;
 pub enum KeyError {
     /// The key file does not exist.
     #[error(
-        "{path} does not exist. The first server of a cluster makes it with `bbd format`; every \
-         other needs a copy of that file"
+        "{path} does not exist; `bbd format` creates it on the first server, and \
+         every other server needs a copy of that file"
     )]
     Missing {
         /// The file.
         path: String,
     },
     /// The key file cannot be read or written.
-    #[error("{path}: {error}")]
+    #[error("cannot access {path}: {error}")]
     Io {
         /// The file.
         path: String,
@@ -31,7 +31,10 @@ pub enum KeyError {
         error: io::Error,
     },
     /// The key file's type, owner or mode would let other users read or replace it.
-    #[error("{path} {why}: it must be a file of user {uid} with mode 0600 or 0400")]
+    #[error(
+        "{path} {why}; it must be a regular file owned by uid {uid}, with mode 0600 \
+         or 0400"
+    )]
     Exposed {
         /// The file.
         path: String,
@@ -41,7 +44,10 @@ pub enum KeyError {
         uid: u32,
     },
     /// The key file has the wrong length.
-    #[error("{path} has {bytes} bytes: a key has {KEY_BYTES}, any random ones")]
+    #[error(
+        "{path} has the wrong size (read {bytes} bytes); it must contain exactly \
+         {KEY_BYTES} random bytes"
+    )]
     Length {
         /// The file.
         path: String,
@@ -84,9 +90,9 @@ impl ClusterKey {
         let found = file.metadata().map_err(failed)?;
         let uid = own_uid();
         let why = match () {
-            () if !found.is_file() => Some("is no file"),
-            () if found.uid() != uid && found.uid() != 0 => Some("belongs to somebody else"),
-            () if found.mode() & 0o177 != 0 => Some("can be used by others"),
+            () if !found.is_file() => Some("is not a regular file"),
+            () if found.uid() != uid && found.uid() != 0 => Some("is owned by another user"),
+            () if found.mode() & 0o177 != 0 => Some("has unsafe permissions"),
             () => None,
         };
         if let Some(why) = why {
@@ -207,7 +213,7 @@ mod tests {
         assert!(matches!(ClusterKey::load(&path), Err(KeyError::Missing { .. })));
         assert!(ClusterKey::create(&path).unwrap());
         let made = ClusterKey::load(&path).unwrap();
-        assert!(!ClusterKey::create(&path).unwrap(), "there is one");
+        assert!(!ClusterKey::create(&path).unwrap(), "the key already exists");
         assert_eq!(ClusterKey::load(&path).unwrap().0, made.0);
         assert_ne!(made.0, [0; KEY_BYTES]);
         assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);

@@ -53,7 +53,7 @@ fn library() -> Result<&'static Library, MungeError> {
     let loaded = LOADED.get_or_init(|| {
         load().map_err(|why| {
             let name = LIBRARY.to_string_lossy();
-            format!("{name} cannot be used ({why}); Debian has it in the package libmunge2")
+            format!("cannot load {name} ({why}); install it (Debian package: libmunge2)")
         })
     });
     loaded.as_ref().map_err(|why| MungeError::NotNow(why.clone()))
@@ -119,12 +119,14 @@ impl Call {
         // SAFETY: the function takes no arguments.
         let context = unsafe { (library.create)() };
         if context.is_null() {
-            return Err(MungeError::NotNow("libmunge gives no context".to_owned()));
+            return Err(MungeError::NotNow("munge: cannot create a context".to_owned()));
         }
         let call = Self { library, context };
         if let Some(socket) = socket {
             let named = CString::new(socket.as_os_str().as_bytes());
-            let named = named.map_err(|_| MungeError::NotNow("a path with a zero".to_owned()))?;
+            let named = named.map_err(|_| {
+                MungeError::NotNow("munge: the socket path contains a NUL byte".to_owned())
+            })?;
             // SAFETY: the option takes a string, which the library copies.
             let set = unsafe { (library.set)(call.context, OPTION_SOCKET, named.as_ptr()) };
             call.judge(set)?;
@@ -150,7 +152,7 @@ impl Call {
             format!("munge: {}", unsafe { CStr::from_ptr(text) }.to_string_lossy())
         };
         if NOT_NOW.contains(&result) {
-            Err(MungeError::NotNow(format!("{why} (does munged run on this machine?)")))
+            Err(MungeError::NotNow(format!("{why} (check that munged is running on this machine)")))
         } else {
             Err(MungeError::Refused(why))
         }
@@ -159,7 +161,7 @@ impl Call {
 
 fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> {
     let call = Call::begin(socket)?;
-    let too_long = |_| MungeError::NotNow("a payload of more than 2 GiB".to_owned());
+    let too_long = |_| MungeError::NotNow("munge: the payload exceeds 2 GiB".to_owned());
     let len = c_int::try_from(payload.len()).map_err(too_long)?;
     let mut credential = std::ptr::null_mut();
     // SAFETY: the payload has `len` bytes. The library stores a newly allocated string in
@@ -169,7 +171,7 @@ fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> 
     };
     let judged = call.judge(result);
     if credential.is_null() {
-        return judged.and(Err(MungeError::NotNow("munge gave nothing".to_owned())));
+        return judged.and(Err(MungeError::NotNow("munge: no credential was returned".to_owned())));
     }
     // SAFETY: the library returned a NUL-terminated string that the caller must free.
     let bytes = unsafe {
@@ -182,7 +184,7 @@ fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> 
 
 fn decode(socket: Option<&Path>, credential: &[u8]) -> Result<Decoded, MungeError> {
     let call = Call::begin(socket)?;
-    let refused = |_| MungeError::Refused("not a credential".to_owned());
+    let refused = |_| MungeError::Refused("munge: malformed credential".to_owned());
     let credential = CString::new(credential).map_err(refused)?;
     let (mut payload, mut len) = (std::ptr::null_mut(), 0);
     let (mut uid, mut gid) = (u32::MAX, u32::MAX);
@@ -238,7 +240,7 @@ impl LibMunge {
     /// Describes what is missing or failed.
     pub fn check(&self) -> Result<(), MungeError> {
         let socket = self.socket.as_deref();
-        decode(socket, &encode(socket, b"Burstbay asks whether munge works")?).map(drop)
+        decode(socket, &encode(socket, b"Burstbay munge self-test")?).map(drop)
     }
 
     fn call<T: Send + 'static>(
@@ -267,6 +269,7 @@ impl Munged for LibMunge {
     }
 
     fn nonce(&self) -> Result<[u8; 32], MungeError> {
-        random().map_err(|error| MungeError::NotNow(format!("no random bytes: {error}")))
+        random()
+            .map_err(|error| MungeError::NotNow(format!("cannot generate a random nonce: {error}")))
     }
 }

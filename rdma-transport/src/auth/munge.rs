@@ -153,20 +153,24 @@ impl Exchanging {
     async fn accept(&mut self, received: Received<'_>) -> Result<Step, AuthError> {
         let Some(own) = self.own else {
             if !received.bytes.is_empty() {
-                return Err(refused("munge begins with nothing"));
+                return Err(refused("munge: the first handshake message must be empty"));
             }
             let own = self.inner.munged.nonce()?;
             self.own = Some(own);
             return Ok(Step::Continue(own.to_vec()));
         };
         let Some((peer, credential)) = received.bytes.split_first_chunk::<NONCE_BYTES>() else {
-            return Err(refused("a credential is missing"));
+            return Err(refused("munge: the peer sent no credential"));
         };
         let terms = Terms { accepting: own, connecting: *peer, received };
         let decoded = self.inner.munged.decode(credential.to_vec()).await?;
         self.inner.check(&terms, CONNECTING, &decoded)?;
         if received.role == Role::Server && !self.inner.server_uids.contains(&decoded.uid) {
-            let why = format!("user {} is not the one that servers run as", decoded.uid);
+            let why = format!(
+                "the peer connects as a server but runs as user {}; all servers must run as the \
+                 same user",
+                decoded.uid
+            );
             return Err(refused(why));
         }
         self.proven = Some(Proven { uid: decoded.uid, gid: decoded.gid });
@@ -181,7 +185,8 @@ impl Exchanging {
             self.inner.check(&terms, ACCEPTING, &decoded)?;
             if !self.inner.server_uids.contains(&decoded.uid) {
                 let why = format!(
-                    "what answers there runs as user {}, which is not a server's",
+                    "the server runs as user {}, which is not trusted; run it as root or as the \
+                     connecting user",
                     decoded.uid
                 );
                 return Err(refused(why));
@@ -192,7 +197,8 @@ impl Exchanging {
         if received.bytes.is_empty() {
             return Ok(Step::Continue(Vec::new()));
         }
-        let peer = Nonce::try_from(received.bytes).map_err(|_| refused("not a nonce"))?;
+        let peer = Nonce::try_from(received.bytes)
+            .map_err(|_| refused("munge: the server sent a malformed nonce"))?;
         let own = self.inner.munged.nonce()?;
         (self.own, self.peer) = (Some(own), Some(peer));
         let terms = Terms { accepting: peer, connecting: own, received };
@@ -248,10 +254,12 @@ impl Inner {
     fn check(&self, terms: &Terms<'_>, side: u8, decoded: &Decoded) -> Result<(), AuthError> {
         let expected = terms.statement(side);
         let Some((said, proof)) = decoded.payload.split_last_chunk::<PROOF_BYTES>() else {
-            return Err(refused("a credential over something else"));
+            return Err(refused("munge: the credential's payload is too short"));
         };
         if said != expected {
-            return Err(refused("a credential over something else, or of another connection"));
+            return Err(refused(
+                "munge: the credential was issued for another connection, cluster or role",
+            ));
         }
         if *proof != self.proof(terms, &expected) {
             return Err(refused(

@@ -160,7 +160,7 @@ fn rule_17_forged_replayed_and_old_credentials_are_refused() {
         mirrored
     };
     let refusal = Connection { tamper: &mirrored, ..connect() }.refusal();
-    assert!(refusal.contains("something else"), "{refusal}");
+    assert!(refusal.contains("another connection, cluster or role"), "{refusal}");
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn rule_17_a_credential_for_another_cluster_is_refused() {
         clusters: [b"another", b"cluster"],
         ..Connection::new(client(&site, USER), server(&site, SERVER, KEY), Role::Client)
     };
-    assert!(connection.refusal().contains("something else"));
+    assert!(connection.refusal().contains("another connection, cluster or role"));
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn rule_17_nobody_but_the_servers_user_with_the_clusters_key_is_believed_to_be_a
     let (c, a) = connect(server(&site, SERVER, KEY)).make().unwrap();
     assert_eq!(a.proven().map(|p| p.uid), Some(SERVER));
     assert_eq!(c.proven().map(|p| p.uid), Some(SERVER));
-    // A user who has stolen the key, and root without the key, as on any compute node.
+    // An ordinary user with a stolen key, and root without the key, as on any compute node.
     let refusal = connect(server(&site, USER, KEY)).refusal();
     assert!(refusal.contains("user 1000"), "{refusal}");
     for without in [client(&site, SERVER), server(&site, SERVER, other_key)] {

@@ -309,6 +309,6 @@ impl Inner {
 /// The error for a request that exceeds the frame size. This is a local bug, reported like a
 /// rejection by the server.
 pub(crate) fn too_long() -> CallError {
-    let failure = Failure::new(Code::Invalid, "the request exceeds a frame");
+    let failure = Failure::new(Code::Invalid, "the request exceeds the maximum frame size");
     CallError::Refused(failure, Vitals::default())
 }

@@ -111,7 +111,7 @@ impl Listener for Accepting {
                 // A peer that has already disconnected is not a listener error.
                 match link(&self.uring, &fd) {
                     Ok(link) => return Ok(link),
-                    Err(error) => tracing::debug!(%error, "a connection ended as it began"),
+                    Err(error) => tracing::debug!(%error, "connection closed during accept"),
                 }
             }
         })

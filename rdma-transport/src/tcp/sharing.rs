@@ -188,7 +188,7 @@ impl Listener for Keeping {
                 };
                 match super::link(&self.sharing.uring, &fd?) {
                     Ok(link) => return Ok(link),
-                    Err(error) => tracing::debug!(%error, "a connection ended as it began"),
+                    Err(error) => tracing::debug!(%error, "connection closed during accept"),
                 }
             }
         })
@@ -214,7 +214,7 @@ impl Listener for Taking {
                 let fd = self.uring.adopt(fd);
                 match super::counted_link(&self.uring, &fd, Some(counted)) {
                     Ok(link) => return Ok(link),
-                    Err(error) => tracing::debug!(%error, "a connection ended as it began"),
+                    Err(error) => tracing::debug!(%error, "connection closed during accept"),
                 }
             }
         })

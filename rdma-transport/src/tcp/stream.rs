@@ -185,7 +185,7 @@ mod tests {
         let frame = |body_bytes: usize, payload: bool| {
             let header = Header::request(Kind::Ping, ServiceClass::Client);
             let payload = payload.then(|| {
-                let mut buf = pool.try_alloc(4096).expect("room");
+                let mut buf = pool.try_alloc(4096).expect("a free buffer");
                 buf.fill(7);
                 buf.freeze()
             });

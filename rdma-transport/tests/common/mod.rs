@@ -137,7 +137,7 @@ impl Service for Echo {
                 self.rt.sleep(Duration::from_millis(u64::from(ask.delay_ms))).await;
             }
             if ask.refuse {
-                return Err(Failure::new(Code::Stale, "as asked"));
+                return Err(Failure::new(Code::Stale, "requested by the test"));
             }
             let mut payload: Vec<Buf> = Vec::new();
             if ask.get_len > 0 {

@@ -176,7 +176,8 @@ impl Fixture {
         class: ServiceClass,
         deadline: Duration,
     ) -> Result<(), CallError> {
-        let request = Outgoing { class, ..ask.request(&self.pool, deadline).expect("room") };
+        let request =
+            Outgoing { class, ..ask.request(&self.pool, deadline).expect("free buffers") };
         let answer = self.client.call(&MAIN.into(), request).await?;
         let payload = answer.payload.as_deref().unwrap_or(&[]);
         assert_eq!((answer.body, payload.len()), (ask.body(), ask.get_len as usize));

@@ -184,7 +184,10 @@ mod tests {
             }
             assert!(timers.take_due(time).is_none());
             assert_eq!(timers.next(), model.first_key_value().map(|((at, _), _)| *at));
-            assert!(timers.due.len() <= 2 * model.len() + 2 * GONE_MIN, "what is gone piles up");
+            assert!(
+                timers.due.len() <= 2 * model.len() + 2 * GONE_MIN,
+                "cancelled entries accumulate"
+            );
             most = most.max(model.len());
         }
         assert!(fired > 1_000 && most > 10, "{fired} {most}");

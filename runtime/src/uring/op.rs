@@ -15,7 +15,7 @@ use super::ring::Ring;
 use crate::buf::{Buf, BufMut};
 
 /// Memory that the kernel uses during an operation.
-#[expect(dead_code, reason = "some of it is kept only for the kernel's sake")]
+#[expect(dead_code, reason = "some variants only keep memory alive for the kernel")]
 pub(super) enum Payload {
     None,
     Buf(Buf),
@@ -92,7 +92,7 @@ impl Op {
 impl Future for Op {
     type Output = (i32, Payload);
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        assert!(!self.finished, "an operation was polled after its end");
+        assert!(!self.finished, "an operation was polled after completion");
         let done = {
             let mut slots = self.ring.slots();
             match &mut slots[self.index] {

@@ -43,7 +43,11 @@ impl Registered {
 
     fn warn(&mut self, what: &str, error: &std::io::Error) {
         if !std::mem::replace(&mut self.warned, true) {
-            tracing::warn!(%error, "cannot register {what} with io_uring (LimitMEMLOCK?): going on without, each operation costs a little more");
+            tracing::warn!(
+                %error,
+                "cannot register {what} with io_uring (check ulimit -l or LimitMEMLOCK); \
+                 continuing with slightly slower I/O"
+            );
         }
     }
 }
@@ -81,7 +85,7 @@ impl Ring {
         let result = self.uring().submitter().register_files_update(index, &[-1]);
         match result {
             Ok(_) => self.registered.borrow_mut().free_files.push(index),
-            Err(error) => tracing::warn!(%error, "cannot take a file out of the ring's table"),
+            Err(error) => tracing::warn!(%error, "cannot unregister a file from io_uring"),
         }
     }
 

@@ -212,7 +212,10 @@ impl Ring {
             Some(libc::EINTR | libc::ETIME | libc::EBUSY | libc::EAGAIN | libc::ENOMEM) => {}
             _ => {
                 if !self.complained.replace(true) {
-                    tracing::error!(%error, "io_uring_enter fails: this ring makes no progress");
+                    tracing::error!(
+                        %error,
+                        "io_uring_enter failed; I/O on this ring cannot make progress"
+                    );
                 }
                 // No request will ever complete. Sleep, so that the loop does not occupy the core.
                 let pause = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
@@ -247,7 +250,7 @@ impl Ring {
             let mut slots = self.slots();
             let slot = &mut slots[index];
             let Slot::Running(running) = std::mem::replace(slot, Slot::Free) else {
-                unreachable!("an operation ends once");
+                unreachable!("an operation completes only once");
             };
             let done =
                 Slot::Done { result, payload: running.payload, opens_fd: running.policy.opens_fd };
@@ -337,7 +340,10 @@ impl Drop for Ring {
             }
         }
         if self.running() > 0 {
-            tracing::warn!(operations = self.running(), "a ring ends with operations under way");
+            tracing::warn!(
+                operations = self.running(),
+                "closed an io_uring with operations in flight; leaking their buffers"
+            );
             let slots = std::mem::take(self.slots.get_mut());
             Box::leak(Box::new((slots, std::mem::take(self.registered.get_mut()))));
         }
@@ -363,7 +369,7 @@ fn build(options: &UringOptions) -> Result<IoUring, UringError> {
     if entries < options.submission_entries {
         tracing::warn!(
             entries,
-            "little memory may be locked (RLIMIT_MEMLOCK): small io_uring queues"
+            "using smaller io_uring queues because RLIMIT_MEMLOCK is low; raise it with ulimit -l"
         );
     }
     if !uring.params().is_feature_ext_arg() || !uring.params().is_feature_nodrop() {

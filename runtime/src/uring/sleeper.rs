@@ -80,7 +80,10 @@ impl Sleeper for RingSleeper {
             Some(libc::EINTR | libc::ETIME | libc::EBUSY | libc::EAGAIN | libc::ENOMEM) => {}
             _ => {
                 if !self.complained.swap(true, Ordering::Relaxed) {
-                    tracing::error!(%error, "cannot wait in the ring: it is looked at again and again");
+                    tracing::error!(
+                        %error,
+                        "cannot wait on io_uring; polling every millisecond instead"
+                    );
                 }
                 // Without a delay, the caller's loop would occupy the whole core.
                 let pause = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };

@@ -52,14 +52,14 @@ fn what_is_written_is_read_back_with_and_without_registration() {
         };
         assert_eq!(fd.is_registered(), registered);
         executor.block_on(async {
-            let mut buf = pool.try_alloc(12_288).expect("room");
+            let mut buf = pool.try_alloc(12_288).expect("a free buffer");
             buf.fill(7);
             buf[4096..8192].fill(9);
             let buf = buf.freeze();
             assert_eq!(uring.write_at(&fd, 4096, buf.clone(), true).await.expect("writes"), 12_288);
             uring.fdatasync(&fd).await.expect("flushes");
             uring.fsync(&fd).await.expect("flushes");
-            let back = pool.try_alloc(12_288).expect("room");
+            let back = pool.try_alloc(12_288).expect("a free buffer");
             let (read, back) = uring.read_at(&fd, 4096, back, 0..12_288).await;
             assert_eq!(read.expect("reads"), 12_288);
             assert_eq!(back[..], buf[..]);
@@ -75,7 +75,7 @@ fn an_error_of_the_kernel_reaches_its_caller_only() {
     let (read_only, _peer) = std::io::pipe().expect("pipe");
     let fd = uring.adopt(read_only.into());
     executor.block_on(async {
-        let buf = pool().try_alloc(4096).expect("room").freeze();
+        let buf = pool().try_alloc(4096).expect("a free buffer").freeze();
         let error = uring.write_at(&fd, 0, buf, false).await.expect_err("not writable");
         assert_eq!(error.raw_os_error(), Some(libc::EBADF));
         uring.fdatasync(&uring.adopt(scratch_file())).await.expect("another one works");
@@ -90,7 +90,7 @@ fn more_operations_than_the_queues_hold_all_end() {
     let fd = uring.adopt(scratch_file());
     let pool = pool();
     executor.block_on(async {
-        let buf = pool.try_alloc_zeroed(4096).expect("room").freeze();
+        let buf = pool.try_alloc_zeroed(4096).expect("a free buffer").freeze();
         let writes: Vec<_> = (0..1000)
             .map(|i| rt.spawn(uring.write_at(&fd, i * 4096, buf.clone(), false)))
             .collect();
@@ -124,7 +124,7 @@ fn parts_arrive_in_order_through_a_full_socket() {
         let mut expected = Vec::new();
         let mut parts = Vec::new();
         for i in 0..1500_u32 {
-            let mut buf = pool.try_alloc(8192).expect("room");
+            let mut buf = pool.try_alloc(8192).expect("a free buffer");
             buf.fill(u8::try_from(i % 251).expect("small"));
             let (head, payload) = (i.to_le_bytes().to_vec(), buf.freeze());
             expected.extend_from_slice(&head);
@@ -166,7 +166,7 @@ fn a_refused_connection_and_a_closed_peer_are_errors() {
         let raw = unsafe { libc::socket(libc::AF_INET, libc::SOCK_STREAM, 0) };
         // SAFETY: the descriptor is new and has no other owner.
         let fd = uring.adopt(unsafe { std::os::fd::FromRawFd::from_raw_fd(raw) });
-        let error = uring.connect(&fd, address).await.expect_err("nobody listens");
+        let error = uring.connect(&fd, address).await.expect_err("no listener");
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
 
         let (near, far) = connected();
@@ -189,7 +189,7 @@ fn a_dropped_receive_keeps_its_buffer_until_the_kernel_lets_go() {
     executor.block_on(async {
         let near = uring.adopt(near.into());
         {
-            let buf = pool.try_alloc(4096).expect("room");
+            let buf = pool.try_alloc(4096).expect("a free buffer");
             let mut receiving = pin!(uring.recv(&near, buf, 0..4096));
             begin(receiving.as_mut());
             rt.yield_now().await;
@@ -199,7 +199,7 @@ fn a_dropped_receive_keeps_its_buffer_until_the_kernel_lets_go() {
         while uring.operations_running() > 0 {
             rt.yield_now().await;
         }
-        assert_eq!(pool.stats().used_bytes, 0, "cancelled, and given back");
+        assert_eq!(pool.stats().used_bytes, 0, "the buffer is released after cancellation");
     });
 }
 
@@ -210,13 +210,14 @@ fn a_dropped_write_is_still_done() {
     let pool = pool();
     executor.block_on(async {
         let fd = uring.adopt(scratch_file());
-        let mut buf = pool.try_alloc(4096).expect("room");
+        let mut buf = pool.try_alloc(4096).expect("a free buffer");
         buf.fill(3);
         drop(uring.write_at(&fd, 0, buf.freeze(), false));
         while uring.operations_running() > 0 {
             rt.yield_now().await;
         }
-        let (read, buf) = uring.read_at(&fd, 0, pool.try_alloc(4096).expect("room"), 0..4096).await;
+        let (read, buf) =
+            uring.read_at(&fd, 0, pool.try_alloc(4096).expect("a free buffer"), 0..4096).await;
         assert_eq!(read.expect("reads"), 4096);
         assert!(buf.iter().all(|byte| *byte == 3));
     });
@@ -267,8 +268,11 @@ fn a_descriptor_is_closed_after_its_last_operation_and_freed_in_the_table() {
         for _ in 0..3 {
             let (near, mut far) = connected();
             let near = uring.register_fd(near.into());
-            assert!(near.is_registered(), "the place in the table came back");
-            assert!(!uring.register_fd(scratch_file()).is_registered(), "and there is one only");
+            assert!(near.is_registered(), "the table slot was freed");
+            assert!(
+                !uring.register_fd(scratch_file()).is_registered(),
+                "the table has only one slot"
+            );
             let polling = uring.poll_fd(&near, libc::POLLIN);
             rt.yield_now().await;
             drop(near);
@@ -295,7 +299,7 @@ fn timers_fire_and_other_threads_wake_a_sleeper() {
                 libc::timespec { tv_sec: 0, tv_nsec: i64::try_from(round).unwrap() * 10_000 };
             // SAFETY: `delay` is readable, and the remainder pointer may be null.
             unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
-            sender.send(round).expect("somebody waits");
+            sender.send(round).expect("the receiver is alive");
         });
         let got = executor.block_on(rt.timeout(Duration::from_secs(10), receiver));
         assert_eq!(got.expect("in time").expect("sent"), round);
@@ -331,7 +335,8 @@ fn a_receive_waits_until_it_is_full_and_gives_what_came_where_its_thread_ends() 
     far.write_all(b"one, ").expect("open");
     let (everything, receiving) =
         on_another_thread(everything, |(executor, rt, uring, near, pool)| {
-            let receiving = rt.spawn(uring.recv(near, pool.try_alloc(4096).expect("room"), 0..8));
+            let receiving =
+                rt.spawn(uring.recv(near, pool.try_alloc(4096).expect("a free buffer"), 0..8));
             executor.block_on(rt.sleep(Duration::from_millis(20)));
             assert!(!receiving.is_finished(), "three bytes are missing");
             receiving
@@ -397,7 +402,7 @@ fn requests_outlive_the_thread_that_submitted_them() {
         let pause = libc::timespec { tv_sec: 0, tv_nsec: 20_000_000 };
         // SAFETY: `delay` is readable, and the remainder pointer may be null.
         unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
-        sender.send(()).expect("somebody waits");
+        sender.send(()).expect("the receiver is alive");
     });
     executor
         .block_on(rt.timeout(Duration::from_secs(10), receiver))
@@ -415,7 +420,11 @@ fn the_end_of_a_ring_gives_all_buffers_back() {
         let rt = executor.rt();
         let near = uring.adopt(near.into());
         for _ in 0..10 {
-            drop(rt.spawn(uring.recv(&near, pool.try_alloc(4096).expect("room"), 0..4096)));
+            drop(rt.spawn(uring.recv(
+                &near,
+                pool.try_alloc(4096).expect("a free buffer"),
+                0..4096,
+            )));
         }
         executor.block_on(rt.sleep(Duration::from_millis(5)));
         assert_eq!(pool.stats().used_bytes, 40_960);

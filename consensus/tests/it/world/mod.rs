@@ -29,7 +29,8 @@ impl Truth {
     fn applied(&mut self, position: usize, id: u64) {
         match self.history.get(position) {
             Some(known) if *known == id => {}
-            Some(known) => self.complain(format!("at {position}: {known} and {id}")),
+            Some(known) => self
+                .complain(format!("conflicting commands at position {position}: {known} and {id}")),
             None if position > self.history.len() => {
                 self.complain(format!("a gap before {position}"));
             }
@@ -59,7 +60,9 @@ pub struct ListMachine {
 impl Machine for ListMachine {
     fn apply(&mut self, Position { index, .. }: Position, data: &[u8]) -> Vec<u8> {
         if index <= self.last_index {
-            self.truth.borrow_mut().complain(format!("{index} after {}", self.last_index));
+            self.truth
+                .borrow_mut()
+                .complain(format!("index {index} applied after index {}", self.last_index));
         }
         self.last_index = index;
         // A test that forges messages may change the command's length too.
@@ -80,7 +83,7 @@ impl Machine for ListMachine {
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), SnapshotRefused> {
         if snapshot.len() < 8 + self.padding {
-            return Err(SnapshotRefused { reason: "cut off".to_owned() });
+            return Err(SnapshotRefused { reason: "truncated".to_owned() });
         }
         let words: Vec<u64> = snapshot[..snapshot.len() - self.padding]
             .chunks_exact(8)

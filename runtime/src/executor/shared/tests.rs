@@ -43,7 +43,7 @@ impl Together {
     }
 
     fn lock(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().expect("nobody panics")
+        self.core.lock().expect("not poisoned")
     }
 
     fn lead(&self) {
@@ -171,7 +171,7 @@ fn tasks_that_an_assistant_leaves_are_run_by_the_leader() {
         together.assist(|rt, _| {
             for n in 0..1_000_u32 {
                 let ended = ended.clone();
-                drop(rt.spawn(async move { ended.send(n).expect("somebody counts") }));
+                drop(rt.spawn(async move { ended.send(n).expect("the receiver is alive") }));
             }
         });
         assert_eq!(end.iter().take(1_000).sum::<u32>(), 499_500);
@@ -211,7 +211,7 @@ fn a_task_that_another_thread_wakes_runs_though_everybody_sleeps() {
         together.assist(|rt, _| {
             let slot = slot.clone();
             drop(rt.spawn(std::future::poll_fn(move |cx| {
-                let mut slot = slot.lock().expect("nobody panics");
+                let mut slot = slot.lock().expect("not poisoned");
                 slot.1 = Some(cx.waker().clone());
                 let _ = ended.send(slot.0);
                 if slot.0 < 100 { Poll::Pending } else { Poll::Ready(()) }
@@ -219,7 +219,7 @@ fn a_task_that_another_thread_wakes_runs_though_everybody_sleeps() {
         });
         for n in 0..=100 {
             assert_eq!(end.recv(), Ok(n));
-            let mut slot = slot.lock().expect("nobody panics");
+            let mut slot = slot.lock().expect("not poisoned");
             slot.0 = n + 1;
             if let Some(waker) = slot.1.take() {
                 waker.wake();
