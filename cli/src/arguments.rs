@@ -1,12 +1,12 @@
-//! The command lines.
+//! The command lines of `bbctl` and `bbadm`. The doc comments are the help texts and man pages.
 
 use bb_client::InterfaceName;
 use clap::{Args, Parser, Subcommand};
 
-/// Where the cluster is.
+/// Options that all commands share.
 #[derive(Args, Clone, Debug)]
 pub struct Connection {
-    /// Servers to ask for the cluster's map; one that answers is enough
+    /// Servers to contact for the cluster map, separated by commas; one reachable server is enough
     #[arg(
         long = "server",
         global = true,
@@ -16,23 +16,26 @@ pub struct Connection {
         default_value = "127.0.0.1:7400"
     )]
     pub servers: Vec<String>,
-    /// Seconds to wait for servers that don't answer, and for space
+    /// How long to wait for unresponsive servers or for free space in the buffer
     #[arg(long, global = true, value_name = "SECONDS", default_value_t = 600)]
     pub timeout: u64,
-    /// Print JSON; what is not UTF-8 in a name becomes U+FFFD
+    /// Print JSON; bytes in file names that are not valid UTF-8 become U+FFFD
     #[arg(long, global = true)]
     pub json: bool,
 }
 
-/// Burstbay's commands for users: copy to and from the buffer, look at what it holds, move it to
-/// and from the backing file system.
+/// Copy files to and from the Burstbay burst buffer, list them, and move their data between the
+/// buffer and the backing file system.
 ///
-/// Paths in the buffer are absolute; "/" is the root of the backing file system. `cp` tells them
-/// from local ones by the prefix "bb:", which the other commands accept, too.
+/// Paths in the buffer are absolute, and "/" is the root of the backing file system. `cp` needs the
+/// prefix "bb:" to tell them from local paths. The other commands accept the prefix but do not need
+/// it.
+///
+/// Exit status: 0 on success, 1 if an operation failed, 2 for a usage error.
 #[derive(Parser, Debug)]
 #[command(name = "bbctl", version)]
 pub struct Bbctl {
-    /// Where the cluster is.
+    /// Options that all commands share.
     #[command(flatten)]
     pub connection: Connection,
     /// Network interfaces to use, such as ib0-verbs,ib1-verbs or eth0-tcp [default: verbs where both
@@ -45,7 +48,7 @@ pub struct Bbctl {
         value_parser = InterfaceName::parse_list
     )]
     pub net_if: Option<Interfaces>,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -58,37 +61,37 @@ pub type Interfaces = Vec<InterfaceName>;
 pub enum Command {
     /// Copy files between the buffer (bb:/path) and local file systems
     Cp(Cp),
-    /// Print files
+    /// Write the contents of files to standard output
     Cat(Paths),
-    /// List directories
+    /// List directory contents
     Ls(Ls),
-    /// Print attributes
+    /// Show file attributes
     Stat(Paths),
-    /// Print how many bytes of files are dirty, pending, clean and deletable
+    /// Show how many bytes of each file are dirty, pending, clean and deletable
     FragStat(Trees),
     /// Write dirty data to the backing file system
     Sync(Settled),
-    /// Bring data from the backing file system into the buffer
+    /// Load data from the backing file system into the buffer
     Prestage(Settled),
-    /// Drop clean data from the buffer
+    /// Evict clean data from the buffer; it remains on the backing file system
     Purge(Purge),
     /// Exempt files from automatic sync and purge
     Pin(Residence),
-    /// End the exemption
+    /// Allow automatic sync and purge again
     Unpin(Residence),
-    /// Remove files
+    /// Remove files or directories
     Rm(Rm),
-    /// Make directories
+    /// Create directories
     Mkdir(Mkdir),
-    /// Rename
+    /// Move or rename a file or directory
     Mv(Mv),
     /// Print the man page
     #[command(hide = true)]
     Man,
-    /// Print completions for a shell
+    /// Print a shell completion script
     #[command(hide = true)]
     Completions {
-        /// Which shell
+        /// The shell to generate the script for
         shell: clap_complete::Shell,
     },
 }
@@ -96,25 +99,25 @@ pub enum Command {
 /// `cp`
 #[derive(Args, Debug)]
 pub struct Cp {
-    /// Copy directories with everything in them; symbolic links and special files are skipped
+    /// Copy directories recursively; symbolic links and special files are skipped
     #[arg(short, long)]
     pub recursive: bool,
-    /// Follow symbolic links of the local file system
+    /// Follow symbolic links in local sources
     #[arg(short = 'L', long)]
     pub dereference: bool,
-    /// Keep permissions and times; for root the owner, too
+    /// Preserve permissions and timestamps, and ownership when run as root
     #[arg(short, long)]
     pub preserve: bool,
-    /// Use the whole source path below the destination, and make the directories on the way
+    /// Append the full source path to the destination, creating parent directories as needed
     #[arg(long)]
     pub parents: bool,
-    /// Make each file durable, with its name, before it counts as copied
+    /// Call fsync on each file, so that its data and name are durable before it counts as copied
     #[arg(long)]
     pub fsync: bool,
-    /// Files under way at the same time
+    /// Number of files to copy concurrently
     #[arg(long, value_name = "COUNT", default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub jobs: u16,
-    /// What to copy, then where to
+    /// One or more sources, followed by the destination; prefix paths in the buffer with "bb:"
     #[arg(required = true, num_args = 2.., value_names = ["SOURCE", "DESTINATION"])]
     pub paths: Vec<String>,
 }
@@ -127,13 +130,13 @@ pub struct Paths {
     pub paths: Vec<String>,
 }
 
-/// Files, or trees of them.
+/// `frag-stat`
 #[derive(Args, Debug)]
 pub struct Trees {
-    /// Everything below directories
+    /// Include all files under directories
     #[arg(short, long)]
     pub recursive: bool,
-    /// Print the sums only
+    /// Print only the totals
     #[arg(short, long)]
     pub summarize: bool,
     /// Paths in the buffer
@@ -144,13 +147,13 @@ pub struct Trees {
 /// `ls`
 #[derive(Args, Debug)]
 pub struct Ls {
-    /// With attributes
+    /// Use the long format: mode, links, owner, group, size and modification time
     #[arg(short)]
     pub long: bool,
-    /// With names that begin with a dot
+    /// Include names that begin with a dot
     #[arg(short, long)]
     pub all: bool,
-    /// With everything below
+    /// List subdirectories recursively
     #[arg(short = 'R', long)]
     pub recursive: bool,
     /// Paths in the buffer
@@ -158,13 +161,13 @@ pub struct Ls {
     pub paths: Vec<String>,
 }
 
-/// `pin`, `unpin`, and what others have in common with them
+/// Arguments of `pin` and `unpin`, which `sync`, `prestage` and `purge` also take.
 #[derive(Args, Debug)]
 pub struct Residence {
-    /// Everything below directories
+    /// Apply to all files under directories
     #[arg(short, long)]
     pub recursive: bool,
-    /// Start it and don't wait for its end
+    /// Start the operation and return without waiting for it to finish
     #[arg(long)]
     pub no_wait: bool,
     /// Paths in the buffer
@@ -175,30 +178,31 @@ pub struct Residence {
 /// `sync`, `prestage`
 #[derive(Args, Debug)]
 pub struct Settled {
-    /// After a change on the backing file system: whose bytes win
+    /// Resolve a conflict: the version to keep if a file changed both in the buffer and on the
+    /// backing file system
     #[arg(long, value_name = "WHOSE", value_enum)]
     pub force: Option<Winner>,
-    /// The rest is as with pin.
+    /// Arguments that all residency commands share.
     #[command(flatten)]
     pub residence: Residence,
 }
 
-/// Who wins a conflict.
+/// The version of a file to keep after a conflict.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Winner {
-    /// The buffer's bytes.
+    /// Keep the changes made in the buffer
     Buffer,
-    /// The backing file system's bytes.
+    /// Keep the file on the backing file system and discard the dirty data in the buffer
     Backing,
 }
 
 /// `purge`
 #[derive(Args, Debug)]
 pub struct Purge {
-    /// Dirty data, too: what the backing file system does not have is lost
+    /// Also discard dirty data; changes that were not synced to the backing file system are lost
     #[arg(long)]
     pub dirty: bool,
-    /// The rest is as with pin.
+    /// Arguments that all residency commands share.
     #[command(flatten)]
     pub residence: Residence,
 }
@@ -206,10 +210,10 @@ pub struct Purge {
 /// `rm`
 #[derive(Args, Debug)]
 pub struct Rm {
-    /// Directories with everything in them
+    /// Remove directories and their contents recursively
     #[arg(short, long)]
     pub recursive: bool,
-    /// Don't complain about what isn't there
+    /// Ignore paths that do not exist
     #[arg(short, long)]
     pub force: bool,
     /// Paths in the buffer
@@ -220,7 +224,7 @@ pub struct Rm {
 /// `mkdir`
 #[derive(Args, Debug)]
 pub struct Mkdir {
-    /// Parents, too; what exists is no error
+    /// Create missing parent directories, and accept directories that already exist
     #[arg(short, long)]
     pub parents: bool,
     /// Paths in the buffer
@@ -231,23 +235,23 @@ pub struct Mkdir {
 /// `mv`
 #[derive(Args, Debug)]
 pub struct Mv {
-    /// Don't replace what is there
+    /// Fail instead of overwriting an existing file
     #[arg(short, long)]
     pub no_clobber: bool,
-    /// Path in the buffer
+    /// Existing path in the buffer
     pub from: String,
-    /// New path in the buffer, or a directory there
+    /// New path in the buffer, or a directory to move it into
     pub to: String,
 }
 
-/// Burstbay's commands for administrators.
+/// Monitor a Burstbay cluster and prepare its NVMe devices.
 #[derive(Parser, Debug)]
 #[command(name = "bbadm", version)]
 pub struct Bbadm {
-    /// Where the cluster is.
+    /// Options that all commands share.
     #[command(flatten)]
     pub connection: Connection,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: AdminCommand,
 }
@@ -255,13 +259,13 @@ pub struct Bbadm {
 /// Commands of `bbadm`.
 #[derive(Subcommand, Debug)]
 pub enum AdminCommand {
-    /// The cluster as a whole
+    /// Show the cluster's health, or monitor a joining node
     Cluster {
-        /// What about it
+        /// The operation
         #[command(subcommand)]
         command: ClusterCommand,
     },
-    /// This machine's NVMe controllers and huge pages; needs no running cluster
+    /// Manage this machine's NVMe controllers and huge pages; needs no running cluster
     Device {
         /// The operation
         #[command(subcommand)]
@@ -270,10 +274,10 @@ pub enum AdminCommand {
     /// Print the man page
     #[command(hide = true)]
     Man,
-    /// Print completions for a shell
+    /// Print a shell completion script
     #[command(hide = true)]
     Completions {
-        /// Which shell
+        /// The shell to generate the script for
         shell: clap_complete::Shell,
     },
 }
@@ -281,44 +285,35 @@ pub enum AdminCommand {
 /// Commands of `bbadm cluster`.
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Nodes, devices, bytes by state, copies of the metadata, Raft.
+    /// Show the health of the cluster, its nodes and its devices.
     ///
-    /// Exit status: 0 = everything has its full redundancy and every node is active and reachable;
-    /// 3 = everything is served, but a node is missing, a copy is being filled, a parity group misses a
-    /// block or has two on one node, or the cluster is too small for what it shall survive; 4 =
-    /// something is not served now, or a group misses more blocks than its parity makes up for; 1 = no
-    /// server answers (for 5 s, or --timeout where that is shorter); 2 = a mistake on the command line.
-    /// Any server of the list will do, also where the first ones are dead. (Groups are counted every
-    /// few seconds.)
-    ///
-    /// State of a node: active; joining (formatted, never started); restarting; no lease (must not
-    /// serve now); unreachable (the cluster counts on it, this command cannot reach it); down (others
-    /// have its roles; its devices are away); damaged (its log lost something: format it); left.
-    ///
-    /// Columns: start = number of the process start; prim = partitions that it serves; copies =
-    /// partitions that it keeps; fill = copies being filled there; dev, used, size = devices; dirty,
-    /// pend, clean = bytes that it serves; log = share of the commit log in use; clients = sessions.
+    /// The cluster is healthy, degraded or unavailable. Lines that begin with "!" give the reasons.
+    /// Any reachable server in --server can supply the cluster map. Parity group counts can be a
+    /// few seconds old.
     Status(Status),
-    /// Follow a node that joins, until it has its part.
+    /// Wait until a joining node is active and holds its share of the metadata replicas.
     ///
-    /// To join a cluster, a node needs a bb.conf with `join = ["HOST:PORT", ...]` under `[cluster]`,
-    /// naming nodes that exist, and the cluster's backing file system mounted. `bbd format` asks the
-    /// cluster for numbers and formats log and devices; `bbd run` (or the service) starts it. This
-    /// command, wherever it runs, then says how far the node is, and ends when it is active and has
-    /// been filled with its share of the copies (a witness: when it votes). It changes nothing, may
-    /// be interrupted, and may be used after any restart.
+    /// To add a node, mount the cluster's backing file system on it, and list existing nodes in its
+    /// bb.conf as `join = ["HOST:PORT", ...]` under `[cluster]`. Run `bbd format`, which obtains
+    /// node and device IDs from the cluster and formats the commit log and the devices. Then start
+    /// the node with `bbd run` or its service.
     ///
-    /// Exit status: 0 = done, 3 = not done within --timeout, 1 = no server answers.
+    /// This command reports the node's progress and can run on any machine. It exits when the node
+    /// is active and its replicas are backfilled or, for a witness, when it is a Raft voter. It
+    /// changes nothing, so it is safe to interrupt. It can also monitor a node after a restart.
+    ///
+    /// Exit status: 0 if the node has joined, 3 if it has not joined within --timeout, 1 if no
+    /// server is reachable.
     Join(Join),
 }
 
 /// `status`
 #[derive(Args, Debug)]
 pub struct Status {
-    /// Look again and again, every so many seconds (2 where none are given)
+    /// Refresh the status at this interval until interrupted [default interval: 2]
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2", value_parser = pause_seconds)]
     pub watch: Option<f64>,
-    /// List the devices, too
+    /// Also list the devices, commit logs and network rails
     #[arg(long)]
     pub devices: bool,
 }
@@ -335,7 +330,7 @@ fn pause_seconds(text: &str) -> Result<f64, String> {
 /// `join`
 #[derive(Args, Debug)]
 pub struct Join {
-    /// Where the node listens: `listen` of its bb.conf
+    /// The node's address, as given by `listen` in its bb.conf
     #[arg(value_name = "HOST:PORT")]
     pub address: String,
 }

@@ -1,4 +1,4 @@
-//! `bbctl cp`: what goes where, directories first, then files, many at a time.
+//! `bbctl cp`: resolves the destinations, creates the directories, then copies files concurrently.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -17,30 +17,30 @@ use crate::session::Session;
 use crate::side::{Side, means_directory};
 use crate::tree::{self, Entry, Kind, NAMES_IN_FLIGHT};
 
-/// What to copy, checked.
+/// The validated arguments of `cp`.
 pub struct Plan {
     sources: Vec<Side>,
     destination: Side,
-    /// The destination was written with a slash at its end.
+    /// The destination argument ends with a slash, so it must be a directory.
     to_directory: bool,
-    /// Settings.
+    /// The copy options.
     pub options: Options,
 }
 
-/// How to copy.
+/// Options of `cp`.
 #[derive(Clone, Copy)]
 pub struct Options {
     recursive: bool,
     dereference: bool,
     parents: bool,
-    /// Permissions and times, too.
+    /// Preserve permissions and timestamps.
     pub preserve: bool,
-    /// Durable before it counts.
+    /// Call fsync on each file before counting it as copied.
     pub fsync: bool,
     jobs: usize,
 }
 
-/// One source: what it consists of, and where it goes.
+/// One source argument, with its entries and its destination.
 struct Tree<'s> {
     source: &'s Side,
     destination: Side,
@@ -64,24 +64,24 @@ struct Summary {
     seconds: f64,
     bytes_per_second: f64,
     reconstructed_blocks: u64,
-    /// Of the calls that wrote to the buffer.
+    /// The duration of the slowest call that wrote to the buffer.
     longest_call_seconds: f64,
-    /// Time in which such calls waited and none was completed.
+    /// The longest time in which such calls were in flight and none completed.
     longest_gap_seconds: f64,
     errors: Vec<String>,
 }
 
 /// One run of `cp`.
 pub struct Copy<'a> {
-    /// Connection.
+    /// The connection to the cluster.
     pub session: &'a Session,
-    /// Settings.
+    /// The copy options.
     pub options: Options,
-    /// For people.
+    /// The progress bar.
     pub progress: Progress,
-    /// Bytes that pieces of files may take.
+    /// Limits the total size of the copy buffers, in bytes.
     pub memory: Semaphore,
-    /// Directories that `--parents` made.
+    /// Directories that `--parents` has created.
     ways: RefCell<BTreeSet<Side>>,
     files: Cell<u64>,
     directories: Cell<u64>,
@@ -92,7 +92,7 @@ pub struct Copy<'a> {
 }
 
 impl Plan {
-    /// Checks what can be checked without looking.
+    /// Validates the arguments without accessing any file system.
     pub fn new(cp: &Cp) -> Result<Self, String> {
         let mut sides =
             cp.paths.iter().map(|text| Side::parse(text)).collect::<Result<Vec<_>, _>>()?;
@@ -114,7 +114,7 @@ impl Plan {
     }
 }
 
-/// Copies; the answer is the number of failures.
+/// Runs the copy. Returns the number of failures.
 pub async fn run(session: &Session, plan: &Plan) -> u64 {
     let copy = Copy {
         session,
@@ -141,7 +141,8 @@ pub async fn run(session: &Session, plan: &Plan) -> u64 {
                 tree.entries.iter().all(|e| !e.relative.is_empty() || e.kind == Kind::Directory)
             };
             if plan.to_directory && !into && !found.as_ref().is_none_or(is_directory) {
-                // Else it would be a file, and the next one copied there would take its place.
+                // Otherwise the name would become a file, which the next copy to it would
+                // overwrite.
                 let shown = plan.destination.shown();
                 copy.complain(format!("cannot create '{shown}/': Not a directory"));
                 continue;
@@ -157,7 +158,7 @@ pub async fn run(session: &Session, plan: &Plan) -> u64 {
 }
 
 impl Copy<'_> {
-    /// Says what failed, and remembers it for the summary.
+    /// Reports a failure and records it for the JSON summary.
     pub fn complain(&self, text: String) {
         self.progress.above(|| self.session.complain(&text));
         self.errors.borrow_mut().push(text);
@@ -173,7 +174,7 @@ impl Copy<'_> {
         }
     }
 
-    /// Where a source goes. Nothing if the way there can't be made.
+    /// The destination of `source`. Returns `None` if its parent directories cannot be created.
     async fn destination_of(&self, source: &Side, plan: &Plan, into: bool) -> Option<Side> {
         match (into, source.name()) {
             (true, Some(name)) if plan.options.parents => {
@@ -186,7 +187,7 @@ impl Copy<'_> {
         }
     }
 
-    /// What a source consists of.
+    /// Lists the entries of one source.
     async fn find<'s>(&self, source: &'s Side, destination: Side) -> Option<Tree<'s>> {
         let before = self.session.failures();
         let entries = self.walk(source).await;
@@ -209,7 +210,7 @@ impl Copy<'_> {
         Some(tree)
     }
 
-    /// Copies all of them at the same time: many small sources are as fast as a large one.
+    /// Copies all trees concurrently, so that many small sources are as fast as one large source.
     async fn trees(&self, trees: &[Tree<'_>]) {
         let all = |kind| trees.iter().flat_map(move |tree| tree.of(kind).map(move |e| (tree, e)));
         let mut directories: Vec<(Side, &Entry)> = all(Kind::Directory)
@@ -224,7 +225,7 @@ impl Copy<'_> {
         let mut taken = BTreeSet::new();
         let files = all(Kind::File).filter(|(tree, entry)| {
             let to = tree.destination.join(&entry.relative);
-            // One source can't name a file twice.
+            // A single source cannot produce the same destination twice.
             let free = trees.len() == 1 || taken.insert(to.clone());
             if !free {
                 let (from, to) = (tree.source.join(&entry.relative).shown(), to.shown());
@@ -238,8 +239,8 @@ impl Copy<'_> {
             })
             .await;
         if self.options.preserve {
-            // Making children changes their parent's time, and a parent may become one that
-            // nobody passes: at the end, and the deepest first.
+            // Set directory attributes last, deepest first. Creating a child changes its parent's
+            // mtime, and the final mode may deny search permission.
             for level in levels.iter().rev() {
                 stream::iter(level.iter())
                     .for_each_concurrent(NAMES_IN_FLIGHT, async |(at, entry)| {
@@ -278,7 +279,7 @@ impl Copy<'_> {
         }
     }
 
-    /// Makes the directories of `relative`, which lead to `source`, below `root`.
+    /// Creates the directories of `relative`, which are the ancestors of `source`, under `root`.
     async fn make_way(&self, source: &Side, root: &Side, relative: &[u8]) -> bool {
         let ends = (1..=relative.len()).filter(|&end| relative.get(end).is_none_or(|b| *b == b'/'));
         for end in ends {
@@ -296,7 +297,7 @@ impl Copy<'_> {
         true
     }
 
-    /// Permissions of a directory on the way to a source; private where nobody can say.
+    /// The permissions of an ancestor of a source, or 0700 if they cannot be read.
     async fn mode_of(&self, side: &Side) -> u32 {
         let mode = match side {
             Side::Buffer(path) => self.session.client.stat(path).await.ok().map(|a| a.mode),
@@ -308,7 +309,7 @@ impl Copy<'_> {
         mode.unwrap_or(0o700) & 0o777
     }
 
-    /// Makes directories that are equally deep.
+    /// Creates directories of equal depth concurrently.
     async fn make_directories(&self, level: &[(Side, &Entry)]) {
         stream::iter(level)
             .for_each_concurrent(NAMES_IN_FLIGHT, async |(at, entry)| {
@@ -324,7 +325,7 @@ impl Copy<'_> {
     }
 
     async fn make_directory(&self, at: &Side, mode: u32) -> Result<(), String> {
-        // Files must be made in it, whatever it becomes in the end.
+        // The owner must be able to create files in it, whatever its final mode is.
         let mode = mode | 0o700;
         match at {
             Side::Buffer(path) => match self.session.client.mkdir(path, mode).await {

@@ -1,4 +1,4 @@
-//! One file of `bbctl cp`: reads the next piece while the last one is written.
+//! Copies one file for `bbctl cp`, reading the next chunk while the previous one is written.
 
 use std::ffi::CString;
 use std::fs::{File, OpenOptions};
@@ -18,23 +18,25 @@ use crate::session::Session;
 use crate::side::Side;
 use crate::tree::{self, Facts};
 
-/// Bytes read at once: half a parity group.
+/// The size of one read: half a parity group.
 const PIECE_BYTES: usize = 1 << 20;
-/// Least room for a piece: a file that has grown since it was looked at is read with it, too.
+/// The smallest copy buffer. A file that has grown since its stat is read in chunks of at least
+/// this size.
 const ROOM_BYTES_MIN: usize = 32 << 10;
-/// Memory for pieces: of 32 large files, or of as many small ones as may be under way.
+/// Total memory for copy buffers: enough for 32 large files, or for the maximum `--jobs` of small
+/// ones.
 pub const PIECES_BYTES_MAX: u64 = 64 << 20;
 
-/// An open file on either side.
+/// An open file, local or in the buffer.
 enum Open {
     Local(Arc<File>),
     Buffer(bb_client::File),
 }
 
-/// Copies a file. An error is a sentence.
+/// Copies one file. The error is a complete message for the user.
 pub async fn copy(run: &Copy<'_>, from: &Side, to: &Side, facts: &Facts) -> Result<(), String> {
     let session = run.session;
-    // One piece is read while another is written.
+    // One chunk is read while another is written.
     let _memory = run.memory.acquire(room(facts.size) as u64 * 2).await;
     let about = |what: &str, side: &Side, why: &str| format!("{what} '{}': {why}", side.shown());
     let reader = open_source(session, from).await;
@@ -63,7 +65,7 @@ pub async fn copy(run: &Copy<'_>, from: &Side, to: &Side, facts: &Facts) -> Resu
     };
     let now = if run.options.preserve { writer.attributes().await } else { None };
     let closed = writer.close_written(session).await;
-    // Nothing was written through it: its close can't lose anything.
+    // The source was only read, so a failed close cannot lose data.
     let _ = reader.close().await;
     copied?;
     written.map_err(|why| about("error syncing", to, &why))?;
@@ -106,14 +108,15 @@ async fn pump(run: &Copy<'_>, reader: &Open, writer: &Open, facts: &Facts) -> Re
     Ok(())
 }
 
-/// Room for a piece of a file of this size.
+/// The copy buffer size for a file of `size` bytes.
 fn room(size: u64) -> usize {
     let whole = usize::try_from(size.saturating_add(1)).unwrap_or(PIECE_BYTES);
     whole.clamp(ROOM_BYTES_MIN, PIECE_BYTES)
 }
 
-/// How much to read at `offset`: one byte more than there should be, so that the end is seen with the
-/// last piece; behind that byte the file has grown, nobody knows how far.
+/// The number of bytes to read at `offset`. It includes one byte past the expected size, so that
+/// the last chunk also detects end of file. If that byte exists, the file has grown by an unknown
+/// amount.
 fn piece_len(size: u64, offset: u64) -> usize {
     match size.checked_sub(offset) {
         Some(left) => {
@@ -123,7 +126,8 @@ fn piece_len(size: u64, offset: u64) -> usize {
     }
 }
 
-/// Empties the target, unless it is the source: its bytes would be gone before they are read.
+/// Truncates the target. Fails if the target is the source, whose data would be lost before it is
+/// read.
 async fn make_empty(
     session: &Session,
     (reader, from): (&Open, &Side),
@@ -141,7 +145,7 @@ async fn make_empty(
         }
         (Open::Local(source), Open::Buffer(target)) => {
             let size = target.size_hint();
-            // New files, most of all, are not asked about.
+            // Skip the stat for an empty target, which is the common case of a new file.
             (size, size > 0 && is_shown_as(session, source, to).await.map_err(failed)?)
         }
         (_, Open::Local(target)) => {
@@ -170,9 +174,9 @@ async fn make_empty(
     emptied.map_err(failed)
 }
 
-/// Whether a local file is what the buffer shows at `side`: it is on a mount of the backing file
-/// system then. Files elsewhere may have the same inode number by chance, but not the same time of
-/// change as well. A sync may change that between two looks.
+/// Whether a local file is the buffer's file at `side`, reached through a mount of the backing file
+/// system. A file elsewhere can have the same inode number by coincidence, but not the same ctime
+/// as well. A concurrent sync can change the ctime, so the local file is checked before and after.
 async fn is_shown_as(session: &Session, file: &Arc<File>, side: &Side) -> Result<bool, String> {
     let Side::Buffer(path) = side else { return Ok(false) };
     let look = || {
@@ -196,7 +200,7 @@ async fn open_source(session: &Session, side: &Side) -> Result<Open, String> {
         }
         Side::Local(path) => {
             let path = path.clone();
-            // Not a pipe that has taken the file's place: opening that would wait.
+            // O_NONBLOCK: if a FIFO has replaced the file, a plain open would block.
             let open =
                 move || OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
             let file = session.local(open).await.map_err(|error| local_error(&error))?;
@@ -205,9 +209,9 @@ async fn open_source(session: &Session, side: &Side) -> Result<Open, String> {
     }
 }
 
-/// Opens the target, which keeps what it holds: it may be the source.
+/// Opens or creates the target without truncating it, because it may be the source.
 async fn create(session: &Session, side: &Side, mode: u32, preserve: bool) -> Result<Open, String> {
-    // What is kept private must not be readable for a moment.
+    // Start with owner-only permissions, so that a private file is never briefly readable.
     let mode = if preserve { mode & 0o700 | 0o200 } else { mode & 0o777 };
     match side {
         Side::Buffer(path) => {
@@ -271,7 +275,7 @@ impl Open {
         }
     }
 
-    /// Attributes of a file in the buffer.
+    /// The attributes of a file in the buffer; `None` for a local file.
     async fn attributes(&self) -> Option<Attributes> {
         match self {
             Self::Buffer(file) => file.fstat().await.ok(),
@@ -279,11 +283,11 @@ impl Open {
         }
     }
 
-    /// Closes a file that was written: in the buffer, what is left is written back first.
+    /// Closes the target. For a file in the buffer, this first flushes the remaining writes.
     async fn close_written(self, session: &Session) -> Result<(), String> {
         match self {
             Self::Buffer(_) => session.pauses.timed(self.close()).await,
-            // No thread has it any more: all calls have ended.
+            // All calls have completed, so no other thread holds a reference.
             Self::Local(file) => match Arc::into_inner(file) {
                 Some(file) => {
                     let closed = session.local(move || close_local(file)).await;
@@ -302,9 +306,9 @@ impl Open {
     }
 }
 
-/// Closes a file and says what the system says: NFS tells then that there was no room.
+/// Closes a file and returns the result of close(2), where NFS reports ENOSPC.
 fn close_local(file: File) -> io::Result<()> {
-    // SAFETY: the descriptor was the file's, which has given it away.
+    // SAFETY: `into_raw_fd` transfers ownership of the descriptor to this call.
     if unsafe { libc::close(file.into_raw_fd()) } == 0 {
         Ok(())
     } else {
@@ -312,7 +316,8 @@ fn close_local(file: File) -> io::Result<()> {
     }
 }
 
-/// Owner, permissions and times of a file or directory in the buffer; `now`: what it has, if known.
+/// Sets the owner, permissions and timestamps of a file or directory in the buffer. `now` holds its
+/// current attributes, if known.
 pub async fn finish_in_buffer(
     session: &Session,
     path: &[u8],
@@ -324,7 +329,7 @@ pub async fn finish_in_buffer(
     let give = !is_theirs && facts.owner_counts();
     let given = give && client.chown(path, Some(facts.uid), Some(facts.gid)).await.is_ok();
     let mode = facts.mode_for(is_theirs || given);
-    // Giving a file away takes its setuid and setgid bits.
+    // chown clears the setuid and setgid bits.
     if given || now.is_none_or(|a| a.mode & 0o7777 != mode) {
         let changed = client.chmod(path, mode).await;
         changed.map_err(|error| client_error(&error))?;
@@ -333,7 +338,7 @@ pub async fn finish_in_buffer(
     timed.map_err(|error| client_error(&error))
 }
 
-/// The same of a local file or directory.
+/// Sets the owner, permissions and timestamps of a local file or directory.
 pub fn finish_locally(path: &Path, facts: &Facts) -> Result<(), String> {
     let why = |error: io::Error| local_error(&error);
     let given = facts.owner_counts() && chown(path, Some(facts.uid), Some(facts.gid)).is_ok();
@@ -342,7 +347,7 @@ pub fn finish_locally(path: &Path, facts: &Facts) -> Result<(), String> {
     set_times(path, facts).map_err(why)
 }
 
-/// As much as there is, up to `len` bytes.
+/// Reads `len` bytes, or fewer at end of file.
 fn read_piece(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut piece = vec![0; len];
     let mut done = 0;
@@ -358,7 +363,7 @@ fn read_piece(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     Ok(piece)
 }
 
-/// Sets both times of a local file.
+/// Sets the atime and mtime of a local file.
 fn set_times(path: &Path, facts: &Facts) -> io::Result<()> {
     let time = |ns: i64| libc::timespec {
         tv_sec: ns.div_euclid(1_000_000_000),
@@ -366,7 +371,7 @@ fn set_times(path: &Path, facts: &Facts) -> io::Result<()> {
     };
     let times = [time(facts.atime_ns), time(facts.mtime_ns)];
     let path = CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: the path ends with a NUL, the array has the two entries that the call reads.
+    // SAFETY: the path is NUL-terminated, and the array has the two entries that the call reads.
     if unsafe { libc::utimensat(libc::AT_FDCWD, path.as_ptr(), times.as_ptr(), 0) } == 0 {
         Ok(())
     } else {
@@ -399,7 +404,7 @@ mod tests {
 
     #[test]
     fn errors_of_close_are_told() {
-        // SAFETY: no process has so many files: nobody's descriptor is closed.
+        // SAFETY: this descriptor number cannot be open, so no descriptor in use is closed.
         let file = unsafe { File::from_raw_fd(i32::MAX) };
         let error = close_local(file).expect_err("it was never open");
         assert_eq!(error.raw_os_error(), Some(libc::EBADF));

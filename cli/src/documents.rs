@@ -1,11 +1,11 @@
-//! Man pages and completions, from the same definitions as the commands.
+//! Generates man pages and shell completions from the command-line definitions.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::CommandFactory;
 
-/// Prints the man page: the program's, then a section for each of its commands.
+/// Prints the program's man page, with a section for each command.
 pub fn man<C: CommandFactory>() -> ExitCode {
     written(render(&C::command(), &mut io::stdout().lock()))
 }
@@ -22,7 +22,7 @@ fn render(command: &clap::Command, out: &mut dyn Write) -> io::Result<()> {
     sections(command, command.get_name(), out)
 }
 
-/// A section for each command below, and for those below it.
+/// Writes a section for each subcommand, recursively.
 fn sections(command: &clap::Command, path: &str, out: &mut dyn Write) -> io::Result<()> {
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
         let name = format!("{path} {}", sub.get_name());

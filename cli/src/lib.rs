@@ -1,4 +1,4 @@
-//! What `bbctl` and `bbadm` are made of. Both are clients like any other.
+//! The implementation of `bbctl` and `bbadm`. Both are ordinary clients of the cluster.
 
 pub mod admin;
 pub mod arguments;
@@ -23,12 +23,12 @@ use std::process::ExitCode;
 use arguments::{Bbctl, Command};
 use session::Session;
 
-/// Exit code after a failed operation.
+/// Exit status after a failed operation.
 pub const FAILED: u8 = 1;
-/// Exit code after a mistake on the command line.
+/// Exit status after a usage error.
 pub const USAGE: u8 = 2;
 
-/// Carries out a command of `bbctl`.
+/// Runs a `bbctl` command.
 pub fn bbctl(arguments: &Bbctl) -> ExitCode {
     let failures = match &arguments.command {
         Command::Man => return documents::man::<Bbctl>(),
@@ -63,7 +63,7 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
     ExitCode::from(if failures == 0 { 0 } else { FAILED })
 }
 
-/// Connects, runs, disconnects; the answer is the number of failures.
+/// Connects, calls `run` and disconnects. Returns the number of failures.
 fn with_session(arguments: &Bbctl, run: impl AsyncFnOnce(&Session) -> u64) -> u64 {
     warnings::print_as("bbctl");
     let interfaces = arguments.net_if.clone().unwrap_or_default();

@@ -12,7 +12,7 @@ use crate::tree::{Kind, NAMES_IN_FLIGHT, kind_of_mode};
 
 const PIECE_BYTES: usize = 4 << 20;
 
-/// Prints files.
+/// Writes the contents of files to standard output.
 pub async fn cat(session: &Session, paths: &[String]) -> u64 {
     let mut piece = vec![0; PIECE_BYTES];
     for path in session.paths(paths) {
@@ -39,7 +39,7 @@ async fn cat_one(session: &Session, path: &[u8], piece: &mut [u8]) -> Result<(),
     file.close().await.map_err(why)
 }
 
-/// Prints attributes.
+/// Prints file attributes.
 pub async fn stat(session: &Session, paths: &Paths) -> u64 {
     for path in session.paths(&paths.paths) {
         match session.client.lstat(&path).await {
@@ -95,7 +95,7 @@ pub async fn ls(session: &Session, ls: &Ls) -> u64 {
     session.failures()
 }
 
-/// Prints a directory; the answer is the directories in it.
+/// Prints one directory and returns its subdirectories.
 async fn directory(session: &Session, ls: &Ls, path: &[u8], headed: bool) -> Vec<Vec<u8>> {
     let entries = match session.client.readdir(path).await {
         Ok(entries) => entries,

@@ -7,7 +7,7 @@ use crate::session::Session;
 use crate::side::{buffer_path, join, means_directory};
 use crate::tree::{self, Entry, Kind, NAMES_IN_FLIGHT, kind_of_mode};
 
-/// Removes.
+/// Removes files and directories.
 pub async fn rm(session: &Session, rm: &Rm) -> u64 {
     for path in session.paths(&rm.paths) {
         let attributes = match session.client.lstat(&path).await {
@@ -52,7 +52,7 @@ async fn remove_tree(session: &Session, root: &[u8]) {
         stream::iter(level)
             .for_each_concurrent(NAMES_IN_FLIGHT, async |entry| {
                 let path = full(entry);
-                // The root of the buffer stays.
+                // The root directory cannot be removed.
                 if path != b"/"
                     && let Err(error) = session.client.rmdir(&path).await
                 {
@@ -63,7 +63,7 @@ async fn remove_tree(session: &Session, root: &[u8]) {
     }
 }
 
-/// Makes directories.
+/// Creates directories.
 pub async fn mkdir(session: &Session, mkdir: &Mkdir) -> u64 {
     for path in session.paths(&mkdir.paths) {
         let borders = (1..=path.len()).filter(|&end| end == path.len() || path[end] == b'/');
@@ -83,7 +83,7 @@ pub async fn mkdir(session: &Session, mkdir: &Mkdir) -> u64 {
     session.failures()
 }
 
-/// Renames.
+/// Renames a file or directory.
 pub async fn mv(session: &Session, mv: &Mv) -> u64 {
     let (from, mut to) = match (buffer_path(&mv.from), buffer_path(&mv.to)) {
         (Ok(from), Ok(to)) => (from, to),
@@ -97,7 +97,7 @@ pub async fn mv(session: &Session, mv: &Mv) -> u64 {
         let name = from.rsplit(|b| *b == b'/').next().unwrap_or_default();
         to = join(&to, name);
     } else if means_directory(&mv.to) {
-        // Else a file would take this name, and the next one moved there its place.
+        // Otherwise the name would become a file, which the next move to it would overwrite.
         let moved = session.client.lstat(&from).await;
         if moved.is_ok_and(|a| kind_of_mode(a.mode) != Kind::Directory) {
             let (from, to) = (crate::output::path(&from), crate::output::path(&to));

@@ -1,14 +1,14 @@
-//! Words and figures as people know them from coreutils.
+//! Formats errors, sizes, modes, times and paths as coreutils does.
 
 use std::fmt::Write as _;
 
-/// What the system says of an error number, without the number.
+/// The strerror(3) text for `errno`.
 pub fn errno_text(errno: i32) -> String {
     let text = std::io::Error::from_raw_os_error(errno).to_string();
     text.split(" (os error").next().unwrap_or_default().to_owned()
 }
 
-/// An error of the client in a few words: the system's, where there are some.
+/// A short message for a client error: the strerror(3) text if the error is an errno.
 pub fn client_error(error: &bb_client::Error) -> String {
     match error {
         bb_client::Error::Errno { errno, .. } => errno_text(*errno),
@@ -16,17 +16,17 @@ pub fn client_error(error: &bb_client::Error) -> String {
     }
 }
 
-/// An error of the local system.
+/// A short message for a local I/O error.
 pub fn local_error(error: &std::io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), errno_text)
 }
 
-/// Bytes with a binary unit.
+/// Formats a size with a binary unit.
 pub fn bytes(count: u64) -> String {
     indicatif::BinaryBytes(count).to_string()
 }
 
-/// A UUID as people write it.
+/// Formats a UUID in its canonical form.
 pub fn uuid(bytes: &[u8]) -> String {
     let mut text = String::new();
     for (at, byte) in bytes.iter().enumerate() {
@@ -66,7 +66,7 @@ pub fn mode(mode: u32) -> String {
     text
 }
 
-/// A time in the local time zone.
+/// Formats nanoseconds since the Unix epoch in the local time zone.
 pub fn time(ns: i64) -> String {
     let seconds: libc::time_t = ns.div_euclid(1_000_000_000);
     // SAFETY: all-zero is a valid `tm`.
@@ -82,7 +82,7 @@ pub fn time(ns: i64) -> String {
     )
 }
 
-/// A path for people: what is not UTF-8 or not printable is escaped.
+/// Formats a path for display, escaping control characters and invalid UTF-8.
 pub fn path(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -100,7 +100,7 @@ pub fn path(bytes: &[u8]) -> String {
     text
 }
 
-/// A path for programs: the name itself. JSON is UTF-8; what is not becomes U+FFFD.
+/// Converts a path for JSON output, without escaping. Invalid UTF-8 becomes U+FFFD.
 pub fn json_path(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

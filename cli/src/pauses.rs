@@ -1,24 +1,24 @@
-//! How long the buffer made a command wait.
+//! Measures how long the buffer stalls a command.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use bb_runtime::{Instant, Rt};
 
-/// Notes each call on the buffer: opens, writes, fsyncs, closes. A write counts as completed when
-/// the client has taken its bytes, so a pause of the cluster shows when the client's memory for
-/// bytes that are not acknowledged is full, and at each fsync and close.
+/// Times the calls that write to the buffer: open, write, fsync and close. A write completes when
+/// the client has buffered its data. A cluster stall therefore shows only when the client's
+/// write-back memory is full, or at an fsync or close.
 pub struct Pauses {
     rt: Rt,
     under_way: Cell<u32>,
-    /// The last completion, or the start of the first call after a time without any.
+    /// The time of the last completion, or the start of the first call after an idle period.
     since: Cell<Instant>,
     longest_call: Cell<Duration>,
     longest_gap: Cell<Duration>,
 }
 
 impl Pauses {
-    /// None yet.
+    /// Creates a timer with no calls recorded.
     pub fn new(rt: &Rt) -> Self {
         Self {
             rt: rt.clone(),
@@ -29,7 +29,7 @@ impl Pauses {
         }
     }
 
-    /// Carries out a call.
+    /// Awaits `call` and records its duration.
     pub async fn timed<T>(&self, call: impl Future<Output = T>) -> T {
         let start = self.rt.now();
         if self.under_way.replace(self.under_way.get() + 1) == 0 {
@@ -44,13 +44,13 @@ impl Pauses {
         result
     }
 
-    /// The longest time that one call took: what a single writer saw.
+    /// The duration of the slowest call: the worst stall of a single writer.
     pub fn longest_call(&self) -> Duration {
         self.longest_call.get()
     }
 
-    /// The longest time in which calls were under way and none was completed: what the command as a
-    /// whole saw.
+    /// The longest time in which calls were in flight and none completed: the worst stall of the
+    /// whole command.
     pub fn longest_gap(&self) -> Duration {
         self.longest_gap.get()
     }
@@ -71,7 +71,7 @@ mod tests {
             join(call(300), call(500)).await;
             assert_eq!(pauses.longest_call(), Duration::from_millis(500));
             assert_eq!(pauses.longest_gap(), Duration::from_millis(300));
-            // Nothing is asked for: that is no pause.
+            // Idle time is not a stall.
             rt.sleep(Duration::from_secs(9)).await;
             call(10).await;
             assert_eq!(pauses.longest_gap(), Duration::from_millis(300));

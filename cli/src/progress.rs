@@ -1,12 +1,12 @@
-//! Progress for people at a terminal; nothing elsewhere.
+//! A progress bar, shown only on a terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// A bar over bytes on standard error.
+/// A progress bar on standard error that counts bytes.
 pub struct Progress(ProgressBar);
 
 impl Progress {
-    /// A bar that counts bytes, quiet unless standard error is a terminal.
+    /// Creates a bar labelled `what`. It is hidden unless standard error is a terminal.
     pub fn bytes(what: &'static str) -> Self {
         let bar = ProgressBar::new(0);
         let template = "{prefix} [{bar:30}] {binary_bytes}/{binary_total_bytes} \
@@ -18,22 +18,22 @@ impl Progress {
         Self(bar)
     }
 
-    /// More is to be done than known before.
+    /// Increases the total.
     pub fn more(&self, bytes: u64) {
         self.0.inc_length(bytes);
     }
 
-    /// More is done.
+    /// Advances the bar.
     pub fn done(&self, bytes: u64) {
         self.0.inc(bytes);
     }
 
-    /// Says something beside the bar.
+    /// Sets the message beside the bar.
     pub fn say(&self, text: String) {
         self.0.set_message(text);
     }
 
-    /// Prints above the bar.
+    /// Hides the bar while `print` runs, so that the output appears above it.
     pub fn above(&self, print: impl FnOnce()) {
         self.0.suspend(print);
     }

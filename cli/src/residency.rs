@@ -1,4 +1,4 @@
-//! `sync`, `prestage`, `purge`, `pin`, `unpin`: many files at a time, with progress.
+//! `sync`, `prestage`, `purge`, `pin` and `unpin`, run on many files concurrently.
 
 use std::cell::Cell;
 
@@ -14,10 +14,10 @@ use crate::session::Session;
 use crate::side::join;
 use crate::tree::{self, Kind};
 
-/// Operations that are waited for at the same time.
+/// The maximum number of concurrent operations.
 const OPERATIONS_IN_FLIGHT: usize = 64;
 
-/// Carries out the command; the answer is the number of failures.
+/// Runs the command. Returns the number of failures.
 pub async fn run(session: &Session, command: &Command) -> u64 {
     let (what, residency, arguments) = match command {
         Command::Sync(s) => ("sync", Residency::Sync, &s.residence),
@@ -86,7 +86,8 @@ struct Job<'a> {
 
 impl Job<'_> {
     async fn one(&self, path: &[u8]) -> Result<(), Error> {
-        // Dropping what exists nowhere else is a change of the file; so is one side's victory.
+        // Discarding dirty data and resolving a conflict both modify the file, so they need write
+        // access.
         let changes = self.residency == Residency::PurgeDirty || self.force.is_some();
         let flags = if changes { libc::O_RDWR } else { libc::O_RDONLY };
         let file = self.session.client.open(path, flags, 0).await?;

@@ -1,4 +1,4 @@
-//! A connection for the length of one command.
+//! The connection to the cluster for the duration of one command.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -16,36 +16,37 @@ use crate::arguments::{Connection, Interfaces};
 use crate::output::client_error;
 use crate::pauses::Pauses;
 
-/// Memory for payload: a quarter of it is the bound of what is written and not acknowledged.
+/// The size of the payload buffer pool. A quarter of it can hold unacknowledged writes.
 const POOL_BYTES: usize = 256 << 20;
 const POOL_WRITE_BACK_BYTES: u64 = 64 << 20;
 
-/// A connection that takes longer is spoken of.
+/// If connecting takes longer than this, the user is told why the command is waiting.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// What a command works with.
+/// The state that all `bbctl` commands share.
 pub struct Session {
-    /// Name of the program.
+    /// The program name, which prefixes error messages.
     pub program: &'static str,
-    /// The cluster.
+    /// The connection to the cluster.
     pub client: Client,
-    /// Clock and tasks.
+    /// The runtime handle.
     pub rt: Rt,
-    /// For calls to local file systems, which block.
+    /// Runs blocking calls on local file systems.
     pub threads: ThreadPool,
-    /// Print JSON.
+    /// Whether `--json` was given.
     pub json: bool,
-    /// How long calls took that write files.
+    /// Timing of the calls that write files.
     pub pauses: Pauses,
     failures: Cell<u64>,
-    /// Nothing more can be printed.
+    /// Set once a write to standard output has failed.
     mute: Cell<bool>,
     muted: Notify,
     started: Instant,
 }
 
 impl Session {
-    /// Connects, runs, disconnects. The answer is the number of failures, all reported by then.
+    /// Connects, calls `run` and disconnects. Returns the number of failures, which have all been
+    /// reported.
     pub fn run(
         program: &'static str,
         connection: &Connection,
@@ -92,7 +93,7 @@ impl Session {
                 mute: Cell::new(false),
                 muted: Notify::new(),
             };
-            // Where nobody reads on (`| head`), there is no use in going on.
+            // Stop as soon as standard output is closed, as in `bbctl ls | head`.
             let muted = pin!(session.muted.notified());
             let failures = match select(pin!(run(&session)), muted).await {
                 Either::Left((failures, _)) => failures,
@@ -106,10 +107,10 @@ impl Session {
         })
     }
 
-    /// Says what failed, as coreutils would.
+    /// Reports a failure on standard error in the style of coreutils, and counts it.
     pub fn complain(&self, text: &str) {
         self.failures.set(self.failures.get() + 1);
-        // Nobody may be reading that, either.
+        // Standard error may be closed as well.
         let _ = writeln!(io::stderr(), "{}: {text}", self.program);
     }
 
@@ -118,7 +119,7 @@ impl Session {
         self.write(format!("{line}\n").as_bytes());
     }
 
-    /// Writes to standard output. If that fails the command ends, without a word if the reader is gone.
+    /// Writes to standard output. A failure ends the command, silently for a broken pipe.
     pub fn write(&self, bytes: &[u8]) {
         if self.mute.get() {
             return;
@@ -134,23 +135,23 @@ impl Session {
         }
     }
 
-    /// The same for an error of the cluster: "cannot stat 'x': ...".
+    /// Reports a client error in the form "cannot stat 'x': ...".
     pub fn complain_of(&self, doing: &str, path: &[u8], error: &bb_client::Error) {
         let path = crate::output::path(path);
         self.complain(&format!("cannot {doing} '{path}': {}", client_error(error)));
     }
 
-    /// How often something was complained about.
+    /// The number of failures so far.
     pub fn failures(&self) -> u64 {
         self.failures.get()
     }
 
-    /// Seconds since the connection was made.
+    /// Seconds since the connection was established.
     pub fn seconds(&self) -> f64 {
         self.rt.now().since(self.started).as_secs_f64()
     }
 
-    /// A blocking call of the local system, in another thread.
+    /// Runs a blocking local call on the thread pool.
     pub async fn local<T, F>(&self, call: F) -> std::io::Result<T>
     where
         T: Send + 'static,
@@ -159,7 +160,7 @@ impl Session {
         self.threads.run(call).await.unwrap_or_else(|error| Err(std::io::Error::other(error)))
     }
 
-    /// Paths of arguments; the ones that can't be are complained about.
+    /// Parses arguments as paths in the buffer. Invalid paths are reported and skipped.
     pub fn paths(&self, texts: &[String]) -> Vec<Vec<u8>> {
         let good = |text: &String| match crate::side::buffer_path(text) {
             Ok(path) => Some(path),
@@ -172,7 +173,7 @@ impl Session {
     }
 }
 
-/// Waits for a connection; somebody who waits with it is told for what.
+/// Awaits `connect`, and prints a notice if that is slow.
 async fn say_if_long<T>(
     program: &str,
     connection: &Connection,
@@ -201,7 +202,7 @@ fn options(connection: &Connection) -> ClientOptions {
     }
 }
 
-/// Name of this machine.
+/// The host name of this machine.
 pub fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     name.trim().to_owned()
@@ -210,11 +211,11 @@ pub fn host_name() -> String {
 fn credentials() -> Credentials {
     let mut groups = vec![0; 65_536];
     let room = i32::try_from(groups.len()).unwrap_or(i32::MAX);
-    // SAFETY: the array has room for as many entries as the call is told.
+    // SAFETY: the array has as many entries as the length passed to the call.
     let count = unsafe { libc::getgroups(room, groups.as_mut_ptr()) };
     groups.truncate(usize::try_from(count).unwrap_or(0));
-    // SAFETY: these calls have no preconditions. The mask is put back at once; no other thread has
-    // been started yet.
+    // SAFETY: these calls have no preconditions. The umask is restored immediately, and no other
+    // thread has been started yet.
     unsafe {
         let umask = libc::umask(0o022);
         libc::umask(umask);

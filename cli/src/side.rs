@@ -1,20 +1,20 @@
-//! Which side a path is on.
+//! Paths that are either local or in the buffer.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// A path here or in the buffer.
+/// A local path or a path in the buffer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
     /// On a local file system.
     Local(PathBuf),
-    /// In the buffer: absolute, without "..", ".", and empty parts.
+    /// In the buffer: absolute, with no "..", "." or empty components.
     Buffer(Vec<u8>),
 }
 
 impl Side {
-    /// Reads an argument of `cp`.
+    /// Parses an argument of `cp`.
     pub fn parse(text: &str) -> Result<Self, String> {
         match text.strip_prefix("bb:") {
             Some(path) => buffer_path(path).map(Self::Buffer),
@@ -22,7 +22,7 @@ impl Side {
         }
     }
 
-    /// The path below this one.
+    /// Appends a relative path.
     pub fn join(&self, relative: &[u8]) -> Self {
         if relative.is_empty() {
             return self.clone();
@@ -33,7 +33,7 @@ impl Side {
         }
     }
 
-    /// Last part of the path; none for a root.
+    /// The last component, or `None` for a root.
     pub fn name(&self) -> Option<Vec<u8>> {
         match self {
             Self::Local(path) => path.file_name().map(|n| n.as_bytes().to_vec()),
@@ -44,7 +44,7 @@ impl Side {
         }
     }
 
-    /// The path without its last part and without a "/" at its start.
+    /// The parent directory, without a leading "/".
     pub fn above(&self) -> Vec<u8> {
         let path = match self {
             Self::Local(path) => path.as_os_str().as_bytes(),
@@ -56,7 +56,7 @@ impl Side {
         parts.join(&b'/')
     }
 
-    /// The path without its last `parts`.
+    /// The path without its last `parts` components.
     pub fn up(&self, parts: usize) -> Self {
         match self {
             Self::Local(path) => {
@@ -70,7 +70,7 @@ impl Side {
         }
     }
 
-    /// How many parts the path has.
+    /// The number of components.
     pub fn depth(&self) -> usize {
         match self {
             Self::Local(path) => path.components().count(),
@@ -80,7 +80,7 @@ impl Side {
         }
     }
 
-    /// For people.
+    /// Formats the path for display.
     pub fn shown(&self) -> String {
         match self {
             Self::Local(path) => local_shown(path),
@@ -89,12 +89,12 @@ impl Side {
     }
 }
 
-/// A local path for people.
+/// Formats a local path for display.
 pub fn local_shown(path: &Path) -> String {
     crate::output::path(path.as_os_str().as_bytes())
 }
 
-/// A path in the buffer with a name appended.
+/// Appends a name to a path in the buffer.
 pub fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
     let mut path = directory.to_vec();
     if path.last() != Some(&b'/') {
@@ -104,14 +104,15 @@ pub fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
     path
 }
 
-/// True for a path that only a directory may have: it ends with a slash.
+/// Whether the path can only name a directory, because it ends with "/" or "/.".
 pub fn means_directory(text: &str) -> bool {
     text.ends_with('/') || text.ends_with("/.")
 }
 
-/// A path in the buffer, with or without "bb:".
+/// Parses and normalizes a path in the buffer, with or without "bb:".
 ///
-/// ".." is refused: what it means depends on symbolic links that only servers see.
+/// ".." is rejected, because its meaning depends on symbolic links that only the servers can
+/// resolve.
 pub fn buffer_path(text: &str) -> Result<Vec<u8>, String> {
     let path = text.strip_prefix("bb:").unwrap_or(text);
     if !path.starts_with('/') {

@@ -13,7 +13,7 @@ use crate::session::Session;
 use crate::side::join;
 use crate::tree::{self, Kind, NAMES_IN_FLIGHT};
 
-/// Prints bytes by state of files, and their sums.
+/// Prints each file's bytes by state, and the totals.
 pub async fn frag_stat(session: &Session, what: &Trees) -> u64 {
     if !session.json {
         session.print(heading());
@@ -100,7 +100,7 @@ pub fn counts(of: &ByteCounts) -> Value {
     })
 }
 
-/// Counts of both.
+/// Adds two sets of counts.
 pub fn sum(a: &ByteCounts, b: &ByteCounts) -> ByteCounts {
     ByteCounts {
         dirty: a.dirty + b.dirty,

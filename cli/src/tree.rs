@@ -1,4 +1,4 @@
-//! Everything below a path, parents before their children.
+//! Lists directory trees, parents before their children.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -12,13 +12,13 @@ use crate::output::local_error;
 use crate::session::Session;
 use crate::side::{join, local_shown};
 
-/// Requests about names under way at the same time.
+/// The maximum number of namespace requests in flight.
 pub const NAMES_IN_FLIGHT: usize = 64;
 
-/// Programs with these bits run as their owner or group.
+/// The setuid and setgid bits.
 const SET_IDS: u32 = libc::S_ISUID | libc::S_ISGID;
 
-/// What something is.
+/// A file type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A regular file.
@@ -27,25 +27,25 @@ pub enum Kind {
     Directory,
     /// A symbolic link.
     Link,
-    /// A device, socket or pipe.
+    /// A device, socket or FIFO.
     Other,
 }
 
-/// Something in a tree.
+/// An entry of a directory tree.
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// Path below the root of the tree; empty for the root itself.
     pub relative: Vec<u8>,
-    /// What it is.
+    /// The file type.
     pub kind: Kind,
-    /// Its attributes, if they were asked for.
+    /// The attributes, if the caller requested them.
     pub attributes: Option<Facts>,
 }
 
 /// Attributes that `cp` needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts {
-    /// In bytes.
+    /// Size in bytes.
     pub size: u64,
     /// Permissions.
     pub mode: u32,
@@ -53,16 +53,16 @@ pub struct Facts {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Number on its file system.
+    /// Inode number.
     pub inode: u64,
-    /// In nanoseconds since 1970.
+    /// Access time in nanoseconds since the Unix epoch.
     pub atime_ns: i64,
-    /// In nanoseconds since 1970.
+    /// Modification time in nanoseconds since the Unix epoch.
     pub mtime_ns: i64,
 }
 
 impl Entry {
-    /// How deep below the root.
+    /// The depth below the root of the tree.
     pub fn depth(&self) -> usize {
         if self.relative.is_empty() {
             return 0;
@@ -96,26 +96,27 @@ const fn ns(seconds: i64, ns: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(ns)
 }
 
-/// When a local file was last changed in any way, in nanoseconds since 1970.
+/// The ctime of a local file, in nanoseconds since the Unix epoch.
 pub fn changed_ns(of: &fs::Metadata) -> i64 {
     ns(of.ctime(), of.ctime_nsec())
 }
 
 impl Facts {
-    /// Whether a copy should have the same owner: root's copies of what users own, and programs that
-    /// run as their owner.
+    /// Whether a copy should keep the source's owner: if root copies it, or if it is setuid or
+    /// setgid.
     pub fn owner_counts(&self) -> bool {
-        // SAFETY: no preconditions.
+        // SAFETY: geteuid has no preconditions.
         self.mode & SET_IDS != 0 || unsafe { libc::geteuid() } == 0
     }
 
-    /// Permissions of a copy. With another owner than the source's, a program must not run as that.
+    /// The permissions for a copy. The setuid and setgid bits are dropped if its owner differs from
+    /// the source's.
     pub const fn mode_for(&self, same_owner: bool) -> u32 {
         if same_owner { self.mode } else { self.mode & !SET_IDS }
     }
 }
 
-/// Kind of something with this `st_mode`.
+/// The file type in an `st_mode`.
 pub const fn kind_of_mode(mode: u32) -> Kind {
     match mode & libc::S_IFMT {
         libc::S_IFREG => Kind::File,
@@ -125,7 +126,7 @@ pub const fn kind_of_mode(mode: u32) -> Kind {
     }
 }
 
-/// Kind by `d_type`; none where the file system didn't say.
+/// The file type in a `d_type`, or `None` if the file system did not report it.
 fn kind_of_entry(entry: &DirEntry) -> Option<Kind> {
     match u8::try_from(entry.kind) {
         Ok(libc::DT_REG) => Some(Kind::File),
@@ -136,7 +137,7 @@ fn kind_of_entry(entry: &DirEntry) -> Option<Kind> {
     }
 }
 
-/// The tree at `root` in the buffer. What can't be read is complained about and left out.
+/// Lists the tree at `root` in the buffer. Unreadable entries are reported and skipped.
 pub async fn in_buffer(
     session: &Session,
     root: &[u8],
@@ -207,20 +208,20 @@ async fn list(
     entries.buffered(NAMES_IN_FLIGHT).filter_map(async |entry| entry).collect().await
 }
 
-/// Something on a local file system that is still to be looked at.
+/// A local path that has not been visited yet.
 struct Found {
     path: PathBuf,
     relative: Vec<u8>,
-    /// Directories on the way down, so that a link that leads back up ends somewhere.
+    /// Device and inode numbers of its ancestors, to detect symbolic link loops.
     above: Vec<(u64, u64)>,
 }
 
-/// The tree at `root` on a local file system, and sentences about what can't be read.
+/// Lists the local tree at `root`. Also returns an error message for each unreadable entry.
 pub fn on_disk(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Vec<String>) {
     let (mut entries, mut errors) = (Vec::new(), Vec::new());
     let mut open = vec![Found { path: root.to_owned(), relative: Vec::new(), above: Vec::new() }];
     while let Some(Found { path, relative, above }) = open.pop() {
-        // The root itself is followed, as cp does with -r and a link given by name.
+        // A symbolic link that is given as the root is always followed.
         let metadata =
             if follow || relative.is_empty() { path.metadata() } else { path.symlink_metadata() };
         let metadata = match metadata {

@@ -29,7 +29,7 @@ where
     }
 }
 
-/// Installs the printer, unless the process has one.
+/// Installs the printer, unless the process already has a tracing subscriber.
 pub fn print_as(program: &'static str) {
     let lines = tracing_subscriber::fmt::layer().event_format(Line(program));
     let rails = Targets::new().with_target(bb_client::RAILS_LOG_TARGET, Level::WARN);

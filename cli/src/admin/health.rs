@@ -1,4 +1,4 @@
-//! What a cluster's map and its nodes' answers amount to.
+//! Derives the health of a cluster from its map and its nodes' status replies.
 
 use std::collections::BTreeSet;
 
@@ -11,19 +11,19 @@ use bb_proto::meta::{ByteCounts, NodeStatus};
 use crate::output::client_error;
 use crate::statistics::sum;
 
-/// How well a cluster is. Its number is the exit code of `bbadm cluster status`.
+/// The overall state of a cluster. It determines the exit status of `bbadm cluster status`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Verdict {
-    /// Everything has its full redundancy, every node is active and reachable.
+    /// All data and metadata are fully redundant, and every node is active and reachable.
     Full,
-    /// Everything is served; something has fewer copies, or a node is missing.
+    /// Everything is served, but redundancy is reduced or a node is missing.
     Reduced,
-    /// Something is not served now.
+    /// Some data or metadata cannot be served.
     Interrupted,
 }
 
 impl Verdict {
-    /// The exit code; 1 and 2 are failures of the command itself.
+    /// The exit status. 1 and 2 are reserved for failures of the command itself.
     pub const fn exit_code(self) -> u8 {
         match self {
             Self::Full => 0,
@@ -32,7 +32,7 @@ impl Verdict {
         }
     }
 
-    /// One word.
+    /// The name in text output.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Full => "full",
@@ -42,24 +42,24 @@ impl Verdict {
     }
 }
 
-/// A node of the map with what it says.
+/// A node in the cluster map, with its status reply.
 pub struct Node<'a> {
-    /// The map's entry.
+    /// The node's entry in the map.
     pub entry: &'a NodeEntry,
-    /// Its answer.
+    /// The node's reply, if it sent one.
     pub status: Option<&'a NodeStatus>,
-    /// Why it does not answer; empty where it does, or was not asked.
+    /// Why the node did not reply. Empty if it replied or was not queried. This is a JSON value.
     pub silence: String,
-    /// Partitions whose primary it is, by the map.
+    /// Partitions of which the node is the primary, according to the map.
     pub primaries: u32,
-    /// Partitions of which it is primary or backup, by the map.
+    /// Partitions of which the node is the primary or a backup, according to the map.
     pub copies: u32,
-    /// Replicas that are being filled there, by the map.
+    /// Replicas that are being backfilled on the node, according to the map.
     pub filling: u32,
 }
 
 impl Node<'_> {
-    /// What it is, in a word or two.
+    /// The node's state, in both text and JSON output.
     pub fn state(&self) -> &'static str {
         let state = NodeState::try_from(self.entry.state).unwrap_or(NodeState::Down);
         match (state, self.status) {
@@ -79,7 +79,7 @@ impl Node<'_> {
         matches!(self.state(), "active" | "left")
     }
 
-    /// Its part in the Raft group.
+    /// The node's role in the Raft group, in both text and JSON output.
     pub fn role(&self, leader: Option<u32>) -> &'static str {
         match (leader == Some(self.entry.id), self.entry.voter != 0, self.entry.witness) {
             (true, _, true) => "leader, witness",
@@ -91,29 +91,29 @@ impl Node<'_> {
     }
 }
 
-/// How the blocks of a new parity group are spread.
+/// How the blocks of a new parity group are distributed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Spread {
     /// There is no parity.
     Unprotected,
-    /// Each on a node of its own.
+    /// One block per node.
     OverNodes,
-    /// Each on a node of its own, with so many data blocks instead of those wanted.
+    /// One block per node, with only this many data blocks because there are too few nodes.
     OverFewNodes(u32),
-    /// There are too few nodes: only the loss of devices is survived.
+    /// One block per device. There are too few nodes to survive a node failure.
     OverDevices,
     /// There are too few devices to write anything.
     Nowhere,
 }
 
-/// Parity groups that are not as they should be.
+/// Counts of parity groups with reduced redundancy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Groups {
-    /// With a missing block.
+    /// Groups with at least one missing block.
     pub degraded: u64,
-    /// Of these, with more than their parity makes up for.
+    /// Degraded groups that are missing more blocks than they have parity blocks.
     pub unreadable: u64,
-    /// With two blocks on one node.
+    /// Groups with two blocks on one node.
     pub crowded: u64,
 }
 
@@ -127,40 +127,40 @@ impl Groups {
     }
 }
 
-/// Everything.
+/// Everything that `bbadm cluster status` reports.
 pub struct Health<'a> {
-    /// The map.
+    /// The cluster map.
     pub map: &'a ClusterMap,
-    /// Its nodes, in order.
+    /// The nodes, in map order.
     pub nodes: Vec<Node<'a>>,
-    /// Copies of partitions.
+    /// Replica counts of the partitions.
     pub redundancy: Redundancy,
-    /// Blocks of groups.
+    /// The distribution of new parity groups.
     pub spread: Spread,
-    /// Who leads the Raft group, and its term, as the voters that answer say.
+    /// The Raft leader, according to the voters that replied.
     pub leader: Option<u32>,
-    /// See there.
+    /// That leader's Raft term.
     pub term: u64,
-    /// Nodes that vote, by the map.
+    /// The Raft voters, according to the map.
     pub voters: Vec<u32>,
-    /// The newest tick.
+    /// The highest tick that any node reported.
     pub tick: u64,
-    /// Bytes by state, over all that is served.
+    /// Bytes by state, summed over the partitions that are served.
     pub bytes: ByteCounts,
-    /// Parity groups that are not as they should be, over all that is served.
+    /// Parity group counts, summed over the partitions that are served.
     pub groups: Groups,
-    /// Sentences about what is not as it should be, worst first.
+    /// The problems found, most severe first.
     pub problems: Vec<(Verdict, String)>,
 }
 
 impl Health<'_> {
-    /// All in all.
+    /// The state that the most severe problem implies.
     pub fn verdict(&self) -> Verdict {
         self.problems.iter().map(|(verdict, _)| *verdict).max().unwrap_or(Verdict::Full)
     }
 }
 
-/// Puts together what was seen.
+/// Evaluates one poll of the cluster.
 pub fn health(view: &ClusterView) -> Health<'_> {
     let map = &view.map;
     let nodes: Vec<Node<'_>> = map.nodes.iter().map(|entry| node(view, entry)).collect();
@@ -210,7 +210,7 @@ fn node<'a>(view: &'a ClusterView, entry: &'a NodeEntry) -> Node<'a> {
     }
 }
 
-/// Voters may disagree for a moment: the newest term is right.
+/// Returns the leader and its term. Voters can disagree briefly; the highest term wins.
 fn leader(nodes: &[Node<'_>]) -> (Option<u32>, u64) {
     let said = nodes.iter().filter_map(|node| node.status).filter(|status| status.leader != 0);
     let newest = said.max_by_key(|status| (status.term, status.leader == status.node));
@@ -241,7 +241,7 @@ fn of_partitions(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
         let text = format!("{} partitions are down: no live copy", counts.down - counts.lost);
         say(Verdict::Interrupted, text);
     }
-    // By the map somebody serves these; does it?
+    // Count the partitions whose primary is active in the map but is not serving them.
     let waiting: u32 = health
         .nodes
         .iter()
@@ -294,7 +294,7 @@ fn of_nodes(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
         for (name, smart) in devices.chain([("commit log".to_owned(), status.log_health)]) {
             if let Some(smart) = smart.filter(|smart| smart.critical_warning != 0) {
                 let warnings = super::smart::warnings(&smart).join(", ");
-                // Redundancy is intact until the device fails, so the verdict does not change.
+                // Redundancy is intact until the device fails, so the cluster stays healthy.
                 let text = format!("node {}, {name}: SMART warning: {warnings}", status.node);
                 problems.push((Verdict::Full, text));
             }
@@ -320,8 +320,7 @@ fn of_nodes(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
     }
 }
 
-/// Parity groups, as the primaries of their home partitions have counted them some seconds ago at the
-/// most.
+/// The counts come from the primaries of the home partitions and can be a few seconds old.
 fn of_groups(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
     let groups = health.groups;
     let mut say = |verdict, count: u64, what: &str| {
@@ -356,7 +355,7 @@ fn of_spread(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
     }
 }
 
-/// How blocks are spread, in a sentence.
+/// Describes the block distribution for text output.
 pub fn spread_text(health: &Health<'_>) -> String {
     match health.spread {
         Spread::Unprotected => "no parity: the loss of a device loses data".to_owned(),

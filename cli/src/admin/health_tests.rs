@@ -3,7 +3,7 @@ use bb_proto::meta::{DeviceHealth, DeviceStatus, NodeStatus, ReplicaCounts};
 
 use super::*;
 
-/// Three nodes with two devices each, 2+1, each partition with a primary and a backup; all well.
+/// A healthy cluster: three nodes with two devices each, 2+1, and one backup per partition.
 fn view() -> ClusterView {
     let nodes = (1..=3).map(|id| NodeEntry {
         id,
@@ -57,7 +57,7 @@ fn silent(view: &mut ClusterView, node: usize) {
     view.reports[node - 1].status = Err(Error::TimedOut { seconds: 2 });
 }
 
-/// What a fail-over makes of the map when a node has died.
+/// Changes the map as a failover does after node `dead` has failed.
 fn fail_over(view: &mut ClusterView, dead: u32) {
     silent(view, dead as usize);
     view.map.nodes[dead as usize - 1].state = NodeState::Down as i32;
@@ -179,7 +179,7 @@ fn groups_that_miss_blocks_or_have_two_on_a_node_are_not_full() {
     ];
     for (count, expected, words) in counts {
         let mut view = view();
-        // Two of the primaries have some.
+        // The counts of two primaries are added.
         for (report, amount) in [(0, 3), (2, 4)] {
             *count(view.reports[report].status.as_mut().expect("it answers")) = amount;
         }

@@ -1,4 +1,4 @@
-//! `bbadm cluster join`: follows a new node, or one that comes back, until it has its part.
+//! `bbadm cluster join`: monitors a new or returning node until it holds its share of replicas.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -12,16 +12,16 @@ use super::{PATIENCE, complain_of_silence};
 use crate::FAILED;
 use crate::arguments::{Connection, Join};
 
-/// Between two looks.
+/// Time between two polls.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Where a node is.
+/// How far the node has come.
 struct Progress {
     text: String,
     done: bool,
 }
 
-/// Looks until the node has its part, or the time is over; the answer is the exit code.
+/// Polls until the node holds its share or the timeout expires. Returns the exit status.
 pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &Join) -> u8 {
     let give_up = rt.now() + Duration::from_secs(connection.timeout);
     let terminal = std::io::stderr().is_terminal();
@@ -58,7 +58,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &J
 
 fn say(text: &str, as_json: bool, terminal: bool, done: bool) {
     let mut out = std::io::stdout();
-    // Where nobody reads, nobody misses it.
+    // A closed output is no reason to stop waiting.
     let _ = if as_json {
         writeln!(out, "{}", json!({ "progress": text, "done": done }))
     } else if terminal {
@@ -96,7 +96,7 @@ fn progress(view: &ClusterView, address: &str) -> Progress {
     Progress { text, done }
 }
 
-/// Copies of each node when all have the same.
+/// Replicas per node if they are evenly distributed.
 fn fair_share(health: &Health<'_>) -> u32 {
     let holding = health.nodes.iter().filter(|node| node.entry.holds_data()).count();
     let copies = health.map.partitions.len() * health.redundancy.possible as usize;
@@ -104,6 +104,6 @@ fn fair_share(health: &Health<'_>) -> u32 {
 }
 
 fn has_its_part(health: &Health<'_>, node: &Node<'_>) -> bool {
-    // Two nodes may differ by one in the end.
+    // In the final distribution, two nodes can differ by one replica.
     node.filling == 0 && node.copies + 1 >= fair_share(health)
 }

@@ -1,4 +1,5 @@
-//! `bbadm cluster status --json`.
+//! `bbadm cluster status --json`. Scripts depend on the keys and on the values, sentences included,
+//! so they do not follow the wording of the text output.
 
 use bb_client::DeviceState;
 use serde_json::{Value, json};
@@ -8,7 +9,7 @@ use super::smart;
 use crate::output::uuid;
 use crate::statistics::counts;
 
-/// One object.
+/// The whole status as one object.
 pub fn object(health: &Health<'_>) -> Value {
     let (map, copies) = (health.map, &health.redundancy);
     let nodes: Vec<Value> = health.nodes.iter().map(|node| node_object(health, node)).collect();
@@ -100,7 +101,7 @@ fn node_object(health: &Health<'_>, node: &Node<'_>) -> Value {
     object
 }
 
-/// All devices of the node by the map, with what the node says where it answers.
+/// The node's devices according to the map, with their statistics if the node replied.
 fn devices(health: &Health<'_>, node: &Node<'_>) -> Vec<Value> {
     let own = health.map.devices.iter().filter(|device| device.node == node.entry.id);
     own.map(|entry| {

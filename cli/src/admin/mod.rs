@@ -1,5 +1,5 @@
-//! `bbadm`: the administrator's commands. They look at the cluster from outside and work where
-//! nothing is served, too.
+//! `bbadm`: the administrator's commands. They observe the cluster without a session, so they also
+//! work while it is unavailable.
 
 pub mod device;
 mod health;
@@ -19,10 +19,10 @@ use crate::arguments::{AdminCommand, Bbadm, ClusterCommand, Connection};
 use crate::output::client_error;
 use crate::{FAILED, documents};
 
-/// How long a server is waited for: it answers from memory.
+/// How long to wait for one server's status. The server replies from memory, so this can be short.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Carries out a command of `bbadm`.
+/// Runs a `bbadm` command.
 pub fn bbadm(arguments: &Bbadm) -> ExitCode {
     let connection = &arguments.connection;
     match &arguments.command {
@@ -42,7 +42,7 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
     }
 }
 
-/// Connects to nobody yet; runs; the answer is the exit code.
+/// Calls `run` with an observer, which connects on first use. `run` returns the exit status.
 fn observe(connection: &Connection, run: impl AsyncFnOnce(&Rt, &Observer) -> u8) -> ExitCode {
     let prepared = bb_client::executor().and_then(|(executor, ring)| {
         let host = crate::session::host_name();
@@ -61,7 +61,7 @@ fn observe(connection: &Connection, run: impl AsyncFnOnce(&Rt, &Observer) -> u8)
     }
 }
 
-/// Says that nobody answers.
+/// Reports that no server replied.
 fn complain_of_silence(connection: &Connection, error: &bb_client::Error) {
     let servers = connection.servers.join(", ");
     eprintln!("bbadm: cannot connect to {servers}: {}", client_error(error));

@@ -11,10 +11,10 @@ use super::{PATIENCE, complain_of_silence, json, table};
 use crate::FAILED;
 use crate::arguments::{Connection, Status};
 
-/// Who asks how a cluster is wants to know soon that nobody answers, whatever `--timeout` says.
+/// Upper limit on `--timeout`: a status query must report an unreachable cluster promptly.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Looks once, or again and again; the answer is the exit code.
+/// Prints the status once, or repeatedly with `--watch`. Returns the exit status.
 pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &Status) -> u8 {
     let give_up = rt.now() + Duration::from_secs(connection.timeout).min(SILENCE_MAX);
     let Some(seconds) = what.watch else {
@@ -25,13 +25,13 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
                     complain_of_silence(connection, &error);
                     return FAILED;
                 }
-                // A cluster that is being started answers a little later.
+                // The cluster may still be starting.
                 Err(_) => rt.sleep(Duration::from_millis(200)).await,
             }
         }
     };
     let clear = if std::io::stdout().is_terminal() && !connection.json {
-        // Home, and clear what is below: less flicker than clearing first.
+        // Move the cursor home and clear below it, which flickers less than clearing first.
         "\x1b[H\x1b[J"
     } else {
         ""
@@ -39,7 +39,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
     loop {
         match observer.look(PATIENCE).await {
             Ok(view) => {
-                // Nobody reads on.
+                // Standard output was closed.
                 if show(&view, connection, what.devices, clear) == FAILED {
                     return FAILED;
                 }

@@ -1,4 +1,4 @@
-//! `bbadm cluster status` for people: one screen for eight nodes.
+//! The text output of `bbadm cluster status`. Eight nodes fit on one screen.
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use super::health::{Health, Node, spread_text};
 use super::smart::{self, HEADINGS};
 use crate::output::uuid;
 
-/// The whole text; with a list of devices where it is wanted.
+/// Formats the status. `devices` adds the tables of devices, commit logs and rails.
 pub fn text(health: &Health<'_>, devices: bool) -> String {
     let mut out = String::new();
     // Writing to a String cannot fail.
@@ -193,7 +193,7 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
     Ok(())
 }
 
-/// Bytes in at most five characters: `512`, `1.5K`, `37M`, `1023G`.
+/// Formats a size in at most five characters, rounding down: `512`, `1.5K`, `37M`, `1023G`.
 pub fn short(bytes: u64) -> String {
     let units = ["", "K", "M", "G", "T", "P", "E"];
     let (mut unit, mut size) = (0, 1_u64);

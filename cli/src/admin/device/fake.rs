@@ -105,7 +105,7 @@ impl Machine {
         super::huge_pages::read(&self.host()).unwrap().total
     }
 
-    /// Runs `bbadm device` with the words of `line`; returns its output or its messages.
+    /// Runs `bbadm device` with the arguments in `line`. Returns its output or its error messages.
     pub fn run(&self, line: &str) -> Result<String, String> {
         let words = ["bbadm", "device"].into_iter().chain(line.split(' '));
         let parsed = Bbadm::try_parse_from(words).map_err(|error| error.to_string())?;
