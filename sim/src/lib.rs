@@ -1,22 +1,10 @@
-//! The simulator: simulated platform parts, whole-cluster runs, and the model that judges them.
+//! The deterministic simulator: runs whole clusters from one seed, injects faults, and checks every
+//! result against a model.
 //!
-//! | file | what |
-//! |---|---|
-//! | `family` | which faults happen in a run |
-//! | `world` | disks, network, backing file system, and processes that come and go |
-//! | `workload` | what clients do, and the judgement of each answer |
-//! | `chaos` | what goes wrong meanwhile with one node |
-//! | `storm` | what goes wrong with several |
-//! | `rails` | rail failures, which must not take a node down |
-//! | `watch` | what must hold of several at any moment |
-//! | `counts` | the state counts add up |
-//! | `epilogue`, `lost_state` | what is done to the node, or to the cluster, then |
-//! | `finale` | what must hold when all is healed |
-//! | `model` | which bytes a read may return |
-//! | `run` | one seed from start to verdict |
-//! | `scale` | how the work grows with ranks and servers: counts |
-//! | `report`, `work` | many seeds on all cores |
-//! | `planted`, `find` | the deliberate errors, and the search that must find each |
+//! A run (`run`) builds a simulated `world` for a scenario, starts the client `workload` and a
+//! nemesis that injects faults, and ends with the final checks and a directed fault test. `scale`
+//! uses the same world to count how the work grows with ranks and servers. The crate's README.md
+//! has a map of the files.
 
 pub mod check;
 pub mod mutants;

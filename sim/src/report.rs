@@ -1,4 +1,4 @@
-//! What a worker process tells the one that started it, and what that prints.
+//! The line format in which workers report runs to the parent process, and the parent's totals.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -6,7 +6,7 @@ use std::fmt::Write;
 use crate::run::Outcome;
 use crate::scenario::profile::Family;
 
-/// One run as a line of fields separated by tabs.
+/// Encodes one run as a line of tab-separated fields.
 pub fn encode(seed: u64, family: Family, outcome: &Outcome) -> String {
     let mut line = format!(
         "END\t{seed}\t{family}\t{}\t{}\t{}",
@@ -30,7 +30,7 @@ pub fn encode(seed: u64, family: Family, outcome: &Outcome) -> String {
     line
 }
 
-/// The reverse: seed, family, outcome.
+/// Decodes a line from [`encode`] into seed, scenario and outcome.
 pub fn decode(line: &str) -> Option<(u64, Family, Outcome)> {
     let mut fields = line.split('\t');
     if fields.next()? != "END" {
@@ -60,20 +60,20 @@ pub fn decode(line: &str) -> Option<(u64, Family, Outcome)> {
     Some((seed, family, outcome))
 }
 
-/// Sums over runs.
+/// Totals over many runs.
 #[derive(Default)]
 pub struct Totals {
-    /// Runs.
+    /// The number of runs.
     pub runs: u64,
-    /// Operations.
+    /// The number of completed operations.
     pub operations: u64,
-    /// Fewest operations of a run.
+    /// The fewest operations that any run completed.
     pub operations_min: Option<u64>,
-    /// Faults by name.
+    /// Fault counts by name.
     pub faults: BTreeMap<String, u64>,
-    /// Operations by kind and end.
+    /// Operation counts by kind and result.
     pub outcomes: BTreeMap<String, u64>,
-    /// Runs by family.
+    /// Run counts by scenario.
     pub families: BTreeMap<Family, u64>,
 }
 
@@ -93,7 +93,7 @@ impl Totals {
         }
     }
 
-    /// Prints all sums.
+    /// Prints the fault and operation counts.
     pub fn print(&self) {
         println!("\nwhat went wrong, in {} runs with {} operations:", self.runs, self.operations);
         for (name, count) in &self.faults {
@@ -105,7 +105,7 @@ impl Totals {
         }
     }
 
-    /// Faults that never happened, though they should in so many runs of all families.
+    /// The faults that never occurred. Enough runs over all scenarios should leave none.
     pub fn missing(&self) -> Vec<&str> {
         self.faults
             .iter()

@@ -1,4 +1,5 @@
-//! One run: a world from one seed, clients, chaos, and the verdict.
+//! One simulation run: builds a world from a seed, runs the clients and the nemesis, and checks the
+//! result.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,51 +22,51 @@ use crate::scenario::profile::{Family, Trait, Traits};
 use crate::workload::{Bench, Place, lay_out, run_place};
 use crate::world::{Setup, World};
 
-/// What to run.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Order {
-    /// The seed: everything follows from it.
+    /// The seed, which determines every random choice.
     pub seed: u64,
-    /// What goes wrong.
+    /// The scenario.
     pub family: Family,
-    /// Operations of clients.
+    /// The number of client operations.
     pub operations: u64,
-    /// The deliberate error to make.
+    /// The mutant to enable, if any.
     pub plant: Option<Plant>,
     /// Print every operation as it happens.
     pub verbose: bool,
 }
 
-/// How a run ended.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// Equal for equal seeds.
+    /// A hash of the execution trace. Runs with equal parameters have equal hashes.
     pub trace: u64,
-    /// Operations that clients have ended.
+    /// The number of operations that the clients completed.
     pub operations: u64,
-    /// How often each fault happened.
+    /// How often each fault occurred.
     pub faults: BTreeMap<String, u64>,
-    /// Operations by kind and end.
+    /// Operation counts by kind and result.
     pub outcomes: BTreeMap<String, u64>,
-    /// What must not happen, and did; empty for a good run.
+    /// The violations found; empty if the run passed.
     pub violations: Vec<String>,
-    /// The last operations before the verdict.
+    /// The last lines of the operation log.
     pub log: Vec<String>,
-    /// Virtual seconds.
+    /// The duration in virtual seconds.
     pub seconds: u64,
 }
 
-/// No run takes longer in virtual time, unless something hangs.
+/// A run that takes longer than this in virtual time is hung.
 const RUN_LIMIT: Duration = Duration::from_secs(4_000);
-/// What servers say of a log that was damaged.
+/// Parts of the errors that servers log about a corrupt commit log.
 const DAMAGE: [&str; 2] =
     ["a log has lost what it had acknowledged", "the map names a replica that is not here"];
-/// What a server says whose log could not be written.
+/// Part of the error that a server reports after a failed commit log write.
 pub const LOG_FAILED: &str = "log has failed";
-/// Lines of the operation log in an outcome.
+/// The number of operation log lines in an outcome.
 const LOG_LINES: usize = 60;
 
-/// Runs `order`.
+/// Executes one run.
 pub fn run(order: &Order) -> Outcome {
     #[cfg(feature = "planted")]
     match order.plant {
@@ -74,7 +75,7 @@ pub fn run(order: &Order) -> Outcome {
     }
     logs::clear();
     let shared: Rc<RefCell<Option<Rc<Bench>>>> = Rc::default();
-    // Left alone after a panic: its destructors would meet what the panic has left half done.
+    // Leaked after a panic, because its destructors would see half-updated state.
     let executor = std::mem::ManuallyDrop::new(Executor::simulated(order.seed));
     let rt = executor.rt();
     let run = catch_unwind(AssertUnwindSafe(|| {
@@ -132,7 +133,7 @@ async fn play(rt: &Rt, order: &Order, shared: &RefCell<Option<Rc<Bench>>>) {
     bench.note(|| format!("{:?}", world.setup));
     let may_join = match order.family {
         Family::NodesCalm => true,
-        // Devices of K nodes may fail, and new groups need 1+K others.
+        // Devices of K nodes may fail, and new groups need 1+K other nodes.
         Family::NodesAny if world.setup.has(Trait::Rots) => {
             world.setup.nodes > 2 + 2 * usize::from(world.setup.parity)
         }

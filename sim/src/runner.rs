@@ -1,5 +1,5 @@
-//! Many seeds on all cores: the program starts itself again for each handful of them, so that no
-//! run shares anything with another, and one that hangs or dies is told from the others.
+//! Runs many seeds on all cores. The program starts a worker process for each small batch of seeds.
+//! This isolates the batches from each other, and a hang or abort can be attributed to its seed.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader};
@@ -9,33 +9,33 @@ use crate::report::{decode, encode};
 use crate::run::{Order, Outcome, run};
 use crate::scenario::profile::Family;
 
-/// A run that takes longer in real time hangs.
+/// A run that takes longer than this in real time is hung.
 const RUN_SECONDS_MAX: u32 = 120;
 
-/// One piece of work for a process: seeds from `first` on.
+/// The work of one worker process: consecutive seeds, starting at `first`.
 #[derive(Clone, Debug)]
 pub struct Batch {
     /// First seed.
     pub first: u64,
     /// Number of seeds.
     pub count: u64,
-    /// The family, or that of each seed.
+    /// The scenario. `None` uses each seed's default.
     pub family: Option<Family>,
-    /// Operations of each run.
+    /// Client operations per run.
     pub operations: u64,
-    /// Name of the deliberate error.
+    /// The name of the mutant to enable.
     pub plant: Option<String>,
-    /// End at the first seed that fails.
+    /// Stop at the first seed that fails.
     pub stop_at_failure: bool,
 }
 
-/// What came of a seed.
+/// A completed run.
 pub struct Ended {
     /// The seed.
     pub seed: u64,
-    /// Its family.
+    /// The run's scenario.
     pub family: Family,
-    /// Its outcome.
+    /// The run's outcome.
     pub outcome: Outcome,
 }
 
@@ -74,15 +74,16 @@ impl Batch {
         words
     }
 
-    /// Does the work in this process, and says so on its output.
+    /// Runs the batch in this process and reports each run on standard output.
     ///
     /// # Errors
-    /// When it makes no sense.
+    /// The mutant is unknown or not compiled in.
     pub fn work(&self) -> Result<(), String> {
         for seed in self.first..self.first + self.count {
             let order = self.order(seed)?;
             println!("BEGIN\t{seed}\t{}", order.family);
-            // SAFETY: alarm(2) has no preconditions; the default action of SIGALRM ends us.
+            // SAFETY: alarm(2) has no preconditions. The default action of SIGALRM terminates the
+            // process.
             unsafe { libc::alarm(RUN_SECONDS_MAX) };
             let outcome = run(&order);
             println!("{}", encode(seed, order.family, &outcome));
@@ -94,10 +95,10 @@ impl Batch {
     }
 }
 
-/// What is said of a run whose process ended without a word.
+/// The start of the violation for a run whose process died without reporting.
 const ENDED: &str = "its process ended";
 
-/// False if the process of a failed run ended before the verdict.
+/// For a failed run: false if its process died before it reported a result.
 pub fn is_verdict(outcome: &Outcome) -> bool {
     outcome.violations.iter().any(|violation| !violation.starts_with(ENDED))
 }
@@ -120,7 +121,7 @@ fn start(batch: &Batch) -> Result<Worker, String> {
 }
 
 impl Worker {
-    /// The next run that ended; `None` at the end of the batch.
+    /// The next completed run, or `None` at the end of the batch.
     fn next(&mut self) -> Result<Option<Ended>, String> {
         loop {
             let mut line = String::new();
@@ -156,10 +157,11 @@ impl Worker {
     }
 }
 
-/// Does all batches on `cores` processes at a time; `each` sees every run and says whether to go on.
+/// Runs all batches on `cores` worker processes. `each` is called for every run and returns whether
+/// to continue.
 ///
 /// # Errors
-/// When processes cannot be started.
+/// A worker process cannot be started, or fails outside a run.
 pub fn do_all(
     batches: Vec<Batch>,
     cores: usize,
@@ -218,7 +220,7 @@ fn drive(
                 break;
             }
         }
-        // What a dead process left undone.
+        // If the worker died, start another for the remaining seeds.
         let end = batch.first + batch.count;
         match last {
             Some(seed)

@@ -1,5 +1,5 @@
-//! One set of promises, kept by the real backing file system and by the simulated one alike. The
-//! real one needs root, as the server does.
+//! Conformance tests that both the real and the simulated backing file system must pass. The real
+//! one needs root, as the server does.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use bb_sim::bfs::SimBfs;
 
 const O_NEW: i32 = libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY;
 
-/// What a test gets.
+/// The fixture of a test.
 struct Given {
     bfs: Rc<dyn Bfs>,
     /// The same file system as another process sees it.
@@ -23,7 +23,7 @@ struct Given {
     pool: BufPool,
 }
 
-/// Runs a test against both.
+/// Runs a test against the simulated and then the real file system.
 fn on_both<F: Future<Output = ()>>(test: impl Fn(Given) -> F) {
     let pool = BufPool::new(4 << 20, false).expect("pool");
     let simulated = Executor::simulated(11);
@@ -119,7 +119,7 @@ fn names_are_made_durable_together_and_only_where_the_files_are() {
         let (gone, other) = (given.create(&root, "/d/c").await, given.create(&root, "/e").await);
         given.bfs.rename(&root, b"/d/b", b"/b", 0).await.expect("rename");
         given.bfs.unlink(&root, b"/d/c").await.expect("unlink");
-        // Another file has its name.
+        // Another file now has that name.
         given.create(&root, "/d/c").await;
         let ask = |names: [(&str, &Binding); 3]| {
             names.map(|(name, file)| (name.as_bytes().to_vec(), file.clone())).to_vec()
@@ -272,7 +272,7 @@ fn a_lock_is_held_while_its_process_lives() {
         assert_eq!(errno(given.other.hold(ProcessId::new(1, 4)).await), libc::EWOULDBLOCK);
         let other = given.other.clone();
         drop(given);
-        // The real one's threads let go of the descriptors in their own time.
+        // The real file system's threads close their descriptors asynchronously.
         while other.proven_gone(ProcessId::new(1, 4)).await == Ok(false) {}
         other.check().await.expect("ours");
     });

@@ -1,5 +1,5 @@
-//! Directed tests of DESIGN.md's rules that need several nodes: real clients and servers in the
-//! simulator's world.
+//! Directed tests of the invariants (docs/invariants.md) that need several nodes. They run the
+//! production clients and servers in the simulated world.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,17 +13,17 @@ use bb_sim::scenario::profile::Family;
 use bb_sim::world::{ClientProcess, Machine, Setup, World};
 use bb_transport::Address;
 
-/// Bytes of a region in these worlds.
+/// The region size in these tests.
 const REGION_BYTES: u64 = 1 << 20;
-/// Longer than a fail-over takes.
+/// Longer than a failover takes.
 const FAIL_OVER: Duration = Duration::from_secs(12);
 
-/// Runs a test in a whole cluster of 2+1.
+/// Runs a test in a healthy 2+1 cluster.
 fn in_cluster<F: Future>(nodes: usize, test: impl FnOnce(Rc<World>) -> F) -> F::Output {
     in_cluster_of(nodes, 0, 1, test)
 }
 
-/// The last `late` of the nodes have not joined yet.
+/// Runs a test in a cluster whose last `late` nodes have not joined yet.
 fn in_cluster_of<F: Future>(
     nodes: usize,
     late: usize,
@@ -37,7 +37,7 @@ fn in_cluster_of<F: Future>(
         let setup = Setup { nodes, devices: 2, data: 2, parity, partitions: 8, ..setup };
         let world = World::new(&rt, setup);
         world.begin(late).await.expect("a cluster");
-        // Until primaries are spread.
+        // Wait until the primaries are balanced.
         rt.sleep(FAIL_OVER * 2).await;
         test(world).await
     })
@@ -53,7 +53,7 @@ fn home_of(fid: Fid, region: u32) -> PartitionId {
     partition_of(fid, RegionIndex(region), 8)
 }
 
-/// The machine whose node is primary of a partition.
+/// The machine that is the primary of a partition.
 fn primary(world: &World, partition: PartitionId) -> Rc<Machine> {
     let map = world.map().expect("a map");
     let node = NodeId(map.partition(partition).expect("there").primary);
@@ -63,7 +63,7 @@ fn primary(world: &World, partition: PartitionId) -> Rc<Machine> {
     world.machines.iter().find(is_it).cloned().expect("its machine runs")
 }
 
-/// It ends, and stays away.
+/// Kills the server and keeps it down.
 fn take_away(machine: &Machine) {
     machine.is_kept_up.set(false);
     machine.kill();
@@ -85,7 +85,7 @@ async fn expect_bytes(world: &World, path: &[u8], expected: &[u8]) {
     world.kill_client(&reader);
 }
 
-/// A file whose first two regions have different primaries.
+/// Creates a file whose first two regions have different primaries.
 async fn spread_file(world: &World, process: &ClientProcess) -> (bb_client::File, Vec<u8>) {
     for n in 0..50 {
         let path = format!("/spread{n}").into_bytes();
@@ -108,7 +108,7 @@ fn rule_2_half_a_commit_is_made_whole_though_the_participants_primary_died() {
         let expected = bytes_of(40_000, 3);
         let zeros = vec![0; usize::try_from(REGION_BYTES).expect("small") - 20_000];
         file.pwrite(&expected, REGION_BYTES - 20_000).await.expect("written");
-        // Home commits; the participant never hears of it.
+        // The home partition commits, but the participant never receives the commit.
         let own = Address::from("client1");
         world.net.partition(&own, &participant.address);
         let syncing = writer.rt.spawn(async move { file.fsync().await });
@@ -128,7 +128,7 @@ fn rule_3_a_commit_that_comes_again_after_a_fail_over_is_applied_once() {
         let home = primary(&world, home_of(file.fid(), 0));
         let expected = bytes_of(60_000, 5);
         file.pwrite(&expected, 0).await.expect("written");
-        // Home answers, and nobody hears it.
+        // The home partition's reply is lost.
         world.net.block(&home.address, &Address::from("client1"));
         let syncing = writer.rt.spawn(async move { file.fsync().await });
         world.rt.sleep(Duration::from_millis(800)).await;
@@ -152,14 +152,16 @@ fn rule_1_the_horizon_outlives_its_primary_and_orphans_are_freed_by_the_next() {
         file.pwrite(&bytes_of(1_000, 1), 0).await.expect("written");
         file.fsync().await.expect("durable: home knows the file and its region");
         file.pwrite(&bytes_of(200_000, 7), 0).await.expect("written");
-        // Blocks reach their members, the commit does not reach home, and the writer dies.
+        // The blocks reach their members, the commit does not reach the home partition, and the
+        // writer dies.
         world.net.block(&Address::from("client1"), &home.address);
         let syncing = writer.rt.spawn(async move { drop(file.fsync().await) });
         world.rt.sleep(Duration::from_secs(5)).await;
         world.kill_client(&writer);
         drop(syncing);
         world.net.heal_all();
-        // Members ask about what is older than W, and home moves its horizon first.
+        // Members query blocks older than the window W. The home partition advances its horizon
+        // before it replies.
         world.rt.sleep(Duration::from_secs(40)).await;
         let horizon = |machine: &Machine| {
             let node = machine.node().expect("runs");
@@ -218,7 +220,7 @@ fn rule_12_a_site_wide_power_cut_with_one_damaged_log_loses_nothing_acknowledged
     });
 }
 
-/// A primary is cut off.
+/// Isolates a primary, with its clock drifting by `own_drift_ppm` and the others' the opposite way.
 async fn cut_off(world: &Rc<World>, own_drift_ppm: i32) {
     let others: Vec<_> = world.machines.clone();
     let victim = primary(world, PartitionId(0));
@@ -236,8 +238,8 @@ async fn cut_off(world: &Rc<World>, own_drift_ppm: i32) {
     .await;
 }
 
-/// What the world looks like every 10 ms from `event` on: when the victim's lease ended, and when
-/// somebody else began to serve one of its partitions.
+/// Triggers `event` and samples the cluster every 10 ms. Asserts that the victim's lease ends
+/// before another node serves one of its partitions.
 async fn stops_before_anyone_takes_over(
     world: &Rc<World>,
     victim: &Rc<Machine>,
@@ -265,7 +267,7 @@ async fn stops_before_anyone_takes_over(
         world.rt.sleep(Duration::from_millis(10)).await;
     }
     let (ended, taken) = (ended.expect("its lease ends"), taken.expect("somebody takes over"));
-    // Both are looked at in one turn: equal means that it had stopped when the other was seen.
+    // Both are sampled together, so equal times mean that the victim had already stopped.
     assert!(ended <= taken, "it served until {ended:?}, and another from {taken:?} on");
 }
 
@@ -288,7 +290,8 @@ fn leases_a_node_whose_log_is_found_damaged_stops_before_anyone_takes_over() {
 
 #[test]
 fn leases_hold_also_where_clocks_drift() {
-    // Its clock is slow, the others' are fast: what seems short to them is long to it.
+    // First with a slow clock on the victim and fast ones elsewhere, which stretches its lease;
+    // then the reverse.
     in_cluster(4, |world| async move { cut_off(&world, -20_000).await });
     in_cluster(4, |world| async move { cut_off(&world, 20_000).await });
 }
@@ -300,7 +303,7 @@ fn fencing_a_node_that_was_taken_down_and_goes_on_changes_nothing() {
         let file = Rc::new(writer.client.open(b"/down", FLAGS, 0o644).await.expect("created"));
         file.pwrite(&bytes_of(50_000, 1), 0).await.expect("written");
         file.fsync().await.expect("durable");
-        // The other servers don't reach it and it doesn't reach them; the client does.
+        // Isolate the primary from the other servers, but not from the client.
         let victim = primary(&world, home_of(file.fid(), 0));
         for machine in world.machines.iter().filter(|m| m.address != victim.address) {
             world.net.partition(&victim.address, &machine.address);
@@ -381,7 +384,7 @@ fn rule_7_what_a_truncate_has_cut_is_not_read_while_the_backing_file_system_stil
         const REGION: usize = 1 << 20;
         let process = client(&world).await;
         let (file, path) = spread_file(&world, &process).await;
-        // No region but the first has heard of the file.
+        // Only the first region has any state for the file.
         world.bfs.outside_write(&path, &bytes_of(2 * REGION, 5)).expect("written");
         file.close().await.expect("closed");
         let file = process.client.open(&path, FLAGS, 0o644).await.expect("opened");
@@ -403,7 +406,7 @@ fn rule_7_what_a_truncate_has_cut_is_not_read_while_the_backing_file_system_stil
     });
 }
 
-/// The longest that a write with its fsync took while a server ended in good order.
+/// The longest write plus fsync during a graceful shutdown of `victim`.
 async fn longest_pause(world: &Rc<World>, victim: &Rc<Machine>) -> Duration {
     let writer = client(world).await;
     let ended = Rc::new(std::cell::Cell::new(false));
@@ -464,7 +467,7 @@ fn a_server_that_ends_in_good_order_makes_writers_wait_for_less_than_a_lease() {
             let victim = world.machines.iter().find(is_it).expect("there are several").clone();
             let longest = longest_pause(&world, &victim).await;
             assert!(longest < Duration::from_millis(500), "{longest:?}, leader: {lead}");
-            // What it had is elsewhere, and it comes back.
+            // Its roles have moved to other nodes. It must be able to rejoin.
             victim.is_kept_up.set(true);
             assert!(world.until_whole(FAIL_OVER * 5).await, "{}", world.what_is_missing());
         });
@@ -488,7 +491,7 @@ fn a_primary_that_had_no_time_to_hand_over_is_asked_again() {
             let file = writer.client.open(&path, FLAGS, 0o644).await.expect("created");
             file.pwrite(&bytes_of(30_000, n), 0).await.expect("written");
             file.fsync().await.expect("durable");
-            // Each partition is at work on the backing file system, which hangs.
+            // Keep every partition busy with calls to a backing file system that hangs.
             let hang = BfsFaults { hang_ppm: 1_000_000, hang_max, ..BfsFaults::default() };
             let clock = writer.rt.clone();
             drop(writer.rt.spawn(async move {
@@ -510,7 +513,7 @@ fn a_primary_that_had_no_time_to_hand_over_is_asked_again() {
     });
 }
 
-/// Synchronizes a file again and again.
+/// Writes and syncs a file forever.
 async fn sync_on(rt: &bb_runtime::Rt, file: &bb_client::File) {
     loop {
         rt.sleep(Duration::from_millis(200)).await;
@@ -533,7 +536,8 @@ fn a_voter_that_was_left_out_and_votes_again_under_another_number_starts_again()
             let mut nodes = map.nodes.iter().filter(|node| !node.has_left());
             nodes.find(|node| node.address == *replaced.address.0).cloned()
         });
-        // Of four nodes three vote, of five all: one of the others is left out, and comes back.
+        // Four nodes have three voters, and five nodes have five. So one of the other nodes stops
+        // voting and later votes again.
         world.give_up_node(&entry.expect("known"), false).await.expect("given up");
         let voters = || {
             let map = world.map().expect("a map");
@@ -580,7 +584,7 @@ fn two_servers_find_each_other_where_one_has_got_another_address() {
 #[test]
 fn nobody_waits_for_a_lease_where_a_server_is_stopped_in_good_order() {
     const FILES: usize = 24;
-    // An answer to a lease comes every half a second, and tells of a new map.
+    // Shorter than the half second between lease replies, which would also announce the new map.
     const WAIT_MAX: Duration = Duration::from_millis(250);
     in_cluster(5, |world| async move {
         let rt = world.rt.clone();

@@ -1,5 +1,6 @@
-//! Directed tests of DESIGN.md's rules 4, 5, 8, 10, 12, 14, 16 and 17 for a whole node. With the feature
-//! `planted`: each finds the error that breaks its rule.
+//! Directed tests of invariants 4, 5, 8, 10, 12, 14, 16 and 17 (docs/invariants.md) on a whole
+//! node. In a build with mutants, they also check that the test detects the mutant that breaks its
+//! invariant.
 
 use bb_runtime::Executor;
 use bb_sim::scenario::directed::Ordeal;
@@ -7,7 +8,7 @@ use bb_sim::scenario::profile::Family;
 use bb_sim::world::{Setup, World};
 use std::time::Duration;
 
-/// What a new node of 2+1 that has done nothing before makes of it.
+/// Runs a directed test on a freshly formatted 2+1 node.
 fn outcome(
     seed: u64,
     ordeal: Ordeal,
@@ -34,7 +35,7 @@ fn holds(ordeal: Ordeal, error: &str) {
     assert_eq!(outcome(1, ordeal, None), Ok(()));
     let plant = bb_sim::mutants::catalog::Plant::find(error).expect("planted");
     plant.switch_on();
-    // Not each moment is one at which it shows.
+    // Whether the mutant is detected depends on timing, so try several seeds.
     let is_found = (1..=30).any(|seed| outcome(seed, ordeal, Some(plant)).is_err());
     bb_sim::mutants::catalog::switch_off();
     assert!(is_found, "{error} is not found");
@@ -87,7 +88,7 @@ fn rule_17_nobody_is_shown_what_was_not_opened_or_takes_the_rights_of_a_server()
 }
 
 #[cfg(not(feature = "planted"))]
-/// Longer than a session's lease, which is how long a new process takes each file for open.
+/// Longer than the session lease, which is how long a restarted server treats every file as open.
 const AFTER_GRACE: Duration = Duration::from_secs(60);
 
 #[cfg(not(feature = "planted"))]
@@ -122,7 +123,7 @@ fn rule_8_a_file_that_is_open_and_idle_is_shown_to_a_new_process_in_time() {
 #[cfg(not(feature = "planted"))]
 #[test]
 fn a_device_that_was_given_up_and_is_still_there_does_not_fill_the_log_after_a_restart() {
-    /// With what is kept inline, several times what the log holds.
+    /// Enough inline writes to fill the log several times.
     const WRITES: usize = 8_000;
     let executor = Executor::simulated(1);
     let rt = executor.rt();

@@ -1,4 +1,4 @@
-//! The counts of docs/scale.md obey what must hold of any.
+//! Checks the counts of `./x scale` (docs/scale.md) against bounds that hold for any cluster.
 
 use bb_proto::Kind;
 use bb_sim::scale::{Counted, From, RECORD_BYTES, Shape, run};
@@ -36,7 +36,7 @@ fn shared_writes(shape: &Shape, counted: &Counted) {
     let (write, groups) = (&counted.write, &counted.groups);
     let number = groups.spread.len() as u64;
     let records = shape.ranks * shape.records_each();
-    // What is left at the end makes one more of each rank.
+    // The remainder can add one more group per rank.
     assert!((2 * shape.ranks..=3 * shape.ranks).contains(&number), "{number} groups");
     let borders = shape.shared_bytes() >> shape.region_log2;
     assert!((records..=records + number + borders).contains(&groups.fragments));
@@ -54,13 +54,14 @@ fn shared_writes(shape: &Shape, counted: &Counted) {
     assert_eq!(requests(write, Kind::Commit, From::Client), participants);
     let puts = write.traffic.sum(|class| class.kind == Kind::PutBlock);
     assert!(puts.bytes >= shape.shared_bytes() / 2 * 3);
-    // A region that is met for the first time is a mutation of its own.
+    // Creating a region's record is a separate mutation.
     let mutations: u64 = write.mutations.values().sum();
     assert!(mutations >= participants);
-    // However many ranks come to a region first, few of them ask the file's record about it.
+    // However many ranks reach a new region at once, only a few requests go to the file's
+    // partition.
     let asked = write.traffic.sum(|class| class.kind == Kind::FileStat).requests;
     assert!(asked <= 3 * groups.regions as u64 + shape.ranks, "{asked} questions");
-    // Each block is a record, each mutation one on two servers.
+    // Each block is one log record, and each mutation is one on each of two servers.
     assert!(write.log_records >= 3 * number + 2 * participants);
     assert!(write.log_writes <= write.log_records && write.log_writes > 0);
     assert!(write.log_write_bytes >= write.log_record_bytes);
@@ -77,7 +78,7 @@ fn small_files(shape: &Shape, counted: &Counted) {
     assert!(requests(small, Kind::Commit, From::Client) >= files);
     assert_eq!(requests(small, Kind::PutBlock, From::Client), 0, "they travel in their commits");
     assert!(small.mutations.values().sum::<u64>() >= 2 * files);
-    // What is in them comes with their open.
+    // The open reply carries the file's contents.
     let read = [Kind::Namespace, Kind::Lookup, Kind::GetInline, Kind::FileStat, Kind::FileClose]
         .map(|kind| requests(&counted.small_read, kind, From::Client));
     assert_eq!(read, [files, 0, 0, 0, files]);
@@ -88,8 +89,8 @@ fn nothing(shape: &Shape, counted: &Counted) {
     for kind in [Kind::Commit, Kind::PutBlock, Kind::Namespace] {
         assert_eq!(requests(idle, kind, From::Client), 0);
     }
-    // Leases of three seconds, renewed six times each; everybody watches all three others, four
-    // times a second.
+    // Leases last 3 s and are renewed six times in that period. Each server sends heartbeats to the
+    // three others four times per second.
     let seconds = idle.nanos / 1_000_000_000;
     let leases = idle.traffic.sum(|class| class.kind == Kind::Lease).requests;
     let servers = shape.servers as u64;

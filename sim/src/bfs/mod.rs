@@ -1,8 +1,9 @@
-//! A simulated backing file system: outlives the servers that use it, and fails as real ones do.
+//! A simulated backing file system (BFS). It outlives the servers that use it and fails as real
+//! ones do.
 //!
-//! A call is made by the file system's own task, not by the caller's: it goes on, and finishes
-//! late, when the caller has given up or was killed (rule 10). What comes in: calls, faults,
-//! changes from outside. What goes out: answers, counts of faults, the final contents.
+//! Each call runs in a task of the file system, not of the caller. It therefore continues, and can
+//! complete late, after the caller has timed out or was killed; see invariant 10 (fencing). Tests
+//! inject faults and out-of-band changes, and inspect the fault counts and the final contents.
 
 mod tree;
 
@@ -21,57 +22,56 @@ use futures_channel::oneshot;
 
 use self::tree::Tree;
 
-/// How often calls fail, in parts per million, and how slow they are.
+/// Fault rates, in parts per million of calls, and latencies.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BfsFaults {
-    /// EIO; half of them after the call had its effect.
+    /// EIO. Half of these errors are returned after the call has taken effect.
     pub io_error_ppm: u64,
-    /// ENOENT or ESTALE for something that is there: a lookup that lost a race inside the file
-    /// system.
+    /// ENOENT for an existing entry, as when a lookup loses a race inside the file system.
     pub race_ppm: u64,
-    /// The call hangs for up to `hang_max`, then is carried out.
+    /// The call hangs for up to `hang_max` and then executes.
     pub hang_ppm: u64,
-    /// Longest hang.
+    /// The longest hang.
     pub hang_max: Duration,
-    /// Longest usual latency.
+    /// The longest latency of an ordinary call.
     pub latency_max: Duration,
 }
 
-/// How often each fault happened.
+/// How often each fault occurred.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BfsFaultCounts {
-    /// Calls in all.
+    /// Total calls.
     pub calls: u64,
-    /// EIO before the effect.
+    /// EIO before the call took effect.
     pub io_errors: u64,
-    /// EIO after the effect.
+    /// EIO after the call took effect.
     pub io_errors_late: u64,
-    /// ENOENT for what is there.
+    /// ENOENT for an existing entry.
     pub races: u64,
     /// Calls that hung.
     pub hung: u64,
-    /// Calls that had their effect after their process was killed.
+    /// Calls that took effect after their process was killed.
     pub finished_after_death: u64,
-    /// ENOSPC.
+    /// Calls that failed with ENOSPC.
     pub no_space: u64,
-    /// Calls while it was not mounted.
+    /// Calls made while the file system was unmounted.
     pub unmounted: u64,
-    /// Files that lost unflushed bytes, or the last change of size or time, at a power cut.
+    /// Files that lost unflushed data, or their last size or time change, in a power cut.
     pub lost_at_power_cut: u64,
 }
 
-/// What a client may notice of a fault.
+/// An event that can explain an error seen by a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BfsFault {
     /// A call failed with EIO.
     IoError,
-    /// A lookup did not find what is there.
+    /// A lookup missed an existing entry.
     Race,
-    /// A call met no space.
+    /// A call failed with ENOSPC.
     NoSpace,
-    /// A call met something else than the file system.
+    /// A call reached the bare mount point instead of the file system.
     Unmounted,
-    /// It was mounted again.
+    /// The file system was mounted again.
     CameBack,
 }
 
@@ -79,30 +79,31 @@ struct Shared {
     rt: Rt,
     uuid: [u8; 16],
     tree: RefCell<Tree>,
-    /// What a path leads to while nothing is mounted there.
+    /// The directory tree under the mount point, visible while the file system is unmounted.
     beneath: RefCell<Tree>,
     mounted: Cell<bool>,
     faults: Cell<BfsFaults>,
     counts: Cell<BfsFaultCounts>,
     locks: RefCell<BTreeMap<ProcessId, Weak<Life>>>,
-    /// When each fault last hit a call.
+    /// When each fault last affected a call.
     last: RefCell<BTreeMap<BfsFault, Instant>>,
 }
 
-/// A process as the file system sees it: alive until it was killed and its last call has ended.
+/// A server process as the file system sees it. It is alive until it was killed and its last call
+/// has completed.
 struct Life {
     killed: Cell<bool>,
     calls: Cell<u64>,
 }
 
-/// The file system itself. Cheap to clone; tests keep it while servers come and go.
+/// The simulated file system. Clones share its state, which survives server restarts.
 #[derive(Clone)]
 pub struct SimBfs {
     shared: Rc<Shared>,
 }
 
 impl SimBfs {
-    /// An empty one. Its calls run in a domain of their own.
+    /// Creates an empty file system. Its calls run in their own task domain.
     pub fn new(rt: &Rt, uuid: [u8; 16]) -> Self {
         Self {
             shared: Rc::new(Shared {
@@ -119,33 +120,34 @@ impl SimBfs {
         }
     }
 
-    /// What one server process uses. Dropping it, or [`SimProcess::kill`], ends that process.
+    /// Creates the handle for one server process. Dropping it or calling [`SimProcess::kill`] ends
+    /// that process.
     pub fn process(&self) -> Rc<SimProcess> {
         let life = Rc::new(Life { killed: Cell::new(false), calls: Cell::new(0) });
         Rc::new(SimProcess { shared: self.shared.clone(), life })
     }
 
-    /// Sets the faults from now on.
+    /// Sets the fault rates for future calls.
     pub fn set_faults(&self, faults: BfsFaults) {
         self.shared.faults.set(faults);
     }
 
-    /// How often each fault happened.
+    /// How often each fault occurred.
     pub fn counts(&self) -> BfsFaultCounts {
         self.shared.counts.get()
     }
 
-    /// True if a call has met this fault since then.
+    /// Whether `fault` has affected a call at or after `since`.
     pub fn has_met(&self, fault: BfsFault, since: Instant) -> bool {
         self.shared.last.borrow().get(&fault).is_some_and(|last| *last >= since)
     }
 
-    /// True unless it is taken away.
+    /// Whether the file system is mounted.
     pub fn is_mounted(&self) -> bool {
         self.shared.mounted.get()
     }
 
-    /// Takes it away, or brings it back.
+    /// Mounts or unmounts the file system.
     pub fn set_mounted(&self, mounted: bool) {
         if mounted && !self.shared.mounted.replace(mounted) {
             self.shared.met(BfsFault::CameBack);
@@ -153,62 +155,63 @@ impl SimBfs {
         self.shared.mounted.set(mounted);
     }
 
-    /// Sets how many bytes all files may hold.
+    /// Sets the total capacity for file data, in bytes.
     pub fn set_capacity(&self, bytes: u64) {
         self.shared.tree.borrow_mut().capacity_bytes = bytes;
     }
 
-    /// Cuts its power: data that was not flushed is lost, file by file, by chance.
+    /// Simulates a power cut: each file with unflushed changes may lose them, at random.
     pub fn power_cut(&self) {
         let rt = &self.shared.rt;
         let hurt = self.shared.tree.borrow_mut().power_cut(|| rt.random_below(4) > 0);
         self.shared.count(|counts| counts.lost_at_power_cut += hurt);
     }
 
-    /// True if a power cut would find something to destroy.
+    /// Whether any file has unflushed changes that a power cut could lose.
     pub fn has_loose_bytes(&self) -> bool {
         self.shared.tree.borrow().has_loose_bytes()
     }
 
-    /// True if the file has a name that a power cut could take.
+    /// Whether the file has a directory entry that is not durable yet.
     pub fn has_loose_name(&self, file: Fid) -> bool {
         self.shared.tree.borrow().has_loose_name(|binding| fid_of(binding) == file)
     }
 
-    /// True if a power cut could bring a name of the file back.
+    /// Whether a power cut could undo an unlink of the file.
     pub fn has_loose_removal(&self, file: Fid) -> bool {
         self.shared.tree.borrow().has_loose_removal(|binding| fid_of(binding) == file)
     }
 
-    /// Path and contents of every file.
+    /// The path and contents of every file.
     pub fn files(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         self.shared.tree.borrow().files()
     }
 
-    /// Names in the servers' own directory.
+    /// The silly-rename entries in the servers' private directory.
     pub fn hidden_names(&self) -> Vec<String> {
         self.shared.tree.borrow().hidden_names()
     }
 
-    /// Writes a whole file from outside.
+    /// Replaces the contents of a file out of band, creating it if needed.
     ///
     /// # Errors
-    /// As the calls that it makes.
+    /// The errors of open, truncate, write and fsync.
     pub fn outside_write(&self, path: &[u8], bytes: &[u8]) -> Result<(), BfsError> {
         let flags = libc::O_CREAT | libc::O_WRONLY;
         let mut tree = self.shared.now_tree();
         let found = tree.open(&Credentials::default(), path, flags, 0o666)?;
         tree.truncate(&found.binding, 0)?;
-        // Also where there is no room: what others see of it no power cut takes back.
+        // Sync even after ENOSPC: a power cut must not undo an out-of-band change that clients have
+        // seen.
         let written = tree.write(&found.binding, 0, bytes);
         tree.fsync(&found.binding, true)?;
         written
     }
 
-    /// Removes a file from outside.
+    /// Removes a file out of band.
     ///
     /// # Errors
-    /// As unlink.
+    /// The errors of unlink.
     pub fn outside_remove(&self, path: &[u8]) -> Result<(), BfsError> {
         let mut tree = self.shared.now_tree();
         tree.remove(&Credentials::default(), path, false)?;
@@ -216,10 +219,10 @@ impl SimBfs {
         Ok(())
     }
 
-    /// Makes a symbolic link from outside.
+    /// Creates a symbolic link out of band.
     ///
     /// # Errors
-    /// As symlink.
+    /// The errors of symlink.
     pub fn outside_symlink(&self, path: &[u8], target: &[u8]) -> Result<(), BfsError> {
         self.shared.now_tree().symlink(path, target)
     }
@@ -255,7 +258,7 @@ impl Shared {
         }
     }
 
-    /// Carries out one call, with its faults.
+    /// Executes one call, with injected latency and faults.
     async fn carry_out<T>(
         &self,
         life: &Life,
@@ -310,8 +313,8 @@ pub struct SimProcess {
 }
 
 impl SimProcess {
-    /// The process was killed. Its calls that are under way go on; until the last has ended, its
-    /// lock is held.
+    /// Marks the process as killed. Its calls in flight continue, and its lock is held until the
+    /// last one completes.
     pub fn kill(&self) {
         self.life.killed.set(true);
     }
@@ -324,7 +327,7 @@ impl SimProcess {
         self.call_or(is_lookup, call, |_| ())
     }
 
-    /// The same with something that an I/O error does.
+    /// Like `call`, but runs `lose` if an injected I/O error prevents the call.
     fn call_or<T: 'static>(
         &self,
         is_lookup: bool,

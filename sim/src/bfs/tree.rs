@@ -1,11 +1,12 @@
-//! An in-memory POSIX tree: inodes with generations, permissions, times, and what is durable.
+//! An in-memory POSIX directory tree with inode generations, permissions and timestamps. It tracks
+//! which changes are durable.
 
 use std::collections::BTreeMap;
 
 use bb_proto::meta::{Attributes, Binding, Credentials, DirEntry};
 use bb_server::bfs::{BfsError, DirPage, Found, OWN_DIRECTORY, Times};
 
-/// Links that one lookup follows at most.
+/// The maximum number of symbolic links that one lookup follows.
 const LINKS_MAX: usize = 40;
 const ROOT: u64 = 1;
 const READ: u32 = 4;
@@ -22,7 +23,7 @@ fn err<T>(errno: i32) -> Answer<T> {
 enum Kind {
     File {
         data: Vec<u8>,
-        /// Bytes and time of the last change that are durable, where they are others.
+        /// The durable contents and mtime, if the file has unflushed changes.
         durable: Option<(Vec<u8>, i64)>,
         name_durable: bool,
     },
@@ -43,21 +44,21 @@ struct Inode {
     ctime_ns: i64,
 }
 
-/// The tree.
+/// The state of one file system.
 #[derive(Debug)]
 pub(super) struct Tree {
     uuid: [u8; 16],
     inodes: BTreeMap<u64, Inode>,
     generation: u32,
-    /// Names in our own directory: not a part of the tree that paths can reach.
+    /// Entries of the servers' private directory, which no path can reach.
     hidden: BTreeMap<String, u64>,
-    /// Files whose names were removed, from which directory: a power cut could bring them back.
+    /// Unlinked files with their parent directories. A power cut could undo these unlinks.
     removed: Vec<(Binding, u64)>,
     pub capacity_bytes: u64,
     pub now_ns: i64,
 }
 
-/// Where a path leads: the directory, the name in it, and what is there.
+/// A resolved path: the parent directory, the last component, and its inode if it exists.
 struct Place {
     dir: u64,
     name: Vec<u8>,
@@ -131,7 +132,7 @@ impl Tree {
         if wanted & !allowed == 0 { Ok(()) } else { err(libc::EACCES) }
     }
 
-    /// Walks to the last component; that one is followed too if `follow`.
+    /// Resolves a path. A symbolic link in the last component is followed only if `follow` is set.
     fn walk(&self, caller: &Credentials, path: &[u8], follow: bool) -> Answer<Place> {
         let mut left: Vec<Vec<u8>> = split(path);
         if left.iter().any(|part| part == b"..") {
@@ -184,7 +185,8 @@ impl Tree {
         Ok(place)
     }
 
-    /// A place whose name is to change.
+    /// Resolves a path whose entry is to be created, removed or renamed. Fails with `of_root` for
+    /// the root directory.
     fn walk_to_change(&self, caller: &Credentials, path: &[u8], of_root: i32) -> Answer<Place> {
         let place = self.walk(caller, path, false)?;
         if place.name.is_empty() {
@@ -229,7 +231,7 @@ impl Tree {
         Found { attributes: self.attributes(inode), binding, created }
     }
 
-    /// The inode of a binding.
+    /// The inode number for a BFS handle, or ESTALE.
     fn bound(&self, binding: &Binding) -> Answer<u64> {
         let parts = binding.handle.split_first_chunk::<8>();
         let inode = parts.map_or(0, |(inode, _)| u64::from_le_bytes(*inode));
@@ -244,7 +246,8 @@ impl Tree {
 
     fn make(&mut self, caller: &Credentials, place: &Place, mode: u32, kind: Kind) -> Answer<u64> {
         self.may(caller, place.dir, WRITE | SEARCH)?;
-        // The lowest free number, as file systems do: a deleted file's number comes back at once.
+        // Take the lowest free number, as real file systems do, so that a deleted file's number is
+        // reused at once.
         let inode = (2..).find(|n| !self.inodes.contains_key(n)).expect("numbers are left");
         self.generation += 1;
         let now = self.now_ns;
@@ -265,7 +268,7 @@ impl Tree {
         Ok(inode)
     }
 
-    /// A name of an inode has gone.
+    /// Drops one link of an inode.
     fn unlinked(&mut self, inode: u64) {
         let now = self.now_ns;
         let node = self.node_mut(inode);
@@ -418,7 +421,7 @@ impl Tree {
         Ok(())
     }
 
-    /// True if `dir` is `above` or lies below it.
+    /// Whether `dir` is `above` or one of its descendants.
     fn is_below(&self, dir: u64, above: u64) -> bool {
         dir == above
             || match &self.node(above).kind {
@@ -542,7 +545,7 @@ impl Tree {
         Ok(len)
     }
 
-    /// Bytes in all files.
+    /// The total size of all files.
     pub(super) fn used_bytes(&self) -> u64 {
         self.inodes
             .values()
@@ -552,7 +555,7 @@ impl Tree {
             .sum()
     }
 
-    /// Gives a file's bytes for changing, remembering what is durable of it.
+    /// Returns a file's data for modification, after saving its durable state.
     fn data_mut(&mut self, inode: u64) -> Answer<&mut Vec<u8>> {
         let now = self.now_ns;
         let node = self.node_mut(inode);
@@ -600,19 +603,21 @@ impl Tree {
         Ok(())
     }
 
-    /// Bytes that are not durable could not be written: the file has the old ones there, and they pass for
-    /// durable.
+    /// Simulates a failed writeback: unflushed data reverts to the old contents, which then count
+    /// as durable.
     pub(super) fn lose_written(&mut self, binding: &Binding) {
         let Ok(inode) = self.bound(binding) else { return };
         let Kind::File { data, durable, .. } = &mut self.node_mut(inode).kind else { return };
-        // One that was cut is left as it is: its size is no page.
+        // A truncated file is left unchanged, because a writeback error affects pages and not the
+        // size.
         if let Some((old, _)) = durable.take_if(|(old, _)| old.len() <= data.len()) {
             data[..old.len()].copy_from_slice(&old);
             data[old.len()..].fill(0);
         }
     }
 
-    /// Makes durable what was removed from a directory, or from all. False if there is no such.
+    /// Makes the unlinks in one directory durable, or in all if `directory` is `None`. Returns
+    /// false if the directory does not exist.
     pub(super) fn fsync_removals(&mut self, directory: Option<&[u8]>) -> bool {
         let Some(path) = directory else {
             self.removed.clear();
@@ -625,7 +630,7 @@ impl Tree {
         })
     }
 
-    /// True if a power cut could bring a name of the file back.
+    /// Whether a power cut could undo an unlink of a matching file.
     pub(super) fn has_loose_removal(&self, is_it: impl Fn(&Binding) -> bool) -> bool {
         self.removed.iter().any(|(binding, _)| is_it(binding))
     }
@@ -641,9 +646,9 @@ impl Tree {
         Ok(())
     }
 
-    /// Loses what was not made durable of the files' bytes, sizes and times, file by file, as `lose`
-    /// says; gives the number of files hurt. Names stay: what is promised of them is asked of
-    /// [`Self::has_loose_name`].
+    /// Reverts the unflushed data, size and mtime of each file for which `lose` returns true, and
+    /// returns the number of such files. Directory entries are not reverted; their durability is
+    /// checked through `has_unflushed_name` instead.
     pub(super) fn power_cut(&mut self, mut lose: impl FnMut() -> bool) -> u64 {
         let mut hurt = 0;
         for node in self.inodes.values_mut() {
@@ -658,13 +663,13 @@ impl Tree {
         hurt
     }
 
-    /// True if bytes, a size or a time are not durable.
+    /// Whether any file has data, a size or an mtime that is not durable.
     pub(super) fn has_loose_bytes(&self) -> bool {
         let is_loose = |node: &Inode| matches!(node.kind, Kind::File { durable: Some(_), .. });
         self.inodes.values().any(is_loose)
     }
 
-    /// True if a power cut could take a file away that has a name.
+    /// Whether a matching file has a directory entry that is not durable yet.
     pub(super) fn has_loose_name(&self, is_it: impl Fn(&Binding) -> bool) -> bool {
         let names = self.inodes.values().filter_map(|node| match &node.kind {
             Kind::Dir(entries) => Some(entries.values()),
@@ -676,7 +681,7 @@ impl Tree {
         })
     }
 
-    /// Path and contents of every file.
+    /// The path and contents of every file.
     pub(super) fn files(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let mut files = BTreeMap::new();
         let mut left = vec![(Vec::new(), ROOT)];

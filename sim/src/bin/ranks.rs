@@ -1,32 +1,33 @@
-//! `./x scale`: counts of a simulated cluster under many ranks.
+//! `./x scale`: counts the work of a simulated cluster under many ranks.
 
 use std::process::ExitCode;
 
 use bb_sim::scale::{Shape, print, run};
 use clap::Parser;
 
-/// Simulates a cluster under many ranks, and prints what it had to do: counts, not speeds.
+/// Simulates a cluster under many ranks and prints counts of requests, log records and metadata. It
+/// does not measure speed.
 #[derive(Parser)]
 struct Arguments {
-    /// Client processes with one rank each
+    /// Number of client processes, with one rank each
     #[arg(long, default_value_t = Shape::default().ranks)]
     ranks: u64,
-    /// Servers with two data devices each
+    /// Number of servers, with two data devices each
     #[arg(long, default_value_t = Shape::default().servers)]
     servers: usize,
-    /// Geometry of parity groups
+    /// Parity group geometry, as N+K
     #[arg(long, default_value = "2+1", value_parser = geometry)]
     pgeom: (u8, u8),
-    /// Metadata partitions
+    /// Number of metadata partitions
     #[arg(long, default_value_t = Shape::default().partitions)]
     partitions: u32,
-    /// Size of regions, as a power of two
+    /// Base-2 logarithm of the region size in bytes
     #[arg(long, default_value_t = Shape::default().region_log2, value_parser = clap::value_parser!(u32).range(20..=40))]
     region_log2: u32,
-    /// Parity groups that each rank writes
+    /// Number of parity groups that each rank writes
     #[arg(long, default_value_t = Shape::default().groups_each)]
     groups: u64,
-    /// Small files that each rank makes
+    /// Number of small files that each rank creates
     #[arg(long, default_value_t = Shape::default().files_each)]
     files: u64,
 }

@@ -1,4 +1,4 @@
-//! `./x sim`: whole clusters in simulation, from seeds.
+//! `./x sim`: runs whole clusters in deterministic simulation.
 
 #![expect(clippy::disallowed_methods, reason = "tells people how long a run took")]
 
@@ -12,58 +12,62 @@ use bb_sim::runner::{Batch, Ended, do_all};
 use bb_sim::scenario::profile::Family;
 use clap::Parser;
 
-/// Runs simulated clusters and judges every answer.
+/// Runs simulated clusters under injected faults and checks every result against a model.
 #[derive(Parser, Clone)]
 struct Arguments {
-    /// How many seeds
+    /// Number of seeds to run [default: 200]
     #[arg(long)]
     seeds: Option<u64>,
-    /// The first seed; alone: only this one, with its operations on failure
+    /// The first seed; without --seeds, run only this seed and print its last operations if it
+    /// fails
     #[arg(long)]
     seed: Option<u64>,
-    /// Only this family: calm, crash, power, net, rot, device-gone, full, bfs, names, hot, away, outage, mixed, any, nodes-calm, nodes-crash, nodes-power, nodes-net, nodes-slow, nodes-drift, nodes-rot, nodes-full, nodes-hot, nodes-mixed, nodes-any, rdma, nodes-rdma, nodes-rails
+    /// Run only this scenario: calm, crash, power, net, rot, device-gone, full, bfs, names, hot,
+    /// away, outage, mixed, any, nodes-calm, nodes-crash, nodes-power, nodes-net, nodes-slow,
+    /// nodes-drift, nodes-rot, nodes-full, nodes-hot, nodes-mixed, nodes-any, rdma, nodes-rdma,
+    /// nodes-rails
     #[arg(long)]
     family: Option<Family>,
-    /// Operations of clients in each run
+    /// Number of client operations in each run
     #[arg(long, default_value_t = 2_200)]
     operations: u64,
-    /// Find every deliberate error
+    /// Check that the simulator detects every mutant (injected bug)
     #[arg(long)]
     planted: bool,
-    /// With --planted: begin at the recorded seed of each error, and give up soon
+    /// With --mutants: start at each mutant's recorded seed, and try only a few seeds
     #[arg(long, requires = "planted")]
     quick: bool,
-    /// Make one deliberate error
+    /// Enable this mutant; with --mutants, search for this one only
     #[arg(long, value_name = "NAME")]
     plant: Option<String>,
     /// Print every operation and every log line
     #[arg(long, short)]
     verbose: bool,
-    /// Go on after failures
+    /// Continue after a failed run
     #[arg(long)]
     keep_going: bool,
-    /// Processes at a time
+    /// Number of worker processes [default: one per core]
     #[arg(long)]
     cores: Option<usize>,
-    /// Runs seeds in this process and tells the outcome in lines
+    /// Run the seeds in this process and print one line per outcome
     #[arg(long, hide = true)]
     worker: bool,
-    /// A worker ends at its first failure
+    /// Make a worker exit at its first failure
     #[arg(long, hide = true)]
     stop: bool,
 }
 
-/// Runs when nothing else is asked for.
+/// The default number of seeds.
 const SEEDS: u64 = 200;
-/// Seeds for each deliberate error in the quick search: a recorded seed is good until the code
-/// changes what it draws, and most errors show at every other seed.
+/// Seeds per mutant in the quick search. A recorded seed stays valid until a code change alters the
+/// random draws, and most mutants are detected by every second seed.
 #[cfg(feature = "planted")]
 const QUICK_SEEDS: u64 = 20;
-/// Runs of one process.
+/// Runs per worker process.
 const BATCH: u64 = 5;
-/// Every so-many-th seed is run twice: its trace must be the same.
+/// One seed in this many runs twice, to check that its trace is reproducible.
 const TWICE: u64 = 10;
-/// From so many runs over all families on, each fault must have happened.
+/// With at least this many runs over all scenarios, every kind of fault must have occurred.
 const RUNS_FOR_ALL_FAULTS: u64 = 100;
 
 fn main() -> ExitCode {
@@ -185,8 +189,8 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
             list.join(", ")
         ));
     }
-    // A run that ends early tests little, and none may where none fails. The last operations of
-    // killed clients do not end.
+    // A run that ends early tests little, so passing runs must complete most of their operations.
+    // The margin allows for the unfinished operations of killed clients.
     let least = arguments.operations / 11 * 10;
     let fewest = totals.operations_min.unwrap_or(0);
     if fewest < least {

@@ -1,4 +1,5 @@
-//! The state counts add up: what a server says of its bytes is counted again, from its maps.
+//! Accounting checks: recomputes the byte and block counters that the servers report from their
+//! fragment maps and parity group records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,10 +18,10 @@ use bb_transport::Outgoing;
 use crate::workload::Bench;
 use crate::world::ClientProcess;
 
-/// Time for one answer: nothing goes wrong when these are asked.
+/// The timeout for one request. No faults are active while these checks run.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What a piece counts for.
+/// Adds one range of a fragment map to `sum`.
 fn count(sum: &mut Counts, piece: &Piece) {
     sum.fragments += 1;
     let bytes = u64::from(piece.len);
@@ -33,7 +34,7 @@ fn count(sum: &mut Counts, piece: &Piece) {
     }
 }
 
-/// At any moment: the sums that a partition keeps along are those of its maps.
+/// Checks that each partition's running totals match its maps. This must hold at all times.
 pub fn check_partitions(bench: &Bench, node: &Node) {
     for partition in node.partitions() {
         if let Err(why) = check_partition(&partition.state()) {
@@ -78,10 +79,10 @@ fn check_partition(state: &PartitionState) -> Result<(), String> {
     Ok(())
 }
 
-/// Asks all servers how they are.
+/// Requests the status of every server.
 ///
 /// # Errors
-/// One does not answer.
+/// A server does not reply.
 pub async fn status(bench: &Bench, process: &ClientProcess) -> Result<Vec<NodeStatus>, Error> {
     let mut all = Vec::new();
     for node in bench.world.nodes() {
@@ -91,7 +92,7 @@ pub async fn status(bench: &Bench, process: &ClientProcess) -> Result<Vec<NodeSt
     Ok(all)
 }
 
-/// The sum of what servers say of the bytes of their partitions.
+/// Sums the byte counts that the servers report.
 pub fn all_bytes(status: &[NodeStatus]) -> ByteCounts {
     let mut sum = ByteCounts::default();
     status.iter().for_each(|node| add(&mut sum, &node.bytes));
@@ -114,11 +115,11 @@ async fn ask(node: &Node, process: &ClientProcess, request: Outgoing) -> Result<
     }
 }
 
-/// Where nothing is under way: the sum over the files is what the node says, and devices hold what
-/// parity groups on record occupy, and nothing else.
+/// Checks the accounting of an idle cluster. The per-file counts must add up to the nodes' counts,
+/// and the devices must hold exactly the blocks of the recorded parity groups.
 ///
 /// # Errors
-/// The server does not answer.
+/// A server does not reply.
 pub async fn check_quiet(bench: &Bench, process: &ClientProcess) -> Result<(), Error> {
     let nodes = bench.world.nodes();
     nodes.iter().for_each(|node| check_partitions(bench, node));
@@ -139,7 +140,7 @@ pub async fn check_quiet(bench: &Bench, process: &ClientProcess) -> Result<(), E
     Ok(())
 }
 
-/// Files that have a record or a region.
+/// The files that have a record.
 fn fids(nodes: &[Rc<Node>]) -> BTreeSet<Fid> {
     let mut fids = BTreeSet::new();
     for partition in nodes.iter().flat_map(|node| node.partitions()) {
@@ -163,7 +164,7 @@ async fn file_counts(
     Ok(state.bytes)
 }
 
-/// What each device holds, as its node says.
+/// The status of each device, as its node reports it.
 pub fn devices(nodes: &[Rc<Node>], status: &[NodeStatus]) -> Vec<DeviceStatus> {
     let mut all = Vec::new();
     for node in status {
@@ -200,10 +201,12 @@ fn check_devices(bench: &Bench, nodes: &[Rc<Node>], status: &[NodeStatus]) {
         let (blocks, bytes) = held.get(&DeviceId(device.device)).copied().unwrap_or_default();
         let (less, less_bytes, names) =
             lacking.remove(&DeviceId(device.device)).unwrap_or_default();
-        // What was put shortly before a power cut and found damaged after it is taken for a put that was
-        // cut off: nobody can tell. The group's other blocks make up for it, as for any that rots.
+        // A block that was written shortly before a power cut and is corrupt afterwards is
+        // indistinguishable from a torn put, so it is discarded. Parity covers it like any other
+        // corrupt block.
         let excused = if bench.world.has_hurt_blocks() { (less, less_bytes) } else { (0, 0) };
-        // A device that failed holds what it held; one whose log has lost its end, too little.
+        // Skip failed devices, which free nothing, and devices whose log lost its tail, which hold
+        // too few blocks.
         if device.problem.is_empty()
             && !bench.world.has_lost_blocks(device.device)
             && (device.blocks + excused.0, device.used_bytes + excused.1) != (blocks, bytes)
@@ -217,7 +220,7 @@ fn check_devices(bench: &Bench, nodes: &[Rc<Node>], status: &[NodeStatus]) {
     }
 }
 
-/// What the server still knows of files, for a message.
+/// Describes the metadata that the servers still hold, for a violation message.
 pub fn leftovers(nodes: &[Rc<Node>]) -> String {
     let mut lines = Vec::new();
     for partition in nodes.iter().flat_map(|node| node.partitions()) {

@@ -1,5 +1,5 @@
-//! What must hold when everything is healed: all bytes are there, the backing file system gets
-//! them, the counts add up, and space comes back.
+//! The final checks, after all faults are removed: all data is readable, it reaches the backing
+//! file system, the counters add up, and space is reclaimed.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::scenario::profile::Family;
 use crate::workload::{Bench, STRANGER, appended_records};
 use crate::world::ClientProcess;
 
-/// Time for the background: orphans, releases, the end of dead sessions.
+/// Time for background work to finish: orphan collection, releases and session expiry.
 const SETTLE: Duration = Duration::from_secs(90);
-/// Most bytes of a file.
+/// An upper bound on the size of a workload file.
 const FILE_BYTES: usize = 4 << 20;
 
-/// Runs all checks; what fails is a violation.
+/// Runs all final checks and records failures as violations.
 pub async fn check_all(bench: &Rc<Bench>) {
     if bench.family.has_nodes() {
         calm_down(bench).await;
@@ -145,7 +145,7 @@ async fn check_appended(bench: &Bench, process: &ClientProcess) -> Result<(), Er
     file.close().await
 }
 
-/// Everything was synchronized: nothing but what nobody can name any more may be dirty.
+/// Checks the accounting after all files were synced. No bytes may still be pending.
 async fn check_counts(bench: &Bench, process: &ClientProcess) -> Result<(), Error> {
     accounting::check_quiet(bench, process).await?;
     let bytes = accounting::all_bytes(&accounting::status(bench, process).await?);
@@ -174,14 +174,14 @@ async fn remove_all(bench: &Bench, process: &ClientProcess) -> Result<(), Error>
     Ok(())
 }
 
-/// With all files gone, no byte is in use, and no name is kept.
+/// Checks that no space is in use and no silly-rename entry remains after all files were removed.
 async fn check_space(bench: &Bench, process: &ClientProcess) -> Result<(), Error> {
     accounting::check_quiet(bench, process).await?;
     let status = accounting::status(bench, process).await?;
     let nodes = bench.world.nodes();
     let leftovers = || accounting::leftovers(&nodes);
     for device in &accounting::devices(&nodes, &status) {
-        // A device that failed holds what it held.
+        // A failed device frees nothing.
         let well = device.problem.is_empty();
         if well && (device.used_bytes != 0 || device.blocks != 0) {
             bench.violation(format!(

@@ -1,5 +1,5 @@
-//! What the code under test logs and how it panics: an ERROR needs a human, so none may appear that
-//! no fault explains.
+//! Captures the log events and panics of the code under test. An ERROR always needs an operator, so
+//! one that no injected fault explains fails the run.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Write;
@@ -15,10 +15,10 @@ thread_local! {
     static VERBOSE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Errors kept of a run.
+/// The maximum number of messages of each kind captured per run.
 const ERRORS_MAX: usize = 100;
 
-/// What a reader says of a block that is not what its writer gave.
+/// Part of the warning that a reader logs for a corrupt block.
 const DAMAGED: &str = "does not match its checksum";
 
 struct Listener;
@@ -74,10 +74,10 @@ impl Subscriber for Listener {
     fn exit(&self, _: &Id) {}
 }
 
-/// Listens for as long as the program runs.
+/// Installs the log subscriber and the panic hook for the rest of the process.
 pub fn listen(verbose: bool) {
     VERBOSE.set(verbose);
-    // Somebody else listens already in tests.
+    // In tests, a subscriber may already be installed.
     let _ = tracing::subscriber::set_global_default(Listener);
     std::panic::set_hook(Box::new(move |info| {
         let backtrace = if verbose {
@@ -89,26 +89,25 @@ pub fn listen(verbose: bool) {
     }));
 }
 
-/// Forgets what was heard.
+/// Discards everything captured so far.
 pub fn clear() {
     ERRORS.with_borrow_mut(Vec::clear);
     DAMAGE.with_borrow_mut(Vec::clear);
     PANIC.with_borrow_mut(String::clear);
 }
 
-/// What was logged as an error.
+/// The captured ERROR messages.
 pub fn errors() -> Vec<String> {
     ERRORS.with_borrow(Clone::clone)
 }
 
-/// Blocks that were not what their writers gave, as their readers tell it. Parity hides each of
-/// them from the application; so without a fault that explains it, this is where it shows that the
-/// server has mixed up its blocks.
+/// The captured checksum mismatch warnings. Parity hides corrupt blocks from the application, so
+/// these warnings are the only sign that a server has mixed up its blocks.
 pub fn damaged_blocks() -> Vec<String> {
     DAMAGE.with_borrow(Clone::clone)
 }
 
-/// The last panic.
+/// The message of the last panic.
 pub fn last_panic() -> String {
     PANIC.with_borrow(Clone::clone)
 }

@@ -1,24 +1,24 @@
-//! The model: which bytes a read may return, given what was written, truncated and acknowledged
-//! when.
+//! The consistency model: decides which bytes a read may return, given the history of writes,
+//! truncates and acknowledgements.
 //!
-//! Every write is an interval in the order of events: from the call of `pwrite` to the return of
-//! the `fsync` or `close` that covered it (never, while there is none). Somewhere in it the write
-//! takes effect, for everybody at once. A read may return a byte of write `a` unless some other
-//! write `b` of that byte lies wholly after `a` and wholly before the read. That is the whole rule;
-//! truncates are writes of zeros without an end, and a new file is one write of zeros before
-//! everything.
+//! Each write is an interval in the order of events. It starts with the `pwrite` call and ends when
+//! the `fsync` or `close` that covers it returns; until then it is open-ended. The write takes
+//! effect for all clients at one point in that interval. A read may return a byte of write `a`
+//! unless another write `b` of that byte is entirely after `a` and entirely before the read. A
+//! truncate is a write of zeros from the new size to infinity. A new file starts with a write of
+//! zeros that precedes all others.
 
 use std::collections::BTreeMap;
 
-/// A moment in the order in which the test saw things happen.
+/// A position in the order in which the test observed events.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Moment(u64);
 
-/// A write, or a truncate, that the model knows.
+/// Identifies a write or truncate.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct WriteId(u64);
 
-/// A client process (in one life).
+/// One incarnation of a client process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Actor(pub u64);
 
@@ -27,22 +27,22 @@ struct Write {
     id: WriteId,
     actor: Actor,
     from: u64,
-    /// First offset behind it; `u64::MAX` for truncates.
+    /// The end offset, exclusive; `u64::MAX` for a truncate.
     to: u64,
     /// Truncates write zeros and set the size.
     truncate: bool,
     begun: Moment,
-    /// When `pwrite` returned: from then on its own client must see it.
+    /// When `pwrite` returned. From then on, the writing client must see the data.
     returned: Option<Moment>,
-    /// When it was acknowledged as durable.
+    /// When the write was acknowledged as durable.
     durable: Option<Moment>,
 }
 
-/// One file.
+/// The history of one file.
 #[derive(Clone, Debug)]
 pub struct FileModel {
     writes: Vec<Write>,
-    /// Moment at which the file came into being.
+    /// When the file was created.
     born: Moment,
 }
 
@@ -55,18 +55,18 @@ pub struct Model {
     writes_may_fail: bool,
 }
 
-/// Something that must not happen.
+/// A result that the model does not allow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The file, as the test names it.
+    /// The test's number for the file.
     pub file: u64,
     /// Offset of the first wrong byte.
     pub offset: u64,
-    /// What is wrong.
+    /// A description of the violation.
     pub text: String,
 }
 
-/// The byte that write `id` puts at `offset`: never 0, so that holes can be told from data.
+/// The byte that write `id` stores at `offset`. It is never 0, so that holes differ from data.
 pub fn pattern(id: WriteId, offset: u64) -> u8 {
     let mut value = id.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ (offset / 8);
     value = (value ^ (value >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -83,25 +83,25 @@ pub fn fill_pattern(id: WriteId, offset: u64, bytes: &mut [u8]) {
 }
 
 impl Model {
-    /// A model in which what a client wrote may be given up before it is durable, because space is
-    /// short: until then not even its writer must see it.
+    /// A model for runs that exhaust space, in which a write can be discarded before it is durable.
+    /// Until it is durable, not even its writer is required to see it.
     pub fn with_writes_that_fail() -> Self {
         Self { writes_may_fail: true, ..Self::default() }
     }
 
-    /// The next moment.
+    /// Advances the event counter and returns the new moment.
     pub fn tick(&mut self) -> Moment {
         self.now += 1;
         Moment(self.now)
     }
 
-    /// A new, empty file.
+    /// Adds an empty file.
     pub fn create(&mut self, file: u64) {
         let born = self.tick();
         self.files.insert(file, FileModel { writes: Vec::new(), born });
     }
 
-    /// The file is gone.
+    /// Removes a file.
     pub fn remove(&mut self, file: u64) {
         self.files.remove(&file);
     }
@@ -111,12 +111,12 @@ impl Model {
         self.files.keys().copied().collect()
     }
 
-    /// A write begins; the caller writes [`pattern`] of the id at each offset.
+    /// Records the start of a write. The caller must write the [`pattern`] of the returned id.
     pub fn begin_write(&mut self, file: u64, actor: Actor, offset: u64, len: u64) -> WriteId {
         self.begin(file, actor, offset, offset.saturating_add(len), false)
     }
 
-    /// A truncate begins.
+    /// Records the start of a truncate.
     pub fn begin_truncate(&mut self, file: u64, actor: Actor, size: u64) -> WriteId {
         self.begin(file, actor, size, u64::MAX, true)
     }
@@ -132,13 +132,13 @@ impl Model {
         id
     }
 
-    /// The write's call returned without an error: its client reads it from now on.
+    /// Records that the write returned successfully. Its client must see it from now on.
     pub fn returned(&mut self, file: u64, id: WriteId) {
         let now = self.tick();
         self.with(file, id, |write| write.returned = Some(now));
     }
 
-    /// The write was acknowledged as durable.
+    /// Records that the write was acknowledged as durable.
     pub fn durable(&mut self, file: u64, id: WriteId) {
         let now = self.tick();
         self.with(file, id, |write| {
@@ -147,8 +147,8 @@ impl Model {
         });
     }
 
-    /// All writes of `actor` that began before `before` and had returned are durable: its fsync or
-    /// close said so.
+    /// Records a successful fsync or close: all writes of `actor` that returned before `before` are
+    /// durable.
     pub fn synced(&mut self, file: u64, actor: Actor, before: Moment) {
         let now = self.tick();
         let Some(model) = self.files.get_mut(&file) else { return };
@@ -161,8 +161,8 @@ impl Model {
         model.prune(now);
     }
 
-    /// Writes of `actor` that are not durable yet were given up: an error was reported. They may
-    /// have taken effect, may still, or never will.
+    /// Records that an error was reported for the writes of `actor` that are not durable yet. Each
+    /// of them may have taken effect, may do so later, or may never do so.
     pub fn given_up(&mut self, file: u64, actor: Actor) {
         let Some(model) = self.files.get_mut(&file) else { return };
         for write in &mut model.writes {
@@ -172,7 +172,7 @@ impl Model {
         }
     }
 
-    /// True if nothing was written or truncated since `moment`, and everything before is durable.
+    /// Whether every write and truncate of the file was durable before `moment`.
     pub fn is_quiet_since(&self, file: u64, moment: Moment) -> bool {
         self.files.get(&file).is_some_and(|model| {
             model.writes.iter().all(|write| write.durable.is_some_and(|at| at < moment))
@@ -187,12 +187,11 @@ impl Model {
         }
     }
 
-    /// Checks what a read returned. `fresh_since` is when the reader last dropped its caches (open
-    /// or fsync); what others made durable before then it must see. Returns the bytes that must be
-    /// there for certain, for statistics.
+    /// Checks the data that a read returned. `fresh_since` is when the reader last invalidated its
+    /// caches (at open or fsync). It must see every write that was durable before then.
     ///
     /// # Errors
-    /// The first byte that no permitted write explains.
+    /// Describes the first byte that no permitted write explains.
     pub fn check_read(
         &self,
         file: u64,
@@ -235,10 +234,10 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that a file may end at or before `end`: a read there returned nothing.
+    /// Checks a read at `end` that returned no data.
     ///
     /// # Errors
-    /// When more is durable.
+    /// The file must be larger than `end`.
     pub fn check_end(
         &self,
         file: u64,
@@ -257,10 +256,10 @@ impl Model {
         Err(Violation { file, offset: end, text })
     }
 
-    /// Checks a size that `stat` or a read to the end showed.
+    /// Checks a file size that `stat` or a short read reported.
     ///
     /// # Errors
-    /// When it is smaller than what is durable, or larger than anything written.
+    /// The size is smaller than the durable data requires, or larger than any write allows.
     pub fn check_size(
         &self,
         file: u64,
@@ -280,7 +279,7 @@ impl Model {
     }
 }
 
-/// No client is numbered like this.
+/// An actor that matches no client.
 const NOBODY: Actor = Actor(u64::MAX);
 
 fn index(offset: u64) -> usize {
@@ -307,7 +306,7 @@ impl Write {
         self.from <= offset && offset < self.to
     }
 
-    /// When the write is over for `reader`: its own client sees it at once.
+    /// Whether `reader` must see this write. A client sees its own writes immediately.
     fn over(&self, reader: Actor, fresh_since: Moment, read_begun: Moment) -> bool {
         let own = self.actor == reader && self.returned.is_some_and(|at| at < read_begun);
         own || self.durable.is_some_and(|at| at < fresh_since)
@@ -329,7 +328,7 @@ impl FileModel {
             over.iter().any(|b| {
                 b.id != a.id
                     && (a.durable.is_some_and(|end| end < b.begun)
-                        // One client's own writes take effect in the order in which it made them.
+                        // One client's writes take effect in the order in which it issued them.
                         || a.actor == b.actor && a.returned.is_some_and(|end| end < b.begun))
             })
         };
@@ -346,7 +345,7 @@ impl FileModel {
 
     fn size_bounds(&self, reader: Actor, fresh_since: Moment, asked: Moment) -> (u64, u64) {
         let over = |w: &Write| w.over(reader, fresh_since, asked);
-        // A write counts for the lower bound if no truncate can lie behind it.
+        // A write counts towards the lower bound if no truncate can be ordered after it.
         let least = self
             .writes
             .iter()
@@ -361,7 +360,7 @@ impl FileModel {
             .map(|w| if w.truncate { w.from } else { w.to })
             .max()
             .unwrap_or(0);
-        // A write counts for the upper bound unless a truncate lies wholly behind it.
+        // A write counts towards the upper bound unless a truncate is entirely after it.
         let most = self
             .writes
             .iter()
@@ -378,7 +377,7 @@ impl FileModel {
         (least, most)
     }
 
-    /// Forgets writes that no read can return any more, so that checks stay fast.
+    /// Discards writes that no read can return any more, so that checks stay fast.
     fn prune(&mut self, now: Moment) {
         if self.writes.len() < 64 {
             return;

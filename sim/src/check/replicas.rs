@@ -1,5 +1,5 @@
-//! What must hold of several nodes: at any moment that nobody serves what another serves, and in the
-//! end that all replicas of a partition are the same.
+//! Replication checks. At any time, at most one node serves each partition and no replica
+//! regresses. At the end, all replicas of a partition are identical.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,20 +12,20 @@ use bb_proto::{ConfigNumber, NodeId, PartitionId, Tick};
 use super::accounting::check_partitions;
 use crate::workload::Bench;
 
-/// Time for followers to hear how far everything is committed.
+/// Time for backups to learn the commit position.
 const SAME_WITHIN: Duration = Duration::from_secs(10);
 
-/// Looks at all nodes now and then.
+/// Checks all nodes periodically during a run.
 #[derive(Default)]
 pub struct Watch {
     seen: RefCell<Option<Rc<ClusterMap>>>,
     reached: RefCell<BTreeMap<ReplicaOfProcess, Reached>>,
 }
 
-/// How far a replica has come.
+/// The position of a replica.
 #[derive(Clone, Copy, Debug)]
 struct Reached {
-    /// Configuration and sequence of its last mutation.
+    /// The configuration and sequence number of its last applied mutation.
     applied: (ConfigNumber, u64),
     horizon: Tick,
 }
@@ -34,7 +34,7 @@ struct Reached {
 type ReplicaOfProcess = (NodeId, u64, PartitionId);
 
 impl Watch {
-    /// Looks once.
+    /// Runs the checks once.
     pub fn look(&self, bench: &Bench) {
         for node in bench.world.nodes() {
             check_partitions(bench, &node);
@@ -46,8 +46,10 @@ impl Watch {
         }
     }
 
-    /// What a replica has applied was committed: no process may forget it, whatever fills it anew. Nor its
-    /// horizon (rule 1), which would not show in the end: the next one makes replicas the same again.
+    /// Checks that no replica regresses within one process. Applied mutations are committed, so not
+    /// even a backfill may undo them. The horizon of invariant 1 (orphan blocks) must not regress
+    /// either. The final comparison would miss that, because the next horizon makes the replicas
+    /// equal again.
     fn none_goes_back(&self, bench: &Bench) {
         let (map, mut reached) = (bench.world.map(), self.reached.borrow_mut());
         for node in bench.world.nodes() {
@@ -77,7 +79,7 @@ impl Watch {
         }
     }
 
-    /// Counts what the map says of roles that moved since the last look.
+    /// Counts the failovers, handovers and backfills in the map since the last check.
     fn count_roles(&self, bench: &Bench) {
         let Some(map) = bench.world.map() else { return };
         let Some(before) = self.seen.replace(Some(map.clone())) else { return };
@@ -95,7 +97,7 @@ impl Watch {
     }
 }
 
-/// Of all processes that may answer for a partition there is one.
+/// Checks that at most one node with a lease serves each partition.
 fn one_serves(bench: &Bench) {
     let mut serving: BTreeMap<PartitionId, (NodeId, Option<u64>)> = BTreeMap::new();
     for node in bench.world.nodes().iter().filter(|node| node.has_lease()) {
@@ -113,7 +115,7 @@ fn one_serves(bench: &Bench) {
     }
 }
 
-/// While nothing is under way: all members of each partition hold the same.
+/// Checks that all replicas of each partition are identical. The cluster must be idle.
 pub async fn check_replicas(bench: &Bench) {
     let deadline = bench.rt().now() + SAME_WITHIN;
     loop {

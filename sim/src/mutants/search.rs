@@ -1,4 +1,4 @@
-//! The search for the deliberate errors: each must be found by a run that is well without it.
+//! The mutant search. Each mutant (injected bug) must be detected by a run that passes without it.
 
 #![expect(clippy::disallowed_methods, reason = "tells people how long a search took")]
 
@@ -11,41 +11,41 @@ use crate::run::Outcome;
 use crate::runner::{Batch, Ended, do_all, is_verdict};
 use crate::scenario::profile::Family;
 
-/// What to search, and how far.
+/// The parameters of a search.
 #[derive(Clone, Debug)]
 pub struct Search {
-    /// The first seed for all; none: the one recorded for each.
+    /// The first seed for every mutant. `None` uses each mutant's recorded seed.
     pub first: Option<u64>,
-    /// Seeds for each error at the most.
+    /// The maximum number of seeds per mutant.
     pub seeds: u64,
-    /// Only this error.
+    /// Search for this mutant only.
     pub only: Option<String>,
-    /// Another family than that of the error.
+    /// Overrides each mutant's own scenario.
     pub family: Option<Family>,
-    /// Operations of clients in each run.
+    /// Client operations per run.
     pub operations: u64,
-    /// Processes at a time.
+    /// The number of worker processes.
     pub cores: usize,
 }
 
-/// Seeds of a family whose failures without any error are looked for before a find counts.
+/// The number of seeds that are run without a mutant to learn a scenario's baseline failures.
 const SEEDS_WITHOUT: u64 = 30;
 
-/// What is known of the runs of one error.
+/// Statistics of the search for one mutant.
 #[derive(Default)]
 struct Tried {
-    /// Seeds, whether they showed the error or not.
+    /// Seeds tried.
     count: u64,
-    /// Runs that ended without a verdict.
+    /// Runs whose process died before it reported a result.
     undecided: u64,
-    /// Seeds that fail without any error, or in a way that some seed does.
+    /// Seeds that also fail without the mutant, or that fail like a baseline run.
     ill: u64,
 }
 
-/// How families fail without any error.
+/// The failure signatures of each scenario without a mutant.
 type Ways = BTreeMap<Family, BTreeSet<String>>;
 
-/// What a failure says, without its numbers.
+/// A failure's signature: the start of its message, without digits.
 fn way(how: &str) -> String {
     how.chars().filter(|c| !c.is_ascii_digit()).take(60).collect()
 }
@@ -56,10 +56,10 @@ struct Find {
 }
 
 impl Search {
-    /// Finds all, and prints for each how it showed.
+    /// Searches for every mutant and prints how each was detected.
     ///
     /// # Errors
-    /// Which were not found.
+    /// Lists the mutants that were not detected.
     pub fn find_all(&self) -> Result<(), String> {
         if let Some(name) = &self.only {
             Plant::find(name)?;
@@ -129,8 +129,8 @@ impl Search {
         Ok(None)
     }
 
-    /// True if some seed of the family fails like this without any error: an error changes all that
-    /// is drawn after it, so that it may as well lead to a failure that has another cause.
+    /// Whether a seed of the scenario fails in the same way without a mutant. A mutant changes all
+    /// later random draws, so it can also trigger an unrelated failure.
     fn fails_so_without(&self, family: Family, how: &str, ways: &mut Ways) -> Result<bool, String> {
         let known = match ways.entry(family) {
             Entry::Occupied(known) => known.into_mut(),
@@ -145,7 +145,8 @@ impl Search {
         Ok(known.contains(&way(how)))
     }
 
-    /// Runs seeds in order, until one fails (or all): others may be under way then, and are told, too.
+    /// Runs seeds in order, until the first failure if `stop` is set. Runs that are in flight at
+    /// that point are returned too.
     fn run(
         &self,
         seeds: std::ops::Range<u64>,

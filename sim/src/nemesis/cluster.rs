@@ -1,5 +1,5 @@
-//! What goes wrong in a cluster while clients are at work: no more than K nodes are hurt at a time,
-//! unless all of them lose their power together.
+//! The cluster nemesis: injects faults into a multi-node cluster while the clients run. At most K
+//! nodes are faulty at a time, unless all of them crash or lose power together.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -17,26 +17,25 @@ use crate::scenario::profile::{Family, Trait};
 use crate::workload::{Bench, Place, change_from_outside};
 use crate::world::{Machine, disk_rates, network};
 
-/// A cluster whose faults have ended is whole again within this.
+/// The cluster must be healthy again within this time after its faults end.
 const WHOLE_WITHIN: Duration = Duration::from_secs(90);
-/// Longer than it takes until a node that does not answer is down, and its partitions are served
-/// by others.
+/// Longer than it takes to mark an unresponsive node down and to fail its partitions over.
 const FAIL_OVER: Duration = Duration::from_secs(12);
-/// How long an operator waits before looking after a node whose log was damaged.
+/// How long the simulated operator waits before attending to a node with a corrupt log.
 const OPERATOR: Duration = Duration::from_secs(20);
 
-/// Something that goes wrong.
+/// A fault that the nemesis can inject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Strike {
-    /// A node joins, where that has been left for later.
+    /// A node that was held back joins the cluster.
     LateJoin,
-    /// A server ends, and starts again.
+    /// A server stops and restarts.
     Crash,
-    /// Up to K of them.
+    /// Up to K servers stop and restart.
     Crashes,
-    /// A server's log cannot be written: it ends by itself.
+    /// A write to a server's log fails, which makes the server exit.
     FailLog,
-    /// One machine or all of them lose their power.
+    /// One machine or all machines lose power.
     PowerCut,
     PartClient,
     PartServers,
@@ -45,15 +44,15 @@ enum Strike {
     Stall,
     KillClient,
     BfsOutage,
-    /// A device of a machine that is sick.
+    /// A device on one of the designated machines corrupts data or fails.
     SpoilDevice,
-    /// Blocks of groups that have all of theirs rot.
+    /// One block is corrupted in some of the complete parity groups.
     Decay,
     Nothing,
 }
 
 impl Strike {
-    /// What may happen in a run whose troubles the seed says.
+    /// The faults that `nodes-any` draws from.
     const ANY: [Self; 12] = [
         Self::LateJoin,
         Self::Crash,
@@ -69,7 +68,7 @@ impl Strike {
         Self::BfsOutage,
     ];
 
-    /// What may happen in this run, as often as it stands there.
+    /// The faults of this run. Repeated entries are proportionally more likely.
     fn all_of(bench: &Bench) -> Vec<Self> {
         use Strike as S;
         let fixed: &[Self] = match bench.family {
@@ -119,25 +118,25 @@ impl Strike {
     }
 }
 
-/// What goes wrong now.
+/// The state of the nemesis.
 struct Storm {
     bench: Rc<Bench>,
     places: Vec<Rc<Place>>,
     strikes: Vec<Strike>,
-    /// Machines that are hurt.
+    /// The machines that currently have a fault.
     hurt: RefCell<BTreeSet<usize>>,
-    /// A log is to be damaged yet: one is enough for a run.
+    /// Whether a log corruption is still to be injected. One per run is enough.
     damages: Cell<bool>,
-    /// Machines of which one device loses what it holds. No other is hurt then: that would be a second
-    /// loss.
+    /// Machines with a device that loses data. If there are any, no other machine gets a fault,
+    /// because that would exceed K.
     sick: Vec<usize>,
-    /// Groups of which a block has rotted: another would be a second loss.
+    /// Groups that already have a corrupt block. A second one could exceed their parity.
     decayed: RefCell<BTreeSet<PgId>>,
-    /// A node joins: one at a time.
+    /// Set while a node is joining. Nodes join one at a time.
     joining: Cell<bool>,
 }
 
-/// A machine that is hurt, for as long as this lives.
+/// Marks a machine as faulty until it is dropped.
 struct Hurt {
     storm: Rc<Storm>,
     at: usize,
@@ -155,13 +154,13 @@ impl Drop for Hurt {
     }
 }
 
-/// Makes things go wrong until the operations of the run are used up.
+/// Injects faults until the run's operations are used up.
 pub async fn run_storm(bench: Rc<Bench>, places: Vec<Rc<Place>>) {
     let world = &bench.world;
     let family = bench.family;
     world.net.set_config(network(&world.setup));
     if matches!(family, Family::NodesPower | Family::NodesMixed) {
-        // What is slow is under way when the power fails.
+        // Slow operations are more likely to be in flight when the power fails.
         let slow = FaultRates { slow_ppm: 100_000, ..FaultRates::default() };
         for disk in world.machines.iter().flat_map(|machine| machine.all_disks()) {
             disk.set_rates(slow);
@@ -189,8 +188,9 @@ pub async fn run_storm(bench: Rc<Bench>, places: Vec<Rc<Place>>) {
         places,
         strikes: Strike::all_of(&bench),
         hurt: RefCell::default(),
-        // Not in all: much of such a run is spent on the operator, and few other things go wrong. But
-        // in so many that the fault does not depend on luck among the runs of `./x test`.
+        // Not in every run, because such a run spends much of its time waiting for the operator and
+        // gets few other faults. Three in four is enough for `./x test` to include this fault
+        // reliably.
         damages: Cell::new(
             matches!(family, Family::NodesPower | Family::NodesMixed) && !world.one_in(4),
         ),
@@ -198,7 +198,7 @@ pub async fn run_storm(bench: Rc<Bench>, places: Vec<Rc<Place>>) {
         decayed: RefCell::default(),
         joining: Cell::new(false),
     });
-    // As many things go wrong at a time as the cluster is to survive.
+    // Inject as many concurrent faults as the cluster must survive.
     let count = if matches!(family, Family::NodesMixed | Family::NodesAny) {
         world.setup.spare_nodes()
     } else {
@@ -225,7 +225,8 @@ impl Storm {
 
     async fn strike(self: &Rc<Self>) {
         let world = &self.bench.world;
-        // As early as it can be: there is no log to be damaged once a group lacks a block.
+        // Corrupt the log as early as possible: it is no longer safe once a group is missing a
+        // block.
         if self.damages.get() && self.hurt.borrow().is_empty() && !self.has_degraded_groups() {
             return self.site_power_cut(true).await;
         }
@@ -252,7 +253,7 @@ impl Storm {
         }
     }
 
-    /// A machine that is well, to be hurt; none where K are hurt already.
+    /// Picks a healthy machine for a fault. Returns `None` if K machines are faulty already.
     fn victim(self: &Rc<Self>) -> Option<Hurt> {
         let world = &self.bench.world;
         let mut hurt = self.hurt.borrow_mut();
@@ -270,11 +271,11 @@ impl Storm {
         Some(Hurt { storm: self.clone(), at })
     }
 
-    /// All machines, to be hurt together.
+    /// Marks all machines as faulty together. Returns `None` if any has a fault already.
     fn everybody(self: &Rc<Self>) -> Option<Vec<Hurt>> {
         let mut hurt = self.hurt.borrow_mut();
-        // What is written before all are back lacks blocks: with a device that loses others, that would
-        // be a second loss.
+        // Groups written before all nodes are back are missing blocks. A device that loses data on
+        // top of that would exceed K.
         if !hurt.is_empty() || !self.sick.is_empty() {
             return None;
         }
@@ -283,13 +284,13 @@ impl Storm {
         Some(all.into_iter().map(|at| Hurt { storm: self.clone(), at }).collect())
     }
 
-    /// Machines that belong to the cluster.
+    /// The indices of the machines that belong to the cluster.
     fn members(&self) -> Vec<usize> {
         let machines = self.bench.world.machines.iter().enumerate();
         machines.filter(|(_, machine)| machine.is_member.get()).map(|(at, _)| at).collect()
     }
 
-    /// For a moment, or until the others have gone on without them.
+    /// Waits for the duration of an outage: either briefly, or usually long enough for a failover.
     async fn outage(&self) {
         let world = &self.bench.world;
         if world.one_in(3) {
@@ -308,7 +309,7 @@ impl Storm {
         }
     }
 
-    /// True if a group on record was committed without one of its members.
+    /// Whether any recorded group was committed with a member absent.
     fn has_degraded_groups(&self) -> bool {
         let nodes = self.bench.world.machines.iter().filter_map(|machine| machine.node());
         nodes.flat_map(|node| node.partitions().collect::<Vec<_>>()).any(|partition| {
@@ -335,7 +336,7 @@ impl Storm {
         self.whole_again().await;
     }
 
-    /// Up to `most` servers end, together or not, and start again.
+    /// Stops up to `most` servers, together or in turn, and restarts them.
     async fn crash(self: &Rc<Self>, most: usize) {
         let world = &self.bench.world;
         let all = world.one_in(12);
@@ -363,7 +364,7 @@ impl Storm {
         self.outage().await;
         for hurt in &victims {
             let machine = hurt.machine();
-            // Now and then it dies again before it serves.
+            // Sometimes crash again during recovery.
             while world.one_in(5) {
                 machine.start();
                 world.pause(Duration::from_millis(200)).await;
@@ -377,7 +378,7 @@ impl Storm {
         }
     }
 
-    /// A write of a server's log fails. That costs a restart, and none of its devices.
+    /// Fails a write to a server's log. The server must restart without losing a device.
     async fn fail_log(self: &Rc<Self>) {
         let world = &self.bench.world;
         let Some(hurt) = self.victim() else { return };
@@ -396,7 +397,7 @@ impl Storm {
         }
     }
 
-    /// Waits, not for long, until a power cut has something to destroy.
+    /// Waits briefly until a disk has unflushed writes for a power cut to lose.
     async fn aim(&self) {
         let world = &self.bench.world;
         let unflushed = || {
@@ -414,11 +415,11 @@ impl Storm {
         }
     }
 
-    /// All machines lose their power, or one of them alone; where it `damages`, a log with it.
+    /// Cuts the power of all machines or of one. If `damages` is set, also corrupts one log.
     async fn site_power_cut(self: &Rc<Self>, mut damages: bool) {
         let world = &self.bench.world;
         if !damages && world.one_in(3) {
-            // One machine alone.
+            // Only one machine.
             let Some(hurt) = self.victim() else { return };
             hurt.machine().is_kept_up.set(false);
             self.aim().await;
@@ -429,8 +430,8 @@ impl Storm {
             return;
         }
         if damages {
-            // What only one log holds no damage may hit; and what was written while a node was away
-            // lacks a block until there is a rebuild.
+            // The corruption must not hit a record that only one log holds. Groups written while a
+            // node was offline also rule it out, because they are missing a block until a rebuild.
             self.whole_again().await;
             damages = self.damages.get() && !self.has_degraded_groups();
         }
@@ -456,7 +457,8 @@ impl Storm {
         world.bfs.power_cut();
         let hit = before.is_some_and(|before| self.damage_log(all[at].machine(), &before));
         for hurt in &all {
-            // With a damaged log nobody else may be missed: that would be a second loss.
+            // With a corrupt log, all other nodes must return promptly. Another failure would
+            // exceed K.
             let longest = Duration::from_millis(if hit { 50 } else { 1_000 });
             world.pause(longest).await;
             if !hit && world.one_in(8) {
@@ -470,11 +472,11 @@ impl Storm {
         drop(all);
     }
 
-    /// Of what the log got since `before`, either a record in the middle rots, or the last records
-    /// are gone, acknowledged or not. False if there is nothing.
+    /// Corrupts the part of the log that was written since `before`: either a record in the middle
+    /// is garbled, or the tail is lost, acknowledged or not. Returns false if nothing was written.
     fn damage_log(&self, machine: &Machine, before: &bb_nvme::SimImage) -> bool {
         const BLOCK: usize = 4096;
-        /// What every group of records has at its beginning.
+        /// The size of the header that begins every group of records.
         const HEAD_BYTES: usize = 64;
         let (world, disk) = (&self.bench.world, &machine.log_disk);
         let bytes = usize::try_from(world.setup.log_bytes).unwrap_or(0);
@@ -502,8 +504,8 @@ impl Storm {
         true
     }
 
-    /// What an operator does about a node whose log is damaged: where it does not come back by
-    /// itself, it is formatted, and joins as a new one.
+    /// Acts as the operator for a node with a corrupt log. If the node does not recover by itself,
+    /// it is removed, formatted, and joins as a new node.
     async fn look_after(&self, machine: &Rc<Machine>) {
         let world = &self.bench.world;
         world.rt.sleep(OPERATOR).await;
@@ -530,7 +532,7 @@ impl Storm {
         self.whole_again().await;
     }
 
-    /// Two servers do not reach each other, in one direction or both.
+    /// Partitions two servers from each other, in one direction or both.
     async fn part_servers(self: &Rc<Self>) {
         let world = &self.bench.world;
         let Some(one) = self.victim() else { return };
@@ -556,7 +558,7 @@ impl Storm {
         if other < at { other } else { other + 1 }
     }
 
-    /// A server reaches none of the others, or is not reached by them, or both.
+    /// Isolates a server from all other servers, in one direction or both.
     async fn cut_off(self: &Rc<Self>) {
         let world = &self.bench.world;
         let Some(hurt) = self.victim() else { return };
@@ -578,7 +580,7 @@ impl Storm {
         self.bench.note(|| format!("{own:?} reaches the others again"));
     }
 
-    /// A client and a server do not reach each other, in one direction or both.
+    /// Partitions a client from a server, in one direction or both.
     async fn part_client(self: &Rc<Self>) {
         let world = &self.bench.world;
         let at = usize::try_from(world.draw(self.places.len() as u64)).unwrap_or(0);
@@ -599,7 +601,7 @@ impl Storm {
         world.net.heal(&client, server);
     }
 
-    /// A machine's disks or its network are slow for a while.
+    /// Slows a machine's disks or network for a while.
     async fn slow_down(self: &Rc<Self>) {
         let world = &self.bench.world;
         let Some(hurt) = self.victim() else { return };
@@ -622,7 +624,7 @@ impl Storm {
         world.net.slow_down(&machine.address, Duration::ZERO);
     }
 
-    /// A device rots, or is gone for good; its server is killed now and then.
+    /// Corrupts a device or fails it permanently, and sometimes kills a server.
     async fn spoil_device(self: &Rc<Self>) {
         let world = &self.bench.world;
         let at = usize::try_from(world.draw(self.sick.len() as u64)).unwrap_or(0);
@@ -636,8 +638,8 @@ impl Storm {
         }
     }
 
-    /// A block of some groups rots. No other of theirs is missing for good; but its server may well be
-    /// down when the group is read.
+    /// Corrupts one block in some groups. Their other blocks are intact, but may be offline when
+    /// the group is read.
     fn decay(&self) {
         let world = &self.bench.world;
         world.machines.iter().for_each(|machine| machine.note_devices());
@@ -653,7 +655,7 @@ impl Storm {
             }
         }
         whole.sort_unstable();
-        // Two servers may think that they serve a partition, one of them cut off.
+        // Two servers can both believe that they serve a partition if one of them is isolated.
         whole.dedup();
         let mut decayed = self.decayed.borrow_mut();
         whole.retain(|(pg, _)| !decayed.contains(pg) && world.one_in(3));
@@ -667,7 +669,7 @@ impl Storm {
         self.bench.note(|| format!("a block rots of {} groups", decayed.len() - before));
     }
 
-    /// Where a block is, if its server runs.
+    /// The disk and byte range of a block, if its server is running.
     fn find_block(
         &self,
         pg: PgId,
@@ -681,7 +683,7 @@ impl Storm {
         })
     }
 
-    /// A disk hangs for a while.
+    /// Stalls a disk for a while.
     async fn stall(self: &Rc<Self>) {
         let world = &self.bench.world;
         let Some(hurt) = self.victim() else { return };
@@ -696,7 +698,7 @@ impl Storm {
     }
 }
 
-/// Nothing goes wrong any more, and the cluster becomes whole.
+/// Removes all faults and waits until the cluster is healthy.
 pub async fn calm_down(bench: &Rc<Bench>) {
     let world = &bench.world;
     world.net.set_config(SimNetConfig::calm());

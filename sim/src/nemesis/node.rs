@@ -1,4 +1,4 @@
-//! What goes wrong while clients are at work.
+//! The single-node nemesis: injects faults while the clients run.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,16 +11,18 @@ use crate::scenario::profile::{Family, Trait};
 use crate::workload::{Bench, Place, change_from_outside};
 use crate::world::{Machine, disk_rates, network};
 
-/// A server that does not come back within this has a defect: every outage is shorter.
+/// Longer than any injected outage, so a server that has not restarted by then has a bug.
 const START_LIMIT: Duration = Duration::from_secs(90);
-/// Longer than W (rule 1) and what a put takes, shorter than the lease of a session.
+/// The longest client partition. It exceeds the window W of invariant 1 (orphan blocks) plus the
+/// duration of a put, but not the session lease.
 const AWAY_MAX: Duration = Duration::from_secs(18);
-/// After this a client that was away has renewed its session: a request's time, and a back-off.
+/// Time for a reconnected client to renew its session: one request timeout plus a backoff.
 const HEARD_AGAIN: Duration = Duration::from_secs(4);
-/// Superblocks and what belongs to them: damage there is an operator's business.
+/// The end of the superblock area. Corruption below this offset needs an operator, so none is
+/// injected.
 const DATA_OFFSET: u64 = 2 << 20;
 
-/// Makes things go wrong until the operations of the run are used up.
+/// Injects faults until the run's operations are used up.
 pub async fn run_chaos(bench: Rc<Bench>, places: Vec<Rc<Place>>) {
     let (world, family) = (&bench.world, bench.family);
     world.net.set_config(network(&world.setup));
@@ -31,7 +33,7 @@ pub async fn run_chaos(bench: Rc<Bench>, places: Vec<Rc<Place>>) {
         }
     }
     if bench.has(Trait::CutsPower) && !bench.has(Trait::Rots) {
-        // What is slow is under way when the power fails.
+        // Slow operations are more likely to be in flight when the power fails.
         for disk in &world.first().disks {
             disk.set_rates(FaultRates { slow_ppm: 200_000, ..FaultRates::default() });
         }
@@ -42,7 +44,8 @@ pub async fn run_chaos(bench: Rc<Bench>, places: Vec<Rc<Place>>) {
         world.first().log_disk.set_rates(slow);
     }
     if bench.has(Trait::SlowDevices) && !bench.has(Trait::Rots) {
-        // One so slow that what is read is often overwritten, freed and used again meanwhile.
+        // Make one device so slow that a block is often overwritten, freed and reused during a
+        // read.
         for (number, disk) in world.first().disks.iter().enumerate() {
             let slow_ppm = if number == 0 { 700_000 } else { 50_000 };
             disk.set_rates(FaultRates { slow_ppm, ..FaultRates::default() });
@@ -58,7 +61,7 @@ pub async fn run_chaos(bench: Rc<Bench>, places: Vec<Rc<Place>>) {
     }
 }
 
-/// Neighbours among so many devices or machines: as many as there is parity, which may be hurt.
+/// Picks K adjacent indices out of `count` devices or machines. Faults stay within this set.
 pub fn spare_of(bench: &Bench, count: usize) -> Vec<usize> {
     let first = usize::try_from(bench.world.draw(count as u64)).unwrap_or(0);
     (0..usize::from(bench.world.setup.parity)).map(|n| (first + n) % count).collect()
@@ -109,7 +112,8 @@ async fn strike(bench: &Rc<Bench>, places: &[Rc<Place>], victims: &[usize]) {
     }
 }
 
-/// Waits, not for long, until a power cut has something to destroy: most moments have not.
+/// Waits briefly until a disk has unflushed writes. Most of the time, a power cut would lose
+/// nothing.
 async fn aim(bench: &Rc<Bench>) {
     let world = &bench.world;
     for _ in 0..2_000 {
@@ -135,7 +139,7 @@ async fn crash(bench: &Rc<Bench>) {
         world.first().kill();
     }
     world.pause(Duration::from_millis(1_500)).await;
-    // Now and then it dies again before it serves.
+    // Sometimes crash again during recovery.
     while world.one_in(4) {
         world.first().start();
         world.pause(Duration::from_millis(30)).await;
@@ -156,7 +160,7 @@ async fn restart(bench: &Rc<Bench>) {
     bench.note(|| "the server serves".to_owned());
 }
 
-/// A client process dies.
+/// Kills a random client process.
 pub fn kill_client(bench: &Bench, places: &[Rc<Place>]) {
     let at = usize::try_from(bench.world.draw(places.len() as u64)).unwrap_or(0);
     let process = places[at].process.borrow_mut().take();
@@ -168,7 +172,7 @@ pub fn kill_client(bench: &Bench, places: &[Rc<Place>]) {
     }
 }
 
-/// A client and the server do not reach each other, in one direction or both.
+/// Partitions a client from the server, in one direction or both.
 async fn part(bench: &Bench, places: &[Rc<Place>], longest: Duration) {
     let world = &bench.world;
     let at = usize::try_from(world.draw(places.len() as u64)).unwrap_or(0);
@@ -186,13 +190,13 @@ async fn part(bench: &Bench, places: &[Rc<Place>], longest: Duration) {
     world.pause(longest).await;
     world.net.heal(&client, &world.first().address);
     if longest >= AWAY_MAX {
-        // Two of these in a row would outlast a session's lease.
+        // Without this wait, two partitions in a row could outlast the session lease.
         world.rt.sleep(HEARD_AGAIN).await;
     }
 }
 
-/// The device goes away, or fails at its next write or flush: the server may not use it again
-/// (rule 13). Waits until it is given up.
+/// Removes the device, or fails its next write or flush. The server must not use it again; see
+/// invariant 13 (volatile caches). Waits until the cluster has marked it failed.
 pub async fn fail_device(bench: &Bench, machine: &Machine, disk: &SimDisk) {
     let way = bench.world.draw(3);
     machine.note_devices();
@@ -207,7 +211,7 @@ pub async fn fail_device(bench: &Bench, machine: &Machine, disk: &SimDisk) {
     }
 }
 
-/// Some of what a device holds is not what was written any more.
+/// Corrupts up to 20 random blocks of a device.
 pub fn rot(bench: &Bench, disk: &SimDisk) {
     let world = &bench.world;
     let used: Vec<u64> =
@@ -219,7 +223,7 @@ pub fn rot(bench: &Bench, disk: &SimDisk) {
     bench.note(|| format!("{} rots", disk.name()));
 }
 
-/// The backing file system is full, or away, for a while.
+/// Makes the backing file system full or unmounts it, for a while.
 pub async fn bfs_outage(bench: &Bench) {
     let world = &bench.world;
     if world.one_in(2) {
@@ -237,7 +241,7 @@ pub async fn bfs_outage(bench: &Bench) {
     bench.note(|| "the backing file system is well".to_owned());
 }
 
-/// A device hangs for a while.
+/// Stalls a device for a while.
 async fn stall(bench: &Bench) {
     let world = &bench.world;
     let at = usize::try_from(world.draw(world.first().disks.len() as u64 + 1)).unwrap_or(0);
@@ -248,7 +252,7 @@ async fn stall(bench: &Bench) {
     disk.release();
 }
 
-/// Nothing goes wrong any more.
+/// Removes all faults and restarts the server if needed.
 pub async fn heal(bench: &Rc<Bench>) {
     let world = &bench.world;
     let calm = bb_transport::sim::SimNetConfig::calm();

@@ -1,4 +1,4 @@
-//! Rail failures. They come on top of a family's other faults and do not count against K, because
+//! Rail failures. They come on top of a scenario's other faults and do not count against K, because
 //! the traffic of a failed rail moves to another route.
 
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! What a cluster has counted up to a moment, and what one piece of work has added.
+//! Snapshots of a cluster's counters, and the differences between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -9,31 +9,31 @@ use bb_server::node::Node;
 use super::tap::Traffic;
 use crate::world::World;
 
-/// Counters of a moment, or what was added between two.
+/// The counters at one time, or their increase over an interval.
 #[derive(Clone, Default, Debug)]
 pub struct Gauge {
     /// Virtual time, in nanoseconds.
     pub nanos: u64,
-    /// Requests.
+    /// Requests received by the servers.
     pub traffic: Traffic,
-    /// Mutations by partition, as its primary has applied them.
+    /// Mutations applied by the primary of each partition.
     pub mutations: BTreeMap<PartitionId, u64>,
-    /// Log records, of all servers.
+    /// Commit log records, summed over all servers.
     pub log_records: u64,
-    /// Their bytes.
+    /// The size of those records in bytes.
     pub log_record_bytes: u64,
-    /// Writes of the log: one holds many records.
+    /// Commit log writes. One write holds many records.
     pub log_writes: u64,
-    /// Bytes of these.
+    /// The size of those writes in bytes.
     pub log_write_bytes: u64,
-    /// Memory of partitions' tables, of all replicas, as the budget counts it.
+    /// Memory used by the partition tables of all replicas, as the metadata budget counts it.
     pub metadata_bytes: u64,
-    /// Fragments, in primaries.
+    /// Fragments, counted on the primaries.
     pub fragments: u64,
 }
 
 impl Gauge {
-    /// Now.
+    /// Reads the current counters.
     pub fn of(world: &World) -> Self {
         let mut gauge = Self {
             nanos: world.rt.now().as_nanos(),
@@ -58,7 +58,7 @@ impl Gauge {
         gauge
     }
 
-    /// What was added since `before`.
+    /// The increase since `before`.
     pub fn since(&self, before: &Self) -> Self {
         let added = |(id, count): (&PartitionId, &u64)| {
             (*id, count - before.mutations.get(id).copied().unwrap_or(0))
@@ -77,21 +77,22 @@ impl Gauge {
     }
 }
 
-/// The parity groups of a file.
+/// How the parity groups of one file are distributed over partitions.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub struct Groups {
-    /// Of each group: how many partitions took fragments of it, and how many nodes lead these.
+    /// For each group: the number of partitions with fragments of it, and the number of nodes that
+    /// are their primaries.
     pub spread: Vec<(usize, usize)>,
-    /// Regions of the file that hold something.
+    /// The file's non-empty regions.
     pub regions: usize,
-    /// Partitions that these are in.
+    /// The partitions that hold those regions.
     pub partitions: usize,
-    /// Fragments.
+    /// The file's fragments.
     pub fragments: u64,
 }
 
 impl Groups {
-    /// Of a file, as the primaries have it.
+    /// Collects the figures for one file from the primaries.
     pub fn of(nodes: &[Rc<Node>], fid: Fid) -> Self {
         let mut groups = Self::default();
         let mut partitions = BTreeSet::new();
@@ -123,12 +124,12 @@ impl Groups {
         groups
     }
 
-    /// Partitions of a group: mean and most.
+    /// Partitions per group: mean and maximum.
     pub fn participants(&self) -> (f64, usize) {
         mean_and_most(self.spread.iter().map(|(partitions, _)| *partitions))
     }
 
-    /// Nodes that lead these: mean and most.
+    /// Primary nodes per group: mean and maximum.
     pub fn leaders(&self) -> (f64, usize) {
         mean_and_most(self.spread.iter().map(|(_, leaders)| *leaders))
     }

@@ -1,7 +1,7 @@
-//! How the work of a cluster grows with ranks and servers: counts, from the unchanged client and
-//! server code in virtual time. Counts only: simulated devices and networks are as fast as they
-//! are, so no speed can be read from this. What follows for clusters that no simulation holds:
-//! docs/scale.md.
+//! Measures how a cluster's work grows with the number of ranks and servers, by running the
+//! production client and server code in virtual time. The results are counts only: simulated
+//! devices and networks have arbitrary speeds. docs/scale.md extrapolates to clusters that are too
+//! large to simulate.
 
 mod gauge;
 mod report;
@@ -21,30 +21,30 @@ pub use self::tap::{Class, From, Tally, Tap, Traffic};
 use crate::scenario::profile::Family;
 use crate::world::{ClientProcess, Setup, World};
 
-/// A record of the shared file, as IOR-hard has it.
+/// The record size in the shared file, as in IOR-hard.
 pub const RECORD_BYTES: u64 = 47_008;
-/// A small file, as mdtest-hard has it.
+/// The size of a small file, as in mdtest-hard.
 pub const SMALL_BYTES: usize = 3_901;
-/// Data of a full parity group.
+/// The data capacity of a full parity group.
 pub const GROUP_BYTES: u64 = 2 << 20;
-/// How long a cluster that does nothing is looked at.
+/// How long the idle cluster is observed.
 const IDLE: Duration = Duration::from_secs(60);
-/// A new cluster goes on to spread roles and replicas for a while.
+/// Time for a new cluster to finish balancing its roles and replicas.
 const SETTLE: Duration = Duration::from_secs(240);
-/// When all replicas have applied what was written.
+/// Time for all replicas to apply the committed mutations.
 const SETTLED: Duration = Duration::from_secs(1);
 const SHARED: &[u8] = b"/shared";
 
-/// What is simulated.
+/// The simulated cluster and workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     /// Client processes, each with one rank.
     pub ranks: u64,
     /// Servers, each with two data devices.
     pub servers: usize,
-    /// N.
+    /// Data blocks per parity group (N).
     pub data: u8,
-    /// K.
+    /// Parity blocks per parity group (K).
     pub parity: u8,
     /// Metadata partitions.
     pub partitions: u32,
@@ -52,7 +52,7 @@ pub struct Shape {
     pub region_log2: u32,
     /// Parity groups that each rank writes into the shared file.
     pub groups_each: u64,
-    /// Small files that each rank makes.
+    /// Small files that each rank creates.
     pub files_each: u64,
 }
 
@@ -72,7 +72,7 @@ impl Default for Shape {
 }
 
 impl Shape {
-    /// Records that each rank writes: the last group is not quite full.
+    /// The number of records that each rank writes. Its last group is not quite full.
     pub const fn records_each(&self) -> u64 {
         self.groups_each * GROUP_BYTES / RECORD_BYTES
     }
@@ -103,27 +103,27 @@ impl Shape {
     }
 }
 
-/// What was counted.
+/// The counters for each phase.
 #[derive(Clone, Default, Debug)]
 pub struct Counted {
-    /// While nobody does anything.
+    /// While the cluster is idle.
     pub idle: Gauge,
     /// While the shared file is written: record `i` by rank `i` mod ranks, then an fsync.
     pub write: Gauge,
-    /// Its parity groups.
+    /// The shared file's parity groups.
     pub groups: Groups,
-    /// While other ranks read it: each what its neighbour wrote.
+    /// While each rank reads the records that its neighbour wrote.
     pub read: Gauge,
-    /// While small files are made in one directory: created, written, closed.
+    /// While small files are created, written and closed in one directory.
     pub small: Gauge,
-    /// While other ranks read them: each what its neighbour made.
+    /// While each rank reads the small files that its neighbour created.
     pub small_read: Gauge,
 }
 
-/// Simulates `shape`.
+/// Simulates the workload and returns the counters.
 ///
 /// # Errors
-/// What did not work.
+/// Describes the step that failed.
 pub fn run(shape: &Shape) -> Result<Counted, String> {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
@@ -173,12 +173,12 @@ async fn measure(
 ) -> Result<Gauge, String> {
     let before = Gauge::of(world);
     work.await?;
-    // Backups hear a little later of what is committed.
+    // Backups learn of commits slightly later.
     world.rt.sleep(SETTLED).await;
     Ok(Gauge::of(world).since(&before))
 }
 
-/// All ranks at once.
+/// Runs `work` on all ranks concurrently.
 async fn each<F: Future<Output = Result<(), bb_client::Error>> + 'static>(
     rt: &Rt,
     ranks: &[Rc<ClientProcess>],

@@ -1,4 +1,4 @@
-//! What was counted, for people.
+//! Prints the results of `./x scale`.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use super::tap::{Class, From, Tally};
 use super::{Counted, GROUP_BYTES, Gauge, RECORD_BYTES, Shape};
 
 const MIB: f64 = (1 << 20) as f64;
-/// Requests that a cluster makes all the time, whoever works.
+/// Background requests, which do not depend on the workload.
 const STANDING: [Kind; 6] =
     [Kind::Raft, Kind::Lease, Kind::Heartbeat, Kind::GetMap, Kind::SessionRenew, Kind::NodeStatus];
 
-/// Prints it.
+/// Prints the report.
 pub fn print(shape: &Shape, counted: &Counted) {
     println!(
         "{} ranks, {} servers, {}+{}, {} partitions, regions of {} MiB; {:.0} MiB of records of {} \
@@ -39,7 +39,7 @@ fn per(count: u64, number: u64) -> f64 {
     count as f64 / number.max(1) as f64
 }
 
-/// Most, mean of those that have any, and how many these are.
+/// The maximum and mean request count over the entries, and the number of entries.
 fn load<K>(tallies: &BTreeMap<K, Tally>) -> (u64, f64, u64) {
     let most = tallies.values().map(|tally| tally.requests).max().unwrap_or(0);
     let sum = tallies.values().map(|tally| tally.requests).sum();
@@ -174,8 +174,9 @@ fn print_idle(shape: &Shape, counted: &Counted) {
 }
 
 impl Shape {
-    /// Partitions that a full group's fragments should lie in: it reaches over `ranks` times its own
-    /// size, begins anywhere in a region, and has only so many fragments.
+    /// The expected number of partitions that hold fragments of a full group. The group spans
+    /// `ranks` times its own size, starts anywhere in a region, and has a limited number of
+    /// fragments.
     pub fn expected_participants(&self) -> f64 {
         let reach = (self.ranks * GROUP_BYTES) as f64;
         let records = GROUP_BYTES as f64 / RECORD_BYTES as f64;

@@ -1,4 +1,5 @@
-//! Counts what servers are asked, between the network and the unchanged server.
+//! Counts the requests that servers receive. The tap sits between the network and the unmodified
+//! server.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,12 +8,12 @@ use std::rc::Rc;
 use bb_proto::{HEADER_BYTES, Kind};
 use bb_transport::{HandleFuture, Incoming, Peer, Role, Service, Vitals};
 
-/// Requests of one kind.
+/// Counters for one class of requests.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Tally {
-    /// Requests.
+    /// The number of requests.
     pub requests: u64,
-    /// Those among them that were refused.
+    /// The number of those that were rejected.
     pub refused: u64,
     /// Bytes of requests and replies, with headers.
     pub bytes: u64,
@@ -34,40 +35,40 @@ impl Tally {
     }
 }
 
-/// Who asks.
+/// The sender of a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum From {
     /// A client.
     Client,
     /// Another server.
     Server,
-    /// The server itself: nothing goes over the network.
+    /// The server itself, without using the network.
     Itself,
 }
 
-/// What requests are told apart by.
+/// The key by which requests are counted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Class {
-    /// Number of the server that is asked.
+    /// The index of the receiving server.
     pub server: usize,
-    /// Who asks.
+    /// The sender.
     pub from: From,
-    /// What for.
+    /// The request kind.
     pub kind: Kind,
-    /// The partition or device.
+    /// The target partition or device.
     pub target: u32,
 }
 
-/// All that was asked.
+/// Counters for all requests.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Traffic {
     tallies: BTreeMap<Class, Tally>,
-    /// Refusals by what was asked, and why not.
+    /// Rejections by request kind and error code.
     refusals: BTreeMap<(Kind, String), u64>,
 }
 
 impl Traffic {
-    /// What came on top of `before`.
+    /// The increase since `before`.
     pub fn since(&self, before: &Self) -> Self {
         let tally = |(class, tally): (&Class, &Tally)| {
             let before = before.tallies.get(class).copied().unwrap_or_default();
@@ -82,12 +83,12 @@ impl Traffic {
         }
     }
 
-    /// Refusals by what was asked, and why not.
+    /// Rejections by request kind and error code.
     pub fn refusals(&self) -> impl Iterator<Item = (Kind, &str, u64)> {
         self.refusals.iter().map(|((kind, why), count)| (*kind, why.as_str(), *count))
     }
 
-    /// Sum of the classes that `wanted` says.
+    /// Sums the classes that `wanted` selects.
     pub fn sum(&self, wanted: impl Fn(&Class) -> bool) -> Tally {
         let mut sum = Tally::default();
         self.tallies
@@ -97,7 +98,7 @@ impl Traffic {
         sum
     }
 
-    /// Sums by what `key` says, where it says something.
+    /// Sums the classes by `key`, skipping those for which it returns `None`.
     pub fn by<K: Ord>(&self, key: impl Fn(&Class) -> Option<K>) -> BTreeMap<K, Tally> {
         let mut sums: BTreeMap<K, Tally> = BTreeMap::new();
         for (class, tally) in &self.tallies {
@@ -109,15 +110,15 @@ impl Traffic {
     }
 }
 
-/// A server, and who counts what it is asked.
+/// Wraps a server and counts its requests.
 pub struct Tap {
     /// The server.
     pub service: Rc<dyn Service>,
-    /// Its number.
+    /// The server's index.
     pub server: usize,
-    /// True where it asks itself.
+    /// Whether this tap receives the server's calls to itself.
     pub local: bool,
-    /// The counts.
+    /// The shared counters.
     pub traffic: Rc<RefCell<Traffic>>,
 }
 

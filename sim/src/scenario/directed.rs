@@ -1,5 +1,5 @@
-//! What is done to a node when its run is over and judged: each breaks the premise of a rule that
-//! random work seldom meets. Directed tests do the same to a node that has done nothing before.
+//! Directed fault tests, applied to a node after its run has passed. Each one stresses an invariant
+//! that the random workload rarely reaches. The integration tests also apply them to a fresh node.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,32 +19,36 @@ use crate::check::logs;
 use crate::workload::Bench;
 use crate::world::{ClientProcess, World};
 
-/// What breaks a rule's premise; the error says which promise was broken.
+/// A directed fault test for one invariant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ordeal {
-    /// Rule 4: reads hang while what they read is overwritten, freed, and its space used again.
+    /// Invariant 4 (block identity): reads stall while their blocks are overwritten, freed and
+    /// reused.
     SlowReader,
-    /// Rule 5: a device comes back that belongs to another format of the cluster.
+    /// Invariant 5 (member identity): a device reappears with contents from an earlier format of
+    /// the cluster.
     ForeignDevice,
-    /// Rule 8: the backing file system refuses to remove names, or could bring them back.
+    /// Invariant 8 (namespace operations): unlinks fail on the backing file system, or are not
+    /// durable yet.
     FailingUnlink,
-    /// Rule 10: writes and creations of a killed process hang in the backing file system and finish
-    /// late.
+    /// Invariant 10 (fencing): writes and creates of a killed process hang in the backing file
+    /// system and complete late.
     HungWrite,
-    /// Rule 12: the log rots in its middle while nobody runs.
+    /// Invariant 12 (log corruption): the middle of the log is corrupted while the server is down.
     DamagedLog,
-    /// Rule 12: the power fails again and again while long records are written.
+    /// Invariant 12 (log corruption): the power fails repeatedly while long records are being
+    /// written.
     TornLog,
-    /// Rule 14: many readers share a few buffers.
+    /// Invariant 14 (no deadlock when full): many readers share a few buffers.
     FewBuffers,
-    /// Rule 16: fragments that no budget of memory holds.
+    /// Invariant 16 (metadata budget): a file has more fragments than fit in memory.
     ManyFragments,
-    /// Rule 17: somebody asks for what was not opened.
+    /// Invariant 17 (client trust): a client requests data of a file that it has not opened.
     Intruder,
 }
 
 impl Ordeal {
-    /// All of them.
+    /// All directed tests.
     pub const ALL: [Self; 9] = [
         Self::SlowReader,
         Self::ForeignDevice,
@@ -57,10 +61,10 @@ impl Ordeal {
         Self::Intruder,
     ];
 
-    /// Puts a serving node through it.
+    /// Runs the test against a serving node.
     ///
     /// # Errors
-    /// What must not happen, and did.
+    /// A description of the violated guarantee.
     pub async fn inflict(self, world: &Rc<World>) -> Result<(), String> {
         match self {
             Self::SlowReader => slow_reader(world).await,
@@ -82,13 +86,14 @@ impl Ordeal {
     }
 }
 
-/// One ordeal for a node that came well through its run.
+/// Runs one random directed test on a node that has passed its run.
 pub async fn one_ordeal(bench: &Rc<Bench>) {
     if bench.has(Trait::DeviceFails) {
         return;
     }
     let at = usize::try_from(bench.world.draw(Ordeal::ALL.len() as u64)).unwrap_or(0);
-    // What rots is read from others: how much memory that takes is a question of this family.
+    // Corrupt blocks are reconstructed from others, so the `rot` scenario favours the test of
+    // reconstruction memory.
     let rots = bench.family == Family::Rot && bench.world.one_in(2);
     let ordeal = if rots { Ordeal::FewBuffers } else { Ordeal::ALL[at] };
     bench.note(|| format!("ordeal: {ordeal:?}"));
@@ -97,7 +102,7 @@ pub async fn one_ordeal(bench: &Rc<Bench>) {
     }
 }
 
-/// A node that does not serve by then has refused to.
+/// A node that is not serving after this time has refused to start.
 const REFUSES_AFTER: Duration = Duration::from_secs(4);
 const PATH: &[u8] = b"/ordeal";
 
@@ -133,10 +138,11 @@ fn byte_of(at: usize) -> u8 {
 }
 
 async fn slow_reader(world: &Rc<World>) -> Result<(), String> {
-    /// Its blocks share their chunks with others: a free slot of such a chunk is taken first.
+    /// Small enough that its blocks share their chunks with others. Free slots of such chunks are
+    /// reused first.
     const FILE_BYTES: usize = 200_000;
     const ROUNDS: usize = 8;
-    /// Until home has freed what was overwritten and all members know.
+    /// Time for the home partition to free the overwritten groups and to notify all members.
     const FREED_WITHIN: Duration = Duration::from_millis(500);
     let fill = |round: usize| vec![byte_of(round); FILE_BYTES];
     let writer = connect_for(world, 16 << 20, PATIENCE).await?;
@@ -164,7 +170,7 @@ async fn slow_reader(world: &Rc<World>) -> Result<(), String> {
     if let Some(at) = got.iter().position(|byte| !known(byte)) {
         return Err(format!("byte {at} was never written"));
     }
-    // Its checksum keeps another's bytes from the reader.
+    // The checksum hides a reused block from the reader, so look for the warning instead.
     let found = logs::damaged_blocks();
     match found.get(damaged) {
         Some(line) if !world.setup.traits.damage_blocks() => {
@@ -200,7 +206,7 @@ async fn failing_unlink(world: &Rc<World>) -> Result<(), String> {
     }
     world.bfs.set_faults(BfsFaults { io_error_ppm: 300_000, ..BfsFaults::default() });
     for n in 0..FILES {
-        // Done, or not, or both: what counts is what is there afterwards.
+        // The unlink may or may not take effect. Only the resulting state is checked.
         let _ = client.unlink(&path(n)).await;
     }
     world.bfs.set_faults(BfsFaults::default());
@@ -221,7 +227,8 @@ async fn failing_unlink(world: &Rc<World>) -> Result<(), String> {
     Ok(())
 }
 
-/// What is here of a removed file stays for as long as a power cut can bring its name back.
+/// Checks that the buffer keeps an unlinked file's state for as long as a power cut could undo the
+/// unlink.
 async fn loose_removal(world: &Rc<World>) -> Result<(), String> {
     let process = connect(world, 8 << 20).await?;
     let file = create(&process).await?;
@@ -248,7 +255,7 @@ async fn loose_removal(world: &Rc<World>) -> Result<(), String> {
     }
 }
 
-/// For calls that wait for a killed process's calls to end.
+/// The timeout for calls that must wait until a killed process's BFS calls have completed.
 const PATIENCE: Duration = Duration::from_secs(100);
 
 async fn hung_creation(world: &Rc<World>) -> Result<(), String> {
@@ -328,7 +335,7 @@ async fn hung_write(world: &Rc<World>) -> Result<(), String> {
     Ok(())
 }
 
-/// Bytes that the log holds at the most, superblocks included.
+/// The raw contents of the log device, including the superblocks.
 fn whole(world: &World) -> Vec<u8> {
     let bytes = usize::try_from(world.setup.log_bytes).unwrap_or(0);
     world.first().log_disk.peek(0, bytes)
@@ -358,7 +365,8 @@ async fn damaged_log(world: &Rc<World>) -> Result<(), String> {
     if !world.first().start_until_serving(REFUSES_AFTER).await {
         return Ok(());
     }
-    // It may be a part of the log that nobody needs any more.
+    // The corrupt block may be in a part of the log that is no longer needed. Then all data must be
+    // intact.
     let process = connect(world, 8 << 20).await?;
     let file = process.client.open(PATH, libc::O_RDONLY, 0).await.map_err(text)?;
     let mut got = vec![0; expected.len()];
@@ -402,7 +410,7 @@ async fn torn_log(world: &Rc<World>) -> Result<(), String> {
 
 async fn few_buffers(world: &Rc<World>) -> Result<(), String> {
     const FILE_BYTES: usize = 8 << 20;
-    /// What groups hold while they wait for more must be several times the memory of the reader.
+    /// Enough readers that their partly read groups need several times the client's memory.
     const READERS: usize = 24;
     const PART_BYTES: usize = 4 << 20;
     const POOL_BYTES: usize = 5 << 20;
@@ -411,8 +419,8 @@ async fn few_buffers(world: &Rc<World>) -> Result<(), String> {
     let expected: Rc<Vec<u8>> = Rc::new((0..FILE_BYTES).map(byte_of).collect());
     file.pwrite(&expected, 0).await.map_err(text)?;
     file.fsync().await.map_err(text)?;
-    // Every read of this device fails: all its blocks are computed from others. One that rots, unlike
-    // one that fails, is asked again and again.
+    // Every read of this device fails, so all its blocks are reconstructed. Unlike a device with
+    // read errors, one that returns corrupt data keeps being read.
     let rates = if world.setup.traits.damage_blocks() {
         FaultRates { bit_rot_ppm: 1_000_000, ..FaultRates::default() }
     } else {
@@ -424,8 +432,8 @@ async fn few_buffers(world: &Rc<World>) -> Result<(), String> {
         .map(|n| {
             let (process, expected) = (reader.clone(), expected.clone());
             reader.rt.spawn(async move {
-                // A file of its own for each, and nothing that looks like reading on: whole groups
-                // are asked for, each in one go.
+                // Each reader has its own handle and does not look sequential, so each requests
+                // whole groups at once.
                 let at = ((n % 4) << 20) + ((n + 1) << 12);
                 let file = process.client.open(PATH, libc::O_RDONLY, 0).await.map_err(text)?;
                 let mut got = vec![0; PART_BYTES];
@@ -447,7 +455,7 @@ async fn few_buffers(world: &Rc<World>) -> Result<(), String> {
 }
 
 async fn many_fragments(world: &Rc<World>) -> Result<(), String> {
-    /// Fragments of the file, and the memory that there is for them: a quarter of what they need.
+    /// The number of fragments to write. The budget below holds a quarter of them.
     const FRAGMENTS: u64 = 16_000;
     const BUDGET_BYTES: u64 = 256 << 10;
     world.first().stop(Duration::from_secs(5)).await;

@@ -1,6 +1,7 @@
-//! The ordeal of a cluster: more nodes die than it survives, the operator gives them up, and a
-//! partition begins anew, empty. What others know must outlive that (rule 1): their blocks' home has
-//! lost its state, and must not say of any of them that it is of no use.
+//! A directed test for partition loss. More than K nodes fail, the operator removes them, and a
+//! partition restarts empty. That partition was the home of parity groups whose blocks other
+//! partitions still reference. It must not report those blocks as orphans; see invariant 1 (orphan
+//! blocks).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -12,14 +13,15 @@ use bb_proto::{Fid, NodeId, RegionIndex, partition_of};
 
 use crate::world::{ClientProcess, World};
 
-/// Files that are written, until some suit.
+/// The number of files written, so that some have a suitable placement.
 const FILES: usize = 40;
-/// Bytes on each side of the border between the second and the third region.
+/// Bytes written on each side of the boundary between the second and the third region.
 const HALF: usize = 20_000;
 const REGION_BYTES: u64 = 1 << 20;
-/// Until two nodes are down one after the other: the second waits until the first is long gone.
+/// Time for two nodes to be marked down in turn. The second is marked down only long after the
+/// first.
 const DOWN_WITHIN: Duration = Duration::from_secs(200);
-/// Longer than members take to ask home about all their blocks.
+/// Longer than members need to query the home partitions about all their blocks.
 const ASKED_WITHIN: Duration = Duration::from_secs(40);
 
 fn text(error: impl std::fmt::Display) -> String {
@@ -40,15 +42,15 @@ fn bytes_of(number: usize) -> Vec<u8> {
     (0..2 * HALF).map(|at| u8::try_from((at + number) % 251).unwrap_or(0) + 1).collect()
 }
 
-/// True for worlds in which this makes sense: two nodes can go without the quorum.
+/// Whether the cluster can run this test: it must keep its Raft quorum without two nodes.
 pub fn fits(world: &World) -> bool {
     world.setup.parity == 1 && world.members().count() >= 5
 }
 
-/// Has a partition lose its state.
+/// Makes a partition lose its state, and checks that readable data stays readable.
 ///
 /// # Errors
-/// Which promise was broken.
+/// A description of the violated guarantee.
 pub async fn lose_state(world: &Rc<World>) -> Result<(), String> {
     let writer = connect(world).await?;
     let mut fids = Vec::new();
@@ -72,7 +74,7 @@ pub async fn lose_state(world: &Rc<World>) -> Result<(), String> {
         }
     }
     let gone = until_down(world, &victims).await?;
-    // Not all had their blocks elsewhere.
+    // Some files had blocks on the failed nodes and are unreadable already.
     let readable: Vec<usize> = read_all(world, &files).await?;
     for node in &gone {
         world.give_up_node(node, true).await?;
@@ -85,8 +87,8 @@ pub async fn lose_state(world: &Rc<World>) -> Result<(), String> {
     }
 }
 
-/// Two nodes without which the quorum goes on, and files whose groups have their home there alone,
-/// with the rest of their metadata elsewhere, too.
+/// Chooses two nodes that the quorum can lose. Also returns the files whose groups have their home
+/// partition only on those nodes, and whose other metadata has a replica elsewhere.
 fn choose(map: &ClusterMap, fids: &[Fid]) -> Option<(BTreeSet<u32>, Vec<usize>)> {
     let members = |fid: Fid, region: u32| -> BTreeSet<u32> {
         let partition = partition_of(fid, RegionIndex(region), map.partition_count());
@@ -120,7 +122,7 @@ async fn until_down(world: &World, victims: &BTreeSet<u32>) -> Result<Vec<NodeEn
     }
 }
 
-/// Those of the files whose third region can be read.
+/// Returns those of `files` whose third region is readable.
 async fn read_all(world: &World, files: &[usize]) -> Result<Vec<usize>, String> {
     let reader = connect(world).await?;
     let mut readable = Vec::new();

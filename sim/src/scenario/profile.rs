@@ -1,51 +1,53 @@
-//! Families of runs: which faults happen, how the workload leans, what is too small.
+//! Scenarios: which faults a run injects, how its workload is weighted, and which resources are
+//! scarce.
 //!
-//! Most families are fixed sets of [`Trait`]s, for one kind of trouble each. `any` and `nodes-any`
-//! draw theirs from the seed: what only two or three troubles together bring about shows there, and
-//! a trouble that hides another is missing in half of the runs (Groce et al., Swarm Testing, ISSTA
-//! 2012).
+//! Most scenarios are a fixed set of features that targets one kind of failure. `any` and
+//! `nodes-any` draw their features from the seed. This exposes bugs that need two or three kinds of
+//! fault together, and a fault that masks another is absent from many runs (Groce et al., Swarm
+//! Testing, ISSTA 2012).
 
 use std::fmt;
 use std::str::FromStr;
 
 use bb_runtime::Rt;
 
-/// Something that goes wrong in a run, or is asked of it.
+/// A kind of fault or workload property that a run can have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Trait {
-    /// Server processes are killed now and then. (Of several nodes: see `storm`.)
+    /// The server process is killed now and then. In multi-node runs, the cluster nemesis decides
+    /// this instead.
     Kills,
     /// The server's power fails now and then.
     CutsPower,
     /// Client processes are killed.
     KillsClients,
-    /// The network misbehaves.
+    /// The network loses, delays, duplicates, reorders and corrupts messages.
     RoughNetwork,
-    /// Messages come late and twice.
+    /// Messages are delayed and duplicated.
     Late,
-    /// Devices destroy data.
+    /// Devices corrupt data.
     Rots,
-    /// Single blocks rot, anywhere, but one at most of each group.
+    /// Single blocks are corrupted on any device, but at most one per parity group.
     Decay,
-    /// A device fails for good.
+    /// A device fails permanently.
     DeviceFails,
     /// Devices are slow, one of them most of the time.
     SlowDevices,
-    /// Devices stand still for a while.
+    /// Devices stall for a while.
     Stalls,
-    /// Writes may meet ENOSPC.
+    /// Writes can fail with ENOSPC.
     FillsUp,
-    /// The backing file system misbehaves.
+    /// The backing file system fails, hangs, fills up or is unmounted.
     BadBfs,
-    /// Clocks of machines run at different speed.
+    /// The machines' clocks run at different rates.
     Drifts,
-    /// Everybody writes, reads and moves the same few places of few files.
+    /// All clients write, read, sync and purge the same few ranges of a few files.
     Hot,
     /// Servers offer verbs rails, which fail now and then.
     Rails,
 }
 
-/// The traits of a run.
+/// The set of features of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Traits(u16);
 
@@ -63,17 +65,17 @@ impl Traits {
         Self(self.0 | 1 << one as u16)
     }
 
-    /// True if it is one of them.
+    /// Whether the set contains the feature.
     pub const fn has(self, one: Trait) -> bool {
         self.0 & 1 << one as u16 != 0
     }
 
-    /// Readers may meet blocks that are not what their writers gave.
+    /// Whether readers can legitimately encounter corrupt blocks.
     pub const fn damage_blocks(self) -> bool {
         self.has(Trait::Rots) || self.has(Trait::Decay) || self.has(Trait::RoughNetwork)
     }
 
-    /// Each of `all` in every third run.
+    /// Includes each feature of `all` with probability 1/3.
     fn some_of(rt: &Rt, all: &[Trait]) -> Self {
         let drawn = all.iter().filter(|_| rt.random_below(3) == 0);
         drawn.fold(Self::default(), |so_far, one| so_far.with(*one))
@@ -103,9 +105,9 @@ const ALL_TRAITS: [Trait; 15] = [
     Trait::Decay,
     Trait::Rails,
 ];
-/// The traits that `any` draws from: all but the last two.
+/// The number of features that `any` draws from: all but the last two.
 const TRAITS_OF_ONE: usize = ALL_TRAITS.len() - 2;
-/// Those that several nodes know; what else happens to them is drawn by `storm`.
+/// The features that `nodes-any` draws from. The cluster nemesis draws the other faults.
 const TRAITS_OF_NODES: [Trait; 8] = [
     Trait::RoughNetwork,
     Trait::Late,
@@ -117,7 +119,7 @@ const TRAITS_OF_NODES: [Trait; 8] = [
     Trait::Decay,
 ];
 
-/// The traits of `mixed`.
+/// The features of `mixed`.
 const MIXED: [Trait; 7] = [
     Trait::Kills,
     Trait::CutsPower,
@@ -128,61 +130,61 @@ const MIXED: [Trait; 7] = [
     Trait::BadBfs,
 ];
 
-/// A family of runs.
+/// A scenario: a fault profile and workload mix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub enum Family {
-    /// Nothing goes wrong: whatever fails here is wrong anywhere.
+    /// No faults. A failure here does not depend on fault handling.
     Calm,
     /// Server and client processes are killed.
     Crash,
     /// The server's power fails.
     Power,
-    /// Messages are lost, late, duplicated, reordered, damaged; connections break.
+    /// Messages are lost, delayed, duplicated, reordered and corrupted, and connections break.
     Net,
-    /// As many devices as there is parity rot, lose, misdirect and tear writes.
+    /// K devices suffer bit rot and lost, misdirected and torn writes.
     Rot,
-    /// A device is gone, or a write or flush of it fails, in the middle of the run: it stays away.
+    /// A device disappears, or fails a write or flush, during the run. It does not return.
     DeviceGone,
-    /// Devices are too small for what is written.
+    /// The devices are too small for the workload.
     Full,
-    /// The backing file system fails, hangs, fills up, is not mounted, changes from outside.
+    /// The backing file system fails, hangs, fills up, is unmounted and changes out of band.
     Bfs,
-    /// Mostly operations on names, with processes killed.
+    /// Mostly namespace operations, with killed processes.
     Names,
-    /// A few places of a few files are written, read and moved by everybody at once, over slow
-    /// devices, with messages that come late and twice.
+    /// All clients contend for a few ranges of a few files, with slow devices and with delayed and
+    /// duplicated messages.
     Hot,
-    /// Clients are cut off for longer than home waits for a commit.
+    /// Clients are partitioned for longer than the home partition waits for a commit.
     Away,
-    /// The backing file system fails, hangs and goes away all the time, and the server is killed
-    /// meanwhile.
+    /// The backing file system constantly fails, hangs and is unmounted, while the server is
+    /// killed.
     Outage,
-    /// Several nodes, and nothing goes wrong but that one joins while clients work.
+    /// Several nodes without faults. One may join while the clients run.
     NodesCalm,
-    /// Several nodes, whose server processes are killed, and start at once or after the fail-over.
+    /// Several nodes whose servers are killed, and restart either at once or after the failover.
     NodesCrash,
-    /// Several nodes that lose their power, all at once or one of them; a log may be damaged.
+    /// Several nodes that lose power, one or all at once. A log may be corrupted.
     NodesPower,
-    /// Several nodes that do not all reach each other, in one direction or both.
+    /// Several nodes with one-way and two-way network partitions.
     NodesNet,
-    /// Several nodes, of which one is slow: its disks, its network; or cannot write its log.
+    /// Several nodes, of which one has slow disks or a slow network, or cannot write its log.
     NodesSlow,
-    /// Several nodes whose clocks run at different speed.
+    /// Several nodes whose clocks run at different rates.
     NodesDrift,
-    /// Several nodes, of which as many as there is parity have devices that rot, lose writes, or fail.
+    /// Several nodes, of which K have a device that corrupts data, loses writes or fails.
     NodesRot,
-    /// Several nodes whose devices are too small for what is written.
+    /// Several nodes whose devices are too small for the workload.
     NodesFull,
-    /// Several nodes, with a few places that everybody writes, reads and moves at once, and messages that
-    /// come late and twice.
+    /// Several nodes, with all clients contending for a few ranges, and with delayed and duplicated
+    /// messages.
     NodesHot,
-    /// Several nodes with some of everything.
+    /// Several nodes with a mix of faults.
     NodesMixed,
-    /// Several nodes, with troubles that the seed says.
+    /// Several nodes with faults drawn from the seed.
     NodesAny,
-    /// Some of everything.
+    /// A mix of faults.
     Mixed,
-    /// Troubles that the seed says.
+    /// Faults drawn from the seed.
     Any,
     /// The faults of `mixed` over RDMA, with late one-sided writes and failing rails.
     Rdma,
@@ -193,7 +195,7 @@ pub enum Family {
 }
 
 impl Family {
-    /// All of them.
+    /// All scenarios.
     pub const ALL: [Self; 28] = [
         Self::Calm,
         Self::Crash,
@@ -224,13 +226,14 @@ impl Family {
         Self::NodesRdma,
         Self::NodesRails,
     ];
-    /// The families with rails, which end [`Self::ALL`].
+    /// The number of scenarios with rails, which are last in [`Self::ALL`].
     const WITH_RAILS: usize = 3;
-    /// Those of one node of which a default seed may be.
+    /// The number of targeted single-node scenarios that default seeds use. They are first in
+    /// [`Self::ALL`].
     const NARROW: usize = 11;
 
-    /// The family of a seed where none was asked for: many mix everything, about a fifth have several
-    /// nodes, and one in 18 has rails.
+    /// The default scenario for a seed. Many seeds get a mix of faults, one in six has several
+    /// nodes over TCP, and one in 18 has rails.
     pub fn of_seed(seed: u64) -> Self {
         let (tcp, with_rails) = Self::ALL.split_at(Self::ALL.len() - Self::WITH_RAILS);
         if seed % 18 == 14 {
@@ -242,7 +245,7 @@ impl Family {
             let at = usize::try_from(number % nodes.len() as u64).unwrap_or(0);
             return nodes[at];
         }
-        // `outage` stands still most of the time: only when it is asked for.
+        // `outage` is stalled most of the time, so it runs only on request.
         let narrow = &Self::ALL[..Self::NARROW];
         match usize::try_from(seed % 18) {
             Ok(at) if at < narrow.len() => narrow[at],
@@ -251,7 +254,7 @@ impl Family {
         }
     }
 
-    /// Name on the command line.
+    /// The name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Calm => "calm",
@@ -285,7 +288,7 @@ impl Family {
         }
     }
 
-    /// Several nodes.
+    /// Whether the scenario has several nodes.
     pub const fn has_nodes(self) -> bool {
         matches!(
             self,
@@ -305,7 +308,7 @@ impl Family {
         )
     }
 
-    /// What goes wrong; drawn from `rt` where the family does not say.
+    /// The scenario's features. `any` and `nodes-any` draw them from `rt`.
     pub fn traits(self, rt: &Rt) -> Traits {
         use Trait as T;
         let fixed: &[Trait] = match self {
@@ -339,7 +342,7 @@ impl Family {
         Traits::of(fixed)
     }
 
-    /// How much of the workload goes to names, in percent.
+    /// The percentage of operations that are namespace operations.
     pub fn names_percent(self, rt: &Rt) -> u64 {
         match self {
             Self::Any | Self::NodesAny => 4 + rt.random_below(8) * 8,

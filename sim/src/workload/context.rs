@@ -1,4 +1,5 @@
-//! What all clients of a run share: the model, the names, the log of operations, the verdict.
+//! The state that all clients of a run share: the model, the known names, the operation log and the
+//! violations.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -15,48 +16,48 @@ use crate::check::model::{Actor, Model, Moment, Violation};
 use crate::scenario::profile::{Family, Trait};
 use crate::world::World;
 
-/// Lines of the operation log that are kept.
+/// The number of operation log lines retained.
 const LOG_LINES: usize = 400;
-/// How long maps may be used again by the client.
+/// How long a client may reuse a cached fragment map.
 const MAP_AGE: Duration = Duration::from_secs(1);
 
-/// What somebody else wrote, and when.
+/// One version of a file that is changed out of band: when it was written, and its contents.
 pub type Outside = (Moment, Vec<u8>);
 
-/// Shared by all tasks of a run.
+/// The state that all tasks of a run share.
 pub struct Bench {
-    /// The world.
+    /// The simulated world.
     pub world: Rc<World>,
-    /// The family.
+    /// The scenario.
     pub family: Family,
-    /// Judge of bytes and sizes.
+    /// The oracle for file contents and sizes.
     pub model: RefCell<Model>,
-    /// Judge of names of files.
+    /// The oracle for file names.
     pub names: Names,
-    /// Judge of names of directories.
+    /// The oracle for directory names.
     pub dirs: Names,
-    /// Contents of files that are changed from outside only: versions since when.
+    /// All versions of each file that is changed only out of band.
     pub outside: RefCell<BTreeMap<usize, Vec<Outside>>>,
-    /// Records appended to a file: number, and whether acknowledged as durable.
+    /// For each appended record, by number: whether it was acknowledged as durable.
     pub appended: RefCell<BTreeMap<u64, bool>>,
-    /// Operations still to be begun.
+    /// Operations that have not been started yet.
     pub left: Cell<u64>,
-    /// Operations ended.
+    /// Completed operations.
     pub ended: Cell<u64>,
-    /// Operations by what they were and how they ended.
+    /// Operation counts by kind and result.
     pub outcomes: RefCell<BTreeMap<(&'static str, &'static str), u64>>,
-    /// What must not happen, and did.
+    /// The violations found so far.
     pub violations: RefCell<Vec<String>>,
     next_file: Cell<u64>,
     moments: RefCell<VecDeque<(Instant, Moment)>>,
     log: RefCell<VecDeque<String>>,
     verbose: bool,
-    /// A violation was seen.
+    /// Notified when a violation is found.
     pub decided: bb_runtime::sync::Notify,
 }
 
 impl Bench {
-    /// For a run of `operations`.
+    /// Creates the context for a run of `operations` client operations.
     pub fn new(world: &Rc<World>, operations: u64, verbose: bool) -> Rc<Self> {
         let gives_up = world.setup.has(Trait::FillsUp);
         let model = if gives_up { Model::with_writes_that_fail() } else { Model::default() };
@@ -80,7 +81,7 @@ impl Bench {
         })
     }
 
-    /// True if that goes wrong in the run.
+    /// Whether the run has this feature.
     pub fn has(&self, one: Trait) -> bool {
         self.world.setup.has(one)
     }
@@ -90,13 +91,13 @@ impl Bench {
         &self.world.rt
     }
 
-    /// A number for a new file.
+    /// Allocates a number for a new file.
     pub fn new_file(&self) -> u64 {
         self.next_file.set(self.next_file.get() + 1);
         self.next_file.get()
     }
 
-    /// The next moment.
+    /// Advances the model's event counter and returns the new moment.
     pub fn tick(&self) -> Moment {
         let moment = self.model.borrow_mut().tick();
         let mut moments = self.moments.borrow_mut();
@@ -104,7 +105,7 @@ impl Bench {
         moment
     }
 
-    /// The last moment that lies so far back that no client remembers anything older.
+    /// The latest moment that is older than any client's cached fragment maps can be.
     pub fn forgotten(&self) -> Moment {
         let now = self.rt().now();
         let mut moments = self.moments.borrow_mut();
@@ -135,7 +136,7 @@ impl Bench {
         log.iter().skip(log.len().saturating_sub(count)).cloned().collect()
     }
 
-    /// Something that must not happen. The run ends soon after the first.
+    /// Records a violation. The run ends soon after the first one.
     pub fn violation(&self, text: String) {
         self.note(|| format!("VIOLATION {text}"));
         self.violations.borrow_mut().push(text);
@@ -143,12 +144,12 @@ impl Bench {
         self.decided.notify_all();
     }
 
-    /// True once the verdict is known.
+    /// Whether a violation was found.
     pub fn has_failed(&self) -> bool {
         !self.violations.borrow().is_empty()
     }
 
-    /// Takes in the model's verdict.
+    /// Records a violation if a model check failed.
     pub fn judge(&self, what: &str, who: Actor, verdict: Result<(), Violation>) {
         if let Err(violation) = verdict {
             self.violation(format!(
@@ -158,13 +159,14 @@ impl Bench {
         }
     }
 
-    /// Counts an operation that has ended.
+    /// Counts a completed operation.
     pub fn count(&self, what: &'static str, how: &'static str) {
         *self.outcomes.borrow_mut().entry((what, how)).or_default() += 1;
     }
 
-    /// An operation that began at `begun` failed: counts it, and judges whether a fault explains
-    /// that. `gone`: the file's name was removed, so that others may lose it.
+    /// Counts a failed operation that started at `begun`, and records a violation unless a fault
+    /// explains the error. `gone` means that the file may have been unlinked, which makes ESTALE
+    /// legitimate.
     pub fn failed(
         &self,
         what: &'static str,
@@ -181,7 +183,8 @@ impl Bench {
         self.count(what, errno_name(errno));
         let permitted = match errno {
             libc::ENOSPC | libc::ETIMEDOUT if self.has(Trait::FillsUp) => true,
-            // Such an operation lives in the memory of a server, which may still say that it ended.
+            // These operations exist only in a server's memory. A server whose log has failed may
+            // still report them as aborted.
             libc::ETIMEDOUT if matches!(what, "sync" | "prestage" | "purge") => {
                 error.to_string().contains(crate::run::LOG_FAILED)
             }
@@ -193,8 +196,9 @@ impl Bench {
         }
     }
 
-    /// True if the backing file system gave this answer to somebody since then, or was away. While
-    /// it is away the server says that, and not what lies beneath (rule 11).
+    /// Whether a fault of the backing file system since `begun` explains the error. While the file
+    /// system is unmounted, the server must report that, and not an error from the bare mount
+    /// point; see invariant 11 (BFS identity).
     fn bfs_explains(&self, begun: Instant, error: &Error) -> bool {
         let met = |fault| self.world.bfs.has_met(fault, begun);
         match error {
@@ -210,7 +214,7 @@ impl Bench {
     }
 }
 
-/// Name of an error number, for counts.
+/// The symbolic name of an errno, for the operation counts.
 pub fn errno_name(errno: i32) -> &'static str {
     match errno {
         libc::ENOSPC => "ENOSPC",

@@ -1,5 +1,5 @@
-//! The life of a place at which client processes run: two tasks that draw operations, until all are
-//! done or the process is killed, when another takes the place.
+//! Drives the client processes of one simulated host. Each process runs two tasks that issue random
+//! operations. If the process is killed, a new one replaces it.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,19 +14,19 @@ use crate::check::model::Moment;
 use crate::scenario::profile::Trait;
 use crate::world::{ClientProcess, client_options, pool_bytes};
 
-/// Open files of a process at the most.
+/// The maximum number of open files per process.
 const HANDLES_MAX: usize = 8;
-/// Times that a client with little patience tries to connect.
+/// Connection attempts for a client with a short timeout.
 const ATTEMPTS_MAX: u32 = 10;
-/// Tasks of a process.
+/// Tasks per process.
 const TASKS: usize = 2;
 
-/// Where client processes run, one after the other.
+/// A host that runs one client process at a time.
 #[derive(Default)]
 pub struct Place {
-    /// The process that runs there.
+    /// The current process.
     pub process: RefCell<Option<Rc<ClientProcess>>>,
-    /// All is done.
+    /// Set when the host has finished its work.
     pub ended: Cell<bool>,
 }
 
@@ -35,9 +35,9 @@ pub(super) struct Handle {
     pub(super) id: u64,
     pub(super) file: File,
     pub(super) flags: i32,
-    /// What others had made durable before this, it sees.
+    /// Reads must see all writes that were durable before this moment.
     pub(super) fresh: Cell<Moment>,
-    /// The same for sizes.
+    /// Sizes must reflect all writes that were durable before this moment.
     pub(super) fresh_size: Moment,
 }
 
@@ -49,11 +49,11 @@ pub(super) struct Worker {
     pub(super) place: usize,
     pub(super) handles: Rc<RefCell<Vec<Rc<Handle>>>>,
     pub(super) appender: Rc<RefCell<Option<Rc<File>>>>,
-    /// When the operation of this task began.
+    /// When this task's current operation started.
     begun: Cell<Instant>,
 }
 
-/// Prepares the names of a run.
+/// Registers the file and directory names that the run uses.
 pub fn lay_out(bench: &Bench, places: usize) {
     let files = if bench.has(Trait::Hot) { 1 } else { 3 };
     for n in 0..files {
@@ -69,7 +69,7 @@ pub fn lay_out(bench: &Bench, places: usize) {
     }
 }
 
-/// Runs processes at a place until the operations of the run are used up.
+/// Runs client processes on a host until the run's operations are used up.
 pub async fn run_place(bench: Rc<Bench>, place: Rc<Place>, number: usize) {
     let impatient = bench.has(Trait::FillsUp);
     let mut refused = 0;
@@ -116,13 +116,13 @@ pub async fn run_place(bench: Rc<Bench>, place: Rc<Place>, number: usize) {
         *place.process.borrow_mut() = None;
         bench.world.kill_client(&process);
         drop(worker);
-        // What destructors have started.
+        // Kill the tasks that destructors have spawned.
         bench.world.kill_client(&process);
     }
     place.ended.set(true);
 }
 
-/// More of what moves bytes, and of fsync, in runs where everybody meets.
+/// Remaps a draw to favour fsync and residency operations, for runs with high contention.
 const fn hot(drawn: u64) -> u64 {
     const FSYNC: u64 = 63;
     const RESIDENCY: u64 = 88;
@@ -142,7 +142,7 @@ impl Worker {
         self.begun.get()
     }
 
-    /// The operation failed: see [`Bench::failed`].
+    /// Records a failed operation, which is a violation unless a fault explains it.
     pub(super) fn failed(&self, what: &'static str, error: &Error, gone: bool) {
         self.bench.failed(what, self.process.actor, self.begun.get(), error, gone);
     }
@@ -159,7 +159,8 @@ impl Worker {
         }
     }
 
-    /// Bursts, and pauses in which other things happen.
+    /// Sleeps between operations: usually briefly, to form bursts, and sometimes long enough for
+    /// background work.
     async fn think(&self) {
         let longest = match self.draw(20) {
             0 => Duration::from_millis(800),
@@ -190,7 +191,7 @@ impl Worker {
             73..=78 => self.close_some(handle).await,
             79..=82 => self.truncate(&handle).await,
             83..=87 => self.fstat(&handle).await,
-            // Who may read may move bytes.
+            // Residency operations need read access.
             88..=93 if handle.flags & libc::O_ACCMODE == libc::O_WRONLY => {}
             88..=93 => self.residency(&handle).await,
             94..=95 => self.append().await,
@@ -198,7 +199,7 @@ impl Worker {
         }
     }
 
-    /// Closes everything.
+    /// Closes all open files.
     async fn end(&self) {
         loop {
             let Some(handle) = self.handles.borrow_mut().pop() else { break };
@@ -217,7 +218,7 @@ impl Worker {
         handles.get(usize::try_from(at).unwrap_or(0)).cloned()
     }
 
-    /// Closes one that the process's other task is not using.
+    /// Closes the handle, unless the process's other task is using it.
     async fn close_some(&self, handle: Rc<Handle>) {
         self.handles.borrow_mut().retain(|other| !Rc::ptr_eq(other, &handle));
         self.close(handle).await;

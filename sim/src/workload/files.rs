@@ -8,11 +8,11 @@ use super::driver::{Handle, Worker};
 use crate::check::model::fill_pattern;
 use crate::scenario::profile::Trait;
 
-/// Files stay below this.
+/// An upper bound on file offsets.
 const FILE_BYTES: u64 = 3 << 20;
-/// Largest transfer.
+/// The largest read or write.
 const TRANSFER_BYTES: u64 = 300 << 10;
-/// What begins a record of the file that is appended to.
+/// The first bytes of each record in the shared append file.
 const RECORD_MAGIC: &[u8; 8] = b"\xF1record\xF2";
 
 impl Worker {
@@ -20,7 +20,7 @@ impl Worker {
         handle.flags & libc::O_ACCMODE != libc::O_RDONLY
     }
 
-    /// Around the borders of regions, so that groups have participants.
+    /// A range near a region boundary, so that parity groups span several partitions.
     fn hot_extent(&self) -> (u64, usize) {
         let border = self.draw(3) << 20;
         let offset = (border + 4096 * self.draw(8)).saturating_sub(16_384);
@@ -75,7 +75,7 @@ impl Worker {
             return;
         }
         let (offset, len) = self.extent();
-        // Now and then in order, or at an even distance, so that bytes are fetched ahead of their turn.
+        // Sometimes read sequentially or with a fixed stride, to trigger readahead.
         let reads = if self.draw(6) == 0 { 5 } else { 1 };
         let stride = len as u64 * (1 + self.draw(2));
         for number in 0..reads {
@@ -134,7 +134,8 @@ impl Worker {
         }
     }
 
-    /// What was acknowledged is found again after a power cut: the name, too (rule 8).
+    /// Checks that the file's name is durable once its data is acknowledged; see invariant 8
+    /// (namespace operations).
     fn is_named_durably(&self, after: &str, file: Fid) {
         if self.bench.world.bfs.has_loose_name(file) {
             self.bench.violation(format!("after {after} a power cut could take {file} away"));
@@ -146,7 +147,7 @@ impl Worker {
         let handle = match Rc::try_unwrap(handle) {
             Ok(handle) => handle,
             Err(handle) => {
-                // In use by the other task.
+                // The process's other task is using the handle.
                 self.handles.borrow_mut().push(handle);
                 return;
             }
@@ -207,7 +208,7 @@ impl Worker {
         }
     }
 
-    /// Appends a record to the file that everybody appends to.
+    /// Appends a record to the file that all clients append to.
     pub(super) async fn append(&self) {
         let (bench, actor) = (&self.bench, self.process.actor);
         let file = match self.appender().await {
@@ -242,7 +243,7 @@ impl Worker {
     }
 }
 
-/// A record of the file that is appended to.
+/// Builds a record for the shared append file.
 pub(super) fn append_record(number: u64, filler: usize) -> Vec<u8> {
     let mut record = RECORD_MAGIC.to_vec();
     record.extend(number.to_le_bytes());
@@ -251,7 +252,7 @@ pub(super) fn append_record(number: u64, filler: usize) -> Vec<u8> {
     record
 }
 
-/// How often each record is whole in the file that is appended to.
+/// Counts how often each record appears intact in the shared append file.
 pub fn appended_records(bytes: &[u8]) -> std::collections::BTreeMap<u64, u32> {
     let mut found = std::collections::BTreeMap::new();
     let word = |at: usize| -> Option<u64> {

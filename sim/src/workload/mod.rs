@@ -1,4 +1,4 @@
-//! What clients do in a run, and the judgement of every answer.
+//! The client workload: random operations, each of whose results is checked against a model.
 
 mod context;
 mod driver;

@@ -1,33 +1,33 @@
-//! Names, what is known of them, and who may touch them.
+//! The namespace model: what each path refers to, and which clients may use it.
 //!
-//! The backing file system is the truth about names. The tester lets only one operation at a time
-//! change a name, so that each has one right answer; bytes are written and read by everybody at any
-//! time. A name whose last operation nobody has seen the end of (its client was killed) is given
-//! up: a late message may still change it.
+//! The backing file system is authoritative for names. The workload lets only one operation at a
+//! time change a name, so that every operation has exactly one correct result. File data has no
+//! such restriction. If the outcome of a name's last operation is unknown, as when its client was
+//! killed, the path is abandoned, because a delayed message could still change it.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// Whose a name is.
+/// The clients that may use a name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Owner {
-    /// Everybody's.
+    /// All clients.
     Shared,
-    /// The client with this place; its successors', too.
+    /// The successive client processes of this host.
     Place(usize),
 }
 
-/// A name.
+/// The state of one name.
 #[derive(Clone, Debug)]
 pub struct Slot {
     /// The path.
     pub path: String,
-    /// Who uses it.
+    /// The clients that may use it.
     pub owner: Owner,
-    /// The file under it.
+    /// The file that it refers to.
     pub file: Option<u64>,
-    /// Rises with each change.
+    /// Incremented on each change.
     pub version: u64,
     generation: u64,
     shared: u32,
@@ -35,13 +35,13 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// True while somebody changes it.
+    /// Whether an operation is changing the name.
     pub const fn is_taken(&self) -> bool {
         self.exclusive
     }
 }
 
-/// All names. Cheap to clone.
+/// All names. Clones share the state.
 #[derive(Clone, Default)]
 pub struct Names {
     slots: Rc<RefCell<Vec<Slot>>>,
@@ -50,7 +50,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// Adds a name; its number.
+    /// Adds a name and returns its index.
     pub fn add(&self, path: &str, owner: Owner) -> usize {
         let mut slots = self.slots.borrow_mut();
         slots.push(Slot {
@@ -65,51 +65,52 @@ impl Names {
         slots.len() - 1
     }
 
-    /// How many there are.
+    /// The number of names.
     pub fn len(&self) -> usize {
         self.slots.borrow().len()
     }
 
-    /// True without any.
+    /// Whether there are no names.
     pub fn is_empty(&self) -> bool {
         self.slots.borrow().is_empty()
     }
 
-    /// A copy of what is known of one.
+    /// A copy of the state of one name.
     pub fn get(&self, slot: usize) -> Slot {
         self.slots.borrow()[slot].clone()
     }
 
-    /// Numbers of all that `place` may use.
+    /// The indices of the names that a host may use.
     pub fn of(&self, place: usize) -> Vec<usize> {
         let slots = self.slots.borrow();
         let mine = |slot: &Slot| slot.owner == Owner::Shared || slot.owner == Owner::Place(place);
         (0..slots.len()).filter(|at| mine(&slots[*at])).collect()
     }
 
-    /// Paths that were given up.
+    /// The abandoned paths.
     pub fn given_up(&self) -> Vec<String> {
         self.given_up.borrow().clone()
     }
 
-    /// The last name of a file is gone, or may be.
+    /// Records that a file may have lost its last link.
     pub fn lose(&self, file: u64) {
         self.gone.borrow_mut().insert(file);
     }
 
-    /// True if a file may have no name any more: other clients than its own then lose it.
+    /// Whether a file may have no link left. Clients other than the one that unlinked it can then
+    /// get ESTALE.
     pub fn is_gone(&self, file: u64) -> bool {
         self.gone.borrow().contains(&file)
     }
 
-    /// Says what is under a name now.
+    /// Records which file a name now refers to.
     pub fn set(&self, slot: usize, file: Option<u64>) {
         let mut slots = self.slots.borrow_mut();
         slots[slot].file = file;
         slots[slot].version += 1;
     }
 
-    /// Uses names without changing them, if nobody changes one.
+    /// Locks a name for use without changing it. Returns `None` if it is being changed.
     pub fn share(&self, slot: usize) -> Option<NameGuard> {
         let mut slots = self.slots.borrow_mut();
         if slots[slot].exclusive {
@@ -119,7 +120,7 @@ impl Names {
         Some(NameGuard { names: self.clone(), slots: vec![slot], exclusive: false, done: true })
     }
 
-    /// Takes names to change them, if nobody uses one.
+    /// Locks names in order to change them. Returns `None` if any is in use.
     pub fn take(&self, wanted: &[usize]) -> Option<NameGuard> {
         let mut slots = self.slots.borrow_mut();
         if wanted.iter().any(|at| slots[*at].exclusive || slots[*at].shared > 0) {
@@ -138,8 +139,8 @@ impl Names {
     }
 }
 
-/// Names in use. Dropped without [`NameGuard::done`] after having been taken, or while something may
-/// make them, they are given up.
+/// A lock on names. If it is exclusive, or its operation may create the name, dropping it without
+/// [`NameGuard::done`] abandons the paths.
 pub struct NameGuard {
     names: Names,
     slots: Vec<usize>,
@@ -148,13 +149,13 @@ pub struct NameGuard {
 }
 
 impl NameGuard {
-    /// The operation makes the name if it comes so late that somebody has removed it.
+    /// Declares that the operation could recreate the name if it is delayed past an unlink.
     pub fn may_make(mut self) -> Self {
         self.done = false;
         self
     }
 
-    /// The operation has ended and its outcome is known.
+    /// Releases the lock after an operation whose outcome is known.
     pub fn done(mut self) {
         self.done = true;
     }

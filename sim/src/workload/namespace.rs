@@ -1,4 +1,4 @@
-//! Operations on names.
+//! Namespace operations.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ impl Worker {
         }
     }
 
-    /// Opens what a name leads to, creates it where there is nothing.
+    /// Opens a random name, creating the file if it does not exist.
     pub(super) async fn open_some(&self) {
         let slot = self.pick(&self.bench.names.of(self.place));
         let known = self.bench.names.get(slot);
@@ -53,7 +53,7 @@ impl Worker {
         let cut = (flags & libc::O_TRUNC != 0)
             .then(|| bench.model.borrow_mut().begin_truncate(id, actor, 0));
         let fresh = bench.tick();
-        // O_CREAT on what exists changes nothing.
+        // O_CREAT has no effect on an existing file.
         let create = if self.draw(3) == 0 { libc::O_CREAT } else { 0 };
         let guard = if create == 0 { guard } else { guard.may_make() };
         bench.note(|| format!("c{} open {path} (f{id}) {flags:#o} as {cut:?}", actor.0));
@@ -103,12 +103,13 @@ impl Worker {
 
     async fn open_exclusively(&self, slot: usize, path: &str, id: u64) {
         let (bench, actor) = (&self.bench, self.process.actor);
-        // It makes the file if its look at the name hangs until somebody has removed it.
+        // This creates the file if its lookup is delayed until another client has unlinked the
+        // name.
         let Some(guard) = bench.names.share(slot).map(NameGuard::may_make) else { return };
         bench.note(|| format!("c{} create {path} (f{id}) exclusively", actor.0));
         let flags = libc::O_RDWR | libc::O_CREAT | libc::O_EXCL;
-        // A look that missed the file, and an answer that nobody heard: then the file, new and empty
-        // as it may be, looks like our own work.
+        // If a lookup missed the file and a reply was lost, the server can mistake the existing
+        // file for one that this request created.
         let missed = || bench.world.bfs.has_met(BfsFault::Race, self.begun());
         match self.process.client.open(path.as_bytes(), flags, 0o644).await {
             Ok(_) if missed() => bench.count("create", "missed"),
@@ -253,7 +254,8 @@ impl Worker {
         }
     }
 
-    /// Every name that nobody touched meanwhile is listed, or not, as it should be.
+    /// Checks that every name that did not change during the listing is listed exactly if it
+    /// exists.
     async fn readdir(&self) {
         let (bench, actor) = (&self.bench, self.process.actor);
         let known = |all: &super::Names| -> Vec<super::Slot> {
@@ -268,13 +270,14 @@ impl Worker {
         bench.count("readdir", "ok");
         let came_back = bench.world.bfs.has_met(BfsFault::CameBack, self.begun());
         if came_back || outages() != outages_before {
-            // It may have been away for the listing and back for the check.
+            // The file system may have been unmounted for the listing and mounted again for the
+            // check.
             return;
         }
         let after = (known(&bench.names), known(&bench.dirs));
         let pairs = before.0.iter().zip(&after.0).chain(before.1.iter().zip(&after.1));
         for (old, new) in pairs {
-            // A name that is being changed has a version of its own.
+            // Skip names that changed or are being changed.
             let listed = entries.iter().any(|e| e.name == old.path.as_bytes()[1..]);
             if old.version == new.version
                 && !old.is_taken()

@@ -1,4 +1,4 @@
-//! Files that are changed from outside only: what is read after an open is no older than the open.
+//! Files that are changed only out of band. A read must return data that is no older than its open.
 
 use super::context::Bench;
 use super::driver::Worker;
@@ -21,7 +21,7 @@ pub fn outside_bytes(number: usize, version: u64, len: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Writes one of the files anew, behind the server's back.
+/// Rewrites one of the files directly on the backing file system.
 pub fn change_from_outside(bench: &Bench) {
     if !bench.world.bfs.is_mounted() {
         return;
@@ -41,7 +41,7 @@ pub fn change_from_outside(bench: &Bench) {
 }
 
 impl Worker {
-    /// Reads one of the files, maybe prestages it.
+    /// Reads one of the files, sometimes after prestaging it.
     pub(super) async fn read_outside(&self) {
         let (bench, actor) = (&self.bench, self.process.actor);
         let number = usize::try_from(self.draw(FILES)).unwrap_or(0);
@@ -79,7 +79,8 @@ impl Worker {
         }
     }
 
-    /// First byte that no version since `begun` explains; the length counts as a byte.
+    /// The offset of the first byte that no version since `begun` explains. A wrong length counts
+    /// as a wrong byte at the end.
     fn unexplained(
         &self,
         number: usize,
@@ -93,7 +94,7 @@ impl Worker {
         let versions = &all[first..];
         let start = usize::try_from(offset).unwrap_or(0);
         for (at, byte) in bytes.iter().enumerate() {
-            // A shorter version may leave zeros where a longer one was when the size was asked.
+            // If the file shrank after its size was read, the rest may read as zeros.
             let fits = versions.iter().any(|(_, v)| match v.get(start + at) {
                 Some(right) => right == byte,
                 None => versions.len() > 1 && *byte == 0,

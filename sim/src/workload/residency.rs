@@ -1,4 +1,4 @@
-//! Bytes to the backing file system, from it, and out of the buffer.
+//! Residency operations: sync, prestage and purge.
 
 use bb_client::{Error, File};
 use bb_proto::meta::Residency;
@@ -18,7 +18,7 @@ impl Worker {
             _ => return self.statistics(handle).await,
         };
         let (bench, actor) = (&self.bench, self.process.actor);
-        // It writes back what this client wrote, as fsync does.
+        // The operation first flushes this client's writes, as fsync does.
         let before = bench.tick();
         bench.note(|| format!("c{} {kind:?} f{}", actor.0, handle.id));
         let ok = self.operate_on(&handle.file, kind, handle.id).await;
@@ -42,7 +42,7 @@ impl Worker {
         bench.judge("what a sync left on the backing file system", STRANGER, verdict);
     }
 
-    /// True if it succeeded.
+    /// Runs one residency operation and returns whether it succeeded.
     pub(super) async fn operate_on(&self, file: &File, kind: Residency, id: u64) -> bool {
         let (bench, actor) = (&self.bench, self.process.actor);
         let what = match kind {
@@ -66,7 +66,7 @@ impl Worker {
             Ok(()) => bench.count(what, "ok"),
             Err(error) if error.errno() == libc::ECANCELED => bench.count(what, "ECANCELED"),
             Err(error) => {
-                // What was to be written back first may have failed with it.
+                // The flush that precedes the operation may have failed too.
                 bench.model.borrow_mut().given_up(id, actor);
                 self.failed(what, error, bench.names.is_gone(id));
             }

@@ -1,4 +1,4 @@
-//! A client process.
+//! Simulated client processes.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,24 +11,25 @@ use bb_transport::{Address, Caller, ClientConfig, Identity, Role};
 use super::World;
 use crate::check::model::Actor;
 
-/// Memory of a client process that is not about memory.
+/// The default buffer pool size, large enough not to limit the client.
 const POOL_BYTES: usize = 32 << 20;
-/// Memory of client processes that do the work: also so little that they wait for it.
+/// The buffer pool sizes of workload clients. The smaller ones make clients wait for memory.
 const POOLS_BYTES: [usize; 4] = [8 << 20, 8 << 20, 12 << 20, 32 << 20];
 
 /// A client process.
 pub struct ClientProcess {
-    /// Its tasks' domain.
+    /// The runtime handle for the process's task domain.
     pub rt: Rt,
-    /// Who it is to the model.
+    /// The process's identity in the model.
     pub actor: Actor,
     /// The connected client.
     pub client: Client,
-    /// Its way to the server, for requests that no client would make.
+    /// The process's transport, for sending requests that the client library never would.
     pub caller: Rc<dyn Caller>,
 }
 
-/// How clients behave: patient, so that no outage of a run fails a call, and with little memory.
+/// Options for a workload client, with small, randomly sized caches. The command timeout outlasts
+/// every injected outage, unless `full` says that the run exhausts space.
 pub fn client_options(rt: &Rt, full: bool) -> ClientOptions {
     ClientOptions {
         command_timeout: Duration::from_secs(if full { 5 } else { 400 }),
@@ -36,30 +37,30 @@ pub fn client_options(rt: &Rt, full: bool) -> ClientOptions {
         write_back_bytes: [2 << 20, 4 << 20, 8 << 20]
             [usize::try_from(rt.random_below(3)).unwrap_or(0)],
         read_cache_bytes: [0, 512 << 10, 4 << 20][usize::try_from(rt.random_below(3)).unwrap_or(0)],
-        // A region has 1 MiB here: several of them.
+        // Regions are 1 MiB here, so each map is fetched in several parts.
         map_piece_bytes: 256 << 10,
         ..ClientOptions::default()
     }
 }
 
-/// The memory of a client process, by lot.
+/// A random buffer pool size for a workload client.
 pub fn pool_bytes(rt: &Rt) -> usize {
     POOLS_BYTES[usize::try_from(rt.random_below(POOLS_BYTES.len() as u64)).unwrap_or(0)]
 }
 
 impl World {
-    /// Starts a client process in a domain of its own. Its tasks die with [`World::kill_client`].
+    /// Starts a client process in its own task domain. [`World::kill_client`] kills all its tasks.
     ///
     /// # Errors
-    /// Why it cannot connect.
+    /// The client cannot connect.
     pub async fn connect(&self, options: ClientOptions) -> Result<Rc<ClientProcess>, String> {
         self.connect_with(options, POOL_BYTES).await
     }
 
-    /// The same, with so much memory.
+    /// Like [`World::connect`], with a buffer pool of `pool_bytes`.
     ///
     /// # Errors
-    /// Why it cannot connect.
+    /// The client cannot connect.
     pub async fn connect_with(
         &self,
         options: ClientOptions,
@@ -81,7 +82,7 @@ impl World {
         let config = ClientConfig::new(identity, pool.clone());
         let caller: Rc<dyn Caller> = Rc::new(bb_transport::Client::new(&rt, network, config));
         let (rt2, caller2, addresses) = (rt.clone(), caller.clone(), self.addresses());
-        // In its own domain, so that all it ever starts dies with it.
+        // Connect inside the process's domain, so that every task it spawns is killed with it.
         let connect = rt.spawn(async move {
             let options = ClientOptions { host: name, ..options };
             Client::connect(rt2, pool, caller2, addresses, options).await
@@ -98,7 +99,7 @@ impl World {
         Ok(Rc::new(ClientProcess { rt, actor: Actor(number), client, caller }))
     }
 
-    /// Where servers listen, in a random order.
+    /// The servers' addresses, in random order.
     fn addresses(&self) -> Vec<Address> {
         let mut all: Vec<_> = self.machines.iter().map(|machine| machine.address.clone()).collect();
         for at in (1..all.len()).rev() {

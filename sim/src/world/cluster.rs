@@ -1,4 +1,4 @@
-//! Machines become a cluster: the first is formatted, the others join.
+//! Forms a cluster from the machines: the first is formatted, and the others join it.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -20,15 +20,15 @@ use super::machine::POOL_BYTES;
 use super::{Machine, World};
 use crate::scenario::profile::Trait;
 
-/// Time for a process to serve where nothing goes wrong.
+/// Time for a server to start serving in the absence of faults.
 const START_LIMIT: Duration = Duration::from_secs(10);
-/// How long a cluster is asked to take a node in.
+/// How long a join or a node removal is retried.
 const JOIN_PATIENCE: Duration = Duration::from_secs(60);
-/// Time for all partitions to get all their replicas where nothing goes wrong.
+/// Time for all partitions to get all their replicas in the absence of faults.
 const SPREAD_LIMIT: Duration = Duration::from_secs(60);
 
-/// A second of one machine may be so much longer or shorter than one of the world: twice that is
-/// what a lease of 3 s and its drift of 130 ms permit between two machines.
+/// The maximum clock drift of one machine. Twice this value is the drift between two machines that
+/// a 3 s lease with a 130 ms margin tolerates.
 const DRIFT_PPM: u64 = 20_000;
 
 fn text(error: impl std::fmt::Display) -> String {
@@ -36,10 +36,10 @@ fn text(error: impl std::fmt::Display) -> String {
 }
 
 impl World {
-    /// Makes a new cluster on the first machine's disks.
+    /// Formats a new cluster on the first machine's disks.
     ///
     /// # Errors
-    /// Why it could not be made.
+    /// Formatting failed.
     pub async fn format(&self) -> Result<(), String> {
         let machine = self.first();
         let pool = BufPool::new(POOL_BYTES, false).map_err(text)?;
@@ -65,11 +65,11 @@ impl World {
             .map_err(text)
     }
 
-    /// Makes the cluster of the setup, all of it serving: the first machine, and those that have
-    /// joined it. The last `late` of them shall join later.
+    /// Formats the first machine, joins the others, and waits until all of them serve. The last
+    /// `late` machines are held back to join later.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Describes the step that failed.
     pub async fn begin(&self, late: usize) -> Result<(), String> {
         self.format().await.map_err(|why| format!("cannot be formatted: {why}"))?;
         let first = self.first();
@@ -102,10 +102,10 @@ impl World {
         Ok(())
     }
 
-    /// A machine with blank or worthless disks joins, and its server starts.
+    /// Formats a machine's disks, joins it to the cluster and starts its server.
     ///
     /// # Errors
-    /// Why it does not.
+    /// The join failed.
     pub async fn take_in(&self, machine: &Rc<Machine>) -> Result<(), String> {
         let address = &machine.address;
         let rt = self.rt.new_domain();
@@ -170,21 +170,21 @@ impl World {
         Err(why)
     }
 
-    /// Machines that have their numbers in the cluster.
+    /// The machines that have joined the cluster.
     pub fn members(&self) -> impl Iterator<Item = &Rc<Machine>> {
         self.machines.iter().filter(|machine| machine.is_member.get())
     }
 
-    /// The nodes that run, in order.
+    /// The running nodes, in machine order.
     pub fn nodes(&self) -> Vec<Rc<Node>> {
         self.machines.iter().filter_map(|machine| machine.node()).collect()
     }
 
-    /// Takes a node that is down out of the map for good, as an operator does; with `lose` also
-    /// where it holds the last replica of a partition.
+    /// Permanently removes a down node from the map, as an operator would. With `lose`, does so
+    /// even if it holds the last replica of a partition.
     ///
     /// # Errors
-    /// Why it is still there.
+    /// The cluster rejected the removal or did not reply.
     pub async fn give_up_node(&self, node: &NodeEntry, lose: bool) -> Result<(), String> {
         let rt = self.rt.new_domain();
         let pool = BufPool::new(1 << 20, false).map_err(text)?;
@@ -226,13 +226,13 @@ impl World {
         Err(why)
     }
 
-    /// The newest map that is in force anywhere.
+    /// The newest cluster map on any running node.
     pub fn map(&self) -> Option<Rc<ClusterMap>> {
         let maps = self.machines.iter().filter_map(|machine| machine.node());
         maps.map(|node| node.context().shared.map()).max_by_key(|map| map.epoch)
     }
 
-    /// True if the cluster has given up a device of a machine.
+    /// Whether the cluster has marked one of the machine's devices as failed.
     pub fn has_given_up_device(&self, machine: &Machine) -> bool {
         let Some(map) = self.map() else { return false };
         let is_its = |node: u32| {
@@ -242,8 +242,8 @@ impl World {
         failed.map(|device| device.node).any(is_its)
     }
 
-    /// Waits until every machine serves and every partition has all its replicas. False if that
-    /// takes longer than `limit`.
+    /// Waits until every machine serves and every partition has all its replicas. Returns false
+    /// after `limit`.
     pub async fn until_whole(&self, limit: Duration) -> bool {
         let deadline = self.rt.now() + limit;
         while !self.what_is_missing().is_empty() {
@@ -255,7 +255,7 @@ impl World {
         true
     }
 
-    /// What keeps the cluster from being whole; empty when it is.
+    /// Describes why the cluster is not healthy. Empty if it is.
     pub fn what_is_missing(&self) -> String {
         let mut missing = Vec::new();
         for machine in self.members().filter(|machine| !machine.is_serving()) {

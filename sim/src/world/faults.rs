@@ -1,4 +1,4 @@
-//! What goes wrong in a family, and how often it did.
+//! Network and disk fault rates for a run, and counters of the faults that occurred.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,64 +9,65 @@ use bb_transport::sim::SimNetConfig;
 use super::{Setup, World};
 use crate::scenario::profile::Trait;
 
-/// What happened to processes.
+/// Counters of the faults and events that the simulated network, disks and BFS do not count
+/// themselves.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct FaultTally {
-    /// Starts of a server.
+    /// Server starts.
     pub starts: u64,
     /// Starts that failed.
     pub failed_starts: u64,
     /// Server processes killed.
     pub kills: u64,
-    /// Of those and the power cuts: before they served.
+    /// Kills and power cuts that hit a server before it was serving.
     pub killed_in_recovery: u64,
     /// Power cuts.
     pub power_cuts: u64,
-    /// Stops in good order.
+    /// Graceful shutdowns.
     pub stops: u64,
     /// Client processes killed.
     pub client_kills: u64,
-    /// Servers that ended by themselves, and were started again.
+    /// Servers that exited by themselves and were restarted.
     pub ended_by_themselves: u64,
-    /// Network partitions.
+    /// Network partitions between a client and a server.
     pub partitions: u64,
-    /// Of servers: in one direction only.
+    /// One-way partitions between servers.
     pub parted_one_way: u64,
-    /// Of servers: in both.
+    /// Two-way partitions between servers.
     pub parted_two_ways: u64,
-    /// Servers cut off from all others.
+    /// Servers isolated from all others.
     pub cut_off: u64,
     /// Rails that failed silently.
     pub rails_failed: u64,
     /// Power cuts of all machines at once.
     pub site_power_cuts: u64,
-    /// Logs damaged while nobody ran.
+    /// Logs corrupted while their server was down.
     pub logs_damaged: u64,
-    /// Machines that came back formatted, as new nodes.
+    /// Machines that were formatted and rejoined as new nodes.
     pub replaced: u64,
     /// Machines that were slow for a while.
     pub slow_machines: u64,
-    /// Machines whose clocks run at another speed.
+    /// Machines with clock drift.
     pub drifting: u64,
-    /// Nodes that joined while clients worked.
+    /// Nodes that joined while the clients were running.
     pub joined: u64,
-    /// Partitions whose dead primary another node has followed.
+    /// Partitions that failed over from a dead primary.
     pub take_overs: u64,
-    /// Partitions whose living primary has given its role away.
+    /// Partitions that a live primary handed over.
     pub hand_overs: u64,
-    /// Replicas that were filled.
+    /// Completed replica backfills.
     pub fillings: u64,
-    /// Times that the backing file system was taken away.
+    /// Unmounts of the backing file system.
     pub unmounts: u64,
-    /// Changes made to it from outside.
+    /// Out-of-band changes to the backing file system.
     pub outside_changes: u64,
-    /// Calls of clients that met ENOSPC.
+    /// Client calls that failed with ENOSPC.
     pub no_space: u64,
     /// Blocks that clients read by reconstruction.
     pub reconstructed: u64,
 }
 
-/// Network of a run.
+/// The network configuration for a run.
 pub fn network(setup: &Setup) -> SimNetConfig {
     let (is_rough, has_nodes) = (setup.has(Trait::RoughNetwork), setup.nodes > 1);
     if setup.has(Trait::Late) && !is_rough {
@@ -98,7 +99,7 @@ pub fn network(setup: &Setup) -> SimNetConfig {
     }
 }
 
-/// Rates of a disk that destroys data.
+/// The fault rates of a disk that corrupts data.
 pub fn disk_rates() -> FaultRates {
     FaultRates {
         lost_write_ppm: 4_000,
@@ -110,7 +111,7 @@ pub fn disk_rates() -> FaultRates {
 }
 
 impl World {
-    /// True if a disk has changed what it held, or not kept what it was given.
+    /// Whether any data disk has corrupted a block, or lost or misdirected a write.
     pub fn has_hurt_blocks(&self) -> bool {
         let kinds = [FaultKind::BitRot, FaultKind::LostWrite, FaultKind::MisdirectedWrite];
         let disks = self.machines.iter().flat_map(|machine| &machine.disks);
@@ -119,7 +120,7 @@ impl World {
             .any(|counts| kinds.iter().any(|kind| counts.get(*kind) > 0))
     }
 
-    /// Every fault that can be counted, by name.
+    /// The count of every kind of fault, by name.
     pub fn fault_counts(&self) -> BTreeMap<&'static str, u64> {
         let mut counts = BTreeMap::new();
         let mut disks = bb_nvme::FaultCounts::default();

@@ -1,4 +1,5 @@
-//! A machine: its disks, and the life of its server process, which is started, killed, started again.
+//! A simulated machine: its disks, and its server process, which can be started, killed and
+//! restarted.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -20,24 +21,24 @@ use crate::bfs::SimProcess;
 use crate::scale::Tap;
 use crate::scenario::profile::Trait;
 
-/// Memory of a server process.
+/// The buffer pool size of a server process.
 pub(super) const POOL_BYTES: usize = 64 << 20;
-/// Longer than any outage of a run: what a lost session does to operations under way is for
-/// directed tests.
+/// Longer than any injected outage. Directed tests cover the effect of an expired session on
+/// operations in flight.
 const SESSION_LEASE: Duration = Duration::from_secs(25);
-/// Bytes of inline groups that servers leave as they are, and how many of a region are worth packing: so
-/// few that most runs pack some.
+/// Packing thresholds: the bytes of inline groups that servers leave unpacked, and the fewest
+/// groups in a region that are worth packing. Both are low, so that most runs pack some groups.
 const PACK_ABOVE: (u64, usize) = (8 << 10, 3);
-/// The same where few places are written: there are not many groups at a time.
+/// The packing thresholds for runs that write few ranges and therefore have few groups at a time.
 const PACK_ABOVE_HOT: (u64, usize) = (1 << 10, 2);
-/// After this an operator looks after a server that misses a device.
+/// How long the simulated operator waits before starting a server without its missing device.
 const OPERATOR: Duration = Duration::from_secs(5);
-/// Pause before another attempt to start.
+/// The delay before a restart.
 const START_PAUSE: Duration = Duration::from_millis(300);
 
 /// A server process.
 pub struct Life {
-    /// Its tasks' domain.
+    /// The runtime handle for the process's task domain.
     rt: Rt,
     bfs: RefCell<Option<Rc<SimProcess>>>,
     node: RefCell<Option<Rc<Node>>>,
@@ -47,12 +48,12 @@ pub struct Life {
     changed: Notify,
 }
 
-/// A start that failed.
+/// A failure to start the server.
 #[derive(Clone, Debug)]
 pub struct StartMistake {
-    /// When starts began to fail.
+    /// When the starts began to fail.
     pub since: Instant,
-    /// Why the last one did.
+    /// The error of the last start.
     pub why: String,
 }
 
@@ -62,31 +63,31 @@ pub struct Machine {
     number: usize,
     /// The data devices.
     pub disks: Vec<SimDisk>,
-    /// The log's device.
+    /// The commit log device.
     pub log_disk: SimDisk,
-    /// Where its server listens.
+    /// The server's listen address.
     pub address: Address,
-    /// Where the next one listens instead.
+    /// If set, future server processes listen here instead.
     pub moved_to: RefCell<Option<Address>>,
     /// The server process, if one runs.
     life: RefCell<Option<Rc<Life>>>,
-    /// Since when a start fails, and why.
+    /// Set while the server fails to start.
     mistake: RefCell<Option<StartMistake>>,
-    /// It has its numbers in the cluster.
+    /// Whether the machine has joined the cluster.
     pub is_member: Cell<bool>,
-    /// A server that ended by itself is started again.
+    /// Whether the server is restarted automatically after it exits.
     pub is_kept_up: Cell<bool>,
-    /// Numbers of its devices, when somebody looked last.
+    /// The ids of its devices, as last recorded.
     pub devices: RefCell<Vec<u32>>,
-    /// How much faster the clocks of processes from now on run.
+    /// The clock drift of future server processes, in parts per million.
     pub drift_ppm: Cell<i32>,
 }
 
 impl Machine {
-    /// The machine of that number, with blank disks.
+    /// Creates machine `number`, with blank disks.
     pub(super) fn new(site: &Rc<Site>, number: usize) -> Rc<Self> {
         let (setup, rt) = (&site.setup, &site.rt);
-        // The first is called as it was when it was the only one.
+        // The first machine's names have no suffix.
         let name = |what: &str| match number {
             0 => what.to_owned(),
             _ => format!("{what}-{}", number + 1),
@@ -109,7 +110,7 @@ impl Machine {
         })
     }
 
-    /// All its disks, the log's last.
+    /// All its disks, with the log device last.
     pub fn all_disks(&self) -> impl Iterator<Item = &SimDisk> {
         self.disks.iter().chain([&self.log_disk])
     }
@@ -122,7 +123,7 @@ impl Machine {
         self.site.setup.rails.iter().enumerate().map(rail).collect()
     }
 
-    /// Starts a server process; it goes on by itself, also where it cannot start.
+    /// Starts a server process in the background. A failed start is recorded, not returned.
     pub fn start(self: &Rc<Self>) {
         let life = Rc::new(Life {
             rt: self.site.rt.new_domain_with_drift(self.drift_ppm.get()),
@@ -224,7 +225,7 @@ impl Machine {
         let failed = async { format!("the commit log failed: {}", log.failed().await) };
         let (failed, ends) = (std::pin::pin!(failed), std::pin::pin!(node.council().must_end()));
         let ends = futures_util::future::select(failed, ends);
-        // It may be told to end before it serves.
+        // The node can be told to exit before it starts serving.
         let joined = async {
             node.council().joined().await;
             *self.mistake.borrow_mut() = None;
@@ -244,9 +245,9 @@ impl Machine {
         node.stop().await.map_err(|error| text(&error))
     }
 
-    /// Devices without which an operator starts the server: those that are gone, and without which it
-    /// has not started by itself for a while. One that failed while nobody was reached is not given up
-    /// yet.
+    /// The devices that the simulated operator passes to `--give-up`: removed devices that have
+    /// kept the server from starting for a while. A device that failed while the node could not
+    /// reach the cluster is not marked failed yet.
     fn given_up(&self) -> Vec<DeviceId> {
         let mistake = self.start_mistake();
         let waits = mistake.is_some_and(|it| {
@@ -257,7 +258,7 @@ impl Machine {
         gone.map(|(_, number)| DeviceId(*number)).collect()
     }
 
-    /// The node, behind a counter of what it is asked where that is wanted.
+    /// The node's service, wrapped in a request counter if the setup asks for one.
     fn counted(&self, node: &Rc<Node>, local: bool) -> Rc<dyn Service> {
         if !self.site.setup.counts_traffic {
             return node.clone();
@@ -266,8 +267,8 @@ impl Machine {
         Rc::new(Tap { service: node.clone(), server: self.number, local, traffic })
     }
 
-    /// Starts a server that ended by itself again after a pause, as a service manager does, for as
-    /// long as [`Machine::is_kept_up`] says so.
+    /// Restarts the server after it exits, as a service manager does, while auto-restart is
+    /// enabled.
     pub async fn keep_up(self: Rc<Self>) {
         loop {
             self.site.rt.sleep(START_PAUSE).await;
@@ -290,7 +291,7 @@ impl Machine {
         Options::default()
     }
 
-    /// Runs are short: what may wait in a real cluster happens soon.
+    /// Shortens the planner's delays, because runs are short.
     fn plan_limits(&self) -> PlanLimits {
         if self.site.setup.nodes == 1 {
             return PlanLimits::default();
@@ -302,17 +303,17 @@ impl Machine {
         }
     }
 
-    /// True while a server process answers.
+    /// Whether a server process is serving.
     pub fn is_serving(&self) -> bool {
         self.life.borrow().as_ref().is_some_and(|life| life.serving.get())
     }
 
-    /// The node, for looking at it.
+    /// The running node, for inspection.
     pub fn node(&self) -> Option<Rc<Node>> {
         self.life.borrow().as_ref().and_then(|life| life.node.borrow().clone())
     }
 
-    /// Notes the numbers of its devices.
+    /// Records the ids of its devices.
     pub fn note_devices(&self) {
         let Some(node) = self.node() else { return };
         let shared = &node.context().shared;
@@ -321,12 +322,12 @@ impl Machine {
         *self.devices.borrow_mut() = own.map(|device| device.id).collect();
     }
 
-    /// Kills the server process where it stands.
+    /// Kills the server process immediately.
     pub fn kill(&self) {
         self.end(false);
     }
 
-    /// Cuts the server's power.
+    /// Cuts the machine's power.
     pub fn cut_power(&self) {
         self.end(true);
     }
@@ -353,7 +354,7 @@ impl Machine {
         }
     }
 
-    /// Takes away what is left of a process that has ended.
+    /// Cleans up after a process that has exited.
     fn clear(&self) {
         let Some(life) = self.life.borrow_mut().take() else { return };
         self.end_life(&life);
@@ -368,7 +369,7 @@ impl Machine {
         }
     }
 
-    /// Stops the server in good order, for at most `limit`; then kills it.
+    /// Shuts the server down gracefully, and kills it if that takes longer than `limit`.
     pub async fn stop(&self, limit: Duration) {
         let Some(life) = self.life.borrow().clone() else { return };
         if life.serving.get() {
@@ -386,7 +387,7 @@ impl Machine {
         self.site.tally.borrow_mut().kills = kills;
     }
 
-    /// Starts the server, again and again until it serves. False if it does not within `limit`.
+    /// Restarts the server until it serves. Returns false if it does not serve within `limit`.
     pub async fn start_until_serving(self: &Rc<Self>, limit: Duration) -> bool {
         let deadline = self.site.rt.now() + limit;
         loop {
@@ -409,7 +410,7 @@ impl Machine {
         }
     }
 
-    /// Why the server does not start, and since when, if it does not.
+    /// The current failure to start, if any.
     pub fn start_mistake(&self) -> Option<StartMistake> {
         self.mistake.borrow().clone()
     }

@@ -1,7 +1,8 @@
-//! Machines with their disks and server processes, and their surroundings.
+//! The simulated world: machines with their disks and server processes, the network and the backing
+//! file system.
 //!
-//! Disks, network and backing file system belong to the world and outlive every process; a process
-//! is a domain of tasks that is killed as a whole.
+//! The disks, the network and the backing file system outlive every process. A process is a domain
+//! of tasks that is killed as a whole.
 
 mod client;
 mod cluster;
@@ -30,27 +31,27 @@ use crate::scenario::profile::{Family, Trait, Traits};
 /// Small, so that files of a few megabytes have several regions.
 const REGION_LOG2: u32 = 20;
 
-/// All devices of a cluster together, where they are too small, in MiB; but each has the least that is of
-/// use.
+/// The total device capacity in MiB of a cluster that should fill up. Each device still gets a
+/// usable minimum.
 const SMALL_MIB: usize = 64;
 const LEAST_MIB: usize = 12;
 
-/// What a world is made of.
+/// The configuration of a world.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// The family of the run.
+    /// The scenario of the run.
     pub family: Family,
-    /// What goes wrong in it.
+    /// The features of the run.
     pub traits: Traits,
-    /// How much of the workload goes to names, in percent.
+    /// The percentage of operations that are namespace operations.
     pub names_percent: u64,
-    /// Machines.
+    /// The number of machines.
     pub nodes: usize,
-    /// Data devices of each.
+    /// Data devices per machine.
     pub devices: usize,
-    /// Size of each, in bytes.
+    /// The size of each data device, in bytes.
     pub device_bytes: u64,
-    /// Size of the log's device, in bytes.
+    /// The size of the commit log device, in bytes.
     pub log_bytes: u64,
     /// Data blocks per parity group.
     pub data: u8,
@@ -60,7 +61,7 @@ pub struct Setup {
     pub partitions: u32,
     /// log2 of the region size, in bytes.
     pub region_log2: u32,
-    /// W of rule 1, in ticks.
+    /// The window W of invariant 1 (orphan blocks), in ticks.
     pub window_ticks: u32,
     /// Rendezvous placement instead of least loaded.
     pub deterministic: bool,
@@ -68,14 +69,14 @@ pub struct Setup {
     pub calls_itself_by_network: bool,
     /// The traffic of each verbs rail that every server offers.
     pub rails: &'static [RailTraffic],
-    /// What servers are asked is counted.
+    /// Whether the servers' requests are counted.
     pub counts_traffic: bool,
-    /// The deliberate error to make.
+    /// The mutant to enable, if any.
     pub plant: Option<Plant>,
 }
 
 impl Setup {
-    /// A setup of `family`, with what may vary drawn from `rt`.
+    /// Draws a configuration for a scenario from `rt`.
     pub fn draw(rt: &Rt, family: Family) -> Self {
         if family.has_nodes() {
             return Self::draw_cluster(rt, family);
@@ -110,7 +111,7 @@ impl Setup {
         let pick = |all: &[(usize, u8, u8)]| {
             all[usize::try_from(rt.random_below(all.len() as u64)).unwrap_or(0)]
         };
-        // One block of a group per node, where there are so many nodes; fewer in some.
+        // Most clusters have a node for each block of a group; some have fewer.
         let (nodes, data, parity) = match rt.random_below(4) {
             0 => pick(&[(5, 3, 2), (5, 2, 2), (6, 3, 2), (7, 4, 2)]),
             _ => pick(&[(3, 2, 1), (4, 2, 1), (5, 2, 1), (4, 3, 1), (3, 1, 1), (3, 3, 1)]),
@@ -140,12 +141,12 @@ impl Setup {
         }
     }
 
-    /// True if that goes wrong in the run.
+    /// Whether the run has this feature.
     pub const fn has(&self, one: Trait) -> bool {
         self.traits.has(one)
     }
 
-    /// As many nodes may be hurt at a time: K.
+    /// The number of nodes that may be faulty at a time: K.
     pub fn spare_nodes(&self) -> usize {
         usize::from(self.parity)
     }
@@ -165,29 +166,29 @@ fn draw_rails(rt: &Rt, traits: Traits) -> &'static [RailTraffic] {
     }
 }
 
-/// What all machines share.
+/// The state that all machines share.
 pub struct Site {
-    /// Root domain.
+    /// The runtime handle for the root task domain.
     pub rt: Rt,
-    /// What the world is made of.
+    /// The configuration.
     pub setup: Setup,
     /// The network.
     pub net: SimNet,
     /// The backing file system.
     pub bfs: SimBfs,
-    /// What happened to processes.
+    /// Fault and event counters.
     pub tally: RefCell<FaultTally>,
-    /// Memory for metadata of server processes from now on, in bytes.
+    /// The metadata budget of future server processes, in bytes.
     pub metadata_bytes_max: Cell<u64>,
-    /// What servers were asked, where that is counted.
+    /// The servers' request counters, if enabled.
     pub traffic: Rc<RefCell<Traffic>>,
-    /// Client processes so far, for their names.
+    /// The number of client processes started so far, used to name them.
     clients: Cell<u64>,
-    /// Devices of which a log has lost what it had acknowledged.
+    /// Devices whose commit log has lost acknowledged records.
     pub lost_blocks: RefCell<BTreeSet<u32>>,
 }
 
-/// The world.
+/// The site and its machines.
 pub struct World {
     site: Rc<Site>,
     /// The machines, in the order in which they join.
@@ -202,7 +203,7 @@ impl Deref for World {
 }
 
 impl World {
-    /// A world with blank disks.
+    /// Creates a world with blank disks.
     pub fn new(rt: &Rt, setup: Setup) -> Rc<Self> {
         let nodes = setup.nodes;
         let site = Rc::new(Site {
@@ -220,29 +221,29 @@ impl World {
         Rc::new(Self { site, machines })
     }
 
-    /// The first machine: in most families the only one.
+    /// The first machine, which is the only one in single-node scenarios.
     pub fn first(&self) -> &Rc<Machine> {
         &self.machines[0]
     }
 }
 
 impl Site {
-    /// True for a device whose log has lost what it had acknowledged of it.
+    /// Whether the device's commit log has lost acknowledged records.
     pub fn has_lost_blocks(&self, device: u32) -> bool {
         self.lost_blocks.borrow().contains(&device)
     }
 
-    /// A number below `bound`.
+    /// A random number below `bound`.
     pub fn draw(&self, bound: u64) -> u64 {
         self.rt.random_below(bound)
     }
 
-    /// True once in `bound` times.
+    /// Returns true with probability 1/`bound`.
     pub fn one_in(&self, bound: u64) -> bool {
         self.draw(bound) == 0
     }
 
-    /// Waits for up to `longest`.
+    /// Sleeps for a random time of up to `longest`.
     pub async fn pause(&self, longest: Duration) {
         let nanos = u64::try_from(longest.as_nanos()).unwrap_or(u64::MAX).max(1);
         self.rt.sleep(Duration::from_nanos(self.draw(nanos))).await;

@@ -1,4 +1,4 @@
-//! What comes late, and what a look misses.
+//! Delayed requests, hung processes, and lookups that miss an existing entry.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use bb_sim::bfs::BfsFaults;
 use super::world::{Client, TICK, World, at, open, rename, simulate};
 use super::{NEW, SEEDS};
 
-/// A request with which everything up to `acknowledged` is known to have arrived.
+/// A request that acknowledges the replies to all requests up to `acknowledged`.
 fn request(client: &Client<'_>, acknowledged: ClientSequence, op: NamespaceOp) -> Vec<u8> {
     let uid = client.uid;
     encode(&Namespace {
@@ -32,7 +32,7 @@ fn rule_8_a_late_copy_of_what_was_acknowledged_is_not_carried_out() {
         let unlink = client.request(number, NamespaceOp::Unlink(at("/f")));
         let ask = |body: &Vec<u8>| world.ask(Kind::Namespace, client.home(), body.clone());
         assert_eq!(ask(&unlink).await.expect_err("is not there").errno, libc::ENOENT);
-        // Neither is logged: what forgets the answer, and the answer that is forgotten.
+        // Neither is logged: the failed unlink's reply, and this request, which evicts it.
         let open_other = request(&client, ClientSequence(number), open("/other", libc::O_RDWR));
         ask(&open_other).await.expect("opens");
         world.session(2).await.open("/f", NEW).await.expect("create");
@@ -51,10 +51,10 @@ fn rule_8_a_file_that_a_rename_replaces_is_dropped_also_where_the_look_before_mi
             let (fid, handle) = client.open("/b", NEW).await.expect("create");
             client.write(fid, &handle, 1_000).await.expect("write");
             client.tell(fid, &handle, 1_000, Kind::FileClose).await.expect("close");
-            // Rarely enough that several looks in a row do not all miss it: then the operation stays in
-            // doubt, and is settled by a look, too.
+            // Rare enough that consecutive lookups do not all miss. If they did, the operation
+            // would stay in doubt and be resolved by another lookup.
             world.bfs.set_faults(BfsFaults { race_ppm: 150_000, ..BfsFaults::default() });
-            // Its look for the old name may miss that one, too.
+            // The lookup of the old name can miss too.
             while let Err(failure) = client.op(rename("/a", "/b")).await {
                 assert_eq!(failure.errno, libc::ENOENT);
             }
@@ -65,7 +65,7 @@ fn rule_8_a_file_that_a_rename_replaces_is_dropped_also_where_the_look_before_mi
     }
 }
 
-/// An open of `path` that may make it, and was sent before at tick `sent`.
+/// A retried `open(O_CREAT)` of `path` that was first sent at tick `sent`.
 fn make(client: &Client<'_>, path: &str, sent: u64) -> Vec<u8> {
     let uid = client.uid;
     encode(&Namespace {
@@ -79,7 +79,8 @@ fn make(client: &Client<'_>, path: &str, sent: u64) -> Vec<u8> {
     })
 }
 
-/// Asks for `path` while no call returns; then the process is gone, not provably, and another is there.
+/// Sends a create of `path` that hangs in the backing file system, then restarts the server. The
+/// previous incarnation cannot be fenced while that call is in flight.
 async fn stand_still(world: &Rc<World>, client: &Client<'_>, path: &str) {
     let hang_max = Duration::from_secs(3600);
     world.bfs.set_faults(BfsFaults { hang_ppm: 1_000_000, hang_max, ..BfsFaults::default() });

@@ -1,4 +1,5 @@
-//! Directed tests of DESIGN.md's rules 7, 8, 10 and 11 as far as files and names go.
+//! Directed tests of the file and session services against invariants 7 (truncate), 8 (namespace
+//! operations), 10 (fencing) and 11 (BFS identity).
 
 mod late;
 mod world;
@@ -23,7 +24,7 @@ fn slow() -> BfsFaults {
     BfsFaults { latency_max: Duration::from_micros(200), ..BfsFaults::default() }
 }
 
-/// Kills the server at some moment within the next `within_us`, and starts another.
+/// Kills the server at a random time within `within_us` microseconds, and restarts it.
 async fn crash_soon(world: &Rc<World>, within_us: u64) {
     let moment = Duration::from_micros(world.rt.random_below(within_us));
     world.rt.sleep(moment).await;
@@ -70,7 +71,7 @@ fn rule_8_a_second_request_of_one_number_is_not_done_again() {
         let first = first.expect("made");
         assert_eq!(second.expect("the same answer"), first);
         assert_eq!(ask().await.expect("later, too"), first);
-        // What failed is answered as it failed, also when it would succeed now.
+        // A retry of a failed request gets the same error.
         let missing = client.request(client.number(), rename("/x", "/y"));
         let ask = || world.ask(Kind::Namespace, client.home(), missing.clone());
         assert_eq!(ask().await.expect_err("no such file").errno, libc::ENOENT);
@@ -133,7 +134,7 @@ fn rule_8_a_file_that_was_made_answered_and_removed_is_not_made_again() {
         simulate(12, |world| async move {
             let client = world.session(1).await;
             client.open("/f", flags).await.expect("create");
-            // That it was answered is not durable yet, and its client asks no more.
+            // The create's result is not durable yet, and its client does not retry.
             world.kill();
             world.bfs.outside_remove(b"/f").expect("there");
             world.start().await;
@@ -155,7 +156,7 @@ fn rule_8_a_client_that_asks_again_after_a_crash_gets_the_file_that_was_made_for
                 world.bfs.outside_remove(b"/f").expect("there");
             }
             world.start().await;
-            // What nobody asked for is decided by then.
+            // By then, in-doubt operations that no client has retried are resolved.
             world.rt.sleep(Duration::from_secs(5)).await;
             let answer = world.ask(Kind::Namespace, client.home(), create).await.expect("again");
             let reply: NamespaceReply = decode(&answer).expect("a reply");
@@ -171,7 +172,7 @@ fn a_file_that_a_new_process_has_not_heard_of_is_opened_again_whatever_its_name_
     simulate(14, |world| async move {
         let client = world.session(1).await;
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
-        // Its record is not durable yet.
+        // The file's record is not durable yet.
         world.kill();
         world.start().await;
         client.op(rename("/f", "/g")).await.expect("rename");
@@ -243,7 +244,7 @@ fn rule_8_an_open_ends_with_the_commit_of_its_last_bytes() {
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
         let (same, other) = client.open("/f", libc::O_RDONLY).await.expect("open");
         assert_eq!(fid, same);
-        // No region was registered: the commit does that, too.
+        // No region was registered, so the commit registers it.
         client.commit_last(fid, &handle, 5000).await.expect("commit");
         let state = world.file(fid).await;
         assert_eq!((state.size, state.open), (5000, true), "the other open");
@@ -287,7 +288,7 @@ fn rule_8_a_name_is_flushed_while_the_file_is_written_and_its_error_comes_at_the
 
         let (fid, handle) = client.open("/refused", NEW).await.expect("create");
         client.write(fid, &handle, 100).await.expect("write");
-        // The next process knows nothing of names.
+        // The new process does not know which names are durable.
         world.kill();
         world.start().await;
         client.tell(fid, &handle, 0, Kind::FileSize).await.expect("shown");
@@ -389,7 +390,7 @@ fn rule_8_after_a_restart_a_file_counts_as_open_until_the_grace_ends() {
         world.start().await;
         client.op(NamespaceOp::Unlink(at("/kept"))).await.expect("unlink");
         client.op(NamespaceOp::Unlink(at("/lost"))).await.expect("unlink");
-        // Its client shows the open; nobody does for the other.
+        // The client reclaims one open, but not the other.
         client.tell(kept, &kept_handle, 100, Kind::FileSize).await.expect("reclaim");
         world.rt.sleep(Duration::from_secs(5)).await;
         assert!(world.file(lost).await.known, "the grace is not over");
@@ -456,7 +457,8 @@ fn rule_7_a_truncate_is_finished_after_a_crash_at_any_moment() {
             let counts = state.bytes.expect("counts");
             assert_eq!((counts.end, counts.dirty), (1000, 1000), "seed {seed}");
             assert_eq!(world.bfs.files()[&b"/f"[..]].len(), 1000);
-            // What was written under the old epoch comes too late, and a retry cuts nothing.
+            // A commit under the old truncate epoch is rejected, and a retried truncate changes
+            // nothing.
             let old = client.commit(fid, &handle, 3000).await.expect_err("old epoch");
             assert_eq!(old.kind(), Code::OldTruncateEpoch);
             let fresh = bb_proto::meta::FileHandle { epoch: state.epoch, ..handle.clone() };
@@ -485,7 +487,7 @@ fn rule_10_a_truncate_that_hangs_is_not_overtaken_by_the_next_process() {
         let faults = BfsFaults { hang_ppm: 1_000_000, hang_max: hang, ..BfsFaults::default() };
         let ask = || world.ask_once(Kind::FileTruncate, home(fid), truncate.clone());
         let crash = async {
-            // The check before it goes through; the truncate itself hangs.
+            // Let the preceding check succeed, so that the truncate itself hangs.
             while !world.file(fid).await.truncating {}
             world.bfs.set_faults(faults);
             while world.bfs.counts().hung == 0 {
@@ -515,7 +517,7 @@ fn rule_11_an_unmounted_file_system_drops_nothing_and_finds_nothing() {
         client.write(fid, &handle, 100).await.expect("write");
         client.tell(fid, &handle, 0, Kind::FileClose).await.expect("close");
         let binding = world.file(fid).await.binding.expect("known");
-        // The next process does not know that the name is durable.
+        // The new process does not know that the name is durable.
         world.kill();
         world.start().await;
         world.bfs.set_mounted(false);

@@ -1,5 +1,6 @@
-//! A server's partitions, files and sessions over a simulated backing file system, through several
-//! lives. The log is a list of records: the engine's own tests use a real one.
+//! A test fixture: one server's partitions and its file and session services, over a simulated
+//! backing file system and across restarts. The log is an in-memory list of records; the
+//! replication engine's own tests use a real one.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -34,15 +35,16 @@ use bb_transport::{
 };
 
 pub const PARTITIONS: u32 = 4;
-/// It stands still.
+/// The cluster clock, which does not advance in these tests.
 pub const TICK: u64 = 1000;
 pub const LEASE: Duration = Duration::from_secs(30);
 const BFS: [u8; 16] = [2; 16];
 
 type Records = Rc<RefCell<Vec<(PartitionId, Vec<u8>)>>>;
 
-/// Appended is durable; the answer takes a moment in which the server can die. Records that nobody
-/// waits for are lost with it where none came after them that somebody waited for.
+/// An in-memory journal. An appended record is durable at once, but its completion is delayed so
+/// that the server can die in between. Trailing records that no caller waits for are lost in a
+/// crash.
 struct MemoryJournal {
     rt: Rt,
     records: Records,
@@ -94,12 +96,12 @@ impl Journal for MemoryJournal {
     }
 }
 
-/// Everything that outlives a server.
+/// The state that survives server restarts.
 pub struct World {
     pub rt: Rt,
     pub bfs: SimBfs,
     records: Records,
-    /// The last ones that nobody waited for.
+    /// The number of trailing records that no caller waits for.
     unawaited: Rc<Cell<usize>>,
     incarnation: Cell<u64>,
     life: RefCell<Option<Rc<Life>>>,
@@ -107,7 +109,7 @@ pub struct World {
     pub grace: Cell<Duration>,
 }
 
-/// One life of the server.
+/// One incarnation of the server.
 struct Life {
     domain: Rt,
     process: Rc<SimProcess>,
@@ -235,7 +237,7 @@ pub fn simulate<F: Future>(seed: u64, test: impl FnOnce(Rc<World>) -> F) -> F::O
 }
 
 impl World {
-    /// Starts a server on what the log holds.
+    /// Starts a server and replays the log.
     pub async fn start(self: &Rc<Self>) {
         self.incarnation.set(self.incarnation.get() + 1);
         let incarnation = Incarnation(self.incarnation.get());
@@ -280,7 +282,7 @@ impl World {
         drop(life.domain.spawn(life.sessions.clone().expire(move || partitions.clone())));
     }
 
-    /// Kills the server where it stands.
+    /// Kills the server immediately.
     pub fn kill(&self) {
         if let Some(life) = self.life.borrow_mut().take() {
             life.process.kill();
@@ -291,7 +293,7 @@ impl World {
         }
     }
 
-    /// Asks as a client does: as long as the server is busy or gone.
+    /// Sends a request as a client does, retrying while the server is busy or down.
     pub async fn ask(
         &self,
         kind: Kind,
@@ -308,7 +310,7 @@ impl World {
         }
     }
 
-    /// Asks once; busy if the server is not there, or dies meanwhile.
+    /// Sends a request once. Fails with `Busy` if the server is down or dies meanwhile.
     pub async fn ask_once(
         &self,
         kind: Kind,
@@ -322,7 +324,7 @@ impl World {
         answer.await.map_err(|_| gone())?.map(|response| response.body)
     }
 
-    /// Asks once, as another server does.
+    /// Sends a request once, in the role of a server.
     pub async fn ask_as_server(
         &self,
         kind: Kind,
@@ -348,12 +350,12 @@ impl World {
     }
 }
 
-/// Partition of a file's record, and of its region 0.
+/// The partition of a file's record and of its region 0.
 pub fn home(fid: Fid) -> PartitionId {
     partition_of(fid, RegionIndex(0), PARTITIONS)
 }
 
-/// A client.
+/// A minimal client with one session.
 pub struct Client<'a> {
     pub world: &'a World,
     pub session: SessionId,
@@ -373,7 +375,7 @@ impl Client<'_> {
             session: self.session.0,
             sequence,
             credentials,
-            // The same bytes are sent until they are answered.
+            // Retries resend the same bytes, so mark every request as a possible retry.
             again: true,
             op: Some(op),
             ..Namespace::default()
@@ -384,7 +386,7 @@ impl Client<'_> {
         partition_of_session(self.session, PARTITIONS)
     }
 
-    /// One operation, repeated under its number until it is answered.
+    /// Runs one operation, retrying with the same sequence number until it gets a reply.
     pub async fn op(&self, op: NamespaceOp) -> Result<NamespaceReply, Failure> {
         let body = self.request(self.number(), op);
         decode(&self.world.ask(Kind::Namespace, self.home(), body).await?)
@@ -395,7 +397,7 @@ impl Client<'_> {
         Ok((Capability::from(&handle.capability).fid, handle))
     }
 
-    /// Commits `len` bytes at the start of a file, and says so.
+    /// Commits `len` bytes at the start of a file and updates its size.
     pub async fn write(&self, fid: Fid, handle: &FileHandle, len: u32) -> Result<(), Failure> {
         let regions = FileRegions { capability: handle.capability.clone(), run: 0, regions: 1024 };
         self.world.ask(Kind::FileRegions, home(fid), encode(&regions)).await?;
@@ -407,7 +409,7 @@ impl Client<'_> {
         self.commit_and(fid, handle, len, 0, 0).await
     }
 
-    /// Commits the last bytes of an open, which ends with them.
+    /// Commits the last data of an open, and closes it in the same request.
     pub async fn commit_last(
         &self,
         fid: Fid,
