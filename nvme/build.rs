@@ -6,7 +6,8 @@ mod header_check;
 use std::path::Path;
 use std::process::Command;
 
-/// The NVMe driver, its environment, the sockets for NVMe/TCP, and the system libraries below them.
+/// The NVMe driver, its environment, the sockets for NVMe/TCP, and the system libraries that they
+/// need.
 const PACKAGES: [&str; 4] = ["spdk_nvme", "spdk_env_dpdk", "spdk_sock_posix", "spdk_syslibs"];
 
 fn main() {

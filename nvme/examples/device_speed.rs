@@ -1,6 +1,7 @@
-//! Measures a device through the executor: `device_speed [FILE_OR_DIRECTORY]`. **Overwrites the
-//! file**; in a directory it makes one of 1 GiB and removes it. Beside each figure at depth 1
-//! stands what plain blocking calls do in the same seconds.
+//! Measures a device through the executor: `device_speed [FILE_OR_DIRECTORY]`.
+//!
+//! **A file argument is overwritten.** In a directory, a temporary 1 GiB file is used. At queue
+//! depth 1, the throughput of plain blocking calls is printed for comparison.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -64,7 +65,8 @@ fn mb_per_s(bytes: u64, took: Duration) -> f64 {
     rate(bytes >> 10, took) * 1024.0 / 1e6
 }
 
-/// Runs `depth` tasks that each have one operation under way: bytes, operations, time.
+/// Runs `depth` tasks with one operation in flight each. Returns bytes, operations and elapsed
+/// time.
 async fn measure(
     rt: &Rt,
     pool: &BufPool,
@@ -108,7 +110,7 @@ async fn measure(
     (ops * len as u64, ops, rt.now() - start)
 }
 
-/// The same with `pread` and `pwrite`, MB/s.
+/// Measures the same workload with `pread` and `pwrite`, in MB/s.
 fn plain(rt: &Rt, path: &Path, pool: &BufPool, work: Work, len: usize) -> Option<f64> {
     let sync = if matches!(work, Work::Durable) { libc::O_DSYNC } else { 0 };
     let mut options = OpenOptions::new();

@@ -1,5 +1,6 @@
-//! What every provider of [`Device`](crate::Device) must do, as functions that panic where one
-//! doesn't. Each provider's tests call [`run_all`] on a device without faults.
+//! The conformance tests for providers of [`Device`](crate::Device). Each function panics if the
+//! provider violates the contract. Every provider's tests call [`run_all`] on a device without
+//! faults.
 
 use std::time::Duration;
 
@@ -7,26 +8,26 @@ use bb_runtime::{Buf, BufPool, JoinHandle, Rt};
 
 use crate::device::{BLOCK_BYTES, DeviceError, DeviceRef, DeviceStats, Durability, OpStats};
 
-/// Smallest device that the tests work on, in bytes.
+/// The smallest device that the tests support, in bytes.
 pub const CAPACITY_BYTES_MIN: u64 = 16 << 20;
 
-/// Smallest pool that the tests work with, in bytes.
+/// The smallest buffer pool that the tests support, in bytes.
 pub const POOL_BYTES_MIN: usize = 8 << 20;
 
 const BLOCK_LEN: usize = 4096;
 
-/// A device under test. Its contents are lost.
+/// A device under test. The tests overwrite its contents.
 #[derive(Clone)]
 pub struct Subject {
-    /// The runtime it runs on.
+    /// The runtime that the device runs on.
     pub rt: Rt,
-    /// Buffers: at least [`POOL_BYTES_MIN`], used by nobody else.
+    /// A pool of at least [`POOL_BYTES_MIN`] with no other user.
     pub pool: BufPool,
-    /// The device, not smaller than [`CAPACITY_BYTES_MIN`], used by nobody else.
+    /// A device of at least [`CAPACITY_BYTES_MIN`] with no other user.
     pub device: DeviceRef,
 }
 
-/// All of them.
+/// Runs all conformance tests.
 pub async fn run_all(subject: &Subject) {
     info_tells_a_usable_size(subject).await;
     what_is_written_is_read_back(subject).await;
@@ -39,7 +40,7 @@ pub async fn run_all(subject: &Subject) {
 }
 
 impl Subject {
-    /// A buffer whose every 8 bytes tell its place and `tag`.
+    /// A buffer in which each 8-byte word encodes its position and `tag`.
     async fn pattern(&self, len: usize, tag: u64) -> Buf {
         let mut buf = self.pool.alloc(len).await;
         for (at, word) in buf.chunks_exact_mut(8).enumerate() {
@@ -67,7 +68,7 @@ impl Subject {
     }
 }
 
-/// The capacity is a whole number of blocks, and the name says something.
+/// The capacity is a whole number of blocks, and the name is not empty.
 pub async fn info_tells_a_usable_size(subject: &Subject) {
     let info = subject.device.info();
     assert!(info.capacity_bytes >= CAPACITY_BYTES_MIN, "the tests need more room");
@@ -75,7 +76,8 @@ pub async fn info_tells_a_usable_size(subject: &Subject) {
     assert!(!info.name.is_empty());
 }
 
-/// Every size, first and last block, both durabilities, a slice of a buffer, and an overwrite.
+/// Reads return the written data. Covers several sizes, the first and last block, both durability
+/// modes, a buffer slice and an overwrite.
 pub async fn what_is_written_is_read_back(subject: &Subject) {
     let capacity = subject.device.info().capacity_bytes;
     for (tag, blocks) in [1_usize, 2, 3, 16, 255, 256].into_iter().enumerate() {
@@ -97,7 +99,8 @@ pub async fn what_is_written_is_read_back(subject: &Subject) {
     subject.assert_reads(3 * BLOCK_BYTES, &whole.slice(3 * BLOCK_LEN..)).await;
 }
 
-/// Misaligned, empty, too long, far outside, overflowing: an error, no write, nothing counted.
+/// A misaligned, empty, out-of-bounds or overflowing range fails. It writes nothing and is not
+/// counted in the statistics.
 pub async fn a_wrong_range_is_refused_and_changes_nothing(subject: &Subject) {
     let device = &subject.device;
     let capacity = device.info().capacity_bytes;
@@ -124,7 +127,7 @@ pub async fn a_wrong_range_is_refused_and_changes_nothing(subject: &Subject) {
         let len = buf.len() as u64;
         let expected = Err(DeviceError::Range { offset, len });
         assert_eq!(device.write(offset, buf.clone(), Durability::Durable).await, expected);
-        // A fresh buffer always begins at a block: that case is the write's alone.
+        // A fresh buffer is always aligned, so the misaligned buffer applies only to writes.
         if (buf.as_ptr() as usize).is_multiple_of(BLOCK_LEN) {
             let target = subject.pool.alloc(buf.len()).await;
             let read = device.read(offset, target).await.map(drop);
@@ -138,7 +141,8 @@ pub async fn a_wrong_range_is_refused_and_changes_nothing(subject: &Subject) {
     }
 }
 
-/// 64 writers and then readers of different ranges under way together, with a flush among them.
+/// 64 concurrent writes with a flush, and then 64 concurrent reads, all succeed with the right
+/// data.
 pub async fn many_operations_at_once_all_end_right(subject: &Subject) {
     let lens = |i: u64| BLOCK_LEN << (i % 4);
     let place = |i: u64| i * 8 * BLOCK_BYTES;
@@ -159,7 +163,7 @@ pub async fn many_operations_at_once_all_end_right(subject: &Subject) {
             let buf = subject.pool.alloc(lens(i)).await;
             reads.push(subject.device.read(place(i), buf));
         }
-        // Answers may be taken in any order.
+        // Completions can be awaited in any order.
         for (i, read) in reads.into_iter().enumerate().rev() {
             let expected = subject.pattern(lens(i as u64), round << 8 | i as u64).await;
             assert_eq!(read.await.expect("reads")[..], expected[..], "operation {i}");
@@ -167,8 +171,8 @@ pub async fn many_operations_at_once_all_end_right(subject: &Subject) {
     }
 }
 
-/// Callers that come while a flush runs are all answered, also when others among them give up, and
-/// a provider needs at most one flush per call.
+/// Every flush call completes, even if it arrives during another flush or other callers drop
+/// theirs. The provider issues at most one flush per call.
 pub async fn concurrent_flushes_are_all_answered(subject: &Subject) {
     let before = subject.device.stats().flush;
     let buf = subject.pattern(BLOCK_LEN, 5).await;
@@ -189,12 +193,12 @@ pub async fn concurrent_flushes_are_all_answered(subject: &Subject) {
     settle(subject).await;
     let after = subject.device.stats().flush;
     let flushes = after.count - before.count;
-    // 64 of the tasks, and one of `settle`.
+    // The tasks make 64 calls, and `drain` makes one.
     assert!((1..=65).contains(&flushes), "{flushes} flushes for 65 calls");
     assert_eq!(after.errors, before.errors);
 }
 
-/// Nobody waits for the answer; the bytes arrive, and the buffer comes back.
+/// A write whose future is dropped still completes, and its buffer returns to the pool.
 pub async fn an_abandoned_write_is_still_done(subject: &Subject) {
     let offset = 64 * BLOCK_BYTES;
     let zeros = subject.pool.try_alloc_zeroed(BLOCK_LEN).expect("the pool has room").freeze();
@@ -208,14 +212,14 @@ pub async fn an_abandoned_write_is_still_done(subject: &Subject) {
     assert_eq!(subject.read(offset, BLOCK_LEN).await[..], expected[..]);
 }
 
-/// What lies beside an unmapped range stays, and the range is as good as new.
+/// An unmap preserves the adjacent data, and the range can be written again.
 pub async fn an_unmapped_range_can_be_written_again(subject: &Subject) {
     let old = subject.pattern(16 * BLOCK_LEN, 8).await;
     subject.write(0, &old, Durability::Durable).await;
     subject.device.unmap(4 * BLOCK_BYTES, 8 * BLOCK_BYTES).await.expect("unmaps");
     subject.assert_reads(0, &old.slice(..4 * BLOCK_LEN)).await;
     subject.assert_reads(12 * BLOCK_BYTES, &old.slice(12 * BLOCK_LEN..)).await;
-    // Undefined, but readable.
+    // The contents are undefined, but the read must succeed.
     subject.read(4 * BLOCK_BYTES, 8 * BLOCK_LEN).await;
     let new = subject.pattern(2 * BLOCK_LEN, 9).await;
     subject.write(5 * BLOCK_BYTES, &new, Durability::Durable).await;
@@ -223,7 +227,7 @@ pub async fn an_unmapped_range_can_be_written_again(subject: &Subject) {
     subject.device.flush().await.expect("flushes");
 }
 
-/// Counts, bytes and histogram agree with what was done.
+/// The operation counts, byte counts and latency histogram match the operations issued.
 pub async fn statistics_add_up(subject: &Subject) {
     settle(subject).await;
     let before = subject.device.stats();
@@ -254,8 +258,8 @@ pub async fn statistics_add_up(subject: &Subject) {
     assert_eq!(after.flushes() - before.flushes(), 3, "a durable write has a flush in it");
 }
 
-/// Waits until operations that nobody waits for have ended: their buffers are back, and a flush
-/// that was asked for after theirs has been answered. The caller must hold no buffer.
+/// Waits for abandoned operations to finish: until their buffers are back in the pool and a later
+/// flush has completed. The caller must hold no buffer.
 async fn settle(subject: &Subject) {
     let mut waited_ms = 0;
     while subject.pool.stats().used_bytes > 0 {

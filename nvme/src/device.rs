@@ -1,4 +1,5 @@
-//! The seam between those who store and what stores.
+//! The block device interface, which the block store and the commit log use and every provider
+//! implements.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,25 +9,25 @@ use bb_runtime::{Buf, BufMut};
 
 use crate::health::Health;
 
-/// Unit of offsets and lengths on every device, in bytes. Devices with smaller blocks are used in
-/// this unit too: one size keeps formats the same everywhere.
+/// The alignment of offsets and lengths on every device, in bytes. It also applies to devices with
+/// smaller blocks, so that the on-disk formats are the same everywhere.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// The future of one device operation. It owns its buffers: dropping it abandons the answer, never
-/// the operation, and the buffer stays out of use until the device is done with it.
+/// The future of one device operation. Dropping it discards the result but does not cancel the
+/// operation. The buffer is not reused until the device is done with it.
 pub type IoFuture<T> = Pin<Box<dyn Future<Output = Result<T, DeviceError>>>>;
 
 /// A device that is shared by the tasks of one reactor.
 pub type DeviceRef = Rc<dyn Device>;
 
-/// What a device is.
+/// The static properties of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceInfo {
-    /// For people: the path or address.
+    /// The path or address, for messages.
     pub name: String,
     /// Usable size, in bytes; a multiple of [`BLOCK_BYTES`].
     pub capacity_bytes: u64,
-    /// True unless the kernel or the controller says that a completed write is durable.
+    /// True unless the kernel or the controller reports that completed writes are durable.
     pub volatile_cache: bool,
     /// The code that drives the device.
     pub provider: Provider,
@@ -57,19 +58,20 @@ impl Provider {
     }
 }
 
-/// When a write counts as done.
+/// When a write completes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
-    /// When the device has taken it; a later [`Device::flush`] makes it durable.
+    /// When the device has accepted it. A later [`Device::flush`] makes it durable.
     Cached,
     /// When it would survive a power cut (FUA, `RWF_DSYNC`).
     Durable,
 }
 
-/// Why an operation failed. Nothing is retried below this seam.
+/// Why an operation failed. A provider retries only transient conditions, such as EINTR or a
+/// controller reset.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
-    /// Offset or length is not aligned, or lies outside of the device. A bug of the caller.
+    /// The range is misaligned, empty or outside the device. This is a bug in the caller.
     #[error("range {offset}+{len} is not aligned or lies outside of the device")]
     Range {
         /// Offset in bytes.
@@ -77,43 +79,43 @@ pub enum DeviceError {
         /// Length in bytes.
         len: u64,
     },
-    /// The medium or the path to it failed for this operation; others may still work.
+    /// This operation failed with a media or path error. Others may still succeed.
     #[error("device I/O error {errno} at offset {offset}")]
     Io {
-        /// The system's error number.
+        /// The errno.
         errno: i32,
         /// Offset in bytes.
         offset: u64,
     },
-    /// The device is gone or has failed as a whole (a failed flush counts as that); no later
+    /// The device was removed or has failed as a whole, for example after a failed flush. No later
     /// operation will succeed.
     #[error("device has failed: {0}")]
     Failed(String),
 }
 
 impl DeviceError {
-    /// True for a write that a device had no room for and that changes nothing else: of a file, on a
-    /// file system that is full.
+    /// Whether a write to a file-backed device failed because its file system is full or over
+    /// quota. The device remains usable.
     pub const fn lacks_room(&self) -> bool {
         matches!(self, Self::Io { errno: libc::ENOSPC | libc::EDQUOT, .. })
     }
 }
 
-/// Counts of one kind of operation.
+/// Statistics for one kind of operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpStats {
-    /// Operations that ended well.
+    /// Operations that succeeded.
     pub count: u64,
     /// Operations that failed.
     pub errors: u64,
-    /// Bytes moved.
+    /// Bytes transferred.
     pub bytes: u64,
     /// Latency histogram: entry `i` counts operations that took `2^i ..2^(i+1)` microseconds
     /// (entry 0 also those below one).
     pub latency_us_log2: [u64; 32],
 }
 
-/// Counts of a device since it was opened.
+/// A device's statistics since it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeviceStats {
     /// Reads.
@@ -124,12 +126,12 @@ pub struct DeviceStats {
     pub flush: OpStats,
     /// Unmaps.
     pub unmap: OpStats,
-    /// Writes that ended well as [`Durability::Durable`]: each has a flush of its own in it, or FUA.
+    /// Successful [`Durability::Durable`] writes. Each includes its own flush, or uses FUA.
     pub durable_writes: u64,
 }
 
 impl DeviceStats {
-    /// How often the device was told to make something durable.
+    /// The number of flushes, including those implied by durable writes.
     pub fn flushes(&self) -> u64 {
         self.flush.count + self.durable_writes
     }
@@ -137,30 +139,30 @@ impl DeviceStats {
 
 /// A block device.
 ///
-/// Operations that are under way at the same time have no order among each other. A flush covers
-/// the writes that had completed before it was submitted. A write is not atomic: after a power cut
-/// any subset of its 4 KiB blocks may be there, unless it was durable and completed.
+/// Operations that are in flight at the same time are not ordered. A flush covers the writes that
+/// completed before it was submitted. Writes are not atomic: a power cut can leave any subset of a
+/// write's 4 KiB blocks, unless the write had completed and was durable.
 pub trait Device {
-    /// What it is.
+    /// The device's static properties.
     fn info(&self) -> &DeviceInfo;
 
-    /// Reads `buf.len()` bytes at `offset` into `buf` and gives it back. Both must be multiples of
-    /// [`BLOCK_BYTES`].
+    /// Reads `buf.len()` bytes at `offset` and returns the filled buffer. The offset and the length
+    /// must be multiples of [`BLOCK_BYTES`].
     fn read(&self, offset: u64, buf: BufMut) -> IoFuture<BufMut>;
 
-    /// Writes all of `buf` at `offset`. `buf` must begin at a multiple of [`BLOCK_BYTES`] of its
-    /// slab and be a multiple of it long.
+    /// Writes all of `buf` at `offset`. The offset, the length and the buffer's position in its
+    /// slab must be multiples of [`BLOCK_BYTES`].
     fn write(&self, offset: u64, buf: Buf, durability: Durability) -> IoFuture<()>;
 
     /// Makes every write that completed before this call durable. After a failure the device is
-    /// [`DeviceError::Failed`]: what it had cached is lost in a way that nobody can tell.
+    /// [`DeviceError::Failed`], because it is unknown which cached writes were lost.
     fn flush(&self) -> IoFuture<()>;
 
-    /// Tells the device that the contents of a range are not needed. What is read there afterwards
-    /// is undefined. The room stays the device's own: a later write there finds it.
+    /// Hints that the contents of a range are no longer needed. They are undefined afterwards. The
+    /// space stays reserved for the device, so a later write to it cannot run out of space.
     fn unmap(&self, offset: u64, len: u64) -> IoFuture<()>;
 
-    /// Counts since open.
+    /// The statistics since the device was opened.
     fn stats(&self) -> DeviceStats;
 
     /// The latest SMART data, if the device reports any. Does no I/O.
@@ -174,7 +176,7 @@ pub trait Device {
     }
 }
 
-/// Checks a range against the rules of [`Device`].
+/// Checks that a range is aligned, not empty, and within the device.
 ///
 /// # Errors
 /// [`DeviceError::Range`].

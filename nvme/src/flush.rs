@@ -1,4 +1,5 @@
-//! One flush at a time, shared by all who came before it began.
+//! Flush coalescing: one flush runs at a time, and it serves every caller that arrived before it
+//! started.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -18,9 +19,9 @@ pub(crate) trait FlushTarget: 'static {
     async fn flush_once(&self) -> Result<(), DeviceError>;
 }
 
-/// Flushes are numbered. A caller is covered by the first one that begins after its call; while one
-/// runs, all who come wait for the same next one. So a device sees at most one flush at a time,
-/// and under load each serves many.
+/// Coalesces the flushes of one device. Flushes are numbered, and a caller is covered by the first
+/// one that starts after its call. All callers that arrive during a flush therefore share the next
+/// one.
 pub(crate) struct Flusher<T> {
     target: Rc<T>,
     wanted: Cell<u64>,
@@ -42,12 +43,12 @@ impl<T: FlushTarget> Flusher<T> {
         }
     }
 
-    /// Asks for a flush that begins after this call, and waits for its end.
+    /// Requests a flush that starts after this call, and returns a future for its completion.
     pub(crate) fn join(self: &Rc<Self>) -> impl Future<Output = Result<(), DeviceError>> + use<T> {
         let mine = self.begun.get() + 1;
         self.wanted.set(mine);
         if !self.running.replace(true) {
-            // A task of its own: those who wait may go away.
+            // Flush in a separate task, because the callers may drop their futures.
             let flusher = self.clone();
             drop(self.target.rt().spawn(async move { flusher.run().await }));
         }

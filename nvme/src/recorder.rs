@@ -1,11 +1,11 @@
-//! Counts and latencies.
+//! Records operation counts and latencies.
 
 use std::time::Duration;
 
 use crate::device::OpStats;
 
 impl OpStats {
-    /// Counts one operation of `bytes` that took `took`.
+    /// Records one operation with its size and latency.
     pub(crate) fn record(&mut self, ok: bool, bytes: u64, took: Duration) {
         let us = took.as_micros().max(1);
         let bucket = usize::try_from(us.ilog2()).unwrap_or(usize::MAX);

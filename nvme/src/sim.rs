@@ -1,13 +1,15 @@
-//! A simulated disk: the medium, which outlives the processes that use it.
+//! A simulated disk, which outlives the processes that use it.
 //!
-//! The disk belongs to the simulator's world: its operations are events in the root domain, so that
-//! killing a process stops nothing that it had submitted. Each incarnation of a process gets its
-//! own [`SimDevice`] from [`SimDisk::attach`].
+//! The disk's operations run in the simulator's root domain, so killing a process does not cancel
+//! what it has submitted. Each incarnation of a process gets its own [`SimDevice`] from
+//! [`SimDisk::attach`].
 //!
-//! A block is in one of three places: on the *medium* (survives everything), in the *cache*
-//! (completed but unflushed; survives a process, and after a power cut any version of it or none is
-//! there), or *in flight* (submitted, not completed; after any crash any subset of its blocks is
-//! there).
+//! A written block is in one of three states:
+//!
+//! - On the *medium*: it survives every crash.
+//! - In the *cache* (completed but not flushed): it survives a process crash. A power cut leaves
+//!   any one of its cached versions, or none.
+//! - *In flight* (submitted but not completed): a crash leaves any subset of the write's blocks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,15 +28,15 @@ pub(crate) type Block = Rc<[u8]>;
 /// How long operations take on a simulated disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SimLatency {
-    /// Shortest read.
+    /// The minimum latency of a read.
     pub read: Duration,
-    /// Shortest write into the cache.
+    /// The minimum latency of a cached write.
     pub write: Duration,
-    /// Shortest flush, and what a durable write takes longer.
+    /// The minimum latency of a flush, which is also added to a durable write.
     pub flush: Duration,
-    /// Bytes per microsecond that move on top of that.
+    /// The transfer rate, in bytes per microsecond. The transfer time is added to the latency.
     pub bytes_per_us: u64,
-    /// Up to this much more, drawn per operation.
+    /// The maximum random delay that is added to each operation.
     pub jitter: Duration,
     /// How many times longer a [`FaultKind::Slow`] operation takes.
     pub slow_factor: u32,
@@ -53,7 +55,7 @@ impl Default for SimLatency {
     }
 }
 
-/// What a simulated disk is.
+/// The configuration of a simulated disk.
 #[derive(Clone, Debug)]
 pub struct SimDiskOptions {
     /// Name in errors and statistics.
@@ -81,12 +83,12 @@ impl SimDiskOptions {
     }
 }
 
-/// Something that happened on the disk; for checks like "acknowledged only after the flush".
+/// A recorded disk event, for checks such as "acknowledged only after the flush".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SimTrace {
-    /// When.
+    /// The time of the event.
     pub at: Instant,
-    /// What.
+    /// The kind of event.
     pub event: SimEvent,
     /// Offset in bytes (0 for a flush).
     pub offset: u64,
@@ -110,7 +112,7 @@ pub enum SimEvent {
 }
 
 pub(crate) struct Version {
-    /// Order of completion.
+    /// The write's position in the order of completion.
     pub(crate) completed: u64,
     pub(crate) data: Block,
 }
@@ -140,7 +142,7 @@ pub(crate) struct State {
     pub(crate) incarnation: u64,
     pub(crate) stalled: Stalled,
     pub(crate) gone: bool,
-    /// Set by a failed flush; ends with the incarnation.
+    /// Set by a failed flush, and cleared when the incarnation ends.
     pub(crate) failed: Option<String>,
     trace: Option<Vec<SimTrace>>,
 }
@@ -153,7 +155,7 @@ pub(crate) struct Disk {
     pub(crate) released: Notify,
 }
 
-/// The medium. Clones are the same disk.
+/// A simulated disk. Clones refer to the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
     pub(crate) disk: Rc<Disk>,
@@ -166,10 +168,10 @@ pub struct SimImage {
 }
 
 impl SimDisk {
-    /// An empty disk (it reads as zeros). `rt` must be a handle in the root domain.
+    /// Creates a disk that reads as zeros. `rt` must be a handle in the root domain.
     ///
     /// # Panics
-    /// When the capacity is not a multiple of [`BLOCK_BYTES`].
+    /// If the capacity is not a multiple of [`BLOCK_BYTES`].
     pub fn new(rt: &Rt, options: &SimDiskOptions) -> Self {
         assert!(options.capacity_bytes.is_multiple_of(BLOCK_BYTES), "capacity in whole blocks");
         let mut faults = Faults::default();
@@ -205,22 +207,23 @@ impl SimDisk {
         }
     }
 
-    /// The device of a new incarnation. Ends the one before as [`SimDisk::process_crash`] does: an
-    /// old process's requests never reach the medium after a new one has opened it (the real
-    /// providers get this from an exclusive lock that lives as long as the requests).
+    /// Opens the disk for a new incarnation, and ends the previous one as
+    /// [`SimDisk::process_crash`] does. An old process's requests therefore never reach the medium
+    /// after a new process has opened it. The real providers ensure this with an exclusive lock
+    /// that is held until the requests have completed.
     pub fn attach(&self) -> Rc<SimDevice> {
         self.process_crash();
         Rc::new(SimDevice::new(self.disk.clone(), self.disk.state.borrow().incarnation))
     }
 
-    /// The process that used the disk is gone: its cached writes stay, its writes in flight land
-    /// whole, in part or not at all, and its device answers nothing any more.
+    /// Simulates a crash of the process that uses the disk. Cached writes survive. Writes in flight
+    /// are applied fully, partly or not at all. Later operations on its device fail.
     pub fn process_crash(&self) {
         self.disk.end_incarnation();
     }
 
-    /// The power fails: writes in flight land in part, and of each unflushed block any version or
-    /// none stays.
+    /// Simulates a power cut. Writes in flight may be torn, and each unflushed block keeps any one
+    /// of its cached versions, or none.
     pub fn power_loss(&self) {
         self.disk.end_incarnation();
         let mut state = self.disk.state.borrow_mut();
@@ -234,23 +237,23 @@ impl SimDisk {
         }
     }
 
-    /// Blocks that are written and not flushed: what a power cut now would put at stake.
+    /// The number of unflushed blocks, which a power cut could lose.
     pub fn unflushed_blocks(&self) -> usize {
         self.disk.state.borrow().cache.len()
     }
 
-    /// The next operation of the right sort meets `kind`. Rot, stalls and loss of the disk have
-    /// their own calls.
+    /// Injects `kind` into the next operation that it applies to. Bit rot, stalls and removal have
+    /// their own methods.
     pub fn inject(&self, kind: FaultKind) {
         self.disk.state.borrow_mut().faults.inject(kind, None);
     }
 
-    /// The next operation of the right sort that touches `offset..offset + len` meets `kind`.
+    /// Injects `kind` into the next applicable operation that overlaps `offset..offset + len`.
     pub fn inject_at(&self, kind: FaultKind, offset: u64, len: u64) {
         self.disk.state.borrow_mut().faults.inject(kind, Some((offset, len)));
     }
 
-    /// Changes the probabilities.
+    /// Sets the fault rates.
     pub fn set_rates(&self, rates: FaultRates) {
         self.disk.state.borrow_mut().faults.rates = rates;
     }
@@ -268,40 +271,40 @@ impl SimDisk {
         self.disk.state.borrow_mut().bad_blocks.insert(offset / BLOCK_BYTES, ());
     }
 
-    /// From now on every operation hangs, until [`SimDisk::release`].
+    /// Makes every operation hang until [`SimDisk::release`].
     pub fn stall(&self) {
         self.disk.state.borrow_mut().stalled = Stalled::Everything;
     }
 
-    /// From now on every read hangs, until [`SimDisk::release`]; what it finds then is what there is
-    /// then.
+    /// Makes every read hang until [`SimDisk::release`]. A read returns the contents at the time of
+    /// the release.
     pub fn stall_reads(&self) {
         self.disk.state.borrow_mut().stalled = Stalled::Reads;
     }
 
-    /// Ends a stall; what hung goes on.
+    /// Ends a stall. The hung operations continue.
     pub fn release(&self) {
         self.disk.state.borrow_mut().stalled = Stalled::Nothing;
         self.disk.released.notify_all();
     }
 
-    /// Takes the disk away (every operation fails) or brings it back as it was.
+    /// Removes the disk, so that every operation fails, or restores it with its contents.
     pub fn set_gone(&self, gone: bool) {
         self.disk.state.borrow_mut().gone = gone;
         self.disk.released.notify_all();
     }
 
-    /// True while the device is gone.
+    /// Whether the disk is removed.
     pub fn is_gone(&self) -> bool {
         self.disk.state.borrow().gone
     }
 
-    /// How often each fault happened.
+    /// How often each fault occurred.
     pub fn fault_counts(&self) -> FaultCounts {
         self.disk.state.borrow().faults.counts.clone()
     }
 
-    /// What it is called.
+    /// The disk's name.
     pub fn name(&self) -> &str {
         &self.disk.info.name
     }
@@ -311,24 +314,25 @@ impl SimDisk {
         self.disk.info.capacity_bytes
     }
 
-    /// True if what a read would return for this range would survive a power cut.
+    /// Whether the current contents of this range would survive a power cut.
     pub fn is_durable(&self, offset: u64, len: u64) -> bool {
         let state = self.disk.state.borrow();
         let range = offset / BLOCK_BYTES..(offset + len).div_ceil(BLOCK_BYTES);
         state.cache.range(range).next().is_none()
     }
 
-    /// Starts to record what happens; see [`SimDisk::take_trace`].
+    /// Starts recording events; see [`SimDisk::take_trace`].
     pub fn start_trace(&self) {
         self.disk.state.borrow_mut().trace = Some(Vec::new());
     }
 
-    /// What was recorded since the last call.
+    /// Returns the events recorded since the last call.
     pub fn take_trace(&self) -> Vec<SimTrace> {
         self.disk.state.borrow_mut().trace.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// What a read would return, without time, faults or counts. For models and tests.
+    /// Returns the current contents, bypassing latency, faults and statistics. For models and
+    /// tests.
     pub fn peek(&self, offset: u64, len: usize) -> Vec<u8> {
         let state = self.disk.state.borrow();
         let mut bytes = vec![0; len];
@@ -345,7 +349,7 @@ impl SimDisk {
         bytes
     }
 
-    /// Overwrites bytes on the medium behind everybody's back. For fixtures and directed damage.
+    /// Overwrites bytes directly on the medium. For fixtures and for targeted corruption.
     pub fn poke(&self, offset: u64, bytes: &[u8]) {
         let mut state = self.disk.state.borrow_mut();
         let mut done = 0;
@@ -363,12 +367,12 @@ impl SimDisk {
         }
     }
 
-    /// A copy of what is durable.
+    /// A copy of the durable contents.
     pub fn image(&self) -> SimImage {
         SimImage { blocks: self.disk.state.borrow().medium.clone() }
     }
 
-    /// Makes the disk what it was when `image` was taken, for a process that starts afterwards.
+    /// Ends the current incarnation and restores the contents from `image`.
     pub fn restore(&self, image: &SimImage) {
         self.disk.end_incarnation();
         let mut state = self.disk.state.borrow_mut();
@@ -400,7 +404,8 @@ impl Disk {
         self.rt.random_below(bound)
     }
 
-    /// Writes in flight find their fate, and their tasks find nothing left to do.
+    /// Resolves the writes in flight as a crash does. Their tasks then fail without touching the
+    /// disk.
     fn end_incarnation(&self) {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
@@ -412,7 +417,8 @@ impl Disk {
         self.released.notify_all();
     }
 
-    /// Whole, not at all, or any subset of the blocks; never durable for having been asked to be.
+    /// Applies all, none or a random subset of a write's blocks. They go to the cache, even if the
+    /// write was to be durable.
     pub(crate) fn land_partly(&self, state: &mut State, write: &PendingWrite) {
         let fate = self.draw(4);
         let mut landed = 0;
@@ -444,13 +450,13 @@ impl Disk {
 }
 
 impl State {
-    /// What a read sees.
+    /// The contents that a read of the block would return.
     pub(crate) fn current(&self, block: u64) -> Option<&Block> {
         let cached = self.cache.get(&block).and_then(|versions| versions.last());
         cached.map(|version| &version.data).or_else(|| self.medium.get(&block))
     }
 
-    /// Onto the medium. Zeros take no room.
+    /// Stores a block on the medium. All-zero blocks are not stored.
     pub(crate) fn put(&mut self, block: u64, data: Block) {
         self.bad_blocks.remove(&block);
         if data.iter().all(|byte| *byte == 0) {
@@ -460,14 +466,15 @@ impl State {
         }
     }
 
-    /// Into the cache.
+    /// Stores a new version of a block in the cache.
     pub(crate) fn complete_block(&mut self, block: u64, data: Block) {
         self.bad_blocks.remove(&block);
         let completed = self.completions;
         self.cache.entry(block).or_default().push(Version { completed, data });
     }
 
-    /// Moves what had completed by `through` to the medium.
+    /// Moves the writes up to completion number `through` to the medium. Returns the flushed
+    /// blocks.
     pub(crate) fn flush_through(&mut self, through: u64) -> Vec<u64> {
         let mut flushed = Vec::new();
         for block in self.cache.keys().copied().collect::<Vec<_>>() {

@@ -27,7 +27,7 @@ pub struct SimDevice {
 
 type Pick = fn(&mut DeviceStats) -> &mut OpStats;
 
-/// An operation between its submission and its end.
+/// An operation in flight.
 struct Op {
     disk: Rc<Disk>,
     incarnation: u64,
@@ -55,7 +55,7 @@ impl SimDevice {
         }
     }
 
-    /// Starts an operation in the disk's world: dropping the answer stops nothing.
+    /// Spawns an operation in the disk's domain, so that dropping the future does not cancel it.
     fn submit<T: 'static>(
         &self,
         operation: impl Future<Output = Result<T, DeviceError>> + 'static,
@@ -77,7 +77,8 @@ impl SimDevice {
 }
 
 impl Op {
-    /// The time it takes, a stall, and the end of the device or of the process.
+    /// Waits for the operation's latency and for any stall. Fails if the device or its process has
+    /// gone meanwhile.
     async fn pass_time(&self, base: Duration, reads: bool) -> Result<(), DeviceError> {
         let latency = self.disk.latency;
         let moved_us = self.len / latency.bytes_per_us.max(1);
@@ -193,7 +194,7 @@ impl Op {
             let mut state = self.disk.state.borrow_mut();
             match (timed, state.in_flight.remove(&id)) {
                 (Ok(()), Some(write)) => self.complete_write(&mut state, &write, durability),
-                // What a failing device had in flight is anybody's guess.
+                // A write in flight on a failing device may be applied in any part.
                 (Err(error), Some(write)) => {
                     self.disk.land_partly(&mut state, &write);
                     Err(error)
@@ -275,7 +276,8 @@ impl Op {
         DeviceError::Failed(why)
     }
 
-    /// As kernels do: after a failed flush, pages count as clean whether they were written or not.
+    /// Drops a random part of the cache. After a failed flush, kernels likewise mark pages clean
+    /// whether or not they were written.
     fn lose_some_of_the_cache(&self, state: &mut State) {
         for (block, versions) in std::mem::take(&mut state.cache) {
             let last = versions.into_iter().next_back();
@@ -289,7 +291,7 @@ impl Op {
         let timed = self.pass_time(self.disk.latency.write, false).await;
         let result = timed.map(|()| {
             let mut state = self.disk.state.borrow_mut();
-            // Undefined afterwards: gone, or still there.
+            // The contents are undefined afterwards: each block is either dropped or kept.
             for block in self.first_block()..self.first_block() + self.block_count() {
                 if self.disk.draw(2) == 0 {
                     state.cache.remove(&block);
@@ -332,7 +334,7 @@ impl Device for SimDevice {
         drop(state);
         let operation = self.op(|stats| &mut stats.write, offset, len).write(id, durability);
         self.submit(async move {
-            // Held to the end, as a card that reads from it would.
+            // Hold the buffer until completion, as a device that reads it by DMA would.
             let _buf = buf;
             operation.await
         })

@@ -1,13 +1,13 @@
-//! What can go wrong on a simulated disk, how likely, and how often it really did.
+//! The faults of a simulated disk: their kinds, rates and counts.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// One kind of misbehaviour.
+/// A kind of disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FaultKind {
-    /// A crash left some blocks of a write and not others.
+    /// A crash left only some blocks of a write.
     TornWrite,
-    /// A power cut took a completed write that nobody had flushed.
+    /// A power cut lost a completed write that was not flushed.
     LostUnflushed,
     /// A write was acknowledged, even as durable, and never reached the medium.
     LostWrite,
@@ -19,20 +19,21 @@ pub enum FaultKind {
     ReadError,
     /// A write failed; any part of it may have landed.
     WriteError,
-    /// A write found no room: a file on a file system that is full. Any part of it may have landed.
+    /// A write failed with ENOSPC, as for a file on a full file system. Any part of it may have
+    /// landed.
     NoRoom,
     /// An operation took many times as long as usual.
     Slow,
     /// An operation hung until the disk was released.
     Stall,
-    /// An operation met a disk that is gone.
+    /// An operation was issued to a removed disk.
     Gone,
-    /// A flush failed, and with it the device.
+    /// A flush failed, which fails the device.
     FailedFlush,
 }
 
 impl FaultKind {
-    /// All kinds, so that a simulator can check that each happened.
+    /// All kinds, so that a simulator can check that each has occurred.
     pub const ALL: [Self; 12] = [
         Self::TornWrite,
         Self::LostUnflushed,
@@ -49,14 +50,14 @@ impl FaultKind {
     ];
 }
 
-/// How often each kind really happened.
+/// How often each kind of fault occurred.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FaultCounts {
     counts: BTreeMap<FaultKind, u64>,
 }
 
 impl FaultCounts {
-    /// How often `kind` happened.
+    /// How often `kind` occurred.
     pub fn get(&self, kind: FaultKind) -> u64 {
         self.counts.get(&kind).copied().unwrap_or(0)
     }
@@ -68,7 +69,7 @@ impl FaultCounts {
         }
     }
 
-    /// Kinds that happened, with their counts, in a fixed order.
+    /// The kinds that occurred, with their counts, in a fixed order.
     pub fn iter(&self) -> impl Iterator<Item = (FaultKind, u64)> + '_ {
         self.counts.iter().map(|(kind, count)| (*kind, *count))
     }
@@ -78,15 +79,15 @@ impl FaultCounts {
     }
 }
 
-/// Probabilities per operation, in parts per million. All zero by default: what a crash does to
-/// unflushed writes needs no rate.
+/// Fault probabilities per operation, in parts per million. All are zero by default. Crashes affect
+/// unflushed writes regardless of these rates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FaultRates {
     /// [`FaultKind::LostWrite`], per write.
     pub lost_write_ppm: u32,
     /// [`FaultKind::MisdirectedWrite`], per write.
     pub misdirected_write_ppm: u32,
-    /// [`FaultKind::BitRot`], per read: a bit of what it covers flips just before.
+    /// [`FaultKind::BitRot`], per read: one bit in the range flips just before it is read.
     pub bit_rot_ppm: u32,
     /// [`FaultKind::ReadError`], per read.
     pub read_error_ppm: u32,
@@ -119,7 +120,7 @@ impl FaultRates {
 
 struct Injection {
     kind: FaultKind,
-    /// Only an operation that touches this range, or any.
+    /// If set, only an operation that overlaps this offset and length is affected.
     range: Option<(u64, u64)>,
 }
 
@@ -136,8 +137,8 @@ impl Faults {
         self.injections.push_back(Injection { kind, range });
     }
 
-    /// Whether `kind` strikes an operation on `offset..offset + len`; counts it if so. `draw` gives
-    /// a number below its argument.
+    /// Decides whether `kind` affects an operation on `offset..offset + len`, and counts it if so.
+    /// `draw` returns a random number below its argument.
     pub(crate) fn strikes(
         &mut self,
         kind: FaultKind,

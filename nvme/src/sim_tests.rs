@@ -1,4 +1,4 @@
-//! The simulated disk does what its faults say, and nothing else.
+//! Tests that the simulated disk applies the configured faults and no others.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -74,7 +74,7 @@ fn a_flush_covers_what_had_completed_when_it_was_submitted_and_no_more() {
     simulate(1, |world| async move {
         let dev = world.disk.attach();
         dev.write(0, world.buf(4096, 1), Durability::Cached).await.unwrap();
-        // Both under way at once; the write may well complete first.
+        // Both are in flight together, and the write may complete first.
         let flush = dev.flush();
         let write = dev.write(4096, world.buf(4096, 2), Durability::Cached);
         write.await.unwrap();
@@ -99,7 +99,7 @@ fn a_crash_tears_what_is_in_flight() {
             let counted = counts.get(FaultKind::TornWrite) + counts.get(FaultKind::LostUnflushed);
             assert!(blocks == 0 || blocks == 16 || counted > 0);
             *torn.borrow_mut() += u64::from((1..16).contains(&blocks));
-            // What the dead process had submitted changes nothing any more.
+            // The dead process's requests no longer have any effect.
             let before = world.disk.peek(0, 65536);
             world.rt.sleep(Duration::from_secs(1)).await;
             assert_eq!(world.disk.peek(0, 65536), before);

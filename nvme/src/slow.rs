@@ -1,4 +1,5 @@
-//! A device made slower, for tests of those who shall avoid slow devices. Never used unless asked for.
+//! A wrapper that slows a device down, for testing the code that avoids slow devices. It is used
+//! only on request.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -14,15 +15,15 @@ use crate::device::{
 use crate::health::Health;
 
 type Started = Pin<Box<dyn Future<Output = Box<dyn FnOnce()>>>>;
-/// Begins an operation; what comes of it delivers the answer.
+/// Starts a queued operation. The resulting future yields a closure that delivers the result.
 type Waiting = Box<dyn FnOnce() -> Started>;
 
-/// A device whose every operation takes so many times as long, with as many under way.
+/// A device that is `factor` times slower than the one it wraps, at any queue depth.
 ///
-/// All that waits is begun at once. When the last of it has ended, and the rest of so many times that
-/// time has passed, it is answered, and the next is begun: so both the time of an operation and the
-/// operations per second are those of the device, divided by the factor, at any depth. A wait for each
-/// operation by itself would leave a deep queue as fast as it was.
+/// Operations run in batches. All queued operations start together. If the batch takes time T, its
+/// results are delivered after `factor` × T, and only then does the next batch start. This scales
+/// both the latency and the throughput. Delaying each operation separately would leave a deep queue
+/// as fast as before.
 pub struct SlowDevice {
     queue: Rc<Queue>,
     inner: DeviceRef,
@@ -36,7 +37,7 @@ struct Queue {
 }
 
 impl SlowDevice {
-    /// `inner`, `factor` times as slow.
+    /// Wraps `inner` and makes it `factor` times slower.
     pub fn new(rt: &Rt, inner: DeviceRef, factor: u32) -> Self {
         let (waiting, running) = (RefCell::default(), Cell::new(false));
         Self { queue: Rc::new(Queue { rt: rt.clone(), factor, waiting, running }), inner }
@@ -52,7 +53,7 @@ impl SlowDevice {
             let operation = begin(inner);
             Box::pin(async move {
                 let result = operation.await;
-                // Nobody may be left to hear it.
+                // The caller may have dropped its future.
                 Box::new(move || drop(answer.send(result))) as Box<dyn FnOnce()>
             })
         }));
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
     use crate::sim::{SimDisk, SimDiskOptions, SimLatency};
 
-    /// Time of so many writes that are begun at once, and of a flush after them.
+    /// The time for `writes` concurrent writes and a flush after them.
     fn time(factor: u32, writes: u64) -> Duration {
         let executor = Executor::simulated(1);
         let rt = executor.rt();

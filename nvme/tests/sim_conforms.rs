@@ -1,4 +1,4 @@
-//! The simulated disk, without faults, does what every device must do.
+//! Runs the conformance tests on a simulated disk without faults.
 
 use bb_nvme::conformance::{CAPACITY_BYTES_MIN, POOL_BYTES_MIN, Subject, run_all};
 use bb_nvme::{SimDisk, SimDiskOptions};

@@ -46,7 +46,7 @@ impl Drop for Claim {
     }
 }
 
-/// SPDK passes the address of the options to the callback, so the result is stored behind them.
+/// SPDK passes the address of the options to the callback, so the result is stored after them.
 #[repr(C)]
 struct Request {
     options: ffi::spdk_nvme_ctrlr_opts,

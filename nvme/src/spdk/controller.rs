@@ -9,7 +9,7 @@ use super::connect::Claim;
 use super::{ffi, log};
 use crate::userspace::{Fault, NamespaceInfo};
 
-/// The pause between attempts to reach a fabrics target.
+/// The delay between attempts to reach a fabrics target.
 const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
 const CSTS_FATAL: u32 = 1 << 1;
 const ONCS_DATASET_MANAGEMENT: u16 = 1 << 2;
@@ -34,7 +34,7 @@ enum State {
 /// A namespace as it was when the controller was attached.
 struct Namespace {
     identity: NamespaceIdentity,
-    /// Null during a reset, and for good once the namespace has been replaced.
+    /// Null during a reset, and permanently once the namespace has been replaced.
     handle: *mut ffi::spdk_nvme_ns,
     replaced: bool,
 }
@@ -68,7 +68,7 @@ impl Controller {
     pub(super) unsafe fn new(raw: *mut ffi::spdk_nvme_ctrlr, claim: Claim) -> Self {
         let mut controller = Self {
             raw,
-            // SAFETY: the caller's promise.
+            // SAFETY: the caller guarantees that `raw` is attached.
             pci: unsafe { ffi::spdk_nvme_ctrlr_get_pci_device(raw) },
             qpair: std::ptr::null_mut(),
             state: State::ConnectingQueue,
@@ -171,7 +171,7 @@ impl Controller {
         self.state = State::Waiting(now);
     }
 
-    /// Advances a reset. A fabrics target is tried again until the caller gives up.
+    /// Advances a reset. A fabrics target is retried until the caller times out.
     pub(super) fn poll_reset(&mut self, now: Instant) -> Poll<Result<(), Fault>> {
         if self.check_status() == Err(Fault::Removed) {
             return Poll::Ready(Err(Fault::Removed));

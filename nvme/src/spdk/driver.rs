@@ -242,7 +242,8 @@ impl Driver for SpdkDriver {
         let inbox = &self.inbox;
         let qpair = self.controller.qpair().filter(|_| !inbox.broken.get()).ok_or(QueueFull)?;
         inbox.in_flight.set(inbox.in_flight.get() + 1);
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds the contract of `submit`, and the queue pair is the
+        // controller's.
         match unsafe { self.issue(qpair, tag, command) }.map(|result| -result) {
             Some(0) if matches!(command, Command::HealthLog { .. }) => {
                 inbox.admin_tag.set(Some(tag));

@@ -1,4 +1,4 @@
-//! Making the file of a file-backed device or log.
+//! Creates the backing file of a file-backed device or log.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -8,15 +8,17 @@ use std::path::Path;
 
 use bb_runtime::{BufPool, SLAB_BYTES_MAX};
 
-/// Creates a file of `bytes` and allocates its blocks. With `zero`, writes them once: a flush of a
-/// file that was only allocated must also commit the file system's journal, which costs 2.6 times
-/// as much. `progress` is told the bytes done, for files that take minutes. A file that exists is
-/// not touched; one that could not be finished is removed.
+/// Creates a file of `bytes` bytes and allocates its blocks.
 ///
-/// It blocks: for tools, and threads of a pool.
+/// With `zero`, also writes every block once. Otherwise each flush of a first write must commit the
+/// file system's journal too, which costs 2.6 times as much. `progress` receives the number of
+/// bytes done, because large files take minutes. An existing file is not touched, and an incomplete
+/// one is removed.
+///
+/// This function blocks, so call it only from tools or from a thread pool.
 ///
 /// # Errors
-/// The system's: the file exists, no room, ...
+/// The system's error, for example if the file exists or the file system is full.
 pub fn create_file(
     path: &Path,
     bytes: u64,
@@ -28,7 +30,7 @@ pub fn create_file(
         OpenOptions::new().write(true).create_new(true).mode(0o600).custom_flags(flags).open(path)
     };
     let file = match open(direct) {
-        // Some kernels create the file before they find that it can't be opened directly.
+        // Some kernels create the file before they reject O_DIRECT.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             let _ = std::fs::remove_file(path);
             open(0)
@@ -48,13 +50,13 @@ fn fill(file: &File, bytes: u64, zero: bool, progress: &mut dyn FnMut(u64)) -> i
         progress(bytes);
         return Ok(());
     }
-    // From a huge page: a virtual disk's host may keep the file in pieces as small as those of its first
-    // writes, and flushes these more slowly ever after ("Pages" in docs/performance.md).
+    // Write from a huge page. The host of a virtual disk may allocate extents as small as the
+    // segments of the first writes, which makes all later flushes slower.
     let pool = BufPool::for_devices(SLAB_BYTES_MAX)?;
     let zeros = pool.try_alloc_zeroed(SLAB_BYTES_MAX).ok_or(io::ErrorKind::OutOfMemory)?;
     let mut done = 0;
     while done < bytes {
-        // Rounded up to a block for O_DIRECT, and cut off below.
+        // Round up to a block for O_DIRECT. `set_len` below removes the excess.
         let left = usize::try_from(bytes - done).unwrap_or(usize::MAX);
         let piece = left.min(zeros.len()).next_multiple_of(4096);
         match file.write_at(&zeros[..piece], done) {
@@ -71,14 +73,15 @@ fn fill(file: &File, bytes: u64, zero: bool, progress: &mut dyn FnMut(u64)) -> i
 fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     let len = libc::off_t::try_from(bytes).map_err(io::Error::other)?;
     loop {
-        // SAFETY: takes no pointers.
+        // SAFETY: fallocate takes no pointers.
         if unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, len) } == 0 {
             return Ok(());
         }
         let error = io::Error::last_os_error();
         match error.raw_os_error() {
             Some(libc::EINTR) => {}
-            // Zeros that are written allocate as well; without them the size has to do.
+            // Without fallocate, only set the size. Writing the zeros, if requested, allocates the
+            // blocks.
             Some(libc::EOPNOTSUPP) => return file.set_len(bytes),
             _ => return Err(error),
         }

@@ -1,4 +1,5 @@
-//! Reads, writes and unmaps: whole or not at all.
+//! Reads, writes, unmaps and flushes. Short and interrupted transfers are resumed, so an operation
+//! either completes in full or fails.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -11,21 +12,21 @@ use super::{Core, open};
 use crate::device::{BLOCK_BYTES, DeviceError, DeviceStats, Durability, OpStats};
 use crate::flush::FlushTarget;
 
-/// How often an operation is repeated that the kernel had no resources for, a millisecond apart.
+/// The maximum number of retries after EINTR or EAGAIN. Those after EAGAIN are 1 ms apart.
 const RETRIES_MAX: u32 = 1000;
 
 const BLOCK_LEN: usize = 4096;
 const _: () = assert!(BLOCK_LEN as u64 == BLOCK_BYTES);
 
-/// What to do after a call to the kernel.
+/// The next step after a system call.
 pub(super) enum Next {
-    /// Everything is done.
+    /// The transfer is complete.
     Finished,
-    /// Go on behind this many bytes.
+    /// Continue at this offset in the buffer.
     At(usize),
 }
 
-/// An operation as far as it has come.
+/// The progress of one transfer.
 pub(super) struct Progress<'a> {
     core: &'a Core,
     offset: u64,
@@ -35,8 +36,8 @@ pub(super) struct Progress<'a> {
 }
 
 impl Progress<'_> {
-    /// Judges the result of one call. A short one goes on at the last whole block; one without
-    /// any progress is the end of a file that was cut.
+    /// Handles the result of one call. A short transfer resumes after its last whole block. A
+    /// transfer without progress means that the file was truncated.
     pub(super) async fn after(&mut self, result: io::Result<usize>) -> Result<Next, DeviceError> {
         let offset = self.offset + self.done as u64;
         match result {
@@ -76,7 +77,7 @@ impl Core {
         }
     }
 
-    /// From here on, no operation succeeds.
+    /// Marks the device as failed, so that no later operation succeeds.
     pub(super) fn fail(&self, why: String) -> DeviceError {
         let mut failed = self.failed.borrow_mut();
         let first = failed.get_or_insert_with(|| {
@@ -86,7 +87,7 @@ impl Core {
         DeviceError::Failed(first.clone())
     }
 
-    /// Fails the device if it has become smaller than it was when it was opened.
+    /// Fails the device if it has shrunk since it was opened.
     pub(super) fn check_size(&self) -> Result<(), DeviceError> {
         match open::size_bytes(self.fd.as_fd(), self.is_block_device) {
             Ok(now) if now < self.info.capacity_bytes => Err(self.fail(format!(
@@ -168,8 +169,8 @@ impl Core {
             match progress.after(result).await {
                 Ok(Next::Finished) => return Ok(()),
                 Ok(Next::At(next)) => at = next,
-                // The flush in it may have dropped what other writes had left in the cache. A
-                // file without room has not got that far.
+                // A failed durable write fails the device, because its flush may have dropped other
+                // cached writes. ENOSPC occurs before that flush.
                 Err(error) if !durable || error.lacks_room() => return Err(error),
                 Err(DeviceError::Io { errno, offset }) => {
                     let error = io::Error::from_raw_os_error(errno);
@@ -185,7 +186,7 @@ impl Core {
         let result = loop {
             let result = if self.is_block_device {
                 let fd = self.fd.clone();
-                // The thread's own descriptor: a `RingFd` stays on its reactor.
+                // The thread needs its own descriptor, because a `RingFd` must stay on its reactor.
                 match fd.as_fd().try_clone_to_owned() {
                     Ok(fd) => match self.threads.run(move || open::discard(&fd, offset, len)).await
                     {
@@ -195,13 +196,13 @@ impl Core {
                     Err(error) => Err(error),
                 }
             } else {
-                // A file keeps the room that it was made with: what its file system gets back goes
-                // to somebody else, and the next write to the hole fails.
+                // Do not punch holes in a file. Other files could take the freed space, and the
+                // next write to the hole would fail.
                 Ok(())
             };
             match result {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // What it can't do changes nothing: an unmap is a hint.
+                // An unmap is only a hint, so lack of support is not an error.
                 Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => break Ok(()),
                 Err(error) => {
                     let errno = error.raw_os_error().unwrap_or(libc::EIO);
@@ -230,9 +231,10 @@ impl FlushTarget for Core {
         let result = loop {
             match self.uring.fdatasync(&self.fd).await {
                 Ok(()) => break self.check_size(),
-                // Nothing was tried, so nothing can have been dropped.
+                // The flush did not start, so no data can have been dropped.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Never again: the kernel reports a lost write once, and marks the pages clean.
+                // Do not retry: the kernel reports a lost write only once, and marks the pages
+                // clean.
                 Err(error) => break Err(self.fail(format!("flush: {error}"))),
             }
         };

@@ -1,8 +1,8 @@
-//! Files and block devices through `io_uring`, past the page cache.
+//! The `io_uring` provider: files and block devices with direct I/O.
 //!
-//! Dropping the future of an operation abandons the answer, never the operation, and what it learns
-//! (a failed flush) is kept: reads and writes run within the task that waits for them, and get one of
-//! their own when it goes away; everything else has its own task from the start.
+//! Dropping an operation's future discards its result but does not cancel it, and a failure still
+//! marks the device as failed. Reads and writes run in the task that awaits them, and move to their
+//! own task if their future is dropped. All other operations have their own task from the start.
 
 mod create;
 mod io;
@@ -31,13 +31,13 @@ use crate::health::Health;
 pub use create::create_file;
 pub use open::{OpenError, has_volatile_cache};
 
-/// A file or block device, opened for this process alone.
+/// A file or block device, opened exclusively.
 pub struct UringDevice {
     core: Rc<Core>,
     flusher: Rc<Flusher<Core>>,
 }
 
-/// What the operations of a device share.
+/// The state that all operations on a device share.
 struct Core {
     rt: Rt,
     uring: Uring,
@@ -48,17 +48,16 @@ struct Core {
     is_block_device: bool,
     stats: RefCell<DeviceStats>,
     health: Cell<Option<Health>>,
-    /// Why no operation will succeed any more.
+    /// Set to the reason once the device has failed.
     failed: RefCell<Option<String>>,
 }
 
 impl UringDevice {
-    /// Opens the file or block device at `path` and locks it, so that no second process (or
-    /// second server on the same configuration) writes to it. `threads` is for the few calls that
-    /// the ring can't make.
+    /// Opens the file or block device at `path` and locks it, so that no second process or server
+    /// can write to it. `threads` runs the few blocking calls that `io_uring` cannot make.
     ///
     /// # Errors
-    /// [`OpenError`], which says what to do.
+    /// [`OpenError`].
     pub async fn open(
         rt: &Rt,
         uring: &Uring,
@@ -90,7 +89,8 @@ impl UringDevice {
         Ok(Self { flusher: Rc::new(Flusher::new(core.clone())), core })
     }
 
-    /// Begins a read or write, which runs to its end whether or not somebody waits for it.
+    /// Starts a read or write in the caller's task. It runs to completion even if the future is
+    /// dropped.
     fn attend<T: 'static>(
         &self,
         operation: impl Future<Output = Result<T, DeviceError>> + 'static,
@@ -99,7 +99,7 @@ impl UringDevice {
             return Box::pin(std::future::ready(Err(error)));
         }
         let mut operation: IoFuture<T> = Box::pin(operation);
-        // The request is queued now, as a task's would be, not when somebody first waits.
+        // Poll once to queue the request now, as a spawned task would, and not at the first await.
         match operation.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => Box::pin(std::future::ready(result)),
             Poll::Pending => {
@@ -108,7 +108,7 @@ impl UringDevice {
         }
     }
 
-    /// Runs an operation to its end, whether or not somebody waits for it.
+    /// Runs an operation in its own task, so that it completes even if the future is dropped.
     fn start<T: 'static>(
         &self,
         operation: impl Future<Output = Result<T, DeviceError>> + 'static,
@@ -133,11 +133,11 @@ impl UringDevice {
     }
 }
 
-/// An operation that is under way in the task that waits for it: a task of its own would cost as
-/// much as all the rest of a small read.
+/// An operation that runs in the task that awaits it, and is spawned only if it is dropped early. A
+/// separate task would cost as much as all the rest of a small read.
 struct Attended<T: 'static> {
     rt: Rt,
-    /// Until it has ended.
+    /// `None` once the operation has completed.
     operation: Option<IoFuture<T>>,
 }
 
@@ -183,7 +183,8 @@ impl Device for UringDevice {
     }
 
     fn flush(&self) -> IoFuture<()> {
-        // Joined now, not when the task runs: from this call on, it covers what has completed.
+        // Join now, not when the task runs, so that the flush covers the writes completed before
+        // this call.
         let flushed = self.flusher.join();
         self.start(flushed)
     }

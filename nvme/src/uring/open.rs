@@ -1,4 +1,4 @@
-//! Opening: exclusive, direct, and large enough.
+//! Opens a file or block device exclusively and for direct I/O, and queries its properties.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,49 +13,49 @@ use crate::device::BLOCK_BYTES;
 use crate::opener::AttachError;
 use crate::userspace::NamespaceError;
 
-/// Worth waiting for: udev holds a lock on a block device while it looks at it, and the ring of a
-/// process that was killed keeps its files open until the kernel has taken it apart, some time
-/// after the process is gone.
+/// A busy device is retried, because locks can be brief. udev locks a block device while it probes
+/// it. The ring of a killed process keeps its files open until the kernel has torn it down, some
+/// time after the process has exited.
 const LOCK_TRIES: u32 = 60;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why a device could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Somebody else has it open: another server, a mount, a volume manager.
+    /// Another server, a mount or a volume manager is using the device.
     #[error("{path} is in use by another process (`fuser -v {path}` tells which one)")]
     InUse {
         /// The path.
         path: PathBuf,
     },
-    /// It is a directory, a character device or the like.
+    /// The path is a directory, a character device or another special file.
     #[error("{path} is neither a regular file nor a block device")]
     Kind {
         /// The path.
         path: PathBuf,
     },
-    /// There is not one block of room.
+    /// The device is smaller than one block.
     #[error("{path} has {bytes} bytes: it was truncated, or never formatted")]
     TooSmall {
         /// The path.
         path: PathBuf,
-        /// Its size.
+        /// Its size in bytes.
         bytes: u64,
     },
-    /// The file system or device can't transfer aligned 4 KiB blocks past the page cache.
+    /// The file system or device does not support direct I/O of aligned 4 KiB blocks.
     #[error("{path} does not support direct I/O in blocks of 4 KiB (needs {needs_bytes} bytes)")]
     NotDirect {
         /// The path.
         path: PathBuf,
-        /// The smallest transfer it supports, 0 where it supports none.
+        /// The alignment that it requires, or 0 if it has no direct I/O.
         needs_bytes: u64,
     },
-    /// The system refused.
+    /// A system call failed.
     #[error("cannot open {path}: {source}")]
     Io {
         /// The path.
         path: PathBuf,
-        /// Its reason.
+        /// The system's error.
         source: io::Error,
     },
     /// A controller cannot be driven from user space.
@@ -101,7 +101,7 @@ pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
     if !is_block_device && !kind.is_file() {
         return Err(OpenError::Kind { path: path.to_owned() });
     }
-    // On a block device, O_EXCL claims it against mounts and volume managers.
+    // On a block device, O_EXCL excludes mounts and volume managers.
     let exclusive = if is_block_device { libc::O_EXCL } else { 0 };
     let mut options = OpenOptions::new();
     options.read(true).write(true);
@@ -126,7 +126,7 @@ pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
         rt.sleep(LOCK_PAUSE).await;
     };
     lock(rt, &file, path, tries).await?;
-    // What is open decides, not what the path was a moment ago.
+    // Check the open file, because the path may have changed since the first stat.
     let metadata = file.metadata().map_err(failed)?;
     if metadata.file_type() != kind {
         return Err(OpenError::Kind { path: path.to_owned() });
@@ -183,7 +183,7 @@ pub(super) fn size_bytes(fd: BorrowedFd<'_>, is_block_device: bool) -> io::Resul
     }
 }
 
-/// The unit of direct transfers; 0 where there are none.
+/// The alignment that direct I/O requires, or 0 if it is not supported.
 fn direct_unit_bytes(file: &File, is_block_device: bool) -> io::Result<u64> {
     if is_block_device {
         let mut bytes: libc::c_int = 0;
@@ -209,24 +209,26 @@ fn direct_unit_bytes(file: &File, is_block_device: bool) -> io::Result<u64> {
         return Err(io::Error::last_os_error());
     }
     if statx.stx_mask & libc::STATX_DIOALIGN == 0 {
-        // The file system doesn't tell. It has taken O_DIRECT; 4 KiB is what all of those accept.
+        // The file system does not report an alignment. It accepted O_DIRECT, and all that do
+        // accept 4 KiB.
         return Ok(BLOCK_BYTES);
     }
     Ok(u64::from(statx.stx_dio_offset_align.max(statx.stx_dio_mem_align)))
 }
 
-/// Whether the block device with this number (`st_dev` of what lies on it) has a cache that a power cut
-/// empties, so that flushes count. None where the kernel does not say.
+/// Whether a block device has a volatile write cache, which makes flushes necessary. `device` is
+/// its device number, such as the `st_dev` of a file on it. Returns `None` if sysfs does not report
+/// it.
 pub fn has_volatile_cache(device: u64) -> Option<bool> {
     let base = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
-    // A partition has its queue one level up.
+    // For a partition, the queue attributes are in the parent directory.
     let mode = ["queue/write_cache", "../queue/write_cache"]
         .iter()
         .find_map(|tail| std::fs::read_to_string(format!("{base}/{tail}")).ok());
     Some(mode?.trim() != "write through")
 }
 
-/// Tells a block device that a range is not needed.
+/// Discards a range of a block device.
 pub(super) fn discard(fd: &OwnedFd, offset: u64, len: u64) -> io::Result<()> {
     /// `_IO(0x12, 119)`
     const BLKDISCARD: libc::Ioctl = 0x1277;

@@ -11,7 +11,7 @@ use super::*;
 use crate::conformance::{self, CAPACITY_BYTES_MIN, POOL_BYTES_MIN, Subject};
 use crate::device::OpStats;
 
-/// A directory that goes away with its test.
+/// A temporary directory that is removed when it is dropped.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -60,7 +60,7 @@ impl World {
         self.executor.block_on(conformance::run_all(&Subject { rt, pool, device }));
     }
 
-    /// A device over a descriptor that `open` would refuse.
+    /// A device over a descriptor that `open` would reject.
     fn device_over(&self, fd: impl Into<std::os::fd::OwnedFd>) -> UringDevice {
         let core = Rc::new(Core {
             rt: self.rt.clone(),
@@ -117,7 +117,7 @@ fn a_file_conforms_with_registered_buffers() {
     world.conforms(&scratch.file(CAPACITY_BYTES_MIN));
 }
 
-/// Loop devices need root: without, this test says so and shows nothing.
+/// A loop device. It needs root; without it, the test prints a notice and checks nothing.
 struct Loop(String);
 
 impl Loop {
@@ -211,7 +211,7 @@ fn a_truncated_file_fails_its_device_and_says_why() {
 fn a_failed_flush_fails_the_device_for_good() {
     let world = World::new();
     let (reader, _writer) = std_io::pipe().expect("pipe");
-    // A pipe has nothing to flush: EINVAL.
+    // fdatasync on a pipe fails with EINVAL.
     let device = world.device_over(reader);
     world.executor.block_on(async {
         let (one, two) = (device.flush(), device.flush());
@@ -280,7 +280,7 @@ fn rule_13_flushes_of_one_moment_are_one_and_a_later_caller_gets_a_later_one() {
         while device.flusher.begun() < 2 {
             world.rt.yield_now().await;
         }
-        // The first one has begun, so it doesn't cover what completes from now on.
+        // The first flush has started, so it does not cover later calls.
         let (second, third) = (device.flush(), device.flush());
         first.await.expect("flushes");
         second.await.expect("flushes");

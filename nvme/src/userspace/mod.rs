@@ -1,7 +1,8 @@
 //! NVMe controllers driven from user space.
 //!
 //! A provider implements [`Driver`], which only moves commands to and from one controller. This
-//! module adds everything that a [`Device`](crate::Device) promises, so all providers behave alike:
+//! module adds everything that a [`Device`](crate::Device) guarantees, so all providers behave
+//! alike:
 //!
 //! | event | result |
 //! |---|---|

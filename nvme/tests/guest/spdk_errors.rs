@@ -59,7 +59,7 @@ fn unusable_controllers_are_refused_with_the_reason() {
         holder.kill().unwrap();
         holder.wait().unwrap();
 
-        // Room for SPDK's own memory but not for the pool. QEMU then reports success for
+        // The limit covers SPDK's own memory but not the pool. QEMU then reports success for
         // transfers that the IOMMU has blocked.
         let limit = MemlockLimit::new(reactor.pool.stats().total_bytes);
         assert_refused(reactor, &scratch, "cannot write to the buffers").await;
