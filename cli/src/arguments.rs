@@ -180,7 +180,7 @@ pub struct Residence {
 pub struct Settled {
     /// Resolve a conflict: the version to keep if a file changed both in the buffer and on the
     /// backing file system
-    #[arg(long, value_name = "WHOSE", value_enum)]
+    #[arg(long, value_name = "VERSION", value_enum)]
     pub force: Option<Winner>,
     /// Arguments that all residency commands share.
     #[command(flatten)]
@@ -282,6 +282,44 @@ pub enum AdminCommand {
     },
 }
 
+/// The tables in the help of `bbadm cluster status`. Clap would reflow them in a doc comment.
+const STATUS_REFERENCE: &str = "\
+Exit status:
+  0  healthy: everything is fully redundant, and every node is active and reachable
+  3  degraded: everything is served, but a node is missing, a replica is being
+     backfilled, a parity group is missing a block or has two on one node, or the
+     cluster is too small for its configured redundancy
+  4  unavailable: some metadata is not served, too few devices are active for writes,
+     or a parity group is missing more blocks than parity can reconstruct
+  1  no server replied within 5 s, or within --timeout if that is shorter
+  2  usage error
+
+With --json, `state` is \"full\" (healthy), \"reduced\" (degraded) or \"interrupted\"
+(unavailable).
+
+Node states:
+  active       serving
+  joining      formatted, but never started
+  restarting   running, but has not rejoined the cluster yet
+  no lease     running, but must not serve until its lease is renewed
+  unreachable  active in the cluster map, but this command cannot reach it
+  down         its partitions have failed over, and its devices are offline
+  damaged      its commit log has lost records; format the node again
+  left         permanently removed from the cluster
+
+Node columns:
+  starts       the node's incarnation, which increases with each start of bbd
+  raft         its Raft role: leader, voter or witness
+  primaries    metadata partitions of which it is the primary
+  replicas     metadata partitions of which it is the primary or a backup
+  backfills    replicas that are being copied to it
+  devices      active data devices
+  used, size   used space and capacity of those devices
+  dirty, pending, clean
+               bytes in each state, in the partitions that it serves
+  log          used share of its commit log
+  clients      client sessions";
+
 /// Commands of `bbadm cluster`.
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
@@ -290,6 +328,7 @@ pub enum ClusterCommand {
     /// The cluster is healthy, degraded or unavailable. Lines that begin with "!" give the reasons.
     /// Any reachable server in --server can supply the cluster map. Parity group counts can be a
     /// few seconds old.
+    #[command(after_long_help = STATUS_REFERENCE)]
     Status(Status),
     /// Wait until a joining node is active and holds its share of the metadata replicas.
     ///
@@ -319,11 +358,12 @@ pub struct Status {
 }
 
 fn pause_seconds(text: &str) -> Result<f64, String> {
-    let seconds: f64 = text.parse().map_err(|_| "not a number of seconds")?;
+    let seconds: f64 =
+        text.parse().map_err(|_| "expected a number of seconds, such as 2 or 0.5")?;
     if (0.1..=86_400.0).contains(&seconds) {
         Ok(seconds)
     } else {
-        Err("from 0.1 to 86400 seconds".to_owned())
+        Err("the interval must be between 0.1 and 86400 seconds".to_owned())
     }
 }
 
@@ -349,7 +389,7 @@ mod tests {
     #[test]
     fn connection_options_may_follow_the_command() {
         let line = ["bbctl", "cp", "-rp", "a", "b", "bb:/c", "--server", "h:1,h:2", "--json"];
-        let parsed = Bbctl::try_parse_from(line).expect("good");
+        let parsed = Bbctl::try_parse_from(line).expect("valid command line");
         assert_eq!(parsed.connection.servers, ["h:1", "h:2"]);
         let Command::Cp(cp) = parsed.command else { panic!("cp") };
         assert!(cp.recursive && cp.preserve && cp.paths.len() == 3);

@@ -96,10 +96,14 @@ impl Plan {
     pub fn new(cp: &Cp) -> Result<Self, String> {
         let mut sides =
             cp.paths.iter().map(|text| Side::parse(text)).collect::<Result<Vec<_>, _>>()?;
-        let destination = sides.pop().ok_or("no destination")?;
+        let destination = sides.pop().ok_or("missing destination operand")?;
         let local = |side: &Side| matches!(side, Side::Local(_));
         if local(&destination) && sides.iter().any(local) {
-            return Err("source or destination must be in the buffer (bb:/path)".to_owned());
+            return Err(
+                "source or destination must be in the buffer; prefix buffer paths with bb:, as \
+                 in bb:/dir/file"
+                    .to_owned(),
+            );
         }
         let options = Options {
             recursive: cp.recursive,
@@ -252,7 +256,10 @@ impl Copy<'_> {
         let skipped = self.skipped.get();
         if skipped > 0 && !self.session.json {
             self.progress.above(|| {
-                eprintln!("{}: {skipped} links and special files skipped", self.session.program);
+                eprintln!(
+                    "{}: skipped {skipped} symbolic links and special files",
+                    self.session.program
+                );
             });
         }
     }

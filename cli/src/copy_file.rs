@@ -380,7 +380,7 @@ fn set_times(path: &Path, facts: &Facts) -> io::Result<()> {
 }
 
 /// Bytes per second.
-#[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+#[expect(clippy::cast_precision_loss, reason = "for display only")]
 pub fn rate(bytes: u64, seconds: f64) -> f64 {
     if seconds > 0.0 { bytes as f64 / seconds } else { 0.0 }
 }

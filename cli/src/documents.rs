@@ -31,6 +31,10 @@ fn sections(command: &clap::Command, path: &str, out: &mut dyn Write) -> io::Res
         man.render_synopsis_section(out)?;
         man.render_description_section(out)?;
         man.render_options_section(out)?;
+        if let Some(tables) = sub.get_after_long_help() {
+            // No-fill mode keeps the columns aligned.
+            writeln!(out, ".PP\n.nf\n{}\n.fi", tables.to_string().replace('-', "\\-"))?;
+        }
         sections(sub, &name, out)?;
     }
     Ok(())
@@ -40,7 +44,7 @@ fn written(result: io::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("cannot write: {error}");
+            eprintln!("cannot write to standard output: {error}");
             ExitCode::from(crate::FAILED)
         }
     }
@@ -59,6 +63,6 @@ mod tests {
         for section in ["BBADM CLUSTER", "BBADM CLUSTER STATUS", "BBADM CLUSTER JOIN"] {
             assert!(page.contains(&format!(".SH \"{section}\"")), "{section}");
         }
-        assert!(page.contains("Exit status: 0"), "{page}");
+        assert!(page.contains("Exit status:\n  0  healthy"), "{page}");
     }
 }

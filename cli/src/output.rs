@@ -16,6 +16,16 @@ pub fn client_error(error: &bb_client::Error) -> String {
     }
 }
 
+/// The remedy to append to a connection error. Empty if a server was reached and refused the client.
+pub fn connect_hint(error: &bb_client::Error) -> &'static str {
+    match error.errno() {
+        libc::ETIMEDOUT | libc::ENOTCONN | libc::ECONNREFUSED | libc::EHOSTUNREACH => {
+            "; check that bbd is running and that --server or BB_SERVERS has its address"
+        }
+        _ => "",
+    }
+}
+
 /// A short message for a local I/O error.
 pub fn local_error(error: &std::io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), errno_text)

@@ -13,7 +13,7 @@ use bb_runtime::{Instant, Rt, ThreadPool};
 use futures_util::future::{Either, select};
 
 use crate::arguments::{Connection, Interfaces};
-use crate::output::client_error;
+use crate::output::{client_error, connect_hint};
 use crate::pauses::Pauses;
 
 /// The size of the payload buffer pool. A quarter of it can hold unacknowledged writes.
@@ -76,7 +76,11 @@ impl Session {
                 }
                 Err(error) => {
                     let servers = servers.join(", ");
-                    eprintln!("{program}: cannot connect to {servers}: {}", client_error(&error));
+                    eprintln!(
+                        "{program}: cannot connect to {servers}: {}{}",
+                        client_error(&error),
+                        connect_hint(&error)
+                    );
                     return 1;
                 }
             };
@@ -100,7 +104,11 @@ impl Session {
                 Either::Right(_) => session.failures(),
             };
             if let Err(error) = client.disconnect().await {
-                eprintln!("{program}: cannot write back: {}", client_error(&error));
+                eprintln!(
+                    "{program}: cannot flush buffered writes to the cluster: {}; recently \
+                     written files may be incomplete",
+                    client_error(&error)
+                );
                 return failures + 1;
             }
             failures
@@ -186,7 +194,7 @@ async fn say_if_long<T>(
     }
     let (servers, seconds) = (connection.servers.join(", "), connection.timeout);
     eprintln!(
-        "{program}: no answer from {servers} yet; trying for {seconds} s in all (see --timeout)"
+        "{program}: no reply from {servers} yet; retrying for up to {seconds} s (see --timeout)"
     );
     connect.await
 }

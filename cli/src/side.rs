@@ -116,12 +116,17 @@ pub fn means_directory(text: &str) -> bool {
 pub fn buffer_path(text: &str) -> Result<Vec<u8>, String> {
     let path = text.strip_prefix("bb:").unwrap_or(text);
     if !path.starts_with('/') {
-        return Err(format!("'{text}': paths in the buffer are absolute (bb:/...)"));
+        return Err(format!(
+            "invalid path '{text}': paths in the buffer are absolute; start it with / or bb:/"
+        ));
     }
     let mut clean = Vec::new();
     for part in path.split('/').filter(|part| !part.is_empty() && *part != ".") {
         if part == ".." {
-            return Err(format!("'{text}': '..' can't be used in paths in the buffer"));
+            return Err(format!(
+                "invalid path '{text}': paths in the buffer cannot contain '..'; give the full \
+                 path instead"
+            ));
         }
         clean.push(b'/');
         clean.extend_from_slice(part.as_bytes());
@@ -155,7 +160,7 @@ mod tests {
     #[test]
     fn going_up_takes_parts_away() {
         for root in ["/", "bb:/"] {
-            let side = |text: &str| Side::parse(&format!("{root}{text}")).expect("good");
+            let side = |text: &str| Side::parse(&format!("{root}{text}")).expect("valid path");
             for (parts, left) in [(0, "a/b/c"), (1, "a/b"), (2, "a"), (3, "")] {
                 assert_eq!(side("a/b/c").up(parts), side(left), "{root} {parts}");
             }
@@ -164,7 +169,7 @@ mod tests {
 
     #[test]
     fn joining_and_naming_agree() {
-        let root = Side::parse("bb:/").expect("good");
+        let root = Side::parse("bb:/").expect("valid path");
         assert_eq!(root.name(), None);
         assert_eq!(root.join(b"x").name(), Some(b"x".to_vec()));
         assert_eq!(root.join(b"x").join(b""), Side::Buffer(b"/x".to_vec()));

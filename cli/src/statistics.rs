@@ -79,7 +79,7 @@ fn print(session: &Session, path: &[u8], state: &FileState, bytes: &ByteCounts) 
         name.push_str(" (pinned)");
     }
     if state.conflict {
-        name.push_str(" (changed on the backing file system, too)");
+        name.push_str(" (conflict: also changed on the backing file system)");
     }
     session.print(row(bytes, &name));
 }

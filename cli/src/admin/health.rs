@@ -8,36 +8,37 @@ use bb_client::{
 };
 use bb_proto::meta::{ByteCounts, NodeStatus};
 
+use super::problem::Problem;
 use crate::output::client_error;
 use crate::statistics::sum;
 
 /// The overall state of a cluster. It determines the exit status of `bbadm cluster status`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Verdict {
+pub enum HealthState {
     /// All data and metadata are fully redundant, and every node is active and reachable.
-    Full,
+    Healthy,
     /// Everything is served, but redundancy is reduced or a node is missing.
-    Reduced,
+    Degraded,
     /// Some data or metadata cannot be served.
-    Interrupted,
+    Unavailable,
 }
 
-impl Verdict {
+impl HealthState {
     /// The exit status. 1 and 2 are reserved for failures of the command itself.
     pub const fn exit_code(self) -> u8 {
         match self {
-            Self::Full => 0,
-            Self::Reduced => 3,
-            Self::Interrupted => 4,
+            Self::Healthy => 0,
+            Self::Degraded => 3,
+            Self::Unavailable => 4,
         }
     }
 
     /// The name in text output.
-    pub const fn word(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
-            Self::Full => "full",
-            Self::Reduced => "reduced",
-            Self::Interrupted => "interrupted",
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Unavailable => "unavailable",
         }
     }
 }
@@ -49,7 +50,7 @@ pub struct Node<'a> {
     /// The node's reply, if it sent one.
     pub status: Option<&'a NodeStatus>,
     /// Why the node did not reply. Empty if it replied or was not queried. This is a JSON value.
-    pub silence: String,
+    pub error: String,
     /// Partitions of which the node is the primary, according to the map.
     pub primaries: u32,
     /// Partitions of which the node is the primary or a backup, according to the map.
@@ -75,7 +76,7 @@ impl Node<'_> {
         }
     }
 
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         matches!(self.state(), "active" | "left")
     }
 
@@ -150,13 +151,13 @@ pub struct Health<'a> {
     /// Parity group counts, summed over the partitions that are served.
     pub groups: Groups,
     /// The problems found, most severe first.
-    pub problems: Vec<(Verdict, String)>,
+    pub problems: Vec<Problem>,
 }
 
 impl Health<'_> {
     /// The state that the most severe problem implies.
-    pub fn verdict(&self) -> Verdict {
-        self.problems.iter().map(|(verdict, _)| *verdict).max().unwrap_or(Verdict::Full)
+    pub fn state(&self) -> HealthState {
+        self.problems.iter().map(Problem::severity).max().unwrap_or(HealthState::Healthy)
     }
 }
 
@@ -165,7 +166,7 @@ pub fn health(view: &ClusterView) -> Health<'_> {
     let map = &view.map;
     let nodes: Vec<Node<'_>> = map.nodes.iter().map(|entry| node(view, entry)).collect();
     let (leader, term) = leader(&nodes);
-    let answers = || nodes.iter().filter_map(|node| node.status);
+    let replies = || nodes.iter().filter_map(|node| node.status);
     let mut health = Health {
         map,
         redundancy: redundancy(map),
@@ -173,18 +174,18 @@ pub fn health(view: &ClusterView) -> Health<'_> {
         leader,
         term,
         voters: map.nodes.iter().filter(|node| node.voter != 0).map(|node| node.id).collect(),
-        tick: answers().map(|status| status.tick).max().unwrap_or(0),
-        bytes: answers().fold(ByteCounts::default(), |all, status| sum(&all, &status.bytes)),
-        groups: answers().fold(Groups::default(), Groups::with),
+        tick: replies().map(|status| status.tick).max().unwrap_or(0),
+        bytes: replies().fold(ByteCounts::default(), |all, status| sum(&all, &status.bytes)),
+        groups: replies().fold(Groups::default(), Groups::with),
         problems: Vec::new(),
         nodes,
     };
     let mut problems = Vec::new();
-    of_partitions(&health, &mut problems);
-    of_nodes(&health, &mut problems);
-    of_groups(&health, &mut problems);
-    of_spread(&health, &mut problems);
-    problems.sort_by_key(|(verdict, _)| std::cmp::Reverse(*verdict));
+    check_partitions(&health, &mut problems);
+    check_nodes(&health, &mut problems);
+    check_groups(&health, &mut problems);
+    check_spread(&health, &mut problems);
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));
     health.problems = problems;
     health
 }
@@ -198,7 +199,7 @@ fn node<'a>(view: &'a ClusterView, entry: &'a NodeEntry) -> Node<'a> {
     Node {
         entry,
         status: report.and_then(|report| report.status.as_ref().ok()),
-        silence: match report.map(|report| &report.status) {
+        error: match report.map(|report| &report.status) {
             Some(Err(Error::TimedOut { seconds })) => format!("no answer for {seconds} s"),
             Some(Err(Error::Errno { errno: libc::ENOTCONN, .. })) => "no connection".to_owned(),
             Some(Err(error)) => client_error(error),
@@ -212,8 +213,8 @@ fn node<'a>(view: &'a ClusterView, entry: &'a NodeEntry) -> Node<'a> {
 
 /// Returns the leader and its term. Voters can disagree briefly; the highest term wins.
 fn leader(nodes: &[Node<'_>]) -> (Option<u32>, u64) {
-    let said = nodes.iter().filter_map(|node| node.status).filter(|status| status.leader != 0);
-    let newest = said.max_by_key(|status| (status.term, status.leader == status.node));
+    let reports = nodes.iter().filter_map(|node| node.status).filter(|status| status.leader != 0);
+    let newest = reports.max_by_key(|status| (status.term, status.leader == status.node));
     newest.map_or((None, 0), |status| (Some(status.leader), status.term))
 }
 
@@ -230,16 +231,14 @@ fn spread(map: &ClusterMap) -> Spread {
     }
 }
 
-fn of_partitions(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
-    let counts = &health.redundancy;
-    let mut say = |verdict, text: String| problems.push((verdict, text));
-    if counts.lost > 0 {
-        let text = format!("{} partitions are lost: their last log is damaged", counts.lost);
-        say(Verdict::Interrupted, text);
+fn check_partitions(health: &Health<'_>, problems: &mut Vec<Problem>) {
+    let Redundancy { wanted, possible, reduced, down, lost, filling, given_up, .. } =
+        health.redundancy;
+    if lost > 0 {
+        problems.push(Problem::PartitionsLost(lost));
     }
-    if counts.down > counts.lost {
-        let text = format!("{} partitions are down: no live copy", counts.down - counts.lost);
-        say(Verdict::Interrupted, text);
+    if down > lost {
+        problems.push(Problem::PartitionsDown(down - lost));
     }
     // Count the partitions whose primary is active in the map but is not serving them.
     let waiting: u32 = health
@@ -252,51 +251,44 @@ fn of_partitions(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
         })
         .sum();
     if waiting > 0 {
-        say(Verdict::Interrupted, format!("{waiting} partitions wait for their primary"));
+        problems.push(Problem::PartitionsWaiting(waiting));
     }
     if health.leader.is_none() {
-        let text = "nobody leads: no majority of the voters answers; leases run out";
-        say(Verdict::Interrupted, text.to_owned());
+        problems.push(Problem::NoLeader);
     }
-    if counts.reduced > 0 {
-        let text = format!(
-            "{} partitions have fewer than {} live copies; {} are being filled",
-            counts.reduced, counts.possible, counts.filling
-        );
-        say(Verdict::Reduced, text);
+    if reduced > 0 {
+        problems.push(Problem::PartitionsDegraded {
+            count: reduced,
+            replicas: possible,
+            backfilling: filling,
+        });
     }
-    if counts.possible < counts.wanted {
-        let text = format!(
-            "{} copies of each partition are wanted, there are nodes for {}",
-            counts.wanted, counts.possible
-        );
-        say(Verdict::Reduced, text);
+    if possible < wanted {
+        problems.push(Problem::TooFewNodesForReplicas { wanted, possible });
     }
-    if counts.given_up > 0 {
-        let text = format!("{} partitions were given up once: files were lost", counts.given_up);
-        say(Verdict::Reduced, text);
+    if given_up > 0 {
+        problems.push(Problem::PartitionsAbandoned(given_up));
     }
 }
 
-fn of_nodes(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
-    for node in health.nodes.iter().filter(|node| !node.is_well()) {
-        let why =
-            if node.silence.is_empty() { String::new() } else { format!(": {}", node.silence) };
-        let text = format!("node {} is {}{why}", node.entry.id, node.state());
-        problems.push((Verdict::Reduced, text));
+fn check_nodes(health: &Health<'_>, problems: &mut Vec<Problem>) {
+    for node in health.nodes.iter().filter(|node| !node.is_healthy()) {
+        problems.push(Problem::NodeInactive {
+            node: node.entry.id,
+            state: node.state(),
+            error: node.error.clone(),
+        });
     }
     for status in health.nodes.iter().filter_map(|node| node.status) {
+        let node = status.node;
         if !status.bfs_problem.is_empty() {
-            let text = format!("node {}: backing file system: {}", status.node, status.bfs_problem);
-            problems.push((Verdict::Reduced, text));
+            problems.push(Problem::Bfs { node, error: status.bfs_problem.clone() });
         }
         let devices = status.devices.iter().map(|d| (format!("device {}", d.device), d.health));
-        for (name, smart) in devices.chain([("commit log".to_owned(), status.log_health)]) {
+        for (device, smart) in devices.chain([("commit log".to_owned(), status.log_health)]) {
             if let Some(smart) = smart.filter(|smart| smart.critical_warning != 0) {
                 let warnings = super::smart::warnings(&smart).join(", ");
-                // Redundancy is intact until the device fails, so the cluster stays healthy.
-                let text = format!("node {}, {name}: SMART warning: {warnings}", status.node);
-                problems.push((Verdict::Full, text));
+                problems.push(Problem::Smart { node, device, warnings });
             }
         }
     }
@@ -310,62 +302,47 @@ fn of_nodes(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
         .map(|device| format!("{} (node {})", device.id, device.node))
         .collect();
     if !failed.is_empty() {
-        let text = format!("devices given up, not rebuilt elsewhere: {}", failed.join(", "));
-        problems.push((Verdict::Reduced, text));
+        problems.push(Problem::DevicesFailed(failed.join(", ")));
     }
     if !left.is_empty() {
         let all: Vec<String> = left.iter().map(u32::to_string).collect();
-        let text = format!("nodes given up, not rebuilt elsewhere: {}", all.join(", "));
-        problems.push((Verdict::Reduced, text));
+        problems.push(Problem::NodesRemoved(all.join(", ")));
     }
 }
 
 /// The counts come from the primaries of the home partitions and can be a few seconds old.
-fn of_groups(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
-    let groups = health.groups;
-    let mut say = |verdict, count: u64, what: &str| {
-        if count > 0 {
-            problems.push((verdict, format!("{count} parity groups {what}")));
-        }
-    };
-    let unreadable = "cannot be read: they miss more blocks than they have parity";
-    say(Verdict::Interrupted, groups.unreadable, unreadable);
-    let degraded = "miss a block: the rest makes up for it";
-    say(Verdict::Reduced, groups.degraded.saturating_sub(groups.unreadable), degraded);
-    let crowded = "have blocks that share a node: a node that dies may take more than one of them";
-    say(Verdict::Reduced, groups.crowded, crowded);
+fn check_groups(health: &Health<'_>, problems: &mut Vec<Problem>) {
+    let Groups { degraded, unreadable, crowded } = health.groups;
+    if unreadable > 0 {
+        problems.push(Problem::GroupsUnreadable(unreadable));
+    }
+    if degraded > unreadable {
+        problems.push(Problem::GroupsDegraded(degraded - unreadable));
+    }
+    if crowded > 0 {
+        problems.push(Problem::GroupsColocated(crowded));
+    }
 }
 
-fn of_spread(health: &Health<'_>, problems: &mut Vec<(Verdict, String)>) {
+fn check_spread(health: &Health<'_>, problems: &mut Vec<Problem>) {
     let (data, parity) = (health.map.data, health.map.parity);
     match health.spread {
         Spread::Unprotected | Spread::OverNodes | Spread::OverFewNodes(_) => {}
-        Spread::OverDevices => {
-            let text = format!(
-                "{data}+{parity} groups need {} nodes at least: they protect against the loss of \
-                 devices only",
-                parity + 1
-            );
-            problems.push((Verdict::Reduced, text));
-        }
-        Spread::Nowhere => {
-            let text = format!("nothing can be written: fewer than {} devices", parity + 1);
-            problems.push((Verdict::Interrupted, text));
-        }
+        Spread::OverDevices => problems.push(Problem::TooFewNodesForParity { data, parity }),
+        Spread::Nowhere => problems.push(Problem::TooFewDevices { needed: parity + 1 }),
     }
 }
 
 /// Describes the block distribution for text output.
 pub fn spread_text(health: &Health<'_>) -> String {
     match health.spread {
-        Spread::Unprotected => "no parity: the loss of a device loses data".to_owned(),
-        Spread::OverNodes => "each block of a group on a node of its own".to_owned(),
-        Spread::OverFewNodes(data) => format!(
-            "each block of a group on a node of its own, {data}+{} for want of nodes",
-            health.map.parity
-        ),
-        Spread::OverDevices => "on different devices only, for want of nodes".to_owned(),
-        Spread::Nowhere => "nowhere: too few devices".to_owned(),
+        Spread::Unprotected => "no parity, so a device failure loses data".to_owned(),
+        Spread::OverNodes => "one block per node".to_owned(),
+        Spread::OverFewNodes(data) => {
+            format!("one block per node, reduced to {data}+{} (too few nodes)", health.map.parity)
+        }
+        Spread::OverDevices => "one block per device (too few nodes)".to_owned(),
+        Spread::Nowhere => "not writable (too few devices)".to_owned(),
     }
 }
 

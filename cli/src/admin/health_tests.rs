@@ -53,13 +53,13 @@ fn view() -> ClusterView {
     ClusterView { map, reports: reports.collect() }
 }
 
-fn silent(view: &mut ClusterView, node: usize) {
+fn make_unreachable(view: &mut ClusterView, node: usize) {
     view.reports[node - 1].status = Err(Error::TimedOut { seconds: 2 });
 }
 
 /// Changes the map as a failover does after node `dead` has failed.
 fn fail_over(view: &mut ClusterView, dead: u32) {
-    silent(view, dead as usize);
+    make_unreachable(view, dead as usize);
     view.map.nodes[dead as usize - 1].state = NodeState::Down as i32;
     for entry in &mut view.map.partitions {
         if entry.primary == dead {
@@ -76,16 +76,36 @@ fn fail_over(view: &mut ClusterView, dead: u32) {
     }
 }
 
-fn problems(view: &ClusterView) -> (Verdict, String) {
+fn problems(view: &ClusterView) -> (HealthState, String) {
     let health = health(view);
-    let all: Vec<&str> = health.problems.iter().map(|(_, text)| text.as_str()).collect();
-    (health.verdict(), all.join("\n"))
+    let all: Vec<String> = health.problems.iter().map(Problem::json_value).collect();
+    (health.state(), all.join("\n"))
 }
 
 #[test]
-fn a_cluster_in_which_nothing_is_missing_is_full() {
+fn text_and_json_name_the_state_differently() {
+    let mut view = view();
+    let assert_state = |view: &ClusterView, in_text: &str, in_json: &str| {
+        let health = health(view);
+        let text = super::super::table::text(&health, true);
+        println!("{text}");
+        assert!(text.lines().next().is_some_and(|line| line.ends_with(in_text)), "{text}");
+        assert_eq!(super::super::json::object(&health)["state"], in_json);
+        // The heading of the node table and its three rows are aligned.
+        let table = text.lines().skip_while(|line| !line.starts_with("node ")).take(4);
+        assert_eq!(table.map(str::len).collect::<BTreeSet<_>>().len(), 1, "{text}");
+    };
+    assert_state(&view, ": healthy", "full");
+    make_unreachable(&mut view, 3);
+    assert_state(&view, ": unavailable", "interrupted");
+    fail_over(&mut view, 3);
+    assert_state(&view, ": degraded", "reduced");
+}
+
+#[test]
+fn complete_cluster_is_healthy() {
     let view = view();
-    assert_eq!(problems(&view), (Verdict::Full, String::new()));
+    assert_eq!(problems(&view), (HealthState::Healthy, String::new()));
     let health = health(&view);
     assert_eq!((health.leader, health.term, health.spread), (Some(2), 4, Spread::OverNodes));
     assert_eq!(health.nodes[1].role(health.leader), "leader");
@@ -94,56 +114,56 @@ fn a_cluster_in_which_nothing_is_missing_is_full() {
 }
 
 #[test]
-fn a_dead_node_interrupts_until_others_have_its_roles_and_then_reduces() {
+fn dead_node_makes_the_cluster_unavailable_until_failover_then_degraded() {
     let mut view = view();
-    silent(&mut view, 3);
-    let (verdict, text) = problems(&view);
-    assert_eq!(verdict, Verdict::Interrupted, "{text}");
+    make_unreachable(&mut view, 3);
+    let (state, text) = problems(&view);
+    assert_eq!(state, HealthState::Unavailable, "{text}");
     assert!(text.contains("2 partitions wait for their primary"), "{text}");
     assert!(text.contains("node 3 is unreachable: no answer for 2 s"), "{text}");
     fail_over(&mut view, 3);
-    let (verdict, text) = problems(&view);
-    assert_eq!(verdict, Verdict::Reduced, "{text}");
+    let (state, text) = problems(&view);
+    assert_eq!(state, HealthState::Degraded, "{text}");
     assert!(text.contains("4 partitions have fewer than 2 live copies"), "{text}");
     assert_eq!(health(&view).spread, Spread::OverFewNodes(1));
 }
 
 #[test]
-fn full_copies_of_the_metadata_are_not_enough_while_a_node_is_away() {
+fn offline_node_degrades_the_cluster_despite_full_metadata_redundancy() {
     let mut view = view();
     fail_over(&mut view, 3);
     for entry in &mut view.map.partitions {
         entry.backups = vec![3 - entry.primary];
     }
-    let (verdict, text) = problems(&view);
-    assert_eq!((verdict, text.lines().count()), (Verdict::Reduced, 1), "{text}");
+    let (state, text) = problems(&view);
+    assert_eq!((state, text.lines().count()), (HealthState::Degraded, 1), "{text}");
 }
 
 #[test]
-fn a_node_without_a_lease_or_a_group_without_a_leader_interrupts() {
+fn missing_lease_or_raft_leader_makes_the_cluster_unavailable() {
     for breaks in [
         |status: &mut NodeStatus| status.has_lease = false,
         |status: &mut NodeStatus| status.leader = 0,
     ] {
         let mut view = view();
         view.reports.iter_mut().filter_map(|r| r.status.as_mut().ok()).for_each(breaks);
-        assert_eq!(problems(&view).0, Verdict::Interrupted);
+        assert_eq!(problems(&view).0, HealthState::Unavailable);
     }
 }
 
 #[test]
-fn a_partition_without_a_live_copy_interrupts() {
+fn partition_without_a_live_replica_makes_the_cluster_unavailable() {
     let mut view = view();
     fail_over(&mut view, 3);
     view.map.partitions[0].primary = 3;
     view.map.partitions[0].backups.clear();
-    let (verdict, text) = problems(&view);
-    assert_eq!(verdict, Verdict::Interrupted);
+    let (state, text) = problems(&view);
+    assert_eq!(state, HealthState::Unavailable);
     assert!(text.contains("1 partitions are down"), "{text}");
 }
 
 #[test]
-fn a_node_alone_says_that_it_protects_against_devices_only() {
+fn single_node_reports_protection_against_device_failures_only() {
     let mut view = view();
     view.map.nodes.truncate(1);
     view.map.devices.truncate(2);
@@ -155,44 +175,52 @@ fn a_node_alone_says_that_it_protects_against_devices_only() {
     if let Ok(status) = &mut view.reports[0].status {
         status.replicas.serving = 6;
     }
-    let (verdict, text) = problems(&view);
-    assert_eq!(verdict, Verdict::Reduced, "{text}");
+    let (state, text) = problems(&view);
+    assert_eq!(state, HealthState::Degraded, "{text}");
     assert!(text.contains("loss of devices only"), "{text}");
     assert!(text.contains("2 copies of each partition are wanted"), "{text}");
 }
 
 #[test]
-fn devices_and_nodes_that_were_given_up_are_not_forgotten() {
+fn failed_device_degrades_the_cluster() {
     let mut view = view();
     view.map.devices[0].state = DeviceState::Failed as i32;
-    let (verdict, text) = problems(&view);
-    assert_eq!((verdict, text.contains("1 (node 1)")), (Verdict::Reduced, true), "{text}");
+    let (state, text) = problems(&view);
+    assert_eq!((state, text.contains("1 (node 1)")), (HealthState::Degraded, true), "{text}");
 }
 
 #[test]
-fn groups_that_miss_blocks_or_have_two_on_a_node_are_not_full() {
+fn degraded_colocated_and_unreadable_groups_are_reported() {
     type Count = fn(&mut NodeStatus) -> &mut u64;
-    let counts: [(Count, Verdict, &str); 3] = [
-        (|status| &mut status.degraded_groups, Verdict::Reduced, "7 parity groups miss a block"),
-        (|status| &mut status.crowded_groups, Verdict::Reduced, "blocks that share a node"),
-        (|status| &mut status.unreadable_groups, Verdict::Interrupted, "7 parity groups cannot be"),
+    let counts: [(Count, HealthState, &str); 3] = [
+        (
+            |status| &mut status.degraded_groups,
+            HealthState::Degraded,
+            "7 parity groups miss a block",
+        ),
+        (|status| &mut status.crowded_groups, HealthState::Degraded, "blocks that share a node"),
+        (
+            |status| &mut status.unreadable_groups,
+            HealthState::Unavailable,
+            "7 parity groups cannot be",
+        ),
     ];
     for (count, expected, words) in counts {
         let mut view = view();
         // The counts of two primaries are added.
         for (report, amount) in [(0, 3), (2, 4)] {
-            *count(view.reports[report].status.as_mut().expect("it answers")) = amount;
+            *count(view.reports[report].status.as_mut().expect("the node replied")) = amount;
         }
-        let (verdict, text) = problems(&view);
-        assert_eq!(verdict, expected, "{text}");
+        let (state, text) = problems(&view);
+        assert_eq!(state, expected, "{text}");
         assert!(text.contains(words), "{text}");
     }
 }
 
 #[test]
-fn devices_and_logs_are_listed_with_what_they_have_done() {
+fn devices_and_logs_are_listed_with_io_statistics() {
     let mut view = view();
-    let status = view.reports[1].status.as_mut().expect("it answers");
+    let status = view.reports[1].status.as_mut().expect("the node replied");
     status.devices = vec![DeviceStatus {
         device: 3,
         read_bytes: 5 << 20,
@@ -212,9 +240,9 @@ fn devices_and_logs_are_listed_with_what_they_have_done() {
 }
 
 #[test]
-fn smart_data_is_listed_and_a_warning_does_not_change_the_verdict() {
+fn smart_warning_is_listed_and_leaves_the_cluster_healthy() {
     let mut view = view();
-    let status = view.reports[1].status.as_mut().expect("it answers");
+    let status = view.reports[1].status.as_mut().expect("the node replied");
     let smart = DeviceHealth {
         temperature_celsius: Some(41),
         wear_percent: 7,
@@ -225,12 +253,12 @@ fn smart_data_is_listed_and_a_warning_does_not_change_the_verdict() {
     status.devices =
         vec![DeviceStatus { device: 3, provider, health: Some(smart), ..DeviceStatus::default() }];
     status.log_provider = "io_uring".to_owned();
-    let (verdict, text) = problems(&view);
-    assert_eq!(verdict, Verdict::Full);
+    let (state, text) = problems(&view);
+    assert_eq!(state, HealthState::Healthy);
     assert!(text.ends_with("device 3: SMART warning: spare capacity low, reliability degraded"));
     let health = health(&view);
     let text = super::super::table::text(&health, true);
-    assert!(text.contains("vfio      41C   7%      2 well"), "{text}");
+    assert!(text.contains("vfio      41C   7%      2 healthy"), "{text}");
     assert!(text.contains("io_uring    -    -      -\n"), "{text}");
     let node = &super::super::json::object(&health)["nodes"][1];
     assert_eq!(node["devices"][0]["provider"], "vfio");

@@ -7,60 +7,119 @@ use bb_client::{ClusterView, Observer};
 use bb_runtime::Rt;
 use serde_json::json;
 
-use super::health::{Health, Node, Verdict, health};
-use super::{PATIENCE, complain_of_silence};
+use super::health::{Health, HealthState, Node, health};
+use super::{POLL_TIMEOUT, report_unreachable};
 use crate::FAILED;
 use crate::arguments::{Connection, Join};
 
 /// Time between two polls.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How far the node has come.
-struct Progress {
-    text: String,
-    done: bool,
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Progress {
+    /// No server replied.
+    Unreachable,
+    /// The cluster map has no node with this address.
+    Unknown(String),
+    Inactive {
+        id: u32,
+        state: &'static str,
+    },
+    Witness {
+        id: u32,
+        votes: bool,
+    },
+    Active {
+        id: u32,
+        replicas: u32,
+        share: u32,
+        backfilling: u32,
+        done: bool,
+    },
+}
+
+impl Progress {
+    const fn is_done(&self) -> bool {
+        matches!(self, Self::Witness { votes: true, .. } | Self::Active { done: true, .. })
+    }
+
+    /// The wording of the text output.
+    fn text(&self) -> String {
+        match self {
+            Self::Unreachable => "no server is reachable".to_owned(),
+            Self::Unknown(address) => {
+                format!("the cluster has no node at {address} yet; run `bbd format` on that node")
+            }
+            Self::Inactive { id, state } => format!("node {id} is {state}"),
+            Self::Witness { id, votes: true } => format!("witness {id} is a Raft voter"),
+            Self::Witness { id, votes: false } => format!("witness {id} is not a Raft voter yet"),
+            Self::Active { id, replicas, share, backfilling, done } => format!(
+                "node {id} is active: {replicas} of about {share} replicas, {backfilling} \
+                 backfilling{}",
+                if *done { "; done" } else { "" }
+            ),
+        }
+    }
+
+    /// The value of the JSON key `progress`. Scripts match on these strings: do not reword them.
+    fn json_value(&self) -> String {
+        match self {
+            Self::Unreachable => "no server answers".to_owned(),
+            Self::Unknown(address) => {
+                format!("the cluster has no node at {address} yet: `bbd format` asks for one")
+            }
+            Self::Inactive { id, state } => format!("node {id} is {state}"),
+            Self::Witness { id, votes: true } => format!("witness {id} votes"),
+            Self::Witness { id, votes: false } => format!("witness {id} does not vote yet"),
+            Self::Active { id, replicas, share, backfilling, done } => format!(
+                "node {id} is active: {replicas} of about {share} copies, {backfilling} being \
+                 filled{}",
+                if *done { "; done" } else { "" }
+            ),
+        }
+    }
 }
 
 /// Polls until the node holds its share or the timeout expires. Returns the exit status.
 pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &Join) -> u8 {
-    let give_up = rt.now() + Duration::from_secs(connection.timeout);
+    let deadline = rt.now() + Duration::from_secs(connection.timeout);
     let terminal = std::io::stderr().is_terminal();
-    let mut shown = String::new();
+    let mut shown = None;
     loop {
-        let (progress, silence) = match observer.look(PATIENCE).await {
+        let (progress, error) = match observer.look(POLL_TIMEOUT).await {
             Ok(view) => (progress(&view, &what.address), None),
-            Err(error) => {
-                let text = "no server answers".to_owned();
-                (Progress { text, done: false }, Some(error))
-            }
+            Err(error) => (Progress::Unreachable, Some(error)),
         };
-        if progress.text != shown {
-            shown.clone_from(&progress.text);
-            say(&shown, connection.json, terminal, progress.done);
+        if shown.as_ref() != Some(&progress) {
+            print(&progress, connection.json, terminal);
+            shown = Some(progress.clone());
         }
-        if progress.done {
-            return Verdict::Full.exit_code();
+        if progress.is_done() {
+            return HealthState::Healthy.exit_code();
         }
-        if rt.now() >= give_up {
+        if rt.now() >= deadline {
             if terminal && !connection.json {
                 eprintln!();
             }
-            if let Some(error) = silence {
-                complain_of_silence(connection, &error);
+            if let Some(error) = error {
+                report_unreachable(connection, &error);
                 return FAILED;
             }
-            eprintln!("bbadm: not done after {} s: {shown}", connection.timeout);
-            return Verdict::Reduced.exit_code();
+            let (address, seconds) = (&what.address, connection.timeout);
+            eprintln!("bbadm: {address} has not joined after {seconds} s: {}", progress.text());
+            return HealthState::Degraded.exit_code();
         }
-        rt.sleep(PAUSE).await;
+        rt.sleep(POLL_INTERVAL).await;
     }
 }
 
-fn say(text: &str, as_json: bool, terminal: bool, done: bool) {
+fn print(progress: &Progress, as_json: bool, terminal: bool) {
+    let (text, done) = (progress.text(), progress.is_done());
     let mut out = std::io::stdout();
     // A closed output is no reason to stop waiting.
     let _ = if as_json {
-        writeln!(out, "{}", json!({ "progress": text, "done": done }))
+        writeln!(out, "{}", json!({ "progress": progress.json_value(), "done": done }))
     } else if terminal {
         write!(std::io::stderr(), "\r{text}\x1b[K{}", if done { "\n" } else { "" })
     } else {
@@ -73,27 +132,21 @@ fn progress(view: &ClusterView, address: &str) -> Progress {
     let health = health(view);
     // A node that was formatted twice has old entries with the same address.
     let node = health.nodes.iter().rfind(|node| node.entry.address == address);
-    let Some(node) = node else {
-        let text = format!("the cluster has no node at {address} yet: `bbd format` asks for one");
-        return Progress { text, done: false };
-    };
+    let Some(node) = node else { return Progress::Unknown(address.to_owned()) };
     let id = node.entry.id;
     if node.state() != "active" {
-        let text = format!("node {id} is {}", node.state());
-        return Progress { text, done: false };
+        return Progress::Inactive { id, state: node.state() };
     }
     if node.entry.witness {
-        let votes = if node.entry.voter != 0 { "votes" } else { "does not vote yet" };
-        return Progress { text: format!("witness {id} {votes}"), done: node.entry.voter != 0 };
+        return Progress::Witness { id, votes: node.entry.voter != 0 };
     }
-    let (fair, done) = (fair_share(&health), has_its_part(&health, node));
-    let text = format!(
-        "node {id} is active: {} of about {fair} copies, {} being filled{}",
-        node.copies,
-        node.filling,
-        if done { "; done" } else { "" }
-    );
-    Progress { text, done }
+    Progress::Active {
+        id,
+        replicas: node.copies,
+        share: fair_share(&health),
+        backfilling: node.filling,
+        done: holds_its_share(&health, node),
+    }
 }
 
 /// Replicas per node if they are evenly distributed.
@@ -103,7 +156,33 @@ fn fair_share(health: &Health<'_>) -> u32 {
     u32::try_from(copies / holding.max(1)).unwrap_or(u32::MAX)
 }
 
-fn has_its_part(health: &Health<'_>, node: &Node<'_>) -> bool {
+fn holds_its_share(health: &Health<'_>, node: &Node<'_>) -> bool {
     // In the final distribution, two nodes can differ by one replica.
     node.filling == 0 && node.copies + 1 >= fair_share(health)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_keeps_its_json_values() {
+        let active =
+            |done| Progress::Active { id: 4, replicas: 9, share: 10, backfilling: 0, done };
+        for (progress, json, done) in [
+            (Progress::Unreachable, "no server answers", false),
+            (
+                Progress::Unknown("n:1".into()),
+                "the cluster has no node at n:1 yet: `bbd format` asks for one",
+                false,
+            ),
+            (Progress::Inactive { id: 4, state: "joining" }, "node 4 is joining", false),
+            (Progress::Witness { id: 4, votes: false }, "witness 4 does not vote yet", false),
+            (Progress::Witness { id: 4, votes: true }, "witness 4 votes", true),
+            (active(false), "node 4 is active: 9 of about 10 copies, 0 being filled", false),
+            (active(true), "node 4 is active: 9 of about 10 copies, 0 being filled; done", true),
+        ] {
+            assert_eq!((progress.json_value().as_str(), progress.is_done()), (json, done));
+        }
+    }
 }

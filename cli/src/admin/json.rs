@@ -4,7 +4,8 @@
 use bb_client::DeviceState;
 use serde_json::{Value, json};
 
-use super::health::{Health, Node, spread_text};
+use super::health::{Health, HealthState, Node, Spread};
+use super::problem::Problem;
 use super::smart;
 use crate::output::uuid;
 use crate::statistics::counts;
@@ -13,17 +14,17 @@ use crate::statistics::counts;
 pub fn object(health: &Health<'_>) -> Value {
     let (map, copies) = (health.map, &health.redundancy);
     let nodes: Vec<Value> = health.nodes.iter().map(|node| node_object(health, node)).collect();
-    let problems: Vec<&String> = health.problems.iter().map(|(_, text)| text).collect();
+    let problems: Vec<String> = health.problems.iter().map(Problem::json_value).collect();
     json!({
         "cluster": uuid(&map.cluster),
-        "state": health.verdict().word(),
+        "state": state_value(health.state()),
         "problems": problems,
         "epoch": map.epoch,
         "tick": health.tick,
         "data": map.data,
         "parity": map.parity,
         "deterministic": map.deterministic,
-        "spread": spread_text(health),
+        "spread": spread_value(health.spread, map.parity),
         "raft": {
             "leader": health.leader, "term": health.term, "voters": health.voters,
         },
@@ -40,6 +41,26 @@ pub fn object(health: &Health<'_>) -> Value {
         "bytes": counts(&health.bytes),
         "nodes": nodes,
     })
+}
+
+const fn state_value(state: HealthState) -> &'static str {
+    match state {
+        HealthState::Healthy => "full",
+        HealthState::Degraded => "reduced",
+        HealthState::Unavailable => "interrupted",
+    }
+}
+
+fn spread_value(spread: Spread, parity: u32) -> String {
+    match spread {
+        Spread::Unprotected => "no parity: the loss of a device loses data".to_owned(),
+        Spread::OverNodes => "each block of a group on a node of its own".to_owned(),
+        Spread::OverFewNodes(data) => {
+            format!("each block of a group on a node of its own, {data}+{parity} for want of nodes")
+        }
+        Spread::OverDevices => "on different devices only, for want of nodes".to_owned(),
+        Spread::Nowhere => "nowhere: too few devices".to_owned(),
+    }
 }
 
 fn rail_object(rail: &bb_proto::Rail) -> Value {
@@ -63,8 +84,8 @@ fn node_object(health: &Health<'_>, node: &Node<'_>) -> Value {
         "filling": node.filling,
         "devices": devices(health, node),
     });
-    if !node.silence.is_empty() {
-        object["error"] = json!(node.silence);
+    if !node.error.is_empty() {
+        object["error"] = json!(node.error);
     }
     let Some(status) = node.status else { return object };
     let replicas = &status.replicas;
@@ -105,11 +126,11 @@ fn node_object(health: &Health<'_>, node: &Node<'_>) -> Value {
 fn devices(health: &Health<'_>, node: &Node<'_>) -> Vec<Value> {
     let own = health.map.devices.iter().filter(|device| device.node == node.entry.id);
     own.map(|entry| {
-        let given_up = entry.state == DeviceState::Failed as i32;
-        let said = node.status.and_then(|s| s.devices.iter().find(|d| d.device == entry.id));
-        match said {
+        let failed = entry.state == DeviceState::Failed as i32;
+        let reported = node.status.and_then(|s| s.devices.iter().find(|d| d.device == entry.id));
+        match reported {
             Some(device) => json!({
-                "device": entry.id, "given_up": given_up, "name": device.name,
+                "device": entry.id, "given_up": failed, "name": device.name,
                 "problem": device.problem, "capacity_bytes": device.capacity_bytes,
                 "used_bytes": device.used_bytes, "unmap_bytes": device.unmap_bytes,
                 "blocks": device.blocks, "read_bytes": device.read_bytes,
@@ -118,10 +139,93 @@ fn devices(health: &Health<'_>, node: &Node<'_>) -> Vec<Value> {
                 "health": smart::health_json(device.health.as_ref()),
             }),
             None => json!({
-                "device": entry.id, "given_up": given_up,
+                "device": entry.id, "given_up": failed,
                 "capacity_bytes": entry.capacity_bytes, "provider": null, "health": null,
             }),
         }
     })
     .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn states_keep_their_json_values_and_exit_codes() {
+        for (state, text, json, code) in [
+            (HealthState::Healthy, "healthy", "full", 0),
+            (HealthState::Degraded, "degraded", "reduced", 3),
+            (HealthState::Unavailable, "unavailable", "interrupted", 4),
+        ] {
+            assert_eq!((state.name(), state_value(state), state.exit_code()), (text, json, code));
+        }
+    }
+
+    #[test]
+    fn spreads_keep_their_json_values() {
+        for (spread, json) in [
+            (Spread::Unprotected, "no parity: the loss of a device loses data"),
+            (Spread::OverNodes, "each block of a group on a node of its own"),
+            (
+                Spread::OverFewNodes(3),
+                "each block of a group on a node of its own, 3+2 for want of nodes",
+            ),
+            (Spread::OverDevices, "on different devices only, for want of nodes"),
+            (Spread::Nowhere, "nowhere: too few devices"),
+        ] {
+            assert_eq!(spread_value(spread, 2), json);
+        }
+    }
+
+    #[test]
+    fn problems_keep_their_json_values_and_exit_codes() {
+        let down =
+            |error: &str| Problem::NodeInactive { node: 2, state: "down", error: error.into() };
+        let problems = [
+            Problem::PartitionsLost(7),
+            Problem::PartitionsDown(7),
+            Problem::PartitionsWaiting(7),
+            Problem::NoLeader,
+            Problem::PartitionsDegraded { count: 7, replicas: 2, backfilling: 3 },
+            Problem::TooFewNodesForReplicas { wanted: 2, possible: 1 },
+            Problem::PartitionsAbandoned(7),
+            down(""),
+            down("no connection"),
+            Problem::Bfs { node: 2, error: "gone".into() },
+            Problem::Smart { node: 2, device: "device 3".into(), warnings: "read-only".into() },
+            Problem::DevicesFailed("3 (node 2)".into()),
+            Problem::NodesRemoved("2, 4".into()),
+            Problem::GroupsUnreadable(7),
+            Problem::GroupsDegraded(7),
+            Problem::GroupsColocated(7),
+            Problem::TooFewNodesForParity { data: 4, parity: 2 },
+            Problem::TooFewDevices { needed: 3 },
+        ];
+        let expected = [
+            "4 7 partitions are lost: their last log is damaged",
+            "4 7 partitions are down: no live copy",
+            "4 7 partitions wait for their primary",
+            "4 nobody leads: no majority of the voters answers; leases run out",
+            "3 7 partitions have fewer than 2 live copies; 3 are being filled",
+            "3 2 copies of each partition are wanted, there are nodes for 1",
+            "3 7 partitions were given up once: files were lost",
+            "3 node 2 is down",
+            "3 node 2 is down: no connection",
+            "3 node 2: backing file system: gone",
+            "0 node 2, device 3: SMART warning: read-only",
+            "3 devices given up, not rebuilt elsewhere: 3 (node 2)",
+            "3 nodes given up, not rebuilt elsewhere: 2, 4",
+            "4 7 parity groups cannot be read: they miss more blocks than they have parity",
+            "3 7 parity groups miss a block: the rest makes up for it",
+            "3 7 parity groups have blocks that share a node: a node that dies may take more than \
+             one of them",
+            "3 4+2 groups need 3 nodes at least: they protect against the loss of devices only",
+            "4 nothing can be written: fewer than 3 devices",
+        ];
+        let line = |problem: Problem| {
+            format!("{} {}", problem.severity().exit_code(), problem.json_value())
+        };
+        assert_eq!(problems.map(line), expected);
+    }
 }

@@ -5,6 +5,7 @@ pub mod device;
 mod health;
 mod join;
 mod json;
+mod problem;
 mod smart;
 mod status;
 mod table;
@@ -16,11 +17,11 @@ use bb_client::Observer;
 use bb_runtime::Rt;
 
 use crate::arguments::{AdminCommand, Bbadm, ClusterCommand, Connection};
-use crate::output::client_error;
+use crate::output::{client_error, connect_hint};
 use crate::{FAILED, documents};
 
 /// How long to wait for one server's status. The server replies from memory, so this can be short.
-const PATIENCE: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a `bbadm` command.
 pub fn bbadm(arguments: &Bbadm) -> ExitCode {
@@ -62,7 +63,7 @@ fn observe(connection: &Connection, run: impl AsyncFnOnce(&Rt, &Observer) -> u8)
 }
 
 /// Reports that no server replied.
-fn complain_of_silence(connection: &Connection, error: &bb_client::Error) {
+fn report_unreachable(connection: &Connection, error: &bb_client::Error) {
     let servers = connection.servers.join(", ");
-    eprintln!("bbadm: cannot connect to {servers}: {}", client_error(error));
+    eprintln!("bbadm: cannot connect to {servers}: {}{}", client_error(error), connect_hint(error));
 }

@@ -7,22 +7,22 @@ use bb_client::{ClusterView, Observer};
 use bb_runtime::Rt;
 
 use super::health::health;
-use super::{PATIENCE, complain_of_silence, json, table};
+use super::{POLL_TIMEOUT, json, report_unreachable, table};
 use crate::FAILED;
 use crate::arguments::{Connection, Status};
 
 /// Upper limit on `--timeout`: a status query must report an unreachable cluster promptly.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// Prints the status once, or repeatedly with `--watch`. Returns the exit status.
 pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &Status) -> u8 {
-    let give_up = rt.now() + Duration::from_secs(connection.timeout).min(SILENCE_MAX);
+    let deadline = rt.now() + Duration::from_secs(connection.timeout).min(CONNECT_TIMEOUT_MAX);
     let Some(seconds) = what.watch else {
         loop {
-            match observer.look(PATIENCE).await {
+            match observer.look(POLL_TIMEOUT).await {
                 Ok(view) => return show(&view, connection, what.devices, ""),
-                Err(error) if rt.now() >= give_up => {
-                    complain_of_silence(connection, &error);
+                Err(error) if rt.now() >= deadline => {
+                    report_unreachable(connection, &error);
                     return FAILED;
                 }
                 // The cluster may still be starting.
@@ -37,14 +37,14 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
         ""
     };
     loop {
-        match observer.look(PATIENCE).await {
+        match observer.look(POLL_TIMEOUT).await {
             Ok(view) => {
                 // Standard output was closed.
                 if show(&view, connection, what.devices, clear) == FAILED {
                     return FAILED;
                 }
             }
-            Err(error) => complain_of_silence(connection, &error),
+            Err(error) => report_unreachable(connection, &error),
         }
         rt.sleep(Duration::from_secs_f64(seconds)).await;
     }
@@ -61,5 +61,5 @@ fn show(view: &ClusterView, connection: &Connection, devices: bool, clear: &str)
     if out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err() {
         return FAILED;
     }
-    health.verdict().exit_code()
+    health.state().exit_code()
 }

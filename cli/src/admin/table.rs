@@ -22,7 +22,7 @@ pub fn text(health: &Health<'_>, devices: bool) -> String {
     if !health.problems.is_empty() {
         out.push('\n');
     }
-    for (_, problem) in &health.problems {
+    for problem in &health.problems {
         let _ = writeln!(out, "! {problem}");
     }
     out
@@ -30,8 +30,8 @@ pub fn text(health: &Health<'_>, devices: bool) -> String {
 
 fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
     let map = health.map;
-    let placement = if map.deterministic { "deterministic" } else { "least loaded" };
-    writeln!(out, "cluster  {}: {}", uuid(&map.cluster), health.verdict().word())?;
+    let placement = if map.deterministic { "deterministic" } else { "least-loaded" };
+    writeln!(out, "cluster  {}: {}", uuid(&map.cluster), health.state().name())?;
     let leader = health.leader.map_or_else(|| "no leader".to_owned(), |id| format!("leader {id}"));
     let voters: Vec<String> = health.voters.iter().map(u32::to_string).collect();
     writeln!(
@@ -45,7 +45,8 @@ fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
     let counts = &health.redundancy;
     writeln!(
         out,
-        "metadata {} partitions of {} copies: {} full, {} reduced, {} down, {} lost; {} filling",
+        "metadata {} partitions, replica count {}: {} healthy, {} degraded, {} down, {} lost; \
+         {} backfilling",
         map.partitions.len(),
         counts.possible,
         counts.full,
@@ -55,11 +56,11 @@ fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
         counts.filling
     )?;
     let spread = spread_text(health);
-    writeln!(out, "blocks   {}+{}, {placement}; {spread}", map.data, map.parity)?;
+    writeln!(out, "parity   {}+{}, {placement} placement; {spread}", map.data, map.parity)?;
     let of = &health.bytes;
     writeln!(
         out,
-        "data     {} dirty, {} pending, {} clean, {} deletable; {} groups, {} fragments\n",
+        "data     {} dirty, {} pending, {} clean, {} deletable; {} parity groups, {} fragments\n",
         short(of.dirty),
         short(of.pending),
         short(of.clean),
@@ -77,8 +78,8 @@ fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
     let role = width(&|node| node.role(health.leader).len(), 4);
     writeln!(
         out,
-        "node state       {:<address$} start {:<role$} prim copies fill dev  used  size dirty  \
-         pend clean  log clients",
+        "node state       {:<address$} starts {:<role$} primaries replicas backfills devices  \
+         used  size dirty pending clean  log clients",
         "address", "raft"
     )?;
     for node in &health.nodes {
@@ -87,7 +88,7 @@ fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
         });
         write!(
             out,
-            "{:>4} {:<11} {:<address$} {:>5} {:<role$} {:>4} {:>6} {:>4} {:>3}",
+            "{:>4} {:<11} {:<address$} {:>6} {:<role$} {:>9} {:>8} {:>9} {:>7}",
             node.entry.id,
             node.state(),
             node.entry.address,
@@ -100,18 +101,18 @@ fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
         )?;
         let Some(status) = node.status else {
             let size: u64 = devices.map(|device| device.capacity_bytes).sum();
-            writeln!(out, "     - {:>5}     -     -     -    -       -", short(size))?;
+            writeln!(out, "     - {:>5}     -       -     -    -       -", short(size))?;
             continue;
         };
         let used: u64 = status.devices.iter().map(|device| device.used_bytes).sum();
-        let well = |device: &&DeviceStatus| device.problem.is_empty();
-        let size: u64 = status.devices.iter().filter(well).map(|d| d.capacity_bytes).sum();
+        let healthy = |device: &&DeviceStatus| device.problem.is_empty();
+        let size: u64 = status.devices.iter().filter(healthy).map(|d| d.capacity_bytes).sum();
         let log = status.log_used_bytes.saturating_mul(100) / status.log_bytes.max(1);
         let of = &status.bytes;
         let (dirty, pending, clean) = (short(of.dirty), short(of.pending), short(of.clean));
         writeln!(
             out,
-            " {:>5} {:>5} {dirty:>5} {pending:>5} {clean:>5} {log:>3}% {:>7}",
+            " {:>5} {:>5} {dirty:>5} {pending:>7} {clean:>5} {log:>3}% {:>7}",
             short(used),
             short(size),
             status.sessions
@@ -143,10 +144,10 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
         let status = health.nodes.iter().find(|node| node.entry.id == entry.node);
         let status = status.and_then(|node| node.status);
         let device = status.and_then(|s| s.devices.iter().find(|d| d.device == entry.id));
-        let given_up = entry.state == DeviceState::Failed as i32;
+        let failed = entry.state == DeviceState::Failed as i32;
         match device {
             Some(device) => {
-                let state = if device.problem.is_empty() { "well" } else { &device.problem };
+                let state = if device.problem.is_empty() { "healthy" } else { &device.problem };
                 writeln!(
                     out,
                     "{:>6} {:>4} {:>5} {:>5} {:>7} {:>5} {:>5} {:>7} {:>7} {} {state} ({})",
@@ -164,7 +165,7 @@ fn device_list(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
                 )?;
             }
             None => {
-                let state = if given_up { "given up" } else { "away" };
+                let state = if failed { "failed" } else { "offline" };
                 let size = short(entry.capacity_bytes);
                 let (id, node) = (entry.id, entry.node);
                 writeln!(

@@ -1,0 +1,192 @@
+//! The problems that `bbadm cluster status` reports, with their wording in text and in JSON.
+
+use std::fmt;
+
+use super::health::HealthState;
+
+/// One finding about the cluster. `Display` gives the wording of the text output.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Problem {
+    /// Partitions whose last replica is in a corrupt commit log.
+    PartitionsLost(u32),
+    /// Other partitions without a live replica.
+    PartitionsDown(u32),
+    /// Partitions whose primary is active in the map but is not serving them.
+    PartitionsWaiting(u32),
+    /// No voter that replied knows a Raft leader.
+    NoLeader,
+    /// Partitions that are served with fewer than `replicas` live replicas.
+    PartitionsDegraded { count: u32, replicas: u32, backfilling: u32 },
+    /// The cluster has fewer data nodes than each partition should have replicas.
+    TooFewNodesForReplicas { wanted: u32, possible: u32 },
+    /// Partitions that an operator has reset after they were lost.
+    PartitionsAbandoned(u32),
+    /// A node that is not serving. `error` is empty if the node replied or was not queried.
+    NodeInactive { node: u32, state: &'static str, error: String },
+    /// A node cannot use the backing file system.
+    Bfs { node: u32, error: String },
+    /// A data device or commit log reports SMART warnings.
+    Smart { node: u32, device: String, warnings: String },
+    /// The list of devices that are marked failed.
+    DevicesFailed(String),
+    /// The list of nodes that have permanently left the cluster.
+    NodesRemoved(String),
+    /// Parity groups that are missing more blocks than they have parity blocks.
+    GroupsUnreadable(u64),
+    /// Parity groups that are missing blocks but are still readable.
+    GroupsDegraded(u64),
+    /// Parity groups with two blocks on one node.
+    GroupsColocated(u64),
+    /// New parity groups cannot survive a node failure.
+    TooFewNodesForParity { data: u32, parity: u32 },
+    /// No parity group can be written.
+    TooFewDevices { needed: u32 },
+}
+
+impl Problem {
+    /// The state that this problem puts the cluster in.
+    pub const fn severity(&self) -> HealthState {
+        match self {
+            // Redundancy is intact until the device fails.
+            Self::Smart { .. } => HealthState::Healthy,
+            Self::PartitionsDegraded { .. }
+            | Self::TooFewNodesForReplicas { .. }
+            | Self::PartitionsAbandoned(_)
+            | Self::NodeInactive { .. }
+            | Self::Bfs { .. }
+            | Self::DevicesFailed(_)
+            | Self::NodesRemoved(_)
+            | Self::GroupsDegraded(_)
+            | Self::GroupsColocated(_)
+            | Self::TooFewNodesForParity { .. } => HealthState::Degraded,
+            Self::PartitionsLost(_)
+            | Self::PartitionsDown(_)
+            | Self::PartitionsWaiting(_)
+            | Self::NoLeader
+            | Self::GroupsUnreadable(_)
+            | Self::TooFewDevices { .. } => HealthState::Unavailable,
+        }
+    }
+
+    /// The entry in the JSON array `problems`. Scripts match on these strings: do not reword them.
+    pub fn json_value(&self) -> String {
+        match self {
+            Self::PartitionsLost(count) => {
+                format!("{count} partitions are lost: their last log is damaged")
+            }
+            Self::PartitionsDown(count) => format!("{count} partitions are down: no live copy"),
+            Self::PartitionsWaiting(count) => format!("{count} partitions wait for their primary"),
+            Self::NoLeader => {
+                "nobody leads: no majority of the voters answers; leases run out".to_owned()
+            }
+            Self::PartitionsDegraded { count, replicas, backfilling } => format!(
+                "{count} partitions have fewer than {replicas} live copies; {backfilling} are \
+                 being filled"
+            ),
+            Self::TooFewNodesForReplicas { wanted, possible } => format!(
+                "{wanted} copies of each partition are wanted, there are nodes for {possible}"
+            ),
+            Self::PartitionsAbandoned(count) => {
+                format!("{count} partitions were given up once: files were lost")
+            }
+            Self::NodeInactive { node, state, error } if error.is_empty() => {
+                format!("node {node} is {state}")
+            }
+            Self::NodeInactive { node, state, error } => format!("node {node} is {state}: {error}"),
+            Self::Bfs { node, error } => format!("node {node}: backing file system: {error}"),
+            Self::Smart { node, device, warnings } => {
+                format!("node {node}, {device}: SMART warning: {warnings}")
+            }
+            Self::DevicesFailed(list) => format!("devices given up, not rebuilt elsewhere: {list}"),
+            Self::NodesRemoved(list) => format!("nodes given up, not rebuilt elsewhere: {list}"),
+            Self::GroupsUnreadable(count) => format!(
+                "{count} parity groups cannot be read: they miss more blocks than they have parity"
+            ),
+            Self::GroupsDegraded(count) => {
+                format!("{count} parity groups miss a block: the rest makes up for it")
+            }
+            Self::GroupsColocated(count) => format!(
+                "{count} parity groups have blocks that share a node: a node that dies may take \
+                 more than one of them"
+            ),
+            Self::TooFewNodesForParity { data, parity } => format!(
+                "{data}+{parity} groups need {} nodes at least: they protect against the loss of \
+                 devices only",
+                parity + 1
+            ),
+            Self::TooFewDevices { needed } => {
+                format!("nothing can be written: fewer than {needed} devices")
+            }
+        }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::PartitionsLost(count) => write!(
+                f,
+                "partitions lost: {count}; the commit log with their last replica is corrupt"
+            ),
+            Self::PartitionsDown(count) => write!(
+                f,
+                "partitions without a live replica: {count}; start the nodes that are down"
+            ),
+            Self::PartitionsWaiting(count) => {
+                write!(f, "partitions waiting for their primary to serve them: {count}")
+            }
+            Self::NoLeader => write!(
+                f,
+                "no Raft leader, so the nodes' leases will expire; a majority of the voters must \
+                 be running and connected"
+            ),
+            Self::PartitionsDegraded { count, replicas, backfilling } => write!(
+                f,
+                "partitions with fewer than {replicas} live replicas: {count}; replicas being \
+                 backfilled: {backfilling}"
+            ),
+            Self::TooFewNodesForReplicas { wanted, possible } => write!(
+                f,
+                "each partition needs {wanted} replicas, but the cluster has nodes for only \
+                 {possible}; add nodes"
+            ),
+            Self::PartitionsAbandoned(count) => {
+                write!(f, "partitions reset by an operator, with loss of files: {count}")
+            }
+            // These need no other wording than in JSON.
+            Self::NodeInactive { .. } | Self::Bfs { .. } | Self::Smart { .. } => {
+                f.write_str(&self.json_value())
+            }
+            Self::DevicesFailed(list) => {
+                write!(f, "failed devices, whose blocks are not rebuilt elsewhere: {list}")
+            }
+            Self::NodesRemoved(list) => {
+                write!(f, "removed nodes, whose blocks are not rebuilt elsewhere: {list}")
+            }
+            Self::GroupsUnreadable(count) => write!(
+                f,
+                "unreadable parity groups: {count}; more blocks are missing than parity can \
+                 reconstruct; bring offline nodes and devices back"
+            ),
+            Self::GroupsDegraded(count) => write!(
+                f,
+                "degraded parity groups: {count}; reads reconstruct the missing blocks from parity"
+            ),
+            Self::GroupsColocated(count) => write!(
+                f,
+                "parity groups with several blocks on one node: {count}; one node failure can \
+                 take out more than one of their blocks"
+            ),
+            Self::TooFewNodesForParity { data, parity } => write!(
+                f,
+                "{data}+{parity} parity groups protect against the loss of devices only; at least \
+                 {} nodes are needed to survive node failures",
+                parity + 1
+            ),
+            Self::TooFewDevices { needed } => write!(
+                f,
+                "writes are impossible with fewer than {needed} active devices; start or add nodes"
+            ),
+        }
+    }
+}
