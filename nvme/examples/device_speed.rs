@@ -28,7 +28,7 @@ fn main() {
     let made = target.is_dir();
     let path = if made { target.join("device_speed.tmp") } else { target };
     if made {
-        create_file(&path, FILE_BYTES, true, |_| ()).expect("room for the file");
+        create_file(&path, FILE_BYTES, true, |_| ()).expect("space for the file");
     }
     let (executor, uring) = executor(&UringOptions::for_reactor()).expect("io_uring");
     let rt = executor.rt();
@@ -53,7 +53,7 @@ fn main() {
         }
     }
     if made {
-        std::fs::remove_file(&path).expect("ours");
+        std::fs::remove_file(&path).expect("removes the temporary file");
     }
 }
 
@@ -80,7 +80,7 @@ async fn measure(
     let tasks: Vec<_> = (0..depth)
         .map(|_| {
             let (rt2, device) = (rt.clone(), device.clone());
-            let mut buf = pool.try_alloc_zeroed(len).expect("room");
+            let mut buf = pool.try_alloc_zeroed(len).expect("a free buffer");
             rt.spawn(async move {
                 let mut ops = 0_u64;
                 while rt2.now() - start < RUN {

@@ -52,13 +52,13 @@ impl Subject {
 
     async fn write(&self, offset: u64, buf: &Buf, durability: Durability) {
         let written = self.device.write(offset, buf.clone(), durability).await;
-        written.expect("a write inside of the device succeeds");
+        written.expect("a write within the device succeeds");
     }
 
     async fn read(&self, offset: u64, len: usize) -> Buf {
         let buf = self.pool.alloc(len).await;
         let buf = self.device.read(offset, buf).await;
-        buf.expect("a read inside of the device succeeds").freeze()
+        buf.expect("a read within the device succeeds").freeze()
     }
 
     async fn assert_reads(&self, offset: u64, expected: &Buf) {
@@ -71,7 +71,7 @@ impl Subject {
 /// The capacity is a whole number of blocks, and the name is not empty.
 pub async fn info_tells_a_usable_size(subject: &Subject) {
     let info = subject.device.info();
-    assert!(info.capacity_bytes >= CAPACITY_BYTES_MIN, "the tests need more room");
+    assert!(info.capacity_bytes >= CAPACITY_BYTES_MIN, "the device is too small for the tests");
     assert!(info.capacity_bytes.is_multiple_of(BLOCK_BYTES));
     assert!(!info.name.is_empty());
 }
@@ -135,7 +135,7 @@ pub async fn a_wrong_range_is_refused_and_changes_nothing(subject: &Subject) {
             assert_eq!(device.unmap(offset, len).await, expected);
         }
     }
-    assert_eq!(device.stats(), counted, "a caller's mistake is not the device's");
+    assert_eq!(device.stats(), counted, "invalid ranges are not counted");
     for offset in [0, last] {
         subject.assert_reads(offset, &before).await;
     }
@@ -201,7 +201,7 @@ pub async fn concurrent_flushes_are_all_answered(subject: &Subject) {
 /// A write whose future is dropped still completes, and its buffer returns to the pool.
 pub async fn an_abandoned_write_is_still_done(subject: &Subject) {
     let offset = 64 * BLOCK_BYTES;
-    let zeros = subject.pool.try_alloc_zeroed(BLOCK_LEN).expect("the pool has room").freeze();
+    let zeros = subject.pool.try_alloc_zeroed(BLOCK_LEN).expect("a free buffer").freeze();
     subject.write(offset, &zeros, Durability::Cached).await;
     drop(zeros);
     let buf = subject.pattern(BLOCK_LEN, 6).await;
@@ -255,7 +255,7 @@ pub async fn statistics_add_up(subject: &Subject) {
     assert_eq!(done(|stats| &stats.unmap), (1, 4 * BLOCK_BYTES));
     assert_eq!(done(|stats| &stats.flush), (2, 0));
     assert_eq!(after.durable_writes - before.durable_writes, 1);
-    assert_eq!(after.flushes() - before.flushes(), 3, "a durable write has a flush in it");
+    assert_eq!(after.flushes() - before.flushes(), 3, "a durable write counts as a flush");
 }
 
 /// Waits for abandoned operations to finish: until their buffers are back in the pool and a later

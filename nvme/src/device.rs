@@ -72,7 +72,7 @@ pub enum Durability {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
     /// The range is misaligned, empty or outside the device. This is a bug in the caller.
-    #[error("range {offset}+{len} is not aligned or lies outside of the device")]
+    #[error("range {offset}+{len} is misaligned, empty or outside the device")]
     Range {
         /// Offset in bytes.
         offset: u64,

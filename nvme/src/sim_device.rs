@@ -114,11 +114,11 @@ impl Op {
 
     fn alive(&self, state: &mut State) -> Result<(), DeviceError> {
         if state.incarnation != self.incarnation {
-            return Err(DeviceError::Failed("the process that opened it has ended".to_owned()));
+            return Err(DeviceError::Failed("the process that opened it has exited".to_owned()));
         }
         if state.gone {
             state.faults.counts.hit(FaultKind::Gone);
-            return Err(DeviceError::Failed("the device is gone".to_owned()));
+            return Err(DeviceError::Failed("the device was removed".to_owned()));
         }
         match &state.failed {
             Some(why) => Err(DeviceError::Failed(why.clone())),
@@ -323,7 +323,7 @@ impl Device for SimDevice {
         }
         let mut state = self.disk.state.borrow_mut();
         if state.incarnation != self.incarnation {
-            let error = DeviceError::Failed("the process that opened it has ended".to_owned());
+            let error = DeviceError::Failed("the process that opened it has exited".to_owned());
             return Box::pin(std::future::ready(Err(error)));
         }
         let id = state.next_op;

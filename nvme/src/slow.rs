@@ -63,7 +63,7 @@ impl SlowDevice {
             drop(self.queue.rt.spawn(async move { queue.run().await }));
         }
         Box::pin(async move {
-            let ended = || DeviceError::Failed("its reactor has ended".to_owned());
+            let ended = || DeviceError::Failed("its reactor has stopped".to_owned());
             answered.await.unwrap_or_else(|_| Err(ended()))
         })
     }
@@ -149,7 +149,7 @@ mod tests {
             }
             device.flush().await.unwrap();
             let took = rt.now() - start;
-            assert!(disk.is_durable(0, writes * 4096), "it is the device's own flush");
+            assert!(disk.is_durable(0, writes * 4096), "the flush reaches the inner device");
             assert_eq!(device.stats().write.count, writes);
             took
         })

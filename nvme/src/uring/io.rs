@@ -91,7 +91,7 @@ impl Core {
     pub(super) fn check_size(&self) -> Result<(), DeviceError> {
         match open::size_bytes(self.fd.as_fd(), self.is_block_device) {
             Ok(now) if now < self.info.capacity_bytes => Err(self.fail(format!(
-                "{} has {now} of {} bytes: somebody has truncated it",
+                "{} was truncated while in use: it has {now} of {} bytes",
                 self.path.display(),
                 self.info.capacity_bytes
             ))),

@@ -120,7 +120,7 @@ impl UringDevice {
         Box::pin(async move {
             running
                 .await
-                .unwrap_or_else(|_| Err(DeviceError::Failed("its reactor has ended".to_owned())))
+                .unwrap_or_else(|_| Err(DeviceError::Failed("its reactor has stopped".to_owned())))
         })
     }
 
@@ -144,7 +144,7 @@ struct Attended<T: 'static> {
 impl<T> Future for Attended<T> {
     type Output = Result<T, DeviceError>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let operation = self.operation.as_mut().expect("not polled after its end");
+        let operation = self.operation.as_mut().expect("not polled after completion");
         let result = std::task::ready!(operation.as_mut().poll(cx));
         self.operation = None;
         Poll::Ready(result)

@@ -23,7 +23,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another server, a mount or a volume manager is using the device.
-    #[error("{path} is in use by another process (`fuser -v {path}` tells which one)")]
+    #[error("{path} is in use by another process (`fuser -v {path}` shows which)")]
     InUse {
         /// The path.
         path: PathBuf,
@@ -35,7 +35,10 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// The device is smaller than one block.
-    #[error("{path} has {bytes} bytes: it was truncated, or never formatted")]
+    #[error(
+        "{path} has only {bytes} bytes, less than one 4 KiB block: it was truncated, or never \
+         formatted"
+    )]
     TooSmall {
         /// The path.
         path: PathBuf,
@@ -43,7 +46,10 @@ pub enum OpenError {
         bytes: u64,
     },
     /// The file system or device does not support direct I/O of aligned 4 KiB blocks.
-    #[error("{path} does not support direct I/O in blocks of 4 KiB (needs {needs_bytes} bytes)")]
+    #[error(
+        "{path} does not support direct I/O in 4 KiB blocks (reported alignment: {needs_bytes} \
+         bytes); use a device or file system that supports O_DIRECT"
+    )]
     NotDirect {
         /// The path.
         path: PathBuf,

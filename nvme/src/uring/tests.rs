@@ -23,7 +23,7 @@ impl Scratch {
 
     fn file(&self, bytes: u64) -> PathBuf {
         let path = self.0.join("device");
-        create_file(&path, bytes, false, |_| ()).expect("room");
+        create_file(&path, bytes, false, |_| ()).expect("enough space");
         path
     }
 }
@@ -83,7 +83,7 @@ impl World {
     }
 
     fn block(&self) -> Buf {
-        self.pool.try_alloc_zeroed(4096).expect("room").freeze()
+        self.pool.try_alloc_zeroed(4096).expect("enough space").freeze()
     }
 }
 
@@ -106,7 +106,7 @@ fn a_file_keeps_its_room_when_it_is_told_what_it_may_forget() {
     let before = blocks();
     assert!(before * 512 >= 1 << 20, "allocated");
     world.executor.block_on(device.unmap(0, 1 << 20)).expect("does nothing");
-    assert_eq!(blocks(), before, "somebody else could take it");
+    assert_eq!(blocks(), before, "unmap must not free the file's blocks");
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn a_device_has_one_user() {
     let first = world.open(&path).expect("opens");
     assert!(matches!(world.open(&path), Err(OpenError::InUse { .. })));
     drop(first);
-    world.open(&path).expect("the lock went with the device");
+    world.open(&path).expect("dropping the device releases the lock");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn what_is_no_device_is_refused_with_a_reason() {
         matches!(missing, OpenError::Io { source, .. } if source.kind() == std_io::ErrorKind::NotFound)
     );
     let path = scratch.0.join("small");
-    std::fs::write(&path, [0; 4095]).expect("room");
+    std::fs::write(&path, [0; 4095]).expect("enough space");
     assert!(matches!(world.open(&path), Err(OpenError::TooSmall { bytes: 4095, .. })));
 }
 
@@ -194,10 +194,10 @@ fn a_truncated_file_fails_its_device_and_says_why() {
         file.set_len(10_000).expect("truncates");
         world.executor.block_on(async {
             let error = if by_read {
-                let buf = world.pool.try_alloc(16_384).expect("room");
-                device.read(0, buf).await.map(drop).expect_err("not all there")
+                let buf = world.pool.try_alloc(16_384).expect("enough space");
+                device.read(0, buf).await.map(drop).expect_err("the file is truncated")
             } else {
-                device.flush().await.expect_err("not all there")
+                device.flush().await.expect_err("the file is truncated")
             };
             let said = error.to_string();
             assert!(said.contains("truncated") && said.contains("10000 of 1048576"), "{said}");
@@ -220,11 +220,11 @@ fn a_failed_flush_fails_the_device_for_good() {
         assert_eq!(two.await, Err(error.clone()), "they shared it");
         assert_eq!(device.flush().await, Err(error.clone()));
         assert_eq!(device.write(0, world.block(), Durability::Cached).await, Err(error.clone()));
-        let buf = world.pool.try_alloc(4096).expect("room");
+        let buf = world.pool.try_alloc(4096).expect("enough space");
         assert_eq!(device.read(0, buf).await.map(drop), Err(error.clone()));
         assert_eq!(device.unmap(0, 4096).await, Err(error));
     });
-    assert_eq!(device.stats().flush.errors, 1, "and was not tried again");
+    assert_eq!(device.stats().flush.errors, 1, "the flush is not retried");
 }
 
 #[test]
@@ -236,11 +236,11 @@ fn a_failed_durable_write_fails_the_device_and_a_failed_cached_one_does_not() {
     world.executor.block_on(async {
         let cached = device.write(8192, world.block(), Durability::Cached).await;
         assert_eq!(cached, Err(DeviceError::Io { errno: libc::EBADF, offset: 8192 }));
-        let buf = world.pool.try_alloc(4096).expect("room");
-        device.read(0, buf).await.expect("reads go on");
+        let buf = world.pool.try_alloc(4096).expect("enough space");
+        device.read(0, buf).await.expect("reads still work");
         let durable = device.write(0, world.block(), Durability::Durable).await;
         assert!(matches!(durable, Err(DeviceError::Failed(_))));
-        let buf = world.pool.try_alloc(4096).expect("room");
+        let buf = world.pool.try_alloc(4096).expect("enough space");
         assert!(matches!(device.read(0, buf).await, Err(DeviceError::Failed(_))));
     });
     assert_eq!(device.stats().write, OpStats { errors: 2, ..device.stats().write });
@@ -329,19 +329,19 @@ fn a_created_file_is_whole_allocated_and_never_overwrites() {
     for zero in [true, false] {
         let path = scratch.0.join(format!("zero-{zero}"));
         let mut told = Vec::new();
-        create_file(&path, (3 << 20) + 4096, zero, |done| told.push(done)).expect("room");
+        create_file(&path, (3 << 20) + 4096, zero, |done| told.push(done)).expect("enough space");
         assert_eq!(told.last(), Some(&((3 << 20) + 4096)));
         assert_eq!(told.len(), if zero { 4 } else { 1 });
         let metadata = std::fs::metadata(&path).expect("exists");
         assert_eq!(metadata.len(), (3 << 20) + 4096);
         assert!(std::os::unix::fs::MetadataExt::blocks(&metadata) * 512 >= 3 << 20, "allocated");
         assert!(std::fs::read(&path).expect("reads").iter().all(|byte| *byte == 0));
-        std::fs::write(&path, b"precious").expect("room");
+        std::fs::write(&path, b"precious").expect("enough space");
         let error = create_file(&path, 1 << 20, zero, |_| ()).expect_err("exists");
         assert_eq!(error.kind(), std_io::ErrorKind::AlreadyExists);
         assert_eq!(std::fs::read(&path).expect("reads"), b"precious");
     }
     let path = scratch.0.join("huge");
     create_file(&path, 1 << 60, false, |_| ()).expect_err("larger than any disk");
-    assert!(!path.exists(), "nothing half done stays");
+    assert!(!path.exists(), "an incomplete file is removed");
 }

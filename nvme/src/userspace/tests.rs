@@ -34,7 +34,7 @@ impl Rig {
     }
 
     fn filled(&self, len: usize, byte: u8) -> Buf {
-        let mut buf = self.pool.try_alloc(len).expect("room");
+        let mut buf = self.pool.try_alloc(len).expect("a free buffer");
         buf.fill(byte);
         buf.freeze()
     }
