@@ -95,11 +95,11 @@ impl Totals {
 
     /// Prints the fault and operation counts.
     pub fn print(&self) {
-        println!("\nwhat went wrong, in {} runs with {} operations:", self.runs, self.operations);
+        println!("\nfaults injected in {} runs with {} operations:", self.runs, self.operations);
         for (name, count) in &self.faults {
             println!("  {count:>10}  {name}");
         }
-        println!("what clients did:");
+        println!("client operations:");
         for (name, count) in &self.outcomes {
             println!("  {count:>10}  {name}");
         }

@@ -108,7 +108,7 @@ pub fn run(order: &Order) -> Outcome {
         drop(std::mem::ManuallyDrop::into_inner(executor));
     }
     let happened = |fault| outcome.faults.get(fault).is_some_and(|count| *count > 0);
-    let damaged = happened("node: commit log damaged");
+    let damaged = happened("node: commit log corrupted");
     let unwritten = happened("disk: write errors");
     let explained = |line: &String| {
         (traits.has(Trait::DeviceFails) || traits.has(Trait::Rots) && order.family.has_nodes())
@@ -120,7 +120,9 @@ pub fn run(order: &Order) -> Outcome {
     outcome.violations.extend(errors.take(3));
     if !traits.damage_blocks() {
         let damage = logs::damaged_blocks().into_iter().take(3);
-        outcome.violations.extend(damage.map(|line| format!("no fault explains:{line}")));
+        outcome
+            .violations
+            .extend(damage.map(|line| format!("corrupt block without an injected fault:{line}")));
     }
     outcome
 }
@@ -174,7 +176,7 @@ async fn play(rt: &Rt, order: &Order, shared: &RefCell<Option<Rc<Bench>>>) {
         for process in places.iter().filter_map(|place| place.process.borrow().clone()) {
             bench.note(|| format!("c{} has {}", process.actor.0, process.client.describe()));
         }
-        return bench.violation("clients do not come to an end".to_owned());
+        return bench.violation("the clients do not finish".to_owned());
     }
     let _ = chaos.await;
     if let Some(rails) = rails {
@@ -187,7 +189,7 @@ async fn play(rt: &Rt, order: &Order, shared: &RefCell<Option<Rc<Bench>>>) {
         one_ordeal(&bench).await;
     }
     if !bench.has_failed() && order.family == Family::NodesCalm && partition_loss::fits(&world) {
-        bench.note(|| "ordeal: a partition loses its state".to_owned());
+        bench.note(|| "directed test: a partition loses its state".to_owned());
         if let Err(why) = partition_loss::lose_state(&world).await {
             bench.violation(format!("after a partition lost its state: {why}"));
         }

@@ -45,7 +45,7 @@ impl Batch {
         let plant = self.plant.as_deref().map(crate::mutants::catalog::Plant::find).transpose()?;
         #[cfg(not(feature = "planted"))]
         let plant = match &self.plant {
-            Some(_) => return Err("planted errors are not compiled in".to_owned()),
+            Some(_) => return Err("this build has no mutants".to_owned()),
             None => None,
         };
         let family = self.family.unwrap_or_else(|| Family::of_seed(seed));
@@ -63,10 +63,10 @@ impl Batch {
             self.operations.to_string(),
         ];
         if let Some(family) = self.family {
-            words.extend(["--family".to_owned(), family.to_string()]);
+            words.extend(["--scenario".to_owned(), family.to_string()]);
         }
         if let Some(plant) = &self.plant {
-            words.extend(["--plant".to_owned(), plant.clone()]);
+            words.extend(["--mutant".to_owned(), plant.clone()]);
         }
         if self.stop_at_failure {
             words.push("--stop".to_owned());
@@ -96,7 +96,7 @@ impl Batch {
 }
 
 /// The start of the violation for a run whose process died without reporting.
-const ENDED: &str = "its process ended";
+const ENDED: &str = "the worker process died";
 
 /// For a failed run: false if its process died before it reported a result.
 pub fn is_verdict(outcome: &Outcome) -> bool {
@@ -116,7 +116,7 @@ fn start(batch: &Batch) -> Result<Worker, String> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(|error| format!("cannot start a worker: {error}"))?;
-    let output = child.stdout.take().ok_or("a worker without output")?;
+    let output = child.stdout.take().ok_or("the worker has no standard output")?;
     Ok(Worker { child, lines: BufReader::new(output), begun: None })
 }
 
@@ -147,7 +147,7 @@ impl Worker {
         let status = self.child.wait().map_err(|error| error.to_string())?;
         match self.begun.take() {
             Some((seed, family)) => {
-                let text = format!("{ENDED} ({status}): it hangs, or aborted");
+                let text = format!("{ENDED} ({status}): the run hung or aborted");
                 let outcome = Outcome { violations: vec![text], ..Outcome::default() };
                 Ok(Some(Ended { seed, family, outcome }))
             }

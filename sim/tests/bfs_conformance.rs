@@ -130,7 +130,7 @@ fn names_are_made_durable_together_and_only_where_the_files_are() {
         let found = given.bfs.fsync_names(b"", ask([("e", &other), ("a", &kept), ("b", &moved)]));
         assert_eq!(found.await.expect("fsync"), [true, false, true]);
         let found = given.bfs.fsync_names(b"/none", ask([("e", &other); 3])).await;
-        assert_eq!(found.expect("nobody is there"), [false; 3]);
+        assert_eq!(found.expect("a missing directory is not an error"), [false; 3]);
     });
 }
 
@@ -274,6 +274,6 @@ fn a_lock_is_held_while_its_process_lives() {
         drop(given);
         // The real file system's threads close their descriptors asynchronously.
         while other.proven_gone(ProcessId::new(1, 4)).await == Ok(false) {}
-        other.check().await.expect("ours");
+        other.check().await.expect("the cluster's file system");
     });
 }

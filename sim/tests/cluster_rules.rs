@@ -56,7 +56,7 @@ fn home_of(fid: Fid, region: u32) -> PartitionId {
 /// The machine that is the primary of a partition.
 fn primary(world: &World, partition: PartitionId) -> Rc<Machine> {
     let map = world.map().expect("a map");
-    let node = NodeId(map.partition(partition).expect("there").primary);
+    let node = NodeId(map.partition(partition).expect("the partition exists").primary);
     let is_it = |machine: &&Rc<Machine>| {
         machine.node().is_some_and(|running| running.context().shared.node == node)
     };
@@ -81,7 +81,7 @@ async fn expect_bytes(world: &World, path: &[u8], expected: &[u8]) {
     let mut got = vec![0; expected.len() + 1];
     let len = file.pread(&mut got, 0).await.expect("read");
     assert_eq!(len, expected.len());
-    assert!(got[..len] == *expected, "other bytes than were written");
+    assert!(got[..len] == *expected, "the data differs from what was written");
     world.kill_client(&reader);
 }
 
@@ -96,7 +96,7 @@ async fn spread_file(world: &World, process: &ClientProcess) -> (bb_client::File
         }
         file.close().await.expect("closed");
     }
-    panic!("no file's regions are apart");
+    panic!("no file has regions with different primaries");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn rule_2_half_a_commit_is_made_whole_though_the_participants_primary_died() {
         world.rt.sleep(Duration::from_millis(500)).await;
         take_away(&participant);
         world.net.heal_all();
-        syncing.await.expect("alive").expect("durable after the fail-over");
+        syncing.await.expect("alive").expect("durable after the failover");
         expect_bytes(&world, &path, &[zeros, expected].concat()).await;
     });
 }
@@ -134,7 +134,7 @@ fn rule_3_a_commit_that_comes_again_after_a_fail_over_is_applied_once() {
         world.rt.sleep(Duration::from_millis(800)).await;
         take_away(&home);
         world.net.heal_all();
-        syncing.await.expect("alive").expect("durable after the fail-over");
+        syncing.await.expect("alive").expect("durable after the failover");
         expect_bytes(&world, b"/again", &expected).await;
         let partitions = world.nodes().into_iter().flat_map(|node| node.partitions());
         let dirty: u64 = partitions.map(|p| p.state().regions.totals().dirty).sum();
@@ -169,12 +169,12 @@ fn rule_1_the_horizon_outlives_its_primary_and_orphans_are_freed_by_the_next() {
             replica.map_or(Tick(0), |replica| replica.state().horizon())
         };
         let before = horizon(&home);
-        assert!(before > Tick(0), "nobody has asked");
+        assert!(before > Tick(0), "no orphan query has advanced the horizon");
         take_away(&home);
         world.rt.sleep(FAIL_OVER).await;
         let next = primary(&world, id);
         assert_ne!(next.address, home.address);
-        assert!(horizon(&next) >= before, "the horizon went with its primary");
+        assert!(horizon(&next) >= before, "the horizon regressed in the failover");
     });
 }
 
@@ -182,7 +182,7 @@ fn rule_1_the_horizon_outlives_its_primary_and_orphans_are_freed_by_the_next() {
 fn rule_1_a_partition_that_lost_its_state_never_says_that_a_block_is_of_no_use() {
     in_cluster(5, |world| async move {
         assert!(bb_sim::scenario::partition_loss::fits(&world));
-        bb_sim::scenario::partition_loss::lose_state(&world).await.expect("what is left is kept");
+        bb_sim::scenario::partition_loss::lose_state(&world).await.expect("the surviving data stays readable");
     });
 }
 
@@ -215,7 +215,7 @@ fn rule_12_a_site_wide_power_cut_with_one_damaged_log_loses_nothing_acknowledged
         victim.log_disk.poke(at as u64, &rotten);
         world.machines.iter().for_each(|machine| machine.is_kept_up.set(true));
         world.rt.sleep(FAIL_OVER * 2).await;
-        assert!(!victim.is_serving(), "a damaged log is served from");
+        assert!(!victim.is_serving(), "the node serves despite a corrupt log");
         expect_bytes(&world, b"/power", &expected).await;
     });
 }
@@ -266,9 +266,9 @@ async fn stops_before_anyone_takes_over(
         }
         world.rt.sleep(Duration::from_millis(10)).await;
     }
-    let (ended, taken) = (ended.expect("its lease ends"), taken.expect("somebody takes over"));
+    let (ended, taken) = (ended.expect("its lease ends"), taken.expect("another node takes over"));
     // Both are sampled together, so equal times mean that the victim had already stopped.
-    assert!(ended <= taken, "it served until {ended:?}, and another from {taken:?} on");
+    assert!(ended <= taken, "the victim served until {ended:?}, and another node from {taken:?}");
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn leases_a_node_whose_log_is_found_damaged_stops_before_anyone_takes_over() {
         let id = victim.node().expect("runs").context().shared.node;
         let other = world.machines.iter().find(|m| m.address != victim.address).expect("four");
         let council = other.node().expect("runs").council().clone();
-        let report = || bb_server::partition::Council::damaged(&council, id, "a test says so");
+        let report = || bb_server::partition::Council::damaged(&council, id, "injected by a test");
         stops_before_anyone_takes_over(&world, &victim, report).await;
     });
 }
@@ -310,7 +310,7 @@ fn fencing_a_node_that_was_taken_down_and_goes_on_changes_nothing() {
         }
         let expected = bytes_of(50_000, 2);
         file.pwrite(&expected, 0).await.expect("written");
-        file.fsync().await.expect("durable: by way of the next primary");
+        file.fsync().await.expect("durable through the new primary");
         world.net.heal_all();
         world.rt.sleep(FAIL_OVER).await;
         expect_bytes(&world, b"/down", &expected).await;
@@ -370,11 +370,11 @@ fn rule_10_a_creation_that_hangs_in_a_dead_primary_does_not_bring_a_removed_file
         world.rt.sleep(Duration::from_millis(200)).await;
         take_away(&primary(&world, home));
         world.bfs.set_faults(BfsFaults::default());
-        let file = making.await.expect("alive").expect("made in the end");
+        let file = making.await.expect("alive").expect("created eventually");
         file.close().await.expect("closed");
         maker.client.unlink(b"/made").await.expect("removed");
         world.rt.sleep(HANG_MAX).await;
-        assert!(world.bfs.files().is_empty(), "it is there again");
+        assert!(world.bfs.files().is_empty(), "the unlinked file has reappeared");
     });
 }
 
@@ -398,11 +398,11 @@ fn rule_7_what_a_truncate_has_cut_is_not_read_while_the_backing_file_system_stil
         let cut = other.rt.spawn(async move { cutting.truncate(1000).await });
         world.rt.sleep(Duration::from_secs(1)).await;
         world.bfs.set_faults(BfsFaults::default());
-        file.pwrite(&[7; 20_000], 5 * REGION_BYTES).await.expect("written behind the cut");
+        file.pwrite(&[7; 20_000], 5 * REGION_BYTES).await.expect("written past the truncated size");
         file.fsync().await.expect("durable");
         assert!(file.pread(&mut out, REGION_BYTES + 500).await.is_ok_and(|len| len == out.len()));
-        assert!(!cut.is_finished(), "the backing file system still has it");
-        assert!(out.iter().all(|byte| *byte == 0), "what was cut is there again");
+        assert!(!cut.is_finished(), "the BFS truncate is still hung");
+        assert!(out.iter().all(|byte| *byte == 0), "truncated data has reappeared");
     });
 }
 
@@ -436,7 +436,7 @@ async fn longest_pause(world: &Rc<World>, victim: &Rc<Machine>) -> Duration {
     victim.is_kept_up.set(false);
     let began = world.rt.now();
     victim.stop(Duration::from_secs(10)).await;
-    assert!(world.rt.now().since(began) < Duration::from_secs(8), "the end is bounded");
+    assert!(world.rt.now().since(began) < Duration::from_secs(8), "the shutdown takes too long");
     world.rt.sleep(FAIL_OVER).await;
     ended.set(true);
     let longest = writing.await.expect("alive");
@@ -459,7 +459,7 @@ fn a_node_that_starts_as_soon_as_it_has_joined_is_not_taken_for_dead() {
 fn a_server_that_ends_in_good_order_makes_writers_wait_for_less_than_a_lease() {
     for lead in [false, true] {
         in_cluster(4, |world| async move {
-            let leader = world.nodes()[0].council().leader().expect("somebody leads");
+            let leader = world.nodes()[0].council().leader().expect("a Raft leader");
             let is_it = |machine: &&Rc<Machine>| {
                 let node = machine.node().expect("it runs").context().shared.node;
                 (node == leader) == lead
@@ -538,7 +538,7 @@ fn a_voter_that_was_left_out_and_votes_again_under_another_number_starts_again()
         });
         // Four nodes have three voters, and five nodes have five. So one of the other nodes stops
         // voting and later votes again.
-        world.give_up_node(&entry.expect("known"), false).await.expect("given up");
+        world.give_up_node(&entry.expect("known"), false).await.expect("removed");
         let voters = || {
             let map = world.map().expect("a map");
             map.nodes.iter().map(|node| node.voter).collect::<Vec<_>>()
@@ -574,7 +574,7 @@ fn two_servers_find_each_other_where_one_has_got_another_address() {
         *world.machines[1].moved_to.borrow_mut() = Some(Address::from("elsewhere"));
         world.machines.iter().for_each(|machine| machine.start());
         for machine in &world.machines {
-            assert!(machine.start_until_serving(FAIL_OVER * 4).await, "nobody is elected");
+            assert!(machine.start_until_serving(FAIL_OVER * 4).await, "no Raft leader was elected");
         }
         let map = world.map().expect("a map");
         assert!(map.nodes.iter().any(|node| node.address == "elsewhere"));
@@ -604,7 +604,7 @@ fn nobody_waits_for_a_lease_where_a_server_is_stopped_in_good_order() {
             });
             futures_util::future::join_all(writes).await;
             let waited = rt.now().since(stopped);
-            assert!(waited < WAIT_MAX, "{waited:?} after the end of server {number}");
+            assert!(waited < WAIT_MAX, "{waited:?} after the shutdown of server {number}");
             assert!(machine.start_until_serving(FAIL_OVER).await);
             machine.is_kept_up.set(true);
             assert!(world.until_whole(FAIL_OVER * 8).await, "{}", world.what_is_missing());

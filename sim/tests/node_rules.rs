@@ -112,11 +112,11 @@ fn rule_8_a_file_that_is_open_and_idle_is_shown_to_a_new_process_in_time() {
         rt.sleep(AFTER_GRACE).await;
         other.client.unlink(b"/f").await.expect("removes");
         let mut got = vec![0; 50_000];
-        let len = file.pread(&mut got, 0).await.expect("reads what it has open");
+        let len = file.pread(&mut got, 0).await.expect("reads the unlinked open file");
         assert!(len == got.len() && got == [7; 50_000]);
         file.close().await.expect("closes");
         rt.sleep(AFTER_GRACE).await;
-        assert_eq!(world.bfs.hidden_names().len(), 0, "nobody has it open");
+        assert_eq!(world.bfs.hidden_names().len(), 0, "no client has the file open");
     });
 }
 
@@ -149,6 +149,6 @@ fn a_device_that_was_given_up_and_is_still_there_does_not_fill_the_log_after_a_r
                 file.fsync().await.expect("fsyncs");
             }
         };
-        rt.timeout(Duration::from_secs(300), write).await.expect("the log has room again");
+        rt.timeout(Duration::from_secs(300), write).await.expect("log space is reclaimed");
     });
 }

@@ -17,7 +17,7 @@ fn small() -> Shape {
 
 fn requests(gauge: &bb_sim::scale::Gauge, kind: Kind, from: From) -> u64 {
     let tally = gauge.traffic.sum(|class| class.kind == kind && class.from == from);
-    assert_eq!(tally.refused, 0, "nothing goes wrong: {kind:?}");
+    assert_eq!(tally.refused, 0, "{kind:?} was rejected without a fault");
     tally.requests
 }
 
@@ -60,7 +60,7 @@ fn shared_writes(shape: &Shape, counted: &Counted) {
     // However many ranks reach a new region at once, only a few requests go to the file's
     // partition.
     let asked = write.traffic.sum(|class| class.kind == Kind::FileStat).requests;
-    assert!(asked <= 3 * groups.regions as u64 + shape.ranks, "{asked} questions");
+    assert!(asked <= 3 * groups.regions as u64 + shape.ranks, "{asked} FileStat requests");
     // Each block is one log record, and each mutation is one on each of two servers.
     assert!(write.log_records >= 3 * number + 2 * participants);
     assert!(write.log_writes <= write.log_records && write.log_writes > 0);
@@ -76,7 +76,7 @@ fn small_files(shape: &Shape, counted: &Counted) {
     let small = &counted.small;
     assert!(requests(small, Kind::Namespace, From::Client) >= files);
     assert!(requests(small, Kind::Commit, From::Client) >= files);
-    assert_eq!(requests(small, Kind::PutBlock, From::Client), 0, "they travel in their commits");
+    assert_eq!(requests(small, Kind::PutBlock, From::Client), 0, "small files are inline");
     assert!(small.mutations.values().sum::<u64>() >= 2 * files);
     // The open reply carries the file's contents.
     let read = [Kind::Namespace, Kind::Lookup, Kind::GetInline, Kind::FileStat, Kind::FileClose]

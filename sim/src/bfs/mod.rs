@@ -243,7 +243,7 @@ impl Shared {
     }
 
     fn met(&self, fault: BfsFault) {
-        tracing::debug!(?fault, "a call of the backing file system");
+        tracing::debug!(?fault, "fault in the backing file system");
         self.last.borrow_mut().insert(fault, self.rt.now());
     }
 

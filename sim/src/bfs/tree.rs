@@ -94,7 +94,7 @@ impl Tree {
     }
 
     fn node_mut(&mut self, inode: u64) -> &mut Inode {
-        self.inodes.get_mut(&inode).expect("names lead to inodes that exist")
+        self.inodes.get_mut(&inode).expect("directory entries refer to existing inodes")
     }
 
     fn entries(&self, dir: u64) -> Answer<&BTreeMap<Vec<u8>, u64>> {
@@ -248,7 +248,7 @@ impl Tree {
         self.may(caller, place.dir, WRITE | SEARCH)?;
         // Take the lowest free number, as real file systems do, so that a deleted file's number is
         // reused at once.
-        let inode = (2..).find(|n| !self.inodes.contains_key(n)).expect("numbers are left");
+        let inode = (2..).find(|n| !self.inodes.contains_key(n)).expect("an inode number is free");
         self.generation += 1;
         let now = self.now_ns;
         let dir = matches!(kind, Kind::Dir(_));

@@ -34,7 +34,7 @@ struct Arguments {
 
 fn geometry(text: &str) -> Result<(u8, u8), String> {
     let parts = text.split_once('+').and_then(|(n, k)| n.parse().ok().zip(k.parse().ok()));
-    parts.ok_or_else(|| "say N+K, such as 2+1".to_owned())
+    parts.ok_or_else(|| "expected N+K, such as 2+1".to_owned())
 }
 
 fn main() -> ExitCode {

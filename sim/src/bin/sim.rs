@@ -1,6 +1,6 @@
 //! `./x sim`: runs whole clusters in deterministic simulation.
 
-#![expect(clippy::disallowed_methods, reason = "tells people how long a run took")]
+#![expect(clippy::disallowed_methods, reason = "reports the wall-clock time of a run")]
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -26,19 +26,19 @@ struct Arguments {
     /// away, outage, mixed, any, nodes-calm, nodes-crash, nodes-power, nodes-net, nodes-slow,
     /// nodes-drift, nodes-rot, nodes-full, nodes-hot, nodes-mixed, nodes-any, rdma, nodes-rdma,
     /// nodes-rails
-    #[arg(long)]
+    #[arg(long = "scenario", alias = "family", value_name = "NAME")]
     family: Option<Family>,
     /// Number of client operations in each run
     #[arg(long, default_value_t = 2_200)]
     operations: u64,
     /// Check that the simulator detects every mutant (injected bug)
-    #[arg(long)]
+    #[arg(long = "mutants", alias = "planted")]
     planted: bool,
     /// With --mutants: start at each mutant's recorded seed, and try only a few seeds
     #[arg(long, requires = "planted")]
     quick: bool,
     /// Enable this mutant; with --mutants, search for this one only
-    #[arg(long, value_name = "NAME")]
+    #[arg(long = "mutant", alias = "plant", value_name = "NAME")]
     plant: Option<String>,
     /// Print every operation and every log line
     #[arg(long, short)]
@@ -108,15 +108,15 @@ fn cores(arguments: &Arguments) -> usize {
 }
 
 fn show(seed: u64, family: Family, outcome: &Outcome, plant: Option<&str>) {
-    println!("\nseed {seed}, family {family}, {} virtual seconds:", outcome.seconds);
+    println!("\nseed {seed}, scenario {family}, {} virtual seconds:", outcome.seconds);
     for line in &outcome.log {
         println!("  {line}");
     }
     for violation in &outcome.violations {
         println!("FAILED: {violation}");
     }
-    let plant = plant.map(|name| format!(" --plant {name}")).unwrap_or_default();
-    println!("to replay: ./x sim --family {family} --seed {seed}{plant} [--verbose]");
+    let plant = plant.map(|name| format!(" --mutant {name}")).unwrap_or_default();
+    println!("to replay: ./x sim --scenario {family} --seed {seed}{plant} [--verbose]");
 }
 
 fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
@@ -134,7 +134,7 @@ fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
     totals.print();
     println!("trace {:016x}, {:.1} s", outcome.trace, began.elapsed().as_secs_f64());
     if outcome.violations.is_empty() {
-        println!("seed {seed}, family {family}: well");
+        println!("seed {seed}, scenario {family}: passed");
         return Ok(());
     }
     show(seed, family, &outcome, arguments.plant.as_deref());
@@ -170,14 +170,16 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
     })?;
     totals.print();
     println!(
-        "{} runs ({twice} of them twice), {} operations (at least {} a run), {:.0} s",
+        "{} runs ({twice} repeated), {} operations (at least {} per run), {:.0} s",
         totals.runs,
         totals.operations,
         totals.operations_min.unwrap_or(0),
         began.elapsed().as_secs_f64()
     );
     if !differ.is_empty() {
-        return Err(format!("these seeds do not give the same trace twice: {differ:?}"));
+        return Err(format!(
+            "nondeterminism: these seeds produced a different trace when repeated: {differ:?}"
+        ));
     }
     if !failed.is_empty() {
         let list: Vec<String> =
@@ -194,11 +196,11 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
     let least = arguments.operations / 11 * 10;
     let fewest = totals.operations_min.unwrap_or(0);
     if fewest < least {
-        return Err(format!("a run did {fewest} operations: fewer than {least}"));
+        return Err(format!("a run completed only {fewest} operations; expected at least {least}"));
     }
     let missing = totals.missing();
     if arguments.family.is_none() && totals.runs >= RUNS_FOR_ALL_FAULTS && !missing.is_empty() {
-        return Err(format!("these faults never happened: {}", missing.join("; ")));
+        return Err(format!("these faults never occurred: {}", missing.join("; ")));
     }
     Ok(())
 }
@@ -206,7 +208,7 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
 #[cfg(not(feature = "planted"))]
 fn find_planted(arguments: &Arguments) -> Result<(), String> {
     let quick = if arguments.quick { " --quick" } else { "" };
-    Err(format!("--planted{quick}: not compiled in, that takes the feature `planted`"))
+    Err(format!("--mutants{quick} needs a build with the cargo feature `planted`"))
 }
 
 #[cfg(feature = "planted")]
@@ -220,4 +222,22 @@ fn find_planted(arguments: &Arguments) -> Result<(), String> {
         cores: cores(arguments),
     }
     .find_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_flag_spellings_are_aliases() {
+        for line in [
+            "sim --mutants --quick --mutant trust-crc --scenario rot",
+            "sim --planted --quick --plant trust-crc --family rot",
+        ] {
+            let parsed = Arguments::try_parse_from(line.split(' ')).expect(line);
+            assert!(parsed.planted && parsed.quick, "{line}");
+            assert_eq!(parsed.plant.as_deref(), Some("trust-crc"));
+            assert_eq!(parsed.family, Some(Family::Rot));
+        }
+    }
 }

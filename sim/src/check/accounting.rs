@@ -61,7 +61,10 @@ fn check_partition(state: &PartitionState) -> Result<(), String> {
         all.replace(&Counts::default(), &sum);
     }
     if all != state.regions.totals() {
-        return Err(format!("it counts {:?}, its maps have {all:?}", state.regions.totals()));
+        return Err(format!(
+            "the partition counts {:?}, its maps have {all:?}",
+            state.regions.totals()
+        ));
     }
     let mut bytes = 0;
     for (at, pg) in state.pgs.iter() {
@@ -69,12 +72,16 @@ fn check_partition(state: &PartitionState) -> Result<(), String> {
         bytes += named;
         if named != pg.live_bytes() {
             let (id, kept) = (pg.descriptor.pg, pg.live_bytes());
-            return Err(format!("group {id:?} counts {kept} live bytes, fragments name {named}"));
+            return Err(format!(
+                "group {id:?} counts {kept} live bytes, fragments reference {named}"
+            ));
         }
     }
     if bytes != state.pgs.totals().live_bytes || !live.is_empty() {
         let kept = state.pgs.totals().live_bytes;
-        return Err(format!("it counts {kept} live bytes, fragments name {bytes}; {live:?}"));
+        return Err(format!(
+            "the partition counts {kept} live bytes, fragments reference {bytes}; {live:?}"
+        ));
     }
     Ok(())
 }
@@ -111,7 +118,7 @@ fn add(sum: &mut ByteCounts, one: &ByteCounts) {
 async fn ask(node: &Node, process: &ClientProcess, request: Outgoing) -> Result<Vec<u8>, Error> {
     match process.caller.call(&node.context().shared.address, request).await {
         Ok(answer) => Ok(answer.body),
-        Err(error) => Err(Error::Protocol(format!("a question to the server: {error}"))),
+        Err(error) => Err(Error::Protocol(format!("request to the server failed: {error}"))),
     }
 }
 
@@ -212,8 +219,8 @@ fn check_devices(bench: &Bench, nodes: &[Rc<Node>], status: &[NodeStatus]) {
             && (device.blocks + excused.0, device.used_bytes + excused.1) != (blocks, bytes)
         {
             bench.violation(format!(
-                "device {} holds {} blocks, {} bytes; parity groups on record have {blocks} \
-                 blocks, {bytes} bytes there; it lacks {names:?}",
+                "device {} holds {} blocks, {} bytes; recorded parity groups have {blocks} \
+                 blocks, {bytes} bytes there; missing: {names:?}",
                 device.device, device.blocks, device.used_bytes
             ));
         }

@@ -31,19 +31,19 @@ pub async fn check_all(bench: &Rc<Bench>) {
         return;
     }
     if bench.family == Family::NodesCalm && bench.world.tally.borrow().ended_by_themselves > 0 {
-        return bench.violation("a server ended by itself, and nothing had gone wrong".to_owned());
+        return bench.violation("a server exited although no fault was injected".to_owned());
     }
     let options =
         ClientOptions { command_timeout: Duration::from_secs(200), ..ClientOptions::default() };
     let process = match bench.world.connect(options).await {
         Ok(process) => process,
-        Err(why) => return bench.violation(format!("the last client cannot connect: {why}")),
+        Err(why) => return bench.violation(format!("the final client cannot connect: {why}")),
     };
     let (bench2, process2) = (bench.clone(), process.clone());
     let checks = process.rt.spawn(async move {
         let result = check(&bench2, &process2).await;
         if let Err(error) = result {
-            bench2.violation(format!("after everything was healed: {error}"));
+            bench2.violation(format!("after all faults were removed: {error}"));
         }
     });
     let _ = checks.await;
@@ -89,14 +89,14 @@ async fn read_whole(
     let file = process.client.open(path.as_bytes(), libc::O_RDONLY, 0).await?;
     let mut bytes = vec![0xEE; FILE_BYTES];
     let got = file.pread(&mut bytes, 0).await?;
-    bench.note(|| format!("{path} (f{id}) at last: {got} bytes"));
+    bench.note(|| format!("{path} (f{id}) final read: {got} bytes"));
     let verdict = {
         let model = bench.model.borrow();
         model
             .check_read(id, process.actor, begun, begun, 0, &bytes[..got])
             .and_then(|()| model.check_size(id, process.actor, begun, begun, got as u64))
     };
-    bench.judge("the last read", process.actor, verdict);
+    bench.judge("final read", process.actor, verdict);
     file.close().await
 }
 
@@ -120,7 +120,7 @@ async fn sync_whole(
             .check_read(id, STRANGER, begun, begun, 0, &bytes)
             .and_then(|()| model.check_size(id, STRANGER, begun, begun, bytes.len() as u64))
     };
-    bench.judge("the backing file system at last", STRANGER, verdict);
+    bench.judge("final BFS check", STRANGER, verdict);
     Ok(())
 }
 
@@ -138,7 +138,7 @@ async fn check_appended(bench: &Bench, process: &ClientProcess) -> Result<(), Er
     for (number, durable) in bench.appended.borrow().iter() {
         let times = found.get(number).copied().unwrap_or(0);
         if times > 1 || *durable && times == 0 {
-            bench.violation(format!("record {number} (durable: {durable}) is there {times} times"));
+            bench.violation(format!("record {number} (durable: {durable}) appears {times} times"));
             break;
         }
     }
@@ -151,7 +151,7 @@ async fn check_counts(bench: &Bench, process: &ClientProcess) -> Result<(), Erro
     let bytes = accounting::all_bytes(&accounting::status(bench, process).await?);
     bench.note(|| format!("bytes by state: {bytes:?}"));
     if bytes.pending != 0 {
-        bench.violation(format!("no sync is under way, and {} bytes are pending", bytes.pending));
+        bench.violation(format!("{} bytes are pending, but no sync is in flight", bytes.pending));
     }
     Ok(())
 }
@@ -185,7 +185,7 @@ async fn check_space(bench: &Bench, process: &ClientProcess) -> Result<(), Error
         let well = device.problem.is_empty();
         if well && (device.used_bytes != 0 || device.blocks != 0) {
             bench.violation(format!(
-                "device {} holds {} blocks, {} bytes, and there is no file: {}",
+                "device {} holds {} blocks, {} bytes, but no file exists: {}",
                 device.device,
                 device.blocks,
                 device.used_bytes,
@@ -196,13 +196,11 @@ async fn check_space(bench: &Bench, process: &ClientProcess) -> Result<(), Error
     let bytes = accounting::all_bytes(&status);
     if bytes.fragments != 0 {
         let leftovers = leftovers();
-        bench.violation(format!(
-            "there is no file, and there are fragments: {bytes:?}: {leftovers}"
-        ));
+        bench.violation(format!("fragments remain, but no file exists: {bytes:?}: {leftovers}"));
     }
     let hidden = bench.world.bfs.hidden_names();
     if !hidden.is_empty() {
-        bench.violation(format!("no file is open, and hidden names are left: {hidden:?}"));
+        bench.violation(format!("silly-rename entries remain, but no file is open: {hidden:?}"));
     }
     Ok(())
 }

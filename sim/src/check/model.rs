@@ -252,7 +252,7 @@ impl Model {
         if least <= end {
             return Ok(());
         }
-        let text = format!("nothing at {end}, and the size is at least {least}");
+        let text = format!("end of file at {end}, but the size is at least {least}");
         Err(Violation { file, offset: end, text })
     }
 
@@ -403,7 +403,7 @@ impl FileModel {
     fn describe(&self, offset: u64) -> String {
         let lines: Vec<String> =
             self.writes.iter().filter(|w| w.covers(offset)).map(|w| format!("{w:?}")).collect();
-        format!("born {:?}; {}", self.born, lines.join("; "))
+        format!("created {:?}; {}", self.born, lines.join("; "))
     }
 
     fn describe_all(&self) -> String {
@@ -432,7 +432,7 @@ mod tests {
         let write = model.begin_write(1, A, 0, 16);
         model.returned(1, write);
         assert!(read(&mut model, B, None).is_ok(), "not durable yet");
-        assert!(read(&mut model, B, Some(write)).is_ok(), "may be there already");
+        assert!(read(&mut model, B, Some(write)).is_ok(), "may already be visible");
         assert!(read(&mut model, A, None).is_err(), "its writer sees it");
         let before = model.tick();
         model.synced(1, A, before);
@@ -447,7 +447,7 @@ mod tests {
         let old = model.begin_write(1, A, 0, 16);
         model.durable(1, old);
         let new = model.begin_write(1, B, 0, 16);
-        assert!(read(&mut model, A, Some(old)).is_ok(), "the new one is under way");
+        assert!(read(&mut model, A, Some(old)).is_ok(), "the new write is in flight");
         model.durable(1, new);
         assert!(read(&mut model, A, Some(old)).is_err());
         assert!(read(&mut model, A, Some(new)).is_ok());
@@ -474,11 +474,11 @@ mod tests {
         model.durable(1, write);
         let cut = model.begin_truncate(1, B, 4);
         let now = model.tick();
-        assert!(model.check_size(1, A, now, now, 16).is_ok(), "under way");
+        assert!(model.check_size(1, A, now, now, 16).is_ok(), "the truncate is in flight");
         model.durable(1, cut);
         let now = model.tick();
         assert!(model.check_size(1, A, now, now, 16).is_err());
         assert!(model.check_size(1, A, now, now, 4).is_ok());
-        assert!(read(&mut model, A, Some(write)).is_err(), "bytes past the cut are zeros");
+        assert!(read(&mut model, A, Some(write)).is_err(), "truncated bytes read as zeros");
     }
 }

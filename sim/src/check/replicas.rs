@@ -70,7 +70,7 @@ impl Watch {
                 if now.applied < before.applied || never_began_anew && now.horizon < before.horizon
                 {
                     bench.violation(format!(
-                        "the replica of partition {id} on node {} went back from {before:?} to \
+                        "the replica of partition {id} on node {} regressed from {before:?} to \
                          {now:?}",
                         shared.node
                     ));
@@ -124,14 +124,16 @@ pub async fn check_replicas(bench: &Bench) {
             return;
         }
         if bench.rt().now() >= deadline {
-            return bench.violation(format!("replicas are not the same: {different}"));
+            return bench.violation(format!("replicas differ: {different}"));
         }
         bench.rt().sleep(Duration::from_millis(200)).await;
     }
 }
 
 fn different_replicas(bench: &Bench) -> String {
-    let Some(map) = bench.world.map() else { return "nobody has a map".to_owned() };
+    let Some(map) = bench.world.map() else {
+        return "no running node has a cluster map".to_owned();
+    };
     let nodes = bench.world.nodes();
     let mut different = Vec::new();
     for (id, entry) in (0..).map(PartitionId).zip(&map.partitions) {

@@ -1,6 +1,6 @@
 //! The mutant search. Each mutant (injected bug) must be detected by a run that passes without it.
 
-#![expect(clippy::disallowed_methods, reason = "tells people how long a search took")]
+#![expect(clippy::disallowed_methods, reason = "reports the wall-clock time of a search")]
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,7 +68,10 @@ impl Search {
         let mut missed = Vec::new();
         let mut found = 0;
         let mut ways = Ways::new();
-        println!("{:<26} {:<5} {:<12} {:>5} {:>6} how", "error", "rule", "family", "seed", "tried");
+        println!(
+            "{:<26} {:<9} {:<12} {:>5} {:>6} detected by",
+            "mutant", "invariant", "scenario", "seed", "tried"
+        );
         for plant in ALL.iter().filter(|p| self.only.as_deref().is_none_or(|name| name == p.name)) {
             let mut tried = Tried::default();
             let family = self.family.unwrap_or(plant.family);
@@ -79,7 +82,7 @@ impl Search {
             };
             let notes = tried.notes();
             println!(
-                "{:<26} {:<5} {family:<12} {seed:>5} {:>6} {how}{notes}",
+                "{:<26} {:<9} {family:<12} {seed:>5} {:>6} {how}{notes}",
                 plant.name, plant.rule, tried.count
             );
             match find {
@@ -176,10 +179,10 @@ impl Tried {
     fn notes(&self) -> String {
         let mut notes = String::new();
         if self.undecided > 0 {
-            notes = format!("; {} runs without a verdict", self.undecided);
+            notes = format!("; {} runs died without a result", self.undecided);
         }
         if self.ill > 0 {
-            notes = format!("{notes}; {} seeds fail without it, or like others that do", self.ill);
+            notes = format!("{notes}; {} seeds failed for unrelated reasons", self.ill);
         }
         notes
     }

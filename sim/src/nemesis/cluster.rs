@@ -305,7 +305,7 @@ impl Storm {
         let world = &self.bench.world;
         if !world.until_whole(WHOLE_WITHIN).await {
             let missing = world.what_is_missing();
-            self.bench.violation(format!("the cluster does not become whole: {missing}"));
+            self.bench.violation(format!("the cluster does not become healthy: {missing}"));
         }
     }
 
@@ -351,7 +351,7 @@ impl Storm {
             machine.is_kept_up.set(false);
             let gently = world.one_in(6);
             let address = &machine.address;
-            self.bench.note(|| format!("{address:?} ends; in good order: {gently}"));
+            self.bench.note(|| format!("{address:?} stops; graceful: {gently}"));
             if gently {
                 machine.stop(Duration::from_secs(5)).await;
             } else {
@@ -393,7 +393,7 @@ impl Storm {
         self.outage().await;
         if self.sick.is_empty() && world.has_given_up_device(machine) {
             let address = &machine.address;
-            self.bench.violation(format!("{address:?} has lost devices with a write of its log"));
+            self.bench.violation(format!("{address:?} lost devices after a failed log write"));
         }
     }
 
@@ -423,7 +423,7 @@ impl Storm {
             let Some(hurt) = self.victim() else { return };
             hurt.machine().is_kept_up.set(false);
             self.aim().await;
-            self.bench.note(|| format!("{:?} loses its power", hurt.machine().address));
+            self.bench.note(|| format!("{:?} loses power", hurt.machine().address));
             hurt.machine().cut_power();
             self.outage().await;
             hurt.machine().is_kept_up.set(true);
@@ -446,7 +446,7 @@ impl Storm {
         } else {
             self.wait_until(|| world.bfs.has_loose_bytes(), Duration::from_secs(5)).await;
         }
-        self.bench.note(|| "the whole site loses its power".to_owned());
+        self.bench.note(|| "the whole site loses power".to_owned());
         world.tally.borrow_mut().site_power_cuts += 1;
         for hurt in &all {
             let machine = hurt.machine();
@@ -493,7 +493,7 @@ impl Storm {
             let devices = machine.devices.borrow();
             world.lost_blocks.borrow_mut().extend(devices.iter());
         } else {
-            self.bench.note(|| format!("the log of {address:?} rots at block {victim}"));
+            self.bench.note(|| format!("the log of {address:?} is corrupted at block {victim}"));
             disk.restore(&after);
             let at = victim * BLOCK;
             let rotten: Vec<u8> = now[at..at + HEAD_BYTES].iter().map(|byte| !byte).collect();
@@ -510,21 +510,25 @@ impl Storm {
         let world = &self.bench.world;
         world.rt.sleep(OPERATOR).await;
         if machine.is_serving() {
-            return self.bench.note(|| format!("{:?} serves all the same", machine.address));
+            return self.bench.note(|| format!("{:?} has recovered by itself", machine.address));
         }
         machine.is_kept_up.set(false);
         machine.kill();
-        self.bench.note(|| format!("{:?} is given up and replaced", machine.address));
+        self.bench.note(|| format!("{:?} is removed and replaced", machine.address));
         world.tally.borrow_mut().replaced += 1;
         let entry = world.map().and_then(|map| {
             let mut nodes = map.nodes.iter().filter(|node| !node.has_left());
             nodes.find(|node| node.address == *machine.address.0).cloned()
         });
         let Some(entry) = entry else {
-            return self.bench.violation("nobody knows the damaged node".to_owned());
+            return self
+                .bench
+                .violation("the node with the corrupt log is not in the map".to_owned());
         };
         if let Err(why) = world.give_up_node(&entry, false).await {
-            return self.bench.violation(format!("the damaged node cannot be given up: {why}"));
+            return self
+                .bench
+                .violation(format!("cannot remove the node with the corrupt log: {why}"));
         }
         if let Err(why) = world.take_in(machine).await {
             return self.bench.violation(why);
@@ -539,7 +543,7 @@ impl Storm {
         let other = self.another_than(one.at);
         let (a, b) = (&one.machine().address, &world.machines[other].address);
         let both = world.one_in(2);
-        self.bench.note(|| format!("from {a:?} nothing reaches {b:?}; both ways: {both}"));
+        self.bench.note(|| format!("partition from {a:?} to {b:?}; both ways: {both}"));
         if both {
             world.tally.borrow_mut().parted_two_ways += 1;
             world.net.partition(a, b);
@@ -549,7 +553,7 @@ impl Storm {
         }
         self.outage().await;
         world.net.heal(a, b);
-        self.bench.note(|| format!("{a:?} and {b:?} reach each other"));
+        self.bench.note(|| format!("{a:?} and {b:?} are connected again"));
     }
 
     fn another_than(&self, at: usize) -> usize {
@@ -564,7 +568,7 @@ impl Storm {
         let Some(hurt) = self.victim() else { return };
         let own = &hurt.machine().address;
         let way = world.draw(4);
-        self.bench.note(|| format!("{own:?} is cut off from the others, way {way}"));
+        self.bench.note(|| format!("{own:?} is isolated, mode {way}"));
         world.tally.borrow_mut().cut_off += 1;
         for other in world.machines.iter().map(|machine| &machine.address).filter(|a| *a != own) {
             match way {
@@ -590,7 +594,7 @@ impl Storm {
         let at = usize::try_from(world.draw(world.machines.len() as u64)).unwrap_or(0);
         let server = &world.machines[at].address;
         let way = world.draw(3);
-        self.bench.note(|| format!("partition of c{number} and {server:?}, way {way}"));
+        self.bench.note(|| format!("partition of c{number} and {server:?}, mode {way}"));
         world.tally.borrow_mut().partitions += 1;
         match way {
             0 => world.net.block(&client, server),
@@ -607,7 +611,7 @@ impl Storm {
         let Some(hurt) = self.victim() else { return };
         let machine = hurt.machine();
         let way = world.draw(3);
-        self.bench.note(|| format!("{:?} is slow, way {way}", machine.address));
+        self.bench.note(|| format!("{:?} is slow, mode {way}", machine.address));
         world.tally.borrow_mut().slow_machines += 1;
         let slow = FaultRates { slow_ppm: 700_000, ..FaultRates::default() };
         if way != 1 {
@@ -666,7 +670,8 @@ impl Storm {
             disk.rot(place.start + world.draw(place.end - place.start));
             decayed.insert(pg);
         }
-        self.bench.note(|| format!("a block rots of {} groups", decayed.len() - before));
+        self.bench
+            .note(|| format!("corrupted one block in each of {} groups", decayed.len() - before));
     }
 
     /// The disk and byte range of a block, if its server is running.
@@ -714,10 +719,10 @@ pub async fn calm_down(bench: &Rc<Bench>) {
         world.net.slow_down(&machine.address, Duration::ZERO);
         machine.is_kept_up.set(machine.is_member.get());
     }
-    bench.note(|| "everything is healed".to_owned());
+    bench.note(|| "all faults are removed".to_owned());
     if !world.until_whole(WHOLE_WITHIN).await {
         let missing = world.what_is_missing();
-        bench.violation(format!("the cluster does not become whole: {missing}"));
+        bench.violation(format!("the cluster does not become healthy: {missing}"));
     }
-    bench.note(|| "the cluster is whole".to_owned());
+    bench.note(|| "the cluster is healthy".to_owned());
 }

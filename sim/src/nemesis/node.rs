@@ -102,7 +102,7 @@ async fn strike(bench: &Rc<Bench>, places: &[Rc<Place>], victims: &[usize]) {
         5..=7 if bench.has(Trait::FillsUp) => {
             let disks = &world.first().disks;
             let at = usize::try_from(world.draw(disks.len() as u64)).unwrap_or(0);
-            bench.note(|| format!("disk {at} finds no room for a write"));
+            bench.note(|| format!("disk {at} fails a write with ENOSPC"));
             disks[at].inject(FaultKind::NoRoom);
         }
         0..=4 if bench.has(Trait::DeviceFails) => {
@@ -129,7 +129,7 @@ async fn crash(bench: &Rc<Bench>) {
     let world = &bench.world;
     let power = bench.has(Trait::CutsPower) && world.one_in(2);
     let gently = !power && world.one_in(6);
-    bench.note(|| format!("the server ends; power: {power}, in good order: {gently}"));
+    bench.note(|| format!("the server stops; power cut: {power}, graceful: {gently}"));
     if gently {
         world.first().stop(Duration::from_secs(5)).await;
     } else if power {
@@ -157,7 +157,7 @@ async fn restart(bench: &Rc<Bench>) {
     if !world.first().start_until_serving(START_LIMIT).await {
         bench.violation(format!("the server does not start: {:?}", world.first().start_mistake()));
     }
-    bench.note(|| "the server serves".to_owned());
+    bench.note(|| "the server is serving".to_owned());
 }
 
 /// Kills a random client process.
@@ -180,7 +180,7 @@ async fn part(bench: &Bench, places: &[Rc<Place>], longest: Duration) {
     let Some(number) = number else { return };
     let client = Address::from(format!("client{number}").as_str());
     let way = world.draw(3);
-    bench.note(|| format!("partition of c{number}, way {way}"));
+    bench.note(|| format!("partition of c{number}, mode {way}"));
     world.tally.borrow_mut().partitions += 1;
     match way {
         0 => world.net.block(&client, &world.first().address),
@@ -200,7 +200,7 @@ async fn part(bench: &Bench, places: &[Rc<Place>], longest: Duration) {
 pub async fn fail_device(bench: &Bench, machine: &Machine, disk: &SimDisk) {
     let way = bench.world.draw(3);
     machine.note_devices();
-    bench.note(|| format!("{} fails, way {way}", disk.name()));
+    bench.note(|| format!("{} fails, mode {way}", disk.name()));
     match way {
         0 => disk.set_gone(true),
         1 => disk.inject(FaultKind::WriteError),
@@ -220,7 +220,7 @@ pub fn rot(bench: &Bench, disk: &SimDisk) {
         let block = used[usize::try_from(world.draw(used.len() as u64)).unwrap_or(0)];
         disk.rot(block);
     }
-    bench.note(|| format!("{} rots", disk.name()));
+    bench.note(|| format!("corrupted blocks on {}", disk.name()));
 }
 
 /// Makes the backing file system full or unmounts it, for a while.
@@ -232,13 +232,13 @@ pub async fn bfs_outage(bench: &Bench) {
         world.pause(Duration::from_secs(3)).await;
         world.bfs.set_capacity(1 << 40);
     } else {
-        bench.note(|| "the backing file system is away".to_owned());
+        bench.note(|| "the backing file system is unmounted".to_owned());
         world.tally.borrow_mut().unmounts += 1;
         world.bfs.set_mounted(false);
         world.pause(Duration::from_secs(3)).await;
         world.bfs.set_mounted(true);
     }
-    bench.note(|| "the backing file system is well".to_owned());
+    bench.note(|| "the backing file system has recovered".to_owned());
 }
 
 /// Stalls a device for a while.
@@ -265,6 +265,6 @@ pub async fn heal(bench: &Rc<Bench>) {
         disk.set_rates(FaultRates::default());
         disk.release();
     }
-    bench.note(|| "everything is healed".to_owned());
+    bench.note(|| "all faults are removed".to_owned());
     restart(bench).await;
 }

@@ -199,7 +199,7 @@ async fn make_shared(first: &ClientProcess) -> Result<(), String> {
         let file = first.client.open(SHARED, libc::O_CREAT | libc::O_RDWR, 0o644).await?;
         file.close().await
     };
-    make.await.map_err(|error| format!("cannot make the shared file: {error}"))
+    make.await.map_err(|error| format!("cannot create the shared file: {error}"))
 }
 
 async fn fid_of(first: &ClientProcess) -> Result<Fid, String> {
@@ -234,7 +234,7 @@ async fn read_records(
     for number in 0..shape.records_each() {
         let offset = (number * shape.ranks + neighbour) * RECORD_BYTES;
         file.pread(&mut record, offset).await?;
-        assert!(record.iter().all(|byte| *byte == 0x5A), "what the neighbour wrote");
+        assert!(record.iter().all(|byte| *byte == 0x5A), "wrong data in the neighbour's record");
     }
     file.close().await
 }

@@ -62,15 +62,15 @@ fn print_kinds(gauge: &Gauge, number: u64, of: &str) {
             format!("{kind:?} {requests:.2} ({bytes:.0} bytes)")
         })
         .collect();
-    println!("  requests over the network, each {of}: {}", list.join(", "));
+    println!("  requests over the network per {of}: {}", list.join(", "));
     for (kind, why, count) in gauge.traffic.refusals() {
-        println!("  {count} of {kind:?} were refused and came again: {why}");
+        println!("  {count} of {kind:?} were rejected and retried: {why}");
     }
 }
 
 fn print_log(gauge: &Gauge, number: u64, of: &str) {
     println!(
-        "  log of all servers, each {of}: {:.2} records, {:.0} bytes of records, {:.2} writes, \
+        "  commit logs of all servers per {of}: {:.2} records, {:.0} bytes of records, {:.2} writes, \
          {:.0} bytes written",
         per(gauge.log_records, number),
         per(gauge.log_record_bytes, number),
@@ -85,8 +85,8 @@ fn print_load(gauge: &Gauge, kind: Kind, partitions: u32) {
     let (most, mean, used) = load(&by_partition);
     let (server_most, server_mean, _) = load(&by_server);
     println!(
-        "  {kind:?} by partition: {most} most, {mean:.1} mean of the {used} of {partitions} that \
-         have any; by server: {server_most} most, {server_mean:.1} mean"
+        "  {kind:?} by partition: max {most}, mean {mean:.1} over the {used} of {partitions} in \
+         use; by server: max {server_most}, mean {server_mean:.1}"
     );
 }
 
@@ -94,7 +94,7 @@ fn print_mutations(gauge: &Gauge, number: u64, of: &str) {
     let sum: u64 = gauge.mutations.values().sum();
     let most = gauge.mutations.values().max().copied().unwrap_or(0);
     println!(
-        "  mutations that partitions replicate, each {of}: {:.2}; most of one partition: {most} of \
+        "  replicated mutations per {of}: {:.2}; busiest partition: {most} of \
          {sum}",
         per(sum, number),
     );
@@ -107,22 +107,19 @@ fn print_write(shape: &Shape, counted: &Counted) {
     let (leaders, leaders_most) = groups.leaders();
     println!("shared write: {number} parity groups");
     println!(
-        "  a group's {:.1} fragments lie in {partitions:.2} partitions ({partitions_most} most) led \
-         by {leaders:.2} servers ({leaders_most} most); {:.2} expected",
+        "  a group's {:.1} fragments are in {partitions:.2} partitions (max {partitions_most}) \
+         with primaries on {leaders:.2} servers (max {leaders_most}); {:.2} expected",
         per(groups.fragments, number),
         shape.expected_participants(),
     );
-    println!(
-        "  the file's bytes lie in {} regions, in {} partitions",
-        groups.regions, groups.partitions
-    );
+    println!("  the file spans {} regions in {} partitions", groups.regions, groups.partitions);
     print_kinds(write, number, "group");
     print_mutations(write, number, "group");
     print_log(write, number, "group");
     print_load(write, Kind::Commit, shape.partitions);
     let copies = u64::from(shape.parity) + 1;
     println!(
-        "  memory of partitions' tables, as counted: {:.1} bytes for each fragment and copy, groups \
+        "  accounted metadata memory: {:.1} bytes per fragment and replica, groups \
          and stubs included",
         per(write.metadata_bytes, write.fragments * copies),
     );
@@ -130,19 +127,19 @@ fn print_write(shape: &Shape, counted: &Counted) {
 
 fn print_read(shape: &Shape, counted: &Counted) {
     let groups = shape.shared_bytes() / GROUP_BYTES;
-    println!("shared read by neighbours, as many bytes");
+    println!("shared read: each rank reads its neighbour's records");
     print_kinds(&counted.read, groups, "2 MiB");
     print_load(&counted.read, Kind::Lookup, shape.partitions);
 }
 
 fn print_small(shape: &Shape, counted: &Counted) {
     let files = shape.ranks * shape.files_each;
-    println!("small files of one directory: {files}");
+    println!("small files in one directory: {files}");
     print_kinds(&counted.small, files, "file");
     print_mutations(&counted.small, files, "file");
     print_log(&counted.small, files, "file");
     println!(
-        "  memory of partitions' tables, as counted: {:.0} bytes for each file and copy, its \
+        "  accounted metadata memory: {:.0} bytes per file and replica, its \
          contents included",
         per(counted.small.metadata_bytes, files * (u64::from(shape.parity) + 1)),
     );
@@ -155,10 +152,7 @@ fn print_small(shape: &Shape, counted: &Counted) {
 fn print_idle(shape: &Shape, counted: &Counted) {
     let seconds = counted.idle.nanos / 1_000_000_000;
     let each = seconds * shape.servers as u64;
-    println!(
-        "nothing done for {seconds} s with {} sessions open; of each server, a second",
-        shape.ranks
-    );
+    println!("idle for {seconds} s with {} sessions open; per server and second", shape.ranks);
     let kinds = counted.idle.traffic.by(|class| {
         (class.from != From::Itself).then_some((class.kind, class.from == From::Client))
     });

@@ -96,7 +96,7 @@ pub async fn one_ordeal(bench: &Rc<Bench>) {
     // reconstruction memory.
     let rots = bench.family == Family::Rot && bench.world.one_in(2);
     let ordeal = if rots { Ordeal::FewBuffers } else { Ordeal::ALL[at] };
-    bench.note(|| format!("ordeal: {ordeal:?}"));
+    bench.note(|| format!("directed test: {ordeal:?}"));
     if let Err(why) = ordeal.inflict(&bench.world).await {
         bench.violation(format!("{ordeal:?}: {why}"));
     }
@@ -174,7 +174,7 @@ async fn slow_reader(world: &Rc<World>) -> Result<(), String> {
     let found = logs::damaged_blocks();
     match found.get(damaged) {
         Some(line) if !world.setup.traits.damage_blocks() => {
-            Err(format!("a read met what took its block's place: {line}"))
+            Err(format!("a read returned data from a freed and reused block: {line}"))
         }
         _ => Ok(()),
     }
@@ -186,7 +186,7 @@ async fn foreign_device(world: &Rc<World>) -> Result<(), String> {
     world.format().await?;
     world.first().disks[0].restore(&image);
     if world.first().start_until_serving(REFUSES_AFTER).await {
-        return Err("a device of another format is served from".to_owned());
+        return Err("the node serves with a device from another format".to_owned());
     }
     Ok(())
 }
@@ -220,7 +220,7 @@ async fn failing_unlink(world: &Rc<World>) -> Result<(), String> {
         let mut got = vec![0; FILE_BYTES];
         let len = file.pread(&mut got, 0).await.map_err(text)?;
         if len != FILE_BYTES || got != expected {
-            return Err(format!("a file that could not be removed has {len} bytes of its data"));
+            return Err(format!("a file lost data after a failed unlink; read {len} bytes"));
         }
         file.close().await.map_err(text)?;
     }
@@ -250,7 +250,7 @@ async fn loose_removal(world: &Rc<World>) -> Result<(), String> {
     let comes_back = world.bfs.has_loose_removal(fid);
     world.bfs.set_faults(BfsFaults::default());
     match comes_back {
-        true => Err("a removed file was dropped, and a power cut could bring it back".to_owned()),
+        true => Err("an unlinked file was dropped before its unlink was durable".to_owned()),
         false => Ok(()),
     }
 }
@@ -273,14 +273,14 @@ async fn hung_creation(world: &Rc<World>) -> Result<(), String> {
         world.first().kill();
         world.bfs.set_faults(BfsFaults::default());
         if !world.first().start_until_serving(PATIENCE).await {
-            return Err(format!("does not start: {:?}", world.first().start_mistake()));
+            return Err(format!("the server does not start: {:?}", world.first().start_mistake()));
         }
         let file = making.await.map_err(text)?.map_err(text)?;
         file.close().await.map_err(text)?;
         process.client.unlink(&path).await.map_err(text)?;
         world.rt.sleep(HANG_MAX).await;
         if world.bfs.files().contains_key(&path) {
-            return Err("a file that was removed is there again".to_owned());
+            return Err("an unlinked file has reappeared".to_owned());
         }
         world.kill_client(&process);
     }
@@ -312,7 +312,7 @@ async fn hung_write(world: &Rc<World>) -> Result<(), String> {
         drop(syncing);
         world.bfs.set_faults(BfsFaults::default());
         if !world.first().start_until_serving(PATIENCE).await {
-            return Err(format!("does not start: {:?}", world.first().start_mistake()));
+            return Err(format!("the server does not start: {:?}", world.first().start_mistake()));
         }
         let process = connect_for(world, 8 << 20, PATIENCE).await?;
         let file = create(&process).await?;
@@ -328,7 +328,7 @@ async fn hung_write(world: &Rc<World>) -> Result<(), String> {
         let mut got = vec![0; FILE_BYTES];
         file.pread(&mut got, 0).await.map_err(text)?;
         if got != newer {
-            return Err("a write that hung has replaced newer bytes that counted as clean".into());
+            return Err("a hung write overwrote newer data that was marked clean".into());
         }
         world.kill_client(&process);
     }
@@ -374,7 +374,7 @@ async fn damaged_log(world: &Rc<World>) -> Result<(), String> {
     if len == expected.len() && got == expected {
         return Ok(());
     }
-    Err("with a log that is damaged in its middle it serves, and fsynced bytes are lost".to_owned())
+    Err("the node serves despite a corrupt log, and fsynced data is lost".to_owned())
 }
 
 async fn torn_log(world: &Rc<World>) -> Result<(), String> {
@@ -451,7 +451,7 @@ async fn few_buffers(world: &Rc<World>) -> Result<(), String> {
     };
     let ended = world.rt.timeout(Duration::from_secs(60), all).await;
     world.first().disks[0].set_rates(FaultRates::default());
-    ended.unwrap_or_else(|_| Err("readers wait for each other's buffers".to_owned()))
+    ended.unwrap_or_else(|_| Err("deadlock: readers wait for each other's buffers".to_owned()))
 }
 
 async fn many_fragments(world: &Rc<World>) -> Result<(), String> {
@@ -461,7 +461,7 @@ async fn many_fragments(world: &Rc<World>) -> Result<(), String> {
     world.first().stop(Duration::from_secs(5)).await;
     world.metadata_bytes_max.set(BUDGET_BYTES);
     if !world.first().start_until_serving(REFUSES_AFTER).await {
-        return Err(format!("does not start: {:?}", world.first().start_mistake()));
+        return Err(format!("the server does not start: {:?}", world.first().start_mistake()));
     }
     let process = connect(world, 16 << 20).await?;
     let file = create(&process).await?;
@@ -478,18 +478,21 @@ async fn many_fragments(world: &Rc<World>) -> Result<(), String> {
     }
     match refused {
         Some(error) if error.errno() == libc::ENOSPC => {}
-        Some(error) => return Err(format!("the memory for metadata is used up: {error}")),
+        Some(error) => return Err(format!("expected ENOSPC at the metadata budget, got: {error}")),
         None => return Err(format!("{FRAGMENTS} fragments fit in {BUDGET_BYTES} bytes")),
     }
     drop(file);
     world.kill_client(&process);
     let other = connect(world, 16 << 20).await?;
     let flags = libc::O_RDWR | libc::O_TRUNC;
-    let file = other.client.open(PATH, flags, 0).await.map_err(|error| {
-        format!("cut to nothing while the memory for metadata is used up: {error}")
-    })?;
-    file.pwrite(b"again", 0).await.map_err(|error| format!("with memory again: {error}"))?;
-    file.fsync().await.map_err(|error| format!("with memory again: {error}"))
+    let file =
+        other.client.open(PATH, flags, 0).await.map_err(|error| {
+            format!("truncate failed with the metadata budget exhausted: {error}")
+        })?;
+    file.pwrite(b"again", 0)
+        .await
+        .map_err(|error| format!("write failed after metadata was freed: {error}"))?;
+    file.fsync().await.map_err(|error| format!("write failed after metadata was freed: {error}"))
 }
 
 async fn intruder(world: &Rc<World>) -> Result<(), String> {
@@ -524,10 +527,10 @@ async fn intruder(world: &Rc<World>) -> Result<(), String> {
             match process.caller.call(&address, request).await {
                 Err(CallError::Refused(failure, _)) if failure.kind() == Code::Denied => {}
                 Err(CallError::Refused(failure, _)) => {
-                    return Err(format!("asking for {what} with {rights:?}: {failure}"));
+                    return Err(format!("request for {what} with {rights:?}: {failure}"));
                 }
-                Err(error) => return Err(format!("asking for {what}: {error}")),
-                Ok(_) => return Err(format!("{what} is shown to somebody with {rights:?}")),
+                Err(error) => return Err(format!("request for {what}: {error}")),
+                Ok(_) => return Err(format!("{what} was sent to a client with only {rights:?}")),
             }
         }
     }

@@ -64,7 +64,7 @@ pub async fn lose_state(world: &Rc<World>) -> Result<(), String> {
         file.close().await.map_err(text)?;
     }
     world.kill_client(&writer);
-    let map = world.map().ok_or("nobody has a map")?;
+    let map = world.map().ok_or("no running node has a cluster map")?;
     let Some((victims, files)) = choose(&map, &fids) else { return Ok(()) };
     for machine in &world.machines {
         let node = machine.node().map(|node| node.context().shared.node);
@@ -109,14 +109,14 @@ fn choose(map: &ClusterMap, fids: &[Fid]) -> Option<(BTreeSet<u32>, Vec<usize>)>
 async fn until_down(world: &World, victims: &BTreeSet<u32>) -> Result<Vec<NodeEntry>, String> {
     let deadline = world.rt.now() + DOWN_WITHIN;
     loop {
-        let map = world.map().ok_or("nobody has a map")?;
+        let map = world.map().ok_or("no running node has a cluster map")?;
         let nodes: Vec<NodeEntry> =
             victims.iter().filter_map(|id| map.node(NodeId(*id))).cloned().collect();
         if nodes.iter().all(|node| !node.is_active()) {
             return Ok(nodes);
         }
         if world.rt.now() >= deadline {
-            return Err(format!("nodes {victims:?} are dead, and not taken down"));
+            return Err(format!("nodes {victims:?} were killed but not marked down"));
         }
         world.rt.sleep(Duration::from_millis(500)).await;
     }
@@ -131,7 +131,7 @@ async fn read_all(world: &World, files: &[usize]) -> Result<Vec<usize>, String> 
         let mut got = vec![0; HALF];
         match file.pread(&mut got, 2 * REGION_BYTES).await {
             Ok(HALF) if got == bytes_of(*number)[HALF..] => readable.push(*number),
-            Ok(len) => return Err(format!("file {number}: {len} bytes, or other ones")),
+            Ok(len) => return Err(format!("file {number}: short or wrong read of {len} bytes")),
             Err(error) => tracing::debug!(number, %error, "not readable"),
         }
         file.close().await.map_err(text)?;

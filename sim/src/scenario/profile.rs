@@ -365,7 +365,7 @@ impl FromStr for Family {
     fn from_str(text: &str) -> Result<Self, String> {
         Self::ALL.into_iter().find(|family| family.name() == text).ok_or_else(|| {
             let names: Vec<&str> = Self::ALL.iter().map(|family| family.name()).collect();
-            format!("no family '{text}': {}", names.join(", "))
+            format!("unknown scenario '{text}'; choose one of: {}", names.join(", "))
         })
     }
 }

@@ -88,7 +88,7 @@ pub async fn run_place(bench: Rc<Bench>, place: Rc<Place>, number: usize) {
             }
         };
         refused = 0;
-        bench.note(|| format!("c{} begins at place {number}", process.actor.0));
+        bench.note(|| format!("c{} starts on host {number}", process.actor.0));
         *place.process.borrow_mut() = Some(process.clone());
         let worker = Worker {
             bench: bench.clone(),
@@ -112,7 +112,7 @@ pub async fn run_place(bench: Rc<Bench>, place: Rc<Place>, number: usize) {
             let ending = worker.clone();
             killed = process.rt.spawn(async move { ending.end().await }).await.is_err();
         }
-        bench.note(|| format!("c{} has ended, killed: {killed}", process.actor.0));
+        bench.note(|| format!("c{} has exited, killed: {killed}", process.actor.0));
         *place.process.borrow_mut() = None;
         bench.world.kill_client(&process);
         drop(worker);

@@ -63,7 +63,7 @@ impl Worker {
                 bench.model.borrow_mut().returned(handle.id, id);
                 bench.count("write", "ok");
             }
-            Ok(written) => bench.violation(format!("write of {len} bytes: {written}")),
+            Ok(written) => bench.violation(format!("short write: {written} of {len} bytes")),
             Err(error) => {
                 self.failed("write", &error, bench.names.is_gone(handle.id));
             }
@@ -138,7 +138,7 @@ impl Worker {
     /// (namespace operations).
     fn is_named_durably(&self, after: &str, file: Fid) {
         if self.bench.world.bfs.has_loose_name(file) {
-            self.bench.violation(format!("after {after} a power cut could take {file} away"));
+            self.bench.violation(format!("the name of {file} is not durable after {after}"));
         }
     }
 

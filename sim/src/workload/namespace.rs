@@ -113,7 +113,7 @@ impl Worker {
         let missed = || bench.world.bfs.has_met(BfsFault::Race, self.begun());
         match self.process.client.open(path.as_bytes(), flags, 0o644).await {
             Ok(_) if missed() => bench.count("create", "missed"),
-            Ok(_) => bench.violation(format!("an exclusive create of {path} met no file")),
+            Ok(_) => bench.violation(format!("exclusive create of existing file {path} succeeded")),
             Err(error) if error.errno() == libc::EEXIST => bench.count("create", "EEXIST"),
             Err(error) => return self.failed("create", &error, false),
         }
@@ -137,7 +137,9 @@ impl Worker {
                 drop(model);
                 bench.judge("stat", actor, verdict);
             }
-            (Ok(_), None) => bench.violation(format!("stat of {} found a file", known.path)),
+            (Ok(_), None) => {
+                bench.violation(format!("stat of nonexistent {} succeeded", known.path))
+            }
             (Err(error), None) if error.errno() == libc::ENOENT => bench.count("stat", "ENOENT"),
             (Err(error), _) => self.failed("stat", &error, false),
         }
@@ -159,7 +161,9 @@ impl Worker {
                 bench.names.set(slot, None);
                 guard.done();
             }
-            (Ok(()), None) => bench.violation(format!("unlink of {} met a file", known.path)),
+            (Ok(()), None) => {
+                bench.violation(format!("unlink of nonexistent {} succeeded", known.path))
+            }
             (Err(error), None) if error.errno() == libc::ENOENT => {
                 bench.count("unlink", "ENOENT");
                 guard.done();
@@ -184,14 +188,14 @@ impl Worker {
         let flags = if keep { libc::RENAME_NOREPLACE } else { 0 };
         bench.note(|| {
             let (x, y) = (a.file, b.file);
-            format!("c{} rename {} ({x:?}) to {} ({y:?}) keep {keep}", actor.0, a.path, b.path)
+            format!("c{} rename {} ({x:?}) to {} ({y:?}) noreplace {keep}", actor.0, a.path, b.path)
         });
         if let (Some(_), Some(victim), false) = (a.file, b.file, keep) {
             bench.names.lose(victim);
         }
         let client = &self.process.client;
         let result = client.rename(a.path.as_bytes(), b.path.as_bytes(), flags).await;
-        bench.note(|| format!("c{} rename {} ended: {result:?}", actor.0, a.path));
+        bench.note(|| format!("c{} rename {}: {result:?}", actor.0, a.path));
         match result {
             Ok(()) if a.file.is_some() && !(keep && b.file.is_some()) => {
                 bench.count("rename", "ok");

@@ -34,9 +34,7 @@ pub fn change_from_outside(bench: &Bench) {
     let now = bench.world.bfs.files().remove(path(number).as_bytes()).unwrap_or_default();
     bench.world.tally.borrow_mut().outside_changes += 1;
     let moment = bench.tick();
-    bench.note(|| {
-        format!("{} is changed from outside: {} bytes, {done:?}", path(number), now.len())
-    });
+    bench.note(|| format!("{} changed out of band: {} bytes, {done:?}", path(number), now.len()));
     bench.outside.borrow_mut().entry(number).or_default().push((moment, now));
 }
 
@@ -63,16 +61,16 @@ impl Worker {
         bench.note(|| format!("c{} read {path} at {offset}", actor.0));
         match file.pread(&mut out, offset).await {
             Ok(got) => {
-                bench.count("read outside", "ok");
+                bench.count("read external", "ok");
                 if let Some(at) = self.unexplained(number, begun, offset, &out[..got]) {
                     bench.violation(format!(
-                        "client {} read {path}: {got} bytes at {offset} are none of what was \
-                         there since the open, first at {at}",
+                        "client {} read {path}: {got} bytes at {offset} match no version since \
+                         the open; first mismatch at {at}",
                         actor.0
                     ));
                 }
             }
-            Err(error) => self.failed("read outside", &error, false),
+            Err(error) => self.failed("read external", &error, false),
         }
         if let Err(error) = file.close().await {
             self.failed("close", &error, false);

@@ -22,7 +22,7 @@ impl Worker {
         let before = bench.tick();
         bench.note(|| format!("c{} {kind:?} f{}", actor.0, handle.id));
         let ok = self.operate_on(&handle.file, kind, handle.id).await;
-        bench.note(|| format!("c{} {kind:?} f{} ended: {ok}", actor.0, handle.id));
+        bench.note(|| format!("c{} {kind:?} f{} succeeded: {ok}", actor.0, handle.id));
         let quiet = bench.model.borrow().is_quiet_since(handle.id, before);
         if !ok || !quiet || kind != Residency::Sync {
             return;
@@ -39,7 +39,7 @@ impl Worker {
                 model.check_size(handle.id, STRANGER, before, before, bytes.len() as u64)
             })
         };
-        bench.judge("what a sync left on the backing file system", STRANGER, verdict);
+        bench.judge("BFS check after sync", STRANGER, verdict);
     }
 
     /// Runs one residency operation and returns whether it succeeded.

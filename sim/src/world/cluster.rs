@@ -71,7 +71,7 @@ impl World {
     /// # Errors
     /// Describes the step that failed.
     pub async fn begin(&self, late: usize) -> Result<(), String> {
-        self.format().await.map_err(|why| format!("cannot be formatted: {why}"))?;
+        self.format().await.map_err(|why| format!("cannot format the cluster: {why}"))?;
         let first = self.first();
         if self.setup.has(Trait::FillsUp) && self.one_in(2) {
             self.metadata_bytes_max.set((64 + self.draw(512)) << 10);
@@ -91,13 +91,13 @@ impl World {
         }
         first.is_member.set(true);
         if !first.start_until_serving(START_LIMIT).await {
-            return Err(format!("does not start: {:?}", first.start_mistake()));
+            return Err(format!("the first server does not start: {:?}", first.start_mistake()));
         }
         for machine in &self.machines[1..self.machines.len() - late] {
             self.take_in(machine).await?;
         }
         if self.machines.len() > 1 && !self.until_whole(SPREAD_LIMIT).await {
-            return Err(format!("does not become whole: {}", self.what_is_missing()));
+            return Err(format!("the cluster does not become healthy: {}", self.what_is_missing()));
         }
         Ok(())
     }
@@ -150,7 +150,7 @@ impl World {
     }
 
     async fn ask_for_map(&self, joining: &Machine, caller: &Client) -> Result<ClusterMap, String> {
-        let mut why = "nobody answers".to_owned();
+        let mut why = "no server replied".to_owned();
         let deadline = self.rt.now() + JOIN_PATIENCE;
         while self.rt.now() < deadline {
             for peer in self.machines.iter().filter(|peer| peer.address != joining.address) {
@@ -201,7 +201,7 @@ impl World {
         let leave = Leave { node: node.id, incarnation: node.incarnation, give_up: lose };
         let command = Command::new(Change::Leave(leave)).encode_command();
         let body = encode(&Propose { command });
-        let mut why = "nobody answers".to_owned();
+        let mut why = "no server replied".to_owned();
         let deadline = self.rt.now() + JOIN_PATIENCE;
         while self.rt.now() < deadline {
             for machine in self.members() {
@@ -259,9 +259,9 @@ impl World {
     pub fn what_is_missing(&self) -> String {
         let mut missing = Vec::new();
         for machine in self.members().filter(|machine| !machine.is_serving()) {
-            missing.push(format!("{:?} does not serve", machine.address));
+            missing.push(format!("{:?} is not serving", machine.address));
         }
-        let Some(map) = self.map() else { return "nobody has a map".to_owned() };
+        let Some(map) = self.map() else { return "no running node has a cluster map".to_owned() };
         let addresses: BTreeSet<&str> = self.members().map(|machine| &*machine.address.0).collect();
         let active = map.nodes.iter().filter(|node| node.is_active());
         let active: BTreeSet<&str> = active.map(|node| node.address.as_str()).collect();

@@ -143,7 +143,7 @@ impl Machine {
             life.ended.set(true);
             if let Err(why) = &result {
                 machine.site.tally.borrow_mut().failed_starts += 1;
-                tracing::warn!(why, "the server could not start, or ended");
+                tracing::warn!(why, "the server failed to start or exited");
                 let since = machine.site.rt.now();
                 let mut mistake = machine.mistake.borrow_mut();
                 let since = mistake.as_ref().map_or(since, |mistake| mistake.since);

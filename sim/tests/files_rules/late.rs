@@ -31,13 +31,13 @@ fn rule_8_a_late_copy_of_what_was_acknowledged_is_not_carried_out() {
         let number = client.number();
         let unlink = client.request(number, NamespaceOp::Unlink(at("/f")));
         let ask = |body: &Vec<u8>| world.ask(Kind::Namespace, client.home(), body.clone());
-        assert_eq!(ask(&unlink).await.expect_err("is not there").errno, libc::ENOENT);
+        assert_eq!(ask(&unlink).await.expect_err("does not exist").errno, libc::ENOENT);
         // Neither is logged: the failed unlink's reply, and this request, which evicts it.
         let open_other = request(&client, ClientSequence(number), open("/other", libc::O_RDWR));
         ask(&open_other).await.expect("opens");
         world.session(2).await.open("/f", NEW).await.expect("create");
         ask(&unlink).await.expect_err("late");
-        assert!(world.bfs.files().contains_key(&b"/f"[..]), "a late copy has removed it");
+        assert!(world.bfs.files().contains_key(&b"/f"[..]), "a delayed duplicate removed the file");
     });
 }
 
@@ -60,7 +60,10 @@ fn rule_8_a_file_that_a_rename_replaces_is_dropped_also_where_the_look_before_mi
             }
             world.bfs.set_faults(BfsFaults::default());
             world.rt.sleep(Duration::from_secs(5)).await;
-            assert!(!world.file(fid).await.known, "seed {seed}: its data stays for ever");
+            assert!(
+                !world.file(fid).await.known,
+                "seed {seed}: the replaced file's data was leaked"
+            );
         });
     }
 }
@@ -97,11 +100,13 @@ fn rule_10_who_asked_after_a_process_stood_still_does_not_wait_for_its_end() {
         let client = world.session(1).await;
         let ask =
             |path, sent| world.ask_once(Kind::Namespace, client.home(), make(&client, path, sent));
-        ask("/g", TICK).await.expect("made");
+        ask("/g", TICK).await.expect("created");
         stand_still(&world, &client, "/f").await;
-        let busy = ask("/f", TICK).await.expect_err("the process before may yet make it");
+        let busy = ask("/f", TICK).await.expect_err("the previous incarnation may still create it");
         assert_eq!(busy.kind(), Code::Busy);
-        ask("/f", TICK + 1).await.expect("it cannot have begun this one");
+        ask("/f", TICK + 1)
+            .await
+            .expect("the previous incarnation cannot have started this create");
     });
 }
 
@@ -109,11 +114,11 @@ fn rule_10_who_asked_after_a_process_stood_still_does_not_wait_for_its_end() {
 fn rule_10_who_opens_what_is_there_does_not_wait_for_a_process_that_stood_still() {
     simulate(4, |world: Rc<World>| async move {
         let client = world.session(1).await;
-        client.open("/f", NEW).await.expect("made");
+        client.open("/f", NEW).await.expect("created");
         let opened = make(&client, "/f", TICK);
         world.ask_once(Kind::Namespace, client.home(), opened).await.expect("opened");
         stand_still(&world, &client, "/f").await;
         let opened = make(&client, "/f", TICK);
-        world.ask_once(Kind::Namespace, client.home(), opened).await.expect("nothing was made");
+        world.ask_once(Kind::Namespace, client.home(), opened).await.expect("no create is needed");
     });
 }

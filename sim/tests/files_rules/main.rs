@@ -68,14 +68,14 @@ fn rule_8_a_second_request_of_one_number_is_not_done_again() {
         let body = client.request(client.number(), mkdir("/d"));
         let ask = || world.ask(Kind::Namespace, client.home(), body.clone());
         let (first, second) = join(ask(), ask()).await;
-        let first = first.expect("made");
-        assert_eq!(second.expect("the same answer"), first);
+        let first = first.expect("created");
+        assert_eq!(second.expect("the same reply"), first);
         assert_eq!(ask().await.expect("later, too"), first);
         // A retry of a failed request gets the same error.
         let missing = client.request(client.number(), rename("/x", "/y"));
         let ask = || world.ask(Kind::Namespace, client.home(), missing.clone());
         assert_eq!(ask().await.expect_err("no such file").errno, libc::ENOENT);
-        let again = client.op(mkdir("/d")).await.expect_err("another number");
+        let again = client.op(mkdir("/d")).await.expect_err("a new request");
         assert_eq!(again.errno, libc::EEXIST);
     });
 }
@@ -89,7 +89,7 @@ fn rule_8_after_an_io_error_what_was_there_before_is_not_taken_for_our_own_work(
             client.open("/f", NEW).await.expect("create");
             world.bfs.set_faults(BfsFaults { io_error_ppm: 300_000, ..slow() });
             for op in [mkdir("/d"), open("/f", NEW)] {
-                let failure = client.op(op).await.expect_err("it is there");
+                let failure = client.op(op).await.expect_err("it exists");
                 assert!([libc::EEXIST, libc::EIO].contains(&failure.errno), "{seed}: {failure}");
             }
         });
@@ -104,7 +104,7 @@ fn rule_8_what_another_has_just_made_is_not_ours_where_a_look_missed_it_and_the_
             first.op(mkdir("/d")).await.expect("mkdir");
             let faults = BfsFaults { race_ppm: 30_000, io_error_ppm: 300_000, ..slow() };
             world.bfs.set_faults(faults);
-            let again = second.op(mkdir("/d")).await.expect_err("it is the other's");
+            let again = second.op(mkdir("/d")).await.expect_err("the other client created it");
             assert!([libc::EEXIST, libc::EIO].contains(&again.errno), "seed {seed}: {again}");
         });
     }
@@ -118,8 +118,8 @@ fn rule_8_a_failure_is_answered_as_it_was_also_when_it_would_succeed_now() {
         let mkdir_again = client.request(client.number(), mkdir("/d"));
         let unlink = client.request(client.number(), NamespaceOp::Unlink(at("/f")));
         let ask = |body: &Vec<u8>| world.ask(Kind::Namespace, client.home(), body.clone());
-        assert_eq!(ask(&mkdir_again).await.expect_err("is there").errno, libc::EEXIST);
-        assert_eq!(ask(&unlink).await.expect_err("is not there").errno, libc::ENOENT);
+        assert_eq!(ask(&mkdir_again).await.expect_err("exists").errno, libc::EEXIST);
+        assert_eq!(ask(&unlink).await.expect_err("does not exist").errno, libc::ENOENT);
         client.op(NamespaceOp::Rmdir(at("/d"))).await.expect("rmdir");
         client.open("/f", NEW).await.expect("create");
         assert_eq!(ask(&mkdir_again).await.expect_err("late").errno, libc::EEXIST);
@@ -136,10 +136,10 @@ fn rule_8_a_file_that_was_made_answered_and_removed_is_not_made_again() {
             client.open("/f", flags).await.expect("create");
             // The create's result is not durable yet, and its client does not retry.
             world.kill();
-            world.bfs.outside_remove(b"/f").expect("there");
+            world.bfs.outside_remove(b"/f").expect("the file exists");
             world.start().await;
             world.rt.sleep(Duration::from_secs(5)).await;
-            assert!(world.bfs.files().is_empty(), "it is there again");
+            assert!(world.bfs.files().is_empty(), "the file has reappeared");
         });
     }
 }
@@ -153,7 +153,7 @@ fn rule_8_a_client_that_asks_again_after_a_crash_gets_the_file_that_was_made_for
             world.ask(Kind::Namespace, client.home(), create.clone()).await.expect("create");
             world.kill();
             if removed {
-                world.bfs.outside_remove(b"/f").expect("there");
+                world.bfs.outside_remove(b"/f").expect("the file exists");
             }
             world.start().await;
             // By then, in-doubt operations that no client has retried are resolved.
@@ -184,7 +184,7 @@ fn a_file_that_a_new_process_has_not_heard_of_is_opened_again_whatever_its_name_
             client.op(NamespaceOp::Open(op))
         };
         let refused = reopen(Rights::READ).await.expect_err("it was open for reading only");
-        assert_eq!(refused.errno, libc::ENOENT, "what counts then is the name");
+        assert_eq!(refused.errno, libc::ENOENT, "the open falls back to the path");
         let handle = reopen(Rights(3)).await.expect("again").file.expect("a file");
         assert_eq!(Capability::from(&handle.capability).fid, fid);
         client.write(fid, &handle, 5000).await.expect("write");
@@ -208,10 +208,10 @@ fn rule_10_a_creation_that_hangs_does_not_bring_a_removed_file_back() {
                 world.start().await;
             };
             let (created, ()) = join(create, crash).await;
-            created.expect("in the end");
+            created.expect("created eventually");
             client.op(NamespaceOp::Unlink(at("/f"))).await.expect("unlink");
             world.rt.sleep(hang * 2).await;
-            assert!(world.bfs.files().is_empty(), "seed {seed}: it is there again");
+            assert!(world.bfs.files().is_empty(), "seed {seed}: the file has reappeared");
         });
     }
 }
@@ -252,7 +252,7 @@ fn rule_8_an_open_ends_with_the_commit_of_its_last_bytes() {
         assert!(!world.file(fid).await.open);
         client.op(NamespaceOp::Unlink(at("/f"))).await.expect("unlink");
         world.rt.sleep(Duration::from_secs(2)).await;
-        assert!(!world.file(fid).await.known, "nothing keeps it");
+        assert!(!world.file(fid).await.known, "no open keeps the file");
         assert_eq!(world.bfs.hidden_names(), Vec::<String>::new());
     });
 }
@@ -291,11 +291,11 @@ fn rule_8_a_name_is_flushed_while_the_file_is_written_and_its_error_comes_at_the
         // The new process does not know which names are durable.
         world.kill();
         world.start().await;
-        client.tell(fid, &handle, 0, Kind::FileSize).await.expect("shown");
+        client.tell(fid, &handle, 0, Kind::FileSize).await.expect("reclaim");
         world.bfs.set_faults(BfsFaults { io_error_ppm: 1_000_000, ..BfsFaults::default() });
-        client.commit_last(fid, &handle, 5000).await.expect("the bytes are on record");
+        client.commit_last(fid, &handle, 5000).await.expect("the data is committed");
         let state = world.file(fid).await;
-        assert_eq!((state.size, state.open), (5000, true), "its client is told at the close");
+        assert_eq!((state.size, state.open), (5000, true), "the client gets the error at close");
         world.bfs.set_faults(BfsFaults::default());
     });
 }
@@ -393,7 +393,7 @@ fn rule_8_after_a_restart_a_file_counts_as_open_until_the_grace_ends() {
         // The client reclaims one open, but not the other.
         client.tell(kept, &kept_handle, 100, Kind::FileSize).await.expect("reclaim");
         world.rt.sleep(Duration::from_secs(5)).await;
-        assert!(world.file(lost).await.known, "the grace is not over");
+        assert!(world.file(lost).await.known, "the grace period is not over");
         world.rt.sleep(Duration::from_secs(10)).await;
         assert!(!world.file(lost).await.known);
         assert_eq!(world.file(kept).await.bytes.expect("counts").dirty, 100);
@@ -409,7 +409,7 @@ fn rule_8_data_goes_only_when_the_backing_file_system_has_removed_the_last_name(
         client.write(fid, &handle, 100).await.expect("write");
         client.tell(fid, &handle, 0, Kind::FileClose).await.expect("close");
         client.uid = 8;
-        let refused = client.op(NamespaceOp::Unlink(at("/d/f"))).await.expect_err("not his");
+        let refused = client.op(NamespaceOp::Unlink(at("/d/f"))).await.expect_err("not the owner");
         assert_eq!(refused.errno, libc::EACCES);
         world.rt.sleep(Duration::from_secs(2)).await;
         assert_eq!(world.file(fid).await.bytes.expect("counts").dirty, 100);
@@ -426,7 +426,7 @@ fn rule_8_a_dead_sessions_file_gets_the_size_of_its_highest_byte() {
         let client = world.session(1).await;
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
         client.write(fid, &handle, 10).await.expect("write");
-        client.commit(fid, &handle, 700).await.expect("commit, size not told");
+        client.commit(fid, &handle, 700).await.expect("commit without a size update");
         assert_eq!(world.file(fid).await.size, 10);
         world.rt.sleep(LEASE * 2).await;
         assert_eq!(world.file(fid).await.size, 700);
@@ -463,10 +463,14 @@ fn rule_7_a_truncate_is_finished_after_a_crash_at_any_moment() {
             assert_eq!(old.kind(), Code::OldTruncateEpoch);
             let fresh = bb_proto::meta::FileHandle { epoch: state.epoch, ..handle.clone() };
             client.write(fid, &fresh, 4000).await.expect("write");
-            ask().await.expect("answered again");
+            ask().await.expect("the retry succeeds");
             assert_eq!(world.file(fid).await.size, 4000, "seed {seed}");
-            client.tell(fid, &handle, 9000, Kind::FileSize).await.expect("old raise");
-            assert_eq!(world.file(fid).await.size, 4000, "a raise of the old epoch");
+            client.tell(fid, &handle, 9000, Kind::FileSize).await.expect("stale size update");
+            assert_eq!(
+                world.file(fid).await.size,
+                4000,
+                "a size update from the old epoch is ignored"
+            );
         });
     }
 }
@@ -500,10 +504,10 @@ fn rule_10_a_truncate_that_hangs_is_not_overtaken_by_the_next_process() {
         let (first, ()) = join(ask(), crash).await;
         assert_eq!(first.expect_err("died").kind(), Code::Busy);
         let late = world.bfs.counts().finished_after_death;
-        let second = ask().await.expect_err("not proven gone");
+        let second = ask().await.expect_err("not fenced yet");
         assert_eq!((second.kind(), late), (Code::Busy, 0));
         world.rt.sleep(hang * 2).await;
-        ask().await.expect("now it is");
+        ask().await.expect("fenced now");
         assert_eq!(world.bfs.counts().finished_after_death, 1);
         assert_eq!(world.file(fid).await.size, 1000);
     });
@@ -522,7 +526,7 @@ fn rule_11_an_unmounted_file_system_drops_nothing_and_finds_nothing() {
         world.start().await;
         world.bfs.set_mounted(false);
         for op in [NamespaceOp::Unlink(at("/f")), NamespaceOp::Stat(at("/f")), open("/f", NEW)] {
-            let failure = client.op(op).await.expect_err("not there");
+            let failure = client.op(op).await.expect_err("unmounted");
             assert_eq!(failure.kind(), Code::BfsUnavailable);
         }
         let fsync = encode(&FileSize {
@@ -535,13 +539,13 @@ fn rule_11_an_unmounted_file_system_drops_nothing_and_finds_nothing() {
             mtime_ns: 0,
         });
         let refused = world.ask_once(Kind::FileSize, home(fid), fsync).await;
-        assert_eq!(refused.expect_err("says nothing of the file").kind(), Code::BfsUnavailable);
+        assert_eq!(refused.expect_err("unmounted").kind(), Code::BfsUnavailable);
         let drop_it = encode(&FileDrop { fid: fid.into(), binding });
         let refused = world.ask_as_server(Kind::FileDrop, home(fid), drop_it).await;
-        assert_eq!(refused.expect_err("proves nothing").kind(), Code::BfsUnavailable);
+        assert_eq!(refused.expect_err("unmounted").kind(), Code::BfsUnavailable);
         world.bfs.set_mounted(true);
         assert_eq!(world.file(fid).await.bytes.expect("counts").dirty, 100);
-        let stat = client.op(NamespaceOp::Stat(at("/f"))).await.expect("there again");
+        let stat = client.op(NamespaceOp::Stat(at("/f"))).await.expect("mounted again");
         assert_eq!(stat.attributes.expect("attributes").size, 100);
     });
 }
@@ -554,8 +558,8 @@ fn a_change_behind_our_back_is_a_conflict_for_dirty_data_and_a_new_start_for_non
         client.write(dirty, &handle, 100).await.expect("write");
         let (none, _) = client.open("/none", NEW).await.expect("create");
         world.rt.sleep(Duration::from_secs(1)).await;
-        world.bfs.outside_write(b"/dirty", b"somebody else's").expect("outside");
-        world.bfs.outside_write(b"/none", b"somebody else's").expect("outside");
+        world.bfs.outside_write(b"/dirty", b"an outside edit").expect("out-of-band change");
+        world.bfs.outside_write(b"/none", b"an outside edit").expect("out-of-band change");
         client.open("/dirty", libc::O_RDONLY).await.expect("open");
         client.open("/none", libc::O_RDONLY).await.expect("open");
         let state = world.file(dirty).await;
@@ -572,8 +576,8 @@ fn a_file_made_again_behind_our_back_never_shows_old_fragments() {
         let client = world.session(1).await;
         let (old, handle) = client.open("/f", NEW).await.expect("create");
         client.write(old, &handle, 100).await.expect("write");
-        world.bfs.outside_remove(b"/f").expect("outside");
-        world.bfs.outside_write(b"/f", b"new").expect("outside");
+        world.bfs.outside_remove(b"/f").expect("out-of-band change");
+        world.bfs.outside_write(b"/f", b"new").expect("out-of-band change");
         let (new, handle) = client.open("/f", libc::O_RDWR).await.expect("open");
         assert_ne!(new, old);
         assert_eq!(handle.size, 3);

@@ -153,7 +153,7 @@ impl Life {
         if kind == Kind::SessionClose && target.0 == bb_server::files::WHOLE_NODE {
             return self.files.end_session_here(self.host.partitions(), &request).await;
         }
-        let partition = self.host.partition(target).expect("all are here");
+        let partition = self.host.partition(target).expect("every partition is local");
         match kind {
             Kind::SessionOpen => self.sessions.open(&request).await,
             Kind::Namespace | Kind::SessionRenew | Kind::SessionClose => {
@@ -274,7 +274,7 @@ impl World {
         let life = Life { domain, process, host, files, sessions };
         let partitions: Vec<_> = life.host.partitions().collect();
         *self.life.borrow_mut() = Some(Rc::new(life));
-        let life = self.life.borrow().clone().expect("just put there");
+        let life = self.life.borrow().clone().expect("set above");
         for partition in &partitions {
             life.files.resume(partition);
             namespace.clone().resume(partition);
