@@ -76,8 +76,8 @@ pub(crate) struct Inner {
     pub leaving: Cell<u32>,
     /// True once the warning about a reduced N for new groups has been logged.
     pub said_smaller: Cell<bool>,
-    #[cfg(feature = "planted")]
-    pub planted: Cell<Option<crate::Planted>>,
+    #[cfg(feature = "mutants")]
+    injection: Cell<Option<bb_mutants::Injection>>,
 }
 
 impl Client {
@@ -128,8 +128,8 @@ impl Client {
             sealable: Notify::new(),
             leaving: Cell::new(0),
             said_smaller: Cell::new(false),
-            #[cfg(feature = "planted")]
-            planted: Cell::new(None),
+            #[cfg(feature = "mutants")]
+            injection: Cell::new(None),
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());
@@ -144,20 +144,16 @@ impl Client {
         Self { inner: self.inner.clone(), credentials: Rc::new(credentials) }
     }
 
-    /// Enables a mutant (an injected bug).
-    #[cfg(feature = "planted")]
-    pub fn plant(&self, planted: crate::Planted) {
-        self.inner.planted.set(Some(planted));
-        if planted == crate::Planted::TrustCrc {
-            self.inner.io.plant_trust_crcs();
-        }
-        if planted == crate::Planted::HoldAndWait {
-            self.inner.io.plant_hold_and_wait();
-        }
+    /// Injects a mutant on this thread until the client is dropped.
+    #[cfg(feature = "mutants")]
+    #[deprecated = "use `Mutant::inject`"]
+    pub fn plant(&self, mutant: crate::Mutant) {
+        drop(self.inner.injection.take());
+        self.inner.injection.set(Some(mutant.inject()));
     }
 
     /// Describes the client's files and memory, for debugging.
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     pub fn describe(&self) -> String {
         let inner = &self.inner;
         let nodes = inner.nodes.borrow();
@@ -220,11 +216,6 @@ impl Client {
 impl Inner {
     pub fn rt(&self) -> &Rt {
         self.link.rt()
-    }
-
-    #[cfg(feature = "planted")]
-    pub fn planted(&self, error: crate::Planted) -> bool {
-        self.planted.get() == Some(error)
     }
 
     /// The geometry for new groups: the user's or the cluster's setting, reduced if too few active

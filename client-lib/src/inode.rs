@@ -162,7 +162,7 @@ fn whole_runs(handle: &FileHandle) -> impl Iterator<Item = (u32, u32)> + '_ {
 
 impl Node {
     /// Describes the state of the file's writes, for debugging.
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     pub fn describe(&self) -> String {
         let open = self.open_group.borrow();
         let open = open.as_ref().map(|open| (open.packer.used(), open.packer.is_full()));

@@ -20,8 +20,6 @@ mod network;
 mod observe;
 mod open_reclaim;
 mod options;
-#[cfg(feature = "planted")]
-mod planted;
 mod ranges;
 mod read;
 mod residency;
@@ -34,6 +32,8 @@ pub use bb_cluster::{
     Apart, ClusterMap, DeviceEntry, DeviceState, NodeEntry, NodeState, PartitionEntry, Redundancy,
     candidates, layout_over, redundancy,
 };
+#[cfg(feature = "mutants")]
+pub use bb_mutants::{Mutant, Mutant as Planted};
 pub use bb_pgio::PgStats;
 pub use bb_transport::auth::{Choice as Authentication, Mode as AuthenticationMode};
 pub use bb_transport::rails::{InterfaceName, LOG_TARGET as RAILS_LOG_TARGET};
@@ -44,8 +44,6 @@ pub use file::File;
 pub use network::executor;
 pub use observe::{ClusterView, Observer};
 pub use options::ClientOptions;
-#[cfg(feature = "planted")]
-pub use planted::Planted;
 pub use residency::Operation;
 pub use status::NodeReport;
 pub use write::packer;

@@ -333,10 +333,9 @@ fn bad_weather(rt: &Rt, fake: &Rc<Fake>) {
 }
 
 /// Writes, fsyncs and verifies under injected faults. Panics on wrong data.
-fn storm(seed: u64, prepare: impl FnOnce(&Client)) {
+fn storm(seed: u64) {
     run(seed, |rt, fake| async move {
         let client = fake.client(quick()).await;
-        prepare(&client);
         bad_weather(&rt, &fake);
         let file = open(&client, "/f").await;
         let mut model = vec![0_u8; 3 << 20];
@@ -364,32 +363,28 @@ fn storm(seed: u64, prepare: impl FnOnce(&Client)) {
 
 #[test]
 fn acknowledged_writes_are_read_back_in_bad_weather() {
-    (0..30).for_each(|seed| storm(seed, |_| {}));
+    (0..30).for_each(storm);
 }
 
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 #[test]
-fn planted_errors_are_found() {
-    use bb_client::Planted;
-    type Test<'a> = &'a dyn Fn(u64, &dyn Fn(&Client));
-    let found = |planted, test: Test<'_>| {
-        let survives = |seed| {
-            let test = || test(seed, &|client: &Client| client.plant(planted));
-            std::panic::catch_unwind(std::panic::AssertUnwindSafe(test)).is_ok()
-        };
-        assert!(!(0..20).all(survives), "{planted:?} was not found");
+fn client_mutants_are_detected() {
+    use bb_mutants::Mutant;
+    let assert_detected = |mutant: Mutant, test: fn(u64)| {
+        let _injection = mutant.inject();
+        let survives = |seed| std::panic::catch_unwind(|| test(seed)).is_ok();
+        assert!(!(0..20).all(survives), "{mutant:?} was not detected");
     };
-    found(Planted::DropSealedBeforeCommit, &|seed, plant| storm(seed, plant));
-    found(Planted::FsyncBeforeCommit, &|seed, plant| storm(seed, plant));
-    found(Planted::SkipReorderWait, &|seed, plant| overtaking(seed, plant));
-    found(Planted::TrustCrc, &|seed, plant| rot(seed, plant));
+    assert_detected(Mutant::DropSealedBeforeCommit, storm);
+    assert_detected(Mutant::FsyncBeforeCommit, storm);
+    assert_detected(Mutant::SkipReorderWait, overtaking);
+    assert_detected(Mutant::TrustCrc, rot);
 }
 
 /// Flips a bit in a data block and reads the file back.
-fn rot(seed: u64, prepare: impl FnOnce(&Client)) {
+fn rot(seed: u64) {
     run(seed, |_rt, fake| async move {
         let client = fake.client(quick()).await;
-        prepare(&client);
         let file = open(&client, "/f").await;
         file.pwrite(&pattern(3, 300_000), 0).await.expect("writes");
         file.fsync().await.expect("fsyncs");
@@ -405,19 +400,18 @@ fn rot(seed: u64, prepare: impl FnOnce(&Client)) {
 
 #[test]
 fn rot_is_found_at_the_reader_and_made_good() {
-    rot(1, |_| {});
+    rot(1);
 }
 
 #[test]
 fn rule_3_a_later_overlapping_commit_waits_for_the_outcome_of_the_earlier() {
-    (0..5).for_each(|seed| overtaking(seed, |_| {}));
+    (0..5).for_each(|seed| overtaking(seed));
 }
 
 /// Delays the first of two overlapping commits.
-fn overtaking(seed: u64, prepare: impl FnOnce(&Client)) {
+fn overtaking(seed: u64) {
     run(seed, |rt, fake| async move {
         let client = fake.client(quick()).await;
-        prepare(&client);
         let file = open(&client, "/f").await;
         file.pwrite(&pattern(0, 10), 500_000).await.expect("writes");
         file.fsync().await.expect("fsyncs");

@@ -286,7 +286,6 @@ impl<'a> Records<'a> {
         Self { info, payload, at: 0, check: true }
     }
 
-    #[cfg(feature = "planted")]
     pub(crate) fn unchecked(info: &'a GroupInfo, payload: &'a [u8]) -> Self {
         Self { info, payload, at: 0, check: false }
     }

@@ -12,9 +12,6 @@
 //!
 //! [`format`] describes the on-disk layout.
 
-#[cfg(all(feature = "planted", not(debug_assertions)))]
-compile_error!("the feature `planted` switches on deliberate errors: never in a release build");
-
 mod checkpoint;
 mod completion;
 mod create;
@@ -41,8 +38,6 @@ pub use error::{LogError, LogErrorKind, ReplayError};
 pub use ids::{Class, ClusterUuid, LogIdentity, LogUuid, Lsn, Nonce, StreamId};
 pub use log::{Append, Log, LogStats, Pace, Reservation, Usage};
 pub use open::dry_replay;
-#[cfg(feature = "planted")]
-pub use options::PlantedLogFaults;
 pub use options::{Expect, FormatOptions, Options};
 pub use replay::Replay;
 pub use space::Reserves;

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_nvme::DeviceRef;
 use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{BufPool, Rt};
@@ -94,7 +95,7 @@ async fn read_back(
     check_identity(&superblock.identity, options)?;
     let source = source(rt, pool, dev, &superblock, options.reads_in_flight);
     let reader = RingReader::new(source, superblock.trim);
-    let recovered = recover(reader, &superblock, options, replay).await?;
+    let recovered = recover(reader, &superblock, replay).await?;
     Ok((superblock, recovered))
 }
 
@@ -154,7 +155,6 @@ fn check_identity(found: &LogIdentity, options: &Options) -> Result<(), LogError
 async fn recover(
     mut reader: RingReader,
     superblock: &Superblock,
-    options: &Options,
     replay: &mut dyn Replay,
 ) -> Result<Recovered, LogError> {
     let mut delivery = Delivery::new(replay, &superblock.table, Lsn(superblock.durable_through));
@@ -177,8 +177,7 @@ async fn recover(
         check_trim(&info, superblock)?;
         let records = match info.payload(group) {
             Ok(payload) => Records::new(&info, payload),
-            #[cfg(feature = "planted")]
-            Err(_) if options.faults.trust_torn_record => {
+            Err(_) if Mutant::TrustTornRecord.is_active() => {
                 let end = info.header_bytes + info.payload_bytes;
                 Records::unchecked(&info, &group[info.header_bytes..end])
             }
@@ -192,8 +191,7 @@ async fn recover(
                     count += 1;
                     delivery.record(Lsn(lsn), &record)?;
                 }
-                #[cfg(feature = "planted")]
-                Err(_) if options.faults.trust_torn_record => break,
+                Err(_) if Mutant::TrustTornRecord.is_active() => break,
                 // The group's checksum matches, so the record was already corrupt when it was
                 // written.
                 Err(what) => {
@@ -202,7 +200,7 @@ async fn recover(
                 }
             }
         }
-        check_count(&info, count, options)?;
+        check_count(&info, count)?;
         // A new incarnation reuses the LSNs from its first group on. External marks that the
         // previous incarnation set beyond that point refer to lost records.
         if link.is_some_and(|link| link.incarnation != info.incarnation) {
@@ -215,7 +213,7 @@ async fn recover(
         link = Some(info.link());
         lsn = info.end();
     };
-    look_past_the_end(&mut reader, superblock, options, lsn, &gap).await?;
+    look_past_the_end(&mut reader, superblock, lsn, &gap).await?;
     // LSNs past the end will be reused for other records.
     cap(&mut externals, lsn);
     let link = link.unwrap_or(Link {
@@ -234,12 +232,10 @@ fn cap(externals: &mut BTreeMap<u64, u64>, end: u64) {
     }
 }
 
-fn check_count(info: &GroupInfo, count: u32, options: &Options) -> Result<(), LogError> {
-    #[cfg(feature = "planted")]
-    if options.faults.trust_torn_record {
+fn check_count(info: &GroupInfo, count: u32) -> Result<(), LogError> {
+    if Mutant::TrustTornRecord.is_active() {
         return Ok(());
     }
-    let _ = options;
     if count == info.record_count {
         return Ok(());
     }
@@ -255,15 +251,12 @@ fn check_count(info: &GroupInfo, count: u32, options: &Options) -> Result<(), Lo
 async fn look_past_the_end(
     reader: &mut RingReader,
     superblock: &Superblock,
-    options: &Options,
     gap: u64,
     why: &str,
 ) -> Result<(), LogError> {
-    #[cfg(feature = "planted")]
-    if options.faults.ignore_damage {
+    if Mutant::IgnoreCorruption.is_active() {
         return Ok(());
     }
-    let _ = options;
     if superblock.durable_through > gap {
         let through = superblock.durable_through;
         let detail =

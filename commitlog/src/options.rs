@@ -36,21 +36,11 @@ pub struct Options {
     pub reads_in_flight: usize,
     /// Reserves by class. `None` selects [`Reserves::for_ring`].
     pub reserves: Option<Reserves>,
-    /// Deliberate errors.
-    #[cfg(feature = "planted")]
-    pub faults: PlantedLogFaults,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self {
-            expect: Expect::default(),
-            groups_in_flight: 4,
-            reads_in_flight: 4,
-            reserves: None,
-            #[cfg(feature = "planted")]
-            faults: PlantedLogFaults::default(),
-        }
+        Self { expect: Expect::default(), groups_in_flight: 4, reads_in_flight: 4, reserves: None }
     }
 }
 
@@ -69,16 +59,4 @@ pub struct Expect {
     pub cluster: Option<ClusterUuid>,
     /// The data devices' nonce.
     pub nonce: Option<Nonce>,
-}
-
-/// Deliberate errors in the log, for the simulator to find.
-#[cfg(feature = "planted")]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PlantedLogFaults {
-    /// Replays a group whose records don't match their checksum.
-    pub trust_torn_record: bool,
-    /// Acknowledges when a group is submitted.
-    pub ack_before_durable: bool,
-    /// Mistakes corruption for a torn tail.
-    pub ignore_damage: bool,
 }

@@ -2,6 +2,7 @@
 
 use std::rc::{Rc, Weak};
 
+use bb_mutants::Mutant;
 use bb_nvme::Durability;
 use bb_runtime::{Buf, BufMut};
 
@@ -62,8 +63,7 @@ impl Inner {
                 done: false,
                 completion: group.completion.clone(),
             });
-            #[cfg(feature = "planted")]
-            if self.options.faults.ack_before_durable {
+            if Mutant::LogAckBeforeDurable.is_active() {
                 group.completion.resolve(Ok(()));
             }
             state.keep_bytes(group.bytes);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bb_mutants::Mutant;
 use bb_runtime::Rt;
 use futures_channel::oneshot;
 use raft::eraftpb::{
@@ -170,8 +171,7 @@ impl Core {
             self.fail_barriers();
             return;
         }
-        #[cfg(feature = "planted")]
-        if crate::planted::barriers_without_quorum() {
+        if Mutant::BarrierWithoutQuorum.is_active() {
             for caller in self.barriers.drain(..) {
                 let _ = caller.send(Ok(()));
             }

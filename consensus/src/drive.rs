@@ -8,6 +8,8 @@ use std::time::Duration;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 use raft::{Ready, SnapshotStatus, StateRole};
 
+use bb_mutants::Mutant;
+
 use crate::VoterNumber;
 use crate::consensus::{Inner, Role, View};
 use crate::errors::StopReason;
@@ -201,8 +203,7 @@ impl Inner {
             self.send(&early);
         }
         self.core.borrow_mut().confirmed(ready.read_states());
-        #[cfg(feature = "planted")]
-        if crate::planted::sends_before_persist() {
+        if Mutant::SendBeforePersist.is_active() {
             self.send(&ready.take_persisted_messages());
         }
         self.persist_snapshot(&ready).await?;
@@ -275,8 +276,7 @@ impl Inner {
             let mut vote_changed = false;
             if let Some(hard) = hard {
                 vote_changed = (hard.term, hard.vote) != (log.hard.term, log.hard.vote);
-                #[cfg(feature = "planted")]
-                if crate::planted::forgets_vote() {
+                if Mutant::ForgetVote.is_active() {
                     vote_changed = false;
                 }
                 log.hard = hard.clone();

@@ -36,8 +36,6 @@ mod formats_test;
 mod log;
 mod logger;
 mod parts;
-#[cfg(feature = "planted")]
-pub mod planted;
 mod records;
 mod settings;
 mod traits;

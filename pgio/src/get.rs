@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bb_erasure::{crc32c, crc32c_chunks};
+use bb_mutants::Mutant;
 use bb_proto::{Capability, Code, DeviceId, Failure, GetBlock, GetBlockReply, Kind, PgId};
 use bb_runtime::{Buf, BufMut, Instant};
 use bb_transport::{CallError, Outgoing, Vitals};
@@ -142,8 +143,7 @@ impl PgIo {
         payload: BufMut,
     ) -> Result<Buf, Miss> {
         let payload = payload.freeze();
-        #[cfg(feature = "planted")]
-        if self.trust_crcs.get() {
+        if Mutant::TrustCrc.is_active() {
             return if payload.len() == bytes { Ok(payload) } else { Err(Miss::Lost) };
         }
         let member = &layout.members[want.index];

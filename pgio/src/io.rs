@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bb_cluster::{Candidate, ClusterMap, DeviceState, NodeEntry, layout_over};
 use bb_erasure::Geometry;
+use bb_mutants::Mutant;
 use bb_proto::{DeviceId, Failure, NodeId, PartitionId, ServiceClass};
 use bb_runtime::sync::{Permit, Semaphore};
 use bb_runtime::{BufMut, BufPool, Instant, Rt};
@@ -196,10 +197,6 @@ pub struct PgIo {
     /// waits for buffers must not depend on readers that are waiting too.
     pub(crate) reads: Semaphore,
     pub(crate) reads_bytes_max: u64,
-    #[cfg(feature = "planted")]
-    pub(crate) trust_crcs: Rc<std::cell::Cell<bool>>,
-    #[cfg(feature = "planted")]
-    pub(crate) hold_and_wait: Rc<std::cell::Cell<bool>>,
 }
 
 /// After this long without a reply, the target may be dead, so the cluster map is polled. Polling
@@ -280,24 +277,7 @@ impl PgIo {
             taking: Semaphore::new(1),
             reads: Semaphore::new(reads_bytes_max),
             reads_bytes_max,
-            #[cfg(feature = "planted")]
-            trust_crcs: Rc::default(),
-            #[cfg(feature = "planted")]
-            hold_and_wait: Rc::default(),
         }
-    }
-
-    /// Deliberate error: what members send is not checked against its checksums.
-    #[cfg(feature = "planted")]
-    pub fn plant_trust_crcs(&self) {
-        self.trust_crcs.set(true);
-    }
-
-    /// Deliberate error: an operation that holds blocks waits for buffers for the others, and as many
-    /// are under way as there are.
-    #[cfg(feature = "planted")]
-    pub fn plant_hold_and_wait(&self) {
-        self.hold_and_wait.set(true);
     }
 
     /// Waits for buffers of all these sizes. The caller must not hold another buffer that it would
@@ -337,8 +317,7 @@ impl PgIo {
     }
 
     fn share_of_reads(&self, bytes: usize) -> u64 {
-        #[cfg(feature = "planted")]
-        if self.hold_and_wait.get() {
+        if Mutant::HoldAndWait.is_active() {
             return 0;
         }
         (bytes as u64).min(self.reads_bytes_max)

@@ -25,9 +25,9 @@ struct Pending {
     kind: Kind,
     reply: Option<oneshot::Sender<Outcome>>,
     sink: Option<BufMut>,
-    /// Of a request whose sink was recycled too early: where that was.
-    #[cfg(feature = "planted")]
-    recycled: Option<crate::planted::RecycledSink>,
+    /// Set if a mutant has returned the sink to its pool too early.
+    #[cfg(feature = "mutants")]
+    recycled: Option<crate::mutants::RecycledSink>,
     /// Keeps the payload alive during the transfer.
     _payload: Vec<Buf>,
     payload_bytes: u64,
@@ -201,7 +201,7 @@ impl Conn {
                 kind: frame.header().kind,
                 reply: Some(reply),
                 sink,
-                #[cfg(feature = "planted")]
+                #[cfg(feature = "mutants")]
                 recycled: None,
                 _payload: held,
                 payload_bytes: u64::from(frame.header().payload_len),
@@ -319,7 +319,7 @@ impl Conn {
         sink: Option<BufMut>,
     ) -> Result<Option<BufMut>, LinkError> {
         let len = header.payload_len as usize;
-        #[cfg(feature = "planted")]
+        #[cfg(feature = "mutants")]
         if let Some(recycled) = self.recycled(header.request) {
             recycled.fill(recv, len, &self.config.pool).await?;
             return Ok(None);
@@ -348,10 +348,10 @@ impl Conn {
                 if let Some(entry) = state.pending.get_mut(&id) {
                     entry.abandoned = true;
                     entry.reply = None;
-                    #[cfg(feature = "planted")]
-                    crate::planted::recycle(&mut entry.sink, &mut entry.recycled);
-                    #[cfg(feature = "planted")]
-                    crate::planted::release_exposed(self.outbox.link(), id);
+                    #[cfg(feature = "mutants")]
+                    crate::mutants::recycle(&mut entry.sink, &mut entry.recycled);
+                    #[cfg(feature = "mutants")]
+                    crate::mutants::release_exposed(self.outbox.link(), id);
                 }
                 None
             }
@@ -393,8 +393,8 @@ impl Conn {
         }
     }
 
-    #[cfg(feature = "planted")]
-    fn recycled(&self, id: u64) -> Option<crate::planted::RecycledSink> {
+    #[cfg(feature = "mutants")]
+    fn recycled(&self, id: u64) -> Option<crate::mutants::RecycledSink> {
         self.state.borrow_mut().pending.get_mut(&id).and_then(|entry| entry.recycled.take())
     }
 }

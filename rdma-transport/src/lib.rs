@@ -19,9 +19,9 @@ mod latch;
 pub mod link;
 mod local;
 mod log_limiter;
+#[cfg(feature = "mutants")]
+mod mutants;
 mod outbox;
-#[cfg(feature = "planted")]
-pub mod planted;
 pub mod rails;
 mod rdma;
 pub mod relay;

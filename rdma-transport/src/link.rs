@@ -188,7 +188,7 @@ pub trait LinkSend {
     }
 
     /// Injected bug: releases the sink of a request although the peer can still write to it.
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     fn release_sink_early(&self, _request: u64) {}
 }
 

@@ -377,12 +377,11 @@ fn rule_6_a_late_answer_never_lands_in_a_buffer_that_was_given_back() {
     assert!(!late_answer_hits_foreign_memory(&[]));
 }
 
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 #[test]
-fn the_planted_reuse_of_a_timed_out_buffer_is_seen() {
-    bb_transport::planted::reuse_timed_out_buffer(true);
+fn injected_reuse_of_a_timed_out_buffer_is_detected() {
+    let _injection = bb_mutants::Mutant::ReuseTimedOutBuffer.inject();
     let hit = late_answer_hits_foreign_memory(&[]);
-    bb_transport::planted::reuse_timed_out_buffer(false);
     assert!(hit);
 }
 
@@ -391,11 +390,10 @@ fn rule_6_a_late_one_sided_write_never_lands_in_a_released_buffer() {
     assert!(!late_answer_hits_foreign_memory(&verbs()));
 }
 
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 #[test]
 fn the_injected_reuse_of_an_exposed_buffer_is_detected() {
-    bb_transport::planted::reuse_exposed_buffer(true);
+    let _injection = bb_mutants::Mutant::ReuseExposedBuffer.inject();
     let hit = late_answer_hits_foreign_memory(&verbs());
-    bb_transport::planted::reuse_exposed_buffer(false);
     assert!(hit);
 }

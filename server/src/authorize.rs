@@ -6,12 +6,12 @@
 //! ([`crate::security`]), each request is authorized as the user that its connection authenticated
 //! as.
 
+use bb_mutants::Mutant;
 use bb_proto::meta::Credentials;
 use bb_proto::{Capability, Code, Failure, Fid, Permission, PgId, Rights};
 use bb_transport::{Peer, Role};
 
 use crate::context::Shared;
-use crate::planted::{self, Planted};
 
 /// A user id that no user has: the kernel reserves it to mean "unchanged".
 const NOBODY: u32 = u32::MAX;
@@ -137,7 +137,7 @@ pub fn check_capability(
     peer: &Peer,
 ) -> Result<(), Failure> {
     check_claim(shared, capability, peer)?;
-    if capability.rights.allows(wanted) || planted::is(Planted::IgnoreCapability) {
+    if capability.rights.allows(wanted) || Mutant::IgnoreCapability.is_active() {
         Ok(())
     } else {
         Err(denied("the capability does not permit this"))

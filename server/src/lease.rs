@@ -4,9 +4,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
+use bb_mutants::Mutant;
 use bb_runtime::{Instant, Rt};
-
-use crate::planted::{self, Planted};
 
 /// A node's lease. A grant is valid only once the node has a map of at least the grant's epoch.
 pub struct Lease {
@@ -39,7 +38,7 @@ impl Lease {
             self.until.set(self.until.get().max(until));
             self.held.set(true);
         }
-        let forever = self.held.get() && planted::is(Planted::ServeWithoutLease);
+        let forever = self.held.get() && Mutant::ServeWithoutLease.is_active();
         !self.ended.get() && (self.rt.now() < self.until.get() || forever)
     }
 

@@ -18,6 +18,5 @@ pub mod membership;
 pub mod namespace;
 pub mod node;
 pub mod partition;
-pub mod planted;
 pub mod process_id;
 pub mod residency;

@@ -7,12 +7,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_mutants::Mutant;
 use bb_runtime::{Executor, Rt};
 
 use crate::check::final_state::check_all;
 use crate::check::logs;
 use crate::check::replicas::Watch;
-use crate::mutants::catalog::Plant;
 use crate::nemesis::cluster::run_storm;
 use crate::nemesis::node::run_chaos;
 use crate::nemesis::rails::fail_rails;
@@ -32,7 +32,7 @@ pub struct Order {
     /// The number of client operations.
     pub operations: u64,
     /// The mutant to enable, if any.
-    pub plant: Option<Plant>,
+    pub mutant: Option<Mutant>,
     /// Print every operation as it happens.
     pub verbose: bool,
 }
@@ -60,7 +60,7 @@ pub struct Outcome {
 const RUN_LIMIT: Duration = Duration::from_secs(4_000);
 /// Parts of the errors that servers log about a corrupt commit log.
 const DAMAGE: [&str; 2] =
-    ["a log has lost what it had acknowledged", "the map names a replica that is not here"];
+    ["commit log has lost acknowledged records", "a replica that is missing from its commit log"];
 /// Part of the error that a server reports after a failed commit log write.
 pub const LOG_FAILED: &str = "log has failed";
 /// The number of operation log lines in an outcome.
@@ -68,11 +68,8 @@ const LOG_LINES: usize = 60;
 
 /// Executes one run.
 pub fn run(order: &Order) -> Outcome {
-    #[cfg(feature = "planted")]
-    match order.plant {
-        Some(plant) => plant.switch_on(),
-        None => crate::mutants::catalog::switch_off(),
-    }
+    #[cfg(feature = "mutants")]
+    let _injection = order.mutant.map(Mutant::inject);
     logs::clear();
     let shared: Rc<RefCell<Option<Rc<Bench>>>> = Rc::default();
     // Leaked after a panic, because its destructors would see half-updated state.
@@ -128,7 +125,7 @@ pub fn run(order: &Order) -> Outcome {
 }
 
 async fn play(rt: &Rt, order: &Order, shared: &RefCell<Option<Rc<Bench>>>) {
-    let setup = Setup { plant: order.plant, ..Setup::draw(rt, order.family) };
+    let setup = Setup::draw(rt, order.family);
     let world = World::new(rt, setup);
     let bench = Bench::new(&world, order.operations, order.verbose);
     *shared.borrow_mut() = Some(bench.clone());
@@ -172,7 +169,7 @@ async fn play(rt: &Rt, order: &Order, shared: &RefCell<Option<Rc<Bench>>>) {
         return;
     }
     if places.iter().any(|place| !place.ended.get()) {
-        #[cfg(feature = "planted")]
+        #[cfg(feature = "mutants")]
         for process in places.iter().filter_map(|place| place.process.borrow().clone()) {
             bench.note(|| format!("c{} has {}", process.actor.0, process.client.describe()));
         }

@@ -24,7 +24,7 @@ pub struct Batch {
     /// Client operations per run.
     pub operations: u64,
     /// The name of the mutant to enable.
-    pub plant: Option<String>,
+    pub mutant: Option<String>,
     /// Stop at the first seed that fails.
     pub stop_at_failure: bool,
 }
@@ -41,15 +41,9 @@ pub struct Ended {
 
 impl Batch {
     fn order(&self, seed: u64) -> Result<Order, String> {
-        #[cfg(feature = "planted")]
-        let plant = self.plant.as_deref().map(crate::mutants::catalog::Plant::find).transpose()?;
-        #[cfg(not(feature = "planted"))]
-        let plant = match &self.plant {
-            Some(_) => return Err("this build has no mutants".to_owned()),
-            None => None,
-        };
+        let mutant = self.mutant.as_deref().map(crate::mutants::catalog::find).transpose()?;
         let family = self.family.unwrap_or_else(|| Family::of_seed(seed));
-        Ok(Order { seed, family, operations: self.operations, plant, verbose: false })
+        Ok(Order { seed, family, operations: self.operations, mutant, verbose: false })
     }
 
     fn arguments(&self) -> Vec<String> {
@@ -65,8 +59,8 @@ impl Batch {
         if let Some(family) = self.family {
             words.extend(["--scenario".to_owned(), family.to_string()]);
         }
-        if let Some(plant) = &self.plant {
-            words.extend(["--mutant".to_owned(), plant.clone()]);
+        if let Some(mutant) = &self.mutant {
+            words.extend(["--mutant".to_owned(), mutant.clone()]);
         }
         if self.stop_at_failure {
             words.push("--stop".to_owned());

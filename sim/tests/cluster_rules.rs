@@ -182,7 +182,9 @@ fn rule_1_the_horizon_outlives_its_primary_and_orphans_are_freed_by_the_next() {
 fn rule_1_a_partition_that_lost_its_state_never_says_that_a_block_is_of_no_use() {
     in_cluster(5, |world| async move {
         assert!(bb_sim::scenario::partition_loss::fits(&world));
-        bb_sim::scenario::partition_loss::lose_state(&world).await.expect("the surviving data stays readable");
+        bb_sim::scenario::partition_loss::lose_state(&world)
+            .await
+            .expect("the surviving data stays readable");
     });
 }
 

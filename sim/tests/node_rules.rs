@@ -9,35 +9,29 @@ use bb_sim::world::{Setup, World};
 use std::time::Duration;
 
 /// Runs a directed test on a freshly formatted 2+1 node.
-fn outcome(
-    seed: u64,
-    ordeal: Ordeal,
-    plant: Option<bb_sim::mutants::catalog::Plant>,
-) -> Result<(), String> {
+fn outcome(seed: u64, ordeal: Ordeal) -> Result<(), String> {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
     executor.block_on(async {
         let setup = Setup::draw(&rt, Family::Calm);
-        let world = World::new(&rt, Setup { data: 2, parity: 1, partitions: 4, plant, ..setup });
+        let world = World::new(&rt, Setup { data: 2, parity: 1, partitions: 4, ..setup });
         world.format().await.expect("formatted");
         assert!(world.first().start_until_serving(Duration::from_secs(10)).await);
         ordeal.inflict(&world).await
     })
 }
 
-#[cfg(not(feature = "planted"))]
+#[cfg(not(feature = "mutants"))]
 fn holds(ordeal: Ordeal, _error: &str) {
-    assert_eq!(outcome(1, ordeal, None), Ok(()));
+    assert_eq!(outcome(1, ordeal), Ok(()));
 }
 
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 fn holds(ordeal: Ordeal, error: &str) {
-    assert_eq!(outcome(1, ordeal, None), Ok(()));
-    let plant = bb_sim::mutants::catalog::Plant::find(error).expect("planted");
-    plant.switch_on();
+    assert_eq!(outcome(1, ordeal), Ok(()));
+    let _injection = bb_sim::mutants::catalog::find(error).expect("a known mutant").inject();
     // Whether the mutant is detected depends on timing, so try several seeds.
-    let is_found = (1..=30).any(|seed| outcome(seed, ordeal, Some(plant)).is_err());
-    bb_sim::mutants::catalog::switch_off();
+    let is_found = (1..=30).any(|seed| outcome(seed, ordeal).is_err());
     assert!(is_found, "{error} is not found");
 }
 
@@ -74,7 +68,7 @@ fn rule_12_a_torn_record_is_never_trusted() {
 
 #[test]
 fn rule_14_readers_that_share_few_buffers_all_end() {
-    assert_eq!(outcome(1, Ordeal::FewBuffers, None), Ok(()));
+    assert_eq!(outcome(1, Ordeal::FewBuffers), Ok(()));
 }
 
 #[test]
@@ -87,11 +81,11 @@ fn rule_17_nobody_is_shown_what_was_not_opened_or_takes_the_rights_of_a_server()
     holds(Ordeal::Intruder, "ignore-capability");
 }
 
-#[cfg(not(feature = "planted"))]
+#[cfg(not(feature = "mutants"))]
 /// Longer than the session lease, which is how long a restarted server treats every file as open.
 const AFTER_GRACE: Duration = Duration::from_secs(60);
 
-#[cfg(not(feature = "planted"))]
+#[cfg(not(feature = "mutants"))]
 #[test]
 fn rule_8_a_file_that_is_open_and_idle_is_shown_to_a_new_process_in_time() {
     let executor = Executor::simulated(1);
@@ -120,7 +114,7 @@ fn rule_8_a_file_that_is_open_and_idle_is_shown_to_a_new_process_in_time() {
     });
 }
 
-#[cfg(not(feature = "planted"))]
+#[cfg(not(feature = "mutants"))]
 #[test]
 fn a_device_that_was_given_up_and_is_still_there_does_not_fill_the_log_after_a_restart() {
     /// Enough inline writes to fill the log several times.

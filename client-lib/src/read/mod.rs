@@ -16,6 +16,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use bb_erasure::crc32c;
+use bb_mutants::Mutant;
 use bb_pgio::{Piece, ReadError, ReadOptions};
 use bb_proto::meta::{self, FileStart, Lookup, PgStatus, PgStatusReply};
 use bb_proto::{
@@ -390,8 +391,7 @@ impl Inner {
         for plan in covered {
             let many = group(plan).is_some_and(|pg| pieces[&pg] > 1);
             let order = if many { Order::Sequential } else { order };
-            #[cfg(feature = "planted")]
-            if self.planted(crate::Planted::HoldAndWait) {
+            if Mutant::HoldAndWait.is_active() {
                 parts.push((plan.clone(), order));
                 continue;
             }
@@ -420,8 +420,7 @@ impl Inner {
     /// The memory that an extent may need: the segment that contains it, or its length plus a
     /// segment at each end.
     fn share_of(&self, plan: &Plan, order: Order) -> u64 {
-        #[cfg(feature = "planted")]
-        if self.planted(crate::Planted::HoldAndWait) {
+        if Mutant::HoldAndWait.is_active() {
             return 0;
         }
         if order == Order::Sequential {

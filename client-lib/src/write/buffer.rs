@@ -4,6 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_pgio::Shape;
 use bb_runtime::BufMut;
 use bb_runtime::sync::Permit;
@@ -243,8 +244,7 @@ impl Inner {
         let mine: Vec<Rc<Group>> = node.groups.borrow().clone();
         loop {
             let progress = node.progress.notified();
-            #[cfg(feature = "planted")]
-            if self.planted(crate::Planted::FsyncBeforeCommit) {
+            if Mutant::FsyncBeforeCommit.is_active() {
                 break;
             }
             if mine.iter().all(|g| g.resolved.get() || g.failed.get()) {

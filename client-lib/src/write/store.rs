@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_erasure::crc32c;
+use bb_mutants::Mutant;
 use bb_pgio::{Sealed, Shape, WriteError, chunk_log2_for};
 use bb_proto::meta;
 use bb_proto::{
@@ -122,8 +123,7 @@ impl Inner {
             let put = Box::pin(self.put_blocks(node, group, &share, pg, give_up));
             (put.await?, Vec::new())
         };
-        #[cfg(feature = "planted")]
-        if self.planted(crate::Planted::DropSealedBeforeCommit) {
+        if Mutant::DropSealedBeforeCommit.is_active() {
             group.left.borrow_mut().retain(|f| !share.fragments.contains(f));
         }
         self.wait_for_earlier(node, group, give_up).await.map_err(failed)?;
@@ -351,8 +351,7 @@ impl Inner {
         group: &Group,
         give_up: bb_runtime::Instant,
     ) -> Result<()> {
-        #[cfg(feature = "planted")]
-        if self.planted(crate::Planted::SkipReorderWait) {
+        if Mutant::SkipReorderWait.is_active() {
             return Ok(());
         }
         loop {

@@ -7,5 +7,5 @@ mod crash_model;
 mod damage;
 mod fixture;
 mod full;
-#[cfg(feature = "planted")]
-mod planted;
+#[cfg(feature = "mutants")]
+mod mutants;

@@ -522,34 +522,33 @@ fn an_idle_group_is_cheap() {
 }
 
 /// The tests above must detect each mutant.
-#[cfg(feature = "planted")]
-mod planted {
+#[cfg(feature = "mutants")]
+mod mutants {
     use super::*;
-    use bb_consensus::planted;
+    use bb_mutants::Mutant;
 
-    fn found<F: Future<Output = Option<String>>>(plant: fn(bool), run: fn(Rt) -> F) {
-        plant(true);
+    fn found<F: Future<Output = Option<String>>>(mutant: Mutant, run: fn(Rt) -> F) {
+        let _injection = mutant.inject();
         let found = (0..20).find_map(|seed| {
             // An assertion in raft-rs may be what detects the mutant.
             let run = std::panic::catch_unwind(|| simulate(seed, run).0);
             run.unwrap_or_else(|_| Some("panic".to_owned()))
         });
-        plant(false);
-        println!("{}", found.expect("the planted error is not found"));
+        println!("{}", found.expect("no seed detects the mutant"));
     }
 
     #[test]
     fn an_answer_before_it_is_durable_is_found() {
-        found(planted::send_before_persist, acknowledged_and_crashed);
+        found(Mutant::SendBeforePersist, acknowledged_and_crashed);
     }
 
     #[test]
     fn a_vote_that_is_forgotten_is_found() {
-        found(planted::forget_vote, voted_and_crashed);
+        found(Mutant::ForgetVote, voted_and_crashed);
     }
 
     #[test]
     fn a_barrier_without_a_quorum_is_found() {
-        found(planted::barrier_without_quorum, deposed);
+        found(Mutant::BarrierWithoutQuorum, deposed);
     }
 }

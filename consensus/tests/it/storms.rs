@@ -241,13 +241,13 @@ fn the_same_seed_gives_the_same_run() {
 
 /// Each mutant must be detected by one of the seeds that pass without it. (The unpersisted vote
 /// needs `directed.rs`.)
-#[cfg(feature = "planted")]
-mod planted {
+#[cfg(feature = "mutants")]
+mod mutants {
     use super::*;
-    use bb_consensus::planted;
+    use bb_mutants::Mutant;
 
-    fn found(plant: fn(bool)) {
-        plant(true);
+    fn found(mutant: Mutant) {
+        let _injection = mutant.inject();
         let found = (0..200).find_map(|seed| {
             // An assertion in raft-rs may be what detects the mutant.
             let run = std::panic::catch_unwind(|| {
@@ -255,17 +255,16 @@ mod planted {
             });
             run.unwrap_or_else(|_| Some("panic".to_owned())).map(|what| (seed, what))
         });
-        plant(false);
-        println!("{:?}", found.expect("the planted error is not found"));
+        println!("{:?}", found.expect("no seed detects the mutant"));
     }
 
     #[test]
     fn a_barrier_without_a_quorum_is_found_by_a_storm() {
-        found(planted::barrier_without_quorum);
+        found(Mutant::BarrierWithoutQuorum);
     }
 
     #[test]
     fn an_answer_before_it_is_durable_is_found_by_a_storm() {
-        found(planted::send_before_persist);
+        found(Mutant::SendBeforePersist);
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bb_erasure::{codec, crc32c_chunks};
+use bb_mutants::Mutant;
 use bb_proto::{Capability, DeviceId, PgId};
 use bb_runtime::{Buf, BufMut, Instant};
 use futures_util::StreamExt;
@@ -186,8 +187,7 @@ impl<'a> Attempt<'a> {
         }
         match self.run_race(&mut race).await {
             // Mutant: wait below for the missing buffers while holding these blocks.
-            #[cfg(feature = "planted")]
-            Err(Stop::Buffers) if self.io.hold_and_wait.get() => {}
+            Err(Stop::Buffers) if Mutant::HoldAndWait.is_active() => {}
             result => result?,
         }
         let (outputs, hedged) = (std::mem::take(&mut race.outputs), race.hedged);
@@ -311,8 +311,7 @@ impl<'a> Attempt<'a> {
                 let sizes = vec![bytes; need + missing.len() - outputs.len()];
                 let mut taken = match self.io.try_buffers(&sizes) {
                     Some(taken) => taken,
-                    #[cfg(feature = "planted")]
-                    None if self.io.hold_and_wait.get() => self.io.take_buffers(&sizes).await,
+                    None if Mutant::HoldAndWait.is_active() => self.io.take_buffers(&sizes).await,
                     None => return Err(Stop::Buffers),
                 };
                 outputs.extend(taken.split_off(need));

@@ -6,6 +6,7 @@ pub(crate) mod hedged;
 pub(crate) mod vectored;
 
 use bb_erasure::crc32c;
+use bb_mutants::Mutant;
 use bb_proto::meta::{self, GetInline};
 use bb_proto::{Capability, Code, Kind, Member, PgBody, PgDescriptor};
 use bb_runtime::Buf;
@@ -180,8 +181,9 @@ impl PgIo {
                 Ok(answer) => {
                     self.view.seen(answer.vitals);
                     let bytes = answer.payload.map(bb_runtime::BufMut::freeze);
-                    let good =
-                        bytes.filter(|b| b.len() == len && (crc32c(b) == crc || self.trusts()));
+                    let good = bytes.filter(|b| {
+                        b.len() == len && (crc32c(b) == crc || Mutant::TrustCrc.is_active())
+                    });
                     match good {
                         Some(bytes) => return Ok(bytes),
                         // Corrupted in transit or at the home partition. There is no other copy to
@@ -208,16 +210,5 @@ impl PgIo {
             self.view.refresh().await;
         }
         Err(ReadError::Unreachable)
-    }
-
-    #[cfg(feature = "planted")]
-    fn trusts(&self) -> bool {
-        self.trust_crcs.get()
-    }
-
-    #[cfg(not(feature = "planted"))]
-    #[expect(clippy::unused_self, reason = "the other build asks")]
-    const fn trusts(&self) -> bool {
-        false
     }
 }

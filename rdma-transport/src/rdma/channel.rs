@@ -251,7 +251,7 @@ impl Channel {
     }
 
     /// Injected bug: the sink returns to its pool while its key is still valid.
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     pub(super) fn release_sink_early(&self, request: u64) {
         if let Some(exposed) = self.state.borrow_mut().exposed.get_mut(&request) {
             exposed.sink = None;

@@ -84,7 +84,7 @@ impl LinkSend for RdmaSend {
         true
     }
 
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     fn release_sink_early(&self, request: u64) {
         self.channel.release_sink_early(request);
     }

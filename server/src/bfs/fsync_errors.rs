@@ -8,12 +8,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
+use bb_mutants::Mutant;
 use bb_proto::Fid;
 use bb_proto::meta::Binding;
 use bb_runtime::sync::Semaphore;
 
 use super::{Bfs, BfsError};
-use crate::planted::{self, Planted};
 
 /// Files that this process writes on the backing file system.
 #[derive(Default)]
@@ -75,7 +75,7 @@ impl Writer {
                 *error.borrow_mut() = Some(told.clone());
             }
         }
-        if failed.get() == self.before || planted::is(Planted::OwnFsyncOnly) {
+        if failed.get() == self.before || Mutant::OwnFsyncOnly.is_active() {
             return own;
         }
         error.borrow().clone().map_or(own, Err)

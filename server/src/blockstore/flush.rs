@@ -6,11 +6,10 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_nvme::{DeviceError, DeviceRef, Durability};
 use bb_runtime::sync::Notify;
 use bb_runtime::{Buf, Rt};
-
-use crate::planted::{self, Planted};
 
 pub(super) struct Flusher {
     rt: Rt,
@@ -57,12 +56,12 @@ impl Flusher {
         self.writes_under_way.set(self.writes_under_way.get() + 1);
         let under_way = UnderWay(&self.writes_under_way);
         let volatile = self.dev.info().volatile_cache;
-        if volatile && self.writes_under_way.get() == 1 && !planted::is(Planted::AckBeforeFlush) {
+        if volatile && self.writes_under_way.get() == 1 && !Mutant::AckBeforeFlush.is_active() {
             return self.dev.write(offset, buf, Durability::Durable).await;
         }
         self.dev.write(offset, buf, Durability::Cached).await?;
         drop(under_way);
-        if !volatile || planted::is(Planted::AckBeforeFlush) {
+        if !volatile || Mutant::AckBeforeFlush.is_active() {
             return Ok(());
         }
         self.cover().await

@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bb_commitlog::Class;
+use bb_mutants::Mutant;
 use bb_proto::Failure;
 use futures_util::future::try_join_all;
 
 use super::record::{NAMES_PER_RECORD, encode_free, free_bytes};
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 use super::table::EntryId;
 use super::table::{BlockKey, State};
 use super::{BlockStore, State as StoreState};
-use crate::planted::{self, Planted};
 
 impl BlockStore {
     /// Frees blocks. On success they stay freed after a restart. Unknown blocks count as already
@@ -48,7 +48,7 @@ impl BlockStore {
 
     async fn free(&self, keys: &[BlockKey], class: Class) -> Result<(), Failure> {
         self.wait_for_puts(keys).await?;
-        #[cfg(feature = "planted")]
+        #[cfg(feature = "mutants")]
         self.free_by_address(keys);
         let mut groups = by_page(&self.state.borrow(), keys);
         if groups.is_empty() {
@@ -70,7 +70,7 @@ impl BlockStore {
                 }
             }
         }
-        if planted::is(Planted::GiveBlockTwice) {
+        if Mutant::GiveBlockTwice.is_active() {
             self.release_all(groups.values().flatten());
         }
         try_join_all(records).await.map_err(|error| self.fail_log(&error))?;
@@ -78,11 +78,11 @@ impl BlockStore {
         Ok(())
     }
 
-    /// The deliberate error [`Planted::FreeByAddress`].
-    #[cfg(feature = "planted")]
+    /// Implements [`Mutant::FreeByAddress`].
+    #[cfg(feature = "mutants")]
     fn free_by_address(&self, keys: &[BlockKey]) {
         let state = &mut *self.state.borrow_mut();
-        for key in keys.iter().filter(|_| planted::is(Planted::FreeByAddress)) {
+        for key in keys.iter().filter(|_| Mutant::FreeByAddress.is_active()) {
             let Some(address) = state.ghosts.remove(key) else { continue };
             let page = state.table.page_of(address.chunk);
             let there = |id: &&EntryId| {
@@ -165,12 +165,12 @@ fn release(state: &mut StoreState, key: BlockKey) {
     state.unconfirmed.remove(&(slot, id));
     state.table.unlink(id);
     state.forget_unread(key);
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     state.ghosts.insert(key, address);
     if !read {
         state.table.remove(id);
     }
-    if !read || planted::is(Planted::FreeUnderReader) {
+    if !read || Mutant::FreeUnderReader.is_active() {
         state.space.release(address);
     }
 }

@@ -10,6 +10,7 @@
 use std::ops::Range;
 
 use bb_erasure::crc32c;
+use bb_mutants::Mutant;
 use bb_nvme::DeviceError;
 use bb_proto::{Code, Failure, GetBlock, GetBlockReply, PgId, Rights};
 use bb_runtime::BufMut;
@@ -19,7 +20,6 @@ use futures_util::future::join_all;
 use super::page_crcs::check_chunks;
 use super::table::{BlockKey, Entry, EntryId, State};
 use super::{BlockStore, State as StoreState};
-use crate::planted::{self, Planted};
 
 /// A read request, resolved to device offsets.
 pub(super) struct Wanted {
@@ -53,7 +53,7 @@ impl BlockStore {
     pub async fn handle_get(&self, get: &GetBlock) -> Result<Response, Failure> {
         self.check_alive()?;
         let permitted = get.capability.rights.allows(Rights::READ);
-        if !permitted && !planted::is(Planted::IgnoreCapability) {
+        if !permitted && !Mutant::IgnoreCapability.is_active() {
             return Err(Failure::new(Code::Denied, "the file was not opened for reading"));
         }
         let mut wanted = self.wanted(get)?;
@@ -176,7 +176,7 @@ impl BlockStore {
             Failure::new(Code::Corrupt, format!("block {block} does not match its checksum"))
         };
         let read = read.into_iter().next().map(BufMut::freeze).ok_or_else(damaged)?;
-        let unseen = planted::is(Planted::SendPagesUnseen);
+        let unseen = Mutant::SendPagesUnseen.is_active();
         let pages = if known.is_some() {
             read
         } else {
@@ -212,7 +212,7 @@ impl BlockStore {
             return;
         }
         let address = entry.address();
-        if !planted::is(Planted::FreeUnderReader) {
+        if !Mutant::FreeUnderReader.is_active() {
             state.space.release(address);
         }
         state.table.remove(id);
@@ -226,8 +226,8 @@ fn is_live(entry: &Entry) -> bool {
 
 fn find_live(state: &StoreState, key: BlockKey) -> Option<EntryId> {
     let found = state.table.find(key).filter(|id| is_live(state.table.get(*id)));
-    #[cfg(feature = "planted")]
-    if found.is_none() && planted::is(Planted::WrongPgServed) {
+    #[cfg(feature = "mutants")]
+    if found.is_none() && Mutant::WrongPgServed.is_active() {
         // Look the block up by its old address, and serve whichever block is there now.
         let address = state.ghosts.get(&key)?;
         let page = state.table.page_of(address.chunk);

@@ -165,7 +165,7 @@ struct State {
     /// in flight, because the client may not have received a reply and may retry the put.
     unread: BTreeMap<BlockKey, Lsn>,
     /// The former addresses of freed blocks.
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     ghosts: BTreeMap<BlockKey, allocator::Address>,
 }
 

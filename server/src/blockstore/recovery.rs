@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bb_commitlog::{Class, Lsn};
+use bb_mutants::Mutant;
 use bb_nvme::{DeviceError, DeviceRef};
 use bb_runtime::BufPool;
 use futures_util::StreamExt;
@@ -25,7 +26,6 @@ use super::record::{DEVICE_PAGE, PageRecord, decode_confirmed, decode_page, deco
 use super::superblock::Superblock;
 use super::table::{BlockKey, Entry, Standing, Table};
 use super::{BlockStore, Config, Env, State, external_tag};
-use crate::planted::{self, Planted};
 use bb_proto::Tick;
 
 /// Number of torn blocks freed per batch. Each may take one block of the log, which may be almost
@@ -215,7 +215,7 @@ impl Recovery {
             data_under_way: BTreeSet::new(),
             data_under_way_max: Lsn(0),
             unread: BTreeMap::new(),
-            #[cfg(feature = "planted")]
+            #[cfg(feature = "mutants")]
             ghosts: BTreeMap::new(),
         };
         for blocks in self.pages {
@@ -254,7 +254,7 @@ fn place(state: &mut State, mut entry: Entry) -> Result<(), ReplayFault> {
 
 /// The blocks whose data may be torn, in device order.
 fn suspects(state: &State, superblock: &Superblock, through: Option<Lsn>) -> Vec<Suspect> {
-    if planted::is(Planted::SkipTornCheck) {
+    if Mutant::SkipTornCheck.is_active() {
         return Vec::new();
     }
     let mut suspects: Vec<Suspect> = (0..state.table.page_count())

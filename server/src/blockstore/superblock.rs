@@ -13,6 +13,7 @@
 use std::fmt;
 
 use bb_commitlog::Nonce;
+use bb_mutants::Mutant;
 use bb_nvme::{BLOCK_BYTES, DeviceError, DeviceRef, Durability};
 use bb_proto::{DeviceId, Incarnation};
 use bb_runtime::BufPool;
@@ -21,7 +22,6 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::allocator::CHUNK_BYTES;
 use super::error::OpenError;
-use crate::planted::{self, Planted};
 
 /// Version that this program writes, and the newest that it reads.
 pub const VERSION: u32 = 1;
@@ -153,7 +153,7 @@ impl Superblock {
     /// [`OpenError::OtherCluster`] or [`OpenError::OtherLog`].
     pub fn check(&self, name: &str, expected: &Expected) -> Result<(), OpenError> {
         let device = name.to_owned();
-        if planted::is(Planted::TrustAnyDevice) {
+        if Mutant::TrustAnyDevice.is_active() {
             return Ok(());
         }
         if self.cluster != expected.cluster {

@@ -333,7 +333,7 @@ impl Table {
     }
 
     /// Ids of the blocks of a page.
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     pub fn page_ids(&self, page: u32) -> &[EntryId] {
         &self.pages[page as usize]
     }

@@ -12,6 +12,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::Binding;
 use bb_proto::{Failure, Fid};
 use futures_channel::oneshot;
@@ -20,7 +21,6 @@ use super::context::{Parts, refusal};
 use super::service::{FileService, stale};
 use crate::bfs::confirmed;
 use crate::partition::Partition;
-use crate::planted::{self, Planted};
 
 /// Minimum number of files cached as durable, at 16 bytes each. An evicted file costs one more
 /// directory fsync.
@@ -48,7 +48,7 @@ impl Names {
     pub fn opened(self: &Rc<Self>, parts: &Parts, fid: Fid, binding: Binding, path: &[u8]) {
         let Some(cut) = path.iter().rposition(|byte| *byte == b'/') else { return };
         let is_known = self.is_durable(fid) || self.wanted.borrow().contains_key(&fid);
-        if is_known || planted::is(Planted::ForgetName) {
+        if is_known || Mutant::ForgetName.is_active() {
             return;
         }
         self.wanted.borrow_mut().insert(fid, Vec::new());
@@ -137,7 +137,7 @@ impl FileService {
         partition: &Partition,
         fid: Fid,
     ) -> Result<(), Failure> {
-        if planted::is(Planted::ForgetName) || self.names.settle(fid).await {
+        if Mutant::ForgetName.is_active() || self.names.settle(fid).await {
             return Ok(());
         }
         let record = self.record(partition, fid).ok_or_else(stale)?;

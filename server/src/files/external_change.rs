@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{Guard, RegionOperation, RegionOperationReply, Residency};
 use bb_proto::{Failure, Fid, Kind, RegionIndex};
 
@@ -12,7 +13,6 @@ use crate::bfs::confirmed;
 use crate::partition::Partition;
 use crate::partition::file::FileChange;
 use crate::partition::file::record::FileRecord;
-use crate::planted::{self, Planted};
 
 impl FileService {
     /// Runs at open, before clean data is served. If the file changed out of band, its clean data
@@ -26,7 +26,7 @@ impl FileService {
     ) -> Result<(), Failure> {
         let tenure = partition.tenure();
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
-        if record.guard == seen || is_ours(&record) || planted::is(Planted::IgnoreGuard) {
+        if record.guard == seen || is_ours(&record) || Mutant::IgnoreGuard.is_active() {
             return Ok(());
         }
         // The opener's stamp may predate one of Burstbay's own changes, so stat the file again.

@@ -7,6 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{Binding, FileDrop, RegionName};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex};
 
@@ -15,7 +16,6 @@ use super::service::FileService;
 use crate::bfs::{BfsError, confirmed};
 use crate::partition::Partition;
 use crate::partition::file::{FileChange, FileRecord};
-use crate::planted::{self, Planted};
 
 /// Interval between background retries.
 const RETRY: Duration = Duration::from_secs(1);
@@ -56,14 +56,14 @@ impl FileService {
     /// Whether a file has any link on the BFS, including a hidden one.
     async fn has_name(&self, binding: &Binding) -> Result<bool, Failure> {
         let mut found = self.parts.bfs.stat(binding).await;
-        if !planted::is(Planted::TrustUnmounted) {
+        if !Mutant::TrustUnmounted.is_active() {
             // An unmounted BFS reports every file as gone.
             found = confirmed(&*self.parts.bfs, found).await;
         }
         match found {
             // Only `ESTALE` proves that the file is gone.
             Err(BfsError::Errno(libc::ESTALE)) => Ok(false),
-            _ if planted::is(Planted::DropBeforeBfsAgreed) => Ok(false),
+            _ if Mutant::DropBeforeBfsAgreed.is_active() => Ok(false),
             Err(error) => Err(refusal(&error)),
             Ok(_) => Ok(true),
         }

@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{FileState, FileTruncate, Guard, RegionTruncate};
 use bb_proto::{Capability, ClientSequence, Code, Failure, Fid, Kind, Rights, SessionId};
 use bb_transport::Peer;
@@ -14,7 +15,6 @@ use crate::bfs::{BfsError, confirmed};
 use crate::partition::Partition;
 use crate::partition::file::record::FileRecord;
 use crate::partition::file::{FileChange, FileOutcome};
-use crate::planted::{self, Planted};
 
 impl FileService {
     pub(super) async fn truncate(
@@ -122,7 +122,7 @@ impl FileService {
         bfs.check().await.map_err(|error| refusal(&error))?;
         let binding = self.binding(&record.key);
         let mut cut = bfs.truncate(&binding, size).await;
-        if cut.is_ok() && !planted::is(Planted::TrustLooseChange) {
+        if cut.is_ok() && !Mutant::TrustLooseChange.is_active() {
             let writer = self.parts.shared.writers.begin(fid_of(&binding));
             cut = writer.fsync(&**bfs, &binding).await;
         }

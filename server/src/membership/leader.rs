@@ -10,13 +10,13 @@ use bb_cluster::{
     Suspicion, Tick, may_take_down, plan,
 };
 use bb_consensus::VoterNumber;
+use bb_mutants::Mutant;
 use bb_proto::cluster::{FilledReplica, HandOver, Lease as LeaseRequest, LeaseReply, Suspect};
 use bb_proto::{Code, ConfigNumber, Failure, Incarnation, Kind, NodeId, PartitionId};
 use prost::Message;
 
 use super::raft::voter::Voter;
 use super::{Council, Leading, outcome};
-use crate::planted::{self, Planted};
 
 /// Interval of the leader's main loop.
 const LOOK: Duration = Duration::from_millis(100);
@@ -156,7 +156,7 @@ impl Council {
                     "node is unresponsive or its log is corrupt; marking it down"
                 );
             }
-            if judgement == Judgement::GoesNow || planted::is(Planted::SkipLeaseWait) {
+            if judgement == Judgement::GoesNow || Mutant::SkipLeaseWait.is_active() {
                 let change = if is_damaged { Change::Damaged(name) } else { Change::Down(name) };
                 self.order(voter, Command::of_term(change, term));
             }

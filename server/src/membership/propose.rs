@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use bb_cluster::{Change, Command, DeviceName, Executed, NodeName, Started};
+use bb_mutants::Mutant;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{Code, DeviceId, Failure, Kind, NodeId, ServiceClass};
@@ -11,7 +12,6 @@ use prost::Message;
 
 use super::raft::voter::Voter;
 use super::{AGAIN, ASK, Council, GIVEN_UP, outcome};
-use crate::planted::{self, Planted};
 
 impl Council {
     /// Calls one node.
@@ -85,7 +85,7 @@ impl Council {
     pub(super) fn check_role(&self, voter: &Voter, command: &Command) -> Result<(), Failure> {
         let Some(Change::Damaged(name)) = &command.change else { return Ok(()) };
         let is_serving = voter.replicated.state().map.is_active(name.node);
-        if !is_serving || planted::is(Planted::SkipLeaseWait) {
+        if !is_serving || Mutant::SkipLeaseWait.is_active() {
             return Ok(());
         }
         let mut leading = self.leading.borrow_mut();

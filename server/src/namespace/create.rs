@@ -8,13 +8,13 @@
 
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{Namespace as Request, NamespaceOp, NamespaceReply, OpOpen};
 use bb_proto::{Code, Failure, SessionId, Tick};
 
 use super::write_through::{WriteThrough, still_within};
 use crate::partition::Partition;
 use crate::partition::session::SessionChange;
-use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 
 /// How far a client's tick may be ahead of this server's, which may receive each tick later.
@@ -31,7 +31,7 @@ impl WriteThrough {
         // This guard delays a handover of the primary role until the open has finished.
         let _work = partition.begin_work();
         let (process, sent) = (self.parts.process(), Tick(request.sent_tick));
-        if request.again && !planted::is(Planted::SettleUnproven) {
+        if request.again && !Mutant::SettleUnproven.is_active() {
             let state = partition.state();
             let mut before = state.sessions.makers().filter(|maker| *maker != process);
             if before.any(|maker| state.sessions.may_make(maker, sent)) {

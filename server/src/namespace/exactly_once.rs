@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{
     Attributes, Binding, Credentials, Namespace as Request, NamespaceOp, NamespaceReply, OpMode,
     OpOpen, OpTwo,
@@ -20,7 +21,6 @@ use crate::files::fid_of;
 use crate::partition::session::Operation;
 use crate::partition::session::{Answer, Intent, SessionChange, SessionMutation, SessionOutcome};
 use crate::partition::{Mutation, Partition};
-use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 
 /// How much older than its intent a file or directory may appear and still count as created by that
@@ -71,7 +71,7 @@ impl WriteThrough {
         let begin = Mutation::Session(SessionMutation { session: number.0, change: begin });
         match partition.submit_within(tenure, ServiceClass::Client, begin).await?.session()? {
             SessionOutcome::Done => {}
-            SessionOutcome::Known if planted::is(Planted::RetryTwice) => {}
+            SessionOutcome::Known if Mutant::RetryTwice.is_active() => {}
             SessionOutcome::Known => {
                 return Err(Failure::new(Code::Busy, "the operation is already in progress"));
             }
@@ -136,7 +136,7 @@ impl WriteThrough {
         if before != process {
             let gone = self.parts.bfs.proven_gone(before).await;
             let gone = gone.map_err(|error| undecided(&error))?;
-            if !gone && !planted::is(Planted::SettleUnproven) {
+            if !gone && !Mutant::SettleUnproven.is_active() {
                 return Err(Failure::new(
                     Code::Busy,
                     "waiting for the server that began this operation to be fenced",
@@ -413,7 +413,7 @@ impl WriteThrough {
     /// client has it open.
     async fn keep_if_open(&self, binding: &Binding) -> Result<(), Failure> {
         let fid = fid_of(binding);
-        if planted::is(Planted::DropBeforeBfsAgreed) {
+        if Mutant::DropBeforeBfsAgreed.is_active() {
             self.tell_drop(fid, binding).await?;
         }
         let state = self.file_state(fid).await?;

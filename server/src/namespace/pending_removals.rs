@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{Binding, NamespaceOp};
 use bb_proto::{Fid, SessionId};
 use bb_runtime::sync::Semaphore;
@@ -16,7 +17,6 @@ use super::write_through::WriteThrough;
 use crate::files::fid_of;
 use crate::partition::Partition;
 use crate::partition::session::{Intent, SessionChange};
-use crate::planted::{self, Planted};
 
 /// Maximum number of directory fsyncs in flight. Each occupies a BFS thread that clients also need.
 const FSYNCS: u64 = 2;
@@ -119,7 +119,7 @@ impl WriteThrough {
 
     /// Fsyncs `directory`, retrying on errors. Returns false if it no longer exists.
     async fn make_durable(&self, directory: Option<&[u8]>) -> bool {
-        if planted::is(Planted::DropLooseRemoval) {
+        if Mutant::DropLooseRemoval.is_active() {
             return true;
         }
         loop {

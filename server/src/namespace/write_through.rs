@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{Namespace as Request, NamespaceOp, NamespaceReply, OpOpen};
 use bb_proto::{ClientSequence, Code, Failure, ServiceClass, SessionId};
 use bb_runtime::sync::Notify;
@@ -30,7 +31,6 @@ use crate::files::Parts;
 use crate::partition::session::Operation;
 use crate::partition::session::{Answer, SessionChange, SessionMutation, SessionOutcome};
 use crate::partition::{Mutation, Partition};
-use crate::planted::{self, Planted};
 
 /// Identifies an operation: the session and the client's sequence number.
 type Number = (SessionId, ClientSequence);
@@ -133,13 +133,13 @@ impl WriteThrough {
                 return Err(was_acknowledged());
             }
             if let Some(answer) = answers.kept.get(&number.1)
-                && !planted::is(Planted::RetryTwice)
+                && !Mutant::RetryTwice.is_active()
             {
                 return answer.clone().into();
             }
         }
         match known {
-            Some(Operation::Ended(answer)) if !planted::is(Planted::RetryTwice) => {
+            Some(Operation::Ended(answer)) if !Mutant::RetryTwice.is_active() => {
                 return match found_again(&request, &answer) {
                     Some(existing) => self.repeatable(&existing).await,
                     None => answer.into(),

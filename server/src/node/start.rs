@@ -13,6 +13,7 @@ use std::time::Duration;
 use bb_cluster::{ClusterMap, ClusterState, DeviceState, PlanLimits};
 use bb_commitlog::{ClusterUuid, Log, Options};
 use bb_erasure::{CodecId, codec};
+use bb_mutants::Mutant;
 use bb_nvme::DeviceRef;
 use bb_proto::{DeviceId, Incarnation, NodeId};
 use bb_runtime::{BufPool, Rt};
@@ -29,7 +30,6 @@ use crate::membership::{Begin, Council, Local};
 use crate::namespace::{FindPartition, Namespace, SessionService, WriteThrough};
 use crate::partition::replication::journal::Journal;
 use crate::partition::{HostConfig, OnServe, PartitionHost, background};
-use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 use crate::residency::Residency;
 
@@ -280,7 +280,7 @@ async fn open_log(
 /// Returns options that reject a log belonging to other devices, before replay starts.
 pub(super) fn expecting(mut options: Options, superblocks: &[Superblock]) -> Options {
     let first = superblocks.first();
-    if let Some(first) = first.filter(|_| !planted::is(Planted::TrustAnyDevice)) {
+    if let Some(first) = first.filter(|_| !Mutant::TrustAnyDevice.is_active()) {
         options.expect.cluster = Some(ClusterUuid(first.cluster.0));
         options.expect.nonce = Some(first.nonce);
     }
@@ -310,7 +310,7 @@ fn check_devices(
         let entry = map.device(superblock.device).filter(|entry| {
             entry.uuid == superblock.uuid.0 && entry.incarnation == superblock.incarnation.0
         });
-        if entry.is_none() && !planted::is(Planted::TrustAnyDevice) {
+        if entry.is_none() && !Mutant::TrustAnyDevice.is_active() {
             let text = format!("{name} (UUID {}) is not in the cluster map", superblock.uuid);
             return Err(StartError::Devices(text));
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use bb_mutants::Mutant;
 use bb_proto::{Commit, Fid, Fragment, OpId, PgBody, RegionIndex};
 
 use super::pg::mutation::{CommitRecord, CommitRefusal, InlineBytes, PgOutcome};
@@ -10,7 +11,6 @@ use super::region::fragment_map::PgRef;
 use super::region::mutation::RegionId;
 use super::state::PartitionState;
 use super::table::FileRecords;
-use crate::planted::{self, Planted};
 
 /// The result of checking a commit against the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,7 +58,7 @@ impl PartitionState {
             Some(Fate::Gone) => true,
             None => self.pgs.reference(id).is_some(),
         };
-        if known && !planted::is(Planted::ForgetCommitIds) {
+        if known && !Mutant::ForgetCommitIds.is_active() {
             return Verdict::Duplicate;
         }
         if !known && id.slot <= self.pgs.horizon() {
@@ -92,7 +92,7 @@ impl PartitionState {
                 behind = Some(epoch.unwrap_or_default());
             }
         }
-        if planted::is(Planted::ForgetTruncateEpoch) && behind.is_none() {
+        if Mutant::ForgetTruncateEpoch.is_active() && behind.is_none() {
             return None;
         }
         if newest > commit.epoch {
@@ -103,7 +103,7 @@ impl PartitionState {
 
     fn put_on_record(&mut self, record: &CommitRecord) -> PgRef {
         let commit = &record.commit;
-        if planted::is(Planted::ForgetCommitIds)
+        if Mutant::ForgetCommitIds.is_active()
             && let Some(at) = self.pgs.reference(commit.descriptor.pg)
         {
             return at;

@@ -8,6 +8,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_cluster::{ClusterMap, DeviceState};
+use bb_mutants::Mutant;
 use bb_proto::meta::{BlockName, FreeBlocks, PgHoldsReply, PgList, decode};
 use bb_proto::{
     DeviceId, Kind, PartitionId, PgBody, PgId, RegionIndex, ServiceClass, TruncateEpoch,
@@ -20,7 +21,6 @@ use super::pg::Pg;
 use super::pg::mutation::{FreedMembers, PgMutation};
 use super::region::mutation::{RegionId, RegionMutation};
 use super::replication::engine::Partition;
-use crate::planted::{self, Planted};
 
 /// Maximum number of groups in one request.
 const GROUPS_PER_CALL: usize = 1024;
@@ -187,7 +187,7 @@ impl PartitionHost {
         let target = (device.0, incarnation);
         match self.ask(&address, Kind::FreeBlocks, ServiceClass::Reclaim, target, &list).await {
             Ok(_) => blocks.to_vec(),
-            Err(_) if planted::is(Planted::ForgetUnfreed) => blocks.to_vec(),
+            Err(_) if Mutant::ForgetUnfreed.is_active() => blocks.to_vec(),
             Err(error) => {
                 tracing::debug!(%device, %error, "failed to free blocks; will retry");
                 Vec::new()

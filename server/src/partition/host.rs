@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::PartitionEntry;
+use bb_mutants::Mutant;
 use bb_proto::meta::encode;
 use bb_proto::{
     Code, ConfigNumber, Failure, Fid, Header, Kind, NodeId, PartitionId, PgId, RegionIndex,
@@ -30,7 +31,6 @@ use super::replication::role::Phase;
 use super::replication::senders::{Council, NoCouncil, Senders};
 use super::replication::serve_replica::IncomingSnapshots;
 use crate::context::{Context, Shared};
-use crate::planted::{self, Planted};
 
 /// How long to wait for a horizon record to commit.
 const HORIZON_WAIT: Duration = Duration::from_millis(100);
@@ -286,7 +286,7 @@ impl PartitionHost {
             }
             None => return Err(not_primary(id)),
         }
-        let ignores = planted::is(Planted::IgnoreConfiguration);
+        let ignores = Mutant::IgnoreConfiguration.is_active();
         if header.fence != partition.config().0 && !ignores {
             let detail = format!("partition {id} is at configuration {}", partition.config());
             return Err(Failure::new(Code::Fenced, detail));

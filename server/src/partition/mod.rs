@@ -27,7 +27,7 @@ pub mod file;
 pub mod handlers;
 pub mod host;
 #[cfg(test)]
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 mod mutant_tests;
 pub mod mutation;
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Each mutant causes the harm that its invariant prevents, so the simulator has something to find.
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{FragmentState, PgStatus, PgStatusReply, decode, encode};
 use bb_proto::{Fragment, Incarnation, Kind, NodeId, OpId, TruncateEpoch};
 use bb_transport::Role;
@@ -9,26 +10,9 @@ use super::region::fragment_map::Place;
 use super::region::mutation::{Range, RegionId, RegionMutation, Written};
 use super::state::PartitionState;
 use super::test_world::{EPOCH, REGION_LOG2, commit_of, far_region, pg_at, simulate};
-use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 
 const START: u64 = 1 << REGION_LOG2;
-
-/// Enables a mutant until it is dropped.
-struct Made;
-
-impl Made {
-    fn new(error: Planted) -> Self {
-        planted::set(Some(error));
-        Self
-    }
-}
-
-impl Drop for Made {
-    fn drop(&mut self) {
-        planted::set(None);
-    }
-}
 
 struct Subject {
     state: PartitionState,
@@ -92,7 +76,7 @@ fn forget_truncate_epoch_brings_back_what_was_cut() {
         subject.first()
     };
     assert_eq!(run(), None);
-    let _made = Made::new(Planted::ForgetTruncateEpoch);
+    let _injection = Mutant::ForgetTruncateEpoch.inject();
     assert_eq!(run(), Some((1, FragmentState::Dirty)));
 }
 
@@ -106,7 +90,7 @@ fn forget_commit_ids_brings_back_what_was_overwritten() {
         subject.first()
     };
     assert_eq!(run(), Some((2, FragmentState::Dirty)));
-    let _made = Made::new(Planted::ForgetCommitIds);
+    let _injection = Mutant::ForgetCommitIds.inject();
     assert_eq!(run(), Some((1, FragmentState::Dirty)));
 }
 
@@ -126,7 +110,7 @@ fn mark_clean_changed_lets_a_newer_write_be_purged() {
         subject.first()
     };
     assert_eq!(run(), Some((2, FragmentState::Dirty)));
-    let _made = Made::new(Planted::MarkCleanChanged);
+    let _injection = Mutant::MarkCleanChanged.inject();
     assert_eq!(run(), Some((2, FragmentState::Clean)));
 }
 
@@ -139,7 +123,7 @@ fn prestage_overwrites_loses_a_newer_write() {
         subject.first()
     };
     assert_eq!(run(), Some((1, FragmentState::Dirty)));
-    let _made = Made::new(Planted::PrestageOverwrites);
+    let _injection = Mutant::PrestageOverwrites.inject();
     assert_eq!(run(), Some((2, FragmentState::Clean)));
 }
 
@@ -159,7 +143,7 @@ fn skip_horizon_lets_a_commit_follow_the_answer_unknown() {
         })
     };
     assert!(!run());
-    let _made = Made::new(Planted::SkipHorizon);
+    let _injection = Mutant::SkipHorizon.inject();
     assert!(run());
 }
 
@@ -186,6 +170,6 @@ fn free_before_commit_frees_what_a_power_cut_brings_back() {
         })
     };
     assert!(!run());
-    let _made = Made::new(Planted::FreeBeforeCommit);
+    let _injection = Mutant::FreeBeforeCommit.inject();
     assert!(run());
 }

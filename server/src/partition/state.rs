@@ -74,7 +74,7 @@ impl PartitionState {
     }
 
     /// For a mutant: resets the horizon.
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     pub(super) const fn drop_horizon(&mut self) {
         self.pgs.drop_horizon();
     }

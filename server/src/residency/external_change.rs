@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::Residency as Kind;
 use bb_proto::{Code, Failure, RegionIndex};
 
@@ -10,7 +11,6 @@ use super::file_run::guard_of;
 use super::{Residency, error};
 use crate::partition::file::FileChange;
 use crate::partition::file::record::FileRecord;
-use crate::planted::{self, Planted};
 
 impl Residency {
     /// Compares the file on the BFS with its BFS stamp. If it changed, its clean data is purged. If
@@ -23,7 +23,7 @@ impl Residency {
         // Another node may have served the partition and synced the file during the stat.
         let record = self.settled_record(job)?;
         let same = record.guard == guard && !record.rare().conflict;
-        if same || planted::is(Planted::IgnoreGuard) {
+        if same || Mutant::IgnoreGuard.is_active() {
             return Ok(true);
         }
         let unsaved = self.unsaved(job, &record).await?.bytes > 0;

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{
     Binding, ByteCounts, RegionName, RegionOperation, RegionOperationReply, Residency as Kind,
     decode, encode,
@@ -20,7 +21,6 @@ use crate::bfs::{BfsError, confirmed};
 use crate::partition::Mutation;
 use crate::partition::file::record::{FileRecord, RUN_REGIONS};
 use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRefusal};
-use crate::planted::{self, Planted};
 
 /// Number of regions of a file that are processed concurrently: a minimum, and a number per node so
 /// that few nodes are idle.
@@ -193,7 +193,7 @@ impl Residency {
             return Ok(());
         }
         let set = self.set_size_and_time(record, binding, grows).await;
-        if planted::is(Planted::TrustLooseChange) {
+        if Mutant::TrustLooseChange.is_active() {
             return set;
         }
         // The log is about to record the file's current stamp, even if a call took effect and then

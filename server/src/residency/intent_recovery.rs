@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::Residency as Kind;
 use bb_proto::{Code, Failure};
 
@@ -18,7 +19,6 @@ use super::{Residency, error};
 use crate::partition::Partition;
 use crate::partition::region::fragment_map::Place;
 use crate::partition::region::mutation::{Range, RegionMutation, RegionRefusal};
-use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 
 /// Interval between checks of whether a process is fenced.
@@ -109,7 +109,7 @@ impl Residency {
 
     /// True if `process` is fenced. Fencing is permanent, so a positive result is cached.
     pub(super) async fn is_gone(&self, process: ProcessId) -> Result<bool, Failure> {
-        if planted::is(Planted::IgnoreHungWrite) || self.gone.borrow().contains(&process) {
+        if Mutant::IgnoreHungWrite.is_active() || self.gone.borrow().contains(&process) {
             return Ok(true);
         }
         let proven = self.ctx.bfs.proven_gone(process).await;

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::authorize::check_server;
+use bb_mutants::Mutant;
 use bb_proto::meta::{RegionOperation, RegionOperationReply, Residency as Kind, decode, encode};
 use bb_proto::{Code, Failure, partition_of};
 use bb_transport::{Incoming, Response};
@@ -14,7 +15,6 @@ use super::{Residency, error};
 use crate::partition::Partition;
 use crate::partition::region::Region;
 use crate::partition::region::mutation::{PurgeMode, RegionMutation, RegionOutcome};
-use crate::planted::{self, Planted};
 
 /// How long a region waits for a conflicting operation before it fails with `Busy`.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
@@ -90,7 +90,7 @@ impl Residency {
         partition: &Rc<Partition>,
     ) -> Result<(), Failure> {
         let Err(error) = self.ctx.bfs.check().await else { return Ok(()) };
-        if planted::is(Planted::DropDirtyUnmounted) {
+        if Mutant::DropDirtyUnmounted.is_active() {
             self.purge(job, partition, PurgeMode::All).await?;
         }
         Err(error::of_bfs(&error, "checking the marker file"))

@@ -12,6 +12,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_pgio::{ReadError, ReadOptions};
 use bb_proto::meta::{
     FragmentState, PgStatus, PgStatusReply, RegionOperationReply, decode, encode,
@@ -35,7 +36,6 @@ use crate::partition::region::mutation::{
     Range, RegionMutation, RegionOutcome, RegionRefusal, Written,
 };
 use crate::partition::state::PartitionState;
-use crate::planted::{self, Planted};
 
 /// Maximum number of fragments per round. Each takes 40 bytes in the end record, which is limited
 /// to 256 KiB.
@@ -131,7 +131,7 @@ impl Residency {
         let (id, op) = (job.order.id, job.order.op);
         let writer = self.ctx.shared.writers.begin(id.fid);
         let begin = RegionMutation::SyncBegin { id, op, process: self.process(), range };
-        if planted::is(Planted::SyncWithoutIntent) {
+        if Mutant::SyncWithoutIntent.is_active() {
             let round = round_of(&partition.state(), job, range, FragmentState::Dirty);
             let progress = self.write_round(job, partition, &round, FragmentState::Dirty).await;
             self.change(partition, begin).await?;
@@ -174,7 +174,7 @@ impl Residency {
     ) -> Result<RoundResult, Failure> {
         let (id, op) = (job.order.id, job.order.op);
         let mut failure = progress.failure.into_inner();
-        let late = planted::is(Planted::CleanBeforeBfsFsync);
+        let late = Mutant::CleanBeforeBfsFsync.is_active();
         if failure.is_none() && !late {
             failure = self.fsync(job, writer).await.err();
         }

@@ -2,9 +2,9 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod crash_model;
+#[cfg(feature = "mutants")]
+mod mutants;
 mod opening;
 mod orphans;
-#[cfg(feature = "planted")]
-mod planted;
 mod requests;
 mod world;

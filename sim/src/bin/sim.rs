@@ -32,14 +32,14 @@ struct Arguments {
     #[arg(long, default_value_t = 2_200)]
     operations: u64,
     /// Check that the simulator detects every mutant (injected bug)
-    #[arg(long = "mutants", alias = "planted")]
-    planted: bool,
+    #[arg(long, alias = "planted")]
+    mutants: bool,
     /// With --mutants: start at each mutant's recorded seed, and try only a few seeds
-    #[arg(long, requires = "planted")]
+    #[arg(long, requires = "mutants")]
     quick: bool,
     /// Enable this mutant; with --mutants, search for this one only
-    #[arg(long = "mutant", alias = "plant", value_name = "NAME")]
-    plant: Option<String>,
+    #[arg(long, alias = "plant", value_name = "NAME")]
+    mutant: Option<String>,
     /// Print every operation and every log line
     #[arg(long, short)]
     verbose: bool,
@@ -61,7 +61,7 @@ struct Arguments {
 const SEEDS: u64 = 200;
 /// Seeds per mutant in the quick search. A recorded seed stays valid until a code change alters the
 /// random draws, and most mutants are detected by every second seed.
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 const QUICK_SEEDS: u64 = 20;
 /// Runs per worker process.
 const BATCH: u64 = 5;
@@ -75,8 +75,8 @@ fn main() -> ExitCode {
     bb_sim::check::logs::listen(arguments.verbose);
     let result = if arguments.worker {
         batch(&arguments, arguments.seed.unwrap_or(0), arguments.seeds.unwrap_or(1)).work()
-    } else if arguments.planted {
-        find_planted(&arguments)
+    } else if arguments.mutants {
+        find_mutants(&arguments)
     } else if let (Some(seed), None) = (arguments.seed, arguments.seeds) {
         run_one(&arguments, seed)
     } else {
@@ -97,7 +97,7 @@ fn batch(arguments: &Arguments, first: u64, count: u64) -> Batch {
         count,
         family: arguments.family,
         operations: arguments.operations,
-        plant: arguments.plant.clone(),
+        mutant: arguments.mutant.clone(),
         stop_at_failure: arguments.stop,
     }
 }
@@ -107,7 +107,7 @@ fn cores(arguments: &Arguments) -> usize {
     arguments.cores.unwrap_or_else(all)
 }
 
-fn show(seed: u64, family: Family, outcome: &Outcome, plant: Option<&str>) {
+fn show(seed: u64, family: Family, outcome: &Outcome, mutant: Option<&str>) {
     println!("\nseed {seed}, scenario {family}, {} virtual seconds:", outcome.seconds);
     for line in &outcome.log {
         println!("  {line}");
@@ -115,20 +115,16 @@ fn show(seed: u64, family: Family, outcome: &Outcome, plant: Option<&str>) {
     for violation in &outcome.violations {
         println!("FAILED: {violation}");
     }
-    let plant = plant.map(|name| format!(" --mutant {name}")).unwrap_or_default();
-    println!("to replay: ./x sim --scenario {family} --seed {seed}{plant} [--verbose]");
+    let mutant = mutant.map(|name| format!(" --mutant {name}")).unwrap_or_default();
+    println!("to replay: ./x sim --scenario {family} --seed {seed}{mutant} [--verbose]");
 }
 
 fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
-    #[cfg(feature = "planted")]
-    let plant =
-        arguments.plant.as_deref().map(bb_sim::mutants::catalog::Plant::find).transpose()?;
-    #[cfg(not(feature = "planted"))]
-    let plant = None;
+    let mutant = arguments.mutant.as_deref().map(bb_sim::mutants::catalog::find).transpose()?;
     let family = arguments.family.unwrap_or_else(|| Family::of_seed(seed));
     let (operations, verbose) = (arguments.operations, arguments.verbose);
     let began = Instant::now();
-    let outcome = run(&Order { seed, family, operations, plant, verbose });
+    let outcome = run(&Order { seed, family, operations, mutant, verbose });
     let mut totals = Totals::default();
     totals.add(family, &outcome);
     totals.print();
@@ -137,7 +133,7 @@ fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
         println!("seed {seed}, scenario {family}: passed");
         return Ok(());
     }
-    show(seed, family, &outcome, arguments.plant.as_deref());
+    show(seed, family, &outcome, arguments.mutant.as_deref());
     Err("failed".to_owned())
 }
 
@@ -162,7 +158,7 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
         }
         totals.add(family, &outcome);
         if !outcome.violations.is_empty() {
-            show(seed, family, &outcome, arguments.plant.as_deref());
+            show(seed, family, &outcome, arguments.mutant.as_deref());
             failed.push((family, seed));
             return arguments.keep_going;
         }
@@ -205,18 +201,18 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
     Ok(())
 }
 
-#[cfg(not(feature = "planted"))]
-fn find_planted(arguments: &Arguments) -> Result<(), String> {
+#[cfg(not(feature = "mutants"))]
+fn find_mutants(arguments: &Arguments) -> Result<(), String> {
     let quick = if arguments.quick { " --quick" } else { "" };
-    Err(format!("--mutants{quick} needs a build with the cargo feature `planted`"))
+    Err(format!("--mutants{quick} needs a build with the cargo feature `mutants`"))
 }
 
-#[cfg(feature = "planted")]
-fn find_planted(arguments: &Arguments) -> Result<(), String> {
+#[cfg(feature = "mutants")]
+fn find_mutants(arguments: &Arguments) -> Result<(), String> {
     bb_sim::mutants::search::Search {
         first: if arguments.quick { arguments.seed } else { Some(arguments.seed.unwrap_or(0)) },
         seeds: arguments.seeds.unwrap_or(if arguments.quick { QUICK_SEEDS } else { SEEDS }),
-        only: arguments.plant.clone(),
+        only: arguments.mutant.clone(),
         family: arguments.family,
         operations: arguments.operations,
         cores: cores(arguments),
@@ -235,8 +231,8 @@ mod tests {
             "sim --planted --quick --plant trust-crc --family rot",
         ] {
             let parsed = Arguments::try_parse_from(line.split(' ')).expect(line);
-            assert!(parsed.planted && parsed.quick, "{line}");
-            assert_eq!(parsed.plant.as_deref(), Some("trust-crc"));
+            assert!(parsed.mutants && parsed.quick, "{line}");
+            assert_eq!(parsed.mutant.as_deref(), Some("trust-crc"));
             assert_eq!(parsed.family, Some(Family::Rot));
         }
     }

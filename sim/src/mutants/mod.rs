@@ -1,5 +1,5 @@
 //! Mutation testing of the simulator: every injected bug must be detected by some seed.
 
 pub mod catalog;
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 pub mod search;

@@ -6,7 +6,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use super::catalog::{ALL, Plant};
+use super::catalog::{self, ALL, Target};
 use crate::run::Outcome;
 use crate::runner::{Batch, Ended, do_all, is_verdict};
 use crate::scenario::profile::Family;
@@ -62,7 +62,7 @@ impl Search {
     /// Lists the mutants that were not detected.
     pub fn find_all(&self) -> Result<(), String> {
         if let Some(name) = &self.only {
-            Plant::find(name)?;
+            catalog::find(name)?;
         }
         let began = Instant::now();
         let mut missed = Vec::new();
@@ -72,10 +72,11 @@ impl Search {
             "{:<26} {:<9} {:<12} {:>5} {:>6} detected by",
             "mutant", "invariant", "scenario", "seed", "tried"
         );
-        for plant in ALL.iter().filter(|p| self.only.as_deref().is_none_or(|name| name == p.name)) {
+        for target in ALL.iter().filter(|p| self.only.as_deref().is_none_or(|name| name == p.name))
+        {
             let mut tried = Tried::default();
-            let family = self.family.unwrap_or(plant.family);
-            let find = self.find(plant, family, &mut tried, &mut ways)?;
+            let family = self.family.unwrap_or(target.scenario);
+            let find = self.find(target, family, &mut tried, &mut ways)?;
             let (seed, how) = match &find {
                 Some(find) => (find.seed.to_string(), find.how.as_str()),
                 None => ("-".to_owned(), "NOT FOUND"),
@@ -83,11 +84,11 @@ impl Search {
             let notes = tried.notes();
             println!(
                 "{:<26} {:<9} {family:<12} {seed:>5} {:>6} {how}{notes}",
-                plant.name, plant.rule, tried.count
+                target.name, target.breaks, tried.count
             );
             match find {
                 Some(_) => found += 1,
-                None => missed.push(plant.name),
+                None => missed.push(target.name),
             }
         }
         let total = found + missed.len();
@@ -100,23 +101,23 @@ impl Search {
 
     fn find(
         &self,
-        plant: &Plant,
+        target: &Target,
         family: Family,
         tried: &mut Tried,
         ways: &mut Ways,
     ) -> Result<Option<Find>, String> {
-        let first = self.first.unwrap_or(plant.seed);
+        let first = self.first.unwrap_or(target.seed);
         let end = first + self.seeds;
         let mut next = first;
         while next < end {
-            let runs = self.run(next..end, family, Some(plant.name), true)?;
+            let runs = self.run(next..end, family, Some(target.name), true)?;
             next = runs.last_key_value().map_or(end, |(seed, _)| seed + 1);
             tried.count = next - first;
             for (seed, outcome) in runs {
                 if outcome.violations.is_empty() {
                     continue;
                 }
-                if !is_verdict(&outcome) && !plant.hangs {
+                if !is_verdict(&outcome) {
                     tried.undecided += 1;
                     continue;
                 }
@@ -154,7 +155,7 @@ impl Search {
         &self,
         seeds: std::ops::Range<u64>,
         family: Family,
-        plant: Option<&str>,
+        mutant: Option<&str>,
         stop: bool,
     ) -> Result<BTreeMap<u64, Outcome>, String> {
         let batches = seeds.map(|seed| Batch {
@@ -162,7 +163,7 @@ impl Search {
             count: 1,
             family: Some(family),
             operations: self.operations,
-            plant: plant.map(str::to_owned),
+            mutant: mutant.map(str::to_owned),
             stop_at_failure: stop,
         });
         let mut runs = BTreeMap::new();

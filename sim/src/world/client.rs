@@ -92,10 +92,6 @@ impl World {
             Ok(Err(error)) => return Err(error.to_string()),
             Err(error) => return Err(error.to_string()),
         };
-        #[cfg(feature = "planted")]
-        if let Some(plant) = self.setup.plant {
-            plant.plant_into(&client);
-        }
         Ok(Rc::new(ClientProcess { rt, actor: Actor(number), client, caller }))
     }
 

@@ -179,7 +179,7 @@ impl Machine {
             rails: self.rails(),
             pool: pool.clone(),
             log: self.log_disk.attach(),
-            log_options: self.log_options(),
+            log_options: Options::default(),
             devices: self.disks.iter().map(|disk| -> DeviceRef { disk.attach() }).collect(),
             unusable: Vec::new(),
             give_up: self.given_up(),
@@ -281,14 +281,6 @@ impl Machine {
                 self.start();
             }
         }
-    }
-
-    fn log_options(&self) -> Options {
-        #[cfg(feature = "planted")]
-        if let Some(plant) = self.site.setup.plant {
-            return Options { faults: plant.log_faults(), ..Options::default() };
-        }
-        Options::default()
     }
 
     /// Shortens the planner's delays, because runs are short.

@@ -24,7 +24,6 @@ pub use self::faults::{FaultTally, disk_rates, network};
 pub use self::machine::{Life, Machine, StartMistake};
 
 use crate::bfs::SimBfs;
-use crate::mutants::catalog::Plant;
 use crate::scale::Traffic;
 use crate::scenario::profile::{Family, Trait, Traits};
 
@@ -71,8 +70,6 @@ pub struct Setup {
     pub rails: &'static [RailTraffic],
     /// Whether the servers' requests are counted.
     pub counts_traffic: bool,
-    /// The mutant to enable, if any.
-    pub plant: Option<Plant>,
 }
 
 impl Setup {
@@ -103,7 +100,6 @@ impl Setup {
             calls_itself_by_network: rt.random_below(2) == 0,
             rails: draw_rails(rt, traits),
             counts_traffic: false,
-            plant: None,
         }
     }
 
@@ -137,7 +133,6 @@ impl Setup {
             calls_itself_by_network: rt.random_below(2) == 0,
             rails: draw_rails(rt, traits),
             counts_traffic: false,
-            plant: None,
         }
     }
 

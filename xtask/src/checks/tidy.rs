@@ -10,18 +10,22 @@ use crate::cargo::{Package, packages, root};
 /// may import, which must come earlier in the table. Tests may import more. Code that runs in
 /// simulation needs `runtime`, and code that communicates needs `proto`.
 const MAY_KNOW: &[(&str, &str)] = &[
+    ("mutants", ""),
     ("proto", ""),
     ("runtime", ""),
     ("erasure", ""),
     ("testkit", ""),
     ("nvme", "runtime"),
-    ("commitlog", "runtime erasure nvme"),
-    ("rdma-transport", "proto runtime erasure"),
-    ("consensus", "proto runtime"),
+    ("commitlog", "mutants runtime erasure nvme"),
+    ("rdma-transport", "mutants proto runtime erasure"),
+    ("consensus", "mutants proto runtime"),
     ("cluster", "proto runtime rdma-transport"),
-    ("pgio", "proto runtime erasure rdma-transport cluster"),
-    ("server", "proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio"),
-    ("client-lib", "proto runtime erasure rdma-transport cluster pgio"),
+    ("pgio", "mutants proto runtime erasure rdma-transport cluster"),
+    (
+        "server",
+        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio",
+    ),
+    ("client-lib", "mutants proto runtime erasure rdma-transport cluster pgio"),
     ("client-lib/c-api", "proto erasure client-lib"),
     ("fuse", "proto runtime client-lib"),
     ("cli", "proto runtime client-lib"),
@@ -32,7 +36,7 @@ const MAY_KNOW: &[(&str, &str)] = &[
     ),
     (
         "sim",
-        "proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio server client-lib",
+        "mutants proto runtime erasure nvme commitlog rdma-transport consensus cluster pgio server client-lib",
     ),
     // Tests of any crate may use it.
     ("fuzz", ""),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bb_mutants::Mutant;
 use bb_proto::{DecodeError, Fid, Reader, RegionIndex, Tick, TruncateEpoch, Writer};
 
 use super::mutation::{FileChange, FileMutation, FileOutcome, FileRefusal};
@@ -9,7 +10,6 @@ use super::record::{FileRecord, RUN_REGIONS, SyncSession, Truncate};
 use crate::partition::table::{
     ApplyContext, Encoded, FileRecords, RegionTerms, Table, put_len, put_u64, take_len, take_u64,
 };
-use crate::planted::{self, Planted};
 
 /// Largest offset in a file.
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
@@ -159,7 +159,7 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
 /// Invariant 7 (truncate): a size reached in an older epoch has been truncated since, so it is
 /// ignored.
 fn raise(record: &mut FileRecord, epoch: TruncateEpoch, size: u64, mtime_ns: i64) {
-    if epoch == record.epoch || planted::is(Planted::OldSizeRaise) {
+    if epoch == record.epoch || Mutant::OldSizeRaise.is_active() {
         record.size = record.size.max(size.min(FILE_BYTES_MAX));
     }
     if mtime_ns != 0 {

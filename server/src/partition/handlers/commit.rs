@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use bb_cluster::DeviceState;
 use bb_erasure::crc32c;
+use bb_mutants::Mutant;
 use bb_proto::meta::{FileStat, FileState, decode};
 use bb_proto::{
     Code, Commit, Failure, Fid, Kind, OpId, PgBody, RegionIndex, Rights, ServiceClass,
@@ -25,7 +26,6 @@ use crate::partition::pg::mutation::{
 use crate::partition::region::mutation::{RegionId, RegionMutation};
 use crate::partition::replication::engine::{Partition, Promise, Weight};
 use crate::partition::table::{FileRecords, RegionTerms};
-use crate::planted::{self, Planted};
 
 /// Maximum attempts to catch a region up. If truncates arrive faster than that, the caller must
 /// retry.
@@ -110,7 +110,7 @@ impl PartitionHost {
         if has_too_few(commit, absent_members) {
             return Box::pin(self.forbid(partition, class, commit.descriptor.pg)).await.map(Some);
         }
-        #[cfg(feature = "planted")]
+        #[cfg(feature = "mutants")]
         self.free_before_commit(partition, commit);
         let commit = Commit { closes: 0, ..commit.clone() };
         let record = CommitRecord { commit, absent_members, inline: inline.clone() };
@@ -168,7 +168,7 @@ impl PartitionHost {
         let enough = claimed.memory_bytes <= self.config.metadata_bytes_max
             && (inline_bytes == 0 || claimed.inline_bytes <= self.config.inline_bytes_max());
         // Always admit packing, because it reduces memory use.
-        if !enough && commit.packed.is_empty() && !planted::is(Planted::IgnoreBudget) {
+        if !enough && commit.packed.is_empty() && !Mutant::IgnoreBudget.is_active() {
             return Err(Failure::new(Code::NoSpace, "the server's metadata memory is exhausted"));
         }
         Ok(promise)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{BlockName, FreeBlocks, encode};
 use bb_proto::{Commit, Kind, PgBody, PgDescriptor, ServiceClass};
 use bb_transport::Outgoing;
@@ -11,12 +12,11 @@ use crate::partition::host::PartitionHost;
 use crate::partition::pg::Pg;
 use crate::partition::region::fragment_map::Place;
 use crate::partition::replication::engine::Partition;
-use crate::planted::{self, Planted};
 
 impl PartitionHost {
     /// Frees the blocks of the groups that `commit` fully overwrites, before the commit is logged.
     pub(crate) fn free_before_commit(&self, partition: &Partition, commit: &Commit) {
-        if !planted::is(Planted::FreeBeforeCommit) {
+        if !Mutant::FreeBeforeCommit.is_active() {
             return;
         }
         for descriptor in overwritten(partition, commit) {

@@ -2,7 +2,7 @@
 //! region operations.
 
 pub(crate) mod commit;
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 pub(crate) mod free_before_commit;
 pub(crate) mod pg;
 pub mod region;

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{
     CancelCommit, CancelCommitReply, Done, GetInline, PgHoldsReply, PgList, PgStatus,
     PgStatusEntry, PgStatusReply, decode, encode,
@@ -16,7 +17,6 @@ use crate::partition::pg::Fate;
 use crate::partition::pg::mutation::{PgMutation, PgOutcome};
 use crate::partition::replication::engine::Partition;
 use crate::partition::state::PartitionState;
-use crate::planted::{self, Planted};
 
 const UNKNOWN: u32 = 0;
 const COMMITTED: u32 = 1;
@@ -79,7 +79,7 @@ impl PartitionHost {
     ) -> Result<(), Failure> {
         let old = self.old_slots_end();
         let Some(slot) = slots.filter(|slot| slot.0 < old).max() else { return Ok(()) };
-        if slot > partition.state().horizon() && !planted::is(Planted::SkipHorizon) {
+        if slot > partition.state().horizon() && !Mutant::SkipHorizon.is_active() {
             let horizon = Mutation::Pg(PgMutation::Horizon { slot });
             partition.submit(ServiceClass::Control, horizon).await?;
         }
@@ -132,9 +132,8 @@ impl PartitionHost {
         self.settle_slots(partition, open.map(|pg| pg.slot)).await?;
         let began_anew = self.began_anew(partition.id());
         let state = partition.state();
-        let is_open = |pg: &PgId| {
-            !began_anew && !is_decided(&state, *pg) && !planted::is(Planted::SkipHorizon)
-        };
+        let is_open =
+            |pg: &PgId| !began_anew && !is_decided(&state, *pg) && !Mutant::SkipHorizon.is_active();
         let open: Vec<bool> = pgs.iter().map(is_open).collect();
         let held = pgs.iter().zip(&open).map(|(pg, open)| {
             let forgotten = began_anew && state.pgs.fate(*pg).is_none();
@@ -146,7 +145,7 @@ impl PartitionHost {
     /// Whether the partition was abandoned and recreated empty.
     fn began_anew(&self, id: PartitionId) -> bool {
         self.env.shared.map().partition(id).is_some_and(|entry| entry.born != 0)
-            && !planted::is(Planted::UnknownAfterLostState)
+            && !Mutant::UnknownAfterLostState.is_active()
     }
 
     pub(crate) fn serve_inline(
@@ -198,7 +197,7 @@ fn status(state: &PartitionState, pg: PgId, old: Tick) -> PgStatusEntry {
         Some(Fate::Gone) => plain(DEAD),
         Some(Fate::Cancelled) => plain(UNKNOWN),
         None if pg.slot <= state.horizon() => plain(UNKNOWN),
-        None if planted::is(Planted::SkipHorizon) && pg.slot < old => plain(UNKNOWN),
+        None if Mutant::SkipHorizon.is_active() && pg.slot < old => plain(UNKNOWN),
         None => plain(UNDECIDED),
     }
 }

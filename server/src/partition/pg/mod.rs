@@ -19,10 +19,10 @@ pub(crate) mod tombstones;
 
 use std::collections::BTreeSet;
 
+use bb_mutants::Mutant;
 use bb_proto::{Fid, PartitionId, PgBody, PgDescriptor, PgId, Tick};
 
 use super::region::fragment_map::PgRef;
-use crate::planted::{self, Planted};
 use inline_counts::SmallGroups;
 use mutation::InlineBytes;
 use slab::PgSlots;
@@ -179,7 +179,7 @@ impl PgTable {
     }
 
     /// For a mutant: resets the horizon.
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     pub(super) const fn drop_horizon(&mut self) {
         self.horizon = Tick(0);
     }
@@ -431,7 +431,7 @@ impl PgTable {
         let Some(home) = &mut self.get_mut(at).home else { return };
         for entry in &mut home.participants {
             entry.released |=
-                entry.partition == participant || planted::is(Planted::FreeAtFirstRelease);
+                entry.partition == participant || Mutant::FreeAtFirstRelease.is_active();
         }
         self.check_references(at);
     }

@@ -8,11 +8,11 @@ pub mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bb_mutants::Mutant;
 use bb_proto::meta::FragmentState;
 use bb_proto::{Fragment, OpId, TruncateEpoch};
 
 use super::pg::Ledger;
-use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 use fragment_map::{FragmentMap, PgRef, Piece, Place, StageRef};
 use mutation::{PurgeMode, Range, RegionOutcome, RegionRefusal};
@@ -108,7 +108,7 @@ impl Region {
     /// Maps prestaged data as clean, but only over the prestage's remaining placeholders. See
     /// invariant 9 (sync against writes).
     pub fn stage(&mut self, op: OpId, pg: PgRef, fragment: &Fragment, ledger: &mut Ledger) {
-        if planted::is(Planted::PrestageOverwrites) {
+        if Mutant::PrestageOverwrites.is_active() {
             self.cut_out(fragment.offset, fragment.end(), ledger);
             return self.put(pg, fragment, FragmentState::Clean, ledger);
         }
@@ -136,7 +136,7 @@ impl Region {
         let held = pieces.filter_map(|piece| match piece.place {
             // A group stores each file byte at most once, so the group offset need not be compared.
             Place::Pg { pg, state, .. }
-                if packed.contains(&pg) || planted::is(Planted::PackOverwrites) =>
+                if packed.contains(&pg) || Mutant::PackOverwrites.is_active() =>
             {
                 is_packed(state).then_some((piece, state))
             }
@@ -263,7 +263,7 @@ impl Region {
             let end = fragment.end().min(intent.range.end);
             clean += self.fragments.set_states(start, end, |piece| {
                 let unchanged = piece.is_pending_at(*pg, fragment);
-                let unchanged = unchanged || planted::is(Planted::MarkCleanChanged);
+                let unchanged = unchanged || Mutant::MarkCleanChanged.is_active();
                 unchanged.then_some(FragmentState::Clean)
             });
         }

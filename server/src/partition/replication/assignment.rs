@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use bb_cluster::{ClusterMap, PartitionEntry};
 use bb_commitlog::Pace;
+use bb_mutants::Mutant;
 use bb_proto::meta::ReplicaCounts;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
 
@@ -12,7 +13,6 @@ use super::engine::Partition;
 use super::role::{Phase, Role};
 use crate::partition::host::PartitionHost;
 use crate::partition::replay::Replica;
-use crate::planted::{self, Planted};
 
 impl PartitionHost {
     /// Updates all replicas to match the current map. `authoritative` means that this process is
@@ -82,7 +82,7 @@ impl PartitionHost {
         if config < partition.config() {
             return;
         }
-        if planted::is(Planted::IgnoreConfiguration)
+        if Mutant::IgnoreConfiguration.is_active()
             && entry.primary != me
             && !matches!(partition.phase(), None | Some(Phase::Asking | Phase::Spreading))
         {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_mutants::Mutant;
 use bb_proto::cluster::{InstallSnapshot, InstallSnapshotReply};
 use bb_proto::meta::decode;
 use bb_proto::{Kind, NodeId};
@@ -12,7 +13,6 @@ use bb_proto::{Kind, NodeId};
 use super::engine::{Outbox, Partition};
 use super::role::{Follower, Phase};
 use crate::partition::host::PartitionHost;
-use crate::planted::{self, Planted};
 
 /// Size of one snapshot chunk.
 const PIECE_BYTES: usize = 512 << 10;
@@ -159,14 +159,14 @@ impl PartitionHost {
             let follower = primary.followers.get_mut(&node).filter(|f| f.filling && f.answered)?;
             match follower.target {
                 // Under load the lag never reaches zero, because records are always in flight.
-                None if follower.acked + ON_ITS_WAY >= end || planted::is(Planted::FillHalf) => {
+                None if follower.acked + ON_ITS_WAY >= end || Mutant::FillHalf.is_active() => {
                     // From now on, commits wait for this node.
-                    follower.counts = !planted::is(Planted::FillHalf);
+                    follower.counts = !Mutant::FillHalf.is_active();
                     follower.target = Some(end);
                 }
                 _ => {}
             }
-            let is_full = |target| follower.acked >= target || planted::is(Planted::FillHalf);
+            let is_full = |target| follower.acked >= target || Mutant::FillHalf.is_active();
             follower.target.is_some_and(is_full).then_some(())
         });
         if ask.flatten().is_some() {

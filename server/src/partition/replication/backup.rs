@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::cluster::{ReplicaStatusReply, ReplicateEntry, ReplicateVerdict};
 use bb_proto::{Code, ConfigNumber, Failure};
 
@@ -11,7 +12,6 @@ use super::journal::FrameTicket;
 use super::role::{Matched, Role};
 use super::tail::Logged;
 use crate::partition::record::Record;
-use crate::planted::{self, Planted};
 
 impl Partition {
     /// The oldest configuration that this replica accepts.
@@ -27,7 +27,7 @@ impl Partition {
         record: Option<Record>,
         room: &mut dyn FrameTicket,
     ) -> ReplicateVerdict {
-        if entry.config < self.bound_to() && !planted::is(Planted::IgnoreConfiguration) {
+        if entry.config < self.bound_to() && !Mutant::IgnoreConfiguration.is_active() {
             return ReplicateVerdict::Fenced;
         }
         if entry.config > self.config.get() {
@@ -121,12 +121,12 @@ impl Partition {
     /// Returns the durable sequence that matches the sender of `config`, or `None` if a newer
     /// configuration has superseded it.
     pub(crate) fn acknowledgement(&self, config: ConfigNumber) -> Option<u64> {
-        if config < self.bound_to() && !planted::is(Planted::IgnoreConfiguration) {
+        if config < self.bound_to() && !Mutant::IgnoreConfiguration.is_active() {
             return None;
         }
         match &*self.role.borrow() {
             Role::Member(matched) | Role::Filling(matched) if matched.config == config => {
-                let early = planted::is(Planted::BackupAcksEarly);
+                let early = Mutant::BackupAcksEarly.is_active();
                 let durable = self.tail.borrow().durable();
                 Some(if early { matched.end } else { matched.end.min(durable) })
             }

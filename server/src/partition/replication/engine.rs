@@ -574,7 +574,7 @@ impl Partition {
     }
 
     /// For a mutant: resets the horizon.
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "mutants")]
     pub(crate) fn drop_horizon(&self) {
         self.state.borrow_mut().drop_horizon();
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bb_commitlog::Pace;
+use bb_mutants::Mutant;
 use bb_proto::{ConfigNumber, NodeId, ServiceClass, SessionId};
 
 use super::engine::Partition;
@@ -12,7 +13,6 @@ use super::role::{Follower, Phase, Primary, Role};
 use super::tail::RecordBytes;
 use crate::partition::mutation::Mutation;
 use crate::partition::session::{SessionChange, SessionMutation};
-use crate::planted::{self, Planted};
 use crate::process_id::ProcessId;
 
 /// An outgoing entry of a `Replicate` frame.
@@ -105,7 +105,7 @@ impl Partition {
                 return false;
             }
             let all_applied = self.tail.borrow().end() == self.tail.borrow().applied();
-            if planted::is(Planted::ServeWhileHandingOver) {
+            if Mutant::ServeWhileHandingOver.is_active() {
                 self.set_phase(Phase::Serving);
                 return true;
             }

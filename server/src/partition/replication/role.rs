@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use bb_mutants::Mutant;
 use bb_proto::{ConfigNumber, NodeId};
-
-use crate::planted::{self, Planted};
 
 /// The role of this node's replica.
 #[derive(Debug)]
@@ -106,7 +105,7 @@ impl Role {
             Self::Member(matched) | Self::Filling(matched) => told.min(matched.end),
             Self::Primary(primary) if primary.phase == Phase::Asking => told,
             Self::Primary(primary) => {
-                if planted::is(Planted::AckWithoutBackup) {
+                if Mutant::AckWithoutBackup.is_active() {
                     return durable.max(told);
                 }
                 let needed = primary.followers.values().filter(|follower| follower.counts);

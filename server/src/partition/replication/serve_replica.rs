@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use bb_mutants::Mutant;
 use bb_proto::cluster::{
     FetchTail, FetchTailReply, InstallSnapshot, InstallSnapshotReply, ReplicaStatus,
     ReplicaStatusReply, ReplicateAck, ReplicateEntry, ReplicateReply, ReplicateVerdict,
@@ -16,7 +17,6 @@ use super::engine::Partition;
 use crate::authorize::check_server;
 use crate::partition::host::PartitionHost;
 use crate::partition::record::Record;
-use crate::planted::{self, Planted};
 
 /// Approximate maximum bytes of records in a `FetchTail` reply.
 const FETCH_BYTES: usize = 512 << 10;
@@ -119,7 +119,7 @@ impl PartitionHost {
                 acks.push(ack(ReplicateVerdict::Absent, 0, taken.config));
                 continue;
             };
-            if taken.verdict == ReplicateVerdict::Logged && !planted::is(Planted::BackupAcksEarly) {
+            if taken.verdict == ReplicateVerdict::Logged && !Mutant::BackupAcksEarly.is_active() {
                 partition.durable_through(taken.end).await?;
             }
             acks.push(match (taken.verdict, partition.acknowledgement(taken.config)) {
@@ -185,7 +185,7 @@ impl PartitionHost {
     fn is_filled_by(&self, id: PartitionId, since: u64) -> bool {
         let map = self.env.shared.map();
         map.partition(id).is_some_and(|entry| {
-            let same = entry.since == since || planted::is(Planted::InstallStaleSnapshot);
+            let same = entry.since == since || Mutant::InstallStaleSnapshot.is_active();
             entry.filling.contains(&self.env.shared.node.0) && same
         })
     }
@@ -256,7 +256,7 @@ impl IncomingSnapshots {
         }
         let named = (piece.since, piece.snapshot);
         let known = self.pieces.get(&id).map(|pieces| (pieces.since, pieces.snapshot));
-        if known.is_some_and(|known| known > named) && !planted::is(Planted::InstallStaleSnapshot) {
+        if known.is_some_and(|known| known > named) && !Mutant::InstallStaleSnapshot.is_active() {
             return Err(stale(id));
         }
         if known != Some(named) {
@@ -281,7 +281,7 @@ impl IncomingSnapshots {
         let id = PartitionId(piece.partition);
         let pieces = self.pieces.get_mut(&id).ok_or_else(|| stale(id))?;
         let before = std::mem::replace(&mut pieces.progress, Progress::Installing);
-        if planted::is(Planted::InstallStaleSnapshot) {
+        if Mutant::InstallStaleSnapshot.is_active() {
             return Ok(Some(pieces.bytes.clone()));
         }
         match before {

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_commitlog::Pace;
+use bb_mutants::Mutant;
 use bb_proto::cluster::{FetchTail, FetchTailReply, ReplicaStatus, ReplicaStatusReply};
 use bb_proto::meta::{decode, encode};
 use bb_proto::{ConfigNumber, Failure, Kind, NodeId, ServiceClass};
@@ -15,7 +16,6 @@ use super::engine::{Outbox, Partition};
 use super::role::{Follower, Phase};
 use crate::partition::host::PartitionHost;
 use crate::partition::record::Record;
-use crate::planted::{self, Planted};
 
 /// Timeout of one request.
 const ASK: Duration = Duration::from_secs(2);
@@ -61,8 +61,8 @@ impl PartitionHost {
                 break (statuses, committed);
             }
         };
-        #[cfg(feature = "planted")]
-        if planted::is(Planted::DropHorizonAtTakeOver) {
+        #[cfg(feature = "mutants")]
+        if Mutant::DropHorizonAtTakeOver.is_active() {
             partition.drop_horizon();
         }
         partition.with_primary(|primary| {
@@ -113,7 +113,7 @@ impl PartitionHost {
                         "a replica did not reply during the takeover; will retry"
                     ),
                 }
-                if planted::is(Planted::TakeOverWithoutAll) {
+                if Mutant::TakeOverWithoutAll.is_active() {
                     return Some(None);
                 }
                 self.env.rt.sleep(AGAIN).await;
@@ -159,7 +159,7 @@ impl PartitionHost {
                 && partition.config() == config
                 && status.unusable.is_empty()
             {
-                if status.logged < acked && !planted::is(Planted::IgnoreShortLog) {
+                if status.logged < acked && !Mutant::IgnoreShortLog.is_active() {
                     let end = status.logged;
                     let why = format!(
                         "partition {}: the log ends at record {end}, but {acked} was acknowledged",
@@ -179,7 +179,7 @@ impl PartitionHost {
     /// Reports each replica whose log ends below the commit point (invariant 12). Returns true if
     /// there is one.
     fn find_damaged(&self, partition: &Partition, statuses: &Statuses, committed: u64) -> bool {
-        if planted::is(Planted::IgnoreShortLog) {
+        if Mutant::IgnoreShortLog.is_active() {
             return false;
         }
         let own = partition.tail.borrow().end();

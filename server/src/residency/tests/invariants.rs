@@ -758,54 +758,53 @@ fn a_sync_session_is_resumed_after_a_crash_and_its_writes_are_nobody_elses() {
 }
 
 /// Each residency mutant is caught by the test of its invariant.
-#[cfg(feature = "planted")]
-mod planted_errors {
-    use crate::planted::{Planted, set};
+#[cfg(feature = "mutants")]
+mod mutants {
+    use bb_mutants::Mutant;
 
-    fn found_by(planted: Planted, test: fn()) {
-        set(Some(planted));
+    fn found_by(mutant: Mutant, test: fn()) {
+        let _injection = mutant.inject();
         let result = std::panic::catch_unwind(test);
-        set(None);
-        assert!(result.is_err(), "{planted:?} is not found");
+        assert!(result.is_err(), "{mutant:?} is not found");
     }
 
     #[test]
     fn are_found() {
         use super as rules;
         found_by(
-            Planted::SyncWithoutIntent,
+            Mutant::SyncWithoutIntent,
             rules::rule_10_nothing_is_written_before_the_intent_is_in_the_log,
         );
         found_by(
-            Planted::CleanBeforeBfsFsync,
+            Mutant::CleanBeforeBfsFsync,
             rules::bytes_are_clean_only_when_the_file_system_has_made_them_durable,
         );
         found_by(
-            Planted::OwnFsyncOnly,
+            Mutant::OwnFsyncOnly,
             rules::what_an_fsync_of_one_region_could_not_make_durable_is_clean_for_no_region,
         );
         found_by(
-            Planted::IgnoreHungWrite,
+            Mutant::IgnoreHungWrite,
             rules::rule_10_a_predecessors_hung_write_cannot_replace_newer_bytes_that_count_as_clean,
         );
         found_by(
-            Planted::DropDirtyUnmounted,
+            Mutant::DropDirtyUnmounted,
             rules::rule_11_it_may_also_vanish_in_the_middle_of_a_sync,
         );
         found_by(
-            Planted::MarkCleanChanged,
+            Mutant::MarkCleanChanged,
             rules::rule_9_what_is_written_during_a_sync_stays_dirty_and_comes_with_the_next,
         );
         found_by(
-            Planted::PrestageOverwrites,
+            Mutant::PrestageOverwrites,
             rules::a_prestage_brings_the_file_and_never_replaces_newer_bytes,
         );
         found_by(
-            Planted::PackOverwrites,
+            Mutant::PackOverwrites,
             rules::rule_9_what_is_written_while_small_groups_are_packed_stays,
         );
         found_by(
-            Planted::IgnoreGuard,
+            Mutant::IgnoreGuard,
             rules::a_change_behind_our_back_is_a_conflict_until_somebody_decides,
         );
     }

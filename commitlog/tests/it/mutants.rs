@@ -1,0 +1,45 @@
+//! The commit log's tests detect its mutants.
+
+use std::panic::catch_unwind;
+
+use bb_commitlog::{LogError, Options};
+use bb_mutants::Mutant;
+
+use crate::common::{RING_AT, commit, simulate};
+use crate::crash_model::{Shared, lives};
+
+fn crash_model_detects(mutant: Mutant) -> bool {
+    let _injection = mutant.inject();
+    (0..50).any(|seed| {
+        let options = Options::default;
+        let run = || simulate(seed, |world| lives(world, options(), 8, 20_000, Shared::default()));
+        catch_unwind(run).is_err()
+    })
+}
+
+#[test]
+fn an_acknowledgement_before_the_write_is_detected() {
+    assert!(crash_model_detects(Mutant::LogAckBeforeDurable));
+}
+
+#[test]
+fn a_trusted_torn_record_is_detected() {
+    assert!(crash_model_detects(Mutant::TrustTornRecord));
+}
+
+#[test]
+fn taking_corruption_for_a_torn_tail_loses_acknowledged_records() {
+    simulate(61, |world| async move {
+        world.format().await;
+        let (log, _, process) = world.open().await.unwrap();
+        for i in 0..20_u8 {
+            commit(&log, 1, &[i; 100]).await;
+        }
+        world.crash(log, &process);
+        world.disk.poke(RING_AT + 5 * 4096, &[0; 100]);
+        assert!(matches!(world.open().await.err(), Some(LogError::Damaged { .. })));
+        let _injection = Mutant::IgnoreCorruption.inject();
+        let (_, received, _) = world.open().await.unwrap();
+        assert!(received.records(1).len() < 20);
+    });
+}

@@ -1,0 +1,142 @@
+//! The list of mutants. The invariants are in docs/invariants.md.
+
+/// An injected bug.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
+pub enum Mutant {
+    // Block store
+    /// Invariant 13: a put is acknowledged before its data is flushed.
+    AckBeforeFlush,
+    /// Invariant 4: space is reallocated before the free record is durable.
+    GiveBlockTwice,
+    /// Invariant 4: a retried free releases the block that now has the old address.
+    FreeByAddress,
+    /// Invariant 4: space is reallocated while a read of the old block is in flight.
+    FreeUnderReader,
+    /// Invariant 4: a read of a freed block is served from its old address.
+    WrongPgServed,
+    /// Invariant 12: recovery trusts blocks whose data may be torn.
+    SkipTornCheck,
+    /// Invariant 5: a device is accepted without a check of its superblock's identity.
+    TrustAnyDevice,
+    /// Pages of a chunk are sent with a recomputed checksum, which hides corruption.
+    SendPagesUnseen,
+
+    // Partitions
+    /// Invariant 7: a commit is applied regardless of its truncate epoch.
+    ForgetTruncateEpoch,
+    /// Invariant 1: the home partition reports a group as unknown before it logs a horizon.
+    SkipHorizon,
+    /// Invariant 3: a duplicate commit is applied twice.
+    ForgetCommitIds,
+    /// Invariant 4: overwritten blocks are freed before the overwriting commit is logged.
+    FreeBeforeCommit,
+    /// Invariant 2: the home partition frees a group when the first participant releases it.
+    FreeAtFirstRelease,
+    /// Invariant 15: a member that did not reply counts as having freed its block.
+    ForgetUnfreed,
+    /// Invariant 16: commits are accepted beyond the metadata budget.
+    IgnoreBudget,
+    /// Invariant 17: the rights in a capability are not checked.
+    IgnoreCapability,
+
+    // Files and namespace
+    /// Invariant 8: a retried namespace operation is executed again.
+    RetryTwice,
+    /// Invariant 10: an in-doubt namespace operation is resolved before its process is fenced.
+    SettleUnproven,
+    /// Invariant 8: close and fsync do not make a new file's directory entry durable.
+    ForgetName,
+    /// Invariant 8: fragments are dropped before the BFS has removed the last link.
+    DropBeforeBfsAgreed,
+    /// Invariant 8: fragments are dropped before the removal of the last link is durable.
+    DropLooseRemoval,
+    /// Invariant 7: a size update from before a truncate is applied after it.
+    OldSizeRaise,
+    /// An out-of-band change on the BFS is ignored, and the old contents are served.
+    IgnoreGuard,
+    /// The log records a change on the BFS that a power cut can still undo.
+    TrustLooseChange,
+    /// Invariant 11: ENOENT from an unmounted BFS is trusted.
+    TrustUnmounted,
+
+    // Residency
+    /// Invariant 9: a sync marks data clean that was overwritten during the sync.
+    MarkCleanChanged,
+    /// Invariant 9: prestaged data replaces newer writes.
+    PrestageOverwrites,
+    /// Invariant 9: repacked data replaces newer writes.
+    PackOverwrites,
+    /// Invariant 10: a sync writes to the BFS before its intent is logged.
+    SyncWithoutIntent,
+    /// A sync marks data clean before the BFS has made it durable.
+    CleanBeforeBfsFsync,
+    /// A sync ignores a write-back error that another sync's fsync of the same file consumed.
+    OwnFsyncOnly,
+    /// Invariant 10: a previous primary's write counts as finished before its process is fenced.
+    IgnoreHungWrite,
+    /// Invariant 11: dirty data is dropped because the BFS is unmounted.
+    DropDirtyUnmounted,
+
+    // Membership and replication
+    /// A node keeps serving after its lease has expired.
+    ServeWithoutLease,
+    /// The leader marks a node down before the node's lease has expired.
+    SkipLeaseWait,
+    /// Requests and records of an older configuration are accepted, and a replaced primary keeps
+    /// serving.
+    IgnoreConfiguration,
+    /// A record counts as committed when only the primary has logged it.
+    AckWithoutBackup,
+    /// A backup acknowledges records before they are durable.
+    BackupAcksEarly,
+    /// A new primary does not wait for every replica's status.
+    TakeOverWithoutAll,
+    /// A replica counts as backfilled before it has all records.
+    FillHalf,
+    /// A primary hands a busy partition over at once and keeps serving it.
+    ServeWhileHandingOver,
+    /// Invariant 1: a new primary starts with an empty horizon.
+    DropHorizonAtTakeOver,
+    /// Invariant 1: a partition that lost its state reports groups as unknown.
+    UnknownAfterLostState,
+    /// Invariant 12: a log that ends below the committed position is accepted.
+    IgnoreShortLog,
+    /// A replica installs a delayed snapshot, or one from an earlier tenure.
+    InstallStaleSnapshot,
+
+    // Raft
+    /// A voter replies before its entries and its vote are durable.
+    SendBeforePersist,
+    /// A leader completes a read barrier without confirmation from a quorum.
+    BarrierWithoutQuorum,
+    /// A vote is written only together with entries, so a restarted voter can vote twice in a term.
+    ForgetVote,
+
+    // Commit log
+    /// Invariant 12: replay accepts a group whose checksum does not match.
+    TrustTornRecord,
+    /// Invariant 13: a group is acknowledged when its write is submitted.
+    LogAckBeforeDurable,
+    /// Invariant 12: replay takes corruption for a torn tail.
+    IgnoreCorruption,
+
+    // Transport
+    /// Invariant 6: the receive buffer of a timed-out request returns to its pool, and a delayed
+    /// reply is still written to it.
+    ReuseTimedOutBuffer,
+    /// Invariant 6: the receive buffer of a timed-out request returns to its pool while its remote
+    /// key is valid.
+    ReuseExposedBuffer,
+
+    // Client
+    /// Invariant 1: a sealed group's data is dropped before its commit is acknowledged.
+    DropSealedBeforeCommit,
+    /// Data from members is not checked against its checksums.
+    TrustCrc,
+    /// Invariant 3: a commit is sent while an earlier overlapping commit is unresolved.
+    SkipReorderWait,
+    /// Invariant 14: a read waits for more buffers while it holds some.
+    HoldAndWait,
+    /// fsync returns before the participants have acknowledged the commit.
+    FsyncBeforeCommit,
+}
