@@ -11,10 +11,10 @@ use serde::Serialize;
 
 use crate::arguments::Cp;
 use crate::copy_file;
+use crate::location::{Side, means_directory};
 use crate::output::{bytes, client_error, local_error};
 use crate::progress::Progress;
 use crate::session::Session;
-use crate::side::{Side, means_directory};
 use crate::tree::{self, Entry, Kind, NAMES_IN_FLIGHT};
 
 /// The validated arguments of `cp`.

@@ -13,9 +13,9 @@ use bb_proto::meta::Attributes;
 use futures_util::future::join;
 
 use crate::copy::Copy;
+use crate::location::Side;
 use crate::output::{client_error, local_error};
 use crate::session::Session;
-use crate::side::Side;
 use crate::tree::{self, Facts};
 
 /// The size of one read: half a parity group.

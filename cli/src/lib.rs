@@ -7,13 +7,13 @@ pub mod documents;
 mod copy;
 mod copy_file;
 mod list;
-mod names;
+mod location;
+mod namespace;
 mod output;
-mod pauses;
 mod progress;
 mod residency;
 mod session;
-mod side;
+mod stalls;
 mod statistics;
 mod tree;
 mod warnings;
@@ -49,9 +49,11 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
         Command::FragStat(what) => {
             with_session(arguments, async |s| statistics::frag_stat(s, what).await)
         }
-        Command::Rm(rm) => with_session(arguments, async |s| names::rm(s, rm).await),
-        Command::Mkdir(mkdir) => with_session(arguments, async |s| names::mkdir(s, mkdir).await),
-        Command::Mv(mv) => with_session(arguments, async |s| names::mv(s, mv).await),
+        Command::Rm(rm) => with_session(arguments, async |s| namespace::rm(s, rm).await),
+        Command::Mkdir(mkdir) => {
+            with_session(arguments, async |s| namespace::mkdir(s, mkdir).await)
+        }
+        Command::Mv(mv) => with_session(arguments, async |s| namespace::mv(s, mv).await),
         Command::Sync(_)
         | Command::Prestage(_)
         | Command::Purge(_)

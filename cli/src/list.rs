@@ -5,9 +5,9 @@ use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
 use crate::arguments::{Ls, Paths};
+use crate::location::join;
 use crate::output;
 use crate::session::Session;
-use crate::side::join;
 use crate::tree::{Kind, NAMES_IN_FLIGHT, kind_of_mode};
 
 const PIECE_BYTES: usize = 4 << 20;

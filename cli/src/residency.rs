@@ -8,10 +8,10 @@ use futures_util::stream::{self, StreamExt};
 use serde_json::json;
 
 use crate::arguments::{Command, Residence, Winner};
+use crate::location::join;
 use crate::output;
 use crate::progress::Progress;
 use crate::session::Session;
-use crate::side::join;
 use crate::tree::{self, Kind};
 
 /// The maximum number of concurrent operations.

@@ -14,7 +14,7 @@ use futures_util::future::{Either, select};
 
 use crate::arguments::{Connection, Interfaces};
 use crate::output::{client_error, connect_hint};
-use crate::pauses::Pauses;
+use crate::stalls::Pauses;
 
 /// The size of the payload buffer pool. A quarter of it can hold unacknowledged writes.
 const POOL_BYTES: usize = 256 << 20;
@@ -170,7 +170,7 @@ impl Session {
 
     /// Parses arguments as paths in the buffer. Invalid paths are reported and skipped.
     pub fn paths(&self, texts: &[String]) -> Vec<Vec<u8>> {
-        let good = |text: &String| match crate::side::buffer_path(text) {
+        let good = |text: &String| match crate::location::buffer_path(text) {
             Ok(path) => Some(path),
             Err(why) => {
                 self.complain(&why);

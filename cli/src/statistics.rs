@@ -8,9 +8,9 @@ use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
 use crate::arguments::Trees;
+use crate::location::join;
 use crate::output;
 use crate::session::Session;
-use crate::side::join;
 use crate::tree::{self, Kind, NAMES_IN_FLIGHT};
 
 /// Prints each file's bytes by state, and the totals.

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use bb_proto::meta::{Attributes, DirEntry};
 use futures_util::stream::{self, StreamExt};
 
+use crate::location::{join, local_shown};
 use crate::output::local_error;
 use crate::session::Session;
-use crate::side::{join, local_shown};
 
 /// The maximum number of namespace requests in flight.
 pub const NAMES_IN_FLIGHT: usize = 64;

@@ -12,11 +12,11 @@ use raft::eraftpb::{ConfState, HardState, Snapshot};
 use raft::{Config, RawNode, ReadOnlyOption};
 
 use crate::core::Core;
+use crate::encoding::VOTERS_MAX;
 use crate::errors::{
     ChangeError, CreateError, NotLeader, ProposeError, StartError, StepError, StopReason,
 };
 use crate::log::Log;
-use crate::parts::VOTERS_MAX;
 use crate::records::encode_checkpoint;
 use crate::wire::{self, Incoming};
 use crate::{Machine, Net, RecoverError, Recovered, Settings, Store, VoterNumber};

@@ -12,9 +12,9 @@ use raft::eraftpb::{
 use raft::{RawNode, ReadState, StateRole};
 
 use crate::chunking::Bulk;
+use crate::encoding::VoterChange;
 use crate::errors::{NotLeader, ProposeError, StopReason};
 use crate::log::Log;
-use crate::parts::VoterChange;
 use crate::records::encode_checkpoint;
 use crate::{Machine, Position, Settings, VoterNumber};
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::encoding::VOTERS_MAX;
 use crate::envelope::DecodeError;
-use crate::parts::VOTERS_MAX;
 use crate::{RecoverError, SnapshotRefused, StoreFailed, VoterNumber};
 
 /// Another voter may be the leader.

@@ -5,8 +5,8 @@ use std::fmt::Write;
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
 
+use crate::encoding::VoterChange;
 use crate::envelope::HEADER_BYTES;
-use crate::parts::VoterChange;
 use crate::records::{encode_append, encode_checkpoint};
 use crate::wire::{self, Piece, PieceTaken};
 use crate::{Recovered, VoterNumber};

@@ -29,13 +29,13 @@ mod chunking;
 mod consensus;
 mod core;
 mod drive;
+mod encoding;
 mod envelope;
 mod errors;
 #[cfg(test)]
 mod formats_test;
 mod log;
 mod logger;
-mod parts;
 mod records;
 mod settings;
 mod traits;
@@ -43,11 +43,11 @@ mod validate;
 mod wire;
 
 pub use consensus::{Consensus, Role, Status};
+pub use encoding::VOTERS_MAX;
 pub use envelope::DecodeError;
 pub use errors::{
     ChangeError, CreateError, NotLeader, ProposeError, StartError, StepError, StopReason,
 };
-pub use parts::VOTERS_MAX;
 pub use records::{RecoverError, Recovered};
 pub use settings::Settings;
 pub use traits::{

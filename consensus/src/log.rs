@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-use crate::parts::ENTRY_HEAD_BYTES;
+use crate::encoding::ENTRY_HEAD_BYTES;
 
 /// Entries, hard state and the last snapshot. Some entries from before the snapshot are retained
 /// for followers that lag slightly.

@@ -10,11 +10,11 @@ use std::collections::VecDeque;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
 use crate::VoterNumber;
-use crate::envelope::{DecodeError, Place, Writer, open, seal};
-use crate::parts::{
+use crate::encoding::{
     ENTRY_HEAD_BYTES, put_entries, put_hard_state, put_snapshot, take_entries, take_hard_state,
     take_snapshot,
 };
+use crate::envelope::{DecodeError, Place, Writer, open, seal};
 
 const KIND_APPEND: u16 = 1;
 const KIND_CHECKPOINT: u16 = 1;

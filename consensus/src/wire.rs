@@ -6,8 +6,8 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::VoterNumber;
+use crate::encoding::{counted, put_entries, put_snapshot, take_entries, take_snapshot};
 use crate::envelope::{DecodeError, HEADER_BYTES, Place, Writer, open, seal};
-use crate::parts::{counted, put_entries, put_snapshot, take_entries, take_snapshot};
 
 const KIND_RAFT: u16 = 1;
 const KIND_PIECE: u16 = 2;

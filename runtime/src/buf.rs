@@ -11,7 +11,7 @@ use std::ops::{Bound, Deref, DerefMut, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-use crate::region::{Pages, Region};
+use crate::memory_region::{Pages, Region};
 
 /// Size of the smallest slab class, in bytes; also the alignment of every buffer.
 pub const SLAB_BYTES_MIN: usize = 4 << 10;

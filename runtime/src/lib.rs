@@ -8,9 +8,9 @@ mod buf;
 mod driver;
 mod executor;
 pub mod mailbox;
+mod memory_region;
 mod open_files;
 pub mod reactor;
-mod region;
 mod scheduling;
 mod signals;
 pub mod sync;
@@ -24,8 +24,8 @@ pub use driver::{Demand, Driver, PollSource, Sleeper, Unpark};
 pub use executor::{
     Aborted, DomainId, Elapsed, Executor, JoinHandle, Order, Rt, SourceId, Step, Timeout, boxed,
 };
+pub use memory_region::Pages;
 pub use open_files::allow_many_open_files;
-pub use region::Pages;
 pub use scheduling::wake_without_preempting;
 pub use signals::without_signals;
 pub use thread_pool::{PoolError, ThreadPool, ThreadPoolStats};

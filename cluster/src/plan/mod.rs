@@ -1,8 +1,8 @@
 //! The planner: a pure function that computes the Raft leader's next commands. It restores missing
 //! replicas first, then rebalances, then adjusts the voters. Repeated planning converges.
 
+mod backfill;
 mod balance;
-mod refill;
 mod tally;
 mod voters;
 

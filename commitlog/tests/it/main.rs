@@ -3,8 +3,8 @@
 
 mod basic;
 mod common;
+mod corruption;
 mod crash_model;
-mod damage;
 mod fixture;
 mod full;
 #[cfg(feature = "mutants")]

@@ -10,7 +10,7 @@
 //! | `bfs_probe` | probes the backing file system for status requests |
 //! | `inspect`, `record_names` | read-only inspection of a log |
 
-mod bfs_monitor;
+mod bfs_probe;
 mod checkpoint;
 mod format;
 mod inspect;
@@ -88,7 +88,7 @@ pub struct Node {
     sessions: Rc<SessionService>,
     residency: Rc<Residency>,
     metadata_bytes_max: u64,
-    bfs_watch: Rc<bfs_monitor::BfsWatch>,
+    bfs_watch: Rc<bfs_probe::BfsWatch>,
     stopping: Cell<bool>,
 }
 

@@ -3,7 +3,7 @@
 //! devices and networks have arbitrary speeds. docs/scale.md extrapolates to clusters that are too
 //! large to simulate.
 
-mod gauge;
+mod counters;
 mod report;
 mod tap;
 
@@ -15,11 +15,11 @@ use bb_client::ClientOptions;
 use bb_proto::Fid;
 use bb_runtime::{Executor, Rt};
 
-pub use self::gauge::{Gauge, Groups};
 pub use self::report::print;
 pub use self::tap::{Class, From, Tally, Tap, Traffic};
 use crate::scenario::profile::Family;
 use crate::world::{ClientProcess, Setup, World};
+pub use counters::{Gauge, Groups};
 
 /// The record size in the shared file, as in IOR-hard.
 pub const RECORD_BYTES: u64 = 47_008;

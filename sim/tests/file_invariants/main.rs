@@ -1,7 +1,7 @@
 //! Directed tests of the file and session services against invariants 7 (truncate), 8 (namespace
 //! operations), 10 (fencing) and 11 (BFS identity).
 
-mod late;
+mod delayed;
 mod world;
 
 use std::rc::Rc;

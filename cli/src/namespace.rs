@@ -3,8 +3,8 @@
 use futures_util::stream::{self, StreamExt};
 
 use crate::arguments::{Mkdir, Mv, Rm};
+use crate::location::{buffer_path, join, means_directory};
 use crate::session::Session;
-use crate::side::{buffer_path, join, means_directory};
 use crate::tree::{self, Entry, Kind, NAMES_IN_FLIGHT, kind_of_mode};
 
 /// Removes files and directories.
