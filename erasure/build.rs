@@ -11,8 +11,8 @@ fn main() {
     // pkg-config, a plain -lisal still finds the distribution's copy.
     match Command::new("pkg-config").args(["--libs-only-L", "libisal"]).output() {
         Ok(found) if found.status.success() => {
-            for word in String::from_utf8_lossy(&found.stdout).split_whitespace() {
-                if let Some(folder) = word.strip_prefix("-L") {
+            for flag in String::from_utf8_lossy(&found.stdout).split_whitespace() {
+                if let Some(folder) = flag.strip_prefix("-L") {
                     println!("cargo:rustc-link-search=native={folder}");
                 }
             }

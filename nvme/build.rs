@@ -57,14 +57,15 @@ fn pkg_config(query: &str, packages: &[&str]) -> Result<Vec<String>, String> {
 /// libraries do not name their dependencies and need `--no-as-needed`, which a library crate cannot
 /// pass on. DPDK is linked statically if it was installed together with SPDK.
 fn link(arguments: &[String]) -> Result<(), String> {
-    for directory in arguments.iter().filter_map(|word| word.strip_prefix("-L")) {
+    for directory in arguments.iter().filter_map(|argument| argument.strip_prefix("-L")) {
         println!("cargo::rustc-link-search=native={directory}");
     }
     // pkg-config omits -L for the system's directories.
     let own = pkg_config("--libs-only-L", &["--keep-system-libs", "spdk_nvme"])?;
-    let own = Path::new(own.first().and_then(|word| word.strip_prefix("-L")).unwrap_or_default());
+    let own =
+        Path::new(own.first().and_then(|argument| argument.strip_prefix("-L")).unwrap_or_default());
     let mut linked = Vec::new();
-    for name in arguments.iter().filter_map(|word| word.strip_prefix("-l")) {
+    for name in arguments.iter().filter_map(|argument| argument.strip_prefix("-l")) {
         if linked.contains(&name) {
             continue;
         }

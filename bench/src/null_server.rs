@@ -3,7 +3,7 @@
 use bb_cluster::{ClusterMap, DeviceEntry, NodeEntry, PartitionEntry};
 use bb_proto::meta::{self, Attributes, FileHandle, NamespaceReply, SessionOpenReply};
 use bb_proto::{Capability, Fid, Kind, Rights, SessionId, Tick};
-use bb_transport::{Address, Answer, CallFuture, Caller, Outgoing, Vitals};
+use bb_transport::{Address, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 
 const DEVICES: u32 = 20;
 
@@ -72,7 +72,7 @@ impl Yes {
                         size: 0,
                         open_id: 1,
                         runs: Vec::new(),
-                        binding: None,
+                        bfs_handle: None,
                         start: None,
                     }),
                     ..NamespaceReply::default()
@@ -85,8 +85,8 @@ impl Yes {
 
 impl Caller for Yes {
     fn call(&self, _to: &Address, request: Outgoing) -> CallFuture {
-        let vitals = Vitals { tick: Tick(1), load: 0, free_mib: 1000 };
-        let answer = Answer { body: self.body(request.kind), payload: request.sink, vitals };
+        let vitals = LoadReport { tick: Tick(1), load: 0, free_mib: 1000 };
+        let answer = CallReply { body: self.body(request.kind), payload: request.sink, vitals };
         Box::pin(std::future::ready(Ok(answer)))
     }
 }

@@ -68,17 +68,17 @@ pub enum Command {
     /// Show file attributes
     Stat(Paths),
     /// Show how many bytes of each file are dirty, pending, clean and deletable
-    FragStat(Trees),
+    FragStat(FragStatArgs),
     /// Write dirty data to the backing file system
-    Sync(Settled),
+    Sync(TransferArgs),
     /// Load data from the backing file system into the buffer
-    Prestage(Settled),
+    Prestage(TransferArgs),
     /// Evict clean data from the buffer; it remains on the backing file system
     Purge(Purge),
     /// Exempt files from automatic sync and purge
-    Pin(Residence),
+    Pin(ResidencyArgs),
     /// Allow automatic sync and purge again
-    Unpin(Residence),
+    Unpin(ResidencyArgs),
     /// Remove files or directories
     Rm(Rm),
     /// Create directories
@@ -132,7 +132,7 @@ pub struct Paths {
 
 /// `frag-stat`
 #[derive(Args, Debug)]
-pub struct Trees {
+pub struct FragStatArgs {
     /// Include all files under directories
     #[arg(short, long)]
     pub recursive: bool,
@@ -163,7 +163,7 @@ pub struct Ls {
 
 /// Arguments of `pin` and `unpin`, which `sync`, `prestage` and `purge` also take.
 #[derive(Args, Debug)]
-pub struct Residence {
+pub struct ResidencyArgs {
     /// Apply to all files under directories
     #[arg(short, long)]
     pub recursive: bool,
@@ -177,14 +177,14 @@ pub struct Residence {
 
 /// `sync`, `prestage`
 #[derive(Args, Debug)]
-pub struct Settled {
+pub struct TransferArgs {
     /// Resolve a conflict: the version to keep if a file changed both in the buffer and on the
     /// backing file system
     #[arg(long, value_name = "VERSION", value_enum)]
     pub force: Option<Winner>,
     /// Arguments that all residency commands share.
     #[command(flatten)]
-    pub residence: Residence,
+    pub residence: ResidencyArgs,
 }
 
 /// The version of a file to keep after a conflict.
@@ -204,7 +204,7 @@ pub struct Purge {
     pub dirty: bool,
     /// Arguments that all residency commands share.
     #[command(flatten)]
-    pub residence: Residence,
+    pub residence: ResidencyArgs,
 }
 
 /// `rm`
@@ -350,14 +350,14 @@ pub enum ClusterCommand {
 #[derive(Args, Debug)]
 pub struct Status {
     /// Refresh the status at this interval until interrupted [default interval: 2]
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2", value_parser = pause_seconds)]
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2", value_parser = parse_interval)]
     pub watch: Option<f64>,
     /// Also list the devices, commit logs and network rails
     #[arg(long)]
     pub devices: bool,
 }
 
-fn pause_seconds(text: &str) -> Result<f64, String> {
+fn parse_interval(text: &str) -> Result<f64, String> {
     let seconds: f64 =
         text.parse().map_err(|_| "expected a number of seconds, such as 2 or 0.5")?;
     if (0.1..=86_400.0).contains(&seconds) {
@@ -381,7 +381,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_definitions_are_consistent() {
+    fn clap_definitions_are_consistent() {
         Bbctl::command().debug_assert();
         Bbadm::command().debug_assert();
     }
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn only_commands_that_settle_conflicts_take_a_winner() {
+    fn only_sync_and_prestage_accept_force() {
         let parse = |command| Bbctl::try_parse_from(["bbctl", command, "--force", "buffer", "/a"]);
         for (command, good) in
             [("sync", true), ("prestage", true), ("purge", false), ("pin", false), ("unpin", false)]
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_takes_seconds_and_does_without() {
+    fn watch_interval_is_optional_and_range_checked() {
         let watch = |words: &[&str]| {
             let line = ["bbadm", "cluster", "status"].iter().chain(words);
             let parsed = Bbadm::try_parse_from(line).map_err(|error| error.to_string())?;

@@ -11,16 +11,16 @@ use serde::Serialize;
 
 use crate::arguments::Cp;
 use crate::copy_file;
-use crate::location::{Side, means_directory};
+use crate::location::{Location, means_directory};
 use crate::output::{bytes, client_error, local_error};
 use crate::progress::Progress;
 use crate::session::Session;
-use crate::tree::{self, Entry, Kind, NAMES_IN_FLIGHT};
+use crate::tree::{self, Entry, Kind, NAMESPACE_REQUESTS_MAX};
 
 /// The validated arguments of `cp`.
 pub struct Plan {
-    sources: Vec<Side>,
-    destination: Side,
+    sources: Vec<Location>,
+    destination: Location,
     /// The destination argument ends with a slash, so it must be a directory.
     to_directory: bool,
     /// The copy options.
@@ -42,8 +42,8 @@ pub struct Options {
 
 /// One source argument, with its entries and its destination.
 struct Tree<'s> {
-    source: &'s Side,
-    destination: Side,
+    source: &'s Location,
+    destination: Location,
     entries: Vec<Entry>,
 }
 
@@ -82,7 +82,7 @@ pub struct Copy<'a> {
     /// Limits the total size of the copy buffers, in bytes.
     pub memory: Semaphore,
     /// Directories that `--parents` has created.
-    ways: RefCell<BTreeSet<Side>>,
+    created_parents: RefCell<BTreeSet<Location>>,
     files: Cell<u64>,
     directories: Cell<u64>,
     skipped: Cell<u64>,
@@ -95,9 +95,9 @@ impl Plan {
     /// Validates the arguments without accessing any file system.
     pub fn new(cp: &Cp) -> Result<Self, String> {
         let mut sides =
-            cp.paths.iter().map(|text| Side::parse(text)).collect::<Result<Vec<_>, _>>()?;
+            cp.paths.iter().map(|text| Location::parse(text)).collect::<Result<Vec<_>, _>>()?;
         let destination = sides.pop().ok_or("missing destination operand")?;
-        let local = |side: &Side| matches!(side, Side::Local(_));
+        let local = |side: &Location| matches!(side, Location::Local(_));
         if local(&destination) && sides.iter().any(local) {
             return Err(
                 "source or destination must be in the buffer; prefix buffer paths with bb:, as \
@@ -124,8 +124,8 @@ pub async fn run(session: &Session, plan: &Plan) -> u64 {
         session,
         options: plan.options,
         progress: Progress::bytes("copy"),
-        memory: Semaphore::new(copy_file::PIECES_BYTES_MAX),
-        ways: RefCell::default(),
+        memory: Semaphore::new(copy_file::BUFFERS_BYTES_MAX),
+        created_parents: RefCell::default(),
         files: Cell::new(0),
         directories: Cell::new(0),
         skipped: Cell::new(0),
@@ -134,21 +134,21 @@ pub async fn run(session: &Session, plan: &Plan) -> u64 {
     };
     let into = copy.is_directory(&plan.destination).await;
     if (plan.sources.len() > 1 || plan.options.parents) && !into {
-        copy.complain(format!("target '{}' is not a directory", plan.destination.shown()));
+        copy.report_error(format!("target '{}' is not a directory", plan.destination.display()));
         return session.failures();
     }
     let mut trees = Vec::new();
     for source in &plan.sources {
         if let Some(destination) = copy.destination_of(source, plan, into).await {
-            let found = copy.find(source, destination).await;
+            let found = copy.scan_source(source, destination).await;
             let is_directory = |tree: &Tree<'_>| {
                 tree.entries.iter().all(|e| !e.relative.is_empty() || e.kind == Kind::Directory)
             };
             if plan.to_directory && !into && !found.as_ref().is_none_or(is_directory) {
                 // Otherwise the name would become a file, which the next copy to it would
                 // overwrite.
-                let shown = plan.destination.shown();
-                copy.complain(format!("cannot create '{shown}/': Not a directory"));
+                let shown = plan.destination.display();
+                copy.report_error(format!("cannot create '{shown}/': Not a directory"));
                 continue;
             }
             trees.extend(found);
@@ -163,15 +163,15 @@ pub async fn run(session: &Session, plan: &Plan) -> u64 {
 
 impl Copy<'_> {
     /// Reports a failure and records it for the JSON summary.
-    pub fn complain(&self, text: String) {
-        self.progress.above(|| self.session.complain(&text));
+    pub fn report_error(&self, text: String) {
+        self.progress.above(|| self.session.report_error(&text));
         self.errors.borrow_mut().push(text);
     }
 
-    async fn is_directory(&self, side: &Side) -> bool {
+    async fn is_directory(&self, side: &Location) -> bool {
         match side {
-            Side::Local(path) => path.is_dir(),
-            Side::Buffer(path) => {
+            Location::Local(path) => path.is_dir(),
+            Location::Buffer(path) => {
                 let attributes = self.session.client.stat(path).await;
                 attributes.is_ok_and(|a| tree::kind_of_mode(a.mode) == Kind::Directory)
             }
@@ -179,11 +179,11 @@ impl Copy<'_> {
     }
 
     /// The destination of `source`. Returns `None` if its parent directories cannot be created.
-    async fn destination_of(&self, source: &Side, plan: &Plan, into: bool) -> Option<Side> {
+    async fn destination_of(&self, source: &Location, plan: &Plan, into: bool) -> Option<Location> {
         match (into, source.name()) {
             (true, Some(name)) if plan.options.parents => {
-                let above = source.above();
-                let made = self.make_way(source, &plan.destination, &above).await;
+                let above = source.relative_parent();
+                let made = self.create_parents(source, &plan.destination, &above).await;
                 made.then(|| plan.destination.join(&above).join(&name))
             }
             (true, Some(name)) => Some(plan.destination.join(&name)),
@@ -192,23 +192,30 @@ impl Copy<'_> {
     }
 
     /// Lists the entries of one source.
-    async fn find<'s>(&self, source: &'s Side, destination: Side) -> Option<Tree<'s>> {
+    async fn scan_source<'s>(
+        &self,
+        source: &'s Location,
+        destination: Location,
+    ) -> Option<Tree<'s>> {
         let before = self.session.failures();
         let entries = self.walk(source).await;
         if self.session.failures() == before
             && !self.options.recursive
             && entries.first().is_some_and(|root| root.kind == Kind::Directory)
         {
-            self.complain(format!("-r not specified; omitting directory '{}'", source.shown()));
+            self.report_error(format!(
+                "-r not specified; omitting directory '{}'",
+                source.display()
+            ));
             return None;
         }
         let tree = Tree { source, destination, entries };
         let sizes = tree.of(Kind::File).filter_map(|entry| entry.attributes);
-        self.progress.more(sizes.map(|facts| facts.size).sum());
+        self.progress.add_total(sizes.map(|facts| facts.size).sum());
         for link in tree.of(Kind::Link).chain(tree.of(Kind::Other)) {
             self.skipped.set(self.skipped.get() + 1);
             if link.relative.is_empty() {
-                self.complain(format!("'{}' is not a regular file", source.shown()));
+                self.report_error(format!("'{}' is not a regular file", source.display()));
             }
         }
         Some(tree)
@@ -217,14 +224,14 @@ impl Copy<'_> {
     /// Copies all trees concurrently, so that many small sources are as fast as one large source.
     async fn trees(&self, trees: &[Tree<'_>]) {
         let all = |kind| trees.iter().flat_map(move |tree| tree.of(kind).map(move |e| (tree, e)));
-        let mut directories: Vec<(Side, &Entry)> = all(Kind::Directory)
+        let mut directories: Vec<(Location, &Entry)> = all(Kind::Directory)
             .map(|(tree, entry)| (tree.destination.join(&entry.relative), entry))
             .collect();
         directories.sort_by_key(|(at, _)| at.depth());
         let levels: Vec<_> =
             directories.chunk_by(|(a, _), (b, _)| a.depth() == b.depth()).collect();
         for level in &levels {
-            self.make_directories(level).await;
+            self.create_directories(level).await;
         }
         let mut taken = BTreeSet::new();
         let files = all(Kind::File).filter(|(tree, entry)| {
@@ -232,8 +239,8 @@ impl Copy<'_> {
             // A single source cannot produce the same destination twice.
             let free = trees.len() == 1 || taken.insert(to.clone());
             if !free {
-                let (from, to) = (tree.source.join(&entry.relative).shown(), to.shown());
-                self.complain(format!("will not overwrite just-created '{to}' with '{from}'"));
+                let (from, to) = (tree.source.join(&entry.relative).display(), to.display());
+                self.report_error(format!("will not overwrite just-created '{to}' with '{from}'"));
             }
             free
         });
@@ -247,7 +254,7 @@ impl Copy<'_> {
             // mtime, and the final mode may deny search permission.
             for level in levels.iter().rev() {
                 stream::iter(level.iter())
-                    .for_each_concurrent(NAMES_IN_FLIGHT, async |(at, entry)| {
+                    .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |(at, entry)| {
                         self.finish_directory(entry, at).await;
                     })
                     .await;
@@ -264,21 +271,21 @@ impl Copy<'_> {
         }
     }
 
-    async fn walk(&self, source: &Side) -> Vec<Entry> {
+    async fn walk(&self, source: &Location) -> Vec<Entry> {
         match source {
-            Side::Buffer(path) => {
-                tree::in_buffer(self.session, path, self.options.recursive, true).await
+            Location::Buffer(path) => {
+                tree::walk_buffer(self.session, path, self.options.recursive, true).await
             }
-            Side::Local(path) => {
+            Location::Local(path) => {
                 let (path, Options { recursive, dereference, .. }) = (path.clone(), self.options);
-                let walk = move || Ok(tree::on_disk(&path, recursive, dereference));
+                let walk = move || Ok(tree::walk_local(&path, recursive, dereference));
                 match self.session.local(walk).await {
                     Ok((entries, errors)) => {
-                        errors.into_iter().for_each(|text| self.complain(text));
+                        errors.into_iter().for_each(|text| self.report_error(text));
                         entries
                     }
                     Err(error) => {
-                        self.complain(local_error(&error));
+                        self.report_error(local_error(&error));
                         Vec::new()
                     }
                 }
@@ -287,17 +294,17 @@ impl Copy<'_> {
     }
 
     /// Creates the directories of `relative`, which are the ancestors of `source`, under `root`.
-    async fn make_way(&self, source: &Side, root: &Side, relative: &[u8]) -> bool {
+    async fn create_parents(&self, source: &Location, root: &Location, relative: &[u8]) -> bool {
         let ends = (1..=relative.len()).filter(|&end| relative.get(end).is_none_or(|b| *b == b'/'));
         for end in ends {
             let at = root.join(&relative[..end]);
-            if !self.ways.borrow_mut().insert(at.clone()) {
+            if !self.created_parents.borrow_mut().insert(at.clone()) {
                 continue;
             }
             let below = relative[end..].iter().filter(|b| **b == b'/').count();
-            let mode = self.mode_of(&source.up(below + 1)).await;
-            if let Err(why) = self.make_directory(&at, mode).await {
-                self.complain(format!("cannot create directory '{}': {why}", at.shown()));
+            let mode = self.mode_of(&source.ancestor(below + 1)).await;
+            if let Err(why) = self.create_directory(&at, mode).await {
+                self.report_error(format!("cannot create directory '{}': {why}", at.display()));
                 return false;
             }
         }
@@ -305,10 +312,10 @@ impl Copy<'_> {
     }
 
     /// The permissions of an ancestor of a source, or 0700 if they cannot be read.
-    async fn mode_of(&self, side: &Side) -> u32 {
+    async fn mode_of(&self, side: &Location) -> u32 {
         let mode = match side {
-            Side::Buffer(path) => self.session.client.stat(path).await.ok().map(|a| a.mode),
-            Side::Local(path) => {
+            Location::Buffer(path) => self.session.client.stat(path).await.ok().map(|a| a.mode),
+            Location::Local(path) => {
                 let path = path.clone();
                 self.session.local(move || path.metadata()).await.ok().map(|of| of.mode())
             }
@@ -317,31 +324,34 @@ impl Copy<'_> {
     }
 
     /// Creates directories of equal depth concurrently.
-    async fn make_directories(&self, level: &[(Side, &Entry)]) {
+    async fn create_directories(&self, level: &[(Location, &Entry)]) {
         stream::iter(level)
-            .for_each_concurrent(NAMES_IN_FLIGHT, async |(at, entry)| {
+            .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |(at, entry)| {
                 let mode = entry.attributes.map_or(0o755, |facts| facts.mode);
-                match self.make_directory(at, mode).await {
+                match self.create_directory(at, mode).await {
                     Ok(()) => self.directories.set(self.directories.get() + 1),
                     Err(why) => {
-                        self.complain(format!("cannot create directory '{}': {why}", at.shown()));
+                        self.report_error(format!(
+                            "cannot create directory '{}': {why}",
+                            at.display()
+                        ));
                     }
                 }
             })
             .await;
     }
 
-    async fn make_directory(&self, at: &Side, mode: u32) -> Result<(), String> {
+    async fn create_directory(&self, at: &Location, mode: u32) -> Result<(), String> {
         // The owner must be able to create files in it, whatever its final mode is.
         let mode = mode | 0o700;
         match at {
-            Side::Buffer(path) => match self.session.client.mkdir(path, mode).await {
+            Location::Buffer(path) => match self.session.client.mkdir(path, mode).await {
                 Err(error) if error.errno() == libc::EEXIST && self.is_directory(at).await => {
                     Ok(())
                 }
                 other => other.map_err(|error| client_error(&error)),
             },
-            Side::Local(path) => match DirBuilder::new().mode(mode).create(path) {
+            Location::Local(path) => match DirBuilder::new().mode(mode).create(path) {
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) && path.is_dir() => Ok(()),
                 Err(error) => Err(local_error(&error)),
                 Ok(()) => Ok(()),
@@ -349,27 +359,27 @@ impl Copy<'_> {
         }
     }
 
-    async fn finish_directory(&self, entry: &Entry, at: &Side) {
+    async fn finish_directory(&self, entry: &Entry, at: &Location) {
         let Some(facts) = entry.attributes else { return };
         let result = match at {
-            Side::Buffer(path) => {
+            Location::Buffer(path) => {
                 copy_file::finish_in_buffer(self.session, path, &facts, None).await
             }
-            Side::Local(path) => copy_file::finish_locally(path, &facts),
+            Location::Local(path) => copy_file::finish_locally(path, &facts),
         };
         if let Err(why) = result {
-            self.complain(format!("cannot preserve attributes of '{}': {why}", at.shown()));
+            self.report_error(format!("cannot preserve attributes of '{}': {why}", at.display()));
         }
     }
 
-    async fn file(&self, entry: &Entry, source: &Side, destination: &Side) {
+    async fn file(&self, entry: &Entry, source: &Location, destination: &Location) {
         let Some(facts) = entry.attributes else { return };
         let (from, to) = (source.join(&entry.relative), destination.join(&entry.relative));
         match copy_file::copy(self, &from, &to, &facts).await {
             Ok(()) => self.files.set(self.files.get() + 1),
-            Err(why) => self.complain(why),
+            Err(why) => self.report_error(why),
         }
-        self.progress.say(format!("{} files", self.files.get()));
+        self.progress.set_message(format!("{} files", self.files.get()));
     }
 
     fn summarize(&self) {
@@ -384,13 +394,13 @@ impl Copy<'_> {
             seconds,
             bytes_per_second: copy_file::rate(count, seconds),
             reconstructed_blocks: self.session.client.reconstructed_blocks(),
-            longest_call_seconds: self.session.pauses.longest_call().as_secs_f64(),
-            longest_gap_seconds: self.session.pauses.longest_gap().as_secs_f64(),
+            longest_call_seconds: self.session.stalls.longest_call().as_secs_f64(),
+            longest_gap_seconds: self.session.stalls.longest_gap().as_secs_f64(),
             errors: self.errors.take(),
         };
         match serde_json::to_string(&summary) {
             Ok(line) => self.session.print(line),
-            Err(error) => self.session.complain(&format!("{}: {error}", bytes(count))),
+            Err(error) => self.session.report_error(&format!("{}: {error}", bytes(count))),
         }
     }
 }

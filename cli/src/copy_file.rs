@@ -13,32 +13,38 @@ use bb_proto::meta::Attributes;
 use futures_util::future::join;
 
 use crate::copy::Copy;
-use crate::location::Side;
+use crate::location::Location;
 use crate::output::{client_error, local_error};
 use crate::session::Session;
-use crate::tree::{self, Facts};
+use crate::tree::{self, SourceAttributes};
 
 /// The size of one read: half a parity group.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// The smallest copy buffer. A file that has grown since its stat is read in chunks of at least
 /// this size.
-const ROOM_BYTES_MIN: usize = 32 << 10;
+const BUFFER_BYTES_MIN: usize = 32 << 10;
 /// Total memory for copy buffers: enough for 32 large files, or for the maximum `--jobs` of small
 /// ones.
-pub const PIECES_BYTES_MAX: u64 = 64 << 20;
+pub const BUFFERS_BYTES_MAX: u64 = 64 << 20;
 
 /// An open file, local or in the buffer.
-enum Open {
+enum OpenFile {
     Local(Arc<File>),
     Buffer(bb_client::File),
 }
 
 /// Copies one file. The error is a complete message for the user.
-pub async fn copy(run: &Copy<'_>, from: &Side, to: &Side, facts: &Facts) -> Result<(), String> {
+pub async fn copy(
+    run: &Copy<'_>,
+    from: &Location,
+    to: &Location,
+    facts: &SourceAttributes,
+) -> Result<(), String> {
     let session = run.session;
     // One chunk is read while another is written.
-    let _memory = run.memory.acquire(room(facts.size) as u64 * 2).await;
-    let about = |what: &str, side: &Side, why: &str| format!("{what} '{}': {why}", side.shown());
+    let _memory = run.memory.acquire(buffer_bytes(facts.size) as u64 * 2).await;
+    let about =
+        |what: &str, side: &Location, why: &str| format!("{what} '{}': {why}", side.display());
     let reader = open_source(session, from).await;
     let reader = reader.map_err(|why| about("cannot open", from, &why))?;
     let writer = create(session, to, facts.mode, run.options.preserve).await;
@@ -50,14 +56,14 @@ pub async fn copy(run: &Copy<'_>, from: &Side, to: &Side, facts: &Facts) -> Resu
         }
     };
     let (source, target) = ((&reader, from), (&writer, to));
-    if let Err(why) = make_empty(session, source, target, facts).await {
+    if let Err(why) = truncate_target(session, source, target, facts).await {
         let _ = writer.close().await;
         let _ = reader.close().await;
         return Err(why);
     }
-    let copied = pump(run, &reader, &writer, facts).await.map_err(|problem| match problem {
-        Problem::Reading(why) => about("error reading", from, &why),
-        Problem::Writing(why) => about("error writing", to, &why),
+    let copied = copy_data(run, &reader, &writer, facts).await.map_err(|problem| match problem {
+        CopyError::Reading(why) => about("error reading", from, &why),
+        CopyError::Writing(why) => about("error writing", to, &why),
     });
     let written = match (&copied, run.options.fsync) {
         (Ok(()), true) => writer.fsync(session).await,
@@ -72,100 +78,104 @@ pub async fn copy(run: &Copy<'_>, from: &Side, to: &Side, facts: &Facts) -> Resu
     closed.map_err(|why| about("error closing", to, &why))?;
     if run.options.preserve {
         let finished = match to {
-            Side::Buffer(path) => finish_in_buffer(session, path, facts, now).await,
-            Side::Local(path) => finish_locally(path, facts),
+            Location::Buffer(path) => finish_in_buffer(session, path, facts, now).await,
+            Location::Local(path) => finish_locally(path, facts),
         };
         finished.map_err(|why| about("cannot preserve attributes of", to, &why))?;
     }
     Ok(())
 }
 
-enum Problem {
+enum CopyError {
     Reading(String),
     Writing(String),
 }
 
-async fn pump(run: &Copy<'_>, reader: &Open, writer: &Open, facts: &Facts) -> Result<(), Problem> {
+async fn copy_data(
+    run: &Copy<'_>,
+    reader: &OpenFile,
+    writer: &OpenFile,
+    facts: &SourceAttributes,
+) -> Result<(), CopyError> {
     let session = run.session;
     let mut offset = 0;
-    let mut len = piece_len(facts.size, offset);
-    let mut piece = reader.read(session, offset, len).await.map_err(Problem::Reading)?;
-    while !piece.is_empty() {
-        let count = piece.len() as u64;
-        let end = piece.len() < len;
+    let mut len = chunk_len(facts.size, offset);
+    let mut chunk = reader.read(session, offset, len).await.map_err(CopyError::Reading)?;
+    while !chunk.is_empty() {
+        let count = chunk.len() as u64;
+        let end = chunk.len() < len;
         let next_offset = offset + count;
-        len = piece_len(facts.size, next_offset);
+        len = chunk_len(facts.size, next_offset);
         let next = async {
             if end { Ok(Vec::new()) } else { reader.read(session, next_offset, len).await }
         };
-        let (next, written) = join(next, writer.write(session, offset, piece)).await;
-        written.map_err(Problem::Writing)?;
-        piece = next.map_err(Problem::Reading)?;
+        let (next, written) = join(next, writer.write(session, offset, chunk)).await;
+        written.map_err(CopyError::Writing)?;
+        chunk = next.map_err(CopyError::Reading)?;
         offset = next_offset;
         run.bytes.set(run.bytes.get() + count);
-        run.progress.done(count);
+        run.progress.advance(count);
     }
     Ok(())
 }
 
 /// The copy buffer size for a file of `size` bytes.
-fn room(size: u64) -> usize {
-    let whole = usize::try_from(size.saturating_add(1)).unwrap_or(PIECE_BYTES);
-    whole.clamp(ROOM_BYTES_MIN, PIECE_BYTES)
+fn buffer_bytes(size: u64) -> usize {
+    let whole = usize::try_from(size.saturating_add(1)).unwrap_or(CHUNK_BYTES);
+    whole.clamp(BUFFER_BYTES_MIN, CHUNK_BYTES)
 }
 
 /// The number of bytes to read at `offset`. It includes one byte past the expected size, so that
 /// the last chunk also detects end of file. If that byte exists, the file has grown by an unknown
 /// amount.
-fn piece_len(size: u64, offset: u64) -> usize {
+fn chunk_len(size: u64, offset: u64) -> usize {
     match size.checked_sub(offset) {
-        Some(left) => {
-            usize::try_from(left.saturating_add(1)).map_or(PIECE_BYTES, |left| left.min(room(size)))
-        }
-        None => room(size),
+        Some(left) => usize::try_from(left.saturating_add(1))
+            .map_or(CHUNK_BYTES, |left| left.min(buffer_bytes(size))),
+        None => buffer_bytes(size),
     }
 }
 
 /// Truncates the target. Fails if the target is the source, whose data would be lost before it is
 /// read.
-async fn make_empty(
+async fn truncate_target(
     session: &Session,
-    (reader, from): (&Open, &Side),
-    (writer, to): (&Open, &Side),
-    facts: &Facts,
+    (reader, from): (&OpenFile, &Location),
+    (writer, to): (&OpenFile, &Location),
+    facts: &SourceAttributes,
 ) -> Result<(), String> {
-    let failed = |why: String| format!("cannot truncate '{}': {why}", to.shown());
+    let failed = |why: String| format!("cannot truncate '{}': {why}", to.display());
     let local = |file: &Arc<File>| {
         let file = file.clone();
         session.local(move || file.metadata())
     };
     let (size, same) = match (reader, writer) {
-        (Open::Buffer(source), Open::Buffer(target)) => {
+        (OpenFile::Buffer(source), OpenFile::Buffer(target)) => {
             (target.size_hint(), source.fid() == target.fid())
         }
-        (Open::Local(source), Open::Buffer(target)) => {
+        (OpenFile::Local(source), OpenFile::Buffer(target)) => {
             let size = target.size_hint();
             // Skip the stat for an empty target, which is the common case of a new file.
-            (size, size > 0 && is_shown_as(session, source, to).await.map_err(failed)?)
+            (size, size > 0 && is_same_file(session, source, to).await.map_err(failed)?)
         }
-        (_, Open::Local(target)) => {
+        (_, OpenFile::Local(target)) => {
             let found = local(target).await.map_err(|error| failed(local_error(&error)))?;
             let alike = found.ino() == facts.inode;
-            (found.len(), alike && is_shown_as(session, target, from).await.map_err(failed)?)
+            (found.len(), alike && is_same_file(session, target, from).await.map_err(failed)?)
         }
     };
     if same {
-        return Err(format!("'{}' and '{}' are the same file", from.shown(), to.shown()));
+        return Err(format!("'{}' and '{}' are the same file", from.display(), to.display()));
     }
     if size == 0 {
         return Ok(());
     }
     let emptied = match writer {
-        Open::Buffer(file) => {
-            let emptied = session.pauses.timed(file.truncate(0)).await;
+        OpenFile::Buffer(file) => {
+            let emptied = session.stalls.timed(file.truncate(0)).await;
             emptied.map_err(|error| client_error(&error))
         }
-        Open::Local(file) => {
+        OpenFile::Local(file) => {
             let file = file.clone();
             let emptied = session.local(move || file.set_len(0)).await;
             emptied.map_err(|error| local_error(&error))
@@ -177,85 +187,94 @@ async fn make_empty(
 /// Whether a local file is the buffer's file at `side`, reached through a mount of the backing file
 /// system. A file elsewhere can have the same inode number by coincidence, but not the same ctime
 /// as well. A concurrent sync can change the ctime, so the local file is checked before and after.
-async fn is_shown_as(session: &Session, file: &Arc<File>, side: &Side) -> Result<bool, String> {
-    let Side::Buffer(path) = side else { return Ok(false) };
-    let look = || {
+async fn is_same_file(
+    session: &Session,
+    file: &Arc<File>,
+    side: &Location,
+) -> Result<bool, String> {
+    let Location::Buffer(path) = side else { return Ok(false) };
+    let stat_local = || {
         let file = file.clone();
         session.local(move || file.metadata().map(|of| (of.ino(), tree::changed_ns(&of))))
     };
-    let (inode, before) = look().await.map_err(|error| local_error(&error))?;
+    let (inode, before) = stat_local().await.map_err(|error| local_error(&error))?;
     let shown = session.client.stat(path).await.map_err(|error| client_error(&error))?;
     if shown.inode != inode {
         return Ok(false);
     }
-    let (_, after) = look().await.map_err(|error| local_error(&error))?;
+    let (_, after) = stat_local().await.map_err(|error| local_error(&error))?;
     Ok((before..=after).contains(&shown.ctime_ns))
 }
 
-async fn open_source(session: &Session, side: &Side) -> Result<Open, String> {
+async fn open_source(session: &Session, side: &Location) -> Result<OpenFile, String> {
     match side {
-        Side::Buffer(path) => {
+        Location::Buffer(path) => {
             let file = session.client.open(path, libc::O_RDONLY, 0).await;
-            file.map(Open::Buffer).map_err(|error| client_error(&error))
+            file.map(OpenFile::Buffer).map_err(|error| client_error(&error))
         }
-        Side::Local(path) => {
+        Location::Local(path) => {
             let path = path.clone();
             // O_NONBLOCK: if a FIFO has replaced the file, a plain open would block.
             let open =
                 move || OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
             let file = session.local(open).await.map_err(|error| local_error(&error))?;
-            Ok(Open::Local(Arc::new(file)))
+            Ok(OpenFile::Local(Arc::new(file)))
         }
     }
 }
 
 /// Opens or creates the target without truncating it, because it may be the source.
-async fn create(session: &Session, side: &Side, mode: u32, preserve: bool) -> Result<Open, String> {
+async fn create(
+    session: &Session,
+    side: &Location,
+    mode: u32,
+    preserve: bool,
+) -> Result<OpenFile, String> {
     // Start with owner-only permissions, so that a private file is never briefly readable.
     let mode = if preserve { mode & 0o700 | 0o200 } else { mode & 0o777 };
     match side {
-        Side::Buffer(path) => {
+        Location::Buffer(path) => {
             let flags = libc::O_WRONLY | libc::O_CREAT;
-            let file = session.pauses.timed(session.client.open(path, flags, mode)).await;
-            file.map(Open::Buffer).map_err(|error| client_error(&error))
+            let file = session.stalls.timed(session.client.open(path, flags, mode)).await;
+            file.map(OpenFile::Buffer).map_err(|error| client_error(&error))
         }
-        Side::Local(path) => {
+        Location::Local(path) => {
             let path = path.clone();
             let open = move || {
                 OpenOptions::new().write(true).create(true).truncate(false).mode(mode).open(&path)
             };
             let file = session.local(open).await.map_err(|error| local_error(&error))?;
-            Ok(Open::Local(Arc::new(file)))
+            Ok(OpenFile::Local(Arc::new(file)))
         }
     }
 }
 
-impl Open {
+impl OpenFile {
     async fn read(&self, session: &Session, offset: u64, len: usize) -> Result<Vec<u8>, String> {
         match self {
             Self::Buffer(file) => {
-                let mut piece = vec![0; len];
-                let read = file.pread(&mut piece, offset).await;
-                piece.truncate(read.map_err(|error| client_error(&error))?);
-                Ok(piece)
+                let mut chunk = vec![0; len];
+                let read = file.pread(&mut chunk, offset).await;
+                chunk.truncate(read.map_err(|error| client_error(&error))?);
+                Ok(chunk)
             }
             Self::Local(file) => {
                 let file = file.clone();
-                let read = session.local(move || read_piece(&file, offset, len)).await;
+                let read = session.local(move || read_chunk(&file, offset, len)).await;
                 read.map_err(|error| local_error(&error))
             }
         }
     }
 
-    async fn write(&self, session: &Session, offset: u64, piece: Vec<u8>) -> Result<(), String> {
+    async fn write(&self, session: &Session, offset: u64, chunk: Vec<u8>) -> Result<(), String> {
         match self {
             Self::Buffer(file) => {
-                let written = session.pauses.timed(file.pwrite(&piece, offset)).await;
+                let written = session.stalls.timed(file.pwrite(&chunk, offset)).await;
                 written.map(drop).map_err(|error| client_error(&error))
             }
             Self::Local(file) => {
                 let file = file.clone();
-                let written = session.local(move || file.write_all_at(&piece, offset)).await;
+                let written = session.local(move || file.write_all_at(&chunk, offset)).await;
                 written.map_err(|error| local_error(&error))
             }
         }
@@ -264,7 +283,7 @@ impl Open {
     async fn fsync(&self, session: &Session) -> Result<(), String> {
         match self {
             Self::Buffer(file) => {
-                let synced = session.pauses.timed(file.fsync()).await;
+                let synced = session.stalls.timed(file.fsync()).await;
                 synced.map_err(|error| client_error(&error))
             }
             Self::Local(file) => {
@@ -286,7 +305,7 @@ impl Open {
     /// Closes the target. For a file in the buffer, this first flushes the remaining writes.
     async fn close_written(self, session: &Session) -> Result<(), String> {
         match self {
-            Self::Buffer(_) => session.pauses.timed(self.close()).await,
+            Self::Buffer(_) => session.stalls.timed(self.close()).await,
             // All calls have completed, so no other thread holds a reference.
             Self::Local(file) => match Arc::into_inner(file) {
                 Some(file) => {
@@ -321,12 +340,12 @@ fn close_local(file: File) -> io::Result<()> {
 pub async fn finish_in_buffer(
     session: &Session,
     path: &[u8],
-    facts: &Facts,
+    facts: &SourceAttributes,
     now: Option<Attributes>,
 ) -> Result<(), String> {
     let client = &session.client;
     let is_theirs = now.as_ref().is_some_and(|a| (a.uid, a.gid) == (facts.uid, facts.gid));
-    let give = !is_theirs && facts.owner_counts();
+    let give = !is_theirs && facts.should_preserve_owner();
     let given = give && client.chown(path, Some(facts.uid), Some(facts.gid)).await.is_ok();
     let mode = facts.mode_for(is_theirs || given);
     // chown clears the setuid and setgid bits.
@@ -339,32 +358,33 @@ pub async fn finish_in_buffer(
 }
 
 /// Sets the owner, permissions and timestamps of a local file or directory.
-pub fn finish_locally(path: &Path, facts: &Facts) -> Result<(), String> {
+pub fn finish_locally(path: &Path, facts: &SourceAttributes) -> Result<(), String> {
     let why = |error: io::Error| local_error(&error);
-    let given = facts.owner_counts() && chown(path, Some(facts.uid), Some(facts.gid)).is_ok();
+    let given =
+        facts.should_preserve_owner() && chown(path, Some(facts.uid), Some(facts.gid)).is_ok();
     let permissions = std::fs::Permissions::from_mode(facts.mode_for(given));
     std::fs::set_permissions(path, permissions).map_err(why)?;
     set_times(path, facts).map_err(why)
 }
 
 /// Reads `len` bytes, or fewer at end of file.
-fn read_piece(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-    let mut piece = vec![0; len];
+fn read_chunk(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+    let mut chunk = vec![0; len];
     let mut done = 0;
     while done < len {
-        match file.read_at(&mut piece[done..], offset + done as u64) {
+        match file.read_at(&mut chunk[done..], offset + done as u64) {
             Ok(0) => break,
             Ok(count) => done += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    piece.truncate(done);
-    Ok(piece)
+    chunk.truncate(done);
+    Ok(chunk)
 }
 
 /// Sets the atime and mtime of a local file.
-fn set_times(path: &Path, facts: &Facts) -> io::Result<()> {
+fn set_times(path: &Path, facts: &SourceAttributes) -> io::Result<()> {
     let time = |ns: i64| libc::timespec {
         tv_sec: ns.div_euclid(1_000_000_000),
         tv_nsec: ns.rem_euclid(1_000_000_000),
@@ -392,18 +412,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_has_grown_is_read_in_pieces_not_in_bytes() {
-        assert_eq!(piece_len(100, 0), 101);
-        assert_eq!(piece_len(100, 101), ROOM_BYTES_MIN);
-        assert_eq!(piece_len(0, 1), ROOM_BYTES_MIN);
-        assert_eq!(piece_len(u64::MAX, 0), PIECE_BYTES);
-        let size = 3 * PIECE_BYTES as u64;
-        assert_eq!(piece_len(size, size), 1);
-        assert_eq!(piece_len(size, size + 1), PIECE_BYTES);
+    fn grown_file_is_read_in_full_chunks() {
+        assert_eq!(chunk_len(100, 0), 101);
+        assert_eq!(chunk_len(100, 101), BUFFER_BYTES_MIN);
+        assert_eq!(chunk_len(0, 1), BUFFER_BYTES_MIN);
+        assert_eq!(chunk_len(u64::MAX, 0), CHUNK_BYTES);
+        let size = 3 * CHUNK_BYTES as u64;
+        assert_eq!(chunk_len(size, size), 1);
+        assert_eq!(chunk_len(size, size + 1), CHUNK_BYTES);
     }
 
     #[test]
-    fn errors_of_close_are_told() {
+    fn close_errors_are_reported() {
         // SAFETY: this descriptor number cannot be open, so no descriptor in use is closed.
         let file = unsafe { File::from_raw_fd(i32::MAX) };
         let error = close_local(file).expect_err("it was never open");

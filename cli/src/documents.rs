@@ -7,14 +7,14 @@ use clap::CommandFactory;
 
 /// Prints the program's man page, with a section for each command.
 pub fn man<C: CommandFactory>() -> ExitCode {
-    written(render(&C::command(), &mut io::stdout().lock()))
+    exit_code_of(render(&C::command(), &mut io::stdout().lock()))
 }
 
 /// Prints completions for `shell`.
 pub fn completions<C: CommandFactory>(shell: clap_complete::Shell, name: &str) -> ExitCode {
     let mut out = Vec::new();
     clap_complete::generate(shell, &mut C::command(), name, &mut out);
-    written(io::stdout().lock().write_all(&out))
+    exit_code_of(io::stdout().lock().write_all(&out))
 }
 
 fn render(command: &clap::Command, out: &mut dyn Write) -> io::Result<()> {
@@ -40,7 +40,7 @@ fn sections(command: &clap::Command, path: &str, out: &mut dyn Write) -> io::Res
     Ok(())
 }
 
-fn written(result: io::Result<()>) -> ExitCode {
+fn exit_code_of(result: io::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -56,7 +56,7 @@ mod tests {
     use crate::arguments::Bbadm;
 
     #[test]
-    fn commands_of_commands_have_their_sections_too() {
+    fn nested_subcommands_have_man_page_sections() {
         let mut page = Vec::new();
         render(&Bbadm::command(), &mut page).expect("written");
         let page = String::from_utf8(page).expect("UTF-8");

@@ -8,32 +8,32 @@ use crate::arguments::{Ls, Paths};
 use crate::location::join;
 use crate::output;
 use crate::session::Session;
-use crate::tree::{Kind, NAMES_IN_FLIGHT, kind_of_mode};
+use crate::tree::{Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
 
-const PIECE_BYTES: usize = 4 << 20;
+const CHUNK_BYTES: usize = 4 << 20;
 
 /// Writes the contents of files to standard output.
 pub async fn cat(session: &Session, paths: &[String]) -> u64 {
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut chunk = vec![0; CHUNK_BYTES];
     for path in session.paths(paths) {
-        if let Err(error) = cat_one(session, &path, &mut piece).await {
+        if let Err(error) = cat_one(session, &path, &mut chunk).await {
             let shown = output::path(&path);
-            session.complain(&format!("{shown}: {error}"));
+            session.report_error(&format!("{shown}: {error}"));
         }
     }
     session.failures()
 }
 
-async fn cat_one(session: &Session, path: &[u8], piece: &mut [u8]) -> Result<(), String> {
+async fn cat_one(session: &Session, path: &[u8], chunk: &mut [u8]) -> Result<(), String> {
     let why = |error: bb_client::Error| output::client_error(&error);
     let file = session.client.open(path, libc::O_RDONLY, 0).await.map_err(why)?;
     let mut offset = 0;
     loop {
-        let read = file.pread(piece, offset).await.map_err(why)?;
+        let read = file.pread(chunk, offset).await.map_err(why)?;
         if read == 0 {
             break;
         }
-        session.write(&piece[..read]);
+        session.write(&chunk[..read]);
         offset += read as u64;
     }
     file.close().await.map_err(why)
@@ -45,7 +45,7 @@ pub async fn stat(session: &Session, paths: &Paths) -> u64 {
         match session.client.lstat(&path).await {
             Ok(attributes) if session.json => session.print(attributes_json(&path, &attributes)),
             Ok(attributes) => print_attributes(session, &path, &attributes),
-            Err(error) => session.complain_of("stat", &path, &error),
+            Err(error) => session.report_path_error("stat", &path, &error),
         }
     }
     session.failures()
@@ -89,7 +89,7 @@ pub async fn ls(session: &Session, ls: &Ls) -> u64 {
                 }
             }
             Ok(attributes) => line(session, ls, &path, &path, Some(&attributes)),
-            Err(error) => session.complain_of("access", &path, &error),
+            Err(error) => session.report_path_error("access", &path, &error),
         }
     }
     session.failures()
@@ -100,7 +100,7 @@ async fn directory(session: &Session, ls: &Ls, path: &[u8], headed: bool) -> Vec
     let entries = match session.client.readdir(path).await {
         Ok(entries) => entries,
         Err(error) => {
-            session.complain_of("open directory", path, &error);
+            session.report_path_error("open directory", path, &error);
             return Vec::new();
         }
     };
@@ -118,7 +118,7 @@ async fn directory(session: &Session, ls: &Ls, path: &[u8], headed: bool) -> Vec
             let attributes = if wanted { Some(session.client.lstat(&full).await) } else { None };
             (entry, full, attributes)
         })
-        .buffered(NAMES_IN_FLIGHT)
+        .buffered(NAMESPACE_REQUESTS_MAX)
         .collect()
         .await;
     let mut below = Vec::new();
@@ -126,7 +126,7 @@ async fn directory(session: &Session, ls: &Ls, path: &[u8], headed: bool) -> Vec
         let attributes = match attributes.transpose() {
             Ok(attributes) => attributes,
             Err(error) => {
-                session.complain_of("access", &full, &error);
+                session.report_path_error("access", &full, &error);
                 continue;
             }
         };
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_in_json_are_the_names_themselves() {
+    fn json_paths_are_not_escaped_for_display() {
         let path = |path: &[u8]| attributes_json(path, &Attributes::default())["path"].clone();
         assert_eq!(path(b"/a\tb"), "/a\tb");
         assert_eq!(path(b"/a\\tb"), "/a\\tb");

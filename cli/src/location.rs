@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 /// A local path or a path in the buffer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Side {
+pub enum Location {
     /// On a local file system.
     Local(PathBuf),
     /// In the buffer: absolute, with no "..", "." or empty components.
     Buffer(Vec<u8>),
 }
 
-impl Side {
+impl Location {
     /// Parses an argument of `cp`.
     pub fn parse(text: &str) -> Result<Self, String> {
         match text.strip_prefix("bb:") {
@@ -45,7 +45,7 @@ impl Side {
     }
 
     /// The parent directory, without a leading "/".
-    pub fn above(&self) -> Vec<u8> {
+    pub fn relative_parent(&self) -> Vec<u8> {
         let path = match self {
             Self::Local(path) => path.as_os_str().as_bytes(),
             Self::Buffer(path) => path,
@@ -57,7 +57,7 @@ impl Side {
     }
 
     /// The path without its last `parts` components.
-    pub fn up(&self, parts: usize) -> Self {
+    pub fn ancestor(&self, parts: usize) -> Self {
         match self {
             Self::Local(path) => {
                 Self::Local(path.ancestors().nth(parts).unwrap_or(Path::new("/")).to_owned())
@@ -81,16 +81,16 @@ impl Side {
     }
 
     /// Formats the path for display.
-    pub fn shown(&self) -> String {
+    pub fn display(&self) -> String {
         match self {
-            Self::Local(path) => local_shown(path),
+            Self::Local(path) => display_local(path),
             Self::Buffer(path) => format!("bb:{}", crate::output::path(path)),
         }
     }
 }
 
 /// Formats a local path for display.
-pub fn local_shown(path: &Path) -> String {
+pub fn display_local(path: &Path) -> String {
     crate::output::path(path.as_os_str().as_bytes())
 }
 
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_in_the_buffer_are_absolute_and_clean() {
+    fn buffer_paths_are_absolute_and_normalized() {
         assert_eq!(buffer_path("bb://a/./b/"), Ok(b"/a/b".to_vec()));
         assert_eq!(buffer_path("/"), Ok(b"/".to_vec()));
         assert!(buffer_path("bb:a").is_err());
@@ -150,28 +150,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_above_has_no_name_and_no_root() {
-        let above = |text: &str| Side::parse(text).map(|side| side.above());
+    fn relative_parent_drops_the_name_and_the_root() {
+        let above = |text: &str| Location::parse(text).map(|side| side.relative_parent());
         assert_eq!(above("/usr/lib/gcc"), Ok(b"usr/lib".to_vec()));
         assert_eq!(above("./a"), Ok(Vec::new()));
         assert_eq!(above("bb:/a/b"), Ok(b"a".to_vec()));
     }
 
     #[test]
-    fn going_up_takes_parts_away() {
+    fn ancestor_removes_trailing_components() {
         for root in ["/", "bb:/"] {
-            let side = |text: &str| Side::parse(&format!("{root}{text}")).expect("valid path");
+            let side = |text: &str| Location::parse(&format!("{root}{text}")).expect("valid path");
             for (parts, left) in [(0, "a/b/c"), (1, "a/b"), (2, "a"), (3, "")] {
-                assert_eq!(side("a/b/c").up(parts), side(left), "{root} {parts}");
+                assert_eq!(side("a/b/c").ancestor(parts), side(left), "{root} {parts}");
             }
         }
     }
 
     #[test]
-    fn joining_and_naming_agree() {
-        let root = Side::parse("bb:/").expect("valid path");
+    fn name_returns_the_joined_component() {
+        let root = Location::parse("bb:/").expect("valid path");
         assert_eq!(root.name(), None);
         assert_eq!(root.join(b"x").name(), Some(b"x".to_vec()));
-        assert_eq!(root.join(b"x").join(b""), Side::Buffer(b"/x".to_vec()));
+        assert_eq!(root.join(b"x").join(b""), Location::Buffer(b"/x".to_vec()));
     }
 }

@@ -5,7 +5,7 @@ use futures_util::stream::{self, StreamExt};
 use crate::arguments::{Mkdir, Mv, Rm};
 use crate::location::{buffer_path, join, means_directory};
 use crate::session::Session;
-use crate::tree::{self, Entry, Kind, NAMES_IN_FLIGHT, kind_of_mode};
+use crate::tree::{self, Entry, Kind, NAMESPACE_REQUESTS_MAX, kind_of_mode};
 
 /// Removes files and directories.
 pub async fn rm(session: &Session, rm: &Rm) -> u64 {
@@ -14,7 +14,7 @@ pub async fn rm(session: &Session, rm: &Rm) -> u64 {
             Ok(attributes) => attributes,
             Err(error) if rm.force && error.errno() == libc::ENOENT => continue,
             Err(error) => {
-                session.complain_of("remove", &path, &error);
+                session.report_path_error("remove", &path, &error);
                 continue;
             }
         };
@@ -24,7 +24,7 @@ pub async fn rm(session: &Session, rm: &Rm) -> u64 {
             remove_tree(session, &path).await;
         } else {
             let shown = crate::output::path(&path);
-            session.complain(&format!("cannot remove '{shown}': Is a directory"));
+            session.report_error(&format!("cannot remove '{shown}': Is a directory"));
         }
     }
     session.failures()
@@ -32,31 +32,33 @@ pub async fn rm(session: &Session, rm: &Rm) -> u64 {
 
 async fn unlink(session: &Session, path: &[u8]) {
     if let Err(error) = session.client.unlink(path).await {
-        session.complain_of("remove", path, &error);
+        session.report_path_error("remove", path, &error);
     }
 }
 
 async fn remove_tree(session: &Session, root: &[u8]) {
-    let mut entries = tree::in_buffer(session, root, true, false).await;
+    let mut entries = tree::walk_buffer(session, root, true, false).await;
     let full = |entry: &Entry| match entry.relative.is_empty() {
         true => root.to_vec(),
         false => join(root, &entry.relative),
     };
     let files = entries.iter().filter(|entry| entry.kind != Kind::Directory);
     stream::iter(files)
-        .for_each_concurrent(NAMES_IN_FLIGHT, async |entry| unlink(session, &full(entry)).await)
+        .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |entry| {
+            unlink(session, &full(entry)).await
+        })
         .await;
     entries.retain(|entry| entry.kind == Kind::Directory);
     entries.reverse();
     for level in entries.chunk_by(|a, b| a.depth() == b.depth()) {
         stream::iter(level)
-            .for_each_concurrent(NAMES_IN_FLIGHT, async |entry| {
+            .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |entry| {
                 let path = full(entry);
                 // The root directory cannot be removed.
                 if path != b"/"
                     && let Err(error) = session.client.rmdir(&path).await
                 {
-                    session.complain_of("remove", &path, &error);
+                    session.report_path_error("remove", &path, &error);
                 }
             })
             .await;
@@ -76,7 +78,7 @@ pub async fn mkdir(session: &Session, mkdir: &Mkdir) -> u64 {
                     continue;
                 }
             }
-            session.complain_of("create directory", &path[..end], &error);
+            session.report_path_error("create directory", &path[..end], &error);
             break;
         }
     }
@@ -88,7 +90,7 @@ pub async fn mv(session: &Session, mv: &Mv) -> u64 {
     let (from, mut to) = match (buffer_path(&mv.from), buffer_path(&mv.to)) {
         (Ok(from), Ok(to)) => (from, to),
         (Err(why), _) | (_, Err(why)) => {
-            session.complain(&why);
+            session.report_error(&why);
             return session.failures();
         }
     };
@@ -101,7 +103,7 @@ pub async fn mv(session: &Session, mv: &Mv) -> u64 {
         let moved = session.client.lstat(&from).await;
         if moved.is_ok_and(|a| kind_of_mode(a.mode) != Kind::Directory) {
             let (from, to) = (crate::output::path(&from), crate::output::path(&to));
-            session.complain(&format!("cannot move '{from}' to '{to}/': Not a directory"));
+            session.report_error(&format!("cannot move '{from}' to '{to}/': Not a directory"));
             return session.failures();
         }
     }
@@ -109,7 +111,7 @@ pub async fn mv(session: &Session, mv: &Mv) -> u64 {
     if let Err(error) = session.client.rename(&from, &to, flags).await {
         let (from, to) = (crate::output::path(&from), crate::output::path(&to));
         let why = crate::output::client_error(&error);
-        session.complain(&format!("cannot move '{from}' to '{to}': {why}"));
+        session.report_error(&format!("cannot move '{from}' to '{to}': {why}"));
     }
     session.failures()
 }

@@ -120,21 +120,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_read_like_those_of_coreutils() {
+    fn errors_match_coreutils() {
         assert_eq!(errno_text(libc::ENOENT), "No such file or directory");
         let error = bb_client::Error::Errno { errno: libc::EACCES, detail: "x".into() };
         assert_eq!(client_error(&error), "Permission denied");
     }
 
     #[test]
-    fn modes_read_like_those_of_ls() {
+    fn modes_match_ls() {
         assert_eq!(mode(0o100_644), "-rw-r--r--");
         assert_eq!(mode(0o041_777), "drwxrwxrwt");
         assert_eq!(mode(0o104_655), "-rwSr-xr-x");
     }
 
     #[test]
-    fn paths_show_what_cannot_be_printed() {
+    fn paths_escape_unprintable_bytes() {
         assert_eq!(path(b"a\nb\xffc\xc3\xa4"), "a\\nb\\xffc\u{e4}");
     }
 }

@@ -19,17 +19,17 @@ impl Progress {
     }
 
     /// Increases the total.
-    pub fn more(&self, bytes: u64) {
+    pub fn add_total(&self, bytes: u64) {
         self.0.inc_length(bytes);
     }
 
     /// Advances the bar.
-    pub fn done(&self, bytes: u64) {
+    pub fn advance(&self, bytes: u64) {
         self.0.inc(bytes);
     }
 
     /// Sets the message beside the bar.
-    pub fn say(&self, text: String) {
+    pub fn set_message(&self, text: String) {
         self.0.set_message(text);
     }
 

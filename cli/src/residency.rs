@@ -7,7 +7,7 @@ use bb_proto::meta::Residency;
 use futures_util::stream::{self, StreamExt};
 use serde_json::json;
 
-use crate::arguments::{Command, Residence, Winner};
+use crate::arguments::{Command, ResidencyArgs, Winner};
 use crate::location::join;
 use crate::output;
 use crate::progress::Progress;
@@ -43,10 +43,10 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
     };
     let mut paths = Vec::new();
     for root in session.paths(&arguments.paths) {
-        let entries = tree::in_buffer(session, &root, arguments.recursive, false).await;
+        let entries = tree::walk_buffer(session, &root, arguments.recursive, false).await;
         if !arguments.recursive && entries.first().is_some_and(|e| e.kind == Kind::Directory) {
             let shown = output::path(&root);
-            session.complain(&format!("-r not specified; omitting directory '{shown}'"));
+            session.report_error(&format!("-r not specified; omitting directory '{shown}'"));
             continue;
         }
         paths.extend(entries.into_iter().filter(|e| e.kind == Kind::File).map(|entry| {
@@ -58,10 +58,10 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
             match job.one(&path).await {
                 Ok(()) => job.files.set(job.files.get() + 1),
                 Err(error) => {
-                    job.progress.above(|| session.complain_of(what, &path, &error));
+                    job.progress.above(|| session.report_path_error(what, &path, &error));
                 }
             }
-            job.progress.say(format!("{} files", job.files.get()));
+            job.progress.set_message(format!("{} files", job.files.get()));
         })
         .await;
     if session.json {
@@ -76,7 +76,7 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
 
 struct Job<'a> {
     session: &'a Session,
-    arguments: &'a Residence,
+    arguments: &'a ResidencyArgs,
     force: Option<Winner>,
     residency: Residency,
     progress: Progress,
@@ -107,13 +107,13 @@ impl Job<'_> {
             return Ok(());
         }
         let (mut total, mut done) = (0, 0);
-        let tell = |state: &bb_proto::meta::OperationState| {
-            self.progress.more(state.bytes_total.saturating_sub(total));
-            self.progress.done(state.bytes_done.saturating_sub(done));
+        let on_progress = |state: &bb_proto::meta::OperationState| {
+            self.progress.add_total(state.bytes_total.saturating_sub(total));
+            self.progress.advance(state.bytes_done.saturating_sub(done));
             total = total.max(state.bytes_total);
             done = done.max(state.bytes_done);
         };
-        let end = operation.wait(tell).await?;
+        let end = operation.wait(on_progress).await?;
         self.bytes.set(self.bytes.get() + end.bytes_done);
         Ok(())
     }

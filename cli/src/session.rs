@@ -14,14 +14,14 @@ use futures_util::future::{Either, select};
 
 use crate::arguments::{Connection, Interfaces};
 use crate::output::{client_error, connect_hint};
-use crate::stalls::Pauses;
+use crate::stalls::StallTimer;
 
 /// The size of the payload buffer pool. A quarter of it can hold unacknowledged writes.
 const POOL_BYTES: usize = 256 << 20;
 const POOL_WRITE_BACK_BYTES: u64 = 64 << 20;
 
 /// If connecting takes longer than this, the user is told why the command is waiting.
-const QUIET: Duration = Duration::from_secs(3);
+const SLOW_CONNECT: Duration = Duration::from_secs(3);
 
 /// The state that all `bbctl` commands share.
 pub struct Session {
@@ -36,11 +36,11 @@ pub struct Session {
     /// Whether `--json` was given.
     pub json: bool,
     /// Timing of the calls that write files.
-    pub pauses: Pauses,
+    pub stalls: StallTimer,
     failures: Cell<u64>,
     /// Set once a write to standard output has failed.
-    mute: Cell<bool>,
-    muted: Notify,
+    stdout_closed: Cell<bool>,
+    on_stdout_closed: Notify,
     started: Instant,
 }
 
@@ -68,37 +68,38 @@ impl Session {
             let options = ClientOptions { interfaces, ..options(connection) };
             let servers = &connection.servers;
             let connect = Client::connect_tcp(&executor, &ring, servers, options, POOL_BYTES);
-            let client = match say_if_long(program, connection, &executor.rt(), connect).await {
-                Ok(client) => client,
-                Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
-                    eprintln!("{program}: {detail}");
-                    return 1;
-                }
-                Err(error) => {
-                    let servers = servers.join(", ");
-                    eprintln!(
-                        "{program}: cannot connect to {servers}: {}{}",
-                        client_error(&error),
-                        connect_hint(&error)
-                    );
-                    return 1;
-                }
-            };
+            let client =
+                match connect_with_notice(program, connection, &executor.rt(), connect).await {
+                    Ok(client) => client,
+                    Err(bb_client::Error::Errno { errno: libc::ENODEV, detail }) => {
+                        eprintln!("{program}: {detail}");
+                        return 1;
+                    }
+                    Err(error) => {
+                        let servers = servers.join(", ");
+                        eprintln!(
+                            "{program}: cannot connect to {servers}: {}{}",
+                            client_error(&error),
+                            connect_hint(&error)
+                        );
+                        return 1;
+                    }
+                };
             let rt = executor.rt();
             let session = Self {
                 program,
                 client: client.clone(),
                 started: rt.now(),
-                pauses: Pauses::new(&rt),
+                stalls: StallTimer::new(&rt),
                 rt,
                 threads: ThreadPool::new("files", 4, usize::MAX),
                 json: connection.json,
                 failures: Cell::new(0),
-                mute: Cell::new(false),
-                muted: Notify::new(),
+                stdout_closed: Cell::new(false),
+                on_stdout_closed: Notify::new(),
             };
             // Stop as soon as standard output is closed, as in `bbctl ls | head`.
-            let muted = pin!(session.muted.notified());
+            let muted = pin!(session.on_stdout_closed.notified());
             let failures = match select(pin!(run(&session)), muted).await {
                 Either::Left((failures, _)) => failures,
                 Either::Right(_) => session.failures(),
@@ -116,7 +117,7 @@ impl Session {
     }
 
     /// Reports a failure on standard error in the style of coreutils, and counts it.
-    pub fn complain(&self, text: &str) {
+    pub fn report_error(&self, text: &str) {
         self.failures.set(self.failures.get() + 1);
         // Standard error may be closed as well.
         let _ = writeln!(io::stderr(), "{}: {text}", self.program);
@@ -129,24 +130,24 @@ impl Session {
 
     /// Writes to standard output. A failure ends the command, silently for a broken pipe.
     pub fn write(&self, bytes: &[u8]) {
-        if self.mute.get() {
+        if self.stdout_closed.get() {
             return;
         }
         let mut out = io::stdout().lock();
         let Err(error) = out.write_all(bytes).and_then(|()| out.flush()) else { return };
-        self.mute.set(true);
-        self.muted.notify_all();
+        self.stdout_closed.set(true);
+        self.on_stdout_closed.notify_all();
         if error.kind() == io::ErrorKind::BrokenPipe {
             self.failures.set(self.failures.get() + 1);
         } else {
-            self.complain(&format!("standard output: {}", crate::output::local_error(&error)));
+            self.report_error(&format!("standard output: {}", crate::output::local_error(&error)));
         }
     }
 
     /// Reports a client error in the form "cannot stat 'x': ...".
-    pub fn complain_of(&self, doing: &str, path: &[u8], error: &bb_client::Error) {
+    pub fn report_path_error(&self, doing: &str, path: &[u8], error: &bb_client::Error) {
         let path = crate::output::path(path);
-        self.complain(&format!("cannot {doing} '{path}': {}", client_error(error)));
+        self.report_error(&format!("cannot {doing} '{path}': {}", client_error(error)));
     }
 
     /// The number of failures so far.
@@ -173,7 +174,7 @@ impl Session {
         let good = |text: &String| match crate::location::buffer_path(text) {
             Ok(path) => Some(path),
             Err(why) => {
-                self.complain(&why);
+                self.report_error(&why);
                 None
             }
         };
@@ -182,14 +183,14 @@ impl Session {
 }
 
 /// Awaits `connect`, and prints a notice if that is slow.
-async fn say_if_long<T>(
+async fn connect_with_notice<T>(
     program: &str,
     connection: &Connection,
     rt: &Rt,
     connect: impl Future<Output = T>,
 ) -> T {
     let mut connect = pin!(connect);
-    if let Either::Left((client, _)) = select(&mut connect, pin!(rt.sleep(QUIET))).await {
+    if let Either::Left((client, _)) = select(&mut connect, pin!(rt.sleep(SLOW_CONNECT))).await {
         return client;
     }
     let (servers, seconds) = (connection.servers.join(", "), connection.timeout);
@@ -218,9 +219,9 @@ pub fn host_name() -> String {
 
 fn credentials() -> Credentials {
     let mut groups = vec![0; 65_536];
-    let room = i32::try_from(groups.len()).unwrap_or(i32::MAX);
+    let capacity = i32::try_from(groups.len()).unwrap_or(i32::MAX);
     // SAFETY: the array has as many entries as the length passed to the call.
-    let count = unsafe { libc::getgroups(room, groups.as_mut_ptr()) };
+    let count = unsafe { libc::getgroups(capacity, groups.as_mut_ptr()) };
     groups.truncate(usize::try_from(count).unwrap_or(0));
     // SAFETY: these calls have no preconditions. The umask is restored immediately, and no other
     // thread has been started yet.

@@ -8,21 +8,21 @@ use bb_runtime::{Instant, Rt};
 /// Times the calls that write to the buffer: open, write, fsync and close. A write completes when
 /// the client has buffered its data. A cluster stall therefore shows only when the client's
 /// write-back memory is full, or at an fsync or close.
-pub struct Pauses {
+pub struct StallTimer {
     rt: Rt,
-    under_way: Cell<u32>,
+    in_flight: Cell<u32>,
     /// The time of the last completion, or the start of the first call after an idle period.
     since: Cell<Instant>,
     longest_call: Cell<Duration>,
     longest_gap: Cell<Duration>,
 }
 
-impl Pauses {
+impl StallTimer {
     /// Creates a timer with no calls recorded.
     pub fn new(rt: &Rt) -> Self {
         Self {
             rt: rt.clone(),
-            under_way: Cell::new(0),
+            in_flight: Cell::new(0),
             since: Cell::new(rt.now()),
             longest_call: Cell::default(),
             longest_gap: Cell::default(),
@@ -32,12 +32,12 @@ impl Pauses {
     /// Awaits `call` and records its duration.
     pub async fn timed<T>(&self, call: impl Future<Output = T>) -> T {
         let start = self.rt.now();
-        if self.under_way.replace(self.under_way.get() + 1) == 0 {
+        if self.in_flight.replace(self.in_flight.get() + 1) == 0 {
             self.since.set(start);
         }
         let result = call.await;
         let now = self.rt.now();
-        self.under_way.set(self.under_way.get() - 1);
+        self.in_flight.set(self.in_flight.get() - 1);
         let gap = now.since(self.since.replace(now));
         self.longest_gap.set(self.longest_gap.get().max(gap));
         self.longest_call.set(self.longest_call.get().max(now.since(start)));
@@ -62,11 +62,11 @@ mod tests {
     use futures_util::future::join;
 
     #[test]
-    fn a_gap_is_time_in_which_calls_wait_and_none_ends() {
+    fn gap_counts_only_time_with_calls_in_flight() {
         let executor = bb_runtime::Executor::simulated(1);
         let rt = executor.rt();
         executor.block_on(async {
-            let pauses = Pauses::new(&rt);
+            let pauses = StallTimer::new(&rt);
             let call = |ms| pauses.timed(rt.sleep(Duration::from_millis(ms)));
             join(call(300), call(500)).await;
             assert_eq!(pauses.longest_call(), Duration::from_millis(500));

@@ -7,23 +7,23 @@ use bb_proto::meta::{ByteCounts, FileState};
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
-use crate::arguments::Trees;
+use crate::arguments::FragStatArgs;
 use crate::location::join;
 use crate::output;
 use crate::session::Session;
-use crate::tree::{self, Kind, NAMES_IN_FLIGHT};
+use crate::tree::{self, Kind, NAMESPACE_REQUESTS_MAX};
 
 /// Prints each file's bytes by state, and the totals.
-pub async fn frag_stat(session: &Session, what: &Trees) -> u64 {
+pub async fn frag_stat(session: &Session, what: &FragStatArgs) -> u64 {
     if !session.json {
         session.print(heading());
     }
     let (files, sums) = (Cell::new(0_u64), Cell::new(ByteCounts::default()));
     for root in session.paths(&what.paths) {
-        let entries = tree::in_buffer(session, &root, what.recursive, false).await;
+        let entries = tree::walk_buffer(session, &root, what.recursive, false).await;
         if !what.recursive && entries.first().is_some_and(|e| e.kind == Kind::Directory) {
             let shown = output::path(&root);
-            session.complain(&format!("-r not specified; omitting directory '{shown}'"));
+            session.report_error(&format!("-r not specified; omitting directory '{shown}'"));
             continue;
         }
         let paths = entries.into_iter().filter(|e| e.kind == Kind::File).map(|entry| {
@@ -31,7 +31,7 @@ pub async fn frag_stat(session: &Session, what: &Trees) -> u64 {
         });
         let mut states = stream::iter(paths)
             .map(async |path| (state(session, &path).await, path))
-            .buffered(NAMES_IN_FLIGHT);
+            .buffered(NAMESPACE_REQUESTS_MAX);
         while let Some((state, path)) = states.next().await {
             match state {
                 Ok(state) => {
@@ -42,7 +42,7 @@ pub async fn frag_stat(session: &Session, what: &Trees) -> u64 {
                         print(session, &path, &state, &bytes);
                     }
                 }
-                Err(error) => session.complain_of("stat", &path, &error),
+                Err(error) => session.report_path_error("stat", &path, &error),
             }
         }
     }

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use bb_proto::meta::{Attributes, DirEntry};
 use futures_util::stream::{self, StreamExt};
 
-use crate::location::{join, local_shown};
+use crate::location::{display_local, join};
 use crate::output::local_error;
 use crate::session::Session;
 
 /// The maximum number of namespace requests in flight.
-pub const NAMES_IN_FLIGHT: usize = 64;
+pub const NAMESPACE_REQUESTS_MAX: usize = 64;
 
 /// The setuid and setgid bits.
 const SET_IDS: u32 = libc::S_ISUID | libc::S_ISGID;
@@ -39,12 +39,12 @@ pub struct Entry {
     /// The file type.
     pub kind: Kind,
     /// The attributes, if the caller requested them.
-    pub attributes: Option<Facts>,
+    pub attributes: Option<SourceAttributes>,
 }
 
 /// Attributes that `cp` needs.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts {
+pub struct SourceAttributes {
     /// Size in bytes.
     pub size: u64,
     /// Permissions.
@@ -71,14 +71,14 @@ impl Entry {
     }
 }
 
-impl From<&Attributes> for Facts {
+impl From<&Attributes> for SourceAttributes {
     fn from(of: &Attributes) -> Self {
         let Attributes { size, uid, gid, inode, atime_ns, mtime_ns, .. } = *of;
         Self { size, mode: of.mode & 0o7777, uid, gid, inode, atime_ns, mtime_ns }
     }
 }
 
-impl From<&fs::Metadata> for Facts {
+impl From<&fs::Metadata> for SourceAttributes {
     fn from(of: &fs::Metadata) -> Self {
         Self {
             size: of.len(),
@@ -101,10 +101,10 @@ pub fn changed_ns(of: &fs::Metadata) -> i64 {
     ns(of.ctime(), of.ctime_nsec())
 }
 
-impl Facts {
+impl SourceAttributes {
     /// Whether a copy should keep the source's owner: if root copies it, or if it is setuid or
     /// setgid.
-    pub fn owner_counts(&self) -> bool {
+    pub fn should_preserve_owner(&self) -> bool {
         // SAFETY: geteuid has no preconditions.
         self.mode & SET_IDS != 0 || unsafe { libc::geteuid() } == 0
     }
@@ -138,7 +138,7 @@ fn kind_of_entry(entry: &DirEntry) -> Option<Kind> {
 }
 
 /// Lists the tree at `root` in the buffer. Unreadable entries are reported and skipped.
-pub async fn in_buffer(
+pub async fn walk_buffer(
     session: &Session,
     root: &[u8],
     recursive: bool,
@@ -147,19 +147,19 @@ pub async fn in_buffer(
     let attributes = match session.client.stat(root).await {
         Ok(attributes) => attributes,
         Err(error) => {
-            session.complain_of("stat", root, &error);
+            session.report_path_error("stat", root, &error);
             return Vec::new();
         }
     };
     let kind = kind_of_mode(attributes.mode);
-    let facts = Some(Facts::from(&attributes));
+    let facts = Some(SourceAttributes::from(&attributes));
     let mut entries = vec![Entry { relative: Vec::new(), kind, attributes: facts }];
     let mut level =
         if recursive && kind == Kind::Directory { vec![Vec::new()] } else { Vec::new() };
     while !level.is_empty() {
         let listed: Vec<Vec<Entry>> = stream::iter(level)
             .map(|directory| list(session, root, directory, with_attributes))
-            .buffered(NAMES_IN_FLIGHT)
+            .buffered(NAMESPACE_REQUESTS_MAX)
             .collect()
             .await;
         let found: Vec<Entry> = listed.into_iter().flatten().collect();
@@ -180,7 +180,7 @@ async fn list(
     let names = match session.client.readdir(&path).await {
         Ok(names) => names,
         Err(error) => {
-            session.complain_of("open directory", &path, &error);
+            session.report_path_error("open directory", &path, &error);
             return Vec::new();
         }
     };
@@ -197,30 +197,31 @@ async fn list(
             Ok(attributes) => Some(Entry {
                 relative,
                 kind: kind_of_mode(attributes.mode),
-                attributes: Some(Facts::from(&attributes)),
+                attributes: Some(SourceAttributes::from(&attributes)),
             }),
             Err(error) => {
-                session.complain_of("stat", &full, &error);
+                session.report_path_error("stat", &full, &error);
                 None
             }
         }
     });
-    entries.buffered(NAMES_IN_FLIGHT).filter_map(async |entry| entry).collect().await
+    entries.buffered(NAMESPACE_REQUESTS_MAX).filter_map(async |entry| entry).collect().await
 }
 
 /// A local path that has not been visited yet.
-struct Found {
+struct Unvisited {
     path: PathBuf,
     relative: Vec<u8>,
     /// Device and inode numbers of its ancestors, to detect symbolic link loops.
-    above: Vec<(u64, u64)>,
+    ancestors: Vec<(u64, u64)>,
 }
 
 /// Lists the local tree at `root`. Also returns an error message for each unreadable entry.
-pub fn on_disk(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Vec<String>) {
+pub fn walk_local(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Vec<String>) {
     let (mut entries, mut errors) = (Vec::new(), Vec::new());
-    let mut open = vec![Found { path: root.to_owned(), relative: Vec::new(), above: Vec::new() }];
-    while let Some(Found { path, relative, above }) = open.pop() {
+    let mut open =
+        vec![Unvisited { path: root.to_owned(), relative: Vec::new(), ancestors: Vec::new() }];
+    while let Some(Unvisited { path, relative, ancestors: above }) = open.pop() {
         // A symbolic link that is given as the root is always followed.
         let metadata =
             if follow || relative.is_empty() { path.metadata() } else { path.symlink_metadata() };
@@ -229,27 +230,27 @@ pub fn on_disk(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Vec<S
             Err(error) => {
                 errors.push(format!(
                     "cannot stat '{}': {}",
-                    local_shown(&path),
+                    display_local(&path),
                     local_error(&error)
                 ));
                 continue;
             }
         };
         let kind = kind_of_mode(metadata.mode());
-        let attributes = Some(Facts::from(&metadata));
+        let attributes = Some(SourceAttributes::from(&metadata));
         entries.push(Entry { relative: relative.clone(), kind, attributes });
         if kind != Kind::Directory || !recursive {
             continue;
         }
         let id = (metadata.dev(), metadata.ino());
         if above.contains(&id) {
-            errors.push(format!("'{}' leads back to itself", local_shown(&path)));
+            errors.push(format!("'{}' leads back to itself", display_local(&path)));
             continue;
         }
         let mut names = match fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
             Ok(names) => names,
             Err(error) => {
-                let shown = local_shown(&path);
+                let shown = display_local(&path);
                 errors.push(format!("cannot open directory '{shown}': {}", local_error(&error)));
                 continue;
             }
@@ -263,7 +264,7 @@ pub fn on_disk(root: &Path, recursive: bool, follow: bool) -> (Vec<Entry>, Vec<S
                 join(&relative, name.as_bytes())
             };
             let ids = if follow { [&above[..], &[id]].concat() } else { Vec::new() };
-            open.push(Found { path: entry.path(), relative: below, above: ids });
+            open.push(Unvisited { path: entry.path(), relative: below, ancestors: ids });
         }
     }
     (entries, errors)

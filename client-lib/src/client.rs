@@ -15,21 +15,21 @@ use bb_transport::{Address, Caller};
 
 use crate::counters::Counters;
 use crate::error::{Error, Result};
-use crate::evicted_inodes::Forgotten;
-use crate::inode::Node;
-use crate::name_hints::KnownNames;
-use crate::open_reclaim::show_opens;
+use crate::evicted_inodes::EvictedInodes;
+use crate::inode::Inode;
+use crate::name_hints::NameHints;
+use crate::open_reclaim::reclaim_opens;
 use crate::options::ClientOptions;
 use crate::read::cache::PgCache;
 use crate::read::cache_share::Readers;
 use crate::read::readahead::ReadAhead;
-use crate::rpc::Link;
+use crate::rpc::Rpc;
 use crate::session::Session;
 
 /// Maximum number of sessions to try while reopening files after a session was lost.
-const RECOVERIES: u32 = 4;
+const RECOVERY_ATTEMPTS: u32 = 4;
 /// For this long after a reopen, a `StaleFile` reply may belong to a request that preceded it.
-const FOUND: Duration = Duration::from_secs(1);
+const REOPEN_GRACE: Duration = Duration::from_secs(1);
 
 /// A client of a cluster. Cheap to clone: clones share the session, open files and memory.
 ///
@@ -50,16 +50,16 @@ pub struct Client {
 }
 
 pub(crate) struct Inner {
-    pub link: Link,
+    pub rpc: Rpc,
     pub session: Rc<Session>,
     pub io: PgIo,
     pub options: Rc<ClientOptions>,
     pub recovering: Semaphore,
     /// Nodes that have no space for inline groups, and when that information expires.
     pub full_nodes: RefCell<BTreeMap<NodeId, Instant>>,
-    pub nodes: RefCell<BTreeMap<Fid, Rc<Node>>>,
-    pub forgotten: Forgotten,
-    pub known_names: KnownNames,
+    pub inodes: RefCell<BTreeMap<Fid, Rc<Inode>>>,
+    pub evicted_inodes: EvictedInodes,
+    pub name_hints: NameHints,
     /// Bytes that may still be written before the cluster acknowledges some.
     pub budget: Semaphore,
     /// Limits the bytes of reads in flight. A read acquires its whole share before its first
@@ -67,15 +67,15 @@ pub(crate) struct Inner {
     pub reading: Semaphore,
     pub reading_bytes_max: u64,
     /// Limits the bytes of readahead from the backing file system that are in flight.
-    pub passing: Semaphore,
+    pub read_through_budget: Semaphore,
     pub cache: Rc<PgCache>,
     pub readers: Readers<RefCell<ReadAhead>>,
     /// Wakes tasks that wait for memory when a group becomes sealable.
     pub sealable: Notify,
     /// Number of background closes of read-only opens in flight.
-    pub leaving: Cell<u32>,
+    pub background_closes: Cell<u32>,
     /// True once the warning about a reduced N for new groups has been logged.
-    pub said_smaller: Cell<bool>,
+    pub warned_reduced_geometry: Cell<bool>,
     #[cfg(feature = "mutants")]
     injection: Cell<Option<bb_mutants::Injection>>,
 }
@@ -101,40 +101,40 @@ impl Client {
         options.request_timeout = options.request_timeout.min(options.command_timeout);
         let options = Rc::new(options);
         let link =
-            Link::connect(rt.clone(), pool.clone(), caller.clone(), addresses, &options).await?;
+            Rpc::connect(rt.clone(), pool.clone(), caller.clone(), addresses, &options).await?;
         let cache = link.cache().clone();
         let session = Session::open(link.clone(), options.clone()).await?;
         let limits = Limits {
-            give_up: options.command_timeout,
+            operation_timeout: options.command_timeout,
             deterministic: options.deterministic,
             ..Limits::default()
         };
         let io = PgIo::new(rt, pool, caller, Rc::new(link.clone()), limits);
         let inner = Inner {
-            link,
+            rpc: link,
             session,
             io,
             recovering: Semaphore::new(1),
             full_nodes: RefCell::default(),
-            nodes: RefCell::default(),
-            forgotten: Forgotten::default(),
-            known_names: KnownNames::default(),
+            inodes: RefCell::default(),
+            evicted_inodes: EvictedInodes::default(),
+            name_hints: NameHints::default(),
             budget: Semaphore::new(options.write_back_bytes),
             reading: Semaphore::new(share.max(4 << 20)),
             reading_bytes_max: share.max(4 << 20),
-            passing: Semaphore::new(options.read_cache_bytes / 2),
+            read_through_budget: Semaphore::new(options.read_cache_bytes / 2),
             cache,
             readers: Readers::new(),
             sealable: Notify::new(),
-            leaving: Cell::new(0),
-            said_smaller: Cell::new(false),
+            background_closes: Cell::new(0),
+            warned_reduced_geometry: Cell::new(false),
             #[cfg(feature = "mutants")]
             injection: Cell::new(None),
             options: options.clone(),
         };
         let credentials = Rc::new(options.credentials.clone());
         let inner = Rc::new(inner);
-        inner.rt().spawn(show_opens(Rc::downgrade(&inner), inner.rt().clone()));
+        inner.rt().spawn(reclaim_opens(Rc::downgrade(&inner), inner.rt().clone()));
         Ok(Self { inner, credentials })
     }
 
@@ -156,13 +156,13 @@ impl Client {
     #[cfg(feature = "mutants")]
     pub fn describe(&self) -> String {
         let inner = &self.inner;
-        let nodes = inner.nodes.borrow();
-        let files: Vec<String> = nodes.values().map(|node| node.describe()).collect();
+        let nodes = inner.inodes.borrow();
+        let files: Vec<String> = nodes.values().map(|inode| inode.describe()).collect();
         format!(
             "{} of {} bytes for writes are free, {:?}, geometry {:?}; files: {}",
             inner.budget.free(),
             inner.options.write_back_bytes,
-            inner.link.pool().stats(),
+            inner.rpc.pool().stats(),
             inner.geometry(),
             files.join("; "),
         )
@@ -185,13 +185,13 @@ impl Client {
             gets: groups.gets + groups.hedge_gets,
             puts: groups.puts + groups.hedge_puts,
             kept_bytes_max: self.inner.cache.used_bytes_max(),
-            ..self.inner.link.counters()
+            ..self.inner.rpc.counters()
         }
     }
 
     /// The cluster map.
     pub fn map(&self) -> Rc<bb_cluster::ClusterMap> {
-        self.inner.link.map()
+        self.inner.rpc.map()
     }
 
     /// Writes back the buffered data of all files.
@@ -215,13 +215,13 @@ impl Client {
 
 impl Inner {
     pub fn rt(&self) -> &Rt {
-        self.link.rt()
+        self.rpc.rt()
     }
 
     /// The geometry for new groups: the user's or the cluster's setting, reduced if too few active
     /// nodes accept blocks.
     pub fn geometry(&self) -> Option<Geometry> {
-        let map = self.link.map();
+        let map = self.rpc.map();
         let small = |n: u32| u8::try_from(n).unwrap_or(0);
         let wanted = self
             .options
@@ -229,12 +229,12 @@ impl Inner {
             .or_else(|| Geometry::new(small(map.data), small(map.parity)).ok())?;
         let usable = self.io.usable_geometry(wanted)?;
         let smaller = usable.data() < wanted.data();
-        if smaller && !self.said_smaller.replace(smaller) {
+        if smaller && !self.warned_reduced_geometry.replace(smaller) {
             tracing::warn!(
                 "too few nodes or devices are available for {wanted}; new parity groups use \
                  {usable}"
             );
-        } else if !smaller && self.said_smaller.replace(false) {
+        } else if !smaller && self.warned_reduced_geometry.replace(false) {
             tracing::info!("new parity groups use {usable} again");
         }
         Some(usable)
@@ -245,7 +245,7 @@ impl Inner {
     async fn recover(self: &Rc<Self>, lost: SessionId) -> Result<()> {
         let _one = self.recovering.acquire(1).await;
         let mut lost = lost;
-        for _ in 0..RECOVERIES {
+        for _ in 0..RECOVERY_ATTEMPTS {
             if !self.session.replace(lost).await? {
                 return Ok(());
             }
@@ -262,12 +262,16 @@ impl Inner {
 
     /// Reopens a file, and retries while the backing file system is unavailable. A transient outage
     /// must not lose buffered writes.
-    async fn reopen_patiently(self: &Rc<Self>, node: &Rc<Node>, give_up: Instant) -> Result<()> {
+    async fn reopen_with_retry(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        deadline: Instant,
+    ) -> Result<()> {
         let mut attempt = 0;
         loop {
-            match self.reopen(node).await {
-                Err(error) if error.is(Code::BfsUnavailable) && self.rt().now() < give_up => {
-                    self.link.back_off(attempt).await;
+            match self.reopen(inode).await {
+                Err(error) if error.is(Code::BfsUnavailable) && self.rt().now() < deadline => {
+                    self.rpc.back_off(attempt).await;
                     attempt += 1;
                 }
                 result => return result,
@@ -277,13 +281,13 @@ impl Inner {
 
     /// Reopens all files. Returns false if the new session was lost meanwhile.
     async fn reopen_all(self: &Rc<Self>) -> bool {
-        let nodes: Vec<Rc<Node>> = self.nodes.borrow().values().cloned().collect();
-        let give_up = self.link.give_up();
-        for node in nodes {
-            match self.reopen_patiently(&node, give_up).await {
+        let nodes: Vec<Rc<Inode>> = self.inodes.borrow().values().cloned().collect();
+        let deadline = self.rpc.deadline();
+        for inode in nodes {
+            match self.reopen_with_retry(&inode, deadline).await {
                 Ok(()) => {}
                 Err(error) if error.is(Code::NoSession) => return false,
-                Err(error) => node.fail(error),
+                Err(error) => inode.fail(error),
             }
         }
         true
@@ -291,52 +295,57 @@ impl Inner {
 
     /// Recovers if `error` reports that the session `used` is lost. Returns true if a new session
     /// is open.
-    pub async fn recovered(self: &Rc<Self>, error: &Error, used: SessionId) -> bool {
+    pub async fn recover_session(self: &Rc<Self>, error: &Error, used: SessionId) -> bool {
         error.is(Code::NoSession) && Box::pin(self.recover(used)).await.is_ok()
     }
 
     /// Like [`Self::recover_session`], for a request that carried a capability of `used`. Returns
     /// true if the file now has a new capability.
-    pub async fn renewed(self: &Rc<Self>, error: &Error, node: &Rc<Node>, used: SessionId) -> bool {
+    pub async fn renew_capability(
+        self: &Rc<Self>,
+        error: &Error,
+        inode: &Rc<Inode>,
+        used: SessionId,
+    ) -> bool {
         if error.is(Code::StaleFile) {
-            return Box::pin(self.found_again(node)).await;
+            return Box::pin(self.reopen_after_restart(inode)).await;
         }
-        self.recovered(error, used).await && node.session() != used
+        self.recover_session(error, used).await && inode.session() != used
     }
 
     /// Handles a `StaleFile` reply. A file record that holds nothing but an open is not durable
     /// immediately, so it can be lost when the server crashes. Reopening the file registers it with
     /// the new server process. Returns true if the file is open there now.
-    pub async fn found_again(self: &Rc<Self>, node: &Rc<Node>) -> bool {
+    pub async fn reopen_after_restart(self: &Rc<Self>, inode: &Rc<Inode>) -> bool {
         let one = self.recovering.acquire(1).await;
-        let process = || self.link.process_of(self.record_partition(node.fid));
-        if let Some((told, when)) = node.found_by.get()
-            && Some(told) == process()
+        let process = || self.rpc.process_of(self.record_partition(inode.fid));
+        if let Some((server, when)) = inode.reopened_at.get()
+            && Some(server) == process()
         {
             // Requests sent before the reopen may still fail this way. Later replies are
             // authoritative.
-            return self.rt().now().since(when) < FOUND;
+            return self.rt().now().since(when) < REOPEN_GRACE;
         }
         let session = self.session.id();
-        match self.reopen_patiently(node, self.link.give_up()).await {
+        match self.reopen_with_retry(inode, self.rpc.deadline()).await {
             Ok(()) => {
-                node.found_by.set(process().map(|process| (process, self.rt().now())));
-                !node.opens.borrow().is_empty()
+                inode.reopened_at.set(process().map(|process| (process, self.rt().now())));
+                !inode.opens.borrow().is_empty()
             }
             Err(error) => {
                 drop(one);
-                self.recovered(&error, session).await
+                self.recover_session(&error, session).await
             }
         }
     }
 
     /// Waits until the file is writable in the current session, and returns that session.
-    pub async fn writable(self: &Rc<Self>, node: &Node) -> Result<SessionId> {
-        let session = node.write_capability.get().session;
+    pub async fn writable(self: &Rc<Self>, inode: &Inode) -> Result<SessionId> {
+        let session = inode.write_capability.get().session;
         if session != self.session.id() {
             Box::pin(self.recover(session)).await?;
         }
-        let session = node.write_capability.get().session;
+        let session = inode.write_capability.get().session;
         if session == self.session.id() {
             return Ok(session);
         }
@@ -345,13 +354,13 @@ impl Inner {
 
     /// Writes back every file.
     pub async fn flush_all(self: &Rc<Self>) -> Result<()> {
-        let nodes: Vec<Rc<Node>> = self.nodes.borrow().values().cloned().collect();
+        let nodes: Vec<Rc<Inode>> = self.inodes.borrow().values().cloned().collect();
         let mut result = Ok(());
-        for node in &nodes {
-            self.seal(node);
+        for inode in &nodes {
+            self.seal(inode);
         }
-        for node in nodes {
-            result = result.and(self.flush(&node).await);
+        for inode in nodes {
+            result = result.and(self.flush(&inode).await);
         }
         result
     }

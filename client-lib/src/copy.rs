@@ -7,7 +7,7 @@ const PAGE_BYTES: usize = 4096;
 /// a large buffer from glibc's `malloc` starts 16 bytes into a page.
 const SLOW_DISTANCES: std::ops::Range<usize> = 1..32;
 /// glibc uses `rep movsb` above about 2 KiB, and vector instructions below.
-const PIECE_BYTES: usize = 1024;
+const CHUNK_BYTES: usize = 1024;
 
 /// Like `to.copy_from_slice(from)`, but equally fast at any alignment. The benchmark
 /// `seq-read-malloc` measures this.
@@ -17,7 +17,7 @@ const PIECE_BYTES: usize = 1024;
 pub(crate) fn copy(to: &mut [u8], from: &[u8]) {
     assert_eq!(to.len(), from.len());
     if is_slow(to.as_ptr().addr(), from.as_ptr().addr()) {
-        for (to, from) in to.chunks_mut(PIECE_BYTES).zip(from.chunks(PIECE_BYTES)) {
+        for (to, from) in to.chunks_mut(CHUNK_BYTES).zip(from.chunks(CHUNK_BYTES)) {
             to.copy_from_slice(from);
         }
     } else {
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     #[cfg(target_arch = "x86_64")]
-    fn a_read_into_memory_from_malloc_goes_in_pieces_and_a_write_from_there_does_not() {
+    fn only_reads_into_malloc_buffers_are_chunked() {
         for (ours, programs) in [(0x7000_0000, 0x5000_3010), (0x5000_3000, 0x7000_0010)] {
             assert!(is_slow(programs, ours) && !is_slow(ours, programs));
             assert!(!is_slow(programs - 16, ours) && !is_slow(programs + 16, ours));
@@ -43,9 +43,9 @@ mod tests {
     }
 
     #[test]
-    fn all_bytes_and_no_others_are_copied_at_each_distance() {
-        let from: Vec<u8> = (1..=251).cycle().take(3 * PIECE_BYTES + 1).collect();
-        for len in [0, 1, PIECE_BYTES, from.len()] {
+    fn copy_is_exact_at_every_alignment() {
+        let from: Vec<u8> = (1..=251).cycle().take(3 * CHUNK_BYTES + 1).collect();
+        for len in [0, 1, CHUNK_BYTES, from.len()] {
             let mut to = vec![0; PAGE_BYTES + len];
             for at in 0..PAGE_BYTES {
                 copy(&mut to[at..at + len], &from[..len]);

@@ -7,7 +7,7 @@ use bb_proto::{Code, Failure};
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// An errno from the backing file system, or from an equivalent check.
-    #[error("{}", sentence(*errno, detail))]
+    #[error("{}", describe_errno(*errno, detail))]
     Errno {
         /// The errno.
         errno: i32,
@@ -44,7 +44,7 @@ pub enum Error {
     Protocol(String),
 }
 
-fn sentence(errno: i32, detail: &str) -> String {
+fn describe_errno(errno: i32, detail: &str) -> String {
     let system = std::io::Error::from_raw_os_error(errno);
     if detail.is_empty() { system.to_string() } else { format!("{system}: {detail}") }
 }
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_only_away_is_not_called_lost() {
+    fn unreachable_devices_are_not_reported_as_data_loss() {
         let read = Error::from(ReadError::Unreachable);
         let write = Error::from(WriteError::Unreachable);
         assert_eq!((read.errno(), write.errno()), (libc::ETIMEDOUT, libc::ETIMEDOUT));

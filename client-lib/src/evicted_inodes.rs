@@ -13,27 +13,27 @@ use bb_runtime::Instant;
 
 /// Inodes evicted since the oldest request in flight was sent.
 #[derive(Default)]
-pub(crate) struct Forgotten(RefCell<Table>);
+pub(crate) struct EvictedInodes(RefCell<Table>);
 
 #[derive(Default)]
 struct Table {
     /// Number of requests in flight, by send time.
-    asked: BTreeMap<Instant, u32>,
+    in_flight: BTreeMap<Instant, u32>,
     at: BTreeMap<Fid, Instant>,
     by_time: BTreeSet<(Instant, Fid)>,
 }
 
-impl Forgotten {
+impl EvictedInodes {
     /// Registers a request sent at `now`. Evictions are recorded until the guard is dropped.
-    pub fn asking(&self, now: Instant) -> Asking<'_> {
-        *self.0.borrow_mut().asked.entry(now).or_default() += 1;
-        Asking { table: &self.0, asked: now }
+    pub fn begin_request(&self, now: Instant) -> RequestGuard<'_> {
+        *self.0.borrow_mut().in_flight.entry(now).or_default() += 1;
+        RequestGuard { table: &self.0, sent_at: now }
     }
 
     /// Records that an inode was evicted at `now`.
-    pub fn forget(&self, fid: Fid, now: Instant) {
+    pub fn record(&self, fid: Fid, now: Instant) {
         let mut table = self.0.borrow_mut();
-        if table.asked.is_empty() {
+        if table.in_flight.is_empty() {
             return;
         }
         if let Some(before) = table.at.insert(fid, now) {
@@ -44,28 +44,29 @@ impl Forgotten {
 }
 
 /// A request in flight.
-pub(crate) struct Asking<'a> {
+pub(crate) struct RequestGuard<'a> {
     table: &'a RefCell<Table>,
-    asked: Instant,
+    sent_at: Instant,
 }
 
-impl Asking<'_> {
+impl RequestGuard<'_> {
     /// True if the inode was evicted at or after the time the request was sent.
-    pub fn was_forgotten(&self, fid: Fid) -> bool {
-        self.table.borrow().at.get(&fid).is_some_and(|at| *at >= self.asked)
+    pub fn was_evicted(&self, fid: Fid) -> bool {
+        self.table.borrow().at.get(&fid).is_some_and(|at| *at >= self.sent_at)
     }
 }
 
-impl Drop for Asking<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
         let table = &mut *self.table.borrow_mut();
-        let others = table.asked.get_mut(&self.asked).expect("counted when the request began");
+        let others =
+            table.in_flight.get_mut(&self.sent_at).expect("counted when the request began");
         *others -= 1;
         if *others > 0 {
             return;
         }
-        table.asked.remove(&self.asked);
-        let oldest = table.asked.keys().next().copied();
+        table.in_flight.remove(&self.sent_at);
+        let oldest = table.in_flight.keys().next().copied();
         while let Some((at, fid)) = table.by_time.first().copied()
             && oldest.is_none_or(|oldest| at < oldest)
         {
@@ -86,34 +87,34 @@ mod tests {
     }
 
     #[test]
-    fn a_question_learns_of_what_was_forgotten_since_and_of_nothing_before() {
+    fn request_sees_only_evictions_since_it_was_sent() {
         let (old, new) = (Fid(1), Fid(2));
-        let forgotten = Forgotten::default();
-        let first = forgotten.asking(at(1));
-        forgotten.forget(old, at(2));
-        let second = forgotten.asking(at(3));
-        forgotten.forget(new, at(3));
-        assert!(first.was_forgotten(old) && first.was_forgotten(new));
-        assert!(!second.was_forgotten(old) && second.was_forgotten(new));
+        let evicted = EvictedInodes::default();
+        let first = evicted.begin_request(at(1));
+        evicted.record(old, at(2));
+        let second = evicted.begin_request(at(3));
+        evicted.record(new, at(3));
+        assert!(first.was_evicted(old) && first.was_evicted(new));
+        assert!(!second.was_evicted(old) && second.was_evicted(new));
         // The latest eviction counts.
-        forgotten.forget(old, at(4));
-        assert!(second.was_forgotten(old));
+        evicted.record(old, at(4));
+        assert!(second.was_evicted(old));
     }
 
     #[test]
-    fn nothing_is_kept_that_no_question_under_way_can_be_older_than() {
-        let forgotten = Forgotten::default();
-        forgotten.forget(Fid(1), at(0));
-        assert!(forgotten.0.borrow().at.is_empty());
-        let mut last = forgotten.asking(at(1));
+    fn evictions_older_than_all_requests_are_dropped() {
+        let evicted = EvictedInodes::default();
+        evicted.record(Fid(1), at(0));
+        assert!(evicted.0.borrow().at.is_empty());
+        let mut last = evicted.begin_request(at(1));
         // Requests overlap continuously, as in a busy program.
         for second in 2..100 {
-            forgotten.forget(Fid(second.into()), at(second));
-            last = forgotten.asking(at(second));
-            assert!(forgotten.0.borrow().at.len() <= 2);
+            evicted.record(Fid(second.into()), at(second));
+            last = evicted.begin_request(at(second));
+            assert!(evicted.0.borrow().at.len() <= 2);
         }
         drop(last);
-        let table = forgotten.0.borrow();
-        assert!(table.at.is_empty() && table.by_time.is_empty() && table.asked.is_empty());
+        let table = evicted.0.borrow();
+        assert!(table.at.is_empty() && table.by_time.is_empty() && table.in_flight.is_empty());
     }
 }

@@ -15,16 +15,16 @@ use bb_proto::{Code, Kind, Rights};
 use crate::client::{Client, Inner};
 use crate::copy::copy;
 use crate::error::{Error, Result};
-use crate::inode::{Node, Opened};
-use crate::namespace::clean;
-use crate::open_reclaim::about;
+use crate::inode::{Inode, Opened};
+use crate::namespace::validate_path;
+use crate::open_reclaim::open_request;
 use crate::read::readahead::ReadAhead;
-use crate::rpc::Ask;
+use crate::rpc::Request;
 
 /// A vectored read fills small buffers from a single read of up to this many bytes.
-const GATHERED_BYTES_MAX: usize = 1 << 20;
+const COALESCED_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of background closes. Beyond it, a close waits for its reply.
-const LEAVING_MAX: u32 = 64;
+const BACKGROUND_CLOSES_MAX: u32 = 64;
 /// Maximum attempts of a size query whose replies are reordered, or of an append reservation while
 /// the end of the file moves.
 const SIZE_ATTEMPTS: u32 = 4;
@@ -33,9 +33,9 @@ const SIZE_ATTEMPTS: u32 = 4;
 /// are lost.
 pub struct File {
     pub(crate) client: Client,
-    pub(crate) node: Rc<Node>,
+    pub(crate) inode: Rc<Inode>,
     pub(crate) opened: Rc<Opened>,
-    ahead: Rc<RefCell<ReadAhead>>,
+    readahead: Rc<RefCell<ReadAhead>>,
     attributes: Attributes,
     closed: Cell<bool>,
     /// Number of writes in progress through this handle.
@@ -43,15 +43,15 @@ pub struct File {
 }
 
 /// Marks a write as in progress until it is dropped.
-struct Writing<'a>(&'a File);
+struct WriteGuard<'a>(&'a File);
 
-impl Drop for Writing<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        let File { writing, closed, node, .. } = self.0;
+        let File { writing, closed, inode, .. } = self.0;
         writing.set(writing.get() - 1);
         if closed.get() {
             // A close is waiting for this write.
-            node.progress.notify_all();
+            inode.progress.notify_all();
         }
     }
 }
@@ -62,16 +62,16 @@ impl Client {
     /// # Errors
     /// [`Error`], as open(2) would fail.
     pub async fn open(&self, path: &[u8], flags: i32, mode: u32) -> Result<File> {
-        let path = clean(path)?;
+        let path = validate_path(path)?;
         check_flags(flags)?;
         // Data written back while the server truncates the file would be rejected for its epoch,
         // resent, and applied after the truncate. The path is not resolved yet, so note all dirty
         // files.
         let dirty_before =
             if flags & libc::O_TRUNC == 0 { Vec::new() } else { self.inner.dirty_files() };
-        let asked = self.inner.rt().now();
-        let asking = self.inner.forgotten.asking(asked);
-        let reply = self.ask_to_open(&path, flags, mode).await?;
+        let sent_at = self.inner.rt().now();
+        let in_flight = self.inner.evicted_inodes.begin_request(sent_at);
+        let reply = self.send_open(&path, flags, mode).await?;
         let attributes = reply
             .attributes
             .ok_or_else(|| Error::Protocol("open reply has no attributes".into()))?;
@@ -87,46 +87,46 @@ impl Client {
             .ok_or_else(|| Error::errno_of(libc::EOPNOTSUPP, "only regular files can be opened"))?;
         let fid = bb_proto::Capability::from(&handle.capability).fid;
         let now = self.inner.rt().now();
-        let make = || Node::new(&handle, &path, now);
-        let was_forgotten = asking.was_forgotten(fid);
+        let make = || Inode::new(&handle, &path, now);
+        let was_forgotten = in_flight.was_evicted(fid);
         // Another reply arrived meanwhile, and either one may be the older.
-        let overtaken = self.inner.nodes.borrow().get(&fid).is_some_and(|node| {
-            asked < node.size_heard.get() && handle.size != node.size_acknowledged.get()
+        let reordered = self.inner.inodes.borrow().get(&fid).is_some_and(|inode| {
+            sent_at < inode.size_updated_at.get() && handle.size != inode.size_acknowledged.get()
         });
-        let is_new = !self.inner.nodes.borrow().contains_key(&fid);
-        let node = self.inner.nodes.borrow_mut().entry(fid).or_insert_with(make).clone();
-        let was_dirty = node.is_dirty() || dirty_before.contains(&fid);
-        let opened = node.opened(&handle, flags, &self.credentials, asked, now);
+        let is_new = !self.inner.inodes.borrow().contains_key(&fid);
+        let inode = self.inner.inodes.borrow_mut().entry(fid).or_insert_with(make).clone();
+        let was_dirty = inode.is_dirty() || dirty_before.contains(&fid);
+        let opened = inode.add_open(&handle, flags, &self.credentials, sent_at, now);
         // Close-to-open consistency: state cached before this open may be stale.
-        node.maps.borrow_mut().forget();
-        node.size_asked.set(asked);
-        drop(asking);
+        inode.maps.borrow_mut().invalidate();
+        inode.size_requested_at.set(sent_at);
+        drop(in_flight);
         // If the client had an inode for the file meanwhile, the reply may miss its own writes.
         if is_new
             && !was_forgotten
             && let Some(start) = &handle.start
         {
-            self.inner.keep_start(&node, start, asked);
+            self.inner.cache_file_start(&inode, start, sent_at);
         }
         let file = File {
             client: self.clone(),
-            node,
+            inode,
             opened,
-            ahead: Rc::default(),
+            readahead: Rc::default(),
             attributes,
             closed: Cell::new(false),
             writing: Cell::new(0),
         };
-        if was_forgotten || overtaken {
+        if was_forgotten || reordered {
             // The reply's size may be stale. Another open of the file may have sent a new size in
             // its close after the server replied to this open. Or the file may have been shortened
             // on the backing file system since the other reply.
-            self.inner.ask_size(&file.node).await?;
+            self.inner.query_size(&file.inode).await?;
         }
         if flags & libc::O_TRUNC != 0 && was_dirty {
             // The server truncated the data that it had. This client's earlier writes must be
             // discarded too.
-            file.cut(0).await?;
+            file.truncate_unchecked(0).await?;
         }
         Ok(file)
     }
@@ -134,19 +134,24 @@ impl Client {
     /// Sends the open. If the file is known to exist, tries without `O_CREAT` first. A stalled
     /// server may still execute a create when it resumes, so a create has to wait until that server
     /// is fenced.
-    async fn ask_to_open(&self, path: &[u8], flags: i32, mode: u32) -> Result<NamespaceReply> {
-        let ask = |flags| {
-            self.names(NamespaceOp::Open(OpOpen { path: path.to_vec(), flags, mode, again: None }))
+    async fn send_open(&self, path: &[u8], flags: i32, mode: u32) -> Result<NamespaceReply> {
+        let request = |flags| {
+            self.namespace_op(NamespaceOp::Open(OpOpen {
+                path: path.to_vec(),
+                flags,
+                mode,
+                reopen: None,
+            }))
         };
-        let known = &self.inner.known_names;
-        let may_make = flags & (libc::O_CREAT | libc::O_EXCL) == libc::O_CREAT;
-        if may_make && known.has(path) {
-            match ask(flags & !libc::O_CREAT).await {
+        let known = &self.inner.name_hints;
+        let may_create = flags & (libc::O_CREAT | libc::O_EXCL) == libc::O_CREAT;
+        if may_create && known.has(path) {
+            match request(flags & !libc::O_CREAT).await {
                 Err(error) if error.errno() == libc::ENOENT => known.remove(path),
                 result => return result,
             }
         }
-        let reply = ask(flags).await?;
+        let reply = request(flags).await?;
         known.add(path);
         Ok(reply)
     }
@@ -171,8 +176,8 @@ impl File {
     }
 
     /// The readahead state.
-    pub(crate) fn ahead(&self) -> &Rc<RefCell<ReadAhead>> {
-        &self.ahead
+    pub(crate) fn readahead(&self) -> &Rc<RefCell<ReadAhead>> {
+        &self.readahead
     }
 
     /// Flags it was opened with.
@@ -182,10 +187,10 @@ impl File {
 
     /// The file's id.
     pub fn fid(&self) -> bb_proto::Fid {
-        self.node.fid
+        self.inode.fid
     }
 
-    fn may(&self, right: Rights) -> Result<()> {
+    fn check_access(&self, right: Rights) -> Result<()> {
         let mode = self.opened.flags & libc::O_ACCMODE;
         let refused = if right == Rights::READ { libc::O_WRONLY } else { libc::O_RDONLY };
         if mode == refused {
@@ -203,13 +208,13 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn pread(&self, out: &mut [u8], offset: u64) -> Result<usize> {
-        self.may(Rights::READ)?;
+        self.check_access(Rights::READ)?;
         let wanted = checked(offset, out.len())?;
-        if wanted.end > self.node.size() {
+        if wanted.end > self.inode.size() {
             // Boxed to keep this future small: few calls need it.
-            Box::pin(self.inner().freshen_size(&self.node)).await?;
+            Box::pin(self.inner().revalidate_size(&self.inode)).await?;
         }
-        let end = wanted.end.min(self.node.size());
+        let end = wanted.end.min(self.inode.size());
         let len = usize::try_from(end.saturating_sub(offset)).unwrap_or(0);
         if len > 0 {
             self.inner().read(self, offset..end, &mut out[..len]).await?;
@@ -235,7 +240,7 @@ impl File {
         while !rest.is_empty() {
             // Small buffers share a read: a copy costs less than a request for each.
             let (mut count, mut wanted) = (1, rest[0].len());
-            while count < rest.len() && wanted + rest[count].len() <= GATHERED_BYTES_MAX {
+            while count < rest.len() && wanted + rest[count].len() <= COALESCED_BYTES_MAX {
                 wanted += rest[count].len();
                 count += 1;
             }
@@ -267,22 +272,22 @@ impl File {
     }
 
     async fn writev_at(&self, datas: &[&[u8]], offset: u64) -> Result<usize> {
-        self.may(Rights::WRITE)?;
+        self.check_access(Rights::WRITE)?;
         let len: usize = datas.iter().map(|d| d.len()).sum();
         checked(offset, len)?;
         if len == 0 {
             return Ok(0);
         }
         self.writing.set(self.writing.get() + 1);
-        let _writing = Writing(self);
+        let _writing = WriteGuard(self);
         let mut at = offset;
         if self.opened.flags & libc::O_APPEND != 0 {
             // Boxed to keep this future small, here and in `fsync`: few calls need it.
-            at = Box::pin(self.inner().reserve(&self.node, len as u64)).await?;
+            at = Box::pin(self.inner().reserve_append(&self.inode, len as u64)).await?;
             checked(at, len)?;
         }
         for data in datas {
-            self.inner().write(&self.node, at, data).await?;
+            self.inner().write(&self.inode, at, data).await?;
             at += data.len() as u64;
         }
         if self.opened.flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
@@ -297,17 +302,17 @@ impl File {
     /// [`Error`], including errors of earlier writes.
     pub async fn fsync(&self) -> Result<()> {
         let inner = self.inner();
-        inner.flush(&self.node).await?;
+        inner.flush(&self.inode).await?;
         // Invalidate the caches, so that data and size made durable by other clients become
         // visible.
-        self.node.maps.borrow_mut().forget();
-        self.node.size_asked.set(bb_runtime::Instant::ZERO);
-        let node = &self.node;
-        let raise = node.reached.get();
-        let may_write = node.write_capability.get().rights.allows(Rights::WRITE);
-        if (raise > 0 || !node.named_durably.get()) && may_write {
-            Box::pin(inner.tell_size(node, raise, 0, !node.named_durably.get())).await?;
-            node.named_durably.set(true);
+        self.inode.maps.borrow_mut().invalidate();
+        self.inode.size_requested_at.set(bb_runtime::Instant::ZERO);
+        let inode = &self.inode;
+        let raise = inode.unacked_end.get();
+        let may_write = inode.write_capability.get().rights.allows(Rights::WRITE);
+        if (raise > 0 || !inode.name_is_durable.get()) && may_write {
+            Box::pin(inner.update_size(inode, raise, 0, !inode.name_is_durable.get())).await?;
+            inode.name_is_durable.set(true);
         }
         Ok(())
     }
@@ -317,10 +322,10 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn fstat(&self) -> Result<Attributes> {
-        let state = self.inner().ask_size(&self.node).await?;
+        let state = self.inner().query_size(&self.inode).await?;
         let mut attributes = self.attributes;
-        attributes.size = self.node.size();
-        let mtime_ns = self.node.mtime_ns.get().max(state.mtime_ns);
+        attributes.size = self.inode.size();
+        let mtime_ns = self.inode.mtime_ns.get().max(state.mtime_ns);
         if mtime_ns != 0 {
             attributes.mtime_ns = mtime_ns;
         }
@@ -329,7 +334,7 @@ impl File {
 
     /// The size as this client sees it, without a request to the server.
     pub fn size_hint(&self) -> u64 {
-        self.node.size()
+        self.inode.size()
     }
 
     /// Truncates or extends to `size` bytes.
@@ -337,36 +342,37 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn truncate(&self, size: u64) -> Result<()> {
-        self.may(Rights::WRITE)?;
+        self.check_access(Rights::WRITE)?;
         checked(size, 0)?;
-        self.cut(size).await
+        self.truncate_unchecked(size).await
     }
 
-    async fn cut(&self, size: u64) -> Result<()> {
+    async fn truncate_unchecked(&self, size: u64) -> Result<()> {
         let inner = self.inner();
         // This client's earlier writes must be ordered before the truncate.
-        inner.flush(&self.node).await?;
+        inner.flush(&self.inode).await?;
         loop {
-            let number = inner.session.number();
-            let capability = self.node.write_capability.get();
+            let number = inner.session.next_sequence();
+            let capability = self.inode.write_capability.get();
             let body = meta::encode(&FileTruncate {
                 capability: (&capability).into(),
                 size,
                 session: number.id.0,
                 sequence: number.sequence,
             });
-            let ask = Ask::new(Kind::FileTruncate, body);
-            let asked = inner.rt().now();
-            match inner.link.ask(inner.record_partition(self.node.fid), &ask).await {
-                Ok(answer) => {
+            let request = Request::new(Kind::FileTruncate, body);
+            let sent_at = inner.rt().now();
+            match inner.rpc.call(inner.record_partition(self.inode.fid), &request).await {
+                Ok(reply) => {
                     // This may not be the latest state: the reply to a later truncate may have
                     // arrived first.
-                    let state: FileState = meta::decode(&answer.body)?;
-                    self.node.saw_state(&state, asked, inner.rt().now());
-                    self.node.maps.borrow_mut().forget();
+                    let state: FileState = meta::decode(&reply.body)?;
+                    self.inode.apply_state(&state, sent_at, inner.rt().now());
+                    self.inode.maps.borrow_mut().invalidate();
                     return Ok(());
                 }
-                Err(error) if inner.renewed(&error, &self.node, capability.session).await => {}
+                Err(error)
+                    if inner.renew_capability(&error, &self.inode, capability.session).await => {}
                 Err(error) => return Err(error),
             }
         }
@@ -391,23 +397,23 @@ impl File {
             return Ok(());
         }
         loop {
-            let progress = self.node.progress.notified();
-            if self.writing.get() == 0 || self.node.check().is_err() {
+            let progress = self.inode.progress.notified();
+            if self.writing.get() == 0 || self.inode.check().is_err() {
                 break;
             }
             progress.await;
         }
-        close(self.client.inner.clone(), self.node.clone(), self.opened.clone()).await
+        close(self.client.inner.clone(), self.inode.clone(), self.opened.clone()).await
     }
 }
 
 impl Drop for File {
     fn drop(&mut self) {
         if !self.closed.get() {
-            let (inner, node, opened) =
-                (self.client.inner.clone(), self.node.clone(), self.opened.clone());
+            let (inner, inode, opened) =
+                (self.client.inner.clone(), self.inode.clone(), self.opened.clone());
             self.inner().rt().spawn(async move {
-                if let Err(error) = close(inner, node, opened).await {
+                if let Err(error) = close(inner, inode, opened).await {
                     tracing::warn!(%error, "write-back of a dropped file failed");
                 }
             });
@@ -415,27 +421,27 @@ impl Drop for File {
     }
 }
 
-async fn close(inner: Rc<Inner>, node: Rc<Node>, opened: Rc<Opened>) -> Result<()> {
+async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<Opened>) -> Result<()> {
     opened.closing.set(true);
     if opened.flags & libc::O_ACCMODE == libc::O_RDONLY {
-        node.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
-        inner.forget_unused(&node);
-        leave(inner, &node, &opened).await;
+        inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
+        inner.evict_if_unused(&inode);
+        close_in_background(inner, &inode, &opened).await;
         return Ok(());
     }
-    let flushed = inner.flush_last(&node, &opened).await;
+    let flushed = inner.flush_for_close(&inode, &opened).await;
     if matches!(flushed, Ok(true)) {
-        node.named_durably.set(true);
-        node.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
-        inner.forget_unused(&node);
+        inode.name_is_durable.set(true);
+        inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
+        inner.evict_if_unused(&inode);
         return Ok(());
     }
-    let raise = if flushed.is_ok() { node.reached.get() } else { 0 };
-    let mtime_ns = node.mtime_ns.take();
-    let durable_name = !node.named_durably.get();
-    let epoch = node.epoch.get();
-    let mut asked;
-    let told = loop {
+    let raise = if flushed.is_ok() { inode.unacked_end.get() } else { 0 };
+    let mtime_ns = inode.mtime_ns.take();
+    let durable_name = !inode.name_is_durable.get();
+    let epoch = inode.epoch.get();
+    let mut sent_at;
+    let sent = loop {
         let capability = opened.capability.get();
         let body = meta::encode(&FileSize {
             capability: (&capability).into(),
@@ -446,28 +452,28 @@ async fn close(inner: Rc<Inner>, node: Rc<Node>, opened: Rc<Opened>) -> Result<(
             open_id: opened.open_id.get(),
             mtime_ns,
         });
-        let ask = Ask::new(Kind::FileClose, body);
-        asked = inner.rt().now();
-        match inner.link.ask(inner.record_partition(node.fid), &ask).await {
-            Err(error) if inner.renewed(&error, &node, capability.session).await => {}
-            told => break told,
+        let request = Request::new(Kind::FileClose, body);
+        sent_at = inner.rt().now();
+        match inner.rpc.call(inner.record_partition(inode.fid), &request).await {
+            Err(error) if inner.renew_capability(&error, &inode, capability.session).await => {}
+            sent => break sent,
         }
     };
-    node.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
-    inner.forget_unused(&node);
-    if told.is_err() {
+    inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
+    inner.evict_if_unused(&inode);
+    if sent.is_err() {
         // The close failed, but the server should still release the open.
-        leave(inner.clone(), &node, &opened).await;
+        close_in_background(inner.clone(), &inode, &opened).await;
     }
     flushed?;
-    match told {
-        Ok(answer) => {
-            node.named_durably.set(true);
-            let state: FileState = meta::decode(&answer.body)?;
+    match sent {
+        Ok(reply) => {
+            inode.name_is_durable.set(true);
+            let state: FileState = meta::decode(&reply.body)?;
             if state.known {
                 // Use the server's size, not the one that was sent: the file may have been
                 // truncated since.
-                node.saw_state(&state, asked, inner.rt().now());
+                inode.apply_state(&state, sent_at, inner.rt().now());
             }
             Ok(())
         }
@@ -481,23 +487,23 @@ async fn close(inner: Rc<Inner>, node: Rc<Node>, opened: Rc<Opened>) -> Result<(
 
 /// Closes an open that has no size or mtime to send, without waiting for the reply. If the request
 /// is lost, the open ends with the session.
-pub(crate) async fn leave(inner: Rc<Inner>, node: &Node, opened: &Opened) {
-    let (fid, ask) = (node.fid, about(node, opened, Kind::FileClose));
-    let under_way = inner.leaving.replace(inner.leaving.get() + 1);
+pub(crate) async fn close_in_background(inner: Rc<Inner>, inode: &Inode, opened: &Opened) {
+    let (fid, request) = (inode.fid, open_request(inode, opened, Kind::FileClose));
+    let in_flight = inner.background_closes.replace(inner.background_closes.get() + 1);
     let rt = inner.rt().clone();
-    let mut told = bb_runtime::boxed(|| async move {
-        if let Err(error) = inner.link.ask(inner.record_partition(fid), &ask).await {
+    let mut sent = bb_runtime::boxed(|| async move {
+        if let Err(error) = inner.rpc.call(inner.record_partition(fid), &request).await {
             tracing::debug!(%fid, %error, "background close failed");
         }
-        inner.leaving.set(inner.leaving.get() - 1);
+        inner.background_closes.set(inner.background_closes.get() - 1);
     });
-    if under_way >= LEAVING_MAX {
-        return told.await;
+    if in_flight >= BACKGROUND_CLOSES_MAX {
+        return sent.await;
     }
     // Send the request now: the caller may not drive the executor again for a while.
-    let begun = poll_fn(|context| Poll::Ready(told.as_mut().poll(context)));
+    let begun = poll_fn(|context| Poll::Ready(sent.as_mut().poll(context)));
     if begun.await.is_pending() {
-        rt.spawn_boxed(told);
+        rt.spawn_boxed(sent);
     }
 }
 
@@ -521,53 +527,53 @@ fn checked(offset: u64, len: usize) -> Result<Range<u64>> {
 impl Inner {
     /// Files with bytes that the cluster has not acknowledged.
     fn dirty_files(&self) -> Vec<bb_proto::Fid> {
-        let nodes = self.nodes.borrow();
-        nodes.values().filter(|node| node.is_dirty()).map(|node| node.fid).collect()
+        let inodes = self.inodes.borrow();
+        inodes.values().filter(|inode| inode.is_dirty()).map(|inode| inode.fid).collect()
     }
 
     /// Evicts the inode if the file is no longer open. An inode with in-doubt commits stays,
     /// because later commits must wait for them. Its error is cleared, because it has been
     /// reported.
-    pub fn forget_unused(&self, node: &Rc<Node>) {
-        if !node.opens.borrow().is_empty() {
+    pub fn evict_if_unused(&self, inode: &Rc<Inode>) {
+        if !inode.opens.borrow().is_empty() {
             return;
         }
-        *node.error.borrow_mut() = None;
-        let mut nodes = self.nodes.borrow_mut();
-        let is_this = nodes.get(&node.fid).is_some_and(|other| Rc::ptr_eq(other, node));
-        if is_this && node.groups.borrow().is_empty() {
-            nodes.remove(&node.fid);
-            self.forgotten.forget(node.fid, self.rt().now());
+        *inode.error.borrow_mut() = None;
+        let mut inodes = self.inodes.borrow_mut();
+        let is_this = inodes.get(&inode.fid).is_some_and(|other| Rc::ptr_eq(other, inode));
+        if is_this && inode.groups.borrow().is_empty() {
+            inodes.remove(&inode.fid);
+            self.evicted_inodes.record(inode.fid, self.rt().now());
         }
     }
 
     /// Queries the size and truncate epoch. Retries if a different reply arrived meanwhile, because
     /// either one may be the older.
-    pub async fn ask_size(self: &Rc<Self>, node: &Rc<Node>) -> Result<FileState> {
+    pub async fn query_size(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<FileState> {
         let mut attempt = 0;
         loop {
-            let body = FileStat { fid: node.fid.into(), counts: false, truncates_after: None };
-            let ask = Ask::new(Kind::FileStat, meta::encode(&body));
-            let asked = self.rt().now();
-            let answer = self.link.ask(self.record_partition(node.fid), &ask).await?;
-            let state: FileState = meta::decode(&answer.body)?;
-            node.size_asked.set(asked);
-            let overtaken =
-                asked < node.size_heard.get() && state.size != node.size_acknowledged.get();
+            let body = FileStat { fid: inode.fid.into(), counts: false, truncates_after: None };
+            let request = Request::new(Kind::FileStat, meta::encode(&body));
+            let sent_at = self.rt().now();
+            let reply = self.rpc.call(self.record_partition(inode.fid), &request).await?;
+            let state: FileState = meta::decode(&reply.body)?;
+            inode.size_requested_at.set(sent_at);
+            let reordered = sent_at < inode.size_updated_at.get()
+                && state.size != inode.size_acknowledged.get();
             if state.known {
-                node.saw_state(&state, asked, self.rt().now());
+                inode.apply_state(&state, sent_at, self.rt().now());
             }
             attempt += 1;
-            if !overtaken || attempt == SIZE_ATTEMPTS {
+            if !reordered || attempt == SIZE_ATTEMPTS {
                 return Ok(state);
             }
         }
     }
 
     /// Queries the size if the cached one is older than `map_age_max`.
-    pub async fn freshen_size(self: &Rc<Self>, node: &Rc<Node>) -> Result<()> {
-        if self.rt().now().since(node.size_asked.get()) >= self.options.map_age_max {
-            self.ask_size(node).await?;
+    pub async fn revalidate_size(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
+        if self.rt().now().since(inode.size_requested_at.get()) >= self.options.map_age_max {
+            self.query_size(inode).await?;
         }
         Ok(())
     }
@@ -576,51 +582,51 @@ impl Inner {
     ///
     /// The server reserves at the size that it knows. This client's buffered writes may extend
     /// beyond that and must not be overwritten, so the request includes their end.
-    async fn reserve(self: &Rc<Self>, node: &Rc<Node>, len: u64) -> Result<u64> {
+    async fn reserve_append(self: &Rc<Self>, inode: &Rc<Inode>, len: u64) -> Result<u64> {
         let mut attempt = 0;
         loop {
-            let epoch = node.epoch.get();
-            let state = self.tell_size(node, node.reached.get(), len, false).await?;
+            let epoch = inode.epoch.get();
+            let state = self.update_size(inode, inode.unacked_end.get(), len, false).await?;
             // The file was truncated, so the server ignored the size in the request.
-            let is_cut = state.epoch > epoch.0 && node.dirty_end() > state.append_at;
+            let was_truncated = state.epoch > epoch.0 && inode.dirty_end() > state.append_at;
             // A write went past the reserved offset meanwhile.
-            let is_passed = node.reached.get() > state.append_at;
+            let is_passed = inode.unacked_end.get() > state.append_at;
             attempt += 1;
-            if !(is_cut || is_passed) || attempt == SIZE_ATTEMPTS {
+            if !(was_truncated || is_passed) || attempt == SIZE_ATTEMPTS {
                 return Ok(state.append_at);
             }
         }
     }
 
     /// Raises the size, reserves a range at the end of the file, or makes the name durable.
-    pub async fn tell_size(
+    pub async fn update_size(
         self: &Rc<Self>,
-        node: &Rc<Node>,
+        inode: &Rc<Inode>,
         size: u64,
         append: u64,
         durable_name: bool,
     ) -> Result<FileState> {
         loop {
-            let capability = node.write_capability.get();
+            let capability = inode.write_capability.get();
             let body = meta::encode(&FileSize {
                 capability: (&capability).into(),
-                epoch: node.epoch.get().0,
+                epoch: inode.epoch.get().0,
                 size,
                 append,
                 durable_name,
                 // Tells a restarted server that the file is open here.
-                open_id: node.opens.borrow().first().map_or(0, |open| open.open_id.get()),
-                mtime_ns: node.mtime_ns.get(),
+                open_id: inode.opens.borrow().first().map_or(0, |open| open.open_id.get()),
+                mtime_ns: inode.mtime_ns.get(),
             });
-            let ask = Ask::new(Kind::FileSize, body);
-            let asked = self.rt().now();
-            match self.link.ask(self.record_partition(node.fid), &ask).await {
-                Ok(answer) => {
-                    let state: FileState = meta::decode(&answer.body)?;
-                    node.saw_state(&state, asked, self.rt().now());
+            let request = Request::new(Kind::FileSize, body);
+            let sent_at = self.rt().now();
+            match self.rpc.call(self.record_partition(inode.fid), &request).await {
+                Ok(reply) => {
+                    let state: FileState = meta::decode(&reply.body)?;
+                    inode.apply_state(&state, sent_at, self.rt().now());
                     return Ok(state);
                 }
-                Err(error) if self.renewed(&error, node, capability.session).await => {}
+                Err(error) if self.renew_capability(&error, inode, capability.session).await => {}
                 Err(error) => return Err(error),
             }
         }

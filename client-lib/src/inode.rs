@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use bb_proto::meta::{Binding, Credentials, FileHandle, FileState};
+use bb_proto::meta::{BfsHandle, Credentials, FileHandle, FileState};
 use bb_proto::{
     Capability, Fid, Fragment, Incarnation, NodeId, RegionIndex, Rights, SessionId, TruncateEpoch,
 };
@@ -16,45 +16,45 @@ use bb_runtime::{Buf, BufMut, Instant};
 use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::ranges::subtract;
-use crate::read::map_cache::MapPages;
+use crate::read::map_cache::MapCache;
 use crate::write::packer::{Packer, Placed, cut};
 
 /// The client's state of one file.
-pub(crate) struct Node {
+pub(crate) struct Inode {
     pub fid: Fid,
     pub region_log2: u32,
     pub path: RefCell<Vec<u8>>,
     pub opens: RefCell<Vec<Rc<Opened>>>,
     /// The server process (node and incarnation) at which the opens were last reclaimed.
-    pub shown_to: Cell<Option<(NodeId, Incarnation)>>,
+    pub reclaimed_at: Cell<Option<(NodeId, Incarnation)>>,
     /// The file's BFS handle, which allows a reopen after a rename.
-    pub binding: Option<Binding>,
+    pub bfs_handle: Option<BfsHandle>,
     /// The server process at which the file was last reopened after a `StaleFile` reply, and when.
-    pub found_by: Cell<Option<((NodeId, Incarnation), Instant)>>,
+    pub reopened_at: Cell<Option<((NodeId, Incarnation), Instant)>>,
     /// Outlives the last writer's close, for in-doubt commits.
     pub write_capability: Cell<Capability>,
     pub epoch: Cell<TruncateEpoch>,
     /// The size that the cluster has acknowledged.
     pub size_acknowledged: Cell<u64>,
     /// End of the furthest write beyond the acknowledged size, or 0.
-    pub reached: Cell<u64>,
+    pub unacked_end: Cell<u64>,
     /// When the size was last requested.
-    pub size_asked: Cell<Instant>,
+    pub size_requested_at: Cell<Instant>,
     /// When a reply last updated the size.
-    pub size_heard: Cell<Instant>,
+    pub size_updated_at: Cell<Instant>,
     /// Time of the last write, if it has not been sent to the cluster yet. Otherwise 0.
     pub mtime_ns: Cell<i64>,
-    pub named_durably: Cell<bool>,
+    pub name_is_durable: Cell<bool>,
     /// The number of registered regions in each run.
     pub runs: RefCell<BTreeMap<u32, u32>>,
     pub open_group: RefCell<Option<OpenGroup>>,
     /// Sealed groups whose commits have no outcome yet, in sealing order.
-    pub groups: RefCell<Vec<Rc<Group>>>,
+    pub groups: RefCell<Vec<Rc<SealedGroup>>>,
     /// Notified when a group is resolved or fails.
     pub progress: Notify,
     /// The first error of an asynchronous write, reported until the last close.
     pub error: RefCell<Option<Error>>,
-    pub maps: RefCell<MapPages>,
+    pub maps: RefCell<MapCache>,
 }
 
 /// One open of a file.
@@ -76,11 +76,11 @@ pub(crate) struct OpenGroup {
 }
 
 /// A sealed parity group. It gets a new id each time it has to be rewritten.
-pub(crate) struct Group {
+pub(crate) struct SealedGroup {
     /// The file ranges that it covers, sorted.
     pub ranges: Vec<Range<u64>>,
     /// The fragments that are not committed yet.
-    pub left: RefCell<Vec<Fragment>>,
+    pub uncommitted: RefCell<Vec<Fragment>>,
     /// The data. Released once the group is committed or has failed.
     pub contents: RefCell<Option<Contents>>,
     /// True if none of its commits is in doubt.
@@ -97,7 +97,7 @@ pub(crate) struct Group {
 pub(crate) struct Contents {
     pub slabs: Vec<Buf>,
     /// Number of leading bytes that are file data or zeros. Bytes beyond are never sent.
-    pub clean_bytes: usize,
+    pub initialized_bytes: usize,
     pub fragments: Vec<Fragment>,
     /// Gives the memory back to the client's budget.
     pub _permit: Permit,
@@ -114,9 +114,9 @@ pub(crate) fn for_slabs(
     while done < len {
         let at = pg_offset + done;
         let (slab, from) = (at / slab_bytes, at % slab_bytes);
-        let piece = (slab_bytes - from).min(len - done);
-        with(slab, from..from + piece, done);
-        done += piece;
+        let part = (slab_bytes - from).min(len - done);
+        with(slab, from..from + part, done);
+        done += part;
     }
 }
 
@@ -126,16 +126,16 @@ fn index(offset: u64) -> usize {
 
 impl OpenGroup {
     /// Free bytes in the slabs.
-    pub fn room(&self) -> u32 {
+    pub fn free_bytes(&self) -> u32 {
         let have: usize = self.slabs.iter().map(|slab| slab.len()).sum();
         u32::try_from(have).unwrap_or(u32::MAX).saturating_sub(self.packer.used())
     }
 
     /// Copies a prefix of `data` into the group and returns its length.
     pub fn take(&mut self, offset: u64, data: &[u8]) -> usize {
-        let room = self.room();
+        let free = self.free_bytes();
         let mut taken = 0;
-        for placed in self.packer.place(offset, data.len() as u64, room) {
+        for placed in self.packer.place(offset, data.len() as u64, free) {
             let slab_bytes = self.slabs[0].len();
             for_slabs(
                 slab_bytes,
@@ -160,7 +160,7 @@ fn whole_runs(handle: &FileHandle) -> impl Iterator<Item = (u32, u32)> + '_ {
     handle.runs.iter().map(|run| (*run, RUN_REGIONS))
 }
 
-impl Node {
+impl Inode {
     /// Describes the state of the file's writes, for debugging.
     #[cfg(feature = "mutants")]
     pub fn describe(&self) -> String {
@@ -182,17 +182,17 @@ impl Node {
             region_log2: handle.region_log2,
             path: RefCell::new(path.to_vec()),
             opens: RefCell::default(),
-            shown_to: Cell::new(None),
-            binding: handle.binding.clone(),
-            found_by: Cell::new(None),
+            reclaimed_at: Cell::new(None),
+            bfs_handle: handle.bfs_handle.clone(),
+            reopened_at: Cell::new(None),
             write_capability: Cell::new(capability),
             epoch: Cell::new(TruncateEpoch(handle.epoch)),
             size_acknowledged: Cell::new(handle.size),
-            reached: Cell::new(0),
-            size_asked: Cell::new(now),
-            size_heard: Cell::new(now),
+            unacked_end: Cell::new(0),
+            size_requested_at: Cell::new(now),
+            size_updated_at: Cell::new(now),
             mtime_ns: Cell::new(0),
-            named_durably: Cell::new(false),
+            name_is_durable: Cell::new(false),
             runs: RefCell::new(whole_runs(handle).collect()),
             open_group: RefCell::default(),
             groups: RefCell::default(),
@@ -203,12 +203,12 @@ impl Node {
     }
 
     /// Adds an open and applies the state in the server's reply.
-    pub fn opened(
+    pub fn add_open(
         &self,
         handle: &FileHandle,
         flags: i32,
         credentials: &Rc<Credentials>,
-        asked: Instant,
+        sent_at: Instant,
         now: Instant,
     ) -> Rc<Opened> {
         let capability = Capability::from(&handle.capability);
@@ -219,89 +219,89 @@ impl Node {
             flags,
             credentials: credentials.clone(),
         });
-        self.adopt(&capability, handle, asked, now);
+        self.apply_handle(&capability, handle, sent_at, now);
         self.opens.borrow_mut().push(opened.clone());
         opened
     }
 
     /// Applies the state in the reply to an open.
-    pub fn adopt(
+    pub fn apply_handle(
         &self,
         capability: &Capability,
         handle: &FileHandle,
-        asked: Instant,
+        sent_at: Instant,
         now: Instant,
     ) {
         if capability.rights.allows(Rights::WRITE) {
             self.write_capability.set(*capability);
         }
         self.runs.borrow_mut().extend(whole_runs(handle));
-        self.saw_epoch(TruncateEpoch(handle.epoch), handle.size, asked, now);
+        self.apply_epoch(TruncateEpoch(handle.epoch), handle.size, sent_at, now);
     }
 
     /// Size as this client sees it.
     pub fn size(&self) -> u64 {
-        self.size_acknowledged.get().max(self.reached.get())
+        self.size_acknowledged.get().max(self.unacked_end.get())
     }
 
     /// Records a write that ends at `end`.
-    pub fn reach(&self, end: u64) {
+    pub fn note_write(&self, end: u64) {
         if end > self.size() {
-            self.reached.set(end);
+            self.unacked_end.set(end);
         }
     }
 
     /// Sets the acknowledged size. Buffered writes within an earlier, larger size now extend it.
-    fn saw_size(&self, size: u64) {
+    fn set_acknowledged_size(&self, size: u64) {
         self.size_acknowledged.set(size);
-        let reached = self.reached.get().max(self.dirty_end());
-        self.reached.set(if reached > size { reached } else { 0 });
+        let reached = self.unacked_end.get().max(self.dirty_end());
+        self.unacked_end.set(if reached > size { reached } else { 0 });
     }
 
     /// Applies the reply to a request sent at `sent_at`. A newer epoch means that the file was
     /// truncated, so sizes acknowledged earlier no longer count.
-    pub fn saw_state(&self, state: &FileState, asked: Instant, now: Instant) {
-        self.saw_epoch(TruncateEpoch(state.epoch), state.size, asked, now);
+    pub fn apply_state(&self, state: &FileState, sent_at: Instant, now: Instant) {
+        self.apply_epoch(TruncateEpoch(state.epoch), state.size, sent_at, now);
     }
 
-    fn saw_epoch(&self, epoch: TruncateEpoch, size: u64, asked: Instant, now: Instant) {
+    fn apply_epoch(&self, epoch: TruncateEpoch, size: u64, sent_at: Instant, now: Instant) {
         if epoch > self.epoch.get() {
             self.epoch.set(epoch);
-            self.maps.borrow_mut().forget();
-            self.cut_to(size);
+            self.maps.borrow_mut().invalidate();
+            self.apply_truncate(size);
         } else if epoch < self.epoch.get() {
             // The reply predates a known truncate.
             return;
-        } else if asked >= self.size_heard.get() {
-            self.saw_size(size);
+        } else if sent_at >= self.size_updated_at.get() {
+            self.set_acknowledged_size(size);
         } else {
             // Another reply arrived while this request was in flight, and either may be the older.
             // Within one epoch the larger size is the newer.
-            self.saw_size(size.max(self.size_acknowledged.get()));
+            self.set_acknowledged_size(size.max(self.size_acknowledged.get()));
         }
-        self.size_heard.set(now);
+        self.size_updated_at.set(now);
     }
 
     /// Records that a request in `epoch` to raise the size to `end` was acknowledged.
-    pub fn raised(&self, epoch: TruncateEpoch, end: u64, now: Instant) {
+    pub fn size_raised(&self, epoch: TruncateEpoch, end: u64, now: Instant) {
         if epoch == self.epoch.get() {
-            self.saw_size(self.size_acknowledged.get().max(end));
-            self.size_heard.set(now);
+            self.set_acknowledged_size(self.size_acknowledged.get().max(end));
+            self.size_updated_at.set(now);
         }
     }
 
     /// Records that a commit sent the mtime. Keeps it pending while other commits are in flight,
     /// because they may send an older one.
-    pub fn told_time(&self, mtime_ns: i64) {
+    pub fn mtime_sent(&self, mtime_ns: i64) {
         if mtime_ns == self.mtime_ns.get() && self.groups.borrow().len() == 1 {
             self.mtime_ns.set(0);
         }
     }
 
     /// Applies a truncate. Only unacknowledged writes extend the file beyond `size`.
-    pub fn cut_to(&self, size: u64) {
-        self.reached.set(self.dirty_end());
-        self.saw_size(size);
+    pub fn apply_truncate(&self, size: u64) {
+        self.unacked_end.set(self.dirty_end());
+        self.set_acknowledged_size(size);
     }
 
     /// The offset just past this client's unacknowledged writes.
@@ -325,14 +325,14 @@ impl Node {
 
     /// True if this client has bytes or a size that the cluster has not acknowledged.
     pub fn is_dirty(&self) -> bool {
-        self.reached.get() > 0
+        self.unacked_end.get() > 0
             || self.open_group.borrow().is_some()
             || self.groups.borrow().iter().any(|g| !g.failed.get())
     }
 
     /// True if the file has no buffered or uncommitted writes, so that all its data can be read
     /// from the cluster.
-    pub fn has_all_written(&self) -> bool {
+    pub fn is_flushed(&self) -> bool {
         self.open_group.borrow().is_none() && self.groups.borrow().is_empty()
     }
 
@@ -418,14 +418,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_open_file_without_dirty_data_costs_less_than_a_kib() {
+    fn clean_open_file_uses_less_than_one_kib() {
         // This excludes its path and its cached map pages.
-        let bytes = size_of::<Node>() + size_of::<Opened>() + size_of::<crate::File>();
+        let bytes = size_of::<Inode>() + size_of::<Opened>() + size_of::<crate::File>();
         assert!(bytes < 1024, "{bytes}");
     }
 
     #[test]
-    fn an_answer_that_was_overtaken_does_not_make_the_file_shorter() {
+    fn reordered_reply_does_not_shrink_the_file() {
         let capability = Capability {
             session: SessionId(1),
             fid: Fid(1),
@@ -439,24 +439,24 @@ mod tests {
             size: 0,
             open_id: 1,
             runs: Vec::new(),
-            binding: None,
+            bfs_handle: None,
             start: None,
         };
         let at = |ns| Instant::ZERO + std::time::Duration::from_nanos(ns);
-        let node = Node::new(&handle, b"/f", at(0));
-        let says = |epoch, size| FileState { epoch, size, ..FileState::default() };
-        node.reach(700);
+        let inode = Inode::new(&handle, b"/f", at(0));
+        let state = |epoch, size| FileState { epoch, size, ..FileState::default() };
+        inode.note_write(700);
         // The request was processed before the raise, but its reply arrives afterwards.
-        node.raised(TruncateEpoch(5), 700, at(20));
-        node.saw_state(&says(5, 0), at(10), at(30));
-        assert_eq!(node.size(), 700);
+        inode.size_raised(TruncateEpoch(5), 700, at(20));
+        inode.apply_state(&state(5, 0), at(10), at(30));
+        assert_eq!(inode.size(), 700);
         // A later request shows another client's change.
-        node.saw_state(&says(5, 300), at(40), at(50));
-        assert_eq!(node.size(), 300);
+        inode.apply_state(&state(5, 300), at(40), at(50));
+        assert_eq!(inode.size(), 300);
         // A truncate, followed by replies that predate it.
-        node.saw_state(&says(6, 100), at(60), at(70));
-        node.saw_state(&says(5, 300), at(65), at(80));
-        node.raised(TruncateEpoch(5), 900, at(90));
-        assert_eq!(node.size(), 100);
+        inode.apply_state(&state(6, 100), at(60), at(70));
+        inode.apply_state(&state(5, 300), at(65), at(80));
+        inode.size_raised(TruncateEpoch(5), 900, at(90));
+        assert_eq!(inode.size(), 100);
     }
 }

@@ -29,8 +29,8 @@ mod status;
 mod write;
 
 pub use bb_cluster::{
-    Apart, ClusterMap, DeviceEntry, DeviceState, NodeEntry, NodeState, PartitionEntry, Redundancy,
-    candidates, layout_over, redundancy,
+    Apart, ClusterMap, DeviceEntry, DeviceState, FailureDomain, NodeEntry, NodeState,
+    PartitionEntry, Redundancy, candidates, layout_over, redundancy,
 };
 #[cfg(feature = "mutants")]
 pub use bb_mutants::{Mutant, Mutant as Planted};

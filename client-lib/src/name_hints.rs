@@ -4,52 +4,52 @@ use std::cell::Cell;
 
 use bb_erasure::crc32c;
 
-const PLACES: usize = 1024;
+const SLOTS: usize = 1024;
 
 /// A fixed 4 KiB table of recently seen paths. Hashes may collide, and a path that another client
 /// removed stays in the table. A hint therefore only selects which request to try first.
-pub(crate) struct KnownNames([Cell<u32>; PLACES]);
+pub(crate) struct NameHints([Cell<u32>; SLOTS]);
 
-impl Default for KnownNames {
+impl Default for NameHints {
     fn default() -> Self {
-        Self([const { Cell::new(0) }; PLACES])
+        Self([const { Cell::new(0) }; SLOTS])
     }
 }
 
-impl KnownNames {
+impl NameHints {
     /// Records that a file exists at `path`.
     pub fn add(&self, path: &[u8]) {
-        let (place, mark) = self.place(path);
-        place.set(mark);
+        let (slot, mark) = self.slot(path);
+        slot.set(mark);
     }
 
     /// Records that `path` was removed.
     pub fn remove(&self, path: &[u8]) {
-        let (place, mark) = self.place(path);
-        if place.get() == mark {
-            place.set(0);
+        let (slot, mark) = self.slot(path);
+        if slot.get() == mark {
+            slot.set(0);
         }
     }
 
     /// True if a file existed at `path` when this client last saw it.
     pub fn has(&self, path: &[u8]) -> bool {
-        let (place, mark) = self.place(path);
-        place.get() == mark
+        let (slot, mark) = self.slot(path);
+        slot.get() == mark
     }
 
-    fn place(&self, path: &[u8]) -> (&Cell<u32>, u32) {
+    fn slot(&self, path: &[u8]) -> (&Cell<u32>, u32) {
         let hash = crc32c(path);
-        (&self.0[hash as usize % PLACES], hash | 1)
+        (&self.0[hash as usize % SLOTS], hash | 1)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::KnownNames;
+    use super::NameHints;
 
     #[test]
-    fn names_are_known_until_they_are_removed_or_another_takes_their_place() {
-        let known = KnownNames::default();
+    fn hints_last_until_removed_or_displaced() {
+        let known = NameHints::default();
         assert!(!known.has(b"/a"));
         known.add(b"/a");
         assert!(known.has(b"/a") && !known.has(b"/b"));

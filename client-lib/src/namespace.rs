@@ -4,21 +4,21 @@ use std::rc::Rc;
 
 use bb_proto::meta::{
     self, Attributes, DirEntry, Namespace, NamespaceOp, NamespaceReply, OpChown, OpMode, OpOpen,
-    OpPath, OpReaddir, OpTimes, OpTruncate, OpTwo, OpenAgain, Space,
+    OpPath, OpReaddir, OpRename, OpTimes, OpTruncate, Reopen, Space,
 };
 use bb_proto::{Capability, Kind};
 
 use crate::client::{Client, Inner};
 use crate::error::{Error, Result};
-use crate::file::leave;
-use crate::inode::{Node, Opened};
-use crate::rpc::Ask;
+use crate::file::close_in_background;
+use crate::inode::{Inode, Opened};
+use crate::rpc::Request;
 
 /// The longest path that open(2) accepts. It always fits in a frame body.
 const PATH_BYTES_MAX: usize = 4095;
 
 /// Validates a path for the protocol: it must be absolute, with no ".." component and no NUL.
-pub(crate) fn clean(path: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn validate_path(path: &[u8]) -> Result<Vec<u8>> {
     if path.is_empty() {
         return Err(Error::errno_of(libc::ENOENT, "empty path"));
     }
@@ -34,8 +34,8 @@ pub(crate) fn clean(path: &[u8]) -> Result<Vec<u8>> {
     Ok(path.to_vec())
 }
 
-fn name(path: &[u8]) -> Result<OpPath> {
-    Ok(OpPath { path: clean(path)?, no_follow: false })
+fn path_op(path: &[u8]) -> Result<OpPath> {
+    Ok(OpPath { path: validate_path(path)?, no_follow: false })
 }
 
 fn missing(what: &str) -> Error {
@@ -43,8 +43,8 @@ fn missing(what: &str) -> Error {
 }
 
 impl Client {
-    pub(crate) async fn names(&self, op: NamespaceOp) -> Result<NamespaceReply> {
-        self.inner.names(&self.credentials, op).await
+    pub(crate) async fn namespace_op(&self, op: NamespaceOp) -> Result<NamespaceReply> {
+        self.inner.namespace_op(&self.credentials, op).await
     }
 
     /// Returns a file's attributes. The size includes this client's buffered writes.
@@ -52,7 +52,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn stat(&self, path: &[u8]) -> Result<Attributes> {
-        Ok(self.stat_op(name(path)?).await?.0)
+        Ok(self.stat_op(path_op(path)?).await?.0)
     }
 
     /// Like [`Self::stat`], but does not follow a final symbolic link.
@@ -60,35 +60,35 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn lstat(&self, path: &[u8]) -> Result<Attributes> {
-        Ok(self.stat_op(OpPath { path: clean(path)?, no_follow: true }).await?.0)
+        Ok(self.stat_op(OpPath { path: validate_path(path)?, no_follow: true }).await?.0)
     }
 
     /// Returns the attributes, and this client's inode for the file if it has one. The match is by
     /// file id, because the inode number of a removed file may be reused while this client still
     /// has its state.
-    async fn stat_op(&self, op: OpPath) -> Result<(Attributes, Option<Rc<Node>>)> {
-        let (asked, fid, mut attributes) = loop {
-            let asked = self.inner.rt().now();
-            let asking = self.inner.forgotten.asking(asked);
-            let reply = self.names(NamespaceOp::Stat(op.clone())).await?;
+    async fn stat_op(&self, op: OpPath) -> Result<(Attributes, Option<Rc<Inode>>)> {
+        let (sent_at, fid, mut attributes) = loop {
+            let sent_at = self.inner.rt().now();
+            let in_flight = self.inner.evicted_inodes.begin_request(sent_at);
+            let reply = self.namespace_op(NamespaceOp::Stat(op.clone())).await?;
             let attributes = reply.attributes.ok_or_else(|| missing("attributes"))?;
             let fid = reply.file.map(|handle| Capability::from(&handle.capability).fid);
-            if !fid.is_some_and(|fid| asking.was_forgotten(fid)) {
-                break (asked, fid, attributes);
+            if !fid.is_some_and(|fid| in_flight.was_evicted(fid)) {
+                break (sent_at, fid, attributes);
             }
         };
-        let node = fid.and_then(|fid| self.inner.nodes.borrow().get(&fid).cloned());
-        if let Some(node) = &node {
+        let inode = fid.and_then(|fid| self.inner.inodes.borrow().get(&fid).cloned());
+        if let Some(inode) = &inode {
             // Buffered writes within an earlier, larger size count too: another client may have
             // truncated the file since.
-            attributes.size = attributes.size.max(node.reached.get()).max(node.dirty_end());
+            attributes.size = attributes.size.max(inode.unacked_end.get()).max(inode.dirty_end());
             // So do writes that were acknowledged while the stat was in flight.
-            if node.size_heard.get() >= asked {
-                attributes.size = attributes.size.max(node.size());
+            if inode.size_updated_at.get() >= sent_at {
+                attributes.size = attributes.size.max(inode.size());
             }
-            attributes.mtime_ns = attributes.mtime_ns.max(node.mtime_ns.get());
+            attributes.mtime_ns = attributes.mtime_ns.max(inode.mtime_ns.get());
         }
-        Ok((attributes, node))
+        Ok((attributes, inode))
     }
 
     /// Creates a directory.
@@ -96,8 +96,8 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn mkdir(&self, path: &[u8], mode: u32) -> Result<()> {
-        let op = OpMode { path: clean(path)?, mode };
-        self.names(NamespaceOp::Mkdir(op)).await.map(drop)
+        let op = OpMode { path: validate_path(path)?, mode };
+        self.namespace_op(NamespaceOp::Mkdir(op)).await.map(drop)
     }
 
     /// Removes an empty directory.
@@ -105,7 +105,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn rmdir(&self, path: &[u8]) -> Result<()> {
-        self.names(NamespaceOp::Rmdir(name(path)?)).await.map(drop)
+        self.namespace_op(NamespaceOp::Rmdir(path_op(path)?)).await.map(drop)
     }
 
     /// Removes a name.
@@ -113,8 +113,8 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn unlink(&self, path: &[u8]) -> Result<()> {
-        self.names(NamespaceOp::Unlink(name(path)?)).await?;
-        self.inner.known_names.remove(path);
+        self.namespace_op(NamespaceOp::Unlink(path_op(path)?)).await?;
+        self.inner.name_hints.remove(path);
         Ok(())
     }
 
@@ -123,12 +123,12 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn rename(&self, from: &[u8], to: &[u8], flags: u32) -> Result<()> {
-        let (from, to) = (clean(from)?, clean(to)?);
-        let op = OpTwo { from: from.clone(), to: to.clone(), flags };
-        self.names(NamespaceOp::Rename(op)).await?;
-        self.inner.known_names.remove(&from);
-        for node in self.inner.nodes.borrow().values() {
-            let mut path = node.path.borrow_mut();
+        let (from, to) = (validate_path(from)?, validate_path(to)?);
+        let op = OpRename { from: from.clone(), to: to.clone(), flags };
+        self.namespace_op(NamespaceOp::Rename(op)).await?;
+        self.inner.name_hints.remove(&from);
+        for inode in self.inner.inodes.borrow().values() {
+            let mut path = inode.path.borrow_mut();
             if let Some(rest) = path.strip_prefix(&from[..])
                 && (rest.is_empty() || rest[0] == b'/')
             {
@@ -145,11 +145,11 @@ impl Client {
     pub async fn readdir(&self, path: &[u8]) -> Result<Vec<DirEntry>> {
         let mut entries = Vec::new();
         let mut after = Vec::new();
-        let (path, listing) = (clean(path)?, self.inner.rt().random_u64());
+        let (path, listing) = (validate_path(path)?, self.inner.rt().random_u64());
         loop {
             let op = OpReaddir { path: path.clone(), after: after.clone(), listing };
             let NamespaceReply { entries: page, last, .. } =
-                self.names(NamespaceOp::Readdir(op)).await?;
+                self.namespace_op(NamespaceOp::Readdir(op)).await?;
             let Some(end) = page.last().map(|e| e.name.clone()) else { return Ok(entries) };
             entries.extend(page);
             if last || end <= after {
@@ -164,8 +164,8 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn chmod(&self, path: &[u8], mode: u32) -> Result<()> {
-        let op = OpMode { path: clean(path)?, mode };
-        self.names(NamespaceOp::Chmod(op)).await.map(drop)
+        let op = OpMode { path: validate_path(path)?, mode };
+        self.namespace_op(NamespaceOp::Chmod(op)).await.map(drop)
     }
 
     /// Changes the owner and group. `None` leaves a value unchanged.
@@ -173,8 +173,8 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn chown(&self, path: &[u8], uid: Option<u32>, gid: Option<u32>) -> Result<()> {
-        let op = OpChown { path: clean(path)?, uid, gid };
-        self.names(NamespaceOp::Chown(op)).await.map(drop)
+        let op = OpChown { path: validate_path(path)?, uid, gid };
+        self.namespace_op(NamespaceOp::Chown(op)).await.map(drop)
     }
 
     /// Sets the access and modification times, in nanoseconds since 1970. `None` leaves a value
@@ -183,11 +183,11 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn utimens(&self, path: &[u8], atime: Option<i64>, mtime: Option<i64>) -> Result<()> {
-        let path = clean(path)?;
+        let path = validate_path(path)?;
         // Flush first, so that earlier writes do not overwrite the mtime set here.
         self.flush_path(&path).await?;
         let op = OpTimes { path, atime_ns: atime, mtime_ns: mtime };
-        self.names(NamespaceOp::Utimens(op)).await.map(drop)
+        self.namespace_op(NamespaceOp::Utimens(op)).await.map(drop)
     }
 
     /// Checks permissions. `mode` is a mask of `R_OK`, `W_OK` and `X_OK`, or 0 to test for
@@ -196,8 +196,8 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn access(&self, path: &[u8], mode: u32) -> Result<()> {
-        let op = OpMode { path: clean(path)?, mode };
-        self.names(NamespaceOp::Access(op)).await.map(drop)
+        let op = OpMode { path: validate_path(path)?, mode };
+        self.namespace_op(NamespaceOp::Access(op)).await.map(drop)
     }
 
     /// Returns the file system's space and inode usage.
@@ -205,7 +205,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn statvfs(&self, path: &[u8]) -> Result<Space> {
-        let reply = self.names(NamespaceOp::Statvfs(name(path)?)).await?;
+        let reply = self.namespace_op(NamespaceOp::Statvfs(path_op(path)?)).await?;
         reply.space.ok_or_else(|| missing("space"))
     }
 
@@ -214,97 +214,97 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn truncate(&self, path: &[u8], size: u64) -> Result<()> {
-        let path = clean(path)?;
+        let path = validate_path(path)?;
         // Only the server can resolve the path, so it may name any dirty file.
         self.inner.flush_all().await?;
-        self.names(NamespaceOp::Truncate(OpTruncate { path: path.clone(), size })).await?;
-        if let (_, Some(node)) = self.stat_op(OpPath { path, no_follow: false }).await? {
+        self.namespace_op(NamespaceOp::Truncate(OpTruncate { path: path.clone(), size })).await?;
+        if let (_, Some(inode)) = self.stat_op(OpPath { path, no_follow: false }).await? {
             // Pick up the new truncate epoch and size.
-            node.maps.borrow_mut().forget();
-            self.inner.ask_size(&node).await?;
+            inode.maps.borrow_mut().invalidate();
+            self.inner.query_size(&inode).await?;
         }
         Ok(())
     }
 
     async fn flush_path(&self, path: &[u8]) -> Result<()> {
-        let same = |n: &&Rc<Node>| *n.path.borrow() == path;
-        let node = self.inner.nodes.borrow().values().find(same).cloned();
-        if let Some(node) = node {
-            self.inner.flush(&node).await?;
+        let same = |n: &&Rc<Inode>| *n.path.borrow() == path;
+        let inode = self.inner.inodes.borrow().values().find(same).cloned();
+        if let Some(inode) = inode {
+            self.inner.flush(&inode).await?;
             // Treat the write time as sent.
-            node.mtime_ns.set(0);
+            inode.mtime_ns.set(0);
         }
         Ok(())
     }
 }
 
 impl Inner {
-    pub async fn names(
+    pub async fn namespace_op(
         self: &Rc<Self>,
         credentials: &meta::Credentials,
         op: NamespaceOp,
     ) -> Result<NamespaceReply> {
         loop {
             let session = self.session.id();
-            match self.names_once(credentials, op.clone()).await {
-                Err(error) if self.recovered(&error, session).await => {}
+            match self.namespace_op_once(credentials, op.clone()).await {
+                Err(error) if self.recover_session(&error, session).await => {}
                 result => return result,
             }
         }
     }
 
     /// Sends a namespace operation in the current session, without session recovery.
-    async fn names_once(
+    async fn namespace_op_once(
         self: &Rc<Self>,
         credentials: &meta::Credentials,
         op: NamespaceOp,
     ) -> Result<NamespaceReply> {
-        let number = self.session.number();
+        let number = self.session.next_sequence();
         let mut request = Namespace {
             session: number.id.0,
             sequence: number.sequence,
             acknowledged: self.session.acknowledged(),
             credentials: credentials.clone(),
             owner: None,
-            sent_tick: self.link.tick().0,
-            again: false,
+            sent_tick: self.rpc.tick().0,
+            is_retry: false,
             op: Some(op),
         };
-        let ask = |again| {
-            request.again = again;
-            Ask::new(Kind::Namespace, meta::encode(&request))
+        let build = |is_retry| {
+            request.is_retry = is_retry;
+            Request::new(Kind::Namespace, meta::encode(&request))
         };
-        let answer = self.link.ask_each(self.session.partition(), ask).await?;
-        Ok(meta::decode(&answer.body)?)
+        let reply = self.rpc.call_with(self.session.partition(), build).await?;
+        Ok(meta::decode(&reply.body)?)
     }
 
     /// Repeats all opens of the file in the current session.
-    pub async fn reopen(self: &Rc<Self>, node: &Rc<Node>) -> Result<()> {
-        let opens = node.opens.borrow().clone();
+    pub async fn reopen(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
+        let opens = inode.opens.borrow().clone();
         let is_closed =
-            |opened: &Rc<Opened>| !node.opens.borrow().iter().any(|open| Rc::ptr_eq(open, opened));
+            |opened: &Rc<Opened>| !inode.opens.borrow().iter().any(|open| Rc::ptr_eq(open, opened));
         for opened in opens {
             if is_closed(&opened) {
                 continue;
             }
             let flags = opened.flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC);
-            let path = node.path.borrow().clone();
-            let again = node.binding.clone().map(|binding| OpenAgain {
+            let path = inode.path.borrow().clone();
+            let reopen = inode.bfs_handle.clone().map(|binding| Reopen {
                 capability: (&opened.capability.get()).into(),
-                binding,
+                bfs_handle: binding,
             });
-            let op = NamespaceOp::Open(OpOpen { path, flags, mode: 0, again });
-            let asked = self.rt().now();
-            let reply = self.names_once(&opened.credentials, op).await?;
+            let op = NamespaceOp::Open(OpOpen { path, flags, mode: 0, reopen });
+            let sent_at = self.rt().now();
+            let reply = self.namespace_op_once(&opened.credentials, op).await?;
             match reply.file {
-                Some(handle) if Capability::from(&handle.capability).fid == node.fid => {
+                Some(handle) if Capability::from(&handle.capability).fid == inode.fid => {
                     let capability = Capability::from(&handle.capability);
                     opened.capability.set(capability);
                     opened.open_id.set(handle.open_id);
-                    node.adopt(&capability, &handle, asked, self.rt().now());
+                    inode.apply_handle(&capability, &handle, sent_at, self.rt().now());
                     if is_closed(&opened) {
                         // The open was closed meanwhile under its old id, so close the new one too.
-                        leave(self.clone(), node, &opened).await;
+                        close_in_background(self.clone(), inode, &opened).await;
                     }
                 }
                 _ => {
@@ -315,7 +315,7 @@ impl Inner {
                 }
             }
         }
-        node.maps.borrow_mut().forget();
+        inode.maps.borrow_mut().invalidate();
         Ok(())
     }
 }

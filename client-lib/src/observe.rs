@@ -8,7 +8,7 @@ use bb_proto::{Kind, ServiceClass};
 use bb_runtime::uring::Uring;
 use bb_runtime::{BufPool, Executor};
 use bb_transport::{
-    Address, Answer, CallError, Caller, ClientConfig, Identity, Outgoing, Role, Tcp, auth,
+    Address, CallError, CallReply, Caller, ClientConfig, Identity, Outgoing, Role, Tcp, auth,
 };
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -64,20 +64,20 @@ impl Observer {
     ///
     /// # Errors
     /// The last error, if no server returned a map.
-    pub async fn look(&self, patience: Duration) -> Result<ClusterView> {
-        let first = self.first_map(patience).await?;
+    pub async fn poll(&self, timeout: Duration) -> Result<ClusterView> {
+        let first = self.first_map(timeout).await?;
         self.caller.set_cluster(first.cluster.clone());
-        let asked = first.nodes.iter().filter(|node| !node.has_left());
-        let answers = asked.map(async |node| {
+        let present = first.nodes.iter().filter(|node| !node.has_left());
+        let replies = present.map(async |node| {
             let address = Address::from(node.address.as_str());
-            let status = self.ask(&address, Kind::NodeStatus, Vec::new(), patience);
-            let (status, map) = join(status, self.map_of(&address, patience)).await;
-            let status = status.and_then(|answer| Ok(meta::decode(&answer.body)?));
+            let status = self.call(&address, Kind::NodeStatus, Vec::new(), timeout);
+            let (status, map) = join(status, self.map_of(&address, timeout)).await;
+            let status = status.and_then(|reply| Ok(meta::decode(&reply.body)?));
             (NodeReport { node: node.id, address: node.address.clone(), status }, map.ok())
         });
-        let answers = join_all(answers).await;
+        let replies = join_all(replies).await;
         let mut view = ClusterView { map: first, reports: Vec::new() };
-        for (report, map) in answers {
+        for (report, map) in replies {
             view.reports.push(report);
             if let Some(map) = map.filter(|map| map.epoch > view.map.epoch) {
                 view.map = map;
@@ -87,13 +87,22 @@ impl Observer {
         Ok(view)
     }
 
+    /// Former name of [`Self::poll`].
+    ///
+    /// # Errors
+    /// As for [`Self::poll`].
+    #[deprecated = "use `poll`"]
+    pub async fn look(&self, timeout: Duration) -> Result<ClusterView> {
+        self.poll(timeout).await
+    }
+
     /// Queries all seeds in parallel, so that a dead one adds no delay.
-    async fn first_map(&self, patience: Duration) -> Result<ClusterMap> {
-        let mut answers: FuturesUnordered<_> =
-            self.seeds.iter().map(|seed| self.map_of(seed, patience)).collect();
+    async fn first_map(&self, timeout: Duration) -> Result<ClusterMap> {
+        let mut replies: FuturesUnordered<_> =
+            self.seeds.iter().map(|seed| self.map_of(seed, timeout)).collect();
         let mut last = Error::Rejected("no server address was given".to_owned());
-        while let Some(answer) = answers.next().await {
-            match answer {
+        while let Some(reply) = replies.next().await {
+            match reply {
                 Ok(map) => return Ok(map),
                 Err(error) => last = error,
             }
@@ -101,26 +110,26 @@ impl Observer {
         Err(last)
     }
 
-    async fn map_of(&self, address: &Address, patience: Duration) -> Result<ClusterMap> {
+    async fn map_of(&self, address: &Address, timeout: Duration) -> Result<ClusterMap> {
         let body = meta::encode(&GetMap { epoch: 0, deltas: false });
-        let answer = self.ask(address, Kind::GetMap, body, patience).await?;
-        let reply: GetMapReply = meta::decode(&answer.body)?;
+        let response = self.call(address, Kind::GetMap, body, timeout).await?;
+        let reply: GetMapReply = meta::decode(&response.body)?;
         ClusterMap::decode_map(&reply.map).map_err(|error| Error::Rejected(error.to_string()))
     }
 
-    async fn ask(
+    async fn call(
         &self,
         address: &Address,
         kind: Kind,
         body: Vec<u8>,
-        patience: Duration,
-    ) -> Result<Answer> {
-        let request = Outgoing::new(kind, ServiceClass::Control, patience, body);
+        timeout: Duration,
+    ) -> Result<CallReply> {
+        let request = Outgoing::new(kind, ServiceClass::Control, timeout, body);
         match self.caller.call(address, request).await {
-            Ok(answer) => Ok(answer),
+            Ok(reply) => Ok(reply),
             Err(CallError::Refused(failure, _)) => Err(failure.into()),
             Err(CallError::Rejected(text)) => Err(Error::Rejected(text)),
-            Err(CallError::TimedOut) => Err(Error::TimedOut { seconds: patience.as_secs() }),
+            Err(CallError::TimedOut) => Err(Error::TimedOut { seconds: timeout.as_secs() }),
             Err(error @ CallError::Disconnected { .. }) => {
                 Err(Error::errno_of(libc::ENOTCONN, error.to_string()))
             }

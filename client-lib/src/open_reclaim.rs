@@ -10,27 +10,30 @@ use bb_runtime::Rt;
 use bb_transport::CallError;
 
 use crate::client::Inner;
-use crate::file::leave;
-use crate::inode::{Node, Opened};
-use crate::rpc::Ask;
+use crate::file::close_in_background;
+use crate::inode::{Inode, Opened};
+use crate::rpc::Request;
 
 /// Checks three times per lease, for as long as the client exists. A server's grace period is one
 /// lease long.
-pub(crate) async fn show_opens(client: Weak<Inner>, rt: Rt) {
+pub(crate) async fn reclaim_opens(client: Weak<Inner>, rt: Rt) {
     loop {
         let Some(wait) = client.upgrade().map(|inner| inner.session.lease() / 3) else { return };
         rt.sleep(wait).await;
         let Some(inner) = client.upgrade() else { return };
-        let nodes: Vec<Rc<Node>> = inner.nodes.borrow().values().cloned().collect();
-        if nodes.is_empty() {
+        let inodes: Vec<Rc<Inode>> = inner.inodes.borrow().values().cloned().collect();
+        if inodes.is_empty() {
             continue;
         }
         // An idle client may not refresh the map for a long time otherwise.
-        inner.link.refresh_map().await;
-        for node in nodes {
-            let process = inner.link.process_of(inner.record_partition(node.fid));
-            if process.is_some() && node.shown_to.get() != process && inner.show(&node).await {
-                node.shown_to.set(process);
+        inner.rpc.refresh_map().await;
+        for inode in inodes {
+            let process = inner.rpc.process_of(inner.record_partition(inode.fid));
+            if process.is_some()
+                && inode.reclaimed_at.get() != process
+                && inner.reclaim_inode(&inode).await
+            {
+                inode.reclaimed_at.set(process);
             }
         }
     }
@@ -38,20 +41,20 @@ pub(crate) async fn show_opens(client: Weak<Inner>, rt: Rt) {
 
 impl Inner {
     /// Reclaims all opens of a file. Returns false if it must be retried.
-    async fn show(self: &Rc<Self>, node: &Rc<Node>) -> bool {
-        let opens = node.opens.borrow().clone();
+    async fn reclaim_inode(self: &Rc<Self>, inode: &Rc<Inode>) -> bool {
+        let opens = inode.opens.borrow().clone();
         for opened in opens.iter().filter(|opened| !opened.closing.get()) {
-            let ask = about(node, opened, Kind::FileSize);
-            let told = self.link.ask_once(self.record_partition(node.fid), ask).await;
+            let request = open_request(inode, opened, Kind::FileSize);
+            let result = self.rpc.call_once(self.record_partition(inode.fid), request).await;
             if opened.closing.get() {
                 // The reclaim may have arrived after the close. Send the close again, with retries,
                 // or the file would stay open until the session ends. The other opens do not wait
                 // for it.
-                let (this, node, opened) = (self.clone(), node.clone(), opened.clone());
-                self.rt().spawn(async move { leave(this, &node, &opened).await });
+                let (this, inode, opened) = (self.clone(), inode.clone(), opened.clone());
+                self.rt().spawn(async move { close_in_background(this, &inode, &opened).await });
                 continue;
             }
-            match told {
+            match result {
                 Ok(_) => {}
                 // The session or the file was lost. The next call on the file handles that.
                 Err(CallError::Refused(failure, _))
@@ -67,15 +70,15 @@ impl Inner {
 }
 
 /// Builds a request that only identifies an open, to reclaim or close it.
-pub(crate) fn about(node: &Node, opened: &Opened, kind: Kind) -> Ask {
+pub(crate) fn open_request(inode: &Inode, opened: &Opened, kind: Kind) -> Request {
     let body = meta::encode(&FileSize {
         capability: (&opened.capability.get()).into(),
-        epoch: node.epoch.get().0,
+        epoch: inode.epoch.get().0,
         size: 0,
         append: 0,
         durable_name: false,
         open_id: opened.open_id.get(),
         mtime_ns: 0,
     });
-    Ask::new(kind, body)
+    Request::new(kind, body)
 }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subtracting_cuts_ends_middles_and_wholes() {
+    fn subtract_trims_splits_and_removes_ranges() {
         let mut ranges = vec![0..10, 20..30, 40..50];
         subtract(&mut ranges, &(5..25));
         subtract(&mut ranges, &(43..45));

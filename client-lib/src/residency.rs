@@ -12,8 +12,8 @@ use bb_proto::{Code, Failure, Kind, OpId};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::inode::{Node, Opened};
-use crate::rpc::Ask;
+use crate::inode::{Inode, Opened};
+use crate::rpc::Request;
 
 /// Maximum time that one request waits at the server for an operation to finish.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -24,16 +24,16 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Operation {
     client: Client,
-    node: Rc<Node>,
+    inode: Rc<Inode>,
     opened: Rc<Opened>,
-    wanted: Wanted,
+    spec: OperationSpec,
     id: Rc<Cell<OpId>>,
     cancelled: Rc<Cell<bool>>,
 }
 
 /// The parameters of an operation.
 #[derive(Clone, Copy)]
-struct Wanted {
+struct OperationSpec {
     residency: Residency,
     offset: u64,
     len: u64,
@@ -41,29 +41,34 @@ struct Wanted {
 }
 
 /// Starts an operation and returns its id.
-async fn start(client: &Client, node: &Rc<Node>, opened: &Opened, wanted: Wanted) -> Result<OpId> {
+async fn start(
+    client: &Client,
+    inode: &Rc<Inode>,
+    opened: &Opened,
+    spec: OperationSpec,
+) -> Result<OpId> {
     let inner = &client.inner;
     loop {
-        let number = inner.session.number();
+        let number = inner.session.next_sequence();
         let capability = opened.capability.get();
         let body = meta::encode(&FileOperation {
             capability: (&capability).into(),
-            residency: wanted.residency as i32,
-            offset: wanted.offset,
-            len: wanted.len,
-            force: wanted.force,
+            residency: spec.residency as i32,
+            offset: spec.offset,
+            len: spec.len,
+            force: spec.force,
             session: number.id.0,
             sequence: number.sequence,
         });
-        let partition = inner.record_partition(node.fid);
-        match inner.link.ask(partition, &Ask::new(Kind::FileOperation, body)).await {
-            Ok(answer) => {
-                let state: OperationState = meta::decode(&answer.body)?;
+        let partition = inner.record_partition(inode.fid);
+        match inner.rpc.call(partition, &Request::new(Kind::FileOperation, body)).await {
+            Ok(reply) => {
+                let state: OperationState = meta::decode(&reply.body)?;
                 // Operations such as purge change the fragment map.
-                node.maps.borrow_mut().forget();
+                inode.maps.borrow_mut().invalidate();
                 return Ok(OpId(state.op));
             }
-            Err(error) if inner.renewed(&error, node, capability.session).await => {}
+            Err(error) if inner.renew_capability(&error, inode, capability.session).await => {}
             Err(error) => return Err(error),
         }
     }
@@ -95,14 +100,15 @@ impl File {
         force: u32,
     ) -> Result<Operation> {
         self.fsync_if_dirty().await?;
-        let (client, node, opened) = (self.client.clone(), self.node.clone(), self.opened.clone());
-        let wanted = Wanted { residency, offset, len, force };
-        let id = Rc::new(Cell::new(start(&client, &node, &opened, wanted).await?));
-        Ok(Operation { client, node, opened, wanted, id, cancelled: Rc::default() })
+        let (client, inode, opened) =
+            (self.client.clone(), self.inode.clone(), self.opened.clone());
+        let spec = OperationSpec { residency, offset, len, force };
+        let id = Rc::new(Cell::new(start(&client, &inode, &opened, spec).await?));
+        Ok(Operation { client, inode, opened, spec, id, cancelled: Rc::default() })
     }
 
     async fn fsync_if_dirty(&self) -> Result<()> {
-        if self.node.is_dirty() { self.fsync().await } else { Ok(()) }
+        if self.inode.is_dirty() { self.fsync().await } else { Ok(()) }
     }
 
     /// State of the file in the buffer, with bytes by state.
@@ -111,10 +117,10 @@ impl File {
     /// [`Error`].
     pub async fn fragment_statistics(&self) -> Result<FileState> {
         let inner = &self.client.inner;
-        let body = FileStat { fid: self.node.fid.into(), counts: true, truncates_after: None };
-        let ask = Ask::new(Kind::FileStat, meta::encode(&body));
-        let answer = inner.link.ask(inner.record_partition(self.node.fid), &ask).await?;
-        Ok(meta::decode(&answer.body)?)
+        let body = FileStat { fid: self.inode.fid.into(), counts: true, truncates_after: None };
+        let request = Request::new(Kind::FileStat, meta::encode(&body));
+        let reply = inner.rpc.call(inner.record_partition(self.inode.fid), &request).await?;
+        Ok(meta::decode(&reply.body)?)
     }
 }
 
@@ -129,7 +135,7 @@ impl Operation {
     /// # Errors
     /// [`Error`] of the query, not of the operation.
     pub async fn state(&self) -> Result<OperationState> {
-        self.ask(Duration::ZERO, false).await
+        self.query(Duration::ZERO, false).await
     }
 
     /// Cancels the remaining work.
@@ -138,7 +144,7 @@ impl Operation {
     /// [`Error`] of the request.
     pub async fn cancel(&self) -> Result<OperationState> {
         self.cancelled.set(true);
-        self.ask(Duration::ZERO, true).await
+        self.query(Duration::ZERO, true).await
     }
 
     /// Waits for the operation to finish, and calls `progress` at least every few seconds. An
@@ -147,18 +153,18 @@ impl Operation {
     /// # Errors
     /// [`Error`], including the operation's own.
     pub async fn wait(&self, mut progress: impl FnMut(&OperationState)) -> Result<OperationState> {
-        let link = &self.client.inner.link;
-        let (mut attempt, mut give_up) = (0, None);
+        let rpc = &self.client.inner.rpc;
+        let (mut attempt, mut deadline) = (0, None);
         loop {
-            let state = self.ask(WAIT_MAX, false).await?;
+            let state = self.query(WAIT_MAX, false).await?;
             if let Some(failure) = &state.failure
                 && is_lost(failure)
                 && !self.cancelled.get()
-                && link.rt().now() < *give_up.get_or_insert_with(|| link.give_up())
+                && rpc.rt().now() < *deadline.get_or_insert_with(|| rpc.deadline())
             {
-                link.back_off(attempt).await;
+                rpc.back_off(attempt).await;
                 attempt += 1;
-                self.id.set(start(&self.client, &self.node, &self.opened, self.wanted).await?);
+                self.id.set(start(&self.client, &self.inode, &self.opened, self.spec).await?);
                 continue;
             }
             progress(&state);
@@ -171,13 +177,13 @@ impl Operation {
         }
     }
 
-    async fn ask(&self, wait: Duration, cancel: bool) -> Result<OperationState> {
+    async fn query(&self, wait: Duration, cancel: bool) -> Result<OperationState> {
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         let body = meta::encode(&OperationStatus { op: self.id.get().0, wait_ms, cancel });
-        let mut ask = Ask::new(Kind::OperationStatus, body);
-        ask.server_wait = wait;
+        let mut request = Request::new(Kind::OperationStatus, body);
+        request.server_wait = wait;
         let inner = &self.client.inner;
-        let answer = inner.link.ask(inner.record_partition(self.node.fid), &ask).await?;
-        Ok(meta::decode(&answer.body)?)
+        let reply = inner.rpc.call(inner.record_partition(self.inode.fid), &request).await?;
+        Ok(meta::decode(&reply.body)?)
     }
 }

@@ -11,7 +11,7 @@ use bb_pgio::{Primary, partition_lost, while_current};
 use bb_proto::meta::{self, GetMap, GetMapReply};
 use bb_proto::{Code, Incarnation, Kind, NodeId, PartitionId, ServiceClass, Tick};
 use bb_runtime::{Buf, BufMut, BufPool, Rt, sync::Notify};
-use bb_transport::{Address, Answer, CallError, CallFuture, Caller, Outgoing, Vitals};
+use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 
 use crate::counters::Counters;
 use crate::error::{Error, Result};
@@ -25,7 +25,7 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(1);
 
 /// The client's connection to the cluster. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Link(Rc<Inner>);
+pub(crate) struct Rpc(Rc<Inner>);
 
 struct Inner {
     rt: Rt,
@@ -39,7 +39,7 @@ struct Inner {
     refreshing: Cell<bool>,
     refreshed: Notify,
     /// The server that last supplied a newer map.
-    answers: RefCell<Option<Address>>,
+    preferred_server: RefCell<Option<Address>>,
     request_timeout: Duration,
     command_timeout: Duration,
     slice: Option<Rc<str>>,
@@ -48,7 +48,7 @@ struct Inner {
 
 /// A request to a partition.
 #[derive(Clone)]
-pub(crate) struct Ask {
+pub(crate) struct Request {
     pub kind: Kind,
     pub body: Vec<u8>,
     pub payload: Vec<Buf>,
@@ -58,14 +58,14 @@ pub(crate) struct Ask {
     pub server_wait: Duration,
 }
 
-impl Ask {
+impl Request {
     pub fn new(kind: Kind, body: Vec<u8>) -> Self {
         let server_wait = Duration::ZERO;
         Self { kind, body, payload: Vec::new(), sink_bytes: 0, server_wait }
     }
 }
 
-impl Link {
+impl Rpc {
     /// Requests the cluster map from the servers at `seeds` until one replies.
     pub async fn connect(
         rt: Rt,
@@ -74,7 +74,7 @@ impl Link {
         seeds: Vec<Address>,
         options: &ClientOptions,
     ) -> Result<Self> {
-        let link = Self(Rc::new(Inner {
+        let rpc = Self(Rc::new(Inner {
             rt,
             cache: PgCache::new(pool.clone(), options.read_cache_bytes),
             pool,
@@ -84,26 +84,26 @@ impl Link {
             tick: Cell::new(Tick(0)),
             refreshing: Cell::new(false),
             refreshed: Notify::new(),
-            answers: RefCell::default(),
+            preferred_server: RefCell::default(),
             request_timeout: options.request_timeout,
             command_timeout: options.command_timeout,
             slice: options.slice.as_deref().map(Rc::from),
             counters: Cell::default(),
         }));
         let limit = options.connect_timeout.unwrap_or(options.command_timeout);
-        let give_up = link.rt().now() + limit;
+        let give_up = rpc.rt().now() + limit;
         for attempt in 0.. {
-            match link.fetch_map().await {
+            match rpc.fetch_map().await {
                 Ok(()) => break,
                 Err(error @ Error::Rejected(_)) => return Err(error),
-                Err(Error::TimedOut { .. }) if link.0.rt.now() >= give_up => {
+                Err(Error::TimedOut { .. }) if rpc.0.rt.now() >= give_up => {
                     return Err(Error::TimedOut { seconds: limit.as_secs() });
                 }
-                Err(error) if link.0.rt.now() >= give_up => return Err(error),
-                Err(_) => link.back_off(attempt).await,
+                Err(error) if rpc.0.rt.now() >= give_up => return Err(error),
+                Err(_) => rpc.back_off(attempt).await,
             }
         }
-        Ok(link)
+        Ok(rpc)
     }
 
     pub fn rt(&self) -> &Rt {
@@ -146,7 +146,7 @@ impl Link {
     }
 
     /// Advances the cached tick.
-    pub fn saw_tick(&self, tick: Tick) {
+    pub fn observe_tick(&self, tick: Tick) {
         self.0.tick.set(self.0.tick.get().max(tick));
     }
 
@@ -155,7 +155,7 @@ impl Link {
     }
 
     /// The deadline of a call that starts now.
-    pub fn give_up(&self) -> bb_runtime::Instant {
+    pub fn deadline(&self) -> bb_runtime::Instant {
         self.0.rt.now() + self.0.command_timeout
     }
 
@@ -168,8 +168,8 @@ impl Link {
     pub async fn back_off(&self, attempt: u32) {
         let wait = (BACK_OFF_MIN * 2_u32.saturating_pow(attempt.min(12))).min(BACK_OFF_MAX);
         let nanos = u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX);
-        let lot = self.0.rt.random_below(nanos / 2 + 1);
-        self.0.rt.sleep(Duration::from_nanos(nanos / 2 + lot)).await;
+        let jitter = self.0.rt.random_below(nanos / 2 + 1);
+        self.0.rt.sleep(Duration::from_nanos(nanos / 2 + jitter)).await;
     }
 
     /// Sends a request to a partition and retries until it succeeds, fails permanently, or the
@@ -177,24 +177,24 @@ impl Link {
     ///
     /// Every client request is safe to retry. Commits are deduplicated by group id, and namespace
     /// operations by session and sequence number. All other requests are read-only or idempotent.
-    pub async fn ask(&self, partition: PartitionId, ask: &Ask) -> Result<Answer> {
-        self.ask_each(partition, |_| ask.clone()).await
+    pub async fn call(&self, partition: PartitionId, ask: &Request) -> Result<CallReply> {
+        self.call_with(partition, |_| ask.clone()).await
     }
 
     /// Like [`Self::call`], but builds the request for each attempt. The argument tells whether a
     /// server may have started an earlier attempt.
-    pub async fn ask_each(
+    pub async fn call_with(
         &self,
         partition: PartitionId,
-        mut ask: impl FnMut(bool) -> Ask,
-    ) -> Result<Answer> {
-        let give_up = self.give_up();
-        let mut again = false;
+        mut ask: impl FnMut(bool) -> Request,
+    ) -> Result<CallReply> {
+        let give_up = self.deadline();
+        let mut is_retry = false;
         for attempt in 0.. {
-            let result = self.ask_once(partition, ask(again)).await;
-            again |= !matches!(result, Err(CallError::Disconnected { maybe_sent: false }));
+            let result = self.call_once(partition, ask(is_retry)).await;
+            is_retry |= !matches!(result, Err(CallError::Disconnected { maybe_sent: false }));
             match result {
-                Ok(answer) => return Ok(answer),
+                Ok(reply) => return Ok(reply),
                 Err(CallError::Refused(failure, _)) => match failure.kind() {
                     Code::Busy => {}
                     Code::Fenced => self.refresh_map().await,
@@ -215,11 +215,11 @@ impl Link {
     }
 
     /// Sends a request once.
-    pub async fn ask_once(
+    pub async fn call_once(
         &self,
         partition: PartitionId,
-        ask: Ask,
-    ) -> std::result::Result<Answer, CallError> {
+        ask: Request,
+    ) -> std::result::Result<CallReply, CallError> {
         let sink = match ask.sink_bytes {
             0 => None,
             bytes => Some(match self.try_buffer(bytes) {
@@ -232,8 +232,8 @@ impl Link {
         let is_current = || primary.is_still(&self.map(), partition);
         let result = while_current(&self.0.rt, self, call, is_current).await;
         match &result {
-            Ok(answer) => self.saw_tick(answer.vitals.tick),
-            Err(CallError::Refused(_, vitals)) => self.saw_tick(vitals.tick),
+            Ok(reply) => self.observe_tick(reply.vitals.tick),
+            Err(CallError::Refused(_, vitals)) => self.observe_tick(vitals.tick),
             Err(_) => {}
         }
         result
@@ -244,7 +244,7 @@ impl Link {
         &self,
         primary: &Primary,
         partition: PartitionId,
-        ask: Ask,
+        ask: Request,
         sink: Option<BufMut>,
     ) -> std::result::Result<CallFuture, CallError> {
         let (address, fence) = match primary {
@@ -252,7 +252,7 @@ impl Link {
             // The partition has no primary. The caller backs off and refreshes the map.
             Primary::Down => return Err(CallError::Disconnected { maybe_sent: false }),
             Primary::Lost => {
-                return Err(CallError::Refused(partition_lost(partition), Vitals::default()));
+                return Err(CallError::Refused(partition_lost(partition), LoadReport::default()));
             }
         };
         let deadline = self.0.request_timeout + ask.server_wait;
@@ -265,8 +265,8 @@ impl Link {
 
     /// Sends a request that has no specific target to any server. The body is rebuilt for each
     /// attempt.
-    pub async fn ask_any(&self, kind: Kind, body: impl Fn() -> Vec<u8>) -> Result<Answer> {
-        let give_up = self.give_up();
+    pub async fn call_any(&self, kind: Kind, body: impl Fn() -> Vec<u8>) -> Result<CallReply> {
+        let give_up = self.deadline();
         for attempt in 0.. {
             let mut last = None;
             for address in self.servers() {
@@ -275,9 +275,9 @@ impl Link {
                 let call = self.0.caller.call(&address, request);
                 let serves = || self.may_serve(&address);
                 match while_current(&self.0.rt, self, call, serves).await {
-                    Ok(answer) => {
-                        self.saw_tick(answer.vitals.tick);
-                        return Ok(answer);
+                    Ok(reply) => {
+                        self.observe_tick(reply.vitals.tick);
+                        return Ok(reply);
                     }
                     Err(CallError::Refused(failure, _)) => match failure.kind() {
                         Code::Busy | Code::Fenced => {}
@@ -301,11 +301,11 @@ impl Link {
     }
 
     /// Sends one request to the node at `address`.
-    pub async fn ask_node(&self, address: &str, kind: Kind) -> Result<Answer> {
+    pub async fn call_node(&self, address: &str, kind: Kind) -> Result<CallReply> {
         let timeout = self.0.request_timeout;
         let request = Outgoing::new(kind, ServiceClass::Control, timeout, Vec::new());
         match self.0.caller.call(&Address::from(address), request).await {
-            Ok(answer) => Ok(answer),
+            Ok(reply) => Ok(reply),
             Err(CallError::Refused(failure, _)) => Err(failure.into()),
             Err(CallError::Rejected(text)) => Err(Error::Rejected(text)),
             Err(CallError::TimedOut) => Err(Error::TimedOut { seconds: timeout.as_secs() }),
@@ -321,7 +321,7 @@ impl Link {
         let mut all: Vec<Address> = active.map(|n| Address::from(n.address.as_str())).collect();
         // Start with the preferred server, then go in random order. A dead server then costs some
         // clients a timeout, not all of them every time.
-        let first = self.0.answers.borrow().clone();
+        let first = self.0.preferred_server.borrow().clone();
         for at in (1..all.len()).rev() {
             let other = self.0.rt.random_below(at as u64 + 1);
             all.swap(at, usize::try_from(other).unwrap_or(0));
@@ -371,30 +371,30 @@ impl Link {
         for address in self.servers() {
             let body = meta::encode(&GetMap { epoch: self.map().epoch, deltas: true });
             let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, MAP_TIMEOUT, body);
-            let answer = match self.0.caller.call(&address, request).await {
-                Ok(answer) => answer,
+            let reply = match self.0.caller.call(&address, request).await {
+                Ok(reply) => reply,
                 Err(CallError::Rejected(text)) => {
                     rejected = Some(Error::Rejected(text));
                     continue;
                 }
                 Err(_) => {
-                    self.0.answers.borrow_mut().take();
+                    self.0.preferred_server.borrow_mut().take();
                     continue;
                 }
             };
-            self.saw_tick(answer.vitals.tick);
+            self.observe_tick(reply.vitals.tick);
             let before = self.map().epoch;
-            let taken = self.take_update(&meta::decode(&answer.body)?);
+            let taken = self.apply_map_update(&meta::decode(&reply.body)?);
             // Prefer a server that had a newer map. One that did not may be partitioned from the
             // rest, so the next request goes to a random server.
             let knows_more = self.map().epoch > before;
-            *self.0.answers.borrow_mut() = knows_more.then_some(address);
+            *self.0.preferred_server.borrow_mut() = knows_more.then_some(address);
             return taken;
         }
         Err(rejected.unwrap_or_else(|| self.timed_out()))
     }
 
-    fn take_update(&self, reply: &GetMapReply) -> Result<()> {
+    fn apply_map_update(&self, reply: &GetMapReply) -> Result<()> {
         let rejected = |error: bb_cluster::MapError| Error::Rejected(error.to_string());
         let map = if !reply.delta.is_empty() {
             let delta = MapDelta::decode_delta(&reply.delta).map_err(rejected)?;
@@ -417,7 +417,7 @@ impl Link {
 }
 
 /// Ends a refresh even if its task is dropped, so that waiters do not hang.
-struct RefreshGuard(Link);
+struct RefreshGuard(Rpc);
 
 impl Drop for RefreshGuard {
     fn drop(&mut self) {
@@ -426,25 +426,25 @@ impl Drop for RefreshGuard {
     }
 }
 
-impl bb_pgio::View for Link {
+impl bb_pgio::View for Rpc {
     fn map(&self) -> Rc<ClusterMap> {
         self.map()
     }
 
-    fn seen(&self, vitals: Vitals) {
-        self.saw_tick(vitals.tick);
+    fn observe_load(&self, vitals: LoadReport) {
+        self.observe_tick(vitals.tick);
     }
 
     fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>> {
-        let link = self.clone();
-        Box::pin(async move { link.refresh_map().await })
+        let rpc = self.clone();
+        Box::pin(async move { rpc.refresh_map().await })
     }
 
     fn slice(&self) -> Option<Rc<str>> {
         self.0.slice.clone()
     }
 
-    fn make_room(&self) -> bool {
+    fn evict_cached(&self) -> bool {
         self.0.cache.evict()
     }
 }

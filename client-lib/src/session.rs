@@ -11,54 +11,54 @@ use bb_proto::{Code, Kind, PartitionId, PgId, SessionId, Tick, partition_of_sess
 
 use crate::error::Result;
 use crate::options::ClientOptions;
-use crate::rpc::{Ask, Link};
+use crate::rpc::{Request, Rpc};
 
 /// A session and its sequence numbers.
 pub(crate) struct Session {
-    link: Link,
+    rpc: Rpc,
     options: Rc<ClientOptions>,
     id: Cell<SessionId>,
     lease: Cell<Duration>,
     next: Cell<u64>,
-    under_way: RefCell<BTreeSet<u64>>,
+    in_flight: RefCell<BTreeSet<u64>>,
     next_pg: Cell<u32>,
 }
 
 /// The sequence number of an operation in flight. Once it is dropped, the server may discard the
 /// operation's result.
-pub(crate) struct Numbered {
+pub(crate) struct SequenceGuard {
     session: Rc<Session>,
     pub id: SessionId,
     pub sequence: u64,
 }
 
-impl Drop for Numbered {
+impl Drop for SequenceGuard {
     fn drop(&mut self) {
         if self.session.id.get() == self.id {
-            self.session.under_way.borrow_mut().remove(&self.sequence);
+            self.session.in_flight.borrow_mut().remove(&self.sequence);
         }
     }
 }
 
 impl Session {
-    pub async fn open(link: Link, options: Rc<ClientOptions>) -> Result<Rc<Self>> {
+    pub async fn open(rpc: Rpc, options: Rc<ClientOptions>) -> Result<Rc<Self>> {
         let session = Rc::new(Self {
-            link,
+            rpc,
             options,
             id: Cell::default(),
             lease: Cell::default(),
             next: Cell::new(1),
-            under_way: RefCell::default(),
+            in_flight: RefCell::default(),
             next_pg: Cell::new(1),
         });
         session.open_now().await?;
-        let rt = session.link.rt().clone();
+        let rt = session.rpc.rt().clone();
         rt.spawn(renew(Rc::downgrade(&session), rt.clone()));
         Ok(session)
     }
 
     async fn open_now(&self) -> Result<()> {
-        let rt = self.link.rt();
+        let rt = self.rpc.rt();
         // Use a new key for each attempt: this key's partition may be down while another's is up.
         let body = || {
             let mut key = rt.random_u64().to_le_bytes().to_vec();
@@ -71,10 +71,10 @@ impl Session {
                 owner: None,
             })
         };
-        let answer = self.link.ask_any(Kind::SessionOpen, body).await?;
-        let reply: SessionOpenReply = meta::decode(&answer.body)?;
-        self.link.saw_tick(Tick(reply.tick));
-        self.under_way.borrow_mut().clear();
+        let response = self.rpc.call_any(Kind::SessionOpen, body).await?;
+        let reply: SessionOpenReply = meta::decode(&response.body)?;
+        self.rpc.observe_tick(Tick(reply.tick));
+        self.in_flight.borrow_mut().clear();
         self.next.set(1);
         self.lease.set(Duration::from_millis(u64::from(reply.lease_ms.max(300))));
         self.id.set(SessionId(reply.session));
@@ -92,7 +92,7 @@ impl Session {
 
     /// The partition that owns the session.
     pub fn partition(&self) -> PartitionId {
-        partition_of_session(self.id.get(), self.link.map().partition_count())
+        partition_of_session(self.id.get(), self.rpc.map().partition_count())
     }
 
     /// Opens a new session in place of `lost`, unless that has been done. Calls must be serialized.
@@ -107,16 +107,16 @@ impl Session {
     }
 
     /// Allocates a sequence number, which stays in flight until it is dropped.
-    pub fn number(self: &Rc<Self>) -> Numbered {
+    pub fn next_sequence(self: &Rc<Self>) -> SequenceGuard {
         let sequence = self.next.get();
         self.next.set(sequence + 1);
-        self.under_way.borrow_mut().insert(sequence);
-        Numbered { session: self.clone(), id: self.id.get(), sequence }
+        self.in_flight.borrow_mut().insert(sequence);
+        SequenceGuard { session: self.clone(), id: self.id.get(), sequence }
     }
 
     /// The highest sequence number up to which all replies have arrived.
     pub fn acknowledged(&self) -> u64 {
-        self.under_way.borrow().first().copied().unwrap_or_else(|| self.next.get()) - 1
+        self.in_flight.borrow().first().copied().unwrap_or_else(|| self.next.get()) - 1
     }
 
     /// Allocates a parity group id. Its slot is one tick before the latest known tick.
@@ -125,11 +125,11 @@ impl Session {
     /// is ahead of their tick. With the latest tick, a quarter of all blocks would be sent twice.
     /// The only cost of the older slot is that the window of invariant 1 (orphan blocks) is one
     /// tick shorter.
-    pub fn mint(&self, home: PartitionId) -> PgId {
+    pub fn next_pg_id(&self, home: PartitionId) -> PgId {
         let sequence = self.next_pg.get();
         // Wraps after 2^32 groups. The slot has changed by then.
         self.next_pg.set(sequence.wrapping_add(1));
-        let newest = self.link.tick().0;
+        let newest = self.rpc.tick().0;
         // The first tick has no predecessor.
         let slot = Tick(newest.saturating_sub(1).max(newest.min(1)));
         PgId { slot, session: self.id.get(), sequence, home }
@@ -137,12 +137,12 @@ impl Session {
 
     /// Closes the session. If the request is lost, the session expires with its lease.
     pub async fn close(&self) {
-        let _ = self.link.ask_once(self.partition(), self.renewal(Kind::SessionClose)).await;
+        let _ = self.rpc.call_once(self.partition(), self.renewal(Kind::SessionClose)).await;
     }
 
-    fn renewal(&self, kind: Kind) -> Ask {
+    fn renewal(&self, kind: Kind) -> Request {
         let (session, acknowledged) = (self.id.get().0, self.acknowledged());
-        Ask::new(kind, meta::encode(&SessionRenew { session, acknowledged }))
+        Request::new(kind, meta::encode(&SessionRenew { session, acknowledged }))
     }
 }
 
@@ -154,7 +154,7 @@ async fn renew(session: Weak<Session>, rt: bb_runtime::Rt) {
         let Some(session) = session.upgrade() else { return };
         // The next call that needs a lost session replaces it. Nothing depends on it until then.
         if let Err(error) =
-            session.link.ask(session.partition(), &session.renewal(Kind::SessionRenew)).await
+            session.rpc.call(session.partition(), &session.renewal(Kind::SessionRenew)).await
             && !error.is(Code::NoSession)
         {
             tracing::warn!(%error, "failed to renew the session; will retry");

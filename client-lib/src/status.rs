@@ -21,12 +21,12 @@ pub struct NodeReport {
 impl Client {
     /// Refreshes the cluster map and queries all its nodes in parallel.
     pub async fn node_reports(&self) -> Vec<NodeReport> {
-        let link = &self.inner.link;
-        link.refresh_map().await;
-        let map = link.map();
+        let rpc = &self.inner.rpc;
+        rpc.refresh_map().await;
+        let map = rpc.map();
         join_all(map.nodes.iter().map(async |node| {
-            let status = match link.ask_node(&node.address, Kind::NodeStatus).await {
-                Ok(answer) => meta::decode(&answer.body).map_err(Into::into),
+            let status = match rpc.call_node(&node.address, Kind::NodeStatus).await {
+                Ok(reply) => meta::decode(&reply.body).map_err(Into::into),
                 Err(error) => Err(error),
             };
             NodeReport { node: node.id, address: node.address.clone(), status }

@@ -38,7 +38,7 @@ fn pattern(seed: usize, len: usize) -> Vec<u8> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "real threads, real time")]
-fn soon(what: impl Fn() -> bool) -> bool {
+fn eventually(what: impl Fn() -> bool) -> bool {
     let until = Instant::now() + Duration::from_secs(20);
     while !what() {
         if Instant::now() > until {
@@ -50,7 +50,7 @@ fn soon(what: impl Fn() -> bool) -> bool {
 }
 
 #[test]
-fn threads_share_a_client_and_each_reads_what_it_wrote() {
+fn threads_sharing_a_client_read_their_own_writes() {
     let client = connect(&Arc::default());
     std::thread::scope(|scope| {
         for thread in 0..8_usize {
@@ -88,33 +88,33 @@ fn one_file_may_be_used_by_many_threads() {
         for thread in 0..6_usize {
             let file = &file;
             scope.spawn(move || {
-                for piece in 0..30 {
-                    let at = ((piece * 6 + thread) * 10_000) as u64;
-                    file.pwrite(&pattern(piece * 6 + thread, 10_000), at).expect("writes");
+                for chunk in 0..30 {
+                    let at = ((chunk * 6 + thread) * 10_000) as u64;
+                    file.pwrite(&pattern(chunk * 6 + thread, 10_000), at).expect("writes");
                 }
             });
         }
     });
     let mut out = vec![0; 1_800_000];
     assert_eq!(file.pread(&mut out, 0).expect("reads"), 1_800_000);
-    for (n, piece) in out.chunks(10_000).enumerate() {
-        assert!(piece == pattern(n, 10_000), "{n}");
+    for (n, chunk) in out.chunks(10_000).enumerate() {
+        assert!(chunk == pattern(n, 10_000), "{n}");
     }
     file.close().expect("closes");
 }
 
 #[test]
-fn what_is_sealed_is_written_back_while_nobody_calls() {
+fn sealed_groups_are_written_back_in_the_background() {
     let commits = Arc::new(AtomicU32::new(0));
     let client = connect(&commits);
     let file = client.open(b"/f", libc::O_RDWR | libc::O_CREAT, 0o644).expect("opens");
     file.pwrite(&pattern(1, 5 << 20), 0).expect("writes");
-    assert!(soon(|| commits.load(Ordering::SeqCst) >= 2), "the background thread drives");
+    assert!(eventually(|| commits.load(Ordering::SeqCst) >= 2), "the background thread drives");
     file.close().expect("closes");
 }
 
 #[test]
-fn a_close_waits_for_the_writes_that_have_begun_and_keeps_all_of_them() {
+fn close_waits_for_writes_in_progress() {
     const LEN: usize = (30 << 20) + 5;
     let client = connect(&Arc::default());
     let file = client.open(b"/f", libc::O_RDWR | libc::O_CREAT, 0o644).expect("opens");
@@ -132,7 +132,7 @@ fn a_close_waits_for_the_writes_that_have_begun_and_keeps_all_of_them() {
     // The write exceeds the limit on sealed groups, so it is still waiting for the cluster.
     file.close_shared().expect("closes");
     assert_eq!(client.stat(b"/f").expect("stats").size, LEN as u64);
-    assert!(soon(|| written.load(Ordering::SeqCst) == 1));
+    assert!(eventually(|| written.load(Ordering::SeqCst) == 1));
     let file = client.open(b"/f", libc::O_RDONLY, 0).expect("opens");
     let mut out = vec![0; LEN];
     assert_eq!(file.pread(&mut out, 0).expect("reads"), LEN);
@@ -140,18 +140,18 @@ fn a_close_waits_for_the_writes_that_have_begun_and_keeps_all_of_them() {
 }
 
 #[test]
-fn a_dropped_client_writes_back_what_its_dropped_files_hold() {
+fn dropping_the_client_writes_back_dropped_files() {
     let commits = Arc::new(AtomicU32::new(0));
     let client = connect(&commits);
     let file = client.open(b"/f", libc::O_RDWR | libc::O_CREAT, 0o644).expect("opens");
     file.pwrite(b"hello", 0).expect("writes");
     drop(file);
     drop(client);
-    assert!(soon(|| commits.load(Ordering::SeqCst) == 1));
+    assert!(eventually(|| commits.load(Ordering::SeqCst) == 1));
 }
 
 #[test]
-fn errors_keep_their_numbers() {
+fn errors_keep_their_errno() {
     let client = connect(&Arc::default());
     let error = client.open(b"/none", libc::O_RDONLY, 0).err().expect("missing");
     assert_eq!(error.errno(), libc::ENOENT);
@@ -159,7 +159,7 @@ fn errors_keep_their_numbers() {
 }
 
 #[test]
-fn a_callback_comes_once_and_may_call_and_submit_again() {
+fn callback_runs_once_and_may_reenter_the_client() {
     let client = connect(&Arc::default());
     let file = Arc::new(client.open(b"/f", libc::O_RDWR | libc::O_CREAT, 0o644).expect("opens"));
     let data: &'static [u8] = Vec::leak(pattern(5, 9_000));
@@ -188,13 +188,13 @@ fn a_callback_comes_once_and_may_call_and_submit_again() {
         }
     }
     chain(&file, data, 0, ended.clone());
-    assert!(soon(|| ended.load(Ordering::SeqCst) == 41), "all of them");
+    assert!(eventually(|| ended.load(Ordering::SeqCst) == 41), "all of them");
     client.flush().expect("flushes");
     assert_eq!(client.stat(b"/f").expect("stats").size, 41 * 9_000);
 }
 
 #[test]
-fn callbacks_of_requests_come_also_where_the_client_is_shut_down() {
+fn callbacks_run_when_the_client_shuts_down() {
     let client = connect(&Arc::default());
     let file = client.open(b"/f", libc::O_RDWR | libc::O_CREAT, 0o644).expect("opens");
     let data: &'static [u8] = Vec::leak(pattern(5, 4_096));
@@ -216,7 +216,7 @@ fn callbacks_of_requests_come_also_where_the_client_is_shut_down() {
 }
 
 #[test]
-fn a_panic_inside_ends_calls_with_an_error_and_not_the_process() {
+fn internal_panic_fails_calls_without_aborting() {
     let (executor, _ring) = uring::executor(&UringOptions::for_library()).expect("io_uring");
     let fake = Fake::new(&executor.rt());
     fake.on_request(|request| {
@@ -250,7 +250,7 @@ fn a_panic_inside_ends_calls_with_an_error_and_not_the_process() {
 }
 
 #[test]
-fn a_ring_keeps_many_requests_under_way_and_tells_each_end_once() {
+fn ring_completes_each_of_many_requests_once() {
     const REQUESTS: usize = 300;
     let client = connect(&Arc::default());
     let file = client.open(b"/f", libc::O_RDWR | libc::O_CREAT, 0o644).expect("opens");

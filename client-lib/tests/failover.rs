@@ -57,7 +57,7 @@ async fn file_off(fake: &Fake, client: &Client, node: u32) -> (File, String) {
 }
 
 #[test]
-fn writers_and_readers_go_on_through_the_death_of_any_node() {
+fn io_continues_through_the_failure_of_any_node() {
     for (victim, mute) in [(1, false), (2, true), (3, false), (4, true), (1, true)] {
         run(u64::from(victim), |rt, fake| async move {
             let client = fake.client(quick()).await;
@@ -78,8 +78,8 @@ fn writers_and_readers_go_on_through_the_death_of_any_node() {
             fake.fail_over(victim);
             let failed_over = rt.now();
             rest.await.expect("runs");
-            let pause = rt.now().since(failed_over);
-            assert!(pause < Duration::from_secs(4), "node {victim}, mute {mute}: {pause:?}");
+            let stall = rt.now().since(failed_over);
+            assert!(stall < Duration::from_secs(4), "node {victim}, mute {mute}: {stall:?}");
             // A new reader starts while the node is still down.
             let other = fake.client(quick()).await;
             let started = rt.now();
@@ -92,7 +92,7 @@ fn writers_and_readers_go_on_through_the_death_of_any_node() {
 }
 
 #[test]
-fn a_commit_whose_answer_died_with_its_primary_is_not_done_twice() {
+fn commit_is_applied_once_when_the_primary_dies_before_replying() {
     run(11, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let (file, path) = file_off(&fake, &client, 2).await;
@@ -108,7 +108,7 @@ fn a_commit_whose_answer_died_with_its_primary_is_not_done_twice() {
             if request.kind == Kind::Commit && on_victim && !died2.replace(true) {
                 // Applied and replicated; then the node is gone.
                 fake.dead.borrow_mut().insert(2);
-                return Fate::AnswerLate(Duration::from_secs(60));
+                return Fate::ReplyDelayed(Duration::from_secs(60));
             }
             Fate::Served
         });
@@ -130,19 +130,19 @@ fn a_commit_whose_answer_died_with_its_primary_is_not_done_twice() {
 }
 
 #[test]
-fn a_file_that_a_new_primary_has_not_heard_of_is_opened_there_again() {
+fn file_unknown_to_a_new_primary_is_reopened() {
     run(12, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
         // The record of the open was lost with its primary.
         let known = Rc::new(Cell::new(false));
-        let heard = known.clone();
+        let reopened = known.clone();
         fake.on_request(move |request| match request.kind {
             Kind::Namespace => {
-                heard.set(true);
+                reopened.set(true);
                 Fate::Served
             }
-            Kind::Commit | Kind::FileSize | Kind::FileRegions | Kind::Lookup if !heard.get() => {
+            Kind::Commit | Kind::FileSize | Kind::FileRegions | Kind::Lookup if !reopened.get() => {
                 Fate::Refused(Failure::new(Code::StaleFile, "no record of this file"))
             }
             _ => Fate::Served,
@@ -167,7 +167,7 @@ fn a_file_that_a_new_primary_has_not_heard_of_is_opened_there_again() {
 }
 
 #[test]
-fn new_groups_are_written_at_once_while_a_node_is_dead_and_nobody_has_said_so() {
+fn writes_avoid_a_dead_node_before_the_map_marks_it_down() {
     run(12, |rt, fake| async move {
         let geometry = bb_erasure::Geometry::new(3, 1).ok();
         let client = fake.client(ClientOptions { geometry, ..quick() }).await;
@@ -191,7 +191,7 @@ fn new_groups_are_written_at_once_while_a_node_is_dead_and_nobody_has_said_so() 
 }
 
 #[test]
-fn what_a_lost_partition_held_is_an_error_and_what_a_down_one_holds_is_waited_for() {
+fn reads_wait_for_a_down_partition_and_fail_on_a_lost_one() {
     run(13, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let (file, path) = file_off(&fake, &client, 3).await;
@@ -242,7 +242,7 @@ fn what_a_lost_partition_held_is_an_error_and_what_a_down_one_holds_is_waited_fo
 }
 
 #[test]
-fn each_attempt_to_open_a_session_asks_for_another() {
+fn each_session_open_attempt_uses_a_new_key() {
     run(14, |_rt, fake| async move {
         // The partition of the first session is down.
         let keys = Rc::new(RefCell::new(Vec::new()));
@@ -261,7 +261,7 @@ fn each_attempt_to_open_a_session_asks_for_another() {
 }
 
 #[test]
-fn whoever_asks_for_the_map_and_goes_away_holds_up_nobody() {
+fn cancelled_map_refresh_does_not_block_other_callers() {
     for seed in 20..40 {
         run(seed, |rt, fake| async move {
             let client = fake.client(quick()).await;

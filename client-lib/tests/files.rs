@@ -29,7 +29,7 @@ async fn read_all(file: &File) -> Vec<u8> {
 }
 
 #[test]
-fn what_one_client_closes_another_reads() {
+fn closed_data_is_visible_to_another_client() {
     run(1, |rt, fake| async move {
         let (a, b) = (fake.client(quick()).await, fake.client(quick()).await);
         for (n, len) in
@@ -54,7 +54,7 @@ fn what_one_client_closes_another_reads() {
 }
 
 #[test]
-fn a_small_file_is_read_with_its_open() {
+fn small_file_is_delivered_with_its_open() {
     run(1, |_rt, fake| async move {
         let (a, b) = (fake.client(quick()).await, fake.client(quick()).await);
         for (n, len) in [3_901, 16_384, 40_000].into_iter().enumerate() {
@@ -63,24 +63,25 @@ fn a_small_file_is_read_with_its_open() {
             file.truncate(0).await.expect("truncates");
             file.pwrite(&data, 0).await.expect("writes");
             file.close().await.expect("closes");
-            let asked = || [Kind::Lookup, Kind::GetInline, Kind::FileStat].map(|k| fake.served(k));
-            let before = asked();
+            let requests =
+                || [Kind::Lookup, Kind::GetInline, Kind::FileStat].map(|k| fake.served(k));
+            let before = requests();
             let file = b.open(b"/f", libc::O_RDONLY, 0).await.expect("opens");
             assert!(read_all(&file).await == data, "{len}");
-            assert_eq!(asked(), before, "{len}");
+            assert_eq!(requests(), before, "{len}");
             file.close().await.expect("closes");
         }
     });
 }
 
 #[test]
-fn the_close_of_a_reader_waits_for_nobody_until_many_do_not_answer() {
+fn read_only_close_waits_only_when_many_are_in_flight() {
     run(1, |rt, fake| async move {
         let client = fake.client(quick()).await;
         open(&client, "/f").await.close().await.expect("closes");
         let slow = Duration::from_millis(500);
         fake.on_request(move |request| {
-            if request.kind == Kind::FileClose { Fate::Late(slow) } else { Fate::Served }
+            if request.kind == Kind::FileClose { Fate::Delayed(slow) } else { Fate::Served }
         });
         let mut waited = Vec::new();
         for _ in 0..66 {
@@ -96,7 +97,7 @@ fn the_close_of_a_reader_waits_for_nobody_until_many_do_not_answer() {
 }
 
 #[test]
-fn a_reader_that_closes_while_its_file_is_opened_again_leaves_nothing_open() {
+fn close_during_reopen_leaks_no_open() {
     run(1, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
@@ -111,7 +112,7 @@ fn a_reader_that_closes_while_its_file_is_opened_again_leaves_nothing_open() {
             Kind::Lookup if !refused.replace(true) => {
                 Fate::Refused(Failure::new(Code::StaleFile, "unknown file"))
             }
-            Kind::Namespace => Fate::AnswerLate(Duration::from_millis(100)),
+            Kind::Namespace => Fate::ReplyDelayed(Duration::from_millis(100)),
             _ => Fate::Served,
         });
         let later = async {
@@ -130,7 +131,7 @@ fn a_reader_that_closes_while_its_file_is_opened_again_leaves_nothing_open() {
 }
 
 #[test]
-fn where_there_is_no_room_for_inline_groups_small_writes_go_into_blocks_and_ask_no_more() {
+fn small_writes_use_blocks_when_inline_space_is_full() {
     run(1, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let refused = Rc::new(Cell::new(0));
@@ -153,7 +154,7 @@ fn where_there_is_no_room_for_inline_groups_small_writes_go_into_blocks_and_ask_
 }
 
 #[test]
-fn behind_a_small_write_that_goes_into_blocks_lie_zeros_not_what_was_in_the_memory() {
+fn block_padding_is_zeroed() {
     run(1, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let large = open(&client, "/large").await;
@@ -181,14 +182,17 @@ fn behind_a_small_write_that_goes_into_blocks_lie_zeros_not_what_was_in_the_memo
 }
 
 #[test]
-fn the_commit_of_a_small_file_closes_it_and_tells_size_and_time() {
+fn small_file_commit_carries_close_size_and_mtime() {
     run(1, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let (small, twice) = (open(&client, "/small").await, open(&client, "/twice").await);
         small.pwrite(&pattern(1, 3_901), 0).await.expect("writes");
         small.close().await.expect("closes");
-        let asked = |kind| fake.state.borrow().served.get(&kind).copied().unwrap_or(0);
-        assert_eq!((asked(Kind::Commit), asked(Kind::FileClose), asked(Kind::FileSize)), (1, 0, 0));
+        let requests = |kind| fake.state.borrow().served.get(&kind).copied().unwrap_or(0);
+        assert_eq!(
+            (requests(Kind::Commit), requests(Kind::FileClose), requests(Kind::FileSize)),
+            (1, 0, 0)
+        );
         // After the fsync, no commit is left to carry the close.
         twice.pwrite(&pattern(2, 3_901), 0).await.expect("writes");
         twice.fsync().await.expect("fsync");
@@ -198,15 +202,15 @@ fn the_commit_of_a_small_file_closes_it_and_tells_size_and_time() {
         let closed = futures_util::future::join(twice.close(), other.close()).await;
         closed.0.and(closed.1).expect("both close");
         let state = fake.state.borrow();
-        let told = state.files.values().map(|f| (f.opens, f.mtime_ns != 0));
-        assert_eq!(told.collect::<Vec<_>>(), [(0, true), (0, true)]);
+        let observed = state.files.values().map(|f| (f.opens, f.mtime_ns != 0));
+        assert_eq!(observed.collect::<Vec<_>>(), [(0, true), (0, true)]);
         let size = |path: &[u8]| state.files[path].size;
         assert_eq!((size(b"/small"), size(b"/twice")), (3_901, 5_100));
     });
 }
 
 #[test]
-fn rule_8_a_close_waits_for_a_durable_name_and_says_where_there_is_none() {
+fn invariant_8_close_fails_unless_the_name_is_durable() {
     run(1, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let named = |path: &[u8]| fake.state.borrow().files[path].durable_names;
@@ -230,14 +234,14 @@ fn rule_8_a_close_waits_for_a_durable_name_and_says_where_there_is_none() {
 }
 
 #[test]
-fn rule_7_a_late_answer_of_an_earlier_truncate_says_nothing_of_the_size() {
+fn invariant_7_delayed_truncate_reply_does_not_change_the_size() {
     run(1, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
         let cuts = Cell::new(0);
         *fake.hook.borrow_mut() = Some(Box::new(move |request| {
             if request.kind == Kind::FileTruncate && cuts.replace(1) == 0 {
-                return Fate::AnswerLate(Duration::from_secs(1));
+                return Fate::ReplyDelayed(Duration::from_secs(1));
             }
             Fate::Served
         }));
@@ -303,7 +307,7 @@ fn random_reads_writes_truncates_and_reopens_match_a_byte_array() {
 
 /// Injects faults: drops requests and replies, delays requests, replies busy, advances the horizon
 /// and drops sessions.
-fn bad_weather(rt: &Rt, fake: &Rc<Fake>) {
+fn inject_faults(rt: &Rt, fake: &Rc<Fake>) {
     let (rt, fake2) = (rt.clone(), Rc::downgrade(fake));
     fake.on_request(move |request| {
         if request.kind == Kind::GetMap {
@@ -323,20 +327,20 @@ fn bad_weather(rt: &Rt, fake: &Rc<Fake>) {
         }
         match rt.random_below(30) {
             0 => Fate::Lost,
-            1 => Fate::AnswerLost,
+            1 => Fate::ReplyLost,
             2 => Fate::NotConnected,
             3 => Fate::Refused(Failure::new(Code::Busy, "")),
-            4 => Fate::Late(Duration::from_millis(rt.random_below(4_000))),
+            4 => Fate::Delayed(Duration::from_millis(rt.random_below(4_000))),
             _ => Fate::Served,
         }
     });
 }
 
 /// Writes, fsyncs and verifies under injected faults. Panics on wrong data.
-fn storm(seed: u64) {
+fn run_with_faults(seed: u64) {
     run(seed, |rt, fake| async move {
         let client = fake.client(quick()).await;
-        bad_weather(&rt, &fake);
+        inject_faults(&rt, &fake);
         let file = open(&client, "/f").await;
         let mut model = vec![0_u8; 3 << 20];
         for step in 0..25 {
@@ -362,8 +366,8 @@ fn storm(seed: u64) {
 }
 
 #[test]
-fn acknowledged_writes_are_read_back_in_bad_weather() {
-    (0..30).for_each(storm);
+fn acknowledged_writes_read_back_under_faults() {
+    (0..30).for_each(run_with_faults);
 }
 
 #[cfg(feature = "mutants")]
@@ -375,14 +379,14 @@ fn client_mutants_are_detected() {
         let survives = |seed| std::panic::catch_unwind(|| test(seed)).is_ok();
         assert!(!(0..20).all(survives), "{mutant:?} was not detected");
     };
-    assert_detected(Mutant::DropSealedBeforeCommit, storm);
-    assert_detected(Mutant::FsyncBeforeCommit, storm);
-    assert_detected(Mutant::SkipReorderWait, overtaking);
-    assert_detected(Mutant::TrustCrc, rot);
+    assert_detected(Mutant::DropSealedBeforeCommit, run_with_faults);
+    assert_detected(Mutant::FsyncBeforeCommit, run_with_faults);
+    assert_detected(Mutant::SkipReorderWait, run_with_delayed_commit);
+    assert_detected(Mutant::TrustCrc, run_with_bit_rot);
 }
 
 /// Flips a bit in a data block and reads the file back.
-fn rot(seed: u64) {
+fn run_with_bit_rot(seed: u64) {
     run(seed, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
@@ -399,17 +403,17 @@ fn rot(seed: u64) {
 }
 
 #[test]
-fn rot_is_found_at_the_reader_and_made_good() {
-    rot(1);
+fn client_detects_bit_rot_and_reconstructs() {
+    run_with_bit_rot(1);
 }
 
 #[test]
-fn rule_3_a_later_overlapping_commit_waits_for_the_outcome_of_the_earlier() {
-    (0..5).for_each(|seed| overtaking(seed));
+fn invariant_3_overlapping_commit_waits_for_the_earlier_outcome() {
+    (0..5).for_each(|seed| run_with_delayed_commit(seed));
 }
 
 /// Delays the first of two overlapping commits.
-fn overtaking(seed: u64) {
+fn run_with_delayed_commit(seed: u64) {
     run(seed, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
@@ -419,7 +423,7 @@ fn overtaking(seed: u64) {
         let first = Cell::new(true);
         fake.on_request(move |request| {
             if request.kind == Kind::Commit && first.replace(false) {
-                return Fate::Late(Duration::from_secs(3));
+                return Fate::Delayed(Duration::from_secs(3));
             }
             Fate::Served
         });
@@ -442,7 +446,7 @@ fn overtaking(seed: u64) {
 }
 
 #[test]
-fn calls_in_flight_outlive_a_restart_of_the_server() {
+fn calls_in_flight_survive_a_server_restart() {
     run(6, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = Rc::new(open(&client, "/f").await);
@@ -463,13 +467,13 @@ fn calls_in_flight_outlive_a_restart_of_the_server() {
 }
 
 #[test]
-fn a_repeated_mkdir_is_carried_out_once() {
+fn retried_mkdir_is_executed_once() {
     run(7, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let first = Cell::new(true);
         fake.on_request(move |request| {
             let lost = request.kind == Kind::Namespace && first.replace(false);
-            if lost { Fate::AnswerLost } else { Fate::Served }
+            if lost { Fate::ReplyLost } else { Fate::Served }
         });
         client.mkdir(b"/d", 0o755).await.expect("not EEXIST");
         assert_eq!(fake.served(Kind::Namespace), 2);
@@ -478,7 +482,7 @@ fn a_repeated_mkdir_is_carried_out_once() {
 }
 
 #[test]
-fn a_lost_session_is_replaced_and_unacknowledged_bytes_are_written_again() {
+fn lost_session_is_replaced_and_unacknowledged_data_is_rewritten() {
     run(8, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
@@ -495,7 +499,7 @@ fn a_lost_session_is_replaced_and_unacknowledged_bytes_are_written_again() {
 }
 
 #[test]
-fn a_lost_device_is_made_good_by_parity() {
+fn lost_device_is_reconstructed_from_parity() {
     run(9, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
@@ -519,7 +523,7 @@ fn a_lost_device_is_made_good_by_parity() {
 }
 
 #[test]
-fn what_a_block_is_computed_from_is_not_fetched_again_where_it_is_read_itself() {
+fn degraded_sequential_read_fetches_each_segment_once() {
     run(9, |_rt, fake| async move {
         const LEN: usize = 8 << 20;
         let client = fake.client(quick()).await;
@@ -542,7 +546,7 @@ fn what_a_block_is_computed_from_is_not_fetched_again_where_it_is_read_itself() 
 }
 
 #[test]
-fn what_is_there_is_read_in_order_where_too_much_of_its_group_is_missing() {
+fn surviving_block_of_a_lost_group_is_readable() {
     run(9, |_rt, fake| async move {
         const BLOCK: usize = 1 << 20;
         let client = fake.client(quick()).await;
@@ -573,7 +577,7 @@ fn what_is_there_is_read_in_order_where_too_much_of_its_group_is_missing() {
 }
 
 #[test]
-fn a_full_buffer_makes_writers_wait_and_then_says_enospc_to_this_file_only() {
+fn full_buffer_waits_then_fails_only_that_file_with_enospc() {
     run(10, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let (file, other) = (open(&client, "/f").await, open(&client, "/g").await);
@@ -595,7 +599,7 @@ fn a_full_buffer_makes_writers_wait_and_then_says_enospc_to_this_file_only() {
 }
 
 #[test]
-fn a_full_buffer_says_enospc_also_where_a_device_goes_at_the_end_of_the_wait() {
+fn full_buffer_reports_enospc_if_a_device_fails_near_the_deadline() {
     for step in 0..40 {
         run(step, |rt, fake| async move {
             let client = fake.client(quick()).await;
@@ -618,7 +622,7 @@ fn a_full_buffer_says_enospc_also_where_a_device_goes_at_the_end_of_the_wait() {
 }
 
 #[test]
-fn space_that_comes_back_ends_the_wait() {
+fn freed_space_unblocks_writers() {
     run(11, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = Rc::new(open(&client, "/f").await);
@@ -636,7 +640,7 @@ fn space_that_comes_back_ends_the_wait() {
 }
 
 #[test]
-fn rule_3_a_given_up_commit_is_cancelled_before_a_later_one_overtakes_it() {
+fn invariant_3_timed_out_commit_is_cancelled_before_a_later_one() {
     run(12, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
@@ -661,24 +665,24 @@ fn rule_3_a_given_up_commit_is_cancelled_before_a_later_one_overtakes_it() {
 }
 
 #[test]
-fn very_many_small_pieces_are_flushed_in_as_many_commits_as_they_take() {
-    const PIECES: usize = 10_000;
+fn many_small_fragments_are_split_across_commits() {
+    const WRITES: usize = 10_000;
     run(8, |_, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
-        let piece = pattern(1, 100);
-        for n in 0..PIECES as u64 {
-            file.pwrite(&piece, n * 300).await.expect("writes");
+        let record = pattern(1, 100);
+        for n in 0..WRITES as u64 {
+            file.pwrite(&record, n * 300).await.expect("writes");
         }
         file.fsync().await.expect("all of it is durable");
         let contents = fake.contents(b"/f");
-        assert_eq!(contents.len(), 300 * (PIECES - 1) + 100);
-        assert!(contents.chunks(300).all(|chunk| chunk[..100] == piece));
+        assert_eq!(contents.len(), 300 * (WRITES - 1) + 100);
+        assert!(contents.chunks(300).all(|chunk| chunk[..100] == record));
     });
 }
 
 #[test]
-fn truncate_cuts_what_was_written_before_and_not_after() {
+fn truncate_discards_only_earlier_writes() {
     run(13, |_rt, fake| async move {
         let (a, b) = (fake.client(quick()).await, fake.client(quick()).await);
         let file = open(&a, "/f").await;
@@ -742,7 +746,7 @@ fn bytes_that_no_fragment_covers_come_from_the_backing_file_system() {
 }
 
 #[test]
-fn an_open_shows_the_size_of_its_time_also_when_answers_overtake_each_other() {
+fn open_sees_the_current_size_despite_reordered_replies() {
     // The older reply arrives first or last.
     for older_ms in [30, 50] {
         run(25, |rt, fake| async move {
@@ -759,7 +763,7 @@ fn an_open_shows_the_size_of_its_time_also_when_answers_overtake_each_other() {
             fake.on_request(move |request| match request.kind {
                 Kind::Namespace => {
                     delays.reverse();
-                    Fate::AnswerLate(Duration::from_millis(delays[0]))
+                    Fate::ReplyDelayed(Duration::from_millis(delays[0]))
                 }
                 _ => Fate::Served,
             });
@@ -776,18 +780,18 @@ fn an_open_shows_the_size_of_its_time_also_when_answers_overtake_each_other() {
 }
 
 #[test]
-fn a_stat_shows_what_was_written_before_it_also_when_the_file_is_closed_before_its_answer_comes() {
+fn stat_sees_earlier_writes_if_the_file_closes_before_the_reply() {
     run(27, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
         file.pwrite(&pattern(1, 3_000), 0).await.expect("writes");
         // The stat is served before the write is committed, and its reply is delayed.
         fake.on_request(|request| match request.kind {
-            Kind::Namespace => Fate::AnswerLate(Duration::from_millis(50)),
+            Kind::Namespace => Fate::ReplyDelayed(Duration::from_millis(50)),
             _ => Fate::Served,
         });
-        let asking = client.clone();
-        let stat = rt.spawn(async move { asking.stat(b"/f").await });
+        let stat_client = client.clone();
+        let stat = rt.spawn(async move { stat_client.stat(b"/f").await });
         rt.sleep(Duration::from_millis(1)).await;
         file.close().await.expect("closes");
         assert_eq!(stat.await.expect("runs").expect("there").size, 3_000);
@@ -795,7 +799,7 @@ fn a_stat_shows_what_was_written_before_it_also_when_the_file_is_closed_before_i
 }
 
 #[test]
-fn a_close_does_not_bring_back_a_size_that_another_client_has_cut() {
+fn close_does_not_undo_a_remote_truncate() {
     run(26, |rt, fake| async move {
         let (client, other) = (fake.client(quick()).await, fake.client(quick()).await);
         let (closed, kept) = (open(&client, "/f").await, open(&client, "/f").await);
@@ -803,11 +807,11 @@ fn a_close_does_not_bring_back_a_size_that_another_client_has_cut() {
         closed.fsync().await.expect("fsyncs");
         other.truncate(b"/f", 100).await.expect("truncates");
         fake.on_request(|request| match request.kind {
-            Kind::Namespace => Fate::AnswerLate(Duration::from_millis(50)),
+            Kind::Namespace => Fate::ReplyDelayed(Duration::from_millis(50)),
             _ => Fate::Served,
         });
-        let (asking, rt2) = (client.clone(), rt.clone());
-        let stat = rt2.spawn(async move { asking.stat(b"/f").await });
+        let (stat_client, rt2) = (client.clone(), rt.clone());
+        let stat = rt2.spawn(async move { stat_client.stat(b"/f").await });
         rt.sleep(Duration::from_millis(1)).await;
         closed.close().await.expect("closes");
         assert_eq!(stat.await.expect("runs").expect("there").size, 100);
@@ -816,7 +820,7 @@ fn a_close_does_not_bring_back_a_size_that_another_client_has_cut() {
 }
 
 #[test]
-fn a_stale_fragment_map_is_fetched_again() {
+fn stale_fragment_map_is_fetched_again() {
     run(16, |_rt, fake| async move {
         let (a, b) = (fake.client(quick()).await, fake.client(quick()).await);
         let file = open(&a, "/f").await;
@@ -840,7 +844,7 @@ fn a_stale_fragment_map_is_fetched_again() {
 }
 
 #[test]
-fn names_and_operations() {
+fn namespace_and_residency_operations_work() {
     run(17, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         for name in ["/a", "/b", "/c", "/d"] {
@@ -873,7 +877,7 @@ fn names_and_operations() {
 }
 
 #[test]
-fn an_operation_that_its_server_does_not_know_any_more_is_started_again_unless_it_was_cancelled() {
+fn lost_operation_is_restarted_unless_cancelled() {
     run(19, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, "/f").await;
@@ -893,7 +897,7 @@ fn an_operation_that_its_server_does_not_know_any_more_is_started_again_unless_i
 }
 
 #[test]
-fn written_memory_stays_within_its_bound_over_many_files() {
+fn write_memory_stays_bounded_across_many_files() {
     run(18, |rt, fake| async move {
         let options = ClientOptions { write_back_bytes: 4 << 20, ..quick() };
         let pool = bb_runtime::BufPool::new(32 << 20, false).expect("memory");

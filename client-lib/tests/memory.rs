@@ -23,7 +23,7 @@ async fn client_with(rt: &Rt, fake: &Rc<Fake>, pool: &BufPool, options: ClientOp
 const LONG: Duration = Duration::from_secs(300);
 
 #[test]
-fn writers_that_wait_for_memory_get_it_from_files_that_others_have_begun_since() {
+fn waiting_writers_seal_groups_opened_later() {
     run(1, |rt, fake| async move {
         let pool = BufPool::new(32 << 20, false).expect("memory");
         let options = ClientOptions { write_back_bytes: 2 << 20, ..ClientOptions::default() };
@@ -51,7 +51,7 @@ fn writers_that_wait_for_memory_get_it_from_files_that_others_have_begun_since()
 }
 
 #[test]
-fn writers_get_memory_also_after_others_could_not_seal_when_they_began_to_wait() {
+fn waiting_writer_seals_groups_once_they_become_sealable() {
     run(2, |rt, fake| async move {
         let pool = BufPool::new(32 << 20, false).expect("memory");
         // The budget fits two groups but not three.
@@ -59,7 +59,7 @@ fn writers_get_memory_also_after_others_could_not_seal_when_they_began_to_wait()
         let client = client_with(&rt, &fake, &pool, options).await;
         // Both files have the maximum of sealed groups in flight, plus an open one.
         fake.on_request(|request| match request.kind {
-            bb_proto::Kind::Commit => Fate::Late(Duration::from_secs(3)),
+            bb_proto::Kind::Commit => Fate::Delayed(Duration::from_secs(3)),
             _ => Fate::Served,
         });
         let mut files = Vec::new();
@@ -67,8 +67,8 @@ fn writers_get_memory_also_after_others_could_not_seal_when_they_began_to_wait()
             let path = format!("/f{n}");
             let file = client.open(path.as_bytes(), RDWR_CREATE, 0o644).await.expect("opens");
             let file = Rc::new(file);
-            for piece in 0..4 {
-                file.pwrite(&[1; 100], piece * 100).await.expect("writes");
+            for record in 0..4 {
+                file.pwrite(&[1; 100], record * 100).await.expect("writes");
                 let flushed = file.clone();
                 drop(rt.spawn(async move { flushed.fsync().await }));
                 rt.sleep(Duration::from_millis(1)).await;
@@ -83,7 +83,7 @@ fn writers_get_memory_also_after_others_could_not_seal_when_they_began_to_wait()
 }
 
 #[test]
-fn files_that_met_enospc_and_are_still_open_keep_no_memory_from_others() {
+fn open_files_with_enospc_release_their_memory() {
     run(4, |rt, fake| async move {
         let pool = BufPool::new(32 << 20, false).expect("memory");
         // The budget fits two groups.
@@ -116,7 +116,7 @@ fn files_that_met_enospc_and_are_still_open_keep_no_memory_from_others() {
 }
 
 #[test]
-fn files_whose_commits_have_no_outcome_keep_no_memory_from_others() {
+fn files_with_in_doubt_commits_release_their_memory() {
     run(5, |rt, fake| async move {
         let pool = BufPool::new(32 << 20, false).expect("memory");
         // The budget fits two groups.
@@ -157,7 +157,7 @@ fn files_whose_commits_have_no_outcome_keep_no_memory_from_others() {
 }
 
 #[test]
-fn a_writer_goes_on_while_devices_are_slow_and_leaves_memory_to_other_files() {
+fn slow_file_keeps_writing_and_leaves_memory_for_others() {
     run(6, |rt, fake| async move {
         let pool = BufPool::new(128 << 20, false).expect("memory");
         let options = ClientOptions { write_back_bytes: 32 << 20, ..ClientOptions::default() };
@@ -165,7 +165,7 @@ fn a_writer_goes_on_while_devices_are_slow_and_leaves_memory_to_other_files() {
         let slow = client.open(b"/slow", RDWR_CREATE, 0o644).await.expect("opens");
         let other = client.open(b"/other", RDWR_CREATE, 0o644).await.expect("opens");
         fake.on_request(|request| match request.kind {
-            Kind::Commit => Fate::Late(Duration::from_secs(5)),
+            Kind::Commit => Fate::Delayed(Duration::from_secs(5)),
             _ => Fate::Served,
         });
         let (data, soon) = (vec![1; 1 << 20], Duration::from_millis(500));
@@ -185,7 +185,7 @@ fn a_writer_goes_on_while_devices_are_slow_and_leaves_memory_to_other_files() {
 }
 
 #[test]
-fn what_is_kept_of_many_small_files_leaves_memory_for_the_next_read_and_write() {
+fn cached_small_files_do_not_starve_reads_and_writes() {
     run(3, |rt, fake| async move {
         let writer = fake.client(ClientOptions::default()).await;
         let pool = BufPool::new(8 << 20, false).expect("memory");

@@ -17,13 +17,13 @@ const BLOCKS: usize = 24;
 
 /// The number of blocks written to device 0, which reports that it is overloaded, rather than to
 /// device 1.
-fn blocks_of_the_loaded_device(deterministic: Option<bool>, map_says: bool) -> usize {
+fn blocks_of_the_loaded_device(deterministic: Option<bool>, map_setting: bool) -> usize {
     let executor = Executor::simulated(7);
     let rt = executor.rt();
     let fake = Fake::over(&rt, 1, 2);
     {
         let mut map = fake.map.borrow_mut();
-        (map.data, map.parity, map.deterministic) = (1, 0, map_says);
+        (map.data, map.parity, map.deterministic) = (1, 0, map_setting);
     }
     fake.loads.borrow_mut().insert(0, 1_000);
     let on = fake.clone();
@@ -44,14 +44,17 @@ fn blocks_of_the_loaded_device(deterministic: Option<bool>, map_says: bool) -> u
 }
 
 #[test]
-fn new_blocks_avoid_load_or_go_by_rendezvous_as_the_client_wants_or_else_the_map() {
-    for (wanted, map_says) in [(Some(false), true), (Some(false), false), (None, false)] {
-        let loaded = blocks_of_the_loaded_device(wanted, map_says);
-        assert!(loaded <= 2, "{wanted:?}, {map_says}: {loaded}, only before the first load report");
+fn placement_follows_the_client_option_or_else_the_map() {
+    for (wanted, map_setting) in [(Some(false), true), (Some(false), false), (None, false)] {
+        let loaded = blocks_of_the_loaded_device(wanted, map_setting);
+        assert!(
+            loaded <= 2,
+            "{wanted:?}, {map_setting}: {loaded}, only before the first load report"
+        );
     }
-    for (wanted, map_says) in [(Some(true), false), (Some(true), true), (None, true)] {
-        let loaded = blocks_of_the_loaded_device(wanted, map_says);
-        assert!((5..=BLOCKS - 5).contains(&loaded), "{wanted:?}, {map_says}: {loaded}");
+    for (wanted, map_setting) in [(Some(true), false), (Some(true), true), (None, true)] {
+        let loaded = blocks_of_the_loaded_device(wanted, map_setting);
+        assert!((5..=BLOCKS - 5).contains(&loaded), "{wanted:?}, {map_setting}: {loaded}");
     }
 }
 
@@ -85,7 +88,7 @@ fn reading_in_order(read_ahead_bytes: u64) -> (u64, u32) {
 }
 
 #[test]
-fn without_read_ahead_each_read_fetches_what_it_was_asked_for_and_nothing_more() {
+fn reads_fetch_only_their_range_without_readahead() {
     let (none, single) = reading_in_order(0);
     assert_eq!(none, 0);
     assert!(single >= 128, "{single} requests for 128 reads");
@@ -121,18 +124,18 @@ fn reading_twice(read_cache_bytes: u64) -> (u64, u64, u64) {
 }
 
 #[test]
-fn a_file_that_the_cache_cannot_hold_is_read_through_it_and_each_segment_is_fetched_once() {
-    let (once, twice, kept) = reading_twice(3 << 20);
+fn file_larger_than_the_cache_streams_each_segment_once() {
+    let (once, twice, cached) = reading_twice(3 << 20);
     assert!((16..=18).contains(&once), "{once} requests for 16 segments");
     assert!((32..=36).contains(&twice), "{twice} requests for 32 segments");
-    assert!(kept < 2 << 20, "{kept} bytes, of which a window of 1 MiB is wanted");
-    let (once, twice, kept) = reading_twice(8 << 20);
+    assert!(cached < 2 << 20, "{cached} bytes, of which a window of 1 MiB is wanted");
+    let (once, twice, cached) = reading_twice(8 << 20);
     assert!(once <= 18 && twice == once, "{once} and {twice} requests: the file is cached");
-    assert!(kept >= 4 << 20, "{kept}");
+    assert!(cached >= 4 << 20, "{cached}");
 }
 
 /// The number of map lookups for 32 KiB reads at these positions.
-fn questions(places: impl Iterator<Item = u64>) -> u32 {
+fn lookups(positions: impl Iterator<Item = u64>) -> u32 {
     let executor = Executor::simulated(11);
     let rt = executor.rt();
     let fake: Rc<Fake> = Fake::new(&rt);
@@ -142,8 +145,8 @@ fn questions(places: impl Iterator<Item = u64>) -> u32 {
         let reader = fake.client(options).await;
         let file = reader.open(b"/f", libc::O_RDONLY, 0).await.expect("opens");
         let mut out = vec![0; 32 << 10];
-        for place in places {
-            assert_eq!(file.pread(&mut out, place << 15).await.expect("reads"), out.len());
+        for position in positions {
+            assert_eq!(file.pread(&mut out, position << 15).await.expect("reads"), out.len());
             assert!(out.iter().all(|byte| *byte == 7));
         }
         file.close().await.expect("closes");
@@ -152,15 +155,15 @@ fn questions(places: impl Iterator<Item = u64>) -> u32 {
 }
 
 #[test]
-fn who_reads_on_asks_for_the_map_of_a_region_and_others_for_that_of_a_piece() {
-    let in_order = questions(0..128);
+fn sequential_reads_look_up_regions_and_random_reads_pages() {
+    let in_order = lookups(0..128);
     assert!(in_order <= 4 + 2, "{in_order} lookups for four regions");
-    let anywhere = questions((0..128_u8).map(|n| u64::from(n.reverse_bits() >> 1)));
+    let anywhere = lookups((0..128_u8).map(|n| u64::from(n.reverse_bits() >> 1)));
     assert!((64..=70).contains(&anywhere), "{anywhere} lookups for 64 pages");
 }
 
 #[test]
-fn what_several_want_to_know_at_the_same_time_is_asked_once() {
+fn concurrent_lookups_of_a_page_are_coalesced() {
     let executor = Executor::simulated(12);
     let rt = executor.rt();
     let fake: Rc<Fake> = Fake::new(&rt);
@@ -224,20 +227,20 @@ const fn in_segments(records: usize) -> u64 {
 }
 
 #[test]
-fn records_at_an_even_distance_that_one_client_wrote_come_in_whole_segments() {
+fn strided_records_of_one_writer_are_fetched_in_segments() {
     let gets = reading_records((0..RECORDS).step_by(2));
     assert!(gets <= in_segments(RECORDS / 2), "{gets} requests");
 }
 
 #[test]
-fn records_in_the_order_of_writing_come_in_whole_segments_where_their_distances_are_uneven() {
+fn records_in_write_order_are_fetched_in_segments() {
     // Some records are skipped, so no stride lasts and each gap restarts the detection.
     let gets = reading_records((0..RECORDS).filter(|record| record % 2 == 0 && record % 7 != 6));
     assert!(gets <= in_segments(RECORDS / 2) + 64, "{gets} requests");
 }
 
 #[test]
-fn of_records_that_lie_apart_in_their_groups_only_themselves_are_fetched_a_block_at_a_time() {
+fn noncontiguous_records_are_fetched_with_vectored_reads() {
     let reads = (RECORDS / 8) as u64;
     let gets = reading_records((0..RECORDS).step_by(8));
     assert!(gets <= reads * 3 / 4, "{gets} requests for {reads} reads");

@@ -22,7 +22,7 @@ fn size(fake: &Fake) -> u64 {
 }
 
 #[test]
-fn an_append_goes_behind_what_was_written_through_another_open_and_not_written_back() {
+fn append_lands_after_unflushed_writes_of_another_open() {
     run(1, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, RDWR_CREATE).await;
@@ -38,7 +38,7 @@ fn an_append_goes_behind_what_was_written_through_another_open_and_not_written_b
 }
 
 #[test]
-fn an_append_goes_behind_what_is_not_written_back_also_where_another_client_has_cut_the_file() {
+fn append_lands_after_unflushed_writes_despite_remote_truncate() {
     // The append is longer or shorter than the buffered write.
     for len in [2_000, 10] {
         run(2, |_rt, fake| async move {
@@ -57,7 +57,7 @@ fn an_append_goes_behind_what_is_not_written_back_also_where_another_client_has_
 }
 
 #[test]
-fn a_write_makes_a_file_longer_that_was_made_shorter_on_the_backing_file_system() {
+fn write_extends_a_file_that_was_shortened_out_of_band() {
     run(3, |_rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, RDWR_CREATE).await;
@@ -81,7 +81,7 @@ fn a_write_makes_a_file_longer_that_was_made_shorter_on_the_backing_file_system(
 }
 
 #[test]
-fn a_repeated_commit_says_nothing_of_the_size_of_a_file_that_was_cut_since() {
+fn retried_commit_does_not_acknowledge_size_after_truncate() {
     run(4, |rt, fake| async move {
         let (client, other) = (fake.client(quick()).await, fake.client(quick()).await);
         let file = Rc::new(open(&client, RDWR_CREATE).await);
@@ -93,7 +93,7 @@ fn a_repeated_commit_says_nothing_of_the_size_of_a_file_that_was_cut_since() {
         let at = |region: u32| u64::from(region) << REGION_LOG2;
         let first = Cell::new(true);
         fake.on_request(move |request| match request.kind {
-            Kind::Commit if first.replace(false) => Fate::AnswerLost,
+            Kind::Commit if first.replace(false) => Fate::ReplyLost,
             _ => Fate::Served,
         });
         file.pwrite(&[1; 1_000], at(far)).await.expect("writes");
@@ -111,7 +111,7 @@ fn a_repeated_commit_says_nothing_of_the_size_of_a_file_that_was_cut_since() {
 }
 
 #[test]
-fn what_waits_for_a_commit_whose_outcome_nobody_tells_says_so_in_time() {
+fn calls_blocked_by_an_in_doubt_commit_time_out() {
     run(5, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = open(&client, RDWR_CREATE).await;
@@ -139,7 +139,7 @@ fn what_waits_for_a_commit_whose_outcome_nobody_tells_says_so_in_time() {
 }
 
 /// The server processes a commit long after the client has timed it out.
-fn late_commit(what_happens: impl AsyncFnOnce(&Rt, &Rc<Fake>, &Client) + 'static, refuses: bool) {
+fn delayed_commit(event: impl AsyncFnOnce(&Rt, &Rc<Fake>, &Client) + 'static, refuses: bool) {
     run(6, |rt, fake| async move {
         let client = fake.client(quick()).await;
         let file = Rc::new(open(&client, RDWR_CREATE).await);
@@ -149,7 +149,7 @@ fn late_commit(what_happens: impl AsyncFnOnce(&Rt, &Rc<Fake>, &Client) + 'static
                 return Fate::Served;
             }
             match commits.replace(commits.get() + 1) {
-                0 => Fate::Late(Duration::from_secs(5)),
+                0 => Fate::Delayed(Duration::from_secs(5)),
                 1 if refuses => Fate::Refused(Failure::new(Code::NoSpace, "for inline groups")),
                 _ => Fate::Served,
             }
@@ -158,7 +158,7 @@ fn late_commit(what_happens: impl AsyncFnOnce(&Rt, &Rc<Fake>, &Client) + 'static
         let flushed = file.clone();
         let flushed = rt.spawn(async move { flushed.fsync().await });
         rt.sleep(Duration::from_millis(500)).await;
-        what_happens(&rt, &fake, &client).await;
+        event(&rt, &fake, &client).await;
         flushed.await.expect("runs").expect("fsyncs");
         file.pwrite(&[2; 1_000], 0).await.expect("writes");
         file.fsync().await.expect("fsyncs");
@@ -169,21 +169,21 @@ fn late_commit(what_happens: impl AsyncFnOnce(&Rt, &Rc<Fake>, &Client) + 'static
 }
 
 #[test]
-fn rule_3_an_unanswered_commit_is_cancelled_before_its_bytes_go_into_blocks() {
-    late_commit(async |_, _, _| {}, true);
+fn invariant_3_in_doubt_commit_is_cancelled_before_rewrite_as_blocks() {
+    delayed_commit(async |_, _, _| {}, true);
 }
 
 #[test]
-fn rule_3_an_unanswered_commit_is_cancelled_before_its_bytes_are_written_in_another_session() {
+fn invariant_3_in_doubt_commit_is_cancelled_before_rewrite_in_new_session() {
     let lose_session = async |_: &Rt, fake: &Rc<Fake>, client: &Client| {
         fake.state.borrow_mut().sessions.clear();
         client.mkdir(b"/d", 0o755).await.expect("opens another session");
     };
-    late_commit(lose_session, false);
+    delayed_commit(lose_session, false);
 }
 
 #[test]
-fn rule_3_a_commit_that_a_server_may_have_logged_before_it_refused_is_cancelled() {
+fn invariant_3_rejected_commit_that_may_be_logged_is_cancelled() {
     for code in [Code::Busy, Code::Fenced] {
         run(7, |rt, fake| async move {
             let client = fake.client(quick()).await;

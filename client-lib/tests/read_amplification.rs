@@ -17,31 +17,31 @@ const LEN: usize = 24 << 20;
 async fn write(fake: &Rc<Fake>, record: usize, arrange: impl FnOnce(&mut [usize])) -> Vec<u8> {
     let mut bytes = vec![0; LEN];
     fastrand::Rng::with_seed(1).fill(&mut bytes);
-    let mut places: Vec<usize> = (0..LEN).step_by(record).collect();
-    arrange(&mut places);
+    let mut offsets: Vec<usize> = (0..LEN).step_by(record).collect();
+    arrange(&mut offsets);
     let client = fake.client(ClientOptions::default()).await;
     let file = client.open(b"/f", RDWR_CREATE, 0o644).await.expect("opens");
-    for at in places {
+    for at in offsets {
         file.pwrite(&bytes[at..LEN.min(at + record)], at as u64).await.expect("writes");
     }
     file.close().await.expect("closes");
     bytes
 }
 
-fn shuffle(places: &mut [usize]) {
-    fastrand::Rng::with_seed(2).shuffle(places);
+fn shuffle(offsets: &mut [usize]) {
+    fastrand::Rng::with_seed(2).shuffle(offsets);
 }
 
 /// Reads and verifies the whole file, interleaving one part per open. Returns the read
 /// amplification and the number of block requests.
 async fn read(fake: &Rc<Fake>, opens: usize, call: usize, expected: &[u8]) -> (f64, u64) {
     let fetched = Rc::new(Cell::new(0));
-    let sum = fetched.clone();
+    let total = fetched.clone();
     fake.on_request(move |request| {
         if request.kind == Kind::GetBlock {
             let get = GetBlock::decode(&request.body).expect("well formed");
             let chunks = get.runs().map(|run| run.len() << get.chunk_log2).sum();
-            sum.set(sum.get() + get.part().map_or(chunks, |part| part.len()));
+            total.set(total.get() + get.part().map_or(chunks, |part| part.len()));
         }
         Fate::Served
     });
@@ -67,7 +67,7 @@ async fn read(fake: &Rc<Fake>, opens: usize, call: usize, expected: &[u8]) -> (f
 }
 
 #[test]
-fn of_a_file_that_was_written_at_random_little_more_is_fetched_than_is_read() {
+fn randomly_written_file_has_low_read_amplification() {
     for record in [4096, 47_008] {
         run(1, |_rt, fake| async move {
             let bytes = write(&fake, record, shuffle).await;
@@ -87,15 +87,15 @@ fn of_a_file_that_was_written_at_random_little_more_is_fetched_than_is_read() {
 }
 
 #[test]
-fn records_of_a_few_writers_come_in_whole_segments() {
+fn records_of_few_writers_are_fetched_in_whole_segments() {
     run(2, |_rt, fake| async move {
-        let bytes = write(&fake, 4096, |places| places.sort_by_key(|at| at / 4096 % 8)).await;
+        let bytes = write(&fake, 4096, |offsets| offsets.sort_by_key(|at| at / 4096 % 8)).await;
         assert_eq!(read(&fake, 1, 100_000, &bytes).await, (1.0, (LEN / (256 << 10)) as u64));
     });
 }
 
 #[test]
-fn who_reads_many_streams_in_turns_does_not_fetch_them_again_and_again() {
+fn interleaved_streams_do_not_thrash_the_cache() {
     run(4, |_rt, fake| async move {
         let bytes = write(&fake, 1 << 20, |_| ()).await;
         // With and without cache space for one segment per stream. Some readahead is wasted until
@@ -108,7 +108,7 @@ fn who_reads_many_streams_in_turns_does_not_fetch_them_again_and_again() {
 }
 
 #[test]
-fn pages_that_could_not_be_fetched_ahead_are_computed_from_parity() {
+fn pages_are_reconstructed_when_prefetch_fails() {
     run(3, |_rt, fake| async move {
         let bytes = write(&fake, 10_000, shuffle).await;
         fake.state.borrow_mut().failed_devices.insert(1);

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use crate::limits::{BACKUPS_MAX, NUMBER_MAX};
 use crate::map::{ClusterMap, MapError, PartitionEntry};
 
-type Checked = Result<(), MapError>;
+type CheckResult = Result<(), MapError>;
 
 /// Checks all invariants of a map held by a voter.
-pub(crate) fn check(map: &ClusterMap) -> Checked {
+pub(crate) fn check(map: &ClusterMap) -> CheckResult {
     map.check()?;
     nodes(map)?;
     devices(map)?;
@@ -22,18 +22,18 @@ pub(crate) fn check(map: &ClusterMap) -> Checked {
     map.partitions.iter().try_for_each(|entry| partition(map, entry))
 }
 
-fn ensure(holds: bool, what: &'static str) -> Checked {
+fn ensure(holds: bool, what: &'static str) -> CheckResult {
     if holds { Ok(()) } else { Err(MapError::Inconsistent(what)) }
 }
 
 /// Whether the numbers are strictly increasing.
-fn rising(numbers: impl Iterator<Item = u32>) -> bool {
+fn is_strictly_increasing(numbers: impl Iterator<Item = u32>) -> bool {
     let mut last = None;
     numbers.into_iter().all(|number| last.replace(number).is_none_or(|before| before < number))
 }
 
-fn nodes(map: &ClusterMap) -> Checked {
-    ensure(rising(map.nodes.iter().map(|n| n.id)), "nodes are not in order")?;
+fn nodes(map: &ClusterMap) -> CheckResult {
+    ensure(is_strictly_increasing(map.nodes.iter().map(|n| n.id)), "nodes are not in order")?;
     ensure(
         map.nodes.iter().all(|n| n.id < map.next_node),
         "a node id is not below the next node id",
@@ -51,8 +51,8 @@ fn nodes(map: &ClusterMap) -> Checked {
     ensure(!voters.is_empty(), "there are no voters")
 }
 
-fn devices(map: &ClusterMap) -> Checked {
-    ensure(rising(map.devices.iter().map(|d| d.id)), "devices are not in order")?;
+fn devices(map: &ClusterMap) -> CheckResult {
+    ensure(is_strictly_increasing(map.devices.iter().map(|d| d.id)), "devices are not in order")?;
     ensure(
         map.devices.iter().all(|d| d.id < map.next_device),
         "a device id is not below the next device id",
@@ -64,11 +64,14 @@ fn devices(map: &ClusterMap) -> Checked {
 
 /// Replicas must be on active nodes that hold data. The only exception is a partition that is down:
 /// its last replica is on an offline node.
-fn partition(map: &ClusterMap, entry: &PartitionEntry) -> Checked {
+fn partition(map: &ClusterMap, entry: &PartitionEntry) -> CheckResult {
     let named: BTreeSet<u32> = entry.all_nodes().collect();
     ensure(named.len() == entry.all_nodes().count(), "a partition lists a node twice")?;
-    ensure(rising(entry.backups.iter().copied()), "backups are not in order")?;
-    ensure(rising(entry.filling.iter().copied()), "backfill targets are not in order")?;
+    ensure(is_strictly_increasing(entry.backups.iter().copied()), "backups are not in order")?;
+    ensure(
+        is_strictly_increasing(entry.filling.iter().copied()),
+        "backfill targets are not in order",
+    )?;
     ensure((1..NUMBER_MAX).contains(&entry.config), "a configuration number is out of range")?;
     let past = entry.born <= entry.config && entry.since <= entry.config;
     ensure(past, "a tenure starts after the current configuration")?;

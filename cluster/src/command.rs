@@ -41,13 +41,13 @@ pub enum Change {
     Started(Started),
     /// Marks a node down and fails its partitions over.
     #[prost(message, tag = "6")]
-    Down(NodeName),
+    Down(NodeIncarnation),
     /// Removes a node permanently.
     #[prost(message, tag = "7")]
     Leave(Leave),
     /// Marks a device as failed.
     #[prost(message, tag = "8")]
-    DeviceFailed(DeviceName),
+    DeviceFailed(DeviceIncarnation),
     /// Changes the replicas of partitions.
     #[prost(message, tag = "9")]
     Reconfigure(Reconfigure),
@@ -59,7 +59,7 @@ pub enum Change {
     Settings(Settings),
     /// Marks a node's log as corrupt: it has lost acknowledged records.
     #[prost(message, tag = "13")]
-    Damaged(NodeName),
+    Damaged(NodeIncarnation),
 }
 
 /// See [`Change::Tick`].
@@ -123,7 +123,7 @@ pub struct Started {
 
 /// Identifies one incarnation of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct NodeName {
+pub struct NodeIncarnation {
     /// The node.
     #[prost(uint32, tag = "1")]
     pub node: u32,
@@ -145,12 +145,12 @@ pub struct Leave {
     /// false and there are such partitions, the command is rejected and
     /// [`CommandResult::last_replicas`] lists them. Set only on the operator's request.
     #[prost(bool, tag = "3")]
-    pub give_up: bool,
+    pub abandon_partitions: bool,
 }
 
 /// Identifies one incarnation of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct DeviceName {
+pub struct DeviceIncarnation {
     /// The device.
     #[prost(uint32, tag = "1")]
     pub device: u32,
@@ -184,12 +184,12 @@ pub struct NewReplicas {
 pub struct Voters {
     /// The nodes whose voter status changes, with the voter ids that the proposer saw (0 = none).
     #[prost(message, repeated, tag = "1")]
-    pub voters: Vec<Voter>,
+    pub voters: Vec<VoterChange>,
 }
 
 /// A change to one node's membership in the Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Voter {
+pub struct VoterChange {
     /// The node.
     #[prost(uint32, tag = "1")]
     pub node: u32,
@@ -233,10 +233,10 @@ pub struct Settings {
 
 /// The result of applying a command.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Executed {
+pub struct CommandResult {
     /// Why the command was rejected. Empty if it took effect, now or earlier.
     #[prost(string, tag = "1")]
-    pub void: String,
+    pub rejection: String,
     /// For [`Change::Join`]: the node's id.
     #[prost(uint32, tag = "2")]
     pub node: u32,
@@ -274,7 +274,7 @@ impl Command {
 
     /// Creates a command that is rejected unless its log entry has Raft term `term`. `Down` always
     /// needs this, and so does a `Reconfigure` that demotes a primary without its consent.
-    pub const fn of_term(change: Change, term: u64) -> Self {
+    pub const fn in_term(change: Change, term: u64) -> Self {
         Self { version: COMMAND_VERSION, change: Some(change), term }
     }
 

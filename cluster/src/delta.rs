@@ -24,7 +24,7 @@ pub struct MapDelta {
     pub base: u64,
     /// The new map without its lists: epoch, settings and next ids.
     #[prost(message, required, tag = "3")]
-    pub rest: ClusterMap,
+    pub header: ClusterMap,
     /// Nodes that are new or have changed, sorted.
     #[prost(message, repeated, tag = "4")]
     pub nodes: Vec<NodeEntry>,
@@ -39,7 +39,7 @@ pub struct MapDelta {
     pub configs: Vec<u64>,
     /// The index into `replicas` of each changed partition.
     #[prost(uint32, repeated, tag = "8")]
-    pub which: Vec<u32>,
+    pub replica_indexes: Vec<u32>,
     /// The distinct replica sets, with their configuration numbers zeroed.
     #[prost(message, repeated, tag = "9")]
     pub replicas: Vec<PartitionEntry>,
@@ -52,7 +52,7 @@ pub struct MapDelta {
 }
 
 /// A replica set: primary, backups, backfill targets, and the `lost` flag.
-type Replicas<'a> = (u32, &'a [u32], &'a [u32], bool);
+type ReplicaSet<'a> = (u32, &'a [u32], &'a [u32], bool);
 
 /// The map without nodes, devices and partitions.
 fn without_lists(map: &ClusterMap) -> ClusterMap {
@@ -68,7 +68,7 @@ fn without_lists(map: &ClusterMap) -> ClusterMap {
 
 impl MapDelta {
     /// Builds a delta from epoch `base` to `map`. The caller passes the entries that changed.
-    pub(crate) fn of<'a>(
+    pub(crate) fn new<'a>(
         base: u64,
         map: &ClusterMap,
         nodes: Vec<NodeEntry>,
@@ -77,8 +77,8 @@ impl MapDelta {
     ) -> Self {
         let rest = without_lists(map);
         let mut delta =
-            Self { format: FORMAT_VERSION, base, rest, nodes, devices, ..Self::default() };
-        let mut known: BTreeMap<Replicas<'_>, u32> = BTreeMap::new();
+            Self { format: FORMAT_VERSION, base, header: rest, nodes, devices, ..Self::default() };
+        let mut known: BTreeMap<ReplicaSet<'_>, u32> = BTreeMap::new();
         let mut last = 0;
         for (id, entry) in partitions {
             delta.steps.push(id - last);
@@ -98,7 +98,7 @@ impl MapDelta {
                     ..entry.clone()
                 });
             }
-            delta.which.push(which);
+            delta.replica_indexes.push(which);
         }
         if delta.born.iter().all(|born| *born == 0) {
             delta.born.clear();
@@ -129,18 +129,18 @@ impl MapDelta {
     /// [`MapError::NotTheBase`] if `map` is not the delta's base; other variants if the delta is
     /// corrupt.
     pub fn apply(&self, map: &ClusterMap) -> Result<ClusterMap, MapError> {
-        if map.epoch != self.base || map.cluster != self.rest.cluster {
+        if map.epoch != self.base || map.cluster != self.header.cluster {
             return Err(MapError::NotTheBase { has: map.epoch, base: self.base });
         }
-        if self.rest.epoch <= self.base {
+        if self.header.epoch <= self.base {
             return Err(MapError::Inconsistent("a delta does not advance the epoch"));
         }
-        self.rest.check_version()?;
+        self.header.check_version()?;
         let mut next = ClusterMap {
             nodes: merged(&map.nodes, &self.nodes, |n| n.id),
             devices: merged(&map.devices, &self.devices, |d| d.id),
             partitions: map.partitions.clone(),
-            ..without_lists(&self.rest)
+            ..without_lists(&self.header)
         };
         self.apply_partitions(&mut next.partitions)?;
         next.check()?;
@@ -152,7 +152,7 @@ impl MapDelta {
         let count = self.steps.len();
         let born_fits = self.born.is_empty() || self.born.len() == count;
         if self.configs.len() != count
-            || self.which.len() != count
+            || self.replica_indexes.len() != count
             || self.tenures.len() != count
             || !born_fits
         {
@@ -168,7 +168,7 @@ impl MapDelta {
                 .ok_or(MapError::Inconsistent("a partition id is out of range"))?;
             let replicas = self
                 .replicas
-                .get(self.which[at] as usize)
+                .get(self.replica_indexes[at] as usize)
                 .ok_or(MapError::Inconsistent("a replica set index is out of range"))?;
             *entry = PartitionEntry {
                 config: self.configs[at],

@@ -4,7 +4,7 @@
 use bb_proto::{NodeId, PartitionId};
 
 use crate::map::PartitionEntry;
-use crate::rendezvous::{For, weight};
+use crate::rendezvous::{HashPurpose, weight};
 
 /// Returns the entry without `node`, under the next configuration number, or `None` if the entry
 /// does not list the node. A sole replica stays listed: the partition is down, and that replica
@@ -17,7 +17,7 @@ pub fn fail_over(
     entry: &PartitionEntry,
     node: NodeId,
 ) -> Option<PartitionEntry> {
-    if !entry.names(node.0) {
+    if !entry.includes(node.0) {
         return None;
     }
     let mut next = entry.clone();
@@ -25,7 +25,7 @@ pub fn fail_over(
     next.filling.retain(|filling| *filling != node.0);
     next.config += 1;
     if entry.primary == node.0
-        && let Some(primary) = heaviest(partition, next.backups.iter().copied())
+        && let Some(primary) = highest_weight(partition, next.backups.iter().copied())
     {
         next.primary = primary;
         next.since = next.config;
@@ -36,13 +36,13 @@ pub fn fail_over(
 
 /// Returns the entry of an abandoned partition, recreated empty on the node with the highest
 /// rendezvous weight.
-pub(crate) fn begin_anew(
+pub(crate) fn recreate_empty(
     partition: PartitionId,
     entry: &PartitionEntry,
     nodes: impl Iterator<Item = u32>,
 ) -> Option<PartitionEntry> {
     let config = entry.config + 1;
-    let primary = heaviest(partition, nodes)?;
+    let primary = highest_weight(partition, nodes)?;
     Some(PartitionEntry {
         config,
         primary,
@@ -52,8 +52,8 @@ pub(crate) fn begin_anew(
     })
 }
 
-fn heaviest(partition: PartitionId, nodes: impl Iterator<Item = u32>) -> Option<u32> {
-    nodes.max_by_key(|node| (weight(For::Partition, partition.0, *node), *node))
+fn highest_weight(partition: PartitionId, nodes: impl Iterator<Item = u32>) -> Option<u32> {
+    nodes.max_by_key(|node| (weight(HashPurpose::Partition, partition.0, *node), *node))
 }
 
 #[cfg(test)]
@@ -71,14 +71,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_replica_stays_and_keeps_its_authority() {
+    fn last_replica_stays_authoritative() {
         let next = fail_over(PartitionId(1), &entry(1, &[], &[2]), NodeId(1));
         assert_eq!(next, Some(PartitionEntry { config: 8, ..entry(1, &[], &[2]) }));
         assert_eq!(fail_over(PartitionId(1), &entry(1, &[2], &[]), NodeId(3)), None);
     }
 
     #[test]
-    fn a_filling_node_never_becomes_primary() {
+    fn backfill_target_never_becomes_primary() {
         for partition in 0..100 {
             let next = fail_over(PartitionId(partition), &entry(1, &[2], &[3, 4]), NodeId(1));
             assert_eq!(

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bb_proto::{Incarnation, NodeId};
 
-use crate::execute::nodes::went_down_lately;
-use crate::heartbeat_graph::watchers;
+use crate::execute::nodes::recently_down_count;
+use crate::heartbeat_graph::monitors_of;
 use crate::map::ClusterMap;
 use crate::state::ClusterState;
 
@@ -30,7 +30,7 @@ pub struct Suspicion {
 
 /// The lease history of one node since the leader's election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LeaseSeen {
+pub struct LeaseHistory {
     /// When the `Started` command of the node's current incarnation was applied.
     pub started_at: Option<Duration>,
     /// When a lease request last acknowledged the latest grant. A node that can send but not
@@ -40,19 +40,19 @@ pub struct LeaseSeen {
     pub granted: Option<(Duration, Duration)>,
 }
 
-impl LeaseSeen {
+impl LeaseHistory {
     /// Resets the history after a change of the node's state or incarnation, noticed at
     /// `started_at`. The grant is kept: a new process may get a lease before the leader notices its
     /// `Started`, and that lease must expire before the node loses its roles.
     #[must_use]
-    pub const fn of_new_process(self, started_at: Option<Duration>) -> Self {
+    pub const fn for_new_incarnation(self, started_at: Option<Duration>) -> Self {
         Self { started_at, renewed_at: None, granted: self.granted }
     }
 }
 
 /// The leader's input to the failure detector.
 #[derive(Clone, Copy, Debug)]
-pub struct Heard<'a> {
+pub struct LivenessView<'a> {
     /// The current time.
     pub now: Duration,
     /// The leader.
@@ -62,83 +62,95 @@ pub struct Heard<'a> {
     /// All suspicions, including expired ones.
     pub suspicions: &'a [Suspicion],
     /// Leases by node.
-    pub leases: &'a BTreeMap<NodeId, LeaseSeen>,
+    pub leases: &'a BTreeMap<NodeId, LeaseHistory>,
     /// Nodes that are being marked down. They get no lease for the rest of this term.
-    pub going: &'a BTreeSet<NodeId>,
+    pub going_down: &'a BTreeSet<NodeId>,
 }
 
 /// The failure detector's decision about a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Judgement {
+pub enum DownDecision {
     /// Keep the node, and keep granting it leases.
-    Stays,
+    Keep,
     /// Stop granting leases. Propose `Down` at this time if the decision still holds.
-    GoesAt(Duration),
+    DownAt(Duration),
     /// Every lease of the node has expired: propose `Down`.
-    GoesNow,
+    DownNow,
 }
 
 /// Decides whether to mark a node down. On any result other than [`DownDecision::Keep`], the leader
 /// stops granting the node leases for the rest of its term ([`LivenessView::going_down`]).
-pub fn may_take_down(state: &ClusterState, candidate: NodeId, heard: &Heard<'_>) -> Judgement {
+pub fn decide_down(
+    state: &ClusterState,
+    candidate: NodeId,
+    view: &LivenessView<'_>,
+) -> DownDecision {
     let map = &state.map;
     let Some(node) = map.node(candidate).filter(|n| n.is_active()) else {
-        return Judgement::Stays;
+        return DownDecision::Keep;
     };
-    let lease = heard.leases.get(&candidate).copied().unwrap_or_default();
-    let free = role_free_at(state, lease, heard.elected_at);
-    let goes = if heard.now >= free { Judgement::GoesNow } else { Judgement::GoesAt(free) };
-    if heard.going.contains(&candidate) {
-        return goes;
+    let lease = view.leases.get(&candidate).copied().unwrap_or_default();
+    let free = leases_expire_at(state, lease, view.elected_at);
+    let down = if view.now >= free { DownDecision::DownNow } else { DownDecision::DownAt(free) };
+    if view.going_down.contains(&candidate) {
+        return down;
     }
     // Do not withhold the lease if `Down` would be rejected.
-    let others = went_down_lately(map, state.tick, candidate.0)
-        + heard.going.iter().filter(|node| map.is_active(node.0)).count();
-    if candidate == heard.leader
+    let others = recently_down_count(map, state.tick, candidate.0)
+        + view.going_down.iter().filter(|node| map.is_active(node.0)).count();
+    if candidate == view.leader
         || others >= map.backups.max(1) as usize
-        || !leaves_majority(map, candidate, heard.going)
+        || !leaves_majority(map, candidate, view.going_down)
     {
-        return Judgement::Stays;
+        return DownDecision::Keep;
     }
     let suspect = Duration::from_millis(map.suspect_ms.into());
     // Silence counts only from the election or the process's start: no renewal could arrive
     // earlier.
-    let heard_at = [lease.started_at, lease.renewed_at].into_iter().flatten().max();
-    let silent = heard.now.saturating_sub(heard_at.unwrap_or_default().max(heard.elected_at));
+    let last_contact = [lease.started_at, lease.renewed_at].into_iter().flatten().max();
+    let silent = view.now.saturating_sub(last_contact.unwrap_or_default().max(view.elected_at));
     let incarnation = Incarnation(node.incarnation);
-    let agreed = reporters(map, candidate, incarnation, heard, suspect).len()
-        >= watchers(map, candidate).len().clamp(1, 2);
+    let agreed = reporters(map, candidate, incarnation, view, suspect).len()
+        >= monitors_of(map, candidate).len().clamp(1, 2);
     let dead = silent >= 3 * suspect || (silent >= suspect && agreed);
-    if dead || loses_its_route(map, candidate, heard, suspect) { goes } else { Judgement::Stays }
+    if dead || loses_link_tiebreak(map, candidate, view, suspect) {
+        down
+    } else {
+        DownDecision::Keep
+    }
 }
 
 /// Whether `candidate` must go down to resolve a broken link. Two nodes that suspect only each
 /// other for a long time have lost the route between them. The leader keeps itself, otherwise the
 /// node with more primaries, otherwise the lower id.
-fn loses_its_route(
+fn loses_link_tiebreak(
     map: &ClusterMap,
     candidate: NodeId,
-    heard: &Heard<'_>,
+    view: &LivenessView<'_>,
     suspect: Duration,
 ) -> bool {
     let only = |node: NodeId| {
         let incarnation = Incarnation(map.node(node)?.incarnation);
-        let all = reporters(map, node, incarnation, heard, suspect);
+        let all = reporters(map, node, incarnation, view, suspect);
         let (reporter, since) = all.first_key_value()?;
-        let lasts = heard.now.saturating_sub(*since) >= 3 * suspect;
+        let lasts = view.now.saturating_sub(*since) >= 3 * suspect;
         (all.len() == 1 && lasts).then_some(*reporter)
     };
     let Some(other) = only(candidate).filter(|other| only(*other) == Some(candidate)) else {
         return false;
     };
     let primaries = |node: NodeId| map.partitions.iter().filter(|p| p.primary == node.0).count();
-    let worth = |node: NodeId| (node == heard.leader, primaries(node), std::cmp::Reverse(node));
-    worth(candidate) < worth(other)
+    let priority = |node: NodeId| (node == view.leader, primaries(node), std::cmp::Reverse(node));
+    priority(candidate) < priority(other)
 }
 
 /// Returns the time by which all leases of the node have expired, if it gets no new one. A
 /// `Reconfigure` that demotes a primary without its consent must also wait until then.
-pub fn role_free_at(state: &ClusterState, lease: LeaseSeen, elected_at: Duration) -> Duration {
+pub fn leases_expire_at(
+    state: &ClusterState,
+    lease: LeaseHistory,
+    elected_at: Duration,
+) -> Duration {
     // Leases granted by earlier leaders, under any settings, count from this leader's election.
     let inherited = elected_at + Duration::from_millis(state.longest_lease_ms());
     let drift = Duration::from_millis(state.map.drift_ms.into());
@@ -150,23 +162,22 @@ fn reporters(
     map: &ClusterMap,
     node: NodeId,
     incarnation: Incarnation,
-    heard: &Heard<'_>,
+    view: &LivenessView<'_>,
     suspect: Duration,
 ) -> BTreeMap<NodeId, Duration> {
-    heard
-        .suspicions
+    view.suspicions
         .iter()
         .filter(|s| s.node == node && s.incarnation == incarnation && s.reporter != node)
-        .filter(|s| heard.now.saturating_sub(s.at) < suspect && map.is_active(s.reporter.0))
+        .filter(|s| view.now.saturating_sub(s.at) < suspect && map.is_active(s.reporter.0))
         .map(|s| (s.reporter, s.since))
         .collect()
 }
 
 /// Whether a majority of voters stays active without `node` and the nodes already going down.
-fn leaves_majority(map: &ClusterMap, node: NodeId, going: &BTreeSet<NodeId>) -> bool {
+fn leaves_majority(map: &ClusterMap, node: NodeId, going_down: &BTreeSet<NodeId>) -> bool {
     let voters = map.nodes.iter().filter(|n| n.voter != 0).count();
     let stay = map.nodes.iter().filter(|n| {
-        n.voter != 0 && n.is_active() && n.id != node.0 && !going.contains(&NodeId(n.id))
+        n.voter != 0 && n.is_active() && n.id != node.0 && !going_down.contains(&NodeId(n.id))
     });
     2 * stay.count() > voters || map.node(node).is_some_and(|n| n.voter == 0)
 }

@@ -8,7 +8,7 @@ use crate::placement::Candidate;
 
 /// The unit across which the blocks of a parity group are spread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Apart {
+pub enum FailureDomain {
     /// Each block is on a different node, so the group survives K node failures.
     Nodes,
     /// Each block is on a different device only. There are fewer than 1+K nodes, so one node
@@ -24,17 +24,20 @@ pub struct Layout {
     /// K: always as configured.
     pub parity: u8,
     /// The failure domain.
-    pub apart: Apart,
+    pub apart: FailureDomain,
 }
 
 /// Returns the layout of new N+K groups, given the numbers of active nodes and active devices. N
 /// shrinks if necessary; K never does. Returns `None` if there are fewer than 1+K devices.
 pub fn layout(data: u8, parity: u8, nodes: usize, devices: usize) -> Option<Layout> {
     let needed = 1 + usize::from(parity);
-    let (places, apart) =
-        if nodes >= needed { (nodes, Apart::Nodes) } else { (devices, Apart::Devices) };
-    let room = places.checked_sub(usize::from(parity)).filter(|room| *room > 0)?;
-    let data = u8::try_from(room).unwrap_or(u8::MAX).min(data);
+    let (domains, apart) = if nodes >= needed {
+        (nodes, FailureDomain::Nodes)
+    } else {
+        (devices, FailureDomain::Devices)
+    };
+    let data_max = domains.checked_sub(usize::from(parity)).filter(|data_max| *data_max > 0)?;
+    let data = u8::try_from(data_max).unwrap_or(u8::MAX).min(data);
     (data > 0).then_some(Layout { data, parity, apart })
 }
 
@@ -69,13 +72,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn n_shrinks_and_k_stays_and_too_few_nodes_mean_devices() {
+    fn layout_shrinks_n_keeps_k_and_falls_back_to_devices() {
         let over = |nodes, devices| layout(8, 2, nodes, devices).map(|l| (l.data, l.apart));
-        assert_eq!(over(12, 24), Some((8, Apart::Nodes)));
-        assert_eq!(over(6, 12), Some((4, Apart::Nodes)));
-        assert_eq!(over(3, 30), Some((1, Apart::Nodes)));
-        assert_eq!(over(2, 30), Some((8, Apart::Devices)));
-        assert_eq!(over(2, 5), Some((3, Apart::Devices)));
+        assert_eq!(over(12, 24), Some((8, FailureDomain::Nodes)));
+        assert_eq!(over(6, 12), Some((4, FailureDomain::Nodes)));
+        assert_eq!(over(3, 30), Some((1, FailureDomain::Nodes)));
+        assert_eq!(over(2, 30), Some((8, FailureDomain::Devices)));
+        assert_eq!(over(2, 5), Some((3, FailureDomain::Devices)));
         assert_eq!(over(2, 2), None);
         assert_eq!(over(0, 0), None);
     }

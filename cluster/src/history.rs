@@ -11,7 +11,7 @@ use crate::delta::MapDelta;
 use crate::map::ClusterMap;
 
 /// Number of cached updates. After a change, thousands of requests come from the same few epochs.
-const READY_MAX: usize = 8;
+const CACHE_ENTRIES_MAX: usize = 8;
 
 /// The update for the holder of an older map.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct MapHistory {
     devices: Vec<u64>,
     partitions: Vec<u64>,
     whole_bytes: usize,
-    ready: BTreeMap<u64, MapUpdate>,
+    cache: BTreeMap<u64, MapUpdate>,
 }
 
 impl MapHistory {
@@ -47,7 +47,7 @@ impl MapHistory {
             devices: vec![map.epoch; map.devices.len()],
             partitions: vec![map.epoch; map.partitions.len()],
             whole_bytes: map.encoded_len(),
-            ready: BTreeMap::new(),
+            cache: BTreeMap::new(),
         }
     }
 
@@ -69,7 +69,7 @@ impl MapHistory {
         mark(&mut self.partitions, &before.partitions, &after.partitions, after.epoch);
         self.epoch = after.epoch;
         self.whole_bytes = after.encoded_len();
-        self.ready.clear();
+        self.cache.clear();
     }
 
     /// Returns the update from epoch `from` to `map`, which must be the map last passed to
@@ -82,7 +82,7 @@ impl MapHistory {
         }
         // All epochs that predate the history share one cache entry.
         let from = if from < self.since { 0 } else { from };
-        if let Some(ready) = self.ready.get(&from) {
+        if let Some(ready) = self.cache.get(&from) {
             return ready.clone();
         }
         let update = match self.delta(map, from) {
@@ -91,11 +91,11 @@ impl MapHistory {
             }
             _ => MapUpdate::Whole(map.encode_map()),
         };
-        if self.ready.len() >= READY_MAX {
+        if self.cache.len() >= CACHE_ENTRIES_MAX {
             // Evict the oldest epoch, which is requested least often.
-            self.ready.pop_first();
+            self.cache.pop_first();
         }
-        self.ready.insert(from, update.clone());
+        self.cache.insert(from, update.clone());
         update
     }
 
@@ -110,7 +110,7 @@ impl MapHistory {
             .zip(&map.partitions)
             .filter(|((_, epoch), _)| **epoch > from)
             .map(|((id, _), entry)| (id, entry));
-        Some(MapDelta::of(from, map, nodes, devices, partitions))
+        Some(MapDelta::new(from, map, nodes, devices, partitions))
     }
 }
 

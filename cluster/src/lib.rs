@@ -3,6 +3,7 @@
 
 mod check;
 mod command;
+mod compat;
 mod delta;
 mod execute;
 mod failover;
@@ -19,20 +20,26 @@ mod rendezvous;
 mod state;
 
 pub use command::{
-    COMMAND_VERSION, Change, Command, CommandError, DeviceName, Executed, Join, Leave, NewDevice,
-    NewReplicas, NodeName, Reconfigure, Settings, Started, Tick, Voter, Voters,
+    COMMAND_VERSION, Change, Command, CommandError, CommandResult, DeviceIncarnation, Join, Leave,
+    NewDevice, NewReplicas, NodeIncarnation, Reconfigure, Settings, Started, Tick, VoterChange,
+    Voters,
 };
+pub use compat::Apart;
 pub use delta::MapDelta;
 pub use failover::fail_over;
-pub use failure_detector::{Heard, Judgement, LeaseSeen, Suspicion, may_take_down, role_free_at};
-pub use geometry::{Apart, Layout, candidates, layout, layout_over};
-pub use heartbeat_graph::{WATCHERS, watched_by, watchers};
+pub use failure_detector::{
+    DownDecision, LeaseHistory, LivenessView, Suspicion, decide_down, leases_expire_at,
+};
+pub use geometry::{FailureDomain, Layout, candidates, layout, layout_over};
+pub use heartbeat_graph::{MONITORS_PER_NODE, monitored_by, monitors_of};
 pub use history::{MapHistory, MapUpdate};
-pub use limits::MASS_TICKS;
+pub use limits::MASS_FAILURE_TICKS;
 pub use map::{
     ClusterMap, DeviceEntry, DeviceState, MapError, NodeEntry, NodeState, PartitionEntry,
 };
-pub use placement::{Candidate, Chance, Placement, Rules, choose_members, choose_members_beside};
-pub use plan::{Known, Plan, PlanLimits, plan};
+pub use placement::{
+    Candidate, Placement, PlacementRules, RandomBelow, choose_additional_members, choose_members,
+};
+pub use plan::{Plan, PlanInput, PlanLimits, plan};
 pub use redundancy::{Redundancy, redundancy};
 pub use state::ClusterState;

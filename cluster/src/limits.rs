@@ -12,7 +12,7 @@ pub(crate) const NODES_MAX: u32 = 100_000;
 pub(crate) const NAME_BYTES_MAX: usize = 255;
 /// At most K nodes are marked down within this many ticks. A slow start after a power cut must not
 /// look like the failure of most nodes.
-pub const MASS_TICKS: u64 = 60;
+pub const MASS_FAILURE_TICKS: u64 = 60;
 /// Lease length in milliseconds. A shorter lease would expire on network jitter. A lease plus its
 /// drift must end within [`MASS_FAILURE_TICKS`] seconds, even if a restart has advanced the tick by
 /// ten.
@@ -20,4 +20,4 @@ pub(crate) const LEASE_MS: std::ops::RangeInclusive<u32> = 100..=20_000;
 /// Clock drift allowance in milliseconds.
 pub(crate) const DRIFT_MS: std::ops::RangeInclusive<u32> = 1..=20_000;
 /// Heartbeat interval and suspect timeout in milliseconds.
-pub(crate) const PAUSE_MS: std::ops::RangeInclusive<u32> = 1..=600_000;
+pub(crate) const INTERVAL_MS: std::ops::RangeInclusive<u32> = 1..=600_000;

@@ -147,22 +147,22 @@ pub struct PartitionEntry {
 
 impl PartitionEntry {
     /// The primary and the backups. A mutation is committed when all of them have logged it.
-    pub fn members(&self) -> impl Iterator<Item = u32> + '_ {
+    pub fn replicas(&self) -> impl Iterator<Item = u32> + '_ {
         std::iter::once(self.primary).chain(self.backups.iter().copied())
     }
 
     /// The number of replicas: the primary and the backups.
-    pub fn member_count(&self) -> usize {
+    pub fn replica_count(&self) -> usize {
         1 + self.backups.len()
     }
 
     /// The replicas and the backfill targets.
     pub fn all_nodes(&self) -> impl Iterator<Item = u32> + '_ {
-        self.members().chain(self.filling.iter().copied())
+        self.replicas().chain(self.filling.iter().copied())
     }
 
     /// Whether `node` is a replica or a backfill target.
-    pub fn names(&self, node: u32) -> bool {
+    pub fn includes(&self, node: u32) -> bool {
         self.all_nodes().any(|named| named == node)
     }
 }
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_survives_its_encoding_and_a_newer_one_is_refused() {
+    fn map_round_trips_and_newer_format_is_rejected() {
         let map = sample();
         assert_eq!(ClusterMap::decode_map(&map.encode_map()), Ok(map.clone()));
         let newer = ClusterMap { format: 2, ..map };
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_that_contradicts_itself_is_refused() {
+    fn inconsistent_map_is_rejected() {
         let mut map = sample();
         map.devices[2].node = 9;
         assert!(matches!(

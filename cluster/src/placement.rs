@@ -2,7 +2,7 @@
 
 use bb_proto::{DeviceId, PgId};
 
-use crate::geometry::Apart;
+use crate::geometry::FailureDomain;
 use crate::rendezvous::mix;
 
 /// The policy for choosing members.
@@ -18,11 +18,11 @@ pub enum Placement {
 
 /// Constraints on a placement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Rules {
+pub struct PlacementRules {
     /// The policy for choosing members.
     pub placement: Placement,
     /// The failure domain: see [`crate::layout`].
-    pub apart: Apart,
+    pub failure_domain: FailureDomain,
 }
 
 /// A device that can accept a block.
@@ -38,29 +38,29 @@ pub struct Candidate {
 }
 
 /// A random source that returns a number below its argument.
-pub type Chance<'a> = &'a mut dyn FnMut(u64) -> u64;
+pub type RandomBelow<'a> = &'a mut dyn FnMut(u64) -> u64;
 
 /// Chooses `count` distinct devices, each on a different node ([`FailureDomain::Nodes`]) or with as
 /// few per node as possible ([`FailureDomain::Devices`]). Returns fewer if there are not enough.
 pub fn choose_members(
-    rules: Rules,
+    rules: PlacementRules,
     pg: PgId,
     candidates: &[Candidate],
     count: usize,
-    chance: Chance<'_>,
+    random: RandomBelow<'_>,
 ) -> Vec<DeviceId> {
-    choose_members_beside(rules, pg, candidates, &[], count, chance)
+    choose_additional_members(rules, pg, candidates, &[], count, random)
 }
 
 /// Like [`choose_members`], for replacing members of an existing group. `taken` lists the node of
 /// each block that stays, and those blocks count as already chosen.
-pub fn choose_members_beside(
-    rules: Rules,
+pub fn choose_additional_members(
+    rules: PlacementRules,
     pg: PgId,
     candidates: &[Candidate],
     taken: &[u32],
     count: usize,
-    chance: Chance<'_>,
+    random: RandomBelow<'_>,
 ) -> Vec<DeviceId> {
     let before = |node: u32| taken.iter().filter(|other| **other == node).count();
     let mut left: Vec<Candidate> = candidates.to_vec();
@@ -71,29 +71,29 @@ pub fn choose_members_beside(
             before(c.node) + chosen.iter().filter(|other| other.node == c.node).count()
         };
         let fewest = left.iter().map(&taken).min().unwrap_or(0);
-        if fewest > 0 && rules.apart == Apart::Nodes {
+        if fewest > 0 && rules.failure_domain == FailureDomain::Nodes {
             break;
         }
         let open: Vec<usize> = (0..left.len()).filter(|at| taken(&left[*at]) == fewest).collect();
         let at = match rules.placement {
-            Placement::Deterministic => heaviest(pg, &left, &open),
-            Placement::LeastLoaded => less_loaded_of_two(&left, &open, chance),
+            Placement::Deterministic => highest_weight(pg, &left, &open),
+            Placement::LeastLoaded => less_loaded_of_two(&left, &open, random),
         };
         chosen.push(left.swap_remove(at));
     }
     chosen.into_iter().map(|c| c.device).collect()
 }
 
-fn heaviest(pg: PgId, left: &[Candidate], open: &[usize]) -> usize {
+fn highest_weight(pg: PgId, left: &[Candidate], open: &[usize]) -> usize {
     let group = digest(pg);
-    let weight = |c: &Candidate| (member(group, FOR_NODE, c.node), c.node);
-    let device = |c: &Candidate| (member(group, FOR_DEVICE, c.device.0), c.device);
+    let weight = |c: &Candidate| (rendezvous_weight(group, FOR_NODE, c.node), c.node);
+    let device = |c: &Candidate| (rendezvous_weight(group, FOR_DEVICE, c.device.0), c.device);
     let best = open.iter().copied().max_by_key(|at| (weight(&left[*at]), device(&left[*at])));
     best.unwrap_or(open[0])
 }
 
-fn less_loaded_of_two(left: &[Candidate], open: &[usize], chance: Chance<'_>) -> usize {
-    let mut draw = |bound: usize| usize::try_from(chance(bound as u64)).unwrap_or(0) % bound;
+fn less_loaded_of_two(left: &[Candidate], open: &[usize], random: RandomBelow<'_>) -> usize {
+    let mut draw = |bound: usize| usize::try_from(random(bound as u64)).unwrap_or(0) % bound;
     let first = draw(open.len());
     if open.len() == 1 {
         return open[first];
@@ -120,7 +120,7 @@ fn digest(pg: PgId) -> u64 {
 }
 
 /// Weight of a node or device for a group.
-fn member(group: u64, purpose: u64, number: u32) -> u64 {
+fn rendezvous_weight(group: u64, purpose: u64, number: u32) -> u64 {
     mix(group ^ mix(u64::from(number).wrapping_add(purpose)))
 }
 
@@ -133,8 +133,8 @@ mod tests {
         PgId { slot: Tick(5), session: SessionId(6), sequence, home: PartitionId(1) }
     }
 
-    const fn rules(placement: Placement, apart: Apart) -> Rules {
-        Rules { placement, apart }
+    const fn rules(placement: Placement, apart: FailureDomain) -> PlacementRules {
+        PlacementRules { placement, failure_domain: apart }
     }
 
     fn candidates(nodes: u32, per_node: u32) -> Vec<Candidate> {
@@ -144,17 +144,17 @@ mod tests {
     }
 
     #[test]
-    fn no_node_gets_two_blocks_where_nodes_keep_blocks_apart() {
+    fn node_failure_domain_puts_one_block_per_node() {
         let all = candidates(4, 3);
         for sequence in 0..200 {
             for placement in [Placement::Deterministic, Placement::LeastLoaded] {
                 let mut state = u64::from(sequence);
-                let mut chance = |bound: u64| {
+                let mut random = |bound: u64| {
                     state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                     (state >> 33) % bound
                 };
-                let rules = rules(placement, Apart::Nodes);
-                let got = choose_members(rules, pg(sequence), &all, 5, &mut chance);
+                let rules = rules(placement, FailureDomain::Nodes);
+                let got = choose_members(rules, pg(sequence), &all, 5, &mut random);
                 let mut nodes: Vec<u32> = got.iter().map(|d| d.0 % 4).collect();
                 nodes.sort_unstable();
                 assert_eq!(nodes, [0, 1, 2, 3]);
@@ -163,12 +163,12 @@ mod tests {
     }
 
     #[test]
-    fn deterministic_placement_spreads_and_repeats() {
+    fn deterministic_placement_is_even_and_reproducible() {
         let all = candidates(1, 8);
         let mut hits = [0_u32; 8];
         for sequence in 0..8_000 {
             let mut never = |_| 0;
-            let rules = rules(Placement::Deterministic, Apart::Devices);
+            let rules = rules(Placement::Deterministic, FailureDomain::Devices);
             let got = choose_members(rules, pg(sequence), &all, 3, &mut never);
             let again = choose_members(rules, pg(sequence), &all, 3, &mut never);
             assert_eq!(got, again);
@@ -179,40 +179,40 @@ mod tests {
     }
 
     #[test]
-    fn a_loaded_node_gets_no_block_while_others_suffice() {
+    fn loaded_node_is_avoided_while_others_suffice() {
         // Two devices on each of four nodes; both of the last are slow.
         let mut all = candidates(4, 2);
         all.iter_mut().filter(|c| c.node == 3).for_each(|c| c.load = 900);
         let mut state = 7_u64;
-        let mut chance = |bound: u64| {
+        let mut random = |bound: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (state >> 33) % bound
         };
-        let rules = rules(Placement::LeastLoaded, Apart::Nodes);
+        let rules = rules(Placement::LeastLoaded, FailureDomain::Nodes);
         for sequence in 0..1_000 {
-            let got = choose_members(rules, pg(sequence), &all, 3, &mut chance);
+            let got = choose_members(rules, pg(sequence), &all, 3, &mut random);
             let mut nodes: Vec<u32> = got.iter().map(|d| d.0 % 4).collect();
             nodes.sort_unstable();
             assert_eq!(nodes, [0, 1, 2]);
         }
-        let all_of_them = choose_members(rules, pg(0), &all, 4, &mut chance);
+        let all_of_them = choose_members(rules, pg(0), &all, 4, &mut random);
         assert_eq!(all_of_them.len(), 4, "a slow one is better than none");
     }
 
     #[test]
-    fn a_loaded_device_is_avoided_and_too_few_candidates_are_no_panic() {
+    fn loaded_device_is_avoided_and_few_candidates_do_not_panic() {
         let mut all = candidates(1, 4);
         all[0].load = 900;
         let mut turn = 0;
-        let mut chance = |bound| {
+        let mut random = |bound| {
             turn += 1;
             turn % bound
         };
-        let rules = rules(Placement::LeastLoaded, Apart::Devices);
+        let rules = rules(Placement::LeastLoaded, FailureDomain::Devices);
         for _ in 0..20 {
-            let first = choose_members(rules, pg(1), &all, 1, &mut chance);
+            let first = choose_members(rules, pg(1), &all, 1, &mut random);
             assert_ne!(first, [DeviceId(0)]);
         }
-        assert_eq!(choose_members(rules, pg(1), &all, 9, &mut chance).len(), 4);
+        assert_eq!(choose_members(rules, pg(1), &all, 9, &mut random).len(), 4);
     }
 }

@@ -38,7 +38,7 @@ pub fn redundancy(map: &ClusterMap) -> Redundancy {
     let possible = wanted.min(u32::try_from(data_nodes).unwrap_or(u32::MAX));
     let mut counts = Redundancy { wanted, possible, ..Redundancy::default() };
     for entry in &map.partitions {
-        let live = entry.members().filter(|id| map.is_active(*id)).count();
+        let live = entry.replicas().filter(|id| map.is_active(*id)).count();
         match live {
             0 => counts.down += 1,
             live if live >= possible as usize => counts.full += 1,

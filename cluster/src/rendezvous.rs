@@ -10,19 +10,19 @@ pub(crate) const fn mix(value: u64) -> u64 {
 
 /// Selects a salt, so that the same pair does not win for every purpose.
 #[derive(Clone, Copy)]
-pub(crate) enum For {
+pub(crate) enum HashPurpose {
     /// Choosing a partition's replicas.
     Partition,
     /// Choosing the nodes that monitor a node.
-    Watch,
+    Heartbeat,
 }
 
 /// Returns the weight of `node` for `key`.
-pub(crate) fn weight(purpose: For, thing: u32, node: u32) -> u64 {
+pub(crate) fn weight(purpose: HashPurpose, key: u32, node: u32) -> u64 {
     let salt = match purpose {
-        For::Partition => 0x9E37_79B9_7F4A_7C15,
-        For::Watch => 0xC2B2_AE3D_27D4_EB4F,
+        HashPurpose::Partition => 0x9E37_79B9_7F4A_7C15,
+        HashPurpose::Heartbeat => 0xC2B2_AE3D_27D4_EB4F,
     };
-    mix(mix(u64::from(thing).wrapping_add(salt))
+    mix(mix(u64::from(key).wrapping_add(salt))
         ^ u64::from(node).wrapping_mul(0xD6E8_FEB8_6659_FD93))
 }

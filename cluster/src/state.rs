@@ -5,7 +5,7 @@ use bb_proto::Tick;
 use prost::Message;
 
 use crate::check;
-use crate::limits::MASS_TICKS;
+use crate::limits::MASS_FAILURE_TICKS;
 use crate::map::{ClusterMap, MapError};
 
 /// Version of the encoded state. A newer one is refused.
@@ -46,7 +46,7 @@ impl ClusterState {
     /// # Errors
     /// [`MapError`] if the map is inconsistent.
     pub fn new(map: ClusterMap, tick: Tick) -> Result<Self, MapError> {
-        let state = Self { map: completed(map), tick, ..Self::default() };
+        let state = Self { map: with_defaults(map), tick, ..Self::default() };
         check::check(&state.map)?;
         Ok(state)
     }
@@ -92,7 +92,7 @@ impl ClusterState {
     /// lease.
     pub fn longest_lease_ms(&self) -> u64 {
         let now = lease_ms(&self.map);
-        let recent = self.tick.0 < self.former_tick.0.saturating_add(MASS_TICKS);
+        let recent = self.tick.0 < self.former_tick.0.saturating_add(MASS_FAILURE_TICKS);
         if recent { now.max(self.former_lease_ms) } else { now }
     }
 }
@@ -103,7 +103,7 @@ pub(crate) fn lease_ms(map: &ClusterMap) -> u64 {
 }
 
 /// Fills in the fields that an older release or a format plan left unset.
-pub(crate) fn completed(mut map: ClusterMap) -> ClusterMap {
+pub(crate) fn with_defaults(mut map: ClusterMap) -> ClusterMap {
     let above = |highest: Option<u32>| highest.map_or(1, |id| id.saturating_add(1));
     map.format = crate::map::FORMAT_VERSION;
     map.next_node = map.next_node.max(above(map.nodes.iter().map(|n| n.id).max()));

@@ -9,11 +9,15 @@ use proptest::prelude::*;
 fn replay(steps: &[(u8, u32, u32, u32)], each: impl Fn(&ClusterState, &ClusterState, &Command)) {
     let mut state = cluster(4, 12, 1);
     for (kind, a, b, c) in steps {
-        let command = Command::of_term(change(&state, *kind, *a, *b, *c), TERM);
+        let command = Command::in_term(change(&state, *kind, *a, *b, *c), TERM);
         let before = state.clone();
         let executed = state.execute(TERM, &command);
-        if !executed.void.is_empty() {
-            assert_eq!(before, state, "a rejected command changed the state: {}", executed.void);
+        if !executed.rejection.is_empty() {
+            assert_eq!(
+                before, state,
+                "a rejected command changed the state: {}",
+                executed.rejection
+            );
         }
         each(&before, &state, &command);
     }
@@ -26,14 +30,14 @@ proptest! {
     }
 
     #[test]
-    fn a_snapshot_survives_and_is_consistent_after_every_command(steps in steps()) {
+    fn snapshot_round_trips_after_every_command(steps in steps()) {
         replay(&steps, |_, after, _| {
             assert_eq!(ClusterState::decode_snapshot(&after.encode_snapshot()).as_ref(), Ok(after));
         });
     }
 
     #[test]
-    fn a_command_that_is_repeated_changes_nothing(steps in steps()) {
+    fn commands_are_idempotent(steps in steps()) {
         replay(&steps, |_, after, command| {
             let mut again = after.clone();
             again.execute(TERM, command);
@@ -42,7 +46,7 @@ proptest! {
     }
 
     #[test]
-    fn replicas_that_execute_the_same_log_are_equal_byte_for_byte(steps in steps()) {
+    fn voters_with_the_same_log_are_byte_identical(steps in steps()) {
         let copy = std::cell::RefCell::new(cluster(4, 12, 1));
         replay(&steps, |_, after, command| {
             let sent = Command::decode_command(&command.encode_command()).expect("decodes");
@@ -52,7 +56,7 @@ proptest! {
     }
 
     #[test]
-    fn a_delta_leads_from_each_epoch_to_the_present(steps in steps()) {
+    fn update_from_any_epoch_yields_the_current_map(steps in steps()) {
         let mut first = cluster(4, 12, 1);
         let mut history = MapHistory::new(&first.map);
         let mut old = vec![first.map.clone()];
@@ -84,7 +88,7 @@ prop_assert!(refused);
     }
 
     #[test]
-    fn damaged_bytes_never_panic(steps in steps(), at in any::<usize>(), with in any::<u8>(), cut in any::<usize>()) {
+    fn corrupt_input_never_panics(steps in steps(), at in any::<usize>(), with in any::<u8>(), cut in any::<usize>()) {
         let mut state = cluster(4, 12, 1);
         let before = state.map.clone();
         let mut history = MapHistory::new(&before);
@@ -113,58 +117,58 @@ prop_assert!(refused);
 }
 
 #[test]
-fn a_deposed_leaders_down_is_void() {
+fn down_from_a_deposed_leader_is_rejected() {
     let mut state = cluster(4, 12, 1);
     let down = Change::Down(name(&state, 3));
     let before = state.clone();
-    assert_ne!(state.execute(TERM + 1, &Command::of_term(down.clone(), TERM)).void, "");
-    assert_ne!(state.execute(TERM, &Command::new(down.clone())).void, "");
+    assert_ne!(state.execute(TERM + 1, &Command::in_term(down.clone(), TERM)).rejection, "");
+    assert_ne!(state.execute(TERM, &Command::new(down.clone())).rejection, "");
     assert_eq!(state, before);
-    assert_eq!(run(&mut state, down).void, "");
+    assert_eq!(run(&mut state, down).rejection, "");
 }
 
 #[test]
 fn no_more_than_k_nodes_go_down_at_a_time() {
     let mut state = cluster(4, 12, 1);
     let downs = [3, 4].map(|id| Change::Down(name(&state, id)));
-    assert_eq!(run(&mut state, downs[0].clone()).void, "");
-    assert_ne!(run(&mut state, downs[1].clone()).void, "");
-    run(&mut state, Change::Tick(Tick { tick: MASS_TICKS + 1 }));
-    assert_eq!(run(&mut state, downs[1].clone()).void, "");
+    assert_eq!(run(&mut state, downs[0].clone()).rejection, "");
+    assert_ne!(run(&mut state, downs[1].clone()).rejection, "");
+    run(&mut state, Change::Tick(Tick { tick: MASS_FAILURE_TICKS + 1 }));
+    assert_eq!(run(&mut state, downs[1].clone()).rejection, "");
 }
 
 #[test]
-fn the_last_replica_goes_only_by_force_and_the_list_is_given() {
+fn leave_lists_last_replicas_and_drops_them_only_if_forced() {
     let mut state = cluster(3, 6, 1);
-    let voters = [2, 3].map(|node| Voter { node, seen: 0, votes: true });
-    assert_eq!(run(&mut state, Change::Voters(Voters { voters: voters.to_vec() })).void, "");
+    let voters = [2, 3].map(|node| VoterChange { node, seen: 0, votes: true });
+    assert_eq!(run(&mut state, Change::Voters(Voters { voters: voters.to_vec() })).rejection, "");
     let down = Change::Down(name(&state, 1));
-    assert_eq!(run(&mut state, down).void, "");
+    assert_eq!(run(&mut state, down).rejection, "");
     assert_eq!(redundancy(&state.map).down, 6);
-    let NodeName { node, incarnation } = name(&state, 1);
-    let leave = |give_up| Change::Leave(Leave { node, incarnation, give_up });
+    let NodeIncarnation { node, incarnation } = name(&state, 1);
+    let leave = |give_up| Change::Leave(Leave { node, incarnation, abandon_partitions: give_up });
     let refused = run(&mut state, leave(false));
-    assert!(!refused.void.is_empty() && refused.last_replicas == [0, 1, 2, 3, 4, 5]);
+    assert!(!refused.rejection.is_empty() && refused.last_replicas == [0, 1, 2, 3, 4, 5]);
     assert_eq!(run(&mut state, leave(true)).last_replicas.len(), 6);
     assert_eq!((redundancy(&state.map).down, redundancy(&state.map).given_up), (0, 6));
 }
 
 #[test]
-fn a_damaged_log_never_comes_back_and_what_only_it_had_is_marked() {
+fn corrupt_log_cannot_rejoin_and_its_sole_replicas_are_lost() {
     let mut state = cluster(3, 6, 1);
-    let voters = [2, 3].map(|node| Voter { node, seen: 0, votes: true });
+    let voters = [2, 3].map(|node| VoterChange { node, seen: 0, votes: true });
     run(&mut state, Change::Voters(Voters { voters: voters.to_vec() }));
     let damaged = Change::Damaged(name(&state, 1));
-    assert_eq!(run(&mut state, damaged).void, "");
+    assert_eq!(run(&mut state, damaged).rejection, "");
     assert_eq!(redundancy(&state.map).lost, 6);
     assert_eq!(state.map.nodes[0].voter, 0);
     let again = started(&state, 1);
-    assert_ne!(run(&mut state, again).void, "");
-    assert_ne!(run(&mut state, join(1, 0, false)).void, "");
+    assert_ne!(run(&mut state, again).rejection, "");
+    assert_ne!(run(&mut state, join(1, 0, false)).rejection, "");
 }
 
 #[test]
-fn what_a_process_was_filled_with_makes_the_next_one_no_backup() {
+fn restarted_backfill_target_is_not_promoted() {
     let mut state = cluster(3, 1, 1);
     let replicas = |state: &ClusterState, backups: &[u32], filling: &[u32]| {
         let (backups, filling) = (backups.to_vec(), filling.to_vec());
@@ -172,26 +176,26 @@ fn what_a_process_was_filled_with_makes_the_next_one_no_backup() {
         Change::Reconfigure(Reconfigure { changes: vec![NewReplicas { partition: 0, entry }] })
     };
     let fill = replicas(&state, &[], &[2]);
-    assert_eq!(run(&mut state, fill).void, "");
+    assert_eq!(run(&mut state, fill).rejection, "");
     // Proposed when the backfill was complete, but applied after the target restarted.
     let filled = replicas(&state, &[2], &[]);
     let again = started(&state, 2);
-    assert_eq!(run(&mut state, again).void, "");
-    assert_ne!(run(&mut state, filled).void, "");
+    assert_eq!(run(&mut state, again).rejection, "");
+    assert_ne!(run(&mut state, filled).rejection, "");
     assert_eq!(state.map.partitions[0].backups, []);
 }
 
 #[test]
-fn a_smaller_lease_counts_only_when_the_longer_ones_are_over() {
+fn shorter_lease_applies_after_longer_ones_expire() {
     let mut state = cluster(3, 6, 1);
     run(&mut state, Change::Settings(Settings { lease_ms: Some(500), ..Settings::default() }));
     assert_eq!(state.longest_lease_ms(), 3130);
-    run(&mut state, Change::Tick(Tick { tick: MASS_TICKS }));
+    run(&mut state, Change::Tick(Tick { tick: MASS_FAILURE_TICKS }));
     assert_eq!(state.longest_lease_ms(), 630);
 }
 
 #[test]
-fn the_map_of_a_large_cluster_changes_in_few_bytes() {
+fn delta_of_a_large_cluster_is_small() {
     let mut state = cluster(8, 16_384, 1);
     for (id, entry) in (0_u32..).zip(&mut state.map.partitions) {
         entry.primary = id % 8 + 1;
@@ -200,7 +204,7 @@ fn the_map_of_a_large_cluster_changes_in_few_bytes() {
     let before = state.map.clone();
     let mut history = MapHistory::new(&before);
     let down = Change::Down(name(&state, 5));
-    assert_eq!(run(&mut state, down).void, "");
+    assert_eq!(run(&mut state, down).rejection, "");
     history.changed(&before, &state.map);
     let MapUpdate::Delta(bytes) = history.update(&state.map, before.epoch) else {
         panic!("a delta is shorter");

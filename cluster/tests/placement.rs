@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 proptest! {
     #[test]
-    fn only_active_devices_of_active_nodes_get_blocks_and_nodes_are_not_shared(
+    fn placement_uses_active_devices_on_distinct_nodes(
         steps in steps(), data in 1_u8..9, parity in 0_u8..4, rendezvous in any::<bool>(),
     ) {
         let mut state = cluster(6, 4, 1);
@@ -42,12 +42,12 @@ proptest! {
         };
         let total = usize::from(layout.data + layout.parity);
         let mut turn = 0;
-        let mut chance = |bound: u64| { turn += 7; turn % bound };
-        let rules = Rules { placement, apart: layout.apart };
-        let members = choose_members(rules, pg, &all, total, &mut chance);
+        let mut random = |bound: u64| { turn += 7; turn % bound };
+        let rules = PlacementRules { placement, failure_domain: layout.apart };
+        let members = choose_members(rules, pg, &all, total, &mut random);
         prop_assert_eq!(members.iter().collect::<BTreeSet<_>>().len(), total);
         let nodes: BTreeSet<u32> = members.iter().map(|d| node_of(*d)).collect();
-        if layout.apart == Apart::Nodes {
+        if layout.apart == FailureDomain::Nodes {
             prop_assert_eq!(nodes.len(), total);
         }
         // A replacement member goes to a node without a block of the group, if there is one.
@@ -55,7 +55,7 @@ proptest! {
         let rest: Vec<Candidate> =
             all.iter().copied().filter(|c| !members.contains(&c.device)).collect();
         let free = rest.iter().any(|c| !stay.contains(&c.node));
-        let other = choose_members_beside(rules, pg, &rest, &stay, 1, &mut chance);
+        let other = choose_additional_members(rules, pg, &rest, &stay, 1, &mut random);
         prop_assert!(!free || other.iter().all(|d| !stay.contains(&node_of(*d))));
     }
 }
@@ -71,13 +71,16 @@ fn grid(nodes: u32, per_node: u32) -> Vec<Candidate> {
 }
 
 fn placed(all: &[Candidate], sequence: u32, count: usize) -> BTreeSet<DeviceId> {
-    let rules = Rules { placement: Placement::Deterministic, apart: Apart::Nodes };
+    let rules = PlacementRules {
+        placement: Placement::Deterministic,
+        failure_domain: FailureDomain::Nodes,
+    };
     choose_members(rules, group(sequence), all, count, &mut |_| 0).into_iter().collect()
 }
 
 proptest! {
     #[test]
-    fn a_node_that_goes_moves_only_its_share(
+    fn removing_a_node_moves_only_its_blocks(
         nodes in 4_u32..20, per_node in 1_u32..5, count in 2_usize..4, gone in 0_u32..20,
     ) {
         let (all, gone) = (grid(nodes, per_node), 1 + gone % nodes);
@@ -112,20 +115,21 @@ fn blocks_spread_evenly_over_nodes_and_over_their_devices() {
 }
 
 #[test]
-fn the_least_loaded_of_two_fills_emptier_devices_and_still_uses_all() {
+fn least_loaded_prefers_idle_devices_but_uses_all() {
     let mut all = grid(6, 2);
     for (at, candidate) in all.iter_mut().enumerate() {
         candidate.load = if at % 6 == 0 { 600 } else { 100 };
     }
-    let rules = Rules { placement: Placement::LeastLoaded, apart: Apart::Nodes };
+    let rules =
+        PlacementRules { placement: Placement::LeastLoaded, failure_domain: FailureDomain::Nodes };
     let mut state = 7_u64;
-    let mut chance = |bound: u64| {
+    let mut random = |bound: u64| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (state >> 33) % bound
     };
     let mut hits = [0_u32; 6];
     for sequence in 0..6_000 {
-        for device in choose_members(rules, group(sequence), &all, 3, &mut chance) {
+        for device in choose_members(rules, group(sequence), &all, 3, &mut random) {
             hits[(device.0 % 6) as usize] += 1;
         }
     }

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 /// Plans and applies until the plan is empty, and returns the number of rounds. `seed` selects
 /// which backfills complete in each round.
-fn settle(state: &mut ClusterState, chance: u64) -> usize {
+fn converge(state: &mut ClusterState, seed: u64) -> usize {
     let long: BTreeMap<NodeId, Duration> =
         state.map.nodes.iter().map(|n| (NodeId(n.id), Duration::from_secs(3600))).collect();
     let leader = state.map.nodes.iter().find(|n| n.is_active() && n.voter != 0).map_or(1, |n| n.id);
@@ -20,22 +20,22 @@ fn settle(state: &mut ClusterState, chance: u64) -> usize {
         let filling = |part: u64| -> BTreeSet<(PartitionId, NodeId)> {
             let all = (0_u32..).zip(&state.map.partitions);
             all.flat_map(|(id, p)| p.filling.iter().map(move |f| (PartitionId(id), NodeId(*f))))
-                .filter(|(p, n)| (u64::from(p.0 * 31 + n.0) + chance + round) % 3 < part)
+                .filter(|(p, n)| (u64::from(p.0 * 31 + n.0) + seed + round) % 3 < part)
                 .collect()
         };
         let none = BTreeMap::new();
-        let filled = filling(1 + chance % 2);
+        let filled = filling(1 + seed % 2);
         let leader = NodeId(leader);
         let mut next = plan(
             &state.map,
-            &Known { leader, for_how_long: &long, filled: &filled, load: &none },
+            &PlanInput { leader, time_in_state: &long, backfilled: &filled, load: &none },
             &PlanLimits::default(),
         );
         if next.is_empty() {
             let all = filling(3);
             next = plan(
                 &state.map,
-                &Known { leader, for_how_long: &long, filled: &all, load: &none },
+                &PlanInput { leader, time_in_state: &long, backfilled: &all, load: &none },
                 &PlanLimits::default(),
             );
             if next.is_empty() {
@@ -45,7 +45,10 @@ fn settle(state: &mut ClusterState, chance: u64) -> usize {
         for command in next.commands {
             let before = state.clone();
             let executed = state.execute(TERM, &command);
-            assert!(executed.void.is_empty() && executed.not_changed.is_empty(), "{executed:?}");
+            assert!(
+                executed.rejection.is_empty() && executed.not_changed.is_empty(),
+                "{executed:?}"
+            );
             check_step(&before, state, &command);
             check_voters(&before.map, &state.map);
         }
@@ -90,77 +93,78 @@ fn spread(map: &ClusterMap, count: impl Fn(&PartitionEntry, u32) -> bool) -> (us
     (counts.iter().copied().min().unwrap_or(0), counts.iter().copied().max().unwrap_or(0))
 }
 
-fn is_full_and_even(map: &ClusterMap) {
+fn assert_replicated_and_balanced(map: &ClusterMap) {
     let nodes = map.data_nodes().count();
     let wanted = (1 + map.backups as usize).min(nodes);
     let served: Vec<_> = map.partitions.iter().filter(|p| map.is_active(p.primary)).collect();
-    assert!(served.iter().all(|p| p.member_count() == wanted && p.filling.is_empty()));
-    let (few, many) = spread(map, |p, id| map.is_active(p.primary) && p.names(id));
+    assert!(served.iter().all(|p| p.replica_count() == wanted && p.filling.is_empty()));
+    let (few, many) = spread(map, |p, id| map.is_active(p.primary) && p.includes(id));
     assert!(many - few <= 1, "replicas: {few} to {many}");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
     #[test]
-    fn planning_comes_to_rest_full_and_even_from_any_state(
-        steps in steps(), nodes in 2_u32..8, backups in 0_u32..4, chance in 0_u64..9,
+    fn planner_converges_to_a_balanced_map_from_any_state(
+        steps in steps(), nodes in 2_u32..8, backups in 0_u32..4, seed in 0_u64..9,
     ) {
         let mut state = cluster(nodes, 40, backups);
-        settle(&mut state, chance);
+        converge(&mut state, seed);
         for (kind, a, b, c) in steps {
             let next = change(&state, kind, a, b, c);
             run(&mut state, next);
         }
-        settle(&mut state, chance);
-        is_full_and_even(&state.map);
-        prop_assert_eq!(settle(&mut state, chance + 1), 0, "a converged cluster needs no plan");
+        converge(&mut state, seed);
+        assert_replicated_and_balanced(&state.map);
+        prop_assert_eq!(converge(&mut state, seed + 1), 0, "a converged cluster needs no plan");
     }
 }
 
 #[test]
-fn a_cluster_that_grows_is_spread_and_survives_a_death_and_a_return() {
+fn planner_rebalances_after_growth_failure_and_return() {
     let mut state = cluster(5, 320, 2);
-    let rounds = settle(&mut state, 1);
-    is_full_and_even(&state.map);
+    let rounds = converge(&mut state, 1);
+    assert_replicated_and_balanced(&state.map);
     assert_eq!(state.map.nodes.iter().filter(|n| n.voter != 0).count(), 5);
     let (few, many) = spread(&state.map, |p, id| p.primary == id);
     assert!(many - few <= 2, "primaries: {few} to {many}");
     let down = Change::Down(name(&state, 4));
-    assert_eq!(run(&mut state, down).void, "");
+    assert_eq!(run(&mut state, down).rejection, "");
     assert_eq!(redundancy(&state.map).down, 0);
-    let refill = settle(&mut state, 1);
-    is_full_and_even(&state.map);
+    let refill = converge(&mut state, 1);
+    assert_replicated_and_balanced(&state.map);
     let back = started(&state, 4);
-    assert_eq!(run(&mut state, back).void, "");
-    let balance = settle(&mut state, 1);
-    is_full_and_even(&state.map);
+    assert_eq!(run(&mut state, back).rejection, "");
+    let balance = converge(&mut state, 1);
+    assert_replicated_and_balanced(&state.map);
     assert!(redundancy(&state.map).is_full());
     println!("rounds: growth {rounds}, refill {refill}, balance after the return {balance}");
 }
 
 #[test]
-fn a_witness_votes_and_holds_nothing_and_two_nodes_alone_both_vote() {
+fn two_nodes_both_vote_and_a_witness_holds_no_partitions() {
     let mut state = cluster(2, 16, 1);
-    settle(&mut state, 0);
+    converge(&mut state, 0);
     assert_eq!(state.map.nodes.iter().filter(|n| n.voter != 0).count(), 2);
     let id = run(&mut state, join(7, 0, true)).node;
     let change = started(&state, id);
     run(&mut state, change);
-    settle(&mut state, 0);
+    converge(&mut state, 0);
     assert_eq!(state.map.nodes.iter().filter(|n| n.voter != 0).count(), 3);
-    assert!(state.map.partitions.iter().all(|p| !p.names(id)));
+    assert!(state.map.partitions.iter().all(|p| !p.includes(id)));
 }
 
 #[test]
-fn a_new_node_gets_moves_at_once_and_one_that_was_started_again_a_moment_ago_does_not() {
+fn rebalancing_uses_a_new_node_but_not_a_restarted_one() {
     let mut state = cluster(3, 30, 1);
-    settle(&mut state, 0);
+    converge(&mut state, 0);
     let id = run(&mut state, join(9, 1, false)).node;
     let change = started(&state, id);
     run(&mut state, change);
     let ages = BTreeMap::new();
     let none = (BTreeSet::new(), BTreeMap::new());
-    let known = Known { leader: NodeId(1), for_how_long: &ages, filled: &none.0, load: &none.1 };
+    let known =
+        PlanInput { leader: NodeId(1), time_in_state: &ages, backfilled: &none.0, load: &none.1 };
     assert!(!plan(&state.map, &known, &PlanLimits::default()).is_empty());
     let change = started(&state, id);
     run(&mut state, change);

@@ -14,7 +14,7 @@ fn rail(address: &str) -> Rail {
 /// Restarts node 2 with `rails`. Returns why the command was rejected, or an empty string.
 fn restart(state: &mut ClusterState, rails: &[Rail]) -> String {
     let Change::Started(started) = started(state, 2) else { unreachable!() };
-    run(state, Change::Started(Started { rails: rails.to_vec(), ..started })).void
+    run(state, Change::Started(Started { rails: rails.to_vec(), ..started })).rejection
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn measure_all(path: &Path) {
         Log::format(&rt, &pool, &device, &format, &mut |_, _| ()).await.expect("formats");
         for (len, depth) in [(256, 1), (256, 64), (1024, 256), (16_384, 32), (131_072, 16)] {
             let log = open(&rt, &pool, &device).await.0;
-            append_for_a_while(&rt, &log, len, depth).await;
+            measure_appends(&rt, &log, len, depth).await;
             log.close().await.expect("closes");
         }
         for len in [300, 4096] {
@@ -92,7 +92,7 @@ async fn open(rt: &Rt, pool: &BufPool, device: &DeviceRef) -> (Log, Count) {
     (log, count)
 }
 
-async fn append_for_a_while(rt: &Rt, log: &Log, len: usize, depth: u32) {
+async fn measure_appends(rt: &Rt, log: &Log, len: usize, depth: u32) {
     let (start, cpu, before) = (rt.now(), cpu_seconds(), log.stats());
     let tasks: Vec<_> = (0..depth)
         .map(|_| {
@@ -103,8 +103,9 @@ async fn append_for_a_while(rt: &Rt, log: &Log, len: usize, depth: u32) {
                     if log.usage().client_free_bytes < RING_BYTES / 2 {
                         let _ = log.checkpoint(StreamId(1), vec![1; 4096]);
                     }
-                    let mut room = log.admit(Class::Client, len).await.expect("log space");
-                    let append = log.append(StreamId(1), &mut room, &record).expect("appends");
+                    let mut reservation = log.admit(Class::Client, len).await.expect("log space");
+                    let append =
+                        log.append(StreamId(1), &mut reservation, &record).expect("appends");
                     append.durable.await.expect("durable");
                 }
             })
@@ -133,8 +134,10 @@ async fn fill(rt: &Rt, log: &Log, len: usize) {
     loop {
         let mut last = None;
         for _ in 0..2000 {
-            let Some(mut room) = log.try_admit(Class::Client, len).expect("alive") else { break };
-            last = Some(log.append(StreamId(1), &mut room, &record).expect("appends"));
+            let Some(mut reservation) = log.try_admit(Class::Client, len).expect("alive") else {
+                break;
+            };
+            last = Some(log.append(StreamId(1), &mut reservation, &record).expect("appends"));
         }
         let Some(last) = last else { return };
         last.durable.await.expect("durable");

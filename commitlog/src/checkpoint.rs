@@ -29,18 +29,19 @@ impl Log {
     /// delivers the later records.
     ///
     /// # Errors
-    /// [`LogError::CheckpointUnderWay`], [`LogError::Full`] if not even the begin record fits, or
+    /// [`LogError::CheckpointInProgress`], [`LogError::Full`] if not even the begin record fits, or
     /// [`LogError::Failed`].
     pub fn checkpoint(&self, stream: StreamId, snapshot: Vec<u8>) -> Result<Append, LogError> {
         let inner = &self.inner;
         inner.check_alive()?;
-        inner.check_room_for(stream)?;
+        inner.check_stream_limit(stream)?;
         if inner.state.borrow().streams.snapshot_of(stream).is_some() {
-            return Err(LogError::CheckpointUnderWay { stream });
+            return Err(LogError::CheckpointInProgress { stream });
         }
         let size = U64::new(snapshot.len() as u64);
         let cost = inner.take_urgent(size.as_bytes().len())?;
-        let (at, _) = inner.place(cost, RecordType::SnapshotBegin, stream, [size.as_bytes(), &[]]);
+        let (at, _) =
+            inner.push_and_submit(cost, RecordType::SnapshotBegin, stream, [size.as_bytes(), &[]]);
         inner.state.borrow_mut().streams.begin_snapshot(stream, at);
         let completion = Completion::default();
         let durable = completion.wait();
@@ -60,12 +61,12 @@ async fn write_snapshot(
     snapshot: &[u8],
 ) -> Result<(), LogError> {
     // Write one snapshot at a time: several partial ones could together fill the ring.
-    let _turn = inner.snapshot_turn.acquire(1).await;
+    let _turn = inner.snapshot_lock.acquire(1).await;
     let chunk_bytes = inner.record_bytes_max() - size_of::<ChunkHeader>();
-    let mut on_their_way: VecDeque<Durable> = VecDeque::new();
+    let mut in_flight: VecDeque<Durable> = VecDeque::new();
     for (index, chunk) in snapshot.chunks(chunk_bytes).enumerate() {
-        if on_their_way.len() >= CHUNKS_IN_FLIGHT
-            && let Some(first) = on_their_way.pop_front()
+        if in_flight.len() >= CHUNKS_IN_FLIGHT
+            && let Some(first) = in_flight.pop_front()
         {
             first.await?;
         }
@@ -75,7 +76,7 @@ async fn write_snapshot(
         };
         let parts = [header.as_bytes(), chunk];
         let durable = write_part(inner, stream, at, RecordType::SnapshotChunk, parts).await?;
-        on_their_way.push_back(durable);
+        in_flight.push_back(durable);
     }
     let end = SnapshotEnd {
         begin: U64::new(at.lsn.0),
@@ -111,5 +112,5 @@ async fn write_part(
     }
     inner.check_alive()?;
     let cost = inner.spend(&mut reservation, cost);
-    Ok(inner.place(cost, record_type, stream, parts).1)
+    Ok(inner.push_and_submit(cost, record_type, stream, parts).1)
 }

@@ -36,7 +36,7 @@ impl Completion {
     }
 
     pub(crate) fn wait(&self) -> Durable {
-        Durable { completion: self.clone(), place: None }
+        Durable { completion: self.clone(), waker_index: None }
     }
 }
 
@@ -45,7 +45,7 @@ impl Completion {
 #[must_use = "the record may be lost until this future resolves"]
 pub struct Durable {
     completion: Completion,
-    place: Option<usize>,
+    waker_index: Option<usize>,
 }
 
 impl Durable {
@@ -65,10 +65,10 @@ impl Future for Durable {
             return Poll::Ready(result.clone());
         }
         let waker = Some(cx.waker().clone());
-        match self.place {
+        match self.waker_index {
             Some(place) => state.wakers[place] = waker,
             None => {
-                self.place = Some(state.wakers.len());
+                self.waker_index = Some(state.wakers.len());
                 state.wakers.push(waker);
             }
         }
@@ -78,7 +78,7 @@ impl Future for Durable {
 
 impl Drop for Durable {
     fn drop(&mut self) {
-        if let Some(place) = self.place
+        if let Some(place) = self.waker_index
             && let Some(waker) = self.completion.state.borrow_mut().wakers.get_mut(place)
         {
             *waker = None;

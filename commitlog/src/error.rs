@@ -15,7 +15,7 @@ pub enum LogError {
     },
     /// Superblocks exist, but none is valid.
     #[error("{device}: all copies of the commit log superblock are corrupt")]
-    SuperblockDamaged {
+    SuperblockCorrupt {
         /// The device.
         device: String,
     },
@@ -76,7 +76,7 @@ pub enum LogError {
     /// Durable records are missing or corrupt. The log is incomplete and must not be used to serve
     /// requests.
     #[error("the commit log is corrupt at LSN {lsn}: {detail}")]
-    Damaged {
+    Corrupt {
         /// End of the intact part.
         lsn: Lsn,
         /// The evidence of corruption.
@@ -142,7 +142,7 @@ pub enum LogError {
     },
     /// A checkpoint of the stream is still being written.
     #[error("a checkpoint of stream {stream} is already in progress")]
-    CheckpointUnderWay {
+    CheckpointInProgress {
         /// The stream.
         stream: StreamId,
     },
@@ -158,9 +158,9 @@ pub enum LogError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogErrorKind {
     /// The device is wrong or unusable. The operator must check the configuration.
-    Refused,
+    Rejected,
     /// The log lost durable records. This node's replicas cannot be trusted.
-    Damaged,
+    Corrupt,
     /// The log device failed: eject the node.
     Failed,
     /// The log is full. Wait, or write a checkpoint.
@@ -179,18 +179,18 @@ impl LogError {
             | Self::WrongCluster { .. }
             | Self::WrongNonce { .. }
             | Self::DeviceTooSmall { .. }
-            | Self::Geometry(_) => LogErrorKind::Refused,
-            Self::SuperblockDamaged { .. }
-            | Self::Damaged { .. }
+            | Self::Geometry(_) => LogErrorKind::Rejected,
+            Self::SuperblockCorrupt { .. }
+            | Self::Corrupt { .. }
             | Self::Unreadable { .. }
-            | Self::Replay(_) => LogErrorKind::Damaged,
+            | Self::Replay(_) => LogErrorKind::Corrupt,
             Self::Device(_) | Self::Failed(_) => LogErrorKind::Failed,
             Self::Full { .. } | Self::TooManyStreams { .. } => LogErrorKind::NoSpace,
             Self::Closed
             | Self::RecordTooLarge { .. }
             | Self::Unreserved { .. }
             | Self::UnknownStream { .. }
-            | Self::CheckpointUnderWay { .. }
+            | Self::CheckpointInProgress { .. }
             | Self::Retired { .. } => LogErrorKind::Caller,
         }
     }

@@ -32,7 +32,7 @@ pub const SUPERBLOCK_MAGIC: [u8; 8] = *b"BBLOGSB\0";
 pub const GROUP_MAGIC: [u8; 8] = *b"BBLOGGR\0";
 /// Distance between superblock copies, in bytes.
 pub const SUPERBLOCK_STRIDE: u64 = 2 << 20;
-const SUPERBLOCK_ROOM: usize = 2 << 20;
+const SUPERBLOCK_BYTES_MAX: usize = 2 << 20;
 /// Copies of the superblock: two of each of two generations.
 pub const SUPERBLOCK_COPIES: u64 = 4;
 /// Where the ring begins, in bytes.
@@ -52,8 +52,8 @@ const _: () = assert!(size_of::<ExternalEntry>() == 16);
 const _: () = assert!(size_of::<RecordHeader>() == 24);
 const _: () = assert!(size_of::<ChunkHeader>() == 16);
 const _: () = assert!(size_of::<SnapshotEnd>() == 24);
-const _: () = assert!(SUPERBLOCK_ROOM as u64 == SUPERBLOCK_STRIDE);
-const _: () = assert!(BLOCK + STREAMS_MAX * size_of::<StreamEntry>() <= SUPERBLOCK_ROOM);
+const _: () = assert!(SUPERBLOCK_BYTES_MAX as u64 == SUPERBLOCK_STRIDE);
+const _: () = assert!(BLOCK + STREAMS_MAX * size_of::<StreamEntry>() <= SUPERBLOCK_BYTES_MAX);
 const _: () = assert!(
     size_of::<GroupHeader>() + EXTERNALS_MAX * size_of::<ExternalEntry>() <= BLOCK,
     "a group's header area must fit its first block"

@@ -4,7 +4,7 @@ use bb_fuzz::{Counting, Target, crc_slot};
 use zerocopy::FromBytes;
 
 use crate::format::{BLOCK, GroupHeader, RecordHeader, RecordType, framed_bytes, size};
-use crate::group::{Records, Stamp, header_bytes, parse_header, push_record, seal};
+use crate::group::{HeaderFields, Records, header_bytes, parse_header, push_record, seal};
 use crate::ids::{ClusterUuid, LogIdentity, LogUuid, Lsn, Nonce, StreamId};
 use crate::replay::Delivery;
 use crate::streams::Start;
@@ -31,7 +31,7 @@ fn group(records: &[(RecordType, u64, Vec<u8>)], externals: &[(u64, u64)]) -> Ve
     }
     let filled = bytes.len();
     bytes.resize(filled.next_multiple_of(BLOCK), 0);
-    let stamp = Stamp {
+    let fields = HeaderFields {
         identity: &IDENTITY,
         incarnation: 3,
         sequence: 17,
@@ -43,7 +43,7 @@ fn group(records: &[(RecordType, u64, Vec<u8>)], externals: &[(u64, u64)]) -> Ve
         previous_crc: 0xABCD,
         external_slots: externals.len(),
     };
-    seal(&mut bytes, filled, &stamp, externals.iter().copied());
+    seal(&mut bytes, filled, &fields, externals.iter().copied());
     bytes
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn push_record(
 }
 
 /// The group header fields that are filled in at submission.
-pub(crate) struct Stamp<'a> {
+pub(crate) struct HeaderFields<'a> {
     pub(crate) identity: &'a LogIdentity,
     pub(crate) incarnation: u64,
     pub(crate) sequence: u64,
@@ -60,7 +60,7 @@ pub(crate) const fn header_bytes(external_slots: usize) -> usize {
 pub(crate) fn seal(
     group: &mut [u8],
     filled: usize,
-    stamp: &Stamp<'_>,
+    stamp: &HeaderFields<'_>,
     externals: impl Iterator<Item = (u64, u64)>,
 ) -> u32 {
     let head = header_bytes(stamp.external_slots);
@@ -162,8 +162,8 @@ pub(crate) fn parse_header(
         let mut ours = block.to_vec();
         let header_of_ours = GroupHeader { version: U32::new(VERSION), ..header };
         ours[..size_of::<GroupHeader>()].copy_from_slice(header_of_ours.as_bytes());
-        let only_version_damaged = parse_header(&ours, identity, lsn, group_bytes_max).is_ok();
-        return Err(if only_version_damaged {
+        let only_version_corrupt = parse_header(&ours, identity, lsn, group_bytes_max).is_ok();
+        return Err(if only_version_corrupt {
             NotAGroup::Header("version")
         } else {
             NotAGroup::Newer(header.version.get())

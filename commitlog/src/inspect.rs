@@ -9,7 +9,7 @@ use crate::format::RecordType;
 use crate::group::{GroupInfo, Link, NotAGroup, Records};
 use crate::ids::{LogIdentity, Lsn, StreamId};
 use crate::open::{load_superblock, source};
-use crate::reader::{Look, RingReader};
+use crate::reader::{GroupRead, RingReader};
 use crate::superblock;
 
 /// The newest superblock.
@@ -150,16 +150,16 @@ pub async fn inspect(
     visit: &mut dyn FnMut(Finding),
 ) -> Result<SuperblockReport, LogError> {
     let superblock = load_superblock(dev, pool).await?;
-    let copies_whole = superblock::find(&**dev, pool).await?.whole;
+    let copies_whole = superblock::find(&**dev, pool).await?.valid;
     let mut reader = RingReader::new(source(rt, pool, dev, &superblock, 4), superblock.trim);
     let mut link: Option<Link> = None;
     let mut lsn = superblock.trim;
     let (why, readable) = loop {
         let (info, group) = match reader.group_at(lsn).await {
-            Look::Group(info, group) => (info, group),
-            Look::Not(why) => break (why.describe(), true),
-            Look::Unreadable(error) => break (error.to_string(), false),
-            Look::End => break ("the ring is full".to_owned(), true),
+            GroupRead::Group(info, group) => (info, group),
+            GroupRead::Not(why) => break (why.describe(), true),
+            GroupRead::Unreadable(error) => break (error.to_string(), false),
+            GroupRead::End => break ("the ring is full".to_owned(), true),
         };
         if link.is_some_and(|link| !info.follows(&link)) {
             break (NotAGroup::Chain.describe(), true);

@@ -16,7 +16,7 @@ use crate::format::{BLOCK, RecordType, STREAMS_MAX, framed_bytes};
 use crate::group::{header_bytes, push_record};
 use crate::ids::{Class, LogIdentity, Lsn, StreamId};
 use crate::options::Options;
-use crate::space::{CHECKPOINT_RANK, Space, rank};
+use crate::space::{CHECKPOINT_RANK, RingSpace, rank};
 use crate::streams::{Start, Streams};
 use crate::superblock::Superblock;
 
@@ -40,7 +40,7 @@ pub(crate) struct Inner {
     pub(crate) group_bytes_max: usize,
     pub(crate) options: Options,
     pub(crate) state: RefCell<State>,
-    pub(crate) space: RefCell<Space>,
+    pub(crate) space: RefCell<RingSpace>,
     /// Signaled when there is a group to write or a write buffer becomes free.
     pub(crate) wake_writer: Notify,
     /// Signaled after each group write, for tasks that wait for the log to drain.
@@ -48,7 +48,7 @@ pub(crate) struct Inner {
     /// Signaled when the log fails.
     pub(crate) failing: Notify,
     /// Allows one snapshot at a time: several partial ones could together fill the ring.
-    pub(crate) snapshot_turn: Semaphore,
+    pub(crate) snapshot_lock: Semaphore,
 }
 
 pub(crate) struct State {
@@ -60,7 +60,7 @@ pub(crate) struct State {
     pub(crate) next_sequence: u64,
     pub(crate) forming: Option<Forming>,
     /// A caller is waiting for a record in the forming group.
-    pub(crate) is_pressing: bool,
+    pub(crate) submit_requested: bool,
     /// A timer is running that will submit the deferred records.
     pub(crate) is_lingering: bool,
     /// Full groups that wait for a write buffer.
@@ -167,7 +167,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if self.left > 0 {
-            self.inner.space.borrow_mut().give(self.left);
+            self.inner.space.borrow_mut().release(self.left);
             self.inner.grant();
         }
     }
@@ -247,7 +247,7 @@ impl Log {
         record: &[u8],
     ) -> Result<Append, LogError> {
         assert!(Rc::ptr_eq(&self.inner, &reservation.inner), "a reservation of another log");
-        self.inner.check_room_for(stream)?;
+        self.inner.check_stream_limit(stream)?;
         let needed_bytes = self.inner.cost(record.len())?;
         if reservation.left < needed_bytes {
             let left_bytes = reservation.left;
@@ -257,7 +257,7 @@ impl Log {
         reservation.left -= needed_bytes;
         let (at, durable) = self.inner.put(needed_bytes, RecordType::Data, stream, [record, &[]]);
         match pace {
-            Pace::AtOnce => self.inner.press(),
+            Pace::AtOnce => self.inner.request_submit(),
             Pace::WithNext => self.inner.linger(),
         }
         self.inner.state.borrow_mut().streams.note_record(stream, at);
@@ -275,7 +275,8 @@ impl Log {
             return Err(LogError::UnknownStream { stream });
         }
         let cost = self.inner.take_urgent(0)?;
-        let (at, durable) = self.inner.place(cost, RecordType::Retire, stream, [&[], &[]]);
+        let (at, durable) =
+            self.inner.push_and_submit(cost, RecordType::Retire, stream, [&[], &[]]);
         self.inner.state.borrow_mut().streams.retire(stream, at.lsn);
         Ok(Append { lsn: at.lsn, durable })
     }
@@ -299,7 +300,7 @@ impl Log {
     pub fn usage(&self) -> Usage {
         let space = self.inner.space.borrow();
         let below_clients = self.inner.options.reserves_for(self.inner.ring_bytes);
-        let kept = below_clients.checkpoint_bytes
+        let reserves = below_clients.checkpoint_bytes
             + below_clients.control_bytes
             + below_clients.replication_bytes
             + below_clients.reclaim_bytes;
@@ -308,7 +309,7 @@ impl Log {
             used_bytes: space.used(),
             reserved_bytes: space.reserved(),
             free_bytes: space.free(),
-            client_free_bytes: space.free().saturating_sub(kept),
+            client_free_bytes: space.free().saturating_sub(reserves),
             streams: self.inner.state.borrow().streams.len(),
         }
     }
@@ -392,13 +393,13 @@ impl Log {
     pub async fn close(&self) -> Result<(), LogError> {
         self.inner.check_alive()?;
         self.inner.state.borrow_mut().closing = true;
-        self.inner.press();
+        self.inner.request_submit();
         loop {
             let changed = self.inner.changed.notified();
             if let Some(failure) = self.failure() {
                 return Err(failure);
             }
-            if self.inner.state.borrow().is_dry() {
+            if self.inner.state.borrow().is_drained() {
                 break;
             }
             changed.await;
@@ -437,7 +438,7 @@ impl Inner {
         }
     }
 
-    pub(crate) fn check_room_for(&self, stream: StreamId) -> Result<(), LogError> {
+    pub(crate) fn check_stream_limit(&self, stream: StreamId) -> Result<(), LogError> {
         let state = self.state.borrow();
         if state.streams.len() >= STREAMS_MAX && !state.streams.knows(stream) {
             return Err(LogError::TooManyStreams { streams_max: STREAMS_MAX });
@@ -510,7 +511,7 @@ impl Inner {
     }
 
     /// Adds a record to the forming group and schedules the write. The caller has reserved `cost`.
-    pub(crate) fn place(
+    pub(crate) fn push_and_submit(
         &self,
         cost: u64,
         record_type: RecordType,
@@ -518,13 +519,13 @@ impl Inner {
         parts: [&[u8]; 2],
     ) -> (Start, Durable) {
         let placed = self.put(cost, record_type, stream, parts);
-        self.press();
+        self.request_submit();
         placed
     }
 
     /// Schedules the write of the forming group.
-    fn press(&self) {
-        self.state.borrow_mut().is_pressing = true;
+    fn request_submit(&self) {
+        self.state.borrow_mut().submit_requested = true;
         self.wake_writer.notify_all();
     }
 
@@ -538,7 +539,7 @@ impl Inner {
             rt.sleep(LINGER).await;
             let Some(inner) = weak.upgrade() else { return };
             inner.state.borrow_mut().is_lingering = false;
-            inner.press();
+            inner.request_submit();
         });
     }
 
@@ -556,9 +557,12 @@ impl Inner {
         };
         {
             let mut space = self.space.borrow_mut();
-            space.settle(cost, head);
-            let room = space.trim() + self.ring_bytes;
-            assert!(head <= room, "the ring's head at {head} would overwrite its tail ({room})");
+            space.consume(cost, head);
+            let head_limit = space.trim() + self.ring_bytes;
+            assert!(
+                head <= head_limit,
+                "the ring's head at {head} would overwrite its tail ({head_limit})"
+            );
         }
         self.grant();
         placed
@@ -615,9 +619,9 @@ impl Drop for WaitGuard<'_> {
         if self.cost == 0 {
             return;
         }
-        self.waiter.gone.set(true);
+        self.waiter.cancelled.set(true);
         if self.waiter.granted.get() {
-            self.inner.space.borrow_mut().give(self.cost);
+            self.inner.space.borrow_mut().release(self.cost);
         }
         // Later waiters may fit even though this one did not.
         self.inner.grant();
@@ -633,7 +637,7 @@ impl State {
     }
 
     /// True when everything that was appended is durable.
-    pub(crate) fn is_dry(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.forming.is_none() && self.closed.is_empty() && self.in_flight.is_empty()
     }
 
@@ -688,10 +692,10 @@ impl State {
 
     /// Closes the forming group. `is_full` means that the next record did not fit. In that case a
     /// group that is bounded by the end of the lap spans the rest of the lap.
-    pub(crate) fn close_forming(&mut self, inner: &Inner, for_room: bool) {
+    pub(crate) fn close_forming(&mut self, inner: &Inner, is_full: bool) {
         let Some(mut group) = self.forming.take() else { return };
-        self.is_pressing = false;
-        let skips_to_lap_end = for_room && group.limit < inner.group_bytes_max;
+        self.submit_requested = false;
+        let skips_to_lap_end = is_full && group.limit < inner.group_bytes_max;
         group.span =
             if skips_to_lap_end { group.limit } else { group.bytes.len().next_multiple_of(BLOCK) };
         self.next_lsn = group.lsn + group.span as u64;
@@ -699,7 +703,7 @@ impl State {
     }
 
     /// Caches the buffer of a sealed group for reuse.
-    pub(crate) fn keep_bytes(&mut self, mut bytes: Vec<u8>) {
+    pub(crate) fn recycle_buffer(&mut self, mut bytes: Vec<u8>) {
         if self.idle_bytes.len() < IDLE_BYTES_MAX {
             bytes.clear();
             self.idle_bytes.push(bytes);
@@ -714,7 +718,7 @@ impl State {
             }
             self.forming = Some(self.open_group(inner));
         }
-        self.is_pressing = true;
+        self.submit_requested = true;
         let durable = self.forming.as_ref().map(|group| group.completion.wait());
         let head = self.head();
         inner.space.borrow_mut().set_head(head);

@@ -15,16 +15,16 @@ use crate::group::{GroupInfo, Link, Records};
 use crate::ids::{LogIdentity, Lsn};
 use crate::log::{Inner, Log, LogStats, State};
 use crate::options::Options;
-use crate::reader::{Look, RingReader, RingSource};
+use crate::reader::{GroupRead, RingReader, RingSource};
 use crate::replay::{Delivery, Replay};
-use crate::space::Space;
+use crate::space::RingSpace;
 use crate::streams::Streams;
-use crate::superblock::{self, Found, Superblock};
+use crate::superblock::{self, Superblock, SuperblockScan};
 use crate::writer;
 
 /// Ring space, in addition to one group, that is never reserved. Each restart uses one block of it
 /// before the tail can advance.
-const RESTART_ROOM: u64 = 32 * BLOCK as u64;
+const RESTART_RESERVE_BYTES: u64 = 32 * BLOCK as u64;
 
 /// The result of the recovery pass.
 struct Recovered {
@@ -43,7 +43,7 @@ impl Log {
     ///
     /// # Errors
     /// See [`LogError`]. The device is unchanged unless the error is [`LogError::Failed`].
-    /// [`LogError::Damaged`] and [`LogError::Unreadable`] can follow a partial replay, which the
+    /// [`LogError::Corrupt`] and [`LogError::Unreadable`] can follow a partial replay, which the
     /// caller must discard.
     pub async fn open(
         rt: &Rt,
@@ -105,13 +105,14 @@ pub(crate) async fn load_superblock(
     pool: &BufPool,
 ) -> Result<Superblock, LogError> {
     let device = dev.info().name.clone();
-    let Found { newest, damaged, newer_version, .. } = superblock::find(&**dev, pool).await?;
+    let SuperblockScan { newest, corrupt: damaged, newer_version, .. } =
+        superblock::find(&**dev, pool).await?;
     if let Some(found) = newer_version {
         return Err(LogError::NewerVersion { found, supported: crate::format::VERSION });
     }
     let superblock = match newest {
         Some(superblock) => superblock,
-        None if damaged > 0 => return Err(LogError::SuperblockDamaged { device }),
+        None if damaged > 0 => return Err(LogError::SuperblockCorrupt { device }),
         None => return Err(LogError::NotALog { device }),
     };
     superblock::check(&superblock, dev.info().capacity_bytes)?;
@@ -163,13 +164,15 @@ async fn recover(
     let mut lsn = superblock.trim;
     let gap = loop {
         let (info, group) = match reader.group_at(lsn).await {
-            Look::Group(info, group) => (info, group),
-            Look::Not(crate::group::NotAGroup::Newer(found)) => {
+            GroupRead::Group(info, group) => (info, group),
+            GroupRead::Not(crate::group::NotAGroup::Newer(found)) => {
                 return Err(LogError::NewerVersion { found, supported: crate::format::VERSION });
             }
-            Look::Not(why) => break why.describe(),
-            Look::Unreadable(source) => return Err(LogError::Unreadable { lsn: Lsn(lsn), source }),
-            Look::End => break "the ring is full".to_owned(),
+            GroupRead::Not(why) => break why.describe(),
+            GroupRead::Unreadable(source) => {
+                return Err(LogError::Unreadable { lsn: Lsn(lsn), source });
+            }
+            GroupRead::End => break "the ring is full".to_owned(),
         };
         if link.is_some_and(|link| !info.follows(&link)) {
             break crate::group::NotAGroup::Chain.describe();
@@ -196,7 +199,7 @@ async fn recover(
                 // written.
                 Err(what) => {
                     let detail = what.to_owned();
-                    return Err(LogError::Damaged { lsn: Lsn(lsn), detail });
+                    return Err(LogError::Corrupt { lsn: Lsn(lsn), detail });
                 }
             }
         }
@@ -213,7 +216,7 @@ async fn recover(
         link = Some(info.link());
         lsn = info.end();
     };
-    look_past_the_end(&mut reader, superblock, lsn, &gap).await?;
+    check_tail(&mut reader, superblock, lsn, &gap).await?;
     // LSNs past the end will be reused for other records.
     cap(&mut externals, lsn);
     let link = link.unwrap_or(Link {
@@ -243,12 +246,12 @@ fn check_count(info: &GroupInfo, count: u32) -> Result<(), LogError> {
         "the group header lists {} records, but the group holds {count}",
         info.record_count
     );
-    Err(LogError::Damaged { lsn: Lsn(info.lsn), detail })
+    Err(LogError::Corrupt { lsn: Lsn(info.lsn), detail })
 }
 
 /// Distinguishes a torn tail from corruption. The log is corrupt if a later group or the superblock
 /// records the gap as durable. See invariant 12 (log corruption).
-async fn look_past_the_end(
+async fn check_tail(
     reader: &mut RingReader,
     superblock: &Superblock,
     gap: u64,
@@ -261,7 +264,7 @@ async fn look_past_the_end(
         let through = superblock.durable_through;
         let detail =
             format!("{why}; the superblock records the log as durable through LSN {through}");
-        return Err(LogError::Damaged { lsn: Lsn(gap), detail });
+        return Err(LogError::Corrupt { lsn: Lsn(gap), detail });
     }
     let mut lsn = gap;
     while lsn < reader.end() {
@@ -273,7 +276,7 @@ async fn look_past_the_end(
                     "{why}; the group at LSN {at} records the log as durable through LSN \
                      {through}"
                 );
-                return Err(LogError::Damaged { lsn: Lsn(gap), detail });
+                return Err(LogError::Corrupt { lsn: Lsn(gap), detail });
             }
         }
         lsn += BLOCK as u64;
@@ -290,7 +293,7 @@ fn check_trim(group: &GroupInfo, superblock: &Superblock) -> Result<(), LogError
     let (newer, older) = (group.trim, superblock.trim);
     let detail =
         format!("the newest superblock is missing: it had moved the tail from {older} to {newer}");
-    Err(LogError::Damaged { lsn: Lsn(group.lsn), detail })
+    Err(LogError::Corrupt { lsn: Lsn(group.lsn), detail })
 }
 
 /// Makes a new incarnation durable and returns a log that appends after the recovered end.
@@ -313,9 +316,9 @@ async fn start(
     };
     let written = superblock.write(&**dev, pool).await;
     written.map_err(|error| LogError::Failed(format!("writing the superblock: {error}")))?;
-    let slack = superblock.group_bytes_max as u64 + RESTART_ROOM;
+    let slack = superblock.group_bytes_max as u64 + RESTART_RESERVE_BYTES;
     let reserves = options.reserves_for(superblock.ring_bytes);
-    let mut space = Space::new(superblock.ring_bytes, slack, &reserves);
+    let mut space = RingSpace::new(superblock.ring_bytes, slack, &reserves);
     space.set_head(end.0);
     space.set_trim(superblock.trim);
     let mut idle_buffers = Vec::new();
@@ -327,7 +330,7 @@ async fn start(
         next_lsn: end.0,
         next_sequence: recovered.link.sequence,
         forming: None,
-        is_pressing: false,
+        submit_requested: false,
         is_lingering: false,
         closed: VecDeque::new(),
         in_flight: VecDeque::new(),
@@ -355,7 +358,7 @@ async fn start(
         wake_writer: Notify::new(),
         changed: Notify::new(),
         failing: Notify::new(),
-        snapshot_turn: Semaphore::new(1),
+        snapshot_lock: Semaphore::new(1),
     });
     rt.spawn(writer::run(Rc::downgrade(&inner)));
     debug_assert!(RING_OFFSET + inner.ring_bytes <= dev.info().capacity_bytes);

@@ -43,7 +43,7 @@ struct Chunk {
 }
 
 /// The result of reading at an LSN.
-pub(crate) enum Look<'a> {
+pub(crate) enum GroupRead<'a> {
     /// A group, and its bytes. Its records are not verified yet.
     Group(GroupInfo, &'a [u8]),
     /// The block is not the expected group.
@@ -90,13 +90,13 @@ impl RingReader {
     }
 
     /// Reads the group at `lsn`, which must not be lower than in any earlier call.
-    pub(crate) async fn group_at(&mut self, lsn: u64) -> Look<'_> {
+    pub(crate) async fn group_at(&mut self, lsn: u64) -> GroupRead<'_> {
         if lsn >= self.end {
-            return Look::End;
+            return GroupRead::End;
         }
         self.load(lsn, lsn + BLOCK as u64).await;
         if let Some(error) = self.bad_within(lsn, BLOCK) {
-            return Look::Unreadable(error);
+            return GroupRead::Unreadable(error);
         }
         let parsed = {
             let max = self.group_bytes_max;
@@ -105,22 +105,22 @@ impl RingReader {
         };
         let info = match parsed {
             Ok(info) => info,
-            Err(why) => return Look::Not(why),
+            Err(why) => return GroupRead::Not(why),
         };
         let to_lap_end = self.ring_bytes - lsn % self.ring_bytes;
         if info.span_bytes as u64 > to_lap_end || lsn + info.written_bytes as u64 > self.end {
-            return Look::Not(NotAGroup::Header("sizes"));
+            return GroupRead::Not(NotAGroup::Header("sizes"));
         }
         let written = info.written_bytes;
         self.load(lsn, lsn + written as u64).await;
         if let Some(error) = self.bad_within(lsn, written) {
-            return Look::Unreadable(error);
+            return GroupRead::Unreadable(error);
         }
         if self.contiguous(lsn, written).is_none() {
             self.join(lsn, written);
-            return Look::Group(info, &self.joined);
+            return GroupRead::Group(info, &self.joined);
         }
-        Look::Group(info, self.contiguous(lsn, written).expect("just checked"))
+        GroupRead::Group(info, self.contiguous(lsn, written).expect("just checked"))
     }
 
     /// Returns a valid header of any lap or position that is stored at the location of `lsn`. Used

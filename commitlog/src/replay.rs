@@ -92,7 +92,7 @@ impl<'a> Delivery<'a> {
     pub(crate) fn group(&mut self, incarnation: u64) -> Result<(), LogError> {
         if incarnation != self.incarnation {
             self.incarnation = incarnation;
-            self.give_up_snapshots()?;
+            self.abandon_snapshots()?;
         }
         Ok(())
     }
@@ -113,9 +113,9 @@ impl<'a> Delivery<'a> {
             }
             RecordType::SnapshotBegin => {
                 let (total, _) = zerocopy::little_endian::U64::read_from_prefix(record.body)
-                    .map_err(|_| damaged(lsn, "truncated snapshot begin record"))?;
+                    .map_err(|_| corrupt(lsn, "truncated snapshot begin record"))?;
                 if !self.streams.begin_snapshot(stream, at) {
-                    return Err(damaged(lsn, "a snapshot begins inside another"));
+                    return Err(corrupt(lsn, "a snapshot begins inside another"));
                 }
                 let pending =
                     Pending { at, total_bytes: total.get(), bytes: Vec::new(), held: Vec::new() };
@@ -135,13 +135,13 @@ impl<'a> Delivery<'a> {
 
     fn chunk(&mut self, record: &RecordView<'_>) -> Result<(), LogError> {
         let (header, bytes) = ChunkHeader::read_from_prefix(record.body)
-            .map_err(|_| damaged(record.lsn, "truncated snapshot chunk"))?;
+            .map_err(|_| corrupt(record.lsn, "truncated snapshot chunk"))?;
         let Some(pending) = self.pending.get_mut(&record.stream) else { return Ok(()) };
         if pending.at.lsn.0 != header.begin.get() {
             return Ok(());
         }
         if pending.bytes.len() as u64 != header.offset.get() {
-            return Err(damaged(record.lsn, "a snapshot's chunk is missing"));
+            return Err(corrupt(record.lsn, "a snapshot's chunk is missing"));
         }
         pending.bytes.extend_from_slice(bytes);
         Ok(())
@@ -149,7 +149,7 @@ impl<'a> Delivery<'a> {
 
     fn end_snapshot(&mut self, record: &RecordView<'_>) -> Result<(), LogError> {
         let (end, _) = SnapshotEnd::read_from_prefix(record.body)
-            .map_err(|_| damaged(record.lsn, "truncated snapshot end record"))?;
+            .map_err(|_| corrupt(record.lsn, "truncated snapshot end record"))?;
         let stream = record.stream;
         let ours = |pending: &mut Pending| pending.at.lsn.0 == end.begin.get();
         if !self.pending.get_mut(&stream).is_some_and(ours) {
@@ -160,7 +160,7 @@ impl<'a> Delivery<'a> {
         let whole = sizes == [end.total_bytes.get(); 2]
             && bb_erasure::crc32c(&pending.bytes) == end.crc.get();
         if !whole {
-            return Err(damaged(record.lsn, "a snapshot does not match its checksum"));
+            return Err(corrupt(record.lsn, "a snapshot does not match its checksum"));
         }
         self.streams.end_snapshot(stream, pending.at);
         self.receiver.snapshot(stream, pending.at.lsn, &pending.bytes)?;
@@ -172,17 +172,17 @@ impl<'a> Delivery<'a> {
 
     /// Ends the replay.
     pub(crate) fn finish(mut self) -> Result<Streams, LogError> {
-        self.give_up_snapshots()?;
+        self.abandon_snapshots()?;
         Ok(self.streams)
     }
 
-    fn give_up_snapshots(&mut self) -> Result<(), LogError> {
+    fn abandon_snapshots(&mut self) -> Result<(), LogError> {
         for (stream, pending) in std::mem::take(&mut self.pending) {
             // The stream table records this snapshot as complete.
             if self.table.get(&stream).is_some_and(|start| start.is(pending.at.lsn, true)) {
-                return Err(damaged(pending.at.lsn, "the end of a snapshot is missing"));
+                return Err(corrupt(pending.at.lsn, "the end of a snapshot is missing"));
             }
-            self.streams.forget_snapshot(stream);
+            self.streams.abandon_snapshot(stream);
             for (lsn, bytes) in &pending.held {
                 self.receiver.record(stream, *lsn, bytes)?;
             }
@@ -191,6 +191,6 @@ impl<'a> Delivery<'a> {
     }
 }
 
-fn damaged(lsn: Lsn, detail: &str) -> LogError {
-    LogError::Damaged { lsn, detail: detail.to_owned() }
+fn corrupt(lsn: Lsn, detail: &str) -> LogError {
+    LogError::Corrupt { lsn, detail: detail.to_owned() }
 }

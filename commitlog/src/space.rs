@@ -77,12 +77,12 @@ impl Reserves {
 pub(crate) struct Waiter {
     cost: u64,
     pub(crate) granted: Cell<bool>,
-    pub(crate) gone: Cell<bool>,
+    pub(crate) cancelled: Cell<bool>,
     pub(crate) waker: RefCell<Option<Waker>>,
 }
 
 /// Space accounting for the ring.
-pub(crate) struct Space {
+pub(crate) struct RingSpace {
     /// Ring size less the slack for the end of a lap and for restarts.
     usable: u64,
     floors: [u64; RANKS],
@@ -94,7 +94,7 @@ pub(crate) struct Space {
     queues: [VecDeque<Rc<Waiter>>; RANKS],
 }
 
-impl Space {
+impl RingSpace {
     pub(crate) fn new(ring_bytes: u64, slack: u64, reserves: &Reserves) -> Self {
         Self {
             usable: ring_bytes - slack,
@@ -158,7 +158,7 @@ impl Space {
         let waiter = Rc::new(Waiter {
             cost,
             granted: Cell::new(false),
-            gone: Cell::new(false),
+            cancelled: Cell::new(false),
             waker: RefCell::new(None),
         });
         self.queues[rank].push_back(waiter.clone());
@@ -166,12 +166,12 @@ impl Space {
     }
 
     /// Releases unused reserved space.
-    pub(crate) fn give(&mut self, cost: u64) {
+    pub(crate) fn release(&mut self, cost: u64) {
         self.reserved -= cost;
     }
 
     /// Converts a reservation of `cost` into used space.
-    pub(crate) fn settle(&mut self, cost: u64, head: u64) {
+    pub(crate) fn consume(&mut self, cost: u64, head: u64) {
         self.reserved -= cost;
         self.set_head(head);
     }
@@ -185,13 +185,13 @@ impl Space {
     }
 
     /// Grants space to waiters for as long as they fit. The caller must release its borrow of
-    /// `Space` before it calls the returned wakers.
+    /// `RingSpace` before it calls the returned wakers.
     #[must_use]
     pub(crate) fn grant(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
         for rank in 0..RANKS {
             while let Some(waiter) = self.queues[rank].front() {
-                if !waiter.gone.get() {
+                if !waiter.cancelled.get() {
                     // A smaller request of a lower rank must not starve this one.
                     if !self.fits(rank, waiter.cost) {
                         return wakers;

@@ -100,7 +100,7 @@ impl Streams {
     }
 
     /// Abandons the snapshot in progress.
-    pub(crate) fn forget_snapshot(&mut self, stream: StreamId) {
+    pub(crate) fn abandon_snapshot(&mut self, stream: StreamId) {
         if let Some(entry) = self.entries.get_mut(&stream) {
             entry.snapshot = None;
         }

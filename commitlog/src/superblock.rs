@@ -32,12 +32,12 @@ pub(crate) struct Superblock {
 }
 
 /// The result of reading the four superblock copies.
-pub(crate) struct Found {
+pub(crate) struct SuperblockScan {
     pub(crate) newest: Option<Superblock>,
     /// Number of valid copies.
-    pub(crate) whole: usize,
+    pub(crate) valid: usize,
     /// Number of copies that were unreadable, or had the magic number but were invalid.
-    pub(crate) damaged: usize,
+    pub(crate) corrupt: usize,
     pub(crate) newer_version: Option<u32>,
 }
 
@@ -100,7 +100,7 @@ impl Superblock {
     /// Decodes one copy. `bytes` consists of whole blocks and includes the entire table.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (header, _) = SuperblockHeader::read_from_prefix(bytes).ok()?;
-        if header.version.get() > VERSION || !checksum_fits(bytes, header.version.get()) {
+        if header.version.get() > VERSION || !checksum_matches(bytes, header.version.get()) {
             return None;
         }
         let count = size(header.stream_count);
@@ -144,7 +144,7 @@ impl Superblock {
 }
 
 /// Whether the checksum of `bytes` matches when the version field is set to `version`.
-fn checksum_fits(bytes: &[u8], version: u32) -> bool {
+fn checksum_matches(bytes: &[u8], version: u32) -> bool {
     let mut unsigned = bytes.to_vec();
     unsigned[8..12].copy_from_slice(&version.to_le_bytes());
     unsigned[12..16].fill(0);
@@ -156,15 +156,15 @@ fn checksum_fits(bytes: &[u8], version: u32) -> bool {
 fn newer_version(bytes: &[u8]) -> Option<u32> {
     let (header, _) = SuperblockHeader::read_from_prefix(bytes).ok()?;
     let version = header.version.get();
-    (version > VERSION && !checksum_fits(bytes, VERSION)).then_some(version)
+    (version > VERSION && !checksum_matches(bytes, VERSION)).then_some(version)
 }
 
 /// Reads all copies.
 ///
 /// # Errors
 /// [`LogError::Device`] if a read failed and no copy is valid.
-pub(crate) async fn find(dev: &dyn Device, pool: &BufPool) -> Result<Found, LogError> {
-    let mut found = Found { newest: None, whole: 0, damaged: 0, newer_version: None };
+pub(crate) async fn find(dev: &dyn Device, pool: &BufPool) -> Result<SuperblockScan, LogError> {
+    let mut found = SuperblockScan { newest: None, valid: 0, corrupt: 0, newer_version: None };
     let mut unreadable = None;
     for copy in 0..SUPERBLOCK_COPIES {
         let offset = copy * SUPERBLOCK_STRIDE;
@@ -175,27 +175,27 @@ pub(crate) async fn find(dev: &dyn Device, pool: &BufPool) -> Result<Found, LogE
             Ok(Some(bytes)) => bytes,
             Ok(None) => continue,
             Err(error) => {
-                found.damaged += 1;
+                found.corrupt += 1;
                 unreadable = Some(error);
                 continue;
             }
         };
         match Superblock::decode(&bytes) {
             Some(superblock) => {
-                found.whole += 1;
+                found.valid += 1;
                 let newest = found.newest.as_ref().map(|newest| newest.generation);
                 if newest.is_none_or(|newest| newest < superblock.generation) {
                     found.newest = Some(superblock);
                 }
             }
             None => match newer_version(&bytes) {
-                None => found.damaged += 1,
+                None => found.corrupt += 1,
                 newer => found.newer_version = found.newer_version.max(newer),
             },
         }
     }
     match unreadable {
-        Some(error) if found.whole == 0 => Err(LogError::Device(error)),
+        Some(error) if found.valid == 0 => Err(LogError::Device(error)),
         _ => Ok(found),
     }
 }

@@ -8,7 +8,7 @@ use crate::superblock::Superblock;
 
 /// Each trim costs two superblock writes. The tail therefore advances only when it gains the ring
 /// size divided by this number, or when a reservation is waiting.
-const WORTHWHILE_SHARE: u64 = 32;
+const TRIM_GAIN_DIVISOR: u64 = 32;
 
 impl Inner {
     /// Starts a trim if the gain justifies a superblock write.
@@ -27,7 +27,7 @@ impl Inner {
             let durable = Lsn(state.durable_through);
             let target = state.streams.trim_target(durable).0;
             let gain = target.saturating_sub(state.superblock.trim);
-            if gain == 0 || (!waiting && gain < self.ring_bytes / WORTHWHILE_SHARE) {
+            if gain == 0 || (!waiting && gain < self.ring_bytes / TRIM_GAIN_DIVISOR) {
                 return;
             }
             state.superblock_busy = true;

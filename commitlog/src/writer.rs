@@ -6,7 +6,7 @@ use bb_mutants::Mutant;
 use bb_nvme::Durability;
 use bb_runtime::{Buf, BufMut};
 
-use crate::group::{Stamp, seal};
+use crate::group::{HeaderFields, seal};
 use crate::ids::Lsn;
 use crate::log::{Forming, InFlight, Inner};
 
@@ -27,7 +27,7 @@ pub(crate) async fn run(weak: Weak<Inner>) {
         if inner.can_submit() {
             drop(inner);
             // Let a burst of appends join one group, because each group costs a write and a flush.
-            rt.pause().await;
+            rt.until_idle().await;
             let Some(inner) = weak.upgrade() else { return };
             while inner.can_submit() {
                 inner.submit();
@@ -44,7 +44,7 @@ impl Inner {
         let state = self.state.borrow();
         state.failed.is_none()
             && !state.idle_buffers.is_empty()
-            && (state.forming.is_some() && state.is_pressing || !state.closed.is_empty())
+            && (state.forming.is_some() && state.submit_requested || !state.closed.is_empty())
     }
 
     /// Seals the oldest waiting group and starts its write.
@@ -66,7 +66,7 @@ impl Inner {
             if Mutant::LogAckBeforeDurable.is_active() {
                 group.completion.resolve(Ok(()));
             }
-            state.keep_bytes(group.bytes);
+            state.recycle_buffer(group.bytes);
             (group.lsn, buf)
         };
         self.rt.spawn_detached(|| self.clone().write_group(lsn, buf));
@@ -76,7 +76,7 @@ impl Inner {
         let written = group.bytes.len().next_multiple_of(crate::format::BLOCK);
         buf.set_len(written);
         buf[..group.bytes.len()].copy_from_slice(&group.bytes);
-        let stamp = Stamp {
+        let stamp = HeaderFields {
             identity: &self.identity,
             incarnation: state.superblock.incarnation,
             sequence: state.next_sequence,
@@ -105,13 +105,13 @@ impl Inner {
             self.fail(&format!("writing a group at LSN {lsn}: {error}"));
             return;
         }
-        let buf = self.take_back(view).await;
+        let buf = self.reclaim_buffer(view).await;
         self.state.borrow_mut().idle_buffers.push(buf);
         self.group_written(lsn);
     }
 
     /// Recovers the write buffer, or allocates a new one if the device still references it.
-    async fn take_back(&self, view: Buf) -> BufMut {
+    async fn reclaim_buffer(&self, view: Buf) -> BufMut {
         match view.try_into_mut() {
             Ok(mut buf) => {
                 buf.set_len(self.group_bytes_max);

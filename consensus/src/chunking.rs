@@ -9,22 +9,22 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use crate::VoterNumber;
-use crate::wire::{PIECE_OVERHEAD_BYTES, Piece, PieceTaken};
+use crate::wire::{CHUNK_OVERHEAD_BYTES, Chunk, ChunkAck};
 
 /// Chunks in flight: enough to hide a round trip, and few enough not to delay heartbeats on the
 /// same connection.
-const PIECES_UNDER_WAY: usize = 4;
+const CHUNKS_IN_FLIGHT: usize = 4;
 /// Ticks without an acknowledgement before the chunks in flight are retransmitted.
 const RESEND_TICKS: u32 = 3;
 /// Ticks without an acknowledgement before the transfer is aborted. raft-rs retries later.
-const GIVE_UP_TICKS: u32 = 30;
+const TIMEOUT_TICKS: u32 = 30;
 /// Maximum number of senders with an incomplete message. There is only one leader at a time.
 const SENDERS_MAX: usize = 4;
 
 struct Sending {
     transfer: u64,
     bytes: Rc<[u8]>,
-    taken: usize,
+    acked: usize,
     sent: usize,
     quiet_ticks: u32,
 }
@@ -37,19 +37,19 @@ struct Receiving {
 }
 
 /// All chunked transfers of one voter.
-pub(crate) struct Bulk {
-    piece_bytes: usize,
+pub(crate) struct Transfers {
+    chunk_bytes: usize,
     total_bytes_max: u64,
     next_transfer: u64,
     sending: BTreeMap<VoterNumber, Sending>,
     receiving: BTreeMap<VoterNumber, Receiving>,
 }
 
-impl Bulk {
+impl Transfers {
     /// `first_transfer` is random, so that a restarted voter does not resume an earlier transfer.
     pub(crate) fn new(message_bytes_max: usize, total_bytes_max: u64, first_transfer: u64) -> Self {
         Self {
-            piece_bytes: message_bytes_max - PIECE_OVERHEAD_BYTES,
+            chunk_bytes: message_bytes_max - CHUNK_OVERHEAD_BYTES,
             total_bytes_max,
             next_transfer: first_transfer,
             sending: BTreeMap::new(),
@@ -58,22 +58,22 @@ impl Bulk {
     }
 
     /// Starts a transfer, replacing any transfer in progress to that peer.
-    pub(crate) fn begin(&mut self, to: VoterNumber, bytes: Vec<u8>) -> Vec<Piece> {
+    pub(crate) fn begin(&mut self, to: VoterNumber, bytes: Vec<u8>) -> Vec<Chunk> {
         let transfer = self.next_transfer;
         self.next_transfer = transfer.wrapping_add(1);
-        let sending = Sending { transfer, bytes: bytes.into(), taken: 0, sent: 0, quiet_ticks: 0 };
+        let sending = Sending { transfer, bytes: bytes.into(), acked: 0, sent: 0, quiet_ticks: 0 };
         self.sending.insert(to, sending);
-        self.pieces(to)
+        self.next_chunks(to)
     }
 
     /// Returns the chunks that the send window allows.
-    fn pieces(&mut self, to: VoterNumber) -> Vec<Piece> {
+    fn next_chunks(&mut self, to: VoterNumber) -> Vec<Chunk> {
         let Some(sending) = self.sending.get_mut(&to) else { return Vec::new() };
-        let until = (sending.taken + PIECES_UNDER_WAY * self.piece_bytes).min(sending.bytes.len());
-        let mut pieces = Vec::new();
+        let until = (sending.acked + CHUNKS_IN_FLIGHT * self.chunk_bytes).min(sending.bytes.len());
+        let mut chunks = Vec::new();
         while sending.sent < until {
-            let end = (sending.sent + self.piece_bytes).min(sending.bytes.len());
-            pieces.push(Piece {
+            let end = (sending.sent + self.chunk_bytes).min(sending.bytes.len());
+            chunks.push(Chunk {
                 transfer: sending.transfer,
                 total_bytes: sending.bytes.len() as u64,
                 offset: sending.sent as u64,
@@ -81,47 +81,47 @@ impl Bulk {
             });
             sending.sent = end;
         }
-        pieces
+        chunks
     }
 
     /// Handles an acknowledgement. Returns the chunks to send next and whether the transfer is
     /// complete.
-    pub(crate) fn taken(&mut self, from: VoterNumber, taken: PieceTaken) -> (Vec<Piece>, bool) {
+    pub(crate) fn on_ack(&mut self, from: VoterNumber, taken: ChunkAck) -> (Vec<Chunk>, bool) {
         let nothing = (Vec::new(), false);
         let Some(sending) = self.sending.get_mut(&from) else { return nothing };
         let Ok(offset) = usize::try_from(taken.offset) else { return nothing };
         if sending.transfer != taken.transfer
-            || offset <= sending.taken
+            || offset <= sending.acked
             || offset > sending.bytes.len()
         {
             return nothing;
         }
-        sending.taken = offset;
+        sending.acked = offset;
         sending.sent = sending.sent.max(offset);
         sending.quiet_ticks = 0;
         if offset == sending.bytes.len() {
             self.sending.remove(&from);
             return (Vec::new(), true);
         }
-        (self.pieces(from), false)
+        (self.next_chunks(from), false)
     }
 
     /// Advances one tick. Returns the chunks to retransmit and the peers whose transfers timed out.
-    pub(crate) fn tick(&mut self) -> (Vec<(VoterNumber, Piece)>, Vec<VoterNumber>) {
-        let (mut again, mut given_up) = (Vec::new(), Vec::new());
+    pub(crate) fn tick(&mut self) -> (Vec<(VoterNumber, Chunk)>, Vec<VoterNumber>) {
+        let (mut resend, mut timed_out) = (Vec::new(), Vec::new());
         let peers: Vec<_> = self.sending.keys().copied().collect();
         for peer in peers {
             let sending = self.sending.get_mut(&peer).expect("the peer was just listed");
             sending.quiet_ticks += 1;
-            if sending.quiet_ticks >= GIVE_UP_TICKS {
+            if sending.quiet_ticks >= TIMEOUT_TICKS {
                 self.sending.remove(&peer);
-                given_up.push(peer);
+                timed_out.push(peer);
             } else if sending.quiet_ticks.is_multiple_of(RESEND_TICKS) {
-                sending.sent = sending.taken;
-                again.extend(self.pieces(peer).into_iter().map(|piece| (peer, piece)));
+                sending.sent = sending.acked;
+                resend.extend(self.next_chunks(peer).into_iter().map(|chunk| (peer, chunk)));
             }
         }
-        (again, given_up)
+        (resend, timed_out)
     }
 
     /// Aborts all outgoing transfers. Called when leadership is lost.
@@ -131,28 +131,28 @@ impl Bulk {
 
     /// Handles a received chunk. Returns the acknowledgement, and the message once it is complete.
     /// Returns `None` if the message is too large or its declared size has changed.
-    pub(crate) fn piece(
+    pub(crate) fn on_chunk(
         &mut self,
         from: VoterNumber,
-        piece: &Piece,
-    ) -> Option<(PieceTaken, Option<Vec<u8>>)> {
-        if piece.total_bytes > self.total_bytes_max {
+        chunk: &Chunk,
+    ) -> Option<(ChunkAck, Option<Vec<u8>>)> {
+        if chunk.total_bytes > self.total_bytes_max {
             return None;
         }
         let (total, offset) =
-            (usize::try_from(piece.total_bytes).ok()?, usize::try_from(piece.offset).ok()?);
-        let known = self.receiving.get(&from).is_some_and(|r| r.transfer == piece.transfer);
+            (usize::try_from(chunk.total_bytes).ok()?, usize::try_from(chunk.offset).ok()?);
+        let known = self.receiving.get(&from).is_some_and(|r| r.transfer == chunk.transfer);
         if !known {
             if offset != 0 {
                 // The first chunk was lost, or this transfer is stale. The sender will retransmit
                 // from the start.
-                return Some((PieceTaken { transfer: piece.transfer, offset: 0 }, None));
+                return Some((ChunkAck { transfer: chunk.transfer, offset: 0 }, None));
             }
             if self.receiving.len() >= SENDERS_MAX && !self.receiving.contains_key(&from) {
                 self.receiving.pop_first();
             }
             let fresh =
-                Receiving { transfer: piece.transfer, total, bytes: Vec::new(), done: false };
+                Receiving { transfer: chunk.transfer, total, bytes: Vec::new(), done: false };
             self.receiving.insert(from, fresh);
         }
         let receiving =
@@ -162,14 +162,14 @@ impl Bulk {
         }
         let mut whole = None;
         if !receiving.done && offset == receiving.bytes.len() {
-            receiving.bytes.extend_from_slice(&piece.data);
+            receiving.bytes.extend_from_slice(&chunk.data);
             if receiving.bytes.len() == total {
                 receiving.done = true;
                 whole = Some(std::mem::take(&mut receiving.bytes));
             }
         }
         let offset = if receiving.done { total } else { receiving.bytes.len() };
-        Some((PieceTaken { transfer: piece.transfer, offset: offset as u64 }, whole))
+        Some((ChunkAck { transfer: chunk.transfer, offset: offset as u64 }, whole))
     }
 }
 
@@ -181,32 +181,32 @@ mod tests {
     const B: VoterNumber = VoterNumber(2);
 
     #[test]
-    fn a_message_arrives_whole_through_loss_duplication_and_reordering() {
+    fn message_survives_loss_duplication_and_reordering() {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let bytes: Vec<u8> = (0..rng.usize(1..40_000)).map(|_| rng.u8(..)).collect();
-            let mut sender = Bulk::new(1000 + PIECE_OVERHEAD_BYTES, 1 << 20, seed);
-            let mut receiver = Bulk::new(1000 + PIECE_OVERHEAD_BYTES, 1 << 20, 0);
+            let mut sender = Transfers::new(1000 + CHUNK_OVERHEAD_BYTES, 1 << 20, seed);
+            let mut receiver = Transfers::new(1000 + CHUNK_OVERHEAD_BYTES, 1 << 20, 0);
             let mut net = sender.begin(B, bytes.clone());
             let (mut got, mut ended, mut ticks) = (Vec::new(), false, 0);
             while !ended {
                 if net.is_empty() {
-                    let (again, given_up) = sender.tick();
-                    assert!(given_up.is_empty(), "seed {seed}");
-                    net.extend(again.into_iter().map(|(_, piece)| piece));
+                    let (resend, timed_out) = sender.tick();
+                    assert!(timed_out.is_empty(), "seed {seed}");
+                    net.extend(resend.into_iter().map(|(_, chunk)| chunk));
                     ticks += 1;
                     assert!(ticks < 10_000);
                     continue;
                 }
-                let piece = net.swap_remove(rng.usize(..net.len()));
+                let chunk = net.swap_remove(rng.usize(..net.len()));
                 if rng.u8(..10) < 2 {
                     continue;
                 }
                 for _ in 0..rng.usize(1..3) {
-                    let (taken, whole) = receiver.piece(A, &piece).expect("not too large");
+                    let (taken, whole) = receiver.on_chunk(A, &chunk).expect("not too large");
                     got.extend(whole);
                     if rng.u8(..10) < 8 {
-                        let (more, end) = sender.taken(B, taken);
+                        let (more, end) = sender.on_ack(B, taken);
                         net.extend(more);
                         ended |= end;
                     }
@@ -217,18 +217,18 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_never_answers_is_given_up() {
-        let mut sender = Bulk::new(1000, 1 << 20, 0);
+    fn transfer_to_silent_peer_times_out() {
+        let mut sender = Transfers::new(1000, 1 << 20, 0);
         sender.begin(B, vec![0; 100]);
-        let given_up = (0..GIVE_UP_TICKS).flat_map(|_| sender.tick().1).count();
-        assert_eq!(given_up, 1);
+        let timed_out = (0..TIMEOUT_TICKS).flat_map(|_| sender.tick().1).count();
+        assert_eq!(timed_out, 1);
         assert!(sender.tick().0.is_empty());
     }
 
     #[test]
-    fn a_message_that_is_too_large_is_not_kept() {
-        let mut receiver = Bulk::new(1000, 500, 0);
-        let piece = Piece { transfer: 1, total_bytes: 501, offset: 0, data: vec![0; 10] };
-        assert!(receiver.piece(A, &piece).is_none());
+    fn oversized_message_is_rejected() {
+        let mut receiver = Transfers::new(1000, 500, 0);
+        let chunk = Chunk { transfer: 1, total_bytes: 501, offset: 0, data: vec![0; 10] };
+        assert!(receiver.on_chunk(A, &chunk).is_none());
     }
 }

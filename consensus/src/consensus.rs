@@ -93,7 +93,7 @@ pub(crate) struct Inner {
     pub(crate) next_tick: Cell<Instant>,
     pub(crate) checkpointing: Cell<bool>,
     stopped: RefCell<Option<StopReason>>,
-    changing: Semaphore,
+    change_lock: Semaphore,
 }
 
 impl Inner {
@@ -101,17 +101,17 @@ impl Inner {
         if self.stopped.borrow().is_some() {
             return;
         }
-        if reason != StopReason::Ended {
+        if reason != StopReason::Shutdown {
             tracing::error!(voter = %self.number, %reason, "Raft voter stopped");
         }
         *self.stopped.borrow_mut() = Some(reason);
-        let nobody = View { role: Role::Follower, leader: None, since: None, ..self.view.get() };
-        self.view.set(nobody);
+        let no_leader = View { role: Role::Follower, leader: None, since: None, ..self.view.get() };
+        self.view.set(no_leader);
         self.inbox.borrow_mut().clear();
         let mut core = self.core.borrow_mut();
         core.fail_pending();
-        for (_, answer) in std::mem::take(&mut core.proposals) {
-            let _ = answer.send(Err(NotLeader { hint: None }.into()));
+        for (_, reply) in std::mem::take(&mut core.proposals) {
+            let _ = reply.send(Err(NotLeader { hint: None }.into()));
         }
         drop(core);
         self.changed.notify_all();
@@ -127,18 +127,18 @@ impl Inner {
     pub(crate) fn check(&self, from: VoterNumber, bytes: &[u8]) -> Result<Incoming, StepError> {
         let (claimed, incoming) = wire::decode(bytes)?;
         if claimed != from || from == self.number {
-            return Err(StepError::FalseName { from, claimed });
+            return Err(StepError::WrongSender { from, claimed });
         }
         if let Incoming::Raft(message) = &incoming
             && message.to != self.number.0
         {
-            return Err(StepError::NotForMe { to: VoterNumber(message.to), me: self.number });
+            return Err(StepError::WrongRecipient { to: VoterNumber(message.to), me: self.number });
         }
         Ok(incoming)
     }
 }
 
-fn possible(voters: &BTreeSet<VoterNumber>) -> bool {
+fn is_valid_voter_set(voters: &BTreeSet<VoterNumber>) -> bool {
     (1..=VOTERS_MAX).contains(&voters.len()) && !voters.contains(&VoterNumber(0))
 }
 
@@ -158,8 +158,8 @@ impl Consensus {
         machine: &dyn Machine,
         store: &dyn Store,
     ) -> Result<Recovered, CreateError> {
-        if !possible(voters) || !voters.contains(&number) {
-            return Err(CreateError::Impossible { count: voters.len() });
+        if !is_valid_voter_set(voters) || !voters.contains(&number) {
+            return Err(CreateError::InvalidVoters { count: voters.len() });
         }
         // Pretend that an entry was committed in term 1: raft-rs treats index 0 as "no group".
         let mut hard = HardState::default();
@@ -227,7 +227,7 @@ impl Consensus {
             next_tick: Cell::new(rt.now()),
             checkpointing: Cell::new(false),
             stopped: RefCell::default(),
-            changing: Semaphore::new(1),
+            change_lock: Semaphore::new(1),
         });
         rt.spawn(inner.clone().run());
         Ok(Self { inner })
@@ -259,8 +259,8 @@ impl Consensus {
         if self.role() != Role::Leader {
             return Err(self.not_leader().into());
         }
-        let (answer, outcome) = oneshot::channel();
-        self.inner.core.borrow_mut().proposals.push((data, answer));
+        let (reply, outcome) = oneshot::channel();
+        self.inner.core.borrow_mut().proposals.push((data, reply));
         self.inner.wake.notify_all();
         outcome.await.unwrap_or(Err(ProposeError::Lost))
     }
@@ -274,8 +274,8 @@ impl Consensus {
         if self.role() != Role::Leader {
             return Err(self.not_leader());
         }
-        let (answer, outcome) = oneshot::channel();
-        self.inner.core.borrow_mut().barriers.push(answer);
+        let (reply, outcome) = oneshot::channel();
+        self.inner.core.borrow_mut().barriers.push(reply);
         self.inner.wake.notify_all();
         outcome.await.unwrap_or(Err(NotLeader { hint: None }))
     }
@@ -295,20 +295,20 @@ impl Consensus {
     /// A leader that is not in `wanted` leads until the change completes, and then steps down.
     /// Removed voters are notified once and may miss the message: see [`Status::removed`].
     pub async fn change_voters(&self, wanted: BTreeSet<VoterNumber>) -> Result<(), ChangeError> {
-        if !possible(&wanted) {
-            return Err(ChangeError::Impossible { count: wanted.len() });
+        if !is_valid_voter_set(&wanted) {
+            return Err(ChangeError::InvalidVoters { count: wanted.len() });
         }
         let timeout_ms = self.inner.settings.change_timeout_ms;
         let limit = Duration::from_millis(timeout_ms);
         let changed = self.inner.rt.timeout(limit, self.change_to(wanted)).await;
         changed.unwrap_or_else(|_| {
-            Err(ChangeError::Slow { timeout_ms, learners: self.status().learners })
+            Err(ChangeError::Timeout { timeout_ms, learners: self.status().learners })
         })
     }
 
     async fn change_to(&self, wanted: BTreeSet<VoterNumber>) -> Result<(), ChangeError> {
         let inner = &self.inner;
-        let _turn = inner.changing.acquire(1).await;
+        let _turn = inner.change_lock.acquire(1).await;
         let mut begun = false;
         let term = self.term();
         loop {
@@ -317,10 +317,10 @@ impl Consensus {
             let Status { voters, voters_outgoing, learners, .. } = self.status();
             let settled = {
                 let core = inner.core.borrow();
-                core.settled == core.conf_index
+                core.stable_conf_index == core.conf_index
             };
-            let there = voters == wanted && voters_outgoing.is_empty() && settled;
-            if begun && there && learners.is_empty() {
+            let reached = voters == wanted && voters_outgoing.is_empty() && settled;
+            if begun && reached && learners.is_empty() {
                 return Ok(());
             }
             if self.role() != Role::Leader || self.term() != term {
@@ -332,7 +332,7 @@ impl Consensus {
                     core.change = Some(step);
                     begun = true;
                     inner.wake.notify_all();
-                } else if there
+                } else if reached
                     && core.node.raft.commit_to_current_term()
                     && !core.node.raft.has_pending_conf()
                 {
@@ -346,8 +346,8 @@ impl Consensus {
     /// Transfers leadership to the most up-to-date voter, if this voter is the leader and another
     /// voter exists. Proposals are rejected until the transfer completes or an election timeout
     /// passes; in the latter case, call this again. Wait on [`Consensus::changed`] for the result.
-    pub fn give_lead_away(&self) -> bool {
-        let given = self.inner.core.borrow_mut().give_lead_away();
+    pub fn transfer_leadership(&self) -> bool {
+        let given = self.inner.core.borrow_mut().transfer_leadership();
         if given {
             self.inner.wake.notify_all();
         }
@@ -389,8 +389,8 @@ impl Consensus {
     }
 
     /// Stops the voter for a clean shutdown. It writes nothing afterwards.
-    pub fn end(&self) {
-        self.inner.stop(StopReason::Ended);
+    pub fn shutdown(&self) {
+        self.inner.stop(StopReason::Shutdown);
     }
 
     /// Why the voter has stopped, if it has.

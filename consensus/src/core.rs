@@ -11,7 +11,7 @@ use raft::eraftpb::{
 };
 use raft::{RawNode, ReadState, StateRole};
 
-use crate::chunking::Bulk;
+use crate::chunking::Transfers;
 use crate::encoding::VoterChange;
 use crate::errors::{NotLeader, ProposeError, StopReason};
 use crate::log::Log;
@@ -19,39 +19,39 @@ use crate::records::encode_checkpoint;
 use crate::{Machine, Position, Settings, VoterNumber};
 
 /// A learner within this many entries of the log's end counts as caught up: the rest is in flight.
-const LEARNER_BEHIND_MAX: u64 = 64;
+const LEARNER_LAG_MAX: u64 = 64;
 
-pub(crate) type ProposalAnswer = oneshot::Sender<Result<Vec<u8>, ProposeError>>;
-pub(crate) type BarrierAnswer = oneshot::Sender<Result<(), NotLeader>>;
+pub(crate) type ProposalReply = oneshot::Sender<Result<Vec<u8>, ProposeError>>;
+pub(crate) type BarrierReply = oneshot::Sender<Result<(), NotLeader>>;
 
 /// A read barrier in flight, shared by all callers that requested one before it started.
-pub(crate) struct Reading {
+pub(crate) struct ReadBarrier {
     context: u64,
     /// The index that must be applied. Set once the quorum has confirmed the barrier.
     index: Option<u64>,
-    callers: Vec<BarrierAnswer>,
+    callers: Vec<BarrierReply>,
 }
 
 pub(crate) struct Core {
     pub(crate) number: VoterNumber,
     pub(crate) node: RawNode<Log>,
     pub(crate) machine: Box<dyn Machine>,
-    pub(crate) bulk: Bulk,
+    pub(crate) transfers: Transfers,
     /// The configuration as of the last applied entry.
     pub(crate) conf: ConfState,
     /// The index at which `conf` took effect, or a later one.
     pub(crate) conf_index: u64,
     /// The last `conf_index` that a majority of the voters has durably recorded as committed.
-    pub(crate) settled: u64,
+    pub(crate) stable_conf_index: u64,
     /// Ticks for which this node has remained leader after its own removal.
     leaving_ticks: u32,
     /// Index and term of the last entry applied.
     pub(crate) applied: (u64, u64),
-    pub(crate) proposals: Vec<(Vec<u8>, ProposalAnswer)>,
+    pub(crate) proposals: Vec<(Vec<u8>, ProposalReply)>,
     /// Proposals by log index: the term in which each was proposed, and its waiter.
-    pub(crate) pending: BTreeMap<u64, (u64, ProposalAnswer)>,
-    pub(crate) barriers: Vec<BarrierAnswer>,
-    reading: Option<Reading>,
+    pub(crate) pending: BTreeMap<u64, (u64, ProposalReply)>,
+    pub(crate) barriers: Vec<BarrierReply>,
+    barrier_in_flight: Option<ReadBarrier>,
     barriers_begun: u64,
     pub(crate) change: Option<VoterChange>,
     election_ticks: usize,
@@ -67,22 +67,25 @@ impl Core {
     ) -> Self {
         let meta = node.store().snapshot.get_metadata();
         let (conf, applied) = (meta.get_conf_state().clone(), (meta.index, meta.term));
-        let bulk =
-            Bulk::new(settings.message_bytes_max, settings.snapshot_bytes_max, rt.random_u64());
+        let bulk = Transfers::new(
+            settings.message_bytes_max,
+            settings.snapshot_bytes_max,
+            rt.random_u64(),
+        );
         let mut core = Self {
             number,
             node,
             machine,
-            bulk,
+            transfers: bulk,
             conf,
             conf_index: applied.0,
-            settled: 0,
+            stable_conf_index: 0,
             leaving_ticks: 0,
             applied,
             proposals: Vec::new(),
             pending: BTreeMap::new(),
             barriers: Vec::new(),
-            reading: None,
+            barrier_in_flight: None,
             barriers_begun: 0,
             change: None,
             election_ticks: 0,
@@ -131,7 +134,7 @@ impl Core {
     }
 
     /// Submits all queued proposals as one batch, so that each follower gets one message.
-    pub(crate) fn put_proposals(&mut self) {
+    pub(crate) fn submit_proposals(&mut self) {
         if self.proposals.is_empty() {
             return;
         }
@@ -139,22 +142,22 @@ impl Core {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.number.0;
-        let (mut entries, mut answers) = (Vec::new(), Vec::new());
-        for (data, answer) in proposals {
+        let (mut entries, mut replies) = (Vec::new(), Vec::new());
+        for (data, reply) in proposals {
             entries.push(Entry { data: data.into(), ..Entry::default() });
-            answers.push(answer);
+            replies.push(reply);
         }
         message.set_entries(entries.into());
         // A follower would forward the proposals, and their outcome would be unknown.
         if !self.is_leader() || self.is_leaving() || self.node.step(message).is_err() {
-            for answer in answers {
-                let _ = answer.send(Err(self.not_leader().into()));
+            for reply in replies {
+                let _ = reply.send(Err(self.not_leader().into()));
             }
             return;
         }
         let (end, term) = (self.node.raft.raft_log.last_index() + 1, self.node.raft.term);
-        for (index, answer) in (end - answers.len() as u64..end).zip(answers) {
-            self.pending.insert(index, (term, answer));
+        for (index, reply) in (end - replies.len() as u64..end).zip(replies) {
+            self.pending.insert(index, (term, reply));
         }
     }
 
@@ -177,19 +180,20 @@ impl Core {
             }
             return;
         }
-        if self.reading.is_some() || !self.node.raft.commit_to_current_term() {
+        if self.barrier_in_flight.is_some() || !self.node.raft.commit_to_current_term() {
             return;
         }
         self.barriers_begun += 1;
         let callers = std::mem::take(&mut self.barriers);
-        self.reading = Some(Reading { context: self.barriers_begun, index: None, callers });
+        self.barrier_in_flight =
+            Some(ReadBarrier { context: self.barriers_begun, index: None, callers });
         self.node.read_index(self.barriers_begun.to_le_bytes().to_vec());
     }
 
     /// Records the barriers that the quorum has confirmed.
     pub(crate) fn confirmed(&mut self, states: &[ReadState]) {
         for state in states {
-            let reading = self.reading.as_mut();
+            let reading = self.barrier_in_flight.as_mut();
             if let Some(reading) =
                 reading.filter(|r| r.context.to_le_bytes() == state.request_ctx.as_slice())
             {
@@ -201,8 +205,8 @@ impl Core {
     /// Completes the barrier in flight if its index has been applied.
     pub(crate) fn end_barrier(&mut self) {
         let applied = self.applied.0;
-        let done = |r: &mut Reading| r.index.is_some_and(|index| index <= applied);
-        if let Some(reading) = self.reading.take_if(done) {
+        let done = |r: &mut ReadBarrier| r.index.is_some_and(|index| index <= applied);
+        if let Some(reading) = self.barrier_in_flight.take_if(done) {
             for caller in reading.callers {
                 let _ = caller.send(Ok(()));
             }
@@ -210,7 +214,7 @@ impl Core {
     }
 
     pub(crate) fn fail_barriers(&mut self) {
-        let reading = self.reading.take().map_or(Vec::new(), |reading| reading.callers);
+        let reading = self.barrier_in_flight.take().map_or(Vec::new(), |reading| reading.callers);
         for caller in reading.into_iter().chain(std::mem::take(&mut self.barriers)) {
             let _ = caller.send(Err(self.not_leader()));
         }
@@ -218,11 +222,11 @@ impl Core {
 
     /// Fails all waiters after leadership is lost. The outcome of their proposals is unknown.
     pub(crate) fn fail_pending(&mut self) {
-        for (_, (_, answer)) in std::mem::take(&mut self.pending) {
-            let _ = answer.send(Err(ProposeError::Lost));
+        for (_, (_, reply)) in std::mem::take(&mut self.pending) {
+            let _ = reply.send(Err(ProposeError::Lost));
         }
         self.fail_barriers();
-        self.bulk.stop_sending();
+        self.transfers.stop_sending();
         self.change = None;
     }
 
@@ -251,7 +255,7 @@ impl Core {
         let caught_up = |id: &u64| {
             raft.prs().get(*id).is_some_and(|progress| {
                 // Require some progress: in a short log, an empty learner is not far behind either.
-                progress.matched > 0 && progress.matched + LEARNER_BEHIND_MAX >= last
+                progress.matched > 0 && progress.matched + LEARNER_LAG_MAX >= last
             })
         };
         if !new.iter().all(caught_up) {
@@ -284,7 +288,7 @@ impl Core {
     }
 
     /// Whether `message` is a reply to an append of the current term.
-    pub(crate) fn is_append_answer(&self, message: &Message) -> bool {
+    pub(crate) fn is_append_reply(&self, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgAppendResponse
             && message.term == self.node.raft.term
     }
@@ -292,9 +296,9 @@ impl Core {
     /// Records the sender's commit index from an append reply, on a removed leader. raft-rs must
     /// not see the reply: on commit it updates its own progress too, and panics if it is not a
     /// voter.
-    pub(crate) fn note_commit(&mut self, answer: &Message) {
-        if let Some(progress) = self.node.raft.mut_prs().get_mut(answer.from) {
-            progress.update_committed(answer.commit);
+    pub(crate) fn note_commit(&mut self, reply: &Message) {
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(reply.from) {
+            progress.update_committed(reply.commit);
         }
     }
 
@@ -305,9 +309,11 @@ impl Core {
     /// the entry takes effect only once it is known to be committed, and no leader could be elected
     /// without them to establish that. Once a majority knows, every election includes a voter that
     /// passes the commit index on.
-    pub(crate) fn settle(&mut self) -> bool {
+    pub(crate) fn check_conf_stable(&mut self) -> bool {
         let conf = &self.conf;
-        if !self.is_leader() || self.settled == self.conf_index || !conf.voters_outgoing.is_empty()
+        if !self.is_leader()
+            || self.stable_conf_index == self.conf_index
+            || !conf.voters_outgoing.is_empty()
         {
             return false;
         }
@@ -315,7 +321,7 @@ impl Core {
         if conf.voters.iter().filter(knows).count() <= conf.voters.len() / 2 {
             return false;
         }
-        self.settled = self.conf_index;
+        self.stable_conf_index = self.conf_index;
         true
     }
 
@@ -328,7 +334,7 @@ impl Core {
     /// Makes a removed leader pick a successor and step down, once a majority knows the new
     /// configuration or an election timeout has passed.
     pub(crate) fn step_down_if_removed(&mut self, settings: &Settings) {
-        let settled = self.settled == self.conf_index;
+        let settled = self.stable_conf_index == self.conf_index;
         if !self.is_leaving() || (!settled && self.leaving_ticks < settings.election_ticks_min) {
             return;
         }
@@ -351,7 +357,7 @@ impl Core {
 
     /// Starts a leadership transfer. Returns false if this node is not the leader or has no
     /// successor.
-    pub(crate) fn give_lead_away(&mut self) -> bool {
+    pub(crate) fn transfer_leadership(&mut self) -> bool {
         let Some(successor) = self.successor().filter(|_| self.is_leader()) else { return false };
         self.node.transfer_leader(successor);
         true
@@ -372,9 +378,9 @@ impl Core {
             };
             self.applied = (entry.index, entry.term);
             rt.trace(entry.index ^ entry.term.rotate_left(32));
-            if let Some((term, answer)) = self.pending.remove(&entry.index) {
+            if let Some((term, reply)) = self.pending.remove(&entry.index) {
                 let outcome = outcome.filter(|_| term == entry.term);
-                let _ = answer.send(outcome.ok_or(ProposeError::Lost));
+                let _ = reply.send(outcome.ok_or(ProposeError::Lost));
             }
         }
         Ok(())
@@ -408,7 +414,12 @@ impl Core {
         log.hard.commit = log.hard.commit.max(self.applied.0);
         log.compacted(snapshot, keep);
         log.snapshot_wanted.set(false);
-        encode_checkpoint(self.number, &log.hard, &log.snapshot, &log.kept(self.applied.0, keep))
+        encode_checkpoint(
+            self.number,
+            &log.hard,
+            &log.snapshot,
+            &log.retained(self.applied.0, keep),
+        )
     }
 
     pub(crate) fn needs_checkpoint(&self, settings: &Settings) -> bool {

@@ -14,8 +14,8 @@ use crate::VoterNumber;
 use crate::consensus::{Inner, Role, View};
 use crate::errors::StopReason;
 use crate::records::{encode_append, encode_checkpoint};
-use crate::validate::{Verdict, judge};
-use crate::wire::{self, Incoming, Piece};
+use crate::validate::{Disposition, classify};
+use crate::wire::{self, Chunk, Incoming};
 
 type Outgoing = BTreeMap<VoterNumber, Vec<Vec<u8>>>;
 
@@ -49,22 +49,22 @@ impl Inner {
             }
             // At this point all raft-rs state is durable.
             self.tick_if_due();
-            self.take_in()?;
-            self.settle();
-            self.observe();
+            self.process_inbox()?;
+            self.check_conf_stable();
+            self.update_view();
             {
                 let mut core = self.core.borrow_mut();
-                core.put_proposals();
+                core.submit_proposals();
                 core.begin_barrier();
                 core.drive_change();
                 if !core.node.has_ready() {
                     return Ok(());
                 }
             }
-            self.cycle().await?;
-            self.settle();
+            self.handle_ready().await?;
+            self.check_conf_stable();
             self.core.borrow_mut().end_barrier();
-            self.observe();
+            self.update_view();
             self.progress.notify_all();
             self.checkpoint_if_due();
         }
@@ -84,11 +84,11 @@ impl Inner {
         {
             let mut core = self.core.borrow_mut();
             core.tick(&self.settings, &self.rt);
-            let (again, given_up) = core.bulk.tick();
-            for (peer, piece) in again {
-                put_pieces(self.number, &mut out, peer, &[piece]);
+            let (resend, timed_out) = core.transfers.tick();
+            for (peer, chunk) in resend {
+                queue_chunks(self.number, &mut out, peer, &[chunk]);
             }
-            for peer in given_up {
+            for peer in timed_out {
                 core.node.report_snapshot(peer.0, SnapshotStatus::Failure);
             }
         }
@@ -96,10 +96,10 @@ impl Inner {
     }
 
     /// Checks whether the new configuration no longer needs the old voters.
-    fn settle(&self) {
+    fn check_conf_stable(&self) {
         let settled = {
             let mut core = self.core.borrow_mut();
-            let settled = core.settle();
+            let settled = core.check_conf_stable();
             core.step_down_if_removed(&self.settings);
             settled
         };
@@ -110,59 +110,59 @@ impl Inner {
 
     /// Feeds queued messages to raft-rs. Stops at a message that must wait until the current state
     /// is durable.
-    fn take_in(&self) -> Result<(), StopReason> {
+    fn process_inbox(&self) -> Result<(), StopReason> {
         let mut out = Outgoing::new();
-        let taken = self.take_in_to(&mut out);
+        let taken = self.process_inbox_into(&mut out);
         self.post(out);
         taken
     }
 
-    fn take_in_to(&self, out: &mut Outgoing) -> Result<(), StopReason> {
+    fn process_inbox_into(&self, out: &mut Outgoing) -> Result<(), StopReason> {
         let mut core = self.core.borrow_mut();
         loop {
             let Some((from, incoming)) = self.inbox.borrow_mut().pop_front() else {
                 return Ok(());
             };
             match incoming {
-                Incoming::Raft(message) => match judge(&core.node, &message) {
-                    Verdict::Good if core.is_leaving() && core.is_append_answer(&message) => {
+                Incoming::Raft(message) => match classify(&core.node, &message) {
+                    Disposition::Accept if core.is_leaving() && core.is_append_reply(&message) => {
                         core.note_commit(&message);
                     }
-                    Verdict::Good => {
+                    Disposition::Accept => {
                         if let Err(error) = core.node.step(*message) {
                             tracing::debug!(%from, %error, "Raft did not accept a message");
                         }
                     }
-                    Verdict::Nonsense(what) => {
+                    Disposition::Invalid(what) => {
                         tracing::warn!(%from, what, "rejected an invalid Raft message");
                     }
-                    Verdict::LogLost { commit, last } => {
+                    Disposition::LogLost { commit, last } => {
                         return Err(StopReason::LogLost { commit, last });
                     }
-                    Verdict::Later => {
+                    Disposition::Defer => {
                         self.inbox.borrow_mut().push_front((from, Incoming::Raft(message)));
                         return Ok(());
                     }
                 },
-                Incoming::Piece(piece) => {
-                    let Some((answer, whole)) = core.bulk.piece(from, &piece) else {
+                Incoming::Chunk(chunk) => {
+                    let Some((ack, whole)) = core.transfers.on_chunk(from, &chunk) else {
                         tracing::warn!(
                             %from,
-                            bytes = piece.total_bytes,
+                            bytes = chunk.total_bytes,
                             "rejected a Raft snapshot chunk: the total size is too large or \
                              inconsistent"
                         );
                         continue;
                     };
-                    let answer = wire::encode_piece_taken(self.number, answer);
-                    out.entry(from).or_default().push(answer);
+                    let ack = wire::encode_chunk_ack(self.number, ack);
+                    out.entry(from).or_default().push(ack);
                     if let Some(whole) = whole {
-                        self.take_whole(from, &whole);
+                        self.queue_reassembled(from, &whole);
                     }
                 }
-                Incoming::PieceTaken(taken) => {
-                    let (pieces, ended) = core.bulk.taken(from, taken);
-                    put_pieces(self.number, out, from, &pieces);
+                Incoming::ChunkAck(taken) => {
+                    let (chunks, ended) = core.transfers.on_ack(from, taken);
+                    queue_chunks(self.number, out, from, &chunks);
                     if ended {
                         core.node.report_snapshot(from.0, SnapshotStatus::Finish);
                     }
@@ -172,7 +172,7 @@ impl Inner {
     }
 
     /// Queues a message that was reassembled from chunks.
-    fn take_whole(&self, from: VoterNumber, bytes: &[u8]) {
+    fn queue_reassembled(&self, from: VoterNumber, bytes: &[u8]) {
         match self.check(from, bytes) {
             Ok(Incoming::Raft(message)) => {
                 self.inbox.borrow_mut().push_front((from, Incoming::Raft(message)));
@@ -188,7 +188,7 @@ impl Inner {
     }
 
     /// One raft-rs `Ready` round: persists the new state, then does the work that depends on it.
-    async fn cycle(self: &Rc<Self>) -> Result<(), StopReason> {
+    async fn handle_ready(self: &Rc<Self>) -> Result<(), StopReason> {
         let mut ready = self.core.borrow_mut().node.ready();
         // A leader may send appends before its own copy is durable, because it counts itself only
         // afterwards. Its vote for itself must be durable first, though: a sole voter is elected
@@ -286,7 +286,7 @@ impl Inner {
             // leader resends it. A committed configuration change is the exception. A voter that
             // loses it would count the votes of removed voters, and the reply tells the leader that
             // it is recorded.
-            if entries.is_empty() && !vote_changed && !log.forgets_change() {
+            if entries.is_empty() && !vote_changed && !log.has_unpersisted_conf_commit() {
                 return Ok(());
             }
             (encode_append(self.number, &log.hard, entries), log.hard.commit)
@@ -329,8 +329,8 @@ impl Inner {
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 // Chunk every snapshot, whatever its size: chunks are acknowledged, and raft-rs
                 // needs the outcome.
-                let pieces = self.core.borrow_mut().bulk.begin(to, bytes);
-                put_pieces(self.number, &mut out, to, &pieces);
+                let chunks = self.core.borrow_mut().transfers.begin(to, bytes);
+                queue_chunks(self.number, &mut out, to, &chunks);
             } else if bytes.len() <= self.settings.message_bytes_max {
                 out.entry(to).or_default().push(bytes);
             } else {
@@ -352,7 +352,7 @@ impl Inner {
     }
 
     /// Publishes changes of role, term and leader.
-    fn observe(&self) {
+    fn update_view(&self) {
         let seen = self.view.get();
         let view = {
             let core = self.core.borrow();
@@ -387,9 +387,9 @@ impl Inner {
     }
 }
 
-fn put_pieces(me: VoterNumber, out: &mut Outgoing, to: VoterNumber, pieces: &[Piece]) {
-    if !pieces.is_empty() {
-        let encoded = pieces.iter().map(|piece| wire::encode_piece(me, piece));
+fn queue_chunks(me: VoterNumber, out: &mut Outgoing, to: VoterNumber, chunks: &[Chunk]) {
+    if !chunks.is_empty() {
+        let encoded = chunks.iter().map(|chunk| wire::encode_chunk(me, chunk));
         out.entry(to).or_default().extend(encoded);
     }
 }

@@ -15,9 +15,9 @@ pub(crate) const COUNT_MAX: u64 = 1 << 62;
 pub const VOTERS_MAX: usize = 16;
 
 /// Validates a term or an index.
-pub(crate) fn counted(value: U64, what: &'static str) -> Result<u64, DecodeError> {
+pub(crate) fn bounded_counter(value: U64, what: &'static str) -> Result<u64, DecodeError> {
     let value = value.get();
-    if value > COUNT_MAX { Err(DecodeError::Impossible { what, value }) } else { Ok(value) }
+    if value > COUNT_MAX { Err(DecodeError::Invalid { what, value }) } else { Ok(value) }
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -66,15 +66,17 @@ pub(crate) fn take_entries(from: &mut Reader<'_>) -> Result<Vec<Entry>, DecodeEr
     let mut entries: Vec<Entry> = Vec::with_capacity(count);
     for _ in 0..count {
         let head: &EntryHead = from.take("entry")?;
-        let (index, term) =
-            (counted(head.index, "entry index")?, counted(head.term, "entry term")?);
+        let (index, term) = (
+            bounded_counter(head.index, "entry index")?,
+            bounded_counter(head.term, "entry term")?,
+        );
         let mut entry = Entry { index, term, ..Entry::default() };
         entry.set_entry_type(match head.kind.get() {
             0 => EntryType::EntryNormal,
             // Kind 1, the legacy single-voter change, is never written.
             2 => EntryType::EntryConfChangeV2,
             kind => {
-                return Err(DecodeError::Impossible { what: "entry kind", value: kind.into() });
+                return Err(DecodeError::Invalid { what: "entry kind", value: kind.into() });
             }
         });
         let bytes = |from: &mut Reader<'_>, len: U32| {
@@ -89,7 +91,7 @@ pub(crate) fn take_entries(from: &mut Reader<'_>) -> Result<Vec<Entry>, DecodeEr
         }
         let follows = entries.last().is_none_or(|e| e.index + 1 == index && e.term <= term);
         if index == 0 || term == 0 || !follows {
-            return Err(DecodeError::Impossible { what: "entry order", value: index });
+            return Err(DecodeError::Invalid { what: "entry order", value: index });
         }
         entries.push(entry);
     }
@@ -114,7 +116,8 @@ pub(crate) fn put_hard_state(out: &mut Writer, hard: &HardState) {
 
 pub(crate) fn take_hard_state(from: &mut Reader<'_>) -> Result<HardState, DecodeError> {
     let bytes: &HardStateBytes = from.take("hard state")?;
-    let (term, commit) = (counted(bytes.term, "term")?, counted(bytes.commit, "commit")?);
+    let (term, commit) =
+        (bounded_counter(bytes.term, "term")?, bounded_counter(bytes.commit, "commit")?);
     Ok(HardState { term, vote: bytes.vote.get(), commit, ..HardState::default() })
 }
 
@@ -129,13 +132,13 @@ fn put_set(out: &mut Writer, voters: &[u64]) {
 fn take_set(from: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
     let count = from.count(size_of::<U64>(), "voters")?;
     if count > VOTERS_MAX {
-        return Err(DecodeError::Impossible { what: "number of voters", value: count as u64 });
+        return Err(DecodeError::Invalid { what: "number of voters", value: count as u64 });
     }
     let mut voters = Vec::with_capacity(count);
     for _ in 0..count {
         let voter = from.take::<U64>("voter")?.get();
         if voter == 0 || voters.contains(&voter) {
-            return Err(DecodeError::Impossible { what: "voter", value: voter });
+            return Err(DecodeError::Invalid { what: "voter", value: voter });
         }
         voters.push(voter);
     }
@@ -155,11 +158,11 @@ pub(crate) fn take_conf_state(from: &mut Reader<'_>) -> Result<ConfState, Decode
     let learners = take_set(from)?;
     if let Some(both) = learners.iter().find(|l| voters.contains(l) || voters_outgoing.contains(l))
     {
-        return Err(DecodeError::Impossible { what: "learner (it is also a voter)", value: *both });
+        return Err(DecodeError::Invalid { what: "learner (it is also a voter)", value: *both });
     }
     let conf = ConfState { voters, voters_outgoing, learners, ..ConfState::default() };
     if conf.voters.is_empty() {
-        return Err(DecodeError::Impossible { what: "number of voters", value: 0 });
+        return Err(DecodeError::Invalid { what: "number of voters", value: 0 });
     }
     Ok(conf)
 }
@@ -175,10 +178,10 @@ pub(crate) fn take_snapshot(from: &mut Reader<'_>) -> Result<Snapshot, DecodeErr
     let &[index, term] = from.take::<[U64; 2]>("snapshot")?;
     let mut snapshot = Snapshot::default();
     let meta = snapshot.mut_metadata();
-    meta.index = counted(index, "snapshot index")?;
-    meta.term = counted(term, "snapshot term")?;
+    meta.index = bounded_counter(index, "snapshot index")?;
+    meta.term = bounded_counter(term, "snapshot term")?;
     if meta.index == 0 || meta.term == 0 {
-        return Err(DecodeError::Impossible { what: "snapshot index", value: meta.index });
+        return Err(DecodeError::Invalid { what: "snapshot index", value: meta.index });
     }
     *meta.mut_conf_state() = take_conf_state(from)?;
     snapshot.data = from.blob("snapshot data")?.to_vec().into();
@@ -213,13 +216,13 @@ impl VoterChange {
         let version = from.take::<U32>("voter change")?.get();
         if version != VOTER_CHANGE_VERSION {
             let value = u64::from(version);
-            return Err(DecodeError::Impossible { what: "voter change version", value });
+            return Err(DecodeError::Invalid { what: "voter change version", value });
         }
         let (add, learn) = (take_set(&mut from)?, take_set(&mut from)?);
         let change = Self { add, learn, remove: take_set(&mut from)? };
         from.end("voter change")?;
         if change.add.is_empty() && change.learn.is_empty() && change.remove.is_empty() {
-            return Err(DecodeError::Impossible { what: "voter change size", value: 0 });
+            return Err(DecodeError::Invalid { what: "voter change size", value: 0 });
         }
         Ok(change)
     }

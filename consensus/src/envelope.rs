@@ -23,13 +23,13 @@ pub(crate) const VERSION: u16 = 1;
 
 /// The type of an envelope, which selects its magic number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum EnvelopeType {
     Message,
     Record,
     Checkpoint,
 }
 
-impl Place {
+impl EnvelopeType {
     fn magic(self) -> u32 {
         u32::from_le_bytes(match self {
             Self::Message => *b"BBcm",
@@ -44,13 +44,13 @@ impl Place {
 pub enum DecodeError {
     /// The input is too short.
     #[error("{what} is truncated")]
-    CutOff {
+    Truncated {
         /// The part being decoded.
         what: &'static str,
     },
     /// The input is longer than its declared length.
     #[error("{what} has trailing bytes")]
-    LeftOver {
+    TrailingBytes {
         /// The part being decoded.
         what: &'static str,
     },
@@ -71,7 +71,7 @@ pub enum DecodeError {
     Checksum,
     /// A field has a value that the encoder never writes.
     #[error("invalid {what}: {value}")]
-    Impossible {
+    Invalid {
         /// The field.
         what: &'static str,
         /// Its value.
@@ -101,9 +101,14 @@ impl Header {
 }
 
 /// Prepends the header to a body.
-pub(crate) fn seal(place: Place, kind: u16, voter: VoterNumber, body: &Writer) -> Vec<u8> {
+pub(crate) fn seal(
+    envelope_type: EnvelopeType,
+    kind: u16,
+    voter: VoterNumber,
+    body: &Writer,
+) -> Vec<u8> {
     let mut header = Header {
-        magic: place.magic().into(),
+        magic: envelope_type.magic().into(),
         version: VERSION.into(),
         kind: kind.into(),
         crc: U32::ZERO,
@@ -121,12 +126,12 @@ pub(crate) fn seal(place: Place, kind: u16, voter: VoterNumber, body: &Writer) -
 
 /// Validates an envelope and returns its kind, author and body.
 pub(crate) fn open(
-    place: Place,
+    envelope_type: EnvelopeType,
     bytes: &[u8],
 ) -> Result<(u16, VoterNumber, Reader<'_>), DecodeError> {
     let (header, body) =
-        Header::ref_from_prefix(bytes).map_err(|_| DecodeError::CutOff { what: "header" })?;
-    if header.magic.get() != place.magic() {
+        Header::ref_from_prefix(bytes).map_err(|_| DecodeError::Truncated { what: "header" })?;
+    if header.magic.get() != envelope_type.magic() {
         return Err(DecodeError::Magic { found: header.magic.get() });
     }
     // Check the version first: a newer one may compute the checksum differently.
@@ -134,11 +139,11 @@ pub(crate) fn open(
         return Err(DecodeError::Newer { found: header.version.get() });
     }
     if header.version.get() == 0 {
-        return Err(DecodeError::Impossible { what: "version", value: 0 });
+        return Err(DecodeError::Invalid { what: "version", value: 0 });
     }
     match u64::from(header.body_len.get()).cmp(&(body.len() as u64)) {
-        std::cmp::Ordering::Greater => return Err(DecodeError::CutOff { what: "body" }),
-        std::cmp::Ordering::Less => return Err(DecodeError::LeftOver { what: "body" }),
+        std::cmp::Ordering::Greater => return Err(DecodeError::Truncated { what: "body" }),
+        std::cmp::Ordering::Less => return Err(DecodeError::TrailingBytes { what: "body" }),
         std::cmp::Ordering::Equal => {}
     }
     if header.crc.get() != header.checksum(body) {
@@ -146,7 +151,7 @@ pub(crate) fn open(
     }
     let voter = header.voter.get();
     if voter == 0 {
-        return Err(DecodeError::Impossible { what: "voter number", value: 0 });
+        return Err(DecodeError::Invalid { what: "voter number", value: 0 });
     }
     Ok((header.kind.get(), VoterNumber(voter), Reader { rest: body }))
 }
@@ -198,20 +203,21 @@ impl<'a> Reader<'a> {
         what: &'static str,
     ) -> Result<&'a T, DecodeError> {
         let (value, rest) =
-            T::ref_from_prefix(self.rest).map_err(|_| DecodeError::CutOff { what })?;
+            T::ref_from_prefix(self.rest).map_err(|_| DecodeError::Truncated { what })?;
         self.rest = rest;
         Ok(value)
     }
 
     pub(crate) fn raw(&mut self, len: usize, what: &'static str) -> Result<&'a [u8], DecodeError> {
-        let (bytes, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::CutOff { what })?;
+        let (bytes, rest) =
+            self.rest.split_at_checked(len).ok_or(DecodeError::Truncated { what })?;
         self.rest = rest;
         Ok(bytes)
     }
 
     pub(crate) fn blob(&mut self, what: &'static str) -> Result<&'a [u8], DecodeError> {
         let len = self.take::<U32>(what)?.get();
-        self.raw(usize::try_from(len).map_err(|_| DecodeError::CutOff { what })?, what)
+        self.raw(usize::try_from(len).map_err(|_| DecodeError::Truncated { what })?, what)
     }
 
     /// Reads an element count and checks that the input can hold that many elements of at least
@@ -222,9 +228,9 @@ impl<'a> Reader<'a> {
         what: &'static str,
     ) -> Result<usize, DecodeError> {
         let count = self.take::<U32>(what)?.get();
-        let count = usize::try_from(count).map_err(|_| DecodeError::CutOff { what })?;
+        let count = usize::try_from(count).map_err(|_| DecodeError::Truncated { what })?;
         if count.saturating_mul(each_min_bytes) > self.rest.len() {
-            return Err(DecodeError::CutOff { what });
+            return Err(DecodeError::Truncated { what });
         }
         Ok(count)
     }
@@ -234,6 +240,6 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn end(self, what: &'static str) -> Result<(), DecodeError> {
-        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::LeftOver { what }) }
+        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::TrailingBytes { what }) }
     }
 }

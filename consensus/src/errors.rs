@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::encoding::VOTERS_MAX;
 use crate::envelope::DecodeError;
-use crate::{RecoverError, SnapshotRefused, StoreFailed, VoterNumber};
+use crate::{RecoverError, SnapshotRejected, StoreFailed, VoterNumber};
 
 /// Another voter may be the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -45,7 +45,7 @@ pub enum ChangeError {
     #[error(
         "voter change timed out after {timeout_ms} ms; learners still catching up: {learners:?}"
     )]
-    Slow {
+    Timeout {
         /// The timeout.
         timeout_ms: u64,
         /// New voters that have not caught up.
@@ -53,7 +53,7 @@ pub enum ChangeError {
     },
     /// The set is empty, is too large or contains number 0.
     #[error("invalid set of {count} voters: need 1 to {VOTERS_MAX}, none with number 0")]
-    Impossible {
+    InvalidVoters {
         /// Size of the requested set.
         count: usize,
     },
@@ -67,7 +67,7 @@ pub enum StepError {
     Decode(#[from] DecodeError),
     /// The sender named in the message is not the authenticated peer.
     #[error("message from voter {from} claims to be from voter {claimed}")]
-    FalseName {
+    WrongSender {
         /// The authenticated peer.
         from: VoterNumber,
         /// The sender named in the message.
@@ -75,7 +75,7 @@ pub enum StepError {
     },
     /// The message is for another voter, possibly an earlier identity of this node.
     #[error("message for voter {to} was delivered to voter {me}")]
-    NotForMe {
+    WrongRecipient {
         /// The addressee.
         to: VoterNumber,
         /// This voter.
@@ -92,13 +92,13 @@ pub enum StepError {
 pub enum StopReason {
     /// [`crate::Consensus::shutdown`] was called.
     #[error("this node is shutting down")]
-    Ended,
+    Shutdown,
     /// The store failed, so the durable state is unknown.
     #[error(transparent)]
     Store(#[from] StoreFailed),
     /// The state machine cannot restore the leader's snapshot.
     #[error(transparent)]
-    Machine(#[from] SnapshotRefused),
+    Machine(#[from] SnapshotRejected),
     /// This voter no longer has entries that it acknowledged to the leader. It must rejoin under a
     /// new number.
     #[error(
@@ -127,7 +127,7 @@ pub enum StartError {
     Recover(#[from] RecoverError),
     /// The state machine cannot restore the snapshot in the log.
     #[error(transparent)]
-    Machine(#[from] SnapshotRefused),
+    Machine(#[from] SnapshotRejected),
     /// The settings are invalid.
     #[error("{0}")]
     Settings(&'static str),
@@ -147,7 +147,7 @@ pub enum CreateError {
         "invalid set of {count} voters: need 1 to {VOTERS_MAX}, including this one, none with \
          number 0"
     )]
-    Impossible {
+    InvalidVoters {
         /// Size of the set.
         count: usize,
     },

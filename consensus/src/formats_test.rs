@@ -8,7 +8,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType
 use crate::encoding::VoterChange;
 use crate::envelope::HEADER_BYTES;
 use crate::records::{encode_append, encode_checkpoint};
-use crate::wire::{self, Piece, PieceTaken};
+use crate::wire::{self, Chunk, ChunkAck};
 use crate::{Recovered, VoterNumber};
 
 const V1: &str = include_str!("../tests/fixtures/v1.txt");
@@ -74,10 +74,10 @@ fn written() -> Vec<(String, Vec<u8>)> {
         ("record".to_owned(), encode_append(VOTER, &hard_state(), &entries()).remove(0)),
         ("record, no entries".to_owned(), encode_append(VOTER, &hard_state(), &[]).remove(0)),
     ];
-    let piece = Piece { transfer: 77, total_bytes: 1000, offset: 10, data: b"piece".to_vec() };
-    all.push(("message Piece".to_owned(), wire::encode_piece(VOTER, &piece)));
-    let taken = PieceTaken { transfer: 77, offset: 15 };
-    all.push(("message PieceTaken".to_owned(), wire::encode_piece_taken(VOTER, taken)));
+    let chunk = Chunk { transfer: 77, total_bytes: 1000, offset: 10, data: b"piece".to_vec() };
+    all.push(("message Piece".to_owned(), wire::encode_chunk(VOTER, &chunk)));
+    let taken = ChunkAck { transfer: 77, offset: 15 };
+    all.push(("message PieceTaken".to_owned(), wire::encode_chunk_ack(VOTER, taken)));
     for (_, kind) in wire::KINDS {
         let bytes = wire::encode(&message(kind)).expect("a wire message type");
         all.push((format!("message {kind:?}"), bytes));
@@ -102,7 +102,9 @@ fn before(name: &str) -> u64 {
 /// Decodes the bytes and returns the result or the error as text.
 fn read(name: &str, bytes: &[u8]) -> Result<String, String> {
     if name.starts_with("message") {
-        return wire::decode(bytes).map(|said| format!("{said:?}")).map_err(|e| e.to_string());
+        return wire::decode(bytes)
+            .map(|decoded| format!("{decoded:?}"))
+            .map_err(|e| e.to_string());
     }
     let mut recovered = Recovered::new();
     let taken = if name == "checkpoint" {
@@ -116,7 +118,7 @@ fn read(name: &str, bytes: &[u8]) -> Result<String, String> {
 }
 
 #[test]
-fn version_1_is_written_as_ever() {
+fn version_1_encoding_matches_fixture() {
     let (written, fixture) = (written(), fixture());
     assert_eq!(written.len(), fixture.len());
     for (ours, known) in written.iter().zip(&fixture) {
@@ -125,15 +127,15 @@ fn version_1_is_written_as_ever() {
 }
 
 #[test]
-fn version_1_is_read_for_ever() {
+fn version_1_fixture_decodes() {
     for (name, bytes) in fixture() {
-        let said = read(&name, &bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let decoded = read(&name, &bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
         let expected = match name.strip_prefix("message ") {
-            Some("Piece") => "(v3, Piece(Piece { transfer: 77, total_bytes: 1000, offset: 10, \
+            Some("Piece") => "(v3, Chunk(Chunk { transfer: 77, total_bytes: 1000, offset: 10, \
                               data: [112, 105, 101, 99, 101] }))"
                 .to_owned(),
             Some("PieceTaken") => {
-                "(v3, PieceTaken(PieceTaken { transfer: 77, offset: 15 }))".to_owned()
+                "(v3, ChunkAck(ChunkAck { transfer: 77, offset: 15 }))".to_owned()
             }
             Some(kind) => {
                 let kinds = wire::KINDS.map(|(_, kind)| kind);
@@ -154,7 +156,7 @@ fn version_1_is_read_for_ever() {
                 format!("{recovered:?}")
             }
         };
-        assert_eq!(said, expected, "{name}");
+        assert_eq!(decoded, expected, "{name}");
     }
 }
 
@@ -191,7 +193,7 @@ fn mutate(rng: &mut fastrand::Rng, bytes: &[u8], others: &[(String, Vec<u8>)]) -
 }
 
 #[test]
-fn mutations_under_a_good_checksum_are_read_or_refused() {
+fn mutations_with_valid_checksum_decode_or_fail_cleanly() {
     let all = fixture();
     let (mut taken, mut refused) = (0, 0);
     for seed in 0..20_000 {
@@ -199,13 +201,13 @@ fn mutations_under_a_good_checksum_are_read_or_refused() {
         let (name, bytes) = &all[rng.usize(..all.len())];
         let mutated = mutate(&mut rng, bytes, &all);
         match read(name, &mutated) {
-            Ok(said) => {
+            Ok(decoded) => {
                 taken += 1;
                 // An accepted message must survive re-encoding unchanged.
                 if let Ok((from, wire::Incoming::Raft(message))) = wire::decode(&mutated) {
                     assert_eq!(message.from, from.0, "seed {seed}");
                     let again = wire::encode(&message).expect("a decoded message can be encoded");
-                    assert_eq!(read(name, &again), Ok(said), "seed {seed}");
+                    assert_eq!(read(name, &again), Ok(decoded), "seed {seed}");
                 }
             }
             Err(_) => refused += 1,
@@ -218,7 +220,7 @@ fn mutations_under_a_good_checksum_are_read_or_refused() {
 /// print_fixture`.
 #[test]
 #[ignore = "prints the fixture"]
-fn what_this_build_writes() {
+fn print_fixture() {
     let mut text = String::new();
     for (name, bytes) in written() {
         write!(text, "{name}: ").expect("a string");

@@ -51,5 +51,5 @@ pub use errors::{
 pub use records::{RecoverError, Recovered};
 pub use settings::Settings;
 pub use traits::{
-    Durable, Machine, Net, Position, SnapshotRefused, Store, StoreFailed, VoterNumber,
+    Durable, Machine, Net, Position, SnapshotRejected, Store, StoreFailed, VoterNumber,
 };

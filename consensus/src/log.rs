@@ -80,7 +80,7 @@ impl Log {
 
     /// The entries that a checkpoint at `index` retains: the last `keep` up to it, and all later
     /// ones.
-    pub(crate) fn kept(&self, index: u64, keep: u64) -> Vec<Entry> {
+    pub(crate) fn retained(&self, index: u64, keep: u64) -> Vec<Entry> {
         let from = (index + 1).saturating_sub(keep);
         self.entries.iter().filter(|entry| entry.index >= from).cloned().collect()
     }
@@ -108,7 +108,7 @@ impl Log {
     }
 
     /// Whether a configuration change is known to be committed, but that fact is not yet durable.
-    pub(crate) fn forgets_change(&self) -> bool {
+    pub(crate) fn has_unpersisted_conf_commit(&self) -> bool {
         let unknown = self.entries.iter().rev().take_while(|e| e.index > self.commit_durable);
         unknown.into_iter().any(|entry| {
             entry.index <= self.hard.commit && entry.get_entry_type() != EntryType::EntryNormal
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_named_in_a_snapshot_can_have_it() {
+    fn snapshot_is_served_only_to_nodes_in_its_configuration() {
         let mut snapshot = Snapshot::default();
         snapshot.mut_metadata().index = 9;
         *snapshot.mut_metadata().mut_conf_state() = ConfState {
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_voters_that_a_restart_would_forget_is_noticed() {
+    fn unpersisted_conf_change_commit_is_detected() {
         let kinds = [EntryType::EntryNormal, EntryType::EntryConfChangeV2, EntryType::EntryNormal];
         let mut log = Log::new(HardState::default(), Snapshot::default(), VecDeque::new());
         for (index, kind) in (1..).zip(kinds) {
@@ -230,7 +230,7 @@ mod tests {
         for (durable, known, forgets) in [(0, 1, false), (0, 2, true), (1, 3, true), (2, 3, false)]
         {
             (log.commit_durable, log.hard.commit) = (durable, known);
-            assert_eq!(log.forgets_change(), forgets, "{durable} {known}");
+            assert_eq!(log.has_unpersisted_conf_commit(), forgets, "{durable} {known}");
         }
     }
 }

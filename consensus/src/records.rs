@@ -14,7 +14,7 @@ use crate::encoding::{
     ENTRY_HEAD_BYTES, put_entries, put_hard_state, put_snapshot, take_entries, take_hard_state,
     take_snapshot,
 };
-use crate::envelope::{DecodeError, Place, Writer, open, seal};
+use crate::envelope::{DecodeError, EnvelopeType, Writer, open, seal};
 
 const KIND_APPEND: u16 = 1;
 const KIND_CHECKPOINT: u16 = 1;
@@ -38,7 +38,7 @@ pub(crate) fn encode_append(
         let mut body = Writer::default();
         put_hard_state(&mut body, &hard);
         put_entries(&mut body, entries);
-        seal(Place::Record, KIND_APPEND, voter, &body)
+        seal(EnvelopeType::Record, KIND_APPEND, voter, &body)
     };
     let (mut records, mut from, mut bytes) = (Vec::new(), 0, 0);
     for (i, entry) in entries.iter().enumerate() {
@@ -63,7 +63,7 @@ pub(crate) fn encode_checkpoint(
     put_hard_state(&mut body, hard);
     put_snapshot(&mut body, snapshot);
     put_entries(&mut body, entries);
-    seal(Place::Checkpoint, KIND_CHECKPOINT, voter, &body)
+    seal(EnvelopeType::Checkpoint, KIND_CHECKPOINT, voter, &body)
 }
 
 /// Why the replayed log cannot be used.
@@ -83,7 +83,7 @@ pub enum RecoverError {
     /// The records are inconsistent because some are missing. The voter must rejoin under a new
     /// number.
     #[error("the Raft log is corrupt: {what} (at index {index})")]
-    Damaged {
+    Corrupt {
         /// The inconsistency.
         what: &'static str,
         /// The index at which it was found.
@@ -107,34 +107,32 @@ impl Recovered {
         Self::default()
     }
 
-    fn of_voter(&mut self, found: VoterNumber) -> Result<(), RecoverError> {
+    fn check_voter(&mut self, found: VoterNumber) -> Result<(), RecoverError> {
         let expected = *self.voter.get_or_insert(found);
         if expected == found { Ok(()) } else { Err(RecoverError::OtherVoter { expected, found }) }
     }
 
     /// Replays a checkpoint, which replaces all earlier state.
     pub fn snapshot(&mut self, bytes: &[u8]) -> Result<(), RecoverError> {
-        let (kind, voter, mut body) = open(Place::Checkpoint, bytes)?;
+        let (kind, voter, mut body) = open(EnvelopeType::Checkpoint, bytes)?;
         if kind != KIND_CHECKPOINT {
-            return Err(
-                DecodeError::Impossible { what: "checkpoint kind", value: kind.into() }.into()
-            );
+            return Err(DecodeError::Invalid { what: "checkpoint kind", value: kind.into() }.into());
         }
-        self.of_voter(voter)?;
+        self.check_voter(voter)?;
         let hard = take_hard_state(&mut body)?;
         let snapshot = take_snapshot(&mut body)?;
         let entries = take_entries(&mut body)?;
         body.end("checkpoint")?;
         let meta = snapshot.get_metadata();
-        let damaged = |what| Err(RecoverError::Damaged { what, index: meta.index });
+        let corrupt = |what| Err(RecoverError::Corrupt { what, index: meta.index });
         if entries.first().is_some_and(|first| first.index > meta.index + 1)
             || entries.last().is_some_and(|last| last.index < meta.index)
         {
-            return damaged("gap between the checkpoint's entries and its snapshot");
+            return corrupt("gap between the checkpoint's entries and its snapshot");
         }
         let at = entries.iter().find(|entry| entry.index == meta.index);
         if at.is_some_and(|entry| entry.term != meta.term) {
-            return damaged("an entry of the checkpoint contradicts its snapshot");
+            return corrupt("an entry of the checkpoint contradicts its snapshot");
         }
         self.hard = hard;
         self.hard.commit = self.hard.commit.max(meta.index);
@@ -146,11 +144,11 @@ impl Recovered {
 
     /// Replays the next record.
     pub fn record(&mut self, bytes: &[u8]) -> Result<(), RecoverError> {
-        let (kind, voter, mut body) = open(Place::Record, bytes)?;
+        let (kind, voter, mut body) = open(EnvelopeType::Record, bytes)?;
         if kind != KIND_APPEND {
-            return Err(DecodeError::Impossible { what: "record kind", value: kind.into() }.into());
+            return Err(DecodeError::Invalid { what: "record kind", value: kind.into() }.into());
         }
-        self.of_voter(voter)?;
+        self.check_voter(voter)?;
         let hard = take_hard_state(&mut body)?;
         let entries = take_entries(&mut body)?;
         body.end("record")?;
@@ -161,7 +159,7 @@ impl Recovered {
         let vote_changed =
             hard.term == self.hard.term && self.hard.vote != 0 && hard.vote != self.hard.vote;
         if term_back || vote_changed {
-            return Err(RecoverError::Damaged {
+            return Err(RecoverError::Corrupt {
                 what: "the term decreased, or the vote changed within a term",
                 index: hard.term,
             });
@@ -174,10 +172,10 @@ impl Recovered {
 
     fn append(&mut self, first: u64, entries: Vec<Entry>) -> Result<(), RecoverError> {
         if first > self.last_index() + 1 {
-            return Err(RecoverError::Damaged { what: "entries are missing", index: first });
+            return Err(RecoverError::Corrupt { what: "entries are missing", index: first });
         }
         if first <= self.hard.commit {
-            return Err(RecoverError::Damaged {
+            return Err(RecoverError::Corrupt {
                 what: "committed entries were truncated",
                 index: first,
             });
@@ -193,14 +191,14 @@ impl Recovered {
     pub(crate) fn check(&self) -> Result<(), RecoverError> {
         let (commit, last) = (self.hard.commit, self.last_index());
         if commit > last {
-            return Err(RecoverError::Damaged {
+            return Err(RecoverError::Corrupt {
                 what: "committed entries are missing",
                 index: last,
             });
         }
         let last_term = self.entries.back().map_or(0, |entry| entry.term);
         if last_term.max(self.snapshot.get_metadata().term) > self.hard.term.max(1) {
-            return Err(RecoverError::Damaged {
+            return Err(RecoverError::Corrupt {
                 what: "entries have a later term than the hard state",
                 index: last,
             });
@@ -257,7 +255,7 @@ mod tests {
     const LOG_RECORD_BYTES: usize = 256 << 10;
 
     #[test]
-    fn the_largest_proposal_and_the_fullest_record_fit_a_record_of_the_log() {
+    fn largest_proposal_and_fullest_record_fit_a_commit_log_record() {
         let entry = |index, bytes| Entry { index, data: vec![1; bytes].into(), ..Entry::default() };
         let longest = |entries: &[Entry]| {
             let records = encode_append(VoterNumber(1), &HardState::default(), entries);

@@ -1,6 +1,6 @@
 //! Tunables and the constraints between them.
 
-use crate::wire::{APPEND_OVERHEAD_BYTES, PIECE_OVERHEAD_BYTES};
+use crate::wire::{APPEND_OVERHEAD_BYTES, CHUNK_OVERHEAD_BYTES};
 
 /// Timeouts and size limits. All voters of a group should use the same values.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl Settings {
                  identical timeouts split the vote forever",
             ),
             (
-                self.message_bytes_max > PIECE_OVERHEAD_BYTES,
+                self.message_bytes_max > CHUNK_OVERHEAD_BYTES,
                 "message_bytes_max must hold a snapshot chunk",
             ),
             (

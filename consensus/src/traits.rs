@@ -56,7 +56,7 @@ pub trait Net {
 /// The state machine cannot restore a snapshot, because it is corrupt or has a newer version.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("cannot restore the Raft snapshot: {reason}")]
-pub struct SnapshotRefused {
+pub struct SnapshotRejected {
     /// The cause.
     pub reason: String,
 }
@@ -82,5 +82,5 @@ pub trait Machine {
     fn snapshot(&self) -> Vec<u8>;
 
     /// Replaces the state with a snapshot.
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), SnapshotRefused>;
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), SnapshotRejected>;
 }

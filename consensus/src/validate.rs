@@ -8,10 +8,10 @@ use crate::log::Log;
 
 /// What to do with a message.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Good,
+pub(crate) enum Disposition {
+    Accept,
     /// No correct voter sends this message. It is dropped.
-    Nonsense(&'static str),
+    Invalid(&'static str),
     /// This voter no longer has entries that it acknowledged to the leader.
     LogLost {
         commit: u64,
@@ -20,24 +20,24 @@ pub(crate) enum Verdict {
     /// Defer the message until the raft-rs state is durable and applied. A vote could make this
     /// node the leader at once, and raft-rs assumes that a leader's log is durable. It also refuses
     /// to campaign while a committed configuration change is unapplied.
-    Later,
+    Defer,
 }
 
-pub(crate) fn judge(node: &RawNode<Log>, message: &Message) -> Verdict {
+pub(crate) fn classify(node: &RawNode<Log>, message: &Message) -> Disposition {
     let raft = &node.raft;
     let last = raft.raft_log.last_index();
     match message.get_msg_type() {
         // raft-rs ignores older terms.
         MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > last => {
-            Verdict::LogLost { commit: message.commit, last }
+            Disposition::LogLost { commit: message.commit, last }
         }
         MessageType::MsgAppendResponse
             if message.term == raft.term && !message.reject && message.index > last =>
         {
-            Verdict::Nonsense("acknowledges entries past the end of the log")
+            Disposition::Invalid("acknowledges entries past the end of the log")
         }
         MessageType::MsgAppendResponse if message.term == raft.term && message.commit > last => {
-            Verdict::Nonsense("reports a commit index past the end of the log")
+            Disposition::Invalid("reports a commit index past the end of the log")
         }
         MessageType::MsgRequestVoteResponse
         | MessageType::MsgRequestPreVoteResponse
@@ -48,8 +48,8 @@ pub(crate) fn judge(node: &RawNode<Log>, message: &Message) -> Verdict {
         {
             // Otherwise the deferred message would block the inbox forever.
             assert!(node.has_ready(), "a message is deferred, but no pending work will unblock it");
-            Verdict::Later
+            Disposition::Defer
         }
-        _ => Verdict::Good,
+        _ => Disposition::Accept,
     }
 }

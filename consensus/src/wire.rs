@@ -6,24 +6,24 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::VoterNumber;
-use crate::encoding::{counted, put_entries, put_snapshot, take_entries, take_snapshot};
-use crate::envelope::{DecodeError, HEADER_BYTES, Place, Writer, open, seal};
+use crate::encoding::{bounded_counter, put_entries, put_snapshot, take_entries, take_snapshot};
+use crate::envelope::{DecodeError, EnvelopeType, HEADER_BYTES, Writer, open, seal};
 
 const KIND_RAFT: u16 = 1;
-const KIND_PIECE: u16 = 2;
-const KIND_PIECE_TAKEN: u16 = 3;
+const KIND_CHUNK: u16 = 2;
+const KIND_CHUNK_ACK: u16 = 3;
 
 /// A decoded message.
 #[derive(Debug)]
 pub(crate) enum Incoming {
     Raft(Box<Message>),
-    Piece(Piece),
-    PieceTaken(PieceTaken),
+    Chunk(Chunk),
+    ChunkAck(ChunkAck),
 }
 
 /// A chunk of an encoded message.
 #[derive(Debug)]
-pub(crate) struct Piece {
+pub(crate) struct Chunk {
     pub(crate) transfer: u64,
     pub(crate) total_bytes: u64,
     pub(crate) offset: u64,
@@ -32,13 +32,13 @@ pub(crate) struct Piece {
 
 /// Acknowledges all bytes of a transfer up to `offset`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PieceTaken {
+pub(crate) struct ChunkAck {
     pub(crate) transfer: u64,
     pub(crate) offset: u64,
 }
 
 /// Encoded size of a chunk, excluding its data.
-pub(crate) const PIECE_OVERHEAD_BYTES: usize = HEADER_BYTES + 24;
+pub(crate) const CHUNK_OVERHEAD_BYTES: usize = HEADER_BYTES + 24;
 /// Encoded size of an append message, excluding its entries.
 pub(crate) const APPEND_OVERHEAD_BYTES: usize = HEADER_BYTES + size_of::<Body>() + 64;
 
@@ -97,48 +97,48 @@ pub(crate) fn encode(message: &Message) -> Option<Vec<u8>> {
     if snapshot {
         put_snapshot(&mut out, message.get_snapshot());
     }
-    Some(seal(Place::Message, KIND_RAFT, VoterNumber(message.from), &out))
+    Some(seal(EnvelopeType::Message, KIND_RAFT, VoterNumber(message.from), &out))
 }
 
-pub(crate) fn encode_piece(from: VoterNumber, piece: &Piece) -> Vec<u8> {
+pub(crate) fn encode_chunk(from: VoterNumber, chunk: &Chunk) -> Vec<u8> {
     let mut out = Writer::default();
-    out.put(&[piece.transfer, piece.total_bytes, piece.offset].map(U64::new));
-    out.raw(&piece.data);
-    seal(Place::Message, KIND_PIECE, from, &out)
+    out.put(&[chunk.transfer, chunk.total_bytes, chunk.offset].map(U64::new));
+    out.raw(&chunk.data);
+    seal(EnvelopeType::Message, KIND_CHUNK, from, &out)
 }
 
-pub(crate) fn encode_piece_taken(from: VoterNumber, taken: PieceTaken) -> Vec<u8> {
+pub(crate) fn encode_chunk_ack(from: VoterNumber, taken: ChunkAck) -> Vec<u8> {
     let mut out = Writer::default();
     out.put(&[taken.transfer, taken.offset].map(U64::new));
-    seal(Place::Message, KIND_PIECE_TAKEN, from, &out)
+    seal(EnvelopeType::Message, KIND_CHUNK_ACK, from, &out)
 }
 
 /// Decodes a message and its sender. Runs all checks that need no voter state; `validate.rs` has
 /// the others.
 pub(crate) fn decode(bytes: &[u8]) -> Result<(VoterNumber, Incoming), DecodeError> {
-    let (kind, from, mut body) = open(Place::Message, bytes)?;
+    let (kind, from, mut body) = open(EnvelopeType::Message, bytes)?;
     let incoming = match kind {
         KIND_RAFT => Incoming::Raft(Box::new(decode_raft(from, body)?)),
-        KIND_PIECE => {
+        KIND_CHUNK => {
             let &[transfer, total_bytes, offset] = body.take::<[U64; 3]>("chunk")?;
-            let piece = Piece {
+            let chunk = Chunk {
                 transfer: transfer.get(),
                 total_bytes: total_bytes.get(),
                 offset: offset.get(),
                 data: body.rest().to_vec(),
             };
-            let end = piece.offset.checked_add(piece.data.len() as u64);
-            if piece.data.is_empty() || end.is_none_or(|end| end > piece.total_bytes) {
-                return Err(DecodeError::Impossible { what: "chunk", value: piece.offset });
+            let end = chunk.offset.checked_add(chunk.data.len() as u64);
+            if chunk.data.is_empty() || end.is_none_or(|end| end > chunk.total_bytes) {
+                return Err(DecodeError::Invalid { what: "chunk", value: chunk.offset });
             }
-            Incoming::Piece(piece)
+            Incoming::Chunk(chunk)
         }
-        KIND_PIECE_TAKEN => {
+        KIND_CHUNK_ACK => {
             let &[transfer, offset] = body.take::<[U64; 2]>("chunk acknowledgement")?;
             body.end("chunk acknowledgement")?;
-            Incoming::PieceTaken(PieceTaken { transfer: transfer.get(), offset: offset.get() })
+            Incoming::ChunkAck(ChunkAck { transfer: transfer.get(), offset: offset.get() })
         }
-        kind => return Err(DecodeError::Impossible { what: "message", value: kind.into() }),
+        kind => return Err(DecodeError::Invalid { what: "message", value: kind.into() }),
     };
     Ok((from, incoming))
 }
@@ -151,70 +151,67 @@ fn decode_raft(
     let kind = KINDS.iter().find(|(number, _)| *number == body.kind.get());
     let Some((_, kind)) = kind else {
         let value = body.kind.get().into();
-        return Err(DecodeError::Impossible { what: "message kind", value });
+        return Err(DecodeError::Invalid { what: "message kind", value });
     };
     let mut message = Message::default();
     message.set_msg_type(*kind);
     message.from = from.0;
     message.to = body.to.get();
-    message.term = counted(body.term, "term")?;
-    message.log_term = counted(body.log_term, "log term")?;
-    message.index = counted(body.index, "index")?;
-    message.commit = counted(body.commit, "commit")?;
-    message.commit_term = counted(body.commit_term, "commit term")?;
-    message.reject_hint = counted(body.reject_hint, "hint")?;
+    message.term = bounded_counter(body.term, "term")?;
+    message.log_term = bounded_counter(body.log_term, "log term")?;
+    message.index = bounded_counter(body.index, "index")?;
+    message.commit = bounded_counter(body.commit, "commit")?;
+    message.commit_term = bounded_counter(body.commit_term, "commit term")?;
+    message.reject_hint = bounded_counter(body.reject_hint, "hint")?;
     message.reject = body.reject.get() != 0;
     message.set_entries(take_entries(&mut bytes)?.into());
     message.context = bytes.blob("context")?.to_vec().into();
     let has_snapshot = body.snapshot.get() != 0;
     if has_snapshot != (*kind == MessageType::MsgSnapshot) {
-        return Err(DecodeError::Impossible {
-            what: "snapshot",
-            value: body.snapshot.get().into(),
-        });
+        return Err(DecodeError::Invalid { what: "snapshot", value: body.snapshot.get().into() });
     }
     if has_snapshot {
         message.set_snapshot(take_snapshot(&mut bytes)?);
     }
     bytes.end("message")?;
-    consistent(&message)?;
+    check_consistency(&message)?;
     Ok(message)
 }
 
 /// Checks the invariants that raft-rs maintains in the messages it sends and assumes in those it
 /// receives.
-fn consistent(message: &Message) -> Result<(), DecodeError> {
-    let impossible = |what, value| Err(DecodeError::Impossible { what, value });
+fn check_consistency(message: &Message) -> Result<(), DecodeError> {
+    let invalid = |what, value| Err(DecodeError::Invalid { what, value });
     // raft-rs treats term 0 as a local message and would skip its term checks.
     if message.term == 0 {
-        return impossible("term", 0);
+        return invalid("term", 0);
     }
     // A vote request may carry a term that its sender has not started yet. Its log cannot be ahead
     // of that term.
     if message.log_term > message.term && message.get_msg_type() != MessageType::MsgAppendResponse {
-        return impossible("log term", message.log_term);
+        return invalid("log term", message.log_term);
     }
     match message.get_msg_type() {
         MessageType::MsgAppend => {
             // (index, term 0) would match every index past the end of the log.
             if (message.index == 0) != (message.log_term == 0) {
-                return impossible("log term", message.log_term);
+                return invalid("log term", message.log_term);
             }
             let mut last = (message.index, message.log_term);
             for entry in message.entries.iter() {
                 let next = (entry.index, entry.term);
                 if next.0 != last.0 + 1 || next.1 < last.1 || next.1 > message.term {
-                    return impossible("entry index", entry.index);
+                    return invalid("entry index", entry.index);
                 }
                 last = next;
             }
             Ok(())
         }
         _ if !message.entries.is_empty() => {
-            impossible("number of entries", message.entries.len() as u64)
+            invalid("number of entries", message.entries.len() as u64)
         }
         MessageType::MsgSnapshot if message.get_snapshot().get_metadata().term > message.term => {
-            impossible("snapshot term", message.get_snapshot().get_metadata().term)
+            invalid("snapshot term", message.get_snapshot().get_metadata().term)
         }
         _ => Ok(()),
     }

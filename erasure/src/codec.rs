@@ -119,7 +119,7 @@ pub(crate) fn check_encode(
 }
 
 /// The validated arguments of `reconstruct`.
-pub(crate) struct Plan {
+pub(crate) struct DecodePlan {
     /// Length of each block, in bytes.
     pub len_bytes: usize,
     /// The N source blocks. Data blocks are preferred: a data block costs a copy in the decoding
@@ -128,7 +128,7 @@ pub(crate) struct Plan {
     sources_len: usize,
 }
 
-impl Plan {
+impl DecodePlan {
     /// Indexes of the source blocks, ascending.
     pub fn sources(&self) -> impl Iterator<Item = usize> + Clone + '_ {
         self.sources[..self.sources_len].iter().map(|&index| usize::from(index))
@@ -141,7 +141,7 @@ pub(crate) fn check_reconstruct(
     present: &[Option<&[u8]>],
     wanted: &[usize],
     out: &[&mut [u8]],
-) -> Result<Plan, ErasureError> {
+) -> Result<DecodePlan, ErasureError> {
     check_count("blocks", present.len(), geometry.total())?;
     check_count("output blocks", out.len(), wanted.len())?;
     let mut wanted_mask = 0_u32;
@@ -152,7 +152,7 @@ pub(crate) fn check_reconstruct(
         }
         wanted_mask |= 1 << index;
     }
-    let mut plan = Plan { len_bytes: 0, sources: [0; MAX_TOTAL], sources_len: 0 };
+    let mut plan = DecodePlan { len_bytes: 0, sources: [0; MAX_TOTAL], sources_len: 0 };
     for (index, number) in (0..geometry.total()).zip(0_u8..) {
         if present[index].is_some() && plan.sources_len < geometry.data() {
             plan.sources[plan.sources_len] = number;

@@ -16,7 +16,7 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
 }
 
 /// Chunks up to this size are prefetched.
-const AHEAD_BYTES_MAX: usize = 8 << 10;
+const PREFETCH_BYTES_MAX: usize = 8 << 10;
 const CACHE_LINE_BYTES: usize = 64;
 
 /// CRC32C of each `chunk_bytes` of `bytes`, in order; the last chunk may be short.
@@ -24,7 +24,7 @@ const CACHE_LINE_BYTES: usize = 64;
 /// # Panics
 /// When `chunk_bytes` is 0.
 pub fn crc32c_chunks(bytes: &[u8], chunk_bytes: usize) -> impl Iterator<Item = u32> + '_ {
-    pieces(bytes, chunk_bytes).map(crc32c)
+    chunks(bytes, chunk_bytes).map(crc32c)
 }
 
 /// Like `bytes.chunks(chunk_bytes)`, but prefetches the next chunk. For callers that read every
@@ -32,22 +32,22 @@ pub fn crc32c_chunks(bytes: &[u8], chunk_bytes: usize) -> impl Iterator<Item = u
 ///
 /// # Panics
 /// If `chunk_bytes` is 0.
-pub fn pieces(bytes: &[u8], piece_bytes: usize) -> impl Iterator<Item = &[u8]> {
-    let mut pieces = bytes.chunks(piece_bytes).peekable();
+pub fn chunks(bytes: &[u8], chunk_bytes: usize) -> impl Iterator<Item = &[u8]> {
+    let mut chunks = bytes.chunks(chunk_bytes).peekable();
     std::iter::from_fn(move || {
-        let piece = pieces.next()?;
-        if let Some(next) = pieces.peek() {
-            fetch_ahead(next);
+        let chunk = chunks.next()?;
+        if let Some(next) = chunks.peek() {
+            prefetch(next);
         }
-        Some(piece)
+        Some(chunk)
     })
 }
 
 /// Prefetches memory that is read next. The hardware prefetcher works only within a page, and only
 /// after it has detected a stream. Without this, uncached 4 KiB chunks were processed at less than
 /// half the throughput of 16 KiB chunks.
-pub(crate) fn fetch_ahead(bytes: &[u8]) {
-    if bytes.len() > AHEAD_BYTES_MAX {
+pub(crate) fn prefetch(bytes: &[u8]) {
+    if bytes.len() > PREFETCH_BYTES_MAX {
         return;
     }
     #[cfg(target_arch = "x86_64")]
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn crcs_are_combined_over_no_bytes_and_over_more_than_a_block() {
+    fn crc_combine_handles_empty_and_multi_block_lengths() {
         let bytes = vec![0x5a; 4 << 20];
         for len in (0..=22).flat_map(|log2| [(1 << log2) - 1, 1 << log2]) {
             let (first, rest) = (crc32c(b"first"), &bytes[..len]);
@@ -147,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn crc_equals_the_bitwise_definition_and_the_other_crate(
+        fn crc_matches_bitwise_definition_and_crc32c_crate(
             bytes in proptest::collection::vec(any::<u8>(), 0..5000),
             skip in 0_usize..64,
         ) {
@@ -157,7 +157,7 @@ mod tests {
         }
 
         #[test]
-        fn crcs_of_chunks_are_those_of_each(
+        fn chunk_crcs_match_individual_crcs(
             bytes in proptest::collection::vec(any::<u8>(), 0..5000),
             chunk_bytes in 1_usize..2000,
         ) {

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_valid_geometry_survives_text_and_pairs() {
+    fn every_geometry_round_trips_through_text_and_tuple() {
         let mut seen = 0;
         for g in Geometry::all() {
             assert_eq!(g.to_string().parse(), Ok(g));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn geometries_outside_the_limits_are_refused() {
+    fn invalid_geometries_are_rejected() {
         for text in ["0+0", "0+1", "17+0", "16+5", "255+255"] {
             let refused = text.parse::<Geometry>();
             assert!(matches!(refused, Err(ErasureError::GeometryOutOfRange { .. })), "{text}");

@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 use self::tables::{DecodeCache, DecodeKey, EncodeTables, Tables};
 use crate::codec::{check_encode, check_reconstruct};
 use crate::geometry::{MAX_DATA, MAX_PARITY};
-use crate::thread_cache::with_kept;
+use crate::thread_cache::with_thread_cache;
 use crate::{Codec, CodecId, ErasureError, Geometry};
 
 pub(crate) use self::ffi::crc32c_append;
@@ -95,7 +95,7 @@ impl Codec for Isal {
             targets[below.count_ones() as usize] = block.as_mut_ptr();
         }
         let key = DecodeKey { geometry, sources_mask: mask(plan.sources()), wanted_mask };
-        with_kept(&DECODE, |cache| {
+        with_thread_cache(&DECODE, |cache| {
             let tables = cache.get(key)?;
             // SAFETY: `check_reconstruct` verified that all blocks have `len_bytes` bytes. The N
             // sources are shared borrows, the at most K targets are exclusive, and all outlive the

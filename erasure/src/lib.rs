@@ -20,7 +20,7 @@ mod seal;
 mod thread_cache;
 
 pub use codec::{Codec, CodecId, LENGTH_UNIT_BYTES, codec, default_codec};
-pub use crc::{Shift, crc32c, crc32c_append, crc32c_chunks, crc32c_combined, pieces};
+pub use crc::{Shift, chunks, crc32c, crc32c_append, crc32c_chunks, crc32c_combined};
 pub use error::{ErasureError, ErrorKind};
 pub use geometry::{Geometry, MAX_DATA, MAX_PARITY, MAX_TOTAL};
 pub use seal::{COLUMN_BYTES, SealedCrcs, seal};

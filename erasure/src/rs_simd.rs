@@ -11,7 +11,7 @@ use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 
 use crate::codec::{check_encode, check_reconstruct};
 use crate::geometry::MAX_DATA;
-use crate::thread_cache::with_kept;
+use crate::thread_cache::with_thread_cache;
 use crate::{COLUMN_BYTES, Codec, CodecId, ErasureError, Geometry};
 
 /// The Leopard code over GF(2^16).
@@ -59,7 +59,7 @@ impl Codec for ReedSolomonSimd {
         if present[..data_blocks].iter().all(Option::is_some) {
             return finish(geometry, plan.len_bytes, |index| present[index], wanted, out);
         }
-        with_kept(&DECODER, |slot| {
+        with_thread_cache(&DECODER, |slot| {
             let decoder = decoder(slot, geometry, plan.len_bytes)?;
             for index in plan.sources() {
                 let block = present[index].unwrap_or_default();
@@ -67,9 +67,9 @@ impl Codec for ReedSolomonSimd {
                     None => decoder.add_original_shard(index, block),
                     Some(parity) => decoder.add_recovery_shard(parity, block),
                 }
-                .map_err(library)?;
+                .map_err(library_error)?;
             }
-            let restored = decoder.decode().map_err(library)?;
+            let restored = decoder.decode().map_err(library_error)?;
             let data = |index: usize| present[index].or_else(|| restored.restored_original(index));
             finish(geometry, plan.len_bytes, data, wanted, out)
         })
@@ -119,14 +119,14 @@ fn encode(
     if geometry.parity() == 0 {
         return Ok(());
     }
-    with_kept(&ENCODER, |slot| {
+    with_thread_cache(&ENCODER, |slot| {
         for start in columns.clone().step_by(COLUMN_BYTES) {
             let range = start..columns.end.min(start + COLUMN_BYTES);
             let encoder = encoder(slot, geometry, range.len())?;
             for block in data {
-                encoder.add_original_shard(&block[range.clone()]).map_err(library)?;
+                encoder.add_original_shard(&block[range.clone()]).map_err(library_error)?;
             }
-            let encoded = encoder.encode().map_err(library)?;
+            let encoded = encoder.encode().map_err(library_error)?;
             for (index, bytes) in encoded.recovery_iter().enumerate() {
                 store(index, range.clone(), bytes);
             }
@@ -142,8 +142,10 @@ fn encoder(
 ) -> Result<&mut ReedSolomonEncoder, ErasureError> {
     let (data, parity) = (geometry.data(), geometry.parity());
     match slot {
-        Some(encoder) => encoder.reset(data, parity, len_bytes).map_err(library)?,
-        None => *slot = Some(ReedSolomonEncoder::new(data, parity, len_bytes).map_err(library)?),
+        Some(encoder) => encoder.reset(data, parity, len_bytes).map_err(library_error)?,
+        None => {
+            *slot = Some(ReedSolomonEncoder::new(data, parity, len_bytes).map_err(library_error)?)
+        }
     }
     slot.as_mut().ok_or_else(no_work_buffers)
 }
@@ -155,8 +157,10 @@ fn decoder(
 ) -> Result<&mut ReedSolomonDecoder, ErasureError> {
     let (data, parity) = (geometry.data(), geometry.parity());
     match slot {
-        Some(decoder) => decoder.reset(data, parity, len_bytes).map_err(library)?,
-        None => *slot = Some(ReedSolomonDecoder::new(data, parity, len_bytes).map_err(library)?),
+        Some(decoder) => decoder.reset(data, parity, len_bytes).map_err(library_error)?,
+        None => {
+            *slot = Some(ReedSolomonDecoder::new(data, parity, len_bytes).map_err(library_error)?)
+        }
     }
     slot.as_mut().ok_or_else(no_work_buffers)
 }
@@ -165,6 +169,6 @@ fn no_work_buffers() -> ErasureError {
     ErasureError::Library { codec: NAME, reason: "no work buffers".to_owned() }
 }
 
-fn library(error: reed_solomon_simd::Error) -> ErasureError {
+fn library_error(error: reed_solomon_simd::Error) -> ErasureError {
     ErasureError::Library { codec: NAME, reason: error.to_string() }
 }

@@ -1,7 +1,7 @@
 //! Sealing: encodes and checksums a full parity group in one pass over its memory.
 
 use crate::codec::{check_encode, check_unit};
-use crate::crc::{Shift, crc32c_append, crc32c_combined, fetch_ahead};
+use crate::crc::{Shift, crc32c_append, crc32c_combined, prefetch};
 use crate::{Codec, ErasureError, Geometry};
 
 /// Width of a column. With 16+4 blocks a column takes 320 KiB, so it is still in the L2 cache when
@@ -49,19 +49,19 @@ pub fn seal(
     for start in (0..len_bytes).step_by(COLUMN_BYTES) {
         let column = start..len_bytes.min(start + COLUMN_BYTES);
         // A chunk wider than a column is checksummed incrementally: its entry holds the CRC so far.
-        let mut checksum = |block: usize, bytes: &[u8], behind: &[u8]| {
-            let mut pieces = bytes.chunks(chunk_bytes).enumerate().peekable();
-            while let Some((i, piece)) = pieces.next() {
-                fetch_ahead(pieces.peek().map_or(behind, |(_, next)| next));
+        let mut checksum = |block: usize, bytes: &[u8], following: &[u8]| {
+            let mut remaining = bytes.chunks(chunk_bytes).enumerate().peekable();
+            while let Some((i, chunk)) = remaining.next() {
+                prefetch(remaining.peek().map_or(following, |(_, next)| next));
                 let crc = &mut chunks[block * chunks_per_block + start / chunk_bytes + i];
-                *crc = crc32c_append(*crc, piece);
+                *crc = crc32c_append(*crc, chunk);
             }
         };
         for (block, bytes) in data.iter().enumerate() {
             // The first chunk of the next block in this column.
             let first = start..column.end.min(start + chunk_bytes);
-            let behind = data.get(block + 1).map_or(&[][..], |next| &next[first]);
-            checksum(block, &bytes[column.clone()], behind);
+            let following = data.get(block + 1).map_or(&[][..], |next| &next[first]);
+            checksum(block, &bytes[column.clone()], following);
         }
         codec.encode_columns(geometry, data, parity, column.clone())?;
         for (block, bytes) in (geometry.data()..).zip(parity.iter()) {

@@ -70,7 +70,7 @@ mod tests {
     static ALLOCATOR: Counting = Counting;
 
     #[test]
-    fn memory_that_was_given_back_counts_too() {
+    fn peak_includes_freed_memory() {
         let (len, peak) = peak_bytes(|| {
             drop(std::hint::black_box(vec![1_u8; 1 << 20]));
             let mut grown = Vec::new();

@@ -23,7 +23,7 @@ fn change(random: &mut Rng, bytes: &mut Vec<u8>, others: &[Vec<u8>]) {
     match random.u8(..10) {
         0 | 1 => bytes[at] ^= 1 << random.u8(..8),
         2 => bytes[at] = random.u8(..),
-        3 | 4 => extreme(random, bytes, at),
+        3 | 4 => write_boundary_value(random, bytes, at),
         5 => bytes.truncate(at),
         6 => {
             let end = random.usize(at..=bytes.len());
@@ -46,7 +46,7 @@ fn change(random: &mut Rng, bytes: &mut Vec<u8>, others: &[Vec<u8>]) {
 }
 
 /// Writes a boundary value that would overflow a length, count or offset, or put it off by one.
-fn extreme(random: &mut Rng, bytes: &mut [u8], at: usize) {
+fn write_boundary_value(random: &mut Rng, bytes: &mut [u8], at: usize) {
     let len = bytes.len() as u64;
     let values = [
         0,

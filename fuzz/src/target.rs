@@ -33,13 +33,13 @@ pub struct Target<'a> {
 }
 
 /// Prints the input if the decoder panics.
-struct Blame<'a> {
+struct PrintOnPanic<'a> {
     name: &'a str,
     what: String,
     bytes: &'a [u8],
 }
 
-impl Drop for Blame<'_> {
+impl Drop for PrintOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let hex: String = self.bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -53,8 +53,8 @@ impl Target<'_> {
         [self.crate_dir, "fuzz", "corpus", self.name].iter().collect()
     }
 
-    fn one(&self, what: String, bytes: &[u8]) -> bool {
-        let blame = Blame { name: self.name, what, bytes };
+    fn run_one(&self, what: String, bytes: &[u8]) -> bool {
+        let guard = PrintOnPanic { name: self.name, what, bytes };
         let (accepted, peak) = peak_bytes(|| (self.run)(bytes));
         let (base, times) = self.memory_bytes_max;
         let limit = base + times * bytes.len();
@@ -63,7 +63,7 @@ impl Target<'_> {
             "{} bytes of input took {peak} of memory, limit {limit}",
             bytes.len()
         );
-        drop(blame);
+        drop(guard);
         accepted
     }
 
@@ -80,12 +80,12 @@ impl Target<'_> {
         }
         let corpus = self.read_corpus();
         for (name, bytes) in &corpus {
-            let accepted = self.one(format!("corpus file {name}"), bytes);
+            let accepted = self.run_one(format!("corpus file {name}"), bytes);
             assert!(!name.starts_with("good") || accepted, "corpus file {name} must be accepted");
             assert!(!name.starts_with("bad") || !accepted, "corpus file {name} must be rejected");
         }
         for (name, bytes) in &self.seeds {
-            let accepted = self.one(format!("seed {name}"), bytes);
+            let accepted = self.run_one(format!("seed {name}"), bytes);
             assert!(!name.starts_with("good") || accepted, "seed {name} must be accepted");
         }
         let inputs: Vec<Vec<u8>> = corpus.into_iter().map(|(_, bytes)| bytes).collect();
@@ -109,7 +109,7 @@ impl Target<'_> {
             if let Some(repair) = self.repair.filter(|_| random.u8(..8) > 0) {
                 repair(&mut bytes);
             }
-            accepted += u64::from(self.one(format!("BB_FUZZ_SEED={seed}"), &bytes));
+            accepted += u64::from(self.run_one(format!("BB_FUZZ_SEED={seed}"), &bytes));
             runs += 1;
         }
         (runs, accepted)
@@ -147,10 +147,10 @@ fn now() -> Instant {
 
 /// Zeroes the four bytes at `at`, computes `checksum` over `bytes`, and stores the result there.
 /// Does nothing if `bytes` is too short.
-pub fn crc_slot(bytes: &mut [u8], at: usize, sum: impl Fn(&[u8]) -> u32) {
+pub fn crc_slot(bytes: &mut [u8], at: usize, checksum: impl Fn(&[u8]) -> u32) {
     if let Some(slot) = bytes.get_mut(at..at + 4) {
         slot.fill(0);
-        let crc = sum(bytes).to_le_bytes();
+        let crc = checksum(bytes).to_le_bytes();
         bytes[at..at + 4].copy_from_slice(&crc);
     }
 }
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_careless_decoder_is_found_and_a_careful_one_passes() {
+    fn panicking_decoder_fails_and_correct_one_passes() {
         let dir = env!("CARGO_MANIFEST_DIR");
         target(&|bytes| decode(bytes, true), dir).check();
         let careless = std::panic::catch_unwind(|| {
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decoder_that_believes_a_length_is_found() {
+    fn decoder_that_trusts_a_length_exceeds_memory_limit() {
         let greedy = |bytes: &[u8]| {
             let len = bytes.first().copied().unwrap_or_default();
             std::hint::black_box(vec![0_u8; usize::from(len) << 10]);

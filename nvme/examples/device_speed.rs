@@ -25,9 +25,9 @@ enum Work {
 
 fn main() {
     let target = PathBuf::from(std::env::args().nth(1).unwrap_or_else(|| ".".to_owned()));
-    let made = target.is_dir();
-    let path = if made { target.join("device_speed.tmp") } else { target };
-    if made {
+    let is_temporary = target.is_dir();
+    let path = if is_temporary { target.join("device_speed.tmp") } else { target };
+    if is_temporary {
         create_file(&path, FILE_BYTES, true, |_| ()).expect("space for the file");
     }
     let (executor, uring) = executor(&UringOptions::for_reactor()).expect("io_uring");
@@ -42,17 +42,20 @@ fn main() {
                 let device: DeviceRef = Rc::new(device.expect("a usable file"));
                 measure(&rt, &pool, &device, work, len, depth).await
             });
-            let plain = if depth == 1 { plain(&rt, &path, &pool, work, len) } else { None };
+            let blocking_mb_per_s =
+                if depth == 1 { blocking_mb_per_s(&rt, &path, &pool, work, len) } else { None };
             println!(
                 "{name:8} {:5} KiB depth {depth:2}: {:8.0} MB/s {:8.0} op/s{}",
                 len >> 10,
                 mb_per_s(bytes, took),
                 rate(ops, took),
-                plain.map(|mb| format!("   (blocking calls: {mb:.0} MB/s)")).unwrap_or_default()
+                blocking_mb_per_s
+                    .map(|mb| format!("   (blocking calls: {mb:.0} MB/s)"))
+                    .unwrap_or_default()
             );
         }
     }
-    if made {
+    if is_temporary {
         std::fs::remove_file(&path).expect("removes the temporary file");
     }
 }
@@ -76,7 +79,7 @@ async fn measure(
     depth: usize,
 ) -> (u64, u64, Duration) {
     let start = rt.now();
-    let places = device.info().capacity_bytes / len as u64;
+    let offsets = device.info().capacity_bytes / len as u64;
     let tasks: Vec<_> = (0..depth)
         .map(|_| {
             let (rt2, device) = (rt.clone(), device.clone());
@@ -84,7 +87,7 @@ async fn measure(
             rt.spawn(async move {
                 let mut ops = 0_u64;
                 while rt2.now() - start < RUN {
-                    let offset = rt2.random_below(places) * len as u64;
+                    let offset = rt2.random_below(offsets) * len as u64;
                     buf = match work {
                         Work::Read => device.read(offset, buf).await.expect("reads"),
                         Work::Write | Work::Durable => {
@@ -111,16 +114,16 @@ async fn measure(
 }
 
 /// Measures the same workload with `pread` and `pwrite`, in MB/s.
-fn plain(rt: &Rt, path: &Path, pool: &BufPool, work: Work, len: usize) -> Option<f64> {
+fn blocking_mb_per_s(rt: &Rt, path: &Path, pool: &BufPool, work: Work, len: usize) -> Option<f64> {
     let sync = if matches!(work, Work::Durable) { libc::O_DSYNC } else { 0 };
     let mut options = OpenOptions::new();
     let file =
         options.read(true).write(true).custom_flags(libc::O_DIRECT | sync).open(path).ok()?;
     let mut buf = pool.try_alloc_zeroed(len)?;
-    let places = file.metadata().ok()?.len() / len as u64;
+    let offsets = file.metadata().ok()?.len() / len as u64;
     let (start, mut bytes) = (rt.now(), 0_u64);
     while rt.now() - start < RUN {
-        let offset = rt.random_below(places.max(1)) * len as u64;
+        let offset = rt.random_below(offsets.max(1)) * len as u64;
         let moved = match work {
             Work::Read => file.read_at(&mut buf, offset),
             Work::Write | Work::Durable => file.write_at(&buf, offset),

@@ -29,13 +29,13 @@ pub struct Subject {
 
 /// Runs all conformance tests.
 pub async fn run_all(subject: &Subject) {
-    info_tells_a_usable_size(subject).await;
-    what_is_written_is_read_back(subject).await;
-    a_wrong_range_is_refused_and_changes_nothing(subject).await;
-    many_operations_at_once_all_end_right(subject).await;
-    concurrent_flushes_are_all_answered(subject).await;
-    an_abandoned_write_is_still_done(subject).await;
-    an_unmapped_range_can_be_written_again(subject).await;
+    info_reports_a_usable_capacity(subject).await;
+    reads_return_written_data(subject).await;
+    invalid_ranges_are_rejected_without_effect(subject).await;
+    concurrent_operations_all_succeed(subject).await;
+    concurrent_flushes_all_complete(subject).await;
+    abandoned_write_still_completes(subject).await;
+    unmapped_range_can_be_rewritten(subject).await;
     statistics_add_up(subject).await;
 }
 
@@ -69,7 +69,7 @@ impl Subject {
 }
 
 /// The capacity is a whole number of blocks, and the name is not empty.
-pub async fn info_tells_a_usable_size(subject: &Subject) {
+pub async fn info_reports_a_usable_capacity(subject: &Subject) {
     let info = subject.device.info();
     assert!(info.capacity_bytes >= CAPACITY_BYTES_MIN, "the device is too small for the tests");
     assert!(info.capacity_bytes.is_multiple_of(BLOCK_BYTES));
@@ -78,7 +78,7 @@ pub async fn info_tells_a_usable_size(subject: &Subject) {
 
 /// Reads return the written data. Covers several sizes, the first and last block, both durability
 /// modes, a buffer slice and an overwrite.
-pub async fn what_is_written_is_read_back(subject: &Subject) {
+pub async fn reads_return_written_data(subject: &Subject) {
     let capacity = subject.device.info().capacity_bytes;
     for (tag, blocks) in [1_usize, 2, 3, 16, 255, 256].into_iter().enumerate() {
         let buf = subject.pattern(blocks * BLOCK_LEN, tag as u64).await;
@@ -91,17 +91,17 @@ pub async fn what_is_written_is_read_back(subject: &Subject) {
     }
     let whole = subject.pattern(4 * BLOCK_LEN, 77).await;
     subject.write(0, &whole, Durability::Cached).await;
-    let piece = subject.pattern(4 * BLOCK_LEN, 78).await.slice(BLOCK_LEN..3 * BLOCK_LEN);
-    subject.write(BLOCK_BYTES, &piece, Durability::Durable).await;
+    let slice = subject.pattern(4 * BLOCK_LEN, 78).await.slice(BLOCK_LEN..3 * BLOCK_LEN);
+    subject.write(BLOCK_BYTES, &slice, Durability::Durable).await;
     subject.device.flush().await.expect("flushes");
     subject.assert_reads(0, &whole.slice(..BLOCK_LEN)).await;
-    subject.assert_reads(BLOCK_BYTES, &piece).await;
+    subject.assert_reads(BLOCK_BYTES, &slice).await;
     subject.assert_reads(3 * BLOCK_BYTES, &whole.slice(3 * BLOCK_LEN..)).await;
 }
 
 /// A misaligned, empty, out-of-bounds or overflowing range fails. It writes nothing and is not
 /// counted in the statistics.
-pub async fn a_wrong_range_is_refused_and_changes_nothing(subject: &Subject) {
+pub async fn invalid_ranges_are_rejected_without_effect(subject: &Subject) {
     let device = &subject.device;
     let capacity = device.info().capacity_bytes;
     let before = subject.pattern(2 * BLOCK_LEN, 1).await;
@@ -143,15 +143,15 @@ pub async fn a_wrong_range_is_refused_and_changes_nothing(subject: &Subject) {
 
 /// 64 concurrent writes with a flush, and then 64 concurrent reads, all succeed with the right
 /// data.
-pub async fn many_operations_at_once_all_end_right(subject: &Subject) {
+pub async fn concurrent_operations_all_succeed(subject: &Subject) {
     let lens = |i: u64| BLOCK_LEN << (i % 4);
-    let place = |i: u64| i * 8 * BLOCK_BYTES;
+    let offset_of = |i: u64| i * 8 * BLOCK_BYTES;
     for round in 0..3_u64 {
         let mut writes = Vec::new();
         for i in 0..64_u64 {
             let buf = subject.pattern(lens(i), round << 8 | i).await;
             let durability = if i % 16 == 3 { Durability::Durable } else { Durability::Cached };
-            writes.push(subject.device.write(place(i), buf, durability));
+            writes.push(subject.device.write(offset_of(i), buf, durability));
         }
         let flush = subject.device.flush();
         for write in writes {
@@ -161,7 +161,7 @@ pub async fn many_operations_at_once_all_end_right(subject: &Subject) {
         let mut reads = Vec::new();
         for i in 0..64_u64 {
             let buf = subject.pool.alloc(lens(i)).await;
-            reads.push(subject.device.read(place(i), buf));
+            reads.push(subject.device.read(offset_of(i), buf));
         }
         // Completions can be awaited in any order.
         for (i, read) in reads.into_iter().enumerate().rev() {
@@ -173,7 +173,7 @@ pub async fn many_operations_at_once_all_end_right(subject: &Subject) {
 
 /// Every flush call completes, even if it arrives during another flush or other callers drop
 /// theirs. The provider issues at most one flush per call.
-pub async fn concurrent_flushes_are_all_answered(subject: &Subject) {
+pub async fn concurrent_flushes_all_complete(subject: &Subject) {
     let before = subject.device.stats().flush;
     let buf = subject.pattern(BLOCK_LEN, 5).await;
     let tasks: Vec<JoinHandle<()>> = (0..32_u64)
@@ -190,7 +190,7 @@ pub async fn concurrent_flushes_are_all_answered(subject: &Subject) {
         task.await.expect("no task is aborted");
     }
     drop(buf);
-    settle(subject).await;
+    drain(subject).await;
     let after = subject.device.stats().flush;
     let flushes = after.count - before.count;
     // The tasks make 64 calls, and `drain` makes one.
@@ -199,7 +199,7 @@ pub async fn concurrent_flushes_are_all_answered(subject: &Subject) {
 }
 
 /// A write whose future is dropped still completes, and its buffer returns to the pool.
-pub async fn an_abandoned_write_is_still_done(subject: &Subject) {
+pub async fn abandoned_write_still_completes(subject: &Subject) {
     let offset = 64 * BLOCK_BYTES;
     let zeros = subject.pool.try_alloc_zeroed(BLOCK_LEN).expect("a free buffer").freeze();
     subject.write(offset, &zeros, Durability::Cached).await;
@@ -208,12 +208,12 @@ pub async fn an_abandoned_write_is_still_done(subject: &Subject) {
     let expected = buf.to_vec();
     drop(subject.device.write(offset, buf, Durability::Cached));
     drop(subject.device.read(offset, subject.pool.alloc(BLOCK_LEN).await));
-    settle(subject).await;
+    drain(subject).await;
     assert_eq!(subject.read(offset, BLOCK_LEN).await[..], expected[..]);
 }
 
 /// An unmap preserves the adjacent data, and the range can be written again.
-pub async fn an_unmapped_range_can_be_written_again(subject: &Subject) {
+pub async fn unmapped_range_can_be_rewritten(subject: &Subject) {
     let old = subject.pattern(16 * BLOCK_LEN, 8).await;
     subject.write(0, &old, Durability::Durable).await;
     subject.device.unmap(4 * BLOCK_BYTES, 8 * BLOCK_BYTES).await.expect("unmaps");
@@ -229,7 +229,7 @@ pub async fn an_unmapped_range_can_be_written_again(subject: &Subject) {
 
 /// The operation counts, byte counts and latency histogram match the operations issued.
 pub async fn statistics_add_up(subject: &Subject) {
-    settle(subject).await;
+    drain(subject).await;
     let before = subject.device.stats();
     let buf = subject.pattern(3 * BLOCK_LEN, 10).await;
     for i in 0..7 {
@@ -260,7 +260,7 @@ pub async fn statistics_add_up(subject: &Subject) {
 
 /// Waits for abandoned operations to finish: until their buffers are back in the pool and a later
 /// flush has completed. The caller must hold no buffer.
-async fn settle(subject: &Subject) {
+async fn drain(subject: &Subject) {
     let mut waited_ms = 0;
     while subject.pool.stats().used_bytes > 0 {
         assert!(waited_ms < 10_000, "an operation keeps its buffer forever");

@@ -96,7 +96,7 @@ pub enum DeviceError {
 impl DeviceError {
     /// Whether a write to a file-backed device failed because its file system is full or over
     /// quota. The device remains usable.
-    pub const fn lacks_room(&self) -> bool {
+    pub const fn is_out_of_space(&self) -> bool {
         matches!(self, Self::Io { errno: libc::ENOSPC | libc::EDQUOT, .. })
     }
 }

@@ -24,9 +24,9 @@ pub(crate) trait FlushTarget: 'static {
 /// one.
 pub(crate) struct Flusher<T> {
     target: Rc<T>,
-    wanted: Cell<u64>,
+    requested: Cell<u64>,
     begun: Cell<u64>,
-    ended: Cell<u64>,
+    completed: Cell<u64>,
     running: Cell<bool>,
     progress: Notify,
 }
@@ -35,9 +35,9 @@ impl<T: FlushTarget> Flusher<T> {
     pub(crate) fn new(target: Rc<T>) -> Self {
         Self {
             target,
-            wanted: Cell::new(0),
+            requested: Cell::new(0),
             begun: Cell::new(0),
-            ended: Cell::new(0),
+            completed: Cell::new(0),
             running: Cell::new(false),
             progress: Notify::new(),
         }
@@ -46,7 +46,7 @@ impl<T: FlushTarget> Flusher<T> {
     /// Requests a flush that starts after this call, and returns a future for its completion.
     pub(crate) fn join(self: &Rc<Self>) -> impl Future<Output = Result<(), DeviceError>> + use<T> {
         let mine = self.begun.get() + 1;
-        self.wanted.set(mine);
+        self.requested.set(mine);
         if !self.running.replace(true) {
             // Flush in a separate task, because the callers may drop their futures.
             let flusher = self.clone();
@@ -57,7 +57,7 @@ impl<T: FlushTarget> Flusher<T> {
             loop {
                 let progress = flusher.progress.notified();
                 flusher.target.alive()?;
-                if flusher.ended.get() >= mine {
+                if flusher.completed.get() >= mine {
                     return Ok(());
                 }
                 progress.await;
@@ -71,11 +71,11 @@ impl<T: FlushTarget> Flusher<T> {
     }
 
     async fn run(&self) {
-        while self.begun.get() < self.wanted.get() && self.target.alive().is_ok() {
+        while self.begun.get() < self.requested.get() && self.target.alive().is_ok() {
             let number = self.begun.get() + 1;
             self.begun.set(number);
             if self.target.flush_once().await.is_ok() {
-                self.ended.set(number);
+                self.completed.set(number);
             }
             self.progress.notify_all();
         }

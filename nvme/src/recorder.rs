@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_land_in_powers_of_two_of_microseconds() {
+    fn latencies_are_bucketed_by_log2_microseconds() {
         let mut stats = OpStats::default();
         for (ns, bucket) in [(0, 0), (1_999, 0), (2_000, 1), (1_000_000, 9), (u64::MAX, 31)] {
             let before = stats.latency_us_log2[bucket];

@@ -141,7 +141,7 @@ pub(crate) struct State {
     pub(crate) completions: u64,
     pub(crate) incarnation: u64,
     pub(crate) stalled: Stalled,
-    pub(crate) gone: bool,
+    pub(crate) removed: bool,
     /// Set by a failed flush, and cleared when the incarnation ends.
     pub(crate) failed: Option<String>,
     trace: Option<Vec<SimTrace>>,
@@ -186,7 +186,7 @@ impl SimDisk {
             completions: 0,
             incarnation: 0,
             stalled: Stalled::Nothing,
-            gone: false,
+            removed: false,
             failed: None,
             trace: None,
         };
@@ -259,10 +259,10 @@ impl SimDisk {
     }
 
     /// Flips a bit at rest in the block that holds `offset`.
-    pub fn rot(&self, offset: u64) {
+    pub fn flip_bit(&self, offset: u64) {
         let bit = self.disk.draw(BLOCK_BYTES * 8);
         let mut state = self.disk.state.borrow_mut();
-        state.rot(offset / BLOCK_BYTES, bit);
+        state.flip_bit(offset / BLOCK_BYTES, bit);
         state.faults.counts.hit(FaultKind::BitRot);
     }
 
@@ -289,14 +289,14 @@ impl SimDisk {
     }
 
     /// Removes the disk, so that every operation fails, or restores it with its contents.
-    pub fn set_gone(&self, gone: bool) {
-        self.disk.state.borrow_mut().gone = gone;
+    pub fn set_removed(&self, removed: bool) {
+        self.disk.state.borrow_mut().removed = removed;
         self.disk.released.notify_all();
     }
 
     /// Whether the disk is removed.
-    pub fn is_gone(&self) -> bool {
-        self.disk.state.borrow().gone
+    pub fn is_removed(&self) -> bool {
+        self.disk.state.borrow().removed
     }
 
     /// How often each fault occurred.
@@ -410,7 +410,7 @@ impl Disk {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
         for (_, write) in std::mem::take(&mut state.in_flight) {
-            self.land_partly(state, &write);
+            self.apply_partially(state, &write);
         }
         state.incarnation += 1;
         state.failed = None;
@@ -419,7 +419,7 @@ impl Disk {
 
     /// Applies all, none or a random subset of a write's blocks. They go to the cache, even if the
     /// write was to be durable.
-    pub(crate) fn land_partly(&self, state: &mut State, write: &PendingWrite) {
+    pub(crate) fn apply_partially(&self, state: &mut State, write: &PendingWrite) {
         let fate = self.draw(4);
         let mut landed = 0;
         state.completions += 1;
@@ -442,7 +442,7 @@ impl Disk {
         }
     }
 
-    pub(crate) fn note(&self, state: &mut State, event: SimEvent, offset: u64, len: u64) {
+    pub(crate) fn record_event(&self, state: &mut State, event: SimEvent, offset: u64, len: u64) {
         if let Some(trace) = &mut state.trace {
             trace.push(SimTrace { at: self.rt.now(), event, offset, len });
         }
@@ -492,7 +492,7 @@ impl State {
         flushed
     }
 
-    pub(crate) fn rot(&mut self, block: u64, bit: u64) {
+    pub(crate) fn flip_bit(&mut self, block: u64, bit: u64) {
         let mut data = self.current(block).map_or_else(|| vec![0; BLOCK_LEN], |old| old.to_vec());
         let at = usize::try_from(bit / 8).unwrap_or(0) % BLOCK_LEN;
         data[at] ^= 1 << (bit % 8);

@@ -79,13 +79,13 @@ impl SimDevice {
 impl Op {
     /// Waits for the operation's latency and for any stall. Fails if the device or its process has
     /// gone meanwhile.
-    async fn pass_time(&self, base: Duration, reads: bool) -> Result<(), DeviceError> {
+    async fn wait_for_completion(&self, base: Duration, reads: bool) -> Result<(), DeviceError> {
         let latency = self.disk.latency;
         let moved_us = self.len / latency.bytes_per_us.max(1);
         let jitter_ns = u64::try_from(latency.jitter.as_nanos()).unwrap_or(0);
         let jitter = Duration::from_nanos(self.disk.draw(jitter_ns + 1));
         let mut time = base + Duration::from_micros(moved_us) + jitter;
-        if self.strikes(&mut self.disk.state.borrow_mut(), FaultKind::Slow) {
+        if self.has_fault(&mut self.disk.state.borrow_mut(), FaultKind::Slow) {
             time *= latency.slow_factor;
         }
         self.disk.rt.sleep(time).await;
@@ -116,8 +116,8 @@ impl Op {
         if state.incarnation != self.incarnation {
             return Err(DeviceError::Failed("the process that opened it has exited".to_owned()));
         }
-        if state.gone {
-            state.faults.counts.hit(FaultKind::Gone);
+        if state.removed {
+            state.faults.counts.hit(FaultKind::Removed);
             return Err(DeviceError::Failed("the device was removed".to_owned()));
         }
         match &state.failed {
@@ -126,11 +126,11 @@ impl Op {
         }
     }
 
-    fn strikes(&self, state: &mut State, kind: FaultKind) -> bool {
-        state.faults.strikes(kind, (self.offset, self.len), |bound| self.disk.draw(bound))
+    fn has_fault(&self, state: &mut State, kind: FaultKind) -> bool {
+        state.faults.triggers(kind, (self.offset, self.len), |bound| self.disk.draw(bound))
     }
 
-    fn end<T>(&self, result: Result<T, DeviceError>) -> Result<T, DeviceError> {
+    fn finish<T>(&self, result: Result<T, DeviceError>) -> Result<T, DeviceError> {
         let mut stats = self.stats.borrow_mut();
         let op = (self.pick)(&mut stats);
         let took_us = self.disk.rt.now().since(self.started).as_micros();
@@ -154,14 +154,14 @@ impl Op {
     }
 
     async fn read(self, mut buf: BufMut) -> Result<BufMut, DeviceError> {
-        let timed = self.pass_time(self.disk.latency.read, true).await;
+        let timed = self.wait_for_completion(self.disk.latency.read, true).await;
         let result = timed.and_then(|()| self.read_blocks(&mut buf));
-        self.end(result.map(|()| buf))
+        self.finish(result.map(|()| buf))
     }
 
     fn read_blocks(&self, buf: &mut [u8]) -> Result<(), DeviceError> {
         let mut state = self.disk.state.borrow_mut();
-        if self.strikes(&mut state, FaultKind::ReadError) {
+        if self.has_fault(&mut state, FaultKind::ReadError) {
             return Err(DeviceError::Io { errno: EIO, offset: self.offset });
         }
         let range = self.first_block()..self.first_block() + self.block_count();
@@ -170,9 +170,9 @@ impl Op {
             state.faults.counts.hit(FaultKind::ReadError);
             return Err(DeviceError::Io { errno: EIO, offset });
         }
-        if self.strikes(&mut state, FaultKind::BitRot) {
+        if self.has_fault(&mut state, FaultKind::BitRot) {
             let block = self.first_block() + self.disk.draw(self.block_count());
-            state.rot(block, self.disk.draw(BLOCK_BYTES * 8));
+            state.flip_bit(block, self.disk.draw(BLOCK_BYTES * 8));
         }
         for (index, part) in buf.chunks_exact_mut(BLOCK_LEN).enumerate() {
             match state.current(self.first_block() + index as u64) {
@@ -189,14 +189,14 @@ impl Op {
             Durability::Cached => latency.write,
             Durability::Durable => latency.write + latency.flush,
         };
-        let timed = self.pass_time(base, false).await;
+        let timed = self.wait_for_completion(base, false).await;
         let result = {
             let mut state = self.disk.state.borrow_mut();
             match (timed, state.in_flight.remove(&id)) {
                 (Ok(()), Some(write)) => self.complete_write(&mut state, &write, durability),
                 // A write in flight on a failing device may be applied in any part.
                 (Err(error), Some(write)) => {
-                    self.disk.land_partly(&mut state, &write);
+                    self.disk.apply_partially(&mut state, &write);
                     Err(error)
                 }
                 (timed, None) => timed.and(Err(DeviceError::Failed("crashed".to_owned()))),
@@ -205,7 +205,7 @@ impl Op {
         if result.is_ok() && durability == Durability::Durable {
             self.stats.borrow_mut().durable_writes += 1;
         }
-        self.end(result)
+        self.finish(result)
     }
 
     fn complete_write(
@@ -214,25 +214,25 @@ impl Op {
         write: &PendingWrite,
         durability: Durability,
     ) -> Result<(), DeviceError> {
-        if self.strikes(state, FaultKind::WriteError) {
-            self.disk.land_partly(state, write);
+        if self.has_fault(state, FaultKind::WriteError) {
+            self.disk.apply_partially(state, write);
             return Err(DeviceError::Io { errno: EIO, offset: self.offset });
         }
-        if self.strikes(state, FaultKind::NoRoom) {
-            self.disk.land_partly(state, write);
+        if self.has_fault(state, FaultKind::NoSpace) {
+            self.disk.apply_partially(state, write);
             return Err(DeviceError::Io { errno: ENOSPC, offset: self.offset });
         }
         // A durable write is a write and the flush that covers it.
-        if durability == Durability::Durable && self.strikes(state, FaultKind::FailedFlush) {
-            self.disk.land_partly(state, write);
+        if durability == Durability::Durable && self.has_fault(state, FaultKind::FailedFlush) {
+            self.disk.apply_partially(state, write);
             return Err(self.fail_flush(state));
         }
-        self.disk.note(state, SimEvent::WriteCompleted, self.offset, self.len);
-        if self.strikes(state, FaultKind::LostWrite) {
+        self.disk.record_event(state, SimEvent::WriteCompleted, self.offset, self.len);
+        if self.has_fault(state, FaultKind::LostWrite) {
             return Ok(());
         }
         let blocks_total = self.disk.info.capacity_bytes / BLOCK_BYTES;
-        let first = if self.strikes(state, FaultKind::MisdirectedWrite) {
+        let first = if self.has_fault(state, FaultKind::MisdirectedWrite) {
             self.disk.draw(blocks_total - self.block_count() + 1)
         } else {
             self.first_block()
@@ -248,37 +248,42 @@ impl Op {
             }
         }
         if durable {
-            self.disk.note(state, SimEvent::Durable, self.offset, self.len);
+            self.disk.record_event(state, SimEvent::Durable, self.offset, self.len);
         }
         Ok(())
     }
 
     async fn flush(self, through: u64) -> Result<(), DeviceError> {
-        let timed = self.pass_time(self.disk.latency.flush, false).await;
+        let timed = self.wait_for_completion(self.disk.latency.flush, false).await;
         let result = timed.and_then(|()| {
             let mut state = self.disk.state.borrow_mut();
-            if self.strikes(&mut state, FaultKind::FailedFlush) {
+            if self.has_fault(&mut state, FaultKind::FailedFlush) {
                 return Err(self.fail_flush(&mut state));
             }
             for block in state.flush_through(through) {
-                self.disk.note(&mut state, SimEvent::Durable, block * BLOCK_BYTES, BLOCK_BYTES);
+                self.disk.record_event(
+                    &mut state,
+                    SimEvent::Durable,
+                    block * BLOCK_BYTES,
+                    BLOCK_BYTES,
+                );
             }
-            self.disk.note(&mut state, SimEvent::FlushCompleted, 0, 0);
+            self.disk.record_event(&mut state, SimEvent::FlushCompleted, 0, 0);
             Ok(())
         });
-        self.end(result)
+        self.finish(result)
     }
 
     fn fail_flush(&self, state: &mut State) -> DeviceError {
         let why = "a flush failed".to_owned();
         state.failed = Some(why.clone());
-        self.lose_some_of_the_cache(state);
+        self.drop_part_of_cache(state);
         DeviceError::Failed(why)
     }
 
     /// Drops a random part of the cache. After a failed flush, kernels likewise mark pages clean
     /// whether or not they were written.
-    fn lose_some_of_the_cache(&self, state: &mut State) {
+    fn drop_part_of_cache(&self, state: &mut State) {
         for (block, versions) in std::mem::take(&mut state.cache) {
             let last = versions.into_iter().next_back();
             if let Some(version) = last.filter(|_| self.disk.draw(2) == 0) {
@@ -288,7 +293,7 @@ impl Op {
     }
 
     async fn unmap(self) -> Result<(), DeviceError> {
-        let timed = self.pass_time(self.disk.latency.write, false).await;
+        let timed = self.wait_for_completion(self.disk.latency.write, false).await;
         let result = timed.map(|()| {
             let mut state = self.disk.state.borrow_mut();
             // The contents are undefined afterwards: each block is either dropped or kept.
@@ -299,7 +304,7 @@ impl Op {
                 }
             }
         });
-        self.end(result)
+        self.finish(result)
     }
 }
 
@@ -330,7 +335,7 @@ impl Device for SimDevice {
         state.next_op += 1;
         let blocks: Vec<Block> = buf.chunks_exact(BLOCK_LEN).map(Block::from).collect();
         state.in_flight.insert(id, PendingWrite { offset, blocks });
-        self.disk.note(&mut state, SimEvent::WriteSubmitted, offset, len);
+        self.disk.record_event(&mut state, SimEvent::WriteSubmitted, offset, len);
         drop(state);
         let operation = self.op(|stats| &mut stats.write, offset, len).write(id, durability);
         self.submit(async move {
@@ -343,7 +348,7 @@ impl Device for SimDevice {
     fn flush(&self) -> IoFuture<()> {
         let mut state = self.disk.state.borrow_mut();
         let through = state.completions;
-        self.disk.note(&mut state, SimEvent::FlushSubmitted, 0, 0);
+        self.disk.record_event(&mut state, SimEvent::FlushSubmitted, 0, 0);
         drop(state);
         self.submit(self.op(|stats| &mut stats.flush, 0, 0).flush(through))
     }

@@ -21,13 +21,13 @@ pub enum FaultKind {
     WriteError,
     /// A write failed with ENOSPC, as for a file on a full file system. Any part of it may have
     /// landed.
-    NoRoom,
+    NoSpace,
     /// An operation took many times as long as usual.
     Slow,
     /// An operation hung until the disk was released.
     Stall,
     /// An operation was issued to a removed disk.
-    Gone,
+    Removed,
     /// A flush failed, which fails the device.
     FailedFlush,
 }
@@ -42,10 +42,10 @@ impl FaultKind {
         Self::BitRot,
         Self::ReadError,
         Self::WriteError,
-        Self::NoRoom,
+        Self::NoSpace,
         Self::Slow,
         Self::Stall,
-        Self::Gone,
+        Self::Removed,
         Self::FailedFlush,
     ];
 }
@@ -111,9 +111,9 @@ impl FaultRates {
             FaultKind::FailedFlush => self.failed_flush_ppm,
             FaultKind::TornWrite
             | FaultKind::LostUnflushed
-            | FaultKind::NoRoom
+            | FaultKind::NoSpace
             | FaultKind::Stall
-            | FaultKind::Gone => 0,
+            | FaultKind::Removed => 0,
         }
     }
 }
@@ -139,28 +139,28 @@ impl Faults {
 
     /// Decides whether `kind` affects an operation on `offset..offset + len`, and counts it if so.
     /// `draw` returns a random number below its argument.
-    pub(crate) fn strikes(
+    pub(crate) fn triggers(
         &mut self,
         kind: FaultKind,
         (offset, len): (u64, u64),
         draw: impl FnOnce(u64) -> u64,
     ) -> bool {
-        let meant = self.injections.iter().position(|injection| {
+        let injected = self.injections.iter().position(|injection| {
             injection.kind == kind
                 && injection
                     .range
                     .is_none_or(|(from, bytes)| offset < from + bytes && from < offset + len)
         });
-        let struck = match meant {
+        let triggered = match injected {
             Some(at) => self.injections.remove(at).is_some(),
             None => {
                 let ppm = u64::from(self.rates.ppm(kind));
                 ppm > 0 && draw(1_000_000) < ppm
             }
         };
-        if struck {
+        if triggered {
             self.counts.hit(kind);
         }
-        struck
+        triggered
     }
 }

@@ -41,7 +41,7 @@ fn simulate<F: Future>(seed: u64, test: impl FnOnce(World) -> F) -> F::Output {
 }
 
 #[test]
-fn a_cached_write_survives_its_process_and_a_flushed_one_the_power() {
+fn cached_write_survives_a_crash_and_flushed_write_a_power_cut() {
     let mut lost = 0;
     for seed in 0..20 {
         lost += simulate(seed, |world| async move {
@@ -70,7 +70,7 @@ fn a_cached_write_survives_its_process_and_a_flushed_one_the_power() {
 }
 
 #[test]
-fn a_flush_covers_what_had_completed_when_it_was_submitted_and_no_more() {
+fn flush_covers_only_writes_completed_before_its_submission() {
     simulate(1, |world| async move {
         let dev = world.disk.attach();
         dev.write(0, world.buf(4096, 1), Durability::Cached).await.unwrap();
@@ -85,7 +85,7 @@ fn a_flush_covers_what_had_completed_when_it_was_submitted_and_no_more() {
 }
 
 #[test]
-fn a_crash_tears_what_is_in_flight() {
+fn power_cut_tears_writes_in_flight() {
     let torn = Rc::new(RefCell::new(0));
     for seed in 0..20 {
         let torn = torn.clone();
@@ -111,7 +111,7 @@ fn a_crash_tears_what_is_in_flight() {
 }
 
 #[test]
-fn a_killed_process_does_not_stop_what_it_submitted() {
+fn killing_a_process_does_not_cancel_its_writes() {
     simulate(2, |world| async move {
         let dev = world.disk.attach();
         let process = world.rt.new_domain();
@@ -149,15 +149,15 @@ fn injected_faults_happen_once_and_are_counted() {
         ));
         dev.write(4096, world.buf(4096, 4), Durability::Durable).await.unwrap();
         assert!(world.read(&dev, 0, 8192).await.is_ok());
-        disk.rot(0);
+        disk.flip_bit(0);
         let rotten = world.read(&dev, 0, 4096).await.unwrap();
         assert_eq!(rotten.iter().map(|byte| (byte ^ 2).count_ones()).sum::<u32>(), 1);
         disk.inject(FaultKind::WriteError);
         let failed = dev.write(0, world.buf(4096, 6), Durability::Durable).await;
         assert!(matches!(failed, Err(DeviceError::Io { .. })));
-        disk.inject(FaultKind::NoRoom);
+        disk.inject(FaultKind::NoSpace);
         let refused = dev.write(0, world.buf(4096, 6), Durability::Durable).await;
-        assert!(refused.is_err_and(|error| error.lacks_room()));
+        assert!(refused.is_err_and(|error| error.is_out_of_space()));
         let started = world.rt.now();
         disk.inject(FaultKind::Slow);
         dev.flush().await.unwrap();
@@ -171,9 +171,9 @@ fn injected_faults_happen_once_and_are_counted() {
         assert!(matches!(failed, Err(DeviceError::Failed(_))), "a durable write includes a flush");
         let dev = disk.attach();
         assert!(world.read(&dev, 0, 4096).await.is_ok());
-        disk.set_gone(true);
+        disk.set_removed(true);
         assert!(matches!(world.read(&dev, 0, 4096).await, Err(DeviceError::Failed(_))));
-        disk.set_gone(false);
+        disk.set_removed(false);
         disk.stall();
         let hung = world.read(&dev, 0, 4096);
         assert!(world.rt.timeout(Duration::from_secs(60), hung).await.is_err());
@@ -190,7 +190,7 @@ fn injected_faults_happen_once_and_are_counted() {
 }
 
 #[test]
-fn rates_make_faults_happen_about_as_often() {
+fn faults_occur_at_about_the_configured_rate() {
     simulate(4, |world| async move {
         let dev = world.disk.attach();
         world.disk.set_rates(FaultRates { read_error_ppm: 100_000, ..FaultRates::default() });
@@ -207,7 +207,7 @@ fn rates_make_faults_happen_about_as_often() {
 }
 
 #[test]
-fn the_trace_tells_when_a_write_became_durable() {
+fn trace_records_when_a_write_becomes_durable() {
     simulate(5, |world| async move {
         let dev = world.disk.attach();
         world.disk.start_trace();
@@ -227,7 +227,7 @@ fn the_trace_tells_when_a_write_became_durable() {
 }
 
 #[test]
-fn one_seed_gives_one_history() {
+fn same_seed_gives_the_same_history() {
     let run = |seed| {
         let executor = Executor::simulated(seed);
         let rt = executor.rt();
@@ -253,7 +253,7 @@ fn one_seed_gives_one_history() {
 }
 
 #[test]
-fn what_is_not_aligned_is_refused() {
+fn misaligned_operations_are_rejected() {
     simulate(6, |world| async move {
         let dev = world.disk.attach();
         let refused = |result: Result<(), DeviceError>| {

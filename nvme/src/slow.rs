@@ -47,14 +47,14 @@ impl SlowDevice {
         &self,
         begin: impl FnOnce(DeviceRef) -> IoFuture<T> + 'static,
     ) -> IoFuture<T> {
-        let (answer, answered) = futures_channel::oneshot::channel();
+        let (sender, receiver) = futures_channel::oneshot::channel();
         let inner = self.inner.clone();
         self.queue.waiting.borrow_mut().push(Box::new(move || {
             let operation = begin(inner);
             Box::pin(async move {
                 let result = operation.await;
                 // The caller may have dropped its future.
-                Box::new(move || drop(answer.send(result))) as Box<dyn FnOnce()>
+                Box::new(move || drop(sender.send(result))) as Box<dyn FnOnce()>
             })
         }));
         if !self.queue.running.replace(true) {
@@ -64,7 +64,7 @@ impl SlowDevice {
         }
         Box::pin(async move {
             let ended = || DeviceError::Failed("its reactor has stopped".to_owned());
-            answered.await.unwrap_or_else(|_| Err(ended()))
+            receiver.await.unwrap_or_else(|_| Err(ended()))
         })
     }
 }
@@ -78,10 +78,10 @@ impl Queue {
                 return;
             }
             let start = self.rt.now();
-            let answers = join_all(batch.into_iter().map(|begin| begin())).await;
+            let completions = join_all(batch.into_iter().map(|begin| begin())).await;
             let took = self.rt.now() - start;
             self.rt.sleep(took * self.factor.saturating_sub(1)).await;
-            answers.into_iter().for_each(|answer| answer());
+            completions.into_iter().for_each(|deliver| deliver());
         }
     }
 }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_device_takes_ten_times_as_long_alone_and_with_many_under_way() {
+    fn slowdown_applies_at_any_queue_depth() {
         for writes in [1, 64] {
             let ratio = time(10, writes).as_secs_f64() / time(1, writes).as_secs_f64();
             assert!((9.9..10.1).contains(&ratio), "{writes} writes: {ratio}");
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_while_others_are_waited_for_is_begun_after_them() {
+    fn later_operation_waits_for_the_current_batch() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         let pool = BufPool::new(4 << 20, false).unwrap();

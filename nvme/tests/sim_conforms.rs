@@ -5,7 +5,7 @@ use bb_nvme::{SimDisk, SimDiskOptions};
 use bb_runtime::{BufPool, Executor};
 
 #[test]
-fn a_simulated_disk_conforms_under_many_orders_of_events() {
+fn simulated_disk_conforms_under_many_seeds() {
     for seed in 0..20 {
         let executor = Executor::simulated(seed);
         let rt = executor.rt();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bb_cluster::{Candidate, ClusterMap};
 use bb_proto::{DeviceId, NodeId};
 use bb_runtime::Instant;
-use bb_transport::Vitals;
+use bb_transport::LoadReport;
 
 /// Load added per local request in flight. The device's last load report does not include requests
 /// sent since.
@@ -31,40 +31,40 @@ const MEAN_SHIFT: u32 = 3;
 /// After repeated failures, a device is avoided for up to 2^4 times the initial period.
 const STRIKES_MAX: u32 = 4;
 /// Minimum delay before a read is hedged. Hedging sooner costs more than it saves.
-const READ_LATE_MIN: Duration = Duration::from_millis(20);
-const READ_LATE_MAX: Duration = Duration::from_secs(1);
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
+const HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Minimum time before a put counts as overdue. A device that is flushing may take this long.
-const PUT_LATE_MIN: Duration = Duration::from_secs(1);
+const PUT_OVERDUE_MIN: Duration = Duration::from_secs(1);
 
 /// After this time, a put is checked periodically for whether another device would be clearly
 /// faster. Writing a block twice any sooner costs more than it saves.
 const PUT_SLOW_MIN: Duration = PUT_FULL;
 /// The factor by which a device must be faster to count as clearly faster.
-const CLEARLY: u64 = 4;
+const FASTER_FACTOR: u64 = 4;
 
 /// Why new groups avoid a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Why {
+pub(crate) enum AvoidReason {
     /// Its node reports that it is full or has failed.
-    Refuses,
+    Rejected,
     /// It does not reply.
-    Silent,
+    Unresponsive,
 }
 
-impl Why {
+impl AvoidReason {
     /// The initial avoidance period. It is long enough to spare most groups the error or the
     /// timeout, and short enough to notice freed space or a restart.
-    const fn first(self) -> Duration {
+    const fn initial_period(self) -> Duration {
         match self {
-            Self::Refuses => Duration::from_secs(2),
-            Self::Silent => Duration::from_secs(1),
+            Self::Rejected => Duration::from_secs(2),
+            Self::Unresponsive => Duration::from_secs(1),
         }
     }
 }
 
 #[derive(Clone, Copy)]
 struct Avoid {
-    why: Why,
+    reason: AvoidReason,
     until: Instant,
     strikes: u32,
     /// Incarnation of the device's node. A restart ends the avoidance immediately.
@@ -72,18 +72,18 @@ struct Avoid {
 }
 
 #[derive(Default, Clone)]
-struct Known {
+struct DeviceStats {
     node: u32,
     load: u32,
     free_mib: Option<u32>,
-    heard: Instant,
-    under_way: u32,
+    updated_at: Instant,
+    in_flight: u32,
     /// Start times of the reads in flight.
     reads: Vec<Instant>,
     /// Start times of the puts in flight.
     puts: Vec<Instant>,
     /// Time of the last read reply.
-    read_answered: Option<Instant>,
+    last_read_reply: Option<Instant>,
     read_ns: u64,
     put_ns: u64,
     avoid: Option<Avoid>,
@@ -91,8 +91,8 @@ struct Known {
 
 /// Load and latency statistics by device.
 #[derive(Default)]
-pub(crate) struct Devices {
-    known: RefCell<BTreeMap<DeviceId, Known>>,
+pub(crate) struct DeviceTracker {
+    stats: RefCell<BTreeMap<DeviceId, DeviceStats>>,
     /// Mean put latency over all devices.
     put_ns: Cell<u64>,
     /// The time at which the last current avoidance ends.
@@ -101,24 +101,24 @@ pub(crate) struct Devices {
 
 /// The kind of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Work {
+pub(crate) enum IoKind {
     Read,
     Put,
 }
 
 /// Counts a request as in flight until it is dropped.
-pub(crate) struct UnderWay {
-    devices: Rc<Devices>,
+pub(crate) struct InFlightGuard {
+    devices: Rc<DeviceTracker>,
     device: DeviceId,
-    work: Work,
+    kind: IoKind,
     began: Instant,
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.devices.change(self.device, |known| {
-            known.under_way = known.under_way.saturating_sub(1);
-            let began = known.began(self.work);
+        self.devices.change(self.device, |stats| {
+            stats.in_flight = stats.in_flight.saturating_sub(1);
+            let began = stats.began(self.kind);
             if let Some(at) = began.iter().position(|began| *began == self.began) {
                 began.swap_remove(at);
             }
@@ -141,44 +141,44 @@ fn load_of_put(put_ns: u64) -> u64 {
     (put_ns.saturating_mul(1000) / nanos(PUT_FULL)).min(LOAD_SLOWEST)
 }
 
-impl Known {
-    const fn began(&mut self, work: Work) -> &mut Vec<Instant> {
-        match work {
-            Work::Read => &mut self.reads,
-            Work::Put => &mut self.puts,
+impl DeviceStats {
+    const fn began(&mut self, kind: IoKind) -> &mut Vec<Instant> {
+        match kind {
+            IoKind::Read => &mut self.reads,
+            IoKind::Put => &mut self.puts,
         }
     }
 
     /// The device's load score. `usual_put_ns` is the mean put latency over all devices.
     fn load(&self, capacity_bytes: u64, usual_put_ns: u64, now: Instant) -> u32 {
         let recent = u64::from(self.load).max(load_of_put(self.put_ns));
-        let halves = now.since(self.heard).as_nanos() / HALF_LIFE.as_nanos();
+        let halves = now.since(self.updated_at).as_nanos() / HALF_LIFE.as_nanos();
         let recent = recent >> halves.min(63);
         // Count the age of puts in flight too. Otherwise the slowest device looks idle until its
         // first reply, and attracts the blocks that better-known devices do not get.
-        let under_way = self.puts.iter().min().map_or(0, |oldest| {
+        let in_flight = self.puts.iter().min().map_or(0, |oldest| {
             let at_least = if self.put_ns == 0 { usual_put_ns } else { 0 };
             load_of_put(nanos(now.since(*oldest)).max(at_least))
         });
-        let recent = recent.max(under_way);
+        let recent = recent.max(in_flight);
         let full = self.free_mib.map_or(0, |free_mib| {
             let capacity_mib = (capacity_bytes >> 20).max(1);
             let used = 1000 - (u64::from(free_mib) * 1000 / capacity_mib).min(1000);
             // Squared, so that the last tenth weighs about as much as the first half.
             used * used * LOAD_FULL / 1_000_000
         });
-        let total = recent + full + u64::from(LOAD_PER_REQUEST * self.under_way);
+        let total = recent + full + u64::from(LOAD_PER_REQUEST * self.in_flight);
         u32::try_from(total).unwrap_or(u32::MAX)
     }
 
-    fn read_late(&self) -> Duration {
+    fn hedge_delay(&self) -> Duration {
         let usual = Duration::from_nanos(self.read_ns.saturating_mul(3));
-        usual.clamp(READ_LATE_MIN, READ_LATE_MAX)
+        usual.clamp(HEDGE_DELAY_MIN, HEDGE_DELAY_MAX)
     }
 
-    fn is_avoided(&self, map: &ClusterMap, now: Instant) -> Option<Why> {
+    fn is_avoided(&self, map: &ClusterMap, now: Instant) -> Option<AvoidReason> {
         let avoid = self.avoid.filter(|avoid| now < avoid.until)?;
-        (incarnation(map, self.node) == avoid.incarnation).then_some(avoid.why)
+        (incarnation(map, self.node) == avoid.incarnation).then_some(avoid.reason)
     }
 }
 
@@ -186,76 +186,88 @@ fn incarnation(map: &ClusterMap, node: u32) -> u64 {
     map.node(NodeId(node)).map_or(0, |node| node.incarnation)
 }
 
-impl Devices {
-    fn change(&self, device: DeviceId, with: impl FnOnce(&mut Known)) {
-        with(self.known.borrow_mut().entry(device).or_default());
+impl DeviceTracker {
+    fn change(&self, device: DeviceId, with: impl FnOnce(&mut DeviceStats)) {
+        with(self.stats.borrow_mut().entry(device).or_default());
     }
 
     pub(crate) fn begin(
         self: &Rc<Self>,
         map: &ClusterMap,
         device: DeviceId,
-        work: Work,
+        kind: IoKind,
         now: Instant,
-    ) -> UnderWay {
-        self.change(device, |known| {
-            known.node = map.device(device).map_or(0, |entry| entry.node);
-            known.under_way += 1;
-            known.began(work).push(now);
+    ) -> InFlightGuard {
+        self.change(device, |stats| {
+            stats.node = map.device(device).map_or(0, |entry| entry.node);
+            stats.in_flight += 1;
+            stats.began(kind).push(now);
         });
-        UnderWay { devices: self.clone(), device, work, began: now }
+        InFlightGuard { devices: self.clone(), device, kind, began: now }
     }
 
-    pub(crate) fn seen(&self, device: DeviceId, vitals: Vitals, now: Instant) {
-        self.change(device, |known| {
-            known.load = vitals.load;
-            known.free_mib = Some(vitals.free_mib);
-            known.heard = now;
+    pub(crate) fn record_load(&self, device: DeviceId, report: LoadReport, now: Instant) {
+        self.change(device, |stats| {
+            stats.load = report.load;
+            stats.free_mib = Some(report.free_mib);
+            stats.updated_at = now;
         });
     }
 
     /// Records a successful request and its latency.
-    pub(crate) fn well(&self, device: DeviceId, work: Work, took: Duration, now: Instant) {
-        self.change(device, |known| match work {
-            Work::Read => {
-                known.read_ns = mean(known.read_ns, took);
-                known.read_answered = Some(now);
+    pub(crate) fn record_success(
+        &self,
+        device: DeviceId,
+        kind: IoKind,
+        took: Duration,
+        now: Instant,
+    ) {
+        self.change(device, |stats| match kind {
+            IoKind::Read => {
+                stats.read_ns = mean(stats.read_ns, took);
+                stats.last_read_reply = Some(now);
                 // A successful read does not show that a full device has space again.
-                known.avoid = known.avoid.filter(|avoid| avoid.why == Why::Refuses);
+                stats.avoid = stats.avoid.filter(|avoid| avoid.reason == AvoidReason::Rejected);
             }
-            Work::Put => {
-                known.put_ns = mean(known.put_ns, took);
-                known.avoid = None;
+            IoKind::Put => {
+                stats.put_ns = mean(stats.put_ns, took);
+                stats.avoid = None;
                 self.put_ns.set(mean(self.put_ns.get(), took));
             }
         });
     }
 
     /// Records that a put was abandoned after `waited`, which is a lower bound on its latency.
-    pub(crate) fn took_longer(&self, device: DeviceId, waited: Duration, now: Instant) {
-        self.change(device, |known| {
-            known.put_ns = known.put_ns.max(nanos(waited));
-            known.heard = now;
+    pub(crate) fn record_abandoned_put(&self, device: DeviceId, waited: Duration, now: Instant) {
+        self.change(device, |stats| {
+            stats.put_ns = stats.put_ns.max(nanos(waited));
+            stats.updated_at = now;
         });
     }
 
     /// Steers new groups away from a device for a while. The period doubles if the device fails
     /// again soon afterwards.
-    pub(crate) fn avoid(&self, map: &ClusterMap, device: DeviceId, why: Why, now: Instant) {
+    pub(crate) fn avoid(
+        &self,
+        map: &ClusterMap,
+        device: DeviceId,
+        reason: AvoidReason,
+        now: Instant,
+    ) {
         let node = map.device(device).map_or(0, |entry| entry.node);
-        self.change(device, |known| {
-            known.node = node;
-            let pause = |strikes: u32| why.first() * (1 << strikes);
-            let strikes = match known.avoid {
+        self.change(device, |stats| {
+            stats.node = node;
+            let period = |strikes: u32| reason.initial_period() * (1 << strikes);
+            let strikes = match stats.avoid {
                 // Concurrent failures count as one strike.
                 Some(avoid) if now < avoid.until => avoid.strikes,
-                Some(avoid) if now < avoid.until + pause(avoid.strikes) * 2 => {
+                Some(avoid) if now < avoid.until + period(avoid.strikes) * 2 => {
                     (avoid.strikes + 1).min(STRIKES_MAX)
                 }
                 _ => 0,
             };
-            let (until, incarnation) = (now + pause(strikes), incarnation(map, node));
-            known.avoid = Some(Avoid { why, until, strikes, incarnation });
+            let (until, incarnation) = (now + period(strikes), incarnation(map, node));
+            stats.avoid = Some(Avoid { reason, until, strikes, incarnation });
             self.avoided_until.set(self.avoided_until.get().max(until));
         });
     }
@@ -269,19 +281,21 @@ impl Devices {
     pub(crate) fn avoid_node(&self, map: &ClusterMap, device: DeviceId, now: Instant) {
         let Some(node) = map.device(device).map(|entry| entry.node) else { return };
         for entry in map.devices.iter().filter(|entry| entry.node == node) {
-            self.avoid(map, DeviceId(entry.id), Why::Silent, now);
+            self.avoid(map, DeviceId(entry.id), AvoidReason::Unresponsive, now);
         }
     }
 
     pub(crate) fn is_avoided(&self, map: &ClusterMap, device: DeviceId, now: Instant) -> bool {
-        self.known.borrow().get(&device).is_some_and(|k| k.is_avoided(map, now).is_some())
+        self.stats.borrow().get(&device).is_some_and(|k| k.is_avoided(map, now).is_some())
     }
 
     /// True if the device failed to reply recently and has not replied since.
-    pub(crate) fn is_silent(&self, map: &ClusterMap, device: DeviceId, now: Instant) -> bool {
-        let known = self.known.borrow();
+    pub(crate) fn is_unresponsive(&self, map: &ClusterMap, device: DeviceId, now: Instant) -> bool {
+        let stats = self.stats.borrow();
         self.may_avoid(now)
-            && known.get(&device).is_some_and(|k| k.is_avoided(map, now) == Some(Why::Silent))
+            && stats
+                .get(&device)
+                .is_some_and(|k| k.is_avoided(map, now) == Some(AvoidReason::Unresponsive))
     }
 
     /// The active devices on the active nodes of a slice, with their load scores.
@@ -291,24 +305,24 @@ impl Devices {
         slice: Option<&str>,
         now: Instant,
     ) -> Vec<Candidate> {
-        let known = self.known.borrow();
+        let stats = self.stats.borrow();
         bb_cluster::candidates(map, slice, |device| {
             let capacity = map.device(device).map_or(0, |entry| entry.capacity_bytes);
-            known.get(&device).map_or(0, |known| known.load(capacity, self.put_ns.get(), now))
+            stats.get(&device).map_or(0, |stats| stats.load(capacity, self.put_ns.get(), now))
         })
     }
 
     /// How long a read may take before it is hedged.
-    pub(crate) fn read_late(&self, device: DeviceId) -> Duration {
-        self.known.borrow().get(&device).map_or(READ_LATE_MIN, Known::read_late)
+    pub(crate) fn hedge_delay(&self, device: DeviceId) -> Duration {
+        self.stats.borrow().get(&device).map_or(HEDGE_DELAY_MIN, DeviceStats::hedge_delay)
     }
 
     /// How long a put may take before it is overdue: well above the usual latency of this device
     /// and of all devices.
-    pub(crate) fn put_late(&self, device: DeviceId) -> Duration {
-        let own = self.known.borrow().get(&device).map_or(0, |known| known.put_ns);
+    pub(crate) fn put_overdue_after(&self, device: DeviceId) -> Duration {
+        let own = self.stats.borrow().get(&device).map_or(0, |stats| stats.put_ns);
         let usual = own.max(self.put_ns.get());
-        Duration::from_nanos(usual.saturating_mul(8)).max(PUT_LATE_MIN)
+        Duration::from_nanos(usual.saturating_mul(8)).max(PUT_OVERDUE_MIN)
     }
 
     /// How long a put may take before the writer looks for a faster device.
@@ -324,29 +338,29 @@ impl Devices {
         waited: Duration,
         now: Instant,
     ) -> bool {
-        let known = self.known.borrow();
-        known.get(&other).filter(|other| other.put_ns > 0).is_some_and(|other| {
+        let stats = self.stats.borrow();
+        stats.get(&other).filter(|other| other.put_ns > 0).is_some_and(|other| {
             let oldest = other.puts.iter().min().map_or(0, |oldest| nanos(now.since(*oldest)));
-            other.put_ns.max(oldest).saturating_mul(CLEARLY) <= nanos(waited)
+            other.put_ns.max(oldest).saturating_mul(FASTER_FACTOR) <= nanos(waited)
         })
     }
 
     /// True if the delay is not specific to `device`. That is the case if devices on other nodes
     /// (other devices, with a single node) have had a read in flight for about as long, and none of
     /// them has replied since `began`.
-    pub(crate) fn all_late(&self, device: DeviceId, began: Instant, now: Instant) -> bool {
-        let known = self.known.borrow();
-        let Some(node) = known.get(&device).map(|known| known.node) else { return false };
-        let one_node = known.values().all(|other| other.node == node);
+    pub(crate) fn all_slow(&self, device: DeviceId, began: Instant, now: Instant) -> bool {
+        let stats = self.stats.borrow();
+        let Some(node) = stats.get(&device).map(|stats| stats.node) else { return false };
+        let one_node = stats.values().all(|other| other.node == node);
         let others = || {
-            known
+            stats
                 .iter()
                 .filter(|(id, other)| if one_node { **id != device } else { other.node != node })
                 .map(|(_, other)| other)
         };
         let waited = now.since(began);
-        let late = |other: &Known| other.reads.iter().any(|at| now.since(*at) >= waited / 2);
-        others().any(late) && !others().any(|o| o.read_answered.is_some_and(|at| at > began))
+        let late = |other: &DeviceStats| other.reads.iter().any(|at| now.since(*at) >= waited / 2);
+        others().any(late) && !others().any(|o| o.last_read_reply.is_some_and(|at| at > began))
     }
 }
 
@@ -374,70 +388,70 @@ mod tests {
         Instant::ZERO + Duration::from_millis(ms)
     }
 
-    const fn vitals(load: u32, free_mib: u32) -> Vitals {
-        Vitals { tick: bb_proto::Tick(0), load, free_mib }
+    const fn report(load: u32, free_mib: u32) -> LoadReport {
+        LoadReport { tick: bb_proto::Tick(0), load, free_mib }
     }
 
     #[test]
-    fn who_refuses_is_avoided_longer_each_time_and_comes_back() {
-        let (devices, map, d) = (Devices::default(), map(), DeviceId(0));
+    fn avoidance_backs_off_exponentially_and_expires() {
+        let (devices, map, d) = (DeviceTracker::default(), map(), DeviceId(0));
         let mut now = 0;
-        let mut pauses = Vec::new();
+        let mut periods = Vec::new();
         for _ in 0..7 {
-            devices.avoid(&map, d, Why::Silent, at(now));
-            devices.avoid(&map, d, Why::Silent, at(now));
+            devices.avoid(&map, d, AvoidReason::Unresponsive, at(now));
+            devices.avoid(&map, d, AvoidReason::Unresponsive, at(now));
             let began = now;
             while devices.is_avoided(&map, d, at(now)) {
                 now += 100;
             }
-            pauses.push(now - began);
+            periods.push(now - began);
         }
-        assert_eq!(pauses, [1_000, 2_000, 4_000, 8_000, 16_000, 16_000, 16_000]);
-        devices.avoid(&map, d, Why::Silent, at(now + 100_000));
+        assert_eq!(periods, [1_000, 2_000, 4_000, 8_000, 16_000, 16_000, 16_000]);
+        devices.avoid(&map, d, AvoidReason::Unresponsive, at(now + 100_000));
         assert!(!devices.is_avoided(&map, d, at(now + 101_000)), "old strikes expire");
-        devices.avoid(&map, d, Why::Silent, at(now + 101_000));
-        devices.well(d, Work::Put, Duration::from_millis(1), at(now + 101_001));
+        devices.avoid(&map, d, AvoidReason::Unresponsive, at(now + 101_000));
+        devices.record_success(d, IoKind::Put, Duration::from_millis(1), at(now + 101_001));
         assert!(!devices.is_avoided(&map, d, at(now + 101_001)));
     }
 
     #[test]
-    fn a_node_that_was_started_anew_is_asked_at_once() {
-        let (devices, mut map) = (Devices::default(), map());
+    fn restarted_node_is_no_longer_avoided() {
+        let (devices, mut map) = (DeviceTracker::default(), map());
         devices.avoid_node(&map, DeviceId(1), at(0));
-        assert!(devices.is_silent(&map, DeviceId(1), at(1)));
-        assert!(!devices.is_silent(&map, DeviceId(2), at(1)));
+        assert!(devices.is_unresponsive(&map, DeviceId(1), at(1)));
+        assert!(!devices.is_unresponsive(&map, DeviceId(2), at(1)));
         map.nodes[1].incarnation = 2;
-        assert!(!devices.is_silent(&map, DeviceId(1), at(1)));
+        assert!(!devices.is_unresponsive(&map, DeviceId(1), at(1)));
     }
 
     #[test]
-    fn load_is_what_is_reported_and_measured_and_it_fades() {
-        let (devices, map) = (Devices::default(), map());
+    fn load_combines_reports_and_latency_and_decays() {
+        let (devices, map) = (DeviceTracker::default(), map());
         let load = |device: usize, ms| devices.candidates(&map, None, at(ms))[device].load;
-        devices.seen(DeviceId(0), vitals(800, 1024), at(0));
+        devices.record_load(DeviceId(0), report(800, 1024), at(0));
         assert_eq!((load(0, 0), load(0, 1_000), load(0, 9_000)), (800, 400, 1));
         // Half full, then almost full.
-        devices.seen(DeviceId(1), vitals(0, 512), at(0));
+        devices.record_load(DeviceId(1), report(0, 512), at(0));
         assert_eq!(load(1, 0), 75);
-        devices.seen(DeviceId(1), vitals(0, 51), at(0));
+        devices.record_load(DeviceId(1), report(0, 51), at(0));
         assert!(load(1, 0) > 260);
-        devices.seen(DeviceId(2), vitals(0, 1024), at(0));
-        devices.well(DeviceId(2), Work::Put, Duration::from_millis(50), at(0));
+        devices.record_load(DeviceId(2), report(0, 1024), at(0));
+        devices.record_success(DeviceId(2), IoKind::Put, Duration::from_millis(50), at(0));
         assert_eq!(load(2, 0), 500, "reports idle but has high latency");
     }
 
     #[test]
-    fn a_put_without_an_answer_counts_for_as_long_as_it_is_under_way() {
-        let (devices, map) = (Rc::new(Devices::default()), map());
+    fn put_in_flight_raises_load_with_its_age() {
+        let (devices, map) = (Rc::new(DeviceTracker::default()), map());
         let load = |device: usize, ms| devices.candidates(&map, None, at(ms))[device].load;
-        devices.well(DeviceId(0), Work::Put, Duration::from_millis(30), at(0));
-        let put = devices.begin(&map, DeviceId(1), Work::Put, at(0));
+        devices.record_success(DeviceId(0), IoKind::Put, Duration::from_millis(30), at(0));
+        let put = devices.begin(&map, DeviceId(1), IoKind::Put, at(0));
         assert_eq!(load(1, 0), 320, "assumed average until measured");
         assert_eq!(load(1, 60), 620);
         assert_eq!(load(1, 1_000), 10_020, "ranks below fully loaded devices");
         drop(put);
         assert_eq!(load(1, 1_000), 0);
-        let read = devices.begin(&map, DeviceId(2), Work::Read, at(0));
+        let read = devices.begin(&map, DeviceId(2), IoKind::Read, at(0));
         assert_eq!(load(2, 60), 20, "a read does not affect put latency");
         drop(read);
     }

@@ -67,7 +67,7 @@ mod tests {
     use super::ReadError;
 
     #[test]
-    fn a_group_of_a_code_that_this_build_lacks_says_which_feature_brings_it() {
+    fn missing_codec_error_names_the_cargo_feature() {
         let error = codec(CodecId::ISAL).err().expect("not built");
         let said = ReadError::from(error).to_string();
         assert!(said.contains("build with feature `isal`"), "{said}");

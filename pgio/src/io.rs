@@ -13,18 +13,18 @@ use bb_mutants::Mutant;
 use bb_proto::{DeviceId, Failure, NodeId, PartitionId, ServiceClass};
 use bb_runtime::sync::{Permit, Semaphore};
 use bb_runtime::{BufMut, BufPool, Instant, Rt};
-use bb_transport::{Address, Answer, CallError, CallFuture, Caller, Vitals};
+use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport};
 use futures_util::future::{Either, select};
 
-use crate::devices::{Devices, Why};
-use crate::hedge_budget::Budget;
+use crate::devices::{AvoidReason, DeviceTracker};
+use crate::hedge_budget::HedgeBudget;
 
 /// The cluster state that the owner of a [`PgIo`] provides.
 pub trait View {
     /// The cluster map.
     fn map(&self) -> Rc<ClusterMap>;
     /// Receives the load report of a reply, which includes the server's tick.
-    fn seen(&self, vitals: Vitals);
+    fn observe_load(&self, report: LoadReport);
     /// Fetches the cluster map again. Completes when the attempt ends, successful or not.
     fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>>;
     /// The slice to write to, or `None` for all nodes. Reads are not restricted.
@@ -32,7 +32,7 @@ pub trait View {
         None
     }
     /// Frees some cached buffers. Returns false if there are none.
-    fn make_room(&self) -> bool {
+    fn evict_cached(&self) -> bool {
         false
     }
 }
@@ -49,7 +49,7 @@ pub struct Limits {
     /// A member that stays busy for longer is replaced, or its block is reconstructed.
     pub busy_max: Duration,
     /// A read or write of a group fails after this time if too few devices reply.
-    pub give_up: Duration,
+    pub operation_timeout: Duration,
     /// Whether placement is deterministic. `None` uses the cluster map's setting.
     pub deterministic: Option<bool>,
 }
@@ -61,7 +61,7 @@ impl Default for Limits {
             put_timeout: Duration::from_secs(5),
             get_timeout: Duration::from_secs(5),
             busy_max: Duration::from_secs(2),
-            give_up: Duration::from_secs(60),
+            operation_timeout: Duration::from_secs(60),
             deterministic: None,
         }
     }
@@ -147,17 +147,17 @@ pub fn partition_lost(partition: PartitionId) -> Failure {
 const EIO: i32 = 5;
 
 /// The destination of requests to a device.
-pub(crate) enum Place {
+pub(crate) enum DeviceRoute {
     /// The node's address, and the device's incarnation for fencing.
     At(Address, u64),
     /// The device's node is down, and may return.
-    Away,
+    Offline,
     /// The device has failed permanently, or its node has left.
-    Gone,
+    Failed,
 }
 
 /// A cached result of [`PgIo::usable_geometry`], computed while no device was avoided.
-struct Usable {
+struct CachedGeometry {
     map: Rc<ClusterMap>,
     slice: Option<Rc<str>>,
     wanted: Geometry,
@@ -166,13 +166,13 @@ struct Usable {
 
 /// Returns a device's node and the device's incarnation, or the reason why it is unreachable. An
 /// unknown device belongs to a newer map, because removed devices stay in the map.
-fn node_of(map: &ClusterMap, device: DeviceId) -> Result<(&NodeEntry, u64), Place> {
-    let entry = map.device(device).ok_or(Place::Away)?;
-    let node = map.node(NodeId(entry.node)).ok_or(Place::Gone)?;
+fn node_of(map: &ClusterMap, device: DeviceId) -> Result<(&NodeEntry, u64), DeviceRoute> {
+    let entry = map.device(device).ok_or(DeviceRoute::Offline)?;
+    let node = map.node(NodeId(entry.node)).ok_or(DeviceRoute::Failed)?;
     if entry.state != i32::from(DeviceState::Active) || node.has_left() {
-        return Err(Place::Gone);
+        return Err(DeviceRoute::Failed);
     }
-    if node.is_active() { Ok((node, entry.incarnation)) } else { Err(Place::Away) }
+    if node.is_active() { Ok((node, entry.incarnation)) } else { Err(DeviceRoute::Offline) }
 }
 
 /// Reads and writes parity groups. Cheap to clone.
@@ -183,16 +183,16 @@ pub struct PgIo {
     pub(crate) caller: Rc<dyn Caller>,
     pub(crate) view: Rc<dyn View>,
     pub(crate) limits: Limits,
-    pub(crate) devices: Rc<Devices>,
-    pub(crate) late_reads: Rc<Budget>,
-    pub(crate) late_puts: Rc<Budget>,
+    pub(crate) devices: Rc<DeviceTracker>,
+    pub(crate) read_hedges: Rc<HedgeBudget>,
+    pub(crate) put_hedges: Rc<HedgeBudget>,
     pub(crate) stats: Rc<Cell<PgStats>>,
-    usable: Rc<RefCell<Option<Usable>>>,
+    usable: Rc<RefCell<Option<CachedGeometry>>>,
     addresses: Rc<RefCell<BTreeMap<u32, Address>>>,
     /// Held while an operation allocates its buffers. At most one operation holds some buffers and
     /// waits for more. Those that hold all of theirs finish without allocating again (invariant 14,
     /// no deadlock when full).
-    taking: Semaphore,
+    alloc_lock: Semaphore,
     /// Limits the buffer bytes of reads in flight, including reconstruction sources. A task that
     /// waits for buffers must not depend on readers that are waiting too.
     pub(crate) reads: Semaphore,
@@ -202,8 +202,8 @@ pub struct PgIo {
 /// After this long without a reply, the target may be dead, so the cluster map is polled. Polling
 /// repeats every [`MAP_POLL_INTERVAL`], which bounds the delay added to a failover. All waiters in
 /// a process share one poll, and its reply is a few bytes.
-const LOOK_AFTER: Duration = Duration::from_secs(1);
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+const MAP_POLL_AFTER: Duration = Duration::from_secs(1);
+const MAP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Waits for a call's reply while polling the cluster map. Abandons the call once `is_current`
 /// returns false. Use it only for requests that are safe to retry elsewhere.
@@ -215,33 +215,33 @@ pub async fn while_current(
     view: &dyn View,
     call: CallFuture,
     is_current: impl Fn() -> bool,
-) -> Result<Answer, CallError> {
+) -> Result<CallReply, CallError> {
     let mut call = call;
     // Fast path: most replies arrive before the first poll.
-    match rt.timeout(LOOK_AFTER, &mut call).await {
+    match rt.timeout(MAP_POLL_AFTER, &mut call).await {
         Ok(result) => result,
-        Err(_) => Box::pin(while_current_later(rt, view, call, is_current)).await,
+        Err(_) => Box::pin(poll_map_until_reply(rt, view, call, is_current)).await,
     }
 }
 
-async fn while_current_later(
+async fn poll_map_until_reply(
     rt: &Rt,
     view: &dyn View,
     mut call: CallFuture,
     is_current: impl Fn() -> bool,
-) -> Result<Answer, CallError> {
+) -> Result<CallReply, CallError> {
     let mut wait = Duration::ZERO;
     loop {
-        let look = Box::pin(async {
+        let poll = Box::pin(async {
             rt.sleep(wait).await;
             view.refresh().await;
         });
-        match select(call, look).await {
+        match select(call, poll).await {
             Either::Left((result, _)) => return result,
             Either::Right(((), _)) if !is_current() => return Err(CallError::TimedOut),
             Either::Right(((), rest)) => call = rest,
         }
-        wait = LOOK_AGAIN;
+        wait = MAP_POLL_INTERVAL;
     }
 }
 
@@ -269,12 +269,12 @@ impl PgIo {
             view,
             limits,
             devices: Rc::default(),
-            late_reads: Rc::default(),
-            late_puts: Rc::default(),
+            read_hedges: Rc::default(),
+            put_hedges: Rc::default(),
             stats: Rc::default(),
             usable: Rc::default(),
             addresses: Rc::default(),
-            taking: Semaphore::new(1),
+            alloc_lock: Semaphore::new(1),
             reads: Semaphore::new(reads_bytes_max),
             reads_bytes_max,
         }
@@ -283,7 +283,7 @@ impl PgIo {
     /// Waits for buffers of all these sizes. The caller must not hold another buffer that it would
     /// release only afterwards.
     pub async fn take_buffers(&self, sizes: &[usize]) -> Vec<BufMut> {
-        let _one_at_a_time = self.taking.acquire(1).await;
+        let _one_at_a_time = self.alloc_lock.acquire(1).await;
         let mut taken = Vec::with_capacity(sizes.len());
         for size in sizes {
             taken.push(self.take_buffer(*size).await);
@@ -301,14 +301,14 @@ impl PgIo {
     /// Like [`Self::take_for_read`], for one buffer.
     pub(crate) async fn take_one_for_read(&self, size: usize) -> (BufMut, Permit) {
         let permit = self.permit_read(size).await;
-        let _one_at_a_time = self.taking.acquire(1).await;
+        let _one_at_a_time = self.alloc_lock.acquire(1).await;
         (self.take_buffer(size).await, permit)
     }
 
     /// Like [`Self::take_one_for_read`], but returns `None` instead of waiting.
     pub(crate) fn try_take_for_read(&self, size: usize) -> Option<(BufMut, Permit)> {
         let permit = self.reads.try_acquire(self.share_of_reads(size))?;
-        let _one_at_a_time = self.taking.try_acquire(1)?;
+        let _one_at_a_time = self.alloc_lock.try_acquire(1)?;
         Some((self.try_buffer(size)?, permit))
     }
 
@@ -339,7 +339,7 @@ impl PgIo {
     fn try_buffer(&self, size: usize) -> Option<BufMut> {
         loop {
             match self.pool.try_alloc(size) {
-                None if self.view.make_room() => {}
+                None if self.view.evict_cached() => {}
                 found => return found,
             }
         }
@@ -372,19 +372,19 @@ impl PgIo {
             return last.found;
         }
         let found = self.find_geometry(wanted, &map, now);
-        *self.usable.borrow_mut() = Some(Usable { map, slice, wanted, found });
+        *self.usable.borrow_mut() = Some(CachedGeometry { map, slice, wanted, found });
         found
     }
 
     fn find_geometry(&self, wanted: Geometry, map: &ClusterMap, now: Instant) -> Option<Geometry> {
         let all = self.candidates();
-        let well: Vec<Candidate> =
+        let healthy: Vec<Candidate> =
             all.iter().copied().filter(|c| !self.devices.is_avoided(map, c.device, now)).collect();
         let small = |n: usize| u8::try_from(n).unwrap_or(u8::MAX);
         let (data, parity) = (small(wanted.data()), small(wanted.parity()));
         let full = layout_over(data, parity, &all)?;
         // Do not avoid devices if that would co-locate blocks on a node.
-        let now = layout_over(data, parity, &well).filter(|now| now.apart == full.apart);
+        let now = layout_over(data, parity, &healthy).filter(|now| now.apart == full.apart);
         Geometry::new(now.unwrap_or(full).data, parity).ok()
     }
 
@@ -395,10 +395,10 @@ impl PgIo {
     }
 
     /// Looks up a device in the cluster map.
-    pub(crate) fn place(&self, device: DeviceId) -> Place {
+    pub(crate) fn route(&self, device: DeviceId) -> DeviceRoute {
         match node_of(&self.view.map(), device) {
-            Ok((node, incarnation)) => Place::At(self.address_of(node), incarnation),
-            Err(place) => place,
+            Ok((node, incarnation)) => DeviceRoute::At(self.address_of(node), incarnation),
+            Err(route) => route,
         }
     }
 
@@ -415,16 +415,16 @@ impl PgIo {
         }
     }
 
-    pub(crate) fn note(&self, device: DeviceId, vitals: Vitals) {
-        self.devices.seen(device, vitals, self.rt.turn_began());
-        self.view.seen(vitals);
+    pub(crate) fn record_load(&self, device: DeviceId, report: LoadReport) {
+        self.devices.record_load(device, report, self.rt.cached_now());
+        self.view.observe_load(report);
     }
 
-    pub(crate) fn note_error(&self, device: DeviceId, error: &CallError) {
+    pub(crate) fn record_error(&self, device: DeviceId, error: &CallError) {
         let (map, now) = (self.view.map(), self.rt.now());
         match error {
-            CallError::Refused(_, vitals) => self.note(device, *vitals),
-            CallError::TimedOut => self.devices.avoid(&map, device, Why::Silent, now),
+            CallError::Refused(_, report) => self.record_load(device, *report),
+            CallError::TimedOut => self.devices.avoid(&map, device, AvoidReason::Unresponsive, now),
             CallError::Disconnected { .. } | CallError::Rejected(_) => {
                 self.devices.avoid_node(&map, device, now);
             }
@@ -436,7 +436,7 @@ impl PgIo {
     pub(crate) async fn back_off(&self, attempt: u32) {
         let wait = (BACK_OFF_MIN * 2_u32.saturating_pow(attempt.min(10))).min(BACK_OFF_MAX);
         let nanos = u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX);
-        let lot = self.rt.random_below(nanos / 2 + 1);
-        self.rt.sleep(Duration::from_nanos(nanos / 2 + lot)).await;
+        let jitter = self.rt.random_below(nanos / 2 + 1);
+        self.rt.sleep(Duration::from_nanos(nanos / 2 + jitter)).await;
     }
 }

@@ -15,7 +15,7 @@ const BLOCK_LOG2_MAX: u32 = 20;
 
 /// The geometry, erasure code, block size and chunk size of a parity group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Shape {
+pub struct PgLayout {
     /// N and K.
     pub geometry: Geometry,
     /// The erasure code.
@@ -39,7 +39,7 @@ pub fn chunk_log2_for(used_bytes: usize, fragments: usize) -> u8 {
     if used_bytes / fragments.max(1) < 64 << 10 { 12 } else { 14 }
 }
 
-impl Shape {
+impl PgLayout {
     /// The layout of a full group: blocks of 2 MiB / N, rounded up to a power of two, from 128 KiB
     /// to 1 MiB.
     pub fn full(geometry: Geometry, chunk_log2: u8) -> Self {
@@ -69,7 +69,7 @@ impl Shape {
     /// Switches to the codec that the cluster map names, if this build has it and it suits the
     /// geometry.
     #[must_use]
-    pub fn coded(mut self, wanted: u32) -> Self {
+    pub fn with_codec(mut self, wanted: u32) -> Self {
         let wanted = u8::try_from(wanted).map_or(CodecId::REPLICATION, CodecId);
         if self.geometry.data() > 1 && wanted != CodecId::REPLICATION && codec(wanted).is_ok() {
             self.codec = wanted;
@@ -92,7 +92,7 @@ impl Shape {
 #[derive(Clone, Copy, Debug)]
 pub struct BlockLayout<'a> {
     /// Geometry, code, sizes.
-    pub shape: Shape,
+    pub pg_layout: PgLayout,
     /// The members, by index.
     pub members: &'a [Member],
 }
@@ -115,13 +115,13 @@ impl<'a> BlockLayout<'a> {
             ));
         }
         let (block_log2, chunk_log2) = (*block_log2, *chunk_log2);
-        let shape = Shape { geometry, codec: CodecId(*codec), block_log2, chunk_log2 };
-        Ok(Some(Self { shape, members }))
+        let pg_layout = PgLayout { geometry, codec: CodecId(*codec), block_log2, chunk_log2 };
+        Ok(Some(Self { pg_layout, members }))
     }
 
     /// Chunks in a block.
     pub fn chunks(&self) -> u16 {
-        1 << (self.shape.block_log2 - self.shape.chunk_log2)
+        1 << (self.pg_layout.block_log2 - self.pg_layout.chunk_log2)
     }
 }
 
@@ -130,28 +130,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_file_costs_copies_of_a_small_block_and_a_full_group_two_mib() {
+    fn small_data_is_replicated_and_full_group_holds_two_mib() {
         let g = Geometry::new(8, 2).expect("valid");
-        let tiny = Shape::fit(g, 3_901, 14);
+        let tiny = PgLayout::fit(g, 3_901, 14);
         assert_eq!(
             (tiny.geometry.data(), tiny.geometry.parity(), tiny.block_bytes()),
             (1, 2, 4096)
         );
         assert_eq!((tiny.chunk_log2, tiny.codec), (12, CodecId::REPLICATION));
-        let full = Shape::full(g, 14);
+        let full = PgLayout::full(g, 14);
         assert_eq!((full.block_bytes(), full.data_bytes()), (256 << 10, 2 << 20));
-        assert_eq!(Shape::fit(g, 2 << 20, 14), full);
-        assert_eq!(Shape::full(Geometry::new(3, 1).expect("valid"), 14).block_bytes(), 1 << 20);
+        assert_eq!(PgLayout::fit(g, 2 << 20, 14), full);
+        assert_eq!(PgLayout::full(Geometry::new(3, 1).expect("valid"), 14).block_bytes(), 1 << 20);
     }
 
     #[test]
-    fn whatever_fits_a_full_group_fits_the_shape_that_is_chosen_for_it() {
+    fn fitted_layout_holds_any_size_up_to_a_full_group() {
         for g in Geometry::all() {
-            let full = Shape::full(g, 14).data_bytes();
+            let full = PgLayout::full(g, 14).data_bytes();
             for used in [1, 4096, 4097, 32 << 10, (32 << 10) + 1, 300_000, full - 1, full] {
-                let shape = Shape::fit(g, used.min(full), 14);
-                assert!(shape.data_bytes() >= used.min(full), "{g} {used}");
-                assert!(shape.block_log2 <= 20 && shape.chunk_log2 <= shape.block_log2);
+                let pg_layout = PgLayout::fit(g, used.min(full), 14);
+                assert!(pg_layout.data_bytes() >= used.min(full), "{g} {used}");
+                assert!(pg_layout.block_log2 <= 20 && pg_layout.chunk_log2 <= pg_layout.block_log2);
             }
         }
     }

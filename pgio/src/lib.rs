@@ -12,7 +12,7 @@ mod write;
 
 pub use error::{ReadError, WriteError};
 pub use io::{Limits, PgIo, PgStats, Primary, View, partition_lost, while_current};
-pub use layout::{BlockLayout, COPIES_BYTES_MAX, Shape, chunk_log2_for};
-pub use read::Piece;
-pub use read::degraded::{ReadOptions, ReadReport, Want};
+pub use layout::{BlockLayout, COPIES_BYTES_MAX, PgLayout, chunk_log2_for};
+pub use read::PgSlice;
+pub use read::degraded::{BlockChunks, ReadOptions, ReadReport};
 pub use sealed::Sealed;

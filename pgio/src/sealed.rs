@@ -5,14 +5,14 @@ use bb_proto::{DeviceId, Member, PgBody, PgDescriptor, PgId};
 use bb_runtime::{Buf, BufMut};
 
 use crate::WriteError;
-use crate::layout::Shape;
+use crate::layout::PgLayout;
 
 /// N+K blocks and their checksums. Keeps the memory of the data until it is dropped, so that the
 /// group can be written again under a new id.
 #[derive(Debug)]
 pub struct Sealed {
     /// Geometry, code, sizes.
-    pub shape: Shape,
+    pub layout: PgLayout,
     blocks: Vec<Buf>,
     chunk_crcs: Vec<Vec<u32>>,
     member_crcs: Vec<u32>,
@@ -24,21 +24,25 @@ impl Sealed {
     ///
     /// # Errors
     /// [`WriteError::Erasure`] if the counts or lengths do not match the layout.
-    pub fn new(shape: Shape, data: Vec<Buf>, mut parity: Vec<BufMut>) -> Result<Self, WriteError> {
+    pub fn new(
+        layout: PgLayout,
+        data: Vec<Buf>,
+        mut parity: Vec<BufMut>,
+    ) -> Result<Self, WriteError> {
         for buf in &mut parity {
-            buf.set_len(shape.block_bytes());
+            buf.set_len(layout.block_bytes());
         }
         let sources: Vec<&[u8]> = data.iter().map(|b| &b[..]).collect();
         let mut sinks: Vec<&mut [u8]> = parity.iter_mut().map(|b| &mut b[..]).collect();
-        let code = codec(shape.codec)?;
-        let chunk_bytes = 1 << shape.chunk_log2;
-        let crcs = seal(code, shape.geometry, &sources, &mut sinks, chunk_bytes)?;
+        let code = codec(layout.codec)?;
+        let chunk_bytes = 1 << layout.chunk_log2;
+        let crcs = seal(code, layout.geometry, &sources, &mut sinks, chunk_bytes)?;
         let mut blocks = data;
         blocks.extend(parity.into_iter().map(BufMut::freeze));
         let chunk_crcs: Vec<Vec<u32>> =
             (0..blocks.len()).map(|block| crcs.chunks(block).to_vec()).collect();
         let member_crcs = chunk_crcs.iter().map(|crcs| member_crc(crcs)).collect();
-        Ok(Self { shape, blocks, chunk_crcs, member_crcs })
+        Ok(Self { layout, blocks, chunk_crcs, member_crcs })
     }
 
     /// The block at `index`. Data blocks come before parity blocks.
@@ -58,11 +62,11 @@ impl Sealed {
         PgDescriptor {
             pg,
             body: PgBody::Blocks {
-                data: count(self.shape.geometry.data()),
-                parity: count(self.shape.geometry.parity()),
-                codec: self.shape.codec.0,
-                block_log2: self.shape.block_log2,
-                chunk_log2: self.shape.chunk_log2,
+                data: count(self.layout.geometry.data()),
+                parity: count(self.layout.geometry.parity()),
+                codec: self.layout.codec.0,
+                block_log2: self.layout.block_log2,
+                chunk_log2: self.layout.chunk_log2,
                 members: members.map(|(&device, &crc)| Member { device, crc }).collect(),
             },
         }

@@ -9,85 +9,87 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-use bb_cluster::{Apart, Candidate, Placement, Rules, choose_members_beside, layout_over};
+use bb_cluster::{
+    Candidate, FailureDomain, Placement, PlacementRules, choose_additional_members, layout_over,
+};
 use bb_proto::{Capability, Code, DeviceId, Failure, Kind, PgDescriptor, PgId, PutBlock};
 use bb_runtime::Instant;
 use bb_transport::{CallError, Outgoing};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::devices::{Devices, Why, Work};
-use crate::io::{PgIo, Place};
+use crate::devices::{AvoidReason, DeviceTracker, IoKind};
+use crate::io::{DeviceRoute, PgIo};
 use crate::sealed::Sealed;
-use crate::{Shape, WriteError};
+use crate::{PgLayout, WriteError};
 
 /// Why a device did not store a block.
-enum Refusal {
+enum PutError {
     NoSpace,
     Failed,
     /// The device did not reply, or its node is down.
-    Silent,
+    Unresponsive,
     /// An error that any other device would return too.
     Final(Failure),
 }
 
 /// A put in flight.
-struct Flight {
+struct PendingPut {
     device: DeviceId,
     began: Instant,
     /// When to check it next.
     due: Instant,
     /// When it becomes overdue, meaning that the device may never reply.
-    late_at: Instant,
-    late: bool,
+    overdue_at: Instant,
+    overdue: bool,
 }
 
 /// The puts of one block, and the device that stored it.
 #[derive(Default)]
-struct Slot {
-    flights: Vec<Flight>,
+struct BlockWrite {
+    pending: Vec<PendingPut>,
     done: Option<DeviceId>,
 }
 
-impl Slot {
+impl BlockWrite {
     fn devices(&self) -> impl Iterator<Item = DeviceId> + '_ {
-        self.flights.iter().map(|flight| flight.device).chain(self.done)
+        self.pending.iter().map(|put| put.device).chain(self.done)
     }
 
     /// True if the block needs a device: it has no put in flight or, with `also_late`, only overdue
     /// ones.
-    fn wants(&self, also_late: bool) -> bool {
-        self.done.is_none() && self.flights.iter().all(|flight| also_late && flight.late)
+    fn needs_device(&self, also_late: bool) -> bool {
+        self.done.is_none() && self.pending.iter().all(|put| also_late && put.overdue)
     }
 }
 
 enum Event {
-    Put(usize, DeviceId, Result<(), Refusal>),
-    MapIsNew,
+    Put(usize, DeviceId, Result<(), PutError>),
+    MapRefreshed,
 }
 
 type Events<'a> = FuturesUnordered<Pin<Box<dyn Future<Output = Event> + 'a>>>;
 
 /// The state of one group's write.
-struct Round<'a> {
+struct GroupWrite<'a> {
     io: &'a PgIo,
     capability: &'a Capability,
     pg: PgId,
     sealed: &'a Sealed,
-    slots: Vec<Slot>,
+    blocks: Vec<BlockWrite>,
     /// Devices that had no space for this group.
     full: BTreeSet<DeviceId>,
     /// Devices that have failed or were removed from the map.
     failed: BTreeSet<DeviceId>,
-    silent: BTreeSet<DeviceId>,
+    unresponsive: BTreeSet<DeviceId>,
     events: Events<'a>,
-    asking_map: bool,
+    refreshing_map: bool,
 }
 
 impl PgIo {
     /// Waits for the parity buffers of a layout.
-    pub async fn parity_buffers(&self, shape: &Shape) -> Vec<bb_runtime::BufMut> {
-        self.take_buffers(&vec![shape.block_bytes(); shape.geometry.parity()]).await
+    pub async fn parity_buffers(&self, layout: &PgLayout) -> Vec<bb_runtime::BufMut> {
+        self.take_buffers(&vec![layout.block_bytes(); layout.geometry.parity()]).await
     }
 
     /// Writes all blocks of a group. Returns when every block is durable.
@@ -101,35 +103,35 @@ impl PgIo {
         pg: PgId,
         sealed: &Sealed,
     ) -> Result<PgDescriptor, WriteError> {
-        let total = sealed.shape.geometry.total();
-        let give_up = self.rt.now() + self.limits.give_up;
-        let mut round = Round {
+        let total = sealed.layout.geometry.total();
+        let deadline = self.rt.now() + self.limits.operation_timeout;
+        let mut write = GroupWrite {
             io: self,
             capability,
             pg,
             sealed,
-            slots: (0..total).map(|_| Slot::default()).collect(),
+            blocks: (0..total).map(|_| BlockWrite::default()).collect(),
             full: BTreeSet::new(),
             failed: BTreeSet::new(),
-            silent: BTreeSet::new(),
+            unresponsive: BTreeSet::new(),
             events: FuturesUnordered::new(),
-            asking_map: false,
+            refreshing_map: false,
         };
         for attempt in 0.. {
-            round.run().await?;
-            let devices: Vec<DeviceId> = round.slots.iter().filter_map(|slot| slot.done).collect();
+            write.run().await?;
+            let devices: Vec<DeviceId> = write.blocks.iter().filter_map(|slot| slot.done).collect();
             if devices.len() == total {
                 return Ok(sealed.descriptor(pg, &devices));
             }
             // A smaller geometry that can be written now is better than waiting for offline nodes.
-            let geometry = sealed.shape.geometry;
+            let geometry = sealed.layout.geometry;
             let fewer = self.usable_geometry(geometry).is_some_and(|g| g.data() < geometry.data());
-            if fewer || round.is_full() || self.rt.now() >= give_up {
-                return Err(round.exhausted());
+            if fewer || write.is_full() || self.rt.now() >= deadline {
+                return Err(write.exhausted());
             }
             // Too few devices replied: a server may be restarting, or the map changing. Retry all
             // of them.
-            round.silent.clear();
+            write.unresponsive.clear();
             self.back_off(attempt).await;
             self.view.refresh().await;
         }
@@ -143,84 +145,87 @@ impl PgIo {
         sealed: &Sealed,
         index: usize,
         device: DeviceId,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PutError> {
         let body = PutBlock {
             pg,
             capability: *capability,
             index: u8::try_from(index).unwrap_or(u8::MAX),
-            block_log2: sealed.shape.block_log2,
-            chunk_log2: sealed.shape.chunk_log2,
+            block_log2: sealed.layout.block_log2,
+            chunk_log2: sealed.layout.chunk_log2,
             chunk_crcs: sealed.chunk_crcs(index).to_vec(),
         }
         .encode();
         let began = self.rt.now();
-        let _under_way = self.devices.begin(&self.view.map(), device, Work::Put, began);
-        let patience = began + self.limits.busy_max;
+        let _in_flight = self.devices.begin(&self.view.map(), device, IoKind::Put, began);
+        let busy_deadline = began + self.limits.busy_max;
         for attempt in 0.. {
-            let (address, fence) = match self.place(device) {
-                Place::At(address, fence) => (address, fence),
-                Place::Away => return Err(Refusal::Silent),
-                Place::Gone => return Err(Refusal::Failed),
+            let (address, fence) = match self.route(device) {
+                DeviceRoute::At(address, fence) => (address, fence),
+                DeviceRoute::Offline => return Err(PutError::Unresponsive),
+                DeviceRoute::Failed => return Err(PutError::Failed),
             };
-            let (timeout, asked) = (self.limits.put_timeout, self.rt.now());
+            let (timeout, sent_at) = (self.limits.put_timeout, self.rt.now());
             let request = Outgoing::new(Kind::PutBlock, self.limits.class, timeout, body.clone())
                 .to(device.0, fence)
                 .with_payload(vec![sealed.block(index).clone()]);
             let error = match self.caller.call(&address, request).await {
-                Ok(answer) => {
+                Ok(reply) => {
                     let now = self.rt.now();
-                    self.note(device, answer.vitals);
-                    self.devices.well(device, Work::Put, now.since(asked), now);
+                    self.record_load(device, reply.vitals);
+                    self.devices.record_success(device, IoKind::Put, now.since(sent_at), now);
                     return Ok(());
                 }
                 Err(error) => error,
             };
-            self.note_error(device, &error);
-            let CallError::Refused(failure, _) = error else { return Err(Refusal::Silent) };
+            self.record_error(device, &error);
+            let CallError::Refused(failure, _) = error else { return Err(PutError::Unresponsive) };
             match failure.kind() {
-                Code::NoSpace => return Err(Refusal::NoSpace),
-                Code::DeviceFailed => return Err(Refusal::Failed),
-                _ if self.rt.now() >= patience => return Err(Refusal::Silent),
+                Code::NoSpace => return Err(PutError::NoSpace),
+                Code::DeviceFailed => return Err(PutError::Failed),
+                _ if self.rt.now() >= busy_deadline => return Err(PutError::Unresponsive),
                 // Busy, corrupted in transit, or the device's node has not seen the tick yet.
                 Code::Busy | Code::Corrupt | Code::SlotAhead => self.back_off(attempt).await,
                 Code::Fenced => {
                     self.view.refresh().await;
                     self.back_off(attempt).await;
                 }
-                _ => return Err(Refusal::Final(failure)),
+                _ => return Err(PutError::Final(failure)),
             }
         }
-        Err(Refusal::Silent)
+        Err(PutError::Unresponsive)
     }
 }
 
-impl<'a> Round<'a> {
+impl<'a> GroupWrite<'a> {
     /// Runs until every block is durable or no put is left in flight.
     async fn run(&mut self) -> Result<(), WriteError> {
         self.place_all();
         loop {
-            let open = || self.slots.iter().filter(|slot| slot.done.is_none());
-            let due = open().flat_map(|slot| &slot.flights).map(|flight| flight.due).min();
+            let open = || self.blocks.iter().filter(|slot| slot.done.is_none());
+            let due = open().flat_map(|slot| &slot.pending).map(|put| put.due).min();
             let Some(due) = due else { return Ok(()) };
             let wait = due.since(self.io.rt.now());
             match self.io.rt.timeout(wait, self.events.next()).await {
-                Ok(Some(Event::Put(index, device, result))) => self.ended(index, device, result)?,
-                Ok(Some(Event::MapIsNew)) => {
-                    self.asking_map = false;
-                    self.look_at_map();
+                Ok(Some(Event::Put(index, device, result))) => {
+                    self.put_completed(index, device, result)?
+                }
+                Ok(Some(Event::MapRefreshed)) => {
+                    self.refreshing_map = false;
+                    self.drop_offline_devices();
                 }
                 Ok(None) => return Ok(()),
-                Err(_) => self.look_at_clock(),
+                Err(_) => self.check_overdue(),
             }
         }
     }
 
     /// Finds a device for every block that has none.
     fn place_all(&mut self) {
-        let bare: Vec<usize> =
-            (0..self.slots.len()).filter(|index| self.slots[*index].wants(false)).collect();
+        let bare: Vec<usize> = (0..self.blocks.len())
+            .filter(|index| self.blocks[*index].needs_device(false))
+            .collect();
         for (index, device) in bare.iter().zip(self.choose(bare.len())) {
-            self.io.late_puts.earn();
+            self.io.put_hedges.earn();
             self.io.count(|stats| stats.puts += 1);
             self.launch(*index, device);
         }
@@ -229,29 +234,35 @@ impl<'a> Round<'a> {
     fn launch(&mut self, index: usize, device: DeviceId) {
         let (io, capability, pg, sealed) = (self.io, self.capability, self.pg, self.sealed);
         let began = io.rt.now();
-        let late_at = began + io.devices.put_late(device);
+        let overdue_at = began + io.devices.put_overdue_after(device);
         // With deterministic placement the id selects the devices, so a slow one is not hedged.
         let due = match self.placement() {
-            Placement::Deterministic => late_at,
-            Placement::LeastLoaded => late_at.min(began + Devices::put_slow()),
+            Placement::Deterministic => overdue_at,
+            Placement::LeastLoaded => overdue_at.min(began + DeviceTracker::put_slow()),
         };
-        self.slots[index].flights.push(Flight { device, began, due, late_at, late: false });
+        self.blocks[index].pending.push(PendingPut {
+            device,
+            began,
+            due,
+            overdue_at,
+            overdue: false,
+        });
         self.events.push(Box::pin(async move {
             Event::Put(index, device, io.put(capability, pg, sealed, index, device).await)
         }));
     }
 
-    fn ended(
+    fn put_completed(
         &mut self,
         index: usize,
         device: DeviceId,
-        result: Result<(), Refusal>,
+        result: Result<(), PutError>,
     ) -> Result<(), WriteError> {
         let now = self.io.rt.now();
-        let slot = &mut self.slots[index];
-        let before = slot.flights.len();
-        slot.flights.retain(|flight| flight.device != device);
-        if slot.done.is_some() || slot.flights.len() == before {
+        let slot = &mut self.blocks[index];
+        let before = slot.pending.len();
+        slot.pending.retain(|put| put.device != device);
+        if slot.done.is_some() || slot.pending.len() == before {
             // This put was abandoned.
             return Ok(());
         }
@@ -260,26 +271,26 @@ impl<'a> Round<'a> {
                 slot.done = Some(device);
                 // The losing devices resolve their orphan blocks with the home partition (invariant
                 // 1).
-                for other in slot.flights.drain(..) {
-                    self.io.devices.took_longer(other.device, now.since(other.began), now);
+                for other in slot.pending.drain(..) {
+                    self.io.devices.record_abandoned_put(other.device, now.since(other.began), now);
                 }
             }
-            Err(Refusal::Final(failure)) => return Err(WriteError::Refused(failure)),
-            Err(refusal) => self.refused(index, device, &refusal),
+            Err(PutError::Final(failure)) => return Err(WriteError::Refused(failure)),
+            Err(error) => self.put_failed(index, device, &error),
         }
         Ok(())
     }
 
-    fn refused(&mut self, index: usize, device: DeviceId, refusal: &Refusal) {
+    fn put_failed(&mut self, index: usize, device: DeviceId, error: &PutError) {
         let (map, now) = (self.io.view.map(), self.io.rt.now());
-        let (set, why) = match refusal {
-            Refusal::Silent => (&mut self.silent, Why::Silent),
-            Refusal::NoSpace => (&mut self.full, Why::Refuses),
-            Refusal::Failed | Refusal::Final(_) => (&mut self.failed, Why::Refuses),
+        let (set, reason) = match error {
+            PutError::Unresponsive => (&mut self.unresponsive, AvoidReason::Unresponsive),
+            PutError::NoSpace => (&mut self.full, AvoidReason::Rejected),
+            PutError::Failed | PutError::Final(_) => (&mut self.failed, AvoidReason::Rejected),
         };
         set.insert(device);
-        self.io.devices.avoid(&map, device, why, now);
-        if self.slots[index].wants(false) {
+        self.io.devices.avoid(&map, device, reason, now);
+        if self.blocks[index].needs_device(false) {
             self.replace(index);
         }
     }
@@ -293,26 +304,31 @@ impl<'a> Round<'a> {
 
     /// Checks the puts in flight. Hedges those that are overdue, and slow ones for which another
     /// device is clearly faster. Both are limited by the budget.
-    fn look_at_clock(&mut self) {
+    fn check_overdue(&mut self) {
         let now = self.io.rt.now();
-        let (mut slow, mut late, mut any_late) = (Vec::new(), Vec::new(), false);
-        for (index, slot) in self.slots.iter_mut().enumerate().filter(|(_, s)| s.done.is_none()) {
-            let alone = slot.flights.len() == 1;
-            for flight in slot.flights.iter_mut().filter(|flight| flight.due <= now) {
-                if now < flight.late_at {
-                    flight.due = flight.late_at.min(now + Devices::put_slow());
+        let (mut slow, mut overdue, mut any_late) = (Vec::new(), Vec::new(), false);
+        for (index, slot) in self.blocks.iter_mut().enumerate().filter(|(_, s)| s.done.is_none()) {
+            let alone = slot.pending.len() == 1;
+            for put in slot.pending.iter_mut().filter(|put| put.due <= now) {
+                if now < put.overdue_at {
+                    put.due = put.overdue_at.min(now + DeviceTracker::put_slow());
                     if alone {
-                        slow.push((index, now.since(flight.began)));
+                        slow.push((index, now.since(put.began)));
                     }
                     continue;
                 }
                 any_late = true;
-                flight.due = now + now.since(flight.began).max(Duration::from_millis(1));
-                flight.late = true;
-                self.io.devices.avoid(&self.io.view.map(), flight.device, Why::Silent, now);
+                put.due = now + now.since(put.began).max(Duration::from_millis(1));
+                put.overdue = true;
+                self.io.devices.avoid(
+                    &self.io.view.map(),
+                    put.device,
+                    AvoidReason::Unresponsive,
+                    now,
+                );
             }
-            if slot.wants(true) {
-                late.push(index);
+            if slot.needs_device(true) {
+                overdue.push(index);
             }
         }
         for (index, waited) in slow {
@@ -321,16 +337,16 @@ impl<'a> Round<'a> {
         if !any_late {
             return;
         }
-        for index in late {
-            if self.io.late_puts.spend(1) && self.replace(index) {
+        for index in overdue {
+            if self.io.put_hedges.spend(1) && self.replace(index) {
                 self.io.count(|stats| stats.hedge_puts += 1);
             }
         }
-        if !std::mem::replace(&mut self.asking_map, true) {
+        if !std::mem::replace(&mut self.refreshing_map, true) {
             let refresh = self.io.view.refresh();
             self.events.push(Box::pin(async move {
                 refresh.await;
-                Event::MapIsNew
+                Event::MapRefreshed
             }));
         }
     }
@@ -340,21 +356,21 @@ impl<'a> Round<'a> {
         let now = self.io.rt.now();
         let faster = |other| self.io.devices.is_clearly_faster(other, waited, now);
         let Some(other) = self.choose_of(1, faster).first().copied() else { return };
-        if self.io.late_puts.spend(1) {
+        if self.io.put_hedges.spend(1) {
             self.io.count(|stats| stats.hedge_puts += 1);
             self.launch(index, other);
         }
     }
 
     /// Stops waiting for devices that the new cluster map shows as down.
-    fn look_at_map(&mut self) {
-        for index in 0..self.slots.len() {
-            let gone = |d: &DeviceId| !matches!(self.io.place(*d), Place::At(..));
-            let flights = self.slots[index].flights.iter().map(|flight| flight.device);
+    fn drop_offline_devices(&mut self) {
+        for index in 0..self.blocks.len() {
+            let gone = |d: &DeviceId| !matches!(self.io.route(*d), DeviceRoute::At(..));
+            let flights = self.blocks[index].pending.iter().map(|put| put.device);
             let gone: Vec<DeviceId> = flights.filter(gone).collect();
             for device in gone {
-                self.slots[index].flights.retain(|flight| flight.device != device);
-                self.refused(index, device, &Refusal::Silent);
+                self.blocks[index].pending.retain(|put| put.device != device);
+                self.put_failed(index, device, &PutError::Unresponsive);
             }
         }
     }
@@ -369,25 +385,28 @@ impl<'a> Round<'a> {
     fn choose_of(&self, count: usize, may: impl Fn(DeviceId) -> bool) -> Vec<DeviceId> {
         let (io, map, now) = (self.io, self.io.view.map(), self.io.rt.now());
         let all = io.candidates();
-        let rules = Rules { placement: self.placement(), apart: self.apart(&all) };
-        let given: Vec<DeviceId> = self.slots.iter().flat_map(Slot::devices).collect();
+        let rules = PlacementRules {
+            placement: self.placement(),
+            failure_domain: self.failure_domain(&all),
+        };
+        let given: Vec<DeviceId> = self.blocks.iter().flat_map(BlockWrite::devices).collect();
         let free = |c: &Candidate| {
             !given.contains(&c.device)
                 && !self.full.contains(&c.device)
                 && !self.failed.contains(&c.device)
-                && !self.silent.contains(&c.device)
+                && !self.unresponsive.contains(&c.device)
                 && may(c.device)
         };
         let free: Vec<Candidate> = all.into_iter().filter(free).collect();
-        let well = |c: &Candidate| !io.devices.is_avoided(&map, c.device, now);
-        let well: Vec<Candidate> = free.iter().copied().filter(well).collect();
+        let healthy = |c: &Candidate| !io.devices.is_avoided(&map, c.device, now);
+        let healthy: Vec<Candidate> = free.iter().copied().filter(healthy).collect();
         let node = |d: &DeviceId| map.device(*d).map(|entry| entry.node);
         let taken: Vec<u32> = given.iter().filter_map(node).collect();
-        let mut chance = |bound: u64| io.rt.random_below(bound);
+        let mut random = |bound: u64| io.rt.random_below(bound);
         let mut choose = |from: &[Candidate]| {
-            choose_members_beside(rules, self.pg, from, &taken, count, &mut chance)
+            choose_additional_members(rules, self.pg, from, &taken, count, &mut random)
         };
-        let chosen = choose(&well);
+        let chosen = choose(&healthy);
         if chosen.len() >= count {
             return chosen;
         }
@@ -406,17 +425,17 @@ impl<'a> Round<'a> {
 
     /// The failure domain. It follows from the nodes in the map, not from those that currently
     /// reply.
-    fn apart(&self, all: &[Candidate]) -> Apart {
-        let geometry = self.sealed.shape.geometry;
+    fn failure_domain(&self, all: &[Candidate]) -> FailureDomain {
+        let geometry = self.sealed.layout.geometry;
         let small = |n: usize| u8::try_from(n).unwrap_or(u8::MAX);
         let layout = layout_over(small(geometry.data()), small(geometry.parity()), all);
-        layout.map_or(Apart::Nodes, |layout| layout.apart)
+        layout.map_or(FailureDomain::Nodes, |layout| layout.apart)
     }
 
     /// True if the write failed for lack of space: a device was full, and none was unresponsive or
     /// offline.
     fn is_full(&self) -> bool {
-        self.silent.is_empty() && !self.full.is_empty()
+        self.unresponsive.is_empty() && !self.full.is_empty()
     }
 
     fn exhausted(&self) -> WriteError {
@@ -425,9 +444,9 @@ impl<'a> Round<'a> {
         }
         let all = self.io.candidates();
         let refused = |c: &Candidate| {
-            [&self.full, &self.failed, &self.silent].iter().any(|set| set.contains(&c.device))
+            [&self.full, &self.failed, &self.unresponsive].iter().any(|set| set.contains(&c.device))
         };
         let usable = all.iter().filter(|c| !refused(c)).count();
-        WriteError::NoSpace { usable, needed: self.slots.len() }
+        WriteError::NoSpace { usable, needed: self.blocks.len() }
     }
 }

@@ -14,7 +14,7 @@ use bb_runtime::Executor;
 use world::{Fault, POOL_BYTES, devices, pattern, pg, world};
 
 #[test]
-fn any_range_reads_back_also_with_any_k_members_gone() {
+fn any_range_reads_back_with_k_members_failed() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
@@ -41,7 +41,7 @@ fn any_range_reads_back_also_with_any_k_members_gone() {
 }
 
 #[test]
-fn more_than_k_lost_blocks_are_an_error_and_never_wrong_bytes() {
+fn losing_more_than_k_blocks_is_an_error_not_wrong_data() {
     let executor = Executor::simulated(2);
     let rt = executor.rt();
     executor.block_on(async {
@@ -57,7 +57,7 @@ fn more_than_k_lost_blocks_are_an_error_and_never_wrong_bytes() {
 }
 
 #[test]
-fn rot_is_found_by_the_reader_and_made_good() {
+fn reader_detects_bit_rot_and_reconstructs() {
     let executor = Executor::simulated(3);
     let rt = executor.rt();
     executor.block_on(async {
@@ -84,7 +84,7 @@ fn rot_is_found_by_the_reader_and_made_good() {
 }
 
 #[test]
-fn a_block_that_is_damaged_on_the_way_is_not_lost() {
+fn block_corrupted_in_transit_is_read_again() {
     let executor = Executor::simulated(3);
     let rt = executor.rt();
     executor.block_on(async {
@@ -94,18 +94,18 @@ fn a_block_that_is_damaged_on_the_way_is_not_lost() {
         let all = devices(&d);
         // One block is lost, which uses up the parity.
         w.fault(all[0], Fault::Failed);
-        w.fault(all[1], Fault::DamagedOnTheWay(1));
+        w.fault(all[1], Fault::CorruptInTransit(1));
         let (got, reconstructed) = w.read(&d, 0, 262_144).await.expect("reads");
         assert!(got == contents && reconstructed == 1);
     });
 }
 
 #[test]
-fn a_member_that_refuses_is_replaced() {
+fn write_replaces_a_member_that_rejects_its_block() {
     let executor = Executor::simulated(4);
     let rt = executor.rt();
     executor.block_on(async {
-        for fault in [Fault::Full, Fault::Failed, Fault::Silent, Fault::Busy(u32::MAX)] {
+        for fault in [Fault::Full, Fault::Failed, Fault::Unresponsive, Fault::Busy(u32::MAX)] {
             let w = world(&rt, 4);
             w.fault(2, fault);
             for sequence in 0..5 {
@@ -122,7 +122,7 @@ fn a_member_that_refuses_is_replaced() {
 }
 
 #[test]
-fn a_busy_member_is_asked_again_and_a_full_cluster_says_so() {
+fn busy_member_is_retried_and_full_cluster_reports_no_space() {
     let executor = Executor::simulated(5);
     let rt = executor.rt();
     executor.block_on(async {
@@ -136,12 +136,12 @@ fn a_busy_member_is_asked_again_and_a_full_cluster_says_so() {
 }
 
 #[test]
-fn a_write_outlives_a_restart_of_the_only_server() {
+fn write_survives_restart_of_the_only_server() {
     let executor = Executor::simulated(6);
     let rt = executor.rt();
     executor.block_on(async {
         let w = Rc::new(world(&rt, 3));
-        (0..3).for_each(|d| w.fault(d, Fault::Silent));
+        (0..3).for_each(|d| w.fault(d, Fault::Unresponsive));
         let w2 = w.clone();
         let write = rt.spawn(async move { w2.write((2, 1), &pattern(100_000)).await });
         rt.sleep(Duration::from_secs(20)).await;
@@ -152,7 +152,7 @@ fn a_write_outlives_a_restart_of_the_only_server() {
 }
 
 #[test]
-fn a_stale_member_sends_the_reader_back_to_the_map_unless_home_confirmed_it() {
+fn missing_block_is_stale_until_home_confirms_descriptor() {
     let executor = Executor::simulated(7);
     let rt = executor.rt();
     executor.block_on(async {
@@ -170,7 +170,7 @@ fn a_stale_member_sends_the_reader_back_to_the_map_unless_home_confirmed_it() {
 }
 
 #[test]
-fn rule_14_degraded_reads_with_short_buffers_end() {
+fn invariant_14_degraded_reads_finish_with_scarce_buffers() {
     let executor = Executor::simulated(8);
     let rt = executor.rt();
     executor.block_on(async {
@@ -200,7 +200,7 @@ fn rule_14_degraded_reads_with_short_buffers_end() {
 }
 
 #[test]
-fn rule_14_small_reads_that_meet_damage_hold_nothing_while_they_wait_for_more() {
+fn invariant_14_failed_fast_reads_release_buffers_before_waiting() {
     let executor = Executor::simulated(9);
     let rt = executor.rt();
     executor.block_on(async {
@@ -228,7 +228,7 @@ fn rule_14_small_reads_that_meet_damage_hold_nothing_while_they_wait_for_more() 
 }
 
 #[test]
-fn a_healthy_read_asks_only_the_members_that_hold_the_range() {
+fn healthy_read_contacts_only_members_that_hold_the_range() {
     let executor = Executor::simulated(9);
     let rt = executor.rt();
     executor.block_on(async {

@@ -28,7 +28,7 @@ fn node_fault(w: &World, node: u32, fault: Fault) {
 }
 
 #[test]
-fn blocks_of_a_group_are_on_different_nodes_also_when_members_are_replaced() {
+fn blocks_stay_on_distinct_nodes_when_members_are_replaced() {
     run(1, |rt| async move {
         for deterministic in [false, true] {
             let w = world_of(&rt, 5, 10);
@@ -45,7 +45,7 @@ fn blocks_of_a_group_are_on_different_nodes_also_when_members_are_replaced() {
 }
 
 #[test]
-fn a_group_that_does_not_fit_the_nodes_that_answer_is_refused_rather_than_doubled_up() {
+fn write_fails_rather_than_colocating_blocks() {
     run(2, |rt| async move {
         let w = world_of(&rt, 4, 12);
         node_fault(&w, 2, Fault::Unconnected);
@@ -69,7 +69,7 @@ fn a_group_that_does_not_fit_the_nodes_that_answer_is_refused_rather_than_double
 }
 
 #[test]
-fn with_fewer_than_1_plus_k_nodes_blocks_are_kept_apart_by_devices() {
+fn failure_domain_is_the_device_below_1_plus_k_nodes() {
     run(3, |rt| async move {
         let w = world_of(&rt, 4, 12);
         w.take_down(1);
@@ -83,7 +83,7 @@ fn with_fewer_than_1_plus_k_nodes_blocks_are_kept_apart_by_devices() {
 }
 
 #[test]
-fn a_client_writes_into_its_own_slice_and_reads_from_all() {
+fn client_writes_to_its_slice_and_reads_from_all() {
     run(4, |rt| async move {
         let w = world_of(&rt, 6, 6);
         let map = w.changed(|map| {
@@ -109,11 +109,11 @@ fn a_client_writes_into_its_own_slice_and_reads_from_all() {
 }
 
 #[test]
-fn a_node_that_dies_under_a_put_is_replaced_long_before_the_put_times_out() {
+fn dead_node_is_replaced_before_the_put_times_out() {
     run(5, |rt| async move {
         let w = world_of(&rt, 5, 5);
         // No reply at all, not even a broken connection.
-        node_fault(&w, 3, Fault::Silent);
+        node_fault(&w, 3, Fault::Unresponsive);
         for sequence in 0..20 {
             let started = rt.now();
             let d = w.write_as(sequence, (3, 1), &pattern(100_000)).await.expect("written");
@@ -149,7 +149,7 @@ async fn on_a_slow_node(rt: &Rt, slow_ms: u64) -> (Rc<World>, usize) {
 }
 
 #[test]
-fn a_slow_node_gets_few_blocks_of_those_who_may_choose() {
+fn least_loaded_placement_avoids_a_slow_node() {
     run(20, |rt| async move {
         let (_, on_it) = on_a_slow_node(&rt, 80).await;
         assert!(on_it <= 24, "{on_it} of 600: only until its latency is measured");
@@ -157,7 +157,7 @@ fn a_slow_node_gets_few_blocks_of_those_who_may_choose() {
 }
 
 #[test]
-fn nobody_waits_for_a_slow_node_when_others_are_clearly_faster() {
+fn slow_put_is_hedged_when_others_are_clearly_faster() {
     run(21, |rt| async move {
         let started = rt.now();
         // Slow but not overdue: the node would reply in time.
@@ -173,7 +173,7 @@ fn nobody_waits_for_a_slow_node_when_others_are_clearly_faster() {
 }
 
 #[test]
-fn no_put_is_hedged_when_all_are_equally_slow_nor_where_placement_is_fixed() {
+fn put_is_not_hedged_if_all_are_slow_or_placement_is_deterministic() {
     run(22, |rt| async move {
         let w = world_of(&rt, 4, 8);
         (0..8).for_each(|device| w.fault(device, Fault::Slow(600)));
@@ -192,10 +192,10 @@ fn no_put_is_hedged_when_all_are_equally_slow_nor_where_placement_is_fixed() {
 }
 
 #[test]
-fn a_map_that_says_the_node_is_down_ends_the_wait_for_its_put() {
+fn put_is_abandoned_when_the_map_marks_its_node_down() {
     run(6, |rt| async move {
         let w = world_of(&rt, 4, 4);
-        node_fault(&w, 2, Fault::Silent);
+        node_fault(&w, 2, Fault::Unresponsive);
         // All nodes are needed, so there is no spare device. The next map shows the node as down.
         let next = w.changed(|map| map.nodes[1].state = 1);
         *w.map.next.borrow_mut() = Some(next);
@@ -207,7 +207,7 @@ fn a_map_that_says_the_node_is_down_ends_the_wait_for_its_put() {
 }
 
 #[test]
-fn a_stalled_member_does_not_stall_the_read() {
+fn stalled_member_does_not_stall_the_read() {
     run(7, |rt| async move {
         for (at, len) in [(0, 500_000), (0, 100), (140_000, 300)] {
             let w = world_of(&rt, 6, 6);
@@ -227,7 +227,7 @@ fn a_stalled_member_does_not_stall_the_read() {
 }
 
 #[test]
-fn a_member_that_answers_after_all_wins_against_its_reconstruction() {
+fn slow_member_can_beat_its_hedge() {
     run(8, |rt| async move {
         let w = world_of(&rt, 6, 6);
         let contents = pattern(500_000);
@@ -274,7 +274,7 @@ fn hedged_reads_stay_within_five_percent_under_a_stalled_device() {
 }
 
 #[test]
-fn nobody_is_hedged_when_all_are_equally_slow() {
+fn read_is_not_hedged_when_all_members_are_slow() {
     run(10, |rt| async move {
         let w = world_of(&rt, 6, 6);
         let contents = pattern(500_000);
@@ -292,13 +292,13 @@ fn nobody_is_hedged_when_all_are_equally_slow() {
 }
 
 #[test]
-fn a_member_on_a_node_that_is_down_is_not_asked_and_not_waited_for() {
+fn read_skips_members_on_a_down_node() {
     run(11, |rt| async move {
         let w = world_of(&rt, 4, 4);
         let contents = pattern(3 << 17);
         let d = w.write((3, 1), &contents).await.expect("written");
         let first = devices(&d)[0];
-        node_fault(&w, 1 + first % 4, Fault::Silent);
+        node_fault(&w, 1 + first % 4, Fault::Unresponsive);
         w.take_down(1 + first % 4);
         let before = w.members.gets.get();
         let started = rt.now();
@@ -311,7 +311,7 @@ fn a_member_on_a_node_that_is_down_is_not_asked_and_not_waited_for() {
 }
 
 #[test]
-fn a_group_with_too_many_members_away_waits_and_is_lost_only_when_they_are_given_up() {
+fn read_waits_for_offline_members_and_fails_once_they_are_removed() {
     run(12, |rt| async move {
         let w = Rc::new(world_of(&rt, 4, 4));
         let contents = pattern(200_000);
@@ -336,7 +336,7 @@ fn a_group_with_too_many_members_away_waits_and_is_lost_only_when_they_are_given
 }
 
 #[test]
-fn a_device_that_joined_since_the_readers_map_is_asked_and_not_taken_for_lost() {
+fn device_missing_from_a_stale_map_is_not_treated_as_lost() {
     run(14, |rt| async move {
         let w = world_of(&rt, 4, 4);
         let contents = pattern(200_000);
@@ -354,7 +354,7 @@ fn a_device_that_joined_since_the_readers_map_is_asked_and_not_taken_for_lost() 
 }
 
 #[test]
-fn reads_go_round_a_silent_member_until_it_has_had_time_to_come_back() {
+fn reads_avoid_an_unresponsive_member_temporarily() {
     run(13, |rt| async move {
         let w = world_of(&rt, 4, 4);
         let contents = pattern(200_000);
@@ -362,11 +362,15 @@ fn reads_go_round_a_silent_member_until_it_has_had_time_to_come_back() {
         let first = devices(&d)[0];
         w.fault(first, Fault::Unconnected);
         w.read(&d, 0, 100).await.expect("reads");
-        let asked = w.members.gets.get();
+        let gets_before = w.members.gets.get();
         for _ in 0..10 {
             w.read(&d, 0, 100).await.expect("reads");
         }
-        assert_eq!(w.members.gets.get() - asked, 20, "two sources per read and no wasted request");
+        assert_eq!(
+            w.members.gets.get() - gets_before,
+            20,
+            "two sources per read and no wasted request"
+        );
         w.members.faults.borrow_mut().clear();
         rt.sleep(Duration::from_secs(2)).await;
         let (_, reconstructed) = w.read(&d, 0, 100).await.expect("reads");
@@ -375,7 +379,7 @@ fn reads_go_round_a_silent_member_until_it_has_had_time_to_come_back() {
 }
 
 #[test]
-fn rule_14_a_hedge_takes_only_buffers_that_are_free() {
+fn invariant_14_hedge_takes_only_free_buffers() {
     run(14, |rt| async move {
         let w = world(&rt, 4);
         let contents = pattern(2 << 20);

@@ -175,7 +175,7 @@ impl PutBlock {
         if usize::from(wire.index) >= crate::MEMBERS_MAX {
             return Err(DecodeError::Field("index"));
         }
-        check_logs(wire.block_log2, wire.chunk_log2)?;
+        check_log2_sizes(wire.block_log2, wire.chunk_log2)?;
         let chunk_crcs = take_crcs(&mut reader, 1 << (wire.block_log2 - wire.chunk_log2))?;
         reader.finish()?;
         Ok(Self {
@@ -194,7 +194,7 @@ impl PutBlock {
     }
 }
 
-pub(crate) fn check_logs(block_log2: u8, chunk_log2: u8) -> Result<(), DecodeError> {
+pub(crate) fn check_log2_sizes(block_log2: u8, chunk_log2: u8) -> Result<(), DecodeError> {
     if !(12..=20).contains(&block_log2) {
         return Err(DecodeError::Field("block_log2"));
     }
@@ -235,7 +235,7 @@ pub struct GetBlock {
     pub chunk_count: u16,
     /// Further runs of chunks as (first, count), in ascending order. Their data follows in the
     /// payload.
-    pub more: Vec<(u16, u16)>,
+    pub extra_runs: Vec<(u16, u16)>,
     /// For a single-chunk request: read only these pages, of `2^PAGE_LOG2` bytes each. Empty to
     /// read whole chunks.
     pub pages: Range<u8>,
@@ -269,7 +269,7 @@ impl GetBlock {
     /// Encodes the request body.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::with_capacity(
-            size_of::<GetBlockWire>() + size_of::<RunWire>() * self.more.len(),
+            size_of::<GetBlockWire>() + size_of::<RunWire>() * self.extra_runs.len(),
         );
         out.put(&GetBlockWire {
             pg: self.pg.into(),
@@ -281,7 +281,7 @@ impl GetBlock {
             page_first: self.pages.start,
             page_end: self.pages.end,
         });
-        for (first, count) in &self.more {
+        for (first, count) in &self.extra_runs {
             out.put(&RunWire { first: (*first).into(), count: (*count).into() });
         }
         out.finish()
@@ -290,7 +290,7 @@ impl GetBlock {
     /// The requested runs of chunks.
     pub fn runs(&self) -> impl Iterator<Item = Range<usize>> + '_ {
         let first = (self.chunk_first, self.chunk_count);
-        std::iter::once(first).chain(self.more.iter().copied()).map(|(first, count)| {
+        std::iter::once(first).chain(self.extra_runs.iter().copied()).map(|(first, count)| {
             let first = usize::from(first);
             first..first + usize::from(count)
         })
@@ -316,7 +316,7 @@ impl GetBlock {
         if usize::from(wire.index) >= crate::MEMBERS_MAX {
             return Err(DecodeError::Field("index"));
         }
-        check_logs(20, wire.chunk_log2)?;
+        check_log2_sizes(20, wire.chunk_log2)?;
         let get = Self {
             pg: (&wire.pg).into(),
             capability: (&wire.capability).into(),
@@ -324,7 +324,7 @@ impl GetBlock {
             chunk_log2: wire.chunk_log2,
             chunk_first: wire.chunk_first.get(),
             chunk_count: wire.chunk_count.get(),
-            more,
+            extra_runs: more,
             pages: wire.page_first..wire.page_end,
         };
         let mut end = 0;
@@ -335,7 +335,7 @@ impl GetBlock {
             end = run.end;
         }
         let pages = 1_usize << (get.chunk_log2 - PAGE_LOG2);
-        let of_one = get.chunk_count == 1 && get.more.is_empty();
+        let of_one = get.chunk_count == 1 && get.extra_runs.is_empty();
         let fits = get.pages.start < get.pages.end && usize::from(get.pages.end) <= pages;
         if get.pages != (0..0) && !(of_one && fits) {
             return Err(DecodeError::Field("pages"));

@@ -237,7 +237,7 @@ pub struct InstallSnapshot {
 pub struct InstallSnapshotReply {
     /// Bytes received so far, which is the offset of the next chunk.
     #[prost(uint64, tag = "1")]
-    pub have: u64,
+    pub received: u64,
 }
 
 /// One entry of a `Replicate` body.
@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicate_entries_survive_the_wire_and_a_cut_body_is_refused() {
+    fn replicate_entries_round_trip_and_truncated_body_is_rejected() {
         let entry = |partition, record| ReplicateEntry {
             partition: PartitionId(partition),
             config: ConfigNumber(7),

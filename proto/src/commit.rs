@@ -3,7 +3,7 @@
 use zerocopy::little_endian::{I64, U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use crate::block::{Capability, CapabilityWire, PgIdWire, check_logs};
+use crate::block::{Capability, CapabilityWire, PgIdWire, check_log2_sizes};
 use crate::ids::{DeviceId, Fid, MEMBERS_MAX, OpId, PartitionId, PgId, TruncateEpoch};
 use crate::wire::{DecodeError, Reader, Writer};
 
@@ -167,7 +167,7 @@ impl From<&Fragment> for FragmentWire {
 impl FragmentWire {
     /// Validates and returns the fragment. It must fit in the group's data and start at or after
     /// `covered`, the end of the previous fragment.
-    pub(crate) fn within(&self, room: u64, covered: u64) -> Result<Fragment, DecodeError> {
+    pub(crate) fn validate(&self, room: u64, covered: u64) -> Result<Fragment, DecodeError> {
         let (offset, pg_offset, len) = (self.offset.get(), self.pg_offset.get(), self.len.get());
         let inside = u64::from(pg_offset) + u64::from(len) <= room;
         let bounded = offset.checked_add(u64::from(len)).is_some_and(|end| end <= i64::MAX as u64);
@@ -245,7 +245,7 @@ impl PgDescriptor {
                 if usize::from(wire.member_count.get()) != count {
                     return Err(DecodeError::Field("member_count"));
                 }
-                check_logs(wire.block_log2, wire.chunk_log2)?;
+                check_log2_sizes(wire.block_log2, wire.chunk_log2)?;
                 let members = reader.take_slice::<MemberWire>(count)?;
                 PgBody::Blocks {
                     data: wire.data,
@@ -344,7 +344,7 @@ impl Commit {
         let mut fragments: Vec<Fragment> = Vec::with_capacity(count);
         for wire in wires {
             let covered = fragments.last().map_or(0, Fragment::end);
-            fragments.push(wire.within(room, covered)?);
+            fragments.push(wire.validate(room, covered)?);
         }
         let mut packed = Vec::new();
         while !reader.is_empty() {
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_survives_the_wire() {
+    fn commit_round_trips() {
         let commit = sample();
         assert_eq!(Commit::closing(&commit.encode()), Some((Fid(7), 17)));
         assert_eq!(Commit::decode(&commit.encode()), Ok(commit));
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_groups_follow_the_fragments_and_are_whole() {
+    fn packed_groups_round_trip_and_truncated_list_is_rejected() {
         let pg = sample().descriptor.pg;
         let commit = Commit { packed: vec![pg, PgId { sequence: 5, ..pg }], ..sample() };
         let mut bytes = commit.encode();
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_that_overlap_or_lie_outside_are_refused() {
+    fn decode_rejects_overlapping_and_out_of_range_fragments() {
         let mut commit = sample();
         commit.fragments[1].offset = 49;
         assert_eq!(Commit::decode(&commit.encode()), Err(DecodeError::Field("fragment")));

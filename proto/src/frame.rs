@@ -356,25 +356,25 @@ impl Header {
 mod tests {
     use super::*;
 
-    fn sum(seed: u32, bytes: &[u8]) -> u32 {
+    fn checksum(seed: u32, bytes: &[u8]) -> u32 {
         bytes.iter().fold(seed, |a, b| a.rotate_left(5) ^ u32::from(*b))
     }
 
     #[test]
-    fn a_header_survives_the_wire_and_damage_is_seen() {
+    fn header_round_trips_and_corruption_is_detected() {
         let mut header = Header::request(Kind::PutBlock, ServiceClass::Client);
         header.body_len = 3;
         header.request = 77;
         header.job = u64::MAX;
-        let bytes = header.encode(b"abc", &sum);
+        let bytes = header.encode(b"abc", &checksum);
         assert_eq!(Header::decode(&bytes), Ok(header));
-        assert_eq!(Header::verify(&bytes, b"abc", &sum), Ok(()));
-        assert_eq!(Header::verify(&bytes, b"abd", &sum), Err(FrameError::Checksum));
+        assert_eq!(Header::verify(&bytes, b"abc", &checksum), Ok(()));
+        assert_eq!(Header::verify(&bytes, b"abd", &checksum), Err(FrameError::Checksum));
     }
 
     #[test]
-    fn impossible_headers_are_refused() {
-        let good = Header::request(Kind::Ping, ServiceClass::Control).encode(b"", &sum);
+    fn decode_rejects_malformed_headers() {
+        let good = Header::request(Kind::Ping, ServiceClass::Control).encode(b"", &checksum);
         let mut bad = good;
         bad[0] ^= 1;
         assert_eq!(Header::decode(&bad), Err(FrameError::Magic));

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn placement_of_metadata_is_part_of_the_format() {
+    fn partition_hash_is_stable() {
         let partitions = 16_384;
         let seen: Vec<u32> =
             (0..4).map(|r| partition_of(Fid(0x1234), RegionIndex(r), partitions).0).collect();

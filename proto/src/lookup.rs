@@ -39,20 +39,20 @@ struct LookupReplyWire {
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
 #[repr(C)]
-struct FoundWire {
+struct LookupEntryWire {
     fragment: FragmentWire,
     group: U32,
 }
 
 const _: () = assert!(size_of::<LookupReplyWire>() == 32);
-const _: () = assert!(size_of::<FoundWire>() == 20);
+const _: () = assert!(size_of::<LookupEntryWire>() == 20);
 
 impl LookupReply {
     /// Encoded size of one fragment.
-    pub const FRAGMENT_BYTES: usize = size_of::<FoundWire>();
+    pub const FRAGMENT_BYTES: usize = size_of::<LookupEntryWire>();
 
     /// A reply with no fragments up to `end`.
-    pub const fn nothing(end: u64) -> Self {
+    pub const fn empty(end: u64) -> Self {
         Self { end, epoch: 0, zeros_from: u64::MAX, fragments: Vec::new(), groups: Vec::new() }
     }
 
@@ -68,7 +68,7 @@ impl LookupReply {
             group_count: count_u32(self.groups.len()),
         });
         for (fragment, group) in &self.fragments {
-            out.put(&FoundWire { fragment: fragment.into(), group: U32::new(*group) });
+            out.put(&LookupEntryWire { fragment: fragment.into(), group: U32::new(*group) });
         }
         for (descriptor, permission) in &self.groups {
             descriptor.encode(&mut out);
@@ -88,7 +88,7 @@ impl LookupReply {
     pub fn decode(body: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(body);
         let wire: &LookupReplyWire = reader.take()?;
-        let found = reader.take_slice::<FoundWire>(wire.fragment_count.get() as usize)?;
+        let found = reader.take_slice::<LookupEntryWire>(wire.fragment_count.get() as usize)?;
         let mut groups = Vec::new();
         for _ in 0..wire.group_count.get() {
             let descriptor = PgDescriptor::decode(&mut reader)?;
@@ -106,7 +106,7 @@ impl LookupReply {
             let group = found.group.get();
             let (descriptor, _) =
                 groups.get(group as usize).ok_or(DecodeError::Field("group of a fragment"))?;
-            let fragment = found.fragment.within(descriptor.data_bytes(), covered)?;
+            let fragment = found.fragment.validate(descriptor.data_bytes(), covered)?;
             covered = fragment.end();
             fragments.push((fragment, group));
         }
@@ -131,19 +131,19 @@ mod tests {
             fragments: fragments.iter().map(fragment).collect(),
             groups: vec![(descriptor.clone(), None), (descriptor, Some([9; 16]))],
             epoch: 3,
-            ..LookupReply::nothing(1 << 40)
+            ..LookupReply::empty(1 << 40)
         }
     }
 
     #[test]
-    fn answers_come_as_they_were_sent() {
-        for reply in [reply(&[(5, 0, 100, 0), (105, 99, 1, 1)]), LookupReply::nothing(8)] {
+    fn lookup_reply_round_trips() {
+        for reply in [reply(&[(5, 0, 100, 0), (105, 99, 1, 1)]), LookupReply::empty(8)] {
             assert_eq!(LookupReply::decode(&reply.encode()), Ok(reply));
         }
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn lookup_reply_decode_rejects_invalid_fragments_and_trailing_bytes() {
         let impossible = [
             vec![(0, 0, 0, 0)],
             vec![(0, 1, 100, 0)],
@@ -155,7 +155,7 @@ mod tests {
             let body = reply(&fragments).encode();
             assert!(matches!(LookupReply::decode(&body), Err(DecodeError::Field(_))));
         }
-        let mut long = LookupReply::nothing(8).encode();
+        let mut long = LookupReply::empty(8).encode();
         long.push(0);
         assert_eq!(LookupReply::decode(&long), Err(DecodeError::Long(1)));
     }

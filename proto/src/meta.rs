@@ -250,7 +250,7 @@ pub struct PgStatus {
     /// Set by a member. A reply of "unknown" must then be final, so the home partition first
     /// advances its horizon (invariant 1, orphan blocks).
     #[prost(bool, tag = "2")]
-    pub settle: bool,
+    pub resolve: bool,
 }
 
 /// The home partition's reply.
@@ -311,7 +311,7 @@ pub struct Lookup {
     /// For sequential reads: also return the fragments of up to this many following bytes, within
     /// the region, as long as the reply stays small.
     #[prost(uint64, tag = "4")]
-    pub ahead: u64,
+    pub readahead: u64,
 }
 
 /// A capability inside a protocol buffer.
@@ -380,7 +380,7 @@ pub struct GetInline {
 
 /// The BFS handle: a file's identity on the backing file system.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Binding {
+pub struct BfsHandle {
     /// UUID of the backing file system, from its marker.
     #[prost(bytes = "vec", tag = "1")]
     pub bfs: Vec<u8>,
@@ -395,10 +395,13 @@ pub struct Binding {
     pub birth_ns: i64,
 }
 
+/// Former name of [`BfsHandle`].
+pub type Binding = BfsHandle;
+
 /// The BFS stamp: a file's size and mtime as last seen on the backing file system. Used to detect
 /// out-of-band changes.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Guard {
+pub struct BfsStamp {
     /// Size in bytes.
     #[prost(uint64, tag = "1")]
     pub size: u64,
@@ -469,7 +472,7 @@ pub struct Namespace {
     pub sent_tick: u64,
     /// True for a retry of a request that a server may already have started.
     #[prost(bool, tag = "7")]
-    pub again: bool,
+    pub is_retry: bool,
     /// The operation.
     #[prost(oneof = "NamespaceOp", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22")]
     pub op: Option<NamespaceOp>,
@@ -496,7 +499,7 @@ pub enum NamespaceOp {
     Unlink(OpPath),
     /// Renames, possibly replacing the target.
     #[prost(message, tag = "15")]
-    Rename(OpTwo),
+    Rename(OpRename),
     /// Lists a directory.
     #[prost(message, tag = "16")]
     Readdir(OpReaddir),
@@ -535,18 +538,18 @@ pub struct OpOpen {
     /// Set when the client reopens a file that it has open, because the server lost the open or the
     /// session expired.
     #[prost(message, optional, tag = "4")]
-    pub again: Option<OpenAgain>,
+    pub reopen: Option<Reopen>,
 }
 
 /// Identifies a file to reopen, regardless of its current name.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct OpenAgain {
+pub struct Reopen {
     /// The capability from the previous open.
     #[prost(message, required, tag = "1")]
     pub capability: PCapability,
     /// The file's BFS handle.
     #[prost(message, required, tag = "2")]
-    pub binding: Binding,
+    pub bfs_handle: BfsHandle,
 }
 
 /// A path.
@@ -573,7 +576,7 @@ pub struct OpMode {
 
 /// The arguments of a rename.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct OpTwo {
+pub struct OpRename {
     /// Source path.
     #[prost(bytes = "vec", tag = "1")]
     pub from: Vec<u8>,
@@ -721,7 +724,7 @@ pub struct FileHandle {
     pub runs: Vec<u32>,
     /// The file's BFS handle, if the file was opened.
     #[prost(message, optional, tag = "7")]
-    pub binding: Option<Binding>,
+    pub bfs_handle: Option<BfsHandle>,
     /// The fragment map and data of a small file that was opened for reading.
     #[prost(message, optional, tag = "8")]
     pub start: Option<FileStart>,
@@ -747,7 +750,7 @@ pub struct FileOpen {
     pub fid: PFid,
     /// The file's BFS handle. All of its fields must match.
     #[prost(message, required, tag = "2")]
-    pub binding: Binding,
+    pub bfs_handle: BfsHandle,
     /// The session it is opened for.
     #[prost(fixed64, tag = "3")]
     pub session: u64,
@@ -756,7 +759,7 @@ pub struct FileOpen {
     pub rights: u32,
     /// The file's current size and mtime on the backing file system.
     #[prost(message, required, tag = "5")]
-    pub guard: Guard,
+    pub stamp: BfsStamp,
     /// O_TRUNC.
     #[prost(bool, tag = "6")]
     pub truncate: bool,
@@ -834,7 +837,7 @@ pub struct FileState {
     pub runs: Vec<u32>,
     /// The file's BFS handle, for other servers.
     #[prost(message, optional, tag = "11")]
-    pub binding: Option<Binding>,
+    pub binding: Option<BfsHandle>,
     /// True if the latest truncate has not been applied to the backing file system yet.
     #[prost(bool, tag = "12")]
     pub truncating: bool,
@@ -929,7 +932,7 @@ pub struct FileDrop {
     pub fid: PFid,
     /// The file's BFS handle.
     #[prost(message, required, tag = "2")]
-    pub binding: Binding,
+    pub bfs_handle: BfsHandle,
 }
 
 /// Kinds of operations on a file's residency.
@@ -1075,7 +1078,7 @@ pub struct RegionOperation {
     pub end: u64,
     /// The file on the backing file system.
     #[prost(message, required, tag = "7")]
-    pub binding: Binding,
+    pub bfs_handle: BfsHandle,
     /// Truncate epoch of the file when the operation began.
     #[prost(uint64, tag = "8")]
     pub epoch: u64,

@@ -14,7 +14,7 @@ static ALLOCATOR: Counting = Counting;
 
 const DIR: &str = env!("CARGO_MANIFEST_DIR");
 
-fn sum(seed: u32, bytes: &[u8]) -> u32 {
+fn checksum(seed: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(seed, bytes)
 }
 
@@ -22,7 +22,7 @@ fn frame(kind: Kind, class: ServiceClass, body: &[u8]) -> Vec<u8> {
     let mut header = Header::request(kind, class);
     header.request = 7;
     header.body_len = u32::try_from(body.len()).expect("short");
-    [&header.encode(body, &sum)[..], body].concat()
+    [&header.encode(body, &checksum)[..], body].concat()
 }
 
 fn run_frame(bytes: &[u8]) -> bool {
@@ -30,9 +30,9 @@ fn run_frame(bytes: &[u8]) -> bool {
     let Ok(header) = Header::decode(head) else { return false };
     let body_len = usize::try_from(header.body_len).expect("at most 1 MiB");
     rest.get(..body_len).is_some_and(|body| {
-        let whole = Header::verify(head, body, &sum).is_ok();
+        let whole = Header::verify(head, body, &checksum).is_ok();
         // A decoded header must encode to the same bytes.
-        assert!(!whole || header.encode(body, &sum) == *head);
+        assert!(!whole || header.encode(body, &checksum) == *head);
         whole
     })
 }
@@ -41,15 +41,15 @@ fn repair_frame(bytes: &mut [u8]) {
     let Some((head, body)) = bytes.split_first_chunk_mut::<HEADER_BYTES>() else { return };
     let len = u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize;
     let body = body.get(..len).unwrap_or(body);
-    let crc = frame_crc(head, body, &sum);
+    let crc = frame_crc(head, body, &checksum);
     head[HEADER_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
 }
 
 #[test]
 fn fuzz_frames() {
     let good = frame(Kind::PutBlock, ServiceClass::Client, b"a body");
-    let mut rotten = good.clone();
-    rotten[HEADER_BYTES] ^= 1;
+    let mut corrupt = good.clone();
+    corrupt[HEADER_BYTES] ^= 1;
     let mut reply = frame(Kind::Ping, ServiceClass::Control, b"");
     reply[6] = FLAG_REPLY;
     repair_frame(&mut reply);
@@ -59,7 +59,7 @@ fn fuzz_frames() {
         seeds: vec![
             ("good-put", good),
             ("good-reply", reply),
-            ("bad-sum", rotten),
+            ("bad-sum", corrupt),
             ("bad-http", b"GET / HTTP/1.1\r\nHost: example.org\r\nAccept: */*\r\n\r\n".repeat(2)),
         ],
         repair: Some(&|bytes| repair_frame(bytes)),
@@ -145,7 +145,7 @@ fn fuzz_bodies() {
     let inline = commit(PgBody::Inline { len: 4200, crc: 9 });
     let fragments = inline.fragments.iter().map(|fragment| (*fragment, 0)).collect();
     let groups = vec![(inline.descriptor.clone(), Some([7; 16]))];
-    let lookup = LookupReply { fragments, groups, ..LookupReply::nothing(1 << 20) };
+    let lookup = LookupReply { fragments, groups, ..LookupReply::empty(1 << 20) };
     // The count exceeds the fragments that follow. The decoder must not allocate for it.
     let mut claims_many = inline.encode();
     claims_many[88..92].copy_from_slice(&4096_u32.to_le_bytes());
@@ -170,51 +170,51 @@ fn fuzz_bodies() {
 }
 
 /// True if the body decodes as a message of this type and survives a round trip.
-fn reads<M: prost::Message + Default + PartialEq>(body: &[u8]) -> bool {
+fn round_trips<M: prost::Message + Default + PartialEq>(body: &[u8]) -> bool {
     decode::<M>(body).is_ok_and(|message| decode::<M>(&encode(&message)) == Ok(message))
 }
 
 const MESSAGES: &[fn(&[u8]) -> bool] = &[
-    reads::<Failure>,
-    reads::<meta::Hello>,
-    reads::<meta::GetMap>,
-    reads::<meta::GetMapReply>,
-    reads::<meta::SessionOpen>,
-    reads::<meta::SessionOpenReply>,
-    reads::<meta::SessionRenew>,
-    reads::<meta::Done>,
-    reads::<meta::FreeBlocks>,
-    reads::<meta::CancelCommit>,
-    reads::<meta::CancelCommitReply>,
-    reads::<meta::PgStatus>,
-    reads::<meta::PgStatusReply>,
-    reads::<meta::PgList>,
-    reads::<meta::PgHoldsReply>,
-    reads::<meta::Lookup>,
-    reads::<meta::GetInline>,
-    reads::<meta::Binding>,
-    reads::<meta::Attributes>,
-    reads::<meta::Namespace>,
-    reads::<meta::NamespaceReply>,
-    reads::<meta::Space>,
-    reads::<meta::FileHandle>,
-    reads::<meta::FileOpen>,
-    reads::<meta::FileSize>,
-    reads::<meta::FileState>,
-    reads::<meta::FileStat>,
-    reads::<meta::FileRegions>,
-    reads::<meta::FileTruncate>,
-    reads::<meta::FileDrop>,
-    reads::<meta::FileOperation>,
-    reads::<meta::OperationStatus>,
-    reads::<meta::OperationState>,
-    reads::<meta::RegionTruncate>,
-    reads::<meta::RegionName>,
-    reads::<meta::RegionOperation>,
-    reads::<meta::RegionOperationReply>,
-    reads::<meta::ReadThrough>,
-    reads::<meta::ReadThroughReply>,
-    reads::<meta::NodeStatus>,
+    round_trips::<Failure>,
+    round_trips::<meta::Hello>,
+    round_trips::<meta::GetMap>,
+    round_trips::<meta::GetMapReply>,
+    round_trips::<meta::SessionOpen>,
+    round_trips::<meta::SessionOpenReply>,
+    round_trips::<meta::SessionRenew>,
+    round_trips::<meta::Done>,
+    round_trips::<meta::FreeBlocks>,
+    round_trips::<meta::CancelCommit>,
+    round_trips::<meta::CancelCommitReply>,
+    round_trips::<meta::PgStatus>,
+    round_trips::<meta::PgStatusReply>,
+    round_trips::<meta::PgList>,
+    round_trips::<meta::PgHoldsReply>,
+    round_trips::<meta::Lookup>,
+    round_trips::<meta::GetInline>,
+    round_trips::<meta::BfsHandle>,
+    round_trips::<meta::Attributes>,
+    round_trips::<meta::Namespace>,
+    round_trips::<meta::NamespaceReply>,
+    round_trips::<meta::Space>,
+    round_trips::<meta::FileHandle>,
+    round_trips::<meta::FileOpen>,
+    round_trips::<meta::FileSize>,
+    round_trips::<meta::FileState>,
+    round_trips::<meta::FileStat>,
+    round_trips::<meta::FileRegions>,
+    round_trips::<meta::FileTruncate>,
+    round_trips::<meta::FileDrop>,
+    round_trips::<meta::FileOperation>,
+    round_trips::<meta::OperationStatus>,
+    round_trips::<meta::OperationState>,
+    round_trips::<meta::RegionTruncate>,
+    round_trips::<meta::RegionName>,
+    round_trips::<meta::RegionOperation>,
+    round_trips::<meta::RegionOperationReply>,
+    round_trips::<meta::ReadThrough>,
+    round_trips::<meta::ReadThroughReply>,
+    round_trips::<meta::NodeStatus>,
 ];
 
 #[test]

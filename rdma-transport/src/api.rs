@@ -75,7 +75,7 @@ impl Outgoing {
 
 /// A server's load report, piggybacked on every reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Vitals {
+pub struct LoadReport {
     /// The server's current tick.
     pub tick: Tick,
     /// Load of the addressed device (or of the node), from 0 (idle) to 1000 (saturated).
@@ -84,23 +84,29 @@ pub struct Vitals {
     pub free_mib: u32,
 }
 
+/// Former name of [`LoadReport`].
+pub type Vitals = LoadReport;
+
 /// A successful reply, as the caller receives it.
 #[derive(Debug)]
-pub struct Answer {
+pub struct CallReply {
     /// The body.
     pub body: Vec<u8>,
     /// The request's sink, truncated to the payload's length (0 if there was no payload).
     pub payload: Option<BufMut>,
     /// The server's load report.
-    pub vitals: Vitals,
+    pub vitals: LoadReport,
 }
+
+/// Former name of [`CallReply`].
+pub type Answer = CallReply;
 
 /// Why a call failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
     /// The server returned an error, along with its load report.
     #[error("{0}")]
-    Refused(Failure, Vitals),
+    Refused(Failure, LoadReport),
     /// No reply arrived before the deadline. The request may have been executed, or may still be.
     #[error("request timed out")]
     TimedOut,
@@ -118,7 +124,7 @@ pub enum CallError {
 }
 
 /// The future of a call. Dropping it abandons the reply but does not cancel the request.
-pub type CallFuture = Pin<Box<dyn Future<Output = Result<Answer, CallError>>>>;
+pub type CallFuture = Pin<Box<dyn Future<Output = Result<CallReply, CallError>>>>;
 
 /// Sends requests. The implementation opens connections, reuses them and reconnects with backoff.
 /// Each connection carries many requests at once. Requests are never retried here, because only the
@@ -187,10 +193,10 @@ impl Response {
 pub type HandleFuture = Pin<Box<dyn Future<Output = Result<Response, Failure>>>>;
 
 /// A request's result and the load report that accompanies it.
-pub type Answered = (Result<Response, Failure>, Vitals);
+pub type ServiceReply = (Result<Response, Failure>, LoadReport);
 
 /// The future of [`Service::handle_with_load`].
-pub type AnswerFuture = Pin<Box<dyn Future<Output = Answered>>>;
+pub type ServiceReplyFuture = Pin<Box<dyn Future<Output = ServiceReply>>>;
 
 /// Handles requests. A request may arrive twice, and replies may be lost.
 pub trait Service: 'static {
@@ -200,16 +206,16 @@ pub trait Service: 'static {
 
     /// Like [`Service::handle`], but also returns the load report at completion. Only a proxy
     /// overrides this, to get both from the service behind it.
-    fn answer(self: Rc<Self>, request: Incoming) -> AnswerFuture {
+    fn handle_with_load(self: Rc<Self>, request: Incoming) -> ServiceReplyFuture {
         bb_runtime::boxed(|| async move {
             let (kind, target) = (request.header.kind, request.header.target);
             let outcome = self.clone().handle(request).await;
-            (outcome, self.vitals(kind, target))
+            (outcome, self.load_report(kind, target))
         })
     }
 
     /// The load report for a reply to a request of `kind` to `target`.
-    fn vitals(&self, kind: Kind, target: u32) -> Vitals;
+    fn load_report(&self, kind: Kind, target: u32) -> LoadReport;
 
     /// Called when a connection has closed.
     fn disconnected(&self, _peer: &Peer) {}

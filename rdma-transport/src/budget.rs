@@ -26,7 +26,7 @@ const FRAME: u64 = PAYLOAD_BYTES_MAX as u64;
 /// One reactor's share of the process's budget. The shares add up to no more than the budget,
 /// provided that it is at least [`BudgetShare::bytes_min`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Part {
+pub enum BudgetShare {
     /// The whole budget, for a process with one reactor.
     #[default]
     Whole,
@@ -42,7 +42,7 @@ pub enum Part {
     },
 }
 
-impl Part {
+impl BudgetShare {
     /// The smallest budget that gives each reactor space for one frame in every lane: 16 MiB per
     /// reactor.
     pub const fn bytes_min(reactors: u64) -> u64 {
@@ -57,7 +57,7 @@ impl Part {
         match self {
             Self::Whole => whole,
             Self::First { others } => {
-                let rest = |pot: u64| pot.saturating_sub(others * FRAME);
+                let rest = |quota: u64| quota.saturating_sub(others * FRAME);
                 [rest(control), rest(metadata), FRAME]
             }
             Self::Other { others } => [FRAME, FRAME, bulk.saturating_sub(FRAME) / others.max(1)],
@@ -65,49 +65,49 @@ impl Part {
     }
 }
 
-struct Pot {
+struct Quota {
     bytes: u64,
     free: Semaphore,
     connections: Cell<u64>,
 }
 
 pub(crate) struct Budget {
-    pots: [Pot; Lane::COUNT],
+    quotas: [Quota; Lane::COUNT],
     window_max: u32,
 }
 
 impl Budget {
-    pub(crate) fn new(bytes: u64, part: Part, window_max: u32) -> Self {
-        let pots = part.of(SHARES.map(|share| bytes / SHARES_TOTAL * share)).map(|bytes| {
+    pub(crate) fn new(bytes: u64, part: BudgetShare, window_max: u32) -> Self {
+        let quotas = part.of(SHARES.map(|share| bytes / SHARES_TOTAL * share)).map(|bytes| {
             // A smaller quota could never receive a full frame.
             let bytes = bytes.max(FRAME);
-            Pot { bytes, free: Semaphore::new(bytes), connections: Cell::new(0) }
+            Quota { bytes, free: Semaphore::new(bytes), connections: Cell::new(0) }
         });
-        Self { pots, window_max: window_max.max(PAYLOAD_BYTES_MAX) }
+        Self { quotas, window_max: window_max.max(PAYLOAD_BYTES_MAX) }
     }
 
     /// The window to grant to a connection on `lane` now.
     pub(crate) fn window(&self, lane: Lane) -> u32 {
-        let pot = &self.pots[lane as usize];
-        let share = pot.bytes / pot.connections.get().max(1);
+        let quota = &self.quotas[lane as usize];
+        let share = quota.bytes / quota.connections.get().max(1);
         u32::try_from(share).unwrap_or(u32::MAX).clamp(PAYLOAD_BYTES_MAX, self.window_max)
     }
 
     pub(crate) fn opened(&self, lane: Lane) {
-        let count = &self.pots[lane as usize].connections;
+        let count = &self.quotas[lane as usize].connections;
         count.set(count.get() + 1);
     }
 
     pub(crate) fn closed(&self, lane: Lane) {
-        let count = &self.pots[lane as usize].connections;
+        let count = &self.quotas[lane as usize].connections;
         count.set(count.get() - 1);
     }
 
     /// Reserves quota for a payload, waiting if necessary. Sizes are rounded up to whole slabs, as
     /// the pool allocates them.
-    pub(crate) async fn room(&self, lane: Lane, payload_len: u32) -> Permit {
+    pub(crate) async fn reserve(&self, lane: Lane, payload_len: u32) -> Permit {
         let slab = u64::from(payload_len).next_power_of_two().max(SLAB_BYTES_MIN as u64);
-        self.pots[lane as usize].free.acquire(slab).await
+        self.quotas[lane as usize].free.acquire(slab).await
     }
 }
 
@@ -115,20 +115,20 @@ impl Budget {
 mod tests {
     use super::*;
 
-    fn pots(bytes: u64, part: Part) -> [u64; Lane::COUNT] {
-        Budget::new(bytes, part, PAYLOAD_BYTES_MAX).pots.map(|pot| pot.bytes)
+    fn quotas(bytes: u64, part: BudgetShare) -> [u64; Lane::COUNT] {
+        Budget::new(bytes, part, PAYLOAD_BYTES_MAX).quotas.map(|quota| quota.bytes)
     }
 
     #[test]
-    fn rule_14_the_parts_of_all_reactors_are_no_more_than_the_whole() {
+    fn invariant_14_reactor_shares_fit_in_the_budget() {
         for reactors in 2..=64 {
             let others = reactors - 1;
-            for bytes in [1, 2, 3].map(|times| Part::bytes_min(reactors) * times) {
-                let first = pots(bytes, Part::First { others });
-                let other = pots(bytes, Part::Other { others });
+            for bytes in [1, 2, 3].map(|times| BudgetShare::bytes_min(reactors) * times) {
+                let first = quotas(bytes, BudgetShare::First { others });
+                let other = quotas(bytes, BudgetShare::Other { others });
                 let all: u64 = first.iter().sum::<u64>() + others * other.iter().sum::<u64>();
                 assert!(all <= bytes, "{reactors} reactors: {all} of {bytes}");
-                assert!(first.iter().chain(&other).all(|pot| *pot >= FRAME));
+                assert!(first.iter().chain(&other).all(|quota| *quota >= FRAME));
                 // Almost none of the budget is left unused.
                 assert!(all + others * 16 > bytes, "{reactors} reactors: {all} of {bytes}");
             }
@@ -136,10 +136,16 @@ mod tests {
     }
 
     #[test]
-    fn others_have_what_clients_send_and_the_first_what_servers_send() {
+    fn first_reactor_gets_control_and_metadata_others_get_bulk() {
         let mib = [1, 3, 12].map(|share| share << 22);
-        assert_eq!(pots(64 << 20, Part::Whole), mib);
-        assert_eq!(pots(64 << 20, Part::First { others: 1 }), [3 << 20, 11 << 20, 1 << 20]);
-        assert_eq!(pots(64 << 20, Part::Other { others: 1 }), [1 << 20, 1 << 20, 47 << 20]);
+        assert_eq!(quotas(64 << 20, BudgetShare::Whole), mib);
+        assert_eq!(
+            quotas(64 << 20, BudgetShare::First { others: 1 }),
+            [3 << 20, 11 << 20, 1 << 20]
+        );
+        assert_eq!(
+            quotas(64 << 20, BudgetShare::Other { others: 1 }),
+            [1 << 20, 1 << 20, 47 << 20]
+        );
     }
 }

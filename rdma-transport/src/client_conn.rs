@@ -14,10 +14,10 @@ use futures_channel::oneshot;
 use crate::client::ClientConfig;
 use crate::link::{Frame, Link, LinkError, LinkRecv, next_head};
 use crate::outbox::Outbox;
-use crate::server_conn::vitals_of;
-use crate::{Answer, CallError};
+use crate::server_conn::load_report_of;
+use crate::{CallError, CallReply};
 
-type Outcome = Result<Answer, CallError>;
+type Outcome = Result<CallReply, CallError>;
 
 /// A request that has no reply yet. It owns its buffers until the reply arrives or the connection
 /// ends, even if its caller stops waiting.
@@ -44,16 +44,16 @@ struct State {
     /// Requests that wait for credit, most urgent first.
     waiting: BTreeMap<(ServiceClass, u64), Frame>,
     window_bytes: u64,
-    under_way_bytes: u64,
+    in_flight_bytes: u64,
     next_request: u64,
 }
 
 impl State {
     /// Counts a payload as in flight if it fits the window.
     fn take_credit(&mut self, bytes: u64) -> bool {
-        let fits = self.under_way_bytes + bytes <= self.window_bytes;
+        let fits = self.in_flight_bytes + bytes <= self.window_bytes;
         if fits {
-            self.under_way_bytes += bytes;
+            self.in_flight_bytes += bytes;
         }
         fits
     }
@@ -147,7 +147,7 @@ impl Conn {
     /// Payload bytes in flight, and the window.
     pub(crate) fn credit(&self) -> (u64, u64) {
         let state = self.state.borrow();
-        (state.under_way_bytes, state.window_bytes)
+        (state.in_flight_bytes, state.window_bytes)
     }
 
     /// Closes the connection. Each caller learns whether its request may have been sent.
@@ -155,7 +155,7 @@ impl Conn {
         if self.closed.replace(true) {
             return;
         }
-        if why.is_peers_fault() {
+        if why.is_protocol_violation() {
             tracing::warn!(
                 remote = %self.remote,
                 reason = %why,
@@ -222,12 +222,12 @@ impl Conn {
             return call;
         }
         let bytes = u64::from(frame.header().payload_len);
-        let may_leave = bytes == 0 || {
+        let can_send = bytes == 0 || {
             let mut state = self.state.borrow_mut();
             state.waiting.is_empty() && state.take_credit(bytes)
         };
-        if may_leave {
-            self.launch(frame);
+        if can_send {
+            self.transmit(frame);
         } else {
             self.state.borrow_mut().waiting.insert((class, id), frame);
             self.spend_credit();
@@ -236,7 +236,7 @@ impl Conn {
     }
 
     /// Sets the frame's remaining deadline and queues it for sending.
-    fn launch(&self, mut frame: Frame) {
+    fn transmit(&self, mut frame: Frame) {
         let id = frame.header().request;
         let deadline = {
             let mut state = self.state.borrow_mut();
@@ -244,7 +244,7 @@ impl Conn {
             entry.sent = true;
             entry.deadline
         };
-        let left = deadline.since(self.rt.turn_began()).as_millis();
+        let left = deadline.since(self.rt.cached_now()).as_millis();
         // 0 would mean "no limit".
         frame.header_mut().deadline_ms = u32::try_from(left).unwrap_or(u32::MAX).max(1);
         self.outbox.push(frame, None);
@@ -266,7 +266,7 @@ impl Conn {
                 state.waiting.remove(&key)
             };
             if let Some(frame) = frame {
-                self.launch(frame);
+                self.transmit(frame);
             }
         }
     }
@@ -285,13 +285,13 @@ impl Conn {
             return Err(LinkError::Protocol("received a request instead of a reply"));
         }
         self.replies.set(self.replies.get() + 1);
-        let asked = match self.state.borrow_mut().pending.get_mut(&header.request) {
+        let outstanding = match self.state.borrow_mut().pending.get_mut(&header.request) {
             Some(entry) if entry.sent && entry.kind == header.kind => Some(entry.sink.take()),
             Some(_) => return Err(LinkError::Protocol("reply does not match its request")),
             None => None,
         };
         // A duplicate of a reply that was already handled.
-        let Some(sink) = asked else { return recv.skip_payload().await };
+        let Some(sink) = outstanding else { return recv.skip_payload().await };
         let payload = self.receive_payload(recv, &header, sink).await?;
         // The request stays in the table until now, so that a reply that stalls midway also becomes
         // overdue.
@@ -300,7 +300,7 @@ impl Conn {
             state.window_bytes = u64::from(header.credit_bytes);
             let entry = state.pending.remove(&header.request);
             if let Some(entry) = &entry {
-                state.under_way_bytes -= entry.payload_bytes;
+                state.in_flight_bytes -= entry.payload_bytes;
             }
             entry
         };
@@ -329,8 +329,8 @@ impl Conn {
         match filled.or(sink) {
             Some(mut sink) if len <= sink.len() => {
                 sink.set_len(len);
-                let is_here = len == 0 || is_filled || recv.payload_here(&mut sink);
-                Ok(Some(if is_here { sink } else { recv.payload(sink).await? }))
+                let is_complete = len == 0 || is_filled || recv.try_payload(&mut sink);
+                Ok(Some(if is_complete { sink } else { recv.payload(sink).await? }))
             }
             None if len == 0 => Ok(None),
             _ => Err(LinkError::Protocol("reply payload exceeds the request's buffer")),
@@ -400,13 +400,13 @@ impl Conn {
 }
 
 fn outcome(header: &Header, body: Vec<u8>, payload: Option<BufMut>) -> Result<Outcome, LinkError> {
-    let vitals = vitals_of(header);
+    let load = load_report_of(header);
     if header.flags & FLAG_ERROR == 0 {
-        return Ok(Ok(Answer { body, payload, vitals }));
+        return Ok(Ok(CallReply { body, payload, vitals: load }));
     }
     let failure: Failure =
         meta::decode(&body).map_err(|_| LinkError::Protocol("malformed error reply"))?;
-    Ok(Err(CallError::Refused(failure, vitals)))
+    Ok(Err(CallError::Refused(failure, load)))
 }
 
 /// A call that is waiting for its reply. Dropping it abandons the reply.

@@ -26,16 +26,16 @@ pub struct Decoder {
 impl Decoder {
     /// Appends received bytes.
     pub fn feed(&mut self, more: &[u8]) {
-        let room = self.make_room(more.len());
-        self.bytes[room].copy_from_slice(more);
+        let free = self.reserve(more.len());
+        self.bytes[free].copy_from_slice(more);
         self.end += more.len();
     }
 
     /// Lends out the buffer, so that up to `len` bytes can be received into the returned range.
     /// Nothing can be decoded until [`Decoder::received`] returns it.
     pub fn lend(&mut self, len: usize) -> (Vec<u8>, Range<usize>) {
-        let room = self.make_room(len);
-        (std::mem::take(&mut self.bytes), room)
+        let free = self.reserve(len);
+        (std::mem::take(&mut self.bytes), free)
     }
 
     /// Takes the buffer back, with `len` newly received bytes.
@@ -45,7 +45,7 @@ impl Decoder {
     }
 
     /// Reserves `len` bytes after the buffered data.
-    fn make_room(&mut self, len: usize) -> Range<usize> {
+    fn reserve(&mut self, len: usize) -> Range<usize> {
         // If a lent buffer never came back, its receive was dropped. The connection is then closed,
         // and the buffered data is lost.
         if self.start == self.end || self.bytes.len() < self.end {
@@ -54,14 +54,14 @@ impl Decoder {
             self.bytes.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
         }
-        let room = self.end..self.end + len;
-        if self.bytes.len() < room.end {
-            self.bytes.resize(room.end, 0);
+        let free = self.end..self.end + len;
+        if self.bytes.len() < free.end {
+            self.bytes.resize(free.end, 0);
         }
-        room
+        free
     }
 
-    fn here(&self) -> &[u8] {
+    fn buffered(&self) -> &[u8] {
         self.bytes.get(self.start..self.end).unwrap_or_default()
     }
 
@@ -74,7 +74,7 @@ impl Decoder {
         if self.payload_left > 0 {
             return Err(LinkError::Protocol("the previous frame's payload was not consumed"));
         }
-        let Some((head, rest)) = self.here().split_first_chunk::<HEADER_BYTES>() else {
+        let Some((head, rest)) = self.buffered().split_first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
         };
         let header = Header::decode(head)?;
@@ -90,15 +90,15 @@ impl Decoder {
     /// Bytes still missing from a body whose header is buffered. Capped at the number of buffered
     /// bytes, so that a header alone cannot cause a large allocation.
     pub fn missing(&self) -> usize {
-        let here = self.here();
-        let header = here.first_chunk::<HEADER_BYTES>().map(Header::decode);
+        let buffered = self.buffered();
+        let header = buffered.first_chunk::<HEADER_BYTES>().map(Header::decode);
         let Some(Ok(header)) = header.filter(|_| self.payload_left == 0) else { return 0 };
-        (HEADER_BYTES + header.body_len as usize).saturating_sub(here.len()).min(here.len())
+        (HEADER_BYTES + header.body_len as usize).saturating_sub(buffered.len()).min(buffered.len())
     }
 
     /// Whether `len` bytes of the last frame's payload are already buffered.
     pub fn has_payload(&self, len: usize) -> bool {
-        len <= self.payload_left && len <= self.here().len()
+        len <= self.payload_left && len <= self.buffered().len()
     }
 
     /// Payload bytes of the last frame that have not been consumed.
@@ -108,19 +108,19 @@ impl Decoder {
 
     /// Moves buffered payload into `into` and returns the number of bytes moved.
     pub fn take_payload(&mut self, into: &mut [u8]) -> usize {
-        let here = self.here().len().min(self.payload_left).min(into.len());
-        into[..here].copy_from_slice(&self.here()[..here]);
-        self.advance(here);
-        here
+        let buffered = self.buffered().len().min(self.payload_left).min(into.len());
+        into[..buffered].copy_from_slice(&self.buffered()[..buffered]);
+        self.advance(buffered);
+        buffered
     }
 
     /// Discards buffered payload.
     pub fn drop_payload(&mut self) {
-        self.advance(self.here().len().min(self.payload_left));
+        self.advance(self.buffered().len().min(self.payload_left));
     }
 
     /// Records that `bytes` of payload were received directly into their destination buffer.
-    pub fn payload_came(&mut self, bytes: usize) {
+    pub fn payload_received_directly(&mut self, bytes: usize) {
         self.payload_left = self.payload_left.saturating_sub(bytes);
     }
 
@@ -131,8 +131,8 @@ impl Decoder {
 }
 
 pub(crate) fn check(header: &Header, limits: Limits) -> Result<(), LinkError> {
-    let introduction = matches!(header.kind, Kind::Hello | Kind::Auth);
-    if introduction != limits.handshake {
+    let is_handshake = matches!(header.kind, Kind::Hello | Kind::Auth);
+    if is_handshake != limits.handshake {
         return Err(LinkError::Protocol("frame type does not match the handshake state"));
     }
     if header.body_len > limits.body_bytes || header.payload_len > limits.payload_bytes {
@@ -146,8 +146,8 @@ pub(crate) fn check(header: &Header, limits: Limits) -> Result<(), LinkError> {
 pub fn decode_stream(data: &[u8], step: usize, limits: Limits) -> (usize, bool) {
     let mut decoder = Decoder::default();
     let mut frames = 0;
-    for piece in data.chunks(step.max(1)) {
-        decoder.feed(piece);
+    for chunk in data.chunks(step.max(1)) {
+        decoder.feed(chunk);
         loop {
             decoder.drop_payload();
             if decoder.payload_left() > 0 {
@@ -174,7 +174,7 @@ mod tests {
     use crate::link::Frame;
 
     #[test]
-    fn what_is_received_in_place_decodes_like_what_is_fed() {
+    fn in_place_receive_decodes_like_feed() {
         let body_of = |number: u8| vec![number; usize::from(number) * 700];
         let mut wire = Vec::new();
         for number in 0..20 {
@@ -185,11 +185,11 @@ mod tests {
         for step in [1, 63, 64, 1000, 8192, wire.len()] {
             let mut decoder = Decoder::default();
             let mut bodies = Vec::new();
-            for piece in wire.chunks(step) {
+            for chunk in wire.chunks(step) {
                 // Lend more space than is filled, as a short socket read does.
-                let (mut memory, room) = decoder.lend(step + 100);
-                memory[room][..piece.len()].copy_from_slice(piece);
-                decoder.received(memory, piece.len());
+                let (mut memory, free) = decoder.lend(step + 100);
+                memory[free][..chunk.len()].copy_from_slice(chunk);
+                decoder.received(memory, chunk.len());
                 while let Some((_, body)) = decoder.head(Limits::ESTABLISHED).expect("frames") {
                     bodies.push(body);
                 }
@@ -199,19 +199,19 @@ mod tests {
     }
 
     #[test]
-    fn a_long_body_comes_in_growing_pieces_and_a_header_alone_reserves_little() {
+    fn read_size_grows_with_received_body_bytes() {
         let header = Header::request(Kind::Ping, ServiceClass::Client);
         let frame = Frame::new(header, vec![7; 200_000], Vec::new()).expect("short enough");
         let wire = frame.into_wire().0;
         let mut decoder = Decoder::default();
         decoder.feed(&wire[..HEADER_BYTES]);
         assert_eq!(decoder.missing(), HEADER_BYTES);
-        let (mut at, mut pieces) = (HEADER_BYTES, 0);
+        let (mut at, mut reads) = (HEADER_BYTES, 0);
         while decoder.head(Limits::ESTABLISHED).expect("a frame").is_none() {
             let len = decoder.missing().max(1000).min(wire.len() - at);
             decoder.feed(&wire[at..at + len]);
-            (at, pieces) = (at + len, pieces + 1);
+            (at, reads) = (at + len, reads + 1);
         }
-        assert!(pieces < 12 && decoder.missing() == 0, "{pieces} reads");
+        assert!(reads < 12 && decoder.missing() == 0, "{reads} reads");
     }
 }

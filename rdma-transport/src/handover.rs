@@ -9,40 +9,40 @@ use bb_runtime::mailbox::{self, Receiver, Sender, TrySendError};
 use crate::tcp::Socket;
 
 /// Counts a connection against its reactor from hand-over until drop.
-pub(crate) struct Counted(Arc<AtomicUsize>);
+pub(crate) struct ConnectionCount(Arc<AtomicUsize>);
 
-impl Drop for Counted {
+impl Drop for ConnectionCount {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// The sending end of a hand-over, which stands for one target reactor. Each listener has a clone.
-pub struct Taker<T = Socket> {
-    to: Sender<(T, Counted)>,
+pub struct HandoverSender<T = Socket> {
+    to: Sender<(T, ConnectionCount)>,
     connections: Arc<AtomicUsize>,
 }
 
-impl<T> Clone for Taker<T> {
+impl<T> Clone for HandoverSender<T> {
     fn clone(&self) -> Self {
         Self { to: self.to.clone(), connections: self.connections.clone() }
     }
 }
 
 /// The receiving end of a hand-over.
-pub struct Handed<T = Socket> {
-    at: Receiver<(T, Counted)>,
+pub struct HandoverReceiver<T = Socket> {
+    at: Receiver<(T, ConnectionCount)>,
 }
 
 /// Creates the two ends of a hand-over.
-pub fn hand_over<T: Send>() -> (Taker<T>, Handed<T>) {
+pub fn hand_over<T: Send>() -> (HandoverSender<T>, HandoverReceiver<T>) {
     let (to, at) = mailbox::unbounded();
-    (Taker { to, connections: Arc::default() }, Handed { at })
+    (HandoverSender { to, connections: Arc::default() }, HandoverReceiver { at })
 }
 
-impl<T: Send> Handed<T> {
+impl<T: Send> HandoverReceiver<T> {
     /// The next connection. Waits forever once all listeners are gone.
-    pub(crate) async fn next(&mut self) -> (T, Counted) {
+    pub(crate) async fn next(&mut self) -> (T, ConnectionCount) {
         match self.at.recv().await {
             Some(connection) => connection,
             None => std::future::pending().await,
@@ -51,27 +51,27 @@ impl<T: Send> Handed<T> {
 }
 
 /// The reactors that one listener chooses from.
-pub(crate) struct Takers<T> {
-    all: Vec<Taker<T>>,
+pub(crate) struct HandoverTargets<T> {
+    all: Vec<HandoverSender<T>>,
     /// Round-robin position, which breaks ties between equally loaded reactors.
     next: Cell<usize>,
 }
 
-impl<T: Send> Takers<T> {
-    pub(crate) const fn new(all: Vec<Taker<T>>) -> Self {
+impl<T: Send> HandoverTargets<T> {
+    pub(crate) const fn new(all: Vec<HandoverSender<T>>) -> Self {
         Self { all, next: Cell::new(0) }
     }
 
     /// Hands a connection over, or returns it if no reactor accepts it.
-    pub(crate) fn give(&self, mut connection: T) -> Result<(), T> {
+    pub(crate) fn dispatch(&self, mut connection: T) -> Result<(), T> {
         let first = self.next.replace(self.next.get().wrapping_add(1));
         let count = self.all.len();
         let mut order: Vec<_> =
             (0..count).map(|at| &self.all[first.wrapping_add(at) % count]).collect();
-        order.sort_by_key(|taker| taker.connections.load(Ordering::Relaxed));
-        for taker in order {
-            taker.connections.fetch_add(1, Ordering::Relaxed);
-            match taker.to.try_send((connection, Counted(taker.connections.clone()))) {
+        order.sort_by_key(|target| target.connections.load(Ordering::Relaxed));
+        for target in order {
+            target.connections.fetch_add(1, Ordering::Relaxed);
+            match target.to.try_send((connection, ConnectionCount(target.connections.clone()))) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Full(back) | TrySendError::Closed(back)) => connection = back.0,
             }

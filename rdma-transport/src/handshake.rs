@@ -40,7 +40,7 @@ pub struct Identity {
 
 /// The result of a successful handshake.
 #[derive(Debug)]
-pub(crate) struct Agreed {
+pub(crate) struct Negotiated {
     pub(crate) role: Role,
     pub(crate) host: Rc<str>,
     pub(crate) lane: Lane,
@@ -52,7 +52,7 @@ pub(crate) struct Agreed {
 
 /// Why a handshake failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum HelloError {
+pub(crate) enum HandshakeError {
     #[error(transparent)]
     Link(#[from] LinkError),
     /// One side rejected the other. Retrying does not help.
@@ -60,24 +60,24 @@ pub(crate) enum HelloError {
     Rejected(String),
     /// The accepting side cannot authenticate peers at the moment. A retry may succeed.
     #[error("{0}")]
-    NotNow(String),
+    PeerUnavailable(String),
     /// The local authentication service is unavailable. A retry may succeed if it has worked
     /// before. Otherwise something is missing on this machine.
     #[error("{0}")]
-    NotHere(String),
+    LocalUnavailable(String),
 }
 
-impl From<AuthError> for HelloError {
+impl From<AuthError> for HandshakeError {
     fn from(error: AuthError) -> Self {
         match error {
             AuthError::Refused(why) => Self::Rejected(why),
-            AuthError::NotNow(why) => Self::NotHere(why),
+            AuthError::NotNow(why) => Self::LocalUnavailable(why),
         }
     }
 }
 
-fn rejected(why: impl Into<String>) -> HelloError {
-    HelloError::Rejected(why.into())
+fn rejected(why: impl Into<String>) -> HandshakeError {
+    HandshakeError::Rejected(why.into())
 }
 
 fn frame(kind: Kind, flags: u8, lane: Lane, body: Vec<u8>) -> Result<Frame, LinkError> {
@@ -126,7 +126,7 @@ pub(crate) async fn initiate(
     link: &mut Link,
     lane: Lane,
     identity: &Identity,
-) -> Result<Agreed, HelloError> {
+) -> Result<Negotiated, HandshakeError> {
     let mut exchange = identity.auth.initiate();
     let role = identity.role;
     let mut method = identity.auth.name().to_owned();
@@ -135,30 +135,30 @@ pub(crate) async fn initiate(
     let (Step::Continue(first) | Step::Done(first)) = exchange.step(none).await?;
     let body = hello(identity, (VERSION_MIN, VERSION_MAX), first, 0);
     link.send.send(vec![frame(Kind::Hello, 0, lane, body)?]).await?;
-    let mut agreed = None;
+    let mut negotiated = None;
     for _ in 0..AUTH_STEPS_MAX {
         let (header, body) = link.recv.head(Limits::HANDSHAKE).await?;
         if header.flags & FLAG_ERROR != 0 {
             let failure: Failure = meta::decode(&body)
                 .map_err(|_| LinkError::Protocol("malformed handshake rejection"))?;
             return Err(match failure.kind() {
-                Code::Busy => HelloError::NotNow(failure.to_string()),
+                Code::Busy => HandshakeError::PeerUnavailable(failure.to_string()),
                 _ => rejected(failure.to_string()),
             });
         }
-        let bytes = match (header.kind, &agreed) {
+        let bytes = match (header.kind, &negotiated) {
             (Kind::Hello, None) => {
-                let (answer, role) = read_hello(&body)?;
-                check_answer(&answer, identity)?;
-                (method, cluster) = (answer.auth_method, answer.cluster);
-                agreed = Some(Agreed {
+                let (reply, role) = read_hello(&body)?;
+                check_reply(&reply, identity)?;
+                (method, cluster) = (reply.auth_method, reply.cluster);
+                negotiated = Some(Negotiated {
                     role,
-                    host: answer.host.into(),
+                    host: reply.host.into(),
                     lane,
                     proven: None,
-                    credit_bytes: answer.credit_bytes,
+                    credit_bytes: reply.credit_bytes,
                 });
-                answer.auth
+                reply.auth
             }
             (Kind::Auth, Some(_)) => body,
             _ => return Err(LinkError::Protocol("handshake out of order").into()),
@@ -167,8 +167,9 @@ pub(crate) async fn initiate(
         let step = exchange.step(received).await?;
         match (header.is_reply(), step) {
             (true, Step::Done(rest)) if rest.is_empty() => {
-                let agreed = agreed.ok_or_else(|| rejected("the server sent no Hello message"))?;
-                return Ok(Agreed { proven: exchange.proven(), ..agreed });
+                let negotiated =
+                    negotiated.ok_or_else(|| rejected("the server sent no Hello message"))?;
+                return Ok(Negotiated { proven: exchange.proven(), ..negotiated });
             }
             (true, _) => return Err(rejected("the server ended authentication early")),
             (false, Step::Continue(bytes) | Step::Done(bytes)) => {
@@ -179,19 +180,19 @@ pub(crate) async fn initiate(
     Err(rejected("authentication did not complete within the step limit"))
 }
 
-fn check_answer(answer: &Hello, identity: &Identity) -> Result<(), HelloError> {
-    if !(VERSION_MIN..=VERSION_MAX).contains(&answer.version_max) {
+fn check_reply(reply: &Hello, identity: &Identity) -> Result<(), HandshakeError> {
+    if !(VERSION_MIN..=VERSION_MAX).contains(&reply.version_max) {
         return Err(rejected(format!(
             "the server chose protocol version {}, but this program supports {VERSION_MIN} to \
              {VERSION_MAX}; install matching Burstbay releases",
-            answer.version_max
+            reply.version_max
         )));
     }
-    if !identity.cluster.is_empty() && identity.cluster != answer.cluster {
+    if !identity.cluster.is_empty() && identity.cluster != reply.cluster {
         return Err(rejected("the server belongs to another cluster; check its address"));
     }
-    if !identity.auth.accepts(&answer.auth_method) {
-        let (theirs, ours) = (&answer.auth_method, identity.auth.name());
+    if !identity.auth.accepts(&reply.auth_method) {
+        let (theirs, ours) = (&reply.auth_method, identity.auth.name());
         return Err(rejected(format!(
             "the server uses authentication method {theirs:?}, but this side is configured for \
              {ours:?}"
@@ -205,21 +206,22 @@ pub(crate) async fn respond(
     link: &mut Link,
     identity: &Identity,
     window: impl Fn(Lane) -> u32,
-) -> Result<Agreed, HelloError> {
+) -> Result<Negotiated, HandshakeError> {
     let (header, body) = link.recv.head(Limits::HANDSHAKE).await?;
     if header.kind != Kind::Hello || header.flags != 0 {
         return Err(LinkError::Protocol("connection does not begin with Hello").into());
     }
     let lane = Lane::of(header.class);
-    let (asked, role) = read_hello(&body)?;
-    let version = match check_request(&asked, role, identity) {
+    let (request, role) = read_hello(&body)?;
+    let version = match check_request(&request, role, identity) {
         Ok(version) => version,
-        Err(why) => return refuse(link, lane, why).await,
+        Err(why) => return reject(link, lane, why).await,
     };
     let mut exchange = identity.auth.respond();
     let credit_bytes = window(lane);
-    let agreed = Agreed { role, host: asked.host.into(), lane, proven: None, credit_bytes };
-    let mut bytes = asked.auth;
+    let negotiated =
+        Negotiated { role, host: request.host.into(), lane, proven: None, credit_bytes };
+    let mut bytes = request.auth;
     let mut kind = Kind::Hello;
     for _ in 0..AUTH_STEPS_MAX {
         let (method, cluster) = (identity.auth.name(), identity.cluster.as_slice());
@@ -227,8 +229,8 @@ pub(crate) async fn respond(
         let (done, step) = match step {
             Ok(Step::Done(bytes)) => (true, bytes),
             Ok(Step::Continue(bytes)) => (false, bytes),
-            Err(AuthError::Refused(why)) => return refuse(link, lane, why).await,
-            Err(AuthError::NotNow(why)) => return refuse_as(link, lane, Code::Busy, why).await,
+            Err(AuthError::Refused(why)) => return reject(link, lane, why).await,
+            Err(AuthError::NotNow(why)) => return reject_with(link, lane, Code::Busy, why).await,
         };
         let body = match kind {
             Kind::Hello => hello(identity, (VERSION_MIN, version), step, credit_bytes),
@@ -237,7 +239,7 @@ pub(crate) async fn respond(
         let flags = if done { FLAG_REPLY } else { 0 };
         link.send.send(vec![frame(kind, flags, lane, body)?]).await?;
         if done {
-            return Ok(Agreed { proven: exchange.proven(), ..agreed });
+            return Ok(Negotiated { proven: exchange.proven(), ..negotiated });
         }
         let (header, body) = link.recv.head(Limits::HANDSHAKE).await?;
         if header.kind != Kind::Auth || header.flags != 0 {
@@ -246,24 +248,24 @@ pub(crate) async fn respond(
         bytes = body;
         kind = Kind::Auth;
     }
-    refuse(link, lane, "authentication did not complete within the step limit".into()).await
+    reject(link, lane, "authentication did not complete within the step limit".into()).await
 }
 
-fn check_request(asked: &Hello, role: Role, identity: &Identity) -> Result<u32, String> {
-    let version = asked.version_max.min(VERSION_MAX);
-    if version < VERSION_MIN || version < asked.version_min {
+fn check_request(request: &Hello, role: Role, identity: &Identity) -> Result<u32, String> {
+    let version = request.version_max.min(VERSION_MAX);
+    if version < VERSION_MIN || version < request.version_min {
         return Err(format!(
             "the server supports protocol versions {VERSION_MIN} to {VERSION_MAX}, but the \
              connecting side offers {} to {}; install matching Burstbay releases",
-            asked.version_min, asked.version_max
+            request.version_min, request.version_max
         ));
     }
-    let stranger = asked.cluster != identity.cluster;
-    if stranger && (role == Role::Server || !asked.cluster.is_empty()) {
+    let other_cluster = request.cluster != identity.cluster;
+    if other_cluster && (role == Role::Server || !request.cluster.is_empty()) {
         return Err("the server belongs to another cluster; check its address".into());
     }
-    let chosen_here = role == Role::Client && asked.auth_method == auth::AUTO;
-    if asked.auth_method != identity.auth.name() && !chosen_here {
+    let server_chooses = role == Role::Client && request.auth_method == auth::AUTO;
+    if request.auth_method != identity.auth.name() && !server_chooses {
         return Err(format!(
             "the server uses authentication method {:?}; configure the same method on both sides",
             identity.auth.name()
@@ -272,12 +274,17 @@ fn check_request(asked: &Hello, role: Role, identity: &Identity) -> Result<u32, 
     Ok(version)
 }
 
-async fn refuse<T>(link: &Link, lane: Lane, why: String) -> Result<T, HelloError> {
-    refuse_as(link, lane, Code::Unsupported, why).await
+async fn reject<T>(link: &Link, lane: Lane, why: String) -> Result<T, HandshakeError> {
+    reject_with(link, lane, Code::Unsupported, why).await
 }
 
-async fn refuse_as<T>(link: &Link, lane: Lane, code: Code, why: String) -> Result<T, HelloError> {
+async fn reject_with<T>(
+    link: &Link,
+    lane: Lane,
+    code: Code,
+    why: String,
+) -> Result<T, HandshakeError> {
     let body = meta::encode(&Failure::new(code, why.clone()));
     link.send.send(vec![frame(Kind::Hello, FLAG_REPLY | FLAG_ERROR, lane, body)?]).await?;
-    Err(HelloError::Rejected(why))
+    Err(HandshakeError::Rejected(why))
 }

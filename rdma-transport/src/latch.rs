@@ -9,40 +9,40 @@ use std::task::{Context, Poll, Waker};
 /// A latch that is set once. Every request of a server waits on one, so a finished waiter must
 /// leave no state behind. Each waiter occupies a slot and frees it when dropped.
 #[derive(Clone, Default)]
-pub(crate) struct Flag {
+pub(crate) struct Latch {
     state: Rc<State>,
 }
 
 #[derive(Default)]
 struct State {
-    raised: Cell<bool>,
-    places: RefCell<Vec<Option<Waker>>>,
+    is_set: Cell<bool>,
+    slots: RefCell<Vec<Option<Waker>>>,
     free: RefCell<Vec<usize>>,
 }
 
-impl Flag {
-    pub(crate) fn raise(&self) {
-        if self.state.raised.replace(true) {
+impl Latch {
+    pub(crate) fn set(&self) {
+        if self.state.is_set.replace(true) {
             return;
         }
         // Wake in place: the waiters free their own slots.
-        let count = self.state.places.borrow().len();
-        for place in 0..count {
-            let waker = self.state.places.borrow_mut()[place].take();
+        let count = self.state.slots.borrow().len();
+        for slot in 0..count {
+            let waker = self.state.slots.borrow_mut()[slot].take();
             if let Some(waker) = waker {
                 waker.wake();
             }
         }
     }
 
-    pub(crate) fn is_raised(&self) -> bool {
-        self.state.raised.get()
+    pub(crate) fn is_set(&self) -> bool {
+        self.state.is_set.get()
     }
 
     /// Runs `future` until it completes or the latch is set. In the latter case, drops it and
     /// returns `None`.
     pub(crate) fn or<F: Future>(&self, future: F) -> Or<'_, F> {
-        Or { future: Some(future), place: None, state: &self.state }
+        Or { future: Some(future), slot: None, state: &self.state }
     }
 }
 
@@ -50,7 +50,7 @@ impl Flag {
 #[must_use = "futures do nothing unless polled"]
 pub(crate) struct Or<'a, F> {
     future: Option<F>,
-    place: Option<usize>,
+    slot: Option<usize>,
     state: &'a State,
 }
 
@@ -58,16 +58,16 @@ impl<F: Future> Future for Or<'_, F> {
     type Output = Option<F::Output>;
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         // SAFETY: `future` is never moved. It is polled and dropped in place.
-        let (mut future, place, state) = unsafe {
+        let (mut future, slot, state) = unsafe {
             let this = self.get_unchecked_mut();
-            (Pin::new_unchecked(&mut this.future), &mut this.place, this.state)
+            (Pin::new_unchecked(&mut this.future), &mut this.slot, this.state)
         };
-        if state.raised.get() {
+        if state.is_set.get() {
             future.set(None);
             return Poll::Ready(None);
         }
         // Register first, because polling the future may set the latch.
-        state.wait(place, cx.waker());
+        state.wait(slot, cx.waker());
         let running = future.as_mut().as_pin_mut().expect("not polled after completion");
         let Poll::Ready(output) = running.poll(cx) else { return Poll::Pending };
         future.set(None);
@@ -77,30 +77,30 @@ impl<F: Future> Future for Or<'_, F> {
 
 impl<F> Drop for Or<'_, F> {
     fn drop(&mut self) {
-        if let Some(place) = self.place {
-            self.state.leave(place);
+        if let Some(slot) = self.slot {
+            self.state.release(slot);
         }
     }
 }
 
 impl State {
-    fn wait(&self, place: &mut Option<usize>, waker: &Waker) {
-        let mut places = self.places.borrow_mut();
-        let at = *place.get_or_insert_with(|| {
+    fn wait(&self, slot: &mut Option<usize>, waker: &Waker) {
+        let mut slots = self.slots.borrow_mut();
+        let at = *slot.get_or_insert_with(|| {
             self.free.borrow_mut().pop().unwrap_or_else(|| {
-                places.push(None);
-                places.len() - 1
+                slots.push(None);
+                slots.len() - 1
             })
         });
-        match &mut places[at] {
+        match &mut slots[at] {
             Some(known) => known.clone_from(waker),
             none => *none = Some(waker.clone()),
         }
     }
 
-    fn leave(&self, place: usize) {
-        let waker = self.places.borrow_mut()[place].take();
-        self.free.borrow_mut().push(place);
+    fn release(&self, slot: usize) {
+        let waker = self.slots.borrow_mut()[slot].take();
+        self.free.borrow_mut().push(slot);
         drop(waker);
     }
 }
@@ -114,44 +114,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_raised_flag_ends_all_who_wait_and_those_who_come_later() {
+    fn set_latch_cancels_current_and_future_waiters() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         executor.block_on(async {
-            let flag = Flag::default();
+            let latch = Latch::default();
             let waiting = (0..3).map(|_| {
-                let flag = flag.clone();
-                rt.spawn(async move { flag.or(std::future::pending::<()>()).await })
+                let latch = latch.clone();
+                rt.spawn(async move { latch.or(std::future::pending::<()>()).await })
             });
             let waiting: Vec<_> = waiting.collect();
-            assert_eq!(flag.or(rt.sleep(Duration::from_secs(1))).await, Some(()));
-            flag.raise();
+            assert_eq!(latch.or(rt.sleep(Duration::from_secs(1))).await, Some(()));
+            latch.set();
             for task in waiting {
                 assert_eq!(task.await, Ok(None));
             }
-            assert_eq!(flag.or(async { 1 }).await, None);
+            assert_eq!(latch.or(async { 1 }).await, None);
             // The future itself may set the latch.
-            let flag = Flag::default();
-            let raises = async {
-                flag.raise();
+            let latch = Latch::default();
+            let sets = async {
+                latch.set();
                 std::future::pending::<()>().await;
             };
-            assert_eq!(flag.or(raises).await, None);
+            assert_eq!(latch.or(sets).await, None);
         });
     }
 
     #[test]
-    fn who_has_waited_leaves_nothing_behind() {
+    fn finished_waiters_free_their_slots() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         executor.block_on(async {
-            let flag = Flag::default();
+            let latch = Latch::default();
             for _ in 0..100 {
                 let tasks: Vec<_> = (0..100_u64)
                     .map(|i| {
-                        let (flag, rt2) = (flag.clone(), rt.clone());
+                        let (latch, rt2) = (latch.clone(), rt.clone());
                         rt.spawn(async move {
-                            flag.or(rt2.sleep(Duration::from_millis(i % 7))).await;
+                            latch.or(rt2.sleep(Duration::from_millis(i % 7))).await;
                         })
                     })
                     .collect();
@@ -159,8 +159,8 @@ mod tests {
                     task.await.expect("runs");
                 }
             }
-            assert!(flag.state.places.borrow().len() <= 100);
-            assert!(flag.state.places.borrow().iter().all(Option::is_none));
+            assert!(latch.state.slots.borrow().len() <= 100);
+            assert!(latch.state.slots.borrow().iter().all(Option::is_none));
         });
     }
 }

@@ -33,18 +33,18 @@ mod system;
 mod tcp;
 pub mod verbs;
 
-pub use budget::Part;
+pub use budget::BudgetShare;
 pub use client::{Account, Client, ClientConfig, ClientStats};
 pub use codec::{Decoder, decode_stream};
-pub use handover::{Handed, Taker, hand_over};
+pub use handover::{HandoverReceiver, HandoverSender, hand_over};
 pub use handshake::{Identity, VERSION_MAX, VERSION_MIN};
-pub use log_limiter::Complaints;
+pub use log_limiter::LogLimiter;
 pub use rdma::wire::decode_rdma_stream;
 pub use server::{Server, ServerConfig, ServerStats};
 pub use system::SystemNetwork;
 pub use tcp::{Socket, Tcp};
 
 pub use api::{
-    Address, Answer, AnswerFuture, Answered, CallError, CallFuture, Caller, HandleFuture, Incoming,
-    Outgoing, Peer, Response, Role, Service, Vitals,
+    Address, Answer, CallError, CallFuture, CallReply, Caller, HandleFuture, Incoming, LoadReport,
+    Outgoing, Peer, Response, Role, Service, ServiceReply, ServiceReplyFuture, Vitals,
 };

@@ -34,7 +34,7 @@ pub enum LinkError {
 
 impl LinkError {
     /// Whether the peer misbehaved, as opposed to disconnecting.
-    pub const fn is_peers_fault(&self) -> bool {
+    pub const fn is_protocol_violation(&self) -> bool {
         matches!(self, Self::Frame(_) | Self::Protocol(_))
     }
 }
@@ -129,7 +129,7 @@ pub trait LinkRecv {
     ///
     /// # Errors
     /// As [`LinkRecv::head`].
-    fn head_here(&mut self, _limits: Limits) -> Result<Option<(Header, Vec<u8>)>, LinkError> {
+    fn try_head(&mut self, _limits: Limits) -> Result<Option<(Header, Vec<u8>)>, LinkError> {
         Ok(None)
     }
 
@@ -138,7 +138,7 @@ pub trait LinkRecv {
 
     /// Like [`LinkRecv::payload`], but only if the whole payload is already buffered. Otherwise
     /// returns false and consumes nothing.
-    fn payload_here(&mut self, _buf: &mut BufMut) -> bool {
+    fn try_payload(&mut self, _buf: &mut BufMut) -> bool {
         false
     }
 
@@ -161,7 +161,7 @@ pub trait LinkRecv {
 /// Receives the next head after the handshake. Avoids allocating a future if it is already
 /// buffered.
 pub(crate) async fn next_head(recv: &mut dyn LinkRecv) -> Result<(Header, Vec<u8>), LinkError> {
-    match recv.head_here(Limits::ESTABLISHED)? {
+    match recv.try_head(Limits::ESTABLISHED)? {
         Some(head) => Ok(head),
         None => recv.head(Limits::ESTABLISHED).await,
     }

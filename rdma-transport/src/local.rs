@@ -8,10 +8,10 @@ use bb_runtime::{Buf, BufMut, BufPool, Rt, SLAB_BYTES_MIN};
 
 use crate::client::{Account, ClientConfig, too_long};
 use crate::link::Frame;
-use crate::{Answer, CallError, Incoming, Outgoing, Peer, Response, Role, Service};
+use crate::{CallError, CallReply, Incoming, Outgoing, Peer, Response, Role, Service};
 
 #[derive(Clone)]
-pub(crate) struct Local {
+pub(crate) struct LocalService {
     rt: Rt,
     service: Rc<dyn Service>,
     peer: Rc<Peer>,
@@ -19,7 +19,7 @@ pub(crate) struct Local {
     pool: BufPool,
 }
 
-impl Local {
+impl LocalService {
     pub(crate) fn new(rt: &Rt, service: Rc<dyn Service>, config: &ClientConfig) -> Self {
         let host = config.identity.host.as_ref().into();
         Self {
@@ -34,7 +34,7 @@ impl Local {
 
     /// Calls the service. As over a network, the request keeps running if its caller stops waiting.
     /// The sink can be dropped then, because only this future writes to it.
-    pub(crate) async fn call(self, request: Outgoing) -> Result<Answer, CallError> {
+    pub(crate) async fn call(self, request: Outgoing) -> Result<CallReply, CallError> {
         let Outgoing { kind, class, target, fence, deadline, body, payload, sink } = request;
         let header = Header {
             fence,
@@ -54,19 +54,19 @@ impl Local {
         let work = self.rt.spawn(async move {
             let payload = this.gather(payload).await;
             let peer = this.peer.clone();
-            this.service.answer(Incoming { header, body, payload, peer }).await
+            this.service.handle_with_load(Incoming { header, body, payload, peer }).await
         });
-        let (outcome, vitals) = match self.rt.timeout(deadline, work).await {
+        let (outcome, load) = match self.rt.timeout(deadline, work).await {
             Err(_) => return Err(CallError::TimedOut),
             // The domain is being killed.
             Ok(Err(_)) => return Err(CallError::Disconnected { maybe_sent: true }),
             Ok(Ok(done)) => done,
         };
         let Response { body, payload } =
-            outcome.map_err(|failure| CallError::Refused(failure, vitals))?;
+            outcome.map_err(|failure| CallError::Refused(failure, load))?;
         match fill(sink, payload) {
-            Ok(payload) => Ok(Answer { body, payload, vitals }),
-            Err(failure) => Err(CallError::Refused(failure, vitals)),
+            Ok(payload) => Ok(CallReply { body, payload, vitals: load }),
+            Err(failure) => Err(CallError::Refused(failure, load)),
         }
     }
 

@@ -20,7 +20,7 @@ struct Entry {
 /// Rate limiter for warnings about misbehaving peers. Clones share their state. All reactors of a
 /// process use one limiter, so that a peer cannot cause one line per reactor.
 #[derive(Clone, Default)]
-pub struct Complaints {
+pub struct LogLimiter {
     shared: Arc<Mutex<State>>,
 }
 
@@ -34,7 +34,7 @@ struct State {
 impl State {
     /// Counts an event from `remote`. If a line is due, returns the number of events suppressed
     /// since the last one.
-    fn note(&mut self, now: Instant, remote: &str) -> Option<u64> {
+    fn record(&mut self, now: Instant, remote: &str) -> Option<u64> {
         self.total += 1;
         if self.entries.len() >= ADDRESSES_MAX {
             self.entries.retain(|_, entry| now.since(entry.logged) < INTERVAL);
@@ -60,14 +60,14 @@ impl State {
     }
 }
 
-impl Complaints {
+impl LogLimiter {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Logs that the connection from `remote` was closed because of `why`.
-    pub(crate) fn closed(&self, rt: &Rt, remote: &str, why: &dyn fmt::Display) {
-        let noted = self.lock().note(rt.now(), remote);
+    pub(crate) fn log_closed(&self, rt: &Rt, remote: &str, why: &dyn fmt::Display) {
+        let noted = self.lock().record(rt.now(), remote);
         if let Some(suppressed) = noted {
             tracing::warn!(
                 %remote,

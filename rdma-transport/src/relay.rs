@@ -19,9 +19,9 @@ use bb_runtime::sync::Notify;
 use bb_runtime::{Buf, Instant, Rt};
 use futures_channel::oneshot;
 
-use crate::latch::Flag;
-use crate::server_conn::{is_too_late, too_late};
-use crate::{AnswerFuture, Answered, HandleFuture, Incoming, Peer, Service, Vitals};
+use crate::latch::Latch;
+use crate::server_conn::{expired_reply, is_expired};
+use crate::{HandleFuture, Incoming, LoadReport, Peer, Service, ServiceReply, ServiceReplyFuture};
 
 /// A message to the host. The queue is bounded by the connections' limits on requests in flight.
 enum Message {
@@ -35,13 +35,13 @@ struct Request {
     payload: Option<Buf>,
     peer: Peer,
     sent: Instant,
-    reply: oneshot::Sender<Answered>,
+    reply: oneshot::Sender<ServiceReply>,
 }
 
 /// A message to the relay, which completes the request on its own thread.
 struct Reply {
-    to: oneshot::Sender<Answered>,
-    answered: Answered,
+    to: oneshot::Sender<ServiceReply>,
+    result: ServiceReply,
 }
 
 /// The mailbox ends from which a [`Relay`] is started.
@@ -74,7 +74,7 @@ struct Batch<T> {
 impl<T: Send + 'static> Batch<T> {
     /// Starts the sending task. It runs after the tasks that were ready when the first message was
     /// queued.
-    fn start(rt: &Rt, to: Sender<T>, until: Flag) -> Rc<Self> {
+    fn start(rt: &Rt, to: Sender<T>, until: Latch) -> Rc<Self> {
         let batch = Rc::new(Self { to, queue: RefCell::default(), changed: Notify::new() });
         let sending = batch.clone();
         rt.spawn(async move {
@@ -120,44 +120,44 @@ impl Relay {
                 if arrived.is_empty() {
                     return;
                 }
-                for Reply { to, answered } in arrived {
+                for Reply { to, result } in arrived {
                     // The receiver is gone if the server was stopped.
-                    let _ = to.send(answered);
+                    let _ = to.send(result);
                 }
             }
         });
-        let requests = Batch::start(rt, requests, Flag::default());
+        let requests = Batch::start(rt, requests, Latch::default());
         Rc::new(Self { rt: rt.clone(), requests, tick: Cell::default() })
     }
 
-    fn send(&self, request: Incoming) -> oneshot::Receiver<Answered> {
+    fn send(&self, request: Incoming) -> oneshot::Receiver<ServiceReply> {
         let Incoming { header, body, payload, peer } = request;
-        let (reply, answered) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         let (peer, sent) = (Peer::clone(&peer), self.rt.now());
         let request = Request { header, body, payload, peer, sent, reply };
         self.requests.push(Message::Request(Box::new(request)));
-        answered
+        result
     }
 }
 
 impl Service for Relay {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
-        Box::pin(async move { self.answer(request).await.0 })
+        Box::pin(async move { self.handle_with_load(request).await.0 })
     }
 
-    fn answer(self: Rc<Self>, request: Incoming) -> AnswerFuture {
+    fn handle_with_load(self: Rc<Self>, request: Incoming) -> ServiceReplyFuture {
         bb_runtime::boxed(|| async move {
-            let Ok((outcome, vitals)) = self.send(request).await else {
+            let Ok((outcome, load)) = self.send(request).await else {
                 return std::future::pending().await;
             };
-            self.tick.set(self.tick.get().max(vitals.tick));
-            (outcome, vitals)
+            self.tick.set(self.tick.get().max(load.tick));
+            (outcome, load)
         })
     }
 
     /// Used only for replies that bypass the service, to requests whose deadline has passed.
-    fn vitals(&self, _kind: Kind, _target: u32) -> Vitals {
-        Vitals { tick: self.tick.get(), ..Vitals::default() }
+    fn load_report(&self, _kind: Kind, _target: u32) -> LoadReport {
+        LoadReport { tick: self.tick.get(), ..LoadReport::default() }
     }
 
     fn disconnected(&self, peer: &Peer) {
@@ -173,11 +173,11 @@ pub struct HostStats {
     /// Total requests passed to the service.
     pub requests: u64,
     /// Requests rejected without running because their deadline had passed.
-    pub too_late: u64,
+    pub expired: u64,
 }
 
 /// Runs relayed requests on the service's reactor.
-pub struct Host {
+pub struct RelayHost {
     inner: Rc<HostInner>,
 }
 
@@ -185,7 +185,7 @@ struct HostInner {
     rt: Rt,
     service: Rc<dyn Service>,
     replies: Rc<Batch<Reply>>,
-    stopped: Flag,
+    stopped: Latch,
     stats: Cell<HostStats>,
 }
 
@@ -199,11 +199,11 @@ impl Drop for Running {
     }
 }
 
-impl Host {
+impl RelayHost {
     /// Starts the host in tasks of `rt`'s domain.
     pub fn start(rt: &Rt, service: Rc<dyn Service>, end: HostEnd) -> Self {
         let HostEnd { mut requests, replies } = end;
-        let stopped = Flag::default();
+        let stopped = Latch::default();
         let replies = Batch::start(rt, replies, stopped.clone());
         let stats = Cell::default();
         let inner = Rc::new(HostInner { rt: rt.clone(), service, replies, stopped, stats });
@@ -215,7 +215,7 @@ impl Host {
                 }
                 for message in arrived {
                     match message {
-                        Message::Request(request) => host.clone().take(*request),
+                        Message::Request(request) => host.clone().dispatch(*request),
                         Message::Closed(peer) => host.service.disconnected(&peer),
                     }
                 }
@@ -232,12 +232,12 @@ impl Host {
     /// Cancels all running requests. Stop the servers that use the relay first, so that every
     /// accepted request gets its reply.
     pub fn stop(&self) {
-        self.inner.stopped.raise();
+        self.inner.stopped.set();
     }
 }
 
 impl HostInner {
-    fn take(self: Rc<Self>, request: Request) {
+    fn dispatch(self: Rc<Self>, request: Request) {
         let rt = self.rt.clone();
         let stats = self.stats.get();
         self.stats.set(HostStats { running: stats.running + 1, ..stats });
@@ -246,19 +246,20 @@ impl HostInner {
             let _running = running;
             let Request { header, body, payload, peer, sent, reply } = request;
             let stats = self.stats.get();
-            let answered = if is_too_late(&header, self.rt.now().since(sent)) {
-                self.stats.set(HostStats { too_late: stats.too_late + 1, ..stats });
-                too_late(&*self.service, &header)
+            let result = if is_expired(&header, self.rt.now().since(sent)) {
+                self.stats.set(HostStats { expired: stats.expired + 1, ..stats });
+                expired_reply(&*self.service, &header)
             } else {
                 self.stats.set(HostStats { requests: stats.requests + 1, ..stats });
                 let peer = Rc::new(peer);
-                let work = self.service.clone().answer(Incoming { header, body, payload, peer });
+                let work =
+                    self.service.clone().handle_with_load(Incoming { header, body, payload, peer });
                 match self.stopped.or(work).await {
-                    Some(answered) => answered,
+                    Some(result) => result,
                     None => return,
                 }
             };
-            self.replies.push(Reply { to: reply, answered });
+            self.replies.push(Reply { to: reply, result });
         });
     }
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use bb_runtime::sync::Notify;
 use bb_runtime::{BufPool, Rt};
 
-use crate::budget::{Budget, Part};
-use crate::handshake::{self, HelloError, Identity};
-use crate::latch::Flag;
+use crate::budget::{Budget, BudgetShare};
+use crate::handshake::{self, HandshakeError, Identity};
+use crate::latch::Latch;
 use crate::link::{Link, Listener};
-use crate::log_limiter::Complaints;
+use crate::log_limiter::LogLimiter;
 use crate::{Address, Service};
 
 /// Server settings. They bound every resource that a peer can make the server hold.
@@ -26,7 +26,7 @@ pub struct ServerConfig {
     /// Limit on payload in flight over all connections, in bytes. At least 16 MiB.
     pub budget_bytes: u64,
     /// This server's share of the budget.
-    pub budget_part: Part,
+    pub budget_share: BudgetShare,
     /// Largest window of one connection, in bytes.
     pub window_bytes_max: u32,
     /// Maximum concurrent requests per connection. Further requests wait in the socket.
@@ -40,24 +40,24 @@ pub struct ServerConfig {
     /// announced payload within this time.
     pub stall_limit: Duration,
     /// Rate limiter for warnings about peers, shared by the servers of a process.
-    pub complaints: Complaints,
+    pub log_limiter: LogLimiter,
 }
 
 impl ServerConfig {
     /// The default settings.
     pub fn new(identity: Identity, pool: BufPool) -> Self {
-        let budget_bytes = (pool.stats().total_bytes / 2).max(Part::bytes_min(1));
+        let budget_bytes = (pool.stats().total_bytes / 2).max(BudgetShare::bytes_min(1));
         Self {
             identity,
             pool,
             budget_bytes,
-            budget_part: Part::Whole,
+            budget_share: BudgetShare::Whole,
             window_bytes_max: 16 << 20,
             requests_max: 1024,
             handshakes_max: 64,
             handshake_limit: Duration::from_secs(5),
             stall_limit: Duration::from_secs(30),
-            complaints: Complaints::default(),
+            log_limiter: LogLimiter::default(),
         }
     }
 }
@@ -74,9 +74,9 @@ pub struct ServerStats {
     /// Total requests passed to the service.
     pub requests: u64,
     /// Requests rejected without running because their deadline had passed.
-    pub too_late: u64,
+    pub expired: u64,
     /// Peak payload in flight on one connection, in bytes.
-    pub under_way_bytes_max: u64,
+    pub in_flight_bytes_max: u64,
     /// Connections closed for protocol violations, over all servers that share a [`LogLimiter`].
     pub bad_peers: u64,
     /// Log lines written about those connections.
@@ -88,41 +88,42 @@ pub(crate) struct ServerInner {
     pub(crate) service: Rc<dyn Service>,
     pub(crate) config: ServerConfig,
     pub(crate) budget: Budget,
-    pub(crate) complaints: Complaints,
+    pub(crate) log_limiter: LogLimiter,
     pub(crate) stats: RefCell<ServerStats>,
     pub(crate) changed: Notify,
     /// Set to stop accepting connections and requests.
-    pub(crate) stopping: Flag,
+    pub(crate) stopping: Latch,
     /// Set to cancel all remaining work.
-    pub(crate) stopped: Flag,
-    strangers: RefCell<Strangers>,
+    pub(crate) stopped: Latch,
+    handshakes: RefCell<PendingHandshakes>,
 }
 
 /// Connections that are still in their handshake, in arrival order. Each has its remote address and
 /// a latch that cancels it.
 #[derive(Default)]
-struct Strangers {
-    came: u64,
-    here: BTreeMap<u64, (Rc<str>, Flag)>,
+struct PendingHandshakes {
+    last_id: u64,
+    by_id: BTreeMap<u64, (Rc<str>, Latch)>,
 }
 
-impl Strangers {
+impl PendingHandshakes {
     /// Registers a handshake, evicting another if there are already `max`.
-    fn enter(&mut self, remote: &Rc<str>, max: usize) -> (u64, Flag) {
-        if self.here.len() >= max {
+    fn admit(&mut self, remote: &Rc<str>, max: usize) -> (u64, Latch) {
+        if self.by_id.len() >= max {
             let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-            self.here.values().for_each(|(from, _)| *counts.entry(from).or_default() += 1);
-            let crowd = counts.iter().max_by_key(|(_, count)| **count).map(|(from, _)| *from);
-            let oldest = self.here.iter().find(|(_, (from, _))| Some(&**from) == crowd);
-            if let Some((_, leave)) = oldest.map(|(id, _)| *id).and_then(|id| self.here.remove(&id))
+            self.by_id.values().for_each(|(from, _)| *counts.entry(from).or_default() += 1);
+            let busiest = counts.iter().max_by_key(|(_, count)| **count).map(|(from, _)| *from);
+            let oldest = self.by_id.iter().find(|(_, (from, _))| Some(&**from) == busiest);
+            if let Some((_, evicted)) =
+                oldest.map(|(id, _)| *id).and_then(|id| self.by_id.remove(&id))
             {
-                leave.raise();
+                evicted.set();
             }
         }
-        self.came += 1;
-        let leave = Flag::default();
-        self.here.insert(self.came, (remote.clone(), leave.clone()));
-        (self.came, leave)
+        self.last_id += 1;
+        let evicted = Latch::default();
+        self.by_id.insert(self.last_id, (remote.clone(), evicted.clone()));
+        (self.last_id, evicted)
     }
 }
 
@@ -143,13 +144,13 @@ impl Server {
         let inner = Rc::new(ServerInner {
             rt: rt.clone(),
             service,
-            budget: Budget::new(config.budget_bytes, config.budget_part, config.window_bytes_max),
-            complaints: config.complaints.clone(),
+            budget: Budget::new(config.budget_bytes, config.budget_share, config.window_bytes_max),
+            log_limiter: config.log_limiter.clone(),
             stats: RefCell::default(),
             changed: Notify::new(),
-            stopping: Flag::default(),
-            stopped: Flag::default(),
-            strangers: RefCell::default(),
+            stopping: Latch::default(),
+            stopped: Latch::default(),
+            handshakes: RefCell::default(),
             config,
         });
         let server = Self { inner, address: listener.address() };
@@ -183,7 +184,7 @@ impl Server {
 
     /// Returns the counters.
     pub fn stats(&self) -> ServerStats {
-        let (bad_peers, bad_peer_lines) = self.inner.complaints.counts();
+        let (bad_peers, bad_peer_lines) = self.inner.log_limiter.counts();
         ServerStats { bad_peers, bad_peer_lines, ..*self.inner.stats.borrow() }
     }
 
@@ -191,16 +192,16 @@ impl Server {
     /// finish and their replies to be sent. Then cancels the rest and closes all connections.
     /// Returns true if everything finished in time. Must not be called from a request's task.
     pub async fn stop(&self, limit: Duration) -> bool {
-        self.inner.stopping.raise();
-        let quiet = async {
+        self.inner.stopping.set();
+        let drained = async {
             // A connection counts until its last reply has been sent.
             while self.inner.stats.borrow().connections > 0 || self.inner.stats.borrow().running > 0
             {
                 self.inner.changed.notified().await;
             }
         };
-        let ended = self.inner.rt.timeout(limit, quiet).await.is_ok();
-        self.inner.stopped.raise();
+        let ended = self.inner.rt.timeout(limit, drained).await.is_ok();
+        self.inner.stopped.set();
         ended
     }
 }
@@ -208,27 +209,31 @@ impl Server {
 impl ServerInner {
     fn accepted(self: Rc<Self>, mut link: Link) {
         let max = self.config.handshakes_max;
-        let (stranger, leave) = self.strangers.borrow_mut().enter(&link.remote, max);
+        let (handshake_id, evicted) = self.handshakes.borrow_mut().admit(&link.remote, max);
         let rt = self.rt.clone();
         rt.spawn(async move {
             let limit = self.config.handshake_limit;
             let window = |lane| self.budget.window(lane);
             let hello = handshake::respond(&mut link, &self.config.identity, window);
-            let agreed = self.stopping.or(leave.or(self.rt.timeout(limit, hello))).await;
-            self.strangers.borrow_mut().here.remove(&stranger);
-            let complaint = match agreed {
+            let negotiated = self.stopping.or(evicted.or(self.rt.timeout(limit, hello))).await;
+            self.handshakes.borrow_mut().by_id.remove(&handshake_id);
+            let reason = match negotiated {
                 Some(None) => Some("too many concurrent handshakes".to_owned()),
-                Some(Some(Ok(Ok(agreed)))) => {
-                    return crate::server_conn::serve(self, link, agreed).await;
+                Some(Some(Ok(Ok(negotiated)))) => {
+                    return crate::server_conn::serve(self, link, negotiated).await;
                 }
-                Some(Some(Ok(Err(HelloError::Link(error))))) if !error.is_peers_fault() => None,
+                Some(Some(Ok(Err(HandshakeError::Link(error)))))
+                    if !error.is_protocol_violation() =>
+                {
+                    None
+                }
                 Some(Some(Ok(Err(error)))) => Some(error.to_string()),
                 Some(Some(Err(_))) => Some("handshake timed out".to_owned()),
                 None => None,
             };
             link.send.close();
-            if let Some(why) = complaint {
-                self.complaints.closed(&self.rt, &link.remote, &why);
+            if let Some(why) = reason {
+                self.log_limiter.log_closed(&self.rt, &link.remote, &why);
             }
         });
     }

@@ -8,11 +8,11 @@ use bb_proto::{Code, FLAG_ERROR, FLAG_REPLY, Failure, Header, meta};
 use bb_runtime::sync::{Permit, Semaphore};
 use bb_runtime::{Buf, Instant};
 
-use crate::handshake::Agreed;
+use crate::handshake::Negotiated;
 use crate::link::{Frame, Lane, Link, LinkError, LinkRecv, RemotePayload, next_head};
 use crate::outbox::Outbox;
 use crate::server::ServerInner;
-use crate::{Answered, Incoming, Peer, Service, Vitals};
+use crate::{Incoming, LoadReport, Peer, Service, ServiceReply};
 
 /// State shared by the tasks of one connection.
 struct Connection {
@@ -22,15 +22,15 @@ struct Connection {
     outbox: Outbox,
     slots: Semaphore,
     /// Payload bytes of requests that have no reply yet.
-    under_way_bytes: Cell<u64>,
+    in_flight_bytes: Cell<u64>,
     /// The largest window ever granted on this connection. The peer may still be relying on it.
     granted_bytes: Cell<u64>,
 }
 
 /// Counts the connection until dropped.
-struct Counted(Rc<ServerInner>, Lane);
+struct ConnectionCount(Rc<ServerInner>, Lane);
 
-impl Counted {
+impl ConnectionCount {
     fn new(server: Rc<ServerInner>, lane: Lane) -> Self {
         {
             let mut stats = server.stats.borrow_mut();
@@ -42,7 +42,7 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionCount {
     fn drop(&mut self) {
         self.0.stats.borrow_mut().connections -= 1;
         self.0.budget.closed(self.1);
@@ -72,21 +72,21 @@ impl Drop for Running {
 }
 
 /// Serves a connection until it ends.
-pub(crate) async fn serve(server: Rc<ServerInner>, link: Link, agreed: Agreed) {
+pub(crate) async fn serve(server: Rc<ServerInner>, link: Link, negotiated: Negotiated) {
     let Link { mut recv, send, remote } = link;
-    let counted = Counted::new(server.clone(), agreed.lane);
+    let counted = ConnectionCount::new(server.clone(), negotiated.lane);
     // A random number is unique across the reactors of a process without a shared counter, and is
     // reproducible for a given seed.
     let number = server.rt.random_u64().max(1);
-    let Agreed { role, host, proven, .. } = agreed;
+    let Negotiated { role, host, proven, .. } = negotiated;
     let peer = Peer { connection: number, role, host: host.as_ref().into(), proven };
     let connection = Rc::new(Connection {
         peer: Rc::new(peer),
-        lane: agreed.lane,
+        lane: negotiated.lane,
         outbox: Outbox::new(send),
         slots: Semaphore::new(server.config.requests_max),
-        under_way_bytes: Cell::new(0),
-        granted_bytes: Cell::new(u64::from(agreed.credit_bytes)),
+        in_flight_bytes: Cell::new(0),
+        granted_bytes: Cell::new(u64::from(negotiated.credit_bytes)),
         server: server.clone(),
     });
     let writer = connection.clone();
@@ -103,8 +103,8 @@ pub(crate) async fn serve(server: Rc<ServerInner>, link: Link, agreed: Agreed) {
     match ended {
         None => connection.drain().await,
         Some(error) => {
-            if error.is_peers_fault() {
-                server.complaints.closed(&server.rt, &remote, &error);
+            if error.is_protocol_violation() {
+                server.log_limiter.log_closed(&server.rt, &remote, &error);
             } else {
                 tracing::debug!(%remote, reason = %error, "connection ended");
             }
@@ -132,18 +132,18 @@ impl Connection {
         if header.flags != 0 {
             return Err(LinkError::Protocol("received a reply instead of a request"));
         }
-        let arrived = self.server.rt.turn_began();
+        let arrived = self.server.rt.cached_now();
         let mut payload = None;
         if header.payload_len > 0 {
             self.charge(header.payload_len)?;
             if let Some(remote) = recv.remote_payload() {
-                let answer = || self.clone().fetch_and_answer(header, body, remote, arrived, slot);
-                self.server.rt.spawn_detached(answer);
+                let task = || self.clone().fetch_and_handle(header, body, remote, arrived, slot);
+                self.server.rt.spawn_detached(task);
                 return Ok(());
             }
-            let room = self.server.budget.room(self.lane, header.payload_len).await;
+            let reservation = self.server.budget.reserve(self.lane, header.payload_len).await;
             let mut buf = self.server.config.pool.alloc(header.payload_len as usize).await;
-            if !recv.payload_here(&mut buf) {
+            if !recv.try_payload(&mut buf) {
                 // The request holds budget that others may be waiting for, so limit the wait.
                 let limit = self.server.config.stall_limit;
                 let received = self.server.rt.timeout(limit, recv.payload(buf)).await;
@@ -151,15 +151,15 @@ impl Connection {
                     LinkError::Protocol("timed out waiting for a request payload")
                 })??;
             }
-            payload = Some((buf.freeze(), room));
+            payload = Some((buf.freeze(), reservation));
         }
-        let answer = || self.clone().answer(header, body, payload, arrived, slot);
-        self.server.rt.spawn_detached(answer);
+        let task = || self.clone().handle(header, body, payload, arrived, slot);
+        self.server.rt.spawn_detached(task);
         Ok(())
     }
 
     /// Reads the payload in the request's own task, so that many reads are in flight at once.
-    async fn fetch_and_answer(
+    async fn fetch_and_handle(
         self: Rc<Self>,
         header: Header,
         body: Vec<u8>,
@@ -169,13 +169,13 @@ impl Connection {
     ) {
         let server = &self.server;
         let fetch = async {
-            let room = server.budget.room(self.lane, header.payload_len).await;
+            let reservation = server.budget.reserve(self.lane, header.payload_len).await;
             let buf = server.config.pool.alloc(header.payload_len as usize).await;
             let read = server.rt.timeout(server.config.stall_limit, remote(buf)).await;
-            Some((read.ok()?.ok()?.freeze(), room))
+            Some((read.ok()?.ok()?.freeze(), reservation))
         };
         match server.stopped.or(fetch).await.flatten() {
-            Some(payload) => self.answer(header, body, Some(payload), arrived, slot).await,
+            Some(payload) => self.handle(header, body, Some(payload), arrived, slot).await,
             // The service never sees the request, and the caller sees a lost connection.
             None => self.outbox.close(),
         }
@@ -183,17 +183,17 @@ impl Connection {
 
     /// Counts a payload against the window.
     fn charge(&self, payload_len: u32) -> Result<(), LinkError> {
-        let under_way = self.under_way_bytes.get() + u64::from(payload_len);
-        if under_way > self.granted_bytes.get() {
+        let in_flight = self.in_flight_bytes.get() + u64::from(payload_len);
+        if in_flight > self.granted_bytes.get() {
             return Err(LinkError::Protocol("peer overran its payload window"));
         }
-        self.under_way_bytes.set(under_way);
+        self.in_flight_bytes.set(in_flight);
         let mut stats = self.server.stats.borrow_mut();
-        stats.under_way_bytes_max = stats.under_way_bytes_max.max(under_way);
+        stats.in_flight_bytes_max = stats.in_flight_bytes_max.max(in_flight);
         Ok(())
     }
 
-    async fn answer(
+    async fn handle(
         self: Rc<Self>,
         header: Header,
         body: Vec<u8>,
@@ -202,40 +202,40 @@ impl Connection {
         slot: Permit,
     ) {
         let running = Running::new(self.server.clone());
-        let waited = self.server.rt.turn_began().since(arrived);
-        let (payload, room) = payload.unzip();
-        let answered = if is_too_late(&header, waited) {
-            self.server.stats.borrow_mut().too_late += 1;
-            too_late(&*self.server.service, &header)
+        let waited = self.server.rt.cached_now().since(arrived);
+        let (payload, reservation) = payload.unzip();
+        let result = if is_expired(&header, waited) {
+            self.server.stats.borrow_mut().expired += 1;
+            expired_reply(&*self.server.service, &header)
         } else {
             let incoming = Incoming { header, body, payload, peer: self.peer.clone() };
-            let work = self.server.service.clone().answer(incoming);
+            let work = self.server.service.clone().handle_with_load(incoming);
             match self.server.stopped.or(work).await {
-                Some(answered) => answered,
+                Some(result) => result,
                 None => return,
             }
         };
-        drop(room);
-        self.reply(&header, answered, slot);
+        drop(reservation);
+        self.reply(&header, result, slot);
         drop(running);
     }
 
-    fn reply(&self, request: &Header, (outcome, vitals): Answered, slot: Permit) {
-        let left = self.under_way_bytes.get() - u64::from(request.payload_len);
-        self.under_way_bytes.set(left);
+    fn reply(&self, request: &Header, (outcome, load): ServiceReply, slot: Permit) {
+        let left = self.in_flight_bytes.get() - u64::from(request.payload_len);
+        self.in_flight_bytes.set(left);
         let window = self.server.budget.window(self.lane);
         self.granted_bytes.set(self.granted_bytes.get().max(u64::from(window)));
-        let header = reply_header(request, vitals, window);
+        let header = reply_header(request, load, window);
         let frame = match outcome {
             Ok(response) => {
                 Frame::new(header, response.body, response.payload).unwrap_or_else(|| {
-                    refusal(
+                    error_frame(
                         header,
                         &Failure::new(Code::Invalid, "the reply exceeds the maximum frame size"),
                     )
                 })
             }
-            Err(failure) => refusal(header, &failure),
+            Err(failure) => error_frame(header, &failure),
         };
         self.outbox.push(frame, Some(slot));
     }
@@ -253,32 +253,32 @@ impl Connection {
 }
 
 /// Whether the request's deadline has passed after `waited`.
-pub(crate) fn is_too_late(header: &Header, waited: Duration) -> bool {
+pub(crate) fn is_expired(header: &Header, waited: Duration) -> bool {
     let deadline = Duration::from_millis(u64::from(header.deadline_ms));
     header.deadline_ms > 0 && waited >= deadline
 }
 
 /// The reply to an expired request.
-pub(crate) fn too_late(service: &dyn Service, header: &Header) -> Answered {
+pub(crate) fn expired_reply(service: &dyn Service, header: &Header) -> ServiceReply {
     let failure =
         Failure::new(Code::Busy, "the request's deadline passed before the server started it");
-    (Err(failure), service.vitals(header.kind, header.target))
+    (Err(failure), service.load_report(header.kind, header.target))
 }
 
 /// Builds a reply header. The load report uses header fields that only requests otherwise need.
-pub(crate) fn reply_header(request: &Header, vitals: Vitals, window: u32) -> Header {
+pub(crate) fn reply_header(request: &Header, load: LoadReport, window: u32) -> Header {
     Header {
         flags: FLAG_REPLY,
         request: request.request,
-        fence: vitals.tick.0,
-        target: vitals.load,
-        deadline_ms: vitals.free_mib,
+        fence: load.tick.0,
+        target: load.load,
+        deadline_ms: load.free_mib,
         credit_bytes: window,
         ..Header::request(request.kind, request.class)
     }
 }
 
-fn refusal(mut header: Header, failure: &Failure) -> Frame {
+fn error_frame(mut header: Header, failure: &Failure) -> Frame {
     header.flags |= FLAG_ERROR;
     let mut body = meta::encode(failure);
     if body.len() > bb_proto::BODY_BYTES_MAX as usize {
@@ -288,6 +288,10 @@ fn refusal(mut header: Header, failure: &Failure) -> Frame {
 }
 
 /// Extracts the load report. It is defined next to `reply_header` so that the two stay consistent.
-pub(crate) fn vitals_of(header: &Header) -> Vitals {
-    Vitals { tick: bb_proto::Tick(header.fence), load: header.target, free_mib: header.deadline_ms }
+pub(crate) fn load_report_of(header: &Header) -> LoadReport {
+    LoadReport {
+        tick: bb_proto::Tick(header.fence),
+        load: header.target,
+        free_mib: header.deadline_ms,
+    }
 }

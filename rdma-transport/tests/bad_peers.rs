@@ -16,14 +16,14 @@ use bb_transport::{
     Address, CallError, Caller, Client, ClientConfig, Role, Server, ServerConfig, VERSION_MAX,
     VERSION_MIN,
 };
-use common::{Ask, Echo, identity, pool};
+use common::{Echo, EchoSpec, identity, pool};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 fn simulate<F: Future>(test: impl FnOnce(Rt, SimNet) -> F) {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
-    let net = SimNet::new(&rt, SimNetConfig::calm());
+    let net = SimNet::new(&rt, SimNetConfig::fault_free());
     executor.block_on(test(rt, net));
 }
 
@@ -58,7 +58,7 @@ async fn raw(rt: &Rt, net: &SimNet) -> Link {
     net.host(rt, "raw").connect(&"server".into()).await.expect("listens")
 }
 
-async fn introduced(rt: &Rt, net: &SimNet) -> (Link, Hello) {
+async fn handshaken(rt: &Rt, net: &SimNet) -> (Link, Hello) {
     let mut link = raw(rt, net).await;
     link.send.send(vec![hello(|_| {})]).await.expect("open");
     let (header, body) = link.recv.head(Limits::HANDSHAKE).await.expect("a reply");
@@ -67,7 +67,7 @@ async fn introduced(rt: &Rt, net: &SimNet) -> (Link, Hello) {
 }
 
 #[test]
-fn a_newer_version_settles_on_the_newest_common_one_and_a_foreign_one_is_refused() {
+fn handshake_picks_newest_common_version_or_rejects() {
     simulate(|rt, net| async move {
         let server = serve(&rt, &net, server_config()).await;
         let mut link = raw(&rt, &net).await;
@@ -94,16 +94,20 @@ fn a_peer_that_overruns_its_window_is_closed() {
         let mut config = server_config();
         config.window_bytes_max = 1 << 20;
         let server = serve(&rt, &net, config).await;
-        let (mut link, hello) = introduced(&rt, &net).await;
+        let (mut link, hello) = handshaken(&rt, &net).await;
         assert_eq!(hello.credit_bytes, 1 << 20);
         let pool = pool(8);
         let put = |id: u64, len: usize| {
-            let ask = Ask { put_len: u32::try_from(len).unwrap(), delay_ms: 1000, ..Ask::new(id) };
+            let spec = EchoSpec {
+                put_len: u32::try_from(len).unwrap(),
+                delay_ms: 1000,
+                ..EchoSpec::new(id)
+            };
             let mut buf = pool.try_alloc(len).unwrap();
             common::fill(&mut buf, id);
             let mut header = Header::request(Kind::PutBlock, ServiceClass::Client);
             header.request = id;
-            Frame::new(header, ask.body(), vec![buf.freeze()]).unwrap()
+            Frame::new(header, spec.body(), vec![buf.freeze()]).unwrap()
         };
         link.send.send(vec![put(1, 600_000), put(2, 400_000)]).await.unwrap();
         rt.sleep(SECOND / 2).await;
@@ -117,35 +121,40 @@ fn a_peer_that_overruns_its_window_is_closed() {
 }
 
 #[test]
-fn who_does_not_take_his_answers_keeps_memory_from_nobody() {
+fn stalled_reader_cannot_starve_other_clients_of_memory() {
     simulate(|rt, net| async move {
         let mut config = server_config();
         config.pool = pool(32);
         config.budget_bytes = 16 << 20;
         let server = serve(&rt, &net, config).await;
-        let (link, _) = introduced(&rt, &net).await;
+        let (link, _) = handshaken(&rt, &net).await;
         let get = |id: u64| {
             let mut header = Header::request(Kind::GetBlock, ServiceClass::Client);
             header.request = id;
-            Frame::new(header, Ask { get_len: 1 << 20, ..Ask::new(id) }.body(), Vec::new()).unwrap()
+            Frame::new(
+                header,
+                EchoSpec { get_len: 1 << 20, ..EchoSpec::new(id) }.body(),
+                Vec::new(),
+            )
+            .unwrap()
         };
         link.send.send((1..=64).map(get).collect()).await.unwrap();
         rt.sleep(SECOND).await;
         let pool = pool(4);
         let config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
         let client = Client::new(&rt, net.host(&rt, "client"), config);
-        let put = Ask { put_len: 1 << 20, ..Ask::new(100) }.request(&pool, 10 * SECOND);
+        let put = EchoSpec { put_len: 1 << 20, ..EchoSpec::new(100) }.request(&pool, 10 * SECOND);
         client.call(server.address(), put.expect("free buffers")).await.expect("memory comes back");
         assert_eq!(server.stats().connections, 1);
     });
 }
 
 #[test]
-fn replies_and_introductions_are_no_requests() {
+fn server_closes_on_reply_or_handshake_frame_after_handshake() {
     simulate(|rt, net| async move {
         let server = serve(&rt, &net, server_config()).await;
         for (kind, flags) in [(Kind::Ping, FLAG_REPLY), (Kind::Hello, 0), (Kind::Auth, 0)] {
-            let (mut link, _) = introduced(&rt, &net).await;
+            let (mut link, _) = handshaken(&rt, &net).await;
             let mut header = Header::request(kind, ServiceClass::Client);
             header.flags = flags;
             let frame = Frame::new(header, Vec::new(), Vec::new()).unwrap();
@@ -158,10 +167,10 @@ fn replies_and_introductions_are_no_requests() {
 
 /// A server that completes the handshake, replies to the first request with the result of
 /// `make_reply`, and disconnects.
-async fn odd_server(
+async fn misbehaving_server(
     rt: &Rt,
     net: &SimNet,
-    answer: impl Fn(Header) -> (Header, Vec<u8>, usize) + 'static,
+    make_reply: impl Fn(Header) -> (Header, Vec<u8>, usize) + 'static,
 ) {
     let mut listener = net.host(rt, "odd").listen(&"odd".into()).await.expect("free");
     let rt2 = rt.clone();
@@ -186,7 +195,7 @@ async fn odd_server(
             link.send.send(vec![greeting]).await.expect("open");
             if let Ok((request, _)) = link.recv.head(Limits::ESTABLISHED).await {
                 link.recv.skip_payload().await.expect("simulated");
-                let (header, body, payload) = answer(request);
+                let (header, body, payload) = make_reply(request);
                 let payload = vec![pool.alloc(payload).await.freeze()];
                 let frame = Frame::new(header, body, payload).expect("fits");
                 // The client may close first.
@@ -206,7 +215,7 @@ fn reply(request: Header) -> Header {
 }
 
 #[test]
-fn answers_that_make_no_sense_cost_the_connection_and_harm_nothing() {
+fn invalid_reply_closes_connection_without_leaks() {
     type Odd = fn(Header) -> (Header, Vec<u8>, usize);
     let odd: [Odd; 4] = [
         |request| (Header { kind: Kind::Commit, ..reply(request) }, Vec::new(), 0),
@@ -216,12 +225,12 @@ fn answers_that_make_no_sense_cost_the_connection_and_harm_nothing() {
     ];
     for odd in odd {
         simulate(|rt, net| async move {
-            odd_server(&rt, &net, odd).await;
+            misbehaving_server(&rt, &net, odd).await;
             let pool = pool(8);
             let config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
             let client = Client::new(&rt, net.host(&rt, "client"), config);
-            let ask = Ask { get_len: 5000, ..Ask::new(1) };
-            let call = client.call(&"odd".into(), ask.request(&pool, SECOND).unwrap()).await;
+            let spec = EchoSpec { get_len: 5000, ..EchoSpec::new(1) };
+            let call = client.call(&"odd".into(), spec.request(&pool, SECOND).unwrap()).await;
             assert!(matches!(call, Err(CallError::Disconnected { maybe_sent: true })), "{call:?}");
             rt.sleep(SECOND).await;
             assert_eq!(pool.stats().used_bytes, 0);
@@ -240,27 +249,27 @@ impl Method for Countdown {
         "countdown"
     }
     fn initiate(&self) -> Box<dyn Exchange> {
-        Box::new(Counting { left: self.rounds, secret: self.secret, asks: true })
+        Box::new(CountdownExchange { left: self.rounds, secret: self.secret, initiates: true })
     }
     fn respond(&self) -> Box<dyn Exchange> {
-        Box::new(Counting { left: self.rounds, secret: self.secret, asks: false })
+        Box::new(CountdownExchange { left: self.rounds, secret: self.secret, initiates: false })
     }
 }
 
-struct Counting {
+struct CountdownExchange {
     left: u8,
     secret: u8,
-    asks: bool,
+    initiates: bool,
 }
 
-impl Exchange for Counting {
+impl Exchange for CountdownExchange {
     fn step<'a>(&'a mut self, received: Received<'a>) -> StepFuture<'a> {
         Box::pin(async move {
             if !received.bytes.is_empty() && received.bytes != [self.secret] {
                 return Err(AuthError::Refused("wrong secret".into()));
             }
             if self.left == 0 {
-                return Ok(Step::Done(if self.asks { Vec::new() } else { vec![self.secret] }));
+                return Ok(Step::Done(if self.initiates { Vec::new() } else { vec![self.secret] }));
             }
             self.left -= 1;
             Ok(Step::Continue(vec![self.secret]))
@@ -280,7 +289,10 @@ async fn call_with_auth(
     identity.auth = Rc::new(Countdown { rounds, secret });
     let config = ClientConfig::new(identity, pool.clone());
     let client = Client::new(rt, net.host(rt, "client"), config);
-    client.call(to, Ask::new(1).request(&pool, 5 * SECOND).expect("free buffers")).await.map(|_| ())
+    client
+        .call(to, EchoSpec::new(1).request(&pool, 5 * SECOND).expect("free buffers"))
+        .await
+        .map(|_| ())
 }
 
 #[test]
@@ -299,7 +311,7 @@ fn authentication_can_take_several_steps_and_fail() {
         let pool = pool(4);
         let config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
         let client = Client::new(&rt, net.host(&rt, "client"), config);
-        match client.call(&to, Ask::new(1).request(&pool, SECOND).unwrap()).await {
+        match client.call(&to, EchoSpec::new(1).request(&pool, SECOND).unwrap()).await {
             Err(CallError::Rejected(why)) => assert!(why.contains("countdown"), "{why}"),
             other => panic!("{other:?}"),
         }
@@ -307,7 +319,7 @@ fn authentication_can_take_several_steps_and_fail() {
 }
 
 #[test]
-fn a_client_without_an_opinion_takes_the_servers_method_and_a_server_has_to_have_one() {
+fn auto_method_is_accepted_from_clients_but_not_servers() {
     simulate(|rt, net| async move {
         let server = serve(&rt, &net, server_config()).await;
         let attempt = async |role| {
@@ -316,7 +328,7 @@ fn a_client_without_an_opinion_takes_the_servers_method_and_a_server_has_to_have
             identity.auth = Choice::default().method();
             let config = ClientConfig::new(identity, pool.clone());
             let client = Client::new(&rt, net.host(&rt, "peer"), config);
-            let request = Ask::new(1).request(&pool, 5 * SECOND).expect("free buffers");
+            let request = EchoSpec::new(1).request(&pool, 5 * SECOND).expect("free buffers");
             client.call(server.address(), request).await.map(|_| ())
         };
         attempt(Role::Client).await.expect("falls back to method none");
@@ -326,59 +338,60 @@ fn a_client_without_an_opinion_takes_the_servers_method_and_a_server_has_to_have
 }
 
 /// A method whose accepting side is always temporarily unavailable.
-struct Later;
+struct BusyMethod;
 
-impl Method for Later {
+impl Method for BusyMethod {
     fn name(&self) -> &'static str {
         "later"
     }
     fn initiate(&self) -> Box<dyn Exchange> {
-        Box::new(Counting { left: 1, secret: 1, asks: true })
+        Box::new(CountdownExchange { left: 1, secret: 1, initiates: true })
     }
     fn respond(&self) -> Box<dyn Exchange> {
         Box::new(Self)
     }
 }
 
-impl Exchange for Later {
+impl Exchange for BusyMethod {
     fn step<'a>(&'a mut self, _received: Received<'a>) -> StepFuture<'a> {
         Box::pin(std::future::ready(Err(AuthError::NotNow("munged is being started".into()))))
     }
 }
 
 /// A client method that can be switched between available and unavailable.
-struct AtTimes(Cell<bool>);
+struct IntermittentMethod(Cell<bool>);
 
-impl Method for AtTimes {
+impl Method for IntermittentMethod {
     fn name(&self) -> &'static str {
         "none"
     }
     fn initiate(&self) -> Box<dyn Exchange> {
-        if self.0.get() { NoAuth.initiate() } else { Box::new(NotHere) }
+        if self.0.get() { NoAuth.initiate() } else { Box::new(UnavailableExchange) }
     }
     fn respond(&self) -> Box<dyn Exchange> {
         unreachable!("only clients use this method")
     }
 }
 
-struct NotHere;
+struct UnavailableExchange;
 
-impl Exchange for NotHere {
+impl Exchange for UnavailableExchange {
     fn step<'a>(&'a mut self, _: Received<'a>) -> StepFuture<'a> {
         Box::pin(async { Err(AuthError::NotNow("munged is gone".into())) })
     }
 }
 
 #[test]
-fn who_could_prove_himself_before_tries_again() {
+fn local_auth_outage_is_retryable_after_first_success() {
     simulate(|rt, net| async move {
-        let method = Rc::new(AtTimes(Cell::new(false)));
+        let method = Rc::new(IntermittentMethod(Cell::new(false)));
         let mut identity = identity(Role::Client, "client");
         identity.auth = method.clone();
         let pool = pool(4);
         let client =
             Client::new(&rt, net.host(&rt, "client"), ClientConfig::new(identity, pool.clone()));
-        let call = || client.call(&"server".into(), Ask::new(1).request(&pool, SECOND).unwrap());
+        let call =
+            || client.call(&"server".into(), EchoSpec::new(1).request(&pool, SECOND).unwrap());
         let server = serve(&rt, &net, server_config()).await;
         assert!(
             matches!(call().await, Err(CallError::Rejected(_))),
@@ -399,17 +412,17 @@ fn who_could_prove_himself_before_tries_again() {
 }
 
 #[test]
-fn a_server_that_cannot_check_proofs_just_now_is_asked_again() {
+fn server_auth_outage_is_retryable() {
     simulate(|rt, net| async move {
         let mut config = server_config();
-        config.identity.auth = Rc::new(Later);
+        config.identity.auth = Rc::new(BusyMethod);
         let server = serve(&rt, &net, config).await;
         let pool = pool(4);
         let mut identity = identity(Role::Client, "client");
-        identity.auth = Rc::new(Later);
+        identity.auth = Rc::new(BusyMethod);
         let client =
             Client::new(&rt, net.host(&rt, "client"), ClientConfig::new(identity, pool.clone()));
-        let request = Ask::new(1).request(&pool, 5 * SECOND).expect("free buffers");
+        let request = EchoSpec::new(1).request(&pool, 5 * SECOND).expect("free buffers");
         let outcome = client.call(server.address(), request).await.map(|_| ());
         let again = matches!(outcome, Err(CallError::Disconnected { maybe_sent: false }));
         assert!(again, "{outcome:?}");

@@ -13,7 +13,7 @@ use bb_transport::sim::{SimNet, SimNetConfig};
 use bb_transport::{
     Address, CallError, Caller, Client, ClientConfig, Outgoing, Role, Server, ServerConfig,
 };
-use common::{Ask, Echo, holds, identity, pool};
+use common::{Echo, EchoSpec, identity, matches_pattern, pool};
 
 struct World {
     net: SimNet,
@@ -48,22 +48,19 @@ async fn world(rt: &Rt, config: SimNetConfig) -> World {
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn an_answer_brings_body_payload_and_vitals() {
+fn reply_carries_body_payload_and_load_report() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        let ask = Ask { put_len: 300_000, get_len: 70_000, ..Ask::new(5) };
-        let request = ask.request(&w.pool, SECOND).unwrap().to(3, 4);
-        let answer = w.client.call(&w.address, request).await.unwrap();
-        assert_eq!(answer.body, ask.body());
-        let payload = answer.payload.unwrap();
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        let spec = EchoSpec { put_len: 300_000, get_len: 70_000, ..EchoSpec::new(5) };
+        let request = spec.request(&w.pool, SECOND).unwrap().to(3, 4);
+        let reply = w.client.call(&w.address, request).await.unwrap();
+        assert_eq!(reply.body, spec.body());
+        let payload = reply.payload.unwrap();
         assert_eq!(payload.len(), 70_000);
-        assert!(holds(&payload, !5));
-        assert_eq!(
-            (answer.vitals.tick, answer.vitals.load, answer.vitals.free_mib),
-            (Tick(7), 3, 9)
-        );
+        assert!(matches_pattern(&payload, !5));
+        assert_eq!((reply.vitals.tick, reply.vitals.load, reply.vitals.free_mib), (Tick(7), 3, 9));
         assert_eq!(w.echo.peers.borrow()[0].role, Role::Client);
         assert_eq!(&*w.echo.peers.borrow()[0].host, "client");
         drop(payload);
@@ -72,17 +69,17 @@ fn an_answer_brings_body_payload_and_vitals() {
 }
 
 #[test]
-fn a_refusal_brings_its_reason_and_vitals() {
+fn error_reply_carries_cause_and_load_report() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        let ask = Ask { refuse: true, ..Ask::new(5) };
-        let request = ask.request(&w.pool, SECOND).unwrap();
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        let spec = EchoSpec { reject: true, ..EchoSpec::new(5) };
+        let request = spec.request(&w.pool, SECOND).unwrap();
         match w.client.call(&w.address, request).await {
-            Err(CallError::Refused(failure, vitals)) => {
+            Err(CallError::Refused(failure, load)) => {
                 assert_eq!(failure.kind(), Code::Stale);
-                assert_eq!(vitals.free_mib, 9);
+                assert_eq!(load.free_mib, 9);
             }
             other => panic!("{other:?}"),
         }
@@ -90,16 +87,16 @@ fn a_refusal_brings_its_reason_and_vitals() {
 }
 
 #[test]
-fn answers_come_in_any_order_over_one_connection_per_lane() {
+fn replies_arrive_out_of_order_on_one_connection_per_lane() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
+        let w = world(&rt, SimNetConfig::fault_free()).await;
         let order = Rc::new(RefCell::new(Vec::new()));
         let mut tasks = Vec::new();
         for id in 0..20 {
-            let ask = Ask { delay_ms: 500 - 20 * id, ..Ask::new(u64::from(id)) };
-            let mut request = ask.request(&w.pool, SECOND).unwrap();
+            let spec = EchoSpec { delay_ms: 500 - 20 * id, ..EchoSpec::new(u64::from(id)) };
+            let mut request = spec.request(&w.pool, SECOND).unwrap();
             request.class = if id % 2 == 0 { ServiceClass::Control } else { ServiceClass::Client };
             let (order, call) = (order.clone(), w.client.call(&w.address, request));
             tasks.push(rt.spawn(async move {
@@ -117,11 +114,11 @@ fn answers_come_in_any_order_over_one_connection_per_lane() {
 }
 
 #[test]
-fn payload_under_way_stays_within_the_window() {
+fn payload_in_flight_stays_within_the_window() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let net = SimNet::new(&rt, SimNetConfig::calm());
+        let net = SimNet::new(&rt, SimNetConfig::fault_free());
         let mut config = ServerConfig::new(identity(Role::Server, "server"), pool(64));
         config.window_bytes_max = 2 << 20;
         let (server, echo) = serve(&net, &rt, config).await;
@@ -131,8 +128,8 @@ fn payload_under_way_stays_within_the_window() {
         let to = Address::from("server");
         let mut tasks = Vec::new();
         for id in 0..40 {
-            let ask = Ask { put_len: 700_000, delay_ms: 10, ..Ask::new(id) };
-            let request = ask.request(&pool, 60 * SECOND).unwrap();
+            let spec = EchoSpec { put_len: 700_000, delay_ms: 10, ..EchoSpec::new(id) };
+            let request = spec.request(&pool, 60 * SECOND).unwrap();
             tasks.push(rt.spawn(client.call(&to, request)));
         }
         for task in tasks {
@@ -140,18 +137,18 @@ fn payload_under_way_stays_within_the_window() {
         }
         let stats = server.stats();
         assert_eq!((stats.bad_peers, stats.requests), (0, 40));
-        assert!(stats.under_way_bytes_max <= 2 << 20, "{stats:?}");
+        assert!(stats.in_flight_bytes_max <= 2 << 20, "{stats:?}");
         assert_eq!(echo.running_max.get(), 2, "two fit the window, and two were used");
         assert_eq!(client.credit(&to, Lane::Bulk), Some((0, 2 << 20)));
     });
 }
 
 #[test]
-fn a_request_that_waits_for_credit_can_time_out_without_a_trace() {
+fn request_waiting_for_credit_times_out_unsent() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let net = SimNet::new(&rt, SimNetConfig::calm());
+        let net = SimNet::new(&rt, SimNetConfig::fault_free());
         let mut config = ServerConfig::new(identity(Role::Server, "server"), pool(64));
         config.window_bytes_max = 1 << 20;
         let (server, _echo) = serve(&net, &rt, config).await;
@@ -159,7 +156,7 @@ fn a_request_that_waits_for_credit_can_time_out_without_a_trace() {
         let config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
         let client = Client::new(&rt, net.host(&rt, "client"), config);
         let to = Address::from("server");
-        let large = Ask { put_len: 1 << 20, delay_ms: 500, ..Ask::new(1) };
+        let large = EchoSpec { put_len: 1 << 20, delay_ms: 500, ..EchoSpec::new(1) };
         let first = rt.spawn(client.call(&to, large.request(&pool, SECOND).unwrap()));
         rt.sleep(Duration::from_millis(10)).await;
         let late = large.request(&pool, Duration::from_millis(100)).unwrap();
@@ -171,13 +168,13 @@ fn a_request_that_waits_for_credit_can_time_out_without_a_trace() {
 }
 
 #[test]
-fn rule_6_buffers_of_a_timed_out_request_are_out_of_use_until_its_answer() {
+fn invariant_6_timed_out_request_holds_buffers_until_reply() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        let ask = Ask { put_len: 5000, get_len: 5000, delay_ms: 2000, ..Ask::new(1) };
-        let request = ask.request(&w.pool, SECOND).unwrap();
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        let spec = EchoSpec { put_len: 5000, get_len: 5000, delay_ms: 2000, ..EchoSpec::new(1) };
+        let request = spec.request(&w.pool, SECOND).unwrap();
         let held = w.pool.stats().used_bytes;
         assert!(matches!(w.client.call(&w.address, request).await, Err(CallError::TimedOut)));
         assert_eq!(w.pool.stats().used_bytes, held);
@@ -187,32 +184,38 @@ fn rule_6_buffers_of_a_timed_out_request_are_out_of_use_until_its_answer() {
 }
 
 #[test]
-fn buffers_of_a_lost_request_come_back_by_ending_the_connection() {
+fn lost_request_buffers_are_reclaimed_by_closing_connection() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        w.client.call(&w.address, Ask::new(0).request(&w.pool, SECOND).unwrap()).await.unwrap();
-        w.net.set_config(SimNetConfig { loss_ppm: 1_000_000, ..SimNetConfig::calm() });
-        let ask = Ask { put_len: 5000, get_len: 5000, ..Ask::new(1) };
-        let request = ask.request(&w.pool, SECOND).unwrap();
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        w.client
+            .call(&w.address, EchoSpec::new(0).request(&w.pool, SECOND).unwrap())
+            .await
+            .unwrap();
+        w.net.set_config(SimNetConfig { loss_ppm: 1_000_000, ..SimNetConfig::fault_free() });
+        let spec = EchoSpec { put_len: 5000, get_len: 5000, ..EchoSpec::new(1) };
+        let request = spec.request(&w.pool, SECOND).unwrap();
         assert!(matches!(w.client.call(&w.address, request).await, Err(CallError::TimedOut)));
-        w.net.set_config(SimNetConfig::calm());
+        w.net.set_config(SimNetConfig::fault_free());
         rt.sleep(5 * SECOND).await;
         assert_ne!(w.pool.stats().used_bytes, 0);
         rt.sleep(6 * SECOND).await;
         assert_eq!(w.pool.stats().used_bytes, 0);
-        w.client.call(&w.address, Ask::new(2).request(&w.pool, SECOND).unwrap()).await.unwrap();
+        w.client
+            .call(&w.address, EchoSpec::new(2).request(&w.pool, SECOND).unwrap())
+            .await
+            .unwrap();
         assert_eq!(w.net.counters().connections, 2);
     });
 }
 
 #[test]
-fn work_whose_deadline_has_passed_is_not_begun() {
+fn expired_request_is_not_started() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let net = SimNet::new(&rt, SimNetConfig::calm());
+        let net = SimNet::new(&rt, SimNetConfig::fault_free());
         let mut config = ServerConfig::new(identity(Role::Server, "server"), pool(64));
         // The quota is at its minimum, so the second payload waits for a buffer past its deadline.
         config.budget_bytes = 0;
@@ -224,33 +227,33 @@ fn work_whose_deadline_has_passed_is_not_begun() {
         for (id, name) in ["client-a", "client-b"].into_iter().enumerate() {
             let config = ClientConfig::new(identity(Role::Client, name), pool.clone());
             let client = Client::new(&rt, net.host(&rt, name), config);
-            let ask = Ask { put_len: 1 << 20, delay_ms: 800, ..Ask::new(id as u64) };
+            let spec = EchoSpec { put_len: 1 << 20, delay_ms: 800, ..EchoSpec::new(id as u64) };
             let deadline = if id == 0 { SECOND } else { SECOND / 2 };
-            let call = client.call(&to, ask.request(&pool, deadline).unwrap());
+            let call = client.call(&to, spec.request(&pool, deadline).unwrap());
             tasks.push(rt.spawn(call));
             rt.sleep(Duration::from_millis(10)).await;
         }
         assert!(tasks.remove(0).await.unwrap().is_ok());
         assert!(matches!(tasks.remove(0).await.unwrap(), Err(CallError::TimedOut)));
         rt.sleep(SECOND).await;
-        assert_eq!(server.stats().too_late, 1);
+        assert_eq!(server.stats().expired, 1);
         assert!(!echo.seen.borrow().contains_key(&1));
     });
 }
 
 #[test]
-fn nobody_listening_is_told_as_not_sent_and_attempts_are_spaced_out() {
+fn refused_connect_reports_not_sent_and_backs_off() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let net = SimNet::new(&rt, SimNetConfig::calm());
+        let net = SimNet::new(&rt, SimNetConfig::fault_free());
         let pool = pool(4);
         let config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
         let client = Client::new(&rt, net.host(&rt, "client"), config);
         let end = rt.now() + 20 * SECOND;
         let mut calls = 0_u64;
         while rt.now() < end {
-            let request = Ask::new(1).request(&pool, 5 * SECOND).unwrap();
+            let request = EchoSpec::new(1).request(&pool, 5 * SECOND).unwrap();
             let error = client.call(&"nowhere".into(), request).await.unwrap_err();
             assert!(matches!(error, CallError::Disconnected { maybe_sent: false }), "{error:?}");
             calls += 1;
@@ -260,13 +263,16 @@ fn nobody_listening_is_told_as_not_sent_and_attempts_are_spaced_out() {
 }
 
 #[test]
-fn a_call_waits_through_a_restart_when_it_is_repeated() {
+fn retried_call_succeeds_after_server_restart() {
     let executor = Executor::simulated(3);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        w.client.call(&w.address, Ask::new(0).request(&w.pool, SECOND).unwrap()).await.unwrap();
-        let slow = Ask { delay_ms: 400, ..Ask::new(1) };
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        w.client
+            .call(&w.address, EchoSpec::new(0).request(&w.pool, SECOND).unwrap())
+            .await
+            .unwrap();
+        let slow = EchoSpec { delay_ms: 400, ..EchoSpec::new(1) };
         let call = rt.spawn(w.client.call(&w.address, slow.request(&w.pool, SECOND).unwrap()));
         rt.sleep(Duration::from_millis(100)).await;
         rt.kill(w.server_rt.domain());
@@ -276,45 +282,54 @@ fn a_call_waits_through_a_restart_when_it_is_repeated() {
         let again = rt.new_domain();
         let config = ServerConfig::new(identity(Role::Server, "server"), pool(64));
         let (_server, echo) = serve(&w.net, &again, config).await;
-        let answer = w.client.call(&w.address, Ask::new(2).request(&w.pool, SECOND).unwrap()).await;
-        answer.unwrap();
+        let reply =
+            w.client.call(&w.address, EchoSpec::new(2).request(&w.pool, SECOND).unwrap()).await;
+        reply.unwrap();
         assert!(echo.seen.borrow().contains_key(&2));
-        assert_eq!(w.net.counters().died_loudly, 1);
+        assert_eq!(w.net.counters().died_with_reset, 1);
     });
 }
 
 #[test]
-fn a_silent_death_is_noticed_by_deadlines_and_by_the_next_life() {
+fn half_open_connection_times_out_then_resets_on_restart() {
     let executor = Executor::simulated(3);
     let rt = executor.rt();
     executor.block_on(async {
-        let config = SimNetConfig { half_open_ppm: 1_000_000, ..SimNetConfig::calm() };
+        let config = SimNetConfig { half_open_ppm: 1_000_000, ..SimNetConfig::fault_free() };
         let w = world(&rt, config).await;
-        w.client.call(&w.address, Ask::new(0).request(&w.pool, SECOND).unwrap()).await.unwrap();
+        w.client
+            .call(&w.address, EchoSpec::new(0).request(&w.pool, SECOND).unwrap())
+            .await
+            .unwrap();
         rt.kill(w.server_rt.domain());
-        let call = w.client.call(&w.address, Ask::new(1).request(&w.pool, SECOND).unwrap()).await;
+        let call =
+            w.client.call(&w.address, EchoSpec::new(1).request(&w.pool, SECOND).unwrap()).await;
         assert!(matches!(call, Err(CallError::TimedOut)));
         let config = ServerConfig::new(identity(Role::Server, "server"), pool(64));
         let (_server, _echo) = serve(&w.net, &rt.new_domain(), config).await;
-        let call = w.client.call(&w.address, Ask::new(2).request(&w.pool, SECOND).unwrap()).await;
+        let call =
+            w.client.call(&w.address, EchoSpec::new(2).request(&w.pool, SECOND).unwrap()).await;
         assert!(matches!(call, Err(CallError::Disconnected { maybe_sent: true })), "{call:?}");
-        w.client.call(&w.address, Ask::new(3).request(&w.pool, SECOND).unwrap()).await.unwrap();
+        w.client
+            .call(&w.address, EchoSpec::new(3).request(&w.pool, SECOND).unwrap())
+            .await
+            .unwrap();
         assert_eq!(w.net.counters().died_silently, 1);
     });
 }
 
 #[test]
-fn another_cluster_is_rejected_and_says_so() {
+fn wrong_cluster_is_rejected_with_a_reason() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
+        let w = world(&rt, SimNetConfig::fault_free()).await;
         let call = |cluster: Vec<u8>, role| {
-            let mut stranger = identity(role, "stranger");
-            stranger.cluster = cluster;
-            let config = ClientConfig::new(stranger, w.pool.clone());
+            let mut foreign = identity(role, "stranger");
+            foreign.cluster = cluster;
+            let config = ClientConfig::new(foreign, w.pool.clone());
             let client = Client::new(&rt, w.net.host(&rt, "stranger"), config);
-            client.call(&w.address, Ask::new(1).request(&w.pool, SECOND).unwrap())
+            client.call(&w.address, EchoSpec::new(1).request(&w.pool, SECOND).unwrap())
         };
         for (cluster, role) in [(vec![9; 16], Role::Client), (Vec::new(), Role::Server)] {
             match call(cluster, role).await {
@@ -327,29 +342,30 @@ fn another_cluster_is_rejected_and_says_so() {
 }
 
 #[test]
-fn a_graceful_stop_answers_what_runs_and_takes_nothing_new() {
+fn graceful_stop_drains_requests_and_accepts_no_more() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        let slow = Ask { delay_ms: 300, get_len: 9000, ..Ask::new(1) };
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        let slow = EchoSpec { delay_ms: 300, get_len: 9000, ..EchoSpec::new(1) };
         let call = rt.spawn(w.client.call(&w.address, slow.request(&w.pool, SECOND).unwrap()));
         rt.sleep(Duration::from_millis(100)).await;
         assert!(w.server.stop(SECOND).await, "all ended within the limit");
         call.await.unwrap().expect("it was running");
-        let call = w.client.call(&w.address, Ask::new(2).request(&w.pool, SECOND).unwrap()).await;
+        let call =
+            w.client.call(&w.address, EchoSpec::new(2).request(&w.pool, SECOND).unwrap()).await;
         assert!(matches!(call, Err(CallError::Disconnected { .. })), "{call:?}");
         assert_eq!(w.echo.disconnected.get(), 1);
     });
 }
 
 #[test]
-fn a_stop_drops_what_does_not_end() {
+fn stop_cancels_requests_after_its_limit() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        let slow = Ask { delay_ms: 60_000, ..Ask::new(1) };
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        let slow = EchoSpec { delay_ms: 60_000, ..EchoSpec::new(1) };
         let call = rt.spawn(w.client.call(&w.address, slow.request(&w.pool, 90 * SECOND).unwrap()));
         rt.sleep(Duration::from_millis(100)).await;
         assert!(!w.server.stop(SECOND).await);
@@ -361,49 +377,57 @@ fn a_stop_drops_what_does_not_end() {
 }
 
 #[test]
-fn a_partition_lets_nothing_through_and_heals() {
+fn partition_blocks_calls_until_healed() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        w.client.call(&w.address, Ask::new(0).request(&w.pool, SECOND).unwrap()).await.unwrap();
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        w.client
+            .call(&w.address, EchoSpec::new(0).request(&w.pool, SECOND).unwrap())
+            .await
+            .unwrap();
         // Block one direction: the request arrives, but its reply does not.
         w.net.block(&w.address, &"client".into());
-        let call = w.client.call(&w.address, Ask::new(1).request(&w.pool, SECOND).unwrap()).await;
+        let call =
+            w.client.call(&w.address, EchoSpec::new(1).request(&w.pool, SECOND).unwrap()).await;
         assert!(matches!(call, Err(CallError::TimedOut)));
         assert!(w.echo.seen.borrow().contains_key(&1));
         w.net.partition(&w.address, &"client".into());
-        let call = w.client.call(&w.address, Ask::new(2).request(&w.pool, SECOND).unwrap()).await;
+        let call =
+            w.client.call(&w.address, EchoSpec::new(2).request(&w.pool, SECOND).unwrap()).await;
         assert!(matches!(call, Err(CallError::TimedOut)));
         assert!(!w.echo.seen.borrow().contains_key(&2));
         w.net.heal(&w.address, &"client".into());
-        w.client.call(&w.address, Ask::new(3).request(&w.pool, SECOND).unwrap()).await.unwrap();
+        w.client
+            .call(&w.address, EchoSpec::new(3).request(&w.pool, SECOND).unwrap())
+            .await
+            .unwrap();
     });
 }
 
 #[test]
-fn a_call_to_the_own_service_copies_no_payload() {
+fn local_call_bypasses_the_network() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
+        let w = world(&rt, SimNetConfig::fault_free()).await;
         w.client.set_local("self".into(), w.echo.clone());
         let to = Address::from("self");
         for cut in [false, true] {
-            let ask = Ask { put_len: 300_000, get_len: 70_000, ..Ask::new(5) };
-            let mut request = ask.request(&w.pool, SECOND).unwrap();
+            let spec = EchoSpec { put_len: 300_000, get_len: 70_000, ..EchoSpec::new(5) };
+            let mut request = spec.request(&w.pool, SECOND).unwrap();
             if !cut {
                 let whole = common_whole(&w.pool, 300_000, 5);
                 request = Outgoing { payload: vec![whole], ..request };
             }
-            let answer = w.client.call(&to, request).await.unwrap();
-            assert!(holds(&answer.payload.unwrap(), !5));
-            assert_eq!(answer.vitals.free_mib, 9);
+            let reply = w.client.call(&to, request).await.unwrap();
+            assert!(matches_pattern(&reply.payload.unwrap(), !5));
+            assert_eq!(reply.vitals.free_mib, 9);
         }
-        let slow = Ask { delay_ms: 3000, ..Ask::new(6) };
+        let slow = EchoSpec { delay_ms: 3000, ..EchoSpec::new(6) };
         let call = w.client.call(&to, slow.request(&w.pool, SECOND).unwrap()).await;
         assert!(matches!(call, Err(CallError::TimedOut)));
-        let refused = Ask { refuse: true, ..Ask::new(7) };
+        let refused = EchoSpec { reject: true, ..EchoSpec::new(7) };
         let call = w.client.call(&to, refused.request(&w.pool, SECOND).unwrap()).await;
         assert!(matches!(call, Err(CallError::Refused(..))));
         assert_eq!(w.net.counters().connections, 0);
@@ -416,23 +440,30 @@ fn a_connection_closed_behind_a_partition_is_noticed_at_the_next_request() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        w.client.call(&w.address, Ask::new(0).request(&w.pool, SECOND).unwrap()).await.unwrap();
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        w.client
+            .call(&w.address, EchoSpec::new(0).request(&w.pool, SECOND).unwrap())
+            .await
+            .unwrap();
         w.net.partition(&w.address, &"client".into());
         assert!(w.server.stop(SECOND).await);
         w.net.heal_all();
-        let call = w.client.call(&w.address, Ask::new(1).request(&w.pool, SECOND).unwrap()).await;
+        let call =
+            w.client.call(&w.address, EchoSpec::new(1).request(&w.pool, SECOND).unwrap()).await;
         assert!(matches!(call, Err(CallError::Disconnected { maybe_sent: true })), "{call:?}");
     });
 }
 
 #[test]
-fn the_last_handle_takes_its_connections_with_it() {
+fn dropping_last_handle_closes_connections() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
-        w.client.call(&w.address, Ask::new(0).request(&w.pool, SECOND).unwrap()).await.unwrap();
+        let w = world(&rt, SimNetConfig::fault_free()).await;
+        w.client
+            .call(&w.address, EchoSpec::new(0).request(&w.pool, SECOND).unwrap())
+            .await
+            .unwrap();
         assert_eq!(w.server.stats().connections, 1);
         drop(w.client);
         rt.sleep(SECOND).await;
@@ -447,11 +478,11 @@ fn common_whole(pool: &BufPool, len: usize, id: u64) -> bb_runtime::Buf {
 }
 
 #[test]
-fn what_no_frame_can_carry_is_refused_before_it_is_sent() {
+fn oversized_request_is_rejected_before_sending() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let w = world(&rt, SimNetConfig::calm()).await;
+        let w = world(&rt, SimNetConfig::fault_free()).await;
         let body = vec![0; (1 << 20) + 1];
         let request = Outgoing::new(Kind::Ping, ServiceClass::Client, SECOND, body);
         let call = w.client.call(&w.address, request).await;

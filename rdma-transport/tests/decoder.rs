@@ -27,23 +27,23 @@ fn frames() -> impl Strategy<Value = Vec<(u64, Vec<u8>, Vec<u8>)>> {
 
 proptest! {
     #[test]
-    fn frames_come_out_as_they_went_in_however_they_are_cut(list in frames(), step in 1_usize..700) {
+    fn frames_round_trip_at_any_read_size(list in frames(), step in 1_usize..700) {
         let stream: Vec<u8> = list
             .iter()
             .flat_map(|(id, body, payload)| frame(Kind::PutBlock, *id, body.clone(), payload))
             .collect();
         let mut decoder = Decoder::default();
-        let mut came = Vec::new();
+        let mut decoded = Vec::new();
         let mut open: Option<(u64, Vec<u8>, Vec<u8>)> = None;
-        for piece in stream.chunks(step) {
-            decoder.feed(piece);
+        for chunk in stream.chunks(step) {
+            decoder.feed(chunk);
             loop {
                 if let Some((_, _, payload)) = &mut open {
                     let mut part = [0; 77];
                     let taken = decoder.take_payload(&mut part);
                     payload.extend_from_slice(&part[..taken]);
                     if decoder.payload_left() == 0 {
-                        came.extend(open.take());
+                        decoded.extend(open.take());
                     } else if taken == 0 {
                         break;
                     }
@@ -56,11 +56,11 @@ proptest! {
                 }
             }
         }
-        prop_assert_eq!(came, list);
+        prop_assert_eq!(decoded, list);
     }
 
     #[test]
-    fn a_flipped_bit_in_header_or_body_is_always_seen(
+    fn bit_flip_in_header_or_body_is_detected(
         body in prop::collection::vec(any::<u8>(), 0..200),
         at in any::<prop::sample::Index>(),
         bit in 0_u8..8,
@@ -76,7 +76,7 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_never_panic_and_are_no_frames(
+    fn random_bytes_yield_no_frames_and_no_panic(
         bytes in prop::collection::vec(any::<u8>(), 0..2000),
         step in 1_usize..300,
     ) {
@@ -106,7 +106,7 @@ proptest! {
 }
 
 #[test]
-fn a_length_in_a_header_is_judged_before_its_body_comes() {
+fn oversized_length_is_rejected_before_the_body_arrives() {
     for (body, payload) in [(u32::MAX, 0), (0, u32::MAX), (5000, 0), (0, 1)] {
         let mut header = Header::request(Kind::Hello, ServiceClass::Control);
         (header.body_len, header.payload_len) = (body, payload);
@@ -117,7 +117,7 @@ fn a_length_in_a_header_is_judged_before_its_body_comes() {
 }
 
 #[test]
-fn frames_that_cannot_be_are_not_made() {
+fn frame_new_rejects_oversized_body() {
     let header = Header::request(Kind::Ping, ServiceClass::Control);
     assert!(Frame::new(header, vec![0; 1 << 20], Vec::new()).is_some());
     assert!(Frame::new(header, vec![0; (1 << 20) + 1], Vec::new()).is_none());
@@ -191,15 +191,15 @@ fn repair_record(bytes: &mut [u8]) {
 fn fuzz_decode_rdma() {
     let put = record(Kind::PutBlock, 8192, &[4096, 4096], &[]);
     let ping = record(Kind::Ping, 0, &[], &[4096]);
-    let mut damaged = ping.clone();
-    *damaged.last_mut().expect("a body") ^= 1;
+    let mut corrupt = ping.clone();
+    *corrupt.last_mut().expect("a body") ^= 1;
     let seeds = [
         ("good-hello", record(Kind::Hello, 0, &[], &[])),
         ("good-two-records", [put.clone(), ping.clone()].concat()),
         ("good-sink", ping),
         ("bad-truncated", put[..put.len() - 1].to_vec()),
         ("good-payload", put),
-        ("bad-sum", damaged),
+        ("bad-sum", corrupt),
         ("bad-short-ranges", record(Kind::PutBlock, 8192, &[4096], &[])),
         ("bad-wrapping-ranges", record(Kind::PutBlock, 30, &[u32::MAX, 31], &[])),
         ("bad-two-sinks", record(Kind::Ping, 0, &[], &[4096, 4096])),

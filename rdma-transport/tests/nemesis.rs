@@ -13,7 +13,7 @@ use bb_transport::{
     Address, CallError, Caller, Client, ClientConfig, Role, Server, ServerConfig, ServerStats,
     Service,
 };
-use common::{Ask, Echo, holds, identity, listen_on, pool, rail, relayed};
+use common::{Echo, EchoSpec, identity, listen_on, matches_pattern, pool, rail, relayed};
 
 const CALLS: u64 = 400;
 const POISON: u8 = 0xA5;
@@ -21,14 +21,14 @@ const POISON: u8 = 0xA5;
 /// Counts of call outcomes.
 #[derive(Default, Clone, Copy, Debug, PartialEq, Eq)]
 struct Outcomes {
-    answered: u64,
+    succeeded: u64,
     refused: u64,
     timed_out: u64,
     disconnected: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Storm {
+struct RunReport {
     outcomes: Outcomes,
     network: SimNetCounters,
     server: ServerStats,
@@ -40,7 +40,7 @@ fn verbs() -> [Rail; 2] {
     ["ib0", "ib1"].map(|address| rail(address, RailProtocol::Verbs))
 }
 
-fn ask(rt: &Rt, id: u64) -> Ask {
+fn random_spec(rt: &Rt, id: u64) -> EchoSpec {
     let below = |bound| u32::try_from(rt.random_below(bound)).unwrap_or(0);
     let len = || match below(4) {
         0 => 0,
@@ -48,12 +48,12 @@ fn ask(rt: &Rt, id: u64) -> Ask {
         2 => below(100_000),
         _ => 1 << 20 >> below(6),
     };
-    Ask {
+    EchoSpec {
         id,
         put_len: len(),
         get_len: len(),
         delay_ms: if below(10) == 0 { below(800) } else { 0 },
-        refuse: below(20) == 0,
+        reject: below(20) == 0,
     }
 }
 
@@ -75,7 +75,7 @@ fn is_poison(buf: &BufMut) -> bool {
     buf.first() == Some(&POISON) && buf[1..] == buf[..buf.len() - 1]
 }
 
-fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> Storm {
+fn run_nemesis(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> RunReport {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
     let (outcomes, network, server) = executor.block_on(async {
@@ -107,14 +107,18 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> 
             let (pool, outcomes, left) = (pool.clone(), outcomes.clone(), left.clone());
             rt.clone().spawn(async move {
                 rt.sleep(Duration::from_millis(rt.random_below(20_000))).await;
-                let ask = ask(&rt, id);
+                let spec = random_spec(&rt, id);
                 // Skip the call if other calls hold all buffers.
                 let deadline = Duration::from_millis(1 + rt.random_below(1000));
-                if let Some(request) = ask.request(&pool, deadline) {
+                if let Some(request) = spec.request(&pool, deadline) {
                     let began = rt.now();
                     let result = client.call(&to, request).await;
                     assert!(rt.now().since(began) <= deadline, "no call outlives its deadline");
-                    note(&outcomes, ask, result.map(|answer| (answer.body, answer.payload)));
+                    record_outcome(
+                        &outcomes,
+                        spec,
+                        result.map(|reply| (reply.body, reply.payload)),
+                    );
                 }
                 left.set(left.get() - 1);
             });
@@ -133,22 +137,26 @@ fn storm(seed: u64, config: &SimNetConfig, is_relayed: bool, rails: &[Rail]) -> 
         if let Some(host) = host {
             assert_eq!(host.stats().running, 0);
             // A request whose payload arrived after its deadline is rejected before the relay.
-            assert_eq!(host.stats().requests, server.stats().requests - server.stats().too_late);
+            assert_eq!(host.stats().requests, server.stats().requests - server.stats().expired);
         }
         (outcomes.get(), net.counters(), server.stats())
     });
-    Storm { outcomes, network, server, trace: executor.trace_hash() }
+    RunReport { outcomes, network, server, trace: executor.trace_hash() }
 }
 
-fn note(outcomes: &Cell<Outcomes>, ask: Ask, result: Result<(Vec<u8>, Option<BufMut>), CallError>) {
+fn record_outcome(
+    outcomes: &Cell<Outcomes>,
+    spec: EchoSpec,
+    result: Result<(Vec<u8>, Option<BufMut>), CallError>,
+) {
     let mut so_far = outcomes.get();
     match result {
         Ok((body, payload)) => {
-            so_far.answered += 1;
-            assert_eq!(body, ask.body(), "the reply must match its request");
+            so_far.succeeded += 1;
+            assert_eq!(body, spec.body(), "the reply must match its request");
             let payload = payload.as_deref().unwrap_or(&[]);
-            assert_eq!(payload.len(), ask.get_len as usize);
-            assert!(holds(payload, !ask.id));
+            assert_eq!(payload.len(), spec.get_len as usize);
+            assert!(matches_pattern(payload, !spec.id));
         }
         Err(CallError::Refused(..)) => so_far.refused += 1,
         Err(CallError::TimedOut) => so_far.timed_out += 1,
@@ -163,14 +171,14 @@ fn seeds() -> u64 {
 }
 
 #[test]
-fn every_call_ends_whatever_the_network_does() {
+fn every_call_terminates_under_network_faults() {
     let mut total = SimNetCounters::default();
     let mut outcomes = Outcomes::default();
     for seed in 0..seeds() {
-        let storm = storm(seed, &SimNetConfig::rough(), false, &[]);
-        let (o, n) = (storm.outcomes, storm.network);
-        assert!(o.answered > CALLS / 4, "seed {seed}: {storm:?}");
-        outcomes.answered += o.answered;
+        let report = run_nemesis(seed, &SimNetConfig::faulty(), false, &[]);
+        let (o, n) = (report.outcomes, report.network);
+        assert!(o.succeeded > CALLS / 4, "seed {seed}: {report:?}");
+        outcomes.succeeded += o.succeeded;
         outcomes.timed_out += o.timed_out;
         outcomes.disconnected += o.disconnected;
         total.lost += n.lost;
@@ -198,51 +206,51 @@ fn every_call_ends_whatever_the_network_does() {
 }
 
 #[test]
-fn every_call_over_rdma_ends_whatever_the_network_does() {
-    let config = SimNetConfig { late_max: Duration::from_secs(5), ..SimNetConfig::rough() };
+fn every_rdma_call_terminates_under_network_faults() {
+    let config = SimNetConfig { late_max: Duration::from_secs(5), ..SimNetConfig::faulty() };
     let (mut late_writes, mut resets, mut timed_out, mut disconnected) = (0, 0, 0, 0);
     for seed in 0..seeds() {
-        let storm = storm(seed, &config, seed % 2 == 1, &verbs());
-        assert!(storm.outcomes.answered > CALLS / 4, "seed {seed}: {storm:?}");
-        assert!(storm.network.one_sided_bytes > 10 << 20, "seed {seed}: {storm:?}");
-        assert!(storm.server.under_way_bytes_max <= 1 << 20, "seed {seed}: {storm:?}");
-        late_writes += storm.network.late_writes;
-        resets += storm.network.resets;
-        timed_out += storm.outcomes.timed_out;
-        disconnected += storm.outcomes.disconnected;
+        let report = run_nemesis(seed, &config, seed % 2 == 1, &verbs());
+        assert!(report.outcomes.succeeded > CALLS / 4, "seed {seed}: {report:?}");
+        assert!(report.network.one_sided_bytes > 10 << 20, "seed {seed}: {report:?}");
+        assert!(report.server.in_flight_bytes_max <= 1 << 20, "seed {seed}: {report:?}");
+        late_writes += report.network.late_writes;
+        resets += report.network.resets;
+        timed_out += report.outcomes.timed_out;
+        disconnected += report.outcomes.disconnected;
     }
     let counts = [late_writes, resets, timed_out, disconnected];
     assert!(!counts.contains(&0), "a fault never happened: {counts:?}");
 }
 
 #[test]
-fn calls_end_alike_where_another_reactor_answers_them() {
+fn relayed_calls_terminate_under_network_faults() {
     for seed in 0..seeds() {
-        let storm = storm(seed, &SimNetConfig::rough(), true, &[]);
-        assert!(storm.outcomes.answered > CALLS / 4, "seed {seed}: {storm:?}");
-        assert!(storm.outcomes.refused > 0, "seed {seed}: {storm:?}");
+        let report = run_nemesis(seed, &SimNetConfig::faulty(), true, &[]);
+        assert!(report.outcomes.succeeded > CALLS / 4, "seed {seed}: {report:?}");
+        assert!(report.outcomes.refused > 0, "seed {seed}: {report:?}");
     }
 }
 
 #[test]
-fn an_honest_client_never_overruns_its_window() {
+fn client_never_overruns_its_window() {
     // No duplicates, as on TCP: a payload that arrives twice is charged twice.
-    let config = SimNetConfig { duplicate_ppm: 0, corrupt_ppm: 0, ..SimNetConfig::rough() };
+    let config = SimNetConfig { duplicate_ppm: 0, corrupt_ppm: 0, ..SimNetConfig::faulty() };
     let mut most = 0;
     for seed in 0..seeds() {
-        let storm = storm(seed, &config, seed % 2 == 1, &[]);
-        assert_eq!(storm.server.bad_peers, 0, "seed {seed}: {storm:?}");
-        most = most.max(storm.server.under_way_bytes_max);
+        let report = run_nemesis(seed, &config, seed % 2 == 1, &[]);
+        assert_eq!(report.server.bad_peers, 0, "seed {seed}: {report:?}");
+        most = most.max(report.server.in_flight_bytes_max);
     }
     assert!((900_000..=1 << 20).contains(&most), "the window was never full: {most} bytes");
 }
 
 /// Restarts the server repeatedly, with partitions and client crashes in between.
-fn upheaval(seed: u64, rails: &[Rail]) -> (Outcomes, SimNetCounters, u64) {
+fn run_crashes(seed: u64, rails: &[Rail]) -> (Outcomes, SimNetCounters, u64) {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
     let (outcomes, network) = executor.block_on(async {
-        let net = SimNet::new(&rt, SimNetConfig::rough());
+        let net = SimNet::new(&rt, SimNetConfig::faulty());
         let (to, from) = (Address::from("server"), Address::from("client"));
         let pool = pool(16);
         let outcomes = Rc::new(Cell::new(Outcomes::default()));
@@ -267,10 +275,10 @@ fn upheaval(seed: u64, rails: &[Rail]) -> (Outcomes, SimNetCounters, u64) {
                 client_rt.spawn(async move {
                     let rt = task_rt;
                     rt.sleep(Duration::from_millis(rt.random_below(4000))).await;
-                    let ask = ask(&rt, id);
-                    if let Some(request) = ask.request(&pool, Duration::from_secs(1)) {
+                    let spec = random_spec(&rt, id);
+                    if let Some(request) = spec.request(&pool, Duration::from_secs(1)) {
                         let result = client.call(&to, request).await;
-                        note(&outcomes, ask, result.map(|a| (a.body, a.payload)));
+                        record_outcome(&outcomes, spec, result.map(|a| (a.body, a.payload)));
                     }
                 });
             }
@@ -299,53 +307,55 @@ fn upheaval(seed: u64, rails: &[Rail]) -> (Outcomes, SimNetCounters, u64) {
 }
 
 #[test]
-fn processes_that_die_at_any_await_take_nothing_with_them() {
-    upheavals(&[]);
+fn processes_that_die_at_any_await_leak_no_buffers() {
+    run_crash_seeds(&[]);
 }
 
 #[test]
 fn processes_that_die_during_rdma_transfers_leak_no_buffers() {
-    assert!(upheavals(&verbs()).one_sided_bytes > 0);
+    assert!(run_crash_seeds(&verbs()).one_sided_bytes > 0);
 }
 
-fn upheavals(rails: &[Rail]) -> SimNetCounters {
+fn run_crash_seeds(rails: &[Rail]) -> SimNetCounters {
     let mut total = SimNetCounters::default();
-    let mut answered = 0;
+    let mut succeeded = 0;
     for seed in 0..seeds() {
-        let (outcomes, network, trace) = upheaval(seed, rails);
-        assert!(outcomes.answered > 0, "seed {seed}: {outcomes:?} {network:?}");
-        answered += outcomes.answered;
+        let (outcomes, network, trace) = run_crashes(seed, rails);
+        assert!(outcomes.succeeded > 0, "seed {seed}: {outcomes:?} {network:?}");
+        succeeded += outcomes.succeeded;
         total.one_sided_bytes += network.one_sided_bytes;
-        total.swallowed += network.swallowed;
-        total.died_loudly += network.died_loudly;
+        total.blackholed += network.blackholed;
+        total.died_with_reset += network.died_with_reset;
         total.died_silently += network.died_silently;
         total.connects_failed += network.connects_failed;
         if seed == 0 {
-            assert_eq!((outcomes, network, trace), upheaval(seed, rails), "same seed, same run");
+            assert_eq!((outcomes, network, trace), run_crashes(seed, rails), "same seed, same run");
         }
     }
-    assert!(answered > 100 * seeds(), "{answered} replies");
-    for count in [total.swallowed, total.died_loudly, total.died_silently, total.connects_failed] {
+    assert!(succeeded > 100 * seeds(), "{succeeded} replies");
+    for count in
+        [total.blackholed, total.died_with_reset, total.died_silently, total.connects_failed]
+    {
         assert!(count > 0, "a fault never happened: {total:?}");
     }
     total
 }
 
 #[test]
-fn one_seed_gives_one_storm() {
-    let rough = SimNetConfig::rough();
-    assert_eq!(storm(5, &rough, true, &[]), storm(5, &rough, true, &[]));
-    assert_ne!(storm(5, &rough, true, &[]).trace, storm(6, &rough, true, &[]).trace);
-    assert_eq!(storm(5, &rough, true, &verbs()), storm(5, &rough, true, &verbs()));
+fn same_seed_gives_the_same_run() {
+    let rough = SimNetConfig::faulty();
+    assert_eq!(run_nemesis(5, &rough, true, &[]), run_nemesis(5, &rough, true, &[]));
+    assert_ne!(run_nemesis(5, &rough, true, &[]).trace, run_nemesis(6, &rough, true, &[]).trace);
+    assert_eq!(run_nemesis(5, &rough, true, &verbs()), run_nemesis(5, &rough, true, &verbs()));
 }
 
 /// Delivers a late reply to a timed-out request while all free pool memory is poisoned. Returns
 /// true if that memory was overwritten.
-fn late_answer_hits_foreign_memory(rails: &[Rail]) -> bool {
+fn late_reply_overwrites_reused_memory(rails: &[Rail]) -> bool {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let net = SimNet::new(&rt, SimNetConfig::calm());
+        let net = SimNet::new(&rt, SimNetConfig::fault_free());
         let to = Address::from("server");
         let server_config = ServerConfig::new(identity(Role::Server, "server"), pool(64));
         let echo = Echo::new(&rt, &server_config.pool);
@@ -357,8 +367,8 @@ fn late_answer_hits_foreign_memory(rails: &[Rail]) -> bool {
         let client_config = ClientConfig::new(identity(Role::Client, "client"), pool.clone());
         let client = Client::new(&rt, net.host(&rt, "client"), client_config);
         client.set_rails(&[("server", rails)]);
-        let ask = Ask { get_len: 8192, delay_ms: 500, ..Ask::new(1) };
-        let request = ask.request(&pool, Duration::from_millis(100)).expect("free buffers");
+        let spec = EchoSpec { get_len: 8192, delay_ms: 500, ..EchoSpec::new(1) };
+        let request = spec.request(&pool, Duration::from_millis(100)).expect("free buffers");
         let outcome = client.call(&to, request).await;
         assert!(matches!(outcome, Err(CallError::TimedOut)));
         // Leave one buffer for the transport.
@@ -373,27 +383,27 @@ fn late_answer_hits_foreign_memory(rails: &[Rail]) -> bool {
 }
 
 #[test]
-fn rule_6_a_late_answer_never_lands_in_a_buffer_that_was_given_back() {
-    assert!(!late_answer_hits_foreign_memory(&[]));
+fn invariant_6_late_reply_never_lands_in_a_released_buffer() {
+    assert!(!late_reply_overwrites_reused_memory(&[]));
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn injected_reuse_of_a_timed_out_buffer_is_detected() {
     let _injection = bb_mutants::Mutant::ReuseTimedOutBuffer.inject();
-    let hit = late_answer_hits_foreign_memory(&[]);
+    let hit = late_reply_overwrites_reused_memory(&[]);
     assert!(hit);
 }
 
 #[test]
-fn rule_6_a_late_one_sided_write_never_lands_in_a_released_buffer() {
-    assert!(!late_answer_hits_foreign_memory(&verbs()));
+fn invariant_6_late_rdma_write_never_lands_in_a_released_buffer() {
+    assert!(!late_reply_overwrites_reused_memory(&verbs()));
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn the_injected_reuse_of_an_exposed_buffer_is_detected() {
     let _injection = bb_mutants::Mutant::ReuseExposedBuffer.inject();
-    let hit = late_answer_hits_foreign_memory(&verbs());
+    let hit = late_reply_overwrites_reused_memory(&verbs());
     assert!(hit);
 }

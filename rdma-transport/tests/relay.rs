@@ -10,13 +10,13 @@ use std::time::Duration;
 use bb_proto::{Kind, Tick};
 use bb_runtime::{BufPool, Executor, Order, Rt, VirtualTime};
 use bb_transport::link::Lane;
-use bb_transport::relay::{self, Host, Relay};
+use bb_transport::relay::{self, Relay, RelayHost};
 use bb_transport::sim::{SimNet, SimNetConfig};
 use bb_transport::{
-    Address, CallError, Caller, Client, ClientConfig, HandleFuture, Incoming, Peer, Response, Role,
-    Server, ServerConfig, Service, Vitals,
+    Address, CallError, Caller, Client, ClientConfig, HandleFuture, Incoming, LoadReport, Peer,
+    Response, Role, Server, ServerConfig, Service,
 };
-use common::{Ask, Echo, holds, identity, pool, relayed};
+use common::{Echo, EchoSpec, identity, matches_pattern, pool, relayed};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -30,7 +30,7 @@ struct World {
 
 impl World {
     async fn new(rt: &Rt, service: Rc<dyn Service>, server_pool: BufPool) -> Self {
-        let net = SimNet::new(rt, SimNetConfig::calm());
+        let net = SimNet::new(rt, SimNetConfig::fault_free());
         let address = Address::from("server");
         let listener = net.host(rt, "server").listen(&address).await.expect("free");
         let config = ServerConfig::new(identity(Role::Server, "server"), server_pool.clone());
@@ -41,18 +41,18 @@ impl World {
         Self { server, server_pool, client, pool, address }
     }
 
-    async fn call(&self, ask: Ask, deadline: Duration) -> Result<(), CallError> {
-        let request = ask.request(&self.pool, deadline).expect("free buffers").to(3, 4);
-        let answer = self.client.call(&self.address, request).await?;
-        assert_eq!(answer.body, ask.body());
-        assert!(holds(answer.payload.as_deref().unwrap_or(&[]), !ask.id));
-        let vitals = answer.vitals;
-        assert_eq!((vitals.tick, vitals.load, vitals.free_mib), (Tick(7), 3, 9));
+    async fn call(&self, spec: EchoSpec, deadline: Duration) -> Result<(), CallError> {
+        let request = spec.request(&self.pool, deadline).expect("free buffers").to(3, 4);
+        let reply = self.client.call(&self.address, request).await?;
+        assert_eq!(reply.body, spec.body());
+        assert!(matches_pattern(reply.payload.as_deref().unwrap_or(&[]), !spec.id));
+        let load = reply.vitals;
+        assert_eq!((load.tick, load.load, load.free_mib), (Tick(7), 3, 9));
         Ok(())
     }
 }
 
-async fn echo_world(rt: &Rt) -> (World, Rc<Echo>, Host) {
+async fn echo_world(rt: &Rt) -> (World, Rc<Echo>, RelayHost) {
     let server_pool = pool(64);
     let echo = Echo::new(rt, &server_pool);
     let (relay, host) = relayed(rt, echo.clone());
@@ -60,16 +60,16 @@ async fn echo_world(rt: &Rt) -> (World, Rc<Echo>, Host) {
 }
 
 #[test]
-fn an_answer_brings_body_payload_and_the_vitals_of_the_service() {
+fn relayed_reply_carries_body_payload_and_load_report() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
         let (w, echo, host) = echo_world(&rt).await;
-        let ask = Ask { put_len: 300_000, get_len: 70_000, ..Ask::new(5) };
-        w.call(ask, SECOND).await.expect("a reply");
-        let refused = Ask { refuse: true, ..Ask::new(6) };
+        let spec = EchoSpec { put_len: 300_000, get_len: 70_000, ..EchoSpec::new(5) };
+        w.call(spec, SECOND).await.expect("a reply");
+        let refused = EchoSpec { reject: true, ..EchoSpec::new(6) };
         match w.call(refused, SECOND).await {
-            Err(CallError::Refused(_, vitals)) => assert_eq!(vitals.free_mib, 9),
+            Err(CallError::Refused(_, load)) => assert_eq!(load.free_mib, 9),
             other => panic!("{other:?}"),
         }
         assert_eq!(&*echo.peers.borrow()[0].host, "client");
@@ -84,16 +84,16 @@ fn an_answer_brings_body_payload_and_the_vitals_of_the_service() {
 }
 
 /// Records the order in which requests start and finish. Every third request is delayed briefly.
-struct Noting {
+struct OrderRecorder {
     rt: Rt,
     begun: RefCell<Vec<u64>>,
     ended: RefCell<Vec<u64>>,
 }
 
-impl Service for Noting {
+impl Service for OrderRecorder {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
         Box::pin(async move {
-            let id = Ask::parse(&request.body).id;
+            let id = EchoSpec::parse(&request.body).id;
             self.begun.borrow_mut().push(id);
             if id.is_multiple_of(3) {
                 self.rt.sleep(Duration::from_millis(id % 7)).await;
@@ -103,39 +103,39 @@ impl Service for Noting {
         })
     }
 
-    fn vitals(&self, _kind: Kind, target: u32) -> Vitals {
-        Vitals { tick: Tick(7), load: target, free_mib: 9 }
+    fn load_report(&self, _kind: Kind, target: u32) -> LoadReport {
+        LoadReport { tick: Tick(7), load: target, free_mib: 9 }
     }
 }
 
 #[test]
-fn requests_of_a_connection_begin_in_its_order_and_answers_leave_as_they_are_given() {
+fn relay_preserves_request_and_completion_order() {
     // Real reactors run tasks in FIFO order.
     let executor = Executor::new(VirtualTime::new(), Order::Fifo, 1);
     let rt = executor.rt();
     executor.block_on(async {
         let (begun, ended) = (RefCell::default(), RefCell::default());
-        let service = Rc::new(Noting { rt: rt.clone(), begun, ended });
+        let service = Rc::new(OrderRecorder { rt: rt.clone(), begun, ended });
         let (relay, host) = relayed(&rt, service.clone());
         let w = Rc::new(World::new(&rt, relay, pool(64)).await);
-        w.call(Ask::new(0), SECOND).await.expect("connects");
-        let answered = Rc::new(RefCell::new(vec![0]));
+        w.call(EchoSpec::new(0), SECOND).await.expect("connects");
+        let completed = Rc::new(RefCell::new(vec![0]));
         let mut calls = Vec::new();
         for id in 1..300 {
-            let (w, answered) = (w.clone(), answered.clone());
+            let (w, completed) = (w.clone(), completed.clone());
             calls.push(rt.spawn(async move {
-                w.call(Ask::new(id), SECOND).await.expect("a reply");
-                answered.borrow_mut().push(id);
+                w.call(EchoSpec::new(id), SECOND).await.expect("a reply");
+                completed.borrow_mut().push(id);
             }));
         }
         for call in calls {
             call.await.expect("ends");
         }
         assert_eq!(*service.begun.borrow(), (0..300).collect::<Vec<u64>>());
-        assert_eq!(*service.ended.borrow(), *answered.borrow());
+        assert_eq!(*service.ended.borrow(), *completed.borrow());
         assert_ne!(
             *service.begun.borrow(),
-            *answered.borrow(),
+            *completed.borrow(),
             "slow requests must not block others"
         );
         assert_eq!(host.stats().requests, 300);
@@ -143,13 +143,14 @@ fn requests_of_a_connection_begin_in_its_order_and_answers_leave_as_they_are_giv
 }
 
 #[test]
-fn a_request_goes_on_when_its_connection_is_lost_and_everything_comes_back() {
+fn request_outlives_its_connection_without_leaks() {
     for seed in 0..20 {
         let executor = Executor::simulated(seed);
         let rt = executor.rt();
         executor.block_on(async {
             let (w, echo, host) = echo_world(&rt).await;
-            let slow = Ask { put_len: 300_000, get_len: 5000, delay_ms: 300, ..Ask::new(1) };
+            let slow =
+                EchoSpec { put_len: 300_000, get_len: 5000, delay_ms: 300, ..EchoSpec::new(1) };
             let request = slow.request(&w.pool, SECOND).expect("free buffers");
             let call = rt.spawn(w.client.call(&w.address, request));
             rt.sleep(Duration::from_millis(100)).await;
@@ -169,7 +170,7 @@ fn a_request_goes_on_when_its_connection_is_lost_and_everything_comes_back() {
 }
 
 #[test]
-fn a_graceful_stop_answers_every_request_that_was_taken() {
+fn graceful_stop_replies_to_every_accepted_request() {
     for seed in 0..20 {
         let executor = Executor::simulated(seed);
         let rt = executor.rt();
@@ -177,8 +178,8 @@ fn a_graceful_stop_answers_every_request_that_was_taken() {
             let (w, echo, host) = echo_world(&rt).await;
             let mut calls = Vec::new();
             for id in 0..50 {
-                let ask = Ask { get_len: 9000, delay_ms: 300, ..Ask::new(id) };
-                let request = ask.request(&w.pool, SECOND).expect("free buffers");
+                let spec = EchoSpec { get_len: 9000, delay_ms: 300, ..EchoSpec::new(id) };
+                let request = spec.request(&w.pool, SECOND).expect("free buffers");
                 calls.push(rt.spawn(w.client.call(&w.address, request)));
             }
             while echo.seen.borrow().len() < 50 {
@@ -189,7 +190,7 @@ fn a_graceful_stop_answers_every_request_that_was_taken() {
             for call in calls {
                 call.await.expect("ends").expect("it was running");
             }
-            let call = w.call(Ask::new(50), SECOND).await;
+            let call = w.call(EchoSpec::new(50), SECOND).await;
             assert!(matches!(call, Err(CallError::Disconnected { .. })), "{call:?}");
             rt.yield_now().await;
             assert_eq!(w.server_pool.stats().used_bytes, 0);
@@ -198,12 +199,12 @@ fn a_graceful_stop_answers_every_request_that_was_taken() {
 }
 
 #[test]
-fn a_stop_drops_what_does_not_end_in_both_reactors() {
+fn stop_cancels_requests_in_both_reactors() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
         let (w, echo, host) = echo_world(&rt).await;
-        let slow = Ask { put_len: 70_000, delay_ms: 60_000, ..Ask::new(1) };
+        let slow = EchoSpec { put_len: 70_000, delay_ms: 60_000, ..EchoSpec::new(1) };
         let request = slow.request(&w.pool, 90 * SECOND).expect("free buffers");
         let call = rt.spawn(w.client.call(&w.address, request));
         rt.sleep(Duration::from_millis(100)).await;
@@ -219,18 +220,18 @@ fn a_stop_drops_what_does_not_end_in_both_reactors() {
 }
 
 #[test]
-fn a_host_that_is_gone_never_says_no() {
+fn stopped_host_causes_timeouts_not_error_replies() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
         let (w, echo, host) = echo_world(&rt).await;
-        let slow = Ask { delay_ms: 500, ..Ask::new(1) };
+        let slow = EchoSpec { delay_ms: 500, ..EchoSpec::new(1) };
         let call = rt.spawn(w.client.call(&w.address, slow.request(&w.pool, SECOND).unwrap()));
         rt.sleep(Duration::from_millis(100)).await;
         host.stop();
         // The running request may have been executed, and the relay cannot tell for the new one
         // either.
-        let after = w.call(Ask::new(2), SECOND).await;
+        let after = w.call(EchoSpec::new(2), SECOND).await;
         assert!(matches!(after, Err(CallError::TimedOut)), "{after:?}");
         let call = call.await.expect("ends");
         assert!(matches!(call, Err(CallError::TimedOut)), "{call:?}");
@@ -239,7 +240,7 @@ fn a_host_that_is_gone_never_says_no() {
 }
 
 #[test]
-fn a_request_whose_deadline_passed_in_the_mailbox_is_not_begun() {
+fn request_that_expired_in_the_mailbox_is_not_started() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
@@ -247,19 +248,19 @@ fn a_request_whose_deadline_passed_in_the_mailbox_is_not_begun() {
         let server_pool = pool(64);
         let echo = Echo::new(&rt, &server_pool);
         let w = World::new(&rt, Relay::start(&rt, relay), server_pool).await;
-        let ask = Ask { put_len: 5000, ..Ask::new(1) };
-        assert!(matches!(w.call(ask, SECOND).await, Err(CallError::TimedOut)));
+        let spec = EchoSpec { put_len: 5000, ..EchoSpec::new(1) };
+        assert!(matches!(w.call(spec, SECOND).await, Err(CallError::TimedOut)));
         // Starting the host only now simulates a reactor that was busy for that long.
-        let host = Host::start(&rt, echo.clone(), at_host);
-        w.call(Ask::new(2), SECOND).await.expect("a reply");
-        assert_eq!(host.stats().too_late, 1);
+        let host = RelayHost::start(&rt, echo.clone(), at_host);
+        w.call(EchoSpec::new(2), SECOND).await.expect("a reply");
+        assert_eq!(host.stats().expired, 1);
         assert_eq!(echo.seen.borrow().keys().collect::<Vec<_>>(), [&2]);
         assert_eq!((w.pool.stats().used_bytes, w.server_pool.stats().used_bytes), (0, 0));
     });
 }
 
 #[test]
-fn a_closed_connection_is_told_also_where_it_never_asked() {
+fn disconnect_is_relayed_for_connection_without_requests() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {

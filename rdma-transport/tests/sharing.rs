@@ -12,21 +12,21 @@ use bb_proto::ServiceClass;
 use bb_runtime::reactor::{self, ReactorOptions, Reactors};
 use bb_runtime::uring::{Uring, UringOptions, executor};
 use bb_runtime::{BufPool, Rt};
-use bb_transport::relay::{self, Host, Relay, RelayEnd};
+use bb_transport::relay::{self, Relay, RelayEnd, RelayHost};
 use bb_transport::{
-    Address, Caller, Client, ClientConfig, Complaints, Handed, Part, Role, Server, ServerConfig,
-    ServerStats, Tcp, hand_over,
+    Address, BudgetShare, Caller, Client, ClientConfig, HandoverReceiver, LogLimiter, Role, Server,
+    ServerConfig, ServerStats, Tcp, hand_over,
 };
-use common::{Ask, Echo, holds, identity, pool};
+use common::{Echo, EchoSpec, identity, matches_pattern, pool};
 use futures_channel::oneshot;
 
 const SECOND: Duration = Duration::from_secs(1);
 const LONG: Duration = Duration::from_secs(20);
 
 /// The inputs of one reactor.
-struct Seat {
+struct ReactorSetup {
     relay: RelayEnd,
-    handed: Handed,
+    handover: HandoverReceiver,
     stop: oneshot::Receiver<()>,
 }
 
@@ -36,16 +36,16 @@ struct World {
     echo: Rc<Echo>,
     server: Server,
     server_pool: BufPool,
-    hosts: Vec<Host>,
+    hosts: Vec<RelayHost>,
     stops: Vec<oneshot::Sender<()>>,
     others: Reactors<ServerStats>,
     pool: BufPool,
 }
 
-fn config(pool: &BufPool, part: Part, complaints: &Complaints) -> ServerConfig {
+fn config(pool: &BufPool, part: BudgetShare, log_limiter: &LogLimiter) -> ServerConfig {
     ServerConfig {
-        budget_part: part,
-        complaints: complaints.clone(),
+        budget_share: part,
+        log_limiter: log_limiter.clone(),
         handshake_limit: Duration::from_millis(200),
         ..ServerConfig::new(identity(Role::Server, "server"), pool.clone())
     }
@@ -53,39 +53,39 @@ fn config(pool: &BufPool, part: Part, complaints: &Complaints) -> ServerConfig {
 
 impl World {
     async fn new(rt: Rt, uring: Uring, count: u64) -> Self {
-        let (server_pool, complaints) = (pool(128), Complaints::default());
+        let (server_pool, log_limiter) = (pool(128), LogLimiter::default());
         let echo = Echo::new(&rt, &server_pool);
-        let (mut hosts, mut stops, mut takers, mut seats) = (vec![], vec![], vec![], vec![]);
+        let (mut hosts, mut stops, mut targets, mut setups) = (vec![], vec![], vec![], vec![]);
         for _ in 0..count {
             let (relay, host) = relay::pair();
-            let (taker, handed) = hand_over();
+            let (target, handover) = hand_over();
             let (stop, stopped) = oneshot::channel();
-            hosts.push(Host::start(&rt, echo.clone(), host));
+            hosts.push(RelayHost::start(&rt, echo.clone(), host));
             stops.push(stop);
-            takers.push(taker);
-            seats.push(Some(Seat { relay, handed, stop: stopped }));
+            targets.push(target);
+            setups.push(Some(ReactorSetup { relay, handover, stop: stopped }));
         }
-        let listening = Tcp::listen_and_share(&rt, &uring, &"127.0.0.1:0".into(), takers).await;
+        let listening = Tcp::listen_and_share(&rt, &uring, &"127.0.0.1:0".into(), targets).await;
         let listening = listening.expect("loopback");
         let address = listening.address().0.to_string();
         let options = ReactorOptions {
             cores_before: 1,
             ..ReactorOptions::new(usize::try_from(count).expect("few"))
         };
-        let (seats, for_others) = (Mutex::new(seats), (server_pool.clone(), complaints.clone()));
+        let (setups, for_others) = (Mutex::new(setups), (server_pool.clone(), log_limiter.clone()));
         let others = reactor::start(&options, move |index, rt, uring| {
-            let seat = seats.lock().expect("no panic")[index].take().expect("one each");
-            let config = config(&for_others.0, Part::Other { others: count }, &for_others.1);
+            let setup = setups.lock().expect("no panic")[index].take().expect("one each");
+            let config = config(&for_others.0, BudgetShare::Other { others: count }, &for_others.1);
             let address = Address::from(address.as_str());
             async move {
-                let listening = Tcp::listen_to(&uring, seat.handed, address);
-                let server = Server::start(&rt, listening, Relay::start(&rt, seat.relay), config);
-                seat.stop.await.expect("the stop signal");
+                let listening = Tcp::listen_to(&uring, setup.handover, address);
+                let server = Server::start(&rt, listening, Relay::start(&rt, setup.relay), config);
+                setup.stop.await.expect("the stop signal");
                 assert!(server.stop(LONG).await, "every accepted request gets a reply");
                 server.stats()
             }
         });
-        let config = config(&server_pool, Part::First { others: count }, &complaints);
+        let config = config(&server_pool, BudgetShare::First { others: count }, &log_limiter);
         let server = Server::start(&rt, listening, echo.clone(), config);
         let others = others.expect("rings");
         Self { rt, uring, echo, server, server_pool, hosts, stops, others, pool: pool(64) }
@@ -96,12 +96,12 @@ impl World {
         Client::new(&self.rt, Tcp::network(&self.uring), config)
     }
 
-    async fn call(&self, client: &Client, ask: Ask, class: ServiceClass) {
-        let mut request = ask.request(&self.pool, LONG).expect("free buffers");
+    async fn call(&self, client: &Client, spec: EchoSpec, class: ServiceClass) {
+        let mut request = spec.request(&self.pool, LONG).expect("free buffers");
         request.class = class;
-        let answer = client.call(self.server.address(), request).await.expect("a reply");
-        assert_eq!(answer.body, ask.body());
-        assert!(holds(answer.payload.as_deref().unwrap_or(&[]), !ask.id));
+        let reply = client.call(self.server.address(), request).await.expect("a reply");
+        assert_eq!(reply.body, spec.body());
+        assert!(matches_pattern(reply.payload.as_deref().unwrap_or(&[]), !spec.id));
     }
 
     /// Stops all reactors. Returns the counters of the first and of the others.
@@ -117,7 +117,7 @@ impl World {
         });
         let stats = joined.await.expect("joined");
         thread.expect("a thread").join().expect("no panic");
-        self.hosts.iter().for_each(Host::stop);
+        self.hosts.iter().for_each(RelayHost::stop);
         assert_eq!(self.echo.running.get(), 0);
         assert_eq!(self.server_pool.stats().used_bytes, 0);
         (self.server.stats(), stats)
@@ -130,14 +130,14 @@ fn run<F: Future>(others: u64, test: impl FnOnce(World) -> F) {
 }
 
 #[test]
-fn few_connections_are_spread_evenly_and_what_is_urgent_stays_with_the_first() {
+fn bulk_is_balanced_and_control_stays_on_first_reactor() {
     run(3, |w| async move {
         let mut clients = Vec::new();
         for id in 0..6 {
             let client = w.client();
-            w.call(&client, Ask::new(id), ServiceClass::Client).await;
-            w.call(&client, Ask::new(id), ServiceClass::Control).await;
-            w.call(&client, Ask::new(id), ServiceClass::Replication).await;
+            w.call(&client, EchoSpec::new(id), ServiceClass::Client).await;
+            w.call(&client, EchoSpec::new(id), ServiceClass::Control).await;
+            w.call(&client, EchoSpec::new(id), ServiceClass::Replication).await;
             clients.push(client);
         }
         // Close all connections of one reactor. The next ones must go to it.
@@ -149,7 +149,7 @@ fn few_connections_are_spread_evenly_and_what_is_urgent_stays_with_the_first() {
         }
         for id in 6..8 {
             let client = w.client();
-            w.call(&client, Ask::new(id), ServiceClass::Client).await;
+            w.call(&client, EchoSpec::new(id), ServiceClass::Client).await;
             clients.push(client);
         }
         clients.iter().for_each(Client::close);
@@ -161,7 +161,7 @@ fn few_connections_are_spread_evenly_and_what_is_urgent_stays_with_the_first() {
 }
 
 #[test]
-fn payload_goes_both_ways_between_reactors_and_everything_comes_back() {
+fn payload_crosses_reactors_both_ways_without_leaks() {
     run(1, |w| async move {
         let w = Rc::new(w);
         let mut calls = Vec::new();
@@ -169,12 +169,12 @@ fn payload_goes_both_ways_between_reactors_and_everything_comes_back() {
             for id in 0..60 {
                 let (w, client) = (w.clone(), client.clone());
                 let len = [0, 5000, 128 << 10, 1 << 20][usize::try_from(id).expect("small") % 4];
-                let ask = Ask { put_len: len, get_len: len / 2, ..Ask::new(id) };
+                let spec = EchoSpec { put_len: len, get_len: len / 2, ..EchoSpec::new(id) };
                 calls.push(w.rt.clone().spawn(async move {
                     while w.pool.stats().used_bytes > 48 << 20 {
                         w.rt.sleep(Duration::from_millis(1)).await;
                     }
-                    w.call(&client, ask, ServiceClass::Client).await;
+                    w.call(&client, spec, ServiceClass::Client).await;
                 }));
             }
         }
@@ -191,14 +191,14 @@ fn payload_goes_both_ways_between_reactors_and_everything_comes_back() {
 }
 
 #[test]
-fn a_graceful_stop_of_all_reactors_answers_every_request_that_was_taken() {
+fn graceful_stop_of_all_reactors_replies_to_every_request() {
     run(2, |w| async move {
         let (rt, pool) = (w.rt.clone(), w.pool.clone());
         let mut calls = Vec::new();
         for id in 0..40 {
             let client = w.client();
-            let ask = Ask { get_len: 9000, delay_ms: 300, ..Ask::new(id) };
-            let request = ask.request(&pool, LONG).expect("free buffers");
+            let spec = EchoSpec { get_len: 9000, delay_ms: 300, ..EchoSpec::new(id) };
+            let request = spec.request(&pool, LONG).expect("free buffers");
             let to = w.server.address().clone();
             calls.push(rt.spawn(async move { client.call(&to, request).await }));
         }
@@ -214,7 +214,7 @@ fn a_graceful_stop_of_all_reactors_answers_every_request_that_was_taken() {
 }
 
 #[test]
-fn strangers_hold_up_nobody_and_have_one_line_from_all_reactors() {
+fn bad_peers_block_no_clients_and_share_one_log_line() {
     run(2, |w| async move {
         let to = w.server.address().0.to_string();
         let silent = TcpStream::connect(&to).expect("connects");
@@ -225,8 +225,8 @@ fn strangers_hold_up_nobody_and_have_one_line_from_all_reactors() {
                 stream
             })
             .collect();
-        w.call(&w.client(), Ask::new(1), ServiceClass::Client).await;
-        w.call(&w.client(), Ask::new(2), ServiceClass::Control).await;
+        w.call(&w.client(), EchoSpec::new(1), ServiceClass::Client).await;
+        w.call(&w.client(), EchoSpec::new(2), ServiceClass::Control).await;
         let begin = w.rt.now();
         let stats = loop {
             let stats = w.server.stats();

@@ -17,7 +17,7 @@ use bb_transport::{
     Address, CallError, Caller, Client, ClientConfig, Role, Server, ServerConfig, Tcp, VERSION_MAX,
     VERSION_MIN,
 };
-use common::{Ask, Echo, holds, identity, pool};
+use common::{Echo, EchoSpec, identity, matches_pattern, pool};
 
 const SECOND: Duration = Duration::from_secs(1);
 const LONG: Duration = Duration::from_secs(20);
@@ -54,21 +54,21 @@ fn payload_of_every_size_arrives_whole_both_ways() {
         for put_len in sizes {
             for get_len in sizes {
                 id += 1;
-                let ask = Ask { put_len, get_len, ..Ask::new(id) };
+                let spec = EchoSpec { put_len, get_len, ..EchoSpec::new(id) };
                 let (client, pool) = (client.clone(), pool.clone());
                 let to = server.address().clone();
                 tasks.push(rt.spawn(async move {
                     let request = loop {
-                        match ask.request(&pool, LONG) {
+                        match spec.request(&pool, LONG) {
                             Some(request) => break request,
                             None => drop(pool.alloc(1 << 20).await),
                         }
                     };
-                    let answer = client.call(&to, request).await.expect("a reply");
-                    assert_eq!(answer.body, ask.body());
-                    let payload = answer.payload.as_deref().unwrap_or(&[]);
+                    let reply = client.call(&to, request).await.expect("a reply");
+                    assert_eq!(reply.body, spec.body());
+                    let payload = reply.payload.as_deref().unwrap_or(&[]);
                     assert_eq!(payload.len(), get_len as usize);
-                    assert!(holds(payload, !ask.id));
+                    assert!(matches_pattern(payload, !spec.id));
                 }));
             }
         }
@@ -84,26 +84,27 @@ fn payload_of_every_size_arrives_whole_both_ways() {
 
 #[test]
 fn client_and_server_work_on_two_threads() {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let (finish, finished) = futures_channel::oneshot::channel::<()>();
     let thread = std::thread::Builder::new()
         .spawn(move || {
             run(|rt, uring| async move {
                 let (server, _) = serve(&rt, &uring, server_config()).await;
-                tell.send(server.address().0.to_string()).unwrap();
+                sender.send(server.address().0.to_string()).unwrap();
                 finished.await.unwrap();
                 assert!(server.stop(SECOND).await);
             });
         })
         .unwrap();
-    let address = Address::from(told.recv().unwrap().replace("127.0.0.1", "localhost").as_str());
+    let address =
+        Address::from(receiver.recv().unwrap().replace("127.0.0.1", "localhost").as_str());
     run(|rt, uring| async move {
         let pool = pool(16);
         let client = client(&rt, &uring, &pool);
         for id in 0..200 {
-            let ask = Ask { put_len: 4096, get_len: 4096, ..Ask::new(id) };
-            let answer = client.call(&address, ask.request(&pool, LONG).unwrap()).await.unwrap();
-            assert!(holds(&answer.payload.unwrap(), !id));
+            let spec = EchoSpec { put_len: 4096, get_len: 4096, ..EchoSpec::new(id) };
+            let reply = client.call(&address, spec.request(&pool, LONG).unwrap()).await.unwrap();
+            assert!(matches_pattern(&reply.payload.unwrap(), !id));
         }
         client.close();
     });
@@ -112,19 +113,19 @@ fn client_and_server_work_on_two_threads() {
 }
 
 #[test]
-fn garbage_from_strangers_costs_their_connection_and_one_line() {
+fn garbage_closes_the_connection_and_logs_one_line() {
     run(|rt, uring| async move {
         let (server, echo) = serve(&rt, &uring, server_config()).await;
         let address = server.address().0.to_string();
         let mut huge = Header::request(Kind::Hello, ServiceClass::Control);
         huge.body_len = 1 << 20;
         let early = Header::request(Kind::Ping, ServiceClass::Control);
-        let sum = |seed, bytes: &[u8]| crc32c::crc32c_append(seed, bytes);
+        let checksum = |seed, bytes: &[u8]| crc32c::crc32c_append(seed, bytes);
         let attempts: [Vec<u8>; 5] = [
             b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".iter().copied().cycle().take(200).collect(),
             vec![0; 100_000],
-            huge.encode(b"", &sum).to_vec(),
-            early.encode(b"", &sum).to_vec(),
+            huge.encode(b"", &checksum).to_vec(),
+            early.encode(b"", &checksum).to_vec(),
             early.encode(b"", &|_, _| 1).to_vec(),
         ];
         for bytes in &attempts {
@@ -132,10 +133,10 @@ fn garbage_from_strangers_costs_their_connection_and_one_line() {
             // The server may reset the connection during the write.
             let _ = stream.write_all(bytes);
             stream.set_nonblocking(true).unwrap();
-            let mut answer = [0; 64];
+            let mut reply = [0; 64];
             let mut waited = 0;
             loop {
-                match stream.read(&mut answer) {
+                match stream.read(&mut reply) {
                     Ok(0) => break,
                     Ok(_) => panic!("an invalid peer must get no reply"),
                     Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
@@ -151,14 +152,14 @@ fn garbage_from_strangers_costs_their_connection_and_one_line() {
         assert_eq!((stats.bad_peers, stats.bad_peer_lines, stats.connections), (5, 1, 0));
         let pool = pool(4);
         let client = client(&rt, &uring, &pool);
-        let request = Ask::new(1).request(&pool, LONG).unwrap();
+        let request = EchoSpec::new(1).request(&pool, LONG).unwrap();
         client.call(server.address(), request).await.expect("others are served");
         assert_eq!(echo.running_max.get(), 1);
     });
 }
 
 #[test]
-fn silent_strangers_are_few_and_do_not_stay() {
+fn stalled_handshakes_are_limited_and_time_out() {
     run(|rt, uring| async move {
         let mut config = server_config();
         config.handshakes_max = 2;
@@ -173,26 +174,26 @@ fn silent_strangers_are_few_and_do_not_stay() {
             let _ = stream.write_all(&magic[..10]);
         }
         let pool = pool(4);
-        let request = Ask::new(2).request(&pool, LONG).unwrap();
-        let answer = client(&rt, &uring, &pool).call(server.address(), request).await;
-        answer.expect("a valid handshake evicts a stalled one");
+        let request = EchoSpec::new(2).request(&pool, LONG).unwrap();
+        let reply = client(&rt, &uring, &pool).call(server.address(), request).await;
+        reply.expect("a valid handshake evicts a stalled one");
         while server.stats().bad_peers < 3 {
             rt.sleep(Duration::from_millis(10)).await;
         }
-        let request = Ask::new(1).request(&pool, LONG).unwrap();
-        let answer = client(&rt, &uring, &pool).call(server.address(), request).await;
-        answer.expect("the handshake slots are free again");
+        let request = EchoSpec::new(1).request(&pool, LONG).unwrap();
+        let reply = client(&rt, &uring, &pool).call(server.address(), request).await;
+        reply.expect("the handshake slots are free again");
     });
 }
 
 #[test]
-fn a_lost_connection_is_told_and_made_again() {
+fn lost_connection_is_reported_and_reestablished() {
     run(|rt, uring| async move {
         let (server, _) = serve(&rt, &uring, server_config()).await;
         let to = server.address().clone();
         let pool = pool(16);
         let client = client(&rt, &uring, &pool);
-        let slow = Ask { delay_ms: 60_000, get_len: 9000, ..Ask::new(1) };
+        let slow = EchoSpec { delay_ms: 60_000, get_len: 9000, ..EchoSpec::new(1) };
         let call = rt.spawn(client.call(&to, slow.request(&pool, LONG).unwrap()));
         while server.stats().running == 0 {
             rt.sleep(Duration::from_millis(1)).await;
@@ -205,23 +206,23 @@ fn a_lost_connection_is_told_and_made_again() {
         let config = server_config();
         let echo = Echo::new(&rt, &config.pool);
         let _again = Server::start(&rt, listener, echo, config);
-        let answer = client.call(&to, Ask::new(2).request(&pool, LONG).unwrap()).await;
-        answer.expect("a new connection");
+        let reply = client.call(&to, EchoSpec::new(2).request(&pool, LONG).unwrap()).await;
+        reply.expect("a new connection");
     });
 }
 
 #[test]
-fn requests_of_one_turn_leave_together() {
+fn requests_of_one_iteration_are_batched() {
     run(|rt, uring| async move {
         let (server, echo) = serve(&rt, &uring, server_config()).await;
         let pool = pool(16);
         let client = client(&rt, &uring, &pool);
         let to = server.address().clone();
-        client.call(&to, Ask::new(0).request(&pool, LONG).unwrap()).await.unwrap();
+        client.call(&to, EchoSpec::new(0).request(&pool, LONG).unwrap()).await.unwrap();
         let done = Rc::new(Cell::new(0));
         for id in 1..=100 {
             let (call, done) =
-                (client.call(&to, Ask::new(id).request(&pool, LONG).unwrap()), done.clone());
+                (client.call(&to, EchoSpec::new(id).request(&pool, LONG).unwrap()), done.clone());
             rt.spawn(async move {
                 call.await.unwrap();
                 done.set(done.get() + 1);
@@ -237,7 +238,7 @@ fn requests_of_one_turn_leave_together() {
 }
 
 #[test]
-fn a_payload_that_is_announced_and_does_not_come_gives_its_buffer_back() {
+fn stalled_payload_releases_its_buffer() {
     run(|rt, uring| async move {
         let mut config = server_config();
         config.stall_limit = Duration::from_millis(200);

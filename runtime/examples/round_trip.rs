@@ -25,7 +25,7 @@ async fn receive(uring: &Uring, fd: &RingFd, mut bytes: Vec<u8>) -> Option<Vec<u
     Some(bytes)
 }
 
-async fn answer(uring: Uring, listener: TcpListener, len: usize) {
+async fn echo_server(uring: Uring, listener: TcpListener, len: usize) {
     let fd = uring.accept(&uring.adopt(listener.into())).await.expect("accepts");
     let mut bytes = vec![0; len];
     while let Some(got) = receive(&uring, &fd, bytes).await {
@@ -34,7 +34,7 @@ async fn answer(uring: Uring, listener: TcpListener, len: usize) {
     }
 }
 
-async fn ask(rt: Rt, uring: Uring, to: std::net::SocketAddr, len: usize) {
+async fn echo_client(rt: Rt, uring: Uring, to: std::net::SocketAddr, len: usize) {
     // SAFETY: takes no pointers.
     let raw = unsafe { libc::socket(libc::AF_INET, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
     // SAFETY: the descriptor is new and has no other owner. `connect` reports an invalid one.
@@ -103,8 +103,8 @@ fn main() {
         let mailboxes = if index == 0 { ends.1.take() } else { ends.2.take() };
         async move {
             match listener {
-                Some(listener) => answer(uring, listener, len).await,
-                None => ask(rt.clone(), uring, address, len).await,
+                Some(listener) => echo_server(uring, listener, len).await,
+                None => echo_client(rt.clone(), uring, address, len).await,
             }
             let (to, at) = mailboxes.expect("one each");
             mail(rt, index == 0, to, at).await;

@@ -11,7 +11,7 @@ use std::ops::{Bound, Deref, DerefMut, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-use crate::memory_region::{Pages, Region};
+use crate::memory_region::{MemoryRegion, Pages};
 
 /// Size of the smallest slab class, in bytes; also the alignment of every buffer.
 pub const SLAB_BYTES_MIN: usize = 4 << 10;
@@ -27,7 +27,7 @@ pub struct BufPool {
 }
 
 struct Shared {
-    region: Region,
+    region: MemoryRegion,
     state: Mutex<State>,
 }
 
@@ -80,8 +80,8 @@ impl BufPool {
     /// # Errors
     /// The memory cannot be mapped.
     pub fn new(bytes: usize, try_huge: bool) -> std::io::Result<Self> {
-        let huge = if try_huge { Region::reserved_huge(bytes).ok() } else { None };
-        Self::of(huge.map_or_else(|| Region::plain(bytes), Ok)?)
+        let huge = if try_huge { MemoryRegion::reserved_huge(bytes).ok() } else { None };
+        Self::of(huge.map_or_else(|| MemoryRegion::plain(bytes), Ok)?)
     }
 
     /// Creates a pool of `bytes`, rounded up to 2 MiB, for direct I/O. It uses reserved huge pages,
@@ -93,10 +93,13 @@ impl BufPool {
     /// # Errors
     /// The memory cannot be mapped.
     pub fn for_devices(bytes: usize) -> std::io::Result<Self> {
-        Self::of(Region::reserved_huge(bytes).or_else(|_| Region::transparent_huge(bytes))?)
+        Self::of(
+            MemoryRegion::reserved_huge(bytes)
+                .or_else(|_| MemoryRegion::transparent_huge(bytes))?,
+        )
     }
 
-    fn of(region: Region) -> std::io::Result<Self> {
+    fn of(region: MemoryRegion) -> std::io::Result<Self> {
         let count =
             u32::try_from(region.bytes() / SLAB_BYTES_MAX).map_err(std::io::Error::other)?;
         let state = State {
@@ -134,8 +137,8 @@ impl BufPool {
                 counted = None;
                 return Poll::Ready(buf);
             }
-            counted.get_or_insert_with(|| Counted::new(&pool));
-            crate::sync::remember(&mut pool.shared.lock().waiting, cx.waker());
+            counted.get_or_insert_with(|| WaiterCount::new(&pool));
+            crate::sync::register_waker(&mut pool.shared.lock().waiting, cx.waker());
             // A slab may have been freed between the first attempt and the registration.
             match pool.try_alloc(len) {
                 Some(buf) => {
@@ -182,16 +185,16 @@ impl BufPool {
 }
 
 /// Counts a task that is waiting for a buffer.
-struct Counted(BufPool);
+struct WaiterCount(BufPool);
 
-impl Counted {
+impl WaiterCount {
     fn new(pool: &BufPool) -> Self {
         pool.shared.lock().waiting_count += 1;
         Self(pool.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for WaiterCount {
     fn drop(&mut self) {
         self.0.shared.lock().waiting_count -= 1;
     }
@@ -231,7 +234,7 @@ impl State {
         Some((page, word * 64 + bit))
     }
 
-    fn give(&mut self, page: u32, slab: usize, class: usize) {
+    fn release(&mut self, page: u32, slab: usize, class: usize) {
         let slabs = SLAB_BYTES_MAX / class_bytes(class);
         let entry = &mut self.pages[page as usize];
         let mask = 1_u64 << (slab % 64);
@@ -268,7 +271,7 @@ impl Drop for RawBuf {
         let slab = (self.offset % SLAB_BYTES_MAX) / class_bytes(self.class);
         let wakers = {
             let mut state = self.shared.lock();
-            state.give(page, slab, self.class);
+            state.release(page, slab, self.class);
             std::mem::take(&mut state.waiting)
         };
         for waker in wakers {
@@ -424,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_keeps_its_slab_and_gives_it_back_for_writing_when_alone() {
+    fn view_becomes_writable_only_when_unshared() {
         let pool = BufPool::new(2 << 20, false).expect("memory");
         let mut buf = pool.try_alloc(10_000).expect("a free slab");
         buf[..4].copy_from_slice(b"abcd");
@@ -437,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_gets_the_slab_that_comes_back() {
+    fn waiter_gets_a_freed_slab() {
         let executor = crate::Executor::simulated(1);
         let rt = executor.rt();
         let pool = BufPool::new(2 << 20, false).expect("memory");

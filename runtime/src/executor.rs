@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use crate::driver::{Driver, PollSource, Unpark};
 use crate::time::{Instant, WallTime};
-use shared::Resting;
+use shared::LeaderSleep;
 use sources::Sources;
 use timers::{Timer, Timers};
 
@@ -46,17 +46,17 @@ pub enum Order {
 
 /// Maximum number of tasks run between two polls of the driver. Large enough to batch an
 /// iteration's submissions into one system call, and small enough to reap completions promptly.
-const TASKS_PER_TURN: usize = 64;
+const TASKS_PER_ITERATION: usize = 64;
 
 /// How many times a dropping executor checks for tasks that destructors have spawned.
-const SPAWNED_WHILE_ENDING_ROUNDS: usize = 16;
+const DROP_ROUNDS_MAX: usize = 16;
 
 /// Maximum number of rounds that [`Rt::until_idle`] waits if the executor never becomes idle.
-const ROUNDS_UNSETTLED_MAX: u32 = 4;
+const IDLE_WAIT_ROUNDS_MAX: u32 = 4;
 
 type BoxFuture = Pin<Box<dyn Future<Output = ()>>>;
 
-struct Slot {
+struct TaskSlot {
     generation: u32,
     domain: DomainId,
     /// The future and its waker. Taken out of the slot while the task is being polled.
@@ -138,26 +138,26 @@ impl Wake for TaskWaker {
 struct Inner {
     driver: Rc<dyn Driver>,
     /// The time at the start of the current iteration.
-    turn_began: Cell<Instant>,
+    cached_now: Cell<Instant>,
     queue: Arc<ReadyQueue>,
     /// Ready tasks moved out of the cross-thread queue in bulk, so that one lock covers many.
     batch: RefCell<VecDeque<TaskKey>>,
     order: Order,
-    slots: RefCell<Vec<Slot>>,
+    slots: RefCell<Vec<TaskSlot>>,
     free: RefCell<Vec<u32>>,
     timers: RefCell<Timers>,
     sources: Sources,
     /// Tasks waiting in [`Rt::until_idle`].
-    settling: RefCell<Vec<Waker>>,
+    idle_waiters: RefCell<Vec<Waker>>,
     /// Rounds of ready tasks run since the first of those tasks began to wait.
-    rounds_unsettled: Cell<u32>,
+    idle_wait_rounds: Cell<u32>,
     rng: RefCell<fastrand::Rng>,
     trace: Cell<u64>,
     polls: Cell<u64>,
     next_domain: Cell<u32>,
     /// Set while the leader thread sleeps, with its deadline. Other threads may then call
     /// [`Executor::assist`].
-    resting: Cell<Option<Resting>>,
+    leader_sleep: Cell<Option<LeaderSleep>>,
 }
 
 /// Owns the tasks and runs them.
@@ -181,7 +181,7 @@ impl Executor {
         let unpark = driver.unparker();
         Self {
             inner: Rc::new(Inner {
-                turn_began: Cell::new(driver.now()),
+                cached_now: Cell::new(driver.now()),
                 driver,
                 queue: Arc::new(ReadyQueue {
                     ready: Mutex::new(VecDeque::new()),
@@ -195,13 +195,13 @@ impl Executor {
                 free: RefCell::new(Vec::new()),
                 timers: RefCell::default(),
                 sources: Sources::default(),
-                settling: RefCell::default(),
-                rounds_unsettled: Cell::new(0),
+                idle_waiters: RefCell::default(),
+                idle_wait_rounds: Cell::new(0),
                 rng: RefCell::new(fastrand::Rng::with_seed(seed)),
                 trace: Cell::new(seed),
                 polls: Cell::new(0),
                 next_domain: Cell::new(1),
-                resting: Cell::new(None),
+                leader_sleep: Cell::new(None),
             }),
         }
     }
@@ -239,19 +239,19 @@ impl Executor {
         let waker = Waker::from(main.clone());
         let mut cx = Context::from_waker(&waker);
         loop {
-            self.inner.begin_turn();
+            self.inner.update_cached_now();
             if main.woken.swap(false, Ordering::SeqCst)
                 && let Poll::Ready(output) = future.as_mut().poll(&mut cx)
             {
                 return output;
             }
-            self.turn(&main.woken);
+            self.run_iteration(&main.woken);
         }
     }
 
     /// Runs one iteration: fires due timers, runs ready tasks, submits the I/O that they queued,
     /// and parks if no new work has appeared.
-    fn turn(&self, main_woken: &AtomicBool) {
+    fn run_iteration(&self, main_woken: &AtomicBool) {
         let inner = &self.inner;
         inner.fire_timers();
         inner.run_ready();
@@ -261,7 +261,7 @@ impl Executor {
         if busy || inner.has_ready() || main_woken.load(Ordering::SeqCst) {
             return;
         }
-        if inner.sources.wants_busy_poll(inner.turn_began.get()) && inner.driver.relax() {
+        if inner.sources.wants_busy_poll(inner.cached_now.get()) && inner.driver.relax() {
             return;
         }
         let deadline = inner.deadline();
@@ -295,7 +295,7 @@ impl Drop for Executor {
     fn drop(&mut self) {
         // Tasks hold handles to the executor, so break the cycle. Repeat for tasks that destructors
         // spawn.
-        for _ in 0..SPAWNED_WHILE_ENDING_ROUNDS {
+        for _ in 0..DROP_ROUNDS_MAX {
             let slots = std::mem::take(&mut *self.inner.slots.borrow_mut());
             self.inner.free.borrow_mut().clear();
             if slots.is_empty() {
@@ -328,30 +328,30 @@ impl Wake for MainWaker {
 impl Inner {
     /// Runs a bounded number of ready tasks. Returns true if there were any.
     fn run_ready(&self) -> bool {
-        for ran in 0..TASKS_PER_TURN {
+        for ran in 0..TASKS_PER_ITERATION {
             match self.next_ready() {
                 Some(key) => self.poll_task(key),
-                None if self.settle(!self.driver.has_news()) => {}
+                None if self.wake_idle_waiters(!self.driver.has_news()) => {}
                 None => return ran > 0,
             }
         }
-        self.settle(false);
+        self.wake_idle_waiters(false);
         true
     }
 
     /// Wakes the tasks in [`Rt::until_idle`] if the executor is idle or they have waited too long.
     /// Returns true if it woke any.
-    fn settle(&self, is_pause: bool) -> bool {
-        if self.settling.borrow().is_empty() {
+    fn wake_idle_waiters(&self, is_idle: bool) -> bool {
+        if self.idle_waiters.borrow().is_empty() {
             return false;
         }
-        let rounds = self.rounds_unsettled.get() + 1;
-        if !is_pause && rounds < ROUNDS_UNSETTLED_MAX {
-            self.rounds_unsettled.set(rounds);
+        let rounds = self.idle_wait_rounds.get() + 1;
+        if !is_idle && rounds < IDLE_WAIT_ROUNDS_MAX {
+            self.idle_wait_rounds.set(rounds);
             return false;
         }
-        self.rounds_unsettled.set(0);
-        self.settling.take().into_iter().for_each(Waker::wake);
+        self.idle_wait_rounds.set(0);
+        self.idle_waiters.take().into_iter().for_each(Waker::wake);
         true
     }
 
@@ -385,15 +385,15 @@ impl Inner {
     fn has_ready(&self) -> bool {
         !self.batch.borrow().is_empty()
             || !self.queue.is_empty()
-            || !self.settling.borrow().is_empty()
+            || !self.idle_waiters.borrow().is_empty()
     }
 
-    fn begin_turn(&self) {
-        self.turn_began.set(self.driver.now());
+    fn update_cached_now(&self) {
+        self.cached_now.set(self.driver.now());
     }
 
     fn fire_timers(&self) {
-        let now = self.turn_began.get();
+        let now = self.cached_now.get();
         loop {
             let due = self.timers.borrow_mut().take_due(now);
             match due {
@@ -454,7 +454,7 @@ impl Inner {
 }
 
 /// Yields once. `again` arranges for the task to be woken.
-async fn step_back(again: impl Fn(&Waker)) {
+async fn yield_once(again: impl Fn(&Waker)) {
     let mut is_back = false;
     std::future::poll_fn(|cx| {
         if is_back {
@@ -481,8 +481,8 @@ impl Rt {
 
     /// The time at the start of the executor's current iteration, which saves a clock read. Use it
     /// for timeouts and statistics, never for a lease.
-    pub fn turn_began(&self) -> Instant {
-        self.local_time(self.inner.turn_began.get())
+    pub fn cached_now(&self) -> Instant {
+        self.local_time(self.inner.cached_now.get())
     }
 
     /// The current wall-clock time.
@@ -576,7 +576,7 @@ impl Rt {
         F: Future + 'static,
         F::Output: 'static,
     {
-        let state = Rc::new(RefCell::new(JoinState { result: None, waker: None, gone: false }));
+        let state = Rc::new(RefCell::new(JoinState { result: None, waker: None, finished: false }));
         let task = Joined { future: Some(future), guard: Some(JoinGuard(state.clone())) };
         let key = self.inner.insert(self.domain, Box::pin(task));
         JoinHandle { state, inner: self.inner.clone(), key }
@@ -616,14 +616,14 @@ impl Rt {
 
     /// Lets every other ready task run first.
     pub async fn yield_now(&self) {
-        step_back(Waker::wake_by_ref).await;
+        yield_once(Waker::wake_by_ref).await;
     }
 
     /// Yields until all ready tasks have run, including those woken by completions meanwhile. A
     /// task that batches the output of others uses this to collect a full batch. It waits for no
     /// timer. Under continuous load it returns after a few rounds.
-    pub async fn pause(&self) {
-        step_back(|waker| self.inner.settling.borrow_mut().push(waker.clone())).await;
+    pub async fn until_idle(&self) {
+        yield_once(|waker| self.inner.idle_waiters.borrow_mut().push(waker.clone())).await;
     }
 
     /// Adds a source that the executor polls in every iteration, until [`Rt::remove_source`].
@@ -656,7 +656,7 @@ impl Inner {
             None => {
                 let index = u32::try_from(slots.len()).expect("fewer than 2^32 tasks");
                 let task = new(TaskKey { index, generation: 0 });
-                slots.push(Slot { generation: 0, domain, future: None, task, is_taken: false });
+                slots.push(TaskSlot { generation: 0, domain, future: None, task, is_taken: false });
                 index
             }
         };
@@ -692,7 +692,7 @@ pub struct Aborted;
 struct JoinState<T> {
     result: Option<T>,
     waker: Option<Waker>,
-    gone: bool,
+    finished: bool,
 }
 
 struct JoinGuard<T>(Rc<RefCell<JoinState<T>>>);
@@ -701,7 +701,7 @@ impl<T> Drop for JoinGuard<T> {
     fn drop(&mut self) {
         let waker = {
             let mut state = self.0.borrow_mut();
-            state.gone = true;
+            state.finished = true;
             state.waker.take()
         };
         if let Some(waker) = waker {
@@ -759,7 +759,7 @@ impl<F: Future> Future for Timeout<'_, F> {
         let result = match running.poll(cx) {
             Poll::Ready(output) => Ok(output),
             Poll::Pending => {
-                let limit = || rt.sleep_until(rt.turn_began() + duration);
+                let limit = || rt.sleep_until(rt.cached_now() + duration);
                 let sleep = sleep.get_or_insert_with(limit);
                 match Pin::new(sleep).poll(cx) {
                     Poll::Ready(()) => Err(Elapsed),
@@ -796,7 +796,7 @@ impl<T> JoinHandle<T> {
 
     /// Whether the task has completed or been aborted.
     pub fn is_finished(&self) -> bool {
-        self.state.borrow().gone
+        self.state.borrow().finished
     }
 }
 
@@ -804,7 +804,7 @@ impl<T> Future for JoinHandle<T> {
     type Output = Result<T, Aborted>;
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut state = self.state.borrow_mut();
-        if !state.gone {
+        if !state.finished {
             state.waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
@@ -831,7 +831,7 @@ impl Future for Sleep {
             return Poll::Pending;
         }
         // A deadline that passed since the start of this iteration fires in the next one.
-        if self.at <= self.inner.turn_began.get() {
+        if self.at <= self.inner.cached_now.get() {
             return Poll::Ready(());
         }
         let timer = self.inner.timers.borrow_mut().add(self.at, cx.waker().clone());
@@ -882,13 +882,13 @@ mod tests {
     }
 
     #[test]
-    fn one_seed_gives_one_trace_and_another_seed_another() {
+    fn trace_depends_only_on_the_seed() {
         assert_eq!(run_trace(7), run_trace(7));
         assert_ne!(run_trace(7).1, run_trace(8).1);
     }
 
     #[test]
-    fn without_chance_the_first_woken_runs_first() {
+    fn fifo_order_runs_tasks_as_woken() {
         let executor = Executor::new(crate::VirtualTime::new(), Order::Fifo, 1);
         let rt = executor.rt();
         let order = Rc::new(RefCell::new(Vec::new()));
@@ -913,7 +913,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_comes_when_all_others_are_done_and_takes_no_time() {
+    fn until_idle_waits_for_ready_tasks_and_takes_no_time() {
         for order in [Order::Fifo, Order::Random] {
             let executor = Executor::new(crate::VirtualTime::new(), order, 1);
             let rt = executor.rt();
@@ -929,7 +929,7 @@ mod tests {
             };
             let seen = executor.block_on(async {
                 (1..=5).for_each(|length| rt.spawn_detached(|| chain(length)));
-                rt.pause().await;
+                rt.until_idle().await;
                 steps.get()
             });
             assert_eq!((seen, rt.now()), (15, Instant::ZERO), "{order:?}");
@@ -937,21 +937,23 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_a_pause_goes_on_also_where_none_comes() {
+    fn until_idle_returns_under_continuous_load() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
-        let restless = rt.clone();
+        let busy = rt.clone();
         rt.spawn_detached(|| async move {
             loop {
-                restless.yield_now().await;
+                busy.yield_now().await;
             }
         });
-        executor.block_on(rt.pause());
-        assert!(executor.polls() <= u64::from(ROUNDS_UNSETTLED_MAX) * TASKS_PER_TURN as u64 + 1);
+        executor.block_on(rt.until_idle());
+        assert!(
+            executor.polls() <= u64::from(IDLE_WAIT_ROUNDS_MAX) * TASKS_PER_ITERATION as u64 + 1
+        );
     }
 
     #[test]
-    fn a_clock_that_drifts_wakes_when_it_says_so_and_others_see_it_earlier_or_later() {
+    fn sleep_follows_the_drifting_clock() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         for drift_ppm in [20_000, -20_000] {
@@ -967,7 +969,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_domain_runs_no_further_and_its_joiners_learn_it() {
+    fn killed_domain_stops_and_its_joiners_get_aborted() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         let doomed = rt.new_domain();
@@ -1024,7 +1026,7 @@ mod tests {
     }
 
     #[test]
-    fn a_destructor_may_spawn_while_the_executor_ends() {
+    fn destructor_may_spawn_while_the_executor_drops() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         let ran = Rc::new(Cell::new(0));

@@ -5,6 +5,7 @@
 //! from the operating system, so the same code runs unchanged in the simulator.
 
 mod buf;
+mod compat;
 mod driver;
 mod executor;
 pub mod mailbox;

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use crate::sync::remember;
+use crate::sync::register_waker;
 
 struct Shared<T> {
     capacity: usize,
@@ -136,7 +136,7 @@ impl<T> Sender<T> {
                 // The state changed since `try_send`.
                 cx.waker().wake_by_ref();
             } else {
-                remember(&mut state.blocked, cx.waker());
+                register_waker(&mut state.blocked, cx.waker());
             }
             Poll::Pending
         })
@@ -234,17 +234,17 @@ mod tests {
     use crate::Executor;
 
     #[test]
-    fn messages_of_one_sender_keep_their_order_and_the_end_is_seen() {
+    fn messages_keep_per_sender_order_until_close() {
         for seed in 0..20 {
             let executor = Executor::simulated(seed);
             let rt = executor.rt();
             let (sender, mut receiver) = bounded(3);
-            for who in 0..4_u32 {
+            for producer in 0..4_u32 {
                 let (sender, rt2) = (sender.clone(), rt.clone());
                 drop(rt.spawn(async move {
                     for i in 0..50_u32 {
-                        sender.send((who, i)).await.expect("the receiver is alive");
-                        if i % 7 == who {
+                        sender.send((producer, i)).await.expect("the receiver is alive");
+                        if i % 7 == producer {
                             rt2.sleep(Duration::from_micros(10)).await;
                         }
                     }
@@ -253,9 +253,9 @@ mod tests {
             drop(sender);
             executor.block_on(async {
                 let mut next = [0; 4];
-                while let Some((who, i)) = receiver.recv().await {
-                    assert_eq!(next[who as usize], i);
-                    next[who as usize] += 1;
+                while let Some((producer, i)) = receiver.recv().await {
+                    assert_eq!(next[producer as usize], i);
+                    next[producer as usize] += 1;
                 }
                 assert_eq!(next, [50; 4]);
             });
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_that_gives_up_does_not_swallow_the_wakeup_of_another() {
+    fn cancelled_sender_does_not_lose_another_senders_wakeup() {
         let executor = Executor::simulated(2);
         let rt = executor.rt();
         let (sender, mut receiver) = bounded(1);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_that_goes_away_gives_messages_back() {
+    fn dropped_receiver_returns_messages_to_senders() {
         let executor = Executor::simulated(2);
         let rt = executor.rt();
         let (sender, receiver) = bounded(1);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn many_messages_at_once_keep_their_order_and_come_back_from_a_closed_mailbox() {
+    fn send_all_keeps_order_and_returns_messages_when_closed() {
         let executor = Executor::simulated(2);
         let (sender, mut receiver) = unbounded();
         let mut messages = vec![2, 3];

@@ -17,7 +17,7 @@ pub enum Pages {
     ReservedHuge,
 }
 
-pub(crate) struct Region {
+pub(crate) struct MemoryRegion {
     /// Start and length of the whole mapping, which contains the usable range.
     mapping: (*mut u8, usize),
     base: *mut u8,
@@ -27,11 +27,11 @@ pub(crate) struct Region {
 
 // SAFETY: the region is plain memory. The pool controls access by giving each slab to one owner at
 // a time.
-unsafe impl Send for Region {}
+unsafe impl Send for MemoryRegion {}
 // SAFETY: as above.
-unsafe impl Sync for Region {}
+unsafe impl Sync for MemoryRegion {}
 
-impl Region {
+impl MemoryRegion {
     pub(crate) fn plain(bytes: usize) -> io::Result<Self> {
         Self::map(bytes, libc::MAP_NORESERVE, Pages::Plain)
     }
@@ -82,7 +82,7 @@ impl Region {
     }
 }
 
-impl Drop for Region {
+impl Drop for MemoryRegion {
     fn drop(&mut self) {
         // SAFETY: this mapping was made by `map`, and every buffer in it holds an `Arc` of the pool.
         unsafe { libc::munmap(self.mapping.0.cast(), self.mapping.1) };
@@ -106,22 +106,24 @@ mod tests {
     }
 
     #[test]
-    fn transparent_huge_pages_are_asked_for_from_the_first_byte_to_the_last() {
+    fn huge_page_advice_covers_the_whole_region() {
         let has_them = std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists();
-        for (asked, given) in [(0, 2 << 20), (2 << 20, 2 << 20), (5 << 20, 6 << 20)] {
-            let region = Region::transparent_huge(asked).expect("memory");
+        for (requested, given) in [(0, 2 << 20), (2 << 20, 2 << 20), (5 << 20, 6 << 20)] {
+            let region = MemoryRegion::transparent_huge(requested).expect("memory");
             let first = region.base().addr();
             assert_eq!((first % HUGE_BYTES, region.bytes()), (0, given));
             assert_eq!(region.pages() == Pages::TransparentHuge, has_them);
             assert_eq!([is_advised(first), is_advised(first + given - 1)], [has_them; 2]);
         }
-        let plain = Region::plain(1).expect("memory");
+        let plain = MemoryRegion::plain(1).expect("memory");
         assert!(!is_advised(plain.base().addr()));
     }
 
     #[test]
-    fn more_than_can_be_counted_is_an_error() {
-        for map in [Region::plain, Region::reserved_huge, Region::transparent_huge] {
+    fn overflowing_size_returns_enomem() {
+        for map in
+            [MemoryRegion::plain, MemoryRegion::reserved_huge, MemoryRegion::transparent_huge]
+        {
             let error = map(usize::MAX).err().expect("no such memory");
             assert_eq!(error.raw_os_error(), Some(libc::ENOMEM));
         }

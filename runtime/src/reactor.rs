@@ -85,8 +85,8 @@ where
     }
     drop(ready_sender);
     for _ in 0..options.count {
-        let told = ready.recv();
-        told.map_err(|_| io::Error::other("a reactor panicked during startup"))??;
+        let status = ready.recv();
+        status.map_err(|_| io::Error::other("a reactor panicked during startup"))??;
     }
     for start in &starts {
         let _ = start.send(());
@@ -149,7 +149,7 @@ mod tests {
     use crate::mailbox;
 
     #[test]
-    fn reactors_talk_to_each_other_from_their_sleep() {
+    fn messages_wake_sleeping_reactors() {
         let (to_first, at_first) = mailbox::bounded::<u64>(4);
         let (to_second, at_second) = mailbox::unbounded::<u64>();
         let ends = Mutex::new(vec![(to_second, at_first), (to_first, at_second)]);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn each_reactor_has_a_core_where_there_are_enough() {
+    fn reactors_are_pinned_if_there_are_enough_cores() {
         let count = cores(1).expect("affinity").len();
         let pinned =
             start(&ReactorOptions::new(count), |_, _, _| async { cores(1).map(|c| c.len()) });
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn cores_before_are_left_to_others() {
+    fn pinning_skips_cores_before() {
         let count = cores(1).expect("affinity").len();
         let last = ReactorOptions { cores_before: count - 1, ..ReactorOptions::new(1) };
         let one_too_many = ReactorOptions { cores_before: count, ..ReactorOptions::new(1) };
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_in_one_reactor_is_told_to_who_joins() {
+    fn join_reports_a_reactor_panic() {
         let reactors = start(&ReactorOptions::new(2), |index, rt, _| async move {
             rt.yield_now().await;
             assert_ne!(index, 1, "on purpose");

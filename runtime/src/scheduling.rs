@@ -32,18 +32,18 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_thread_and_those_it_starts_get_the_policy() {
-        let polite = || {
+    fn default_thread_and_its_children_get_sched_batch() {
+        let switch_and_spawn = || {
             wake_without_preempting();
             let child = thread::scope(|scope| scope.spawn(policy).join().expect("no panic"));
             (policy(), child)
         };
-        let seen = thread::scope(|scope| scope.spawn(polite).join().expect("no panic"));
+        let seen = thread::scope(|scope| scope.spawn(switch_and_spawn).join().expect("no panic"));
         assert_eq!(seen, (libc::SCHED_BATCH, libc::SCHED_BATCH));
     }
 
     #[test]
-    fn a_special_thread_keeps_its_own() {
+    fn thread_with_another_policy_keeps_it() {
         let idle = || {
             let priority = libc::sched_param { sched_priority: 0 };
             // SAFETY: `priority` is readable; 0 is this thread.

@@ -4,13 +4,13 @@ use std::mem::MaybeUninit;
 
 /// Synchronous fault signals. They stay unblocked: if blocked, a fault would kill the process
 /// without running the application's handler.
-const OWN_FAULTS: [libc::c_int; 6] =
+const FAULT_SIGNALS: [libc::c_int; 6] =
     [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGTRAP, libc::SIGSYS];
 
 /// Restores the caller's signal mask when dropped.
-struct Before(libc::sigset_t);
+struct MaskGuard(libc::sigset_t);
 
-impl Drop for Before {
+impl Drop for MaskGuard {
     fn drop(&mut self) {
         // SAFETY: the set was filled by `pthread_sigmask`.
         unsafe {
@@ -29,11 +29,11 @@ pub fn without_signals<R>(start: impl FnOnce() -> R) -> R {
     // call, which cannot fail with these arguments.
     let _before = unsafe {
         libc::sigfillset(all.as_mut_ptr());
-        for signal in OWN_FAULTS {
+        for signal in FAULT_SIGNALS {
             libc::sigdelset(all.as_mut_ptr(), signal);
         }
         libc::pthread_sigmask(libc::SIG_SETMASK, all.as_ptr(), before.as_mut_ptr());
-        Before(before.assume_init())
+        MaskGuard(before.assume_init())
     };
     start()
 }
@@ -58,14 +58,14 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_started_so_takes_no_signal_but_its_own_faults() {
+    fn new_thread_blocks_all_but_fault_signals() {
         let before = blocked();
         let inside = without_signals(|| {
             thread::scope(|scope| scope.spawn(blocked).join().expect("no panic"))
         });
         assert_eq!(blocked(), before);
         let never = [libc::SIGKILL, libc::SIGSTOP];
-        let free = |s: &libc::c_int| !OWN_FAULTS.contains(s) && !never.contains(s);
+        let free = |s: &libc::c_int| !FAULT_SIGNALS.contains(s) && !never.contains(s);
         assert_eq!(inside, (1..=libc::SIGSYS).filter(free).collect::<Vec<_>>());
     }
 }

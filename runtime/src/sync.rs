@@ -7,7 +7,7 @@ use std::task::{Poll, Waker};
 
 /// Adds a waker unless it was added recently, as happens when a task waits with a timeout in a
 /// loop. Only the last few entries are searched, which bounds the cost with thousands of waiters.
-pub(crate) fn remember(wakers: &mut Vec<Waker>, waker: &Waker) {
+pub(crate) fn register_waker(wakers: &mut Vec<Waker>, waker: &Waker) {
     if !wakers.iter().rev().take(64).any(|known| known.will_wake(waker)) {
         wakers.push(waker.clone());
     }
@@ -27,7 +27,7 @@ struct SemaphoreState {
 struct Waiter {
     amount: u64,
     granted: Cell<bool>,
-    gone: Cell<bool>,
+    cancelled: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
@@ -72,7 +72,7 @@ impl Semaphore {
         let waiter = Rc::new(Waiter {
             amount,
             granted: Cell::new(false),
-            gone: Cell::new(false),
+            cancelled: Cell::new(false),
             waker: RefCell::new(None),
         });
         self.state.queue.borrow_mut().push_back(waiter.clone());
@@ -91,18 +91,18 @@ impl Semaphore {
 
     /// Adds `amount` to the semaphore.
     pub fn add(&self, amount: u64) {
-        self.state.give(amount);
+        self.state.release(amount);
     }
 }
 
 impl SemaphoreState {
-    fn give(&self, amount: u64) {
+    fn release(&self, amount: u64) {
         self.free.set(self.free.get() + amount);
         loop {
             let next = {
                 let mut queue = self.queue.borrow_mut();
                 match queue.front() {
-                    Some(waiter) if waiter.gone.get() => {
+                    Some(waiter) if waiter.cancelled.get() => {
                         queue.pop_front();
                         continue;
                     }
@@ -133,9 +133,9 @@ impl Drop for WaitGuard {
         if self.taken {
             return;
         }
-        self.waiter.gone.set(true);
+        self.waiter.cancelled.set(true);
         // Later waiters may fit now that this one is gone.
-        self.state.give(if self.waiter.granted.get() { self.waiter.amount } else { 0 });
+        self.state.release(if self.waiter.granted.get() { self.waiter.amount } else { 0 });
     }
 }
 
@@ -159,7 +159,7 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         if self.amount > 0 {
-            self.state.give(self.amount);
+            self.state.release(self.amount);
         }
     }
 }
@@ -193,9 +193,9 @@ impl Notify {
             waker.wake();
         }
         // Keep the allocation for the next round of waiters.
-        let mut place = self.state.wakers.borrow_mut();
-        if place.capacity() == 0 {
-            *place = wakers;
+        let mut current = self.state.wakers.borrow_mut();
+        if current.capacity() == 0 {
+            *current = wakers;
         }
     }
 
@@ -208,7 +208,7 @@ impl Notify {
                 return Poll::Ready(());
             }
             let mut wakers = state.wakers.borrow_mut();
-            remember(&mut wakers, cx.waker());
+            register_waker(&mut wakers, cx.waker());
             Poll::Pending
         })
     }
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_that_gives_up_leaks_nothing() {
+    fn cancelled_waiter_leaks_nothing() {
         let executor = Executor::simulated(3);
         let rt = executor.rt();
         executor.block_on(async {
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_again_and_again_takes_no_more_memory() {
+    fn repeated_waits_register_one_waker() {
         let executor = Executor::simulated(3);
         let rt = executor.rt();
         let notify = Notify::new();

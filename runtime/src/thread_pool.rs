@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_hangs_holds_up_nobody_else() {
+    fn hung_call_does_not_block_others() {
         let pool = ThreadPool::new("test", 2, 10);
         let (release, hang) = mpsc::channel::<()>();
         let hung = pool.run(move || hang.recv().is_ok());
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_pool_refuses_and_recovers() {
+    fn full_pool_rejects_calls_and_recovers() {
         let pool = ThreadPool::new("test", 1, 1);
         let (release, hang) = mpsc::channel::<()>();
         let executor = real();
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_is_made_without_its_future_and_without_its_pool() {
+    fn call_runs_after_its_future_and_pool_are_dropped() {
         let pool = ThreadPool::new("test", 1, 10);
         let (sender, made) = mpsc::channel();
         let second = sender.clone();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_is_the_callers_error_and_the_thread_goes_on() {
+    fn panic_returns_an_error_and_the_thread_survives() {
         let pool = ThreadPool::new("test", 1, 10);
         real().block_on(async {
             assert_eq!(pool.run(|| panic!("on purpose")).await, Err::<(), _>(PoolError::Panicked));

@@ -14,7 +14,7 @@ use bb_transport::{Peer, Role};
 use crate::context::Shared;
 
 /// A user id that no user has: the kernel reserves it to mean "unchanged".
-const NOBODY: u32 = u32::MAX;
+const NO_UID: u32 = u32::MAX;
 
 fn denied(why: impl Into<String>) -> Failure {
     Failure::new(Code::Denied, why)
@@ -33,10 +33,10 @@ pub fn check_server(peer: &Peer) -> Result<(), Failure> {
 
 /// Returns the authenticated user of a client connection. Returns `None` for a server, or if
 /// authentication is off.
-fn proven(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
+fn authenticated_uid(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
     match (shared.security(), peer.role, peer.proven) {
         (None, ..) | (_, Role::Server, _) => Ok(None),
-        (Some(_), Role::Client, Some(proven)) => Ok(Some(proven.uid)),
+        (Some(_), Role::Client, Some(authenticated_uid)) => Ok(Some(authenticated_uid.uid)),
         (Some(_), Role::Client, None) => Err(denied("the connection is not authenticated")),
     }
 }
@@ -46,7 +46,7 @@ fn proven(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
 /// # Errors
 /// [`Code::Denied`] if authentication is on and the connection is not authenticated.
 pub fn owner(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
-    proven(shared, peer)
+    authenticated_uid(shared, peer)
 }
 
 /// Checks that the peer owns the session. Root is not exempt.
@@ -54,7 +54,7 @@ pub fn owner(shared: &Shared, peer: &Peer) -> Result<Option<u32>, Failure> {
 /// # Errors
 /// [`Code::Denied`], or [`Code::NoSession`] for a session opened before authentication was enabled.
 pub fn check_session(shared: &Shared, owner: Option<u32>, peer: &Peer) -> Result<(), Failure> {
-    let Some(uid) = proven(shared, peer)? else { return Ok(()) };
+    let Some(uid) = authenticated_uid(shared, peer)? else { return Ok(()) };
     match owner {
         Some(owner) if owner == uid => Ok(()),
         Some(_) => Err(denied("the session belongs to another user")),
@@ -67,7 +67,7 @@ pub fn check_session(shared: &Shared, owner: Option<u32>, peer: &Peer) -> Result
 /// # Errors
 /// [`Code::Denied`].
 pub fn check_operation(shared: &Shared, owner: Option<u32>, peer: &Peer) -> Result<(), Failure> {
-    match proven(shared, peer)? {
+    match authenticated_uid(shared, peer)? {
         None | Some(0) => Ok(()),
         uid if uid == owner => Ok(()),
         Some(_) => Err(denied("the operation belongs to another user")),
@@ -82,12 +82,12 @@ pub fn check_operation(shared: &Shared, owner: Option<u32>, peer: &Peer) -> Resu
 ///
 /// # Errors
 /// EPERM if the claimed user or group is not the peer's. [`Code::Busy`] if the group lookup fails.
-pub async fn acting(
+pub async fn effective_credentials(
     shared: &Shared,
     claimed: Credentials,
     peer: &Peer,
 ) -> Result<Credentials, Failure> {
-    let uid = match proven(shared, peer)? {
+    let uid = match authenticated_uid(shared, peer)? {
         None | Some(0) => return Ok(claimed),
         Some(uid) => uid,
     };
@@ -99,7 +99,7 @@ pub async fn acting(
     let known = security.groups().groups_of(uid).await;
     let known = known.map_err(|why| Failure::new(Code::Busy, why))?;
     let mut groups = known.groups.clone();
-    groups.extend(peer.proven.map(|proven| proven.gid));
+    groups.extend(peer.proven.map(|authenticated_uid| authenticated_uid.gid));
     groups.sort_unstable();
     groups.dedup();
     if !groups.contains(&claimed.gid) {
@@ -114,12 +114,16 @@ pub async fn acting(
 ///
 /// # Errors
 /// [`Code::Denied`].
-pub fn check_claim(shared: &Shared, capability: &Capability, peer: &Peer) -> Result<(), Failure> {
+pub fn check_authentic(
+    shared: &Shared,
+    capability: &Capability,
+    peer: &Peer,
+) -> Result<(), Failure> {
     if capability.rights.allows(Rights::SERVER) {
         return check_server(peer);
     }
-    match (proven(shared, peer)?, shared.security()) {
-        (Some(uid), Some(security)) if !security.signer().is_given(capability, uid) => {
+    match (authenticated_uid(shared, peer)?, shared.security()) {
+        (Some(uid), Some(security)) if !security.signer().verify(capability, uid) => {
             Err(denied("the capability was not issued to this user"))
         }
         _ => Ok(()),
@@ -136,7 +140,7 @@ pub fn check_capability(
     wanted: Rights,
     peer: &Peer,
 ) -> Result<(), Failure> {
-    check_claim(shared, capability, peer)?;
+    check_authentic(shared, capability, peer)?;
     if capability.rights.allows(wanted) || Mutant::IgnoreCapability.is_active() {
         Ok(())
     } else {
@@ -156,14 +160,14 @@ pub fn check_block_read(
     pg: PgId,
     peer: &Peer,
 ) -> Result<(), Failure> {
-    if let (Some(uid), Some(security)) = (proven(shared, peer)?, shared.security())
-        && security.signer().is_group_given(pg, capability.fid, uid, &capability.signature)
+    if let (Some(uid), Some(security)) = (authenticated_uid(shared, peer)?, shared.security())
+        && security.signer().verify_group(pg, capability.fid, uid, &capability.signature)
         && !capability.rights.allows(Rights::SERVER)
     {
         return Ok(());
     }
-    check_claim(shared, capability, peer)?;
-    match proven(shared, peer)? {
+    check_authentic(shared, capability, peer)?;
+    match authenticated_uid(shared, peer)? {
         Some(_) if capability.session != pg.session => {
             Err(denied("no permission to read this parity group"))
         }
@@ -174,7 +178,7 @@ pub fn check_block_read(
 /// Signs a capability for a session of `owner`.
 pub fn signed(shared: &Shared, capability: Capability, owner: Option<u32>) -> Capability {
     let Some(security) = shared.security() else { return capability };
-    let signature = security.signer().sign(&capability, owner.unwrap_or(NOBODY));
+    let signature = security.signer().sign(&capability, owner.unwrap_or(NO_UID));
     Capability { signature, ..capability }
 }
 

@@ -10,25 +10,25 @@ use bb_transport::Address;
 use bb_transport::auth::{ClusterKey, KEY_BYTES, Proven};
 
 use super::*;
-use crate::auth::signer::{GroupDatabase, GroupsFuture, Secured, UserGroups};
+use crate::auth::signer::{GroupDatabase, GroupsFuture, SecurityConfig, UserGroups};
 
 const USER: u32 = 1000;
 const OTHER: u32 = 1001;
 const FID: Fid = Fid(7);
 
 /// A group database in which every user is in group 50 and in the group with its own id.
-struct Fake {
+struct FakeGroups {
     works: Rc<Cell<bool>>,
 }
 
-impl GroupDatabase for Fake {
+impl GroupDatabase for FakeGroups {
     fn groups_of(&self, uid: u32) -> GroupsFuture {
-        let answer = if self.works.get() {
+        let result = if self.works.get() {
             Ok(Rc::new(UserGroups { groups: vec![uid, 50] }))
         } else {
             Err("it hangs".to_owned())
         };
-        Box::pin(std::future::ready(answer))
+        Box::pin(std::future::ready(result))
     }
 }
 
@@ -46,14 +46,14 @@ impl World {
         let shared = Shared::new(&executor.rt(), node, address, Incarnation(1), map, Tick(1));
         let database_works = Rc::new(Cell::new(true));
         if let Some(byte) = key {
-            let groups = Rc::new(Fake { works: database_works.clone() });
-            shared.secure(Secured { key: ClusterKey::new([byte; KEY_BYTES]), groups });
+            let groups = Rc::new(FakeGroups { works: database_works.clone() });
+            shared.enable_auth(SecurityConfig { key: ClusterKey::new([byte; KEY_BYTES]), groups });
         }
         Self { executor, shared, database_works }
     }
 
     fn act(&self, claimed: &Credentials, peer: &Peer) -> Result<Credentials, Failure> {
-        self.executor.block_on(acting(&self.shared, claimed.clone(), peer))
+        self.executor.block_on(effective_credentials(&self.shared, claimed.clone(), peer))
     }
 }
 
@@ -79,43 +79,42 @@ fn is_denied(result: Result<(), Failure>) -> bool {
 }
 
 #[test]
-fn rule_17_a_capability_that_was_changed_or_not_signed_or_given_to_another_is_refused() {
+fn invariant_17_forged_or_stolen_capability_is_rejected() {
     let shared = World::new(Some(1)).shared;
-    let given = signed(&shared, capability(), Some(USER));
+    let issued = signed(&shared, capability(), Some(USER));
     let check = |capability: &Capability, peer: &Peer| {
         check_capability(&shared, capability, Rights::READ, peer)
     };
-    check(&given, &user(USER)).unwrap();
+    check(&issued, &user(USER)).unwrap();
     assert!(is_denied(check(&capability(), &user(USER))), "no signature");
     for changed in [
-        Capability { session: SessionId(6), ..given },
-        Capability { fid: Fid(8), ..given },
-        Capability { rights: Rights(3), ..given },
-        Capability { rights: Rights::SERVER, ..given },
-        Capability { signature: [1; 16], ..given },
+        Capability { session: SessionId(6), ..issued },
+        Capability { fid: Fid(8), ..issued },
+        Capability { rights: Rights(3), ..issued },
+        Capability { rights: Rights::SERVER, ..issued },
+        Capability { signature: [1; 16], ..issued },
         signed(&World::new(Some(2)).shared, capability(), Some(USER)),
         signed(&World::new(None).shared, capability(), Some(USER)),
         signed(&shared, capability(), None),
     ] {
         assert!(is_denied(check(&changed, &user(USER))), "{changed:?}");
     }
-    assert!(is_denied(check(&given, &user(OTHER))), "stolen");
-    assert!(is_denied(check(&given, &user(0))), "root has its own sessions");
-    assert!(is_denied(check(&given, &peer(Role::Client, None))), "not authenticated");
+    assert!(is_denied(check(&issued, &user(OTHER))), "stolen");
+    assert!(is_denied(check(&issued, &user(0))), "root has its own sessions");
+    assert!(is_denied(check(&issued, &peer(Role::Client, None))), "not authenticated");
     check(&Capability::server(FID), &peer(Role::Server, Some(0))).unwrap();
-    assert!(is_denied(check_capability(&shared, &given, Rights::WRITE, &user(USER))));
+    assert!(is_denied(check_capability(&shared, &issued, Rights::WRITE, &user(USER))));
 }
 
 #[test]
-fn rule_17_blocks_of_a_group_are_read_with_its_files_permission_or_by_the_session_that_wrote_them()
-{
+fn invariant_17_block_read_needs_a_permission_or_the_writing_session() {
     let shared = World::new(Some(1)).shared;
-    let given = signed(&shared, capability(), Some(USER));
+    let issued = signed(&shared, capability(), Some(USER));
     let check =
         |capability: &Capability, pg, uid| check_block_read(&shared, capability, pg, &user(uid));
-    check(&given, pg(5), USER).unwrap();
+    check(&issued, pg(5), USER).unwrap();
     // A file capability does not cover groups written by other sessions.
-    assert!(is_denied(check(&given, pg(6), USER)));
+    assert!(is_denied(check(&issued, pg(6), USER)));
     let permit = |pg, fid, uid| {
         let signature = group_permission(&shared, pg, fid, Some(uid)).expect("one is needed");
         Capability { signature, ..capability() }
@@ -135,7 +134,7 @@ fn rule_17_blocks_of_a_group_are_read_with_its_files_permission_or_by_the_sessio
 }
 
 #[test]
-fn rule_17_a_session_is_its_users_alone() {
+fn invariant_17_session_belongs_to_its_user() {
     let shared = World::new(Some(1)).shared;
     check_session(&shared, Some(USER), &user(USER)).unwrap();
     for uid in [OTHER, 0] {
@@ -152,12 +151,12 @@ fn rule_17_a_session_is_its_users_alone() {
 }
 
 #[test]
-fn rule_17_a_claim_to_be_somebody_else_or_in_a_group_of_others_is_refused() {
+fn invariant_17_false_user_or_group_claim_is_rejected() {
     let world = World::new(Some(1));
     let claim = |uid, gid| Credentials { uid, gid, groups: vec![0, 7], umask: 0o27 };
     for gid in [USER, 50, 60] {
-        let acting = world.act(&claim(USER, gid), &user(USER)).unwrap();
-        assert_eq!(acting, Credentials { groups: vec![50, 60, USER], ..claim(USER, gid) });
+        let effective = world.act(&claim(USER, gid), &user(USER)).unwrap();
+        assert_eq!(effective, Credentials { groups: vec![50, 60, USER], ..claim(USER, gid) });
     }
     // Omitting groups must not bypass a file mode that denies one of them.
     let fewer = Credentials { groups: vec![], ..claim(USER, 60) };
@@ -173,7 +172,7 @@ fn rule_17_a_claim_to_be_somebody_else_or_in_a_group_of_others_is_refused() {
 }
 
 #[test]
-fn without_proofs_clients_are_believed_but_not_that_they_are_servers() {
+fn without_auth_clients_are_trusted_but_not_as_servers() {
     let world = World::new(None);
     let trusted = peer(Role::Client, None);
     let claim = Credentials { uid: 0, gid: 0, groups: vec![4], umask: 0 };
@@ -182,5 +181,5 @@ fn without_proofs_clients_are_believed_but_not_that_they_are_servers() {
     check_capability(&world.shared, &capability(), Rights::READ, &trusted).unwrap();
     assert_eq!(signed(&world.shared, capability(), None), capability());
     assert_eq!(group_permission(&world.shared, pg(1), FID, None), None);
-    assert!(is_denied(check_claim(&world.shared, &Capability::server(FID), &trusted)));
+    assert!(is_denied(check_authentic(&world.shared, &Capability::server(FID), &trusted)));
 }

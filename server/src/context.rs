@@ -10,16 +10,16 @@ use bb_commitlog::{Log, StreamId};
 use bb_pgio::{Primary, partition_lost};
 use bb_proto::{DeviceId, Incarnation, NodeId, PartitionId, Rail, Tick};
 use bb_runtime::{BufPool, Rt};
-use bb_transport::{Address, Answer, CallError, Caller, Outgoing, Vitals};
+use bb_transport::{Address, CallError, CallReply, Caller, LoadReport, Outgoing};
 use futures_util::future::{Either, select};
 
-use crate::auth::signer::{Secured, Security};
+use crate::auth::signer::{Security, SecurityConfig};
 use crate::bfs::{Bfs, Writers};
 use crate::lease::Lease;
 use crate::process_id::ProcessId;
 
 /// How often a call to a primary checks the map for a change of primary.
-const LOOK_AT_MAP: Duration = Duration::from_millis(100);
+const MAP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The owner of a log stream. The encoding is part of the on-disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -138,7 +138,7 @@ impl Shared {
     }
 
     /// Enables authentication. Unless this is called, clients are trusted.
-    pub fn secure(&self, secured: Secured) {
+    pub fn enable_auth(&self, secured: SecurityConfig) {
         let security = Security::new(secured, &self.map().cluster);
         assert!(self.security.set(security).is_ok(), "a server has one key");
     }
@@ -175,19 +175,19 @@ impl Shared {
     /// # Errors
     /// The call's error, or [`CallError::Disconnected`] if the primary changed or the partition is
     /// down.
-    pub async fn ask_primary(
+    pub async fn call_primary(
         &self,
         rt: &Rt,
         caller: &dyn Caller,
         partition: PartitionId,
         request: Outgoing,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<CallReply, CallError> {
         let (address, config) = match Primary::of(&self.map(), partition) {
             Primary::At { address, config, .. } => (address, config),
             // Fail fast instead of waiting for the deadline. The caller retries.
             Primary::Down => return Err(CallError::Disconnected { maybe_sent: false }),
             Primary::Lost => {
-                return Err(CallError::Refused(partition_lost(partition), Vitals::default()));
+                return Err(CallError::Refused(partition_lost(partition), LoadReport::default()));
             }
         };
         let still = || match Primary::of(&self.map(), partition) {
@@ -196,12 +196,12 @@ impl Shared {
         };
         let moved = async {
             while still() {
-                rt.sleep(LOOK_AT_MAP).await;
+                rt.sleep(MAP_POLL_INTERVAL).await;
             }
         };
         let call = caller.call(&address, request.to(partition.0, config));
         match select(std::pin::pin!(call), std::pin::pin!(moved)).await {
-            Either::Left((answer, _)) => answer,
+            Either::Left((reply, _)) => reply,
             Either::Right(_) => Err(CallError::Disconnected { maybe_sent: true }),
         }
     }
@@ -218,7 +218,7 @@ impl Shared {
 
     /// Returns the address of the node that owns `device`, and the device's incarnation for
     /// fencing.
-    pub fn driver(&self, device: DeviceId) -> Option<(Address, u64)> {
+    pub fn device_owner(&self, device: DeviceId) -> Option<(Address, u64)> {
         let map = self.map();
         let entry = map.device(device)?;
         let node = map.node(NodeId(entry.node))?;

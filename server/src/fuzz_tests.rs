@@ -3,7 +3,7 @@
 
 use bb_erasure::{crc32c, crc32c_append};
 use bb_fuzz::{Counting, Target};
-use bb_proto::meta::{self, Guard};
+use bb_proto::meta::{self, BfsStamp};
 use bb_proto::{
     Capability, ClientSequence, Commit, ConfigNumber, DeviceId, Fid, Fragment, Incarnation, Member,
     NodeId, OpId, PartitionId, PgBody, PgDescriptor, PgId, Reader, RegionIndex, Rights, SessionId,
@@ -15,9 +15,9 @@ use crate::membership::LocalState;
 use crate::partition::file::record::{FileRecord, HandleKey, Run, Truncate};
 use crate::partition::file::{FileChange, FileMutation};
 use crate::partition::pg::mutation::{CommitRecord, FreedMembers, InlineBytes, PgMutation};
-use crate::partition::record::{Numbers, RECORD_HEADER_BYTES, Record, number_record};
+use crate::partition::record::{RECORD_HEADER_BYTES, Record, RecordNumbers, number_record};
 use crate::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation, Written};
-use crate::partition::session::{Answer, Intent, SessionChange, SessionMutation};
+use crate::partition::session::{Intent, SessionChange, SessionMutation, StoredReply};
 use crate::partition::snapshot::{decode_snapshot, encode_snapshot};
 use crate::partition::table::Encoded;
 use crate::partition::{Mutation, PartitionReplay, PartitionState};
@@ -32,7 +32,7 @@ const FID: Fid = Fid(77);
 const REGION: RegionId = RegionId { fid: FID, region: RegionIndex(0) };
 const EPOCH: TruncateEpoch = TruncateEpoch(5);
 const PROCESS: ProcessId = ProcessId { node: NodeId(1), incarnation: Incarnation(3) };
-const GUARD: Guard = Guard { size: 9000, mtime_ns: 1_700_000_000 };
+const GUARD: BfsStamp = BfsStamp { size: 9000, mtime_ns: 1_700_000_000 };
 const SESSION: SessionId = SessionId(1);
 
 fn pg(sequence: u32) -> PgId {
@@ -87,7 +87,7 @@ fn regions() -> Vec<RegionMutation> {
         RegionMutation::StageEnd { id: REGION, op },
         RegionMutation::Purge { id: REGION, range, mode: PurgeMode::Clean },
         RegionMutation::TruncateDone { id: REGION, epoch: EPOCH },
-        RegionMutation::ProcessGone { process: PROCESS },
+        RegionMutation::ProcessFenced { process: PROCESS },
         RegionMutation::Drop { id: REGION, tick: Tick(9) },
     ]
 }
@@ -106,23 +106,28 @@ fn files() -> Vec<FileMutation> {
     };
     let (op, guard) = (OpId(8), Some(GUARD));
     vec![
-        of(FileChange::Meet { key: key(), region_log2: 26, epoch: TruncateEpoch(5), guard: GUARD }),
+        of(FileChange::Create {
+            key: key(),
+            region_log2: 26,
+            epoch: TruncateEpoch(5),
+            stamp: GUARD,
+        }),
         of(FileChange::Register { run: 0, regions: 64 }),
         of(FileChange::Append { len: 1000 }),
-        of(FileChange::Raise { epoch: EPOCH, size: 20_000, mtime_ns: 6 }),
+        of(FileChange::RaiseSize { epoch: EPOCH, size: 20_000, mtime_ns: 6 }),
         of(begin),
         of(FileChange::TruncateResume { process: PROCESS }),
-        of(FileChange::TruncateDone { epoch: TruncateEpoch(6), guard }),
-        of(FileChange::SetGuard { guard: GUARD }),
+        of(FileChange::TruncateDone { epoch: TruncateEpoch(6), stamp: guard }),
+        of(FileChange::SetStamp { stamp: GUARD }),
         of(FileChange::SyncBegin { op, process: PROCESS }),
-        of(FileChange::SyncEnd { op, guard: None }),
-        of(FileChange::Rebase { guard: GUARD }),
+        of(FileChange::SyncEnd { op, stamp: None }),
+        of(FileChange::Rebase { stamp: GUARD }),
         of(FileChange::SetConflict { conflict: true }),
         of(FileChange::SetPinned { pinned: true }),
         of(FileChange::SetHidden { hidden: true }),
         of(FileChange::DropBegin),
         of(FileChange::DropEnd),
-        of(FileChange::Forget),
+        of(FileChange::Evict),
     ]
 }
 
@@ -133,11 +138,11 @@ fn sessions() -> Vec<SessionMutation> {
         request: meta::Namespace::default(),
         process: PROCESS,
         at_ns: 5,
-        source: Some(meta::Binding::default()),
+        source: Some(meta::BfsHandle::default()),
         victim: None,
     };
-    let answer = Answer::Done(Box::default());
-    let gone = vec![(FID, meta::Binding::default())];
+    let answer = StoredReply::Done(Box::default());
+    let gone = vec![(FID, meta::BfsHandle::default())];
     vec![
         of(SessionChange::Open(meta::SessionOpen::default())),
         of(SessionChange::Begin {
@@ -146,41 +151,42 @@ fn sessions() -> Vec<SessionMutation> {
             intent: Box::new(intent),
         }),
         of(SessionChange::Resume { sequence, process: PROCESS }),
-        of(SessionChange::End { sequence, answer, gone }),
-        of(SessionChange::GoneTold { fid: FID }),
-        of(SessionChange::Undone { sequence: ClientSequence(3) }),
+        of(SessionChange::End { sequence, reply: answer, removals: gone }),
+        of(SessionChange::RemovalNotified { fid: FID }),
+        of(SessionChange::Abort { sequence: ClientSequence(3) }),
         of(SessionChange::Close),
-        of(SessionChange::Standing { process: PROCESS, upto: Tick(9) }),
-        of(SessionChange::StandingEnd { process: ProcessId::new(3, 4) }),
+        of(SessionChange::BlanketCreate { process: PROCESS, upto: Tick(9) }),
+        of(SessionChange::BlanketCreateEnd { process: ProcessId::new(3, 4) }),
     ]
 }
 
 /// A short history of a partition that contains every kind of mutation.
-pub(crate) fn life() -> Vec<Mutation> {
+pub(crate) fn sample_history() -> Vec<Mutation> {
     let freed = vec![FreedMembers { pg: pg(1), members: 3 }];
-    let mut life: Vec<Mutation> = regions().into_iter().take(1).map(Mutation::Region).collect();
-    life.extend(files().into_iter().take(3).map(Mutation::File));
-    life.extend([
+    let mut sample_history: Vec<Mutation> =
+        regions().into_iter().take(1).map(Mutation::Region).collect();
+    sample_history.extend(files().into_iter().take(3).map(Mutation::File));
+    sample_history.extend([
         Mutation::Pg(commit(1, blocks(), &[(0, 0, 4096), (8192, 4096, 4096)])),
         Mutation::Pg(commit(2, PgBody::Inline { len: 100, crc: 0 }, &[(100, 0, 100)])),
         Mutation::Pg(PgMutation::Cancel { pg: pg(3) }),
     ]);
-    life.extend(regions().into_iter().skip(1).take(3).map(Mutation::Region));
-    life.extend(sessions().into_iter().take(4).map(Mutation::Session));
-    life.extend(regions().into_iter().skip(4).map(Mutation::Region));
-    life.extend(files().into_iter().skip(3).map(Mutation::File));
-    life.extend([
+    sample_history.extend(regions().into_iter().skip(1).take(3).map(Mutation::Region));
+    sample_history.extend(sessions().into_iter().take(4).map(Mutation::Session));
+    sample_history.extend(regions().into_iter().skip(4).map(Mutation::Region));
+    sample_history.extend(files().into_iter().skip(3).map(Mutation::File));
+    sample_history.extend([
         Mutation::Pg(PgMutation::Freed { groups: freed }),
         Mutation::Pg(PgMutation::Release { participant: PartitionId(9), pgs: vec![pg(1)] }),
         Mutation::Pg(PgMutation::ReleaseAcked { pgs: vec![pg(2)] }),
         Mutation::Pg(PgMutation::Horizon { slot: Tick(8) }),
     ]);
-    life.extend(sessions().into_iter().skip(4).map(Mutation::Session));
-    life
+    sample_history.extend(sessions().into_iter().skip(4).map(Mutation::Session));
+    sample_history
 }
 
 fn record(sequence: u64, mutation: &Mutation) -> Vec<u8> {
-    let numbers = Numbers { config: ConfigNumber(1), sequence, committed: 0 };
+    let numbers = RecordNumbers { config: ConfigNumber(1), sequence, committed: 0 };
     let mut record = mutation.encode_unnumbered();
     number_record(&mut record, numbers, mutation.table());
     record
@@ -217,16 +223,16 @@ fn repair_record(record: &mut [u8]) {
 /// Decodes and applies a sequence of records, as replay does.
 #[test]
 fn fuzz_partition_records() {
-    let records: Vec<Vec<u8>> = (1..).zip(&life()).map(|(n, m)| record(n, m)).collect();
-    let mut rotten = records[..1].to_vec();
-    rotten[0][50] ^= 1;
+    let records: Vec<Vec<u8>> = (1..).zip(&sample_history()).map(|(n, m)| record(n, m)).collect();
+    let mut corrupt = records[..1].to_vec();
+    corrupt[0][50] ^= 1;
     Target {
         name: "partition-records",
         crate_dir: DIR,
         seeds: vec![
             ("good-life", joined(&records)),
             ("good-beginning", joined(&records[..7])),
-            ("bad-sum", joined(&rotten)),
+            ("bad-sum", joined(&corrupt)),
         ],
         repair: Some(&|bytes| {
             let mut records = split(bytes);
@@ -256,7 +262,7 @@ fn fuzz_partition_records() {
 /// Decodes single mutations: a table byte, then the body.
 #[test]
 fn fuzz_mutations() {
-    let all = life();
+    let all = sample_history();
     let bodies: Vec<Vec<u8>> = all
         .iter()
         .map(|mutation| [vec![mutation.table() as u8], mutation.encode_body()].concat())
@@ -284,7 +290,7 @@ fn fuzz_mutations() {
 #[test]
 fn fuzz_partition_snapshots() {
     let mut state = PartitionState::new(HOME);
-    let all = life();
+    let all = sample_history();
     for mutation in &all[..13] {
         state.apply(mutation);
     }
@@ -305,7 +311,7 @@ fn fuzz_partition_snapshots() {
         memory_bytes_max: (256 << 10, 64),
         run: &|bytes| {
             decode_snapshot(HOME, bytes).is_ok_and(|(mut state, _)| {
-                for mutation in life() {
+                for mutation in sample_history() {
                     state.apply(&mutation);
                 }
                 true
@@ -322,7 +328,7 @@ fn fuzz_file_records() {
         size: 9000,
         mtime_ns: 5,
         epoch: EPOCH,
-        guard: GUARD,
+        stamp: GUARD,
         region_log2: 26,
         runs: vec![Run { run: 0, regions: 1024 }, Run { run: 3, regions: 5 }],
         rare: None,
@@ -334,7 +340,7 @@ fn fuzz_file_records() {
     };
     let plain = encode(&record);
     let sequence = ClientSequence(2);
-    record.remember(Truncate { epoch: EPOCH, size: 100, session: SESSION, sequence });
+    record.push_truncate(Truncate { epoch: EPOCH, size: 100, session: SESSION, sequence });
     record.change_rare(|rare| (rare.truncating, rare.pinned) = (Some(PROCESS), true));
     Target {
         name: "file-records",

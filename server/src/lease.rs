@@ -25,8 +25,8 @@ impl Lease {
     }
 
     /// Records a grant under `epoch`. It lasts for `length` from the time of the request.
-    pub fn granted(&self, asked: Instant, length: Duration, epoch: u64) {
-        self.next.set(Some((asked + length, epoch)));
+    pub fn granted(&self, requested_at: Instant, length: Duration, epoch: u64) {
+        self.next.set(Some((requested_at + length, epoch)));
     }
 
     /// Whether this node may reply as a primary. `epoch` is the epoch of its current map.
@@ -56,11 +56,11 @@ impl Lease {
 
 /// Tracks how long the leader has continuously denied a lease.
 #[derive(Default)]
-pub(crate) struct Refused(Option<Instant>);
+pub(crate) struct DenialTimer(Option<Instant>);
 
-impl Refused {
+impl DenialTimer {
     /// Records a denial, and returns the time since the first one.
-    pub fn again(&mut self, now: Instant) -> Duration {
+    pub fn record(&mut self, now: Instant) -> Duration {
         now.since(*self.0.get_or_insert(now))
     }
 }
@@ -78,16 +78,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_counts_from_the_first_of_its_row() {
+    fn denial_time_counts_from_the_first_denial() {
         let executor = bb_runtime::Executor::simulated(1);
         let rt = executor.rt();
         executor.block_on(async {
-            let mut refused = Refused::default();
-            assert_eq!(refused.again(rt.now()), Duration::ZERO);
+            let mut denials = DenialTimer::default();
+            assert_eq!(denials.record(rt.now()), Duration::ZERO);
             rt.sleep(Duration::from_secs(3)).await;
-            assert_eq!(refused.again(rt.now()), Duration::from_secs(3));
-            refused = Refused::default();
-            assert_eq!(refused.again(rt.now()), Duration::ZERO);
+            assert_eq!(denials.record(rt.now()), Duration::from_secs(3));
+            denials = DenialTimer::default();
+            assert_eq!(denials.record(rt.now()), Duration::ZERO);
         });
         let map = ClusterMap {
             lease_ms: 3_000,
@@ -99,14 +99,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_counts_from_when_it_was_asked_for_and_under_its_map_only() {
+    fn lease_counts_from_request_and_needs_its_map_epoch() {
         let executor = bb_runtime::Executor::simulated(1);
         let rt = executor.rt();
         executor.block_on(async {
             let lease = Lease::new(rt.clone());
-            let asked = rt.now();
+            let requested_at = rt.now();
             rt.sleep(Duration::from_millis(400)).await;
-            lease.granted(asked, Duration::from_secs(1), 5);
+            lease.granted(requested_at, Duration::from_secs(1), 5);
             assert!(!lease.is_valid(4) && !lease.was_held());
             assert!(lease.is_valid(5) && lease.was_held());
             rt.sleep(Duration::from_millis(599)).await;

@@ -129,7 +129,7 @@ fn apply(state: &mut PartitionState, mutation: &Mutation) {
 }
 
 #[test]
-fn a_fragment_takes_at_most_24_bytes_of_memory_in_whatever_order_it_comes() {
+fn fragment_takes_at_most_24_bytes_in_any_insertion_order() {
     const GROUPS: u32 = 100;
     const EACH: u32 = 1000;
     // Three orders: ascending, interleaved with other groups (as in IOR-hard), and descending.
@@ -179,8 +179,8 @@ fn shared_file(ranks: u64, groups_each: u32) -> Vec<Vec<Fragment>> {
             let mut used = 0;
             while used < GROUP {
                 let offset = record * RECORD + done;
-                let border = ((offset >> REGION_LOG2) + 1) << REGION_LOG2;
-                let len = (RECORD - done).min(GROUP - used).min(border - offset);
+                let boundary = ((offset >> REGION_LOG2) + 1) << REGION_LOG2;
+                let len = (RECORD - done).min(GROUP - used).min(boundary - offset);
                 let narrow = |bytes: u64| u32::try_from(bytes).expect("less than a group");
                 fragments.push(Fragment { offset, pg_offset: narrow(used), len: narrow(len) });
                 used += len;
@@ -199,11 +199,13 @@ fn shared_file(ranks: u64, groups_each: u32) -> Vec<Vec<Fragment>> {
 fn arrivals(groups: usize, each: usize) -> Vec<usize> {
     let mut order: Vec<(u64, usize)> = (0..groups)
         .map(|group| {
-            let luck = (group as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 62;
-            ((group % each) as u64 + luck, group)
+            let jitter = (group as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 62;
+            ((group % each) as u64 + jitter, group)
         })
         .collect();
-    order.sort_by_key(|(turn, group)| (*turn, (*group as u64).wrapping_mul(0x2545_F491_4F6C_DD1D)));
+    order.sort_by_key(|(round, group)| {
+        (*round, (*group as u64).wrapping_mul(0x2545_F491_4F6C_DD1D))
+    });
     order.into_iter().map(|(_, group)| group).collect()
 }
 
@@ -256,25 +258,25 @@ fn an_additional_fragment_of_a_shared_file_takes_at_most_24_bytes() {
 
 /// Mean time to look up one record's range, in nanoseconds.
 fn look_up_ns(state: &PartitionState, end: u64) -> f64 {
-    const LOOKS: u64 = 100_000;
+    const LOOKUPS: u64 = 100_000;
     let (mut found, start) = (0, now());
-    for look in 0..LOOKS {
-        let at = look.wrapping_mul(0x9E37_79B9_7F4A_7C15) % end;
+    for lookup in 0..LOOKUPS {
+        let at = lookup.wrapping_mul(0x9E37_79B9_7F4A_7C15) % end;
         let region = RegionIndex(u32::try_from(at >> REGION_LOG2).expect("a small file"));
         let region = state.regions.get(RegionId { fid: FID, region }).expect("opened");
         found += region
             .fragments()
-            .pieces(at, at + RECORD)
-            .map(|piece| u64::from(piece.len))
+            .extents(at, at + RECORD)
+            .map(|extent| u64::from(extent.len))
             .sum::<u64>();
     }
-    let ns = (now() - start) * 1e9 / LOOKS as f64;
-    assert!(found > LOOKS * RECORD / 2);
+    let ns = (now() - start) * 1e9 / LOOKUPS as f64;
+    assert!(found > LOOKUPS * RECORD / 2);
     ns
 }
 
 #[test]
-fn rule_16_the_budget_counts_what_regions_of_few_fragments_take_or_more() {
+fn invariant_16_budget_covers_regions_with_few_fragments() {
     const REGIONS: u32 = 2_000;
     for each in [1, 2, 3, 5, 9, 17, 40, 130, 260] {
         let mut state = PartitionState::new(HOME);
@@ -292,7 +294,7 @@ fn rule_16_the_budget_counts_what_regions_of_few_fragments_take_or_more() {
 }
 
 #[test]
-fn rule_16_the_budget_counts_what_groups_take_or_more() {
+fn invariant_16_budget_covers_parity_groups() {
     const GROUPS: u32 = 10_000;
     for members in [3, 10, 20] {
         let mut state = state();
@@ -306,14 +308,17 @@ fn rule_16_the_budget_counts_what_groups_take_or_more() {
         assert!(used <= counted);
         assert!(counted <= 2 * used, "the budget should not be wasted either");
         let snapshot = encode_snapshot(&state, std::iter::empty::<&[u8]>());
-        let (logged, room) = (snapshot.len() as u64, snapshot.capacity() as u64);
+        let (logged, capacity) = (snapshot.len() as u64, snapshot.capacity() as u64);
         assert!(logged <= state.memory_bytes(), "a snapshot of {logged} bytes");
-        assert!(room <= state.memory_bytes() + 200, "it has grown to {room} while it was written");
+        assert!(
+            capacity <= state.memory_bytes() + 200,
+            "it has grown to {capacity} while it was written"
+        );
     }
 }
 
 #[test]
-fn rule_16_the_budget_counts_what_remembered_ids_take_or_more() {
+fn invariant_16_budget_covers_tombstones() {
     const SLOTS: u32 = 60;
     for each in [1, 4, 30, 500, 5000] {
         let mut state = state();

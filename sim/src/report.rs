@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use crate::run::Outcome;
-use crate::scenario::profile::Family;
+use crate::scenario::profile::Scenario;
 
 /// Encodes one run as a line of tab-separated fields.
-pub fn encode(seed: u64, family: Family, outcome: &Outcome) -> String {
+pub fn encode(seed: u64, scenario: Scenario, outcome: &Outcome) -> String {
     let mut line = format!(
-        "END\t{seed}\t{family}\t{}\t{}\t{}",
+        "END\t{seed}\t{scenario}\t{}\t{}\t{}",
         outcome.trace, outcome.operations, outcome.seconds
     );
     let clean = |text: &str| text.replace(['\t', '\n'], " ");
@@ -31,13 +31,13 @@ pub fn encode(seed: u64, family: Family, outcome: &Outcome) -> String {
 }
 
 /// Decodes a line from [`encode`] into seed, scenario and outcome.
-pub fn decode(line: &str) -> Option<(u64, Family, Outcome)> {
+pub fn decode(line: &str) -> Option<(u64, Scenario, Outcome)> {
     let mut fields = line.split('\t');
     if fields.next()? != "END" {
         return None;
     }
     let seed = fields.next()?.parse().ok()?;
-    let family = fields.next()?.parse().ok()?;
+    let scenario = fields.next()?.parse().ok()?;
     let mut outcome = Outcome {
         trace: fields.next()?.parse().ok()?,
         operations: fields.next()?.parse().ok()?,
@@ -57,7 +57,7 @@ pub fn decode(line: &str) -> Option<(u64, Family, Outcome)> {
             _ => return None,
         }
     }
-    Some((seed, family, outcome))
+    Some((seed, scenario, outcome))
 }
 
 /// Totals over many runs.
@@ -74,17 +74,17 @@ pub struct Totals {
     /// Operation counts by kind and result.
     pub outcomes: BTreeMap<String, u64>,
     /// Run counts by scenario.
-    pub families: BTreeMap<Family, u64>,
+    pub scenarios: BTreeMap<Scenario, u64>,
 }
 
 impl Totals {
     /// Adds a run.
-    pub fn add(&mut self, family: Family, outcome: &Outcome) {
+    pub fn add(&mut self, scenario: Scenario, outcome: &Outcome) {
         self.runs += 1;
         self.operations += outcome.operations;
         let least = self.operations_min.unwrap_or(u64::MAX).min(outcome.operations);
         self.operations_min = Some(least);
-        *self.families.entry(family).or_default() += 1;
+        *self.scenarios.entry(scenario).or_default() += 1;
         for (name, count) in &outcome.faults {
             *self.faults.entry(name.clone()).or_default() += count;
         }

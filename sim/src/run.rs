@@ -12,23 +12,23 @@ use bb_runtime::{Executor, Rt};
 
 use crate::check::final_state::check_all;
 use crate::check::logs;
-use crate::check::replicas::Watch;
-use crate::nemesis::cluster::run_storm;
-use crate::nemesis::node::run_chaos;
+use crate::check::replicas::ReplicaChecker;
+use crate::nemesis::cluster::run_cluster_nemesis;
+use crate::nemesis::node::run_node_nemesis;
 use crate::nemesis::rails::fail_rails;
-use crate::scenario::directed::one_ordeal;
+use crate::scenario::directed::run_directed_test;
 use crate::scenario::partition_loss;
-use crate::scenario::profile::{Family, Trait, Traits};
-use crate::workload::{Bench, Place, lay_out, run_place};
+use crate::scenario::profile::{Feature, Features, Scenario};
+use crate::workload::{ClientHost, RunContext, register_names, run_client_host};
 use crate::world::{Setup, World};
 
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Order {
+pub struct RunSpec {
     /// The seed, which determines every random choice.
     pub seed: u64,
     /// The scenario.
-    pub family: Family,
+    pub scenario: Scenario,
     /// The number of client operations.
     pub operations: u64,
     /// The mutant to enable, if any.
@@ -57,9 +57,9 @@ pub struct Outcome {
 }
 
 /// A run that takes longer than this in virtual time is hung.
-const RUN_LIMIT: Duration = Duration::from_secs(4_000);
+const RUN_TIMEOUT: Duration = Duration::from_secs(4_000);
 /// Parts of the errors that servers log about a corrupt commit log.
-const DAMAGE: [&str; 2] =
+const LOG_CORRUPTION_ERRORS: [&str; 2] =
     ["commit log has lost acknowledged records", "a replica that is missing from its commit log"];
 /// Part of the error that a server reports after a failed commit log write.
 pub const LOG_FAILED: &str = "log has failed";
@@ -67,36 +67,36 @@ pub const LOG_FAILED: &str = "log has failed";
 const LOG_LINES: usize = 60;
 
 /// Executes one run.
-pub fn run(order: &Order) -> Outcome {
+pub fn run(spec: &RunSpec) -> Outcome {
     #[cfg(feature = "mutants")]
-    let _injection = order.mutant.map(Mutant::inject);
+    let _injection = spec.mutant.map(Mutant::inject);
     logs::clear();
-    let shared: Rc<RefCell<Option<Rc<Bench>>>> = Rc::default();
+    let shared: Rc<RefCell<Option<Rc<RunContext>>>> = Rc::default();
     // Leaked after a panic, because its destructors would see half-updated state.
-    let executor = std::mem::ManuallyDrop::new(Executor::simulated(order.seed));
+    let executor = std::mem::ManuallyDrop::new(Executor::simulated(spec.seed));
     let rt = executor.rt();
     let run = catch_unwind(AssertUnwindSafe(|| {
         executor.block_on(async {
-            if rt.timeout(RUN_LIMIT, play(&rt, order, &shared)).await.is_err() {
-                let bench = shared.borrow().clone();
-                if let Some(bench) = bench {
-                    bench.violation("the run hangs".to_owned());
+            if rt.timeout(RUN_TIMEOUT, simulate(&rt, spec, &shared)).await.is_err() {
+                let ctx = shared.borrow().clone();
+                if let Some(ctx) = ctx {
+                    ctx.violation("the run hangs".to_owned());
                 }
             }
         });
     }));
     let mut outcome = Outcome { trace: executor.trace_hash(), ..Outcome::default() };
     outcome.seconds = rt.now().as_nanos() / 1_000_000_000;
-    let mut traits = Traits::default();
-    if let Some(bench) = &*shared.borrow() {
-        traits = bench.world.setup.traits;
-        outcome.operations = bench.ended.get();
-        let faults = bench.world.fault_counts();
+    let mut features = Features::default();
+    if let Some(ctx) = &*shared.borrow() {
+        features = ctx.world.setup.features;
+        outcome.operations = ctx.completed.get();
+        let faults = ctx.world.fault_counts();
         outcome.faults = faults.into_iter().map(|(k, v)| (k.to_owned(), v)).collect();
-        let outcomes = bench.outcomes.borrow();
+        let outcomes = ctx.outcomes.borrow();
         outcome.outcomes = outcomes.iter().map(|((a, b), v)| (format!("{a} {b}"), *v)).collect();
-        outcome.violations.clone_from(&bench.violations.borrow());
-        outcome.log = bench.last_lines(LOG_LINES);
+        outcome.violations.clone_from(&ctx.violations.borrow());
+        outcome.log = ctx.last_lines(LOG_LINES);
     }
     if run.is_err() {
         outcome.violations.insert(0, format!("panic: {}", logs::last_panic()));
@@ -105,18 +105,19 @@ pub fn run(order: &Order) -> Outcome {
         drop(std::mem::ManuallyDrop::into_inner(executor));
     }
     let happened = |fault| outcome.faults.get(fault).is_some_and(|count| *count > 0);
-    let damaged = happened("node: commit log corrupted");
+    let corrupted = happened("node: commit log corrupted");
     let unwritten = happened("disk: write errors");
     let explained = |line: &String| {
-        (traits.has(Trait::DeviceFails) || traits.has(Trait::Rots) && order.family.has_nodes())
+        (features.has(Feature::DeviceFails)
+            || features.has(Feature::CorruptDevices) && spec.scenario.is_multi_node())
             && line.contains("data device")
-            || damaged && DAMAGE.iter().any(|text| line.contains(text))
+            || corrupted && LOG_CORRUPTION_ERRORS.iter().any(|text| line.contains(text))
             || unwritten && line.contains(LOG_FAILED)
     };
     let errors = logs::errors().into_iter().filter(|line| !explained(line));
     outcome.violations.extend(errors.take(3));
-    if !traits.damage_blocks() {
-        let damage = logs::damaged_blocks().into_iter().take(3);
+    if !features.may_corrupt_blocks() {
+        let damage = logs::corrupt_blocks().into_iter().take(3);
         outcome
             .violations
             .extend(damage.map(|line| format!("corrupt block without an injected fault:{line}")));
@@ -124,71 +125,74 @@ pub fn run(order: &Order) -> Outcome {
     outcome
 }
 
-async fn play(rt: &Rt, order: &Order, shared: &RefCell<Option<Rc<Bench>>>) {
-    let setup = Setup::draw(rt, order.family);
+async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext>>>) {
+    let setup = Setup::draw(rt, spec.scenario);
     let world = World::new(rt, setup);
-    let bench = Bench::new(&world, order.operations, order.verbose);
-    *shared.borrow_mut() = Some(bench.clone());
-    bench.note(|| format!("{:?}", world.setup));
-    let may_join = match order.family {
-        Family::NodesCalm => true,
+    let ctx = RunContext::new(&world, spec.operations, spec.verbose);
+    *shared.borrow_mut() = Some(ctx.clone());
+    ctx.log_event(|| format!("{:?}", world.setup));
+    let may_join = match spec.scenario {
+        Scenario::NodesCalm => true,
         // Devices of K nodes may fail, and new groups need 1+K other nodes.
-        Family::NodesAny if world.setup.has(Trait::Rots) => {
+        Scenario::NodesAny if world.setup.has(Feature::CorruptDevices) => {
             world.setup.nodes > 2 + 2 * usize::from(world.setup.parity)
         }
-        Family::NodesAny => world.setup.nodes > 3,
+        Scenario::NodesAny => world.setup.nodes > 3,
         _ => false,
     };
     let late = usize::from(may_join && world.one_in(2));
-    if let Err(why) = world.begin(late).await {
-        return bench.violation(why);
+    if let Err(why) = world.start_cluster(late).await {
+        return ctx.violation(why);
     }
     let count = 2 + usize::try_from(world.draw(3)).unwrap_or(0);
-    lay_out(&bench, count);
-    let places: Vec<Rc<Place>> = (0..count).map(|_| Rc::default()).collect();
-    let chaos = if order.family.has_nodes() {
-        rt.spawn(run_storm(bench.clone(), places.clone()))
+    register_names(&ctx, count);
+    let hosts: Vec<Rc<ClientHost>> = (0..count).map(|_| Rc::default()).collect();
+    let nemesis = if spec.scenario.is_multi_node() {
+        rt.spawn(run_cluster_nemesis(ctx.clone(), hosts.clone()))
     } else {
-        rt.spawn(run_chaos(bench.clone(), places.clone()))
+        rt.spawn(run_node_nemesis(ctx.clone(), hosts.clone()))
     };
-    let rails = world.setup.has(Trait::Rails).then(|| rt.spawn(fail_rails(bench.clone())));
-    let watch = Watch::default();
-    for (number, place) in places.iter().enumerate() {
-        drop(rt.spawn(run_place(bench.clone(), place.clone(), number)));
+    let rails = world.setup.has(Feature::Rails).then(|| rt.spawn(fail_rails(ctx.clone())));
+    let checker = ReplicaChecker::default();
+    for (number, host) in hosts.iter().enumerate() {
+        drop(rt.spawn(run_client_host(ctx.clone(), host.clone(), number)));
     }
-    let mut patience = Duration::from_secs(1_000);
-    let pause = Duration::from_millis(100);
-    while places.iter().any(|place| !place.ended.get()) && patience > pause && !bench.has_failed() {
-        rt.sleep(pause).await;
-        watch.look(&bench);
-        if bench.left.get() == 0 {
-            patience -= pause;
+    let mut time_left = Duration::from_secs(1_000);
+    let interval = Duration::from_millis(100);
+    while hosts.iter().any(|host| !host.ended.get()) && time_left > interval && !ctx.has_failed() {
+        rt.sleep(interval).await;
+        checker.check(&ctx);
+        if ctx.remaining.get() == 0 {
+            time_left -= interval;
         }
     }
-    if bench.has_failed() {
+    if ctx.has_failed() {
         return;
     }
-    if places.iter().any(|place| !place.ended.get()) {
+    if hosts.iter().any(|host| !host.ended.get()) {
         #[cfg(feature = "mutants")]
-        for process in places.iter().filter_map(|place| place.process.borrow().clone()) {
-            bench.note(|| format!("c{} has {}", process.actor.0, process.client.describe()));
+        for process in hosts.iter().filter_map(|host| host.process.borrow().clone()) {
+            ctx.log_event(|| format!("c{} has {}", process.actor.0, process.client.describe()));
         }
-        return bench.violation("the clients do not finish".to_owned());
+        return ctx.violation("the clients do not finish".to_owned());
     }
-    let _ = chaos.await;
+    let _ = nemesis.await;
     if let Some(rails) = rails {
         let _ = rails.await;
     }
-    if !bench.has_failed() {
-        check_all(&bench).await;
+    if !ctx.has_failed() {
+        check_all(&ctx).await;
     }
-    if !bench.has_failed() && !order.family.has_nodes() {
-        one_ordeal(&bench).await;
+    if !ctx.has_failed() && !spec.scenario.is_multi_node() {
+        run_directed_test(&ctx).await;
     }
-    if !bench.has_failed() && order.family == Family::NodesCalm && partition_loss::fits(&world) {
-        bench.note(|| "directed test: a partition loses its state".to_owned());
+    if !ctx.has_failed()
+        && spec.scenario == Scenario::NodesCalm
+        && partition_loss::is_applicable(&world)
+    {
+        ctx.log_event(|| "directed test: a partition loses its state".to_owned());
         if let Err(why) = partition_loss::lose_state(&world).await {
-            bench.violation(format!("after a partition lost its state: {why}"));
+            ctx.violation(format!("after a partition lost its state: {why}"));
         }
     }
 }

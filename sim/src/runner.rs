@@ -6,8 +6,8 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use crate::report::{decode, encode};
-use crate::run::{Order, Outcome, run};
-use crate::scenario::profile::Family;
+use crate::run::{Outcome, RunSpec, run};
+use crate::scenario::profile::Scenario;
 
 /// A run that takes longer than this in real time is hung.
 const RUN_SECONDS_MAX: u32 = 120;
@@ -20,7 +20,7 @@ pub struct Batch {
     /// Number of seeds.
     pub count: u64,
     /// The scenario. `None` uses each seed's default.
-    pub family: Option<Family>,
+    pub scenario: Option<Scenario>,
     /// Client operations per run.
     pub operations: u64,
     /// The name of the mutant to enable.
@@ -30,24 +30,24 @@ pub struct Batch {
 }
 
 /// A completed run.
-pub struct Ended {
+pub struct CompletedRun {
     /// The seed.
     pub seed: u64,
     /// The run's scenario.
-    pub family: Family,
+    pub scenario: Scenario,
     /// The run's outcome.
     pub outcome: Outcome,
 }
 
 impl Batch {
-    fn order(&self, seed: u64) -> Result<Order, String> {
+    fn run_spec(&self, seed: u64) -> Result<RunSpec, String> {
         let mutant = self.mutant.as_deref().map(crate::mutants::catalog::find).transpose()?;
-        let family = self.family.unwrap_or_else(|| Family::of_seed(seed));
-        Ok(Order { seed, family, operations: self.operations, mutant, verbose: false })
+        let scenario = self.scenario.unwrap_or_else(|| Scenario::of_seed(seed));
+        Ok(RunSpec { seed, scenario, operations: self.operations, mutant, verbose: false })
     }
 
     fn arguments(&self) -> Vec<String> {
-        let mut words = vec![
+        let mut args = vec![
             "--worker".to_owned(),
             "--seed".to_owned(),
             self.first.to_string(),
@@ -56,31 +56,31 @@ impl Batch {
             "--operations".to_owned(),
             self.operations.to_string(),
         ];
-        if let Some(family) = self.family {
-            words.extend(["--scenario".to_owned(), family.to_string()]);
+        if let Some(scenario) = self.scenario {
+            args.extend(["--scenario".to_owned(), scenario.to_string()]);
         }
         if let Some(mutant) = &self.mutant {
-            words.extend(["--mutant".to_owned(), mutant.clone()]);
+            args.extend(["--mutant".to_owned(), mutant.clone()]);
         }
         if self.stop_at_failure {
-            words.push("--stop".to_owned());
+            args.push("--stop".to_owned());
         }
-        words
+        args
     }
 
     /// Runs the batch in this process and reports each run on standard output.
     ///
     /// # Errors
     /// The mutant is unknown or not compiled in.
-    pub fn work(&self) -> Result<(), String> {
+    pub fn run_in_process(&self) -> Result<(), String> {
         for seed in self.first..self.first + self.count {
-            let order = self.order(seed)?;
-            println!("BEGIN\t{seed}\t{}", order.family);
+            let spec = self.run_spec(seed)?;
+            println!("BEGIN\t{seed}\t{}", spec.scenario);
             // SAFETY: alarm(2) has no preconditions. The default action of SIGALRM terminates the
             // process.
             unsafe { libc::alarm(RUN_SECONDS_MAX) };
-            let outcome = run(&order);
-            println!("{}", encode(seed, order.family, &outcome));
+            let outcome = run(&spec);
+            println!("{}", encode(seed, spec.scenario, &outcome));
             if self.stop_at_failure && !outcome.violations.is_empty() {
                 break;
             }
@@ -90,17 +90,17 @@ impl Batch {
 }
 
 /// The start of the violation for a run whose process died without reporting.
-const ENDED: &str = "the worker process died";
+const WORKER_DIED: &str = "the worker process died";
 
 /// For a failed run: false if its process died before it reported a result.
-pub fn is_verdict(outcome: &Outcome) -> bool {
-    outcome.violations.iter().any(|violation| !violation.starts_with(ENDED))
+pub fn has_result(outcome: &Outcome) -> bool {
+    outcome.violations.iter().any(|violation| !violation.starts_with(WORKER_DIED))
 }
 
 struct Worker {
     child: Child,
     lines: BufReader<ChildStdout>,
-    begun: Option<(u64, Family)>,
+    begun: Option<(u64, Scenario)>,
 }
 
 fn start(batch: &Batch) -> Result<Worker, String> {
@@ -116,7 +116,7 @@ fn start(batch: &Batch) -> Result<Worker, String> {
 
 impl Worker {
     /// The next completed run, or `None` at the end of the batch.
-    fn next(&mut self) -> Result<Option<Ended>, String> {
+    fn next(&mut self) -> Result<Option<CompletedRun>, String> {
         loop {
             let mut line = String::new();
             let read = self.lines.read_line(&mut line).map_err(|error| error.to_string())?;
@@ -125,25 +125,25 @@ impl Worker {
             }
             let line = line.trim_end_matches('\n');
             if let Some(rest) = line.strip_prefix("BEGIN\t")
-                && let Some((seed, family)) = rest.split_once('\t')
+                && let Some((seed, scenario)) = rest.split_once('\t')
             {
-                self.begun = seed.parse().ok().zip(family.parse().ok());
-            } else if let Some((seed, family, outcome)) = decode(line) {
+                self.begun = seed.parse().ok().zip(scenario.parse().ok());
+            } else if let Some((seed, scenario, outcome)) = decode(line) {
                 self.begun = None;
-                return Ok(Some(Ended { seed, family, outcome }));
+                return Ok(Some(CompletedRun { seed, scenario, outcome }));
             } else {
                 println!("{line}");
             }
         }
     }
 
-    fn ended(&mut self) -> Result<Option<Ended>, String> {
+    fn ended(&mut self) -> Result<Option<CompletedRun>, String> {
         let status = self.child.wait().map_err(|error| error.to_string())?;
         match self.begun.take() {
-            Some((seed, family)) => {
-                let text = format!("{ENDED} ({status}): the run hung or aborted");
+            Some((seed, scenario)) => {
+                let text = format!("{WORKER_DIED} ({status}): the run hung or aborted");
                 let outcome = Outcome { violations: vec![text], ..Outcome::default() };
-                Ok(Some(Ended { seed, family, outcome }))
+                Ok(Some(CompletedRun { seed, scenario, outcome }))
             }
             None if status.success() => Ok(None),
             None => Err(format!("a worker failed: {status}")),
@@ -156,10 +156,10 @@ impl Worker {
 ///
 /// # Errors
 /// A worker process cannot be started, or fails outside a run.
-pub fn do_all(
+pub fn run_batches(
     batches: Vec<Batch>,
     cores: usize,
-    mut each: impl FnMut(Ended) -> bool,
+    mut each: impl FnMut(CompletedRun) -> bool,
 ) -> Result<(), String> {
     let (sender, receiver) = std::sync::mpsc::channel();
     let queue = std::sync::Arc::new(std::sync::Mutex::new(VecDeque::from(batches)));
@@ -198,7 +198,7 @@ pub fn do_all(
 
 fn drive(
     batch: &Batch,
-    sender: &std::sync::mpsc::Sender<Result<Ended, String>>,
+    sender: &std::sync::mpsc::Sender<Result<CompletedRun, String>>,
 ) -> Result<(), String> {
     let mut batch = batch.clone();
     loop {

@@ -9,14 +9,14 @@ use bb_proto::meta::Residency;
 use bb_proto::{Fid, NodeId, PartitionId, RegionIndex, Tick, partition_of};
 use bb_runtime::Executor;
 use bb_sim::bfs::BfsFaults;
-use bb_sim::scenario::profile::Family;
+use bb_sim::scenario::profile::Scenario;
 use bb_sim::world::{ClientProcess, Machine, Setup, World};
 use bb_transport::Address;
 
 /// The region size in these tests.
 const REGION_BYTES: u64 = 1 << 20;
 /// Longer than a failover takes.
-const FAIL_OVER: Duration = Duration::from_secs(12);
+const FAILOVER_TIME: Duration = Duration::from_secs(12);
 
 /// Runs a test in a healthy 2+1 cluster.
 fn in_cluster<F: Future>(nodes: usize, test: impl FnOnce(Rc<World>) -> F) -> F::Output {
@@ -33,12 +33,12 @@ fn in_cluster_of<F: Future>(
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let setup = Setup::draw(&rt, Family::NodesCalm);
+        let setup = Setup::draw(&rt, Scenario::NodesCalm);
         let setup = Setup { nodes, devices: 2, data: 2, parity, partitions: 8, ..setup };
         let world = World::new(&rt, setup);
-        world.begin(late).await.expect("a cluster");
+        world.start_cluster(late).await.expect("a cluster");
         // Wait until the primaries are balanced.
-        rt.sleep(FAIL_OVER * 2).await;
+        rt.sleep(FAILOVER_TIME * 2).await;
         test(world).await
     })
 }
@@ -57,15 +57,15 @@ fn home_of(fid: Fid, region: u32) -> PartitionId {
 fn primary(world: &World, partition: PartitionId) -> Rc<Machine> {
     let map = world.map().expect("a map");
     let node = NodeId(map.partition(partition).expect("the partition exists").primary);
-    let is_it = |machine: &&Rc<Machine>| {
+    let is_match = |machine: &&Rc<Machine>| {
         machine.node().is_some_and(|running| running.context().shared.node == node)
     };
-    world.machines.iter().find(is_it).cloned().expect("its machine runs")
+    world.machines.iter().find(is_match).cloned().expect("its machine runs")
 }
 
 /// Kills the server and keeps it down.
-fn take_away(machine: &Machine) {
-    machine.is_kept_up.set(false);
+fn kill_and_keep_down(machine: &Machine) {
+    machine.auto_restart.set(false);
     machine.kill();
 }
 
@@ -100,7 +100,7 @@ async fn spread_file(world: &World, process: &ClientProcess) -> (bb_client::File
 }
 
 #[test]
-fn rule_2_half_a_commit_is_made_whole_though_the_participants_primary_died() {
+fn invariant_2_partial_commit_completes_after_participant_failover() {
     in_cluster(4, |world| async move {
         let writer = client(&world).await;
         let (file, path) = spread_file(&world, &writer).await;
@@ -113,7 +113,7 @@ fn rule_2_half_a_commit_is_made_whole_though_the_participants_primary_died() {
         world.net.partition(&own, &participant.address);
         let syncing = writer.rt.spawn(async move { file.fsync().await });
         world.rt.sleep(Duration::from_millis(500)).await;
-        take_away(&participant);
+        kill_and_keep_down(&participant);
         world.net.heal_all();
         syncing.await.expect("alive").expect("durable after the failover");
         expect_bytes(&world, &path, &[zeros, expected].concat()).await;
@@ -121,7 +121,7 @@ fn rule_2_half_a_commit_is_made_whole_though_the_participants_primary_died() {
 }
 
 #[test]
-fn rule_3_a_commit_that_comes_again_after_a_fail_over_is_applied_once() {
+fn invariant_3_commit_retried_after_failover_is_applied_once() {
     in_cluster(4, |world| async move {
         let writer = client(&world).await;
         let file = writer.client.open(b"/again", FLAGS, 0o644).await.expect("created");
@@ -132,7 +132,7 @@ fn rule_3_a_commit_that_comes_again_after_a_fail_over_is_applied_once() {
         world.net.block(&home.address, &Address::from("client1"));
         let syncing = writer.rt.spawn(async move { file.fsync().await });
         world.rt.sleep(Duration::from_millis(800)).await;
-        take_away(&home);
+        kill_and_keep_down(&home);
         world.net.heal_all();
         syncing.await.expect("alive").expect("durable after the failover");
         expect_bytes(&world, b"/again", &expected).await;
@@ -143,7 +143,7 @@ fn rule_3_a_commit_that_comes_again_after_a_fail_over_is_applied_once() {
 }
 
 #[test]
-fn rule_1_the_horizon_outlives_its_primary_and_orphans_are_freed_by_the_next() {
+fn invariant_1_horizon_survives_failover() {
     in_cluster(4, |world| async move {
         let writer = client(&world).await;
         let file = writer.client.open(b"/orphan", FLAGS, 0o644).await.expect("created");
@@ -170,8 +170,8 @@ fn rule_1_the_horizon_outlives_its_primary_and_orphans_are_freed_by_the_next() {
         };
         let before = horizon(&home);
         assert!(before > Tick(0), "no orphan query has advanced the horizon");
-        take_away(&home);
-        world.rt.sleep(FAIL_OVER).await;
+        kill_and_keep_down(&home);
+        world.rt.sleep(FAILOVER_TIME).await;
         let next = primary(&world, id);
         assert_ne!(next.address, home.address);
         assert!(horizon(&next) >= before, "the horizon regressed in the failover");
@@ -179,9 +179,9 @@ fn rule_1_the_horizon_outlives_its_primary_and_orphans_are_freed_by_the_next() {
 }
 
 #[test]
-fn rule_1_a_partition_that_lost_its_state_never_says_that_a_block_is_of_no_use() {
+fn invariant_1_reset_partition_never_reports_blocks_as_orphans() {
     in_cluster(5, |world| async move {
-        assert!(bb_sim::scenario::partition_loss::fits(&world));
+        assert!(bb_sim::scenario::partition_loss::is_applicable(&world));
         bb_sim::scenario::partition_loss::lose_state(&world)
             .await
             .expect("the surviving data stays readable");
@@ -189,7 +189,7 @@ fn rule_1_a_partition_that_lost_its_state_never_says_that_a_block_is_of_no_use()
 }
 
 #[test]
-fn rule_12_a_site_wide_power_cut_with_one_damaged_log_loses_nothing_acknowledged() {
+fn invariant_12_site_power_cut_with_one_corrupt_log_loses_no_data() {
     in_cluster(4, |world| async move {
         const BLOCK: usize = 4096;
         let writer = client(&world).await;
@@ -204,7 +204,7 @@ fn rule_12_a_site_wide_power_cut_with_one_damaged_log_loses_nothing_acknowledged
         }
         drop(file);
         for machine in &world.machines {
-            machine.is_kept_up.set(false);
+            machine.auto_restart.set(false);
             machine.cut_power();
         }
         world.kill_client(&writer);
@@ -215,15 +215,15 @@ fn rule_12_a_site_wide_power_cut_with_one_damaged_log_loses_nothing_acknowledged
         let at = changed[changed.len() / 2] * BLOCK;
         let rotten: Vec<u8> = after[at..at + 64].iter().map(|byte| !byte).collect();
         victim.log_disk.poke(at as u64, &rotten);
-        world.machines.iter().for_each(|machine| machine.is_kept_up.set(true));
-        world.rt.sleep(FAIL_OVER * 2).await;
+        world.machines.iter().for_each(|machine| machine.auto_restart.set(true));
+        world.rt.sleep(FAILOVER_TIME * 2).await;
         assert!(!victim.is_serving(), "the node serves despite a corrupt log");
         expect_bytes(&world, b"/power", &expected).await;
     });
 }
 
 /// Isolates a primary, with its clock drifting by `own_drift_ppm` and the others' the opposite way.
-async fn cut_off(world: &Rc<World>, own_drift_ppm: i32) {
+async fn isolate_primary(world: &Rc<World>, own_drift_ppm: i32) {
     let others: Vec<_> = world.machines.clone();
     let victim = primary(world, PartitionId(0));
     for machine in &world.machines {
@@ -231,8 +231,12 @@ async fn cut_off(world: &Rc<World>, own_drift_ppm: i32) {
         machine.drift_ppm.set(if own { own_drift_ppm } else { -own_drift_ppm });
         machine.kill();
     }
-    assert!(world.until_whole(Duration::from_secs(120)).await, "{}", world.what_is_missing());
-    stops_before_anyone_takes_over(world, &victim, || {
+    assert!(
+        world.wait_until_healthy(Duration::from_secs(120)).await,
+        "{}",
+        world.health_problems()
+    );
+    assert_stops_before_failover(world, &victim, || {
         for other in others.iter().filter(|machine| machine.address != victim.address) {
             world.net.partition(&victim.address, &other.address);
         }
@@ -242,7 +246,7 @@ async fn cut_off(world: &Rc<World>, own_drift_ppm: i32) {
 
 /// Triggers `event` and samples the cluster every 10 ms. Asserts that the victim's lease ends
 /// before another node serves one of its partitions.
-async fn stops_before_anyone_takes_over(
+async fn assert_stops_before_failover(
     world: &Rc<World>,
     victim: &Rc<Machine>,
     event: impl FnOnce(),
@@ -274,32 +278,38 @@ async fn stops_before_anyone_takes_over(
 }
 
 #[test]
-fn leases_a_node_cut_off_from_the_quorum_stops_before_anyone_takes_over() {
-    in_cluster(4, |world| async move { cut_off(&world, 0).await });
+fn lease_of_an_isolated_node_ends_before_failover() {
+    in_cluster(4, |world| async move { isolate_primary(&world, 0).await });
 }
 
 #[test]
-fn leases_a_node_whose_log_is_found_damaged_stops_before_anyone_takes_over() {
+fn lease_of_a_node_with_a_corrupt_log_ends_before_failover() {
     in_cluster(4, |world| async move {
         let victim = primary(&world, PartitionId(0));
         let id = victim.node().expect("runs").context().shared.node;
         let other = world.machines.iter().find(|m| m.address != victim.address).expect("four");
-        let council = other.node().expect("runs").council().clone();
-        let report = || bb_server::partition::Council::damaged(&council, id, "injected by a test");
-        stops_before_anyone_takes_over(&world, &victim, report).await;
+        let membership = other.node().expect("runs").membership().clone();
+        let report = || {
+            bb_server::partition::MembershipHooks::report_corrupt_log(
+                &membership,
+                id,
+                "injected by a test",
+            )
+        };
+        assert_stops_before_failover(&world, &victim, report).await;
     });
 }
 
 #[test]
-fn leases_hold_also_where_clocks_drift() {
+fn lease_ends_before_failover_despite_clock_drift() {
     // First with a slow clock on the victim and fast ones elsewhere, which stretches its lease;
     // then the reverse.
-    in_cluster(4, |world| async move { cut_off(&world, -20_000).await });
-    in_cluster(4, |world| async move { cut_off(&world, 20_000).await });
+    in_cluster(4, |world| async move { isolate_primary(&world, -20_000).await });
+    in_cluster(4, |world| async move { isolate_primary(&world, 20_000).await });
 }
 
 #[test]
-fn fencing_a_node_that_was_taken_down_and_goes_on_changes_nothing() {
+fn node_marked_down_cannot_change_data_while_it_keeps_running() {
     in_cluster(4, |world| async move {
         let writer = client(&world).await;
         let file = Rc::new(writer.client.open(b"/down", FLAGS, 0o644).await.expect("created"));
@@ -314,15 +324,19 @@ fn fencing_a_node_that_was_taken_down_and_goes_on_changes_nothing() {
         file.pwrite(&expected, 0).await.expect("written");
         file.fsync().await.expect("durable through the new primary");
         world.net.heal_all();
-        world.rt.sleep(FAIL_OVER).await;
+        world.rt.sleep(FAILOVER_TIME).await;
         expect_bytes(&world, b"/down", &expected).await;
-        assert!(world.until_whole(Duration::from_secs(90)).await, "{}", world.what_is_missing());
+        assert!(
+            world.wait_until_healthy(Duration::from_secs(90)).await,
+            "{}",
+            world.health_problems()
+        );
         expect_bytes(&world, b"/down", &expected).await;
     });
 }
 
 #[test]
-fn rule_10_the_old_primarys_last_write_never_replaces_newer_bytes() {
+fn invariant_10_old_primarys_hung_write_never_overwrites_newer_data() {
     in_cluster(4, |world| async move {
         const HANG_MAX: Duration = Duration::from_secs(8);
         let writer = client(&world).await;
@@ -338,7 +352,7 @@ fn rule_10_the_old_primarys_last_write_never_replaces_newer_bytes() {
             }
         });
         world.rt.sleep(Duration::from_secs(2)).await;
-        take_away(&primary(&world, id));
+        kill_and_keep_down(&primary(&world, id));
         world.kill_client(&writer);
         drop(syncing);
         world.bfs.set_faults(BfsFaults::default());
@@ -358,58 +372,58 @@ fn rule_10_the_old_primarys_last_write_never_replaces_newer_bytes() {
 }
 
 #[test]
-fn rule_10_a_creation_that_hangs_in_a_dead_primary_does_not_bring_a_removed_file_back() {
+fn invariant_10_dead_primarys_hung_create_does_not_resurrect_a_file() {
     in_cluster(4, |world| async move {
         const HANG_MAX: Duration = Duration::from_secs(90);
-        let maker = client(&world).await;
+        let creator = client(&world).await;
         let mut replicas = world.nodes().into_iter().flat_map(|node| node.partitions());
         let home = replicas.find(|p| p.state().sessions.iter().next().is_some());
         let home = home.expect("its session is somewhere").id();
         let hang = BfsFaults { hang_ppm: 1_000_000, hang_max: HANG_MAX, ..BfsFaults::default() };
         world.bfs.set_faults(hang);
-        let opening = maker.client.clone();
-        let making = maker.rt.spawn(async move { opening.open(b"/made", FLAGS, 0o644).await });
+        let opening = creator.client.clone();
+        let creating = creator.rt.spawn(async move { opening.open(b"/made", FLAGS, 0o644).await });
         world.rt.sleep(Duration::from_millis(200)).await;
-        take_away(&primary(&world, home));
+        kill_and_keep_down(&primary(&world, home));
         world.bfs.set_faults(BfsFaults::default());
-        let file = making.await.expect("alive").expect("created eventually");
+        let file = creating.await.expect("alive").expect("created eventually");
         file.close().await.expect("closed");
-        maker.client.unlink(b"/made").await.expect("removed");
+        creator.client.unlink(b"/made").await.expect("removed");
         world.rt.sleep(HANG_MAX).await;
         assert!(world.bfs.files().is_empty(), "the unlinked file has reappeared");
     });
 }
 
 #[test]
-fn rule_7_what_a_truncate_has_cut_is_not_read_while_the_backing_file_system_still_has_it() {
+fn invariant_7_truncated_data_is_not_read_through_from_the_bfs() {
     in_cluster(4, |world| async move {
         const REGION: usize = 1 << 20;
         let process = client(&world).await;
         let (file, path) = spread_file(&world, &process).await;
         // Only the first region has any state for the file.
-        world.bfs.outside_write(&path, &bytes_of(2 * REGION, 5)).expect("written");
+        world.bfs.external_write(&path, &bytes_of(2 * REGION, 5)).expect("written");
         file.close().await.expect("closed");
         let file = process.client.open(&path, FLAGS, 0o644).await.expect("opened");
         let mut out = vec![0; 1000];
         assert!(file.pread(&mut out, REGION_BYTES + 500).await.is_ok_and(|len| len == out.len()));
         assert!(!out.contains(&0));
         let other = client(&world).await;
-        let cutting = other.client.open(&path, FLAGS, 0o644).await.expect("opened");
+        let truncating = other.client.open(&path, FLAGS, 0o644).await.expect("opened");
         let hang_max = Duration::from_secs(3_000);
         world.bfs.set_faults(BfsFaults { hang_ppm: 1_000_000, hang_max, ..BfsFaults::default() });
-        let cut = other.rt.spawn(async move { cutting.truncate(1000).await });
+        let truncate = other.rt.spawn(async move { truncating.truncate(1000).await });
         world.rt.sleep(Duration::from_secs(1)).await;
         world.bfs.set_faults(BfsFaults::default());
         file.pwrite(&[7; 20_000], 5 * REGION_BYTES).await.expect("written past the truncated size");
         file.fsync().await.expect("durable");
         assert!(file.pread(&mut out, REGION_BYTES + 500).await.is_ok_and(|len| len == out.len()));
-        assert!(!cut.is_finished(), "the BFS truncate is still hung");
+        assert!(!truncate.is_finished(), "the BFS truncate is still hung");
         assert!(out.iter().all(|byte| *byte == 0), "truncated data has reappeared");
     });
 }
 
 /// The longest write plus fsync during a graceful shutdown of `victim`.
-async fn longest_pause(world: &Rc<World>, victim: &Rc<Machine>) -> Duration {
+async fn longest_stall(world: &Rc<World>, victim: &Rc<Machine>) -> Duration {
     let writer = client(world).await;
     let ended = Rc::new(std::cell::Cell::new(false));
     let mut files = Vec::new();
@@ -435,11 +449,11 @@ async fn longest_pause(world: &Rc<World>, victim: &Rc<Machine>) -> Duration {
         longest
     });
     world.rt.sleep(Duration::from_secs(1)).await;
-    victim.is_kept_up.set(false);
+    victim.auto_restart.set(false);
     let began = world.rt.now();
     victim.stop(Duration::from_secs(10)).await;
     assert!(world.rt.now().since(began) < Duration::from_secs(8), "the shutdown takes too long");
-    world.rt.sleep(FAIL_OVER).await;
+    world.rt.sleep(FAILOVER_TIME).await;
     ended.set(true);
     let longest = writing.await.expect("alive");
     world.kill_client(&writer);
@@ -447,10 +461,10 @@ async fn longest_pause(world: &Rc<World>, victim: &Rc<Machine>) -> Duration {
 }
 
 #[test]
-fn a_node_that_starts_as_soon_as_it_has_joined_is_not_taken_for_dead() {
+fn node_started_right_after_joining_is_not_marked_down() {
     in_cluster_of(4, 1, 1, |world| async move {
-        world.take_in(&world.machines[3]).await.expect("it joins");
-        world.rt.sleep(FAIL_OVER).await;
+        world.add_machine(&world.machines[3]).await.expect("it joins");
+        world.rt.sleep(FAILOVER_TIME).await;
         let map = world.map().expect("a map");
         let node = map.nodes.last().expect("nodes");
         assert!(node.is_active() && node.incarnation == 1, "{node:?}");
@@ -458,34 +472,38 @@ fn a_node_that_starts_as_soon_as_it_has_joined_is_not_taken_for_dead() {
 }
 
 #[test]
-fn a_server_that_ends_in_good_order_makes_writers_wait_for_less_than_a_lease() {
+fn graceful_shutdown_stalls_writers_for_less_than_a_lease() {
     for lead in [false, true] {
         in_cluster(4, |world| async move {
-            let leader = world.nodes()[0].council().leader().expect("a Raft leader");
-            let is_it = |machine: &&Rc<Machine>| {
+            let leader = world.nodes()[0].membership().leader().expect("a Raft leader");
+            let is_match = |machine: &&Rc<Machine>| {
                 let node = machine.node().expect("it runs").context().shared.node;
                 (node == leader) == lead
             };
-            let victim = world.machines.iter().find(is_it).expect("there are several").clone();
-            let longest = longest_pause(&world, &victim).await;
+            let victim = world.machines.iter().find(is_match).expect("there are several").clone();
+            let longest = longest_stall(&world, &victim).await;
             assert!(longest < Duration::from_millis(500), "{longest:?}, leader: {lead}");
             // Its roles have moved to other nodes. It must be able to rejoin.
-            victim.is_kept_up.set(true);
-            assert!(world.until_whole(FAIL_OVER * 5).await, "{}", world.what_is_missing());
+            victim.auto_restart.set(true);
+            assert!(
+                world.wait_until_healthy(FAILOVER_TIME * 5).await,
+                "{}",
+                world.health_problems()
+            );
         });
     }
 }
 
 #[test]
-fn a_primary_that_had_no_time_to_hand_over_is_asked_again() {
+fn timed_out_handover_is_retried() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let setup = Setup::draw(&rt, Family::NodesCalm);
+        let setup = Setup::draw(&rt, Scenario::NodesCalm);
         let setup = Setup { nodes: 4, devices: 2, data: 2, parity: 1, partitions: 8, ..setup };
         let world = World::new(&rt, setup);
-        world.begin(1).await.expect("a cluster of three");
-        rt.sleep(FAIL_OVER * 2).await;
+        world.start_cluster(1).await.expect("a cluster of three");
+        rt.sleep(FAILOVER_TIME * 2).await;
         let writer = client(&world).await;
         let hang_max = Duration::from_secs(25);
         for n in 0..40 {
@@ -497,14 +515,14 @@ fn a_primary_that_had_no_time_to_hand_over_is_asked_again() {
             let hang = BfsFaults { hang_ppm: 1_000_000, hang_max, ..BfsFaults::default() };
             let clock = writer.rt.clone();
             drop(writer.rt.spawn(async move {
-                sync_on(&clock, &file).await;
+                sync_forever(&clock, &file).await;
             }));
             if n == 39 {
                 world.bfs.set_faults(hang);
             }
         }
         let machine = world.machines[3].clone();
-        world.take_in(&machine).await.expect("joins");
+        world.add_machine(&machine).await.expect("joins");
         rt.sleep(hang_max * 2).await;
         world.bfs.set_faults(BfsFaults::default());
         rt.sleep(Duration::from_secs(90)).await;
@@ -516,7 +534,7 @@ fn a_primary_that_had_no_time_to_hand_over_is_asked_again() {
 }
 
 /// Writes and syncs a file forever.
-async fn sync_on(rt: &bb_runtime::Rt, file: &bb_client::File) {
+async fn sync_forever(rt: &bb_runtime::Rt, file: &bb_client::File) {
     loop {
         rt.sleep(Duration::from_millis(200)).await;
         let _ = file.pwrite(&bytes_of(100, 1), 0).await;
@@ -527,56 +545,63 @@ async fn sync_on(rt: &bb_runtime::Rt, file: &bb_client::File) {
 }
 
 #[test]
-fn a_voter_that_was_left_out_and_votes_again_under_another_number_starts_again() {
-    const WHOLE_WITHIN: Duration = Duration::from_secs(90);
+fn voter_readded_with_a_new_raft_id_can_restart() {
+    const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
     in_cluster_of(5, 0, 2, |world| async move {
         let replaced = &world.machines[1];
-        replaced.is_kept_up.set(false);
+        replaced.auto_restart.set(false);
         replaced.kill();
-        world.rt.sleep(FAIL_OVER).await;
+        world.rt.sleep(FAILOVER_TIME).await;
         let entry = world.map().and_then(|map| {
             let mut nodes = map.nodes.iter().filter(|node| !node.has_left());
             nodes.find(|node| node.address == *replaced.address.0).cloned()
         });
         // Four nodes have three voters, and five nodes have five. So one of the other nodes stops
         // voting and later votes again.
-        world.give_up_node(&entry.expect("known"), false).await.expect("removed");
+        world.remove_node(&entry.expect("known"), false).await.expect("removed");
         let voters = || {
             let map = world.map().expect("a map");
             map.nodes.iter().map(|node| node.voter).collect::<Vec<_>>()
         };
         for _ in 0..60 {
             if voters().iter().filter(|voter| **voter > 0).count() > 3 {
-                world.rt.sleep(FAIL_OVER).await;
+                world.rt.sleep(FAILOVER_TIME).await;
             }
         }
-        world.take_in(replaced).await.expect("joined");
-        assert!(world.until_whole(WHOLE_WITHIN).await, "{}", world.what_is_missing());
+        world.add_machine(replaced).await.expect("joined");
+        assert!(world.wait_until_healthy(RECOVERY_TIMEOUT).await, "{}", world.health_problems());
         let new = || voters().into_iter().filter(|voter| *voter > 5).count();
         for _ in 0..60 {
             if new() < 2 {
-                world.rt.sleep(FAIL_OVER).await;
+                world.rt.sleep(FAILOVER_TIME).await;
             }
         }
         assert_eq!(new(), 2, "new numbers: {:?}", voters());
         for machine in &world.machines {
-            machine.is_kept_up.set(false);
+            machine.auto_restart.set(false);
             machine.kill();
-            machine.is_kept_up.set(true);
-            world.rt.sleep(FAIL_OVER).await;
-            assert!(world.until_whole(WHOLE_WITHIN).await, "{}", world.what_is_missing());
+            machine.auto_restart.set(true);
+            world.rt.sleep(FAILOVER_TIME).await;
+            assert!(
+                world.wait_until_healthy(RECOVERY_TIMEOUT).await,
+                "{}",
+                world.health_problems()
+            );
         }
     });
 }
 
 #[test]
-fn two_servers_find_each_other_where_one_has_got_another_address() {
+fn two_servers_reconnect_after_one_changes_its_address() {
     in_cluster(2, |world| async move {
-        world.machines.iter().for_each(|machine| take_away(machine));
+        world.machines.iter().for_each(|machine| kill_and_keep_down(machine));
         *world.machines[1].moved_to.borrow_mut() = Some(Address::from("elsewhere"));
         world.machines.iter().for_each(|machine| machine.start());
         for machine in &world.machines {
-            assert!(machine.start_until_serving(FAIL_OVER * 4).await, "no Raft leader was elected");
+            assert!(
+                machine.start_until_serving(FAILOVER_TIME * 4).await,
+                "no Raft leader was elected"
+            );
         }
         let map = world.map().expect("a map");
         assert!(map.nodes.iter().any(|node| node.address == "elsewhere"));
@@ -584,7 +609,7 @@ fn two_servers_find_each_other_where_one_has_got_another_address() {
 }
 
 #[test]
-fn nobody_waits_for_a_lease_where_a_server_is_stopped_in_good_order() {
+fn writes_after_a_graceful_shutdown_do_not_wait_for_a_lease() {
     const FILES: usize = 24;
     // Shorter than the half second between lease replies, which would also announce the new map.
     const WAIT_MAX: Duration = Duration::from_millis(250);
@@ -597,8 +622,8 @@ fn nobody_waits_for_a_lease_where_a_server_is_stopped_in_good_order() {
             files.push(writer.client.open(path.as_bytes(), FLAGS, 0o644).await.expect("opened"));
         }
         for (number, machine) in world.machines.iter().enumerate() {
-            machine.is_kept_up.set(false);
-            machine.stop(FAIL_OVER).await;
+            machine.auto_restart.set(false);
+            machine.stop(FAILOVER_TIME).await;
             let stopped = rt.now();
             let writes = files.iter().map(|file| async {
                 file.pwrite(&bytes_of(100, 1), 0).await.expect("written");
@@ -607,9 +632,13 @@ fn nobody_waits_for_a_lease_where_a_server_is_stopped_in_good_order() {
             futures_util::future::join_all(writes).await;
             let waited = rt.now().since(stopped);
             assert!(waited < WAIT_MAX, "{waited:?} after the shutdown of server {number}");
-            assert!(machine.start_until_serving(FAIL_OVER).await);
-            machine.is_kept_up.set(true);
-            assert!(world.until_whole(FAIL_OVER * 8).await, "{}", world.what_is_missing());
+            assert!(machine.start_until_serving(FAILOVER_TIME).await);
+            machine.auto_restart.set(true);
+            assert!(
+                world.wait_until_healthy(FAILOVER_TIME * 8).await,
+                "{}",
+                world.health_problems()
+            );
         }
     });
 }

@@ -3,82 +3,82 @@
 //! invariant.
 
 use bb_runtime::Executor;
-use bb_sim::scenario::directed::Ordeal;
-use bb_sim::scenario::profile::Family;
+use bb_sim::scenario::directed::DirectedTest;
+use bb_sim::scenario::profile::Scenario;
 use bb_sim::world::{Setup, World};
 use std::time::Duration;
 
 /// Runs a directed test on a freshly formatted 2+1 node.
-fn outcome(seed: u64, ordeal: Ordeal) -> Result<(), String> {
+fn outcome(seed: u64, test: DirectedTest) -> Result<(), String> {
     let executor = Executor::simulated(seed);
     let rt = executor.rt();
     executor.block_on(async {
-        let setup = Setup::draw(&rt, Family::Calm);
+        let setup = Setup::draw(&rt, Scenario::Calm);
         let world = World::new(&rt, Setup { data: 2, parity: 1, partitions: 4, ..setup });
         world.format().await.expect("formatted");
         assert!(world.first().start_until_serving(Duration::from_secs(10)).await);
-        ordeal.inflict(&world).await
+        test.run(&world).await
     })
 }
 
 #[cfg(not(feature = "mutants"))]
-fn holds(ordeal: Ordeal, _error: &str) {
-    assert_eq!(outcome(1, ordeal), Ok(()));
+fn assert_holds(test: DirectedTest, _error: &str) {
+    assert_eq!(outcome(1, test), Ok(()));
 }
 
 #[cfg(feature = "mutants")]
-fn holds(ordeal: Ordeal, error: &str) {
-    assert_eq!(outcome(1, ordeal), Ok(()));
+fn assert_holds(test: DirectedTest, error: &str) {
+    assert_eq!(outcome(1, test), Ok(()));
     let _injection = bb_sim::mutants::catalog::find(error).expect("a known mutant").inject();
     // Whether the mutant is detected depends on timing, so try several seeds.
-    let is_found = (1..=30).any(|seed| outcome(seed, ordeal).is_err());
+    let is_found = (1..=30).any(|seed| outcome(seed, test).is_err());
     assert!(is_found, "{error} is not found");
 }
 
 #[test]
-fn rule_4_space_is_not_used_again_under_a_reader_however_slow() {
-    bb_sim::check::logs::listen(false);
-    holds(Ordeal::SlowReader, "free-under-reader");
+fn invariant_4_space_is_not_reused_during_a_slow_read() {
+    bb_sim::check::logs::install(false);
+    assert_holds(DirectedTest::SlowReader, "free-under-reader");
 }
 
 #[test]
-fn rule_5_a_device_of_another_format_is_refused_at_start() {
-    holds(Ordeal::ForeignDevice, "trust-any-device");
+fn invariant_5_device_from_another_format_is_rejected_at_start() {
+    assert_holds(DirectedTest::ForeignDevice, "trust-any-device");
 }
 
 #[test]
-fn rule_8_a_file_that_cannot_be_removed_keeps_its_data() {
-    holds(Ordeal::FailingUnlink, "drop-before-bfs-agreed");
+fn invariant_8_file_keeps_its_data_when_its_unlink_fails() {
+    assert_holds(DirectedTest::FailingUnlink, "drop-before-bfs-agreed");
 }
 
 #[test]
-fn rule_10_a_write_that_hung_never_replaces_newer_bytes() {
-    holds(Ordeal::HungWrite, "ignore-hung-write");
+fn invariant_10_hung_write_never_overwrites_newer_data() {
+    assert_holds(DirectedTest::HungWrite, "ignore-hung-write");
 }
 
 #[test]
-fn rule_12_a_log_that_rots_in_its_middle_is_refused_or_harmless() {
-    holds(Ordeal::DamagedLog, "ignore-damage");
+fn invariant_12_corruption_inside_the_log_is_rejected_or_harmless() {
+    assert_holds(DirectedTest::CorruptLog, "ignore-damage");
 }
 
 #[test]
-fn rule_12_a_torn_record_is_never_trusted() {
-    holds(Ordeal::TornLog, "trust-torn-record");
+fn invariant_12_torn_record_is_never_trusted() {
+    assert_holds(DirectedTest::TornLog, "trust-torn-record");
 }
 
 #[test]
-fn rule_14_readers_that_share_few_buffers_all_end() {
-    assert_eq!(outcome(1, Ordeal::FewBuffers), Ok(()));
+fn invariant_14_readers_sharing_few_buffers_do_not_deadlock() {
+    assert_eq!(outcome(1, DirectedTest::FewBuffers), Ok(()));
 }
 
 #[test]
-fn rule_16_passing_the_budget_of_metadata_is_missing_space_and_space_comes_back() {
-    holds(Ordeal::ManyFragments, "ignore-budget");
+fn invariant_16_exceeding_the_metadata_budget_is_a_recoverable_enospc() {
+    assert_holds(DirectedTest::ManyFragments, "ignore-budget");
 }
 
 #[test]
-fn rule_17_nobody_is_shown_what_was_not_opened_or_takes_the_rights_of_a_server() {
-    holds(Ordeal::Intruder, "ignore-capability");
+fn invariant_17_client_cannot_read_unopened_files_or_act_as_a_server() {
+    assert_holds(DirectedTest::UnauthorizedClient, "ignore-capability");
 }
 
 #[cfg(not(feature = "mutants"))]
@@ -87,11 +87,11 @@ const AFTER_GRACE: Duration = Duration::from_secs(60);
 
 #[cfg(not(feature = "mutants"))]
 #[test]
-fn rule_8_a_file_that_is_open_and_idle_is_shown_to_a_new_process_in_time() {
+fn invariant_8_idle_open_is_reclaimed_within_the_grace_period() {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let world = World::new(&rt, Setup::draw(&rt, Family::Calm));
+        let world = World::new(&rt, Setup::draw(&rt, Scenario::Calm));
         world.format().await.expect("formatted");
         assert!(world.first().start_until_serving(Duration::from_secs(10)).await);
         let options = bb_client::ClientOptions::default;
@@ -116,13 +116,13 @@ fn rule_8_a_file_that_is_open_and_idle_is_shown_to_a_new_process_in_time() {
 
 #[cfg(not(feature = "mutants"))]
 #[test]
-fn a_device_that_was_given_up_and_is_still_there_does_not_fill_the_log_after_a_restart() {
+fn failed_device_that_is_still_attached_does_not_block_log_reclaim() {
     /// Enough inline writes to fill the log several times.
     const WRITES: usize = 8_000;
     let executor = Executor::simulated(1);
     let rt = executor.rt();
     executor.block_on(async {
-        let setup = Setup::draw(&rt, Family::Calm);
+        let setup = Setup::draw(&rt, Scenario::Calm);
         let world = World::new(&rt, Setup { data: 2, parity: 1, partitions: 4, ..setup });
         world.format().await.expect("formatted");
         let machine = world.first();
@@ -131,7 +131,7 @@ fn a_device_that_was_given_up_and_is_still_there_does_not_fill_the_log_after_a_r
         let flags = libc::O_RDWR | libc::O_CREAT;
         let file = client.client.open(b"/f", flags, 0o644).await.expect("opens");
         machine.disks[0].inject(bb_nvme::FaultKind::WriteError);
-        while !world.has_given_up_device(machine) {
+        while !world.has_failed_device(machine) {
             file.pwrite(&vec![1; 1 << 20], 0).await.expect("writes");
             file.fsync().await.expect("fsyncs");
         }

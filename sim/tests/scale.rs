@@ -1,99 +1,99 @@
 //! Checks the counts of `./x scale` (docs/scale.md) against bounds that hold for any cluster.
 
 use bb_proto::Kind;
-use bb_sim::scale::{Counted, From, RECORD_BYTES, Shape, run};
+use bb_sim::scale::{Origin, PhaseCounts, RECORD_BYTES, ScaleSpec, run};
 
-fn small() -> Shape {
-    Shape {
+fn small() -> ScaleSpec {
+    ScaleSpec {
         ranks: 4,
         servers: 4,
         partitions: 16,
         region_log2: 20,
         groups_each: 2,
         files_each: 5,
-        ..Shape::default()
+        ..ScaleSpec::default()
     }
 }
 
-fn requests(gauge: &bb_sim::scale::Gauge, kind: Kind, from: From) -> u64 {
+fn requests(gauge: &bb_sim::scale::CounterSnapshot, kind: Kind, from: Origin) -> u64 {
     let tally = gauge.traffic.sum(|class| class.kind == kind && class.from == from);
-    assert_eq!(tally.refused, 0, "{kind:?} was rejected without a fault");
+    assert_eq!(tally.rejected, 0, "{kind:?} was rejected without a fault");
     tally.requests
 }
 
 #[test]
-fn counts_of_a_small_cluster_are_within_their_bounds() {
-    bb_sim::check::logs::listen(false);
-    let shape = small();
-    let counted = run(&shape).unwrap();
+fn small_cluster_counts_are_within_bounds() {
+    bb_sim::check::logs::install(false);
+    let spec = small();
+    let counted = run(&spec).unwrap();
     assert!(bb_sim::check::logs::errors().is_empty());
-    shared_writes(&shape, &counted);
-    small_files(&shape, &counted);
-    nothing(&shape, &counted);
+    check_shared_writes(&spec, &counted);
+    check_small_files(&spec, &counted);
+    check_idle(&spec, &counted);
 }
 
-fn shared_writes(shape: &Shape, counted: &Counted) {
+fn check_shared_writes(spec: &ScaleSpec, counted: &PhaseCounts) {
     let (write, groups) = (&counted.write, &counted.groups);
     let number = groups.spread.len() as u64;
-    let records = shape.ranks * shape.records_each();
+    let records = spec.ranks * spec.records_each();
     // The remainder can add one more group per rank.
-    assert!((2 * shape.ranks..=3 * shape.ranks).contains(&number), "{number} groups");
-    let borders = shape.shared_bytes() >> shape.region_log2;
-    assert!((records..=records + number + borders).contains(&groups.fragments));
-    assert_eq!(groups.regions as u64, borders + 1);
+    assert!((2 * spec.ranks..=3 * spec.ranks).contains(&number), "{number} groups");
+    let boundaries = spec.shared_bytes() >> spec.region_log2;
+    assert!((records..=records + number + boundaries).contains(&groups.fragments));
+    assert_eq!(groups.regions as u64, boundaries + 1);
     for (partitions, leaders) in &groups.spread {
         assert!(1 <= *leaders && leaders <= partitions && *partitions <= 16);
-        assert!(*leaders <= shape.servers);
+        assert!(*leaders <= spec.servers);
     }
     let (mean, _) = groups.participants();
-    let expected = shape.expected_participants();
+    let expected = spec.expected_participants();
     assert!((mean / expected - 1.0).abs() < 0.4, "{mean} of {expected}");
 
     let participants: u64 = groups.spread.iter().map(|(partitions, _)| *partitions as u64).sum();
-    assert_eq!(requests(write, Kind::PutBlock, From::Client), 3 * number);
-    assert_eq!(requests(write, Kind::Commit, From::Client), participants);
+    assert_eq!(requests(write, Kind::PutBlock, Origin::Client), 3 * number);
+    assert_eq!(requests(write, Kind::Commit, Origin::Client), participants);
     let puts = write.traffic.sum(|class| class.kind == Kind::PutBlock);
-    assert!(puts.bytes >= shape.shared_bytes() / 2 * 3);
+    assert!(puts.bytes >= spec.shared_bytes() / 2 * 3);
     // Creating a region's record is a separate mutation.
     let mutations: u64 = write.mutations.values().sum();
     assert!(mutations >= participants);
     // However many ranks reach a new region at once, only a few requests go to the file's
     // partition.
-    let asked = write.traffic.sum(|class| class.kind == Kind::FileStat).requests;
-    assert!(asked <= 3 * groups.regions as u64 + shape.ranks, "{asked} FileStat requests");
+    let stats = write.traffic.sum(|class| class.kind == Kind::FileStat).requests;
+    assert!(stats <= 3 * groups.regions as u64 + spec.ranks, "{stats} FileStat requests");
     // Each block is one log record, and each mutation is one on each of two servers.
     assert!(write.log_records >= 3 * number + 2 * participants);
     assert!(write.log_writes <= write.log_records && write.log_writes > 0);
     assert!(write.log_write_bytes >= write.log_record_bytes);
     assert!(write.fragments >= records && write.metadata_bytes >= 2 * 24 * records);
-    assert_eq!(requests(&counted.read, Kind::Commit, From::Client), 0);
+    assert_eq!(requests(&counted.read, Kind::Commit, Origin::Client), 0);
     let read = counted.read.traffic.sum(|class| class.kind == Kind::GetBlock);
     assert!(read.bytes >= records * RECORD_BYTES);
 }
 
-fn small_files(shape: &Shape, counted: &Counted) {
-    let files = shape.ranks * shape.files_each;
+fn check_small_files(spec: &ScaleSpec, counted: &PhaseCounts) {
+    let files = spec.ranks * spec.files_each;
     let small = &counted.small;
-    assert!(requests(small, Kind::Namespace, From::Client) >= files);
-    assert!(requests(small, Kind::Commit, From::Client) >= files);
-    assert_eq!(requests(small, Kind::PutBlock, From::Client), 0, "small files are inline");
+    assert!(requests(small, Kind::Namespace, Origin::Client) >= files);
+    assert!(requests(small, Kind::Commit, Origin::Client) >= files);
+    assert_eq!(requests(small, Kind::PutBlock, Origin::Client), 0, "small files are inline");
     assert!(small.mutations.values().sum::<u64>() >= 2 * files);
     // The open reply carries the file's contents.
     let read = [Kind::Namespace, Kind::Lookup, Kind::GetInline, Kind::FileStat, Kind::FileClose]
-        .map(|kind| requests(&counted.small_read, kind, From::Client));
+        .map(|kind| requests(&counted.small_read, kind, Origin::Client));
     assert_eq!(read, [files, 0, 0, 0, files]);
 }
 
-fn nothing(shape: &Shape, counted: &Counted) {
+fn check_idle(spec: &ScaleSpec, counted: &PhaseCounts) {
     let idle = &counted.idle;
     for kind in [Kind::Commit, Kind::PutBlock, Kind::Namespace] {
-        assert_eq!(requests(idle, kind, From::Client), 0);
+        assert_eq!(requests(idle, kind, Origin::Client), 0);
     }
     // Leases last 3 s and are renewed six times in that period. Each server sends heartbeats to the
     // three others four times per second.
     let seconds = idle.nanos / 1_000_000_000;
     let leases = idle.traffic.sum(|class| class.kind == Kind::Lease).requests;
-    let servers = shape.servers as u64;
+    let servers = spec.servers as u64;
     assert!((servers * seconds..=servers * seconds * 4).contains(&leases), "{leases} leases");
     let beats = idle.traffic.sum(|class| class.kind == Kind::Heartbeat).requests;
     assert!((6 * servers * seconds..=14 * servers * seconds).contains(&beats), "{beats} beats");

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bb_cluster::{
-    Change, ClusterMap, ClusterState, Command, Join, Known, MapDelta, MapHistory, MapUpdate,
-    NewDevice, NodeEntry, NodeName, PartitionEntry, PlanLimits, Reconfigure, Started, plan,
-    redundancy, watchers,
+    Change, ClusterMap, ClusterState, Command, Join, MapDelta, MapHistory, MapUpdate, NewDevice,
+    NodeEntry, NodeIncarnation, PartitionEntry, PlanInput, PlanLimits, Reconfigure, Started,
+    monitors_of, plan, redundancy,
 };
 use bb_proto::cluster::LeaseReply;
 use bb_proto::meta::encode;
@@ -49,8 +49,8 @@ fn uuid(kind: u8, number: u32) -> Vec<u8> {
 }
 
 fn run(state: &mut ClusterState, change: Change) -> Result<u32, String> {
-    let executed = state.execute(TERM, &Command::of_term(change, TERM));
-    if executed.void.is_empty() { Ok(executed.node) } else { Err(executed.void) }
+    let executed = state.execute(TERM, &Command::in_term(change, TERM));
+    if executed.rejection.is_empty() { Ok(executed.node) } else { Err(executed.rejection) }
 }
 
 fn first_map() -> ClusterMap {
@@ -101,10 +101,10 @@ fn settle(state: &mut ClusterState) -> Result<(usize, Duration), String> {
                 entry.filling.iter().map(move |node| (PartitionId(id), NodeId(*node)))
             })
             .collect();
-        let known = Known {
+        let known = PlanInput {
             leader: NodeId(1),
-            for_how_long: &long,
-            filled: &filled,
+            time_in_state: &long,
+            backfilled: &filled,
             load: &BTreeMap::new(),
         };
         let (next, took) = timed(|| plan(&state.map, &known, &limits));
@@ -158,8 +158,8 @@ fn main() -> Result<(), String> {
     let mut history = MapHistory::new(&state.map);
     let before = state.map.clone();
     let victim = state.map.node(NodeId(nodes)).ok_or("the last node is known")?;
-    let name = NodeName { node: nodes, incarnation: victim.incarnation };
-    state.execute(TERM, &Command::of_term(Change::Tick(bb_cluster::Tick { tick: 100 }), TERM));
+    let name = NodeIncarnation { node: nodes, incarnation: victim.incarnation };
+    state.execute(TERM, &Command::in_term(Change::Tick(bb_cluster::Tick { tick: 100 }), TERM));
     let (down, took) = timed(|| run(&mut state, Change::Down(name)));
     down?;
     history.changed(&before, &state.map);
@@ -180,7 +180,7 @@ fn main() -> Result<(), String> {
 
 fn print_traffic(map: &ClusterMap, delta_bytes: u64) {
     let nodes = map.nodes.len() as u64;
-    let watches: u64 = map.nodes.iter().map(|n| watchers(map, NodeId(n.id)).len() as u64).sum();
+    let watches: u64 = map.nodes.iter().map(|n| monitors_of(map, NodeId(n.id)).len() as u64).sum();
     let beats = watches * 1_000 / u64::from(map.heartbeat_ms);
     let leases = nodes * RENEWALS_PER_LEASE * 1_000 / u64::from(map.lease_ms);
     let reply = LeaseReply {

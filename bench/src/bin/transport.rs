@@ -15,8 +15,8 @@ use bb_runtime::uring::{UringOptions, executor};
 use bb_runtime::{Buf, BufPool, Rt};
 use bb_transport::auth::NoAuth;
 use bb_transport::{
-    Address, Caller, Client, ClientConfig, HandleFuture, Identity, Incoming, Outgoing, Response,
-    Role, Server, ServerConfig, Service, Tcp, Vitals,
+    Address, Caller, Client, ClientConfig, HandleFuture, Identity, Incoming, LoadReport, Outgoing,
+    Response, Role, Server, ServerConfig, Service, Tcp,
 };
 use futures_channel::oneshot;
 
@@ -38,8 +38,8 @@ impl Service for Echo {
         Box::pin(async move { Ok(Response::body(request.body)) })
     }
 
-    fn vitals(&self, _kind: Kind, _target: u32) -> Vitals {
-        Vitals::default()
+    fn load_report(&self, _kind: Kind, _target: u32) -> LoadReport {
+        LoadReport::default()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bb_client::{
-    Apart, ClusterMap, ClusterView, DeviceState, Error, NodeEntry, NodeReport, NodeState,
+    ClusterMap, ClusterView, DeviceState, Error, FailureDomain, NodeEntry, NodeReport, NodeState,
     Redundancy, candidates, layout_over, redundancy,
 };
 use bb_proto::meta::{ByteCounts, NodeStatus};
@@ -54,9 +54,9 @@ pub struct Node<'a> {
     /// Partitions of which the node is the primary, according to the map.
     pub primaries: u32,
     /// Partitions of which the node is the primary or a backup, according to the map.
-    pub copies: u32,
+    pub replicas: u32,
     /// Replicas that are being backfilled on the node, according to the map.
-    pub filling: u32,
+    pub backfilling: u32,
 }
 
 impl Node<'_> {
@@ -115,7 +115,7 @@ pub struct Groups {
     /// Degraded groups that are missing more blocks than they have parity blocks.
     pub unreadable: u64,
     /// Groups with two blocks on one node.
-    pub crowded: u64,
+    pub colocated: u64,
 }
 
 impl Groups {
@@ -123,7 +123,7 @@ impl Groups {
         Self {
             degraded: self.degraded + status.degraded_groups,
             unreadable: self.unreadable + status.unreadable_groups,
-            crowded: self.crowded + status.crowded_groups,
+            colocated: self.colocated + status.crowded_groups,
         }
     }
 }
@@ -206,8 +206,8 @@ fn node<'a>(view: &'a ClusterView, entry: &'a NodeEntry) -> Node<'a> {
             _ => String::new(),
         },
         primaries: count(&|partition| partition.primary == entry.id),
-        copies: count(&|partition| partition.members().any(|member| member == entry.id)),
-        filling: count(&|partition| partition.filling.contains(&entry.id)),
+        replicas: count(&|partition| partition.replicas().any(|member| member == entry.id)),
+        backfilling: count(&|partition| partition.filling.contains(&entry.id)),
     }
 }
 
@@ -223,7 +223,7 @@ fn spread(map: &ClusterMap) -> Spread {
     match layout_over(small(map.data), small(map.parity), &candidates(map, None, |_| 0)) {
         None => Spread::Nowhere,
         Some(_) if map.parity == 0 => Spread::Unprotected,
-        Some(layout) if layout.apart == Apart::Devices => Spread::OverDevices,
+        Some(layout) if layout.apart == FailureDomain::Devices => Spread::OverDevices,
         Some(layout) if u32::from(layout.data) < map.data => {
             Spread::OverFewNodes(layout.data.into())
         }
@@ -312,7 +312,7 @@ fn check_nodes(health: &Health<'_>, problems: &mut Vec<Problem>) {
 
 /// The counts come from the primaries of the home partitions and can be a few seconds old.
 fn check_groups(health: &Health<'_>, problems: &mut Vec<Problem>) {
-    let Groups { degraded, unreadable, crowded } = health.groups;
+    let Groups { degraded, unreadable, colocated: crowded } = health.groups;
     if unreadable > 0 {
         problems.push(Problem::GroupsUnreadable(unreadable));
     }

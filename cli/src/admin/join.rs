@@ -87,7 +87,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &J
     let terminal = std::io::stderr().is_terminal();
     let mut shown = None;
     loop {
-        let (progress, error) = match observer.look(POLL_TIMEOUT).await {
+        let (progress, error) = match observer.poll(POLL_TIMEOUT).await {
             Ok(view) => (progress(&view, &what.address), None),
             Err(error) => (Progress::Unreachable, Some(error)),
         };
@@ -142,9 +142,9 @@ fn progress(view: &ClusterView, address: &str) -> Progress {
     }
     Progress::Active {
         id,
-        replicas: node.copies,
+        replicas: node.replicas,
         share: fair_share(&health),
-        backfilling: node.filling,
+        backfilling: node.backfilling,
         done: holds_its_share(&health, node),
     }
 }
@@ -158,7 +158,7 @@ fn fair_share(health: &Health<'_>) -> u32 {
 
 fn holds_its_share(health: &Health<'_>, node: &Node<'_>) -> bool {
     // In the final distribution, two nodes can differ by one replica.
-    node.filling == 0 && node.copies + 1 >= fair_share(health)
+    node.backfilling == 0 && node.replicas + 1 >= fair_share(health)
 }
 
 #[cfg(test)]

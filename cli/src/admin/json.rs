@@ -36,7 +36,7 @@ pub fn object(health: &Health<'_>) -> Value {
         },
         "groups": {
             "degraded": health.groups.degraded, "unreadable": health.groups.unreadable,
-            "crowded": health.groups.crowded,
+            "crowded": health.groups.colocated,
         },
         "bytes": counts(&health.bytes),
         "nodes": nodes,
@@ -80,8 +80,8 @@ fn node_object(health: &Health<'_>, node: &Node<'_>) -> Value {
         "raft": node.role(health.leader),
         "witness": entry.witness,
         "primaries": node.primaries,
-        "copies": node.copies,
-        "filling": node.filling,
+        "copies": node.replicas,
+        "filling": node.backfilling,
         "devices": devices(health, node),
     });
     if !node.error.is_empty() {

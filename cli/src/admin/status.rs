@@ -19,7 +19,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
     let deadline = rt.now() + Duration::from_secs(connection.timeout).min(CONNECT_TIMEOUT_MAX);
     let Some(seconds) = what.watch else {
         loop {
-            match observer.look(POLL_TIMEOUT).await {
+            match observer.poll(POLL_TIMEOUT).await {
                 Ok(view) => return show(&view, connection, what.devices, ""),
                 Err(error) if rt.now() >= deadline => {
                     report_unreachable(connection, &error);
@@ -37,7 +37,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &S
         ""
     };
     loop {
-        match observer.look(POLL_TIMEOUT).await {
+        match observer.poll(POLL_TIMEOUT).await {
             Ok(view) => {
                 // Standard output was closed.
                 if show(&view, connection, what.devices, clear) == FAILED {

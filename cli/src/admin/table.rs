@@ -95,8 +95,8 @@ fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
             node.entry.incarnation,
             node.role(health.leader),
             node.primaries,
-            node.copies,
-            node.filling,
+            node.replicas,
+            node.backfilling,
             devices.clone().count(),
         )?;
         let Some(status) = node.status else {
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_short_and_never_more_than_there_is() {
+    fn short_sizes_fit_five_characters_and_round_down() {
         let cases = [
             (0, "0"),
             (1023, "1023"),

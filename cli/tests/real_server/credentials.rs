@@ -161,11 +161,12 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
     let forged =
         |rights| Capability { session: SessionId(5), fid: Fid(7), rights, signature: [9; 16] };
     let observer = bb_client::Observer::over_tcp(executor, ring, &[address.to_owned()], "forger");
-    let map = observer.expect("memory").look(Duration::from_secs(10)).await.expect("a map").map;
+    let map = observer.expect("memory").poll(Duration::from_secs(10)).await.expect("a map").map;
     let partition = (3, map.partition(PartitionId(3)).expect("there").config);
     assert_eq!(map.devices.len(), 4);
     for rights in [Rights::READ, Rights::SERVER] {
-        let lookup = Lookup { capability: (&forged(rights)).into(), offset: 0, len: 10, ahead: 0 };
+        let lookup =
+            Lookup { capability: (&forged(rights)).into(), offset: 0, len: 10, readahead: 0 };
         let reply = send(&authenticated, Kind::Lookup, partition, meta::encode(&lookup)).await;
         assert_eq!(reply, Err(Code::Denied), "{rights:?}");
         let pg = PgId { slot: Tick(1), session: SessionId(5), sequence: 1, home: PartitionId(1) };
@@ -176,7 +177,7 @@ async fn forge(executor: &bb_runtime::Executor, ring: &bb_runtime::uring::Uring,
             chunk_log2: 12,
             chunk_first: 0,
             chunk_count: 1,
-            more: Vec::new(),
+            extra_runs: Vec::new(),
             pages: 0..0,
         };
         for device in &map.devices {

@@ -41,16 +41,16 @@ const _: () = {
 };
 
 /// A control block and its callback, held until the request completes.
-struct Told {
+struct PendingCallback {
     block: *mut ControlBlock,
     complete: Complete,
 }
 
 // SAFETY: the caller hands the block over until the callback, which the API may run on any thread.
-unsafe impl Send for Told {}
+unsafe impl Send for PendingCallback {}
 
-impl Told {
-    fn tell(self, result: Result<usize>) {
+impl PendingCallback {
+    fn run(self, result: Result<usize>) {
         let (error, bytes) = match result {
             Ok(bytes) => (0, ssize_t::try_from(bytes).unwrap_or(ssize_t::MAX)),
             Err(Errno(errno)) => (errno, -1),
@@ -76,20 +76,20 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
     let all = unsafe { vectors(iov, iovcnt) }?;
     let from = u64::try_from(offset).map_err(|_| Errno(libc::EINVAL))?;
-    let told = Told { block, complete };
-    let Some(named) = find(fd)? else {
+    let callback = PendingCallback { block, complete };
+    let Some(descriptor) = find(fd)? else {
         let move_now = if write { syscalls::pwritev } else { syscalls::preadv };
         let moved = move_now(fd, all.as_ptr(), iovcnt, offset)?;
-        told.tell(Ok(usize::try_from(moved).unwrap_or(0)));
+        callback.run(Ok(usize::try_from(moved).unwrap_or(0)));
         return Ok(0);
     };
-    named.file.may(write)?;
-    let file = named.file.file()?;
+    descriptor.file.check_access(write)?;
+    let file = descriptor.file.file()?;
     let len: u64 = all.iter().map(|one| one.iov_len as u64).sum();
     let buffers =
         all.iter().map(|one| RawBuffer { address: one.iov_base.cast(), len: one.iov_len });
     let buffers: Vec<RawBuffer> = buffers.collect();
-    let open = named.file;
+    let open = descriptor.file;
     if write {
         let range = from..from.saturating_add(len);
         let done = move |result: bb_client::Result<usize>| {
@@ -97,7 +97,7 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
             if result.is_ok() && len > 0 {
                 fd_table::resize(fd, &open, range.end, true);
             }
-            told.tell(result);
+            callback.run(result);
         };
         // SAFETY: the caller guarantees that the buffers stay valid until the callback.
         unsafe { file.start_pwritev(buffers, from, done) };
@@ -105,7 +105,7 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
         let done = move |result: bb_client::Result<usize>| {
             let result = result.map_err(Errno::from);
             monitor::transferred(false, result.map_err(|errno| errno.0));
-            told.tell(result);
+            callback.run(result);
         };
         // SAFETY: as above.
         unsafe { file.start_preadv(buffers, from, done) };

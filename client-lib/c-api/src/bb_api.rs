@@ -6,7 +6,7 @@ use std::mem::MaybeUninit;
 use bb_client::blocking::RawBuffer;
 use libc::{c_char, c_int, c_uint, c_void, iovec, off_t, size_t, ssize_t};
 
-use crate::ffi_boundary::{self, Errno, Result, guard, refuse};
+use crate::ffi_boundary::{self, Errno, Result, fail, guard};
 use crate::library;
 use crate::ring::CRing;
 use crate::{config, transfer};
@@ -58,7 +58,7 @@ pub unsafe extern "C" fn bb_set(name: *const c_char, value: *const c_char) -> c_
                 library::settings_changed();
                 Ok(0)
             }
-            Err(why) => refuse(libc::EINVAL, &why),
+            Err(why) => fail(libc::EINVAL, &why),
         }
     })
 }
@@ -83,15 +83,15 @@ unsafe fn text<'a>(text: *const c_char) -> Result<Option<&'a str>> {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bb_settings(buffer: *mut c_char, len: size_t) -> ssize_t {
     guard(-1, || {
-        let known = library::known();
-        let mut all = config::show(&known.values);
+        let loaded = library::loaded_settings();
+        let mut all = config::show(&loaded.values);
         let ratios = library::state().ratios;
         for (name, ratio) in ["sync", "purge"].iter().zip(ratios) {
             if let Some(ratio) = ratio {
                 all += &format!("ratio_{name} = {ratio} (config_ctl; not yet in use)\n");
             }
         }
-        if let Err(error) = &known.settings {
+        if let Err(error) = &loaded.settings {
             all += &format!("error: {error}\n");
         }
         if buffer.is_null() && len > 0 {
@@ -305,10 +305,10 @@ pub unsafe extern "C" fn bb_ring_wait(
         if completions.is_null() || max == 0 {
             return Err(Errno(libc::EINVAL));
         }
-        let room = completions.cast::<MaybeUninit<bb_ring_completion>>();
+        let out = completions.cast::<MaybeUninit<bb_ring_completion>>();
         // SAFETY: guaranteed by the caller; nothing is read from it.
-        let room = unsafe { std::slice::from_raw_parts_mut(room, max as usize) };
-        let picked = ring.wait(room, min as usize)?;
-        Ok(c_int::try_from(picked).unwrap_or(c_int::MAX))
+        let out = unsafe { std::slice::from_raw_parts_mut(out, max as usize) };
+        let reaped = ring.wait(out, min as usize)?;
+        Ok(c_int::try_from(reaped).unwrap_or(c_int::MAX))
     })
 }

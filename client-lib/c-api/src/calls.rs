@@ -8,7 +8,7 @@ use crate::{library, syscalls};
 
 pub fn close(fd: c_int) -> Result<c_int> {
     match find(fd) {
-        Ok(Some(named)) => fd_table::close(&named).map(|()| 0),
+        Ok(Some(descriptor)) => fd_table::close(&descriptor).map(|()| 0),
         // This includes a duplicate whose file is already closed: release its number.
         _ => syscalls::close(fd),
     }
@@ -16,29 +16,29 @@ pub fn close(fd: c_int) -> Result<c_int> {
 
 pub fn fsync(fd: c_int) -> Result<c_int> {
     match find(fd)? {
-        Some(named) => named.file.fsync().map(|()| 0),
+        Some(descriptor) => descriptor.file.fsync().map(|()| 0),
         None => syscalls::fsync(fd),
     }
 }
 
 pub fn ftruncate(fd: c_int, len: off_t) -> Result<c_int> {
-    let Some(named) = find(fd)? else { return syscalls::ftruncate(fd, len) };
+    let Some(descriptor) = find(fd)? else { return syscalls::ftruncate(fd, len) };
     let len = u64::try_from(len).map_err(|_| Errno(libc::EINVAL))?;
     // ftruncate(2) reports a read-only descriptor as `EINVAL`.
-    named.file.may(true).map_err(|_| Errno(libc::EINVAL))?;
-    named.file.file()?.truncate(len)?;
-    fd_table::resize(fd, &named.file, len, false);
+    descriptor.file.check_access(true).map_err(|_| Errno(libc::EINVAL))?;
+    descriptor.file.file()?.truncate(len)?;
+    fd_table::resize(fd, &descriptor.file, len, false);
     Ok(0)
 }
 
 /// The memfd holds the file position. Seeks that depend on the file size query it first.
 pub fn lseek(fd: c_int, offset: off_t, whence: c_int) -> Result<off_t> {
     let by_size = [libc::SEEK_END, libc::SEEK_DATA, libc::SEEK_HOLE].contains(&whence);
-    let Some(named) = find(fd)?.filter(|_| by_size) else {
+    let Some(descriptor) = find(fd)?.filter(|_| by_size) else {
         return syscalls::lseek(fd, offset, whence);
     };
-    let size = named.file.size()?;
-    fd_table::resize(fd, &named.file, size, false);
+    let size = descriptor.file.size()?;
+    fd_table::resize(fd, &descriptor.file, size, false);
     if whence == libc::SEEK_END {
         // Do not use the memfd's size, which may be smaller than the file's.
         let end = off_t::try_from(size).ok().and_then(|size| size.checked_add(offset));

@@ -57,7 +57,7 @@ pub fn set(name: &str, value: Option<&str>) -> Result<(), String> {
     let mut calls = CALLS.lock().unwrap_or_else(PoisonError::into_inner);
     match value {
         Some(value) => {
-            (definition.check)(value).map_err(|why| format!("{name}: '{value}' {why}"))?;
+            (definition.check)(value).map_err(|reason| format!("{name}: '{value}' {reason}"))?;
             calls.insert(definition.name, value.to_owned());
         }
         None => {
@@ -81,10 +81,12 @@ pub fn gather(variable: impl Fn(&str) -> Option<String>) -> (Values, Vec<String>
     };
     let mut values = Values::new();
     for definition in DEFINITIONS {
-        let said = |name: &&'static str| Some((*name, variable(name)?));
+        let from_environment_variable = |name: &&'static str| Some((*name, variable(name)?));
         let (text, origin) = if let Some(text) = calls.get(definition.name) {
             (text.clone(), Origin::Call)
-        } else if let Some((name, text)) = definition.variables.iter().find_map(said) {
+        } else if let Some((name, text)) =
+            definition.variables.iter().find_map(from_environment_variable)
+        {
             (text, Origin::Environment(name))
         } else if let Some(text) = file_values.get(definition.name) {
             (text.clone(), Origin::File(path.clone()))
@@ -92,14 +94,14 @@ pub fn gather(variable: impl Fn(&str) -> Option<String>) -> (Values, Vec<String>
             (definition.default.to_owned(), Origin::Default)
         };
         if origin != Origin::Default
-            && let Err(why) = (definition.check)(&text)
+            && let Err(reason) = (definition.check)(&text)
         {
-            let whose = match &origin {
+            let source = match &origin {
                 Origin::Environment(name) => (*name).to_owned(),
                 Origin::File(path) => format!("{path}: {}", definition.name),
                 _ => definition.name.to_owned(),
             };
-            errors.push(format!("{whose}: '{text}' {why}"));
+            errors.push(format!("{source}: '{text}' {reason}"));
         }
         values.insert(definition.name, Value { text, origin });
     }
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_is_taken_from_the_program_then_the_environment_then_the_file() {
+    fn precedence_is_program_then_environment_then_file() {
         for definition in DEFINITIONS.iter().filter(|d| d.name != "config_file") {
             let (from_file, from_environment, from_call) = definition.examples;
             let path = file(&format!("[client]\n{} = \"{from_file}\"\n", definition.name));
@@ -179,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_good_values() {
+    fn defaults_are_valid() {
         let (values, errors) = gathered(&[]);
         assert!(errors.is_empty(), "{errors:?}");
         Settings::from_values(&values).expect("good");
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_value_is_named_with_its_variable_or_file() {
+    fn invalid_value_error_names_its_variable_or_file() {
         let path = file("[client]\ncommand_timeout = \"soon\"\n");
         let (_, errors) = gathered(&[("IM_CLIENT_CFG_FILE", &path), ("IM_CLIENT_PGEOM", "17+9")]);
         std::fs::remove_file(&path).expect("removed");
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_named_and_is_not_there_is_an_error() {
+    fn missing_explicit_config_file_is_an_error() {
         let (_, errors) = gathered(&[("IM_CLIENT_CFG_FILE", "/nonexistent/ime.conf")]);
         assert!(errors[0].contains("/nonexistent/ime.conf"), "{errors:?}");
     }

@@ -11,7 +11,7 @@ use crate::syscalls;
 static CAUGHT: AtomicBool = AtomicBool::new(false);
 
 /// Installs the handler once, unless the program has its own.
-pub fn catch() {
+pub fn install() {
     if CAUGHT.swap(true, Ordering::AcqRel) {
         return;
     }
@@ -19,8 +19,8 @@ pub fn catch() {
     // SA_SIGINFO requires.
     unsafe {
         let mut old: libc::sigaction = std::mem::zeroed();
-        let asked = libc::sigaction(libc::SIGSEGV, std::ptr::null(), &raw mut old);
-        if asked != 0 || old.sa_sigaction != libc::SIG_DFL {
+        let status = libc::sigaction(libc::SIGSEGV, std::ptr::null(), &raw mut old);
+        if status != 0 || old.sa_sigaction != libc::SIG_DFL {
             return;
         }
         let mut new: libc::sigaction = std::mem::zeroed();

@@ -5,14 +5,14 @@ use bb_proto::meta::Credentials;
 use crate::syscalls;
 
 /// The calling thread's credentials, for a call that creates nothing.
-pub fn present() -> Credentials {
+pub fn current() -> Credentials {
     let (uid, gid) = syscalls::file_ids();
     Credentials { uid, gid, groups: syscalls::groups(), umask: 0 }
 }
 
 /// The calling thread's credentials, including the umask.
-pub fn creating() -> Credentials {
-    Credentials { umask: umask(), ..present() }
+pub fn for_create() -> Credentials {
+    Credentials { umask: umask(), ..current() }
 }
 
 /// Reads the umask from /proc. umask(2) can read it only by changing it, which other threads would
@@ -33,20 +33,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mask_is_the_process_s() {
+    fn umask_is_read_from_proc() {
         assert_eq!(from_status(b"Name:\tx\nUmask:\t0027\nState:"), Some(0o027));
         // SAFETY: no preconditions. The mask is restored immediately, and nextest runs each test in
         // its own process.
         let mask = unsafe { libc::umask(0o031) };
-        assert_eq!(creating().umask, 0o031);
+        assert_eq!(for_create().umask, 0o031);
         // SAFETY: as above.
         unsafe { libc::umask(mask) };
     }
 
     #[test]
     fn ids_are_those_of_the_thread() {
-        let present = present();
+        let current = current();
         // SAFETY: no preconditions.
-        assert_eq!((present.uid, present.gid), unsafe { (libc::geteuid(), libc::getegid()) });
+        assert_eq!((current.uid, current.gid), unsafe { (libc::geteuid(), libc::getegid()) });
     }
 }

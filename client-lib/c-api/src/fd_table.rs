@@ -11,7 +11,7 @@ use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::ffi_boundary::{Errno, Result, refuse};
+use crate::ffi_boundary::{Errno, Result, fail};
 use crate::open_file::OpenFile;
 use crate::{library, syscalls};
 
@@ -49,9 +49,9 @@ impl Table {
 
     /// Resets the table in a forked child. The parent's open files are leaked and replaced with
     /// entries that reopen on first use.
-    pub fn forget_parent(&mut self) {
+    pub fn reset_after_fork(&mut self) {
         for entry in self.files.values_mut() {
-            let own = Arc::new(entry.file.anew());
+            let own = Arc::new(entry.file.clone_for_child());
             let _never_dropped = ManuallyDrop::new(std::mem::replace(&mut entry.file, own));
         }
     }
@@ -102,7 +102,7 @@ pub fn is_empty() -> bool {
 }
 
 /// A descriptor and the buffer file that it refers to.
-pub struct Named {
+pub struct BufferFd {
     /// The descriptor.
     pub fd: i32,
     /// The file.
@@ -124,7 +124,7 @@ pub fn changes() -> u64 {
 /// # Errors
 /// `EBADF` for a duplicate made outside the library whose file was closed before the duplicate was
 /// first used. The remaining memfd would read as zeros.
-pub fn find(fd: i32) -> Result<Option<Named>> {
+pub fn find(fd: i32) -> Result<Option<BufferFd>> {
     let device = DEVICE.load(Ordering::Acquire);
     if device == 0 || fd < 0 {
         return Ok(None);
@@ -145,7 +145,7 @@ pub fn find(fd: i32) -> Result<Option<Named>> {
     let Some((file, known)) = found else {
         return match syscalls::fcntl(fd, libc::F_GET_SEALS, 0) {
             Ok(seals) if seals & (SEALS | OTHER_SEALS) == SEALS => {
-                refuse(libc::EBADF, "the descriptor is a duplicate of a file that has been closed")
+                fail(libc::EBADF, "the descriptor is a duplicate of a file that has been closed")
             }
             _ => Ok(None),
         };
@@ -156,7 +156,7 @@ pub fn find(fd: i32) -> Result<Option<Named>> {
         drop_orphan(orphan);
     }
     let size = u64::try_from(stat.st_size).unwrap_or(0);
-    Ok(Some(Named { fd, file, size, inode: stat.st_ino }))
+    Ok(Some(BufferFd { fd, file, size, inode: stat.st_ino }))
 }
 
 /// Allocates a descriptor. It is close-on-exec, because it is useless to another program.
@@ -189,7 +189,7 @@ impl Descriptor {
     ///
     /// # Errors
     /// The kernel's error.
-    pub fn give(self, file: OpenFile, size: u64) -> Result<i32> {
+    pub fn attach(self, file: OpenFile, size: u64) -> Result<i32> {
         if size > 0 {
             set_size(self.fd, size);
         }
@@ -215,23 +215,23 @@ impl Descriptor {
 fn drop_orphan(orphan: Option<Arc<OpenFile>>) {
     if let Some(file) = orphan {
         tracing::warn!("a descriptor was closed outside this library; writing back its file");
-        close_later(&file);
+        close_async(&file);
     }
 }
 
 /// Sets the memfd's size, if `fd` still refers to this file.
 pub fn resize(fd: i32, file: &OpenFile, size: u64, only_grow: bool) {
-    let _one = file.resizing();
-    let Ok(Some(named)) = find(fd) else { return };
-    let same = std::ptr::eq(&raw const *named.file, file);
-    if same && (named.size < size || named.size > size && !only_grow) {
+    let _one = file.lock_size();
+    let Ok(Some(found_fd)) = find(fd) else { return };
+    let same = std::ptr::eq(&raw const *found_fd.file, file);
+    if same && (found_fd.size < size || found_fd.size > size && !only_grow) {
         set_size(fd, size);
     }
 }
 
 /// Reads the process's file size limit (`ulimit -f`). This is done once per connection, because
 /// otherwise every open and every extending write would have to read it.
-pub fn learn_size_max() {
+pub fn load_size_limit() {
     SIZE_MAX.store(syscalls::file_size_max(), Ordering::Relaxed);
 }
 
@@ -254,19 +254,19 @@ fn set_size(fd: i32, size: u64) {
 ///
 /// # Errors
 /// Write-back errors.
-pub fn close(named: &Named) -> Result<()> {
-    let removed = lock().remove_fd(named.fd, named.inode);
-    let last = removed.or_else(|| remove_closed(named.inode));
+pub fn close(found_fd: &BufferFd) -> Result<()> {
+    let removed = lock().remove_fd(found_fd.fd, found_fd.inode);
+    let last = removed.or_else(|| remove_closed(found_fd.inode));
     let result = match last {
-        Some(file) if file.closes_later() => {
-            close_later(&file);
+        Some(file) if file.is_async_close() => {
+            close_async(&file);
             Ok(())
         }
         Some(file) => file.close(),
-        None => named.file.fsync(),
+        None => found_fd.file.fsync(),
     };
     // Release the number last, so that it cannot be reused while the table is being updated.
-    let closed = syscalls::close(named.fd).map(drop);
+    let closed = syscalls::close(found_fd.fd).map(drop);
     library::disconnect_unused();
     result.and(closed)
 }
@@ -283,9 +283,9 @@ fn remove_closed(inode: u64) -> Option<Arc<OpenFile>> {
     closed.find_map(|fd| lock().remove_fd(fd, inode))
 }
 
-fn close_later(file: &Arc<OpenFile>) {
+fn close_async(file: &Arc<OpenFile>) {
     library::state().closes += 1;
-    file.close_later(|result| {
+    file.close_async(|result| {
         let mut state = library::state();
         state.closes = state.closes.saturating_sub(1);
         if let Err(error) = result {
@@ -312,11 +312,11 @@ pub fn wait_for_closes() -> Result<()> {
 /// # Errors
 /// The kernel's error.
 pub fn dup2(old: i32, new: i32) -> Result<i32> {
-    let ours = find(old)?;
+    let source = find(old)?;
     if old != new
         && let Ok(Some(replaced)) = &find(new)
     {
-        if ours.is_none() {
+        if source.is_none() {
             // Check `old` first: an invalid descriptor must not close `new`.
             syscalls::fcntl(old, libc::F_GETFD, 0)?;
         }
@@ -331,7 +331,7 @@ pub fn dup2(old: i32, new: i32) -> Result<i32> {
         }
     }
     let fd = syscalls::dup2(old, new)?;
-    if ours.is_some() && old != new {
+    if source.is_some() && old != new {
         let inode = syscalls::fstat(fd)?.st_ino;
         let orphan = lock().add_fd(fd, inode);
         drop_orphan(orphan);

@@ -31,21 +31,21 @@ thread_local! {
 impl From<bb_client::Error> for Errno {
     fn from(error: bb_client::Error) -> Self {
         tracing::debug!(%error, "call failed");
-        say(&error.to_string());
+        set_error_text(&error.to_string());
         Self(error.errno())
     }
 }
 
 /// Stores the message of this thread's last error, for `bb_error_text`.
-pub fn say(text: &str) {
+pub fn set_error_text(text: &str) {
     let text = CString::new(text.replace('\0', " ")).unwrap_or_default();
     // Fails harmlessly while the thread is exiting.
     let _ = TEXT.try_with(|slot| *slot.borrow_mut() = text);
 }
 
 /// Stores the message and returns the errno as an error.
-pub fn refuse<T>(errno: i32, text: &str) -> Result<T> {
-    say(text);
+pub fn fail<T>(errno: i32, text: &str) -> Result<T> {
+    set_error_text(text);
     Err(Errno(errno))
 }
 
@@ -57,9 +57,9 @@ pub fn text() -> *const libc::c_char {
 /// Disables pthread_cancel(3) for this thread until it is dropped. The thread may be driving the
 /// executor for other threads. The C library also cancels a thread by unwinding, which makes Rust
 /// abort the process. A pending cancellation takes effect at the program's next cancellation point.
-struct Uncancelled(c_int);
+struct CancelGuard(c_int);
 
-impl Uncancelled {
+impl CancelGuard {
     fn begin() -> Self {
         let mut old = 0;
         // SAFETY: `old` is writable; there is no other condition.
@@ -68,7 +68,7 @@ impl Uncancelled {
     }
 }
 
-impl Drop for Uncancelled {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
         // SAFETY: as above.
         unsafe { pthread_setcancelstate(self.0, std::ptr::null_mut()) };
@@ -77,7 +77,7 @@ impl Drop for Uncancelled {
 
 /// Runs an API call. `errno` changes only if the call fails.
 pub fn guard<R>(failed: R, call: impl FnOnce() -> Result<R>) -> R {
-    let _uncancelled = Uncancelled::begin();
+    let _uncancelled = CancelGuard::begin();
     let before = syscalls::errno();
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => {
@@ -89,7 +89,7 @@ pub fn guard<R>(failed: R, call: impl FnOnce() -> Result<R>) -> R {
             failed
         }
         Err(_) => {
-            say("internal error in the Burstbay client library");
+            set_error_text("internal error in the Burstbay client library");
             syscalls::set_errno(libc::EIO);
             failed
         }
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_becomes_eio_and_success_leaves_errno_alone() {
+    fn panic_becomes_eio_and_success_preserves_errno() {
         syscalls::set_errno(libc::E2BIG);
         assert_eq!(guard(-1, || Ok(3)), 3);
         assert_eq!(syscalls::errno(), libc::E2BIG);

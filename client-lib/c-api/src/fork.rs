@@ -14,16 +14,16 @@ type Held = (RwLockWriteGuard<'static, Table>, MutexGuard<'static, State>);
 
 /// Holds the lock guards between the handlers of one fork. Only the thread that holds the locks
 /// accesses it.
-struct Between(UnsafeCell<Option<Held>>);
+struct ForkGuards(UnsafeCell<Option<Held>>);
 
 // SAFETY: only the thread that holds the table lock accesses the cell, after taking the lock and
 // before releasing it.
-unsafe impl Sync for Between {}
+unsafe impl Sync for ForkGuards {}
 
-static BETWEEN: Between = Between(UnsafeCell::new(None));
+static FORK_GUARDS: ForkGuards = ForkGuards(UnsafeCell::new(None));
 
 /// Registers the fork handlers, once.
-pub fn watch() {
+pub fn register_handlers() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         // SAFETY: the three functions have the right signature and live as long as the library.
@@ -35,19 +35,19 @@ unsafe extern "C" fn before() {
     // This is the lock order everywhere.
     let held = (fd_table::lock(), library::state());
     // SAFETY: this thread holds the lock on the table.
-    unsafe { *BETWEEN.0.get() = Some(held) };
+    unsafe { *FORK_GUARDS.0.get() = Some(held) };
 }
 
 unsafe extern "C" fn in_parent() {
     // SAFETY: this thread still holds the lock.
-    drop(unsafe { (*BETWEEN.0.get()).take() });
+    drop(unsafe { (*FORK_GUARDS.0.get()).take() });
 }
 
 unsafe extern "C" fn in_child() {
     // SAFETY: this is the only thread, and it inherited the lock from the forking thread.
-    let held = unsafe { (*BETWEEN.0.get()).take() };
+    let held = unsafe { (*FORK_GUARDS.0.get()).take() };
     if let Some((mut table, mut state)) = held {
-        library::forget_parent(&mut state);
-        table.forget_parent();
+        library::reset_after_fork(&mut state);
+        table.reset_after_fork();
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use bb_client::blocking::Client;
 
 use crate::config::{self, Settings, Values};
-use crate::ffi_boundary::{Errno, Result, refuse, say};
+use crate::ffi_boundary::{Errno, Result, fail, set_error_text};
 use crate::{crash, fd_table, fork, log, monitor};
 
 /// Increases in the child after each fork, and after each failure of the client.
@@ -21,7 +21,7 @@ static CONNECTED: Condvar = Condvar::new();
 
 /// The settings as last read.
 #[derive(Clone)]
-pub struct Known {
+pub struct LoadedSettings {
     /// The unparsed values.
     pub values: Arc<Values>,
     /// The validated settings, or the error message.
@@ -30,7 +30,7 @@ pub struct Known {
 
 /// The global state. Its lock is held only briefly, never across a system call or a request.
 pub struct State {
-    known: Option<Known>,
+    loaded_settings: Option<LoadedSettings>,
     initialized: bool,
     connecting: bool,
     connection: Option<Arc<Connection>>,
@@ -62,7 +62,7 @@ impl Drop for Connection {
 impl State {
     const fn new() -> Self {
         Self {
-            known: None,
+            loaded_settings: None,
             initialized: false,
             connecting: false,
             connection: None,
@@ -85,7 +85,7 @@ pub fn generation() -> u64 {
 
 /// Resets the state in a forked child. The parent's connection is leaked, because the child must
 /// not use it even to close it.
-pub fn forget_parent(state: &mut State) {
+pub fn reset_after_fork(state: &mut State) {
     GENERATION.fetch_add(1, Ordering::AcqRel);
     state.connecting = false;
     (state.closes, state.close_error) = (0, None);
@@ -93,7 +93,7 @@ pub fn forget_parent(state: &mut State) {
 }
 
 /// Reads the settings and applies those for logging and crash handling.
-fn read_settings() -> Known {
+fn read_settings() -> LoadedSettings {
     let (values, errors) = config::gather(|name| std::env::var(name).ok());
     let settings = if errors.is_empty() {
         Settings::from_values(&values).map(Arc::new).map_err(Arc::from)
@@ -104,38 +104,38 @@ fn read_settings() -> Known {
         Ok(settings) => {
             log::start(&settings.log);
             if settings.catch_sigsegv {
-                crash::catch();
+                crash::install();
             }
             tracing::info!("settings:\n{}", config::show(&values));
         }
         Err(error) => log::error(&format!("invalid settings: {error}")),
     }
-    Known { values: Arc::new(values), settings }
+    LoadedSettings { values: Arc::new(values), settings }
 }
 
 /// Reads the settings, unless that has been done.
 pub fn init() {
-    fork::watch();
+    fork::register_handlers();
     let done = {
         let state = state();
-        state.initialized && state.known.is_some()
+        state.initialized && state.loaded_settings.is_some()
     };
     if !done {
         // Do not hold the lock: a preloaded shim may route file reads back into this library.
-        let known = read_settings();
+        let loaded_settings = read_settings();
         let mut state = state();
-        if !(state.initialized && state.known.is_some()) {
-            state.known = Some(known);
+        if !(state.initialized && state.loaded_settings.is_some()) {
+            state.loaded_settings = Some(loaded_settings);
             state.initialized = true;
         }
     }
 }
 
 /// Returns the settings, and reads them first if `init` has not been called.
-pub fn known() -> Known {
+pub fn loaded_settings() -> LoadedSettings {
     loop {
-        if let Some(known) = &state().known {
-            return known.clone();
+        if let Some(loaded_settings) = &state().loaded_settings {
+            return loaded_settings.clone();
         }
         init();
     }
@@ -143,9 +143,9 @@ pub fn known() -> Known {
 
 /// Returns the validated settings.
 pub fn settings() -> Result<Arc<Settings>> {
-    match known().settings {
+    match loaded_settings().settings {
         Ok(settings) => Ok(settings),
-        Err(error) => refuse(libc::EINVAL, &error),
+        Err(error) => fail(libc::EINVAL, &error),
     }
 }
 
@@ -154,7 +154,7 @@ pub fn settings() -> Result<Arc<Settings>> {
 pub fn settings_changed() {
     let mut state = state();
     if state.connection.is_none() {
-        state.known = None;
+        state.loaded_settings = None;
     }
 }
 
@@ -165,7 +165,7 @@ pub fn connected() -> Option<Arc<Connection>> {
 
 /// Returns the connection, and connects first if necessary.
 pub fn connection() -> Result<Arc<Connection>> {
-    fork::watch();
+    fork::register_handlers();
     let settings = settings()?;
     let mut state = state();
     loop {
@@ -187,24 +187,24 @@ pub fn connection() -> Result<Arc<Connection>> {
     }
     state.connecting = true;
     drop(state);
-    let (made, generation) = (connect(&settings), generation());
+    let (connected_client, generation) = (connect(&settings), generation());
     let mut state = self::state();
     state.connecting = false;
     CONNECTED.notify_all();
-    let connection = Arc::new(Connection { client: made?, generation });
+    let connection = Arc::new(Connection { client: connected_client?, generation });
     state.connection = Some(connection.clone());
     state.initialized = true;
     Ok(connection)
 }
 
 fn connect(settings: &Settings) -> Result<Client> {
-    fd_table::learn_size_max();
+    fd_table::load_size_limit();
     let servers: Vec<&str> = settings.servers.iter().map(String::as_str).collect();
     Client::connect(&servers, settings.options(), settings.pool_bytes()).map_err(|error| {
         let text = format!("cannot connect to {}: {error}", settings.servers.join(", "));
         log::error(&text);
         let Errno(errno) = error.into();
-        say(&text);
+        set_error_text(&text);
         Errno(errno)
     })
 }
@@ -215,10 +215,10 @@ fn connect(settings: &Settings) -> Result<Client> {
 /// The first write-back error, including those of asynchronous closes.
 pub fn finalize() -> Result<()> {
     let mut result = fd_table::wait_for_closes();
-    let (connection, known) = {
+    let (connection, loaded_settings) = {
         let mut state = state();
         state.initialized = false;
-        (state.connection.clone(), state.known.clone())
+        (state.connection.clone(), state.loaded_settings.clone())
     };
     if let Some(connection) = connection.filter(|c| c.generation == generation()) {
         let flushed = connection.client.flush().map_err(Errno::from);
@@ -226,7 +226,7 @@ pub fn finalize() -> Result<()> {
         drop(connection);
         disconnect_unused();
     }
-    if let Some(Known { settings: Ok(settings), .. }) = known
+    if let Some(LoadedSettings { settings: Ok(settings), .. }) = loaded_settings
         && !settings.monitor_file.is_empty()
     {
         let present = connected().map(|connection| connection.client.counters());
@@ -246,7 +246,7 @@ pub fn disconnect_unused() {
     }
     // A call on another thread may still hold the connection. That call then ends the session.
     let unused = state.connection.take();
-    state.known = None;
+    state.loaded_settings = None;
     drop(state);
     drop(unused);
 }

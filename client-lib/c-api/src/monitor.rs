@@ -43,26 +43,26 @@ pub static FAILURES: Counter = Counter::new("failures");
 /// Counts a transfer.
 pub fn transferred(write: bool, result: Result<usize, i32>) {
     let Ok(bytes) = result else { return FAILURES.add(1) };
-    let (count, sum) = if write { (&WRITES, &WRITE_BYTES) } else { (&READS, &READ_BYTES) };
+    let (count, total) = if write { (&WRITES, &WRITE_BYTES) } else { (&READS, &READ_BYTES) };
     count.add(1);
-    sum.add(bytes as u64);
+    total.add(bytes as u64);
 }
 
 /// Totals of closed connections. They are atomics, because a fork could leave a lock held.
-static REPEATED: Counter = Counter::new("requests_repeated");
+static RETRIES: Counter = Counter::new("requests_repeated");
 static BLOCK_READS: Counter = Counter::new("block_reads");
 static BLOCK_WRITES: Counter = Counter::new("block_writes");
 static READ_AHEAD: Counter = Counter::new("read_ahead_pieces");
-static KEPT_MAX: Counter = Counter::new("kept_bytes_max");
+static CACHED_MAX: Counter = Counter::new("kept_bytes_max");
 static UNACKNOWLEDGED_MAX: Counter = Counter::new("unacknowledged_bytes_max");
 
 /// Adds the counters of a connection that is closing.
 pub fn ended(done: Counters) {
-    REPEATED.add(done.repeated);
+    RETRIES.add(done.repeated);
     BLOCK_READS.add(done.gets);
     BLOCK_WRITES.add(done.puts);
     READ_AHEAD.add(done.read_ahead);
-    KEPT_MAX.value.fetch_max(done.kept_bytes_max, Ordering::Relaxed);
+    CACHED_MAX.value.fetch_max(done.kept_bytes_max, Ordering::Relaxed);
     UNACKNOWLEDGED_MAX.value.fetch_max(done.unacknowledged_bytes_max, Ordering::Relaxed);
 }
 
@@ -75,7 +75,7 @@ pub fn write(path: &str, present: Counters) {
         let _ = writeln!(text, "{} {}", counter.name, counter.value.load(Ordering::Relaxed));
     }
     for (ended, more) in [
-        (&REPEATED, present.repeated),
+        (&RETRIES, present.repeated),
         (&BLOCK_READS, present.gets),
         (&BLOCK_WRITES, present.puts),
         (&READ_AHEAD, present.read_ahead),
@@ -83,7 +83,7 @@ pub fn write(path: &str, present: Counters) {
         let _ = writeln!(text, "{} {}", ended.name, ended.value.load(Ordering::Relaxed) + more);
     }
     for (ended, other) in [
-        (&KEPT_MAX, present.kept_bytes_max),
+        (&CACHED_MAX, present.kept_bytes_max),
         (&UNACKNOWLEDGED_MAX, present.unacknowledged_bytes_max),
     ] {
         let most = ended.value.load(Ordering::Relaxed).max(other);

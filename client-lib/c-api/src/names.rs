@@ -7,15 +7,15 @@ use bb_client::blocking::Client;
 use bb_proto::meta::{Attributes, Credentials};
 use libc::{c_char, c_int, dev_t, mode_t};
 
-use crate::ffi_boundary::{Errno, Result, refuse};
+use crate::ffi_boundary::{Errno, Result, fail};
 use crate::library::{self, Connection};
 use crate::open_file::OpenFile;
-use crate::paths::Places;
+use crate::paths::MountPoints;
 use crate::{credentials, fd_table, monitor, syscalls};
 
 /// Open flags that are ignored for buffer files. They include O_DIRECT, because there is no page
 /// cache between the program and the servers.
-const NOT_OURS: c_int = libc::O_DIRECT
+const IGNORED_FLAGS: c_int = libc::O_DIRECT
     | libc::O_CLOEXEC
     | libc::O_NONBLOCK
     | libc::O_NOCTTY
@@ -24,53 +24,56 @@ const NOT_OURS: c_int = libc::O_DIRECT
     | 0o100_000; // the kernel's value of O_LARGEFILE
 
 /// A path, resolved to the buffer or to the kernel.
-enum Place<'a> {
-    Ours(Vec<u8>),
+enum ResolvedPath<'a> {
+    Buffer(Vec<u8>),
     System(&'a CStr),
 }
 
 /// # Safety
 /// `path` is null or a C string.
-unsafe fn place<'a>(path: *const c_char) -> Result<Place<'a>> {
+unsafe fn resolve_path<'a>(path: *const c_char) -> Result<ResolvedPath<'a>> {
     if path.is_null() {
         return Err(Errno(libc::EFAULT));
     }
     // SAFETY: guaranteed by the caller, and not null.
     let path = unsafe { CStr::from_ptr(path) };
-    let resolved = match library::known().settings {
-        Ok(settings) => settings.places.resolve(path)?,
+    let resolved = match library::loaded_settings().settings {
+        Ok(settings) => settings.mounts.resolve(path)?,
         // Paths outside the buffer work even if the settings are invalid.
-        Err(error) => match Places::default().resolve(path) {
+        Err(error) => match MountPoints::default().resolve(path) {
             Ok(None) => None,
-            _ => return refuse(libc::EINVAL, &error),
+            _ => return fail(libc::EINVAL, &error),
         },
     };
-    Ok(resolved.map_or(Place::System(path), Place::Ours))
+    Ok(resolved.map_or(ResolvedPath::System(path), ResolvedPath::Buffer))
 }
 
 /// Makes one client call with the given credentials. It holds the connection until the call
 /// returns, so that `finalize` on another thread cannot end the session meanwhile.
-fn call_as<R>(who: Credentials, call: impl FnOnce(&Client) -> bb_client::Result<R>) -> Result<R> {
+fn call_as<R>(
+    identity: Credentials,
+    call: impl FnOnce(&Client) -> bb_client::Result<R>,
+) -> Result<R> {
     let connection = library::connection()?;
-    Ok(call(&connection.client.acting_as(who))?)
+    Ok(call(&connection.client.acting_as(identity))?)
 }
 
 /// # Safety
 /// `path` is null or a C string.
 pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    let path = match unsafe { place(path) }? {
-        Place::System(path) => return syscalls::open(path, flags, mode),
-        Place::Ours(path) => path,
+    let path = match unsafe { resolve_path(path) }? {
+        ResolvedPath::System(path) => return syscalls::open(path, flags, mode),
+        ResolvedPath::Buffer(path) => path,
     };
     // Allocate the descriptor first, so that the call cannot fail after creating the file.
     let descriptor = fd_table::new_descriptor()?;
     let connection: Arc<Connection> = library::connection()?;
     let creates = flags & libc::O_CREAT != 0;
-    let who = if creates { credentials::creating() } else { credentials::present() };
-    let file = OpenFile::open(connection, path, flags & !NOT_OURS, mode & 0o7777, who)?;
+    let identity = if creates { credentials::for_create() } else { credentials::current() };
+    let file = OpenFile::open(connection, path, flags & !IGNORED_FLAGS, mode & 0o7777, identity)?;
     let size = file.file()?.size_at_open();
-    let fd = descriptor.give(file, size)?;
+    let fd = descriptor.attach(file, size)?;
     monitor::OPENS.add(1);
     Ok(fd)
 }
@@ -79,11 +82,11 @@ pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> Result<c_
 /// As [`open`].
 pub unsafe fn access(path: *const c_char, mode: c_int) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { place(path) }? {
-        Place::System(path) => syscalls::access(path, mode),
-        Place::Ours(path) => {
+    match unsafe { resolve_path(path) }? {
+        ResolvedPath::System(path) => syscalls::access(path, mode),
+        ResolvedPath::Buffer(path) => {
             let mode = u32::try_from(mode).map_err(|_| Errno(libc::EINVAL))?;
-            call_as(credentials::present(), |client| client.access(&path, mode)).map(|()| 0)
+            call_as(credentials::current(), |client| client.access(&path, mode)).map(|()| 0)
         }
     }
 }
@@ -92,10 +95,10 @@ pub unsafe fn access(path: *const c_char, mode: c_int) -> Result<c_int> {
 /// As [`open`]; `out` is null or writable.
 pub unsafe fn stat(path: *const c_char, out: *mut libc::stat) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { place(path) }? {
-        Place::System(path) => syscalls::stat(path, out),
-        Place::Ours(path) => {
-            let attributes = call_as(credentials::present(), |client| client.stat(&path))?;
+    match unsafe { resolve_path(path) }? {
+        ResolvedPath::System(path) => syscalls::stat(path, out),
+        ResolvedPath::Buffer(path) => {
+            let attributes = call_as(credentials::current(), |client| client.stat(&path))?;
             if out.is_null() {
                 return Err(Errno(libc::EFAULT));
             }
@@ -132,10 +135,10 @@ fn as_stat(attributes: &Attributes) -> libc::stat {
 /// As [`open`].
 pub unsafe fn unlink(path: *const c_char) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { place(path) }? {
-        Place::System(path) => syscalls::unlink(path),
-        Place::Ours(path) => {
-            call_as(credentials::present(), |client| client.unlink(&path)).map(|()| 0)
+    match unsafe { resolve_path(path) }? {
+        ResolvedPath::System(path) => syscalls::unlink(path),
+        ResolvedPath::Buffer(path) => {
+            call_as(credentials::current(), |client| client.unlink(&path)).map(|()| 0)
         }
     }
 }
@@ -144,10 +147,10 @@ pub unsafe fn unlink(path: *const c_char) -> Result<c_int> {
 /// As [`open`].
 pub unsafe fn mkdir(path: *const c_char, mode: mode_t) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { place(path) }? {
-        Place::System(path) => syscalls::mkdir(path, mode),
-        Place::Ours(path) => {
-            call_as(credentials::creating(), |client| client.mkdir(&path, mode & 0o7777))
+    match unsafe { resolve_path(path) }? {
+        ResolvedPath::System(path) => syscalls::mkdir(path, mode),
+        ResolvedPath::Buffer(path) => {
+            call_as(credentials::for_create(), |client| client.mkdir(&path, mode & 0o7777))
                 .map(|()| 0)
         }
     }
@@ -157,10 +160,10 @@ pub unsafe fn mkdir(path: *const c_char, mode: mode_t) -> Result<c_int> {
 /// As [`open`].
 pub unsafe fn rmdir(path: *const c_char) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { place(path) }? {
-        Place::System(path) => syscalls::rmdir(path),
-        Place::Ours(path) => {
-            call_as(credentials::present(), |client| client.rmdir(&path)).map(|()| 0)
+    match unsafe { resolve_path(path) }? {
+        ResolvedPath::System(path) => syscalls::rmdir(path),
+        ResolvedPath::Buffer(path) => {
+            call_as(credentials::current(), |client| client.rmdir(&path)).map(|()| 0)
         }
     }
 }
@@ -171,16 +174,16 @@ pub unsafe fn rmdir(path: *const c_char) -> Result<c_int> {
 /// As [`open`].
 pub unsafe fn mknod(path: *const c_char, mode: mode_t, device: dev_t) -> Result<c_int> {
     // SAFETY: guaranteed by the caller.
-    match unsafe { place(path) }? {
-        Place::System(path) => syscalls::mknod(path, mode, device),
-        Place::Ours(path) => {
+    match unsafe { resolve_path(path) }? {
+        ResolvedPath::System(path) => syscalls::mknod(path, mode, device),
+        ResolvedPath::Buffer(path) => {
             if ![0, libc::S_IFREG].contains(&(mode & libc::S_IFMT)) {
-                return refuse(libc::EOPNOTSUPP, "mknod supports only regular files");
+                return fail(libc::EOPNOTSUPP, "mknod supports only regular files");
             }
             // Open for reading, which is permitted whatever the mode is.
             let flags = libc::O_RDONLY | libc::O_CREAT | libc::O_EXCL;
-            let make = |client: &Client| client.open(&path, flags, mode & 0o7777)?.close();
-            call_as(credentials::creating(), make).map(|()| 0)
+            let create = |client: &Client| client.open(&path, flags, mode & 0o7777)?.close();
+            call_as(credentials::for_create(), create).map(|()| 0)
         }
     }
 }
@@ -191,8 +194,8 @@ pub unsafe fn statvfs(path: *const c_char, out: *mut libc::statvfs) -> Result<c_
     // SAFETY: zeros are a valid `statvfs`.
     let mut space: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: guaranteed by the caller.
-    match unsafe { place(path) }? {
-        Place::System(path) => {
+    match unsafe { resolve_path(path) }? {
+        ResolvedPath::System(path) => {
             let fs = syscalls::statfs(path)?;
             let unsigned = |n: i64| u64::try_from(n).unwrap_or(0);
             space.f_bsize = unsigned(fs.f_bsize);
@@ -202,8 +205,8 @@ pub unsafe fn statvfs(path: *const c_char, out: *mut libc::statvfs) -> Result<c_
             (space.f_files, space.f_ffree, space.f_favail) = (fs.f_files, fs.f_ffree, fs.f_ffree);
             space.f_namemax = unsigned(fs.f_namelen);
         }
-        Place::Ours(path) => {
-            let here = call_as(credentials::present(), |client| client.statvfs(&path))?;
+        ResolvedPath::Buffer(path) => {
+            let here = call_as(credentials::current(), |client| client.statvfs(&path))?;
             (space.f_bsize, space.f_frsize) = (here.block_bytes, here.block_bytes);
             (space.f_blocks, space.f_bfree, space.f_bavail) = (here.blocks, here.free, here.free);
             (space.f_files, space.f_ffree, space.f_favail) =
@@ -231,7 +234,7 @@ pub unsafe fn below_mount(path: *const c_char, out: *mut c_char) -> Result<bool>
     // SAFETY: guaranteed by the caller, and not null.
     let path = unsafe { CStr::from_ptr(path) };
     let settings = library::settings()?;
-    let Some(mut rest) = settings.places.below_mount(path.to_bytes()) else { return Ok(false) };
+    let Some(mut rest) = settings.mounts.below_mount(path.to_bytes()) else { return Ok(false) };
     if rest.is_empty() {
         rest.push(b'/');
     }

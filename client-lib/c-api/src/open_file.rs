@@ -12,7 +12,7 @@ use crate::library::{self, Connection};
 use crate::monitor;
 
 /// Maximum size of one client read. A read's plan takes memory in proportion to its size.
-const PIECE_BYTES_MAX: usize = 64 << 20;
+const READ_BYTES_MAX: usize = 64 << 20;
 
 /// An open file description.
 pub struct OpenFile {
@@ -24,8 +24,8 @@ pub struct OpenFile {
     /// `None` if the file must be reopened: after a fork, or after a failure of the client.
     backend: Mutex<Option<Backend>>,
     wrote: AtomicBool,
-    failed: Mutex<Option<Failed>>,
-    later: AtomicBool,
+    failed: Mutex<Option<FailedWrite>>,
+    async_close: AtomicBool,
     position: Mutex<()>,
     size: Mutex<()>,
 }
@@ -38,7 +38,7 @@ struct Backend {
 
 /// A failed write. fsync and close report it again, for programs that ignored the error. A
 /// successful rewrite of the same range clears it.
-struct Failed {
+struct FailedWrite {
     errno: Errno,
     range: Range<u64>,
 }
@@ -48,7 +48,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// True for an error caused by invalid arguments, which loses no data.
-fn is_about_arguments(errno: i32) -> bool {
+fn is_argument_error(errno: i32) -> bool {
     matches!(errno, libc::EBADF | libc::EINVAL | libc::EFAULT | libc::EFBIG)
 }
 
@@ -78,7 +78,7 @@ impl OpenFile {
             backend: Mutex::new(backend),
             wrote: AtomicBool::default(),
             failed: Mutex::default(),
-            later: AtomicBool::default(),
+            async_close: AtomicBool::default(),
             position: Mutex::default(),
             size: Mutex::default(),
         }
@@ -86,9 +86,9 @@ impl OpenFile {
 
     /// A copy for a forked child, which reopens the file on first use. It takes no lock, because a
     /// thread that does not exist in the child may hold one.
-    pub fn anew(&self) -> Self {
+    pub fn clone_for_child(&self) -> Self {
         let new = Self::new(self.path.clone(), self.flags, self.credentials.clone(), None);
-        new.later.store(self.later.load(Ordering::Relaxed), Ordering::Relaxed);
+        new.async_close.store(self.async_close.load(Ordering::Relaxed), Ordering::Relaxed);
         new
     }
 
@@ -104,7 +104,7 @@ impl OpenFile {
             }
             if self.wrote.swap(false, Ordering::AcqRel) {
                 // It is unknown which of the writes were stored.
-                self.refused(0..u64::MAX, Errno(libc::EIO));
+                self.record_failure(0..u64::MAX, Errno(libc::EIO));
             }
             *slot = None;
         }
@@ -116,22 +116,22 @@ impl OpenFile {
     }
 
     /// True if `close` does not wait for write-back.
-    pub fn closes_later(&self) -> bool {
-        self.later.load(Ordering::Relaxed)
+    pub fn is_async_close(&self) -> bool {
+        self.async_close.load(Ordering::Relaxed)
     }
 
     /// Turns asynchronous close on or off.
-    pub fn set_closes_later(&self, later: bool) {
-        self.later.store(later, Ordering::Relaxed);
+    pub fn set_async_close(&self, later: bool) {
+        self.async_close.store(later, Ordering::Relaxed);
     }
 
     /// Serializes the read(2) and write(2) calls that use the file position.
-    pub fn positioned(&self) -> MutexGuard<'_, ()> {
+    pub fn lock_position(&self) -> MutexGuard<'_, ()> {
         lock(&self.position)
     }
 
     /// Serializes changes of the memfd's size.
-    pub fn resizing(&self) -> MutexGuard<'_, ()> {
+    pub fn lock_size(&self) -> MutexGuard<'_, ()> {
         lock(&self.size)
     }
 
@@ -144,14 +144,14 @@ impl OpenFile {
     ///
     /// # Errors
     /// `EBADF`.
-    pub fn may(&self, write: bool) -> Result<()> {
+    pub fn check_access(&self, write: bool) -> Result<()> {
         let refused = if write { libc::O_RDONLY } else { libc::O_WRONLY };
         if self.flags & libc::O_ACCMODE == refused { Err(Errno(libc::EBADF)) } else { Ok(()) }
     }
 
     /// Records a failed write.
-    fn refused(&self, range: Range<u64>, errno: Errno) {
-        if is_about_arguments(errno.0) {
+    fn record_failure(&self, range: Range<u64>, errno: Errno) {
+        if is_argument_error(errno.0) {
             return;
         }
         let mut failed = lock(&self.failed);
@@ -160,7 +160,7 @@ impl OpenFile {
                 let range = before.range.start.min(range.start)..before.range.end.max(range.end);
                 before.range = range;
             }
-            none => *none = Some(Failed { errno, range }),
+            none => *none = Some(FailedWrite { errno, range }),
         }
     }
 
@@ -174,14 +174,15 @@ impl OpenFile {
         match result {
             Ok(bytes) => {
                 let mut failed = lock(&self.failed);
-                let again = |f: &Failed| range.start <= f.range.start && f.range.end <= range.end;
+                let again =
+                    |f: &FailedWrite| range.start <= f.range.start && f.range.end <= range.end;
                 if failed.as_ref().is_some_and(again) {
                     *failed = None;
                 }
                 Ok(bytes)
             }
             Err(errno) => {
-                self.refused(range, errno);
+                self.record_failure(range, errno);
                 Err(errno)
             }
         }
@@ -200,21 +201,21 @@ impl OpenFile {
     /// # Errors
     /// As pread(2).
     pub fn pread(&self, out: &mut [u8], offset: u64) -> Result<usize> {
-        let result = self.pread_pieces(out, offset);
+        let result = self.pread_chunked(out, offset);
         monitor::transferred(false, result.map_err(|errno| errno.0));
         result
     }
 
-    fn pread_pieces(&self, out: &mut [u8], offset: u64) -> Result<usize> {
+    fn pread_chunked(&self, out: &mut [u8], offset: u64) -> Result<usize> {
         let file = self.file()?;
-        if out.len() <= PIECE_BYTES_MAX {
+        if out.len() <= READ_BYTES_MAX {
             return Ok(file.pread(out, offset)?);
         }
         let mut done = 0;
-        for piece in out.chunks_mut(PIECE_BYTES_MAX) {
-            let read = file.pread(piece, offset + done as u64)?;
+        for chunk in out.chunks_mut(READ_BYTES_MAX) {
+            let read = file.pread(chunk, offset + done as u64)?;
             done += read;
-            if read < piece.len() {
+            if read < chunk.len() {
                 break;
             }
         }
@@ -264,7 +265,7 @@ impl OpenFile {
         if let Err(errno) = result {
             monitor::FAILURES.add(1);
             // The error is sticky: a later fsync must not report lost data as durable.
-            self.refused(0..u64::MAX, errno);
+            self.record_failure(0..u64::MAX, errno);
         }
         result
     }
@@ -295,7 +296,7 @@ impl OpenFile {
     }
 
     /// Writes back and closes asynchronously.
-    pub fn close_later(&self, done: impl FnOnce(Result<()>) + Send + 'static) {
+    pub fn close_async(&self, done: impl FnOnce(Result<()>) + Send + 'static) {
         let before = self.check();
         let backend = lock(&self.backend).take();
         match backend {

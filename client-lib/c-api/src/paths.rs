@@ -11,7 +11,7 @@
 
 use std::ffi::{CStr, CString};
 
-use crate::ffi_boundary::{Result, refuse};
+use crate::ffi_boundary::{Result, fail};
 use crate::syscalls;
 
 /// The prefix without slashes. It is matched case-insensitively.
@@ -21,7 +21,7 @@ const LINKS_MAX: u32 = 40;
 
 /// The mount points of the backing file system and of the buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Places {
+pub struct MountPoints {
     /// The backing file system's mount point. Empty means "/".
     backing: Vec<u8>,
     /// The buffer's mount point. Empty means none.
@@ -40,7 +40,7 @@ fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
 
 /// Removes `//`, `.` and `..`, and makes the path start with "/". A trailing slash is kept, because
 /// it requires a directory.
-fn normal(path: &[u8]) -> Vec<u8> {
+fn normalize(path: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for part in path.split(|byte| *byte == b'/') {
         match part {
@@ -62,7 +62,7 @@ fn normal(path: &[u8]) -> Vec<u8> {
     out
 }
 
-impl Places {
+impl MountPoints {
     /// Each argument is an absolute path or empty.
     pub fn new(backing: &str, mount: &str) -> Self {
         Self { backing: trimmed(backing), mount: trimmed(mount) }
@@ -78,32 +78,32 @@ impl Places {
         let has_prefix =
             path.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX));
         if !has_prefix {
-            return Ok(self.below_mount(path).map(|rest| normal(&rest)));
+            return Ok(self.below_mount(path).map(|rest| normalize(&rest)));
         }
         if path.len() > PATH_BYTES_MAX {
-            return refuse(libc::ENAMETOOLONG, "path longer than 4095 bytes");
+            return fail(libc::ENAMETOOLONG, "path longer than 4095 bytes");
         }
         let rest = &path[PREFIX.len()..];
         // Two slashes belong to the prefix.
         let rest = rest.strip_prefix(b"//").unwrap_or(rest);
         if rest.first() != Some(&b'/') {
             // "ime://" and "ime:" alone name the root directory.
-            return Ok(Some(normal(rest)));
+            return Ok(Some(normalize(rest)));
         }
-        let rest = normal(rest);
+        let rest = normalize(rest);
         if !self.mount.is_empty() && below(&rest, &self.mount).is_some() {
             if self.backing.is_empty() {
-                return Ok(below(&rest, &self.mount).map(normal));
+                return Ok(below(&rest, &self.mount).map(normalize));
             }
-            return refuse(
+            return fail(
                 libc::EINVAL,
                 "the ime: prefix needs a path on the backing file system, not under the buffer's \
                  mount point",
             );
         }
         match below(&rest, &self.backing) {
-            Some(rest) => Ok(Some(normal(rest))),
-            None => refuse(
+            Some(rest) => Ok(Some(normalize(rest))),
+            None => fail(
                 libc::ENOENT,
                 "path is outside the backing file system; check the mount_point setting",
             ),
@@ -116,7 +116,7 @@ impl Places {
             return None;
         }
         if path[0] == b'/' {
-            let plain = normal(path);
+            let plain = normalize(path);
             if let Some(rest) = below(&plain, &self.mount) {
                 return Some(rest.to_vec());
             }
@@ -166,7 +166,7 @@ fn resolve_links(path: &[u8], mount: &[u8]) -> Option<Vec<u8>> {
             _ => at = next,
         }
     }
-    Some(if below(&at, mount).is_some() { normal(&at) } else { at })
+    Some(if below(&at, mount).is_some() { normalize(&at) } else { at })
 }
 
 /// The components of a path in reverse, without empty ones and dots.
@@ -180,18 +180,18 @@ mod tests {
     use super::*;
     use crate::ffi_boundary::Errno;
 
-    fn places() -> Places {
-        Places::new("/fsmnt/bfs/", "/imefusemnt")
+    fn mounts() -> MountPoints {
+        MountPoints::new("/fsmnt/bfs/", "/imefusemnt")
     }
 
-    fn resolved(places: &Places, path: &str) -> Result<Option<String>> {
+    fn resolved(mounts: &MountPoints, path: &str) -> Result<Option<String>> {
         let path = CString::new(path).expect("no NUL");
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("UTF-8");
-        places.resolve(&path).map(|found| found.map(text))
+        mounts.resolve(&path).map(|found| found.map(text))
     }
 
     #[test]
-    fn all_forms_of_the_guide_lead_where_it_says() {
+    fn all_documented_path_forms_resolve() {
         for (path, wanted) in [
             ("ime:///fsmnt/bfs/dir/myfile", "/dir/myfile"),
             ("ime://dir/myfile", "/dir/myfile"),
@@ -207,36 +207,36 @@ mod tests {
             ("/imefusemnt", "/"),
             ("//imefusemnt/./a", "/a"),
         ] {
-            assert_eq!(resolved(&places(), path), Ok(Some(wanted.to_owned())), "{path}");
+            assert_eq!(resolved(&mounts(), path), Ok(Some(wanted.to_owned())), "{path}");
         }
     }
 
     #[test]
-    fn other_paths_are_not_ours() {
+    fn other_paths_are_not_buffer_paths() {
         for path in ["/fsmnt/bfs/dir", "/imefusemntx/a", "dir/myfile", "/", "", "xime://a", "im"] {
-            assert_eq!(resolved(&places(), path), Ok(None), "{path}");
+            assert_eq!(resolved(&mounts(), path), Ok(None), "{path}");
         }
     }
 
     #[test]
-    fn a_prefix_on_the_wrong_tree_is_an_error() {
-        assert_eq!(resolved(&places(), "ime:///elsewhere/x"), Err(Errno(libc::ENOENT)));
-        assert_eq!(resolved(&places(), "ime:///fsmnt/bfsx"), Err(Errno(libc::ENOENT)));
-        assert_eq!(resolved(&places(), "ime:///imefusemnt/x"), Err(Errno(libc::EINVAL)));
+    fn prefix_outside_the_backing_file_system_is_an_error() {
+        assert_eq!(resolved(&mounts(), "ime:///elsewhere/x"), Err(Errno(libc::ENOENT)));
+        assert_eq!(resolved(&mounts(), "ime:///fsmnt/bfsx"), Err(Errno(libc::ENOENT)));
+        assert_eq!(resolved(&mounts(), "ime:///imefusemnt/x"), Err(Errno(libc::EINVAL)));
         let long = format!("ime://{}", "x/".repeat(3_000));
-        assert_eq!(resolved(&places(), &long), Err(Errno(libc::ENAMETOOLONG)));
+        assert_eq!(resolved(&mounts(), &long), Err(Errno(libc::ENAMETOOLONG)));
     }
 
     #[test]
-    fn without_a_backing_mount_the_prefix_goes_with_every_path() {
-        let places = Places::new("", "/imefusemnt");
-        assert_eq!(resolved(&places, "ime:///a/b"), Ok(Some("/a/b".to_owned())));
-        assert_eq!(resolved(&places, "ime:///imefusemnt/b"), Ok(Some("/b".to_owned())));
-        assert_eq!(resolved(&Places::new("", ""), "/imefusemnt/b"), Ok(None));
+    fn prefix_accepts_any_path_without_a_backing_mount() {
+        let mounts = MountPoints::new("", "/imefusemnt");
+        assert_eq!(resolved(&mounts, "ime:///a/b"), Ok(Some("/a/b".to_owned())));
+        assert_eq!(resolved(&mounts, "ime:///imefusemnt/b"), Ok(Some("/b".to_owned())));
+        assert_eq!(resolved(&MountPoints::new("", ""), "/imefusemnt/b"), Ok(None));
     }
 
     #[test]
-    fn symbolic_links_on_the_way_are_followed() {
+    fn symbolic_links_to_the_mount_are_followed() {
         let directory = std::env::temp_dir().join(format!("bb-paths-{}", std::process::id()));
         std::fs::create_dir_all(directory.join("real/mount")).expect("a directory");
         let link = |target: &str, name: &str| {
@@ -247,15 +247,15 @@ mod tests {
         link("loop", "loop");
         let root = std::fs::canonicalize(&directory).expect("exists");
         let root = root.to_str().expect("UTF-8");
-        let places = Places::new("/bfs", &format!("{root}/real/mount"));
+        let mounts = MountPoints::new("/bfs", &format!("{root}/real/mount"));
         let result = [
-            resolved(&places, &format!("{root}/near/a/b")),
-            resolved(&places, &format!("{root}/chain/a")),
-            resolved(&places, &format!("{root}/near/../other")),
-            resolved(&places, &format!("{root}/loop/a")),
+            resolved(&mounts, &format!("{root}/near/a/b")),
+            resolved(&mounts, &format!("{root}/chain/a")),
+            resolved(&mounts, &format!("{root}/near/../other")),
+            resolved(&mounts, &format!("{root}/loop/a")),
         ];
         std::env::set_current_dir(root).expect("there");
-        let relative = resolved(&places, "near/x");
+        let relative = resolved(&mounts, "near/x");
         std::fs::remove_dir_all(&directory).expect("removed");
         let some = |path: &str| Ok(Some(path.to_owned()));
         assert_eq!(result, [some("/a/b"), some("/a"), Ok(None), Ok(None)]);

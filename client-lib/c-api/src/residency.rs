@@ -5,8 +5,8 @@ use bb_client::blocking::{File, Operation};
 use bb_proto::meta::{FileState, Residency};
 use libc::{c_int, size_t};
 
-use crate::fd_table::{Named, find};
-use crate::ffi_boundary::{Errno, Result, refuse};
+use crate::fd_table::{BufferFd, find};
+use crate::ffi_boundary::{Errno, Result, fail};
 use crate::library;
 use crate::syscalls;
 
@@ -16,28 +16,28 @@ pub const RATIO_SYNC: u32 = 0;
 pub const RATIO_PURGE: u32 = 1;
 
 /// Looks up a descriptor, and fails unless it is a buffer file.
-fn ours(fd: c_int) -> Result<Named> {
+fn buffer_descriptor(fd: c_int) -> Result<BufferFd> {
     match find(fd)? {
-        Some(named) => Ok(named),
+        Some(descriptor) => Ok(descriptor),
         None => {
             syscalls::fcntl(fd, libc::F_GETFD, 0)?;
-            refuse(libc::EINVAL, "the descriptor is not a burst buffer file")
+            fail(libc::EINVAL, "the descriptor is not a burst buffer file")
         }
     }
 }
 
-fn start(file: &File, what: Residency) -> Result<Operation> {
+fn start(file: &File, residency: Residency) -> Result<Operation> {
     // The whole file, without force: an out-of-band change fails the operation.
-    Ok(file.start(what, 0, 0, 0)?)
+    Ok(file.start(residency, 0, 0, 0)?)
 }
 
-fn run(file: &File, what: Residency) -> Result<()> {
-    start(file, what)?.wait(|_| ())?;
+fn run(file: &File, residency: Residency) -> Result<()> {
+    start(file, residency)?.wait(|_| ())?;
     Ok(())
 }
 
 pub fn bfs_sync(fd: c_int, blocking: bool) -> Result<c_int> {
-    let file = ours(fd)?.file.file()?;
+    let file = buffer_descriptor(fd)?.file.file()?;
     if blocking {
         run(&file, Residency::Sync)?;
     } else {
@@ -48,7 +48,7 @@ pub fn bfs_sync(fd: c_int, blocking: bool) -> Result<c_int> {
 
 /// Unless `keep_clean` is set, first purges the clean data in the buffer, which may be stale.
 pub fn prestage(fd: c_int, keep_clean: bool, blocking: bool) -> Result<c_int> {
-    let file = ours(fd)?.file.file()?;
+    let file = buffer_descriptor(fd)?.file.file()?;
     if !keep_clean {
         run(&file, Residency::Purge)?;
     }
@@ -62,14 +62,14 @@ pub fn prestage(fd: c_int, keep_clean: bool, blocking: bool) -> Result<c_int> {
 
 /// Does not wait for completion, as IME's Developer Guide specifies.
 pub fn data_release(fd: c_int, clean_only: bool) -> Result<c_int> {
-    let file = ours(fd)?.file.file()?;
-    let what = if clean_only { Residency::Purge } else { Residency::PurgeDirty };
-    start(&file, what)?;
+    let file = buffer_descriptor(fd)?.file.file()?;
+    let residency = if clean_only { Residency::Purge } else { Residency::PurgeDirty };
+    start(&file, residency)?;
     Ok(0)
 }
 
 pub fn sync_ctl(fd: c_int, disable: bool) -> Result<c_int> {
-    let file = ours(fd)?.file.file()?;
+    let file = buffer_descriptor(fd)?.file.file()?;
     run(&file, if disable { Residency::Pin } else { Residency::Unpin })?;
     Ok(0)
 }
@@ -83,7 +83,7 @@ pub unsafe fn frag_fstat(
     clean: *mut size_t,
     deletable: *mut size_t,
 ) -> Result<c_int> {
-    let state: FileState = ours(fd)?.file.file()?.fragment_statistics()?;
+    let state: FileState = buffer_descriptor(fd)?.file.file()?.fragment_statistics()?;
     let bytes = state.bytes.unwrap_or_default();
     let counts = [bytes.dirty, bytes.pending, bytes.clean, bytes.deletable];
     for (out, count) in [dirty, syncing, clean, deletable].into_iter().zip(counts) {
@@ -96,27 +96,25 @@ pub unsafe fn frag_fstat(
 }
 
 pub fn ime_fsize(fd: c_int) -> Result<isize> {
-    let size = ours(fd)?.file.size()?;
+    let size = buffer_descriptor(fd)?.file.size()?;
     isize::try_from(size).map_err(|_| Errno(libc::EOVERFLOW))
 }
 
 pub fn async_fd(fd: c_int, on: bool) -> Result<c_int> {
-    ours(fd)?.file.set_closes_later(on);
+    buffer_descriptor(fd)?.file.set_async_close(on);
     Ok(0)
 }
 
 /// Stores the ratio for `bb_settings` to display. Automatic sync and purge are not implemented yet.
 pub fn config_ctl(ratio: c_int, kind: u32) -> Result<c_int> {
     if !(0..=100).contains(&ratio) {
-        return refuse(libc::EINVAL, "the ratio must be a percentage from 0 to 100");
+        return fail(libc::EINVAL, "the ratio must be a percentage from 0 to 100");
     }
     match kind {
         RATIO_SYNC | RATIO_PURGE => {
             library::state().ratios[kind as usize] = Some(ratio);
             Ok(0)
         }
-        _ => {
-            refuse(libc::EINVAL, "unknown ratio type; use BB_RATIO_SYNC (0) or BB_RATIO_PURGE (1)")
-        }
+        _ => fail(libc::EINVAL, "unknown ratio type; use BB_RATIO_SYNC (0) or BB_RATIO_PURGE (1)"),
     }
 }

@@ -8,8 +8,8 @@ use bb_client::blocking::{Completion, File, RawBuffer, Ring};
 use libc::{c_int, c_void, off_t, size_t};
 
 use crate::bb_api::bb_ring_completion;
-use crate::fd_table::{self, Named, find};
-use crate::ffi_boundary::{Errno, Result, refuse};
+use crate::fd_table::{self, BufferFd, find};
+use crate::ffi_boundary::{Errno, Result, fail};
 use crate::library::{self, Connection};
 use crate::open_file::OpenFile;
 use crate::{credentials, monitor};
@@ -19,7 +19,7 @@ pub struct CRing {
     // Declared before the connection, because dropping the ring waits for its requests.
     ring: Ring,
     slots: Mutex<Slots>,
-    looked: Mutex<Vec<Looked>>,
+    fd_cache: Mutex<Vec<CachedFd>>,
     buffers: Mutex<Vec<RawBuffer>>,
     connection: Arc<Connection>,
 }
@@ -31,12 +31,12 @@ struct Slots {
 }
 
 /// Maximum number of cached descriptor lookups.
-const LOOKED_MAX: usize = 16;
+const FD_CACHE_MAX: usize = 16;
 
 /// A descriptor lookup, cached until the next submit or wait. A lookup costs a system call, and a
 /// request needs few others.
 #[derive(Clone)]
-struct Looked {
+struct CachedFd {
     fd: c_int,
     changes: u64,
     open: Arc<OpenFile>,
@@ -87,11 +87,11 @@ impl CRing {
     pub fn new(depth: usize) -> Result<Self> {
         let connection = library::connection()?;
         // The credentials do not matter here: each file has its own.
-        let ring = connection.client.acting_as(credentials::present()).ring(depth);
+        let ring = connection.client.acting_as(credentials::current()).ring(depth);
         Ok(Self {
             ring,
             slots: Mutex::default(),
-            looked: Mutex::default(),
+            fd_cache: Mutex::default(),
             buffers: Mutex::default(),
             connection,
         })
@@ -103,7 +103,7 @@ impl CRing {
         if self.connection.generation == library::generation() {
             return Ok(());
         }
-        refuse(
+        fail(
             libc::EINVAL,
             "the ring was created before a fork or a client failure; create a new one",
         )
@@ -124,7 +124,7 @@ impl CRing {
         let whole = all.get(buffer).ok_or(Errno(libc::EINVAL))?;
         match from.checked_add(len) {
             Some(end) if end <= whole.len => Ok(whole.address.wrapping_add(from).cast()),
-            _ => refuse(libc::EINVAL, "the range exceeds the registered buffer"),
+            _ => fail(libc::EINVAL, "the range exceeds the registered buffer"),
         }
     }
 
@@ -141,7 +141,7 @@ impl CRing {
         user_data: u64,
     ) -> Result<()> {
         self.check()?;
-        let Looked { open, file, .. } = self.look(fd)?;
+        let CachedFd { open, file, .. } = self.lookup_fd(fd)?;
         let (address, len) = memory;
         let from = u64::try_from(offset).map_err(|_| Errno(libc::EINVAL))?;
         if isize::try_from(len).is_err() {
@@ -156,44 +156,44 @@ impl CRing {
             Some(true) => Kind::Write(from..from.saturating_add(len as u64)),
         };
         if let Some(write) = write {
-            open.may(write)?;
+            open.check_access(write)?;
         }
         let slot = Slot { user_data, kind: kind.clone(), file: open, fd };
         let index = lock(&self.slots).put(slot);
         let buffer = RawBuffer { address: address.cast(), len };
-        let made = match kind {
+        let queued = match kind {
             // SAFETY: guaranteed by the caller.
             Kind::Read => unsafe { self.ring.read_raw(&file, buffer, from, index as u64) },
             // SAFETY: as above.
             Kind::Write(_) => unsafe { self.ring.write_raw(&file, buffer, from, index as u64) },
             Kind::Fsync => self.ring.fsync(&file, index as u64),
         };
-        made.map_err(|error| {
+        queued.map_err(|error| {
             lock(&self.slots).take(index);
             Errno::from(error)
         })
     }
 
-    fn look(&self, fd: c_int) -> Result<Looked> {
+    fn lookup_fd(&self, fd: c_int) -> Result<CachedFd> {
         let changes = fd_table::changes();
-        let mut looked = lock(&self.looked);
-        if let Some(found) = looked.iter().find(|l| l.fd == fd && l.changes == changes) {
+        let mut fd_cache = lock(&self.fd_cache);
+        if let Some(found) = fd_cache.iter().find(|l| l.fd == fd && l.changes == changes) {
             return Ok(found.clone());
         }
-        let Some(Named { file: open, .. }) = find(fd)? else {
-            return refuse(libc::EBADF, "a ring accepts only burst buffer files");
+        let Some(BufferFd { file: open, .. }) = find(fd)? else {
+            return fail(libc::EBADF, "a ring accepts only burst buffer files");
         };
-        let found = Looked { fd, changes, file: open.file()?, open };
-        looked.retain(|l| l.fd != fd);
-        if looked.len() < LOOKED_MAX {
-            looked.push(found.clone());
+        let found = CachedFd { fd, changes, file: open.file()?, open };
+        fd_cache.retain(|l| l.fd != fd);
+        if fd_cache.len() < FD_CACHE_MAX {
+            fd_cache.push(found.clone());
         }
         Ok(found)
     }
 
     pub fn submit(&self) -> Result<usize> {
         self.check()?;
-        lock(&self.looked).clear();
+        lock(&self.fd_cache).clear();
         Ok(self.ring.submit())
     }
 
@@ -204,18 +204,18 @@ impl CRing {
         min: usize,
     ) -> Result<usize> {
         self.check()?;
-        lock(&self.looked).clear();
+        lock(&self.fd_cache).clear();
         let mut next = out.iter_mut();
         let max = next.len();
-        let picked = self.ring.wait(min, max, |completion| {
+        let reaped = self.ring.wait(min, max, |completion| {
             if let Some(slot) = next.next() {
-                slot.write(self.ended(completion));
+                slot.write(self.complete(completion));
             }
         });
-        Ok(picked)
+        Ok(reaped)
     }
 
-    fn ended(&self, completion: Completion) -> bb_ring_completion {
+    fn complete(&self, completion: Completion) -> bb_ring_completion {
         let index = usize::try_from(completion.user_data).unwrap_or(usize::MAX);
         let result = completion.result.map_err(Errno::from);
         let Some(slot) = lock(&self.slots).take(index) else {

@@ -167,8 +167,8 @@ pub fn readlink(path: &CStr) -> Result<Vec<u8>> {
 /// current one.
 pub fn file_ids() -> (u32, u32) {
     let id = |value: c_long| u32::try_from(value & 0xffff_ffff).unwrap_or(0);
-    let nobody = u32::MAX;
-    (id(call!(SYS_setfsuid, nobody)), id(call!(SYS_setfsgid, nobody)))
+    let invalid_id = u32::MAX;
+    (id(call!(SYS_setfsuid, invalid_id)), id(call!(SYS_setfsgid, invalid_id)))
 }
 
 /// This thread's supplementary groups. The C library's function returns the same, but shims replace
@@ -198,11 +198,11 @@ pub fn read_start(path: &CStr, out: &mut [u8]) -> Result<usize> {
 pub fn read_file(path: &CStr) -> Result<Vec<u8>> {
     let fd = open(path, libc::O_RDONLY | libc::O_CLOEXEC, 0)?;
     let mut out = Vec::new();
-    let mut piece = [0_u8; 4_096];
+    let mut chunk = [0_u8; 4_096];
     let result = loop {
-        match read(fd, piece.as_mut_ptr().cast(), piece.len()) {
+        match read(fd, chunk.as_mut_ptr().cast(), chunk.len()) {
             Ok(0) => break Ok(()),
-            Ok(len) => out.extend_from_slice(&piece[..usize::try_from(len).unwrap_or(0)]),
+            Ok(len) => out.extend_from_slice(&chunk[..usize::try_from(len).unwrap_or(0)]),
             Err(Errno(libc::EINTR)) => {}
             Err(error) => break Err(error),
         }

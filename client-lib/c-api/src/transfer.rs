@@ -2,7 +2,7 @@
 
 use libc::{c_int, c_void, iovec, off_t, size_t};
 
-use crate::fd_table::{self, Named, find};
+use crate::fd_table::{self, BufferFd, find};
 use crate::ffi_boundary::{Errno, Result};
 use crate::syscalls;
 
@@ -19,7 +19,7 @@ fn length(len: usize) -> Result<isize> {
 
 /// # Safety
 /// As read(2): `buffer` is writable for `len` bytes.
-unsafe fn room<'a>(buffer: *mut c_void, len: size_t) -> Result<&'a mut [u8]> {
+unsafe fn bytes_mut<'a>(buffer: *mut c_void, len: size_t) -> Result<&'a mut [u8]> {
     length(len)?;
     if len == 0 {
         return Ok(&mut []);
@@ -62,27 +62,27 @@ pub unsafe fn vectors(iov: *const iovec, count: c_int) -> Result<Vec<iovec>> {
     }
     // SAFETY: guaranteed by the caller, and not null.
     let all = unsafe { std::slice::from_raw_parts(iov, count) };
-    let mut sum = 0_usize;
+    let mut total = 0_usize;
     for one in all {
-        sum = sum.checked_add(one.iov_len).ok_or(Errno(libc::EINVAL))?;
+        total = total.checked_add(one.iov_len).ok_or(Errno(libc::EINVAL))?;
         if one.iov_base.is_null() && one.iov_len > 0 {
             return Err(Errno(libc::EFAULT));
         }
     }
-    length(sum)?;
+    length(total)?;
     Ok(all.to_vec())
 }
 
 /// Updates the memfd's size after a write, and returns the write's end offset. With `O_APPEND` that
 /// is the end of the file.
-fn after_write(named: &Named, offset: u64, written: usize) -> Result<u64> {
+fn after_write(descriptor: &BufferFd, offset: u64, written: usize) -> Result<u64> {
     let end = offset + written as u64;
     if written == 0 {
         return Ok(end);
     }
-    let end = if named.file.appends() { named.file.file()?.size_hint()? } else { end };
-    if end > named.size {
-        fd_table::resize(named.fd, &named.file, end, true);
+    let end = if descriptor.file.appends() { descriptor.file.file()?.size_hint()? } else { end };
+    if end > descriptor.size {
+        fd_table::resize(descriptor.fd, &descriptor.file, end, true);
     }
     Ok(end)
 }
@@ -99,13 +99,13 @@ fn set_position(fd: c_int, offset: u64) -> Result<()> {
 /// # Safety
 /// As read(2).
 pub unsafe fn read(fd: c_int, buffer: *mut c_void, len: size_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return syscalls::read(fd, buffer, len) };
+    let Some(descriptor) = find(fd)? else { return syscalls::read(fd, buffer, len) };
     // SAFETY: guaranteed by the caller.
-    let out = unsafe { room(buffer, len) }?;
-    named.file.may(false)?;
-    let _one = named.file.positioned();
+    let out = unsafe { bytes_mut(buffer, len) }?;
+    descriptor.file.check_access(false)?;
+    let _one = descriptor.file.lock_position();
     let offset = position(fd)?;
-    let done = named.file.pread(out, offset)?;
+    let done = descriptor.file.pread(out, offset)?;
     set_position(fd, offset + done as u64)?;
     length(done)
 }
@@ -113,14 +113,14 @@ pub unsafe fn read(fd: c_int, buffer: *mut c_void, len: size_t) -> Result<isize>
 /// # Safety
 /// As write(2).
 pub unsafe fn write(fd: c_int, buffer: *const c_void, len: size_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return syscalls::write(fd, buffer, len) };
+    let Some(descriptor) = find(fd)? else { return syscalls::write(fd, buffer, len) };
     // SAFETY: guaranteed by the caller.
     let data = unsafe { bytes(buffer, len) }?;
-    named.file.may(true)?;
-    let _one = named.file.positioned();
+    descriptor.file.check_access(true)?;
+    let _one = descriptor.file.lock_position();
     let offset = position(fd)?;
-    let done = named.file.pwrite(data, offset)?;
-    let end = after_write(&named, offset, done)?;
+    let done = descriptor.file.pwrite(data, offset)?;
+    let end = after_write(&descriptor, offset, done)?;
     set_position(fd, end)?;
     length(done)
 }
@@ -128,12 +128,12 @@ pub unsafe fn write(fd: c_int, buffer: *const c_void, len: size_t) -> Result<isi
 /// # Safety
 /// As pread(2).
 pub unsafe fn pread(fd: c_int, buffer: *mut c_void, len: size_t, offset: off_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return syscalls::pread(fd, buffer, len, offset) };
+    let Some(descriptor) = find(fd)? else { return syscalls::pread(fd, buffer, len, offset) };
     // SAFETY: guaranteed by the caller.
-    let out = unsafe { room(buffer, len) }?;
+    let out = unsafe { bytes_mut(buffer, len) }?;
     let offset = offset_of(offset)?;
-    named.file.may(false)?;
-    length(named.file.pread(out, offset)?)
+    descriptor.file.check_access(false)?;
+    length(descriptor.file.pread(out, offset)?)
 }
 
 /// # Safety
@@ -144,42 +144,42 @@ pub unsafe fn pwrite(
     len: size_t,
     offset: off_t,
 ) -> Result<isize> {
-    let Some(named) = find(fd)? else { return syscalls::pwrite(fd, buffer, len, offset) };
+    let Some(descriptor) = find(fd)? else { return syscalls::pwrite(fd, buffer, len, offset) };
     // SAFETY: guaranteed by the caller.
     let data = unsafe { bytes(buffer, len) }?;
     let offset = offset_of(offset)?;
-    named.file.may(true)?;
-    let done = named.file.pwrite(data, offset)?;
-    after_write(&named, offset, done)?;
+    descriptor.file.check_access(true)?;
+    let done = descriptor.file.pwrite(data, offset)?;
+    after_write(&descriptor, offset, done)?;
     length(done)
 }
 
 /// # Safety
 /// As preadv(2).
 pub unsafe fn preadv(fd: c_int, iov: *const iovec, count: c_int, offset: off_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return syscalls::preadv(fd, iov, count, offset) };
+    let Some(descriptor) = find(fd)? else { return syscalls::preadv(fd, iov, count, offset) };
     // SAFETY: guaranteed by the caller.
     let all = unsafe { vectors(iov, count) }?;
     let offset = offset_of(offset)?;
-    named.file.may(false)?;
+    descriptor.file.check_access(false)?;
     // SAFETY: as above; each element was checked.
-    let outs = all.iter().map(|one| unsafe { room(one.iov_base, one.iov_len) });
+    let outs = all.iter().map(|one| unsafe { bytes_mut(one.iov_base, one.iov_len) });
     let mut outs: Vec<&mut [u8]> = outs.collect::<Result<_>>()?;
-    length(named.file.preadv(&mut outs, offset)?)
+    length(descriptor.file.preadv(&mut outs, offset)?)
 }
 
 /// # Safety
 /// As pwritev(2).
 pub unsafe fn pwritev(fd: c_int, iov: *const iovec, count: c_int, offset: off_t) -> Result<isize> {
-    let Some(named) = find(fd)? else { return syscalls::pwritev(fd, iov, count, offset) };
+    let Some(descriptor) = find(fd)? else { return syscalls::pwritev(fd, iov, count, offset) };
     // SAFETY: guaranteed by the caller.
     let all = unsafe { vectors(iov, count) }?;
     let offset = offset_of(offset)?;
-    named.file.may(true)?;
+    descriptor.file.check_access(true)?;
     // SAFETY: as above; each element was checked.
     let datas = all.iter().map(|one| unsafe { bytes(one.iov_base, one.iov_len) });
     let datas: Vec<&[u8]> = datas.collect::<Result<_>>()?;
-    let done = named.file.pwritev(&datas, offset)?;
-    after_write(&named, offset, done)?;
+    let done = descriptor.file.pwritev(&datas, offset)?;
+    after_write(&descriptor, offset, done)?;
     length(done)
 }

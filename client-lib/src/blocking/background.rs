@@ -7,9 +7,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use super::callbacks::Later;
+use super::callbacks::Callbacks;
 use super::core::{Core, Platform};
-use super::drive::{Inbox, Leader, Shared, Turn, lock};
+use super::drive::{Inbox, Leader, Leadership, Shared, lock};
 use super::stopped;
 use crate::error::{Error, Result};
 use crate::options::ClientOptions;
@@ -21,7 +21,7 @@ const QUIET: Duration = Duration::from_millis(1);
 /// Maximum interval between the background thread's checks while a program makes back-to-back
 /// calls. Each check costs two context switches on a core that has other work. The interval never
 /// exceeds the time for which the program has been calling continuously.
-const LEFT_ALONE_MAX: Duration = Duration::from_millis(32);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(32);
 
 impl Shared {
     /// Connects, and starts the background thread.
@@ -31,10 +31,10 @@ impl Shared {
         let shared = Arc::new(Self {
             core: Mutex::new(Some(core)),
             inbox: Mutex::new(inbox),
-            turn: Mutex::new(Turn::new()),
+            outcome: Mutex::new(Leadership::new()),
             idle: Condvar::new(),
             broken: AtomicBool::new(false),
-            later: Later::default(),
+            callbacks: Callbacks::default(),
             background: Mutex::default(),
         });
         let background = shared.clone();
@@ -60,7 +60,7 @@ impl Shared {
 
     /// Tells the background thread to exit and shut down the executor.
     pub fn stop(&self) {
-        lock(&self.turn).stop = true;
+        lock(&self.outcome).stop = true;
         self.idle.notify_all();
         self.wake_leader();
     }
@@ -70,10 +70,10 @@ impl Shared {
         bb_runtime::wake_without_preempting();
         let mut calls_seen = 0;
         loop {
-            self.later.run_callbacks();
+            self.callbacks.run_callbacks();
             let (stop, lead) = {
-                let turn = self.wait_for_lead(&mut calls_seen);
-                (turn.stop, turn.leader == Leader::Background)
+                let leadership = self.wait_for_lead(&mut calls_seen);
+                (leadership.stop, leadership.leader == Leader::Background)
             };
             if stop {
                 break;
@@ -83,58 +83,61 @@ impl Shared {
                 continue;
             }
             self.drive(None, || {
-                let turn = lock(&self.turn);
-                turn.stop || turn.is_contested() || self.later.has_callbacks()
+                let leadership = lock(&self.outcome);
+                leadership.stop || leadership.is_contested() || self.callbacks.has_callbacks()
             });
             self.hand_over();
         }
-        self.end()
+        self.shut_down()
     }
 
     /// Waits until this thread is the leader, callbacks are ready, or the client is stopping.
-    fn wait_for_lead(&self, calls_seen: &mut u64) -> MutexGuard<'_, Turn> {
-        let mut turn = lock(&self.turn);
-        let (mut looked, mut left_alone) = (false, QUIET);
+    fn wait_for_lead(&self, calls_seen: &mut u64) -> MutexGuard<'_, Leadership> {
+        let mut leadership = lock(&self.outcome);
+        let (mut checked, mut interval) = (false, QUIET);
         loop {
             // Under contention, a caller may have handed the lead to this thread already.
-            if turn.stop || turn.leader == Leader::Background || self.later.has_callbacks() {
+            if leadership.stop
+                || leadership.leader == Leader::Background
+                || self.callbacks.has_callbacks()
+            {
                 break;
             }
             // A program that makes back-to-back calls drives the executor itself, unless
             // asynchronous requests are pending.
-            let calling = turn.calls != *calls_seen;
-            let quiet = !calling || self.later.is_urgent();
-            let free = turn.leader == Leader::Nobody && turn.waiting.is_empty();
+            let calling = leadership.calls != *calls_seen;
+            let quiet = !calling || self.callbacks.has_pending();
+            let free = leadership.leader == Leader::Vacant && leadership.waiting.is_empty();
             if quiet && free && !self.is_broken() {
-                turn.leader = Leader::Background;
+                leadership.leader = Leader::Background;
                 break;
             }
-            *calls_seen = turn.calls;
-            turn.background_is_free = true;
-            looked = !(looked && calling);
-            if !looked {
-                left_alone = LEFT_ALONE_MAX.min(left_alone * 2);
+            *calls_seen = leadership.calls;
+            leadership.background_is_free = true;
+            checked = !(checked && calling);
+            if !checked {
+                interval = CHECK_INTERVAL_MAX.min(interval * 2);
             }
-            let waited = self.idle.wait_timeout(turn, if looked { QUIET } else { left_alone });
-            turn = waited.unwrap_or_else(PoisonError::into_inner).0;
-            turn.background_is_free = false;
+            let waited = self.idle.wait_timeout(leadership, if checked { QUIET } else { interval });
+            leadership = waited.unwrap_or_else(PoisonError::into_inner).0;
+            leadership.background_is_free = false;
         }
-        turn
+        leadership
     }
 
     /// Shuts the client down when it is dropped or stopped, and closes what is still open.
-    fn end(&self) -> Result<()> {
-        self.lead_for_the_end();
+    fn shut_down(&self) -> Result<()> {
+        self.take_lead_for_shutdown();
         let core = lock(&self.core).take();
         let mut ended = Ok(());
         if let Some(core) = core {
-            core.inside.tell_at_once();
+            core.state.notify_immediately();
             let jobs = lock(&self.inbox).close();
             let rt = core.executor.rt();
             for job in jobs {
-                rt.spawn_boxed(job.begin(core.inside.clone()));
+                rt.spawn_boxed(job.begin(core.state.clone()));
             }
-            let client = core.inside.client.clone();
+            let client = core.state.client.clone();
             ended = core.executor.block_on(client.disconnect());
             if let Err(error) = &ended {
                 tracing::warn!(%error, "write-back failed at client shutdown; data was lost");
@@ -142,17 +145,17 @@ impl Shared {
         }
         self.hand_over();
         // Requests in flight were dropped with the executor, and their callbacks are queued.
-        self.later.fail_all();
-        self.later.run_callbacks();
+        self.callbacks.fail_all();
+        self.callbacks.run_callbacks();
         ended
     }
 
     /// Takes the lead for shutdown. On return, no caller is sleeping in the ring.
-    fn lead_for_the_end(&self) {
-        let mut turn = lock(&self.turn);
-        while turn.leader == Leader::Caller {
-            turn = self.idle.wait(turn).unwrap_or_else(PoisonError::into_inner);
+    fn take_lead_for_shutdown(&self) {
+        let mut leadership = lock(&self.outcome);
+        while leadership.leader == Leader::Caller {
+            leadership = self.idle.wait(leadership).unwrap_or_else(PoisonError::into_inner);
         }
-        turn.leader = Leader::Background;
+        leadership.leader = Leader::Background;
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, Thread};
 
-use super::core::Inside;
+use super::core::ClientState;
 use super::drive::{Shared, lock};
 use super::stopped;
 use crate::error::Result;
@@ -18,7 +18,7 @@ pub(super) type LocalFuture<'a, R> = Pin<Box<dyn Future<Output = R> + 'a>>;
 /// A caller's unit of work.
 pub(super) trait Job<'a>: Send {
     /// Creates the job's future, on the thread that holds the executor.
-    fn begin(self: Box<Self>, inside: Rc<Inside>) -> LocalFuture<'a, ()>;
+    fn begin(self: Box<Self>, state: Rc<ClientState>) -> LocalFuture<'a, ()>;
 }
 
 /// Receives a call's result.
@@ -29,12 +29,12 @@ struct Slot<R> {
 }
 
 /// Wakes the caller if its job is dropped before it completes.
-struct Finish<R> {
+struct CompletionGuard<R> {
     slot: Arc<Slot<R>>,
     shared: Arc<Shared>,
 }
 
-impl<R> Drop for Finish<R> {
+impl<R> Drop for CompletionGuard<R> {
     fn drop(&mut self) {
         if !self.slot.done.swap(true, Ordering::AcqRel) {
             self.slot.caller.unpark();
@@ -45,28 +45,28 @@ impl<R> Drop for Finish<R> {
 
 /// A call that has not started. The field order matters: the job's borrows must be dropped before
 /// the caller is woken.
-struct Lent<F, R> {
+struct BorrowedJob<F, R> {
     job: F,
-    finish: Finish<R>,
+    finish: CompletionGuard<R>,
 }
 
-impl<'a, R, F, Fut> Job<'a> for Lent<F, R>
+impl<'a, R, F, Fut> Job<'a> for BorrowedJob<F, R>
 where
     R: Send + 'static,
-    F: FnOnce(Rc<Inside>) -> Fut + Send + 'a,
+    F: FnOnce(Rc<ClientState>) -> Fut + Send + 'a,
     Fut: Future<Output = Result<R>> + 'a,
 {
-    fn begin(self: Box<Self>, inside: Rc<Inside>) -> LocalFuture<'a, ()> {
+    fn begin(self: Box<Self>, state: Rc<ClientState>) -> LocalFuture<'a, ()> {
         bb_runtime::boxed(|| async move {
             let Self { job, finish } = *self;
             // On cancellation, the job's future is dropped before `finish`. On completion, it is
             // dropped by the end of this statement.
-            let result = job(inside.clone()).await;
+            let result = job(state.clone()).await;
             let slot = &finish.slot;
             *lock(&slot.result) = Some(result);
             // From here on, the caller may return and free everything that it has lent.
             slot.done.store(true, Ordering::Release);
-            inside.tell(&slot.caller);
+            state.notify_caller(&slot.caller);
         })
     }
 }
@@ -81,11 +81,11 @@ unsafe fn forget_lifetime<'a>(job: Box<dyn Job<'a> + 'a>) -> Box<dyn Job<'static
 }
 
 /// A job that no caller waits for.
-struct Sent<F>(F);
+struct DetachedJob<F>(F);
 
-impl<F: FnOnce(&Inside) + Send + 'static> Job<'static> for Sent<F> {
-    fn begin(self: Box<Self>, inside: Rc<Inside>) -> LocalFuture<'static, ()> {
-        (self.0)(&inside);
+impl<F: FnOnce(&ClientState) + Send + 'static> Job<'static> for DetachedJob<F> {
+    fn begin(self: Box<Self>, state: Rc<ClientState>) -> LocalFuture<'static, ()> {
+        (self.0)(&state);
         Box::pin(std::future::ready(()))
     }
 }
@@ -96,7 +96,7 @@ impl Shared {
     pub fn call<'a, R, F, Fut>(self: &Arc<Self>, job: F) -> Result<R>
     where
         R: Send + 'static,
-        F: FnOnce(Rc<Inside>) -> Fut + Send + 'a,
+        F: FnOnce(Rc<ClientState>) -> Fut + Send + 'a,
         Fut: Future<Output = Result<R>> + 'a,
     {
         let slot = Arc::new(Slot {
@@ -104,7 +104,7 @@ impl Shared {
             done: AtomicBool::new(false),
             caller: thread::current(),
         });
-        let finish = Finish { slot: slot.clone(), shared: self.clone() };
+        let finish = CompletionGuard { slot: slot.clone(), shared: self.clone() };
         // SAFETY: the job and its future may hold borrows of `'a`. They must be dropped, or never
         // be touched again, before this function returns. It returns only once `done` or `broken`
         // is set. Nothing in between unwinds: a panic in the executor is caught by the thread that
@@ -120,14 +120,14 @@ impl Shared {
         //   again. Starting or polling a job needs that lock and finds it empty, and a leader that
         //   sleeps without the lock holds no part of the executor. The same thread dropped the jobs
         //   that had not started before it set `broken`.
-        let job = unsafe { forget_lifetime(Box::new(Lent { job, finish })) };
+        let job = unsafe { forget_lifetime(Box::new(BorrowedJob { job, finish })) };
         self.start(job, || slot.done.load(Ordering::Acquire));
         let result = lock(&slot.result).take();
         result.unwrap_or_else(|| Err(stopped()))
     }
 
     /// Queues a job without waiting for it.
-    pub fn send(&self, job: impl FnOnce(&Inside) + Send + 'static) {
-        self.submit_all(std::iter::once(Box::new(Sent(job)) as Box<dyn Job<'static>>));
+    pub fn send(&self, job: impl FnOnce(&ClientState) + Send + 'static) {
+        self.submit_all(std::iter::once(Box::new(DetachedJob(job)) as Box<dyn Job<'static>>));
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::call::{Job, LocalFuture};
-use super::core::Inside;
+use super::core::ClientState;
 use super::drive::{Shared, lock};
 use super::stopped;
 use crate::error::Result;
@@ -54,7 +54,7 @@ impl RawBuffer {
 
 /// The callbacks of all asynchronous requests, pending and ready.
 #[derive(Default)]
-pub(super) struct Later {
+pub(super) struct Callbacks {
     pending: Mutex<Pending>,
     pending_count: AtomicUsize,
     ready: Mutex<VecDeque<(Callback, Result<usize>)>>,
@@ -67,9 +67,9 @@ struct Pending {
     next: u64,
 }
 
-impl Later {
+impl Callbacks {
     /// True while a request is in flight, so that some thread must drive the executor.
-    pub fn is_urgent(&self) -> bool {
+    pub fn has_pending(&self) -> bool {
         self.pending_count.load(Ordering::Acquire) > 0
     }
 
@@ -87,7 +87,7 @@ impl Later {
     }
 
     /// Queues the request's callback. Returns false if it was queued before.
-    fn end(&self, id: u64, result: Result<usize>) -> bool {
+    fn complete(&self, id: u64, result: Result<usize>) -> bool {
         let mut pending = lock(&self.pending);
         let callback = pending.callbacks.remove(&id);
         self.pending_count.store(pending.callbacks.len(), Ordering::Release);
@@ -103,7 +103,7 @@ impl Later {
     pub fn fail_all(&self) {
         let ids: Vec<u64> = lock(&self.pending).callbacks.keys().copied().collect();
         for id in ids {
-            self.end(id, Err(stopped()));
+            self.complete(id, Err(stopped()));
         }
     }
 
@@ -124,16 +124,16 @@ impl Later {
 
 /// Completes a request when it is dropped, whether it ran or not. It is declared after the
 /// request's borrows, so those are dropped before the callback can run.
-struct Ending {
+struct CompletionGuard {
     id: u64,
     result: Option<Result<usize>>,
     shared: Arc<Shared>,
 }
 
-impl Drop for Ending {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
         let result = self.result.take().unwrap_or_else(|| Err(stopped()));
-        if self.shared.later.end(self.id, result) {
+        if self.shared.callbacks.complete(self.id, result) {
             // The leader may be the background thread itself.
             self.shared.wake_leader();
             self.shared.wake_background();
@@ -141,34 +141,34 @@ impl Drop for Ending {
     }
 }
 
-struct Unattended<F> {
+struct CallbackJob<F> {
     job: F,
-    ending: Ending,
+    completion: CompletionGuard,
 }
 
-impl<F> Job<'static> for Unattended<F>
+impl<F> Job<'static> for CallbackJob<F>
 where
-    F: FnOnce(Rc<Inside>) -> LocalFuture<'static, Result<usize>> + Send + 'static,
+    F: FnOnce(Rc<ClientState>) -> LocalFuture<'static, Result<usize>> + Send + 'static,
 {
-    fn begin(self: Box<Self>, inside: Rc<Inside>) -> LocalFuture<'static, ()> {
+    fn begin(self: Box<Self>, state: Rc<ClientState>) -> LocalFuture<'static, ()> {
         Box::pin(async move {
             // `completion` is dropped last, also if this future is cancelled.
-            let Self { job, mut ending } = *self;
-            ending.result = Some(job(inside).await);
+            let Self { job, mut completion } = *self;
+            completion.result = Some(job(state).await);
         })
     }
 }
 
 impl Shared {
     /// Runs `job` asynchronously. `callback` is always called exactly once.
-    pub fn call_later<F>(self: &Arc<Self>, job: F, callback: Callback)
+    pub fn call_async<F>(self: &Arc<Self>, job: F, callback: Callback)
     where
-        F: FnOnce(Rc<Inside>) -> LocalFuture<'static, Result<usize>> + Send + 'static,
+        F: FnOnce(Rc<ClientState>) -> LocalFuture<'static, Result<usize>> + Send + 'static,
     {
-        let id = self.later.register(callback);
-        let ending = Ending { id, result: None, shared: self.clone() };
+        let id = self.callbacks.register(callback);
+        let completion = CompletionGuard { id, result: None, shared: self.clone() };
         self.submit_all(std::iter::once(
-            Box::new(Unattended { job, ending }) as Box<dyn Job<'static>>
+            Box::new(CallbackJob { job, completion }) as Box<dyn Job<'static>>
         ));
         self.wake_background();
     }

@@ -64,7 +64,7 @@ impl Platform {
 pub(crate) struct Core {
     // Declared before the executor: tasks that are being dropped must see the client either intact
     // or gone.
-    pub inside: Rc<Inside>,
+    pub state: Rc<ClientState>,
     pub executor: Executor,
     /// Lets the leader sleep without holding the lock on the rest.
     pub sleeper: Arc<dyn Sleeper>,
@@ -88,16 +88,16 @@ unsafe impl Send for Core {}
 
 /// The async client, and the files and operations that callers refer to by id because they cannot
 /// hold them.
-pub(crate) struct Inside {
+pub(crate) struct ClientState {
     pub client: crate::Client,
     files: RefCell<BTreeMap<u64, Rc<crate::File>>>,
     operations: RefCell<BTreeMap<u64, crate::Operation>>,
     next: Cell<u64>,
     /// Callers whose calls have completed. The thread that holds the executor unparks them after it
     /// releases the lock.
-    ended: RefCell<Vec<Thread>>,
+    completed: RefCell<Vec<Thread>>,
     /// Set at shutdown, when no thread will do that: callers are unparked immediately.
-    tell_at_once: Cell<bool>,
+    notify_immediately: Cell<bool>,
 }
 
 impl Core {
@@ -109,47 +109,47 @@ impl Core {
         if let Some(transport) = transport {
             transport.set_cluster(client.map().cluster.clone());
         }
-        let inside = Rc::new(Inside {
+        let state = Rc::new(ClientState {
             client,
             files: RefCell::default(),
             operations: RefCell::default(),
             next: Cell::new(1),
-            ended: RefCell::default(),
-            tell_at_once: Cell::new(false),
+            completed: RefCell::default(),
+            notify_immediately: Cell::new(false),
         });
         let sleeper = executor.sleeper();
-        Ok(Self { inside, executor, sleeper })
+        Ok(Self { state, executor, sleeper })
     }
 }
 
-impl Inside {
-    fn number(&self) -> u64 {
+impl ClientState {
+    fn next_id(&self) -> u64 {
         let number = self.next.get();
         self.next.set(number + 1);
         number
     }
 
     /// Records that the call of `caller` has completed.
-    pub fn tell(&self, caller: &Thread) {
-        if self.tell_at_once.get() {
+    pub fn notify_caller(&self, caller: &Thread) {
+        if self.notify_immediately.get() {
             caller.unpark();
         } else if caller.id() != thread::current().id() {
-            self.ended.borrow_mut().push(caller.clone());
+            self.completed.borrow_mut().push(caller.clone());
         }
     }
 
     /// Takes the threads to unpark. The current thread is never among them.
-    pub fn take_ended(&self) -> Vec<Thread> {
-        self.ended.take()
+    pub fn take_completed(&self) -> Vec<Thread> {
+        self.completed.take()
     }
 
-    pub fn tell_at_once(&self) {
-        self.tell_at_once.set(true);
-        self.take_ended().iter().for_each(Thread::unpark);
+    pub fn notify_immediately(&self) {
+        self.notify_immediately.set(true);
+        self.take_completed().iter().for_each(Thread::unpark);
     }
 
-    pub fn keep_file(&self, file: crate::File) -> u64 {
-        let id = self.number();
+    pub fn insert_file(&self, file: crate::File) -> u64 {
+        let id = self.next_id();
         self.files.borrow_mut().insert(id, Rc::new(file));
         id
     }
@@ -159,12 +159,12 @@ impl Inside {
         file.ok_or_else(|| Error::errno_of(libc::EBADF, "the file is closed"))
     }
 
-    pub fn forget_file(&self, id: u64) -> Option<Rc<crate::File>> {
+    pub fn remove_file(&self, id: u64) -> Option<Rc<crate::File>> {
         self.files.borrow_mut().remove(&id)
     }
 
-    pub fn keep_operation(&self, operation: crate::Operation) -> u64 {
-        let id = self.number();
+    pub fn insert_operation(&self, operation: crate::Operation) -> u64 {
+        let id = self.next_id();
         self.operations.borrow_mut().insert(id, operation);
         id
     }
@@ -174,7 +174,7 @@ impl Inside {
         operation.ok_or_else(|| Error::errno_of(libc::EINVAL, "no such operation"))
     }
 
-    pub fn forget_operation(&self, id: u64) {
+    pub fn remove_operation(&self, id: u64) {
         self.operations.borrow_mut().remove(&id);
     }
 }

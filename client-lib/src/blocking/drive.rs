@@ -30,29 +30,29 @@ use std::thread::{self, JoinHandle, Thread};
 use bb_runtime::{Step, Unpark};
 
 use super::call::Job;
-use super::callbacks::Later;
+use super::callbacks::Callbacks;
 use super::core::Core;
 use crate::error::Result;
 
 /// With this many followers, the lead passes to the background thread and stays there. Otherwise
 /// each leader would hand over after its own call and leave requests behind. The kernel completes
 /// those on the submitting thread, which costs a context switch each.
-const CROWD: usize = 2;
+const BACKGROUND_LEAD_FOLLOWERS: usize = 2;
 
 /// The background thread gives up that lead after this many consecutive calls have waited alone.
-const LONE_CALLS_MAX: u32 = 16;
+const SOLO_CALLS_MAX: u32 = 16;
 
 /// Everything that threads share.
 pub(crate) struct Shared {
     pub(super) core: Mutex<Option<Core>>,
     pub(super) inbox: Mutex<Inbox>,
-    pub(super) turn: Mutex<Turn>,
+    pub(super) outcome: Mutex<Leadership>,
     /// The background thread waits here.
     pub(super) idle: Condvar,
     /// Set after a panic in the executor. Its state is never touched again.
     pub(super) broken: AtomicBool,
     /// Asynchronous requests and their callbacks.
-    pub(super) later: Later,
+    pub(super) callbacks: Callbacks,
     /// The background thread's handle, for joining it.
     pub(super) background: Mutex<Option<JoinHandle<Result<()>>>>,
 }
@@ -65,12 +65,12 @@ pub(super) struct Inbox {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Leader {
-    Nobody,
+    Vacant,
     Caller,
     Background,
 }
 
-pub(super) struct Turn {
+pub(super) struct Leadership {
     pub leader: Leader,
     /// The followers. The next leader is one of them or the background thread.
     pub waiting: Vec<(u64, Thread)>,
@@ -81,9 +81,9 @@ pub(super) struct Turn {
     pub background_is_free: bool,
     /// True while the background thread leads for several followers. It does not yield to them
     /// then.
-    pub crowd: bool,
+    pub background_keeps_lead: bool,
     /// Number of consecutive followers that waited alone.
-    pub alone: u32,
+    pub solo_calls: u32,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -98,17 +98,17 @@ impl Inbox {
     }
 }
 
-impl Turn {
+impl Leadership {
     pub fn new() -> Self {
         Self {
-            leader: Leader::Nobody,
+            leader: Leader::Vacant,
             waiting: Vec::new(),
             next: 0,
             calls: 0,
             stop: false,
             background_is_free: false,
-            crowd: false,
-            alone: 0,
+            background_keeps_lead: false,
+            solo_calls: 0,
         }
     }
 
@@ -117,14 +117,14 @@ impl Turn {
         let number = self.next;
         self.next += 1;
         self.waiting.push((number, thread::current()));
-        self.alone = if self.waiting.len() > 1 { 0 } else { self.alone + 1 };
-        self.crowd &= self.alone <= LONE_CALLS_MAX;
+        self.solo_calls = if self.waiting.len() > 1 { 0 } else { self.solo_calls + 1 };
+        self.background_keeps_lead &= self.solo_calls <= SOLO_CALLS_MAX;
         number
     }
 
     /// True if the background thread should yield the lead to a caller.
     pub fn is_contested(&self) -> bool {
-        !self.waiting.is_empty() && !self.crowd
+        !self.waiting.is_empty() && !self.background_keeps_lead
     }
 }
 
@@ -168,9 +168,9 @@ impl Shared {
     /// Runs `job`, on this thread if possible, and waits until `done`.
     pub(super) fn start(&self, job: Box<dyn Job<'static>>, done: impl Fn() -> bool) {
         let lead = {
-            let mut turn = lock(&self.turn);
-            turn.calls += 1;
-            turn.try_lead()
+            let mut leadership = lock(&self.outcome);
+            leadership.calls += 1;
+            leadership.try_lead()
         };
         if lead {
             self.drive(Some(job), || done() || self.is_broken());
@@ -182,8 +182,8 @@ impl Shared {
     }
 
     /// Starts the queued jobs if there is no leader to do so. Does not wait for them.
-    pub(super) fn begin_unattended(&self) {
-        if lock(&self.turn).leader == Leader::Nobody {
+    pub(super) fn start_queued_if_idle(&self) {
+        if lock(&self.outcome).leader == Leader::Vacant {
             self.assist(None);
         }
     }
@@ -199,13 +199,13 @@ impl Shared {
                 return;
             }
             let (lead, contested) = {
-                let mut turn = lock(&self.turn);
-                turn.calls += u64::from(ticket.is_none());
-                let lead = turn.try_lead();
+                let mut leadership = lock(&self.outcome);
+                leadership.calls += u64::from(ticket.is_none());
+                let lead = leadership.try_lead();
                 if !lead {
-                    ticket.get_or_insert_with(|| turn.follow());
+                    ticket.get_or_insert_with(|| leadership.follow());
                 }
-                (lead, turn.leader == Leader::Background && turn.is_contested())
+                (lead, leadership.leader == Leader::Background && leadership.is_contested())
             };
             if lead {
                 self.leave_queue(ticket.take());
@@ -216,7 +216,7 @@ impl Shared {
             if contested {
                 self.wake_leader();
             }
-            if !enough() && lock(&self.turn).leader != Leader::Nobody {
+            if !enough() && lock(&self.outcome).leader != Leader::Vacant {
                 thread::park();
             }
         }
@@ -224,11 +224,11 @@ impl Shared {
 
     fn leave_queue(&self, ticket: Option<u64>) {
         if let Some(number) = ticket {
-            let mut turn = lock(&self.turn);
-            turn.waiting.retain(|(other, _)| *other != number);
+            let mut leadership = lock(&self.outcome);
+            leadership.waiting.retain(|(other, _)| *other != number);
             // A hand-over may have chosen this thread, which no longer needs the lead. Pass it on.
-            if turn.leader == Leader::Nobody
-                && let Some((_, next)) = turn.waiting.first()
+            if leadership.leader == Leader::Vacant
+                && let Some((_, next)) = leadership.waiting.first()
             {
                 next.unpark();
             }
@@ -237,22 +237,23 @@ impl Shared {
 
     /// Gives up the lead and wakes the next leader.
     pub(super) fn hand_over(&self) {
-        let mut turn = lock(&self.turn);
-        let crowd =
-            turn.leader == Leader::Caller && turn.background_is_free && turn.waiting.len() >= CROWD;
-        turn.leader = Leader::Nobody;
-        turn.crowd = crowd;
-        if crowd {
-            turn.alone = 0;
-            turn.background_is_free = false;
-            turn.leader = Leader::Background;
+        let mut leadership = lock(&self.outcome);
+        let to_background = leadership.leader == Leader::Caller
+            && leadership.background_is_free
+            && leadership.waiting.len() >= BACKGROUND_LEAD_FOLLOWERS;
+        leadership.leader = Leader::Vacant;
+        leadership.background_keeps_lead = to_background;
+        if to_background {
+            leadership.solo_calls = 0;
+            leadership.background_is_free = false;
+            leadership.leader = Leader::Background;
             self.idle.notify_all();
             return;
         }
-        if let Some((_, next)) = turn.waiting.first() {
+        if let Some((_, next)) = leadership.waiting.first() {
             next.unpark();
         }
-        if turn.stop || (turn.waiting.is_empty() && self.later.is_urgent()) {
+        if leadership.stop || (leadership.waiting.is_empty() && self.callbacks.has_pending()) {
             self.idle.notify_all();
         }
     }
@@ -262,9 +263,9 @@ impl Shared {
         loop {
             let core = lock(&self.core);
             let Some(led) = &*core else { return };
-            let turn = catch_unwind(AssertUnwindSafe(|| self.lead(led, job.take(), &enough)));
-            let Ok(step) = turn else { return self.give_up(core) };
-            let ended = led.inside.take_ended();
+            let outcome = catch_unwind(AssertUnwindSafe(|| self.lead(led, job.take(), &enough)));
+            let Ok(step) = outcome else { return self.poison(core) };
+            let ended = led.state.take_completed();
             let sleeper = led.sleeper.clone();
             drop(core);
             ended.iter().for_each(Thread::unpark);
@@ -301,14 +302,14 @@ impl Shared {
             Err(TryLockError::WouldBlock) => return job,
         };
         let Some(led) = &*core else { return job };
-        let turn = catch_unwind(AssertUnwindSafe(|| {
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
             led.executor.assist(|| self.begin_queued(led, job));
         }));
-        if turn.is_err() {
-            self.give_up(core);
+        if outcome.is_err() {
+            self.poison(core);
             return None;
         }
-        let ended = led.inside.take_ended();
+        let ended = led.state.take_completed();
         drop(core);
         ended.iter().for_each(Thread::unpark);
         if !ended.is_empty() {
@@ -323,13 +324,13 @@ impl Shared {
         let queued = std::mem::take(&mut lock(&self.inbox).jobs);
         let rt = core.executor.rt();
         for job in queued.into_iter().chain(job) {
-            rt.spawn_boxed(job.begin(core.inside.clone()));
+            rt.spawn_boxed(job.begin(core.state.clone()));
         }
     }
 
     /// Handles a panic in the executor. Its state is undefined and its tasks hold callers' borrows,
     /// so it is leaked. All waiters are woken.
-    fn give_up(&self, mut core: MutexGuard<'_, Option<Core>>) {
+    fn poison(&self, mut core: MutexGuard<'_, Option<Core>>) {
         let _never_dropped = core.take().map(ManuallyDrop::new);
         tracing::error!("the client failed with an internal error; all further calls will fail");
         let inbox_leader = lock(&self.inbox).leader.clone();
@@ -339,8 +340,8 @@ impl Shared {
         if let Some(leader) = inbox_leader {
             leader.unpark();
         }
-        self.later.fail_all();
-        for (_, thread) in &lock(&self.turn).waiting {
+        self.callbacks.fail_all();
+        for (_, thread) in &lock(&self.outcome).waiting {
             thread.unpark();
         }
         self.wake_background();
@@ -353,9 +354,9 @@ impl Shared {
     }
 }
 
-impl Turn {
+impl Leadership {
     fn try_lead(&mut self) -> bool {
-        let free = self.leader == Leader::Nobody;
+        let free = self.leader == Leader::Vacant;
         if free {
             self.leader = Leader::Caller;
         }

@@ -76,10 +76,10 @@ pub struct Operation {
 macro_rules! as_client {
     ($self:ident, $client:ident, $body:expr) => {{
         let credentials = $self.credentials.clone();
-        $self.shared.shared.call(move |inside| async move {
+        $self.shared.shared.call(move |state| async move {
             let $client = match credentials {
-                Some(credentials) => inside.client.acting_as((*credentials).clone()),
-                None => inside.client.clone(),
+                Some(credentials) => state.client.acting_as((*credentials).clone()),
+                None => state.client.clone(),
             };
             $body.await
         })
@@ -89,8 +89,8 @@ macro_rules! as_client {
 macro_rules! as_file {
     ($self:ident, $file:ident, $body:expr) => {{
         let id = $self.id;
-        $self.shared.shared.call(move |inside| async move {
-            let $file = inside.file(id)?;
+        $self.shared.shared.call(move |state| async move {
+            let $file = state.file(id)?;
             $body.await
         })
     }};
@@ -128,14 +128,14 @@ impl Client {
     /// [`Error`].
     pub fn open(&self, path: &[u8], flags: i32, mode: u32) -> Result<File> {
         let credentials = self.credentials.clone();
-        let (id, size_at_open) = self.shared.shared.call(move |inside| async move {
+        let (id, size_at_open) = self.shared.shared.call(move |state| async move {
             let client = match credentials {
-                Some(credentials) => inside.client.acting_as((*credentials).clone()),
-                None => inside.client.clone(),
+                Some(credentials) => state.client.acting_as((*credentials).clone()),
+                None => state.client.clone(),
             };
             let file = client.open(path, flags, mode).await?;
             let size = file.size_hint();
-            Ok((inside.keep_file(file), size))
+            Ok((state.insert_file(file), size))
         })?;
         Ok(File { shared: self.shared.clone(), id, size_at_open, closed: AtomicBool::new(false) })
     }
@@ -252,14 +252,14 @@ impl Client {
 
     /// Statistics of parity group reads and writes so far.
     pub fn statistics(&self) -> PgStats {
-        let count = |inside: &core::Inside| inside.client.statistics();
-        self.shared.shared.call(move |inside| async move { Ok(count(&inside)) }).unwrap_or_default()
+        let count = |state: &core::ClientState| state.client.statistics();
+        self.shared.shared.call(move |state| async move { Ok(count(&state)) }).unwrap_or_default()
     }
 
     /// The client's cumulative counters. All zero if the client has failed.
     pub fn counters(&self) -> Counters {
-        let count = |inside: &core::Inside| inside.client.counters();
-        self.shared.shared.call(move |inside| async move { Ok(count(&inside)) }).unwrap_or_default()
+        let count = |state: &core::ClientState| state.client.counters();
+        self.shared.shared.call(move |state| async move { Ok(count(&state)) }).unwrap_or_default()
     }
 
     /// Writes back the buffered data of all files.
@@ -338,9 +338,9 @@ impl File {
         done: impl FnOnce(Result<usize>) + Send + 'static,
     ) {
         let id = self.id;
-        let job = move |inside: std::rc::Rc<core::Inside>| -> call::LocalFuture<'static, _> {
+        let job = move |state: std::rc::Rc<core::ClientState>| -> call::LocalFuture<'static, _> {
             Box::pin(async move {
-                let file = inside.file(id)?;
+                let file = state.file(id)?;
                 // SAFETY: the caller lends the buffers until `done`, which runs after this block is
                 // dropped.
                 let whole = |b: RawBuffer| unsafe { b.bytes_mut() };
@@ -348,7 +348,7 @@ impl File {
                 file.preadv(&mut outs, offset).await
             })
         };
-        self.shared.shared.call_later(job, Box::new(done));
+        self.shared.shared.call_async(job, Box::new(done));
     }
 
     /// Starts an asynchronous write of several buffers. `done` is called as for
@@ -363,16 +363,16 @@ impl File {
         done: impl FnOnce(Result<usize>) + Send + 'static,
     ) {
         let id = self.id;
-        let job = move |inside: std::rc::Rc<core::Inside>| -> call::LocalFuture<'static, _> {
+        let job = move |state: std::rc::Rc<core::ClientState>| -> call::LocalFuture<'static, _> {
             Box::pin(async move {
-                let file = inside.file(id)?;
+                let file = state.file(id)?;
                 // SAFETY: as above.
                 let whole = |b: RawBuffer| unsafe { b.bytes() };
                 let datas: Vec<&[u8]> = buffers.into_iter().map(whole).collect();
                 file.pwritev(&datas, offset).await
             })
         };
-        self.shared.shared.call_later(job, Box::new(done));
+        self.shared.shared.call_async(job, Box::new(done));
     }
 
     /// Size that the file had when it was opened.
@@ -424,11 +424,17 @@ impl File {
     ///
     /// # Errors
     /// [`Error`].
-    pub fn start(&self, what: Residency, offset: u64, len: u64, force: u32) -> Result<Operation> {
+    pub fn start(
+        &self,
+        residency: Residency,
+        offset: u64,
+        len: u64,
+        force: u32,
+    ) -> Result<Operation> {
         let id = self.id;
-        let operation = self.shared.shared.call(move |inside| async move {
-            let operation = inside.file(id)?.start(what, offset, len, force).await?;
-            Ok(inside.keep_operation(operation))
+        let operation = self.shared.shared.call(move |state| async move {
+            let operation = state.file(id)?.start(residency, offset, len, force).await?;
+            Ok(state.insert_operation(operation))
         })?;
         Ok(Operation { shared: self.shared.clone(), id: operation })
     }
@@ -449,8 +455,8 @@ impl File {
     pub fn close_shared(&self) -> Result<()> {
         self.closed.store(true, Ordering::Relaxed);
         let id = self.id;
-        self.shared.shared.call(move |inside| async move {
-            match inside.forget_file(id) {
+        self.shared.shared.call(move |state| async move {
+            match state.remove_file(id) {
                 Some(file) => file.close_in_place().await,
                 None => Ok(()),
             }
@@ -461,15 +467,15 @@ impl File {
     pub fn start_close(&self, done: impl FnOnce(Result<usize>) + Send + 'static) {
         self.closed.store(true, Ordering::Relaxed);
         let id = self.id;
-        let job = move |inside: std::rc::Rc<core::Inside>| -> call::LocalFuture<'static, _> {
+        let job = move |state: std::rc::Rc<core::ClientState>| -> call::LocalFuture<'static, _> {
             Box::pin(async move {
-                match inside.forget_file(id) {
+                match state.remove_file(id) {
                     Some(file) => file.close_in_place().await.map(|()| 0),
                     None => Ok(0),
                 }
             })
         };
-        self.shared.shared.call_later(job, Box::new(done));
+        self.shared.shared.call_async(job, Box::new(done));
     }
 }
 
@@ -480,7 +486,7 @@ impl Drop for File {
         }
         let id = self.id;
         // Dropping the file closes it in the background.
-        self.shared.shared.send(move |inside| drop(inside.forget_file(id)));
+        self.shared.shared.send(move |state| drop(state.remove_file(id)));
     }
 }
 
@@ -491,7 +497,7 @@ impl Operation {
     /// [`Error`].
     pub fn state(&self) -> Result<OperationState> {
         let id = self.id;
-        self.shared.shared.call(move |inside| async move { inside.operation(id)?.state().await })
+        self.shared.shared.call(move |state| async move { state.operation(id)?.state().await })
     }
 
     /// Cancels the remaining work.
@@ -500,7 +506,7 @@ impl Operation {
     /// [`Error`].
     pub fn cancel(&self) -> Result<OperationState> {
         let id = self.id;
-        self.shared.shared.call(move |inside| async move { inside.operation(id)?.cancel().await })
+        self.shared.shared.call(move |state| async move { state.operation(id)?.cancel().await })
     }
 
     /// Waits for the operation to finish.
@@ -511,14 +517,14 @@ impl Operation {
         let id = self.id;
         self.shared
             .shared
-            .call(move |inside| async move { inside.operation(id)?.wait(progress).await })
+            .call(move |state| async move { state.operation(id)?.wait(progress).await })
     }
 }
 
 impl Drop for Operation {
     fn drop(&mut self) {
         let id = self.id;
-        self.shared.shared.send(move |inside| inside.forget_operation(id));
+        self.shared.shared.send(move |state| state.remove_operation(id));
     }
 }
 

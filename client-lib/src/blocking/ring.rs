@@ -12,7 +12,7 @@ use std::thread::{self, Thread};
 
 use super::call::{Job, LocalFuture};
 use super::callbacks::RawBuffer;
-use super::core::Inside;
+use super::core::ClientState;
 use super::drive::lock;
 use super::{Client, File, Handle, stopped};
 use crate::error::{Error, Result};
@@ -53,28 +53,28 @@ struct State {
 
 #[derive(Default)]
 struct Inner {
-    ended: VecDeque<Completion>,
+    completed: VecDeque<Completion>,
     /// Requests in flight, with their user data and registered buffer.
-    flying: BTreeMap<u64, Flying>,
+    in_flight: BTreeMap<u64, InFlight>,
     next: u64,
     waiting: Vec<(Thread, usize)>,
     /// Registered buffers whose requests have completed.
     returned: Vec<usize>,
 }
 
-struct Flying {
+struct InFlight {
     user_data: u64,
     buffer: Option<usize>,
 }
 
 impl State {
     /// Completes a request. Returns true if that satisfied a waiting thread.
-    fn end(&self, id: u64, result: Result<usize>) -> bool {
+    fn complete(&self, id: u64, result: Result<usize>) -> bool {
         let mut inner = lock(&self.inner);
-        let Some(flying) = inner.flying.remove(&id) else { return false };
-        inner.returned.extend(flying.buffer);
-        inner.ended.push_back(Completion { user_data: flying.user_data, result });
-        let ready = inner.ended.len();
+        let Some(request) = inner.in_flight.remove(&id) else { return false };
+        inner.returned.extend(request.buffer);
+        inner.completed.push_back(Completion { user_data: request.user_data, result });
+        let ready = inner.completed.len();
         self.ready.store(ready, Ordering::Release);
         let mut enough = false;
         for (thread, wanted) in &inner.waiting {
@@ -88,23 +88,23 @@ impl State {
 }
 
 /// Completes a request when it is dropped. It is declared after the request's borrows.
-struct Ending {
+struct CompletionGuard {
     id: u64,
     result: Option<Result<usize>>,
     state: Arc<State>,
     shared: Arc<super::drive::Shared>,
 }
 
-impl Drop for Ending {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
         let result = self.result.take().unwrap_or_else(|| Err(stopped()));
-        if self.state.end(self.id, result) {
+        if self.state.complete(self.id, result) {
             self.shared.wake_leader();
         }
     }
 }
 
-enum What {
+enum RingOp {
     Read(RawBuffer),
     Write(RawBuffer),
     Fsync,
@@ -112,27 +112,27 @@ enum What {
 
 struct Request {
     file: u64,
-    what: What,
+    op: RingOp,
     offset: u64,
-    ending: Ending,
+    completion: CompletionGuard,
 }
 
 impl Job<'static> for Request {
-    fn begin(self: Box<Self>, inside: Rc<Inside>) -> LocalFuture<'static, ()> {
+    fn begin(self: Box<Self>, client: Rc<ClientState>) -> LocalFuture<'static, ()> {
         bb_runtime::boxed(|| async move {
-            let Self { file, what, offset, mut ending } = *self;
+            let Self { file, op, offset, mut completion } = *self;
             let carried_out = async move {
-                let file = inside.file(file)?;
-                match what {
+                let file = client.file(file)?;
+                match op {
                     // SAFETY: the caller of `Ring::queue` guarantees that the memory stays valid
                     // until the request completes, and `completion` is dropped after this block.
-                    What::Read(buffer) => file.pread(unsafe { buffer.bytes_mut() }, offset).await,
+                    RingOp::Read(buffer) => file.pread(unsafe { buffer.bytes_mut() }, offset).await,
                     // SAFETY: as above.
-                    What::Write(buffer) => file.pwrite(unsafe { buffer.bytes() }, offset).await,
-                    What::Fsync => file.fsync().await.map(|()| 0),
+                    RingOp::Write(buffer) => file.pwrite(unsafe { buffer.bytes() }, offset).await,
+                    RingOp::Fsync => file.fsync().await.map(|()| 0),
                 }
             };
-            ending.result = Some(carried_out.await);
+            completion.result = Some(carried_out.await);
         })
     }
 }
@@ -162,17 +162,17 @@ impl Ring {
     ///
     /// # Errors
     /// `EINVAL` for an unknown index, `EBUSY` while a request uses the buffer.
-    pub fn with_buffer<R>(&self, buffer: usize, look: impl FnOnce(&mut [u8]) -> R) -> Result<R> {
+    pub fn with_buffer<R>(&self, buffer: usize, access: impl FnOnce(&mut [u8]) -> R) -> Result<R> {
         let mut buffers = lock(&self.buffers);
-        self.take_back(&mut buffers);
+        self.release_buffers(&mut buffers);
         let registered = buffers.get_mut(buffer).ok_or_else(no_such_buffer)?;
         if registered.requests > 0 {
             return Err(Error::errno_of(libc::EBUSY, "the buffer is in use by a request"));
         }
-        Ok(look(&mut registered.bytes))
+        Ok(access(&mut registered.bytes))
     }
 
-    fn take_back(&self, buffers: &mut [Registered]) {
+    fn release_buffers(&self, buffers: &mut [Registered]) {
         for buffer in lock(&self.state.inner).returned.drain(..) {
             buffers[buffer].requests -= 1;
         }
@@ -191,7 +191,7 @@ impl Ring {
         offset: u64,
         user_data: u64,
     ) -> Result<()> {
-        self.registered(file, buffer, part, offset, user_data, What::Read)
+        self.registered(file, buffer, part, offset, user_data, RingOp::Read)
     }
 
     /// Queues a write from a part of a registered buffer.
@@ -206,7 +206,7 @@ impl Ring {
         offset: u64,
         user_data: u64,
     ) -> Result<()> {
-        self.registered(file, buffer, part, offset, user_data, What::Write)
+        self.registered(file, buffer, part, offset, user_data, RingOp::Write)
     }
 
     fn registered(
@@ -216,10 +216,10 @@ impl Ring {
         part: Range<usize>,
         offset: u64,
         user_data: u64,
-        what: impl FnOnce(RawBuffer) -> What,
+        op: impl FnOnce(RawBuffer) -> RingOp,
     ) -> Result<()> {
         let mut buffers = lock(&self.buffers);
-        self.take_back(&mut buffers);
+        self.release_buffers(&mut buffers);
         let registered = buffers.get_mut(buffer).ok_or_else(no_such_buffer)?;
         if registered.requests > 0 {
             return Err(Error::errno_of(libc::EBUSY, "the buffer is in use by a request"));
@@ -229,7 +229,7 @@ impl Ring {
             .get_mut(part)
             .ok_or_else(|| Error::errno_of(libc::EINVAL, "the range exceeds the buffer"))?;
         let raw = RawBuffer { address: bytes.as_mut_ptr(), len: bytes.len() };
-        self.queue(file, what(raw), offset, user_data, Some(buffer))?;
+        self.queue(file, op(raw), offset, user_data, Some(buffer))?;
         registered.requests += 1;
         Ok(())
     }
@@ -248,7 +248,7 @@ impl Ring {
         offset: u64,
         user_data: u64,
     ) -> Result<()> {
-        self.queue(file, What::Read(buffer), offset, user_data, None)
+        self.queue(file, RingOp::Read(buffer), offset, user_data, None)
     }
 
     /// Queues a write from the caller's memory.
@@ -265,7 +265,7 @@ impl Ring {
         offset: u64,
         user_data: u64,
     ) -> Result<()> {
-        self.queue(file, What::Write(buffer), offset, user_data, None)
+        self.queue(file, RingOp::Write(buffer), offset, user_data, None)
     }
 
     /// Queues an fsync. It covers the writes that completed before it was queued.
@@ -273,13 +273,13 @@ impl Ring {
     /// # Errors
     /// `EAGAIN` if the ring is full.
     pub fn fsync(&self, file: &File, user_data: u64) -> Result<()> {
-        self.queue(file, What::Fsync, 0, user_data, None)
+        self.queue(file, RingOp::Fsync, 0, user_data, None)
     }
 
     fn queue(
         &self,
         file: &File,
-        what: What,
+        op: RingOp,
         offset: u64,
         user_data: u64,
         buffer: Option<usize>,
@@ -289,35 +289,35 @@ impl Ring {
         }
         let id = {
             let mut inner = lock(&self.state.inner);
-            if inner.flying.len() + inner.ended.len() >= self.depth {
+            if inner.in_flight.len() + inner.completed.len() >= self.depth {
                 return Err(Error::errno_of(libc::EAGAIN, "the ring is full"));
             }
             let id = inner.next;
             inner.next += 1;
-            inner.flying.insert(id, Flying { user_data, buffer });
+            inner.in_flight.insert(id, InFlight { user_data, buffer });
             id
         };
-        let ending = Ending {
+        let completion = CompletionGuard {
             id,
             result: None,
             state: self.state.clone(),
             shared: self.shared.shared.clone(),
         };
-        lock(&self.queued).push(Box::new(Request { file: file.id, what, offset, ending }));
+        lock(&self.queued).push(Box::new(Request { file: file.id, op, offset, completion }));
         Ok(())
     }
 
     /// Submits the queued requests and returns their number. They make progress in the background
     /// or during the next wait.
     pub fn submit(&self) -> usize {
-        let count = self.pass_on();
+        let count = self.submit_queued();
         if count > 0 {
-            self.shared.shared.begin_unattended();
+            self.shared.shared.start_queued_if_idle();
         }
         count
     }
 
-    fn pass_on(&self) -> usize {
+    fn submit_queued(&self) -> usize {
         let queued = std::mem::take(&mut *lock(&self.queued));
         let count = queued.len();
         if count > 0 {
@@ -329,19 +329,19 @@ impl Ring {
     /// Number of requests that were queued and have not been reaped.
     pub fn outstanding(&self) -> usize {
         let inner = lock(&self.state.inner);
-        inner.flying.len() + inner.ended.len()
+        inner.in_flight.len() + inner.completed.len()
     }
 
     /// Submits the queued requests and waits until `count` requests, or all outstanding ones, have
     /// completed. Passes up to `max` completions to `each` and returns their number. With a `count`
     /// of 0 it does not wait, and requests in flight continue in the background.
     pub fn wait(&self, count: usize, max: usize, mut each: impl FnMut(Completion)) -> usize {
-        let made = self.pass_on();
+        let submitted = self.submit_queued();
         let shared = &self.shared.shared;
         let wanted = {
             let mut inner = lock(&self.state.inner);
-            let wanted = count.min(max).min(inner.flying.len() + inner.ended.len());
-            if wanted > inner.ended.len() {
+            let wanted = count.min(max).min(inner.in_flight.len() + inner.completed.len());
+            if wanted > inner.completed.len() {
                 inner.waiting.push((thread::current(), wanted));
                 wanted
             } else {
@@ -358,31 +358,31 @@ impl Ring {
             shared.wait(done);
             let me = thread::current().id();
             lock(&self.state.inner).waiting.retain(|(thread, _)| thread.id() != me);
-        } else if made > 0 {
-            shared.begin_unattended();
+        } else if submitted > 0 {
+            shared.start_queued_if_idle();
         }
         if shared.is_broken() {
-            let ids: Vec<u64> = lock(&self.state.inner).flying.keys().copied().collect();
+            let ids: Vec<u64> = lock(&self.state.inner).in_flight.keys().copied().collect();
             for id in ids {
-                self.state.end(id, Err(stopped()));
+                self.state.complete(id, Err(stopped()));
             }
         }
-        let mut picked = 0;
-        while picked < max {
+        let mut reaped = 0;
+        while reaped < max {
             let next = {
                 let mut inner = lock(&self.state.inner);
-                let next = inner.ended.pop_front();
-                self.state.ready.store(inner.ended.len(), Ordering::Release);
+                let next = inner.completed.pop_front();
+                self.state.ready.store(inner.completed.len(), Ordering::Release);
                 next
             };
             let Some(next) = next else { break };
             each(next);
-            picked += 1;
+            reaped += 1;
         }
-        if picked > 0 {
+        if reaped > 0 {
             self.wake_others();
         }
-        picked
+        reaped
     }
 
     /// Wakes the threads that may be waiting for completions that this thread has reaped.

@@ -17,7 +17,7 @@ use bb_transport::Address;
 
 use super::Platform;
 use super::call::{Job, LocalFuture};
-use super::core::Inside;
+use super::core::ClientState;
 use super::drive::{Leader, Shared, lock};
 use crate::ClientOptions;
 use crate::error::Result;
@@ -62,7 +62,7 @@ impl Gate {
 struct Pass(Arc<Gate>);
 
 impl Job<'static> for Pass {
-    fn begin(self: Box<Self>, _: Rc<Inside>) -> LocalFuture<'static, ()> {
+    fn begin(self: Box<Self>, _: Rc<ClientState>) -> LocalFuture<'static, ()> {
         Box::pin(async move { self.0.pass() })
     }
 }
@@ -101,7 +101,7 @@ fn sleeps_of(thread_id: i32) -> u64 {
 }
 
 /// Runs `work` under a watchdog that aborts if there is no progress, instead of hanging.
-fn watched<R>(moved: &AtomicU64, work: impl FnOnce() -> R) -> R {
+fn with_watchdog<R>(moved: &AtomicU64, work: impl FnOnce() -> R) -> R {
     let over = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -130,10 +130,10 @@ fn until(what: impl Fn() -> bool) {
 }
 
 #[test]
-fn local_calls_return_by_themselves_while_the_leader_sleeps() {
+fn local_calls_do_not_wake_the_leader() {
     let (shared, gate) = (connect(), Arc::new(Gate::default()));
     let (ended, leader) = (AtomicU64::new(0), AtomicUsize::new(0));
-    let sleeps = watched(&ended, || {
+    let sleeps = with_watchdog(&ended, || {
         thread::scope(|scope| {
             scope.spawn(|| {
                 // SAFETY: takes no arguments.
@@ -141,7 +141,7 @@ fn local_calls_return_by_themselves_while_the_leader_sleeps() {
                 leader.store(usize::try_from(id).expect("positive"), Ordering::SeqCst);
                 wait_at(&shared, &gate, 1).expect("nothing fails");
             });
-            until(|| lock(&shared.turn).leader == Leader::Caller);
+            until(|| lock(&shared.outcome).leader == Leader::Caller);
             // The leader may not be asleep yet.
             (0..100).for_each(|_| local(&shared, &ended));
             let id = i32::try_from(leader.load(Ordering::SeqCst)).expect("small");
@@ -166,15 +166,16 @@ fn local_calls_return_by_themselves_while_the_leader_sleeps() {
 }
 
 #[test]
-fn a_program_that_calls_all_the_time_is_looked_at_now_and_then() {
+fn background_thread_backs_off_during_continuous_calls() {
     let (shared, ended) = (connect(), AtomicU64::new(0));
-    let (tell, told) = std::sync::mpsc::channel();
-    let job = |_: Rc<Inside>| -> LocalFuture<'static, Result<usize>> { Box::pin(async { Ok(0) }) };
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let job =
+        |_: Rc<ClientState>| -> LocalFuture<'static, Result<usize>> { Box::pin(async { Ok(0) }) };
     // SAFETY: takes no arguments.
     let callback =
-        Box::new(move |_| tell.send(unsafe { libc::gettid() }).expect("the receiver exists"));
-    shared.call_later(job, callback);
-    let background = told.recv().expect("the callback runs");
+        Box::new(move |_| sender.send(unsafe { libc::gettid() }).expect("the receiver exists"));
+    shared.call_async(job, callback);
+    let background = receiver.recv().expect("the callback runs");
     let before = sleeps_of(background);
     thread::scope(|scope| {
         let over = scope.spawn(|| thread::park_timeout(Duration::from_millis(400)));
@@ -183,41 +184,41 @@ fn a_program_that_calls_all_the_time_is_looked_at_now_and_then() {
         }
     });
     // A check every millisecond would take a core from the program just as often.
-    let looks = sleeps_of(background) - before;
-    assert!(looks < 200, "the background thread woke {looks} times in 400 ms");
+    let checks = sleeps_of(background) - before;
+    assert!(checks < 200, "the background thread woke {checks} times in 400 ms");
     shared.stop_and_wait().expect("nothing is lost");
 }
 
 #[test]
-fn what_nobody_waits_for_begins_at_once_where_nobody_leads() {
+fn detached_job_starts_immediately_without_a_leader() {
     let shared = connect();
     let begins_at_once = || {
         // If the background thread leads, it yields to a call that must wait, and then pauses
         // before it leads again.
         let moment = Duration::from_micros(10);
-        let waits = |inside: Rc<Inside>| async move {
-            inside.client.inner.rt().sleep(moment).await;
+        let waits = |state: Rc<ClientState>| async move {
+            state.client.inner.rt().sleep(moment).await;
             Ok(())
         };
         shared.call(waits).expect("nothing fails");
         let gate = Arc::new(Gate::default());
         shared.submit_all(std::iter::once(Box::new(Pass(gate.clone())) as Box<dyn Job<'static>>));
-        shared.begin_unattended();
+        shared.start_queued_if_idle();
         let passed = gate.passed.load(Ordering::SeqCst) == 1;
-        passed && lock(&shared.turn).leader == Leader::Nobody
+        passed && lock(&shared.outcome).leader == Leader::Vacant
     };
     assert!((0..100).any(|_| begins_at_once()), "the job always needed the background thread");
     shared.stop_and_wait().expect("nothing is lost");
 }
 
 #[test]
-fn no_call_is_slept_through() {
+fn no_wakeup_is_lost() {
     const THREADS: usize = 16;
     const CALLS: u64 = 3_000;
     let shared = connect();
     let ended = AtomicU64::new(0);
     let gates: Vec<Arc<Gate>> = (0..THREADS).map(|_| Arc::default()).collect();
-    watched(&ended, || {
+    with_watchdog(&ended, || {
         thread::scope(|scope| {
             for me in 0..THREADS {
                 let (shared, ended, gates) = (&shared, &ended, &gates);
@@ -237,9 +238,9 @@ fn no_call_is_slept_through() {
 /// Every call advances its thread's gate. Some sleep first, and some wait for the neighbour's gate.
 fn one_call(shared: &Arc<Shared>, number: u64, me: u64, gate: &Arc<Gate>, other: &Arc<Gate>) {
     let (mine, theirs) = (gate.clone(), other.clone());
-    let result = shared.call(move |inside| {
+    let result = shared.call(move |state| {
         Box::pin(async move {
-            let rt = inside.client.inner.rt();
+            let rt = state.client.inner.rt();
             match (number * 7 + me / 2) % 5 {
                 0 => rt.sleep(Duration::from_micros(rt.random_below(400))).await,
                 1 => rt.yield_now().await,
@@ -256,21 +257,21 @@ fn one_call(shared: &Arc<Shared>, number: u64, me: u64, gate: &Arc<Gate>, other:
 }
 
 #[test]
-fn a_panic_on_an_assistants_thread_ends_the_calls_of_all() {
+fn panic_on_an_assistant_fails_all_calls() {
     let (shared, gate) = (connect(), Arc::new(Gate::default()));
     let ended = AtomicU64::new(0);
-    watched(&ended, || {
+    with_watchdog(&ended, || {
         thread::scope(|scope| {
             let never = || {
                 assert!(wait_at(&shared, &gate, 1).is_err());
                 ended.fetch_add(1, Ordering::SeqCst);
             };
             scope.spawn(never);
-            until(|| lock(&shared.turn).leader == Leader::Caller);
+            until(|| lock(&shared.outcome).leader == Leader::Caller);
             for _ in 0..4 {
                 scope.spawn(never);
             }
-            until(|| lock(&shared.turn).waiting.len() == 4);
+            until(|| lock(&shared.outcome).waiting.len() == 4);
             let result: Result<()> =
                 shared.call(|_| Box::pin(async { panic!("injected panic after {ended:?} calls") }));
             assert!(result.is_err());
@@ -283,15 +284,15 @@ fn a_panic_on_an_assistants_thread_ends_the_calls_of_all() {
 }
 
 #[test]
-fn a_client_that_is_stopped_waits_for_the_leader_and_drops_the_others_calls() {
+fn stop_waits_for_the_leader_and_drops_other_calls() {
     let (shared, first, second) = (connect(), Arc::new(Gate::default()), Arc::new(Gate::default()));
     let ended = AtomicU64::new(0);
-    watched(&ended, || {
+    with_watchdog(&ended, || {
         thread::scope(|scope| {
             let leader = scope.spawn(|| wait_at(&shared, &first, 1));
-            until(|| lock(&shared.turn).leader == Leader::Caller);
+            until(|| lock(&shared.outcome).leader == Leader::Caller);
             let follower = scope.spawn(|| wait_at(&shared, &second, 1));
-            until(|| lock(&shared.turn).waiting.len() == 1);
+            until(|| lock(&shared.outcome).waiting.len() == 1);
             shared.stop();
             local(&shared, &ended);
             pass(&shared, &first).expect("it is not over yet");

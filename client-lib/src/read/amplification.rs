@@ -7,15 +7,15 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use bb_pgio::Piece;
+use bb_pgio::PgSlice;
 use bb_proto::{Capability, PgBody, PgDescriptor};
 use futures_util::future::join;
 use futures_util::{StreamExt, stream};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::cache::{Key, SEGMENT_BYTES};
-use super::map_cache::Granted;
-use super::{Plan, Source, WHOLE_BYTES_MAX, index, segments};
+use super::map_cache::GrantedGroup;
+use super::{ReadExtent, Source, WHOLE_BYTES_MAX, index, segments};
 use crate::client::Inner;
 
 /// The smallest unit that a device reads.
@@ -31,9 +31,9 @@ const BLOCKS_PARALLEL: usize = 64;
 #[derive(Default)]
 pub(crate) struct Amplification {
     /// The simulated cache: its keys, the same keys oldest first, and its size.
-    kept: FxHashSet<Key>,
+    cached: FxHashSet<Key>,
     order: VecDeque<Key>,
-    kept_bytes: u64,
+    cached_bytes: u64,
     /// Bytes that would have been fetched since the last estimate, and bytes that were wanted.
     segment_bytes: u64,
     wanted_bytes: u64,
@@ -42,7 +42,7 @@ pub(crate) struct Amplification {
 
 impl Amplification {
     /// True if this read alone would fill the cache with segments of which it uses little.
-    pub fn is_high_for(plans: &[Plan], cache_bytes: u64) -> bool {
+    pub fn is_high_for(plans: &[ReadExtent], cache_bytes: u64) -> bool {
         plans.len() >= SEGMENTS_MIN && Self::default().add(plans, cache_bytes)
     }
 
@@ -52,7 +52,7 @@ impl Amplification {
     }
 
     /// Accounts for the extents that are read next. Returns [`Amplification::is_high`].
-    pub fn add(&mut self, plans: &[Plan], cache_bytes: u64) -> bool {
+    pub fn add(&mut self, plans: &[ReadExtent], cache_bytes: u64) -> bool {
         let cache_bytes = cache_bytes.max((SEGMENTS_MIN * SEGMENT_BYTES) as u64);
         for plan in plans {
             let Source::Group { descriptor, pg_offset } = &plan.source else { continue };
@@ -73,17 +73,17 @@ impl Amplification {
     }
 
     fn fetch(&mut self, segment: Key, cache_bytes: u64) {
-        if !self.kept.insert(segment) {
+        if !self.cached.insert(segment) {
             return;
         }
         self.order.push_back(segment);
-        self.kept_bytes += segment.len() as u64;
+        self.cached_bytes += segment.len() as u64;
         self.segment_bytes += segment.len() as u64;
-        while self.kept_bytes > cache_bytes
+        while self.cached_bytes > cache_bytes
             && let Some(old) = self.order.pop_front()
         {
-            self.kept.remove(&old);
-            self.kept_bytes -= old.len() as u64;
+            self.cached.remove(&old);
+            self.cached_bytes -= old.len() as u64;
         }
     }
 }
@@ -100,7 +100,7 @@ pub(crate) fn pages(
 }
 
 /// The data block that contains the whole range, if there is one.
-fn block_of(descriptor: &Granted, key: Key) -> Option<usize> {
+fn block_of(descriptor: &GrantedGroup, key: Key) -> Option<usize> {
     let PgBody::Blocks { block_log2, .. } = &descriptor.body else { return None };
     let range = key.range();
     let block = range.start.checked_shr(u32::from(*block_log2))?;
@@ -110,8 +110,8 @@ fn block_of(descriptor: &Granted, key: Key) -> Option<usize> {
 impl Inner {
     /// Prefetches the pages of these extents, but no more than will stay cached until they are
     /// read.
-    pub async fn fetch_pages(self: &Rc<Self>, capability: &Capability, plans: &[Plan]) {
-        let room = index(self.options.read_cache_bytes / 4) / PAGE_BYTES;
+    pub async fn prefetch_pages(self: &Rc<Self>, capability: &Capability, plans: &[ReadExtent]) {
+        let pages_max = index(self.options.read_cache_bytes / 4) / PAGE_BYTES;
         let (mut wanted, mut small, mut new) = (Vec::new(), Vec::new(), FxHashSet::default());
         for plan in plans {
             let Source::Group { descriptor, pg_offset } = &plan.source else { continue };
@@ -120,27 +120,27 @@ impl Inner {
             let mut segments = segments(descriptor, *pg_offset, len);
             if descriptor.data_bytes() <= WHOLE_BYTES_MAX {
                 small.extend(segments.map(of_group));
-            } else if !segments.all(|key| self.cache.knows(key)) {
+            } else if !segments.all(|key| self.cache.contains(key)) {
                 let is_new = |key: &Key| self.cache.peek(*key).is_none() && new.insert(*key);
                 let pages = pages(descriptor, *pg_offset, len).filter(is_new);
-                wanted.extend(pages.take(room - wanted.len()).map(of_group));
+                wanted.extend(pages.take(pages_max - wanted.len()).map(of_group));
             }
         }
-        let in_blocks = self.fetch_scattered(capability, wanted, BLOCKS_PARALLEL);
-        join(in_blocks, self.fetch_pieces(capability, small)).await;
+        let in_blocks = self.prefetch_vectored(capability, wanted, BLOCKS_PARALLEL);
+        join(in_blocks, self.prefetch_ranges(capability, small)).await;
     }
 
     /// Prefetches non-contiguous ranges with one request per block, `parallel` at a time. All
     /// ranges are marked as in flight up front. Otherwise the reader would overtake the prefetch
     /// and request each one separately.
-    pub async fn fetch_scattered(
+    pub async fn prefetch_vectored(
         self: &Rc<Self>,
         capability: &Capability,
-        wanted: Vec<(Rc<Granted>, Key)>,
+        wanted: Vec<(Rc<GrantedGroup>, Key)>,
         parallel: usize,
     ) {
         // Blocks, in the order in which they are needed.
-        let (mut blocks, mut places) = (Vec::new(), FxHashMap::default());
+        let (mut blocks, mut indexes) = (Vec::new(), FxHashMap::default());
         // Ranges that span two blocks or are inline.
         let mut others = Vec::new();
         for (group, key) in wanted {
@@ -149,43 +149,43 @@ impl Inner {
                 continue;
             };
             let Some(fetching) = self.cache.claim(key) else { continue };
-            let place = *places.entry((group.pg, block)).or_insert_with(|| {
+            let position = *indexes.entry((group.pg, block)).or_insert_with(|| {
                 blocks.push((group, Vec::new()));
                 blocks.len() - 1
             });
-            blocks[place].1.push((key.range(), fetching));
+            blocks[position].1.push((key.range(), fetching));
         }
         let in_blocks =
             stream::iter(blocks).for_each_concurrent(parallel, |(group, mut claimed)| async move {
-                self.link.count(|counters| counters.read_ahead += claimed.len() as u64);
+                self.rpc.count(|counters| counters.read_ahead += claimed.len() as u64);
                 claimed.sort_by_key(|(range, _)| range.start);
                 let (ranges, fetching): (Vec<_>, Vec<_>) = claimed.into_iter().unzip();
                 let got =
-                    self.io.fetch_scattered(&group.capability(capability), &group, &ranges).await;
+                    self.io.fetch_vectored(&group.capability(capability), &group, &ranges).await;
                 // On failure, the reader fetches the range itself.
-                for (fetching, piece) in fetching.into_iter().zip(got.into_iter().flatten()) {
-                    let bytes = piece.bytes.len() as u64;
-                    fetching.done_with_share(&Rc::new(vec![piece]), bytes);
+                for (fetching, slice) in fetching.into_iter().zip(got.into_iter().flatten()) {
+                    let bytes = slice.bytes.len() as u64;
+                    fetching.done_with_share(&Rc::new(vec![slice]), bytes);
                 }
             });
-        join(in_blocks, self.fetch_pieces(capability, others)).await;
+        join(in_blocks, self.prefetch_ranges(capability, others)).await;
     }
 
     /// Returns the pages of an extent if all of them were prefetched. No page is held while waiting
     /// for another (invariant 14, no deadlock when full).
-    pub async fn pages_ahead(
+    pub async fn prefetched_pages(
         &self,
         pages: impl Iterator<Item = Key> + Clone,
-    ) -> Option<Vec<Piece>> {
+    ) -> Option<Vec<PgSlice>> {
         for key in pages.clone() {
-            if let Some(coming) = self.cache.coming(key) {
-                coming.notified().await;
+            if let Some(in_flight) = self.cache.in_flight(key) {
+                in_flight.notified().await;
             }
         }
-        let mut pieces = Vec::new();
+        let mut slices = Vec::new();
         for key in pages {
-            pieces.extend(self.cache.peek(key)?.iter().cloned());
+            slices.extend(self.cache.peek(key)?.iter().cloned());
         }
-        Some(pieces)
+        Some(slices)
     }
 }

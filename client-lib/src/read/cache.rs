@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
-use bb_pgio::Piece;
+use bb_pgio::PgSlice;
 use bb_proto::PgId;
 use bb_runtime::BufPool;
 use bb_runtime::sync::Notify;
@@ -17,14 +17,14 @@ use rustc_hash::FxHashMap;
 pub(crate) const SEGMENT_BYTES: usize = 256 << 10;
 
 /// Maximum number of consumed segments to remember. It exceeds what one round of readahead fetches.
-const READ_REMEMBERED: u64 = 128;
+const CONSUMED_REMEMBERED: u64 = 128;
 
 /// The LRU queue is not compacted while it has at most this many stamps.
 const STAMPS_MIN: usize = 256;
 
 /// The object that an entry is a part of.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-enum Whole {
+enum Source {
     Group(PgId),
     /// A backing file from `offset` on, as read for the map page with this number.
     Backing {
@@ -36,7 +36,7 @@ enum Whole {
 /// Identifies a cached range.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Key {
-    of: Whole,
+    of: Source,
     from: u32,
     len: u32,
 }
@@ -45,13 +45,13 @@ impl Key {
     /// `len` bytes at offset `from` of the group's data. Group sizes fit in a `u32`.
     pub fn new(pg: PgId, from: usize, len: usize) -> Self {
         let small = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        Self { of: Whole::Group(pg), from: small(from), len: small(len) }
+        Self { of: Source::Group(pg), from: small(from), len: small(len) }
     }
 
     /// A range of a file on the backing file system, for a page of its map.
     pub fn backing(page: u64, range: &Range<u64>) -> Self {
         let len = u32::try_from(range.end - range.start).unwrap_or(u32::MAX);
-        Self { of: Whole::Backing { page, offset: range.start }, from: 0, len }
+        Self { of: Source::Backing { page, offset: range.start }, from: 0, len }
     }
 
     /// The segment that contains offset `at` of a group with `data_bytes` of data.
@@ -82,15 +82,15 @@ impl Key {
 }
 
 enum Entry {
-    Here {
-        pieces: Rc<Vec<Piece>>,
+    Cached {
+        pieces: Rc<Vec<PgSlice>>,
         bytes: u64,
         stamp: u64,
         taken: usize,
     },
-    Coming(Notify),
+    InFlight(Notify),
     /// A segment of a stream that was read completely and then dropped.
-    Read,
+    Consumed,
 }
 
 /// An LRU cache of segments.
@@ -112,7 +112,7 @@ pub(crate) struct PgCache {
 
 /// Marks an entry as being fetched. If it is dropped without [`FetchGuard::done`], the waiters
 /// fetch the entry themselves.
-pub(crate) struct Fetching {
+pub(crate) struct FetchGuard {
     cache: Rc<PgCache>,
     key: Key,
 }
@@ -146,7 +146,7 @@ impl PgCache {
     }
 
     /// Drops stale stamps once they make up most of the LRU queue.
-    fn tidy(&self, entries: &FxHashMap<Key, Entry>) {
+    fn compact_lru(&self, entries: &FxHashMap<Key, Entry>) {
         let mut order = self.order.borrow_mut();
         if order.len() > STAMPS_MIN.max(2 * entries.len()) {
             order.retain(|(stamp, key)| has_stamp(entries, *key, *stamp));
@@ -154,45 +154,45 @@ impl PgCache {
     }
 
     /// Returns the entry if it is cached.
-    pub fn peek(&self, key: Key) -> Option<Rc<Vec<Piece>>> {
+    pub fn peek(&self, key: Key) -> Option<Rc<Vec<PgSlice>>> {
         let mut entries = self.entries.borrow_mut();
-        let Some(Entry::Here { pieces, stamp, .. }) = entries.get_mut(&key) else { return None };
+        let Some(Entry::Cached { pieces, stamp, .. }) = entries.get_mut(&key) else { return None };
         *stamp = self.stamp(key);
         let pieces = pieces.clone();
-        self.tidy(&entries);
+        self.compact_lru(&entries);
         Some(pieces)
     }
 
     /// True if the entry is cached or being fetched.
-    pub fn knows(&self, key: Key) -> bool {
-        matches!(self.entries.borrow().get(&key), Some(Entry::Here { .. } | Entry::Coming(_)))
+    pub fn contains(&self, key: Key) -> bool {
+        matches!(self.entries.borrow().get(&key), Some(Entry::Cached { .. } | Entry::InFlight(_)))
     }
 
     /// If the entry is being fetched, returns the notifier that signals completion.
-    pub fn coming(&self, key: Key) -> Option<Notify> {
+    pub fn in_flight(&self, key: Key) -> Option<Notify> {
         match self.entries.borrow().get(&key)? {
-            Entry::Coming(notify) => Some(notify.clone()),
-            Entry::Here { .. } | Entry::Read => None,
+            Entry::InFlight(notify) => Some(notify.clone()),
+            Entry::Cached { .. } | Entry::Consumed => None,
         }
     }
 
     /// Makes the caller responsible for fetching the entry, unless it is cached or being fetched.
-    pub fn claim(self: &Rc<Self>, key: Key) -> Option<Fetching> {
-        (self.peek(key).is_none() && !self.knows(key)).then(|| self.begin(key))
+    pub fn claim(self: &Rc<Self>, key: Key) -> Option<FetchGuard> {
+        (self.peek(key).is_none() && !self.contains(key)).then(|| self.begin(key))
     }
 
     /// Waits for any fetch in flight and returns the entry. If it is not cached then, the caller
     /// must fetch it.
-    pub async fn get_or_claim(self: &Rc<Self>, key: Key) -> Result<Rc<Vec<Piece>>, Fetching> {
-        while let Some(coming) = self.coming(key) {
+    pub async fn get_or_claim(self: &Rc<Self>, key: Key) -> Result<Rc<Vec<PgSlice>>, FetchGuard> {
+        while let Some(coming) = self.in_flight(key) {
             coming.notified().await;
         }
         self.peek(key).ok_or_else(|| self.begin(key))
     }
 
-    fn begin(self: &Rc<Self>, key: Key) -> Fetching {
-        self.entries.borrow_mut().insert(key, Entry::Coming(Notify::new()));
-        Fetching { cache: self.clone(), key }
+    fn begin(self: &Rc<Self>, key: Key) -> FetchGuard {
+        self.entries.borrow_mut().insert(key, Entry::InFlight(Notify::new()));
+        FetchGuard { cache: self.clone(), key }
     }
 
     /// True if a file is streamed rather than cached. It is so large that its data would be evicted
@@ -203,31 +203,31 @@ impl PgCache {
 
     /// Records that `len` bytes of a stream's segment were read. The segment is dropped after its
     /// last byte, so that the next fetch reuses memory that is still in the CPU cache.
-    pub fn took(&self, key: Key, len: usize) {
+    pub fn consume(&self, key: Key, len: usize) {
         let mut entries = self.entries.borrow_mut();
         let Some(entry) = entries.get_mut(&key) else { return };
-        let Entry::Here { taken, bytes, .. } = entry else { return };
+        let Entry::Cached { taken, bytes, .. } = entry else { return };
         *taken += len;
         if *taken < key.len() {
             return;
         }
         self.used_bytes.set(self.used_bytes.get() - *bytes);
-        *entry = Entry::Read;
+        *entry = Entry::Consumed;
         let mut read = self.read.borrow_mut();
         read.push_back(key);
         // Remember no more segments than the shortest stream has, so that a second pass gets
         // readahead.
-        if read.len() as u64 > READ_REMEMBERED.min(self.limit_bytes / SEGMENT_BYTES as u64)
+        if read.len() as u64 > CONSUMED_REMEMBERED.min(self.limit_bytes / SEGMENT_BYTES as u64)
             && let Some(old) = read.pop_front()
-            && matches!(entries.get(&old), Some(Entry::Read))
+            && matches!(entries.get(&old), Some(Entry::Consumed))
         {
             entries.remove(&old);
         }
     }
 
     /// True if the segment was consumed recently. Readahead for it would come too late.
-    pub fn was_read(&self, key: Key) -> bool {
-        matches!(self.entries.borrow().get(&key), Some(Entry::Read))
+    pub fn was_consumed(&self, key: Key) -> bool {
+        matches!(self.entries.borrow().get(&key), Some(Entry::Consumed))
     }
 
     /// Peak memory use, in bytes.
@@ -240,7 +240,7 @@ impl PgCache {
         let (mut entries, mut order) = (self.entries.borrow_mut(), self.order.borrow_mut());
         while let Some((stamp, key)) = order.pop_front() {
             if has_stamp(&entries, key, stamp)
-                && let Some(Entry::Here { bytes, .. }) = entries.remove(&key)
+                && let Some(Entry::Cached { bytes, .. }) = entries.remove(&key)
             {
                 self.used_bytes.set(self.used_bytes.get() - bytes);
                 return true;
@@ -252,20 +252,20 @@ impl PgCache {
 
 /// True if the entry is cached and has not been used since it got this stamp.
 fn has_stamp(entries: &FxHashMap<Key, Entry>, key: Key, wanted: u64) -> bool {
-    matches!(entries.get(&key), Some(Entry::Here { stamp, .. }) if *stamp == wanted)
+    matches!(entries.get(&key), Some(Entry::Cached { stamp, .. }) if *stamp == wanted)
 }
 
-impl Fetching {
+impl FetchGuard {
     /// Completes the fetch. The data is not cached while a task waits for pool memory. That task
     /// has already evicted everything, and nothing would evict this entry for it.
-    pub fn done(self, pieces: &Rc<Vec<Piece>>) {
+    pub fn done(self, pieces: &Rc<Vec<PgSlice>>) {
         let bytes = pieces.iter().map(|p| p.bytes.slab_bytes() as u64).sum();
         self.done_with_share(pieces, bytes);
     }
 
     /// Like [`Self::done`], for data that shares its buffers with other entries. `bytes` is its
     /// share.
-    pub fn done_with_share(self, pieces: &Rc<Vec<Piece>>, bytes: u64) {
+    pub fn done_with_share(self, pieces: &Rc<Vec<PgSlice>>, bytes: u64) {
         let cache = self.cache.clone();
         if cache.pool.is_waited_for() {
             return;
@@ -275,21 +275,21 @@ impl Fetching {
             return;
         }
         let stamp = cache.stamp(self.key);
-        let entry = Entry::Here { pieces: pieces.clone(), bytes, stamp, taken: 0 };
+        let entry = Entry::Cached { pieces: pieces.clone(), bytes, stamp, taken: 0 };
         let before = cache.entries.borrow_mut().insert(self.key, entry);
         cache.used_bytes.set(cache.used_bytes.get() + bytes);
         cache.used_bytes_max.set(cache.used_bytes_max.get().max(cache.used_bytes.get()));
-        if let Some(Entry::Coming(notify)) = before {
+        if let Some(Entry::InFlight(notify)) = before {
             notify.notify_all();
         }
     }
 }
 
-impl Drop for Fetching {
+impl Drop for FetchGuard {
     fn drop(&mut self) {
         let mut entries = self.cache.entries.borrow_mut();
-        if matches!(entries.get(&self.key), Some(Entry::Coming(_)))
-            && let Some(Entry::Coming(notify)) = entries.remove(&self.key)
+        if matches!(entries.get(&self.key), Some(Entry::InFlight(_)))
+            && let Some(Entry::InFlight(notify)) = entries.remove(&self.key)
         {
             drop(entries);
             notify.notify_all();
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_used_for_longest_goes_first_and_uses_take_no_memory() {
+    fn evicts_in_lru_order_and_hits_do_not_grow_memory() {
         let cache = PgCache::new(BufPool::new(2 << 20, false).expect("memory"), 100);
         (0..10).for_each(|number| put(&cache, key(number), 10));
         for _ in 0..10_000 {
@@ -319,7 +319,7 @@ mod tests {
         }
         assert!(cache.order.borrow().len() <= STAMPS_MIN + 1);
         (10..13).for_each(|number| put(&cache, key(number), 10));
-        let here: Vec<usize> = (0..13).filter(|number| cache.knows(key(*number))).collect();
+        let here: Vec<usize> = (0..13).filter(|number| cache.contains(key(*number))).collect();
         assert_eq!(here, [0, 2, 5, 6, 7, 8, 9, 10, 11, 12]);
         assert_eq!((cache.used_bytes.get(), cache.used_bytes_max()), (100, 100));
         assert_eq!((0..11).filter(|_| cache.evict()).count(), 10);
@@ -327,21 +327,22 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_of_a_stream_goes_when_all_of_it_was_read_and_can_come_again() {
+    fn stream_segment_is_dropped_once_consumed_and_can_be_refetched() {
         let limit = 3 * SEGMENT_BYTES as u64;
         let cache = PgCache::new(BufPool::new(2 << 20, false).expect("memory"), limit);
         let read = |number| {
             put(&cache, key(number), 10);
-            cache.took(key(number), 4);
-            assert!(cache.knows(key(number)) && !cache.was_read(key(number)));
-            cache.took(key(number), 6);
-            assert!(!cache.knows(key(number)) && cache.was_read(key(number)));
+            cache.consume(key(number), 4);
+            assert!(cache.contains(key(number)) && !cache.was_consumed(key(number)));
+            cache.consume(key(number), 6);
+            assert!(!cache.contains(key(number)) && cache.was_consumed(key(number)));
         };
         (0..5).for_each(read);
-        let remembered: Vec<usize> = (0..5).filter(|number| cache.was_read(key(*number))).collect();
+        let remembered: Vec<usize> =
+            (0..5).filter(|number| cache.was_consumed(key(*number))).collect();
         assert_eq!(remembered, [2, 3, 4], "as many as the shortest stream has");
         assert_eq!((cache.entries.borrow().len(), cache.used_bytes.get()), (3, 0));
         put(&cache, key(3), 10);
-        assert!(cache.knows(key(3)) && !cache.was_read(key(3)));
+        assert!(cache.contains(key(3)) && !cache.was_consumed(key(3)));
     }
 }

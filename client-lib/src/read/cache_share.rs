@@ -39,12 +39,12 @@ impl<T> Readers<T> {
 
 /// A moving average of the number of other files that are read between two reads of one file.
 #[derive(Default)]
-pub(crate) struct Turns(Option<u64>);
+pub(crate) struct CacheShare(Option<u64>);
 
-impl Turns {
+impl CacheShare {
     /// Adds a sample. The first sample is ignored, and growth is capped so that one long pause has
     /// little effect.
-    pub fn take(&mut self, others: usize) {
+    pub fn record(&mut self, others: usize) {
         self.0 = Some(self.0.map_or(0, |mean| mean.midpoint((others as u64).min(4 * (mean + 1)))));
     }
 
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_reader_counts_once_however_often_it_reads_and_not_when_it_is_gone() {
+    fn each_live_reader_counts_once() {
         let readers = Readers::new();
         let [a, b, c] = [0, 1, 2].map(Rc::new);
         let others = [&c, &a, &b, &a, &b, &b, &c].map(|reader| readers.next(reader));
@@ -69,11 +69,11 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_read_in_turns_share_the_cache_and_one_that_is_left_has_all_of_it() {
-        let mut turns = Turns::default();
+    fn interleaved_readers_share_the_cache_until_one_remains() {
+        let mut cache_share = CacheShare::default();
         let mut share_after = |others: usize, reads: u32| {
-            (0..reads).for_each(|_| turns.take(others));
-            turns.share(96)
+            (0..reads).for_each(|_| cache_share.record(others));
+            cache_share.share(96)
         };
         assert_eq!(share_after(32, 1), None);
         assert_eq!(share_after(32, 1), Some(32), "after one pause");

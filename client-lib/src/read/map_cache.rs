@@ -11,7 +11,7 @@ use bb_proto::{Capability, Fragment, Permission, PgDescriptor, PgId};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
 
-use crate::inode::Node;
+use crate::inode::Inode;
 
 /// Maximum cached pages per file. This exceeds what readahead needs when each record is in a
 /// different page.
@@ -23,13 +23,13 @@ const FRAGMENTS_MAX: usize = 64 << 10;
 const PAGE_FRAGMENTS: u64 = (FRAGMENTS_MAX / PAGES_MAX) as u64;
 
 /// A parity group as listed in a fragment map, with the permission to read it.
-pub(crate) struct Granted {
+pub(crate) struct GrantedGroup {
     pub descriptor: PgDescriptor,
     /// The permission to read its blocks, if authentication is on.
     pub permission: Permission,
 }
 
-impl std::ops::Deref for Granted {
+impl std::ops::Deref for GrantedGroup {
     type Target = PgDescriptor;
 
     fn deref(&self) -> &PgDescriptor {
@@ -37,7 +37,7 @@ impl std::ops::Deref for Granted {
     }
 }
 
-impl Granted {
+impl GrantedGroup {
     /// The capability for requests to the group's blocks.
     pub fn capability(&self, file: &Capability) -> Capability {
         Capability { signature: self.permission.unwrap_or(file.signature), ..*file }
@@ -48,7 +48,7 @@ impl Granted {
 pub(crate) struct MapPage {
     pub range: Range<u64>,
     /// The fragments, sorted by offset, each with its parity group.
-    pub fragments: Vec<(Fragment, Rc<Granted>)>,
+    pub fragments: Vec<(Fragment, Rc<GrantedGroup>)>,
     /// Uncovered bytes from here on are zeros.
     pub zeros_from: u64,
     pub fetched: Instant,
@@ -72,53 +72,53 @@ impl MapPage {
 
 /// The cached pages of one file, by start offset.
 #[derive(Default)]
-pub(crate) struct MapPages {
+pub(crate) struct MapCache {
     pages: BTreeMap<u64, Rc<MapPage>>,
     /// Increases on invalidation. The reply to a lookup from an earlier generation may predate a
     /// commit and must not be cached.
     generation: u64,
     /// Lookups in flight: the range, the generation, and the notifier for waiters.
-    asked: Vec<(Range<u64>, u64, Notify)>,
+    lookups: Vec<(Range<u64>, u64, Notify)>,
     /// Mean file bytes per fragment in the last page, if it had enough fragments for an estimate.
     fragment_bytes: Option<u64>,
 }
 
 /// Marks a lookup as in flight. Once it is dropped, waiters send their own lookup if the page is
 /// still not cached.
-pub(crate) struct Asking {
-    node: Rc<Node>,
+pub(crate) struct LookupGuard {
+    inode: Rc<Inode>,
     range: Range<u64>,
     pub generation: u64,
 }
 
-impl Asking {
-    pub fn new(node: &Rc<Node>, range: Range<u64>) -> Self {
-        let mut maps = node.maps.borrow_mut();
+impl LookupGuard {
+    pub fn new(inode: &Rc<Inode>, range: Range<u64>) -> Self {
+        let mut maps = inode.maps.borrow_mut();
         let generation = maps.generation;
-        maps.asked.push((range.clone(), generation, Notify::new()));
-        Self { node: node.clone(), range, generation }
+        maps.lookups.push((range.clone(), generation, Notify::new()));
+        Self { inode: inode.clone(), range, generation }
     }
 }
 
-impl Drop for Asking {
+impl Drop for LookupGuard {
     fn drop(&mut self) {
-        let asked = &mut self.node.maps.borrow_mut().asked;
+        let lookups = &mut self.inode.maps.borrow_mut().lookups;
         let mine = |(range, generation, _): &(Range<u64>, u64, Notify)| {
             (range, *generation) == (&self.range, self.generation)
         };
-        if let Some(at) = asked.iter().position(mine) {
-            asked.swap_remove(at).2.notify_all();
+        if let Some(at) = lookups.iter().position(mine) {
+            lookups.swap_remove(at).2.notify_all();
         }
     }
 }
 
-impl MapPages {
+impl MapCache {
     /// If a lookup that covers `at` is in flight, returns a future that completes when it ends.
-    pub fn coming(&self, at: u64) -> Option<impl Future<Output = ()> + use<>> {
+    pub fn in_flight(&self, at: u64) -> Option<impl Future<Output = ()> + use<>> {
         let fits = |(range, generation, _): &&(Range<u64>, u64, Notify)| {
             range.contains(&at) && *generation == self.generation
         };
-        self.asked.iter().find(fits).map(|(_, _, ended)| ended.notified())
+        self.lookups.iter().find(fits).map(|(_, _, ended)| ended.notified())
     }
 
     /// The cached page that covers `at`, unless it has expired.
@@ -129,7 +129,7 @@ impl MapPages {
 
     /// The size of the map page to request for a random read of `len` bytes. It is `most`, a power
     /// of two, or a smaller power of two if fragments are dense.
-    pub fn piece_bytes(&self, len: u64, most: u64) -> u64 {
+    pub fn page_bytes(&self, len: u64, most: u64) -> u64 {
         let enough = |bytes: u64| bytes.saturating_mul(PAGE_FRAGMENTS).max(len).min(most);
         self.fragment_bytes.map_or(most, |bytes| enough(bytes).next_power_of_two())
     }
@@ -156,9 +156,9 @@ impl MapPages {
     }
 
     /// The next group that the same session wrote, among those in the cached pages.
-    pub fn group_after(&self, pg: PgId) -> Option<Rc<Granted>> {
+    pub fn group_after(&self, pg: PgId) -> Option<Rc<GrantedGroup>> {
         let groups = self.pages.values().flat_map(|page| &page.fragments).map(|(_, group)| group);
-        let later = |group: &&Rc<Granted>| is_later(group.pg, pg);
+        let later = |group: &&Rc<GrantedGroup>| is_later(group.pg, pg);
         groups.filter(later).min_by_key(|group| group.pg.sequence).cloned()
     }
 
@@ -168,7 +168,7 @@ impl MapPages {
     }
 
     /// Drops all pages and starts a new generation.
-    pub fn forget(&mut self) {
+    pub fn invalidate(&mut self) {
         self.generation += 1;
         self.pages.clear();
     }
@@ -184,8 +184,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_takes_the_place_of_those_that_tell_of_the_same_bytes() {
-        let mut pages = MapPages::default();
+    fn new_page_replaces_overlapping_pages() {
+        let mut pages = MapCache::default();
         let mut put = |range: Range<u64>, fetched: u64| {
             let fetched = Instant::from_nanos(fetched);
             let page = MapPage::new(range, fetched);
@@ -209,17 +209,17 @@ mod tests {
     }
 
     #[test]
-    fn where_fragments_lie_close_less_of_the_map_is_asked_for_but_no_less_than_is_read() {
+    fn dense_fragments_shrink_pages_down_to_the_read_size() {
         let body = bb_proto::PgBody::Inline { len: 1, crc: 0 };
         let descriptor = PgDescriptor { pg: PgId::default(), body };
-        let group = Rc::new(Granted { descriptor, permission: None });
-        let mut pages = MapPages::default();
+        let group = Rc::new(GrantedGroup { descriptor, permission: None });
+        let mut pages = MapCache::default();
         let mut after = |end: u64, distance: usize| {
             let fragment = |offset| (Fragment { offset, pg_offset: 0, len: 1 }, group.clone());
             let fragments = (0..end).step_by(distance).map(fragment).collect();
             let page = MapPage { fragments, ..MapPage::new(0..end, Instant::ZERO) };
             pages.put_new(&Rc::new(page));
-            [64, 100 << 10, u64::MAX].map(|len| pages.piece_bytes(len, 4 << 20) >> 10)
+            [64, 100 << 10, u64::MAX].map(|len| pages.page_bytes(len, 4 << 20) >> 10)
         };
         assert_eq!(after(4 << 20, 47_008), [4096; 3]);
         assert_eq!(after(4 << 20, 128), [32, 128, 4096]);

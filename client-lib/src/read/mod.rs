@@ -17,7 +17,7 @@ use std::rc::Rc;
 
 use bb_erasure::crc32c;
 use bb_mutants::Mutant;
-use bb_pgio::{Piece, ReadError, ReadOptions};
+use bb_pgio::{PgSlice, ReadError, ReadOptions};
 use bb_proto::meta::{self, FileStart, Lookup, PgStatus, PgStatusReply};
 use bb_proto::{
     Capability, Code, Kind, LookupReply, PgBody, PgDescriptor, PgId, Reader, partition_of,
@@ -31,26 +31,26 @@ use crate::client::Inner;
 use crate::copy::copy;
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::inode::Node;
-use crate::rpc::Ask;
+use crate::inode::Inode;
+use crate::rpc::Request;
 use amplification::{Amplification, pages};
-use cache::{Fetching, Key, SEGMENT_BYTES};
-use map_cache::{Asking, Granted, MapPage};
+use cache::{FetchGuard, Key, SEGMENT_BYTES};
+use map_cache::{GrantedGroup, LookupGuard, MapPage};
 use read_through::fill_gaps;
-use readahead::{Order, Reach};
+use readahead::{AccessPattern, LookupScope};
 
 /// Maximum attempts of a read whose fragment map turns out to be stale.
 const STALE_TRIES: u32 = 16;
 /// Groups up to this size are fetched whole, because the next read is likely to want the rest.
 pub(crate) const WHOLE_BYTES_MAX: u64 = 64 << 10;
 /// A narrow map lookup covers `map_piece_bytes` divided by this.
-const SPOTS: u64 = 4;
+const NARROW_LOOKUP_DIVISOR: u64 = 4;
 
 /// Where the data of an extent comes from.
 #[derive(Clone)]
 pub(crate) enum Source {
     Group {
-        descriptor: Rc<Granted>,
+        descriptor: Rc<GrantedGroup>,
         pg_offset: usize,
     },
     /// A gap in this page of the map.
@@ -60,12 +60,12 @@ pub(crate) enum Source {
 
 /// One extent of a read, with its source.
 #[derive(Clone)]
-pub(crate) struct Plan {
+pub(crate) struct ReadExtent {
     pub range: Range<u64>,
     pub source: Source,
 }
 
-impl Plan {
+impl ReadExtent {
     /// True if the extent is read through from the backing file system.
     pub const fn is_gap(&self) -> bool {
         matches!(self.source, Source::Backing(_))
@@ -73,8 +73,8 @@ impl Plan {
 }
 
 /// The data fetched for an extent.
-enum Got {
-    Pieces(usize, Vec<Piece>),
+enum Fetched {
+    Slices(usize, Vec<PgSlice>),
     Gaps(bb_runtime::Buf),
     Zeros,
 }
@@ -94,26 +94,30 @@ impl Inner {
         range: Range<u64>,
         out: &'a mut [u8],
     ) -> impl Future<Output = Result<()>> + 'a {
-        let how @ (order, _) = self.follow(file, &range);
-        let spot = if order == Order::None { self.spot(&file.node, &range) } else { None };
+        let how @ (order, _) = self.classify_read(file, &range);
+        let fast = if order == AccessPattern::Random {
+            self.plan_fast_read(&file.inode, &range)
+        } else {
+            None
+        };
         async move {
-            if let Some((plan, _permit)) = spot
-                && self.read_spot(file, &plan, out).await
+            if let Some((plan, _permit)) = fast
+                && self.read_fast(file, &plan, out).await
             {
                 return Ok(());
             }
-            Box::pin(self.read_pieces(file, range, out, how)).await
+            Box::pin(self.read_extents(file, range, out, how)).await
         }
     }
 
     /// Plans a fast-path read and acquires its permit. The range must be in one fragment of a
     /// cached map page, and its data must not be cached or in flight.
-    fn spot(&self, node: &Node, range: &Range<u64>) -> Option<(Plan, Permit)> {
-        if !node.has_all_written() {
+    fn plan_fast_read(&self, inode: &Inode, range: &Range<u64>) -> Option<(ReadExtent, Permit)> {
+        if !inode.is_flushed() {
             return None;
         }
-        let now = self.rt().turn_began();
-        let page = node.maps.borrow().get(range.start, now, self.options.map_age_max)?;
+        let now = self.rt().cached_now();
+        let page = inode.maps.borrow().get(range.start, now, self.options.map_age_max)?;
         let first = page.fragments.partition_point(|(f, _)| f.end() <= range.start);
         let (fragment, group) = page.fragments.get(first)?;
         if range.start < fragment.offset || fragment.end() < range.end {
@@ -121,70 +125,70 @@ impl Inner {
         }
         let pg_offset = fragment.pg_offset as usize + index(range.start - fragment.offset);
         let mut segments = segments(group, pg_offset, index(range.end - range.start));
-        if group.data_bytes() <= WHOLE_BYTES_MAX || segments.any(|key| self.cache.knows(key)) {
+        if group.data_bytes() <= WHOLE_BYTES_MAX || segments.any(|key| self.cache.contains(key)) {
             return None;
         }
         let source = Source::Group { descriptor: group.clone(), pg_offset };
-        let plan = Plan { range: range.clone(), source };
-        let permit = self.reading.try_acquire(self.share_of(&plan, Order::None))?;
+        let plan = ReadExtent { range: range.clone(), source };
+        let permit = self.reading.try_acquire(self.share_of(&plan, AccessPattern::Random))?;
         Some((plan, permit))
     }
 
     /// Runs a fast-path read. Returns false if the general path is needed.
-    async fn read_spot(self: &Rc<Self>, file: &File, plan: &Plan, out: &mut [u8]) -> bool {
+    async fn read_fast(self: &Rc<Self>, file: &File, plan: &ReadExtent, out: &mut [u8]) -> bool {
         let Source::Group { descriptor, pg_offset } = &plan.source else { return false };
-        let capability = self.capability_of(&file.node, &file.opened.capability.get());
+        let capability = self.capability_of(&file.inode, &file.opened.capability.get());
         let capability = descriptor.capability(&capability);
         // Pin in place: a future that is moved before it is awaited takes its space twice.
-        let got = pin!(self.io.fetch_at_once(&capability, descriptor, *pg_offset, out.len()));
+        let got = pin!(self.io.fetch_fast(&capability, descriptor, *pg_offset, out.len()));
         let Some(got) = got.as_pin_mut() else { return false };
-        self.follow_writing(file, std::slice::from_ref(plan));
+        self.prefetch_in_write_order(file, std::slice::from_ref(plan));
         let Some(bytes) = got.await else { return false };
         copy(out, &bytes);
         true
     }
 
     /// The general read path.
-    async fn read_pieces(
+    async fn read_extents(
         self: &Rc<Self>,
         file: &File,
         range: Range<u64>,
         out: &mut [u8],
-        (order, reach): (Order, Reach),
+        (order, reach): (AccessPattern, LookupScope),
     ) -> Result<()> {
-        let node = &file.node;
+        let inode = &file.inode;
         // Apply the overlay before fetching the map. Data that leaves the overlay afterwards is in
         // that map.
-        let mut holes = node.overlay(&range, out);
+        let mut holes = inode.overlay(&range, out);
         let mut confirm = None;
         for attempt in 0..STALE_TRIES {
             let mut plans = Vec::new();
             for hole in &holes {
                 let capability = file.opened.capability.get();
-                self.plan(node, &capability, hole, reach, &mut plans).await?;
+                self.plan(inode, &capability, hole, reach, &mut plans).await?;
             }
-            if order == Order::None {
-                self.follow_writing(file, &plans);
+            if order == AccessPattern::Random {
+                self.prefetch_in_write_order(file, &plans);
             }
             match self.fetch_all(file, &plans, &range, out, order, confirm.as_ref()).await {
                 Ok(()) => return Ok(()),
-                Err(Failed::Stale(descriptor)) => {
-                    node.maps.borrow_mut().forget();
+                Err(FetchError::Stale(descriptor)) => {
+                    inode.maps.borrow_mut().invalidate();
                     if attempt > 0 {
                         // The new map still lists the group, so ask its home partition to confirm
                         // the descriptor.
-                        confirm = self.ask_home(&descriptor).await?;
-                        self.link.back_off(attempt).await;
+                        confirm = self.confirm_descriptor(&descriptor).await?;
+                        self.rpc.back_off(attempt).await;
                     }
                 }
-                Err(Failed::Session(used, error)) => {
-                    if !self.renewed(&error, node, used).await {
+                Err(FetchError::Session(used, error)) => {
+                    if !self.renew_capability(&error, inode, used).await {
                         return Err(error);
                     }
                 }
-                Err(Failed::Error(error)) => return Err(error),
+                Err(FetchError::Error(error)) => return Err(error),
             }
-            holes = node.overlay(&range, out);
+            holes = inode.overlay(&range, out);
         }
         Err(Error::Lost("the fragment map refers to blocks that no server holds".into()))
     }
@@ -192,15 +196,15 @@ impl Inner {
     /// Resolves a range into extents and appends them to `plans`.
     pub async fn plan(
         self: &Rc<Self>,
-        node: &Rc<Node>,
+        inode: &Rc<Inode>,
         capability: &Capability,
         range: &Range<u64>,
-        reach: Reach,
-        plans: &mut Vec<Plan>,
+        reach: LookupScope,
+        plans: &mut Vec<ReadExtent>,
     ) -> Result<()> {
         let mut at = range.start;
         while at < range.end {
-            let page = self.page(node, capability, at..range.end, reach).await?;
+            let page = self.page(inode, capability, at..range.end, reach).await?;
             let end = range.end.min(page.range.end);
             let first = page.fragments.partition_point(|(f, _)| f.end() <= at);
             for (fragment, descriptor) in &page.fragments[first..] {
@@ -216,7 +220,7 @@ impl Inner {
                     .is_some_and(|last| continue_with(last, &both, descriptor, pg_offset))
                 {
                     let descriptor = descriptor.clone();
-                    plans.push(Plan {
+                    plans.push(ReadExtent {
                         range: both,
                         source: Source::Group { descriptor, pg_offset },
                     });
@@ -231,80 +235,82 @@ impl Inner {
     /// The page of the fragment map that holds the start of `wanted`.
     async fn page(
         self: &Rc<Self>,
-        node: &Rc<Node>,
+        inode: &Rc<Inode>,
         capability: &Capability,
         wanted: Range<u64>,
-        reach: Reach,
+        reach: LookupScope,
     ) -> Result<Rc<MapPage>> {
         let at = wanted.start;
-        let region_bytes = 1 << node.region_log2;
-        let piece_bytes = match reach {
-            Reach::Spot => self.options.map_piece_bytes / SPOTS,
-            Reach::Piece => {
-                node.maps.borrow().piece_bytes(wanted.end - at, self.options.map_piece_bytes)
+        let region_bytes = 1 << inode.region_log2;
+        let page_bytes = match reach {
+            LookupScope::Narrow => self.options.map_piece_bytes / NARROW_LOOKUP_DIVISOR,
+            LookupScope::Page => {
+                inode.maps.borrow().page_bytes(wanted.end - at, self.options.map_piece_bytes)
             }
-            Reach::Onward => self.options.map_piece_bytes,
+            LookupScope::Forward => self.options.map_piece_bytes,
         };
-        let piece_bytes = piece_bytes.min(region_bytes);
-        let start = at & !(piece_bytes - 1);
-        let end = start.saturating_add(piece_bytes);
+        let page_bytes = page_bytes.min(region_bytes);
+        let start = at & !(page_bytes - 1);
+        let end = start.saturating_add(page_bytes);
         let now = loop {
-            let now = self.rt().turn_began();
-            let coming = {
-                let maps = node.maps.borrow();
+            let now = self.rt().cached_now();
+            let in_flight = {
+                let maps = inode.maps.borrow();
                 if let Some(page) = maps.get(at, now, self.options.map_age_max) {
                     return Ok(page);
                 }
-                maps.coming(at)
+                maps.in_flight(at)
             };
-            match coming {
+            match in_flight {
                 Some(ended) => ended.await,
                 None => break now,
             }
         };
-        let asking = Asking::new(node, start..end);
+        let lookup = LookupGuard::new(inode, start..end);
         let mut page = MapPage::new(start..end, now);
         let partition =
-            partition_of(node.fid, node.region_of(start), self.link.map().partition_count());
+            partition_of(inode.fid, inode.region_of(start), self.rpc.map().partition_count());
         let mut from = start;
         while from < end {
             // The session may have been replaced since the read began.
-            let capability = self.capability_of(node, capability);
+            let capability = self.capability_of(inode, capability);
             let body = Lookup {
                 capability: (&capability).into(),
                 offset: from,
                 len: end - from,
-                ahead: if reach == Reach::Onward { u64::MAX } else { 0 },
+                readahead: if reach == LookupScope::Forward { u64::MAX } else { 0 },
             };
-            let ask = Ask::new(Kind::Lookup, meta::encode(&body));
-            let answer = match self.link.ask(partition, &ask).await {
-                Ok(answer) => answer,
-                Err(error) if self.renewed(&error, node, capability.session).await => continue,
+            let request = Request::new(Kind::Lookup, meta::encode(&body));
+            let reply = match self.rpc.call(partition, &request).await {
+                Ok(reply) => reply,
+                Err(error) if self.renew_capability(&error, inode, capability.session).await => {
+                    continue;
+                }
                 Err(error) => return Err(error),
             };
-            from = add_reply(&mut page, &answer.body, from)?;
+            from = add_reply(&mut page, &reply.body, from)?;
         }
         // End on a page boundary. Otherwise the next page would overlap this one and evict it.
-        let told = from.min((start | (region_bytes - 1)).saturating_add(1));
-        page.range.end = end.max(told & !(piece_bytes - 1));
+        let covered = from.min((start | (region_bytes - 1)).saturating_add(1));
+        page.range.end = end.max(covered & !(page_bytes - 1));
         let page = Rc::new(page);
-        node.maps.borrow_mut().put(&page, asking.generation);
+        inode.maps.borrow_mut().put(&page, lookup.generation);
         Ok(page)
     }
 
     /// Caches the map and data of a small file from the reply to an open sent at `sent_at`.
     /// Anything that fails to decode is fetched on demand later.
-    pub fn keep_start(&self, node: &Node, start: &FileStart, asked: Instant) {
-        let mut page = MapPage::new(0..0, asked);
+    pub fn cache_file_start(&self, inode: &Inode, start: &FileStart, sent_at: Instant) {
+        let mut page = MapPage::new(0..0, sent_at);
         let Ok(end) = add_reply(&mut page, &start.fragments, 0) else { return };
         page.range.end = end;
         if let Some((_, group)) = page.fragments.first() {
-            self.keep_contents(group, &start.contents);
+            self.cache_inline_data(group, &start.contents);
         }
-        node.maps.borrow_mut().put_new(&Rc::new(page));
+        inode.maps.borrow_mut().put_new(&Rc::new(page));
     }
 
-    fn keep_contents(&self, group: &PgDescriptor, contents: &[u8]) {
+    fn cache_inline_data(&self, group: &PgDescriptor, contents: &[u8]) {
         let PgBody::Inline { len, crc } = group.body else { return };
         if contents.len() != len as usize || crc32c(contents) != crc {
             return;
@@ -312,45 +318,45 @@ impl Inner {
         let Some(fetching) = self.cache.claim(Key::segment(group.pg, 0, contents.len())) else {
             return;
         };
-        let Some(mut bytes) = self.link.try_buffer(contents.len()) else { return };
+        let Some(mut bytes) = self.rpc.try_buffer(contents.len()) else { return };
         bytes.set_len(contents.len());
         bytes.copy_from_slice(contents);
-        fetching.done(&Rc::new(vec![Piece { pg_offset: 0, bytes: bytes.freeze() }]));
+        fetching.done(&Rc::new(vec![PgSlice { pg_offset: 0, bytes: bytes.freeze() }]));
     }
 
     /// The newest capability of the file with the same rights.
-    pub fn capability_of(&self, node: &Node, old: &Capability) -> Capability {
+    pub fn capability_of(&self, inode: &Inode, old: &Capability) -> Capability {
         let session = self.session.id();
         let fits = |c: &Capability| c.session == session && c.rights.allows(old.rights);
-        node.opens.borrow().iter().map(|o| o.capability.get()).find(fits).unwrap_or(*old)
+        inode.opens.borrow().iter().map(|o| o.capability.get()).find(fits).unwrap_or(*old)
     }
 
     async fn fetch_all(
         self: &Rc<Self>,
         file: &File,
-        plans: &[Plan],
+        plans: &[ReadExtent],
         range: &Range<u64>,
         out: &mut [u8],
-        order: Order,
+        order: AccessPattern,
         confirmed: Option<&PgDescriptor>,
-    ) -> std::result::Result<(), Failed> {
+    ) -> std::result::Result<(), FetchError> {
         let mut parts = self.parts_of(plans, order);
-        parts.extend(self.parts_through(&file.node, range, plans, order));
-        let get = |(plan, order): (Plan, Order)| async move {
+        parts.extend(self.plan_read_through(&file.inode, range, plans, order));
+        let get = |(plan, order): (ReadExtent, AccessPattern)| async move {
             let permit = self.reading.acquire(self.share_of(&plan, order)).await;
             let got = self.fetch_one(file, &plan, order, confirmed).await;
             (plan, order, permit, got)
         };
-        let mut put = |plan: &Plan, order, got| {
+        let mut put = |plan: &ReadExtent, order, got| {
             let to = &mut out[index(plan.range.start - range.start)..]
                 [..index(plan.range.end - plan.range.start)];
             match got {
-                Got::Zeros => to.fill(0),
-                Got::Gaps(bytes) => fill_gaps(plans, &plan.range, &bytes, to),
-                Got::Pieces(pg_offset, pieces) => {
-                    copy_pieces(pg_offset, &pieces, to);
-                    if self.cache.is_stream(file.node.size()) {
-                        self.took(plan, order);
+                Fetched::Zeros => to.fill(0),
+                Fetched::Gaps(bytes) => fill_gaps(plans, &plan.range, &bytes, to),
+                Fetched::Slices(pg_offset, slices) => {
+                    copy_slices(pg_offset, &slices, to);
+                    if self.cache.is_stream(file.inode.size()) {
+                        self.mark_consumed(plan, order);
                     }
                 }
             }
@@ -371,26 +377,30 @@ impl Inner {
     }
 
     /// The extents to fetch, excluding gaps, each with the access pattern that applies to it.
-    fn parts_of(&self, plans: &[Plan], order: Order) -> Vec<(Plan, Order)> {
+    fn parts_of(
+        &self,
+        plans: &[ReadExtent],
+        order: AccessPattern,
+    ) -> Vec<(ReadExtent, AccessPattern)> {
         let covered = plans.iter().filter(|plan| !plan.is_gap());
-        if order == Order::Scattered
+        if order == AccessPattern::Scattered
             || Amplification::is_high_for(plans, self.options.read_cache_bytes)
         {
-            return covered.map(|plan| (plan.clone(), Order::Scattered)).collect();
+            return covered.map(|plan| (plan.clone(), AccessPattern::Scattered)).collect();
         }
         // Fetch several extents of one group, as in a file of small writes, once in whole segments.
-        let mut pieces: BTreeMap<PgId, u32> = BTreeMap::new();
-        let group = |plan: &Plan| match &plan.source {
+        let mut extents_per_group: BTreeMap<PgId, u32> = BTreeMap::new();
+        let group = |plan: &ReadExtent| match &plan.source {
             Source::Group { descriptor, .. } if plans.len() > 1 => Some(descriptor.pg),
             _ => None,
         };
         for pg in plans.iter().filter_map(group) {
-            *pieces.entry(pg).or_default() += 1;
+            *extents_per_group.entry(pg).or_default() += 1;
         }
         let mut parts = Vec::with_capacity(plans.len());
         for plan in covered {
-            let many = group(plan).is_some_and(|pg| pieces[&pg] > 1);
-            let order = if many { Order::Sequential } else { order };
+            let many = group(plan).is_some_and(|pg| extents_per_group[&pg] > 1);
+            let order = if many { AccessPattern::Sequential } else { order };
             if Mutant::HoldAndWait.is_active() {
                 parts.push((plan.clone(), order));
                 continue;
@@ -401,29 +411,29 @@ impl Inner {
     }
 
     /// Marks an extent of a stream as consumed in the read cache.
-    fn took(&self, plan: &Plan, order: Order) {
+    fn mark_consumed(&self, plan: &ReadExtent, order: AccessPattern) {
         let Source::Group { descriptor, pg_offset } = &plan.source else { return };
         let len = index(plan.range.end - plan.range.start);
-        if order == Order::Strided {
-            self.cache.took(Key::new(descriptor.pg, *pg_offset, len), len);
+        if order == AccessPattern::Strided {
+            self.cache.consume(Key::new(descriptor.pg, *pg_offset, len), len);
         }
-        let took = |key: Key| {
+        let consume = |key: Key| {
             let (from, end) = (key.from().max(*pg_offset), key.range().end.min(pg_offset + len));
-            self.cache.took(key, end - from);
+            self.cache.consume(key, end - from);
         };
-        segments(descriptor, *pg_offset, len).for_each(took);
-        if order == Order::Scattered && descriptor.data_bytes() > WHOLE_BYTES_MAX {
-            pages(descriptor, *pg_offset, len).for_each(took);
+        segments(descriptor, *pg_offset, len).for_each(consume);
+        if order == AccessPattern::Scattered && descriptor.data_bytes() > WHOLE_BYTES_MAX {
+            pages(descriptor, *pg_offset, len).for_each(consume);
         }
     }
 
     /// The memory that an extent may need: the segment that contains it, or its length plus a
     /// segment at each end.
-    fn share_of(&self, plan: &Plan, order: Order) -> u64 {
+    fn share_of(&self, plan: &ReadExtent, order: AccessPattern) -> u64 {
         if Mutant::HoldAndWait.is_active() {
             return 0;
         }
-        if order == Order::Sequential {
+        if order == AccessPattern::Sequential {
             return SEGMENT_BYTES as u64;
         }
         let len = plan.range.end - plan.range.start;
@@ -433,114 +443,118 @@ impl Inner {
     async fn fetch_one(
         self: &Rc<Self>,
         file: &File,
-        plan: &Plan,
-        order: Order,
+        plan: &ReadExtent,
+        order: AccessPattern,
         confirmed: Option<&PgDescriptor>,
-    ) -> std::result::Result<Got, Failed> {
+    ) -> std::result::Result<Fetched, FetchError> {
         let len = index(plan.range.end - plan.range.start);
         match &plan.source {
-            Source::Zeros => Ok(Got::Zeros),
+            Source::Zeros => Ok(Fetched::Zeros),
             Source::Backing(page) => {
-                let capability = self.capability_of(&file.node, &file.opened.capability.get());
-                let got = self.fetch_through(&file.node, &capability, page, &plan.range, order);
-                got.await.map(Got::Gaps).map_err(|error| {
+                let capability = self.capability_of(&file.inode, &file.opened.capability.get());
+                let got = self.fetch_through(&file.inode, &capability, page, &plan.range, order);
+                got.await.map(Fetched::Gaps).map_err(|error| {
                     if error.is(Code::NoSession) || error.is(Code::StaleFile) {
-                        Failed::Session(capability.session, error)
+                        FetchError::Session(capability.session, error)
                     } else {
-                        Failed::Error(error)
+                        FetchError::Error(error)
                     }
                 })
             }
             Source::Group { descriptor, pg_offset } => {
                 let trusted = confirmed.filter(|c| c.pg == descriptor.pg);
                 let options = ReadOptions { stale_is_missing: trusted.is_some() };
-                let capability = self.capability_of(&file.node, &file.opened.capability.get());
+                let capability = self.capability_of(&file.inode, &file.opened.capability.get());
                 let capability = descriptor.capability(&capability);
                 let descriptor = trusted.unwrap_or(&descriptor.descriptor);
                 let small = descriptor.data_bytes() <= WHOLE_BYTES_MAX;
-                let order = if small { Order::Sequential } else { order };
-                let pieces = self
-                    .group(&capability, descriptor, *pg_offset, len, options, order)
+                let order = if small { AccessPattern::Sequential } else { order };
+                let slices = self
+                    .read_group(&capability, descriptor, *pg_offset, len, options, order)
                     .await
-                    .map_err(|error| Failed::of(error, descriptor, capability.session))?;
-                Ok(Got::Pieces(*pg_offset, pieces))
+                    .map_err(|error| FetchError::of(error, descriptor, capability.session))?;
+                Ok(Fetched::Slices(*pg_offset, slices))
             }
         }
     }
 
     /// Reads a range of a group from the cache, or fetches it as the access pattern dictates.
-    async fn group(
+    async fn read_group(
         self: &Rc<Self>,
         capability: &Capability,
         descriptor: &PgDescriptor,
         pg_offset: usize,
         len: usize,
         options: ReadOptions,
-        order: Order,
-    ) -> std::result::Result<Vec<Piece>, ReadError> {
+        order: AccessPattern,
+    ) -> std::result::Result<Vec<PgSlice>, ReadError> {
         let segments = segments(descriptor, pg_offset, len);
-        let here: Option<Vec<_>> = segments.clone().map(|key| self.cache.peek(key)).collect();
-        if let Some(here) = here {
-            return Ok(here.iter().flat_map(|pieces| pieces.iter().cloned()).collect());
+        let cached: Option<Vec<_>> = segments.clone().map(|key| self.cache.peek(key)).collect();
+        if let Some(cached) = cached {
+            return Ok(cached.iter().flat_map(|slices| slices.iter().cloned()).collect());
         }
         // Only for a single segment: a large random read would hold some segments while waiting for
         // others.
-        let one = order == Order::Strided || segments.clone().nth(1).is_none();
-        let coming = || one && segments.clone().all(|key| self.cache.knows(key));
-        if order == Order::Sequential || coming() {
-            let get = |key| self.kept(capability, descriptor, key, options);
+        let one = order == AccessPattern::Strided || segments.clone().nth(1).is_none();
+        let in_flight = || one && segments.clone().all(|key| self.cache.contains(key));
+        if order == AccessPattern::Sequential || in_flight() {
+            let get = |key| self.fetch_cached(capability, descriptor, key, options);
             let mut gets: FuturesUnordered<_> = segments.map(get).collect();
-            let mut pieces = Vec::new();
+            let mut slices = Vec::new();
             while let Some(got) = gets.next().await {
-                pieces.extend(got?.iter().cloned());
+                slices.extend(got?.iter().cloned());
             }
-            return Ok(pieces);
+            return Ok(slices);
         }
-        let mut keep = (order == Order::Strided).then(|| Key::new(descriptor.pg, pg_offset, len));
-        if order == Order::Scattered {
+        let mut keep =
+            (order == AccessPattern::Strided).then(|| Key::new(descriptor.pg, pg_offset, len));
+        if order == AccessPattern::Scattered {
             let mut pages = pages(descriptor, pg_offset, len);
-            if let Some(pieces) = self.pages_ahead(pages.clone()).await {
-                return Ok(pieces);
+            if let Some(slices) = self.prefetched_pages(pages.clone()).await {
+                return Ok(slices);
             }
             // Cache the page: a caller that reads less than a page is likely to want the rest.
             keep = pages.next().filter(|_| pages.next().is_none());
         }
         if let Some(key) = keep {
-            let pieces = self.kept(capability, descriptor, key, options).await?;
-            return Ok(pieces.iter().cloned().collect());
+            let slices = self.fetch_cached(capability, descriptor, key, options).await?;
+            return Ok(slices.iter().cloned().collect());
         }
-        let (pieces, _) = self.io.fetch(capability, descriptor, pg_offset, len, options).await?;
-        Ok(pieces)
+        let (slices, _) = self.io.fetch(capability, descriptor, pg_offset, len, options).await?;
+        Ok(slices)
     }
 
     /// Returns a range of a group through the cache: a hit, a fetch in flight, or a new fetch.
-    pub async fn kept(
+    pub async fn fetch_cached(
         self: &Rc<Self>,
         capability: &Capability,
         descriptor: &PgDescriptor,
         key: Key,
         options: ReadOptions,
-    ) -> std::result::Result<Rc<Vec<Piece>>, ReadError> {
+    ) -> std::result::Result<Rc<Vec<PgSlice>>, ReadError> {
         let fetching = match self.cache.get_or_claim(key).await {
-            Ok(pieces) => return Ok(pieces),
+            Ok(slices) => return Ok(slices),
             Err(fetching) => fetching,
         };
-        if key.is_segment() && self.has_room_for_all(descriptor) && self.io.lacks_data(descriptor) {
-            return self.kept_across(capability, descriptor, key, fetching, options).await;
+        if key.is_segment()
+            && self.has_memory_for_stripe(descriptor)
+            && self.io.is_degraded(descriptor)
+        {
+            return self.fetch_cached_stripe(capability, descriptor, key, fetching, options).await;
         }
-        let (pieces, _) =
+        let (slices, _) =
             self.io.fetch(capability, descriptor, key.from(), key.len(), options).await?;
-        let pieces = Rc::new(pieces);
-        fetching.done(&pieces);
-        Ok(pieces)
+        let slices = Rc::new(slices);
+        fetching.done(&slices);
+        Ok(slices)
     }
 
     /// True if each segment is within one block, and the pool has several times the memory for one
     /// segment of every block. No waiter holds memory, but a read that takes more than it needs
     /// could delay the waiters.
-    fn has_room_for_all(&self, descriptor: &PgDescriptor) -> bool {
+    fn has_memory_for_stripe(&self, descriptor: &PgDescriptor) -> bool {
         let PgBody::Blocks { block_log2, members, .. } = &descriptor.body else { return false };
-        let stats = self.link.pool().stats();
+        let stats = self.rpc.pool().stats();
         let free = stats.total_bytes.saturating_sub(stats.used_bytes);
         1_usize.checked_shl(u32::from(*block_log2)).is_some_and(|block| block >= SEGMENT_BYTES)
             && free / 4 >= (members.len() * SEGMENT_BYTES) as u64
@@ -549,32 +563,32 @@ impl Inner {
     /// Reads a segment of a degraded group together with the same range of the other data blocks.
     /// Reconstruction needs those anyway, and a sequential reader wants them too, so each is
     /// fetched only once.
-    async fn kept_across(
+    async fn fetch_cached_stripe(
         self: &Rc<Self>,
         capability: &Capability,
         descriptor: &PgDescriptor,
         key: Key,
-        fetching: Fetching,
+        fetching: FetchGuard,
         options: ReadOptions,
-    ) -> std::result::Result<Rc<Vec<Piece>>, ReadError> {
+    ) -> std::result::Result<Rc<Vec<PgSlice>>, ReadError> {
         let PgBody::Blocks { data, block_log2, .. } = descriptor.body else {
             return Err(ReadError::Descriptor("not stored in blocks".into()));
         };
         let inside = key.from() % (1 << block_log2);
         let others = (0..usize::from(data))
             .map(|index| Key::new(descriptor.pg, (index << block_log2) + inside, key.len()))
-            .filter(|other| *other != key && !self.cache.was_read(*other));
-        let mut claimed: Vec<(Key, Fetching)> =
+            .filter(|other| *other != key && !self.cache.was_consumed(*other));
+        let mut claimed: Vec<(Key, FetchGuard)> =
             others.filter_map(|other| Some((other, self.cache.claim(other)?))).collect();
         claimed.push((key, fetching));
-        let row = self.io.fetch_across(capability, descriptor, key.from(), key.len(), options);
-        let mut row = row.await?;
+        let stripe = self.io.fetch_stripe(capability, descriptor, key.from(), key.len(), options);
+        let mut stripe = stripe.await?;
         let mut mine = Rc::default();
         for (key, fetching) in claimed {
-            let Some(at) = row.iter().position(|piece| piece.pg_offset == key.from()) else {
+            let Some(at) = stripe.iter().position(|slice| slice.pg_offset == key.from()) else {
                 continue;
             };
-            mine = Rc::new(vec![row.swap_remove(at)]);
+            mine = Rc::new(vec![stripe.swap_remove(at)]);
             fetching.done(&mine);
         }
         Ok(mine)
@@ -582,11 +596,14 @@ impl Inner {
 
     /// Returns the home partition's descriptor if the group is committed. If it is not, the next
     /// fragment map will not list it.
-    async fn ask_home(self: &Rc<Self>, stale: &PgDescriptor) -> Result<Option<PgDescriptor>> {
-        let body = PgStatus { pgs: vec![stale.pg.into()], settle: false };
-        let ask = Ask::new(Kind::PgStatus, meta::encode(&body));
-        let answer = self.link.ask(stale.pg.home, &ask).await?;
-        let reply: PgStatusReply = meta::decode(&answer.body)?;
+    async fn confirm_descriptor(
+        self: &Rc<Self>,
+        stale: &PgDescriptor,
+    ) -> Result<Option<PgDescriptor>> {
+        let body = PgStatus { pgs: vec![stale.pg.into()], resolve: false };
+        let request = Request::new(Kind::PgStatus, meta::encode(&body));
+        let response = self.rpc.call(stale.pg.home, &request).await?;
+        let reply: PgStatusReply = meta::decode(&response.body)?;
         match reply.entries.first() {
             Some(entry) if entry.state == 1 => decode_descriptor(&entry.descriptor).map(Some),
             _ => Ok(None),
@@ -595,27 +612,32 @@ impl Inner {
 }
 
 /// Plans a range that no fragment covers.
-fn plan_gap(page: &Rc<MapPage>, gap: Range<u64>, plans: &mut Vec<Plan>) {
+fn plan_gap(page: &Rc<MapPage>, gap: Range<u64>, plans: &mut Vec<ReadExtent>) {
     let zeros = page.zeros_from.clamp(gap.start, gap.end);
     if gap.start < zeros {
-        plans.push(Plan { range: gap.start..zeros, source: Source::Backing(page.clone()) });
+        plans.push(ReadExtent { range: gap.start..zeros, source: Source::Backing(page.clone()) });
     }
     if zeros < gap.end {
-        plans.push(Plan { range: zeros..gap.end, source: Source::Zeros });
+        plans.push(ReadExtent { range: zeros..gap.end, source: Source::Zeros });
     }
 }
 
 /// Extends the last extent if `range` follows it in both the file and the group, which happens when
 /// a map page boundary splits a fragment. Returns true if it did.
-fn continue_with(last: &mut Plan, range: &Range<u64>, group: &Granted, pg_offset: usize) -> bool {
-    let Plan { range: before, source } = last;
+fn continue_with(
+    last: &mut ReadExtent,
+    range: &Range<u64>,
+    group: &GrantedGroup,
+    pg_offset: usize,
+) -> bool {
+    let ReadExtent { range: before, source } = last;
     let Source::Group { descriptor, pg_offset: from } = source else { return false };
     let end = *from + index(before.end - before.start);
-    let goes_on = before.end == range.start && descriptor.pg == group.pg && end == pg_offset;
-    if goes_on {
+    let contiguous = before.end == range.start && descriptor.pg == group.pg && end == pg_offset;
+    if contiguous {
         before.end = range.end;
     }
-    goes_on
+    contiguous
 }
 
 /// The segments that hold a range of a group's data.
@@ -631,32 +653,32 @@ pub(crate) fn segments(
 
 /// Adds an extent to `parts`. An extent that is read in whole segments is split per segment, so
 /// that no segment is held while another waits for memory (invariant 14, no deadlock when full).
-fn split(plan: &Plan, order: Order, parts: &mut Vec<(Plan, Order)>) {
+fn split(plan: &ReadExtent, order: AccessPattern, parts: &mut Vec<(ReadExtent, AccessPattern)>) {
     let (mut at, end) = (plan.range.start, plan.range.end);
     match &plan.source {
-        Source::Group { descriptor, pg_offset } if order == Order::Sequential => {
+        Source::Group { descriptor, pg_offset } if order == AccessPattern::Sequential => {
             let mut pg_offset = *pg_offset;
             while at < end {
                 let left = (SEGMENT_BYTES - pg_offset % SEGMENT_BYTES) as u64;
                 let next = end.min(at + left);
                 let source = Source::Group { descriptor: descriptor.clone(), pg_offset };
-                parts.push((Plan { range: at..next, source }, order));
+                parts.push((ReadExtent { range: at..next, source }, order));
                 pg_offset += index(next - at);
                 at = next;
             }
         }
-        source => parts.push((Plan { range: at..end, source: source.clone() }, order)),
+        source => parts.push((ReadExtent { range: at..end, source: source.clone() }, order)),
     }
 }
 
 /// Why an extent could not be fetched.
-enum Failed {
+enum FetchError {
     Stale(Box<PgDescriptor>),
     Session(bb_proto::SessionId, Error),
     Error(Error),
 }
 
-impl Failed {
+impl FetchError {
     fn of(error: ReadError, descriptor: &PgDescriptor, used: bb_proto::SessionId) -> Self {
         match error {
             ReadError::Stale => Self::Stale(Box::new(descriptor.clone())),
@@ -668,12 +690,12 @@ impl Failed {
     }
 }
 
-fn copy_pieces(pg_offset: usize, pieces: &[Piece], to: &mut [u8]) {
-    for piece in pieces {
-        let from = piece.pg_offset.max(pg_offset);
-        let end = (piece.pg_offset + piece.bytes.len()).min(pg_offset + to.len());
+fn copy_slices(pg_offset: usize, slices: &[PgSlice], to: &mut [u8]) {
+    for slice in slices {
+        let from = slice.pg_offset.max(pg_offset);
+        let end = (slice.pg_offset + slice.bytes.len()).min(pg_offset + to.len());
         if from < end {
-            let bytes = &piece.bytes[from - piece.pg_offset..end - piece.pg_offset];
+            let bytes = &slice.bytes[from - slice.pg_offset..end - slice.pg_offset];
             copy(&mut to[from - pg_offset..end - pg_offset], bytes);
         }
     }
@@ -697,7 +719,7 @@ fn add_reply(page: &mut MapPage, body: &[u8], from: u64) -> Result<u64> {
     if reply.fragments.first().is_some_and(|(first, _)| first.offset < covered) {
         return Err(bad("fragments outside the requested range"));
     }
-    let granted = |(descriptor, permission)| Rc::new(Granted { descriptor, permission });
+    let granted = |(descriptor, permission)| Rc::new(GrantedGroup { descriptor, permission });
     let groups: Vec<_> = reply.groups.into_iter().map(granted).collect();
     let of_group = |(fragment, group)| (fragment, groups[group as usize].clone());
     page.fragments.extend(reply.fragments.into_iter().map(of_group));
@@ -713,12 +735,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_reaches_into_the_next_one_is_refused() {
+    fn lookup_reply_overlapping_the_previous_one_is_rejected() {
         let body = |offset: u64, end: u64| {
             let body = PgBody::Inline { len: 100, crc: 7 };
             let groups = vec![(PgDescriptor { pg: PgId::default(), body }, None)];
             let fragments = vec![(Fragment { offset, pg_offset: 0, len: 100 }, 0)];
-            LookupReply { fragments, groups, ..LookupReply::nothing(end) }.encode()
+            LookupReply { fragments, groups, ..LookupReply::empty(end) }.encode()
         };
         let mut page = MapPage::new(0..1000, Instant::ZERO);
         assert!(matches!(add_reply(&mut page, &body(0, 50), 0), Ok(50)));

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bb_erasure::crc32c;
-use bb_pgio::Piece;
+use bb_pgio::PgSlice;
 use bb_proto::meta::{self, ReadThrough, ReadThroughReply};
 use bb_proto::{Capability, Kind, PAYLOAD_BYTES_MAX, partition_of};
 use bb_runtime::Buf;
@@ -16,17 +16,17 @@ use futures_util::{StreamExt, stream};
 
 use super::cache::{Key, SEGMENT_BYTES};
 use super::map_cache::MapPage;
-use super::readahead::{AHEAD_PARALLEL, Order};
-use super::{Plan, Source, index};
+use super::readahead::{AHEAD_PARALLEL, AccessPattern};
+use super::{ReadExtent, Source, index};
 use crate::client::Inner;
 use crate::copy::copy;
 use crate::error::{Error, Result};
-use crate::inode::Node;
-use crate::rpc::Ask;
+use crate::inode::Inode;
+use crate::rpc::Request;
 
 /// Gaps at most this far apart are read with one request. A request costs about as much as reading
 /// this many bytes.
-const BETWEEN_BYTES_MAX: u64 = 64 << 10;
+const MERGE_DISTANCE_MAX: u64 = 64 << 10;
 const SEGMENT: u64 = SEGMENT_BYTES as u64;
 
 /// True for a read that fills a request by itself. Splitting it into cached segments would only add
@@ -37,21 +37,21 @@ pub(crate) const fn is_large(read: &Range<u64>) -> bool {
 
 impl Inner {
     /// The requests that fill the gaps of a read, each with its access pattern.
-    pub fn parts_through(
+    pub fn plan_read_through(
         &self,
-        node: &Node,
+        inode: &Inode,
         read: &Range<u64>,
-        plans: &[Plan],
-        order: Order,
-    ) -> Vec<(Plan, Order)> {
+        plans: &[ReadExtent],
+        order: AccessPattern,
+    ) -> Vec<(ReadExtent, AccessPattern)> {
         join_gaps(plans, |page, gap| {
             // A caller that reads once, or writes between reads, gains nothing from extra data.
             let is_first = page.number.get().is_none();
-            let segment = kept_range(node, gap, Order::Sequential);
+            let segment = cache_range(inode, gap, AccessPattern::Sequential);
             match order {
-                _ if self.cache.knows(self.key_of(page, &segment)) => Order::Sequential,
-                _ if is_first || is_large(read) => Order::None,
-                Order::Scattered => Order::Sequential,
+                _ if self.cache.contains(self.key_of(page, &segment)) => AccessPattern::Sequential,
+                _ if is_first || is_large(read) => AccessPattern::Random,
+                AccessPattern::Scattered => AccessPattern::Sequential,
                 order => order,
             }
         })
@@ -60,58 +60,59 @@ impl Inner {
     /// Fetches the data of one such request.
     pub async fn fetch_through(
         &self,
-        node: &Node,
+        inode: &Inode,
         capability: &Capability,
         page: &MapPage,
         range: &Range<u64>,
-        order: Order,
+        order: AccessPattern,
     ) -> Result<Buf> {
-        if order != Order::None {
-            let kept = kept_range(node, range, order);
-            let key = self.key_of(page, &kept);
-            match self.kept_through(node, capability, key, &kept).await {
+        if order != AccessPattern::Random {
+            let cached = cache_range(inode, range, order);
+            let key = self.key_of(page, &cached);
+            match self.read_through_cached(inode, capability, key, &cached).await {
                 Ok(bytes) => {
-                    let wanted = index(range.start - kept.start)..index(range.end - kept.start);
-                    self.cache.took(key, wanted.len());
+                    let wanted = index(range.start - cached.start)..index(range.end - cached.start);
+                    self.cache.consume(key, wanted.len());
                     return Ok(bytes.slice(wanted));
                 }
                 // The unreadable bytes may be outside the wanted range.
-                Err(error) if kept != *range && is_of_bytes(&error) => {}
+                Err(error) if cached != *range && is_media_error(&error) => {}
                 Err(error) => return Err(error),
             }
         }
-        self.read_through(node, capability, range).await
+        self.read_through(inode, capability, range).await
     }
 
     /// Prefetches the gaps in `plans` for a reader with this access pattern. The reader may
     /// overtake the prefetch, so ranges below `reached` are skipped.
     pub async fn read_through_ahead(
         &self,
-        node: &Node,
+        inode: &Inode,
         capability: &Capability,
-        plans: &[Plan],
-        order: Order,
+        plans: &[ReadExtent],
+        order: AccessPattern,
         reached: &dyn Fn() -> u64,
     ) {
-        let with_key = |(part, _): (Plan, Order)| {
+        let with_key = |(part, _): (ReadExtent, AccessPattern)| {
             let Source::Backing(page) = &part.source else { return None };
-            let range = kept_range(node, &part.range, order);
+            let range = cache_range(inode, &part.range, order);
             Some((self.key_of(page, &range), range))
         };
         let wanted: Vec<_> =
             join_gaps(plans, |_, _| order).into_iter().filter_map(with_key).collect();
         let fetch = |(key, range): (Key, Range<u64>)| async move {
-            if range.end <= reached() || self.cache.knows(key) {
+            if range.end <= reached() || self.cache.contains(key) {
                 return;
             }
             // The backing file system may hang, so limit the memory tied up here (invariant 14, no
             // deadlock when full).
-            let Some(_permit) = self.passing.try_acquire(SEGMENT.max(key.len() as u64)) else {
+            let Some(_permit) = self.read_through_budget.try_acquire(SEGMENT.max(key.len() as u64))
+            else {
                 return;
             };
-            self.link.count(|counters| counters.read_ahead += 1);
+            self.rpc.count(|counters| counters.read_ahead += 1);
             // Ignore errors: the reader gets them when it reads the range.
-            let _ = self.kept_through(node, capability, key, &range).await;
+            let _ = self.read_through_cached(inode, capability, key, &range).await;
         };
         stream::iter(wanted).for_each_concurrent(AHEAD_PARALLEL, fetch).await;
     }
@@ -121,52 +122,52 @@ impl Inner {
     }
 
     /// Returns a range through the cache: a hit, a fetch in flight, or a new fetch.
-    async fn kept_through(
+    async fn read_through_cached(
         &self,
-        node: &Node,
+        inode: &Inode,
         capability: &Capability,
         key: Key,
         range: &Range<u64>,
     ) -> Result<Buf> {
         let fetching = match self.cache.get_or_claim(key).await {
-            Ok(pieces) => return Ok(pieces[0].bytes.clone()),
+            Ok(slices) => return Ok(slices[0].bytes.clone()),
             Err(fetching) => fetching,
         };
-        let bytes = self.read_through(node, capability, range).await?;
-        fetching.done(&Rc::new(vec![Piece { pg_offset: 0, bytes: bytes.clone() }]));
+        let bytes = self.read_through(inode, capability, range).await?;
+        fetching.done(&Rc::new(vec![PgSlice { pg_offset: 0, bytes: bytes.clone() }]));
         Ok(bytes)
     }
 
     /// Reads a whole range within one region. Bytes past the end of the backing file are zeros.
     async fn read_through(
         &self,
-        node: &Node,
+        inode: &Inode,
         capability: &Capability,
         range: &Range<u64>,
     ) -> Result<Buf> {
         let len = u32::try_from(range.end - range.start).unwrap_or(PAYLOAD_BYTES_MAX);
         let body = ReadThrough { capability: capability.into(), offset: range.start, len };
-        let mut ask = Ask::new(Kind::ReadThrough, meta::encode(&body));
-        ask.sink_bytes = len as usize;
-        let region = node.region_of(range.start);
-        let partition = partition_of(node.fid, region, self.link.map().partition_count());
-        let give_up = self.link.give_up();
+        let mut request = Request::new(Kind::ReadThrough, meta::encode(&body));
+        request.sink_bytes = len as usize;
+        let region = inode.region_of(range.start);
+        let partition = partition_of(inode.fid, region, self.rpc.map().partition_count());
+        let deadline = self.rpc.deadline();
         for attempt in 0.. {
-            let answer = self.link.ask(partition, &ask).await?;
-            let payload = answer.payload.filter(|payload| payload.len() == len as usize);
+            let response = self.rpc.call(partition, &request).await?;
+            let payload = response.payload.filter(|payload| payload.len() == len as usize);
             let payload = payload.ok_or_else(|| {
                 Error::Protocol("read-through payload has the wrong length".into())
             })?;
-            let reply: ReadThroughReply = meta::decode(&answer.body)?;
+            let reply: ReadThroughReply = meta::decode(&response.body)?;
             // Unlike blocks, this data has no other checksum.
             if reply.crc == crc32c(&payload) {
                 return Ok(payload.freeze());
             }
             tracing::warn!(host = %self.options.host, "read-through checksum mismatch; retrying");
-            if self.rt().now() >= give_up {
+            if self.rt().now() >= deadline {
                 break;
             }
-            self.link.back_off(attempt).await;
+            self.rpc.back_off(attempt).await;
         }
         Err(Error::Lost(
             "data from the backing file system was repeatedly corrupted in transit; check the \
@@ -177,45 +178,44 @@ impl Inner {
 }
 
 /// True for the error that a file system returns for unreadable data.
-const fn is_of_bytes(error: &Error) -> bool {
+const fn is_media_error(error: &Error) -> bool {
     matches!(error, Error::Errno { errno: libc::EIO, .. })
 }
 
 /// The range to fetch and cache. For sequential reads it is the segment in which `range` starts,
 /// clipped to the file size.
-fn kept_range(node: &Node, range: &Range<u64>, order: Order) -> Range<u64> {
-    if order != Order::Sequential {
+fn cache_range(inode: &Inode, range: &Range<u64>, order: AccessPattern) -> Range<u64> {
+    if order != AccessPattern::Sequential {
         return range.clone();
     }
     let start = range.start - range.start % SEGMENT;
-    start..(start + SEGMENT).min(node.size().max(range.end))
+    start..(start + SEGMENT).min(inode.size().max(range.end))
 }
 
 /// Groups the gaps in `plans` into requests. Nearby gaps are merged, including the fragments
 /// between them. `order_of` is called for the first gap of each page.
 fn join_gaps(
-    plans: &[Plan],
-    order_of: impl Fn(&MapPage, &Range<u64>) -> Order,
-) -> Vec<(Plan, Order)> {
-    let mut parts: Vec<(Plan, Order)> = Vec::new();
+    plans: &[ReadExtent],
+    order_of: impl Fn(&MapPage, &Range<u64>) -> AccessPattern,
+) -> Vec<(ReadExtent, AccessPattern)> {
+    let mut parts: Vec<(ReadExtent, AccessPattern)> = Vec::new();
     for run in plans.chunk_by(|one, next| one.range.end == next.range.start) {
         for gap in run {
             let Source::Backing(page) = &gap.source else { continue };
-            let is_of_page =
-                |part: &Plan| matches!(&part.source, Source::Backing(of) if Rc::ptr_eq(of, page));
+            let is_of_page = |part: &ReadExtent| matches!(&part.source, Source::Backing(of) if Rc::ptr_eq(of, page));
             let order = match parts.last() {
                 Some((last, order)) if is_of_page(last) => *order,
                 _ => order_of(page, &gap.range),
             };
             let limit = |start: u64| match order {
-                Order::Sequential => (start / SEGMENT + 1) * SEGMENT,
+                AccessPattern::Sequential => (start / SEGMENT + 1) * SEGMENT,
                 _ => start + u64::from(PAYLOAD_BYTES_MAX),
             };
             let Range { start: mut at, end } = gap.range;
             if let Some((last, _)) = parts.last_mut()
                 && is_of_page(last)
                 && last.range.start >= run[0].range.start
-                && at - last.range.end <= BETWEEN_BYTES_MAX
+                && at - last.range.end <= MERGE_DISTANCE_MAX
                 && at < limit(last.range.start)
             {
                 at = end.min(limit(last.range.start));
@@ -224,7 +224,7 @@ fn join_gaps(
             while at < end {
                 let range = at..end.min(limit(at));
                 at = range.end;
-                parts.push((Plan { range, source: gap.source.clone() }, order));
+                parts.push((ReadExtent { range, source: gap.source.clone() }, order));
             }
         }
     }
@@ -233,7 +233,7 @@ fn join_gaps(
 
 /// Copies `bytes` to `to` wherever the sorted `plans` have gaps. Both slices correspond to the file
 /// range `part`.
-pub(crate) fn fill_gaps(plans: &[Plan], part: &Range<u64>, bytes: &[u8], to: &mut [u8]) {
+pub(crate) fn fill_gaps(plans: &[ReadExtent], part: &Range<u64>, bytes: &[u8], to: &mut [u8]) {
     let first = plans.partition_point(|plan| plan.range.end <= part.start);
     let within = plans[first..].iter().take_while(|plan| plan.range.start < part.end);
     for gap in within.filter(|plan| plan.is_gap()) {

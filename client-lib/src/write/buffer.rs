@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bb_mutants::Mutant;
-use bb_pgio::Shape;
+use bb_pgio::PgLayout;
 use bb_runtime::BufMut;
 use bb_runtime::sync::Permit;
 use futures_util::future::{Either, select};
@@ -13,62 +13,63 @@ use futures_util::future::{Either, select};
 use super::packer::Packer;
 use crate::client::Inner;
 use crate::error::{Error, Result};
-use crate::inode::{Contents, Group, Node, OpenGroup, Opened, ranges_of};
+use crate::inode::{Contents, Inode, OpenGroup, Opened, SealedGroup, ranges_of};
 
 /// Initial buffer size of an open group, enough for a small file. The data is copied once more when
 /// the group outgrows it.
 const FIRST_SLAB_BYTES: usize = 16 << 10;
 /// Number of sealed groups that a file may have regardless of the memory left for other files.
-const SEALED_GRANTED: usize = 4;
+const SEALED_GUARANTEED: usize = 4;
 
 impl Inner {
     /// Copies `data` into the file's open group, and seals the group when it is full. Waits while
     /// too much data is unacknowledged.
-    pub async fn write(self: &Rc<Self>, node: &Rc<Node>, offset: u64, data: &[u8]) -> Result<()> {
+    pub async fn write(self: &Rc<Self>, inode: &Rc<Inode>, offset: u64, data: &[u8]) -> Result<()> {
         let mut done = 0;
         while done < data.len() {
-            if matches!(*node.error.borrow(), Some(Error::NoSpace)) {
+            if matches!(*inode.error.borrow(), Some(Error::NoSpace)) {
                 // Release the empty group's memory for other files.
-                node.open_group.borrow_mut().take_if(|group| group.packer.is_empty());
+                inode.open_group.borrow_mut().take_if(|group| group.packer.is_empty());
                 return Err(Error::NoSpace);
             }
             let at = offset + done as u64;
             let full = {
-                let mut open = node.open_group.borrow_mut();
+                let mut open = inode.open_group.borrow_mut();
                 let taken = open.as_mut().map_or(0, |group| group.take(at, &data[done..]));
                 done += taken;
                 if taken > 0 {
                     self.sealable.notify_all();
                 }
-                node.reach(offset + done as u64);
+                inode.note_write(offset + done as u64);
                 open.as_ref().is_some_and(|group| group.packer.is_full())
             };
             if full {
-                self.wait_for_slot(node).await;
-                self.seal_if_full(node);
+                self.wait_for_slot(inode).await;
+                self.seal_if_full(inode);
             } else if done < data.len() {
-                self.grow(node, data.len() - done).await?;
+                self.grow(inode, data.len() - done).await?;
             }
         }
-        node.mtime_ns.set(self.rt().wall().0);
+        inode.mtime_ns.set(self.rt().wall().0);
         Ok(())
     }
 
     /// True if the file may have one more sealed group. A deep queue keeps a writer going while
     /// devices flush, but a file whose servers are unresponsive must leave memory for other files
     /// (decision 27).
-    fn has_slot(&self, node: &Node) -> bool {
+    fn has_slot(&self, inode: &Inode) -> bool {
         // Failed groups hold no memory, and may stay in doubt for a long time.
-        let sealed = node.groups.borrow().iter().filter(|g| !g.failed.get()).count();
+        let sealed = inode.groups.borrow().iter().filter(|g| !g.failed.get()).count();
         sealed < self.options.sealed_per_file_max
-            && (sealed < SEALED_GRANTED || self.budget.free() > self.options.write_back_bytes / 4)
+            && (sealed < SEALED_GUARANTEED
+                || self.budget.free() > self.options.write_back_bytes / 4)
     }
 
     /// Waits until the file may have one more sealed group.
-    async fn wait_for_slot(&self, node: &Node) {
+    async fn wait_for_slot(&self, inode: &Inode) {
         loop {
-            let progress = node.progress.notified();
-            if self.has_slot(node) {
+            let progress = inode.progress.notified();
+            if self.has_slot(inode) {
                 return;
             }
             progress.await;
@@ -76,14 +77,14 @@ impl Inner {
     }
 
     /// Adds a slab to the open group, or starts a new group.
-    async fn grow(self: &Rc<Self>, node: &Rc<Node>, want: usize) -> Result<()> {
+    async fn grow(self: &Rc<Self>, inode: &Rc<Inode>, want: usize) -> Result<()> {
         let Some(geometry) = self.geometry() else {
             // Too few devices are available. A sealed group would wait for them, so the writer does
             // too.
             return self.wait_for_devices().await;
         };
-        let full = Shape::full(geometry, 14);
-        let (first, have) = match &*node.open_group.borrow() {
+        let full = PgLayout::full(geometry, 14);
+        let (first, have) = match &*inode.open_group.borrow() {
             None => (want <= FIRST_SLAB_BYTES, 0),
             Some(open) => (false, open.slabs.first().map_or(0, |slab| slab.len())),
         };
@@ -94,11 +95,11 @@ impl Inner {
             _ if have == 0 || outgrown => full.block_bytes(),
             _ => have,
         };
-        let (permit, slab) = self.memory(size).await;
-        let mut open = node.open_group.borrow_mut();
+        let (permit, slab) = self.alloc_slab(size).await;
+        let mut open = inode.open_group.borrow_mut();
         let Some(group) = open.as_mut() else {
             let capacity = u32::try_from(full.data_bytes()).unwrap_or(u32::MAX);
-            let packer = Packer::new(capacity, node.region_log2);
+            let packer = Packer::new(capacity, inode.region_log2);
             *open = Some(OpenGroup { packer, slabs: vec![slab], permit });
             return Ok(());
         };
@@ -120,34 +121,34 @@ impl Inner {
     }
 
     async fn wait_for_devices(&self) -> Result<()> {
-        let give_up = self.link.give_up();
+        let deadline = self.rpc.deadline();
         for attempt in 0.. {
             if self.geometry().is_some() {
                 return Ok(());
             }
-            if self.rt().now() >= give_up {
+            if self.rt().now() >= deadline {
                 break;
             }
-            self.link.back_off(attempt).await;
-            self.link.refresh_map().await;
+            self.rpc.back_off(attempt).await;
+            self.rpc.refresh_map().await;
         }
         Err(Error::TooFewDevices)
     }
 
     /// Allocates write buffer memory. If the budget is exhausted, seals open groups, the fullest
     /// first. Only a sealed group releases its memory without further calls from its writer.
-    async fn memory(self: &Rc<Self>, bytes: usize) -> (Permit, BufMut) {
+    async fn alloc_slab(self: &Rc<Self>, bytes: usize) -> (Permit, BufMut) {
         let permit = match self.budget.try_acquire(bytes as u64) {
             Some(permit) => permit,
             None => self.sealing_until(self.budget.acquire(bytes as u64)).await,
         };
         let used = self.options.write_back_bytes.saturating_sub(self.budget.free());
-        self.link.count(|counters| {
+        self.rpc.count(|counters| {
             counters.unacknowledged_bytes_max = counters.unacknowledged_bytes_max.max(used);
         });
-        match self.link.try_buffer(bytes) {
+        match self.rpc.try_buffer(bytes) {
             Some(slab) => (permit, slab),
-            None => (permit, self.sealing_until(self.link.pool().alloc(bytes)).await),
+            None => (permit, self.sealing_until(self.rpc.pool().alloc(bytes)).await),
         }
     }
 
@@ -167,30 +168,30 @@ impl Inner {
 
     /// Seals the open group of each file that may have another sealed one, the fullest first.
     fn seal_all(self: &Rc<Self>) {
-        let used = |node: &Rc<Node>| {
-            node.open_group.borrow().as_ref().map_or(0, |open| open.packer.used())
+        let used = |inode: &Rc<Inode>| {
+            inode.open_group.borrow().as_ref().map_or(0, |open| open.packer.used())
         };
-        let may = |node: &&Rc<Node>| used(node) > 0 && self.has_slot(node);
-        let mut nodes: Vec<_> = self.nodes.borrow().values().filter(may).cloned().collect();
-        nodes.sort_by_key(used);
-        nodes.iter().rev().for_each(|node| self.seal(node));
+        let may = |inode: &&Rc<Inode>| used(inode) > 0 && self.has_slot(inode);
+        let mut inodes: Vec<_> = self.inodes.borrow().values().filter(may).cloned().collect();
+        inodes.sort_by_key(used);
+        inodes.iter().rev().for_each(|inode| self.seal(inode));
     }
 
-    fn seal_if_full(self: &Rc<Self>, node: &Rc<Node>) {
-        if node.open_group.borrow().as_ref().is_some_and(|open| open.packer.is_full()) {
-            self.seal(node);
+    fn seal_if_full(self: &Rc<Self>, inode: &Rc<Inode>) {
+        if inode.open_group.borrow().as_ref().is_some_and(|open| open.packer.is_full()) {
+            self.seal(inode);
         }
     }
 
     /// Seals the open group, if there is one, and starts storing it.
-    pub fn seal(self: &Rc<Self>, node: &Rc<Node>) {
-        let Some(mut open) = node.open_group.borrow_mut().take() else { return };
+    pub fn seal(self: &Rc<Self>, inode: &Rc<Inode>) {
+        let Some(mut open) = inode.open_group.borrow_mut().take() else { return };
         if open.packer.is_empty() {
             return;
         }
         let used = open.packer.used() as usize;
         let slab_bytes = open.slabs[0].len();
-        let mut clean_bytes = used;
+        let mut initialized_bytes = used;
         if used > self.options.inline_bytes_max {
             // Blocks are views of the slabs, including the unused part, so zero it. Small data is
             // sent inline or copied.
@@ -198,34 +199,38 @@ impl Inner {
                 let from = used.saturating_sub(index * slab_bytes).min(slab_bytes);
                 slab[from..].fill(0);
             }
-            clean_bytes = open.slabs.len() * slab_bytes;
+            initialized_bytes = open.slabs.len() * slab_bytes;
         }
         let fragments = open.packer.fragments();
         let contents = Contents {
-            clean_bytes,
+            initialized_bytes,
             slabs: open.slabs.into_iter().map(BufMut::freeze).collect(),
             fragments: fragments.clone(),
             _permit: open.permit,
         };
-        let group = Rc::new(Group {
+        let group = Rc::new(SealedGroup {
             ranges: ranges_of(&fragments),
-            left: RefCell::new(fragments),
+            uncommitted: RefCell::new(fragments),
             contents: RefCell::new(Some(contents)),
             resolved: Cell::new(false),
             failed: Cell::new(false),
             closes: Cell::new(0),
             closed: Cell::new(0),
         });
-        node.groups.borrow_mut().push(group.clone());
-        let (inner, node) = (self.clone(), node.clone());
-        self.rt().spawn_detached(|| async move { inner.store(&node, &group).await });
+        inode.groups.borrow_mut().push(group.clone());
+        let (inner, inode) = (self.clone(), inode.clone());
+        self.rt().spawn_detached(|| async move { inner.store(&inode, &group).await });
     }
 
     /// Flushes for the close of `opened`. Returns true if the last commit also closed it, so that
     /// no separate close is needed.
-    pub async fn flush_last(self: &Rc<Self>, node: &Rc<Node>, opened: &Opened) -> Result<bool> {
-        self.seal(node);
-        let last = match &node.groups.borrow()[..] {
+    pub async fn flush_for_close(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        opened: &Opened,
+    ) -> Result<bool> {
+        self.seal(inode);
+        let last = match &inode.groups.borrow()[..] {
             [only] => Some(only.clone()),
             _ => None,
         };
@@ -233,17 +238,17 @@ impl Inner {
             // If the commit is already in flight, this has no effect and a separate close is sent.
             group.closes.set(opened.open_id.get());
         }
-        self.flush(node).await?;
+        self.flush(inode).await?;
         let closed = last.is_some_and(|group| group.closed.get() == opened.open_id.get());
-        Ok(closed && node.reached.get() == 0 && node.mtime_ns.get() == 0)
+        Ok(closed && inode.unacked_end.get() == 0 && inode.mtime_ns.get() == 0)
     }
 
     /// Seals, and waits until everything sealed so far is acknowledged or has failed.
-    pub async fn flush(self: &Rc<Self>, node: &Rc<Node>) -> Result<()> {
-        self.seal(node);
-        let mine: Vec<Rc<Group>> = node.groups.borrow().clone();
+    pub async fn flush(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
+        self.seal(inode);
+        let mine: Vec<Rc<SealedGroup>> = inode.groups.borrow().clone();
         loop {
-            let progress = node.progress.notified();
+            let progress = inode.progress.notified();
             if Mutant::FsyncBeforeCommit.is_active() {
                 break;
             }
@@ -252,6 +257,6 @@ impl Inner {
             }
             progress.await;
         }
-        node.check()
+        inode.check()
     }
 }

@@ -12,31 +12,31 @@ use bb_transport::CallError;
 
 use crate::client::Inner;
 use crate::error::{Error, Result};
-use crate::inode::{Node, RUN_REGIONS};
-use crate::rpc::Ask;
+use crate::inode::{Inode, RUN_REGIONS};
+use crate::rpc::Request;
 
 /// The fragments for one partition.
-pub(crate) struct Part {
+pub(crate) struct CommitPart {
     pub partition: PartitionId,
     pub fragments: Vec<Fragment>,
 }
 
 /// The outcome of a commit.
-pub(crate) enum End {
+pub(crate) enum CommitOutcome {
     /// The commit is recorded. `ended` is true if it also closed the open that it carried.
     Done { ended: bool },
     /// The commit is not recorded under this id and never will be. Rewrite the data under a new id.
-    Again,
+    Rewrite,
     /// The commit is not recorded, and one with a new id would be rejected too.
-    Refused(Error),
+    Rejected(Error),
     /// No reply within the command timeout. The commit may be recorded, now or later.
     Unknown(Error),
 }
 
 /// The action to take after one reply.
 enum Step {
-    Repeat,
-    End(End),
+    Retry,
+    Finish(CommitOutcome),
 }
 
 impl Inner {
@@ -49,32 +49,32 @@ impl Inner {
     #[expect(clippy::too_many_arguments, reason = "a commit needs all of these")]
     pub async fn commit(
         self: &Rc<Self>,
-        node: &Rc<Node>,
+        inode: &Rc<Inode>,
         descriptor: &PgDescriptor,
-        part: &Part,
+        part: &CommitPart,
         others: &[PartitionId],
         payload: Vec<Buf>,
         closes: u64,
         capability: &Capability,
-        give_up: bb_runtime::Instant,
-    ) -> End {
+        deadline: bb_runtime::Instant,
+    ) -> CommitOutcome {
         let session = capability.session;
         let end = part.fragments.last().map_or(0, Fragment::end);
-        let is_record = part.partition == self.record_partition(node.fid);
+        let is_record = part.partition == self.record_partition(inode.fid);
         let blocks = matches!(descriptor.body, PgBody::Blocks { .. });
-        let first_epoch = node.epoch.get();
+        let first_epoch = inode.epoch.get();
         let mut maybe_applied = false;
         let mut attempt = 0;
         let ended = loop {
-            if node.write_capability.get().session != session {
-                break End::Again;
+            if inode.write_capability.get().session != session {
+                break CommitOutcome::Rewrite;
             }
-            let raise = is_record && end > node.size_acknowledged.get();
-            let epoch = node.epoch.get();
-            let mtime_ns = if is_record { node.mtime_ns.get() } else { 0 };
+            let raise = is_record && end > inode.size_acknowledged.get();
+            let epoch = inode.epoch.get();
+            let mtime_ns = if is_record { inode.mtime_ns.get() } else { 0 };
             // Build the request at the call: a suspended future reserves space for all its live
             // values.
-            let ask = || {
+            let request = || {
                 let commit = Commit {
                     capability: *capability,
                     epoch,
@@ -90,59 +90,66 @@ impl Inner {
                     participants: others.to_vec(),
                     fragments: part.fragments.clone(),
                 };
-                Ask { payload: payload.clone(), ..Ask::new(Kind::Commit, commit.encode()) }
+                Request { payload: payload.clone(), ..Request::new(Kind::Commit, commit.encode()) }
             };
-            let step = match self.link.ask_once(part.partition, ask()).await {
-                Ok(answer) => {
+            let step = match self.rpc.call_once(part.partition, request()).await {
+                Ok(reply) => {
                     // A commit that was already recorded does not raise the size. If the file was
                     // truncated since, the earlier size is gone, and fsync must send this one.
                     if raise && (!maybe_applied || epoch == first_epoch) {
-                        node.raised(epoch, end, self.rt().now());
+                        inode.size_raised(epoch, end, self.rt().now());
                     }
-                    node.told_time(mtime_ns);
-                    return End::Done { ended: answer.body == Commit::OPEN_ENDED };
+                    inode.mtime_sent(mtime_ns);
+                    return CommitOutcome::Done { ended: reply.body == Commit::OPEN_ENDED };
                 }
                 Err(error) => {
-                    let judged =
-                        self.judge(node, part, blocks, session, error, &mut maybe_applied, give_up);
-                    Box::pin(judged).await
+                    let step = self.handle_commit_error(
+                        inode,
+                        part,
+                        blocks,
+                        session,
+                        error,
+                        &mut maybe_applied,
+                        deadline,
+                    );
+                    Box::pin(step).await
                 }
             };
-            if let Step::End(end) = step {
+            if let Step::Finish(end) = step {
                 break end;
             }
-            if self.rt().now() >= give_up {
-                break End::Refused(self.link.timed_out());
+            if self.rt().now() >= deadline {
+                break CommitOutcome::Rejected(self.rpc.timed_out());
             }
-            self.link.back_off(attempt).await;
+            self.rpc.back_off(attempt).await;
             attempt += 1;
         };
         if !maybe_applied {
             return ended;
         }
         let pg = descriptor.pg;
-        Box::pin(self.settle(part.partition, pg, capability, ended, give_up)).await
+        Box::pin(self.resolve_in_doubt(part.partition, pg, capability, ended, deadline)).await
     }
 
     /// Resolves an in-doubt commit, for invariant 3 (idempotent commits). A server may process an
     /// unacknowledged commit arbitrarily late, even after its connection and session are gone or a
     /// retry was rejected. The commit must therefore be cancelled in the log before its data is
     /// rewritten under a new id or overwritten.
-    async fn settle(
+    async fn resolve_in_doubt(
         &self,
         partition: PartitionId,
         pg: PgId,
         capability: &Capability,
-        ended: End,
-        give_up: bb_runtime::Instant,
-    ) -> End {
-        let left = give_up.since(self.rt().now());
+        ended: CommitOutcome,
+        deadline: bb_runtime::Instant,
+    ) -> CommitOutcome {
+        let left = deadline.since(self.rt().now());
         match self.rt().timeout(left, self.cancel(partition, pg, capability)).await {
-            Ok(Ok(true)) => End::Done { ended: false },
+            Ok(Ok(true)) => CommitOutcome::Done { ended: false },
             Ok(Ok(false)) => ended,
-            _ => End::Unknown(match ended {
-                End::Refused(error) => error,
-                _ => self.link.timed_out(),
+            _ => CommitOutcome::Unknown(match ended {
+                CommitOutcome::Rejected(error) => error,
+                _ => self.rpc.timed_out(),
             }),
         }
     }
@@ -156,94 +163,96 @@ impl Inner {
         capability: &Capability,
     ) -> Result<bool> {
         let cancel = CancelCommit { pg: pg.into(), capability: capability.into() };
-        let ask = Ask::new(Kind::CancelCommit, meta::encode(&cancel));
-        let answer = self.link.ask(partition, &ask).await?;
-        Ok(meta::decode::<CancelCommitReply>(&answer.body)?.committed)
+        let request = Request::new(Kind::CancelCommit, meta::encode(&cancel));
+        let reply = self.rpc.call(partition, &request).await?;
+        Ok(meta::decode::<CancelCommitReply>(&reply.body)?.committed)
     }
 
     #[expect(clippy::too_many_arguments, reason = "the action depends on all of these")]
-    async fn judge(
+    async fn handle_commit_error(
         self: &Rc<Self>,
-        node: &Rc<Node>,
-        part: &Part,
+        inode: &Rc<Inode>,
+        part: &CommitPart,
         blocks: bool,
         session: SessionId,
         error: CallError,
         maybe_applied: &mut bool,
-        give_up: bb_runtime::Instant,
+        deadline: bb_runtime::Instant,
     ) -> Step {
         if matches!(error, CallError::TimedOut | CallError::Disconnected { .. }) {
-            self.link.count(|counters| counters.repeated += 1);
+            self.rpc.count(|counters| counters.repeated += 1);
         }
         let failure = match error {
             CallError::Refused(failure, _) => failure,
             CallError::TimedOut | CallError::Disconnected { maybe_sent: true } => {
                 *maybe_applied = true;
-                self.link.refresh_map().await;
-                return Step::Repeat;
+                self.rpc.refresh_map().await;
+                return Step::Retry;
             }
             CallError::Disconnected { maybe_sent: false } => {
-                self.link.refresh_map().await;
-                return Step::Repeat;
+                self.rpc.refresh_map().await;
+                return Step::Retry;
             }
-            CallError::Rejected(text) => return Step::End(End::Refused(Error::Rejected(text))),
+            CallError::Rejected(text) => {
+                return Step::Finish(CommitOutcome::Rejected(Error::Rejected(text)));
+            }
         };
         tracing::debug!(partition = %part.partition, %failure, "commit rejected");
         match failure.kind() {
             // Corrupt: an inline group's data was corrupted in transit. The local copy is intact.
-            Code::SlotAhead | Code::Corrupt => Step::Repeat,
+            Code::SlotAhead | Code::Corrupt => Step::Retry,
             // A server whose log fails or that loses its role may have logged the commit. The next
             // primary then finds it.
             Code::Busy => {
                 *maybe_applied = true;
-                Step::Repeat
+                Step::Retry
             }
             Code::Fenced => {
                 *maybe_applied = true;
-                self.link.refresh_map().await;
-                Step::Repeat
+                self.rpc.refresh_map().await;
+                Step::Retry
             }
             Code::OldTruncateEpoch => {
                 let epoch = TruncateEpoch(failure.value);
                 // The file was truncated, so the acknowledged size no longer covers this data.
                 // Without the new size, fsync would not raise it.
-                if let Err(error) = self.ask_size(node).await {
-                    return Step::End(End::Refused(error));
+                if let Err(error) = self.query_size(inode).await {
+                    return Step::Finish(CommitOutcome::Rejected(error));
                 }
-                node.epoch.set(node.epoch.get().max(epoch));
-                node.maps.borrow_mut().forget();
-                Step::Repeat
+                inode.epoch.set(inode.epoch.get().max(epoch));
+                inode.maps.borrow_mut().invalidate();
+                Step::Retry
             }
             Code::RegionUnknown => {
-                let region = node.region_of(part.fragments[0].offset);
-                node.runs.borrow_mut().remove(&(region.0 / RUN_REGIONS));
-                match self.register(node, region).await {
-                    Ok(()) => Step::Repeat,
-                    Err(error) => Step::End(End::Refused(error)),
+                let region = inode.region_of(part.fragments[0].offset);
+                inode.runs.borrow_mut().remove(&(region.0 / RUN_REGIONS));
+                match self.register(inode, region).await {
+                    Ok(()) => Step::Retry,
+                    Err(error) => Step::Finish(CommitOutcome::Rejected(error)),
                 }
             }
             // These two errors apply to every earlier attempt as well.
             Code::BehindHorizon => {
-                self.link.saw_tick(Tick(failure.value));
+                self.rpc.observe_tick(Tick(failure.value));
                 *maybe_applied = false;
-                Step::End(End::Again)
+                Step::Finish(CommitOutcome::Rewrite)
             }
             Code::CommitCancelled => {
                 *maybe_applied = false;
-                Step::End(End::Again)
+                Step::Finish(CommitOutcome::Rewrite)
             }
             // Metadata space may be freed, so retry. An inline group can fall back to blocks
             // immediately instead.
-            Code::NoSpace if blocks && self.rt().now() < give_up => Step::Repeat,
+            Code::NoSpace if blocks && self.rt().now() < deadline => Step::Retry,
             Code::NoSession => {
                 let error = Error::from(failure);
-                if self.recovered(&error, session).await {
-                    return Step::End(End::Again);
+                if self.recover_session(&error, session).await {
+                    return Step::Finish(CommitOutcome::Rewrite);
                 }
-                Step::End(End::Refused(error))
+                Step::Finish(CommitOutcome::Rejected(error))
             }
-            Code::StaleFile if self.found_again(node).await => Step::Repeat,
-            _ => Step::End(End::Refused(failure.into())),
+            Code::StaleFile if self.reopen_after_restart(inode).await => Step::Retry,
+            _ => Step::Finish(CommitOutcome::Rejected(failure.into())),
         }
     }
 }

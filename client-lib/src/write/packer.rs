@@ -57,9 +57,9 @@ impl Packer {
     /// order and form a prefix of the write. If there are none, seal the group and try again.
     ///
     /// At most `free_bytes` new bytes are placed. This is the buffer space that the caller has.
-    pub fn place(&mut self, offset: u64, len: u64, room: u32) -> Vec<Placed> {
+    pub fn place(&mut self, offset: u64, len: u64, free_bytes: u32) -> Vec<Placed> {
         let (mut at, end) = (offset, offset + len);
-        let mut left = room.min(self.capacity - self.used);
+        let mut left = free_bytes.min(self.capacity - self.used);
         let mut placed = Vec::new();
         while at < end {
             let (start, pg_offset, len) = match self.find(at) {
@@ -68,10 +68,10 @@ impl Packer {
                     (at, pg + small(at - start), small(start + u64::from(len) - at))
                 }
                 None => {
-                    let border = ((at >> self.region_log2) + 1) << self.region_log2;
+                    let boundary = ((at >> self.region_log2) + 1) << self.region_log2;
                     let next =
                         self.extents.range(at..).next().map_or(u64::MAX, |(start, _)| *start);
-                    let fresh = left.min(small(end.min(border).min(next) - at));
+                    let fresh = left.min(small(end.min(boundary).min(next) - at));
                     if fresh == 0 || self.extents.len() >= FRAGMENTS_MAX {
                         break;
                     }
@@ -152,14 +152,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_packed_reads_back_and_fragments_never_overlap_or_cross_regions(
+        fn packed_data_reads_back_without_overlap_or_region_crossing(
             writes in proptest::collection::vec((0_u64..20_000, 1_u64..6_000, 1_u32..9_000), 1..40),
         ) {
             let mut packer = Packer::new(30_000, REGION_LOG2);
             let mut file: Vec<Option<u8>> = vec![None; 40_000];
             let mut group = vec![0_u8; 30_000];
-            for (tag, (offset, len, room)) in writes.into_iter().enumerate() {
-                let placed = packer.place(offset, len, room);
+            for (tag, (offset, len, free_bytes)) in writes.into_iter().enumerate() {
+                let placed = packer.place(offset, len, free_bytes);
                 let mut at = offset;
                 for p in &placed {
                     prop_assert_eq!(p.offset, at, "a prefix, in order");
@@ -172,7 +172,7 @@ mod tests {
                 }
                 prop_assert!(at <= offset + len);
                 if at < offset + len {
-                    prop_assert!(packer.is_full() || placed.is_empty() || u32::try_from(at - offset).expect("small") >= room);
+                    prop_assert!(packer.is_full() || placed.is_empty() || u32::try_from(at - offset).expect("small") >= free_bytes);
                 }
             }
             let fragments = packer.fragments();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sequential_stream_is_one_fragment_per_region() {
+    fn sequential_stream_is_one_fragment_per_region() {
         let mut packer = Packer::new(1 << 20, 16);
         for i in 0..200 {
             packer.place(i * 1_000, 1_000, u32::MAX);

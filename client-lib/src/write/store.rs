@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bb_erasure::crc32c;
 use bb_mutants::Mutant;
-use bb_pgio::{Sealed, Shape, WriteError, chunk_log2_for};
+use bb_pgio::{PgLayout, Sealed, WriteError, chunk_log2_for};
 use bb_proto::meta;
 use bb_proto::{
     Capability, Code, Failure, Fragment, Kind, NodeId, PartitionId, PgBody, PgDescriptor, PgId,
@@ -17,15 +17,15 @@ use bb_proto::{
 use bb_runtime::Buf;
 use futures_util::future::join_all;
 
-use super::commit::{End, Part};
+use super::commit::{CommitOutcome, CommitPart};
 use crate::client::Inner;
 use crate::error::{Error, Result};
-use crate::inode::{Contents, Group, Node, RUN_REGIONS, for_slabs};
+use crate::inode::{Contents, Inode, RUN_REGIONS, SealedGroup, for_slabs};
 use crate::ranges::overlap;
-use crate::rpc::Ask;
+use crate::rpc::Request;
 
 /// How long a node that had no space for an inline group is sent no others.
-const FULL: Duration = Duration::from_secs(1);
+const INLINE_FULL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The part of a sealed group that is stored under one id. It is the whole group, unless fewer
 /// devices are available than when it was packed.
@@ -34,165 +34,167 @@ struct Share {
     /// Offset of its data in the sealed group.
     base: usize,
     used: usize,
-    shape: Shape,
+    layout: PgLayout,
 }
 
 /// A commit, or its remaining parts, that was still in doubt at the deadline, with a capability of
 /// its session.
-pub(crate) enum Unresolved {
+pub(crate) enum InDoubt {
     Home(PgId, Capability),
-    Participants(PgDescriptor, Vec<Part>, Capability),
+    Participants(PgDescriptor, Vec<CommitPart>, Capability),
 }
 
 /// Why a group, or a share of it, was not stored.
-enum Stop {
+enum StoreError {
     /// Nothing was recorded. Retry under a new id.
-    Again,
+    Rewrite,
     /// The home partition has no space for inline data. Retry immediately with blocks.
-    Blocks,
+    UseBlocks,
     /// Retry with a smaller geometry. The application gets this error if the deadline has passed.
     Smaller(Error),
-    Failed(Error, Vec<Unresolved>),
+    Failed(Error, Vec<InDoubt>),
 }
 
 impl Inner {
     /// Stores a group. On return, the group is resolved and removed from the inode's list.
-    pub async fn store(self: Rc<Self>, node: &Rc<Node>, group: &Rc<Group>) {
-        let give_up = self.link.give_up();
-        while !group.left.borrow().is_empty() {
-            match self.store_share(node, group, give_up).await {
-                Ok(()) | Err(Stop::Blocks) => {}
-                Err(Stop::Again | Stop::Smaller(_)) if self.rt().now() < give_up => {
-                    self.link.back_off(0).await;
+    pub async fn store(self: Rc<Self>, inode: &Rc<Inode>, group: &Rc<SealedGroup>) {
+        let deadline = self.rpc.deadline();
+        while !group.uncommitted.borrow().is_empty() {
+            match self.store_share(inode, group, deadline).await {
+                Ok(()) | Err(StoreError::UseBlocks) => {}
+                Err(StoreError::Rewrite | StoreError::Smaller(_)) if self.rt().now() < deadline => {
+                    self.rpc.back_off(0).await;
                 }
-                Err(Stop::Smaller(error)) => {
-                    give_up_on(node, group, error);
+                Err(StoreError::Smaller(error)) => {
+                    fail_group(inode, group, error);
                     break;
                 }
-                Err(Stop::Again) => {
-                    give_up_on(node, group, self.link.timed_out());
+                Err(StoreError::Rewrite) => {
+                    fail_group(inode, group, self.rpc.timed_out());
                     break;
                 }
-                Err(Stop::Failed(error, unresolved)) => {
-                    give_up_on(node, group, error);
+                Err(StoreError::Failed(error, unresolved)) => {
+                    fail_group(inode, group, error);
                     self.sealable.notify_all();
-                    Box::pin(self.resolve(node, unresolved)).await;
+                    Box::pin(self.resolve(inode, unresolved)).await;
                     break;
                 }
             }
         }
         // The data leaves the overlay, so the next read must fetch a map that includes it.
-        node.maps.borrow_mut().forget();
+        inode.maps.borrow_mut().invalidate();
         group.resolved.set(true);
         *group.contents.borrow_mut() = None;
-        node.groups.borrow_mut().retain(|other| !Rc::ptr_eq(other, group));
-        node.progress.notify_all();
+        inode.groups.borrow_mut().retain(|other| !Rc::ptr_eq(other, group));
+        inode.progress.notify_all();
         self.sealable.notify_all();
-        self.forget_unused(node);
+        self.evict_if_unused(inode);
     }
 
     async fn store_share(
         self: &Rc<Self>,
-        node: &Rc<Node>,
-        group: &Group,
-        give_up: bb_runtime::Instant,
-    ) -> std::result::Result<(), Stop> {
-        let failed = |error: Error| Stop::Failed(error, Vec::new());
-        let share = self.share(group, give_up).await.map_err(failed)?;
-        let mut parts = self.parts(node, &share.fragments);
-        let partitions = self.link.map().partition_count();
-        let record_at = self.record_partition(node.fid);
+        inode: &Rc<Inode>,
+        group: &SealedGroup,
+        deadline: bb_runtime::Instant,
+    ) -> std::result::Result<(), StoreError> {
+        let failed = |error: Error| StoreError::Failed(error, Vec::new());
+        let share = self.share(group, deadline).await.map_err(failed)?;
+        let mut parts = self.split_by_partition(inode, &share.fragments);
+        let partitions = self.rpc.map().partition_count();
+        let record_at = self.record_partition(inode.fid);
         // At the partition of the file record, the commit registers its own regions.
         for part in parts.iter().filter(|part| part.partition != record_at) {
-            Box::pin(self.register_all(node, &part.fragments)).await.map_err(failed)?;
+            Box::pin(self.register_all(inode, &part.fragments)).await.map_err(failed)?;
         }
-        let first = node.region_of(share.fragments[0].offset);
-        self.writable(node).await.map_err(failed)?;
-        let capability = node.write_capability.get();
-        let pg = self.session.mint(partition_of(node.fid, first, partitions));
+        let first = inode.region_of(share.fragments[0].offset);
+        self.writable(inode).await.map_err(failed)?;
+        let capability = inode.write_capability.get();
+        let pg = self.session.next_pg_id(partition_of(inode.fid, first, partitions));
         let fits = share.used <= self.options.inline_bytes_max && share.base == 0;
-        let travels = fits && self.takes_inline(pg.home);
-        let (descriptor, payload) = if travels {
+        let inline = fits && self.accepts_inline(pg.home);
+        let (descriptor, payload) = if inline {
             let contents = group.contents.borrow();
             let slab = contents.as_ref().map(|c| c.slabs[0].slice(..share.used));
-            let bytes = slab.ok_or(Stop::Again)?;
+            let bytes = slab.ok_or(StoreError::Rewrite)?;
             let len = u32::try_from(share.used).unwrap_or(u32::MAX);
             let body = PgBody::Inline { len, crc: crc32c(&bytes) };
             (PgDescriptor { pg, body }, vec![bytes])
         } else {
-            let put = Box::pin(self.put_blocks(node, group, &share, pg, give_up));
+            let put = Box::pin(self.put_blocks(inode, group, &share, pg, deadline));
             (put.await?, Vec::new())
         };
         if Mutant::DropSealedBeforeCommit.is_active() {
-            group.left.borrow_mut().retain(|f| !share.fragments.contains(f));
+            group.uncommitted.borrow_mut().retain(|f| !share.fragments.contains(f));
         }
-        self.wait_for_earlier(node, group, give_up).await.map_err(failed)?;
+        self.wait_for_earlier(inode, group, deadline).await.map_err(failed)?;
         // The home partition is that of the first fragment.
         let home_at = parts.iter().position(|p| p.partition == pg.home).unwrap_or(0);
         let home = parts.swap_remove(home_at);
         let others: Vec<PartitionId> = parts.iter().map(|p| p.partition).collect();
-        let is_all = parts.is_empty() && home.fragments == *group.left.borrow();
+        let is_all = parts.is_empty() && home.fragments == *group.uncommitted.borrow();
         let closes = if is_all && home.partition == record_at { group.closes.get() } else { 0 };
         let commit = || {
-            self.commit(node, &descriptor, &home, &others, payload, closes, &capability, give_up)
+            self.commit(inode, &descriptor, &home, &others, payload, closes, &capability, deadline)
         };
         match bb_runtime::boxed(commit).await {
-            End::Done { ended } => {
-                done(group, &home.fragments);
+            CommitOutcome::Done { ended } => {
+                mark_committed(group, &home.fragments);
                 group.closed.set(if ended { closes } else { 0 });
             }
-            End::Again => return Err(Stop::Again),
-            End::Refused(Error::NoSpace) if travels => {
-                self.no_inline_now(pg.home);
-                return Err(Stop::Blocks);
+            CommitOutcome::Rewrite => return Err(StoreError::Rewrite),
+            CommitOutcome::Rejected(Error::NoSpace) if inline => {
+                self.mark_inline_full(pg.home);
+                return Err(StoreError::UseBlocks);
             }
-            End::Refused(error) => return Err(failed(error)),
-            End::Unknown(error) => {
-                return Err(Stop::Failed(error, vec![Unresolved::Home(pg, capability)]));
+            CommitOutcome::Rejected(error) => return Err(failed(error)),
+            CommitOutcome::Unknown(error) => {
+                return Err(StoreError::Failed(error, vec![InDoubt::Home(pg, capability)]));
             }
         }
         if parts.is_empty() {
             return Ok(());
         }
-        Box::pin(self.commit_parts(node, group, &descriptor, parts, capability, give_up)).await
+        Box::pin(self.commit_parts(inode, group, &descriptor, parts, capability, deadline)).await
     }
 
     /// False if the home partition's node recently had no space for an inline group.
-    fn takes_inline(&self, home: PartitionId) -> bool {
+    fn accepts_inline(&self, home: PartitionId) -> bool {
         let until = self.full_nodes.borrow().get(&self.node_of(home)).copied();
         until.is_none_or(|until| self.rt().now() >= until)
     }
 
-    fn no_inline_now(&self, home: PartitionId) {
-        self.full_nodes.borrow_mut().insert(self.node_of(home), self.rt().now() + FULL);
+    fn mark_inline_full(&self, home: PartitionId) {
+        self.full_nodes
+            .borrow_mut()
+            .insert(self.node_of(home), self.rt().now() + INLINE_FULL_BACKOFF);
     }
 
     /// The node that is primary for a partition, or 0 if the map has none.
     fn node_of(&self, partition: PartitionId) -> NodeId {
-        self.link.process_of(partition).map_or(NodeId(0), |(node, _)| node)
+        self.rpc.process_of(partition).map_or(NodeId(0), |(node_id, _)| node_id)
     }
 
     async fn commit_parts(
         self: &Rc<Self>,
-        node: &Rc<Node>,
-        group: &Group,
+        inode: &Rc<Inode>,
+        group: &SealedGroup,
         descriptor: &PgDescriptor,
-        parts: Vec<Part>,
+        parts: Vec<CommitPart>,
         capability: Capability,
-        give_up: bb_runtime::Instant,
-    ) -> std::result::Result<(), Stop> {
+        deadline: bb_runtime::Instant,
+    ) -> std::result::Result<(), StoreError> {
         let ends = join_all(parts.iter().map(|part| {
-            self.commit(node, descriptor, part, &[], Vec::new(), 0, &capability, give_up)
+            self.commit(inode, descriptor, part, &[], Vec::new(), 0, &capability, deadline)
         }))
         .await;
         let (mut failure, mut unknown) = (None, Vec::new());
         for (part, end) in parts.into_iter().zip(ends) {
             match end {
-                End::Done { .. } => done(group, &part.fragments),
+                CommitOutcome::Done { .. } => mark_committed(group, &part.fragments),
                 // The fragments stay uncommitted and are rewritten in a new group.
-                End::Again => {}
-                End::Refused(error) => failure = Some(error),
-                End::Unknown(error) => {
+                CommitOutcome::Rewrite => {}
+                CommitOutcome::Rejected(error) => failure = Some(error),
+                CommitOutcome::Unknown(error) => {
                     failure = Some(error);
                     unknown.push(part);
                 }
@@ -201,49 +203,49 @@ impl Inner {
         match failure {
             None => Ok(()),
             Some(error) => {
-                let rest = Unresolved::Participants(descriptor.clone(), unknown, capability);
-                Err(Stop::Failed(error, vec![rest]))
+                let rest = InDoubt::Participants(descriptor.clone(), unknown, capability);
+                Err(StoreError::Failed(error, vec![rest]))
             }
         }
     }
 
     /// Selects the data for the next id: as much of the uncommitted data as fits the current
     /// geometry.
-    async fn share(&self, group: &Group, give_up: bb_runtime::Instant) -> Result<Share> {
+    async fn share(&self, group: &SealedGroup, deadline: bb_runtime::Instant) -> Result<Share> {
         for attempt in 0.. {
             if let Some(geometry) = self.geometry() {
-                let left = group.left.borrow();
+                let left = group.uncommitted.borrow();
                 let begin = left.iter().map(|f| f.pg_offset as usize).min().unwrap_or(0);
                 let end = left.iter().map(|f| (f.pg_offset + f.len) as usize).max().unwrap_or(0);
                 let chunk_log2 = chunk_log2_for(end - begin, left.len());
-                let full = Shape::full(geometry, chunk_log2);
+                let full = PgLayout::full(geometry, chunk_log2);
                 let base =
                     if end <= full.data_bytes() { 0 } else { begin & !(full.block_bytes() - 1) };
                 let limit = base + full.data_bytes();
                 let fragments = clip(&left, base, limit);
                 let used = end.min(limit) - base;
-                let codec = self.link.map().codec;
-                let shape = Shape::fit(geometry, used, chunk_log2).coded(codec);
-                return Ok(Share { fragments, base, used, shape });
+                let codec = self.rpc.map().codec;
+                let layout = PgLayout::fit(geometry, used, chunk_log2).with_codec(codec);
+                return Ok(Share { fragments, base, used, layout });
             }
-            if self.rt().now() >= give_up {
+            if self.rt().now() >= deadline {
                 break;
             }
-            self.link.back_off(attempt).await;
-            self.link.refresh_map().await;
+            self.rpc.back_off(attempt).await;
+            self.rpc.refresh_map().await;
         }
         Err(Error::TooFewDevices)
     }
 
     /// Groups fragments by partition, sorted by partition.
-    fn parts(&self, node: &Node, fragments: &[Fragment]) -> Vec<Part> {
-        let count = self.link.map().partition_count();
-        let mut parts: Vec<Part> = Vec::new();
+    fn split_by_partition(&self, inode: &Inode, fragments: &[Fragment]) -> Vec<CommitPart> {
+        let count = self.rpc.map().partition_count();
+        let mut parts: Vec<CommitPart> = Vec::new();
         for fragment in fragments {
-            let partition = partition_of(node.fid, node.region_of(fragment.offset), count);
+            let partition = partition_of(inode.fid, inode.region_of(fragment.offset), count);
             match parts.binary_search_by_key(&partition, |part| part.partition) {
                 Ok(at) => parts[at].fragments.push(*fragment),
-                Err(at) => parts.insert(at, Part { partition, fragments: vec![*fragment] }),
+                Err(at) => parts.insert(at, CommitPart { partition, fragments: vec![*fragment] }),
             }
         }
         parts
@@ -251,17 +253,17 @@ impl Inner {
 
     async fn put_blocks(
         self: &Rc<Self>,
-        node: &Rc<Node>,
-        group: &Group,
+        inode: &Rc<Inode>,
+        group: &SealedGroup,
         share: &Share,
         pg: PgId,
-        give_up: bb_runtime::Instant,
-    ) -> std::result::Result<PgDescriptor, Stop> {
+        deadline: bb_runtime::Instant,
+    ) -> std::result::Result<PgDescriptor, StoreError> {
         let sealed = self.encode(group, share).await?;
         for attempt in 0.. {
-            let capability = node.write_capability.get();
+            let capability = inode.write_capability.get();
             if capability.session != pg.session {
-                return Err(Stop::Again);
+                return Err(StoreError::Rewrite);
             }
             let error = match self.io.write(&capability, pg, &sealed).await {
                 Ok(descriptor) => return Ok(descriptor),
@@ -269,68 +271,73 @@ impl Inner {
             };
             match &error {
                 WriteError::Refused(failure) => {
-                    return Err(self.put_refused(failure, pg, give_up).await);
+                    return Err(self.handle_put_error(failure, pg, deadline).await);
                 }
-                WriteError::Erasure(_) => return Err(Stop::Failed(error.into(), Vec::new())),
+                WriteError::Erasure(_) => return Err(StoreError::Failed(error.into(), Vec::new())),
                 WriteError::NoSpace { .. } | WriteError::Unreachable => {}
             }
-            if self.rt().now() >= give_up {
-                return Err(Stop::Failed(error.into(), Vec::new()));
+            if self.rt().now() >= deadline {
+                return Err(StoreError::Failed(error.into(), Vec::new()));
             }
-            tracing::debug!(fid = %node.fid, %error, "parity group write failed; will retry");
-            self.link.back_off(attempt.max(4)).await;
-            self.link.refresh_map().await;
+            tracing::debug!(fid = %inode.fid, %error, "parity group write failed; will retry");
+            self.rpc.back_off(attempt.max(4)).await;
+            self.rpc.refresh_map().await;
             // Space may have been freed on fewer devices than this layout needs.
-            if self.geometry().is_some_and(|g| g.data() < share.shape.geometry.data()) {
-                return Err(Stop::Smaller(error.into()));
+            if self.geometry().is_some_and(|g| g.data() < share.layout.geometry.data()) {
+                return Err(StoreError::Smaller(error.into()));
             }
         }
-        Err(Stop::Again)
+        Err(StoreError::Rewrite)
     }
 
-    async fn put_refused(
+    async fn handle_put_error(
         self: &Rc<Self>,
         failure: &Failure,
         pg: PgId,
-        give_up: bb_runtime::Instant,
-    ) -> Stop {
+        deadline: bb_runtime::Instant,
+    ) -> StoreError {
         let error = Error::from(failure.clone());
         match failure.kind() {
-            Code::BehindHorizon if self.rt().now() < give_up => {
-                self.link.saw_tick(bb_proto::Tick(failure.value));
-                Stop::Again
+            Code::BehindHorizon if self.rt().now() < deadline => {
+                self.rpc.observe_tick(bb_proto::Tick(failure.value));
+                StoreError::Rewrite
             }
-            _ if self.recovered(&error, pg.session).await => Stop::Again,
-            _ => Stop::Failed(error, Vec::new()),
+            _ if self.recover_session(&error, pg.session).await => StoreError::Rewrite,
+            _ => StoreError::Failed(error, Vec::new()),
         }
     }
 
     /// Builds and encodes the blocks of a share. A block that is within one slab is a view of it;
     /// the others are copied.
-    async fn encode(&self, group: &Group, share: &Share) -> std::result::Result<Sealed, Stop> {
-        let (shape, block_bytes) = (share.shape, share.shape.block_bytes());
+    async fn encode(
+        &self,
+        group: &SealedGroup,
+        share: &Share,
+    ) -> std::result::Result<Sealed, StoreError> {
+        let (layout, block_bytes) = (share.layout, share.layout.block_bytes());
         let view = |index: usize| -> Option<Buf> {
             let contents = group.contents.borrow();
-            let Contents { slabs, clean_bytes, .. } = contents.as_ref()?;
+            let Contents { slabs, initialized_bytes, .. } = contents.as_ref()?;
             let (from, slab_bytes) = (share.base + index * block_bytes, slabs[0].len());
-            let inside =
-                from % slab_bytes + block_bytes <= slab_bytes && from + block_bytes <= *clean_bytes;
+            let inside = from % slab_bytes + block_bytes <= slab_bytes
+                && from + block_bytes <= *initialized_bytes;
             let slab = slabs.get(from / slab_bytes).filter(|_| inside)?;
             Some(slab.slice(from % slab_bytes..from % slab_bytes + block_bytes))
         };
-        let views: Vec<Option<Buf>> = (0..shape.geometry.data()).map(view).collect();
+        let views: Vec<Option<Buf>> = (0..layout.geometry.data()).map(view).collect();
         let copies = views.iter().filter(|v| v.is_none()).count();
-        let sizes = vec![block_bytes; copies + shape.geometry.parity()];
+        let sizes = vec![block_bytes; copies + layout.geometry.parity()];
         let mut buffers = self.io.take_buffers(&sizes).await;
         let parity = buffers.split_off(copies);
         let contents = group.contents.borrow();
-        let Contents { slabs, clean_bytes, .. } = contents.as_ref().ok_or(Stop::Again)?;
+        let Contents { slabs, initialized_bytes, .. } =
+            contents.as_ref().ok_or(StoreError::Rewrite)?;
         let slab_bytes = slabs[0].len();
         let copy = |(index, view): (usize, Option<Buf>)| {
             view.or_else(|| {
                 let mut buf = buffers.pop()?;
                 let from = share.base + index * block_bytes;
-                let len = clean_bytes.saturating_sub(from).min(block_bytes);
+                let len = initialized_bytes.saturating_sub(from).min(block_bytes);
                 for_slabs(slab_bytes, from, len, |slab, at, to| {
                     buf[to..to + at.len()].copy_from_slice(&slabs[slab][at]);
                 });
@@ -339,7 +346,7 @@ impl Inner {
             })
         };
         let data = views.into_iter().enumerate().filter_map(copy).collect();
-        Sealed::new(shape, data, parity).map_err(|e| Stop::Failed(e.into(), Vec::new()))
+        Sealed::new(layout, data, parity).map_err(|e| StoreError::Failed(e.into(), Vec::new()))
     }
 
     /// Waits until every earlier overlapping group of the file has an outcome, for invariant 3
@@ -347,16 +354,16 @@ impl Inner {
     /// At the deadline this group fails, which is safe because no commit was sent for it.
     async fn wait_for_earlier(
         &self,
-        node: &Node,
-        group: &Group,
-        give_up: bb_runtime::Instant,
+        inode: &Inode,
+        group: &SealedGroup,
+        deadline: bb_runtime::Instant,
     ) -> Result<()> {
         if Mutant::SkipReorderWait.is_active() {
             return Ok(());
         }
         loop {
-            let progress = node.progress.notified();
-            let blocked = node
+            let progress = inode.progress.notified();
+            let blocked = inode
                 .groups
                 .borrow()
                 .iter()
@@ -365,30 +372,35 @@ impl Inner {
             if !blocked {
                 return Ok(());
             }
-            let left = give_up.since(self.rt().now());
+            let left = deadline.since(self.rt().now());
             if left.is_zero() || self.rt().timeout(left, progress).await.is_err() {
-                return Err(self.link.timed_out());
+                return Err(self.rpc.timed_out());
             }
         }
     }
 
     /// Resolves in-doubt commits after their error was reported, without a time limit.
-    async fn resolve(self: &Rc<Self>, node: &Rc<Node>, unresolved: Vec<Unresolved>) {
+    async fn resolve(self: &Rc<Self>, inode: &Rc<Inode>, unresolved: Vec<InDoubt>) {
         for commit in unresolved {
             match commit {
-                Unresolved::Home(pg, capability) => {
-                    self.cancel_at_last(pg.home, pg, &capability).await;
+                InDoubt::Home(pg, capability) => {
+                    self.cancel_until_resolved(pg.home, pg, &capability).await;
                 }
-                Unresolved::Participants(descriptor, parts, capability) => {
+                InDoubt::Participants(descriptor, parts, capability) => {
                     for part in parts {
-                        self.commit_at_last(node, &descriptor, &part, capability).await;
+                        self.commit_until_resolved(inode, &descriptor, &part, capability).await;
                     }
                 }
             }
         }
     }
 
-    async fn cancel_at_last(&self, partition: PartitionId, pg: PgId, capability: &Capability) {
+    async fn cancel_until_resolved(
+        &self,
+        partition: PartitionId,
+        pg: PgId,
+        capability: &Capability,
+    ) {
         for attempt in 0.. {
             match self.cancel(partition, pg, capability).await {
                 // An errno means that the partition is lost, so nothing can be committed there any
@@ -396,67 +408,72 @@ impl Inner {
                 Ok(_) | Err(Error::Errno { .. }) => break,
                 // The commit would be denied too, whenever it arrives.
                 Err(error) if error.is(Code::Denied) => break,
-                Err(_) => self.link.back_off(attempt).await,
+                Err(_) => self.rpc.back_off(attempt).await,
             }
         }
     }
 
-    async fn commit_at_last(
+    async fn commit_until_resolved(
         self: &Rc<Self>,
-        node: &Rc<Node>,
+        inode: &Rc<Inode>,
         descriptor: &PgDescriptor,
-        part: &Part,
+        part: &CommitPart,
         capability: Capability,
     ) {
         loop {
-            let give_up = self.link.give_up();
-            let end =
-                self.commit(node, descriptor, part, &[], Vec::new(), 0, &capability, give_up).await;
+            let deadline = self.rpc.deadline();
+            let end = self
+                .commit(inode, descriptor, part, &[], Vec::new(), 0, &capability, deadline)
+                .await;
             match end {
-                End::Done { .. } => return,
-                End::Unknown(_) => {}
+                CommitOutcome::Done { .. } => return,
+                CommitOutcome::Unknown(_) => {}
                 // This attempt has an outcome, but earlier ones may still be in flight.
-                End::Again | End::Refused(_) => break,
+                CommitOutcome::Rewrite | CommitOutcome::Rejected(_) => break,
             }
         }
-        self.cancel_at_last(part.partition, descriptor.pg, &capability).await;
+        self.cancel_until_resolved(part.partition, descriptor.pg, &capability).await;
     }
 
-    async fn register_all(self: &Rc<Self>, node: &Rc<Node>, fragments: &[Fragment]) -> Result<()> {
+    async fn register_all(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        fragments: &[Fragment],
+    ) -> Result<()> {
         let mut last = None;
         for fragment in fragments {
-            let region = node.region_of(fragment.offset);
+            let region = inode.region_of(fragment.offset);
             if last.replace(region) != Some(region) {
-                self.register(node, region).await?;
+                self.register(inode, region).await?;
             }
         }
         Ok(())
     }
 
     /// Registers a region, and those before it in its run, before the first commit there.
-    pub async fn register(self: &Rc<Self>, node: &Rc<Node>, region: RegionIndex) -> Result<()> {
+    pub async fn register(self: &Rc<Self>, inode: &Rc<Inode>, region: RegionIndex) -> Result<()> {
         let (run, index) = (region.0 / RUN_REGIONS, region.0 % RUN_REGIONS);
-        if node.runs.borrow().get(&run).is_some_and(|regions| index < *regions) {
+        if inode.runs.borrow().get(&run).is_some_and(|regions| index < *regions) {
             return Ok(());
         }
         // Doubling: a file that grows registers ten times in a run, a small one only itself.
         let regions = (index + 1).next_power_of_two();
         loop {
-            let capability = node.write_capability.get();
+            let capability = inode.write_capability.get();
             let session = capability.session;
             let body =
                 meta::encode(&meta::FileRegions { capability: (&capability).into(), run, regions });
             match self
-                .link
-                .ask(self.record_partition(node.fid), &Ask::new(Kind::FileRegions, body))
+                .rpc
+                .call(self.record_partition(inode.fid), &Request::new(Kind::FileRegions, body))
                 .await
             {
                 Ok(_) => break,
-                Err(error) if self.renewed(&error, node, session).await => {}
+                Err(error) if self.renew_capability(&error, inode, session).await => {}
                 Err(error) => return Err(error),
             }
         }
-        let mut runs = node.runs.borrow_mut();
+        let mut runs = inode.runs.borrow_mut();
         let known = runs.entry(run).or_default();
         *known = regions.max(*known);
         Ok(())
@@ -464,22 +481,22 @@ impl Inner {
 
     /// The partition that holds the file's record.
     pub fn record_partition(&self, fid: bb_proto::Fid) -> PartitionId {
-        partition_of(fid, RegionIndex(0), self.link.map().partition_count())
+        partition_of(fid, RegionIndex(0), self.rpc.map().partition_count())
     }
 }
 
 /// Discards the group's data and records the error on the inode.
-fn give_up_on(node: &Node, group: &Group, error: Error) {
-    node.fail(error);
+fn fail_group(inode: &Inode, group: &SealedGroup, error: Error) {
+    inode.fail(error);
     group.failed.set(true);
     *group.contents.borrow_mut() = None;
-    node.progress.notify_all();
+    inode.progress.notify_all();
 }
 
 /// Removes committed fragments from the group's uncommitted list. Both lists are sorted and
 /// disjoint.
-fn done(group: &Group, fragments: &[Fragment]) {
-    let mut left = group.left.borrow_mut();
+fn mark_committed(group: &SealedGroup, fragments: &[Fragment]) {
+    let mut left = group.uncommitted.borrow_mut();
     if *left == fragments {
         left.clear();
         return;

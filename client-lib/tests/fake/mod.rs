@@ -18,7 +18,7 @@ use bb_proto::{
     Writer, partition_of, partition_of_session,
 };
 use bb_runtime::{BufMut, BufPool, Executor, Rt};
-use bb_transport::{Address, Answer, CallError, CallFuture, Caller, Outgoing, Vitals};
+use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 
 pub const PARTITIONS: u32 = 8;
 pub const REGION_LOG2: u32 = 20;
@@ -50,14 +50,14 @@ pub enum Fate {
     /// The request is dropped, and the caller times out.
     Lost,
     /// The request is served, but the reply is dropped.
-    AnswerLost,
+    ReplyLost,
     /// The connection breaks before anything was sent.
     NotConnected,
     Refused(Failure),
     /// The request is delayed by this long.
-    Late(Duration),
+    Delayed(Duration),
     /// The request is served immediately, and the reply is delayed by this long.
-    AnswerLate(Duration),
+    ReplyDelayed(Duration),
 }
 
 type Hook = Box<dyn FnMut(&Outgoing) -> Fate>;
@@ -245,10 +245,10 @@ impl Fake {
         bytes
     }
 
-    fn vitals(&self, kind: Kind, target: u32) -> Vitals {
+    fn load_report(&self, kind: Kind, target: u32) -> LoadReport {
         let loads = self.loads.borrow();
         let load = (kind == Kind::PutBlock).then(|| loads.get(&target)).flatten();
-        Vitals { tick: Tick(self.tick()), load: load.copied().unwrap_or(0), free_mib: 100 }
+        LoadReport { tick: Tick(self.tick()), load: load.copied().unwrap_or(0), free_mib: 100 }
     }
 }
 
@@ -262,11 +262,10 @@ impl State {
                 while done < len {
                     let (index, from) =
                         ((at + done) >> block_log2, (at + done) % (1 << block_log2));
-                    let piece = (len - done).min((1 << block_log2) - from);
+                    let part = (len - done).min((1 << block_log2) - from);
                     let key = (members[index].device.0, pg, u8::try_from(index).expect("small"));
-                    out[done..done + piece]
-                        .copy_from_slice(&self.blocks[&key].0[from..from + piece]);
-                    done += piece;
+                    out[done..done + part].copy_from_slice(&self.blocks[&key].0[from..from + part]);
+                    done += part;
                 }
             }
         }
@@ -312,7 +311,10 @@ impl Caller for Handle {
             }
             if let Some(failure) = fake.misaddressed(node, &request) {
                 rt.sleep(delay()).await;
-                return Err(CallError::Refused(failure, fake.vitals(request.kind, request.target)));
+                return Err(CallError::Refused(
+                    failure,
+                    fake.load_report(request.kind, request.target),
+                ));
             }
             let mut hook = fake.hook.borrow_mut().take();
             let fate = hook.as_mut().map_or(Fate::Served, |hook| hook(&request));
@@ -325,7 +327,7 @@ impl Caller for Handle {
                     rt.sleep(delay()).await;
                     return Err(CallError::Refused(
                         failure,
-                        fake.vitals(request.kind, request.target),
+                        fake.load_report(request.kind, request.target),
                     ));
                 }
                 Fate::NotConnected => return Err(CallError::Disconnected { maybe_sent: false }),
@@ -333,18 +335,18 @@ impl Caller for Handle {
                     rt.sleep(deadline).await;
                     return Err(CallError::TimedOut);
                 }
-                Fate::AnswerLost => {
+                Fate::ReplyLost => {
                     rt.sleep(delay()).await;
                     let _ = fake.serve(request);
                     rt.sleep(deadline).await;
                     return Err(CallError::TimedOut);
                 }
-                Fate::AnswerLate(by) => {
+                Fate::ReplyDelayed(by) => {
                     let result = fake.serve(request);
                     rt.sleep(by).await;
                     return result;
                 }
-                Fate::Late(by) => {
+                Fate::Delayed(by) => {
                     // The request arrives even if the caller has timed out.
                     let (late, rt2) = (fake.clone(), rt.clone());
                     let served = rt.spawn(async move {
@@ -393,24 +395,24 @@ impl Fake {
         (!fits).then(|| Failure::new(Code::Fenced, ""))
     }
 
-    fn serve(&self, mut request: Outgoing) -> Result<Answer, CallError> {
+    fn serve(&self, mut request: Outgoing) -> Result<CallReply, CallError> {
         *self.state.borrow_mut().served.entry(request.kind).or_default() += 1;
         let sink = request.sink.take();
-        let vitals = self.vitals(request.kind, request.target);
-        match self.answer(&request) {
+        let report = self.load_report(request.kind, request.target);
+        match self.dispatch(&request) {
             Ok((body, payload)) => {
                 let payload = sink.map(|mut sink: BufMut| {
                     sink.set_len(payload.len());
                     sink.copy_from_slice(&payload);
                     sink
                 });
-                Ok(Answer { body, payload, vitals })
+                Ok(CallReply { body, payload, vitals: report })
             }
-            Err(failure) => Err(CallError::Refused(failure, vitals)),
+            Err(failure) => Err(CallError::Refused(failure, report)),
         }
     }
 
-    fn answer(&self, request: &Outgoing) -> Served {
+    fn dispatch(&self, request: &Outgoing) -> Served {
         let state = &mut *self.state.borrow_mut();
         match request.kind {
             Kind::GetMap => no_payload(meta::encode(&meta::GetMapReply {
@@ -446,7 +448,7 @@ impl Fake {
                 no_payload(meta::encode(&meta::CancelCommitReply { committed }))
             }
             Kind::PgStatus => {
-                let ask: meta::PgStatus = meta::decode(&request.body)?;
+                let query: meta::PgStatus = meta::decode(&request.body)?;
                 let entry = |pg: &meta::PPgId| match state.groups.get(&PgId::from(*pg)) {
                     Some(descriptor) => {
                         let mut out = Writer::default();
@@ -455,7 +457,7 @@ impl Fake {
                     }
                     None => meta::PgStatusEntry { state: 2, descriptor: Vec::new() },
                 };
-                let entries = ask.pgs.iter().map(entry).collect();
+                let entries = query.pgs.iter().map(entry).collect();
                 no_payload(meta::encode(&meta::PgStatusReply { entries }))
             }
             Kind::Lookup => lookup(state, request),
@@ -494,7 +496,7 @@ impl Fake {
                     return no_payload(before.clone());
                 }
                 let file = state.file_by(capability.fid)?;
-                cut(file, body.size);
+                truncate_file(file, body.size);
                 let reply = meta::encode(&file_state(file, 0));
                 state.results.insert(key, Ok(reply.clone()));
                 no_payload(reply)
@@ -507,7 +509,7 @@ impl Fake {
             }
             Kind::OperationStatus => {
                 let body: meta::OperationStatus = meta::decode(&request.body)?;
-                let Some(asked) = state.operations.get_mut(&body.op) else {
+                let Some(polls) = state.operations.get_mut(&body.op) else {
                     let failure = Failure::new(Code::Cancelled, "another process");
                     let reply = meta::OperationState {
                         op: body.op,
@@ -517,13 +519,13 @@ impl Fake {
                     };
                     return no_payload(meta::encode(&reply));
                 };
-                *asked += 1;
+                *polls += 1;
                 let failure = body.cancel.then(|| Failure::new(Code::Cancelled, ""));
                 let reply = meta::OperationState {
                     op: body.op,
-                    ended: *asked > 2 || body.cancel,
+                    ended: *polls > 2 || body.cancel,
                     bytes_total: 3,
-                    bytes_done: u64::from(*asked),
+                    bytes_done: u64::from(*polls),
                     failure,
                 };
                 no_payload(meta::encode(&reply))
@@ -559,7 +561,7 @@ impl Fake {
         }
         check_stored(state, &commit, request, partition);
         let fid = commit.capability.fid;
-        let names_last = !state.names_fail;
+        let names_durable = !state.names_fail;
         let file = state.file_by(fid)?;
         if commit.epoch.0 < file.epoch {
             return Err(Failure::new(Code::OldTruncateEpoch, "").with_value(file.epoch));
@@ -582,7 +584,7 @@ impl Fake {
         }
         file.size = file.size.max(commit.size_raise);
         file.mtime_ns = file.mtime_ns.max(commit.mtime_ns);
-        let ends = commit.closes != 0 && names_last;
+        let ends = commit.closes != 0 && names_durable;
         file.opens = file.opens.saturating_sub(u32::from(ends));
         file.durable_names += u32::from(ends);
         if let PgBody::Inline { .. } = commit.descriptor.body
@@ -670,18 +672,18 @@ fn get(state: &State, request: &Outgoing) -> Served {
 }
 
 fn lookup(state: &mut State, request: &Outgoing) -> Served {
-    let ask: meta::Lookup = meta::decode(&request.body)?;
-    let capability = Capability::from(&ask.capability);
+    let query: meta::Lookup = meta::decode(&request.body)?;
+    let capability = Capability::from(&query.capability);
     state.check(&capability, Rights::READ)?;
     let file = state.file_by(capability.fid)?.clone();
-    let region_end = (ask.offset | ((1 << REGION_LOG2) - 1)) + 1;
-    let end = (ask.offset + ask.len).saturating_add(ask.ahead).min(region_end);
-    no_payload(look_up(state, &file, ask.offset..end).encode())
+    let region_end = (query.offset | ((1 << REGION_LOG2) - 1)) + 1;
+    let end = (query.offset + query.len).saturating_add(query.readahead).min(region_end);
+    no_payload(look_up(state, &file, query.offset..end).encode())
 }
 
 fn look_up(state: &State, file: &FakeFile, range: Range<u64>) -> LookupReply {
     let Range { start, end } = range;
-    let mut reply = LookupReply { epoch: file.epoch, ..LookupReply::nothing(end) };
+    let mut reply = LookupReply { epoch: file.epoch, ..LookupReply::empty(end) };
     let mut numbers: BTreeMap<PgId, u32> = BTreeMap::new();
     for (offset, (len, pg, pg_offset)) in &file.fragments {
         let (from, to) = ((*offset).max(start), (offset + u64::from(*len)).min(end));
@@ -728,13 +730,13 @@ fn file_size(state: &mut State, request: &Outgoing) -> Served {
     let changes = body.size > 0 || body.append > 0 || body.mtime_ns != 0;
     let changes = changes && request.kind != Kind::FileClose;
     state.check(&capability, if changes { Rights::WRITE } else { Rights(0) })?;
-    let is_loose = body.durable_name && state.names_fail;
+    let name_fails = body.durable_name && state.names_fail;
     let file = state.file_by(capability.fid)?;
     if body.epoch >= file.epoch {
         file.size = file.size.max(body.size);
     }
     file.mtime_ns = file.mtime_ns.max(body.mtime_ns);
-    if is_loose {
+    if name_fails {
         return Err(Failure::errno(libc::EIO, "the name"));
     }
     file.durable_names += u32::from(body.durable_name);
@@ -772,7 +774,7 @@ fn punch(file: &mut FakeFile, from: u64, to: u64) {
     }
 }
 
-pub fn cut(file: &mut FakeFile, size: u64) {
+pub fn truncate_file(file: &mut FakeFile, size: u64) {
     punch(file, size, u64::MAX);
     file.backing.truncate(usize::try_from(size).expect("small"));
     file.size = size;
@@ -808,7 +810,7 @@ fn operation(
             }
             let file = state.files.get_mut(&open.path).ok_or_else(missing)?;
             if open.flags & libc::O_TRUNC != 0 {
-                cut(file, 0);
+                truncate_file(file, 0);
             }
             file.opens += 1;
             state.last_open_id += 1;
@@ -832,7 +834,7 @@ fn operation(
                 size: file.size,
                 open_id: state.last_open_id,
                 runs: file.runs.iter().copied().collect(),
-                binding: None,
+                bfs_handle: None,
                 start: start_of(state, &file).filter(|_| open.flags & libc::O_WRONLY == 0),
             });
         }
@@ -842,7 +844,7 @@ fn operation(
         NamespaceOp::Stat(stat) => {
             let file = state.files.get(&stat.path).ok_or_else(missing)?;
             reply.attributes = Some(attributes_of(file));
-            reply.file = Some(name_of(file));
+            reply.file = Some(identity_handle(file));
         }
         NamespaceOp::Mkdir(mkdir) => {
             let new = state.directories.insert(mkdir.path);
@@ -865,7 +867,7 @@ fn operation(
             reply.last = reply.entries.len() < 3;
         }
         NamespaceOp::Truncate(truncate) => {
-            cut(state.files.get_mut(&truncate.path).ok_or_else(missing)?, truncate.size);
+            truncate_file(state.files.get_mut(&truncate.path).ok_or_else(missing)?, truncate.size);
         }
         NamespaceOp::Statvfs(_) => reply.space = Some(meta::Space::default()),
         _ => {}
@@ -878,7 +880,7 @@ fn attributes(inode: u64, mode: u32) -> meta::Attributes {
 }
 
 /// A handle that identifies the file and grants no rights.
-fn name_of(file: &FakeFile) -> meta::FileHandle {
+fn identity_handle(file: &FakeFile) -> meta::FileHandle {
     let capability = Capability {
         session: SessionId(0),
         fid: Fid(file.fid),
@@ -892,7 +894,7 @@ fn name_of(file: &FakeFile) -> meta::FileHandle {
         size: file.size,
         open_id: 0,
         runs: Vec::new(),
-        binding: None,
+        bfs_handle: None,
         start: None,
     }
 }

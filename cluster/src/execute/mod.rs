@@ -11,16 +11,16 @@ mod voters;
 use bb_proto::Tick;
 
 use crate::check;
-use crate::command::{COMMAND_VERSION, Change, Command, Executed};
+use crate::command::{COMMAND_VERSION, Change, Command, CommandResult};
 use crate::map::ClusterMap;
-use crate::state::{ClusterState, completed, lease_ms};
+use crate::state::{ClusterState, lease_ms, with_defaults};
 
 /// The effect of a command on the map.
 enum Effect {
     /// The map changed, so the epoch increases.
     Changed,
     /// The command was applied before, or does not change the map.
-    Nothing,
+    Unchanged,
 }
 
 /// The effect of a command, or why it was rejected.
@@ -33,9 +33,9 @@ impl ClusterState {
     /// # Panics
     /// If the command is newer than this program. [`Command::decode_command`] rejects such
     /// commands.
-    pub fn execute(&mut self, term: u64, command: &Command) -> Executed {
+    pub fn execute(&mut self, term: u64, command: &Command) -> CommandResult {
         assert!(command.version <= COMMAND_VERSION, "cannot apply a command of a newer version");
-        let mut executed = Executed::default();
+        let mut executed = CommandResult::default();
         let lease_before = self.longest_lease_ms();
         let outcome = match &command.change {
             None => Err("command contains no change".into()),
@@ -61,13 +61,13 @@ impl ClusterState {
                     self.former_tick = self.tick;
                 }
             }
-            Ok(Effect::Nothing) => {}
-            Err(why) => executed.void = why,
+            Ok(Effect::Unchanged) => {}
+            Err(why) => executed.rejection = why,
         }
         executed
     }
 
-    fn change(&mut self, change: &Change, executed: &mut Executed) -> Outcome {
+    fn change(&mut self, change: &Change, executed: &mut CommandResult) -> Outcome {
         let tick = self.tick;
         let map = &mut self.map;
         match change {
@@ -90,20 +90,20 @@ impl ClusterState {
             return Err(format!("the tick is already {}", self.tick.0));
         }
         self.tick = tick;
-        Ok(Effect::Nothing)
+        Ok(Effect::Unchanged)
     }
 
     fn create(&mut self, map: &ClusterMap) -> Outcome {
         if self.map.epoch > 0 {
             let same = self.map.cluster == map.cluster;
             return if same {
-                Ok(Effect::Nothing)
+                Ok(Effect::Unchanged)
             } else {
                 Err("the cluster already exists".into())
             };
         }
         // Validate the map with the epoch that it will have after this command.
-        let first = completed(ClusterMap { epoch: 1, ..map.clone() });
+        let first = with_defaults(ClusterMap { epoch: 1, ..map.clone() });
         map.check_version().and_then(|()| check::check(&first)).map_err(|e| e.to_string())?;
         self.map = ClusterMap { epoch: 0, ..first };
         Ok(Effect::Changed)

@@ -3,9 +3,9 @@
 use bb_proto::{NodeId, PartitionId, Tick};
 
 use super::{Effect, Outcome};
-use crate::command::{DeviceName, Executed, Join, Leave, NodeName, Started};
-use crate::failover::{begin_anew, fail_over};
-use crate::limits::{MASS_TICKS, NAME_BYTES_MAX, NODES_MAX};
+use crate::command::{CommandResult, DeviceIncarnation, Join, Leave, NodeIncarnation, Started};
+use crate::failover::{fail_over, recreate_empty};
+use crate::limits::{MASS_FAILURE_TICKS, NAME_BYTES_MAX, NODES_MAX};
 use crate::map::{ClusterMap, DeviceEntry, DeviceState, NodeEntry, NodeState};
 
 fn node(map: &ClusterMap, id: u32) -> Result<&NodeEntry, String> {
@@ -14,8 +14,8 @@ fn node(map: &ClusterMap, id: u32) -> Result<&NodeEntry, String> {
 
 /// Assigns ids to a new node and its devices. A known node keeps its ids, and gets new ones for
 /// added devices. A drive that replaces a failed one is a new device.
-pub(super) fn join(map: &mut ClusterMap, join: &Join, executed: &mut Executed) -> Outcome {
-    check_names(join)?;
+pub(super) fn join(map: &mut ClusterMap, join: &Join, executed: &mut CommandResult) -> Outcome {
+    validate_join(join)?;
     let known = map.nodes.iter().find(|n| n.log == join.log);
     let id = known.map_or(map.next_node, |n| n.id);
     if let Some(node) = known {
@@ -30,7 +30,7 @@ pub(super) fn join(map: &mut ClusterMap, join: &Join, executed: &mut Executed) -
     } else if id >= NODES_MAX {
         return Err(format!("the cluster map is limited to {NODES_MAX} nodes"));
     }
-    let numbers = device_numbers(map, id, join)?;
+    let numbers = device_ids(map, id, join)?;
     let is_new = known.is_none();
     if is_new {
         map.next_node += 1;
@@ -61,10 +61,10 @@ pub(super) fn join(map: &mut ClusterMap, join: &Join, executed: &mut Executed) -
     }
     executed.node = id;
     executed.devices = numbers;
-    Ok(if is_new || added { Effect::Changed } else { Effect::Nothing })
+    Ok(if is_new || added { Effect::Changed } else { Effect::Unchanged })
 }
 
-fn check_names(join: &Join) -> Result<(), String> {
+fn validate_join(join: &Join) -> Result<(), String> {
     if join.log.len() != 16 || join.devices.iter().any(|d| d.uuid.len() != 16) {
         return Err("a UUID must be 16 bytes long".into());
     }
@@ -87,7 +87,7 @@ fn check_names(join: &Join) -> Result<(), String> {
 }
 
 /// Returns the id of each listed device: its existing id, or the next unused one.
-fn device_numbers(map: &ClusterMap, node: u32, join: &Join) -> Result<Vec<u32>, String> {
+fn device_ids(map: &ClusterMap, node: u32, join: &Join) -> Result<Vec<u32>, String> {
     let mut next = map.next_device;
     let mut number =
         |device: &crate::NewDevice| match map.devices.iter().find(|d| d.uuid == device.uuid) {
@@ -116,7 +116,7 @@ pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
         return Err(format!("the commit log of node {} is corrupt", entry.id));
     }
     if started.incarnation == entry.incarnation && entry.is_active() {
-        return Ok(Effect::Nothing);
+        return Ok(Effect::Unchanged);
     }
     if started.incarnation <= entry.incarnation {
         return Err(format!("node {} has incarnation {}", entry.id, entry.incarnation));
@@ -147,7 +147,7 @@ pub(super) fn started(map: &mut ClusterMap, started: &Started) -> Outcome {
     Ok(Effect::Changed)
 }
 
-pub(super) fn down(map: &mut ClusterMap, tick: Tick, name: NodeName) -> Outcome {
+pub(super) fn down(map: &mut ClusterMap, tick: Tick, name: NodeIncarnation) -> Outcome {
     let entry = node(map, name.node)?;
     if entry.incarnation != name.incarnation {
         return Err(format!("node {} has incarnation {}", entry.id, entry.incarnation));
@@ -156,27 +156,28 @@ pub(super) fn down(map: &mut ClusterMap, tick: Tick, name: NodeName) -> Outcome 
         return Err(format!("node {} was removed from the cluster", entry.id));
     }
     if entry.state == NodeState::Down as i32 {
-        return Ok(Effect::Nothing);
+        return Ok(Effect::Unchanged);
     }
     if entry.voter != 0 && !super::voters::majority_without(map, name.node) {
         return Err(format!("the voters would lose quorum without node {}", entry.id));
     }
-    if went_down_lately(map, tick, name.node) >= map.backups.max(1) as usize {
-        return Err(format!("K nodes already went down within {MASS_TICKS} ticks"));
+    if recently_down_count(map, tick, name.node) >= map.backups.max(1) as usize {
+        return Err(format!("K nodes already went down within {MASS_FAILURE_TICKS} ticks"));
     }
-    take_down(map, tick, name.node);
+    mark_down(map, tick, name.node);
     Ok(Effect::Changed)
 }
 
 /// Counts the other nodes that went down within [`MASS_FAILURE_TICKS`] and are still down.
-pub(crate) fn went_down_lately(map: &ClusterMap, tick: Tick, node: u32) -> usize {
-    let lately = |n: &&NodeEntry| {
-        n.state == NodeState::Down as i32 && tick.0 < n.down_since.saturating_add(MASS_TICKS)
+pub(crate) fn recently_down_count(map: &ClusterMap, tick: Tick, node: u32) -> usize {
+    let is_recent = |n: &&NodeEntry| {
+        n.state == NodeState::Down as i32
+            && tick.0 < n.down_since.saturating_add(MASS_FAILURE_TICKS)
     };
-    map.nodes.iter().filter(|n| n.id != node).filter(lately).count()
+    map.nodes.iter().filter(|n| n.id != node).filter(is_recent).count()
 }
 
-fn take_down(map: &mut ClusterMap, tick: Tick, id: u32) {
+fn mark_down(map: &mut ClusterMap, tick: Tick, id: u32) {
     for (partition, entry) in (0..).zip(&mut map.partitions) {
         if let Some(next) = fail_over(PartitionId(partition), entry, NodeId(id)) {
             *entry = next;
@@ -190,20 +191,20 @@ fn take_down(map: &mut ClusterMap, tick: Tick, id: u32) {
 
 /// Handles a log that has lost acknowledged records. The node is no longer trusted as a replica or
 /// as a voter. Partitions with no other replica are marked lost until the operator decides.
-pub(super) fn damaged(map: &mut ClusterMap, tick: Tick, name: NodeName) -> Outcome {
+pub(super) fn damaged(map: &mut ClusterMap, tick: Tick, name: NodeIncarnation) -> Outcome {
     let entry = node(map, name.node)?;
     if entry.incarnation != name.incarnation {
         return Err(format!("node {} has incarnation {}", entry.id, entry.incarnation));
     }
     if entry.damaged || entry.has_left() {
-        return Ok(Effect::Nothing);
+        return Ok(Effect::Unchanged);
     }
     if entry.voter != 0 && !map.nodes.iter().any(|n| n.voter != 0 && n.id != name.node) {
         return Err(format!("node {} is the only voter", entry.id));
     }
     let was_down = entry.state == NodeState::Down as i32;
     if !was_down {
-        take_down(map, tick, name.node);
+        mark_down(map, tick, name.node);
     }
     for entry in map.partitions.iter_mut().filter(|p| p.primary == name.node) {
         entry.lost = true;
@@ -218,10 +219,10 @@ pub(super) fn damaged(map: &mut ClusterMap, tick: Tick, name: NodeName) -> Outco
 
 /// Removes a node and its devices permanently. The last replica of a partition is dropped only on
 /// the operator's request. The partition is then recreated empty on another node.
-pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut Executed) -> Outcome {
+pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut CommandResult) -> Outcome {
     let entry = node(map, leave.node)?;
     if entry.has_left() {
-        return Ok(Effect::Nothing);
+        return Ok(Effect::Unchanged);
     }
     if entry.incarnation != leave.incarnation {
         return Err(format!("node {} has incarnation {}", entry.id, entry.incarnation));
@@ -231,12 +232,12 @@ pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut Executed)
         return Err(format!("node {} is a voter and must be replaced first", leave.node));
     }
     let held: Vec<u32> =
-        map.numbered().filter(|(_, p)| p.names(leave.node)).map(|(id, _)| id).collect();
+        map.numbered().filter(|(_, p)| p.includes(leave.node)).map(|(id, _)| id).collect();
     if !is_down && !held.is_empty() {
         return Err(format!("node {} still holds {} partitions", leave.node, held.len()));
     }
     executed.last_replicas.clone_from(&held);
-    if !held.is_empty() && !leave.give_up {
+    if !held.is_empty() && !leave.abandon_partitions {
         return Err(format!(
             "node {} has the last replica of {} partitions",
             leave.node,
@@ -249,7 +250,7 @@ pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut Executed)
     }
     for id in held {
         let entry = &mut map.partitions[id as usize];
-        if let Some(next) = begin_anew(PartitionId(id), entry, others.iter().copied()) {
+        if let Some(next) = recreate_empty(PartitionId(id), entry, others.iter().copied()) {
             *entry = next;
         }
     }
@@ -262,7 +263,7 @@ pub(super) fn leave(map: &mut ClusterMap, leave: Leave, executed: &mut Executed)
     Ok(Effect::Changed)
 }
 
-pub(super) fn device_failed(map: &mut ClusterMap, name: DeviceName) -> Outcome {
+pub(super) fn device_failed(map: &mut ClusterMap, name: DeviceIncarnation) -> Outcome {
     let Some(at) = map.devices.binary_search_by_key(&name.device, |d| d.id).ok() else {
         return Err(format!("device {} is not in the map", name.device));
     };
@@ -271,7 +272,7 @@ pub(super) fn device_failed(map: &mut ClusterMap, name: DeviceName) -> Outcome {
         return Err(format!("device {} has incarnation {}", device.id, device.incarnation));
     }
     if device.state == DeviceState::Failed as i32 {
-        return Ok(Effect::Nothing);
+        return Ok(Effect::Unchanged);
     }
     device.state = DeviceState::Failed as i32;
     Ok(Effect::Changed)

@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use bb_proto::NodeId;
 
 use super::{Effect, Outcome};
-use crate::command::{Executed, NewReplicas, Reconfigure};
+use crate::command::{CommandResult, NewReplicas, Reconfigure};
 use crate::limits::REPLICAS_MAX;
 use crate::map::{ClusterMap, PartitionEntry};
 
 pub(super) fn reconfigure(
     map: &mut ClusterMap,
     wanted: &Reconfigure,
-    executed: &mut Executed,
+    executed: &mut CommandResult,
 ) -> Outcome {
     let mut changed = false;
     let mut first_reason = None;
@@ -31,7 +31,7 @@ pub(super) fn reconfigure(
     }
     match first_reason {
         _ if changed => Ok(Effect::Changed),
-        None => Ok(Effect::Nothing),
+        None => Ok(Effect::Unchanged),
         Some(why) => Err(format!("no partition was changed; first reason: {why}")),
     }
 }
@@ -59,11 +59,11 @@ fn next_entry(map: &ClusterMap, change: &NewReplicas) -> Result<PartitionEntry, 
     let holds_data = |id: &u32| map.node(NodeId(*id)).is_some_and(|n| n.holds_data());
     ensure(holds_data(&now.primary), "the partition is down")?;
     ensure(named.iter().all(holds_data), "a node is unknown, offline or a witness")?;
-    ensure(now.members().any(|m| m == next.primary), "the new primary is not a replica")?;
-    ensure(next.backups.iter().all(|b| now.names(*b)), "a new backup was not backfilled")?;
+    ensure(now.replicas().any(|m| m == next.primary), "the new primary is not a replica")?;
+    ensure(next.backups.iter().all(|b| now.includes(*b)), "a new backup was not backfilled")?;
     // A replica may be removed only if a backfilled one replaces it, or if it is surplus.
-    let wanted = now.member_count().min(1 + map.backups as usize);
-    ensure(next.member_count() >= wanted, "a replica would be removed without a replacement")?;
+    let wanted = now.replica_count().min(1 + map.backups as usize);
+    ensure(next.replica_count() >= wanted, "a replica would be removed without a replacement")?;
     next.config += 1;
     next.since = if next.primary == now.primary { now.since } else { next.config };
     Ok(next)

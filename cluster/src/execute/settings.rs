@@ -2,7 +2,7 @@
 
 use super::{Effect, Outcome};
 use crate::command::Settings;
-use crate::limits::{BACKUPS_MAX, DRIFT_MS, LEASE_MS, PAUSE_MS};
+use crate::limits::{BACKUPS_MAX, DRIFT_MS, INTERVAL_MS, LEASE_MS};
 use crate::map::ClusterMap;
 
 fn ensure(holds: bool, why: &str) -> Result<(), String> {
@@ -29,9 +29,9 @@ pub(super) fn settings(map: &mut ClusterMap, new: Settings) -> Outcome {
     if times.iter().any(Option::is_some) {
         ensure(LEASE_MS.contains(&lease_ms), "the lease must be 100 ms to 20 s")?;
         ensure(DRIFT_MS.contains(&drift_ms), "the drift must be 1 ms to 20 s")?;
-        let pauses = [heartbeat_ms, suspect_ms];
+        let intervals = [heartbeat_ms, suspect_ms];
         ensure(
-            pauses.iter().all(|ms| PAUSE_MS.contains(ms)),
+            intervals.iter().all(|ms| INTERVAL_MS.contains(ms)),
             "the heartbeat interval and suspect timeout must be 1 ms to 10 minutes",
         )?;
         ensure(drift_ms >= lease_ms / 100, "the drift must be at least 1 % of the lease")?;
@@ -49,7 +49,7 @@ pub(super) fn settings(map: &mut ClusterMap, new: Settings) -> Outcome {
     map.heartbeat_ms = heartbeat_ms;
     map.suspect_ms = suspect_ms;
     map.deterministic = deterministic;
-    Ok(if values(map) == before { Effect::Nothing } else { Effect::Changed })
+    Ok(if values(map) == before { Effect::Unchanged } else { Effect::Changed })
 }
 
 const fn values(map: &ClusterMap) -> ([u32; 7], bool) {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bb_proto::NodeId;
 
 use super::{Effect, Outcome};
-use crate::command::{Voter, Voters};
+use crate::command::{VoterChange, Voters};
 use crate::map::{ClusterMap, NodeEntry};
 
 /// Whether a majority of voters is active without `node`.
@@ -17,17 +17,17 @@ pub(super) fn majority_without(map: &ClusterMap, node: u32) -> bool {
 fn is_majority(
     map: &ClusterMap,
     votes: impl Fn(&NodeEntry) -> bool,
-    lives: impl Fn(&NodeEntry) -> bool,
+    is_alive: impl Fn(&NodeEntry) -> bool,
 ) -> bool {
     let voting: Vec<&NodeEntry> = map.nodes.iter().filter(|n| votes(n)).collect();
-    let living = voting.iter().filter(|n| lives(n)).count();
+    let living = voting.iter().filter(|n| is_alive(n)).count();
     2 * living > voting.len()
 }
 
 /// Applies all changes or none. The command is rejected unless both the old and the new voters have
 /// an active majority, which also guarantees one at every intermediate step.
 pub(super) fn voters(map: &mut ClusterMap, wanted: &Voters) -> Outcome {
-    let changes: BTreeMap<u32, &Voter> = wanted.voters.iter().map(|v| (v.node, v)).collect();
+    let changes: BTreeMap<u32, &VoterChange> = wanted.voters.iter().map(|v| (v.node, v)).collect();
     if changes.len() != wanted.voters.len() {
         return Err("a node is listed twice".into());
     }
@@ -40,9 +40,9 @@ pub(super) fn voters(map: &mut ClusterMap, wanted: &Voters) -> Outcome {
             return Err(format!("node {} is not active", node.id));
         }
     }
-    let will = |n: &NodeEntry| changes.get(&n.id).map_or(n.voter != 0, |v| v.votes);
+    let will_vote = |n: &NodeEntry| changes.get(&n.id).map_or(n.voter != 0, |v| v.votes);
     let alive = NodeEntry::is_active;
-    if !is_majority(map, will, alive) || !is_majority(map, |n| n.voter != 0, alive) {
+    if !is_majority(map, will_vote, alive) || !is_majority(map, |n| n.voter != 0, alive) {
         return Err("the voters would lose quorum".into());
     }
     let mut changed = false;
@@ -60,5 +60,5 @@ pub(super) fn voters(map: &mut ClusterMap, wanted: &Voters) -> Outcome {
             node.voter = number;
         }
     }
-    Ok(if changed { Effect::Changed } else { Effect::Nothing })
+    Ok(if changed { Effect::Changed } else { Effect::Unchanged })
 }

@@ -4,7 +4,7 @@ use bb_proto::{NodeId, PartitionId};
 
 use super::Round;
 use crate::map::PartitionEntry;
-use crate::rendezvous::{For, weight};
+use crate::rendezvous::{HashPurpose, weight};
 
 fn without(list: &[u32], node: u32) -> Vec<u32> {
     list.iter().copied().filter(|id| *id != node).collect()
@@ -12,34 +12,36 @@ fn without(list: &[u32], node: u32) -> Vec<u32> {
 
 impl Round<'_> {
     /// Promotes completed backfill targets to backups, and removes surplus replicas.
-    pub(super) fn complete(&mut self) {
-        let all: Vec<(u32, &PartitionEntry)> = self.free().collect();
+    pub(super) fn finish_backfills(&mut self) {
+        let all: Vec<(u32, &PartitionEntry)> = self.unchanged().collect();
         for (id, entry) in all {
             let is_full =
-                |node: &&u32| self.known.filled.contains(&(PartitionId(id), NodeId(**node)));
+                |node: &&u32| self.input.backfilled.contains(&(PartitionId(id), NodeId(**node)));
             let full = entry.filling.iter().find(is_full).copied();
-            let goes = self.surplus.get(&id).copied();
+            let surplus = self.surplus.get(&id).copied();
             let mut next = entry.clone();
-            match (goes, full) {
+            match (surplus, full) {
                 // This backfill is no longer needed.
-                (Some(goes), _) if entry.filling.contains(&goes) => {
-                    next.filling = without(&entry.filling, goes);
+                (Some(surplus), _) if entry.filling.contains(&surplus) => {
+                    next.filling = without(&entry.filling, surplus);
                 }
-                (goes, Some(full)) => {
+                (surplus, Some(full)) => {
                     next.filling = without(&entry.filling, full);
                     next.backups.push(full);
                     next.backups.sort_unstable();
-                    if let Some(goes) = goes.filter(|_| entry.member_count() >= self.wanted) {
-                        next.backups = without(&next.backups, goes);
+                    if let Some(surplus) =
+                        surplus.filter(|_| entry.replica_count() >= self.target_replicas)
+                    {
+                        next.backups = without(&next.backups, surplus);
                     }
                 }
-                (Some(goes), None) if entry.member_count() > self.wanted => {
-                    if goes == entry.primary {
-                        let best = self.lightest_primary(entry);
+                (Some(surplus), None) if entry.replica_count() > self.target_replicas => {
+                    if surplus == entry.primary {
+                        let best = self.backup_with_fewest_primaries(entry);
                         best.into_iter().for_each(|to| self.hand_over(id, entry, to));
                         continue;
                     }
-                    next.backups = without(&entry.backups, goes);
+                    next.backups = without(&entry.backups, surplus);
                 }
                 _ => continue,
             }
@@ -48,18 +50,20 @@ impl Round<'_> {
     }
 
     /// Returns the backup whose node has the fewest primaries.
-    pub(super) fn lightest_primary(&self, entry: &PartitionEntry) -> Option<u32> {
+    pub(super) fn backup_with_fewest_primaries(&self, entry: &PartitionEntry) -> Option<u32> {
         entry.backups.iter().copied().min_by_key(|id| (self.tally.get(*id).primaries, *id))
     }
 
     /// Starts backfills for missing replicas. Returns true if no replica is missing; one that is
     /// still being backfilled counts as missing.
-    pub(super) fn refill(&mut self) -> bool {
+    pub(super) fn start_backfills(&mut self) -> bool {
         let mut complete = true;
         let missing: Vec<(u32, &PartitionEntry)> = self
             .map
             .numbered()
-            .filter(|(_, p)| self.map.is_active(p.primary) && p.member_count() < self.wanted)
+            .filter(|(_, p)| {
+                self.map.is_active(p.primary) && p.replica_count() < self.target_replicas
+            })
             .collect();
         for (id, entry) in missing {
             complete = false;
@@ -67,9 +71,9 @@ impl Round<'_> {
                 continue;
             }
             let mut next = entry.clone();
-            while next.all_nodes().count() < self.wanted {
+            while next.all_nodes().count() < self.target_replicas {
                 let Some(to) = self.target(id, &next) else { break };
-                self.tally.begin(next.primary, to);
+                self.tally.start_backfill(next.primary, to);
                 next.filling.push(to);
                 next.filling.sort_unstable();
             }
@@ -82,16 +86,16 @@ impl Round<'_> {
 
     /// Returns the emptiest node that the entry does not list and that can accept another backfill.
     fn target(&self, id: u32, entry: &PartitionEntry) -> Option<u32> {
-        let most = self.limits.fillings_per_node;
-        if self.tally.get(entry.primary).gives >= most {
+        let most = self.limits.backfills_per_node;
+        if self.tally.get(entry.primary).backfills_out >= most {
             return None;
         }
         self.tally
             .nodes()
-            .filter(|(node, load)| load.takes < most && !entry.names(*node))
+            .filter(|(node, load)| load.backfills_in < most && !entry.includes(*node))
             .min_by_key(|(node, load)| {
-                let busy = self.known.load.get(&NodeId(*node)).copied().unwrap_or(0) / 100;
-                (load.replicas, busy, std::cmp::Reverse(weight(For::Partition, id, *node)))
+                let busy = self.input.load.get(&NodeId(*node)).copied().unwrap_or(0) / 100;
+                (load.replicas, busy, std::cmp::Reverse(weight(HashPurpose::Partition, id, *node)))
             })
             .map(|(node, _)| node)
     }

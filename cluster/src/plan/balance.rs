@@ -10,14 +10,16 @@ impl Round<'_> {
     /// Starts backfills on the emptiest nodes, to replace replicas on the fullest ones.
     pub(super) fn balance_replicas(&mut self) {
         let mut movable: BTreeMap<u32, Vec<(u32, &PartitionEntry)>> = BTreeMap::new();
-        for (id, entry) in self.free() {
-            if entry.filling.is_empty() && entry.member_count() == self.wanted {
-                entry.members().for_each(|node| movable.entry(node).or_default().push((id, entry)));
+        for (id, entry) in self.unchanged() {
+            if entry.filling.is_empty() && entry.replica_count() == self.target_replicas {
+                entry
+                    .replicas()
+                    .for_each(|node| movable.entry(node).or_default().push((id, entry)));
             }
         }
         for _ in 0..self.limits.moves_per_round {
             let Some((id, entry, from, to)) = self.next_move(&movable) else { return };
-            self.tally.begin(entry.primary, to);
+            self.tally.start_backfill(entry.primary, to);
             self.tally.leaves(from);
             let mut next = entry.clone();
             next.filling = vec![to];
@@ -29,20 +31,20 @@ impl Round<'_> {
         &self,
         movable: &BTreeMap<u32, Vec<(u32, &'e PartitionEntry)>>,
     ) -> Option<(u32, &'e PartitionEntry, u32, u32)> {
-        let most = self.limits.fillings_per_node;
+        let most = self.limits.backfills_per_node;
         let mut by_count: Vec<(u32, u32)> =
             self.tally.nodes().map(|(node, load)| (load.replicas, node)).collect();
         by_count.sort_unstable();
         for (many, from) in by_count.iter().rev() {
             for (few, to) in by_count.iter().take_while(|(few, _)| few + 2 <= *many) {
-                let settled = self.known.is_settled(self.map, *to, self.limits);
-                if !settled || self.tally.get(*to).takes >= most {
+                let settled = self.input.is_stable(self.map, *to, self.limits);
+                if !settled || self.tally.get(*to).backfills_in >= most {
                     continue;
                 }
                 let fits = |(id, entry): &&(u32, &PartitionEntry)| {
                     !self.changes.contains_key(id)
-                        && !entry.names(*to)
-                        && self.tally.get(entry.primary).gives < most
+                        && !entry.includes(*to)
+                        && self.tally.get(entry.primary).backfills_out < most
                 };
                 let candidates = movable.get(from).map_or(&[][..], Vec::as_slice);
                 // Prefer moving a backup: a primary would have to hand over first.
@@ -61,17 +63,17 @@ impl Round<'_> {
 
     /// Plans handovers from nodes with many primaries to backups on nodes with few.
     pub(super) fn balance_primaries(&mut self) {
-        let all: Vec<(u32, &PartitionEntry)> = self.free().collect();
+        let all: Vec<(u32, &PartitionEntry)> = self.unchanged().collect();
         for (id, entry) in all {
             if self.handovers.len() >= self.limits.moves_per_round {
                 return;
             }
             // A new primary would restart any backfill.
-            if !entry.filling.is_empty() || entry.member_count() > self.wanted {
+            if !entry.filling.is_empty() || entry.replica_count() > self.target_replicas {
                 continue;
             }
-            let Some(to) = self.lightest_primary(entry) else { continue };
-            let settled = self.known.is_settled(self.map, to, self.limits);
+            let Some(to) = self.backup_with_fewest_primaries(entry) else { continue };
+            let settled = self.input.is_stable(self.map, to, self.limits);
             let few = self.tally.get(to).primaries;
             if settled && few + 2 <= self.tally.get(entry.primary).primaries {
                 self.hand_over(id, entry, to);

@@ -17,26 +17,26 @@ use tally::Tally;
 
 /// The planner's input in addition to the map.
 #[derive(Clone, Copy, Debug)]
-pub struct Known<'a> {
+pub struct PlanInput<'a> {
     /// The leader, which always remains a voter.
     pub leader: NodeId,
     /// How long the leader has seen each node in its current state. A missing entry means zero.
-    pub for_how_long: &'a BTreeMap<NodeId, Duration>,
+    pub time_in_state: &'a BTreeMap<NodeId, Duration>,
     /// Backfills that their primary has reported as complete.
-    pub filled: &'a BTreeSet<(PartitionId, NodeId)>,
+    pub backfilled: &'a BTreeSet<(PartitionId, NodeId)>,
     /// Node load from 0 (idle) to 1000 (saturated). It breaks ties between nodes.
     pub load: &'a BTreeMap<NodeId, u32>,
 }
 
-impl Known<'_> {
+impl PlanInput<'_> {
     fn since(&self, node: u32) -> Duration {
-        self.for_how_long.get(&NodeId(node)).copied().unwrap_or_default()
+        self.time_in_state.get(&NodeId(node)).copied().unwrap_or_default()
     }
 
     /// Whether rebalancing may move roles to the node. This excludes a flapping node.
-    fn is_settled(&self, map: &ClusterMap, node: u32, limits: &PlanLimits) -> bool {
-        let first_life = map.node(NodeId(node)).is_some_and(|entry| entry.incarnation <= 1);
-        first_life || self.since(node) >= limits.settle
+    fn is_stable(&self, map: &ClusterMap, node: u32, limits: &PlanLimits) -> bool {
+        let first_incarnation = map.node(NodeId(node)).is_some_and(|entry| entry.incarnation <= 1);
+        first_incarnation || self.since(node) >= limits.stable_after
     }
 }
 
@@ -46,12 +46,12 @@ pub struct PlanLimits {
     /// Maximum number of concurrent backfills that a node receives, and that it sends. Most are
     /// small, so the map updates dominate their cost. The sender limits the snapshots in memory
     /// separately.
-    pub fillings_per_node: u32,
+    pub backfills_per_node: u32,
     /// Maximum number of rebalancing moves started in one round.
     pub moves_per_round: usize,
     /// A restarted node takes part in rebalancing only after it has been active for this long. A
     /// new node takes part at once, because the operator who added it is waiting.
-    pub settle: Duration,
+    pub stable_after: Duration,
     /// A voter is replaced after it has been down for this long.
     pub voter_grace: Duration,
 }
@@ -59,9 +59,9 @@ pub struct PlanLimits {
 impl Default for PlanLimits {
     fn default() -> Self {
         Self {
-            fillings_per_node: 64,
+            backfills_per_node: 64,
             moves_per_round: 64,
-            settle: Duration::from_secs(30),
+            stable_after: Duration::from_secs(30),
             voter_grace: Duration::from_secs(60),
         }
     }
@@ -86,10 +86,10 @@ impl Plan {
 
 /// Plans the next steps, deterministically. The plan is empty for a fully replicated, balanced
 /// cluster.
-pub fn plan(map: &ClusterMap, known: &Known<'_>, limits: &PlanLimits) -> Plan {
-    let mut round = Round::new(map, known, limits);
-    round.complete();
-    if round.refill() {
+pub fn plan(map: &ClusterMap, input: &PlanInput<'_>, limits: &PlanLimits) -> Plan {
+    let mut round = Round::new(map, input, limits);
+    round.finish_backfills();
+    if round.start_backfills() {
         // Rebalance only when no replica is missing.
         round.balance_replicas();
         round.balance_primaries();
@@ -104,7 +104,7 @@ pub fn plan(map: &ClusterMap, known: &Known<'_>, limits: &PlanLimits) -> Plan {
     plan.commands.extend(
         chunks.map(|part| Change::Reconfigure(Reconfigure { changes: part.to_vec() }).into()),
     );
-    plan.commands.extend(voters::plan_voters(map, known, limits));
+    plan.commands.extend(voters::plan_voters(map, input, limits));
     plan
 }
 
@@ -114,10 +114,10 @@ const CHANGES_PER_COMMAND: usize = 1024;
 /// One planning round, which changes each partition at most once.
 struct Round<'a> {
     map: &'a ClusterMap,
-    known: &'a Known<'a>,
+    input: &'a PlanInput<'a>,
     limits: &'a PlanLimits,
     /// Target number of replicas: 1+K, or the number of nodes if that is smaller.
-    wanted: usize,
+    target_replicas: usize,
     tally: Tally,
     /// For each partition that will have a surplus replica after its backfill, the node to remove.
     surplus: BTreeMap<u32, u32>,
@@ -127,15 +127,15 @@ struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    fn new(map: &'a ClusterMap, known: &'a Known<'a>, limits: &'a PlanLimits) -> Self {
+    fn new(map: &'a ClusterMap, input: &'a PlanInput<'a>, limits: &'a PlanLimits) -> Self {
         let wanted = (1 + map.backups as usize).min(map.data_nodes().count()).max(1);
-        let mut tally = Tally::of(map);
+        let mut tally = Tally::new(map);
         let surplus = tally.project(map, wanted);
         Self {
             map,
-            known,
+            input,
             limits,
-            wanted,
+            target_replicas: wanted,
             tally,
             surplus,
             changes: BTreeMap::new(),
@@ -145,7 +145,7 @@ impl<'a> Round<'a> {
     }
 
     /// The partitions that have an active primary and are unchanged in this round.
-    fn free(&self) -> impl Iterator<Item = (u32, &'a PartitionEntry)> + '_ {
+    fn unchanged(&self) -> impl Iterator<Item = (u32, &'a PartitionEntry)> + '_ {
         self.map.numbered().filter(|(id, entry)| {
             self.map.is_active(entry.primary)
                 && !self.changes.contains_key(id)

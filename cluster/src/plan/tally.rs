@@ -6,40 +6,40 @@ use crate::map::{ClusterMap, PartitionEntry};
 
 /// Counts of one node.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Load {
+pub(super) struct NodeCounts {
     pub(super) replicas: u32,
     pub(super) primaries: u32,
     /// Backfills that the node receives, and that it sends as a primary.
-    pub(super) takes: u32,
-    pub(super) gives: u32,
+    pub(super) backfills_in: u32,
+    pub(super) backfills_out: u32,
 }
 
 /// Counts of the active nodes that hold data.
 pub(super) struct Tally {
-    nodes: BTreeMap<u32, Load>,
+    nodes: BTreeMap<u32, NodeCounts>,
 }
 
 impl Tally {
-    pub(super) fn of(map: &ClusterMap) -> Self {
-        let nodes = map.data_nodes().map(|node| (node.id, Load::default())).collect();
+    pub(super) fn new(map: &ClusterMap) -> Self {
+        let nodes = map.data_nodes().map(|node| (node.id, NodeCounts::default())).collect();
         let mut tally = Self { nodes };
         for entry in map.partitions.iter().filter(|entry| map.is_active(entry.primary)) {
             entry.all_nodes().for_each(|id| tally.add(id));
             tally.change(entry.primary, |load| load.primaries += 1);
-            entry.filling.iter().for_each(|to| tally.fills(entry.primary, *to));
+            entry.filling.iter().for_each(|to| tally.count_backfill(entry.primary, *to));
         }
         tally
     }
 
-    fn change(&mut self, node: u32, with: impl FnOnce(&mut Load)) {
+    fn change(&mut self, node: u32, with: impl FnOnce(&mut NodeCounts)) {
         if let Some(load) = self.nodes.get_mut(&node) {
             with(load);
         }
     }
 
-    fn fills(&mut self, from: u32, to: u32) {
-        self.change(from, |load| load.gives += 1);
-        self.change(to, |load| load.takes += 1);
+    fn count_backfill(&mut self, from: u32, to: u32) {
+        self.change(from, |load| load.backfills_out += 1);
+        self.change(to, |load| load.backfills_in += 1);
     }
 
     fn add(&mut self, node: u32) {
@@ -51,9 +51,9 @@ impl Tally {
     }
 
     /// Counts a new backfill.
-    pub(super) fn begin(&mut self, from: u32, to: u32) {
+    pub(super) fn start_backfill(&mut self, from: u32, to: u32) {
         self.add(to);
-        self.fills(from, to);
+        self.count_backfill(from, to);
     }
 
     /// Counts a replica that will leave `node` when its replacement has been backfilled.
@@ -66,11 +66,11 @@ impl Tally {
         self.change(to, |load| load.primaries += 1);
     }
 
-    pub(super) fn get(&self, node: u32) -> Load {
+    pub(super) fn get(&self, node: u32) -> NodeCounts {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
-    pub(super) fn nodes(&self) -> impl Iterator<Item = (u32, Load)> + '_ {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = (u32, NodeCounts)> + '_ {
         self.nodes.iter().map(|(id, load)| (*id, *load))
     }
 

@@ -1,7 +1,7 @@
 //! Chooses the voters: 2K+1 nodes, but at least three and at most seven, if there are enough.
 
-use super::{Known, PlanLimits};
-use crate::command::{Change, Command, Voter, Voters};
+use super::{PlanInput, PlanLimits};
+use crate::command::{Change, Command, VoterChange, Voters};
 use crate::map::{ClusterMap, NodeEntry};
 
 /// Returns the number of voters for `eligible` nodes. An even number tolerates no more failures
@@ -16,7 +16,7 @@ fn target(map: &ClusterMap, eligible: usize) -> usize {
 /// period has ended and another node can replace it.
 pub(super) fn plan_voters(
     map: &ClusterMap,
-    known: &Known<'_>,
+    known: &PlanInput<'_>,
     limits: &PlanLimits,
 ) -> Option<Command> {
     let rank = |n: &NodeEntry| match (n.is_active(), n.voter != 0) {
@@ -42,11 +42,11 @@ pub(super) fn plan_voters(
     if !majority(&chosen) || !majority(&|n| n.voter != 0) {
         return None;
     }
-    let voters: Vec<Voter> = map
+    let voters: Vec<VoterChange> = map
         .nodes
         .iter()
         .filter(|n| chosen(n) != (n.voter != 0))
-        .map(|n| Voter { node: n.id, seen: n.voter, votes: chosen(n) })
+        .map(|n| VoterChange { node: n.id, seen: n.voter, votes: chosen(n) })
         .collect();
     (!voters.is_empty()).then(|| Change::Voters(Voters { voters }).into())
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use bb_cluster::{
-    Change, ClusterMap, ClusterState, Command, DeviceName, Join, Leave, NewDevice, NewReplicas,
-    NodeEntry, NodeName, PartitionEntry, Reconfigure, Settings, Started, Tick, Voter, Voters,
+    Change, ClusterMap, ClusterState, Command, DeviceIncarnation, Join, Leave, NewDevice,
+    NewReplicas, NodeEntry, NodeIncarnation, PartitionEntry, Reconfigure, Settings, Started, Tick,
+    VoterChange, Voters,
 };
 use proptest::prelude::*;
 
@@ -62,23 +63,23 @@ pub fn started(state: &ClusterState, id: u32) -> Change {
     })
 }
 
-pub fn name(state: &ClusterState, id: u32) -> NodeName {
+pub fn name(state: &ClusterState, id: u32) -> NodeIncarnation {
     let incarnation = state.map.nodes.iter().find(|n| n.id == id).map_or(0, |n| n.incarnation);
-    NodeName { node: id, incarnation }
+    NodeIncarnation { node: id, incarnation }
 }
 
-pub fn run(state: &mut ClusterState, change: Change) -> bb_cluster::Executed {
-    state.execute(TERM, &Command::of_term(change, TERM))
+pub fn run(state: &mut ClusterState, change: Change) -> bb_cluster::CommandResult {
+    state.execute(TERM, &Command::in_term(change, TERM))
 }
 
 /// Builds a cluster of `nodes` nodes, founded by node 1.
 pub fn cluster(nodes: u32, partitions: usize, backups: u32) -> ClusterState {
     let mut state = ClusterState::default();
-    assert_eq!(run(&mut state, Change::Create(first_map(partitions, backups))).void, "");
+    assert_eq!(run(&mut state, Change::Create(first_map(partitions, backups))).rejection, "");
     for log in 2..=nodes {
         let id = run(&mut state, join(log, 2, false)).node;
         let change = started(&state, id);
-        assert_eq!(run(&mut state, change).void, "");
+        assert_eq!(run(&mut state, change).rejection, "");
     }
     state
 }
@@ -93,10 +94,13 @@ pub fn change(state: &ClusterState, kind: u8, a: u32, b: u32, c: u32) -> Change 
         2 | 3 => started(state, pick(a)),
         4 => Change::Down(name(state, pick(a))),
         5 => {
-            let NodeName { node, incarnation } = name(state, pick(a));
-            Change::Leave(Leave { node, incarnation, give_up: b.is_multiple_of(2) })
+            let NodeIncarnation { node, incarnation } = name(state, pick(a));
+            Change::Leave(Leave { node, incarnation, abandon_partitions: b.is_multiple_of(2) })
         }
-        6 => Change::DeviceFailed(DeviceName { device: a % 12, incarnation: u64::from(b % 2) }),
+        6 => Change::DeviceFailed(DeviceIncarnation {
+            device: a % 12,
+            incarnation: u64::from(b % 2),
+        }),
         7 if a.is_multiple_of(3) => Change::Damaged(name(state, pick(b))),
         8 => {
             let settings = Settings {
@@ -110,7 +114,7 @@ pub fn change(state: &ClusterState, kind: u8, a: u32, b: u32, c: u32) -> Change 
         9 => {
             let voter = |n: u32| {
                 let node = &nodes[n as usize % nodes.len()];
-                Voter { node: node.id, seen: node.voter, votes: (n / 8).is_multiple_of(2) }
+                VoterChange { node: node.id, seen: node.voter, votes: (n / 8).is_multiple_of(2) }
             };
             Change::Voters(Voters { voters: vec![voter(a), voter(b)] })
         }
@@ -161,9 +165,10 @@ pub fn check_step(before: &ClusterState, after: &ClusterState, command: &Command
             continue;
         }
         assert!(new.config > old.config, "the configuration number rises");
-        let kept: BTreeSet<u32> = old.members().collect();
-        if new.members().all(|m| !kept.contains(&m)) {
-            let forced = matches!(command.change, Some(Change::Leave(leave)) if leave.give_up);
+        let kept: BTreeSet<u32> = old.replicas().collect();
+        if new.replicas().all(|m| !kept.contains(&m)) {
+            let forced =
+                matches!(command.change, Some(Change::Leave(leave)) if leave.abandon_partitions);
             assert!(forced, "the last replica was lost");
             assert_eq!((new.born, new.since), (new.config, new.config));
         }

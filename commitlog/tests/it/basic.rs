@@ -6,7 +6,7 @@ use crate::common::{append, commit, simulate};
 use bb_commitlog::{Class, LogError, Pace, StreamId};
 
 #[test]
-fn what_was_acknowledged_is_replayed_in_order() {
+fn acknowledged_records_are_replayed_in_order() {
     simulate(1, |world| async move {
         world.format().await;
         let (log, received, process) = world.open().await.unwrap();
@@ -14,7 +14,7 @@ fn what_was_acknowledged_is_replayed_in_order() {
         for i in 0..100_u8 {
             commit(&log, u64::from(i % 3), &[i; 40]).await;
         }
-        world.cut(log, &process);
+        world.cut_power(log, &process);
         let (log, received, _) = world.open().await.unwrap();
         for stream in 0..3 {
             let expected: Vec<Vec<u8>> =
@@ -44,13 +44,13 @@ fn records_appended_together_share_a_write() {
 }
 
 #[test]
-fn a_record_that_nobody_waits_for_is_written_with_the_next_or_in_a_while() {
+fn deferred_record_is_written_with_the_next_or_after_a_delay() {
     simulate(2, |world| async move {
         world.format().await;
         let (log, _, process) = world.open().await.unwrap();
         let with_next = async |byte| {
-            let mut room = log.admit(Class::Client, 100).await.unwrap();
-            log.append_at(Pace::WithNext, StreamId(1), &mut room, &[byte; 100]).unwrap()
+            let mut reservation = log.admit(Class::Client, 100).await.unwrap();
+            log.append_at(Pace::WithNext, StreamId(1), &mut reservation, &[byte; 100]).unwrap()
         };
         let before = log.stats().groups;
         let alone = with_next(1).await;
@@ -80,7 +80,7 @@ fn a_record_that_nobody_waits_for_is_written_with_the_next_or_in_a_while() {
 }
 
 #[test]
-fn rule_13_acknowledgements_follow_the_order_of_the_log() {
+fn invariant_13_acknowledgements_follow_log_order() {
     simulate(3, |world| async move {
         world.format().await;
         let (log, _, _process) = world.open().await.unwrap();
@@ -100,7 +100,7 @@ fn rule_13_acknowledgements_follow_the_order_of_the_log() {
 }
 
 #[test]
-fn a_snapshot_replaces_what_came_before_and_is_followed_by_what_came_after() {
+fn snapshot_replaces_earlier_records_and_precedes_later_ones() {
     simulate(4, |world| async move {
         world.format().await;
         let (log, _, process) = world.open().await.unwrap();
@@ -113,7 +113,7 @@ fn a_snapshot_replaces_what_came_before_and_is_followed_by_what_came_after() {
         let during = append(&log, 1, b"during").await.unwrap();
         assert_eq!(
             log.checkpoint(StreamId(1), Vec::new()).err(),
-            Some(LogError::CheckpointUnderWay { stream: StreamId(1) })
+            Some(LogError::CheckpointInProgress { stream: StreamId(1) })
         );
         during.durable.await.unwrap();
         checkpoint.durable.await.unwrap();
@@ -128,7 +128,7 @@ fn a_snapshot_replaces_what_came_before_and_is_followed_by_what_came_after() {
 }
 
 #[test]
-fn a_retired_stream_is_gone_and_can_start_anew() {
+fn retired_stream_is_discarded_and_can_be_reused() {
     simulate(5, |world| async move {
         world.format().await;
         let (log, _, process) = world.open().await.unwrap();

@@ -112,7 +112,7 @@ impl World {
     }
 
     /// Cuts the power.
-    pub fn cut(&self, log: Log, process: &Rt) {
+    pub fn cut_power(&self, log: Log, process: &Rt) {
         self.rt.kill(process.domain());
         self.disk.power_loss();
         drop(log);
@@ -121,8 +121,8 @@ impl World {
 
 /// Appends one record of the client class.
 pub async fn append(log: &Log, stream: u64, record: &[u8]) -> Result<Append, LogError> {
-    let mut room = log.admit(Class::Client, record.len()).await?;
-    log.append(StreamId(stream), &mut room, record)
+    let mut reservation = log.admit(Class::Client, record.len()).await?;
+    log.append(StreamId(stream), &mut reservation, record)
 }
 
 /// Appends one record and waits until it is durable.

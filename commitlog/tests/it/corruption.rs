@@ -26,13 +26,13 @@ async fn closed_log(world: &World) -> (SimImage, u64, Received) {
 }
 
 #[test]
-fn after_a_graceful_stop_rot_anywhere_is_found_or_harmless() {
+fn bit_rot_after_clean_close_is_detected_or_harmless() {
     simulate(11, |world| async move {
         let (image, head, whole) = closed_log(&world).await;
         let mut found = 0;
         for block in 0..head / 4096 {
             world.disk.restore(&image);
-            world.disk.rot(RING_AT + block * 4096);
+            world.disk.flip_bit(RING_AT + block * 4096);
             // A dry replay gives the same result and changes nothing.
             let ring = || world.disk.peek(RING_AT, usize::try_from(RING).unwrap());
             let rotten = ring();
@@ -46,7 +46,7 @@ fn after_a_graceful_stop_rot_anywhere_is_found_or_harmless() {
             match opened {
                 Ok((_, received, _)) => assert_eq!(received, whole, "rot in block {block}"),
                 Err(error) => {
-                    assert!(matches!(error, LogError::Damaged { .. }), "{error}");
+                    assert!(matches!(error, LogError::Corrupt { .. }), "{error}");
                     found += 1;
                 }
             }
@@ -57,18 +57,18 @@ fn after_a_graceful_stop_rot_anywhere_is_found_or_harmless() {
 }
 
 #[test]
-fn rule_12_a_hole_of_many_groups_is_damage() {
+fn invariant_12_gap_of_many_groups_is_corruption() {
     simulate(12, |world| async move {
         let (_, _, _) = closed_log(&world).await;
         world.disk.poke(RING_AT + 40 * 4096, &vec![0; 400 << 10]);
         let error = world.open().await.err().unwrap();
-        assert!(matches!(error, LogError::Damaged { .. }), "{error}");
-        assert_eq!(error.kind(), LogErrorKind::Damaged);
+        assert!(matches!(error, LogError::Corrupt { .. }), "{error}");
+        assert_eq!(error.kind(), LogErrorKind::Corrupt);
     });
 }
 
 #[test]
-fn rule_12_a_lost_or_misdirected_group_in_the_middle_is_damage() {
+fn invariant_12_lost_or_misdirected_group_is_corruption() {
     for kind in [FaultKind::LostWrite, FaultKind::MisdirectedWrite] {
         simulate(13, |world| async move {
             world.format().await;
@@ -80,7 +80,7 @@ fn rule_12_a_lost_or_misdirected_group_in_the_middle_is_damage() {
             commit(&log, 1, b"after").await;
             world.crash(log, &process);
             let error = world.open().await.err().unwrap();
-            assert!(matches!(error, LogError::Damaged { .. }), "{error}");
+            assert!(matches!(error, LogError::Corrupt { .. }), "{error}");
         });
     }
 }
@@ -106,7 +106,7 @@ fn an_unreadable_block_in_the_log_has_its_own_error() {
 }
 
 #[test]
-fn rule_12_a_torn_last_group_is_the_end_of_the_log() {
+fn invariant_12_torn_last_group_ends_the_log() {
     simulate(15, |world| async move {
         world.format().await;
         let (log, _, process) = world.open().await.unwrap();
@@ -158,12 +158,12 @@ fn the_stale_tail_of_an_earlier_incarnation_never_joins_the_log() {
 }
 
 #[test]
-fn one_rotten_superblock_costs_nothing_and_a_torn_one_only_the_newest_trim() {
+fn log_opens_with_one_corrupt_superblock_copy() {
     simulate(17, |world| async move {
         let (image, _, whole) = closed_log(&world).await;
         for copy in 0..4_u64 {
             world.disk.restore(&image);
-            world.disk.rot(copy * (2 << 20));
+            world.disk.flip_bit(copy * (2 << 20));
             let (_, received, _) = world.open().await.unwrap();
             assert_eq!(received, whole);
             world.disk.restore(&image);
@@ -175,12 +175,12 @@ fn one_rotten_superblock_costs_nothing_and_a_torn_one_only_the_newest_trim() {
         for copy in 0..4_u64 {
             world.disk.poke(copy * (2 << 20) + 100, &[1, 2, 3]);
         }
-        assert!(matches!(world.open().await.err(), Some(LogError::SuperblockDamaged { .. })));
+        assert!(matches!(world.open().await.err(), Some(LogError::SuperblockCorrupt { .. })));
     });
 }
 
 #[test]
-fn a_superblock_that_fell_back_behind_the_tail_is_damage() {
+fn rolled_back_superblock_is_corruption() {
     simulate(18, |world| async move {
         world.format().await;
         let (log, _, process) = world.open().await.unwrap();
@@ -196,12 +196,12 @@ fn a_superblock_that_fell_back_behind_the_tail_is_damage() {
             world.disk.poke(copy * (2 << 20), bytes);
         }
         let error = world.open().await.err().unwrap();
-        assert!(matches!(error, LogError::Damaged { .. }), "{error}");
+        assert!(matches!(error, LogError::Corrupt { .. }), "{error}");
     });
 }
 
 #[test]
-fn what_is_not_this_log_is_refused_by_name() {
+fn open_rejects_wrong_identity_and_newer_version() {
     simulate(19, |world| async move {
         let dev: DeviceRef = world.disk.attach();
         let open = |options: Options| world.open_with(options);
@@ -234,7 +234,7 @@ fn what_is_not_this_log_is_refused_by_name() {
 }
 
 #[test]
-fn a_failed_write_fails_the_log_and_everybody_who_waits() {
+fn write_error_fails_the_log_and_all_waiters() {
     simulate(20, |world| async move {
         world.format().await;
         let (log, _, process) = world.open().await.unwrap();
@@ -287,17 +287,17 @@ fn an_external_mark_past_the_end_never_covers_records_that_come_later() {
         log.note_external_durable(3, Lsn(end.0 + (100 << 10))).unwrap();
         commit(&log, 1, b"b").await;
         let end = log.durable_through();
-        world.cut(log, &process);
+        world.cut_power(log, &process);
         let (log, _, process) = world.open().await.unwrap();
         assert_eq!(log.external_durable(3), Some(end));
         while log.head().0 < end.0 + (200 << 10) {
             commit(&log, 1, &[7; 4000]).await;
         }
         // The mark stays clamped on every later replay of that group.
-        world.cut(log, &process);
+        world.cut_power(log, &process);
         let (log, _, process) = world.open().await.unwrap();
         assert_eq!(log.external_durable(3), Some(end));
-        world.cut(log, &process);
+        world.cut_power(log, &process);
         let (log, _, _) = world.open().await.unwrap();
         assert_eq!(log.external_durable(3), Some(end));
     });

@@ -93,7 +93,8 @@ async fn client(rt: Rt, log: Log, model: Shared) {
             _ => burst(&rt, &log, &model).await,
         };
         match result {
-            Ok(()) | Err(LogError::UnknownStream { .. } | LogError::CheckpointUnderWay { .. }) => {}
+            Ok(())
+            | Err(LogError::UnknownStream { .. } | LogError::CheckpointInProgress { .. }) => {}
             Err(LogError::Retired { .. } | LogError::Full { .. }) => {}
             Err(error) => panic!("{error}"),
         }
@@ -121,14 +122,14 @@ async fn append(
         0 => usize::try_from(rt.random_below(4000)).unwrap(),
         _ => usize::try_from(rt.random_below(200)).unwrap(),
     };
-    let mut room = log.admit(Class::Client, len + 4).await?;
+    let mut reservation = log.admit(Class::Client, len + 4).await?;
     let append = {
         let mut model = model.borrow_mut();
         let id = model.next_id;
         model.next_id += 1;
         let mut record = id.to_le_bytes().to_vec();
         record.resize(len + 4, 0xA5);
-        let append = log.append(stream, &mut room, &record)?;
+        let append = log.append(stream, &mut reservation, &record)?;
         model.changes.insert((append.lsn, stream), Change::Add(id));
         model.now.entry(stream).or_default().push(id);
         append
@@ -161,7 +162,7 @@ async fn checkpoint(log: &Log, model: &Shared, stream: StreamId) -> Result<(), L
 }
 
 /// Checkpoints the stream that pins the tail, as a server does.
-async fn keep_room(rt: Rt, log: Log, model: Shared) {
+async fn checkpoint_loop(rt: Rt, log: Log, model: Shared) {
     loop {
         let usage = log.usage();
         if usage.client_free_bytes < usage.ring_bytes / 4
@@ -169,7 +170,7 @@ async fn keep_room(rt: Rt, log: Log, model: Shared) {
         {
             match checkpoint(&log, &model, stream).await {
                 Ok(()) => {}
-                Err(LogError::Retired { .. } | LogError::CheckpointUnderWay { .. }) => {}
+                Err(LogError::Retired { .. } | LogError::CheckpointInProgress { .. }) => {}
                 Err(error) => panic!("{error}"),
             }
         }
@@ -177,7 +178,13 @@ async fn keep_room(rt: Rt, log: Log, model: Shared) {
     }
 }
 
-pub async fn lives(world: World, options: Options, rounds: u64, round_us: u64, model: Shared) {
+pub async fn run_incarnations(
+    world: World,
+    options: Options,
+    rounds: u64,
+    round_us: u64,
+    model: Shared,
+) {
     world.format().await;
     let mut deaths_in_recovery = 0;
     for _ in 0..rounds {
@@ -196,13 +203,13 @@ pub async fn lives(world: World, options: Options, rounds: u64, round_us: u64, m
         for _ in 0..4 {
             process.spawn(client(process.clone(), log.clone(), model.clone()));
         }
-        process.spawn(keep_room(process.clone(), log.clone(), model.clone()));
-        let life_us = world.rt.random_below(round_us);
-        world.rt.sleep(Duration::from_micros(life_us)).await;
+        process.spawn(checkpoint_loop(process.clone(), log.clone(), model.clone()));
+        let uptime_us = world.rt.random_below(round_us);
+        world.rt.sleep(Duration::from_micros(uptime_us)).await;
         if world.rt.random_below(2) == 0 {
             world.crash(log, &process);
         } else {
-            world.cut(log, &process);
+            world.cut_power(log, &process);
         }
         // Sometimes the next process crashes during recovery.
         if world.rt.random_below(3) == 0 {
@@ -231,18 +238,18 @@ proptest! {
         round_us in 500_u64..30_000,
     ) {
         let model = Shared::default();
-        simulate(seed, |world| lives(world, Options::default(), rounds, round_us, model.clone()));
+        simulate(seed, |world| run_incarnations(world, Options::default(), rounds, round_us, model.clone()));
     }
 }
 
 #[test]
-fn long_lives_wrap_the_ring_many_times_and_tear_writes() {
+fn long_runs_wrap_the_ring_and_tear_writes() {
     let model = Shared::default();
     let counts = simulate(77, |world| {
         let model = model.clone();
         async move {
             let disk = world.disk.clone();
-            lives(world, Options::default(), 30, 200_000, model).await;
+            run_incarnations(world, Options::default(), 30, 200_000, model).await;
             disk.fault_counts()
         }
     });
@@ -252,13 +259,13 @@ fn long_lives_wrap_the_ring_many_times_and_tear_writes() {
 
 /// Runs one incarnation, then corrupts random blocks of the ring. The next open must either detect
 /// the corruption or deliver a prefix of the appended records.
-async fn damaged_life(world: World, model: Shared) -> bool {
+async fn run_then_corrupt(world: World, model: Shared) -> bool {
     world.format().await;
     let (log, _, process) = world.open().await.unwrap();
     for _ in 0..4 {
         process.spawn(client(process.clone(), log.clone(), model.clone()));
     }
-    process.spawn(keep_room(process.clone(), log.clone(), model.clone()));
+    process.spawn(checkpoint_loop(process.clone(), log.clone(), model.clone()));
     world.rt.sleep(Duration::from_micros(world.rt.random_below(60_000))).await;
     world.crash(log, &process);
     for _ in 0..=world.rt.random_below(3) {
@@ -266,7 +273,7 @@ async fn damaged_life(world: World, model: Shared) -> bool {
             || crate::common::RING_AT + world.rt.random_below(crate::common::RING / 4096) * 4096;
         let (at, from) = (offset(), offset());
         match world.rt.random_below(4) {
-            0 => world.disk.rot(at),
+            0 => world.disk.flip_bit(at),
             1 => world.disk.poke(at, &[0; 4096]),
             2 => world.disk.poke(at, &world.disk.peek(from, 4096)),
             _ => world.disk.break_block(at),
@@ -282,15 +289,15 @@ async fn damaged_life(world: World, model: Shared) -> bool {
             assert!(lost.is_none_or(|lsn| lsn.0 - end.0 < 8 * 16_384), "{lost:?} from {end:?}");
             false
         }
-        Err(LogError::Damaged { .. } | LogError::Unreadable { .. }) => true,
+        Err(LogError::Corrupt { .. } | LogError::Unreadable { .. }) => true,
         Err(error) => panic!("{error}"),
     }
 }
 
 #[test]
-fn damage_anywhere_is_found_or_the_log_is_still_true() {
+fn corruption_is_detected_or_replay_yields_a_prefix() {
     let seen = (0..60)
-        .filter(|seed| simulate(*seed, |world| damaged_life(world, Shared::default())))
+        .filter(|seed| simulate(*seed, |world| run_then_corrupt(world, Shared::default())))
         .count();
     assert!((8..60).contains(&seen), "{seen} of 60 were detected as corrupt");
 }

@@ -7,7 +7,7 @@ use bb_commitlog::{Class, LogError, StreamId};
 use crate::common::{append, commit, simulate};
 
 #[test]
-fn rule_14_a_ring_full_of_client_records_goes_on_after_a_checkpoint() {
+fn invariant_14_full_ring_resumes_after_a_checkpoint() {
     simulate(31, |world| async move {
         world.format().await;
         let (log, _, process) = world.open().await.unwrap();
@@ -27,9 +27,13 @@ fn rule_14_a_ring_full_of_client_records_goes_on_after_a_checkpoint() {
             // Each higher class can still append, using its own reserve.
             for class in [Class::Reclaim, Class::Replication, Class::Control] {
                 let mut taken = 0;
-                while let Some(mut room) = log.try_admit(class, 3000).unwrap() {
+                while let Some(mut reservation) = log.try_admit(class, 3000).unwrap() {
                     let record = [&acknowledged.to_le_bytes()[..], &[8; 2996]].concat();
-                    log.append(StreamId(1), &mut room, &record).unwrap().durable.await.unwrap();
+                    log.append(StreamId(1), &mut reservation, &record)
+                        .unwrap()
+                        .durable
+                        .await
+                        .unwrap();
                     acknowledged += 1;
                     taken += 1;
                 }
@@ -50,7 +54,7 @@ fn rule_14_a_ring_full_of_client_records_goes_on_after_a_checkpoint() {
             waiter.await.unwrap().unwrap();
         }
         assert!(log.head().0 > 10 * crate::common::RING);
-        world.cut(log, &process);
+        world.cut_power(log, &process);
         let (_, received, _) = world.open().await.unwrap();
         let snapshot = received.snapshot(1).unwrap();
         assert_eq!(snapshot, acknowledged.to_le_bytes().repeat(10_000));
@@ -59,27 +63,27 @@ fn rule_14_a_ring_full_of_client_records_goes_on_after_a_checkpoint() {
 }
 
 #[test]
-fn rule_14_the_more_urgent_class_is_served_first() {
+fn invariant_14_higher_class_is_served_first() {
     simulate(32, |world| async move {
         world.format().await;
         let (log, _, _process) = world.open().await.unwrap();
         commit(&log, 1, b"start").await;
         let mut held = Vec::new();
-        while let Some(room) = log.try_admit(Class::Control, 3000).unwrap() {
-            held.push(room);
+        while let Some(reservation) = log.try_admit(Class::Control, 3000).unwrap() {
+            held.push(reservation);
         }
         let order = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
         let mut tasks = Vec::new();
         for class in [Class::Rebuild, Class::Client, Class::Replication, Class::Control] {
             let (log, order) = (log.clone(), order.clone());
             tasks.push(world.rt.spawn(async move {
-                let _room = log.admit(class, 3000).await.unwrap();
+                let _reservation = log.admit(class, 3000).await.unwrap();
                 order.borrow_mut().push(class);
             }));
             world.rt.sleep(Duration::from_millis(1)).await;
         }
-        while let Some(room) = held.pop() {
-            drop(room);
+        while let Some(reservation) = held.pop() {
+            drop(reservation);
             world.rt.sleep(Duration::from_millis(1)).await;
         }
         for task in tasks {
@@ -92,7 +96,7 @@ fn rule_14_the_more_urgent_class_is_served_first() {
 }
 
 #[test]
-fn what_can_never_fit_is_refused_at_once() {
+fn oversized_requests_are_rejected_immediately() {
     simulate(33, |world| async move {
         world.format().await;
         let (log, _, _process) = world.open().await.unwrap();
@@ -117,14 +121,14 @@ fn what_can_never_fit_is_refused_at_once() {
 }
 
 #[test]
-fn an_admission_that_gives_up_leaks_nothing() {
+fn cancelled_admission_leaks_no_space() {
     simulate(34, |world| async move {
         world.format().await;
         let (log, _, _process) = world.open().await.unwrap();
         commit(&log, 1, b"keeps the tail").await;
         let mut held = Vec::new();
-        while let Some(room) = log.try_admit(Class::Client, 3000).unwrap() {
-            held.push(room);
+        while let Some(reservation) = log.try_admit(Class::Client, 3000).unwrap() {
+            held.push(reservation);
         }
         for _ in 0..10 {
             let wait = log.admit(Class::Client, 3000);
@@ -153,7 +157,7 @@ fn a_checkpoint_lets_other_records_through_between_its_chunks() {
 }
 
 #[test]
-fn asking_without_waiting_moves_the_tail_too() {
+fn failed_try_admit_advances_the_tail() {
     simulate(36, |world| async move {
         world.format().await;
         let (log, _, _process) = world.open().await.unwrap();
@@ -161,8 +165,8 @@ fn asking_without_waiting_moves_the_tail_too() {
             commit(&log, 1, &[1; 100]).await;
         }
         let mut held = Vec::new();
-        while let Some(room) = log.try_admit(Class::Client, 100).unwrap() {
-            held.push(room);
+        while let Some(reservation) = log.try_admit(Class::Client, 100).unwrap() {
+            held.push(reservation);
         }
         // This frees only a few blocks, which does not justify a trim unless a reservation fails.
         log.checkpoint(StreamId(1), Vec::new()).unwrap().durable.await.unwrap();
@@ -176,7 +180,7 @@ fn asking_without_waiting_moves_the_tail_too() {
 }
 
 #[test]
-fn whoever_waits_for_a_log_that_is_dropped_learns_it() {
+fn dropping_the_log_fails_its_waiters() {
     simulate(37, |world| async move {
         world.format().await;
         let (log, _, _process) = world.open().await.unwrap();

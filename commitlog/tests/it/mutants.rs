@@ -6,13 +6,15 @@ use bb_commitlog::{LogError, Options};
 use bb_mutants::Mutant;
 
 use crate::common::{RING_AT, commit, simulate};
-use crate::crash_model::{Shared, lives};
+use crate::crash_model::{Shared, run_incarnations};
 
 fn crash_model_detects(mutant: Mutant) -> bool {
     let _injection = mutant.inject();
     (0..50).any(|seed| {
         let options = Options::default;
-        let run = || simulate(seed, |world| lives(world, options(), 8, 20_000, Shared::default()));
+        let run = || {
+            simulate(seed, |world| run_incarnations(world, options(), 8, 20_000, Shared::default()))
+        };
         catch_unwind(run).is_err()
     })
 }
@@ -37,7 +39,7 @@ fn taking_corruption_for_a_torn_tail_loses_acknowledged_records() {
         }
         world.crash(log, &process);
         world.disk.poke(RING_AT + 5 * 4096, &[0; 100]);
-        assert!(matches!(world.open().await.err(), Some(LogError::Damaged { .. })));
+        assert!(matches!(world.open().await.err(), Some(LogError::Corrupt { .. })));
         let _injection = Mutant::IgnoreCorruption.inject();
         let (_, received, _) = world.open().await.unwrap();
         assert!(received.records(1).len() < 20);

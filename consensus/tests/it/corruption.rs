@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::world::{World, seeds, simulate, tight};
+use crate::world::{World, seeds, simulate, small_limits};
 use bb_consensus::{
     Consensus, DecodeError, Durable, Machine, Net, Position, RecoverError, Recovered, Role,
-    Settings, SnapshotRefused, StartError, StepError, StopReason, Store, StoreFailed, VoterNumber,
+    Settings, SnapshotRejected, StartError, StepError, StopReason, Store, StoreFailed, VoterNumber,
 };
 use bb_runtime::Rt;
 use proptest::prelude::*;
@@ -15,7 +15,7 @@ use proptest::prelude::*;
 const HEADER_BYTES: usize = 24;
 
 /// Fixes up the length and checksum of modified bytes.
-fn sign(bytes: &mut [u8]) {
+fn fix_checksum(bytes: &mut [u8]) {
     let body_len = u32::try_from(bytes.len() - HEADER_BYTES).unwrap();
     bytes[12..16].copy_from_slice(&body_len.to_le_bytes());
     bytes[8..12].fill(0);
@@ -26,7 +26,7 @@ fn sign(bytes: &mut [u8]) {
 /// A voter's disk contents after some proposals: a checkpoint followed by records.
 fn written() -> Vec<(bool, Vec<u8>)> {
     simulate(3, |rt| async move {
-        let world = World::new(&rt, tight(), 0);
+        let world = World::new(&rt, small_limits(), 0);
         world.create(3).await;
         for _ in 0..70 {
             world.propose_somewhere().await;
@@ -50,7 +50,7 @@ fn replay(items: &[(bool, Vec<u8>)]) -> Result<Recovered, RecoverError> {
 }
 
 #[test]
-fn any_flipped_bit_and_any_cut_is_an_error() {
+fn every_bit_flip_and_truncation_is_detected() {
     let items = written();
     assert!(items.len() > 10 && items[0].0);
     let recovered = replay(&items).unwrap();
@@ -58,9 +58,9 @@ fn any_flipped_bit_and_any_cut_is_an_error() {
     assert!(recovered.commit() > 40 && recovered.last_index() >= recovered.commit());
     for (at, (_, bytes)) in items.iter().enumerate() {
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = vec![items[at].clone()];
-            damaged[0].1[bit / 8] ^= 1 << (bit % 8);
-            assert!(replay(&damaged).is_err(), "item {at}, bit {bit}");
+            let mut corrupt = vec![items[at].clone()];
+            corrupt[0].1[bit / 8] ^= 1 << (bit % 8);
+            assert!(replay(&corrupt).is_err(), "item {at}, bit {bit}");
         }
         for len in 0..bytes.len() {
             let cut = (items[at].0, bytes[..len].to_vec());
@@ -70,24 +70,24 @@ fn any_flipped_bit_and_any_cut_is_an_error() {
 }
 
 #[test]
-fn a_newer_version_is_refused_by_name() {
+fn newer_version_is_rejected_with_its_number() {
     for mut item in written() {
         item.1[4..6].copy_from_slice(&2u16.to_le_bytes());
-        sign(&mut item.1);
+        fix_checksum(&mut item.1);
         let error = replay(&[item]).unwrap_err();
         assert_eq!(error, RecoverError::Decode(DecodeError::Newer { found: 2 }));
     }
 }
 
 #[test]
-fn a_record_that_is_missing_from_the_middle_is_damage() {
+fn missing_middle_record_is_reported_as_corruption() {
     let items = written();
     let (mut noticed, mut harmless) = (0, 0);
-    for gone in 1..items.len() - 1 {
+    for missing in 1..items.len() - 1 {
         let mut rest = items.clone();
-        rest.remove(gone);
+        rest.remove(missing);
         match replay(&rest) {
-            Err(RecoverError::Damaged { .. }) => noticed += 1,
+            Err(RecoverError::Corrupt { .. }) => noticed += 1,
             Err(error) => panic!("{error}"),
             // A later record superseded the missing one.
             Ok(recovered) => {
@@ -100,11 +100,11 @@ fn a_record_that_is_missing_from_the_middle_is_damage() {
 }
 
 #[test]
-fn a_record_of_another_voter_is_refused() {
+fn record_of_another_voter_is_rejected() {
     let mut items = written();
     let last = items.last_mut().unwrap();
     last.1[16..24].copy_from_slice(&7u64.to_le_bytes());
-    sign(&mut last.1);
+    fix_checksum(&mut last.1);
     let error = replay(&items).unwrap_err();
     let (expected, found) = (VoterNumber(1), VoterNumber(7));
     assert_eq!(error, RecoverError::OtherVoter { expected, found });
@@ -112,7 +112,7 @@ fn a_record_of_another_voter_is_refused() {
 
 proptest! {
     #[test]
-    fn garbage_with_a_good_checksum_is_never_a_panic(
+    fn garbage_with_valid_checksum_never_panics(
         pick in any::<prop::sample::Index>(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         len in any::<prop::sample::Index>(),
@@ -129,16 +129,16 @@ proptest! {
         if cut {
             item.1.truncate(HEADER_BYTES + len.index(item.1.len() - HEADER_BYTES));
         }
-        sign(&mut item.1);
+        fix_checksum(&mut item.1);
         // Either result is acceptable; only a panic fails the test.
         let _ = replay(&[item]);
     }
 }
 
 #[test]
-fn messages_that_are_not_messages_are_errors() {
+fn malformed_and_misaddressed_messages_are_rejected() {
     simulate(1, |rt| async move {
-        let world = World::new(&rt, tight(), 0);
+        let world = World::new(&rt, small_limits(), 0);
         *world.tapped.borrow_mut() = Some(Vec::new());
         world.create(3).await;
         world.propose_somewhere().await;
@@ -148,19 +148,19 @@ fn messages_that_are_not_messages_are_errors() {
         assert!(matches!(voter.step(from, &bytes[1..]), Err(StepError::Decode(_))));
         let third = VoterNumber(6 - from.0 - to.0);
         let false_name = voter.step(third, &bytes).unwrap_err();
-        assert_eq!(false_name, StepError::FalseName { from: third, claimed: from });
+        assert_eq!(false_name, StepError::WrongSender { from: third, claimed: from });
         let elsewhere = world.get(third).unwrap().step(from, &bytes).unwrap_err();
-        assert_eq!(elsewhere, StepError::NotForMe { to, me: third });
+        assert_eq!(elsewhere, StepError::WrongRecipient { to, me: third });
         let mut newer = bytes.clone();
         newer[4] = 9;
-        sign(&mut newer);
+        fix_checksum(&mut newer);
         let newer = voter.step(from, &newer).unwrap_err();
         assert_eq!(newer, StepError::Decode(DecodeError::Newer { found: 9 }));
         // Try every number that is not a wire message type, which covers the local-only types.
         for kind in (0..=u16::MAX).filter(|kind| !(1..=10).contains(kind)) {
             let mut local = bytes.clone();
             local[HEADER_BYTES + 56..HEADER_BYTES + 58].copy_from_slice(&kind.to_le_bytes());
-            sign(&mut local);
+            fix_checksum(&mut local);
             assert!(voter.step(from, &local).is_err(), "kind {kind}");
         }
     });
@@ -170,14 +170,14 @@ fn messages_that_are_not_messages_are_errors() {
 /// voter may reject them, accept them or stop, but must never panic. It may accept false
 /// information, because authenticated peers are trusted.
 #[test]
-fn a_peer_that_sends_lies_makes_nobody_panic() {
+fn forged_messages_never_cause_a_panic() {
     for seed in seeds(60) {
-        let (told, _) = simulate(seed, |rt| async move {
-            let world = World::new(&rt, tight(), 0);
+        let (accepted, _) = simulate(seed, |rt| async move {
+            let world = World::new(&rt, small_limits(), 0);
             *world.tapped.borrow_mut() = Some(Vec::new());
             world.create(3).await;
             world.start(VoterNumber(4));
-            let mut told = 0;
+            let mut accepted = 0;
             for round in 0..12 {
                 for _ in 0..10 {
                     if let Some(leader) = world.leader() {
@@ -191,7 +191,7 @@ fn a_peer_that_sends_lies_makes_nobody_panic() {
                     let change = leader.change_voters(wanted);
                     let _ = rt.timeout(Duration::from_secs(2), change).await;
                 }
-                told += lies(&rt, &world);
+                accepted += inject_forged_messages(&rt, &world);
                 rt.sleep(Duration::from_millis(rt.random_below(3000))).await;
                 for number in (1..=4).map(VoterNumber) {
                     if world.get(number).is_some_and(|voter| voter.stopped().is_some()) {
@@ -201,16 +201,16 @@ fn a_peer_that_sends_lies_makes_nobody_panic() {
                     }
                 }
             }
-            told
+            accepted
         });
-        assert!(told > 100, "seed {seed}: only {told} messages were accepted");
+        assert!(accepted > 100, "seed {seed}: only {accepted} messages were accepted");
     }
 }
 
-fn lies(rt: &Rt, world: &Rc<World>) -> usize {
+fn inject_forged_messages(rt: &Rt, world: &Rc<World>) -> usize {
     let tapped = world.tapped.borrow();
     let tapped = tapped.as_ref().unwrap();
-    let mut told = 0;
+    let mut accepted = 0;
     for _ in 0..if tapped.is_empty() { 0 } else { 60 } {
         let pick = usize::try_from(rt.random_below(tapped.len() as u64)).unwrap();
         let (from, to, mut bytes) = tapped[pick].clone();
@@ -233,25 +233,25 @@ fn lies(rt: &Rt, world: &Rc<World>) -> usize {
         if rt.random_below(2) == 0 && bytes.len() >= HEADER_BYTES + 64 {
             bytes[HEADER_BYTES + 8..HEADER_BYTES + 16].copy_from_slice(&voter.term().to_le_bytes());
         }
-        sign(&mut bytes);
-        told += usize::from(voter.step(from, &bytes).is_ok());
+        fix_checksum(&mut bytes);
+        accepted += usize::from(voter.step(from, &bytes).is_ok());
     }
-    told
+    accepted
 }
 
-struct Nowhere;
+struct NullNet;
 
-impl Net for Nowhere {
+impl Net for NullNet {
     fn send(&self, _to: VoterNumber, _messages: Vec<Vec<u8>>) {}
 }
 
 /// A store that fails once `broken` is set.
 #[derive(Default)]
-struct Failing {
+struct FailingStore {
     broken: std::cell::Cell<bool>,
 }
 
-impl Failing {
+impl FailingStore {
     fn outcome(&self) -> Durable {
         let broken = self.broken.get();
         let error = StoreFailed { reason: "the device is gone".to_owned() };
@@ -259,7 +259,7 @@ impl Failing {
     }
 }
 
-impl Store for Failing {
+impl Store for FailingStore {
     fn append(&self, _records: Vec<Vec<u8>>) -> Durable {
         self.outcome()
     }
@@ -270,9 +270,9 @@ impl Store for Failing {
 }
 
 /// A state machine that rejects every non-empty snapshot.
-struct Picky;
+struct RejectingMachine;
 
-impl Machine for Picky {
+impl Machine for RejectingMachine {
     fn apply(&mut self, _: Position, data: &[u8]) -> Vec<u8> {
         data.to_vec()
     }
@@ -281,8 +281,8 @@ impl Machine for Picky {
         b"from the future".to_vec()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), SnapshotRefused> {
-        let refused = SnapshotRefused { reason: "newer".to_owned() };
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), SnapshotRejected> {
+        let refused = SnapshotRejected { reason: "newer".to_owned() };
         if snapshot.is_empty() { Ok(()) } else { Err(refused) }
     }
 }
@@ -298,22 +298,22 @@ impl Machine for Echo {
         Vec::new()
     }
 
-    fn restore(&mut self, _snapshot: &[u8]) -> Result<(), SnapshotRefused> {
+    fn restore(&mut self, _snapshot: &[u8]) -> Result<(), SnapshotRejected> {
         Ok(())
     }
 }
 
 #[test]
-fn a_store_that_fails_stops_the_voter_and_nothing_is_acknowledged() {
+fn store_failure_stops_voter_without_acknowledging() {
     simulate(1, |rt| async move {
-        let (number, store) = (VoterNumber(1), Rc::new(Failing::default()));
+        let (number, store) = (VoterNumber(1), Rc::new(FailingStore::default()));
         let recovered =
             Consensus::create(number, &BTreeSet::from([number]), &Echo, &*store).await.unwrap();
         let voter = Consensus::start(
             &rt,
             number,
             store.clone(),
-            Rc::new(Nowhere),
+            Rc::new(NullNet),
             Box::new(Echo),
             recovered,
             Settings::default(),
@@ -333,28 +333,30 @@ fn a_store_that_fails_stops_the_voter_and_nothing_is_acknowledged() {
 }
 
 #[test]
-fn what_can_not_be_started_says_why() {
+fn start_failures_report_their_cause() {
     simulate(1, |rt| async move {
-        let (number, store) = (VoterNumber(1), Rc::new(Failing::default()));
+        let (number, store) = (VoterNumber(1), Rc::new(FailingStore::default()));
         let alone = BTreeSet::from([number]);
         let start = |number, recovered, settings| {
-            let machine: Box<dyn Machine> = Box::new(Picky);
-            let (store, net) = (store.clone(), Rc::new(Nowhere));
+            let machine: Box<dyn Machine> = Box::new(RejectingMachine);
+            let (store, net) = (store.clone(), Rc::new(NullNet));
             Consensus::start(&rt, number, store, net, machine, recovered, settings).err().unwrap()
         };
-        let created = Consensus::create(number, &alone, &Picky, &*store).await.unwrap();
+        let created = Consensus::create(number, &alone, &RejectingMachine, &*store).await.unwrap();
         let error = start(number, created, Settings::default());
         assert!(matches!(error, StartError::Machine(_)), "{error}");
-        let created = Consensus::create(number, &alone, &Picky, &*store).await.unwrap();
+        let created = Consensus::create(number, &alone, &RejectingMachine, &*store).await.unwrap();
         let error = start(VoterNumber(2), created, Settings::default());
         assert!(matches!(error, StartError::Recover(RecoverError::OtherVoter { .. })), "{error}");
         let error = start(VoterNumber(0), Recovered::new(), Settings::default());
         assert_eq!(error, StartError::Number);
-        let silly = Settings { message_bytes_max: 1000, ..Settings::default() };
-        let error = start(number, Recovered::new(), silly);
+        let invalid = Settings { message_bytes_max: 1000, ..Settings::default() };
+        let error = start(number, Recovered::new(), invalid);
         assert!(matches!(error, StartError::Settings(_)), "{error}");
-        assert!(Consensus::create(VoterNumber(2), &alone, &Picky, &*store).await.is_err());
+        assert!(
+            Consensus::create(VoterNumber(2), &alone, &RejectingMachine, &*store).await.is_err()
+        );
         store.broken.set(true);
-        assert!(Consensus::create(number, &alone, &Picky, &*store).await.is_err());
+        assert!(Consensus::create(number, &alone, &RejectingMachine, &*store).await.is_err());
     });
 }

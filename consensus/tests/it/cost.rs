@@ -13,7 +13,7 @@ fn now() -> std::time::Instant {
 
 #[test]
 #[ignore = "prints figures, checks nothing"]
-fn cost_of_idleness_and_of_proposals() {
+fn cost_of_idle_group_and_proposals() {
     simulate(1, |rt| async move {
         let world = World::new(&rt, Settings::default(), 0);
         world.create(3).await;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::world::{World, seeds, simulate, tight};
+use crate::world::{World, seeds, simulate, small_limits};
 use bb_consensus::{ChangeError, ProposeError, Role, Settings, VoterNumber};
 use bb_runtime::Rt;
 
@@ -29,12 +29,12 @@ fn others(world: &World, leader: VoterNumber) -> Vec<VoterNumber> {
 /// The leader and a follower with a slow disk acknowledge an entry, and both crash at once. The
 /// follower restarts and forms a quorum with the third voter, which never saw the entry.
 async fn acknowledged_and_crashed(rt: Rt) -> Option<String> {
-    let world = group(&rt, 3, tight(), 0).await;
+    let world = group(&rt, 3, small_limits(), 0).await;
     let leader = world.wait_leader().await;
     world.propose_somewhere().await;
-    let [slow, away] = others(&world, leader.number())[..] else { panic!("three voters") };
+    let [slow, offline] = others(&world, leader.number())[..] else { panic!("three voters") };
     for other in [leader.number(), slow] {
-        world.cut(other, away, true);
+        world.cut(other, offline, true);
     }
     world.disks.borrow()[&slow].slow_us.set(100_000);
     let acknowledged = world.propose(&leader).await;
@@ -47,11 +47,11 @@ async fn acknowledged_and_crashed(rt: Rt) -> Option<String> {
         world.start(leader.number());
         world.converge().await;
     }
-    world.truth.borrow().broken.clone()
+    world.oracle.borrow().violation.clone()
 }
 
 #[test]
-fn what_was_acknowledged_survives_the_crash_of_all_that_acknowledged_it() {
+fn acknowledged_entry_survives_crash_of_its_quorum() {
     for seed in seeds(20) {
         assert_eq!(simulate(seed, acknowledged_and_crashed).0, None, "seed {seed}");
     }
@@ -59,7 +59,7 @@ fn what_was_acknowledged_survives_the_crash_of_all_that_acknowledged_it() {
 
 /// A voter votes for one candidate, crashes, and then gets a vote request from the other.
 async fn voted_and_crashed(rt: Rt) -> Option<String> {
-    let world = World::new(&rt, tight(), 0);
+    let world = World::new(&rt, small_limits(), 0);
     world.create(3).await;
     world.cut(v(1), v(2), true);
     world.cut(v(2), v(3), true);
@@ -75,11 +75,11 @@ async fn voted_and_crashed(rt: Rt) -> Option<String> {
     world.cut(v(2), v(3), false);
     world.start(v(3));
     rt.sleep(Duration::from_secs(5)).await;
-    world.truth.borrow().broken.clone()
+    world.oracle.borrow().violation.clone()
 }
 
 #[test]
-fn a_voter_that_restarts_does_not_vote_twice_in_a_term() {
+fn restarted_voter_does_not_vote_twice_in_a_term() {
     for seed in seeds(20) {
         assert_eq!(simulate(seed, voted_and_crashed).0, None, "seed {seed}");
     }
@@ -87,14 +87,14 @@ fn a_voter_that_restarts_does_not_vote_twice_in_a_term() {
 
 /// The leader is partitioned without noticing, while the other voters continue.
 async fn deposed(rt: Rt) -> Option<String> {
-    let world = group(&rt, 3, tight(), 0).await;
+    let world = group(&rt, 3, small_limits(), 0).await;
     let old = world.wait_leader().await;
     world.propose_somewhere().await;
     assert!(world.read(old.number()).await);
     for other in others(&world, old.number()) {
         world.cut(old.number(), other, true);
     }
-    let mut answered = 0;
+    let mut acknowledged = 0;
     for _ in 0..400 {
         rt.sleep(Duration::from_millis(10)).await;
         let reading = world.clone();
@@ -104,24 +104,24 @@ async fn deposed(rt: Rt) -> Option<String> {
         });
         let current = world.leader().filter(|leader| leader.number() != number);
         if let Some(current) = current {
-            answered += u64::from(world.propose(&current).await);
+            acknowledged += u64::from(world.propose(&current).await);
         }
     }
-    assert!(answered > 50, "{answered}");
+    assert!(acknowledged > 50, "{acknowledged}");
     assert_ne!(old.role(), Role::Leader, "a leader without a quorum must step down");
     assert!(old.read_barrier().await.is_err());
-    world.truth.borrow().broken.clone()
+    world.oracle.borrow().violation.clone()
 }
 
 #[test]
-fn a_deposed_leader_answers_no_barrier() {
+fn deposed_leader_fails_read_barriers() {
     for seed in seeds(10) {
         assert_eq!(simulate(seed, deposed).0, None, "seed {seed}");
     }
 }
 
 #[test]
-fn a_follower_far_behind_gets_a_snapshot_of_several_frames() {
+fn lagging_follower_gets_multi_frame_snapshot() {
     for seed in seeds(5) {
         simulate(seed, |rt| async move {
             let settings =
@@ -149,7 +149,7 @@ fn a_follower_far_behind_gets_a_snapshot_of_several_frames() {
 fn all_voters_are_replaced_and_the_leader_leaves_last() {
     for seed in seeds(20) {
         simulate(seed, |rt| async move {
-            let world = group(&rt, 3, tight(), 0).await;
+            let world = group(&rt, 3, small_limits(), 0).await;
             for _ in 0..60 {
                 world.propose_somewhere().await;
             }
@@ -180,10 +180,10 @@ fn all_voters_are_replaced_and_the_leader_leaves_last() {
 
 /// The old voters stop permanently as soon as the change returns. The new voters in `crashes` then
 /// crash and keep only their durable state. One of them may stay offline.
-fn voters_replaced(before: u64, wanted: &[u64], crashes: &[u64], away: Option<u64>) {
+fn voters_replaced(before: u64, wanted: &[u64], crashes: &[u64], offline: Option<u64>) {
     for seed in seeds(20) {
         simulate(seed, |rt| async move {
-            let world = group(&rt, before, tight(), 0).await;
+            let world = group(&rt, before, small_limits(), 0).await;
             for _ in 0..30 {
                 world.propose_somewhere().await;
             }
@@ -201,18 +201,18 @@ fn voters_replaced(before: u64, wanted: &[u64], crashes: &[u64], away: Option<u6
             for &number in crashes {
                 world.crash(v(number));
             }
-            for &number in crashes.iter().filter(|number| away != Some(**number)) {
+            for &number in crashes.iter().filter(|number| offline != Some(**number)) {
                 world.start(v(number));
             }
-            let goes_on = async {
+            let progress = async {
                 world.propose_somewhere().await;
-                if let Some(away) = away {
-                    world.start(v(away));
+                if let Some(offline) = offline {
+                    world.start(v(offline));
                 }
                 world.converge().await;
             };
-            let goes_on = rt.timeout(Duration::from_secs(15), goes_on).await;
-            assert!(goes_on.is_ok(), "seed {seed}: no leader was elected");
+            let progress = rt.timeout(Duration::from_secs(15), progress).await;
+            assert!(progress.is_ok(), "seed {seed}: no leader was elected");
             assert_eq!(world.wait_leader().await.status().voters, set(wanted));
             world.check();
         });
@@ -220,7 +220,7 @@ fn voters_replaced(before: u64, wanted: &[u64], crashes: &[u64], away: Option<u6
 }
 
 #[test]
-fn voters_that_were_removed_can_go_at_once() {
+fn removed_voters_can_stop_immediately() {
     voters_replaced(3, &[4, 5, 6], &[], None);
     voters_replaced(3, &[3, 4, 5], &[], None);
     voters_replaced(3, &[4], &[], None);
@@ -228,7 +228,7 @@ fn voters_that_were_removed_can_go_at_once() {
 }
 
 #[test]
-fn new_voters_know_that_they_are_after_a_power_cut() {
+fn new_configuration_survives_power_loss() {
     voters_replaced(3, &[4, 5, 6], &[4, 5, 6], None);
     voters_replaced(3, &[3, 4, 5], &[3, 4, 5], None);
     voters_replaced(3, &[1], &[1], None);
@@ -236,20 +236,20 @@ fn new_voters_know_that_they_are_after_a_power_cut() {
 }
 
 #[test]
-fn whoever_of_the_new_voters_is_left_knows_enough() {
-    for away in 4..=6 {
-        voters_replaced(3, &[4, 5, 6], &[away], Some(away));
-        voters_replaced(3, &[4, 5, 6], &[4, 5, 6], Some(away));
+fn any_majority_of_new_voters_can_elect_a_leader() {
+    for offline in 4..=6 {
+        voters_replaced(3, &[4, 5, 6], &[offline], Some(offline));
+        voters_replaced(3, &[4, 5, 6], &[4, 5, 6], Some(offline));
     }
 }
 
 /// A sole voter is elected at startup. If it sent messages before its vote was durable, it could be
 /// elected again in the same term.
 #[test]
-fn a_leader_that_needs_no_other_vote_sends_nothing_before_its_own_is_durable() {
+fn sole_voter_sends_nothing_before_its_vote_is_durable() {
     for seed in seeds(10) {
         simulate(seed, |rt| async move {
-            let settings = Settings { change_timeout_ms: 1000, ..tight() };
+            let settings = Settings { change_timeout_ms: 1000, ..small_limits() };
             let world = group(&rt, 1, settings, 0).await;
             let leader = world.wait_leader().await;
             // Put a learner that never starts into the checkpoint, so that it is known at startup.
@@ -278,11 +278,11 @@ fn a_leader_that_needs_no_other_vote_sends_nothing_before_its_own_is_durable() {
 /// leader waits for its disk. The old leader then leads an earlier term of a one-voter group to
 /// which it does not belong.
 #[test]
-fn a_leader_that_is_no_voter_any_more_answers_no_barrier() {
+fn removed_leader_fails_read_barriers() {
     let mut both = 0;
     for seed in seeds(20) {
         both += simulate(seed, |rt| async move {
-            let world = group(&rt, 3, tight(), 0).await;
+            let world = group(&rt, 3, small_limits(), 0).await;
             world.propose_somewhere().await;
             world.start(v(4));
             let old = world.wait_leader().await;
@@ -320,10 +320,10 @@ fn a_leader_that_is_no_voter_any_more_answers_no_barrier() {
 }
 
 #[test]
-fn a_voter_whose_log_is_lost_is_replaced_under_a_new_number() {
+fn voter_with_lost_log_rejoins_under_new_number() {
     for seed in seeds(10) {
         simulate(seed, |rt| async move {
-            let world = group(&rt, 3, tight(), 0).await;
+            let world = group(&rt, 3, small_limits(), 0).await;
             for _ in 0..30 {
                 world.propose_somewhere().await;
             }
@@ -345,10 +345,10 @@ fn a_voter_whose_log_is_lost_is_replaced_under_a_new_number() {
 }
 
 #[test]
-fn a_new_voter_that_never_comes_stops_nobody() {
+fn absent_new_voter_does_not_block_the_group() {
     for seed in seeds(10) {
         simulate(seed, |rt| async move {
-            let world = group(&rt, 2, tight(), 0).await;
+            let world = group(&rt, 2, small_limits(), 0).await;
             world.propose_somewhere().await;
             let leader = world.wait_leader().await;
             // With 8 and 9 absent, the set {1, 2, 8, 9} would have no majority.
@@ -367,17 +367,17 @@ fn a_new_voter_that_never_comes_stops_nobody() {
 }
 
 #[test]
-fn a_change_of_voters_ends_in_time_or_with_the_leadership() {
+fn voter_change_fails_on_timeout_or_lost_leadership() {
     for seed in seeds(10) {
         simulate(seed, |rt| async move {
-            let settings = Settings { change_timeout_ms: 3000, ..tight() };
+            let settings = Settings { change_timeout_ms: 3000, ..small_limits() };
             let world = group(&rt, 3, settings, 0).await;
             world.propose_somewhere().await;
             let leader = world.wait_leader().await;
             let begin = rt.now();
             let slow = leader.change_voters(set(&[1, 2, 3, 9])).await.unwrap_err();
             let learners = set(&[9]);
-            assert_eq!(slow, ChangeError::Slow { timeout_ms: 3000, learners });
+            assert_eq!(slow, ChangeError::Timeout { timeout_ms: 3000, learners });
             assert_eq!(rt.now().since(begin), Duration::from_secs(3));
             for other in others(&world, leader.number()) {
                 world.cut(leader.number(), other, true);
@@ -396,15 +396,15 @@ fn a_change_of_voters_ends_in_time_or_with_the_leadership() {
 }
 
 #[test]
-fn who_was_removed_says_so_if_it_heard_of_it_and_disturbs_nobody_if_not() {
-    let (mut told, mut count) = (0, 0);
+fn removed_voter_reports_removal_or_stays_harmless() {
+    let (mut notified, mut count) = (0, 0);
     for seed in seeds(20) {
-        let heard = simulate(seed, |rt| async move {
-            let world = group(&rt, 3, tight(), 0).await;
+        let knows_removal = simulate(seed, |rt| async move {
+            let world = group(&rt, 3, small_limits(), 0).await;
             world.propose_somewhere().await;
             let leader = world.wait_leader().await;
-            let gone = others(&world, leader.number())[0];
-            let wanted = world.up().into_iter().filter(|number| *number != gone).collect();
+            let removed = others(&world, leader.number())[0];
+            let wanted = world.up().into_iter().filter(|number| *number != removed).collect();
             world.start(v(9));
             assert!(
                 !world.get(v(9)).unwrap().status().removed,
@@ -413,28 +413,28 @@ fn who_was_removed_says_so_if_it_heard_of_it_and_disturbs_nobody_if_not() {
             leader.change_voters(wanted).await.unwrap();
             let term = leader.term();
             rt.sleep(Duration::from_secs(5)).await;
-            let heard = world.get(gone).unwrap().status().removed;
+            let knows_removal = world.get(removed).unwrap().status().removed;
             // The voter must reach the same conclusion from its own log.
-            world.crash(gone);
-            world.start(gone);
+            world.crash(removed);
+            world.start(removed);
             rt.sleep(Duration::from_secs(5)).await;
-            assert_eq!(world.get(gone).unwrap().status().removed, heard);
-            if heard {
-                assert_eq!(world.get(gone).unwrap().role(), Role::Follower);
+            assert_eq!(world.get(removed).unwrap().status().removed, knows_removal);
+            if knows_removal {
+                assert_eq!(world.get(removed).unwrap().role(), Role::Follower);
             }
             assert_eq!((leader.role(), leader.term()), (Role::Leader, term));
             assert!(!leader.status().removed);
             world.check();
-            heard
+            knows_removal
         })
         .0;
-        (told, count) = (told + u64::from(heard), count + 1);
+        (notified, count) = (notified + u64::from(knows_removal), count + 1);
     }
-    assert!(told * 2 >= count, "{told} of {count} learned of their removal");
+    assert!(notified * 2 >= count, "{notified} of {count} learned of their removal");
 }
 
 #[test]
-fn one_barrier_serves_all_who_wait_and_one_record_all_proposals() {
+fn barriers_and_proposals_are_batched() {
     let ((), _) = simulate(1, |rt| async move {
         let world = group(&rt, 3, Settings::default(), 0).await;
         world.propose_somewhere().await;
@@ -457,9 +457,9 @@ fn one_barrier_serves_all_who_wait_and_one_record_all_proposals() {
 }
 
 #[test]
-fn a_single_voter_leads_at_once_and_after_a_restart_knows_everything() {
+fn sole_voter_leads_immediately_and_recovers_after_restart() {
     simulate(1, |rt| async move {
-        let world = group(&rt, 1, tight(), 0).await;
+        let world = group(&rt, 1, small_limits(), 0).await;
         rt.timeout(Duration::from_millis(150), world.wait_leader()).await.unwrap();
         for round in 0..5 {
             for _ in 0..100 {
@@ -473,15 +473,15 @@ fn a_single_voter_leads_at_once_and_after_a_restart_knows_everything() {
             assert!(leader.leading_since().is_some());
             assert!(leader.status().memory_bytes < 100_000);
         }
-        assert_eq!(world.truth.borrow().acknowledged, 500);
+        assert_eq!(world.oracle.borrow().acknowledged, 500);
         world.check();
     });
 }
 
 #[test]
-fn who_is_no_leader_says_so_and_names_the_leader() {
+fn follower_rejects_requests_with_leader_hint() {
     simulate(1, |rt| async move {
-        let world = group(&rt, 3, tight(), 0).await;
+        let world = group(&rt, 3, small_limits(), 0).await;
         world.propose_somewhere().await;
         let leader = world.wait_leader().await;
         world.converge().await;
@@ -500,7 +500,7 @@ fn who_is_no_leader_says_so_and_names_the_leader() {
 }
 
 #[test]
-fn an_idle_group_is_cheap() {
+fn idle_group_sends_few_messages_and_writes_nothing() {
     simulate(1, |rt| async move {
         let world = group(&rt, 3, Settings::default(), 0).await;
         world.propose_somewhere().await;
@@ -538,17 +538,17 @@ mod mutants {
     }
 
     #[test]
-    fn an_answer_before_it_is_durable_is_found() {
+    fn detects_reply_before_persist() {
         found(Mutant::SendBeforePersist, acknowledged_and_crashed);
     }
 
     #[test]
-    fn a_vote_that_is_forgotten_is_found() {
+    fn detects_unpersisted_vote() {
         found(Mutant::ForgetVote, voted_and_crashed);
     }
 
     #[test]
-    fn a_barrier_without_a_quorum_is_found() {
+    fn detects_barrier_without_quorum() {
         found(Mutant::BarrierWithoutQuorum, deposed);
     }
 }

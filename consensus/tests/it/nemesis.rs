@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::world::{World, seeds, simulate, tight};
+use crate::world::{World, seeds, simulate, small_limits};
 use bb_consensus::VoterNumber;
 use bb_runtime::Rt;
 
@@ -15,7 +15,7 @@ use bb_runtime::Rt;
 const PROGRESS_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy)]
-struct Storm {
+struct Nemesis {
     voters: u64,
     /// Extra nodes for voter changes. Zero disables voter changes.
     spare: u64,
@@ -23,11 +23,11 @@ struct Storm {
 }
 
 /// Runs the nemesis. Returns the number of applied commands and the first violation.
-async fn storm(rt: Rt, storm: Storm) -> (usize, Option<String>) {
-    let world = World::new(&rt, tight(), 0);
-    world.create(storm.voters).await;
-    let all: BTreeSet<_> = (1..=storm.voters + storm.spare).map(VoterNumber).collect();
-    for &number in all.iter().skip(usize::try_from(storm.voters).unwrap()) {
+async fn nemesis(rt: Rt, nemesis: Nemesis) -> (usize, Option<String>) {
+    let world = World::new(&rt, small_limits(), 0);
+    world.create(nemesis.voters).await;
+    let all: BTreeSet<_> = (1..=nemesis.voters + nemesis.spare).map(VoterNumber).collect();
+    for &number in all.iter().skip(usize::try_from(nemesis.voters).unwrap()) {
         world.start(number);
     }
     // The latencies range from a crash almost never interrupting a write to almost always doing so.
@@ -42,10 +42,10 @@ async fn storm(rt: Rt, storm: Storm) -> (usize, Option<String>) {
     for _ in 0..2 {
         rt.spawn(reader(world.clone(), over.clone()));
     }
-    if storm.spare > 0 {
+    if nemesis.spare > 0 {
         rt.spawn(changer(world.clone(), all.clone(), over.clone()));
     }
-    let end = rt.now() + Duration::from_secs(storm.secs);
+    let end = rt.now() + Duration::from_secs(nemesis.secs);
     while rt.now() < end {
         rt.sleep(Duration::from_millis(rt.random_below(1200))).await;
         fault(&world, &all);
@@ -59,10 +59,10 @@ async fn storm(rt: Rt, storm: Storm) -> (usize, Option<String>) {
     });
     if progress.await.is_err() {
         let leader = world.leader().map(|leader| leader.status());
-        world.truth.borrow_mut().complain(format!("no progress without faults: {leader:?}"));
+        world.oracle.borrow_mut().report(format!("no progress without faults: {leader:?}"));
     }
-    let truth = world.truth.borrow();
-    (truth.history.len(), truth.broken.clone())
+    let truth = world.oracle.borrow();
+    (truth.history.len(), truth.violation.clone())
 }
 
 async fn client(world: Rc<World>, over: Rc<Cell<bool>>) {
@@ -73,9 +73,9 @@ async fn client(world: Rc<World>, over: Rc<Cell<bool>>) {
             continue;
         }
         // Usually target the leader, and sometimes a random node, which may be a stale leader.
-        let somebody = usize::try_from(world.rt.random_below(up.len() as u64)).unwrap();
+        let random_node = usize::try_from(world.rt.random_below(up.len() as u64)).unwrap();
         let target = match world.rt.random_below(3) {
-            0 => world.get(up[somebody]),
+            0 => world.get(up[random_node]),
             _ => world.leader(),
         };
         if let Some(target) = target {
@@ -151,7 +151,7 @@ fn fault(world: &Rc<World>, all: &BTreeSet<VoterNumber>) {
         }
         5 => world.loss_percent.set(rt.random_below(30)),
         6 => {
-            world.twice_percent.set(rt.random_below(30));
+            world.duplicate_percent.set(rt.random_below(30));
             world.delay_us.set([500, 5_000, 300_000][usize::try_from(rt.random_below(3)).unwrap()]);
         }
         7 => {
@@ -182,58 +182,58 @@ fn fault(world: &Rc<World>, all: &BTreeSet<VoterNumber>) {
     }
 }
 
-fn weather(voters: u64, spare: u64, count: u64) {
-    let (mut commands, mut quiet, mut storms) = (0, 0, 0);
+fn run_seeds(voters: u64, spare: u64, count: u64) {
+    let (mut commands, mut quiet, mut runs) = (0, 0, 0);
     for seed in seeds(count) {
         let ((applied, broken), _) =
-            simulate(seed, |rt| storm(rt, Storm { voters, spare, secs: 25 }));
+            simulate(seed, |rt| nemesis(rt, Nemesis { voters, spare, secs: 25 }));
         assert!(broken.is_none(), "seed {seed}: {}", broken.unwrap_or_default());
         commands += applied;
-        storms += 1;
+        runs += 1;
         quiet += u64::from(applied < 20);
     }
-    assert!(commands > 0 && quiet * 4 <= storms, "too many runs made almost no progress: {quiet}");
+    assert!(commands > 0 && quiet * 4 <= runs, "too many runs made almost no progress: {quiet}");
 }
 
 #[test]
-fn one_voter_keeps_its_word_through_crashes() {
-    weather(1, 0, 20);
+fn sole_voter_keeps_acknowledged_commands_across_crashes() {
+    run_seeds(1, 0, 20);
 }
 
 #[test]
-fn three_voters_agree_in_a_storm() {
-    weather(3, 0, 40);
+fn three_voters_agree_under_faults() {
+    run_seeds(3, 0, 40);
 }
 
 #[test]
-fn five_voters_agree_in_a_storm() {
-    weather(5, 0, 25);
+fn five_voters_agree_under_faults() {
+    run_seeds(5, 0, 25);
 }
 
 #[test]
-fn seven_voters_agree_in_a_storm() {
-    weather(7, 0, 10);
+fn seven_voters_agree_under_faults() {
+    run_seeds(7, 0, 10);
 }
 
 #[test]
-fn voters_change_in_a_storm_and_agree() {
-    weather(3, 3, 40);
+fn voter_changes_keep_agreement_under_faults() {
+    run_seeds(3, 3, 40);
 }
 
 #[test]
-fn voters_of_a_larger_group_change_in_a_storm_and_agree() {
-    weather(5, 3, 10);
+fn voter_changes_in_larger_group_keep_agreement_under_faults() {
+    run_seeds(5, 3, 10);
 }
 
 #[test]
-fn a_group_that_grows_from_one_in_a_storm_agrees() {
-    weather(1, 4, 25);
+fn group_growing_from_one_voter_agrees_under_faults() {
+    run_seeds(1, 4, 25);
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in seeds(4) {
-        let run = || simulate(seed, |rt| storm(rt, Storm { voters: 3, spare: 2, secs: 15 }));
+        let run = || simulate(seed, |rt| nemesis(rt, Nemesis { voters: 3, spare: 2, secs: 15 }));
         let (first, second) = (run(), run());
         assert_eq!(first, second, "seed {seed}");
     }
@@ -251,7 +251,7 @@ mod mutants {
         let found = (0..200).find_map(|seed| {
             // An assertion in raft-rs may be what detects the mutant.
             let run = std::panic::catch_unwind(|| {
-                simulate(seed, |rt| storm(rt, Storm { voters: 3, spare: 0, secs: 25 })).0.1
+                simulate(seed, |rt| nemesis(rt, Nemesis { voters: 3, spare: 0, secs: 25 })).0.1
             });
             run.unwrap_or_else(|_| Some("panic".to_owned())).map(|what| (seed, what))
         });
@@ -259,12 +259,12 @@ mod mutants {
     }
 
     #[test]
-    fn a_barrier_without_a_quorum_is_found_by_a_storm() {
+    fn nemesis_detects_barrier_without_quorum() {
         found(Mutant::BarrierWithoutQuorum);
     }
 
     #[test]
-    fn an_answer_before_it_is_durable_is_found_by_a_storm() {
+    fn nemesis_detects_reply_before_persist() {
         found(Mutant::SendBeforePersist);
     }
 }

@@ -91,9 +91,9 @@ pub(super) unsafe fn encode_data(
 pub(crate) fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     // ISA-L omits the initial and final inversion of CRC32C.
     let mut state = !crc;
-    for piece in bytes.chunks(1 << 30) {
+    for chunk in bytes.chunks(1 << 30) {
         // SAFETY: reads `chunk.len()` bytes of a live slice.
-        state = unsafe { crc32_iscsi(piece.as_ptr(), int(piece.len()), state) };
+        state = unsafe { crc32_iscsi(chunk.as_ptr(), int(chunk.len()), state) };
     }
     !state
 }

@@ -60,7 +60,7 @@ pub(super) struct DecodeKey {
 /// Cache capacity. A failed node or device causes at most N+K patterns per geometry, so 64 entries
 /// cover two concurrent failures in at most 128 KiB. A miss costs a few microseconds (inverting a
 /// 16 x 16 matrix).
-const CACHED: usize = 64;
+const CACHE_ENTRIES_MAX: usize = 64;
 
 /// LRU cache of decoding tables, most recently used last.
 #[derive(Default)]
@@ -74,7 +74,7 @@ impl DecodeCache {
             Some(hit) => self.entries[hit..].rotate_left(1),
             None => {
                 let tables = decode_tables(key)?;
-                if self.entries.len() == CACHED {
+                if self.entries.len() == CACHE_ENTRIES_MAX {
                     self.entries.remove(0);
                 }
                 self.entries.push((key, tables));
@@ -119,19 +119,19 @@ mod tests {
     }
 
     #[test]
-    fn decode_cache_is_bounded_and_forgets_the_least_recently_used() {
+    fn decode_cache_is_bounded_and_evicts_lru() {
         let mut cache = DecodeCache::default();
-        let kept = key(Geometry::new(2, 2).unwrap(), 0);
-        cache.get(kept).unwrap();
+        let hot = key(Geometry::new(2, 2).unwrap(), 0);
+        cache.get(hot).unwrap();
         for data in 2..=16 {
             let geometry = Geometry::new(data, 2).unwrap();
             for lost in 0..geometry.data() {
                 cache.get(key(geometry, lost)).unwrap();
-                cache.get(kept).unwrap();
+                cache.get(hot).unwrap();
             }
         }
-        assert_eq!(cache.entries.len(), CACHED);
-        assert!(cache.entries.iter().any(|(cached, _)| *cached == kept));
+        assert_eq!(cache.entries.len(), CACHE_ENTRIES_MAX);
+        assert!(cache.entries.iter().any(|(cached, _)| *cached == hot));
         assert!(!cache.entries.iter().any(|(cached, _)| cached.geometry.data() == 3));
     }
 }

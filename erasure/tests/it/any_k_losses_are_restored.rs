@@ -9,7 +9,7 @@ use proptest::sample::{Index, subsequence};
 const PATTERNS_PER_CODEC: usize = 1835;
 
 #[test]
-fn every_loss_of_up_to_k_blocks_is_restored_in_groups_of_up_to_ten() {
+fn all_losses_up_to_k_are_restored_in_small_groups() {
     let mut patterns = 0;
     for codec in codecs() {
         for geometry in Geometry::all().filter(|g| g.total() <= 10) {
@@ -64,7 +64,7 @@ proptest! {
 
     /// Large groups with up to K random losses, of which a subset is requested in random order.
     #[test]
-    fn some_of_the_lost_blocks_are_restored_in_the_order_asked_for(
+    fn subset_of_lost_blocks_is_restored_in_request_order(
         (data, parity) in (8_u8..=16, 1_u8..=4),
         columns in 1_usize..40,
         lost in subsequence((0_usize..20).collect::<Vec<_>>(), 1..=4).prop_shuffle(),
@@ -88,7 +88,7 @@ proptest! {
 
     /// K+1 losses return an error in every geometry.
     #[test]
-    fn more_than_k_losses_are_refused(
+    fn more_than_k_losses_return_an_error(
         (data, parity) in (1_u8..=16, 0_u8..=4),
         lost in Just((0_usize..20).collect::<Vec<_>>()).prop_shuffle(),
     ) {

@@ -23,7 +23,7 @@ fn check(id: CodecId, all: u32, some: [(&str, u32); 4]) {
 }
 
 #[test]
-fn test_input_is_what_the_vectors_were_made_from() {
+fn test_input_matches_the_frozen_vectors() {
     assert_eq!(crc32c(&bytes(3, 192)), 0x04e0_ee9a);
 }
 
@@ -70,7 +70,7 @@ fn isal_code_words_follow_the_documented_matrix() {
 }
 
 #[test]
-fn ids_are_never_given_out_twice() {
+fn codec_ids_are_stable() {
     let ids = [CodecId::REPLICATION, CodecId::ISAL, CodecId::REED_SOLOMON_SIMD];
     assert_eq!(ids.map(|id| id.0), [0, 1, 2]);
     for id in ids {

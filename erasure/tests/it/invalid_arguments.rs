@@ -6,7 +6,7 @@ use bb_erasure::{CodecId, ErasureError, ErrorKind, Geometry, codec};
 const GEOMETRY: (u8, u8) = (3, 2);
 
 #[test]
-fn encode_refuses_counts_lengths_and_columns_that_do_not_fit() {
+fn encode_rejects_invalid_counts_lengths_and_columns() {
     let geometry = Geometry::try_from(GEOMETRY).unwrap();
     for codec in codecs() {
         let try_with = |data: &[usize], parity: &[usize], columns| {
@@ -43,7 +43,7 @@ fn encode_refuses_counts_lengths_and_columns_that_do_not_fit() {
 }
 
 #[test]
-fn reconstruct_refuses_what_it_can_not_answer() {
+fn reconstruct_rejects_invalid_arguments() {
     let geometry = Geometry::try_from(GEOMETRY).unwrap();
     for codec in codecs() {
         let blocks = group(codec, geometry, 128);
@@ -77,7 +77,7 @@ fn reconstruct_refuses_what_it_can_not_answer() {
 }
 
 #[test]
-fn codecs_of_newer_versions_are_refused_by_id() {
+fn unknown_codec_ids_are_rejected() {
     for id in 3..=u8::MAX {
         let error = codec(CodecId(id)).err().unwrap();
         assert_eq!(error, ErasureError::UnknownCodec { id: CodecId(id) });

@@ -58,7 +58,7 @@ proptest! {
 }
 
 #[test]
-fn chunk_sizes_that_are_no_power_of_two_are_refused() {
+fn invalid_chunk_sizes_are_rejected() {
     let geometry = Geometry::new(2, 1).unwrap();
     let data = [bytes(1, 4096), bytes(2, 4096)];
     let mut parity = [vec![0; 4096]];

@@ -49,8 +49,9 @@ pub fn rebuilt(
     lost: &[usize],
     wanted: &[usize],
 ) -> Result<Vec<Vec<u8>>, ErasureError> {
-    let kept = |(i, block): (usize, &'_ Vec<u8>)| (!lost.contains(&i)).then_some(block.to_owned());
-    let present: Vec<_> = blocks.iter().enumerate().map(kept).collect();
+    let surviving =
+        |(i, block): (usize, &'_ Vec<u8>)| (!lost.contains(&i)).then_some(block.to_owned());
+    let present: Vec<_> = blocks.iter().enumerate().map(surviving).collect();
     let present: Vec<_> = present.iter().map(Option::as_deref).collect();
     let mut out = vec![vec![0xee; blocks[0].len()]; wanted.len()];
     codec.reconstruct(geometry, &present, wanted, &mut muts(&mut out))?;

@@ -11,9 +11,9 @@ use bb_erasure::{Codec, Geometry};
 use crate::support::{codecs, group, rebuilt};
 
 /// Uses the codec when dropped.
-struct Last(&'static dyn Codec, Sender<bool>);
+struct UseOnDrop(&'static dyn Codec, Sender<bool>);
 
-impl Drop for Last {
+impl Drop for UseOnDrop {
     fn drop(&mut self) {
         // A panic here would abort the process without a useful test failure.
         let works = catch_unwind(AssertUnwindSafe(|| encodes_and_restores(self.0)));
@@ -22,7 +22,7 @@ impl Drop for Last {
 }
 
 thread_local! {
-    static LAST: RefCell<Option<Last>> = const { RefCell::new(None) };
+    static LAST: RefCell<Option<UseOnDrop>> = const { RefCell::new(None) };
 }
 
 fn encodes_and_restores(codec: &dyn Codec) -> bool {
@@ -34,13 +34,13 @@ fn encodes_and_restores(codec: &dyn Codec) -> bool {
 }
 
 #[test]
-fn a_thread_that_has_lost_its_locals_encodes_and_restores() {
+fn codecs_work_after_thread_locals_are_destroyed() {
     for codec in codecs() {
         let (sender, works) = channel();
         let work = move || {
             // Set this first. Thread-locals are destroyed in reverse order, so the codec's are gone
             // when it is dropped.
-            LAST.set(Some(Last(codec, sender)));
+            LAST.set(Some(UseOnDrop(codec, sender)));
             assert!(encodes_and_restores(codec));
         };
         thread::scope(|scope| scope.spawn(work).join().expect("no panic"));

@@ -10,7 +10,7 @@ use super::{ffi, log};
 use crate::userspace::{Fault, NamespaceInfo};
 
 /// The delay between attempts to reach a fabrics target.
-const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 const CSTS_FATAL: u32 = 1 << 1;
 const ONCS_DATASET_MANAGEMENT: u16 = 1 << 2;
 const PCI_COMMAND_OFFSET: u32 = 4;
@@ -178,7 +178,7 @@ impl Controller {
         }
         match self.poll_connect(now) {
             Poll::Ready(Err(_)) if self.pci.is_null() => {
-                self.state = State::Waiting(now + RECONNECT_PAUSE);
+                self.state = State::Waiting(now + RECONNECT_INTERVAL);
                 Poll::Pending
             }
             Poll::Ready(Ok(())) if self.reports_volatile_cache() && !self.volatile_cache => {

@@ -33,7 +33,7 @@ use memory::Registration;
 
 /// A process that was killed keeps its group open until the kernel has reset the device.
 const BUSY_WAIT: Duration = Duration::from_secs(3);
-const BUSY_PAUSE: Duration = Duration::from_millis(50);
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Attaches the controller at `address`, for I/O with buffers from `pool`.
 pub(crate) async fn attach(
@@ -73,7 +73,7 @@ async fn wait_for_group(rt: &Rt, address: PciAddress) -> Result<(), AttachError>
                 return Err(AttachError::Other(format!("cannot open {path}: {error}")));
             }
             Err(_) if rt.now() >= deadline => return Err(AttachError::InUse { group }),
-            Err(_) => rt.sleep(BUSY_PAUSE).await,
+            Err(_) => rt.sleep(BUSY_RETRY_INTERVAL).await,
         }
     }
     Ok(())

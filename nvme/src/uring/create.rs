@@ -58,8 +58,8 @@ fn fill(file: &File, bytes: u64, zero: bool, progress: &mut dyn FnMut(u64)) -> i
     while done < bytes {
         // Round up to a block for O_DIRECT. `set_len` below removes the excess.
         let left = usize::try_from(bytes - done).unwrap_or(usize::MAX);
-        let piece = left.min(zeros.len()).next_multiple_of(4096);
-        match file.write_at(&zeros[..piece], done) {
+        let len = left.min(zeros.len()).next_multiple_of(4096);
+        match file.write_at(&zeros[..len], done) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => done += written as u64,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -38,7 +38,7 @@ pub(super) struct Progress<'a> {
 impl Progress<'_> {
     /// Handles the result of one call. A short transfer resumes after its last whole block. A
     /// transfer without progress means that the file was truncated.
-    pub(super) async fn after(&mut self, result: io::Result<usize>) -> Result<Next, DeviceError> {
+    pub(super) async fn advance(&mut self, result: io::Result<usize>) -> Result<Next, DeviceError> {
         let offset = self.offset + self.done as u64;
         match result {
             Ok(bytes) => {
@@ -132,7 +132,7 @@ impl Core {
         loop {
             let result;
             (result, buf) = self.uring.read_at(&self.fd, offset + at as u64, buf, at..len).await;
-            match progress.after(result).await? {
+            match progress.advance(result).await? {
                 Next::Finished => return Ok(buf),
                 Next::At(next) => at = next,
             }
@@ -166,12 +166,12 @@ impl Core {
         loop {
             let rest = buf.slice(at..);
             let result = self.uring.write_at(&self.fd, offset + at as u64, rest, durable).await;
-            match progress.after(result).await {
+            match progress.advance(result).await {
                 Ok(Next::Finished) => return Ok(()),
                 Ok(Next::At(next)) => at = next,
                 // A failed durable write fails the device, because its flush may have dropped other
                 // cached writes. ENOSPC occurs before that flush.
-                Err(error) if !durable || error.lacks_room() => return Err(error),
+                Err(error) if !durable || error.is_out_of_space() => return Err(error),
                 Err(DeviceError::Io { errno, offset }) => {
                     let error = io::Error::from_raw_os_error(errno);
                     return Err(self.fail(format!("durable write at {offset}: {error}")));

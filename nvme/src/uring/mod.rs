@@ -91,7 +91,7 @@ impl UringDevice {
 
     /// Starts a read or write in the caller's task. It runs to completion even if the future is
     /// dropped.
-    fn attend<T: 'static>(
+    fn run_inline<T: 'static>(
         &self,
         operation: impl Future<Output = Result<T, DeviceError>> + 'static,
     ) -> IoFuture<T> {
@@ -103,13 +103,13 @@ impl UringDevice {
         match operation.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => Box::pin(std::future::ready(result)),
             Poll::Pending => {
-                Box::pin(Attended { rt: self.core.rt.clone(), operation: Some(operation) })
+                Box::pin(SpawnOnDrop { rt: self.core.rt.clone(), operation: Some(operation) })
             }
         }
     }
 
     /// Runs an operation in its own task, so that it completes even if the future is dropped.
-    fn start<T: 'static>(
+    fn run_spawned<T: 'static>(
         &self,
         operation: impl Future<Output = Result<T, DeviceError>> + 'static,
     ) -> IoFuture<T> {
@@ -135,13 +135,13 @@ impl UringDevice {
 
 /// An operation that runs in the task that awaits it, and is spawned only if it is dropped early. A
 /// separate task would cost as much as all the rest of a small read.
-struct Attended<T: 'static> {
+struct SpawnOnDrop<T: 'static> {
     rt: Rt,
     /// `None` once the operation has completed.
     operation: Option<IoFuture<T>>,
 }
 
-impl<T> Future for Attended<T> {
+impl<T> Future for SpawnOnDrop<T> {
     type Output = Result<T, DeviceError>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let operation = self.operation.as_mut().expect("not polled after completion");
@@ -151,7 +151,7 @@ impl<T> Future for Attended<T> {
     }
 }
 
-impl<T> Drop for Attended<T> {
+impl<T> Drop for SpawnOnDrop<T> {
     fn drop(&mut self) {
         if let Some(rest) = self.operation.take() {
             drop(self.rt.spawn(rest));
@@ -159,7 +159,7 @@ impl<T> Drop for Attended<T> {
     }
 }
 
-fn refused<T: 'static>(error: DeviceError) -> IoFuture<T> {
+fn rejected<T: 'static>(error: DeviceError) -> IoFuture<T> {
     Box::pin(std::future::ready(Err(error)))
 }
 
@@ -170,15 +170,15 @@ impl Device for UringDevice {
 
     fn read(&self, offset: u64, buf: BufMut) -> IoFuture<BufMut> {
         match self.check(offset, buf.len(), buf.as_ptr()) {
-            Ok(()) => self.attend(self.core.clone().read(offset, buf)),
-            Err(error) => refused(error),
+            Ok(()) => self.run_inline(self.core.clone().read(offset, buf)),
+            Err(error) => rejected(error),
         }
     }
 
     fn write(&self, offset: u64, buf: Buf, durability: Durability) -> IoFuture<()> {
         match self.check(offset, buf.len(), buf.as_ptr()) {
-            Ok(()) => self.attend(self.core.clone().write(offset, buf, durability)),
-            Err(error) => refused(error),
+            Ok(()) => self.run_inline(self.core.clone().write(offset, buf, durability)),
+            Err(error) => rejected(error),
         }
     }
 
@@ -186,13 +186,13 @@ impl Device for UringDevice {
         // Join now, not when the task runs, so that the flush covers the writes completed before
         // this call.
         let flushed = self.flusher.join();
-        self.start(flushed)
+        self.run_spawned(flushed)
     }
 
     fn unmap(&self, offset: u64, len: u64) -> IoFuture<()> {
         match check_range(&self.core.info, offset, len) {
-            Ok(()) => self.start(self.core.clone().unmap(offset, len)),
-            Err(error) => refused(error),
+            Ok(()) => self.run_spawned(self.core.clone().unmap(offset, len)),
+            Err(error) => rejected(error),
         }
     }
 

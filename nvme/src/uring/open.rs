@@ -16,8 +16,8 @@ use crate::userspace::NamespaceError;
 /// A busy device is retried, because locks can be brief. udev locks a block device while it probes
 /// it. The ring of a killed process keeps its files open until the kernel has torn it down, some
 /// time after the process has exited.
-const LOCK_TRIES: u32 = 60;
-const LOCK_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_ATTEMPTS: u32 = 60;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a device could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -112,7 +112,7 @@ pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
     let mut options = OpenOptions::new();
     options.read(true).write(true);
     options.custom_flags(libc::O_DIRECT | libc::O_CLOEXEC | exclusive);
-    let mut tries = LOCK_TRIES;
+    let mut tries = LOCK_ATTEMPTS;
     let file = loop {
         let error = match options.open(path) {
             Ok(file) => break file,
@@ -129,7 +129,7 @@ pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
             _ => return Err(failed(error)),
         }
         tries -= 1;
-        rt.sleep(LOCK_PAUSE).await;
+        rt.sleep(LOCK_RETRY_INTERVAL).await;
     };
     lock(rt, &file, path, tries).await?;
     // Check the open file, because the path may have changed since the first stat.
@@ -137,7 +137,7 @@ pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
     if metadata.file_type() != kind {
         return Err(OpenError::Kind { path: path.to_owned() });
     }
-    let needs_bytes = direct_unit_bytes(&file, is_block_device).map_err(failed)?;
+    let needs_bytes = direct_io_alignment(&file, is_block_device).map_err(failed)?;
     if needs_bytes == 0 || needs_bytes > BLOCK_BYTES {
         return Err(OpenError::NotDirect { path: path.to_owned(), needs_bytes });
     }
@@ -164,7 +164,7 @@ async fn lock(rt: &Rt, file: &File, path: &Path, mut tries: u32) -> Result<(), O
         if tries == 0 {
             return Err(OpenError::InUse { path: path.to_owned() });
         }
-        rt.sleep(LOCK_PAUSE).await;
+        rt.sleep(LOCK_RETRY_INTERVAL).await;
     }
 }
 
@@ -190,7 +190,7 @@ pub(super) fn size_bytes(fd: BorrowedFd<'_>, is_block_device: bool) -> io::Resul
 }
 
 /// The alignment that direct I/O requires, or 0 if it is not supported.
-fn direct_unit_bytes(file: &File, is_block_device: bool) -> io::Result<u64> {
+fn direct_io_alignment(file: &File, is_block_device: bool) -> io::Result<u64> {
     if is_block_device {
         let mut bytes: libc::c_int = 0;
         // SAFETY: the request writes one `int`.

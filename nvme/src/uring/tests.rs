@@ -88,13 +88,13 @@ impl World {
 }
 
 #[test]
-fn a_file_conforms() {
+fn file_conforms() {
     let scratch = Scratch::new("file");
     World::new().conforms(&scratch.file(CAPACITY_BYTES_MIN + 1000));
 }
 
 #[test]
-fn a_file_keeps_its_room_when_it_is_told_what_it_may_forget() {
+fn unmap_keeps_a_files_blocks_allocated() {
     let scratch = Scratch::new("room");
     let path = scratch.file(1 << 20);
     let world = World::new();
@@ -110,7 +110,7 @@ fn a_file_keeps_its_room_when_it_is_told_what_it_may_forget() {
 }
 
 #[test]
-fn a_file_conforms_with_registered_buffers() {
+fn file_conforms_with_registered_buffers() {
     let scratch = Scratch::new("registered");
     let world = World::new();
     world.uring.register_pool(&world.pool);
@@ -142,7 +142,7 @@ impl Drop for Loop {
 }
 
 #[test]
-fn a_block_device_conforms_and_is_claimed() {
+fn block_device_conforms_and_is_opened_exclusively() {
     let scratch = Scratch::new("loop");
     let Some(device) = Loop::over(&scratch.file(CAPACITY_BYTES_MIN)) else { return };
     let world = World::new();
@@ -158,7 +158,7 @@ fn a_block_device_conforms_and_is_claimed() {
 }
 
 #[test]
-fn a_device_has_one_user() {
+fn second_open_fails_until_the_first_is_dropped() {
     let scratch = Scratch::new("lock");
     let path = scratch.file(1 << 20);
     let world = World::new();
@@ -169,7 +169,7 @@ fn a_device_has_one_user() {
 }
 
 #[test]
-fn what_is_no_device_is_refused_with_a_reason() {
+fn unusable_paths_are_rejected_with_a_reason() {
     let scratch = Scratch::new("kinds");
     let world = World::new();
     assert!(matches!(world.open(&scratch.0), Err(OpenError::Kind { .. })));
@@ -184,7 +184,7 @@ fn what_is_no_device_is_refused_with_a_reason() {
 }
 
 #[test]
-fn a_truncated_file_fails_its_device_and_says_why() {
+fn truncated_file_fails_the_device_with_a_reason() {
     for by_read in [true, false] {
         let scratch = Scratch::new("truncated");
         let path = scratch.file(1 << 20);
@@ -199,8 +199,11 @@ fn a_truncated_file_fails_its_device_and_says_why() {
             } else {
                 device.flush().await.expect_err("the file is truncated")
             };
-            let said = error.to_string();
-            assert!(said.contains("truncated") && said.contains("10000 of 1048576"), "{said}");
+            let message = error.to_string();
+            assert!(
+                message.contains("truncated") && message.contains("10000 of 1048576"),
+                "{message}"
+            );
             let later = device.write(0, world.block(), Durability::Cached).await;
             assert_eq!(later, Err(error));
         });
@@ -208,7 +211,7 @@ fn a_truncated_file_fails_its_device_and_says_why() {
 }
 
 #[test]
-fn a_failed_flush_fails_the_device_for_good() {
+fn failed_flush_fails_the_device_permanently() {
     let world = World::new();
     let (reader, _writer) = std_io::pipe().expect("pipe");
     // fdatasync on a pipe fails with EINVAL.
@@ -228,7 +231,7 @@ fn a_failed_flush_fails_the_device_for_good() {
 }
 
 #[test]
-fn a_failed_durable_write_fails_the_device_and_a_failed_cached_one_does_not() {
+fn only_durable_write_errors_fail_the_device() {
     let scratch = Scratch::new("dsync");
     let world = World::new();
     let read_only = std::fs::File::open(scratch.file(1 << 20)).expect("opens");
@@ -247,7 +250,7 @@ fn a_failed_durable_write_fails_the_device_and_a_failed_cached_one_does_not() {
 }
 
 #[test]
-fn a_failed_durable_write_is_noticed_though_its_caller_has_gone() {
+fn abandoned_durable_write_error_still_fails_the_device() {
     let scratch = Scratch::new("unheard");
     let world = World::new();
     let read_only = std::fs::File::open(scratch.file(1 << 20)).expect("opens");
@@ -265,7 +268,7 @@ fn a_failed_durable_write_is_noticed_though_its_caller_has_gone() {
 }
 
 #[test]
-fn rule_13_flushes_of_one_moment_are_one_and_a_later_caller_gets_a_later_one() {
+fn invariant_13_flushes_coalesce_but_never_join_a_started_flush() {
     let scratch = Scratch::new("flush");
     let world = World::new();
     let device = world.open(&scratch.file(1 << 20)).expect("opens");
@@ -290,20 +293,20 @@ fn rule_13_flushes_of_one_moment_are_one_and_a_later_caller_gets_a_later_one() {
 }
 
 #[test]
-fn a_flush_whose_first_caller_has_gone_still_serves_the_others() {
+fn shared_flush_completes_after_its_first_caller_drops_it() {
     let scratch = Scratch::new("gone");
     let world = World::new();
     let device = world.open(&scratch.file(1 << 20)).expect("opens");
     world.executor.block_on(async {
         drop(device.flush());
         let other = device.flush();
-        let answer = world.rt.timeout(Duration::from_secs(30), other).await;
-        answer.expect("in time").expect("flushes");
+        let result = world.rt.timeout(Duration::from_secs(30), other).await;
+        result.expect("in time").expect("flushes");
     });
 }
 
 #[test]
-fn short_and_interrupted_transfers_go_on_where_they_stopped() {
+fn short_and_interrupted_transfers_resume() {
     let world = World::new();
     let file = std::fs::File::open("/dev/zero").expect("opens");
     let device = world.device_over(file);
@@ -315,23 +318,24 @@ fn short_and_interrupted_transfers_go_on_where_they_stopped() {
             Ok(io::Next::Finished) => 12_288,
             Err(error) => panic!("{error}"),
         };
-        assert_eq!(at(progress.after(Ok(5000)).await), 4096);
-        assert_eq!(at(progress.after(interrupted()).await), 4096);
+        assert_eq!(at(progress.advance(Ok(5000)).await), 4096);
+        assert_eq!(at(progress.advance(interrupted()).await), 4096);
         let again = Err(std_io::Error::from_raw_os_error(libc::EAGAIN));
-        assert_eq!(at(progress.after(again).await), 4096);
-        assert_eq!(at(progress.after(Ok(8192)).await), 12_288);
+        assert_eq!(at(progress.advance(again).await), 4096);
+        assert_eq!(at(progress.advance(Ok(8192)).await), 12_288);
     });
 }
 
 #[test]
-fn a_created_file_is_whole_allocated_and_never_overwrites() {
+fn create_file_allocates_fully_and_never_overwrites() {
     let scratch = Scratch::new("create");
     for zero in [true, false] {
         let path = scratch.0.join(format!("zero-{zero}"));
-        let mut told = Vec::new();
-        create_file(&path, (3 << 20) + 4096, zero, |done| told.push(done)).expect("enough space");
-        assert_eq!(told.last(), Some(&((3 << 20) + 4096)));
-        assert_eq!(told.len(), if zero { 4 } else { 1 });
+        let mut reported = Vec::new();
+        create_file(&path, (3 << 20) + 4096, zero, |done| reported.push(done))
+            .expect("enough space");
+        assert_eq!(reported.last(), Some(&((3 << 20) + 4096)));
+        assert_eq!(reported.len(), if zero { 4 } else { 1 });
         let metadata = std::fs::metadata(&path).expect("exists");
         assert_eq!(metadata.len(), (3 << 20) + 4096);
         assert!(std::os::unix::fs::MetadataExt::blocks(&metadata) * 512 >= 3 << 20, "allocated");

@@ -224,7 +224,7 @@ async fn watchdog(shared: Rc<Shared>, handle: Weak<Handle>, interval: Duration) 
     let mut health_due = shared.rt.now();
     loop {
         let now = shared.rt.now();
-        let pause = {
+        let delay = {
             let mut queue = shared.queue.borrow_mut();
             let was_resetting = queue.is_resetting();
             queue.supervise(now);
@@ -242,7 +242,7 @@ async fn watchdog(shared: Rc<Shared>, handle: Weak<Handle>, interval: Duration) 
             }
             if queue.is_resetting() { RESET_POLL_INTERVAL } else { interval }
         };
-        let (timer, changed) = (pin!(shared.rt.sleep(pause)), pin!(shared.changed.notified()));
+        let (timer, changed) = (pin!(shared.rt.sleep(delay)), pin!(shared.changed.notified()));
         futures_util::future::select(timer, changed).await;
     }
     shared.close();

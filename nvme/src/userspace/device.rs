@@ -94,8 +94,8 @@ impl Target {
             Kind::Read | Kind::Write(_) => {
                 let limit = identity.transfer_bytes_max.clamp(SLAB_BYTES_MIN, SLAB_BYTES_MAX);
                 let mut buffer = memory;
-                for piece in self.split(offset, bytes, limit / SLAB_BYTES_MIN * SLAB_BYTES_MIN) {
-                    let Piece { offset, lba, blocks, bytes } = piece;
+                for range in self.split(offset, bytes, limit / SLAB_BYTES_MIN * SLAB_BYTES_MIN) {
+                    let CommandRange { offset, lba, blocks, bytes } = range;
                     let transfer = Transfer { namespace, lba, blocks, buffer, bytes };
                     let command = match kind {
                         Kind::Write(durability) => {
@@ -109,7 +109,7 @@ impl Target {
             }
             Kind::Flush { .. } if identity.volatile_cache => push(Command::Flush { namespace }, 0),
             Kind::Unmap if identity.deallocate => {
-                for Piece { offset, lba, blocks, .. } in
+                for CommandRange { offset, lba, blocks, .. } in
                     self.split(offset, bytes, DEALLOCATE_BYTES_MAX)
                 {
                     push(Command::Deallocate { namespace, lba, blocks }, offset);
@@ -121,18 +121,23 @@ impl Target {
         Ok(operation)
     }
 
-    fn split(&self, start: u64, len: u64, limit: usize) -> impl Iterator<Item = Piece> + use<> {
+    fn split(
+        &self,
+        start: u64,
+        len: u64,
+        limit: usize,
+    ) -> impl Iterator<Item = CommandRange> + use<> {
         let (end, block_bytes) = (start + len, self.namespace.block_bytes);
         (start..end).step_by(limit).map(move |offset| {
             let bytes = usize::try_from(end - offset).map_or(limit, |rest| rest.min(limit));
             let blocks = u32::try_from(bytes).expect("limits are below 4 GiB") / block_bytes;
-            Piece { offset, lba: offset / u64::from(block_bytes), blocks, bytes }
+            CommandRange { offset, lba: offset / u64::from(block_bytes), blocks, bytes }
         })
     }
 }
 
 /// The part of a range that one command covers.
-struct Piece {
+struct CommandRange {
     offset: u64,
     lba: u64,
     blocks: u32,

@@ -34,7 +34,7 @@ use function::Function;
 /// A process that was killed keeps its group open until the kernel has reset the device and
 /// unpinned its memory.
 const BUSY_WAIT: Duration = Duration::from_secs(3);
-const BUSY_PAUSE: Duration = Duration::from_millis(50);
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The IOMMU domains in which one pool is mapped.
 pub(crate) struct Vfio {
@@ -68,7 +68,9 @@ impl Vfio {
         let deadline = rt.now() + BUSY_WAIT;
         let function = loop {
             match Function::open(&domain, &directory, group) {
-                Err(AttachError::InUse { .. }) if rt.now() < deadline => rt.sleep(BUSY_PAUSE).await,
+                Err(AttachError::InUse { .. }) if rt.now() < deadline => {
+                    rt.sleep(BUSY_RETRY_INTERVAL).await
+                }
                 opened => break opened?,
             }
         };

@@ -32,12 +32,12 @@ pub fn conforms(provider: Provider) {
 }
 
 /// One page, two pages, a PRP list, and a split transfer at the end of the namespace.
-const PLACES: [(u64, usize); 4] =
+const RANGES: [(u64, usize); 4] =
     [(4096, 4096), (1 << 20, 8192), (2 << 20, 12288), ((1 << 30) - (1 << 20), 1 << 20)];
 
-async fn write_places(reactor: &Reactor, devices: &[DeviceRef], round: u64) {
+async fn write_ranges(reactor: &Reactor, devices: &[DeviceRef], round: u64) {
     for (device, seed) in devices.iter().zip(round * 2..) {
-        for (offset, len) in PLACES {
+        for (offset, len) in RANGES {
             let data = reactor.pattern(len, offset + seed).await;
             device.write(offset, data, Durability::Cached).await.expect("writes");
         }
@@ -45,9 +45,9 @@ async fn write_places(reactor: &Reactor, devices: &[DeviceRef], round: u64) {
     }
 }
 
-async fn verify_places(reactor: &Reactor, devices: &[DeviceRef], round: u64) {
+async fn verify_ranges(reactor: &Reactor, devices: &[DeviceRef], round: u64) {
     for (device, seed) in devices.iter().zip(round * 2..) {
-        for (offset, len) in PLACES {
+        for (offset, len) in RANGES {
             reactor.assert_reads(device, offset, &reactor.pattern(len, offset + seed).await).await;
         }
     }
@@ -58,7 +58,7 @@ pub fn interoperates(provider: Provider) {
     Reactor::run(async |reactor| {
         let mut opener = reactor.opener();
         let (_, devices) = open(&mut opener, provider(scratch.address)).await;
-        write_places(reactor, &devices, 0).await;
+        write_ranges(reactor, &devices, 0).await;
         drop(opener);
 
         scratch.bind("nvme").expect("binds");
@@ -68,15 +68,15 @@ pub fn interoperates(provider: Provider) {
             kernel.push(opener.open(&scratch.block_device(namespace)).await.expect("opens"));
         }
         assert_eq!(kernel[1].info().capacity_bytes, devices[1].info().capacity_bytes);
-        verify_places(reactor, &kernel, 0).await;
-        write_places(reactor, &kernel, 1).await;
+        verify_ranges(reactor, &kernel, 0).await;
+        write_ranges(reactor, &kernel, 1).await;
         reactor.until("SMART data through the kernel", || kernel[0].health().is_some()).await;
         assert_eq!(kernel[0].health().and_then(|health| health.temperature_celsius), Some(50));
         drop(kernel);
 
         scratch.bind("vfio-pci").expect("binds");
         let (_, devices) = open(&mut opener, provider(scratch.address)).await;
-        verify_places(reactor, &devices, 1).await;
+        verify_ranges(reactor, &devices, 1).await;
     });
 }
 

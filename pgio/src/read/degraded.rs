@@ -11,11 +11,11 @@ use bb_runtime::{Buf, BufMut, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::hedged::Race;
+use super::hedged::HedgedRead;
 use crate::ReadError;
+pub use crate::get::BlockChunks;
 use crate::get::Miss;
-pub use crate::get::Want;
-use crate::io::{PgIo, Place};
+use crate::io::{DeviceRoute, PgIo};
 use crate::layout::BlockLayout;
 
 /// Options for a read.
@@ -46,7 +46,7 @@ impl ReadReport {
 
 /// A slow request that the caller of [`PgIo::hedge_read`] is still waiting for.
 #[derive(Clone, Copy)]
-pub(crate) struct Awaited {
+pub(crate) struct SlowRequest {
     /// Index of its block.
     pub index: usize,
     /// When it was sent.
@@ -54,7 +54,7 @@ pub(crate) struct Awaited {
 }
 
 /// The state of each block during one read attempt.
-pub(crate) struct Attempt<'a> {
+pub(crate) struct ReadAttempt<'a> {
     pub io: &'a PgIo,
     pub capability: &'a Capability,
     pub pg: PgId,
@@ -67,9 +67,9 @@ pub(crate) struct Attempt<'a> {
 }
 
 /// Why an attempt ended without a result.
-pub(crate) enum Stop {
+pub(crate) enum AttemptError {
     /// Members are unresponsive. Retry later.
-    Later,
+    Retry,
     /// Out of buffers. Release all of them, then allocate everything for a reconstruction at once.
     Buffers,
     Final(ReadError),
@@ -86,10 +86,10 @@ impl PgIo {
         capability: &Capability,
         pg: PgId,
         layout: &BlockLayout<'_>,
-        wants: &[Want],
+        wants: &[BlockChunks],
         options: ReadOptions,
     ) -> Result<(Vec<Buf>, ReadReport), ReadError> {
-        let valid = |w: &Want| {
+        let valid = |w: &BlockChunks| {
             w.index < layout.members.len()
                 && w.chunks.start < w.chunks.end
                 && w.chunks.end <= layout.chunks()
@@ -102,11 +102,12 @@ impl PgIo {
             // The group's writer had a newer cluster map.
             self.view.refresh().await;
         }
-        let give_up = self.rt.now() + self.limits.give_up;
+        let deadline = self.rt.now() + self.limits.operation_timeout;
         let mut short_of_buffers = false;
         for round in 0.. {
             let (held, missed) = (BTreeMap::new(), BTreeMap::new());
-            let mut attempt = Attempt { io: self, capability, pg, layout, options, held, missed };
+            let mut attempt =
+                ReadAttempt { io: self, capability, pg, layout, options, held, missed };
             let result = if short_of_buffers {
                 attempt.rebuild_all(wants).await
             } else {
@@ -114,10 +115,12 @@ impl PgIo {
             };
             match result {
                 Ok(done) => return Ok(done),
-                Err(Stop::Final(error)) => return Err(error),
-                Err(Stop::Buffers) => short_of_buffers = true,
-                Err(Stop::Later) if self.rt.now() >= give_up => return Err(ReadError::Unreachable),
-                Err(Stop::Later) => {
+                Err(AttemptError::Final(error)) => return Err(error),
+                Err(AttemptError::Buffers) => short_of_buffers = true,
+                Err(AttemptError::Retry) if self.rt.now() >= deadline => {
+                    return Err(ReadError::Unreachable);
+                }
+                Err(AttemptError::Retry) => {
                     drop(attempt);
                     self.back_off(round).await;
                     self.view.refresh().await;
@@ -129,21 +132,21 @@ impl PgIo {
 
     /// Hedges a slow request by reconstructing its chunks from other blocks. Returns `None` if that
     /// would need another attempt or a wait for buffers.
-    pub(crate) async fn instead(
+    pub(crate) async fn hedge_read(
         &self,
         capability: &Capability,
         pg: PgId,
         layout: &BlockLayout<'_>,
-        wants: &[Want],
+        wants: &[BlockChunks],
         options: ReadOptions,
-        awaited: Awaited,
-    ) -> Result<Option<Done>, ReadError> {
+        awaited: SlowRequest,
+    ) -> Result<Option<ReadOutput>, ReadError> {
         let (held, missed) = (BTreeMap::new(), BTreeMap::new());
-        let mut attempt = Attempt { io: self, capability, pg, layout, options, held, missed };
+        let mut attempt = ReadAttempt { io: self, capability, pg, layout, options, held, missed };
         match attempt.run(wants, Some(awaited)).await {
             Ok(done) => Ok(Some(done)),
-            Err(Stop::Final(error)) => Err(error),
-            Err(Stop::Later | Stop::Buffers) => Ok(None),
+            Err(AttemptError::Final(error)) => Err(error),
+            Err(AttemptError::Retry | AttemptError::Buffers) => Ok(None),
         }
     }
 }
@@ -156,76 +159,84 @@ enum Buffers {
     Outputs(Vec<BufMut>),
 }
 
-pub(crate) type Done = (Vec<Buf>, ReadReport);
+pub(crate) type ReadOutput = (Vec<Buf>, ReadReport);
 
-impl<'a> Attempt<'a> {
+impl<'a> ReadAttempt<'a> {
     /// Reads from the members directly, and reconstructs the blocks of missing or slow ones.
-    async fn run(&mut self, wants: &'a [Want], awaited: Option<Awaited>) -> Result<Done, Stop> {
-        let is_awaited = |want: &&Want| awaited.is_some_and(|a| a.index == want.index);
-        let (asked, wanted): (Vec<&Want>, Vec<&Want>) = wants.iter().partition(is_awaited);
-        let (away, here): (Vec<&Want>, Vec<&Want>) =
-            wanted.into_iter().partition(|want| self.is_away(want.index));
-        let mut sizes: Vec<usize> = here.iter().map(|want| want.bytes(self.layout)).collect();
-        if let Some(range) = away.first().map(|_| hull(away.iter().copied())) {
+    async fn run(
+        &mut self,
+        wants: &'a [BlockChunks],
+        awaited: Option<SlowRequest>,
+    ) -> Result<ReadOutput, AttemptError> {
+        let is_awaited = |want: &&BlockChunks| awaited.is_some_and(|a| a.index == want.index);
+        let (requested, wanted): (Vec<&BlockChunks>, Vec<&BlockChunks>) =
+            wants.iter().partition(is_awaited);
+        let (unavailable, available): (Vec<&BlockChunks>, Vec<&BlockChunks>) =
+            wanted.into_iter().partition(|want| self.should_skip(want.index));
+        let mut sizes: Vec<usize> = available.iter().map(|want| want.bytes(self.layout)).collect();
+        if let Some(range) =
+            unavailable.first().map(|_| covering_range(unavailable.iter().copied()))
+        {
             // Blocks known to be missing are reconstructed from the start, so allocate for that
             // now.
-            let bytes = usize::from(range.end - range.start) << self.layout.shape.chunk_log2;
-            sizes.extend(vec![bytes; self.sources(&here, &range) + away.len()]);
+            let bytes = usize::from(range.end - range.start) << self.layout.pg_layout.chunk_log2;
+            sizes.extend(vec![bytes; self.sources(&available, &range) + unavailable.len()]);
         }
-        let (mut sinks, _under_way) = self.io.take_for_read(&sizes).await;
-        let mut spare = sinks.split_off(here.len());
-        let mut race = Race::new(wants);
-        race.outputs = spare.split_off(spare.len().saturating_sub(away.len()));
-        race.sources = spare;
-        for (want, awaited) in asked.into_iter().zip(&awaited) {
-            Self::watch(&mut race, want.clone(), awaited);
+        let (mut sinks, _permit) = self.io.take_for_read(&sizes).await;
+        let mut spare = sinks.split_off(available.len());
+        let mut hedged_read = HedgedRead::new(wants);
+        hedged_read.outputs = spare.split_off(spare.len().saturating_sub(unavailable.len()));
+        hedged_read.sources = spare;
+        for (want, awaited) in requested.into_iter().zip(&awaited) {
+            Self::track_external(&mut hedged_read, want.clone(), awaited);
         }
-        for (want, sink) in here.into_iter().zip(sinks) {
-            self.io.late_reads.earn();
+        for (want, sink) in available.into_iter().zip(sinks) {
+            self.io.read_hedges.earn();
             self.io.count(|stats| stats.gets += 1);
-            self.launch(&mut race, want.clone(), sink);
+            self.launch(&mut hedged_read, want.clone(), sink);
         }
-        match self.run_race(&mut race).await {
+        match self.run_hedged(&mut hedged_read).await {
             // Mutant: wait below for the missing buffers while holding these blocks.
-            Err(Stop::Buffers) if Mutant::HoldAndWait.is_active() => {}
+            Err(AttemptError::Buffers) if Mutant::HoldAndWait.is_active() => {}
             result => result?,
         }
-        let (outputs, hedged) = (std::mem::take(&mut race.outputs), race.hedged);
-        drop(race);
-        let lost: Vec<Want> =
+        let (outputs, hedged) = (std::mem::take(&mut hedged_read.outputs), hedged_read.hedged);
+        drop(hedged_read);
+        let lost: Vec<BlockChunks> =
             wants.iter().filter(|w| self.find(w.index, &w.chunks).is_none()).cloned().collect();
-        let late = lost.iter().any(|want| !self.missed.contains_key(&want.index));
+        let slow = lost.iter().any(|want| !self.missed.contains_key(&want.index));
         let mut out = BTreeMap::new();
         if !lost.is_empty() {
-            let range = hull(&lost);
+            let range = covering_range(&lost);
             let missing: Vec<usize> = lost.iter().map(|w| w.index).collect();
             let blocks = self.reconstruct(&missing, &range, Buffers::Outputs(outputs)).await?;
             for (want, block) in lost.iter().zip(blocks) {
-                out.insert(want.index, self.cut(&block, &range, &want.chunks));
+                out.insert(want.index, self.slice_chunks(&block, &range, &want.chunks));
             }
         }
-        if hedged && late {
+        if hedged && slow {
             self.io.count(|stats| stats.hedges_won += 1);
         }
         let reconstructed = u32::try_from(lost.len()).unwrap_or(u32::MAX);
-        let take = |w: &Want| self.find(w.index, &w.chunks).or_else(|| out.get(&w.index).cloned());
+        let take =
+            |w: &BlockChunks| self.find(w.index, &w.chunks).or_else(|| out.get(&w.index).cloned());
         let bufs: Option<Vec<Buf>> = wants.iter().map(take).collect();
-        Ok((bufs.ok_or(Stop::Later)?, self.report(reconstructed)))
+        Ok((bufs.ok_or(AttemptError::Retry)?, self.report(reconstructed)))
     }
 
     /// True if the member should be skipped. Either the map shows its node as down or its device as
     /// failed, or it was unresponsive recently and enough other blocks are available.
-    fn is_away(&mut self, index: usize) -> bool {
+    fn should_skip(&mut self, index: usize) -> bool {
         let device = self.layout.members[index].device;
-        let miss = match self.io.place(device) {
-            Place::Gone => Miss::Lost,
-            Place::Away => Miss::Away,
-            Place::At(..) => {
+        let miss = match self.io.route(device) {
+            DeviceRoute::Failed => Miss::Lost,
+            DeviceRoute::Offline => Miss::Offline,
+            DeviceRoute::At(..) => {
                 let (map, now) = (self.io.view.map(), self.io.rt.now());
-                if !self.io.devices.is_silent(&map, device, now) || !self.can_spare() {
+                if !self.io.devices.is_unresponsive(&map, device, now) || !self.can_spare() {
                     return false;
                 }
-                Miss::Silent
+                Miss::Unresponsive
             }
         };
         self.missed.insert(index, miss);
@@ -235,40 +246,41 @@ impl<'a> Attempt<'a> {
     /// True if the group can tolerate one more missing member.
     fn can_spare(&self) -> bool {
         let (map, now) = (self.io.view.map(), self.io.rt.now());
-        let well = (0..self.layout.members.len()).filter(|index| {
+        let healthy = (0..self.layout.members.len()).filter(|index| {
             let device = self.layout.members[*index].device;
-            matches!(self.io.place(device), Place::At(..))
-                && !self.io.devices.is_silent(&map, device, now)
+            matches!(self.io.route(device), DeviceRoute::At(..))
+                && !self.io.devices.is_unresponsive(&map, device, now)
                 && !self.missed.contains_key(index)
         });
-        well.count() >= self.layout.shape.geometry.data()
+        healthy.count() >= self.layout.pg_layout.geometry.data()
     }
 
     /// The number of extra blocks that a reconstruction of `range` must fetch.
-    fn sources(&self, asked: &[&Want], range: &Range<u16>) -> usize {
+    fn sources(&self, requested: &[&BlockChunks], range: &Range<u16>) -> usize {
         let covers = |have: &Range<u16>| have.start <= range.start && range.end <= have.end;
-        let have = asked.iter().filter(|want| covers(&want.chunks)).count();
-        self.layout.shape.geometry.data().saturating_sub(have)
+        let have = requested.iter().filter(|want| covers(&want.chunks)).count();
+        self.layout.pg_layout.geometry.data().saturating_sub(have)
     }
 
     /// Reconstructs with buffers for N sources and all wanted blocks. They are allocated together
     /// while no other buffer is held.
-    async fn rebuild_all(&mut self, wants: &[Want]) -> Result<Done, Stop> {
+    async fn rebuild_all(&mut self, wants: &[BlockChunks]) -> Result<ReadOutput, AttemptError> {
         for index in 0..self.layout.members.len() {
-            match self.io.place(self.layout.members[index].device) {
-                Place::At(..) => continue,
-                Place::Away => self.missed.insert(index, Miss::Away),
-                Place::Gone => self.missed.insert(index, Miss::Lost),
+            match self.io.route(self.layout.members[index].device) {
+                DeviceRoute::At(..) => continue,
+                DeviceRoute::Offline => self.missed.insert(index, Miss::Offline),
+                DeviceRoute::Failed => self.missed.insert(index, Miss::Lost),
             };
         }
-        let range = hull(wants);
-        let bytes = usize::from(range.end - range.start) << self.layout.shape.chunk_log2;
-        let sources = self.layout.shape.geometry.data();
+        let range = covering_range(wants);
+        let bytes = usize::from(range.end - range.start) << self.layout.pg_layout.chunk_log2;
+        let sources = self.layout.pg_layout.geometry.data();
         let sizes = vec![bytes; sources + wants.len()];
-        let (buffers, _under_way) = self.io.take_for_read(&sizes).await;
+        let (buffers, _permit) = self.io.take_for_read(&sizes).await;
         let missing: Vec<usize> = wants.iter().map(|w| w.index).collect();
         let blocks = self.reconstruct(&missing, &range, Buffers::All(buffers)).await?;
-        let cut = |(want, block): (&Want, Buf)| self.cut(&block, &range, &want.chunks);
+        let cut =
+            |(want, block): (&BlockChunks, Buf)| self.slice_chunks(&block, &range, &want.chunks);
         let bufs = wants.iter().zip(blocks).map(cut).collect();
         let reconstructed = wants.iter().filter(|w| !self.held.contains_key(&w.index)).count();
         Ok((bufs, self.report(u32::try_from(reconstructed).unwrap_or(u32::MAX))))
@@ -280,15 +292,15 @@ impl<'a> Attempt<'a> {
         missing: &[usize],
         range: &Range<u16>,
         buffers: Buffers,
-    ) -> Result<Vec<Buf>, Stop> {
-        let geometry = self.layout.shape.geometry;
-        let bytes = usize::from(range.end - range.start) << self.layout.shape.chunk_log2;
+    ) -> Result<Vec<Buf>, AttemptError> {
+        let geometry = self.layout.pg_layout.geometry;
+        let bytes = usize::from(range.end - range.start) << self.layout.pg_layout.chunk_log2;
         let have = (0..geometry.total()).filter(|i| self.find(*i, range).is_some()).count();
         let need = geometry.data().saturating_sub(have);
         // The remaining members, data blocks first, because those need no decoding.
-        let mut others: Vec<Want> = (0..geometry.total())
+        let mut others: Vec<BlockChunks> = (0..geometry.total())
             .filter(|i| self.find(*i, range).is_none() && !self.missed.contains_key(i))
-            .map(|index| Want { index, chunks: range.clone() })
+            .map(|index| BlockChunks { index, chunks: range.clone() })
             .collect();
         if others.len() < need {
             return Err(self.too_few());
@@ -297,7 +309,7 @@ impl<'a> Attempt<'a> {
         let (map, now) = (self.io.view.map(), self.io.rt.now());
         others.sort_by_key(|want| {
             let device = self.layout.members[want.index].device;
-            (self.io.devices.is_silent(&map, device, now), want.index)
+            (self.io.devices.is_unresponsive(&map, device, now), want.index)
         });
         others.reverse();
         let (buffers, mut outputs) = match buffers {
@@ -312,7 +324,7 @@ impl<'a> Attempt<'a> {
                 let mut taken = match self.io.try_buffers(&sizes) {
                     Some(taken) => taken,
                     None if Mutant::HoldAndWait.is_active() => self.io.take_buffers(&sizes).await,
-                    None => return Err(Stop::Buffers),
+                    None => return Err(AttemptError::Buffers),
                 };
                 outputs.extend(taken.split_off(need));
                 (taken, outputs)
@@ -336,37 +348,47 @@ impl<'a> Attempt<'a> {
             output.set_len(bytes);
         }
         let mut sinks: Vec<&mut [u8]> = outputs.iter_mut().map(|b| &mut b[..]).collect();
-        codec(self.layout.shape.codec)
+        codec(self.layout.pg_layout.codec)
             .and_then(|code| code.reconstruct(geometry, &present, &wanted, &mut sinks))
-            .map_err(|error| Stop::Final(error.into()))?;
+            .map_err(|error| AttemptError::Final(error.into()))?;
         let mut computed: BTreeMap<usize, Buf> =
             wanted.into_iter().zip(outputs.into_iter().map(BufMut::freeze)).collect();
         for (index, block) in &computed {
             self.check_computed(*index, range, block)?;
         }
         let take = |i: &usize| computed.remove(i).or_else(|| held.get(i).cloned());
-        missing.iter().map(take).collect::<Option<Vec<Buf>>>().ok_or(Stop::Later)
+        missing.iter().map(take).collect::<Option<Vec<Buf>>>().ok_or(AttemptError::Retry)
     }
 
     /// Checks a fully reconstructed block against the writer's checksum. A mismatch means that one
     /// of the sources was written wrong.
-    fn check_computed(&self, index: usize, range: &Range<u16>, block: &Buf) -> Result<(), Stop> {
+    fn check_computed(
+        &self,
+        index: usize,
+        range: &Range<u16>,
+        block: &Buf,
+    ) -> Result<(), AttemptError> {
         if *range != (0..self.layout.chunks()) {
             return Ok(());
         }
-        let crcs: Vec<u32> = crc32c_chunks(block, 1 << self.layout.shape.chunk_log2).collect();
+        let crcs: Vec<u32> = crc32c_chunks(block, 1 << self.layout.pg_layout.chunk_log2).collect();
         if crate::sealed::member_crc(&crcs) == self.layout.members[index].crc {
             return Ok(());
         }
-        let parity = self.layout.shape.geometry.parity();
-        Err(Stop::Final(ReadError::Lost { missing: parity + 1, parity }))
+        let parity = self.layout.pg_layout.geometry.parity();
+        Err(AttemptError::Final(ReadError::Lost { missing: parity + 1, parity }))
     }
 
     /// Fetches `first`, replacing each failure with the next of `spare`, until `enough` have
     /// arrived.
-    async fn fetch(&mut self, first: Vec<(Want, BufMut)>, spare: &mut Vec<Want>, enough: usize) {
+    async fn fetch(
+        &mut self,
+        first: Vec<(BlockChunks, BufMut)>,
+        spare: &mut Vec<BlockChunks>,
+        enough: usize,
+    ) {
         let (io, capability, pg, layout) = (self.io, self.capability, self.pg, self.layout);
-        let get = |want: Want, sink| async move {
+        let get = |want: BlockChunks, sink| async move {
             let result = io.get(capability, pg, layout, &want, sink).await;
             (want, result)
         };
@@ -398,22 +420,22 @@ impl<'a> Attempt<'a> {
         let held = self.held.get(&index)?;
         let covers = |have: &Range<u16>| have.start <= range.start && range.end <= have.end;
         let (have, buf) = held.iter().find(|(have, _)| covers(have))?;
-        Some(self.cut(buf, have, range))
+        Some(self.slice_chunks(buf, have, range))
     }
 
-    fn cut(&self, buf: &Buf, from: &Range<u16>, to: &Range<u16>) -> Buf {
-        let at = |chunk: u16| usize::from(chunk - from.start) << self.layout.shape.chunk_log2;
+    fn slice_chunks(&self, buf: &Buf, from: &Range<u16>, to: &Range<u16>) -> Buf {
+        let at = |chunk: u16| usize::from(chunk - from.start) << self.layout.pg_layout.chunk_log2;
         buf.slice(at(to.start)..at(to.end))
     }
 
-    pub(crate) fn check_final(&self) -> Result<(), Stop> {
+    pub(crate) fn check_final(&self) -> Result<(), AttemptError> {
         for miss in self.missed.values() {
             match miss {
                 Miss::Final(failure) => {
-                    return Err(Stop::Final(ReadError::Refused(failure.clone())));
+                    return Err(AttemptError::Final(ReadError::Refused(failure.clone())));
                 }
                 Miss::Stale if !self.options.stale_is_missing => {
-                    return Err(Stop::Final(ReadError::Stale));
+                    return Err(AttemptError::Final(ReadError::Stale));
                 }
                 _ => {}
             }
@@ -423,14 +445,14 @@ impl<'a> Attempt<'a> {
 
     /// The outcome when too few blocks are available. It is final if more are lost than parity can
     /// reconstruct.
-    fn too_few(&self) -> Stop {
+    fn too_few(&self) -> AttemptError {
         let lost = |miss: &&Miss| matches!(miss, Miss::Lost | Miss::Stale);
         let missing = self.missed.values().filter(lost).count();
-        let parity = self.layout.shape.geometry.parity();
+        let parity = self.layout.pg_layout.geometry.parity();
         if missing > parity {
-            return Stop::Final(ReadError::Lost { missing, parity });
+            return AttemptError::Final(ReadError::Lost { missing, parity });
         }
-        Stop::Later
+        AttemptError::Retry
     }
 
     /// Builds the report of a successful attempt and updates the statistics.
@@ -447,7 +469,7 @@ impl<'a> Attempt<'a> {
 }
 
 /// The smallest range of chunks that covers all of `wants`.
-pub(crate) fn hull<'a>(wants: impl IntoIterator<Item = &'a Want>) -> Range<u16> {
+pub(crate) fn covering_range<'a>(wants: impl IntoIterator<Item = &'a BlockChunks>) -> Range<u16> {
     let mut wants = wants.into_iter().map(|want| want.chunks.clone());
     let first = wants.next().unwrap_or(0..0);
     wants.fold(first, |all, next| all.start.min(next.start)..all.end.max(next.end))

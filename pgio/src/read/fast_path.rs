@@ -7,32 +7,32 @@ use std::pin::pin;
 
 use bb_proto::{Capability, Kind, PAGE_LOG2, PgDescriptor, PgId};
 use bb_runtime::{Buf, Instant};
-use bb_transport::{Answer, CallError, CallFuture, Outgoing};
+use bb_transport::{CallError, CallFuture, CallReply, Outgoing};
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 
-use super::degraded::{Awaited, Done, ReadOptions, ReadReport};
+use super::degraded::{ReadOptions, ReadOutput, ReadReport, SlowRequest};
 use crate::ReadError;
-use crate::devices::Work;
-use crate::get::Want;
-use crate::io::{PgIo, Place};
+use crate::devices::IoKind;
+use crate::get::BlockChunks;
+use crate::io::{DeviceRoute, PgIo};
 use crate::layout::BlockLayout;
 
 /// A single-request read: the chunks or pages to fetch, and the wanted bytes within them.
-struct Lone<'a> {
+struct FastRead<'a> {
     layout: BlockLayout<'a>,
-    want: Want,
+    want: BlockChunks,
     /// Pages of the single chunk. Empty if whole chunks are read.
     pages: Range<u8>,
     /// The wanted byte range in the block.
     part: Range<usize>,
 }
 
-impl Lone<'_> {
+impl FastRead<'_> {
     /// The byte range of the block that the reply contains.
-    fn asked(&self) -> Range<usize> {
+    fn reply_range(&self) -> Range<usize> {
         let chunks = &self.want.chunks;
-        let (log2, at) = (self.layout.shape.chunk_log2, usize::from(chunks.start));
+        let (log2, at) = (self.layout.pg_layout.chunk_log2, usize::from(chunks.start));
         if self.pages.is_empty() {
             return at << log2..usize::from(chunks.end) << log2;
         }
@@ -41,14 +41,14 @@ impl Lone<'_> {
     }
 
     /// Slices the wanted bytes out of a buffer that starts at offset `from` in the block.
-    fn cut(&self, buf: &Buf, from: usize) -> Buf {
+    fn slice(&self, buf: &Buf, from: usize) -> Buf {
         buf.slice(self.part.start - from..self.part.end - from)
     }
 
     /// Slices the wanted bytes out of the whole chunks that the general path returned.
-    fn cut_done(&self, (mut bufs, report): Done) -> Option<(Buf, ReadReport)> {
-        let from = usize::from(self.want.chunks.start) << self.layout.shape.chunk_log2;
-        Some((self.cut(&bufs.pop()?, from), report))
+    fn slice_output(&self, (mut bufs, report): ReadOutput) -> Option<(Buf, ReadReport)> {
+        let from = usize::from(self.want.chunks.start) << self.layout.pg_layout.chunk_log2;
+        Some((self.slice(&bufs.pop()?, from), report))
     }
 }
 
@@ -58,7 +58,7 @@ impl PgIo {
     /// Returns `None` unless the range is in one block, its member is healthy, and the request can
     /// be sent without waiting. The future yields `None` if one reply is not enough. In both cases,
     /// fall back to [`PgIo::fetch`].
-    pub fn fetch_at_once<'a>(
+    pub fn fetch_fast<'a>(
         &'a self,
         capability: &'a Capability,
         descriptor: &'a PgDescriptor,
@@ -66,13 +66,14 @@ impl PgIo {
         len: usize,
     ) -> Option<impl Future<Output = Option<Buf>> + 'a> {
         let layout = BlockLayout::of(&descriptor.body).ok()??;
-        let block_bytes = layout.shape.block_bytes();
+        let block_bytes = layout.pg_layout.block_bytes();
         let (index, from) = (pg_offset / block_bytes, pg_offset % block_bytes);
-        if len == 0 || from + len > block_bytes || index >= layout.shape.geometry.data() {
+        if len == 0 || from + len > block_bytes || index >= layout.pg_layout.geometry.data() {
             return None;
         }
         let part = (index, from..from + len);
-        let got = self.lone(capability, descriptor.pg, layout, part, ReadOptions::default())?;
+        let got =
+            self.start_fast_read(capability, descriptor.pg, layout, part, ReadOptions::default())?;
         Some(got.map(|got| got.ok().flatten().map(|(buf, _)| buf)))
     }
 
@@ -80,7 +81,7 @@ impl PgIo {
     ///
     /// # Errors
     /// [`ReadError`].
-    pub(crate) async fn stretch(
+    pub(crate) async fn read_block_range(
         &self,
         capability: &Capability,
         pg: PgId,
@@ -88,23 +89,24 @@ impl PgIo {
         (index, part): (usize, Range<usize>),
         options: ReadOptions,
     ) -> Result<(Buf, ReadReport), ReadError> {
-        let got = pin!(self.lone(capability, pg, *layout, (index, part.clone()), options));
+        let got =
+            pin!(self.start_fast_read(capability, pg, *layout, (index, part.clone()), options));
         if let Some(got) = got.as_pin_mut()
             && let Some(done) = got.await?
         {
             return Ok(done);
         }
-        let lone = Lone::new(*layout, index, part);
-        let wants = std::slice::from_ref(&lone.want);
+        let fast = FastRead::new(*layout, index, part);
+        let wants = std::slice::from_ref(&fast.want);
         // Boxed to keep the fast path's future small.
         let done = Box::pin(self.gather(capability, pg, layout, wants, options)).await?;
-        lone.cut_done(done).ok_or(ReadError::Unreachable)
+        fast.slice_output(done).ok_or(ReadError::Unreachable)
     }
 
     /// Starts a fast-path read, or returns `None` if it would have to wait first. The future yields
     /// `None` if the general path is needed. It releases all buffers first, because that path waits
     /// for buffers (invariant 14, no deadlock when full).
-    fn lone<'a>(
+    fn start_fast_read<'a>(
         &'a self,
         capability: &'a Capability,
         pg: PgId,
@@ -112,88 +114,89 @@ impl PgIo {
         (index, part): (usize, Range<usize>),
         options: ReadOptions,
     ) -> Option<impl Future<Output = Result<Option<(Buf, ReadReport)>, ReadError>> + 'a> {
-        let lone = Lone::new(layout, index, part);
-        let (device, asked) = (layout.members[index].device, lone.asked());
-        let (map, now) = (self.view.map(), self.rt.turn_began());
-        let Place::At(address, fence) = self.place(device) else { return None };
-        if self.devices.is_silent(&map, device, now) || lone.want.chunks.end > layout.chunks() {
+        let fast = FastRead::new(layout, index, part);
+        let (device, range) = (layout.members[index].device, fast.reply_range());
+        let (map, now) = (self.view.map(), self.rt.cached_now());
+        let DeviceRoute::At(address, fence) = self.route(device) else { return None };
+        if self.devices.is_unresponsive(&map, device, now) || fast.want.chunks.end > layout.chunks()
+        {
             return None;
         }
-        let (mut sink, permit) = self.try_take_for_read(asked.len())?;
-        sink.set_len(asked.len());
-        let get = lone.want.question(capability, pg, &layout, lone.pages.clone());
+        let (mut sink, permit) = self.try_take_for_read(range.len())?;
+        sink.set_len(range.len());
+        let get = fast.want.to_request(capability, pg, &layout, fast.pages.clone());
         let request =
             Outgoing::new(Kind::GetBlock, self.limits.class, self.limits.get_timeout, get.encode())
                 .to(device.0, fence)
                 .with_sink(sink);
-        self.late_reads.earn();
+        self.read_hedges.earn();
         self.count(|stats| stats.gets += 1);
-        let under_way = self.devices.begin(&map, device, Work::Read, now);
-        let late = self.devices.read_late(device);
+        let in_flight = self.devices.begin(&map, device, IoKind::Read, now);
+        let hedge_delay = self.devices.hedge_delay(device);
         let mut call = self.caller.call(&address, request);
         Some(async move {
             // Hold both until the read completes.
-            let _ = (&permit, &under_way);
-            let answer = match self.rt.timeout(late, &mut call).await {
-                Ok(answer) => answer,
+            let _ = (&permit, &in_flight);
+            let reply = match self.rt.timeout(hedge_delay, &mut call).await {
+                Ok(reply) => reply,
                 Err(_) => {
-                    let others = self.with_others(capability, pg, &lone, options, now, call);
-                    return Box::pin(others).await;
+                    let hedge = self.hedge_fast_read(capability, pg, &fast, options, now, call);
+                    return Box::pin(hedge).await;
                 }
             };
-            Ok(self.take(&lone, now, answer).map(|buf| (buf, ReadReport::default())))
+            Ok(self.finish_fast_read(&fast, now, reply).map(|buf| (buf, ReadReport::default())))
         })
     }
 
     /// Hedges the request sent at `began`, if that is possible without waiting. The first result
     /// wins.
-    async fn with_others(
+    async fn hedge_fast_read(
         &self,
         capability: &Capability,
         pg: PgId,
-        lone: &Lone<'_>,
+        fast: &FastRead<'_>,
         options: ReadOptions,
         began: Instant,
         call: CallFuture,
     ) -> Result<Option<(Buf, ReadReport)>, ReadError> {
-        let wants = std::slice::from_ref(&lone.want);
-        let awaited = Awaited { index: lone.want.index, began };
-        let others = self.instead(capability, pg, &lone.layout, wants, options, awaited);
-        match select(call, pin!(others)).await {
+        let wants = std::slice::from_ref(&fast.want);
+        let awaited = SlowRequest { index: fast.want.index, began };
+        let hedge = self.hedge_read(capability, pg, &fast.layout, wants, options, awaited);
+        match select(call, pin!(hedge)).await {
             // If the reply is an error, drop the hedge too: it is still counting on this request.
-            Either::Left((answer, _)) => {
-                Ok(self.take(lone, began, answer).map(|buf| (buf, ReadReport::default())))
-            }
-            Either::Right((done, _)) => Ok(done?.and_then(|done| lone.cut_done(done))),
+            Either::Left((reply, _)) => Ok(self
+                .finish_fast_read(fast, began, reply)
+                .map(|buf| (buf, ReadReport::default()))),
+            Either::Right((done, _)) => Ok(done?.and_then(|done| fast.slice_output(done))),
         }
     }
 
     /// Verifies a reply and returns the wanted bytes.
-    fn take(
+    fn finish_fast_read(
         &self,
-        lone: &Lone<'_>,
+        fast: &FastRead<'_>,
         began: Instant,
-        answer: Result<Answer, CallError>,
+        reply: Result<CallReply, CallError>,
     ) -> Option<Buf> {
-        let device = lone.layout.members[lone.want.index].device;
-        let answer = answer.map_err(|error| self.note_error(device, &error)).ok()?;
-        self.answered(device, answer.vitals, began);
-        let asked = lone.asked();
+        let device = fast.layout.members[fast.want.index].device;
+        let reply = reply.map_err(|error| self.record_error(device, &error)).ok()?;
+        self.record_read_reply(device, reply.vitals, began);
+        let range = fast.reply_range();
         let chunk_bytes =
-            if lone.pages.is_empty() { 1 << lone.layout.shape.chunk_log2 } else { asked.len() };
-        let sizes = (asked.len(), chunk_bytes);
-        let buf = self.checked(&lone.layout, &lone.want, sizes, &answer.body, answer.payload?);
-        Some(lone.cut(&buf.ok()?, asked.start))
+            if fast.pages.is_empty() { 1 << fast.layout.pg_layout.chunk_log2 } else { range.len() };
+        let sizes = (range.len(), chunk_bytes);
+        let buf = self.verify_payload(&fast.layout, &fast.want, sizes, &reply.body, reply.payload?);
+        Some(fast.slice(&buf.ok()?, range.start))
     }
 }
 
-impl<'a> Lone<'a> {
+impl<'a> FastRead<'a> {
     fn new(layout: BlockLayout<'a>, index: usize, part: Range<usize>) -> Self {
-        let log2 = layout.shape.chunk_log2;
+        let log2 = layout.pg_layout.chunk_log2;
         let small = |n: usize| u16::try_from(n).unwrap_or(u16::MAX);
         let chunks = small(part.start >> log2)..small(part.end.div_ceil(1 << log2));
         let pages = pages_of(&part, log2).unwrap_or(0..0);
-        Self { layout, want: Want { index, chunks }, pages, part }
+        Self { layout, want: BlockChunks { index, chunks }, pages, part }
     }
 }
 
@@ -214,7 +217,7 @@ mod tests {
     use super::pages_of;
 
     #[test]
-    fn pages_are_those_that_are_touched_and_no_more_than_a_part_of_one_chunk() {
+    fn pages_are_used_only_for_part_of_one_chunk() {
         assert_eq!(pages_of(&(0..1), 14), Some(0..1));
         assert_eq!(pages_of(&(4095..4097), 14), Some(0..2));
         assert_eq!(pages_of(&((5 << 14) + 8192..6 << 14), 14), Some(2..4));

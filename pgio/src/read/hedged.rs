@@ -19,39 +19,39 @@ use bb_runtime::{Buf, BufMut, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::degraded::{Attempt, Awaited, Stop, hull};
-use crate::get::{Miss, Want};
-use crate::io::Place;
+use super::degraded::{AttemptError, ReadAttempt, SlowRequest, covering_range};
+use crate::get::{BlockChunks, Miss};
+use crate::io::DeviceRoute;
 
 /// After this long without a reply, the member's node may be dead, so the cluster map is refreshed.
-const ASK_MAP_AFTER: Duration = Duration::from_secs(1);
+const MAP_REFRESH_AFTER: Duration = Duration::from_secs(1);
 
 /// A completed request or map refresh.
 enum Event {
-    Got(usize, Want, Result<Buf, Miss>),
-    MapIsNew,
+    Reply(usize, BlockChunks, Result<Buf, Miss>),
+    MapRefreshed,
 }
 
 type Events<'a> = FuturesUnordered<Pin<Box<dyn Future<Output = Event> + 'a>>>;
 
 /// A request in flight.
-struct Flight {
-    want: Want,
+struct PendingGet {
+    want: BlockChunks,
     began: Instant,
     /// When to check it next.
     due: Instant,
-    late: bool,
+    overdue: bool,
 }
 
 /// The requests of one attempt.
-pub(crate) struct Race<'a> {
-    wants: &'a [Want],
-    flights: BTreeMap<usize, Flight>,
+pub(crate) struct HedgedRead<'a> {
+    wants: &'a [BlockChunks],
+    pending: BTreeMap<usize, PendingGet>,
     next: usize,
     events: Events<'a>,
-    asking_map: bool,
+    refreshing_map: bool,
     /// A required reconstruction could not get its buffers.
-    short: bool,
+    out_of_buffers: bool,
     /// Buffers for reconstructed blocks.
     pub outputs: Vec<BufMut>,
     /// Preallocated buffers for reconstruction sources.
@@ -60,15 +60,15 @@ pub(crate) struct Race<'a> {
     pub hedged: bool,
 }
 
-impl<'a> Race<'a> {
-    pub fn new(wants: &'a [Want]) -> Self {
+impl<'a> HedgedRead<'a> {
+    pub fn new(wants: &'a [BlockChunks]) -> Self {
         Self {
             wants,
-            flights: BTreeMap::new(),
+            pending: BTreeMap::new(),
             next: 0,
             events: FuturesUnordered::new(),
-            asking_map: false,
-            short: false,
+            refreshing_map: false,
+            out_of_buffers: false,
             outputs: Vec::new(),
             sources: Vec::new(),
             hedged: false,
@@ -76,16 +76,16 @@ impl<'a> Race<'a> {
     }
 
     /// True if the block has an overdue request, or these chunks of it are in flight.
-    fn has_asked(&self, index: usize, chunks: &Range<u16>) -> bool {
-        let mut flights = self.flights.values().filter(|flight| flight.want.index == index);
-        flights.any(|flight| flight.late || flight.want.chunks == *chunks)
+    fn has_requested(&self, index: usize, chunks: &Range<u16>) -> bool {
+        let mut flights = self.pending.values().filter(|get| get.want.index == index);
+        flights.any(|get| get.overdue || get.want.chunks == *chunks)
     }
 }
 
 /// The missing blocks, and what is needed to reconstruct them.
-struct Lack {
+struct Shortfall {
     /// Wanted blocks that have not arrived and are not expected in time.
-    lost: Vec<Want>,
+    lost: Vec<BlockChunks>,
     range: Range<u16>,
     /// Number of blocks that must still be requested.
     more: usize,
@@ -93,67 +93,81 @@ struct Lack {
     certain: bool,
 }
 
-impl<'a> Attempt<'a> {
+impl<'a> ReadAttempt<'a> {
     /// Sends a request as part of the read.
-    pub(crate) fn launch(&self, race: &mut Race<'a>, want: Want, sink: BufMut) {
+    pub(crate) fn launch(&self, read: &mut HedgedRead<'a>, want: BlockChunks, sink: BufMut) {
         let (io, capability, pg, layout) = (self.io, self.capability, self.pg, self.layout);
-        let (now, number) = (io.rt.now(), race.next);
+        let (now, number) = (io.rt.now(), read.next);
         let device = layout.members[want.index].device;
-        let due = now + io.devices.read_late(device);
-        race.next += 1;
-        race.flights.insert(number, Flight { want: want.clone(), began: now, due, late: false });
-        race.events.push(Box::pin(async move {
+        let due = now + io.devices.hedge_delay(device);
+        read.next += 1;
+        read.pending
+            .insert(number, PendingGet { want: want.clone(), began: now, due, overdue: false });
+        read.events.push(Box::pin(async move {
             let result = io.get(capability, pg, layout, &want, sink).await;
-            Event::Got(number, want, result)
+            Event::Reply(number, want, result)
         }));
     }
 
     /// Tracks a request that the caller sent and is waiting for. It becomes overdue like any other,
     /// but its reply is not delivered here.
-    pub(crate) fn watch(race: &mut Race<'a>, want: Want, awaited: &Awaited) {
-        let flight = Flight { want, began: awaited.began, due: awaited.began, late: false };
-        race.flights.insert(race.next, flight);
-        race.next += 1;
-        race.events.push(Box::pin(std::future::pending()));
+    pub(crate) fn track_external(
+        read: &mut HedgedRead<'a>,
+        want: BlockChunks,
+        awaited: &SlowRequest,
+    ) {
+        let get = PendingGet { want, began: awaited.began, due: awaited.began, overdue: false };
+        read.pending.insert(read.next, get);
+        read.next += 1;
+        read.events.push(Box::pin(std::future::pending()));
     }
 
     /// Runs until every wanted block has arrived or can be reconstructed, or no request is left.
-    pub(crate) async fn run_race(&mut self, race: &mut Race<'a>) -> Result<(), Stop> {
+    pub(crate) async fn run_hedged(
+        &mut self,
+        read: &mut HedgedRead<'a>,
+    ) -> Result<(), AttemptError> {
         loop {
-            if let Some(lack) = self.lack(race) {
-                if lack.more > 0 {
-                    self.make_up(race, &lack);
-                } else if self.is_decodable(&lack.range) && self.rest_is_here(race, &lack.lost) {
+            if let Some(shortfall) = self.shortfall(read) {
+                if shortfall.more > 0 {
+                    self.request_sources(read, &shortfall);
+                } else if self.is_decodable(&shortfall.range)
+                    && self.rest_has_arrived(read, &shortfall.lost)
+                {
                     return Ok(());
                 }
-                if race.flights.is_empty() {
-                    return if race.short { Err(Stop::Buffers) } else { Ok(()) };
+                if read.pending.is_empty() {
+                    return if read.out_of_buffers { Err(AttemptError::Buffers) } else { Ok(()) };
                 }
-            } else if race.wants.iter().all(|want| self.has(want)) {
+            } else if read.wants.iter().all(|want| self.has(want)) {
                 return Ok(());
             }
-            let due = race.flights.values().map(|flight| flight.due).min();
+            let due = read.pending.values().map(|get| get.due).min();
             let wait = due.map_or(Duration::ZERO, |due| due.since(self.io.rt.now()));
-            match self.io.rt.timeout(wait, race.events.next()).await {
-                Ok(Some(Event::Got(number, want, result))) => {
-                    race.flights.remove(&number);
-                    self.take(want, result)?;
+            match self.io.rt.timeout(wait, read.events.next()).await {
+                Ok(Some(Event::Reply(number, want, result))) => {
+                    read.pending.remove(&number);
+                    self.record_reply(want, result)?;
                 }
-                Ok(Some(Event::MapIsNew)) => {
-                    race.asking_map = false;
-                    self.look_at_map(race);
+                Ok(Some(Event::MapRefreshed)) => {
+                    read.refreshing_map = false;
+                    self.drop_offline_members(read);
                 }
                 Ok(None) => return Ok(()),
-                Err(_) => self.look_at_clock(race),
+                Err(_) => self.check_overdue(read),
             }
         }
     }
 
-    fn has(&self, want: &Want) -> bool {
+    fn has(&self, want: &BlockChunks) -> bool {
         self.find(want.index, &want.chunks).is_some()
     }
 
-    fn take(&mut self, want: Want, result: Result<Buf, Miss>) -> Result<(), Stop> {
+    fn record_reply(
+        &mut self,
+        want: BlockChunks,
+        result: Result<Buf, Miss>,
+    ) -> Result<(), AttemptError> {
         match result {
             Ok(buf) => self.held.entry(want.index).or_default().push((want.chunks, buf)),
             Err(miss) => {
@@ -165,118 +179,124 @@ impl<'a> Attempt<'a> {
 
     /// Determines what is missing, counting on requests that are not overdue. Returns `None` if
     /// nothing is missing.
-    fn lack(&self, race: &Race<'a>) -> Option<Lack> {
-        let in_time = |want: &Want| {
-            race.flights.values().any(|f| !f.late && f.want.index == want.index)
+    fn shortfall(&self, read: &HedgedRead<'a>) -> Option<Shortfall> {
+        let in_time = |want: &BlockChunks| {
+            read.pending.values().any(|f| !f.overdue && f.want.index == want.index)
                 && !self.missed.contains_key(&want.index)
         };
-        let lost: Vec<Want> =
-            race.wants.iter().filter(|w| !self.has(w) && !in_time(w)).cloned().collect();
+        let lost: Vec<BlockChunks> =
+            read.wants.iter().filter(|w| !self.has(w) && !in_time(w)).cloned().collect();
         if lost.is_empty() {
             return None;
         }
         let certain = lost.iter().any(|want| self.missed.contains_key(&want.index));
-        let range = hull(&lost);
+        let range = covering_range(&lost);
         let coming = (0..self.layout.members.len())
-            .filter(|index| self.find(*index, &range).is_some() || self.comes(race, *index, &range))
+            .filter(|index| {
+                self.find(*index, &range).is_some() || self.is_expected(read, *index, &range)
+            })
             .count();
-        let more = self.layout.shape.geometry.data().saturating_sub(coming);
-        Some(Lack { lost, range, more, certain })
+        let more = self.layout.pg_layout.geometry.data().saturating_sub(coming);
+        Some(Shortfall { lost, range, more, certain })
     }
 
     /// True if a request for these chunks of the block is in flight and not overdue.
-    fn comes(&self, race: &Race<'a>, index: usize, range: &Range<u16>) -> bool {
+    fn is_expected(&self, read: &HedgedRead<'a>, index: usize, range: &Range<u16>) -> bool {
         let covers = |have: &Range<u16>| have.start <= range.start && range.end <= have.end;
-        let in_time = |f: &Flight| !f.late && f.want.index == index && covers(&f.want.chunks);
-        race.flights.values().any(in_time)
+        let in_time =
+            |f: &PendingGet| !f.overdue && f.want.index == index && covers(&f.want.chunks);
+        read.pending.values().any(in_time)
     }
 
     fn is_decodable(&self, range: &Range<u16>) -> bool {
         let held = (0..self.layout.members.len()).filter(|i| self.find(*i, range).is_some());
-        held.count() >= self.layout.shape.geometry.data()
+        held.count() >= self.layout.pg_layout.geometry.data()
     }
 
-    fn rest_is_here(&self, race: &Race<'a>, lost: &[Want]) -> bool {
-        race.wants.iter().all(|want| self.has(want) || lost.contains(want))
+    fn rest_has_arrived(&self, read: &HedgedRead<'a>, lost: &[BlockChunks]) -> bool {
+        read.wants.iter().all(|want| self.has(want) || lost.contains(want))
     }
 
     /// Requests the sources for a reconstruction: all that are needed, or none.
-    fn make_up(&mut self, race: &mut Race<'a>, lack: &Lack) {
+    fn request_sources(&mut self, read: &mut HedgedRead<'a>, shortfall: &Shortfall) {
         let (map, now) = (self.io.view.map(), self.io.rt.now());
         let mut spare: Vec<usize> = (0..self.layout.members.len())
             .filter(|index| {
-                self.find(*index, &lack.range).is_none()
+                self.find(*index, &shortfall.range).is_none()
                     && !self.missed.contains_key(index)
-                    && !race.has_asked(*index, &lack.range)
+                    && !read.has_requested(*index, &shortfall.range)
             })
             .collect();
         // Prefer responsive members, then data blocks, because those need no decoding.
         let device = |index: usize| self.layout.members[index].device;
-        spare.sort_by_key(|index| (self.io.devices.is_silent(&map, device(*index), now), *index));
-        if spare.len() < lack.more {
+        spare.sort_by_key(|index| {
+            (self.io.devices.is_unresponsive(&map, device(*index), now), *index)
+        });
+        if spare.len() < shortfall.more {
             return;
         }
-        spare.truncate(lack.more);
-        let bytes = usize::from(lack.range.end - lack.range.start) << self.layout.shape.chunk_log2;
-        race.sources.retain(|buffer| buffer.capacity() >= bytes);
-        let sources = spare.len().saturating_sub(race.sources.len());
-        let outputs = lack.lost.len().saturating_sub(race.outputs.len());
+        spare.truncate(shortfall.more);
+        let bytes = usize::from(shortfall.range.end - shortfall.range.start)
+            << self.layout.pg_layout.chunk_log2;
+        read.sources.retain(|buffer| buffer.capacity() >= bytes);
+        let sources = spare.len().saturating_sub(read.sources.len());
+        let outputs = shortfall.lost.len().saturating_sub(read.outputs.len());
         let Some(mut buffers) = self.io.try_buffers(&vec![bytes; sources + outputs]) else {
-            race.short |= lack.certain;
+            read.out_of_buffers |= shortfall.certain;
             return;
         };
-        if !lack.certain && !self.io.late_reads.spend(spare.len()) {
+        if !shortfall.certain && !self.io.read_hedges.spend(spare.len()) {
             return;
         }
-        race.outputs.extend(buffers.split_off(sources));
-        buffers.extend(race.sources.drain(..spare.len() - sources));
-        if !lack.certain {
-            race.hedged = true;
+        read.outputs.extend(buffers.split_off(sources));
+        buffers.extend(read.sources.drain(..spare.len() - sources));
+        if !shortfall.certain {
+            read.hedged = true;
             self.io.count(|stats| {
                 stats.hedges += 1;
                 stats.hedge_gets += spare.len() as u64;
             });
         }
         for (index, sink) in spare.into_iter().zip(buffers) {
-            self.launch(race, Want { index, chunks: lack.range.clone() }, sink);
+            self.launch(read, BlockChunks { index, chunks: shortfall.range.clone() }, sink);
         }
     }
 
     /// Marks requests past their hedge delay as overdue, unless all devices are slow.
-    fn look_at_clock(&self, race: &mut Race<'a>) {
+    fn check_overdue(&self, read: &mut HedgedRead<'a>) {
         let (io, now) = (self.io, self.io.rt.now());
-        let mut ask_map = false;
-        for flight in race.flights.values_mut().filter(|flight| flight.due <= now) {
-            let device = self.layout.members[flight.want.index].device;
-            let waited = now.since(flight.began);
-            ask_map |= waited >= ASK_MAP_AFTER;
+        let mut refresh_map = false;
+        for get in read.pending.values_mut().filter(|get| get.due <= now) {
+            let device = self.layout.members[get.want.index].device;
+            let waited = now.since(get.began);
+            refresh_map |= waited >= MAP_REFRESH_AFTER;
             // A slow network or a loaded cluster is not this device's fault. The exemption is
             // time-limited.
-            let all = waited < ASK_MAP_AFTER && io.devices.all_late(device, flight.began, now);
-            flight.late |= !all;
-            flight.due = now + waited.max(Duration::from_millis(1));
+            let all = waited < MAP_REFRESH_AFTER && io.devices.all_slow(device, get.began, now);
+            get.overdue |= !all;
+            get.due = now + waited.max(Duration::from_millis(1));
         }
-        if ask_map && !std::mem::replace(&mut race.asking_map, true) {
+        if refresh_map && !std::mem::replace(&mut read.refreshing_map, true) {
             let refresh = io.view.refresh();
-            race.events.push(Box::pin(async move {
+            read.events.push(Box::pin(async move {
                 refresh.await;
-                Event::MapIsNew
+                Event::MapRefreshed
             }));
         }
     }
 
     /// Stops waiting for members that the new cluster map shows as down.
-    fn look_at_map(&mut self, race: &mut Race<'a>) {
-        for flight in race.flights.values() {
-            let index = flight.want.index;
-            let miss = match self.io.place(self.layout.members[index].device) {
-                Place::At(..) => continue,
-                Place::Away => Miss::Away,
-                Place::Gone => Miss::Lost,
+    fn drop_offline_members(&mut self, read: &mut HedgedRead<'a>) {
+        for get in read.pending.values() {
+            let index = get.want.index;
+            let miss = match self.io.route(self.layout.members[index].device) {
+                DeviceRoute::At(..) => continue,
+                DeviceRoute::Offline => Miss::Offline,
+                DeviceRoute::Failed => Miss::Lost,
             };
             self.missed.entry(index).or_insert(miss);
         }
         let missed = &self.missed;
-        race.flights.retain(|_, flight| !missed.contains_key(&flight.want.index));
+        read.pending.retain(|_, get| !missed.contains_key(&get.want.index));
     }
 }

@@ -13,16 +13,16 @@ use bb_runtime::Buf;
 use bb_transport::{CallError, Outgoing};
 
 use crate::ReadError;
-use crate::io::{PgIo, Place, Primary, partition_lost, while_current};
+use crate::io::{DeviceRoute, PgIo, Primary, partition_lost, while_current};
 use crate::layout::BlockLayout;
-use degraded::{ReadOptions, ReadReport, Want};
+use degraded::{BlockChunks, ReadOptions, ReadReport};
 
 /// Number of retries for inline data that fails its checksum.
-const DAMAGED_TRIES: u32 = 2;
+const CORRUPT_RETRIES: u32 = 2;
 
 /// A contiguous range of a group's data.
 #[derive(Clone, Debug)]
-pub struct Piece {
+pub struct PgSlice {
     /// Offset in the group's data, in bytes.
     pub pg_offset: usize,
     /// The bytes.
@@ -42,10 +42,10 @@ impl PgIo {
         out: &mut [u8],
         options: ReadOptions,
     ) -> Result<ReadReport, ReadError> {
-        let (pieces, report) =
+        let (slices, report) =
             self.fetch(capability, descriptor, pg_offset, out.len(), options).await?;
-        for piece in pieces {
-            out[piece.pg_offset - pg_offset..][..piece.bytes.len()].copy_from_slice(&piece.bytes);
+        for slice in slices {
+            out[slice.pg_offset - pg_offset..][..slice.bytes.len()].copy_from_slice(&slice.bytes);
         }
         Ok(report)
     }
@@ -62,54 +62,55 @@ impl PgIo {
         pg_offset: usize,
         len: usize,
         options: ReadOptions,
-    ) -> Result<(Vec<Piece>, ReadReport), ReadError> {
-        let room = usize::try_from(descriptor.data_bytes()).unwrap_or(0);
-        if len == 0 || pg_offset.checked_add(len).is_none_or(|end| end > room) {
+    ) -> Result<(Vec<PgSlice>, ReadReport), ReadError> {
+        let capacity = usize::try_from(descriptor.data_bytes()).unwrap_or(0);
+        if len == 0 || pg_offset.checked_add(len).is_none_or(|end| end > capacity) {
             return Err(ReadError::Descriptor("range exceeds the parity group".into()));
         }
         let Some(layout) = BlockLayout::of(&descriptor.body)? else {
             let bytes =
                 self.inline(capability, descriptor).await?.slice(pg_offset..pg_offset + len);
-            return Ok((vec![Piece { pg_offset, bytes }], ReadReport::default()));
+            return Ok((vec![PgSlice { pg_offset, bytes }], ReadReport::default()));
         };
-        let (block_bytes, end) = (layout.shape.block_bytes(), pg_offset + len);
+        let (block_bytes, end) = (layout.pg_layout.block_bytes(), pg_offset + len);
         let first = pg_offset / block_bytes;
         if end <= (first + 1) * block_bytes {
             let part = pg_offset - first * block_bytes..end - first * block_bytes;
-            let got = self.stretch(capability, descriptor.pg, &layout, (first, part), options);
+            let got =
+                self.read_block_range(capability, descriptor.pg, &layout, (first, part), options);
             let (bytes, report) = got.await?;
-            return Ok((vec![Piece { pg_offset, bytes }], report));
+            return Ok((vec![PgSlice { pg_offset, bytes }], report));
         }
-        let chunk_log2 = layout.shape.chunk_log2;
+        let chunk_log2 = layout.pg_layout.chunk_log2;
         let mut wants = Vec::new();
         for index in first..end.div_ceil(block_bytes) {
             let base = index * block_bytes;
             let from = pg_offset.saturating_sub(base) >> chunk_log2;
             let to = (end - base).min(block_bytes).div_ceil(1 << chunk_log2);
             let chunk = |n: usize| u16::try_from(n).unwrap_or(u16::MAX);
-            wants.push(Want { index, chunks: chunk(from)..chunk(to) });
+            wants.push(BlockChunks { index, chunks: chunk(from)..chunk(to) });
         }
         let (bufs, report) =
             self.gather(capability, descriptor.pg, &layout, &wants, options).await?;
-        let cut = |(want, buf): (&Want, Buf)| {
+        let cut = |(want, buf): (&BlockChunks, Buf)| {
             let base = want.index * block_bytes + (usize::from(want.chunks.start) << chunk_log2);
             let from = pg_offset.max(base);
             let to = end.min(base + buf.len());
-            Piece { pg_offset: from, bytes: buf.slice(from - base..to - base) }
+            PgSlice { pg_offset: from, bytes: buf.slice(from - base..to - base) }
         };
         Ok((wants.iter().zip(bufs).map(cut).collect(), report))
     }
 
     /// True if a data block of the group is known to be unavailable and can be reconstructed.
-    pub fn lacks_data(&self, descriptor: &PgDescriptor) -> bool {
+    pub fn is_degraded(&self, descriptor: &PgDescriptor) -> bool {
         let PgBody::Blocks { data, members, .. } = &descriptor.body else { return false };
         let (map, now, data) = (self.view.map(), self.rt.now(), usize::from(*data));
-        let away = |member: &Member| {
-            !matches!(self.place(member.device), Place::At(..))
-                || self.devices.is_silent(&map, member.device, now)
+        let unavailable = |member: &Member| {
+            !matches!(self.route(member.device), DeviceRoute::At(..))
+                || self.devices.is_unresponsive(&map, member.device, now)
         };
-        members.iter().take(data).any(away)
-            && members.iter().filter(|member| !away(member)).count() >= data
+        members.iter().take(data).any(unavailable)
+            && members.iter().filter(|member| !unavailable(member)).count() >= data
     }
 
     /// Reads the same chunk-aligned range from every data block. `pg_offset` locates the range in
@@ -118,31 +119,32 @@ impl PgIo {
     ///
     /// # Errors
     /// [`ReadError`].
-    pub async fn fetch_across(
+    pub async fn fetch_stripe(
         &self,
         capability: &Capability,
         descriptor: &PgDescriptor,
         pg_offset: usize,
         len: usize,
         options: ReadOptions,
-    ) -> Result<Vec<Piece>, ReadError> {
+    ) -> Result<Vec<PgSlice>, ReadError> {
         let outside = || ReadError::Descriptor("range exceeds the block".into());
         let layout = BlockLayout::of(&descriptor.body)?.ok_or_else(outside)?;
-        let (block_bytes, log2) = (layout.shape.block_bytes(), layout.shape.chunk_log2);
+        let (block_bytes, log2) = (layout.pg_layout.block_bytes(), layout.pg_layout.chunk_log2);
         let from = pg_offset % block_bytes;
         if len == 0 || from + len > block_bytes || !(from | len).is_multiple_of(1 << log2) {
             return Err(outside());
         }
         let chunk = |n: usize| u16::try_from(n >> log2).unwrap_or(u16::MAX);
         let chunks = chunk(from)..chunk(from + len);
-        let data = 0..layout.shape.geometry.data();
-        let wants: Vec<Want> = data.map(|index| Want { index, chunks: chunks.clone() }).collect();
+        let data = 0..layout.pg_layout.geometry.data();
+        let wants: Vec<BlockChunks> =
+            data.map(|index| BlockChunks { index, chunks: chunks.clone() }).collect();
         let (bufs, _) = self.gather(capability, descriptor.pg, &layout, &wants, options).await?;
-        let piece = |(want, bytes): (&Want, Buf)| Piece {
+        let slice = |(want, bytes): (&BlockChunks, Buf)| PgSlice {
             pg_offset: want.index * block_bytes + from,
             bytes,
         };
-        Ok(wants.iter().zip(bufs).map(piece).collect())
+        Ok(wants.iter().zip(bufs).map(slice).collect())
     }
 
     /// Reads all data of an inline group from its home partition.
@@ -157,13 +159,13 @@ impl PgIo {
         let (len, home) = (len as usize, descriptor.pg.home);
         let pg = descriptor.pg.into();
         let body = meta::encode(&GetInline { capability: capability.into(), pg });
-        let give_up = self.rt.now() + self.limits.give_up;
+        let deadline = self.rt.now() + self.limits.operation_timeout;
         for attempt in 0.. {
             let primary = Primary::of(&self.view.map(), home);
             let (address, fence) = match &primary {
                 Primary::At { address, config, .. } => (address, *config),
                 Primary::Lost => return Err(ReadError::Refused(partition_lost(home))),
-                Primary::Down if self.rt.now() >= give_up => return Err(ReadError::Unreachable),
+                Primary::Down if self.rt.now() >= deadline => return Err(ReadError::Unreachable),
                 Primary::Down => {
                     self.back_off(attempt).await;
                     self.view.refresh().await;
@@ -178,9 +180,9 @@ impl PgIo {
             let call = self.caller.call(address, request);
             let is_current = || primary.is_still(&self.view.map(), home);
             match while_current(&self.rt, &*self.view, call, is_current).await {
-                Ok(answer) => {
-                    self.view.seen(answer.vitals);
-                    let bytes = answer.payload.map(bb_runtime::BufMut::freeze);
+                Ok(reply) => {
+                    self.view.observe_load(reply.vitals);
+                    let bytes = reply.payload.map(bb_runtime::BufMut::freeze);
                     let good = bytes.filter(|b| {
                         b.len() == len && (crc32c(b) == crc || Mutant::TrustCrc.is_active())
                     });
@@ -188,12 +190,12 @@ impl PgIo {
                         Some(bytes) => return Ok(bytes),
                         // Corrupted in transit or at the home partition. There is no other copy to
                         // try.
-                        None if attempt < DAMAGED_TRIES => {}
+                        None if attempt < CORRUPT_RETRIES => {}
                         None => return Err(ReadError::Lost { missing: 1, parity: 0 }),
                     }
                 }
-                Err(CallError::Refused(failure, vitals)) => {
-                    self.view.seen(vitals);
+                Err(CallError::Refused(failure, report)) => {
+                    self.view.observe_load(report);
                     match failure.kind() {
                         Code::Stale => return Err(ReadError::Stale),
                         Code::Corrupt => return Err(ReadError::Lost { missing: 1, parity: 0 }),
@@ -203,7 +205,7 @@ impl PgIo {
                 }
                 Err(_) => {}
             }
-            if self.rt.now() >= give_up {
+            if self.rt.now() >= deadline {
                 return Err(ReadError::Unreachable);
             }
             self.back_off(attempt).await;

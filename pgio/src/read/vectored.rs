@@ -6,10 +6,10 @@ use bb_erasure::crc32c_chunks;
 use bb_proto::{Capability, GetBlock, GetBlockReply, Kind, PgDescriptor};
 use bb_transport::Outgoing;
 
-use crate::devices::Work;
-use crate::io::{PgIo, Place};
+use crate::devices::IoKind;
+use crate::io::{DeviceRoute, PgIo};
 use crate::layout::BlockLayout;
-use crate::read::Piece;
+use crate::read::PgSlice;
 
 /// A range of chunks in a block.
 type Run = Range<usize>;
@@ -20,30 +20,30 @@ impl PgIo {
     ///
     /// Does not retry or reconstruct. If it returns `None`, use [`PgIo::fetch`] to get the data or
     /// the error.
-    pub async fn fetch_scattered(
+    pub async fn fetch_vectored(
         &self,
         capability: &Capability,
         descriptor: &PgDescriptor,
         ranges: &[Range<usize>],
-    ) -> Option<Vec<Piece>> {
+    ) -> Option<Vec<PgSlice>> {
         let layout = BlockLayout::of(&descriptor.body).ok()??;
-        let shape = layout.shape;
-        let index = ranges.first()?.start / shape.block_bytes();
-        let base = index * shape.block_bytes();
+        let pg_layout = layout.pg_layout;
+        let index = ranges.first()?.start / pg_layout.block_bytes();
+        let base = index * pg_layout.block_bytes();
         let inside = |range: &Range<usize>| {
             base <= range.start
                 && range.start < range.end
-                && range.end <= base + shape.block_bytes()
+                && range.end <= base + pg_layout.block_bytes()
         };
-        let apart = ranges.is_sorted_by(|one, next| one.end <= next.start);
-        if index >= shape.geometry.data() || !ranges.iter().all(inside) || !apart {
+        let disjoint = ranges.is_sorted_by(|one, next| one.end <= next.start);
+        if index >= pg_layout.geometry.data() || !ranges.iter().all(inside) || !disjoint {
             return None;
         }
-        let runs = runs_of(ranges, base, shape.chunk_log2);
+        let runs = runs_of(ranges, base, pg_layout.chunk_log2);
         let device = layout.members[index].device;
         let (map, now) = (self.view.map(), self.rt.now());
-        let Place::At(address, fence) = self.place(device) else { return None };
-        if self.devices.is_silent(&map, device, now) {
+        let DeviceRoute::At(address, fence) = self.route(device) else { return None };
+        if self.devices.is_unresponsive(&map, device, now) {
             return None;
         }
         let small = |n: usize| u16::try_from(n).ok();
@@ -54,43 +54,43 @@ impl PgIo {
             pg: descriptor.pg,
             capability: *capability,
             index: u8::try_from(index).ok()?,
-            chunk_log2: shape.chunk_log2,
+            chunk_log2: pg_layout.chunk_log2,
             chunk_first,
             chunk_count,
-            more: numbers.collect(),
+            extra_runs: numbers.collect(),
             pages: 0..0,
         }
         .encode();
-        let bytes = runs.iter().map(Run::len).sum::<usize>() << shape.chunk_log2;
-        let (mut sink, _under_way) = self.take_one_for_read(bytes).await;
+        let bytes = runs.iter().map(Run::len).sum::<usize>() << pg_layout.chunk_log2;
+        let (mut sink, _permit) = self.take_one_for_read(bytes).await;
         sink.set_len(bytes);
         self.count(|stats| stats.gets += 1);
-        let asked = self.rt.now();
-        let _begun = self.devices.begin(&map, device, Work::Read, asked);
+        let sent_at = self.rt.now();
+        let _in_flight = self.devices.begin(&map, device, IoKind::Read, sent_at);
         let request =
             Outgoing::new(Kind::GetBlock, self.limits.class, self.limits.get_timeout, body)
                 .to(device.0, fence)
                 .with_sink(sink);
-        let answer = match self.caller.call(&address, request).await {
-            Ok(answer) => answer,
+        let reply = match self.caller.call(&address, request).await {
+            Ok(reply) => reply,
             Err(error) => {
-                self.note_error(device, &error);
+                self.record_error(device, &error);
                 return None;
             }
         };
         let now = self.rt.now();
-        self.note(device, answer.vitals);
-        self.devices.well(device, Work::Read, now.since(asked), now);
-        let (payload, crcs) = (answer.payload?.freeze(), GetBlockReply::crcs(&answer.body).ok()?);
-        let right =
-            payload.len() == bytes && crc32c_chunks(&payload, 1 << shape.chunk_log2).eq(crcs);
-        if !right {
+        self.record_load(device, reply.vitals);
+        self.devices.record_success(device, IoKind::Read, now.since(sent_at), now);
+        let (payload, crcs) = (reply.payload?.freeze(), GetBlockReply::crcs(&reply.body).ok()?);
+        let valid =
+            payload.len() == bytes && crc32c_chunks(&payload, 1 << pg_layout.chunk_log2).eq(crcs);
+        if !valid {
             tracing::warn!(device = device.0, index, "chunk checksum mismatch");
             return None;
         }
         let cut = |range: &Range<usize>| {
-            let at = place_in(&runs, range.start - base, shape.chunk_log2);
-            Piece { pg_offset: range.start, bytes: payload.slice(at..at + range.len()) }
+            let at = payload_offset(&runs, range.start - base, pg_layout.chunk_log2);
+            PgSlice { pg_offset: range.start, bytes: payload.slice(at..at + range.len()) }
         };
         Some(ranges.iter().map(cut).collect())
     }
@@ -112,7 +112,7 @@ fn runs_of(ranges: &[Range<usize>], base: usize, chunk_log2: u8) -> Vec<Run> {
 }
 
 /// Maps offset `within` in the block to its offset in the payload of these runs.
-fn place_in(runs: &[Run], within: usize, chunk_log2: u8) -> usize {
+fn payload_offset(runs: &[Run], within: usize, chunk_log2: u8) -> usize {
     let chunk = within >> chunk_log2;
     let before: usize = runs.iter().take_while(|run| run.end <= chunk).map(Run::len).sum();
     let start = runs.iter().find(|run| run.contains(&chunk)).map_or(0, |run| run.start);
@@ -126,7 +126,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_byte_is_found_where_its_chunk_lies_in_the_payload(
+        fn payload_offset_locates_every_requested_byte(
             lens in proptest::collection::vec((1_usize..9_000, 0_usize..20_000), 1..12),
             base in 0_usize..3,
         ) {
@@ -144,7 +144,7 @@ mod tests {
             let offsets = |run: &Run| run.start << LOG2..run.end << LOG2;
             let payload: Vec<usize> = runs.iter().flat_map(offsets).collect();
             for range in &ranges {
-                let from = place_in(&runs, range.start - base, LOG2);
+                let from = payload_offset(&runs, range.start - base, LOG2);
                 let found = &payload[from..from + range.len()];
                 prop_assert!(found.iter().copied().eq(range.start - base..range.end - base));
             }

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bb_cluster::{ClusterMap, DeviceEntry, NodeEntry, NodeState, PartitionEntry};
 use bb_erasure::{Geometry, crc32c};
-use bb_pgio::{Limits, PgIo, ReadError, ReadOptions, Sealed, Shape, View, WriteError};
+use bb_pgio::{Limits, PgIo, PgLayout, ReadError, ReadOptions, Sealed, View, WriteError};
 use bb_proto::{
     Capability, Code, Failure, GetBlock, GetBlockReply, Kind, PartitionId, PgBody, PgDescriptor,
     PgId, PutBlock, SessionId, Tick,
 };
 use bb_runtime::{Buf, BufPool, Rt};
-use bb_transport::{Address, Answer, CallError, CallFuture, Caller, Outgoing, Vitals};
+use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 
 pub const POOL_BYTES: usize = 32 << 20;
 
@@ -23,7 +23,7 @@ pub const POOL_BYTES: usize = 32 << 20;
 pub enum Fault {
     Full,
     Failed,
-    Silent,
+    Unresponsive,
     /// Delays replies by this many milliseconds.
     Slow(u64),
     /// Connections to the device fail.
@@ -31,7 +31,7 @@ pub enum Fault {
     /// Replies `Busy` this many times.
     Busy(u32),
     /// This many replies are corrupted in transit.
-    DamagedOnTheWay(u32),
+    CorruptInTransit(u32),
 }
 
 /// A block and the CRC32Cs of its chunks.
@@ -72,12 +72,12 @@ impl Caller for Members {
 }
 
 impl Members {
-    fn serve(&self, request: Outgoing) -> Result<Answer, CallError> {
-        let refuse = |code| Err(CallError::Refused(Failure::new(code, ""), Vitals::default()));
+    fn serve(&self, request: Outgoing) -> Result<CallReply, CallError> {
+        let refuse = |code| Err(CallError::Refused(Failure::new(code, ""), LoadReport::default()));
         let device = request.target;
         let fault = self.faults.borrow().get(&device).copied();
         match fault {
-            Some(Fault::Silent) => return Err(CallError::TimedOut),
+            Some(Fault::Unresponsive) => return Err(CallError::TimedOut),
             Some(Fault::Unconnected) => {
                 return Err(CallError::Disconnected { maybe_sent: false });
             }
@@ -89,7 +89,7 @@ impl Members {
             }
             _ => {}
         }
-        let vitals = Vitals { tick: Tick(7), load: 0, free_mib: self.free_mib.get() };
+        let report = LoadReport { tick: Tick(7), load: 0, free_mib: self.free_mib.get() };
         if request.kind == Kind::PutBlock {
             self.puts.set(self.puts.get() + 1);
             let put = PutBlock::decode(&request.body).expect("well formed");
@@ -99,7 +99,7 @@ impl Members {
                 assert_eq!(crc32c(chunk), *crc);
             }
             self.blocks.borrow_mut().insert((device, put.pg, put.index), (bytes, put.chunk_crcs));
-            return Ok(Answer { body: Vec::new(), payload: None, vitals });
+            return Ok(CallReply { body: Vec::new(), payload: None, vitals: report });
         }
         self.gets.set(self.gets.get() + 1);
         let get = GetBlock::decode(&request.body).expect("well formed");
@@ -118,14 +118,14 @@ impl Members {
             chunk_crcs = vec![crc32c(&wanted)];
         }
         sink.copy_from_slice(&wanted);
-        if let Some(Fault::DamagedOnTheWay(n)) = fault
+        if let Some(Fault::CorruptInTransit(n)) = fault
             && n > 0
         {
-            self.faults.borrow_mut().insert(device, Fault::DamagedOnTheWay(n - 1));
+            self.faults.borrow_mut().insert(device, Fault::CorruptInTransit(n - 1));
             sink[0] ^= 1;
         }
         let body = GetBlockReply { chunk_crcs }.encode();
-        Ok(Answer { body, payload: Some(sink), vitals })
+        Ok(CallReply { body, payload: Some(sink), vitals: report })
     }
 }
 
@@ -140,7 +140,7 @@ impl View for Map {
     fn map(&self) -> Rc<ClusterMap> {
         self.now.borrow().clone()
     }
-    fn seen(&self, _vitals: Vitals) {}
+    fn observe_load(&self, _report: LoadReport) {}
     fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>> {
         if let Some(next) = self.next.borrow_mut().take() {
             *self.now.borrow_mut() = Rc::new(next);
@@ -224,18 +224,18 @@ pub fn pattern(len: usize) -> Vec<u8> {
 impl World {
     pub async fn sealed(&self, geometry: (u8, u8), contents: &[u8]) -> Sealed {
         let geometry = Geometry::try_from(geometry).expect("valid");
-        let shape = Shape::fit(geometry, contents.len(), 12);
-        let data: Vec<Buf> = (0..shape.geometry.data())
+        let layout = PgLayout::fit(geometry, contents.len(), 12);
+        let data: Vec<Buf> = (0..layout.geometry.data())
             .map(|i| {
-                let mut buf = self.pool.try_alloc_zeroed(shape.block_bytes()).expect("space");
-                let from = (i * shape.block_bytes()).min(contents.len());
-                let to = (from + shape.block_bytes()).min(contents.len());
+                let mut buf = self.pool.try_alloc_zeroed(layout.block_bytes()).expect("space");
+                let from = (i * layout.block_bytes()).min(contents.len());
+                let to = (from + layout.block_bytes()).min(contents.len());
                 buf[..to - from].copy_from_slice(&contents[from..to]);
                 buf.freeze()
             })
             .collect();
-        let parity = self.io.parity_buffers(&shape).await;
-        Sealed::new(shape, data, parity).expect("fits")
+        let parity = self.io.parity_buffers(&layout).await;
+        Sealed::new(layout, data, parity).expect("fits")
     }
 
     pub async fn write(&self, g: (u8, u8), contents: &[u8]) -> Result<PgDescriptor, WriteError> {

@@ -73,7 +73,7 @@ impl Method for Auto {
     }
 
     fn initiate(&self) -> Box<dyn Exchange> {
-        Box::new(Chosen { munge: self.munge.clone(), exchange: None })
+        Box::new(AutoExchange { munge: self.munge.clone(), exchange: None })
     }
 
     fn respond(&self) -> Box<dyn Exchange> {
@@ -82,12 +82,12 @@ impl Method for Auto {
     }
 }
 
-struct Chosen {
+struct AutoExchange {
     munge: Rc<Munge>,
     exchange: Option<Box<dyn Exchange>>,
 }
 
-impl Exchange for Chosen {
+impl Exchange for AutoExchange {
     fn step<'a>(&'a mut self, received: Received<'a>) -> StepFuture<'a> {
         Box::pin(async move {
             if received.method == AUTO {

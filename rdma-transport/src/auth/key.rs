@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_made_once_for_its_owner_alone_and_read_again() {
+    fn key_is_created_once_with_mode_0600() {
         let folder = folder("made");
         let path = folder.join("etc/cluster.key");
         assert!(matches!(ClusterKey::load(&path), Err(KeyError::Missing { .. })));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_others_can_read_or_of_another_length_is_refused() {
+    fn key_with_wrong_mode_or_length_is_rejected() {
         let folder = folder("bad");
         let path = folder.join("cluster.key");
         ClusterKey::create(&path).unwrap();
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_for_other_uses_other_clusters_and_of_other_files_sign_otherwise() {
+    fn signature_depends_on_key_purpose_and_cluster() {
         let (one, mut other) = ([3; KEY_BYTES], [3; KEY_BYTES]);
         other[31] = 4;
         let sign = |key, purpose, cluster: &[u8]| {

@@ -25,7 +25,7 @@ const OPTION_SOCKET: c_int = 8;
 const SUCCESS: c_int = 0;
 /// Errors that do not mean a bad credential: internal error, out of memory, socket error and
 /// timeout.
-const NOT_NOW: [c_int; 4] = [1, 5, 6, 7];
+const UNAVAILABLE_ERRORS: [c_int; 4] = [1, 5, 6, 7];
 
 type Context = *mut c_void;
 
@@ -34,8 +34,8 @@ struct Library {
     create: unsafe extern "C" fn() -> Context,
     destroy: unsafe extern "C" fn(Context),
     set: unsafe extern "C" fn(Context, c_int, ...) -> c_int,
-    explain: unsafe extern "C" fn(Context) -> *const c_char,
-    name: unsafe extern "C" fn(c_int) -> *const c_char,
+    ctx_strerror: unsafe extern "C" fn(Context) -> *const c_char,
+    strerror: unsafe extern "C" fn(c_int) -> *const c_char,
     encode: unsafe extern "C" fn(*mut *mut c_char, Context, *const c_void, c_int) -> c_int,
     decode: unsafe extern "C" fn(
         *const c_char,
@@ -56,7 +56,7 @@ fn library() -> Result<&'static Library, MungeError> {
             format!("cannot load {name} ({why}); install it (Debian package: libmunge2)")
         })
     });
-    loaded.as_ref().map_err(|why| MungeError::NotNow(why.clone()))
+    loaded.as_ref().map_err(|why| MungeError::Unavailable(why.clone()))
 }
 
 fn load() -> Result<Library, String> {
@@ -75,10 +75,10 @@ fn load() -> Result<Library, String> {
             set: transmute::<*mut c_void, unsafe extern "C" fn(Context, c_int, ...) -> c_int>(
                 find(c"munge_ctx_set")?,
             ),
-            explain: transmute::<*mut c_void, unsafe extern "C" fn(Context) -> *const c_char>(
+            ctx_strerror: transmute::<*mut c_void, unsafe extern "C" fn(Context) -> *const c_char>(
                 find(c"munge_ctx_strerror")?,
             ),
-            name: transmute::<*mut c_void, unsafe extern "C" fn(c_int) -> *const c_char>(find(
+            strerror: transmute::<*mut c_void, unsafe extern "C" fn(c_int) -> *const c_char>(find(
                 c"munge_strerror",
             )?),
             encode: transmute::<
@@ -119,31 +119,31 @@ impl Call {
         // SAFETY: the function takes no arguments.
         let context = unsafe { (library.create)() };
         if context.is_null() {
-            return Err(MungeError::NotNow("munge: cannot create a context".to_owned()));
+            return Err(MungeError::Unavailable("munge: cannot create a context".to_owned()));
         }
         let call = Self { library, context };
         if let Some(socket) = socket {
             let named = CString::new(socket.as_os_str().as_bytes());
             let named = named.map_err(|_| {
-                MungeError::NotNow("munge: the socket path contains a NUL byte".to_owned())
+                MungeError::Unavailable("munge: the socket path contains a NUL byte".to_owned())
             })?;
             // SAFETY: the option takes a string, which the library copies.
             let set = unsafe { (library.set)(call.context, OPTION_SOCKET, named.as_ptr()) };
-            call.judge(set)?;
+            call.check(set)?;
         }
         Ok(call)
     }
 
-    fn judge(&self, result: c_int) -> Result<(), MungeError> {
+    fn check(&self, result: c_int) -> Result<(), MungeError> {
         if result == SUCCESS {
             return Ok(());
         }
         // SAFETY: the context is valid, and the returned string lives as long as it does.
-        let mut text = unsafe { (self.library.explain)(self.context) };
+        let mut text = unsafe { (self.library.ctx_strerror)(self.context) };
         if text.is_null() {
             // SAFETY: the function accepts any error number and returns a string that the library
             // owns.
-            text = unsafe { (self.library.name)(result) };
+            text = unsafe { (self.library.strerror)(result) };
         }
         let why = if text.is_null() {
             format!("munge: error {result}")
@@ -151,17 +151,19 @@ impl Call {
             // SAFETY: the pointer is a non-null, NUL-terminated string.
             format!("munge: {}", unsafe { CStr::from_ptr(text) }.to_string_lossy())
         };
-        if NOT_NOW.contains(&result) {
-            Err(MungeError::NotNow(format!("{why} (check that munged is running on this machine)")))
+        if UNAVAILABLE_ERRORS.contains(&result) {
+            Err(MungeError::Unavailable(format!(
+                "{why} (check that munged is running on this machine)"
+            )))
         } else {
-            Err(MungeError::Refused(why))
+            Err(MungeError::Rejected(why))
         }
     }
 }
 
 fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> {
     let call = Call::begin(socket)?;
-    let too_long = |_| MungeError::NotNow("munge: the payload exceeds 2 GiB".to_owned());
+    let too_long = |_| MungeError::Unavailable("munge: the payload exceeds 2 GiB".to_owned());
     let len = c_int::try_from(payload.len()).map_err(too_long)?;
     let mut credential = std::ptr::null_mut();
     // SAFETY: the payload has `len` bytes. The library stores a newly allocated string in
@@ -169,9 +171,10 @@ fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> 
     let result = unsafe {
         (call.library.encode)(&raw mut credential, call.context, payload.as_ptr().cast(), len)
     };
-    let judged = call.judge(result);
+    let checked = call.check(result);
     if credential.is_null() {
-        return judged.and(Err(MungeError::NotNow("munge: no credential was returned".to_owned())));
+        return checked
+            .and(Err(MungeError::Unavailable("munge: no credential was returned".to_owned())));
     }
     // SAFETY: the library returned a NUL-terminated string that the caller must free.
     let bytes = unsafe {
@@ -179,12 +182,12 @@ fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> 
         libc::free(credential.cast());
         bytes
     };
-    judged.map(|()| bytes)
+    checked.map(|()| bytes)
 }
 
 fn decode(socket: Option<&Path>, credential: &[u8]) -> Result<Decoded, MungeError> {
     let call = Call::begin(socket)?;
-    let refused = |_| MungeError::Refused("munge: malformed credential".to_owned());
+    let refused = |_| MungeError::Rejected("munge: malformed credential".to_owned());
     let credential = CString::new(credential).map_err(refused)?;
     let (mut payload, mut len) = (std::ptr::null_mut(), 0);
     let (mut uid, mut gid) = (u32::MAX, u32::MAX);
@@ -210,7 +213,7 @@ fn decode(socket: Option<&Path>, credential: &[u8]) -> Result<Decoded, MungeErro
             libc::free(payload);
         }
     }
-    call.judge(result)?;
+    call.check(result)?;
     Ok(Decoded { payload: bytes, uid, gid })
 }
 
@@ -254,7 +257,8 @@ impl LibMunge {
         };
         let done = threads.run(move || work(socket.as_deref(), &input));
         Box::pin(async move {
-            done.await.unwrap_or_else(|error| Err(MungeError::NotNow(format!("munge: {error}"))))
+            done.await
+                .unwrap_or_else(|error| Err(MungeError::Unavailable(format!("munge: {error}"))))
         })
     }
 }
@@ -269,7 +273,8 @@ impl Munged for LibMunge {
     }
 
     fn nonce(&self) -> Result<[u8; 32], MungeError> {
-        random()
-            .map_err(|error| MungeError::NotNow(format!("cannot generate a random nonce: {error}")))
+        random().map_err(|error| {
+            MungeError::Unavailable(format!("cannot generate a random nonce: {error}"))
+        })
     }
 }

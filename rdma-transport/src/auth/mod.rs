@@ -105,16 +105,16 @@ impl Method for NoAuth {
         "none"
     }
     fn initiate(&self) -> Box<dyn Exchange> {
-        Box::new(Believe)
+        Box::new(NoAuthExchange)
     }
     fn respond(&self) -> Box<dyn Exchange> {
-        Box::new(Believe)
+        Box::new(NoAuthExchange)
     }
 }
 
-struct Believe;
+struct NoAuthExchange;
 
-impl Exchange for Believe {
+impl Exchange for NoAuthExchange {
     fn step<'a>(&'a mut self, received: Received<'a>) -> StepFuture<'a> {
         let step = if received.bytes.is_empty() {
             Ok(Step::Done(Vec::new()))

@@ -37,17 +37,17 @@ const PROOF_BYTES: usize = 16;
 pub enum MungeError {
     /// The credential is invalid.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// munge is unavailable on this machine, possibly only temporarily.
     #[error("{0}")]
-    NotNow(String),
+    Unavailable(String),
 }
 
 impl From<MungeError> for AuthError {
     fn from(error: MungeError) -> Self {
         match error {
-            MungeError::Refused(why) => Self::Refused(why),
-            MungeError::NotNow(why) => Self::NotNow(why),
+            MungeError::Rejected(why) => Self::Refused(why),
+            MungeError::Unavailable(why) => Self::NotNow(why),
         }
     }
 }
@@ -107,7 +107,7 @@ impl Munge {
 
     fn exchange(&self, accepts: bool) -> Box<dyn Exchange> {
         let inner = self.inner.clone();
-        Box::new(Exchanging { inner, accepts, own: None, peer: None, proven: None })
+        Box::new(MungeExchange { inner, accepts, own: None, peer: None, proven: None })
     }
 }
 
@@ -125,7 +125,7 @@ impl Method for Munge {
 
 type Nonce = [u8; NONCE_BYTES];
 
-struct Exchanging {
+struct MungeExchange {
     inner: Rc<Inner>,
     accepts: bool,
     own: Option<Nonce>,
@@ -133,7 +133,7 @@ struct Exchanging {
     proven: Option<Proven>,
 }
 
-impl Exchange for Exchanging {
+impl Exchange for MungeExchange {
     fn step<'a>(&'a mut self, received: Received<'a>) -> StepFuture<'a> {
         Box::pin(async move {
             if self.accepts { self.accept(received).await } else { self.connect(received).await }
@@ -145,51 +145,51 @@ impl Exchange for Exchanging {
     }
 }
 
-fn refused(why: impl Into<String>) -> AuthError {
+fn rejected(why: impl Into<String>) -> AuthError {
     AuthError::Refused(why.into())
 }
 
-impl Exchanging {
+impl MungeExchange {
     async fn accept(&mut self, received: Received<'_>) -> Result<Step, AuthError> {
         let Some(own) = self.own else {
             if !received.bytes.is_empty() {
-                return Err(refused("munge: the first handshake message must be empty"));
+                return Err(rejected("munge: the first handshake message must be empty"));
             }
             let own = self.inner.munged.nonce()?;
             self.own = Some(own);
             return Ok(Step::Continue(own.to_vec()));
         };
         let Some((peer, credential)) = received.bytes.split_first_chunk::<NONCE_BYTES>() else {
-            return Err(refused("munge: the peer sent no credential"));
+            return Err(rejected("munge: the peer sent no credential"));
         };
-        let terms = Terms { accepting: own, connecting: *peer, received };
+        let transcript = Transcript { accepting: own, connecting: *peer, received };
         let decoded = self.inner.munged.decode(credential.to_vec()).await?;
-        self.inner.check(&terms, CONNECTING, &decoded)?;
+        self.inner.check(&transcript, CONNECTING, &decoded)?;
         if received.role == Role::Server && !self.inner.server_uids.contains(&decoded.uid) {
             let why = format!(
                 "the peer connects as a server but runs as user {}; all servers must run as the \
                  same user",
                 decoded.uid
             );
-            return Err(refused(why));
+            return Err(rejected(why));
         }
         self.proven = Some(Proven { uid: decoded.uid, gid: decoded.gid });
-        let statement = self.inner.statement(&terms, ACCEPTING);
+        let statement = self.inner.statement(&transcript, ACCEPTING);
         Ok(Step::Done(self.inner.munged.encode(statement).await?))
     }
 
     async fn connect(&mut self, received: Received<'_>) -> Result<Step, AuthError> {
         if let (Some(own), Some(peer)) = (self.own, self.peer) {
-            let terms = Terms { accepting: peer, connecting: own, received };
+            let transcript = Transcript { accepting: peer, connecting: own, received };
             let decoded = self.inner.munged.decode(received.bytes.to_vec()).await?;
-            self.inner.check(&terms, ACCEPTING, &decoded)?;
+            self.inner.check(&transcript, ACCEPTING, &decoded)?;
             if !self.inner.server_uids.contains(&decoded.uid) {
                 let why = format!(
                     "the server runs as user {}, which is not trusted; run it as root or as the \
                      connecting user",
                     decoded.uid
                 );
-                return Err(refused(why));
+                return Err(rejected(why));
             }
             self.proven = Some(Proven { uid: decoded.uid, gid: decoded.gid });
             return Ok(Step::Done(Vec::new()));
@@ -198,11 +198,12 @@ impl Exchanging {
             return Ok(Step::Continue(Vec::new()));
         }
         let peer = Nonce::try_from(received.bytes)
-            .map_err(|_| refused("munge: the server sent a malformed nonce"))?;
+            .map_err(|_| rejected("munge: the server sent a malformed nonce"))?;
         let own = self.inner.munged.nonce()?;
         (self.own, self.peer) = (Some(own), Some(peer));
-        let terms = Terms { accepting: peer, connecting: own, received };
-        let credential = self.inner.munged.encode(self.inner.statement(&terms, CONNECTING)).await?;
+        let transcript = Transcript { accepting: peer, connecting: own, received };
+        let credential =
+            self.inner.munged.encode(self.inner.statement(&transcript, CONNECTING)).await?;
         let mut bytes = own.to_vec();
         bytes.extend(credential);
         Ok(Step::Continue(bytes))
@@ -210,13 +211,13 @@ impl Exchanging {
 }
 
 /// The handshake values that both sides have seen.
-struct Terms<'a> {
+struct Transcript<'a> {
     accepting: Nonce,
     connecting: Nonce,
     received: Received<'a>,
 }
 
-impl Terms<'_> {
+impl Transcript<'_> {
     /// The payload of one side's credential, without the key proof.
     fn statement(&self, side: u8) -> Vec<u8> {
         let role = match self.received.role {
@@ -234,35 +235,40 @@ impl Terms<'_> {
 
 impl Inner {
     /// The complete payload of one side's credential.
-    fn statement(&self, terms: &Terms<'_>, side: u8) -> Vec<u8> {
-        let mut out = terms.statement(side);
-        let proof = self.proof(terms, &out);
+    fn statement(&self, transcript: &Transcript<'_>, side: u8) -> Vec<u8> {
+        let mut out = transcript.statement(side);
+        let proof = self.proof(transcript, &out);
         out.extend(proof);
         out
     }
 
     /// Servers prove to each other that they have the cluster's key.
-    fn proof(&self, terms: &Terms<'_>, statement: &[u8]) -> [u8; PROOF_BYTES] {
+    fn proof(&self, transcript: &Transcript<'_>, statement: &[u8]) -> [u8; PROOF_BYTES] {
         match &self.key {
-            Some(key) if terms.received.role == Role::Server => {
-                key.sub_key("connection", terms.received.cluster).sign(statement)
+            Some(key) if transcript.received.role == Role::Server => {
+                key.sub_key("connection", transcript.received.cluster).sign(statement)
             }
             _ => [0; PROOF_BYTES],
         }
     }
 
-    fn check(&self, terms: &Terms<'_>, side: u8, decoded: &Decoded) -> Result<(), AuthError> {
-        let expected = terms.statement(side);
-        let Some((said, proof)) = decoded.payload.split_last_chunk::<PROOF_BYTES>() else {
-            return Err(refused("munge: the credential's payload is too short"));
+    fn check(
+        &self,
+        transcript: &Transcript<'_>,
+        side: u8,
+        decoded: &Decoded,
+    ) -> Result<(), AuthError> {
+        let expected = transcript.statement(side);
+        let Some((signed, proof)) = decoded.payload.split_last_chunk::<PROOF_BYTES>() else {
+            return Err(rejected("munge: the credential's payload is too short"));
         };
-        if said != expected {
-            return Err(refused(
+        if signed != expected {
+            return Err(rejected(
                 "munge: the credential was issued for another connection, cluster or role",
             ));
         }
-        if *proof != self.proof(terms, &expected) {
-            return Err(refused(
+        if *proof != self.proof(transcript, &expected) {
+            return Err(rejected(
                 "the servers' cluster keys differ: `key` under [auth] must name a copy of the \
                  same file on each",
             ));

@@ -6,10 +6,10 @@ use std::time::Duration;
 use bb_runtime::Instant;
 
 use super::Inner;
-use super::routes::{Attempt, Connected, Routes, Slot, SlotState};
+use super::routes::{Attempt, Connected, RouteSlot, Routes, SlotState};
 use crate::CallError;
 use crate::client_conn::Conn;
-use crate::handshake::{self, HelloError, Identity};
+use crate::handshake::{self, HandshakeError, Identity};
 use crate::link::{Lane, LinkError};
 use crate::rails::Route;
 
@@ -27,10 +27,10 @@ impl Inner {
     pub(super) fn established(self: &Rc<Self>, routes: &Rc<Routes>) -> Option<Rc<Conn>> {
         let (tier, slot, conn) = routes.pick()?;
         if routes.has_alternatives() {
-            self.watch(routes, slot, &conn);
+            self.monitor(routes, slot, &conn);
             let wanted = if routes.lane == Lane::Bulk { tier + 1 } else { tier };
             for slot in routes.tiers[..wanted].iter().flatten() {
-                if slot.live().is_none() && slot.state.borrow().retry_at <= self.rt.turn_began() {
+                if slot.live().is_none() && slot.state.borrow().retry_at <= self.rt.cached_now() {
                     self.start_attempt(routes, slot);
                 }
             }
@@ -52,7 +52,7 @@ impl Inner {
             if let Some(conn) = self.established(&routes) {
                 return Ok(conn);
             }
-            if self.closed.is_raised() {
+            if self.closed.is_set() {
                 return Err(NOT_CONNECTED);
             }
             let all_ended = attempts.iter().all(|attempt| attempt.borrow().is_some());
@@ -73,7 +73,11 @@ impl Inner {
 
     /// Returns the connection attempt of a route that is down, starting one unless one is in
     /// flight.
-    pub(super) fn start_attempt(self: &Rc<Self>, routes: &Rc<Routes>, slot: &Rc<Slot>) -> Attempt {
+    pub(super) fn start_attempt(
+        self: &Rc<Self>,
+        routes: &Rc<Routes>,
+        slot: &Rc<RouteSlot>,
+    ) -> Attempt {
         let mut state = slot.state.borrow_mut();
         if let Some(attempt) = &state.attempt {
             return attempt.clone();
@@ -100,7 +104,7 @@ impl Inner {
     }
 
     /// Makes one connection attempt, after the backoff from earlier failures.
-    async fn attempt(&self, routes: &Routes, slot: &Slot, not_before: Instant) -> Connected {
+    async fn attempt(&self, routes: &Routes, slot: &RouteSlot, not_before: Instant) -> Connected {
         let witness = routes.slots().find_map(|other| other.live());
         let dial = async {
             self.rt.sleep_until(not_before).await;
@@ -120,7 +124,7 @@ impl Inner {
             }
             Ok(conn) => {
                 self.outages.ended(&slot.route);
-                (state.conn, state.is_watched) = (Some(conn.clone()), false);
+                (state.conn, state.is_monitored) = (Some(conn.clone()), false);
                 Ok(conn)
             }
             Err((error, why)) => {
@@ -138,14 +142,14 @@ impl Inner {
         self.count(|stats| stats.failures += 1);
         let doublings = state.failures.min(16);
         state.failures = state.failures.saturating_add(1);
-        let pause = self.config.backoff_min.saturating_mul(1 << doublings);
-        let pause = pause.min(self.config.backoff_max);
+        let delay = self.config.backoff_min.saturating_mul(1 << doublings);
+        let delay = delay.min(self.config.backoff_max);
         // Half of the delay is jitter, so that the clients of a restarted server do not all
         // reconnect at once.
-        let nanos = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
-        let pause = Duration::from_nanos(nanos / 2 + self.rt.random_below(nanos / 2 + 1));
-        state.not_before = self.rt.now() + pause;
-        state.retry_at = self.rt.now() + pause * STANDBY_BACKOFF_FACTOR;
+        let nanos = u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
+        let delay = Duration::from_nanos(nanos / 2 + self.rt.random_below(nanos / 2 + 1));
+        state.not_before = self.rt.now() + delay;
+        state.retry_at = self.rt.now() + delay * STANDBY_BACKOFF_FACTOR;
     }
 
     /// Connects and runs the handshake. An error includes its cause for the log.
@@ -166,13 +170,15 @@ impl Inner {
         };
         link.send.close();
         match &error {
-            HelloError::Link(error) => tracing::debug!(%route, %error, "handshake failed"),
-            _ => self.complaints.closed(&self.rt, &route.address.0, &error),
+            HandshakeError::Link(error) => tracing::debug!(%route, %error, "handshake failed"),
+            _ => self.log_limiter.log_closed(&self.rt, &route.address.0, &error),
         }
         let why = error.to_string();
         let error = match error {
-            HelloError::NotHere(why) if !self.is_accepted.get() => CallError::Rejected(why),
-            HelloError::Rejected(why) => CallError::Rejected(why),
+            HandshakeError::LocalUnavailable(why) if !self.is_accepted.get() => {
+                CallError::Rejected(why)
+            }
+            HandshakeError::Rejected(why) => CallError::Rejected(why),
             _ => NOT_CONNECTED,
         };
         Err((error, why))

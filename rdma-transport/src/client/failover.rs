@@ -14,7 +14,7 @@ use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::Inner;
-use super::routes::{Routes, Slot};
+use super::routes::{RouteSlot, Routes};
 use crate::client_conn::Conn;
 use crate::link::{Frame, Lane, LinkError};
 use crate::{Address, CallError};
@@ -33,23 +33,23 @@ const fn interval(lane: Lane) -> Duration {
     })
 }
 
-struct Watch {
+struct RailMonitor {
     rt: Rt,
     client: Weak<Inner>,
     peer: Address,
     lane: Lane,
-    slot: Rc<Slot>,
+    slot: Rc<RouteSlot>,
     conn: Rc<Conn>,
 }
 
 impl Inner {
     /// Starts a task that monitors the connection of `slot` for its lifetime, unless one is
     /// running.
-    pub(super) fn watch(self: &Rc<Self>, routes: &Routes, slot: &Rc<Slot>, conn: &Rc<Conn>) {
-        if std::mem::replace(&mut slot.state.borrow_mut().is_watched, true) {
+    pub(super) fn monitor(self: &Rc<Self>, routes: &Routes, slot: &Rc<RouteSlot>, conn: &Rc<Conn>) {
+        if std::mem::replace(&mut slot.state.borrow_mut().is_monitored, true) {
             return;
         }
-        let watch = Watch {
+        let monitor = RailMonitor {
             rt: self.rt.clone(),
             client: Rc::downgrade(self),
             peer: routes.peer.clone(),
@@ -57,11 +57,11 @@ impl Inner {
             slot: slot.clone(),
             conn: conn.clone(),
         };
-        self.rt.spawn(async move { watch.run().await });
+        self.rt.spawn(async move { monitor.run().await });
     }
 }
 
-impl Watch {
+impl RailMonitor {
     async fn run(&self) {
         let interval = interval(self.lane);
         while self.conn.until_busy().await {
@@ -70,15 +70,15 @@ impl Watch {
             if self.conn.replies() != replies {
                 continue;
             }
-            let answered_elsewhere = async {
+            let replied_elsewhere = async {
                 self.rt.sleep(interval).await;
-                while !self.other_route_answers().await {
+                while !self.other_route_replies().await {
                     self.rt.sleep(interval).await;
                 }
                 // A server that has just resumed replies to both pings at about the same time.
                 self.rt.sleep(interval).await;
             };
-            let (here, elsewhere) = (pin!(self.ping(&self.conn)), pin!(answered_elsewhere));
+            let (here, elsewhere) = (pin!(self.ping(&self.conn)), pin!(replied_elsewhere));
             let first = select(here, elsewhere).await;
             if matches!(first, Either::Right(_)) && self.conn.replies() == replies {
                 self.abandon_rail();
@@ -101,13 +101,13 @@ impl Watch {
         matches!(call.outcome(PING_DEADLINE).await, Ok(_) | Err(CallError::Refused(..)))
     }
 
-    async fn other_route_answers(&self) -> bool {
-        let Some(client) = self.client.upgrade().filter(|client| !client.closed.is_raised()) else {
+    async fn other_route_replies(&self) -> bool {
+        let Some(client) = self.client.upgrade().filter(|client| !client.closed.is_set()) else {
             return false;
         };
         let routes = client.routes(&self.peer, self.lane);
         let others = routes.slots().filter(|other| !Rc::ptr_eq(other, &self.slot));
-        let probe = |other: &Rc<Slot>| {
+        let probe = |other: &Rc<RouteSlot>| {
             let attempt = other.live().is_none().then(|| client.start_attempt(&routes, other));
             let (other, changed) = (other.clone(), routes.changed.clone());
             async move {

@@ -14,12 +14,12 @@ use bb_proto::{Code, Failure, Header, Rail, RailProtocol};
 use bb_runtime::{BufPool, Rt};
 
 use crate::handshake::Identity;
-use crate::latch::Flag;
+use crate::latch::Latch;
 use crate::link::{Frame, Lane, Network};
-use crate::local::Local;
-use crate::log_limiter::Complaints;
+use crate::local::LocalService;
+use crate::log_limiter::LogLimiter;
 use crate::rails::{Interface, Policy, Route};
-use crate::{Address, CallError, CallFuture, Caller, Outgoing, Service, Vitals};
+use crate::{Address, CallError, CallFuture, Caller, LoadReport, Outgoing, Service};
 use routes::Routes;
 
 /// The identity to which servers account a client's requests.
@@ -105,11 +105,11 @@ struct Inner {
     verbs: OnceCell<Result<(), String>>,
     warned_of_no_verbs: Cell<bool>,
     outages: outages::Outages,
-    local: RefCell<Option<(Address, Local)>>,
-    closed: Flag,
+    local: RefCell<Option<(Address, LocalService)>>,
+    closed: Latch,
     /// At least one server has accepted this client, so local authentication is known to work.
     is_accepted: Cell<bool>,
-    complaints: Complaints,
+    log_limiter: LogLimiter,
     stats: Cell<ClientStats>,
 }
 
@@ -134,9 +134,9 @@ impl Client {
                 warned_of_no_verbs: Cell::new(false),
                 outages: outages::Outages::default(),
                 local: RefCell::default(),
-                closed: Flag::default(),
+                closed: Latch::default(),
                 is_accepted: Cell::new(false),
-                complaints: Complaints::default(),
+                log_limiter: LogLimiter::default(),
                 stats: Cell::default(),
             }),
         }
@@ -150,7 +150,7 @@ impl Client {
     /// Routes calls to `address` directly to `service` in this process. The simulator never sets
     /// this, so that a node's messages to itself can be lost and delayed like any others.
     pub fn set_local(&self, address: Address, service: Rc<dyn Service>) {
-        let local = Local::new(&self.inner.rt, service, &self.inner.config);
+        let local = LocalService::new(&self.inner.rt, service, &self.inner.config);
         *self.inner.local.borrow_mut() = Some((address, local));
     }
 
@@ -207,7 +207,7 @@ impl Drop for Inner {
 
 impl Inner {
     fn close(&self) {
-        self.closed.raise();
+        self.closed.set();
         let local = self.local.borrow_mut().take();
         let routes = std::mem::take(&mut *self.routes.borrow_mut());
         // Dropped outside of the borrows: the local service may hold a handle.
@@ -269,8 +269,8 @@ impl Inner {
         self: Rc<Self>,
         to: Address,
         request: Outgoing,
-    ) -> Result<crate::Answer, CallError> {
-        let deadline = self.rt.turn_began() + request.deadline;
+    ) -> Result<crate::CallReply, CallError> {
+        let deadline = self.rt.cached_now() + request.deadline;
         let lane = Lane::of(request.class);
         let account = self.config.account;
         let header = Header {
@@ -296,7 +296,7 @@ impl Inner {
             }
         };
         let call = conn.send(frame, held, request.sink, deadline);
-        call.outcome(deadline.since(self.rt.turn_began())).await
+        call.outcome(deadline.since(self.rt.cached_now())).await
     }
 
     fn count(&self, change: impl FnOnce(&mut ClientStats)) {
@@ -310,5 +310,5 @@ impl Inner {
 /// rejection by the server.
 pub(crate) fn too_long() -> CallError {
     let failure = Failure::new(Code::Invalid, "the request exceeds the maximum frame size");
-    CallError::Refused(failure, Vitals::default())
+    CallError::Refused(failure, LoadReport::default())
 }

@@ -18,7 +18,7 @@ pub(super) type Connected = Result<Rc<Conn>, CallError>;
 pub(super) type Attempt = Rc<RefCell<Option<Connected>>>;
 
 /// One route, and the state of its connection.
-pub(super) struct Slot {
+pub(super) struct RouteSlot {
     pub(super) route: Route,
     pub(super) state: RefCell<SlotState>,
 }
@@ -33,12 +33,12 @@ pub(super) struct SlotState {
     /// Earliest next attempt while another route carries the requests.
     pub(super) retry_at: Instant,
     /// A task monitors `conn` for silence.
-    pub(super) is_watched: bool,
+    pub(super) is_monitored: bool,
     /// The peer no longer has this route, or the client was closed.
     pub(super) is_retired: bool,
 }
 
-impl Slot {
+impl RouteSlot {
     pub(super) fn live(&self) -> Option<Rc<Conn>> {
         self.state.borrow().conn.as_ref().filter(|conn| !conn.is_closed()).cloned()
     }
@@ -56,13 +56,13 @@ pub(super) struct Routes {
     pub(super) peer: Address,
     pub(super) lane: Lane,
     /// Tiers in order of preference. No tier is empty.
-    pub(super) tiers: Vec<Vec<Rc<Slot>>>,
+    pub(super) tiers: Vec<Vec<Rc<RouteSlot>>>,
     /// When calls first found no connection.
     pub(super) down_since: Cell<Option<Instant>>,
     /// Notified when an attempt ends. Shared with earlier sets of routes, whose attempts may still
     /// be running.
     pub(super) changed: Notify,
-    turn: Cell<usize>,
+    round_robin: Cell<usize>,
 }
 
 impl Routes {
@@ -73,10 +73,11 @@ impl Routes {
         tiers: &[Vec<Route>],
         before: Option<&Self>,
     ) -> Rc<Self> {
-        let mut old: Vec<Rc<Slot>> = before.into_iter().flat_map(Self::slots).cloned().collect();
+        let mut old: Vec<Rc<RouteSlot>> =
+            before.into_iter().flat_map(Self::slots).cloned().collect();
         let mut slot = |route: &Route| match old.iter().position(|slot| slot.route == *route) {
             Some(at) => old.swap_remove(at),
-            None => Rc::new(Slot { route: route.clone(), state: RefCell::default() }),
+            None => Rc::new(RouteSlot { route: route.clone(), state: RefCell::default() }),
         };
         let tiers = tiers.iter().map(|tier| tier.iter().map(&mut slot).collect()).collect();
         old.iter().for_each(|slot| slot.retire());
@@ -87,11 +88,11 @@ impl Routes {
             tiers,
             down_since: Cell::new(None),
             changed,
-            turn: Cell::new(0),
+            round_robin: Cell::new(0),
         })
     }
 
-    pub(super) fn slots(&self) -> impl Iterator<Item = &Rc<Slot>> {
+    pub(super) fn slots(&self) -> impl Iterator<Item = &Rc<RouteSlot>> {
         self.tiers.iter().flatten()
     }
 
@@ -102,13 +103,13 @@ impl Routes {
     /// Picks a connection from the best tier that has one, and returns it with its tier and slot.
     /// Bulk requests use the tier's connections round-robin. The other lanes carry little traffic
     /// and stay on one.
-    pub(super) fn pick(&self) -> Option<(usize, &Rc<Slot>, Rc<Conn>)> {
+    pub(super) fn pick(&self) -> Option<(usize, &Rc<RouteSlot>, Rc<Conn>)> {
         self.tiers.iter().enumerate().find_map(|(tier, slots)| {
-            let first = if self.lane == Lane::Bulk { self.turn.get() } else { 0 };
+            let first = if self.lane == Lane::Bulk { self.round_robin.get() } else { 0 };
             (first..first + slots.len()).find_map(|at| {
                 let at = at % slots.len();
                 let conn = slots[at].live()?;
-                self.turn.set(at + 1);
+                self.round_robin.set(at + 1);
                 self.down_since.set(None);
                 Some((tier, &slots[at], conn))
             })

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_interface_is_named_in_the_error() {
+    fn missing_interface_is_named_in_the_error() {
         let find = |text| Interface::find_all(&InterfaceName::parse_list(text).unwrap());
         let loopback = find("lo-tcp").unwrap()[0].subnets[0];
         assert_eq!(loopback, Subnet { address: [127, 0, 0, 1].into(), prefix_bits: 8 });

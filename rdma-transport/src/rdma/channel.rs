@@ -69,7 +69,7 @@ struct State {
 }
 
 impl State {
-    fn is_settled(&self) -> bool {
+    fn is_drained(&self) -> bool {
         self.completed >= self.submitted || self.adapter != Adapter::Active
     }
 }
@@ -148,13 +148,13 @@ impl Channel {
 
     /// Sends stream bytes, as fast as the peer returns credits.
     pub(super) async fn send(&self, stream: &[u8]) -> Result<(), LinkError> {
-        for piece in stream.chunks(STREAM_BYTES) {
+        for chunk in stream.chunks(STREAM_BYTES) {
             if self.state.borrow().credits_spent == CREDITS {
                 self.submit()?;
                 self.until(|state| state.credits_spent < CREDITS).await?;
             }
             self.state.borrow_mut().credits_spent += 1;
-            self.queue_message(piece)?;
+            self.queue_message(chunk)?;
         }
         self.submit()?;
         self.until(|state| state.write_bytes <= WRITE_BYTES_MAX).await
@@ -302,7 +302,7 @@ impl Channel {
 
     /// Waits until the submitted operations have completed or the queue pair is gone.
     pub(super) async fn flush(&self) {
-        while !self.state.borrow().is_settled() {
+        while !self.state.borrow().is_drained() {
             self.writable.notified().await;
         }
     }
@@ -313,7 +313,7 @@ impl Channel {
         if std::mem::replace(&mut state.closed, true) {
             return;
         }
-        if state.is_settled() {
+        if state.is_drained() {
             drop(state);
             return self.destroy();
         }

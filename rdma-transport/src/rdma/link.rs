@@ -160,7 +160,7 @@ impl RdmaRecv {
         let channel = self.channel.clone();
         loop {
             let changed = channel.readable().notified();
-            if let Some(head) = self.head_here(limits)? {
+            if let Some(head) = self.try_head(limits)? {
                 return Ok(head);
             }
             if let Some(error) = channel.end() {
@@ -183,7 +183,7 @@ impl LinkRecv for RdmaRecv {
         bb_runtime::boxed(|| self.next_head(limits))
     }
 
-    fn head_here(&mut self, limits: Limits) -> Result<Option<Head>, LinkError> {
+    fn try_head(&mut self, limits: Limits) -> Result<Option<Head>, LinkError> {
         if self.channel.is_closed() {
             return Err(LinkError::Closed);
         }

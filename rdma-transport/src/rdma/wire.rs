@@ -123,8 +123,8 @@ impl RecordDecoder {
 
     /// Returns the next record once it is fully buffered.
     pub(super) fn next(&mut self, limits: Limits) -> Result<Option<Record>, LinkError> {
-        let here = &self.bytes[self.start..];
-        let Ok((record, rest)) = RecordHeader::ref_from_prefix(here) else { return Ok(None) };
+        let buffered = &self.bytes[self.start..];
+        let Ok((record, rest)) = RecordHeader::ref_from_prefix(buffered) else { return Ok(None) };
         let frame_bytes = record.frame_bytes.get() as usize;
         let payload_ranges = usize::from(record.payload_ranges.get());
         let count = payload_ranges + usize::from(record.sink_ranges.get());
@@ -168,8 +168,8 @@ impl RecordDecoder {
 pub fn decode_rdma_stream(data: &[u8], step: usize, limits: Limits) -> (usize, bool) {
     let mut decoder = RecordDecoder::default();
     let mut records = 0;
-    for piece in data.chunks(step.max(1)) {
-        decoder.feed(piece.to_vec());
+    for chunk in data.chunks(step.max(1)) {
+        decoder.feed(chunk.to_vec());
         loop {
             match decoder.next(limits) {
                 Ok(Some(_)) => records += 1,

@@ -89,7 +89,7 @@ impl SimQueuePair {
         let (net, now) = (&self.net, self.net.rt.now());
         let config = net.config.borrow().clone();
         if self.is_cut.get() || !net.reaches(&self.out, &self.back) {
-            net.count(|c| c.swallowed += 1);
+            net.count(|c| c.blackholed += 1);
             self.is_cut.set(true);
             if matches!(packet, Packet::Ack(_)) {
                 // The peer's adapter waits for the acknowledgement and times out as well.

@@ -44,7 +44,7 @@ pub struct SimNetConfig {
 
 impl SimNetConfig {
     /// No faults.
-    pub const fn calm() -> Self {
+    pub const fn fault_free() -> Self {
         Self {
             latency_min: Duration::from_micros(20),
             latency_max: Duration::from_micros(80),
@@ -66,7 +66,7 @@ impl SimNetConfig {
     }
 
     /// Occasional faults of most kinds.
-    pub const fn rough() -> Self {
+    pub const fn faulty() -> Self {
         Self {
             latency_max: Duration::from_millis(2),
             loss_ppm: 2_000,
@@ -78,7 +78,7 @@ impl SimNetConfig {
             corrupt_ppm: 200,
             slow_ppm: 5_000,
             half_open_ppm: 500_000,
-            ..Self::calm()
+            ..Self::fault_free()
         }
     }
 }
@@ -97,7 +97,7 @@ pub struct SimNetCounters {
     /// Frames lost at random.
     pub lost: u64,
     /// Frames dropped by a partition or a dead host.
-    pub swallowed: u64,
+    pub blackholed: u64,
     /// Frames that arrived twice.
     pub duplicated: u64,
     /// Frames that overtook another.
@@ -121,7 +121,7 @@ pub struct SimNetCounters {
     /// Frames to or from a slow host.
     pub slowed: u64,
     /// Host failures that peers noticed immediately.
-    pub died_loudly: u64,
+    pub died_with_reset: u64,
     /// Host failures that left connections half-open.
     pub died_silently: u64,
 }

@@ -94,9 +94,9 @@ impl SimNet {
             hosts.insert(id, Host { rt: rt.clone(), address: address.into(), alive: true });
             id
         };
-        let life = Life { net: Rc::downgrade(&self.net), host: id };
+        let guard = DeathGuard { net: Rc::downgrade(&self.net), host: id };
         rt.spawn(async move {
-            let _life = life;
+            let _guard = guard;
             std::future::pending::<()>().await;
         });
         Rc::new(SimHost { net: self.net.clone(), host: id })
@@ -247,9 +247,9 @@ impl Net {
             return true;
         }
         let address = self.address(out.to);
-        let answers =
+        let sends_reset =
             alive || self.hosts.borrow().values().any(|h| h.alive && h.address == address);
-        if answers && !self.is_blocked(out.to, out.from) {
+        if sends_reset && !self.is_blocked(out.to, out.from) {
             back.end_by(self.rt.now() + self.latency() + self.latency());
         }
         false
@@ -303,7 +303,7 @@ impl Net {
         drop(port);
         let now = self.rt.now();
         let silent = self.chance(self.config.borrow().half_open_ppm);
-        self.count(|c| *(if silent { &mut c.died_silently } else { &mut c.died_loudly }) += 1);
+        self.count(|c| *(if silent { &mut c.died_silently } else { &mut c.died_with_reset }) += 1);
         for (one, other) in self.live_pipes() {
             let (out, back) = match (one.from == host, other.from == host) {
                 (true, _) => (one, other),
@@ -325,12 +325,12 @@ impl Net {
 }
 
 /// A guard held by a task in the process's domain. Reports the death when the domain is killed.
-struct Life {
+struct DeathGuard {
     net: Weak<Net>,
     host: HostId,
 }
 
-impl Drop for Life {
+impl Drop for DeathGuard {
     fn drop(&mut self) {
         if let Some(net) = self.net.upgrade() {
             net.died(self.host);
@@ -397,8 +397,8 @@ impl Net {
         {
             self.count(|c| c.connects_failed += 1);
             // Wait as long as the kernel would. The caller's own timeout is shorter.
-            let patience = self.config.borrow().keepalive;
-            self.rt.sleep(patience).await;
+            let timeout = self.config.borrow().keepalive;
+            self.rt.sleep(timeout).await;
             return Err(LinkError::Io(std::io::ErrorKind::TimedOut.into()));
         }
         let (out, back) = (Pipe::new(from, port.host, to), Pipe::new(port.host, from, to));

@@ -180,14 +180,14 @@ impl SimSend {
             if self.out.closed_at.get().is_some() || self.back.is_ended(net.rt.now()) {
                 return Err(LinkError::Closed);
             }
-            let room = net.config.borrow().window_bytes;
-            if self.out.bytes.get() == 0 || self.out.bytes.get() + frame.wire_bytes() <= room {
+            let window = net.config.borrow().window_bytes;
+            if self.out.bytes.get() == 0 || self.out.bytes.get() + frame.wire_bytes() <= window {
                 break;
             }
             // Wait for window space, or for a close on the reverse direction.
-            let news = self.back.changed.notified();
-            let (changed, news) = (pin!(changed), pin!(news));
-            let either = futures_util::future::select(changed, news);
+            let reverse_changed = self.back.changed.notified();
+            let (changed, reverse_changed) = (pin!(changed), pin!(reverse_changed));
+            let either = futures_util::future::select(changed, reverse_changed);
             match self.back.end.get() {
                 Some(end) => {
                     let _ = net.rt.timeout(end.since(net.rt.now()), either).await;
@@ -211,7 +211,7 @@ impl SimSend {
         let config = net.config.borrow().clone();
         net.count(|c| c.sent += 1);
         if !net.reaches(&self.out, &self.back) {
-            net.count(|c| c.swallowed += 1);
+            net.count(|c| c.blackholed += 1);
             return Ok(());
         }
         if net.chance(config.reset_ppm) {
@@ -284,8 +284,8 @@ impl SimRecv {
         if self.net.chance(slow_ppm) {
             self.net.count(|c| c.slow += 1);
             let longest = u64::try_from(slow_max.as_nanos()).unwrap_or(u64::MAX).max(1);
-            let pause = Duration::from_nanos(self.net.rt.random_below(longest));
-            self.net.rt.sleep(pause).await;
+            let stall = Duration::from_nanos(self.net.rt.random_below(longest));
+            self.net.rt.sleep(stall).await;
         }
         self.net.count(|c| c.received += 1);
         self.decoder.feed(&frame.head);
@@ -300,7 +300,7 @@ impl SimRecv {
             return Err(LinkError::Frame(bb_proto::FrameError::Checksum));
         }
         // The payload arrived in full, so it bypasses the decoder.
-        self.decoder.payload_came(frame.payload.len());
+        self.decoder.payload_received_directly(frame.payload.len());
         self.payload = frame.payload;
         Ok((header, body))
     }

@@ -13,7 +13,7 @@ pub use sharing::Socket;
 pub(crate) use socket::resolve;
 
 use crate::Address;
-use crate::handover::Counted;
+use crate::handover::ConnectionCount;
 use crate::link::{Lane, Link, LinkError, Listener, LocalFuture, Network};
 use crate::rails::Route;
 
@@ -56,7 +56,7 @@ impl Network for Tcp {
         let (uring, at) = (self.uring.clone(), at.clone());
         Box::pin(async move {
             let (fd, address) = bind(&uring, &at).await?;
-            let listener: Box<dyn Listener> = Box::new(Accepting { uring, fd, address });
+            let listener: Box<dyn Listener> = Box::new(TcpAcceptor { uring, fd, address });
             Ok(listener)
         })
     }
@@ -87,7 +87,11 @@ fn link(uring: &Uring, fd: &RingFd) -> std::io::Result<Link> {
 }
 
 /// Like `link`, for a connection that counts toward a reactor's load.
-fn counted_link(uring: &Uring, fd: &RingFd, counted: Option<Counted>) -> std::io::Result<Link> {
+fn counted_link(
+    uring: &Uring,
+    fd: &RingFd,
+    counted: Option<ConnectionCount>,
+) -> std::io::Result<Link> {
     let peer = socket::prepare(fd)?;
     let remote: IpAddr = peer.ip().to_canonical();
     Ok(Link {
@@ -97,13 +101,13 @@ fn counted_link(uring: &Uring, fd: &RingFd, counted: Option<Counted>) -> std::io
     })
 }
 
-struct Accepting {
+struct TcpAcceptor {
     uring: Uring,
     fd: RingFd,
     address: SocketAddr,
 }
 
-impl Listener for Accepting {
+impl Listener for TcpAcceptor {
     fn accept(&mut self) -> LocalFuture<'_, Result<Link, LinkError>> {
         Box::pin(async move {
             loop {

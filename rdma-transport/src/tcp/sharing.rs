@@ -24,19 +24,19 @@ use bb_runtime::uring::{RingFd, Uring};
 
 use super::Tcp;
 use crate::Address;
-use crate::handover::{Handed, Taker, Takers};
-use crate::latch::Flag;
+use crate::handover::{HandoverReceiver, HandoverSender, HandoverTargets};
+use crate::latch::Latch;
 use crate::link::{Lane, Link, LinkError, Listener, LocalFuture};
 
 /// A connection that sends nothing for this long is handed over unclassified. Its handshake timeout
 /// starts after the hand-over.
-const FIRST_WORD_LIMIT: Duration = Duration::from_secs(1);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of connections waiting for their first frame. Further ones are handed over
 /// unclassified.
-const UNHEARD_MAX: usize = 64;
+const UNCLASSIFIED_MAX: usize = 64;
 /// Delay after a failed accept. The usual cause is running out of file descriptors, so an immediate
 /// retry would spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A connected socket being handed to another reactor.
 pub struct Socket(OwnedFd);
@@ -51,62 +51,66 @@ impl Tcp {
         rt: &Rt,
         uring: &Uring,
         at: &Address,
-        takers: Vec<Taker>,
+        targets: Vec<HandoverSender>,
     ) -> Result<Box<dyn Listener>, LinkError> {
         let (fd, address) = super::bind(uring, at).await?;
-        let sharing = Rc::new(Sharing {
+        let dispatcher = Rc::new(Dispatcher {
             rt: rt.clone(),
             uring: uring.clone(),
-            takers: Takers::new(takers),
-            unheard: Cell::new(0),
-            kept: RefCell::default(),
+            targets: HandoverTargets::new(targets),
+            unclassified: Cell::new(0),
+            local: RefCell::default(),
             changed: Notify::new(),
-            closed: Flag::default(),
+            closed: Latch::default(),
         });
-        let accepting = sharing.clone();
+        let accepting = dispatcher.clone();
         rt.spawn(async move { accepting.closed.or(accepting.accept(&fd)).await });
-        Ok(Box::new(Keeping { sharing, address }))
+        Ok(Box::new(LocalListener { dispatcher, address }))
     }
 
     /// Creates the listener of a reactor that receives connections accepted at `address`.
-    pub fn listen_to(uring: &Uring, handed: Handed, address: Address) -> Box<dyn Listener> {
-        Box::new(Taking { uring: uring.clone(), handed, address })
+    pub fn listen_to(
+        uring: &Uring,
+        handover: HandoverReceiver,
+        address: Address,
+    ) -> Box<dyn Listener> {
+        Box::new(HandoverListener { uring: uring.clone(), handover, address })
     }
 }
 
-struct Sharing {
+struct Dispatcher {
     rt: Rt,
     uring: Uring,
-    takers: Takers<Socket>,
+    targets: HandoverTargets<Socket>,
     /// Connections that are waiting for their first frame.
-    unheard: Cell<usize>,
+    unclassified: Cell<usize>,
     /// Connections that stay on this reactor, and accept errors.
-    kept: RefCell<VecDeque<io::Result<RingFd>>>,
+    local: RefCell<VecDeque<io::Result<RingFd>>>,
     changed: Notify,
-    closed: Flag,
+    closed: Latch,
 }
 
-impl Sharing {
+impl Dispatcher {
     async fn accept(self: &Rc<Self>, listening: &RingFd) {
         loop {
             match self.uring.accept(listening).await {
-                Ok(fd) if self.unheard.get() < UNHEARD_MAX => {
-                    let (this, unheard) = (self.clone(), Unheard::new(self.clone()));
+                Ok(fd) if self.unclassified.get() < UNCLASSIFIED_MAX => {
+                    let (this, unclassified) = (self.clone(), UnclassifiedGuard::new(self.clone()));
                     self.rt.spawn(async move {
                         let lane = this.closed.or(this.lane(&fd)).await;
-                        drop(unheard);
+                        drop(unclassified);
                         match lane {
                             // The listener is gone.
                             None => {}
                             Some(Some(Lane::Control | Lane::Metadata)) => this.keep(Ok(fd)),
-                            Some(Some(Lane::Bulk) | None) => this.give(fd),
+                            Some(Some(Lane::Bulk) | None) => this.dispatch(fd),
                         }
                     });
                 }
-                Ok(fd) => self.give(fd),
+                Ok(fd) => self.dispatch(fd),
                 Err(error) => {
                     self.keep(Err(error));
-                    self.rt.sleep(ACCEPT_PAUSE).await;
+                    self.rt.sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
@@ -115,7 +119,7 @@ impl Sharing {
     /// Peeks at the first frame's header and returns its lane, if it is valid.
     async fn lane(&self, fd: &RingFd) -> Option<Lane> {
         let ready = self.uring.poll_fd(fd, libc::POLLIN);
-        self.rt.timeout(FIRST_WORD_LIMIT, ready).await.ok()?.ok()?;
+        self.rt.timeout(FIRST_FRAME_TIMEOUT, ready).await.ok()?.ok()?;
         let mut head = [0; HEADER_BYTES];
         // SAFETY: `head` is writable for its length.
         let read = unsafe {
@@ -129,19 +133,19 @@ impl Sharing {
     }
 
     fn keep(&self, accepted: io::Result<RingFd>) {
-        let mut kept = self.kept.borrow_mut();
+        let mut local = self.local.borrow_mut();
         // Queue at most one error: the server sleeps after each, which would delay connections.
-        if accepted.is_err() && kept.iter().any(Result::is_err) {
+        if accepted.is_err() && local.iter().any(Result::is_err) {
             return;
         }
-        kept.push_back(accepted);
-        drop(kept);
+        local.push_back(accepted);
+        drop(local);
         self.changed.notify_all();
     }
 
     /// Hands a connection to the reactor with the fewest, or keeps it if none accepts it.
-    fn give(&self, fd: RingFd) {
-        match fd.as_fd().try_clone_to_owned().map(|socket| self.takers.give(Socket(socket))) {
+    fn dispatch(&self, fd: RingFd) {
+        match fd.as_fd().try_clone_to_owned().map(|socket| self.targets.dispatch(Socket(socket))) {
             Ok(Ok(())) => {}
             Ok(Err(_)) => self.keep(Ok(fd)),
             Err(error) => self.keep(Err(error)),
@@ -150,43 +154,43 @@ impl Sharing {
 }
 
 /// Counts a connection that is waiting for its first frame.
-struct Unheard(Rc<Sharing>);
+struct UnclassifiedGuard(Rc<Dispatcher>);
 
-impl Unheard {
-    fn new(sharing: Rc<Sharing>) -> Self {
-        sharing.unheard.set(sharing.unheard.get() + 1);
-        Self(sharing)
+impl UnclassifiedGuard {
+    fn new(dispatcher: Rc<Dispatcher>) -> Self {
+        dispatcher.unclassified.set(dispatcher.unclassified.get() + 1);
+        Self(dispatcher)
     }
 }
 
-impl Drop for Unheard {
+impl Drop for UnclassifiedGuard {
     fn drop(&mut self) {
-        self.0.unheard.set(self.0.unheard.get() - 1);
+        self.0.unclassified.set(self.0.unclassified.get() - 1);
     }
 }
 
 /// The listener of the accepting reactor.
-struct Keeping {
-    sharing: Rc<Sharing>,
+struct LocalListener {
+    dispatcher: Rc<Dispatcher>,
     address: SocketAddr,
 }
 
-impl Drop for Keeping {
+impl Drop for LocalListener {
     fn drop(&mut self) {
-        self.sharing.closed.raise();
-        self.sharing.kept.borrow_mut().clear();
+        self.dispatcher.closed.set();
+        self.dispatcher.local.borrow_mut().clear();
     }
 }
 
-impl Listener for Keeping {
+impl Listener for LocalListener {
     fn accept(&mut self) -> LocalFuture<'_, Result<Link, LinkError>> {
         Box::pin(async move {
             loop {
-                let Some(fd) = self.sharing.kept.borrow_mut().pop_front() else {
-                    self.sharing.changed.notified().await;
+                let Some(fd) = self.dispatcher.local.borrow_mut().pop_front() else {
+                    self.dispatcher.changed.notified().await;
                     continue;
                 };
-                match super::link(&self.sharing.uring, &fd?) {
+                match super::link(&self.dispatcher.uring, &fd?) {
                     Ok(link) => return Ok(link),
                     Err(error) => tracing::debug!(%error, "connection closed during accept"),
                 }
@@ -200,17 +204,17 @@ impl Listener for Keeping {
 }
 
 /// The listener of a reactor that receives handed-over connections.
-struct Taking {
+struct HandoverListener {
     uring: Uring,
-    handed: Handed,
+    handover: HandoverReceiver,
     address: Address,
 }
 
-impl Listener for Taking {
+impl Listener for HandoverListener {
     fn accept(&mut self) -> LocalFuture<'_, Result<Link, LinkError>> {
         Box::pin(async move {
             loop {
-                let (Socket(fd), counted) = self.handed.next().await;
+                let (Socket(fd), counted) = self.handover.next().await;
                 let fd = self.uring.adopt(fd);
                 match super::counted_link(&self.uring, &fd, Some(counted)) {
                     Ok(link) => return Ok(link),

@@ -73,7 +73,7 @@ pub(crate) async fn resolve(text: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }
-    let (reply, answer) = oneshot::channel();
+    let (reply, result) = oneshot::channel();
     let name = text.to_owned();
     let look_up = move || {
         let found = name.to_socket_addrs().map(Iterator::collect::<Vec<_>>);
@@ -83,7 +83,7 @@ pub(crate) async fn resolve(text: &str) -> io::Result<Vec<SocketAddr>> {
     let builder = std::thread::Builder::new().name("bb-resolve".into());
     // This may be an application's process, whose signals must not reach this thread.
     bb_runtime::without_signals(|| builder.spawn(look_up))?;
-    let found = answer.await.map_err(|_| io::Error::other("the name resolver thread exited"))??;
+    let found = result.await.map_err(|_| io::Error::other("the name resolver thread exited"))??;
     if found.is_empty() {
         return Err(io::Error::new(io::ErrorKind::NotFound, format!("{text} has no address")));
     }

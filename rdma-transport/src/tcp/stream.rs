@@ -7,7 +7,7 @@ use bb_runtime::BufMut;
 use bb_runtime::uring::{Part, Receive, RingFd, Uring};
 
 use crate::codec::Decoder;
-use crate::handover::Counted;
+use crate::handover::ConnectionCount;
 use crate::link::{Frame, Limits, LinkError, LinkRecv, LinkSend, LocalFuture};
 
 /// Initial read size for frame heads. It holds dozens of small frames.
@@ -30,11 +30,11 @@ pub(super) struct TcpRecv {
     /// The current read size.
     read_bytes: usize,
     /// Counts this connection toward its reactor's load.
-    _counted: Option<Counted>,
+    _counted: Option<ConnectionCount>,
 }
 
 impl TcpRecv {
-    pub(super) fn new(uring: &Uring, fd: &RingFd, counted: Option<Counted>) -> Self {
+    pub(super) fn new(uring: &Uring, fd: &RingFd, counted: Option<ConnectionCount>) -> Self {
         Self {
             uring: uring.clone(),
             fd: fd.clone(),
@@ -48,10 +48,10 @@ impl TcpRecv {
     /// Reads from the socket into the decoder.
     async fn read(&mut self) -> Result<(), LinkError> {
         // Read the rest of a long body at once, up to the amount already buffered.
-        let (memory, room) = self.decoder.lend(self.decoder.missing().max(self.read_bytes));
-        let wanted = room.len();
+        let (memory, free) = self.decoder.lend(self.decoder.missing().max(self.read_bytes));
+        let wanted = free.len();
         let when = if self.is_drained { Receive::WhenReady } else { Receive::AtOnce };
-        let (result, memory) = self.uring.recv_bytes(&self.fd, memory, room, when).await;
+        let (result, memory) = self.uring.recv_bytes(&self.fd, memory, free, when).await;
         let len = result.as_ref().map_or(0, |len| *len);
         self.is_drained = len < wanted;
         if !self.is_drained {
@@ -88,7 +88,7 @@ impl TcpRecv {
                 0 => return Err(LinkError::Closed),
                 bytes => {
                     at += bytes;
-                    self.decoder.payload_came(bytes);
+                    self.decoder.payload_received_directly(bytes);
                 }
             }
         }
@@ -111,7 +111,7 @@ impl LinkRecv for TcpRecv {
         bb_runtime::boxed(|| self.next_head(limits))
     }
 
-    fn head_here(&mut self, limits: Limits) -> Result<Option<(Header, Vec<u8>)>, LinkError> {
+    fn try_head(&mut self, limits: Limits) -> Result<Option<(Header, Vec<u8>)>, LinkError> {
         self.decoder.head(limits)
     }
 
@@ -119,7 +119,7 @@ impl LinkRecv for TcpRecv {
         bb_runtime::boxed(|| self.fill(buf))
     }
 
-    fn payload_here(&mut self, buf: &mut BufMut) -> bool {
+    fn try_payload(&mut self, buf: &mut BufMut) -> bool {
         self.decoder.has_payload(buf.len()) && self.decoder.take_payload(buf) == buf.len()
     }
 
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_of_all_sizes_are_gathered_in_order_and_long_bodies_are_not_copied() {
+    fn gather_keeps_order_and_does_not_copy_long_bodies() {
         let pool = BufPool::new(2 << 20, false).expect("memory");
         let frame = |body_bytes: usize, payload: bool| {
             let header = Header::request(Kind::Ping, ServiceClass::Client);
@@ -209,7 +209,7 @@ mod tests {
                 Part::Buf(buf) => buf,
             })
             .collect();
-        assert!(found.concat() == expected && found.iter().all(|piece| !piece.is_empty()));
-        assert_eq!(found.iter().filter(|piece| piece.len() == long).count(), 2);
+        assert!(found.concat() == expected && found.iter().all(|part| !part.is_empty()));
+        assert_eq!(found.iter().filter(|part| part.len() == long).count(), 2);
     }
 }

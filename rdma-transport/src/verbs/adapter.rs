@@ -213,10 +213,10 @@ impl CompletionQueue {
 
     /// Fills the start of `entries`, and returns that part.
     pub(super) fn poll<'a>(&self, entries: &'a mut [sys::Wc]) -> io::Result<&'a [sys::Wc]> {
-        let room = i32::try_from(entries.len()).unwrap_or(i32::MAX);
+        let capacity = i32::try_from(entries.len()).unwrap_or(i32::MAX);
         // SAFETY: the queue is valid, and `entries` holds at least `capacity` entries.
         let count =
-            unsafe { (self.adapter.ops().poll_cq)(self.as_ptr(), room, entries.as_mut_ptr()) };
+            unsafe { (self.adapter.ops().poll_cq)(self.as_ptr(), capacity, entries.as_mut_ptr()) };
         let count = usize::try_from(count).map_err(|_| io::Error::other("ibv_poll_cq failed"))?;
         Ok(&entries[..count])
     }

@@ -8,7 +8,7 @@ use super::cm::{CmId, ConnectRequest};
 use super::queue_pair::Endpoint;
 use super::{Verbs, sys};
 use crate::Address;
-use crate::handover::{Counted, Handed, Taker, Takers};
+use crate::handover::{ConnectionCount, HandoverReceiver, HandoverSender, HandoverTargets};
 use crate::link::{Lane, Link, LinkError, Listener, LocalFuture};
 
 /// Interval between attempts to listen on a rail that is down.
@@ -25,7 +25,7 @@ impl Verbs {
     pub fn listen_and_share(
         &self,
         at: SocketAddr,
-        takers: Vec<Taker<ConnectRequest>>,
+        targets: Vec<HandoverSender<ConnectRequest>>,
     ) -> io::Result<Box<dyn Listener>> {
         self.check()?;
         if !crate::rails::is_local_address(at.ip())? {
@@ -47,12 +47,21 @@ impl Verbs {
             self.adapter(id)?;
         }
         let at = id.as_ref().and_then(CmId::local_address).unwrap_or(at);
-        Ok(Box::new(Accepting { verbs: self.clone(), at, id, takers: Takers::new(takers) }))
+        Ok(Box::new(VerbsAcceptor {
+            verbs: self.clone(),
+            at,
+            id,
+            targets: HandoverTargets::new(targets),
+        }))
     }
 
     /// The listener of a reactor that takes over connections from the one at `address`.
-    pub fn listen_to(&self, handed: Handed<ConnectRequest>, address: Address) -> Box<dyn Listener> {
-        Box::new(Taking { verbs: self.clone(), handed, address })
+    pub fn listen_to(
+        &self,
+        handover: HandoverReceiver<ConnectRequest>,
+        address: Address,
+    ) -> Box<dyn Listener> {
+        Box::new(HandoverListener { verbs: self.clone(), handover, address })
     }
 
     pub(super) fn bind(&self, at: SocketAddr) -> io::Result<CmId> {
@@ -65,27 +74,31 @@ impl Verbs {
     pub(super) fn accept_endpoint(
         &self,
         request: ConnectRequest,
-        counted: Option<Counted>,
+        counted: Option<ConnectionCount>,
     ) -> io::Result<Endpoint> {
         let read_depth = request.read_depth;
         let id = self.event_channel()?.take_over(request)?;
         Endpoint::accept(self.adapter(&id)?, id, read_depth, counted)
     }
 
-    fn accept(&self, request: ConnectRequest, counted: Option<Counted>) -> Result<Link, LinkError> {
+    fn accept(
+        &self,
+        request: ConnectRequest,
+        counted: Option<ConnectionCount>,
+    ) -> Result<Link, LinkError> {
         Ok(self.accept_endpoint(request, counted)?.into_link(&self.inner.rt))
     }
 }
 
-struct Accepting {
+struct VerbsAcceptor {
     verbs: Verbs,
     at: SocketAddr,
     /// `None` while the rail is down.
     id: Option<CmId>,
-    takers: Takers<ConnectRequest>,
+    targets: HandoverTargets<ConnectRequest>,
 }
 
-impl Accepting {
+impl VerbsAcceptor {
     async fn next_request(&mut self) -> ConnectRequest {
         loop {
             let Some(id) = &self.id else {
@@ -108,15 +121,16 @@ impl Accepting {
     }
 }
 
-impl Listener for Accepting {
+impl Listener for VerbsAcceptor {
     fn accept(&mut self) -> LocalFuture<'_, Result<Link, LinkError>> {
         Box::pin(async move {
             loop {
                 let request = self.next_request().await;
                 // Control and metadata stay on this reactor, as they do on TCP.
                 let is_bulk = request.lane == Some(Lane::Bulk);
-                let kept = if is_bulk { self.takers.give(request).err() } else { Some(request) };
-                if let Some(request) = kept {
+                let local =
+                    if is_bulk { self.targets.dispatch(request).err() } else { Some(request) };
+                if let Some(request) = local {
                     return self.verbs.accept(request, None);
                 }
             }
@@ -128,16 +142,16 @@ impl Listener for Accepting {
     }
 }
 
-struct Taking {
+struct HandoverListener {
     verbs: Verbs,
-    handed: Handed<ConnectRequest>,
+    handover: HandoverReceiver<ConnectRequest>,
     address: Address,
 }
 
-impl Listener for Taking {
+impl Listener for HandoverListener {
     fn accept(&mut self) -> LocalFuture<'_, Result<Link, LinkError>> {
         Box::pin(async move {
-            let (request, counted) = self.handed.next().await;
+            let (request, counted) = self.handover.next().await;
             self.verbs.accept(request, Some(counted))
         })
     }

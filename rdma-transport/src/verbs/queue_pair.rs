@@ -13,7 +13,7 @@ use super::cm::CmId;
 use super::library::{Owned, check, string};
 use super::send_queue::SendQueue;
 use super::sys;
-use crate::handover::Counted;
+use crate::handover::ConnectionCount;
 use crate::link::{Lane, Link, LinkError};
 use crate::rdma::wire::{MESSAGE_BYTES, RECEIVE_BUFFERS};
 use crate::rdma::{self, Access, Events, LocalRange, QueuePair, RemoteRange, Side};
@@ -34,7 +34,7 @@ pub(super) struct Endpoint {
     id: CmId,
     adapter: Rc<Adapter>,
     side: Side,
-    _counted: Option<Counted>,
+    _counted: Option<ConnectionCount>,
 }
 
 impl Endpoint {
@@ -54,7 +54,7 @@ impl Endpoint {
         adapter: Rc<Adapter>,
         id: CmId,
         read_depth: u8,
-        counted: Option<Counted>,
+        counted: Option<ConnectionCount>,
     ) -> io::Result<Self> {
         let read_depth = read_depth.min(adapter.read_depth);
         let endpoint = Self { _counted: counted, ..Self::create(adapter, id, Side::Server)? };

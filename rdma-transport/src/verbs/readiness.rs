@@ -9,7 +9,7 @@ use bb_runtime::uring::Uring;
 
 use super::library::check;
 
-const ERROR_PAUSE: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Makes `fd` non-blocking, and starts a task that calls `take_event` for each of its events. The
 /// task lives as long as the reactor, unless the descriptor fails, as it does when its adapter is
@@ -42,7 +42,7 @@ pub(super) fn watch(
             }
             if error.kind() != io::ErrorKind::WouldBlock {
                 // The descriptor stays readable, so retrying at once would spin.
-                timers.sleep(ERROR_PAUSE).await;
+                timers.sleep(ERROR_BACKOFF).await;
             }
         };
         tracing::warn!(%error, "an RDMA event channel has failed");

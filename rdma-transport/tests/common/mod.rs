@@ -10,24 +10,24 @@ use bb_proto::{Code, Failure, Kind, Rail, RailProtocol, RailTraffic, ServiceClas
 use bb_runtime::{Buf, BufMut, BufPool, Rt};
 use bb_transport::auth::NoAuth;
 use bb_transport::link::Network;
-use bb_transport::relay::{self, Host, Relay};
+use bb_transport::relay::{self, Relay, RelayHost};
 use bb_transport::{
-    HandleFuture, Identity, Incoming, Outgoing, Peer, Response, Role, Server, Service, Vitals,
+    HandleFuture, Identity, Incoming, LoadReport, Outgoing, Peer, Response, Role, Server, Service,
 };
 
 /// The parameters of one echo request.
 #[derive(Clone, Copy, Debug)]
-pub struct Ask {
+pub struct EchoSpec {
     pub id: u64,
     pub put_len: u32,
     pub get_len: u32,
     pub delay_ms: u32,
-    pub refuse: bool,
+    pub reject: bool,
 }
 
-impl Ask {
+impl EchoSpec {
     pub fn new(id: u64) -> Self {
-        Self { id, put_len: 0, get_len: 0, delay_ms: 0, refuse: false }
+        Self { id, put_len: 0, get_len: 0, delay_ms: 0, reject: false }
     }
 
     pub fn body(self) -> Vec<u8> {
@@ -35,7 +35,7 @@ impl Ask {
         body.extend(self.put_len.to_le_bytes());
         body.extend(self.get_len.to_le_bytes());
         body.extend(self.delay_ms.to_le_bytes());
-        body.push(u8::from(self.refuse));
+        body.push(u8::from(self.reject));
         body
     }
 
@@ -46,7 +46,7 @@ impl Ask {
             put_len: word(8),
             get_len: word(12),
             delay_ms: word(16),
-            refuse: body[20] != 0,
+            reject: body[20] != 0,
         }
     }
 
@@ -74,7 +74,7 @@ pub fn fill(bytes: &mut [u8], id: u64) {
 }
 
 /// True if `bytes` are the pattern of `id`.
-pub fn holds(bytes: &[u8], id: u64) -> bool {
+pub fn matches_pattern(bytes: &[u8], id: u64) -> bool {
     bytes.chunks(8).enumerate().all(|(at, word)| *word == pattern(id, at)[..word.len()])
 }
 
@@ -121,36 +121,36 @@ impl Service for Echo {
                 // A ping, with which the client probes a silent rail.
                 return Ok(Response::default());
             }
-            let ask = Ask::parse(&request.body);
+            let spec = EchoSpec::parse(&request.body);
             self.running.set(self.running.get() + 1);
             self.running_max.set(self.running_max.get().max(self.running.get()));
             let _running = Running(self.clone());
-            *self.seen.borrow_mut().entry(ask.id).or_default() += 1;
+            *self.seen.borrow_mut().entry(spec.id).or_default() += 1;
             self.peers.borrow_mut().push(request.peer.clone());
             let payload: &[u8] = request.payload.as_deref().unwrap_or(&[]);
-            assert_eq!(payload.len(), ask.put_len as usize, "the payload arrives whole");
-            assert!(holds(payload, ask.id), "no request is delivered corrupted");
+            assert_eq!(payload.len(), spec.put_len as usize, "the payload arrives whole");
+            assert!(matches_pattern(payload, spec.id), "no request is delivered corrupted");
             if let Some(payload) = &request.payload {
                 assert_eq!(payload.as_ptr().addr() % 4096, 0, "a device can write from it");
             }
-            if ask.delay_ms > 0 {
-                self.rt.sleep(Duration::from_millis(u64::from(ask.delay_ms))).await;
+            if spec.delay_ms > 0 {
+                self.rt.sleep(Duration::from_millis(u64::from(spec.delay_ms))).await;
             }
-            if ask.refuse {
+            if spec.reject {
                 return Err(Failure::new(Code::Stale, "requested by the test"));
             }
             let mut payload: Vec<Buf> = Vec::new();
-            if ask.get_len > 0 {
-                let mut buf: BufMut = self.pool.alloc(ask.get_len as usize).await;
-                fill(&mut buf, !ask.id);
+            if spec.get_len > 0 {
+                let mut buf: BufMut = self.pool.alloc(spec.get_len as usize).await;
+                fill(&mut buf, !spec.id);
                 payload.push(buf.freeze());
             }
             Ok(Response { body: request.body, payload })
         })
     }
 
-    fn vitals(&self, _kind: Kind, target: u32) -> Vitals {
-        Vitals { tick: Tick(7), load: target, free_mib: 9 }
+    fn load_report(&self, _kind: Kind, target: u32) -> LoadReport {
+        LoadReport { tick: Tick(7), load: target, free_mib: 9 }
     }
 
     fn disconnected(&self, _peer: &Peer) {
@@ -159,9 +159,9 @@ impl Service for Echo {
 }
 
 /// Puts a service behind a relay. Two tasks of one executor stand in for the two reactors.
-pub fn relayed(rt: &Rt, service: Rc<dyn Service>) -> (Rc<Relay>, Host) {
+pub fn relayed(rt: &Rt, service: Rc<dyn Service>) -> (Rc<Relay>, RelayHost) {
     let (relay, host) = relay::pair();
-    (Relay::start(rt, relay), Host::start(rt, service, host))
+    (Relay::start(rt, relay), RelayHost::start(rt, service, host))
 }
 
 pub fn identity(role: Role, host: &str) -> Identity {

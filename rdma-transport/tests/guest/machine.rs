@@ -9,7 +9,7 @@ use bb_transport::link::Network;
 use bb_transport::verbs::{KeyScope, Verbs};
 use bb_transport::{Address, CallError, Caller, Client, ClientConfig, Role, Server, ServerConfig};
 
-use crate::common::{Ask, Echo, holds, identity, pool};
+use crate::common::{Echo, EchoSpec, identity, matches_pattern, pool};
 
 pub const RAILS: [&str; 2] = ["10.71.0.1", "10.72.0.1"];
 /// A deadline that only a hang reaches.
@@ -58,12 +58,12 @@ pub async fn echo(
     client: &Client,
     to: &Address,
     pool: &BufPool,
-    ask: Ask,
+    spec: EchoSpec,
 ) -> Result<(), CallError> {
-    let answer = client.call(to, ask.request(pool, LONG).expect("buffers")).await?;
-    let payload = answer.payload.as_deref().unwrap_or(&[]);
-    assert_eq!((answer.body, payload.len()), (ask.body(), ask.get_len as usize));
-    assert!(holds(payload, !ask.id));
+    let reply = client.call(to, spec.request(pool, LONG).expect("buffers")).await?;
+    let payload = reply.payload.as_deref().unwrap_or(&[]);
+    assert_eq!((reply.body, payload.len()), (spec.body(), spec.get_len as usize));
+    assert!(matches_pattern(payload, !spec.id));
     Ok(())
 }
 

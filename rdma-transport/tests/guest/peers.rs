@@ -7,7 +7,7 @@ use bb_transport::verbs::KeyScope;
 use bb_transport::{Address, CallError};
 use futures_util::future::{join, join_all};
 
-use crate::common::{Ask, pool};
+use crate::common::{EchoSpec, pool};
 use crate::machine::{RAILS, echo, packets, run};
 
 /// Set in a child process, which runs the other half of the same test.
@@ -30,8 +30,8 @@ impl Drop for Peer {
     }
 }
 
-fn large(id: u64) -> Ask {
-    Ask { put_len: 1 << 20, get_len: 1 << 20, ..Ask::new(id) }
+fn large(id: u64) -> EchoSpec {
+    EchoSpec { put_len: 1 << 20, get_len: 1 << 20, ..EchoSpec::new(id) }
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn short_a_server_killed_in_mid_transfer_fails_its_calls_and_frees_their_buffers
     run(|reactor| async move {
         let (pool, to) = (pool(32), Address::from(format!("{}:{PORT}", RAILS[0]).as_str()));
         let client = reactor.client(&pool, KeyScope::Window);
-        for _life in 0..2 {
+        for _incarnation in 0..2 {
             let server = Peer::start(TEST, "server");
             let end = reactor.rt.now() + crate::machine::LONG;
             while echo(&client, &to, &pool, large(0)).await.is_err() {
@@ -93,7 +93,7 @@ fn a_client_killed_in_mid_transfer_leaves_nothing_on_the_server() {
     run(|reactor| async move {
         let (server, service) = reactor.serve(0).await;
         let used = || service.pool.stats().used_bytes;
-        for _life in 0..3 {
+        for _incarnation in 0..3 {
             let before = server.stats().requests;
             let client = Peer::start(TEST, &server.address().0);
             reactor

@@ -9,7 +9,7 @@ use bb_transport::rails::{Interface, InterfaceName};
 use bb_transport::{Caller, Client, ClientConfig, Role, Server, ServerConfig, SystemNetwork};
 use futures_util::future::{join, join_all};
 
-use crate::common::{Ask, Echo, identity, pool};
+use crate::common::{Echo, EchoSpec, identity, pool};
 use crate::machine::{RAILS, echo, packets, run};
 
 /// Packets of a few calls. Retransmissions and connection attempts stay far below it.
@@ -42,9 +42,9 @@ fn short_load_spreads_over_two_rails_and_survives_the_loss_of_one() {
         let (done, replies) = (Cell::new(false), Cell::new(0));
         let load = join_all((0..4).map(async |id| {
             while !done.get() {
-                let ask = Ask { put_len: 128 << 10, get_len: 128 << 10, ..Ask::new(id) };
-                let is_answered = echo(&client, server.address(), &pool, ask).await.is_ok();
-                replies.set(replies.get() + u64::from(is_answered));
+                let spec = EchoSpec { put_len: 128 << 10, get_len: 128 << 10, ..EchoSpec::new(id) };
+                let succeeded = echo(&client, server.address(), &pool, spec).await.is_ok();
+                replies.set(replies.get() + u64::from(succeeded));
             }
         }));
         let carries = async |rail| {

@@ -5,13 +5,13 @@ use bb_proto::ServiceClass::{self, Client as BULK, Control as CONTROL, Replicati
 use bb_transport::Caller;
 use futures_util::future::join_all;
 
-use crate::common::{Ask, rail};
+use crate::common::{EchoSpec, rail};
 use crate::fixture::{Fixture, MAIN, ms, run, verbs};
 
 const LANES: [ServiceClass; 3] = [CONTROL, METADATA, BULK];
 
 /// Keeps calling for longer than the maximum backoff on a standby route.
-async fn settle(f: &Fixture, class: ServiceClass) {
+async fn outlast_backoff(f: &Fixture, class: ServiceClass) {
     for _ in 0..15 {
         f.time_to_success(class, ms(1000)).await;
         f.rt.sleep(ms(1000)).await;
@@ -40,7 +40,7 @@ fn a_silent_rail_is_left_within_a_second_and_used_again_after_it_heals() {
             assert_eq!(f.client.stats().failovers, 1);
             assert_eq!(f.spread(CONTROL, 1000).await, [(MAIN.to_owned(), 1000)].into());
             f.set_failed("fast", false);
-            settle(f, CONTROL).await;
+            outlast_backoff(f, CONTROL).await;
             assert_eq!(f.routes(CONTROL).await, ["fast"]);
         });
     }
@@ -52,11 +52,11 @@ fn every_lane_moves_to_the_other_rail_of_its_tier() {
         run(&[rail("a", protocol), rail("b", protocol)], async |f| {
             f.spread(class, 2).await;
             f.set_failed("a", true);
-            settle(f, class).await;
+            outlast_backoff(f, class).await;
             assert_eq!(f.routes(class).await, ["b"]);
             f.set_failed("a", false);
             f.set_failed("b", true);
-            settle(f, class).await;
+            outlast_backoff(f, class).await;
             assert_eq!(f.routes(class).await, ["a"]);
         });
     }
@@ -80,14 +80,14 @@ fn control_leaves_two_silent_rails_before_a_node_is_suspected() {
 fn a_slow_or_paused_server_causes_no_failover() {
     for protocol in [Verbs, Tcp] {
         run(&[rail("a", protocol), rail("b", protocol)], async |f| {
-            let call_all = async |ask| {
-                let results = join_all(LANES.map(|class| f.call(ask, class, ms(60_000)))).await;
+            let call_all = async |spec| {
+                let results = join_all(LANES.map(|class| f.call(spec, class, ms(60_000)))).await;
                 assert!(results.iter().all(Result::is_ok), "{results:?}");
             };
-            call_all(Ask { delay_ms: 20_000, ..Ask::new(1) }).await;
+            call_all(EchoSpec { delay_ms: 20_000, ..EchoSpec::new(1) }).await;
             for pause_ms in [500, 5000, 29_000] {
                 f.service.resumes_at.set(f.rt.now() + ms(pause_ms));
-                call_all(Ask::new(2)).await;
+                call_all(EchoSpec::new(2)).await;
             }
             assert_eq!(f.client.stats().failovers, 0);
         });
@@ -101,7 +101,7 @@ fn calls_fall_back_tier_by_tier_to_the_main_address() {
             f.set_failed("ib0", true);
             assert_eq!(f.routes(class).await, ["eth1"]);
             f.set_failed("eth1", true);
-            settle(f, class).await;
+            outlast_backoff(f, class).await;
             assert_eq!(f.routes(class).await, [MAIN]);
         });
     }
@@ -124,7 +124,7 @@ fn calls_use_the_rails_while_the_main_address_is_down() {
         }
         f.set_failed("ib0", true);
         for class in LANES {
-            settle(f, class).await;
+            outlast_backoff(f, class).await;
             assert_eq!(f.routes(class).await, ["ib1"]);
         }
     });

@@ -11,11 +11,11 @@ use bb_transport::link::{Frame, Lane, Link, LinkError, LinkSend, Listener, Local
 use bb_transport::rails::Route;
 use bb_transport::sim::{SimNet, SimNetConfig};
 use bb_transport::{
-    Address, CallError, Caller, Client, ClientConfig, HandleFuture, Incoming, Outgoing, Role,
-    Server, ServerConfig, Service, Vitals,
+    Address, CallError, Caller, Client, ClientConfig, HandleFuture, Incoming, LoadReport, Outgoing,
+    Role, Server, ServerConfig, Service,
 };
 
-use crate::common::{Ask, Echo, holds, identity, listen_on, pool, rail};
+use crate::common::{Echo, EchoSpec, identity, listen_on, matches_pattern, pool, rail};
 
 pub const MAIN: &str = "server";
 const SEEDS: u64 = 5;
@@ -42,8 +42,8 @@ impl Service for Pausable {
         })
     }
 
-    fn vitals(&self, kind: Kind, target: u32) -> Vitals {
-        self.echo.vitals(kind, target)
+    fn load_report(&self, kind: Kind, target: u32) -> LoadReport {
+        self.echo.load_report(kind, target)
     }
 }
 
@@ -129,7 +129,7 @@ pub fn run_with(
         let executor = Executor::simulated(seed);
         let rt = executor.rt();
         executor.block_on(async {
-            let net = SimNet::new(&rt, SimNetConfig::calm());
+            let net = SimNet::new(&rt, SimNetConfig::fault_free());
             let (server_rt, client_rt) = (rt.new_domain(), rt.new_domain());
             let mut config = ServerConfig::new(identity(Role::Server, MAIN), pool(64));
             adjust(&mut config);
@@ -172,23 +172,23 @@ impl Fixture {
     /// Sends `spec` in `class` and checks the reply.
     pub async fn call(
         &self,
-        ask: Ask,
+        spec: EchoSpec,
         class: ServiceClass,
         deadline: Duration,
     ) -> Result<(), CallError> {
         let request =
-            Outgoing { class, ..ask.request(&self.pool, deadline).expect("free buffers") };
-        let answer = self.client.call(&MAIN.into(), request).await?;
-        let payload = answer.payload.as_deref().unwrap_or(&[]);
-        assert_eq!((answer.body, payload.len()), (ask.body(), ask.get_len as usize));
-        assert!(holds(payload, !ask.id));
+            Outgoing { class, ..spec.request(&self.pool, deadline).expect("free buffers") };
+        let reply = self.client.call(&MAIN.into(), request).await?;
+        let payload = reply.payload.as_deref().unwrap_or(&[]);
+        assert_eq!((reply.body, payload.len()), (spec.body(), spec.get_len as usize));
+        assert!(matches_pattern(payload, !spec.id));
         Ok(())
     }
 
     /// A call with payload in both directions.
     pub async fn transfer(&self, class: ServiceClass, deadline: Duration) -> Result<(), CallError> {
-        let ask = Ask { put_len: 8192, get_len: 8192, ..Ask::new(self.rt.random_u64()) };
-        self.call(ask, class, deadline).await
+        let spec = EchoSpec { put_len: 8192, get_len: 8192, ..EchoSpec::new(self.rt.random_u64()) };
+        self.call(spec, class, deadline).await
     }
 
     /// Makes `count` calls 10 ms apart, which must succeed. Returns how many each address carried.

@@ -6,7 +6,7 @@ use bb_transport::sim::SimNetConfig;
 use bb_transport::{CallError, Caller, Outgoing};
 use futures_util::future::{join, join_all};
 
-use crate::common::Ask;
+use crate::common::EchoSpec;
 use crate::fixture::{Fixture, MAIN, ms, run, run_with, verbs};
 
 #[test]
@@ -15,7 +15,8 @@ fn many_reads_are_in_flight_on_one_connection() {
         assert_eq!(f.routes(BULK).await, ["ib0"]);
         f.set_latency(ms(10));
         let (began, moved) = (f.rt.now(), f.net.counters().one_sided_bytes);
-        let put = |id| f.call(Ask { put_len: 16 << 10, ..Ask::new(id) }, BULK, ms(10_000));
+        let put =
+            |id| f.call(EchoSpec { put_len: 16 << 10, ..EchoSpec::new(id) }, BULK, ms(10_000));
         assert!(join_all((0..64).map(put)).await.iter().all(Result::is_ok));
         assert_eq!(f.net.counters().one_sided_bytes - moved, 64 << 14);
         // One read at a time would take 64 round trips of 20 ms.
@@ -25,18 +26,18 @@ fn many_reads_are_in_flight_on_one_connection() {
 }
 
 /// Sends the longest possible body, and expects it back.
-async fn echo_long_body(f: &Fixture, ask: Ask) {
-    let mut body = ask.body();
+async fn echo_long_body(f: &Fixture, spec: EchoSpec) {
+    let mut body = spec.body();
     body.extend((0..=250).cycle().take(BODY_BYTES_MAX as usize - body.len()));
     let request = Outgoing::new(Kind::Ping, BULK, ms(10_000), body.clone());
-    let answer = f.client.call(&MAIN.into(), request).await.expect("a reply");
-    assert!(answer.body == body, "the body changed");
+    let reply = f.client.call(&MAIN.into(), request).await.expect("a reply");
+    assert!(reply.body == body, "the body changed");
 }
 
 #[test]
 fn bodies_of_one_mib_cross_in_both_directions_at_once() {
     run(&[verbs("ib0")], async |f| {
-        join_all((0..3).map(|id| echo_long_body(f, Ask::new(id)))).await;
+        join_all((0..3).map(|id| echo_long_body(f, EchoSpec::new(id)))).await;
         assert_eq!(f.server.stats().accepted, 1);
     });
 }
@@ -49,10 +50,10 @@ fn a_receiver_that_takes_no_messages_stops_its_sender() {
         async |f| {
             assert_eq!(f.routes(BULK).await, ["ib0"]);
             let batches = f.client.stats().batches;
-            let occupy = f.call(Ask { delay_ms: 900, ..Ask::new(1) }, BULK, ms(10_000));
+            let occupy = f.call(EchoSpec { delay_ms: 900, ..EchoSpec::new(1) }, BULK, ms(10_000));
             let send = async |after| {
                 f.rt.sleep(ms(after)).await;
-                echo_long_body(f, Ask::new(after)).await;
+                echo_long_body(f, EchoSpec::new(after)).await;
             };
             let observe = async {
                 f.rt.sleep(ms(800)).await;
@@ -71,7 +72,7 @@ fn a_receiver_that_takes_no_messages_stops_its_sender() {
 fn a_reply_larger_than_its_sink_is_rejected_and_not_written() {
     run(&[verbs("ib0")], async |f| {
         for sink_bytes in [Some(4096), None] {
-            let body = Ask { get_len: 4097, ..Ask::new(1) }.body();
+            let body = EchoSpec { get_len: 4097, ..EchoSpec::new(1) }.body();
             let mut request = Outgoing::new(Kind::Ping, BULK, ms(10_000), body);
             request.sink = sink_bytes.and_then(|bytes| f.pool.try_alloc(bytes));
             let result = f.client.call(&MAIN.into(), request).await;
@@ -83,11 +84,11 @@ fn a_reply_larger_than_its_sink_is_rejected_and_not_written() {
 }
 
 #[test]
-fn rule_6_a_sink_stays_allocated_while_a_write_is_in_flight() {
+fn invariant_6_sink_stays_allocated_while_a_write_is_in_flight() {
     run(&[verbs("ib0")], async |f| {
         assert_eq!(f.routes(BULK).await, ["ib0"]);
         f.set_latency(ms(100));
-        let result = f.call(Ask { get_len: 8192, ..Ask::new(1) }, BULK, ms(150)).await;
+        let result = f.call(EchoSpec { get_len: 8192, ..EchoSpec::new(1) }, BULK, ms(150)).await;
         assert!(matches!(result, Err(CallError::TimedOut)));
         let moved = f.net.counters().one_sided_bytes;
         assert_eq!(f.pool.stats().used_bytes, 8192);
@@ -103,8 +104,9 @@ fn a_graceful_stop_delivers_its_replies_before_the_process_exits() {
         assert_eq!(f.routes(BULK).await, ["ib0"]);
         // The writes are still in flight when the last request ends.
         f.net.slow_down(&MAIN.into(), ms(20));
-        let ask = |id| Ask { put_len: 4096, get_len: 65_536, delay_ms: 300, ..Ask::new(id) };
-        let calls = join_all((0..8).map(|id| f.call(ask(id), BULK, ms(10_000))));
+        let spec =
+            |id| EchoSpec { put_len: 4096, get_len: 65_536, delay_ms: 300, ..EchoSpec::new(id) };
+        let calls = join_all((0..8).map(|id| f.call(spec(id), BULK, ms(10_000))));
         let stop = async {
             f.rt.sleep(ms(100)).await;
             assert!(f.server.stop(ms(5000)).await);

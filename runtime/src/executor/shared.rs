@@ -35,7 +35,7 @@ impl Inner {
     /// Processes completions, due timers and ready tasks. Returns true if there was any work. Tasks
     /// that callers have queued run first, so that their requests start without delay and share one
     /// system call with earlier unsubmitted ones.
-    fn leaders_round(&self) -> bool {
+    fn leader_round(&self) -> bool {
         let begun = self.run_ready();
         self.driver.poll();
         self.fire_timers();
@@ -46,7 +46,7 @@ impl Inner {
 
 /// The deadline of the sleeping leader.
 #[derive(Clone, Copy)]
-pub(super) struct Resting {
+pub(super) struct LeaderSleep {
     until: Option<Instant>,
 }
 
@@ -54,8 +54,8 @@ impl Executor {
     /// Marks the leader as awake. Call this before each [`Executor::step`], and before checking any
     /// other condition that an unpark may signal.
     pub fn resume(&self) {
-        self.inner.begin_turn();
-        self.inner.resting.set(None);
+        self.inner.update_cached_now();
+        self.inner.leader_sleep.set(None);
         self.inner.queue.parked.store(false, Ordering::SeqCst);
         self.inner.driver.end_rest();
     }
@@ -63,14 +63,14 @@ impl Executor {
     /// Runs one non-blocking round on the leader.
     pub fn step(&self) -> Step {
         let inner = &self.inner;
-        if inner.leaders_round() {
+        if inner.leader_round() {
             return Step::Again;
         }
         let until = inner.deadline();
         inner.queue.parked.store(true, Ordering::SeqCst);
         // Check again, or a wake-up between the round and setting `parked` would be lost.
         if !inner.has_ready() && inner.driver.rest(until) {
-            inner.resting.set(Some(Resting { until }));
+            inner.leader_sleep.set(Some(LeaderSleep { until }));
             return Step::Sleep(until);
         }
         inner.queue.parked.store(false, Ordering::SeqCst);
@@ -81,20 +81,21 @@ impl Executor {
     /// that they queued.
     pub fn assist(&self, begin: impl FnOnce()) {
         let inner = &self.inner;
-        inner.begin_turn();
+        inner.update_cached_now();
         // A task woken from here on is either run below or found by the final check.
         inner.queue.parked.store(false, Ordering::SeqCst);
         begin();
         inner.run_ready();
         let all_submitted = inner.driver.submit();
-        let Some(resting) = inner.resting.get() else {
+        let Some(leader_sleep) = inner.leader_sleep.get() else {
             // The leader is awake, and checks for all work before it sleeps.
             return;
         };
         inner.queue.parked.store(true, Ordering::SeqCst);
         let timer = inner.next_timer();
-        let too_late = timer.is_some_and(|at| resting.until.is_none_or(|until| at < until));
-        if too_late || !all_submitted || inner.has_ready() {
+        let timer_is_earlier =
+            timer.is_some_and(|at| leader_sleep.until.is_none_or(|until| at < until));
+        if timer_is_earlier || !all_submitted || inner.has_ready() {
             inner.queue.unpark.unpark();
         }
     }

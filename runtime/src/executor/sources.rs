@@ -8,15 +8,15 @@ use crate::driver::{Demand, Driver, PollSource};
 use crate::time::Instant;
 
 /// The first sleep after a source made progress. It doubles while no source does.
-const PAUSE_MIN: Duration = Duration::from_micros(10);
+const SLEEP_MIN: Duration = Duration::from_micros(10);
 /// The longest sleep, and so the most that polling adds to an event's latency.
-const PAUSE_MAX: Duration = Duration::from_millis(1);
+const SLEEP_MAX: Duration = Duration::from_millis(1);
 /// How long outstanding work is busy-polled without progress. An SSD completes a 1 MiB transfer
 /// in about this time; a slower command is not worth a core.
 const BUSY_POLL_MAX: Duration = Duration::from_micros(500);
 /// Sleeps for outstanding work last this fraction of the time waited so far, which bounds the
 /// relative latency that they add.
-const PAUSE_DIVISOR: u32 = 8;
+const SLEEP_DIVISOR: u32 = 8;
 
 /// Identifies a source for [`Rt::remove_source`](super::Rt::remove_source).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(super) struct Sources {
     list: RefCell<Vec<(SourceId, SharedSource)>>,
     next_id: Cell<u64>,
     /// The last sleep for [`Demand::Occasional`]; zero after progress.
-    pause: Cell<Duration>,
+    last_sleep: Cell<Duration>,
     /// When outstanding work last started waiting without progress.
     waiting_since: Cell<Option<Instant>>,
 }
@@ -64,7 +64,7 @@ impl Sources {
             busy |= self.list.borrow().get(at).is_none_or(|entry| entry.0 != id);
         }
         if busy {
-            self.pause.set(Duration::ZERO);
+            self.last_sleep.set(Duration::ZERO);
             self.waiting_since.set(None);
         }
         busy
@@ -95,12 +95,12 @@ impl Sources {
             }
             Demand::Occasional => {
                 self.waiting_since.set(None);
-                self.pause.set((self.pause.get() * 2).clamp(PAUSE_MIN, PAUSE_MAX));
-                Some(driver.now() + self.pause.get())
+                self.last_sleep.set((self.last_sleep.get() * 2).clamp(SLEEP_MIN, SLEEP_MAX));
+                Some(driver.now() + self.last_sleep.get())
             }
             Demand::Outstanding => {
                 let now = driver.now();
-                Some(now + (self.waited(now) / PAUSE_DIVISOR).clamp(PAUSE_MIN, PAUSE_MAX))
+                Some(now + (self.waited(now) / SLEEP_DIVISOR).clamp(SLEEP_MIN, SLEEP_MAX))
             }
         }
     }
@@ -142,7 +142,7 @@ mod tests {
     fn outstanding_work_is_polled_with_bounded_delay_and_backs_off() {
         let polls = polls_in_one_second(Demand::Outstanding);
         for pair in polls.windows(2) {
-            let bound = ((pair[0] - Instant::ZERO) / PAUSE_DIVISOR).clamp(PAUSE_MIN, PAUSE_MAX);
+            let bound = ((pair[0] - Instant::ZERO) / SLEEP_DIVISOR).clamp(SLEEP_MIN, SLEEP_MAX);
             assert!(pair[1] - pair[0] <= bound, "{pair:?}");
         }
         assert!((1000..1100).contains(&polls.len()), "{} polls", polls.len());

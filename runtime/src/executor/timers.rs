@@ -11,24 +11,24 @@ use std::task::Waker;
 use crate::time::Instant;
 
 /// Minimum number of cancelled entries that justifies compacting the heap.
-const GONE_MIN: usize = 64;
+const CANCELLED_MIN: usize = 64;
 
 /// A heap entry. Entries are ordered by deadline, then by insertion order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Due {
     at: Instant,
     number: u64,
-    place: usize,
+    slot: usize,
 }
 
 /// A handle to a pending timer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timer {
     number: u64,
-    place: usize,
+    slot: usize,
 }
 
-struct Place {
+struct TimerSlot {
     number: u64,
     waker: Option<Waker>,
 }
@@ -38,11 +38,11 @@ pub(super) struct Timers {
     due: BinaryHeap<Reverse<Due>>,
     /// The most recently added timer, while it is pending. It is not in the heap.
     newest: Option<Due>,
-    places: Vec<Place>,
+    slots: Vec<TimerSlot>,
     free: Vec<usize>,
     next: u64,
     /// Heap entries whose timer was cancelled.
-    gone: usize,
+    cancelled: usize,
 }
 
 impl Timers {
@@ -50,40 +50,40 @@ impl Timers {
     pub fn add(&mut self, at: Instant, waker: Waker) -> Timer {
         let number = self.next;
         self.next += 1;
-        let new = Place { number, waker: Some(waker) };
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.places[place] = new;
-                place
+        let new = TimerSlot { number, waker: Some(waker) };
+        let slot = match self.free.pop() {
+            Some(slot) => {
+                self.slots[slot] = new;
+                slot
             }
             None => {
-                self.places.push(new);
-                self.places.len() - 1
+                self.slots.push(new);
+                self.slots.len() - 1
             }
         };
-        if let Some(older) = self.newest.replace(Due { at, number, place }) {
+        if let Some(older) = self.newest.replace(Due { at, number, slot }) {
             self.due.push(Reverse(older));
         }
-        Timer { number, place }
+        Timer { number, slot }
     }
 
     /// The timer's waker, if it is still pending.
     pub fn waker(&mut self, timer: Timer) -> Option<&mut Waker> {
-        let place = &mut self.places[timer.place];
-        place.waker.as_mut().filter(|_| place.number == timer.number)
+        let slot = &mut self.slots[timer.slot];
+        slot.waker.as_mut().filter(|_| slot.number == timer.number)
     }
 
     /// Cancels a timer, if it is still pending.
     pub fn remove(&mut self, timer: Timer) -> Option<Waker> {
-        let waker = self.take(timer.number, timer.place)?;
+        let waker = self.take(timer.number, timer.slot)?;
         if self.newest.take_if(|newest| newest.number == timer.number).is_some() {
             return Some(waker);
         }
-        self.gone += 1;
-        if self.gone >= GONE_MIN && self.gone > self.due.len() / 2 {
-            let places = &self.places;
-            self.due.retain(|Reverse(due)| waits(places, due));
-            self.gone = 0;
+        self.cancelled += 1;
+        if self.cancelled >= CANCELLED_MIN && self.cancelled > self.due.len() / 2 {
+            let slots = &self.slots;
+            self.due.retain(|Reverse(due)| is_pending(slots, due));
+            self.cancelled = 0;
         }
         Some(waker)
     }
@@ -95,11 +95,11 @@ impl Timers {
 
     fn first(&mut self) -> Option<Due> {
         while let Some(&Reverse(top)) = self.due.peek() {
-            if waits(&self.places, &top) {
+            if is_pending(&self.slots, &top) {
                 return Some(self.newest.map_or(top, |newest| newest.min(top)));
             }
             self.due.pop();
-            self.gone -= 1;
+            self.cancelled -= 1;
         }
         self.newest
     }
@@ -110,30 +110,30 @@ impl Timers {
         if self.newest.take_if(|newest| *newest == first).is_none() {
             self.due.pop();
         }
-        self.take(first.number, first.place)
+        self.take(first.number, first.slot)
     }
 
     /// Drops all timers without waking them.
     pub fn clear(&mut self) {
         self.due.clear();
         self.newest = None;
-        self.gone = 0;
-        self.places.iter_mut().for_each(|place| place.waker = None);
+        self.cancelled = 0;
+        self.slots.iter_mut().for_each(|slot| slot.waker = None);
     }
 
-    fn take(&mut self, number: u64, place: usize) -> Option<Waker> {
-        let at = &mut self.places[place];
+    fn take(&mut self, number: u64, slot: usize) -> Option<Waker> {
+        let at = &mut self.slots[slot];
         let waker = if at.number == number { at.waker.take() } else { None };
         if waker.is_some() {
-            self.free.push(place);
+            self.free.push(slot);
         }
         waker
     }
 }
 
-fn waits(places: &[Place], due: &Due) -> bool {
-    let place = &places[due.place];
-    place.number == due.number && place.waker.is_some()
+fn is_pending(slots: &[TimerSlot], due: &Due) -> bool {
+    let slot = &slots[due.slot];
+    slot.number == due.number && slot.waker.is_some()
 }
 
 #[cfg(test)]
@@ -144,14 +144,14 @@ mod tests {
 
     use super::*;
 
-    struct Nobody;
+    struct NoopWaker;
 
-    impl Wake for Nobody {
+    impl Wake for NoopWaker {
         fn wake(self: Arc<Self>) {}
     }
 
     #[test]
-    fn they_come_in_the_order_of_a_sorted_list_whatever_is_taken_back() {
+    fn timers_match_a_sorted_model_under_cancellation() {
         let mut rng = fastrand::Rng::with_seed(1);
         let (mut timers, mut model) = (Timers::default(), BTreeMap::new());
         let (mut now, mut fired, mut most) = (0, 0, 0);
@@ -159,7 +159,7 @@ mod tests {
             match rng.u32(..10) {
                 0..5 => {
                     let at = Instant::from_nanos(now + rng.u64(1..100));
-                    let waker = Waker::from(Arc::new(Nobody));
+                    let waker = Waker::from(Arc::new(NoopWaker));
                     model.insert((at, step), timers.add(at, waker));
                 }
                 5..9 => {
@@ -185,12 +185,12 @@ mod tests {
             assert!(timers.take_due(time).is_none());
             assert_eq!(timers.next(), model.first_key_value().map(|((at, _), _)| *at));
             assert!(
-                timers.due.len() <= 2 * model.len() + 2 * GONE_MIN,
+                timers.due.len() <= 2 * model.len() + 2 * CANCELLED_MIN,
                 "cancelled entries accumulate"
             );
             most = most.max(model.len());
         }
         assert!(fired > 1_000 && most > 10, "{fired} {most}");
-        assert!(timers.places.len() <= most + 1);
+        assert!(timers.slots.len() <= most + 1);
     }
 }

@@ -15,17 +15,17 @@ use crate::time::{Instant, WallTime};
 /// A `sched_yield` that takes longer than this ran another thread. With no other runnable thread it
 /// takes well below a microsecond. Otherwise it takes at least two context switches plus the other
 /// thread's work.
-const YIELD_GAVE_CORE_AWAY: Duration = Duration::from_micros(5);
+const YIELD_SWITCH_THRESHOLD: Duration = Duration::from_micros(5);
 
 /// A yield that takes longer than this indicates a CPU-bound thread on the core. That thread gets a
 /// full time slice at each yield (4 ms measured), whereas a woken sleeper preempts it. With such a
 /// neighbour, a round trip takes 16 ms with spinning and 50 us without. Threads that also spin by
 /// yielding return the core much sooner.
-const YIELD_MET_A_HOG: Duration = Duration::from_micros(500);
+const YIELD_CPU_HOG_THRESHOLD: Duration = Duration::from_micros(500);
 
 /// Spinning is suspended after such a yield, for a backoff that doubles each time.
-const SPIN_PAUSE_MIN: Duration = Duration::from_millis(20);
-const SPIN_PAUSE_MAX: Duration = Duration::from_secs(2);
+const SPIN_BACKOFF_MIN: Duration = Duration::from_millis(20);
+const SPIN_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The driver over one ring.
 pub struct UringDriver {
@@ -33,11 +33,11 @@ pub struct UringDriver {
     spin: Duration,
     /// An external event has arrived since the last sleep, so more may follow soon. Spinning after
     /// a mere timer is useless, and would dominate an idle server's CPU time.
-    lively: Cell<bool>,
+    recently_active: Cell<bool>,
     /// Spinning is suspended until this time.
     spin_again: Cell<Instant>,
     /// The current spin backoff.
-    spin_pause: Cell<Duration>,
+    spin_backoff: Cell<Duration>,
     /// Present only for a ring that several threads share.
     sleeper: Option<Arc<RingSleeper>>,
 }
@@ -59,19 +59,19 @@ impl UringDriver {
         let driver = Rc::new(Self {
             ring: ring.clone(),
             spin: options.spin,
-            lively: Cell::new(true),
+            recently_active: Cell::new(true),
             spin_again: Cell::new(Instant::ZERO),
-            spin_pause: Cell::new(SPIN_PAUSE_MIN),
+            spin_backoff: Cell::new(SPIN_BACKOFF_MIN),
             sleeper,
         });
         Ok((driver, Uring { ring }))
     }
 
     /// Submits queued requests and reaps completions. Returns true if there were any.
-    fn turn(&self) -> bool {
-        let any = self.ring.turn() > 0;
+    fn submit_and_reap(&self) -> bool {
+        let any = self.ring.submit_and_reap() > 0;
         if any {
-            self.lively.set(true);
+            self.recently_active.set(true);
         }
         any
     }
@@ -83,10 +83,10 @@ impl UringDriver {
         let mut until = self.spin_end(now, deadline);
         loop {
             if self.ring.wakeup.take() {
-                self.lively.set(true);
+                self.recently_active.set(true);
                 return true;
             }
-            if self.ring.has_news() && self.turn() {
+            if self.ring.has_completions() && self.submit_and_reap() {
                 return true;
             }
             if now >= until {
@@ -96,11 +96,11 @@ impl UringDriver {
             // SAFETY: takes no arguments.
             unsafe { libc::sched_yield() };
             now = clock::now();
-            let gave_way = now - begin;
-            if gave_way > YIELD_MET_A_HOG {
+            let yield_time = now - begin;
+            if yield_time > YIELD_CPU_HOG_THRESHOLD {
                 self.stop_spinning(now);
             }
-            if gave_way > YIELD_GAVE_CORE_AWAY {
+            if yield_time > YIELD_SWITCH_THRESHOLD {
                 // Check once more, then stop spinning.
                 until = now;
             }
@@ -108,19 +108,20 @@ impl UringDriver {
     }
 
     fn spin_end(&self, now: Instant, deadline: Option<Instant>) -> Instant {
-        let worthwhile = self.lively.get() && now >= self.spin_again.get();
+        let worthwhile = self.recently_active.get() && now >= self.spin_again.get();
         let until = if worthwhile { now + self.spin } else { now };
         deadline.map_or(until, |deadline| until.min(deadline))
     }
 
     /// Suspends spinning after a yield that ended at `now` and lost a whole time slice.
     fn stop_spinning(&self, now: Instant) {
-        let pause = self.spin_pause.get();
+        let backoff = self.spin_backoff.get();
         // Reset the backoff if no CPU-bound neighbour has been seen for a while.
-        let all_was_well = now - self.spin_again.get() > pause * 2;
-        let pause = if all_was_well { SPIN_PAUSE_MIN } else { (pause * 2).min(SPIN_PAUSE_MAX) };
-        self.spin_again.set(now + pause);
-        self.spin_pause.set(pause);
+        let was_quiet = now - self.spin_again.get() > backoff * 2;
+        let backoff =
+            if was_quiet { SPIN_BACKOFF_MIN } else { (backoff * 2).min(SPIN_BACKOFF_MAX) };
+        self.spin_again.set(now + backoff);
+        self.spin_backoff.set(backoff);
     }
 
     fn sleep(&self, deadline: Option<Instant>) {
@@ -146,18 +147,18 @@ impl Driver for UringDriver {
     }
 
     fn poll(&self) {
-        self.turn();
+        self.submit_and_reap();
     }
 
     fn has_news(&self) -> bool {
-        self.ring.has_news()
+        self.ring.has_completions()
     }
 
     fn park(&self, deadline: Option<Instant>) {
-        if !self.turn() && !self.spin(deadline) {
-            self.lively.set(false);
+        if !self.submit_and_reap() && !self.spin(deadline) {
+            self.recently_active.set(false);
             self.sleep(deadline);
-            self.turn();
+            self.submit_and_reap();
         }
         // Tasks woken during this call have unparked the driver. Clear that, so that it does not
         // end the next park.
@@ -172,7 +173,7 @@ impl Driver for UringDriver {
         // SAFETY: takes no arguments.
         unsafe { libc::sched_yield() };
         let now = clock::now();
-        if now - begin > YIELD_MET_A_HOG {
+        if now - begin > YIELD_CPU_HOG_THRESHOLD {
             self.stop_spinning(now);
         }
         true
@@ -187,7 +188,7 @@ impl Driver for UringDriver {
             self.park(deadline);
             return false;
         }
-        if self.turn() {
+        if self.submit_and_reap() {
             return false;
         }
         self.ring.arm_wakeup();
@@ -218,7 +219,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a peer that acts while this thread is parked")]
-    fn what_has_ended_in_a_park_does_not_end_the_next_one() {
+    fn completion_during_park_does_not_end_the_next_park() {
         let (driver, uring) = UringDriver::new(&UringOptions::for_reactor()).expect("ring");
         let executor = Executor::new(driver.clone(), Order::Fifo, 1);
         let (ours, theirs) = std::os::unix::net::UnixStream::pair().expect("sockets");
@@ -233,18 +234,18 @@ mod tests {
     }
 
     #[test]
-    fn a_core_with_a_hog_is_left_alone_for_longer_and_longer_and_forgiven_later() {
+    fn spin_backoff_doubles_and_resets() {
         let (driver, _uring) = UringDriver::new(&UringOptions::for_reactor()).expect("ring");
         let mut now = Instant::ZERO + Duration::from_secs(100);
-        let mut pauses_ms = Vec::new();
+        let mut backoffs_ms = Vec::new();
         for _ in 0..10 {
             driver.stop_spinning(now);
-            pauses_ms.push((driver.spin_again.get() - now).as_millis());
+            backoffs_ms.push((driver.spin_again.get() - now).as_millis());
             now = driver.spin_again.get() + Duration::from_millis(4);
         }
-        assert_eq!(pauses_ms, [20, 40, 80, 160, 320, 640, 1280, 2000, 2000, 2000]);
-        now = driver.spin_again.get() + SPIN_PAUSE_MAX * 3;
+        assert_eq!(backoffs_ms, [20, 40, 80, 160, 320, 640, 1280, 2000, 2000, 2000]);
+        now = driver.spin_again.get() + SPIN_BACKOFF_MAX * 3;
         driver.stop_spinning(now);
-        assert_eq!(driver.spin_again.get() - now, SPIN_PAUSE_MIN);
+        assert_eq!(driver.spin_again.get() - now, SPIN_BACKOFF_MIN);
     }
 }

@@ -50,9 +50,11 @@ impl Uring {
         let target = &mut buf[range];
         let (start, len) = (target.as_mut_ptr(), length(target.len()));
         let entry = match self.ring.fixed_buffer(start, target.len()) {
-            Some(piece) => on_fd!(fd, |file| opcode::ReadFixed::new(file, start, len, piece)
-                .offset(offset)
-                .build()),
+            Some(buf_index) => {
+                on_fd!(fd, |file| opcode::ReadFixed::new(file, start, len, buf_index)
+                    .offset(offset)
+                    .build())
+            }
             None => {
                 on_fd!(fd, |file| opcode::Read::new(file, start, len).offset(offset).build())
             }
@@ -78,10 +80,12 @@ impl Uring {
         let flags = if durable { libc::RWF_DSYNC } else { 0 };
         let (start, len) = (buf.as_ptr(), length(buf.len()));
         let entry = match self.ring.fixed_buffer(start, buf.len()) {
-            Some(piece) => on_fd!(fd, |file| opcode::WriteFixed::new(file, start, len, piece)
-                .offset(offset)
-                .rw_flags(flags)
-                .build()),
+            Some(buf_index) => {
+                on_fd!(fd, |file| opcode::WriteFixed::new(file, start, len, buf_index)
+                    .offset(offset)
+                    .rw_flags(flags)
+                    .build())
+            }
             None => on_fd!(fd, |file| opcode::Write::new(file, start, len)
                 .offset(offset)
                 .rw_flags(flags)

@@ -15,9 +15,9 @@ use super::{RingOwner, Uring};
 use crate::buf::{Buf, BufMut};
 
 /// The kernel accepts at most this many iovecs per call.
-const PIECES_MAX: usize = 1024;
+const IOVECS_MAX: usize = 1024;
 /// Up to this many iovecs are kept on the stack, which avoids an allocation.
-const PIECES_AT_HAND: usize = 8;
+const INLINE_IOVECS: usize = 8;
 
 /// One element of a gather list to send.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(super) struct Address {
 pub(super) struct Message {
     parts: Vec<Part>,
     #[expect(dead_code, reason = "the kernel reads it through `header`")]
-    pieces: Vec<libc::iovec>,
+    iovecs: Vec<libc::iovec>,
     header: libc::msghdr,
 }
 
@@ -204,59 +204,59 @@ impl Uring {
 impl Message {
     /// Builds a message from `parts`, skipping the first `skip` bytes.
     fn new(parts: Vec<Part>, skip: usize) -> Box<Self> {
-        let mut pieces = Vec::with_capacity(parts.len().min(PIECES_MAX));
-        pieces.extend(pieces_of(&parts, skip).take(PIECES_MAX));
-        let header = header_of(&mut pieces);
-        Box::new(Self { parts, pieces, header })
+        let mut iovecs = Vec::with_capacity(parts.len().min(IOVECS_MAX));
+        iovecs.extend(iovecs_of(&parts, skip).take(IOVECS_MAX));
+        let header = header_of(&mut iovecs);
+        Box::new(Self { parts, iovecs, header })
     }
 }
 
 /// The iovecs of `parts`, skipping the first `skip` bytes.
-fn pieces_of(parts: &[Part], mut skip: usize) -> impl Iterator<Item = libc::iovec> {
+fn iovecs_of(parts: &[Part], mut skip: usize) -> impl Iterator<Item = libc::iovec> {
     parts.iter().filter_map(move |part| {
         let bytes = part.bytes();
         let from = skip.min(bytes.len());
         skip -= from;
         let rest = &bytes[from..];
-        let piece = libc::iovec { iov_base: rest.as_ptr().cast_mut().cast(), iov_len: rest.len() };
-        (!rest.is_empty()).then_some(piece)
+        let iovec = libc::iovec { iov_base: rest.as_ptr().cast_mut().cast(), iov_len: rest.len() };
+        (!rest.is_empty()).then_some(iovec)
     })
 }
 
-fn header_of(pieces: &mut [libc::iovec]) -> libc::msghdr {
+fn header_of(iovecs: &mut [libc::iovec]) -> libc::msghdr {
     // SAFETY: all zeros is a valid `msghdr`: no address, no control data, no flags.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
-    header.msg_iov = pieces.as_mut_ptr();
-    header.msg_iovlen = pieces.len();
+    header.msg_iov = iovecs.as_mut_ptr();
+    header.msg_iovlen = iovecs.len();
     header
 }
 
 /// Sends as much as the socket accepts without blocking. Returns the number of bytes, which may be
 /// 0.
 fn send_now(fd: &RingFd, parts: &[Part]) -> io::Result<usize> {
-    if parts.len() > PIECES_AT_HAND {
-        let mut pieces: Vec<libc::iovec> = pieces_of(parts, 0).take(PIECES_MAX).collect();
+    if parts.len() > INLINE_IOVECS {
+        let mut iovecs: Vec<libc::iovec> = iovecs_of(parts, 0).take(IOVECS_MAX).collect();
         // SAFETY: `parts` outlives the call.
-        return unsafe { send_pieces(fd, &mut pieces) };
+        return unsafe { send_iovecs(fd, &mut iovecs) };
     }
-    let nothing = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
-    let mut pieces = [nothing; PIECES_AT_HAND];
+    let empty = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
+    let mut iovecs = [empty; INLINE_IOVECS];
     let mut count = 0;
-    for (place, piece) in pieces.iter_mut().zip(pieces_of(parts, 0)) {
-        *place = piece;
+    for (slot, iovec) in iovecs.iter_mut().zip(iovecs_of(parts, 0)) {
+        *slot = iovec;
         count += 1;
     }
     // SAFETY: as above.
-    unsafe { send_pieces(fd, &mut pieces[..count]) }
+    unsafe { send_iovecs(fd, &mut iovecs[..count]) }
 }
 
 /// Like `send_now`, for iovecs.
 ///
 /// # Safety
 /// The memory that the iovecs point to is readable until this returns.
-unsafe fn send_pieces(fd: &RingFd, pieces: &mut [libc::iovec]) -> io::Result<usize> {
+unsafe fn send_iovecs(fd: &RingFd, iovecs: &mut [libc::iovec]) -> io::Result<usize> {
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
-    let header = header_of(pieces);
+    let header = header_of(iovecs);
     // SAFETY: the header points to the iovecs, whose memory the caller keeps alive.
     let sent = unsafe { libc::sendmsg(fd.as_raw_fd(), &raw const header, flags) };
     let Ok(sent) = usize::try_from(sent) else {

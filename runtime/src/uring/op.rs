@@ -59,7 +59,7 @@ impl Policy {
     pub(super) const WAKEUP: Self = Self { cancel_on_drop: false, ..Self::WAITING };
 }
 
-pub(super) enum Slot {
+pub(super) enum OpSlot {
     Free,
     Running(Running),
     Done { result: i32, payload: Payload, opens_fd: bool },
@@ -96,21 +96,21 @@ impl Future for Op {
         let done = {
             let mut slots = self.ring.slots();
             match &mut slots[self.index] {
-                Slot::Running(running) => {
+                OpSlot::Running(running) => {
                     match &mut running.waker {
                         Some(waker) => waker.clone_from(cx.waker()),
                         none => *none = Some(cx.waker().clone()),
                     }
                     return Poll::Pending;
                 }
-                slot => std::mem::replace(slot, Slot::Free),
+                slot => std::mem::replace(slot, OpSlot::Free),
             }
         };
         self.finished = true;
         self.ring.release(self.index);
         match done {
-            Slot::Done { result, payload, .. } => Poll::Ready((result, payload)),
-            Slot::Free | Slot::Running(_) => unreachable!("an operation's slot is its own"),
+            OpSlot::Done { result, payload, .. } => Poll::Ready((result, payload)),
+            OpSlot::Free | OpSlot::Running(_) => unreachable!("an operation's slot is its own"),
         }
     }
 }
@@ -134,12 +134,12 @@ impl Drop for Op {
 enum Abandoned {
     Waits,
     Cancel,
-    Ended(Slot),
+    Ended(OpSlot),
 }
 
-fn abandon(mut slots: RefMut<'_, Vec<Slot>>, index: usize) -> Abandoned {
+fn abandon(mut slots: RefMut<'_, Vec<OpSlot>>, index: usize) -> Abandoned {
     match &mut slots[index] {
-        Slot::Running(running) => {
+        OpSlot::Running(running) => {
             running.abandoned = true;
             running.waker = None;
             if !running.policy.cancel_on_drop {
@@ -148,14 +148,14 @@ fn abandon(mut slots: RefMut<'_, Vec<Slot>>, index: usize) -> Abandoned {
             running.cancelled = true;
             Abandoned::Cancel
         }
-        slot => Abandoned::Ended(std::mem::replace(slot, Slot::Free)),
+        slot => Abandoned::Ended(std::mem::replace(slot, OpSlot::Free)),
     }
 }
 
-impl Slot {
+impl OpSlot {
     /// Discards an unwanted result, and closes its descriptor if it has one.
     pub(super) fn discard(self) {
-        if let Slot::Done { result, opens_fd: true, .. } = self
+        if let OpSlot::Done { result, opens_fd: true, .. } = self
             && result >= 0
         {
             // SAFETY: the kernel created this descriptor for an accept whose future was dropped.

@@ -9,14 +9,14 @@ use super::ring::Ring;
 use crate::buf::BufPool;
 
 /// The kernel's size limit for one registered buffer.
-const PIECE_BYTES_MAX: usize = 1 << 30;
+const FIXED_BUFFER_BYTES_MAX: usize = 1 << 30;
 /// Size of the table of registered buffers: 4 TiB in buffers of 1 GiB.
-const PIECES_MAX: u16 = 4096;
+const FIXED_BUFFERS_MAX: u16 = 4096;
 
 #[derive(Default)]
 pub(super) struct Registered {
     pools: Vec<Pool>,
-    pieces: u16,
+    buffer_count: u16,
     free_files: Vec<u32>,
     warned: bool,
 }
@@ -26,19 +26,19 @@ struct Pool {
     pool: BufPool,
     base: usize,
     bytes: usize,
-    first_piece: u16,
+    first_index: u16,
 }
 
 impl Registered {
     /// Index of the registered buffer that contains `len` bytes at `start`. A slab never spans two,
     /// because slabs stay within 1 MiB pages and the boundaries are aligned to those.
-    fn piece_of(&self, start: usize, len: usize) -> Option<u16> {
+    fn index_of(&self, start: usize, len: usize) -> Option<u16> {
         let pool = self
             .pools
             .iter()
             .find(|pool| start.checked_sub(pool.base).is_some_and(|at| at + len <= pool.bytes))?;
-        let piece = u16::try_from((start - pool.base) / PIECE_BYTES_MAX).ok()?;
-        Some(pool.first_piece + piece)
+        let index = u16::try_from((start - pool.base) / FIXED_BUFFER_BYTES_MAX).ok()?;
+        Some(pool.first_index + index)
     }
 
     fn warn(&mut self, what: &str, error: &std::io::Error) {
@@ -107,32 +107,32 @@ impl Ring {
     fn add_pool(&self, registered: &mut Registered, pool: &BufPool) -> std::io::Result<()> {
         let uring = self.uring();
         let submitter = uring.submitter();
-        if registered.pools.is_empty() && registered.pieces == 0 {
-            submitter.register_buffers_sparse(u32::from(PIECES_MAX))?;
+        if registered.pools.is_empty() && registered.buffer_count == 0 {
+            submitter.register_buffers_sparse(u32::from(FIXED_BUFFERS_MAX))?;
         }
         let (base, bytes) = pool.region();
-        let mut pieces = Vec::new();
-        for at in (0..bytes).step_by(PIECE_BYTES_MAX) {
-            pieces.push(libc::iovec {
+        let mut iovecs = Vec::new();
+        for at in (0..bytes).step_by(FIXED_BUFFER_BYTES_MAX) {
+            iovecs.push(libc::iovec {
                 iov_base: base.wrapping_add(at).cast(),
-                iov_len: PIECE_BYTES_MAX.min(bytes - at),
+                iov_len: FIXED_BUFFER_BYTES_MAX.min(bytes - at),
             });
         }
-        let first_piece = registered.pieces;
-        let count = u16::try_from(pieces.len()).map_err(std::io::Error::other)?;
-        let end = first_piece.checked_add(count).filter(|end| *end <= PIECES_MAX);
+        let first_index = registered.buffer_count;
+        let count = u16::try_from(iovecs.len()).map_err(std::io::Error::other)?;
+        let end = first_index.checked_add(count).filter(|end| *end <= FIXED_BUFFERS_MAX);
         let end = end.ok_or_else(|| std::io::Error::from_raw_os_error(libc::ENOSPC))?;
         // The indexes are not reclaimed on failure, because some may have been registered.
-        registered.pieces = end;
+        registered.buffer_count = end;
         // SAFETY: the region stays mapped: `Pool` keeps the pool alive as long as the ring.
-        unsafe { submitter.register_buffers_update(u32::from(first_piece), &pieces, None)? };
+        unsafe { submitter.register_buffers_update(u32::from(first_index), &iovecs, None)? };
         let (base, pool) = (base as usize, pool.clone());
-        registered.pools.push(Pool { pool, base, bytes, first_piece });
+        registered.pools.push(Pool { pool, base, bytes, first_index });
         Ok(())
     }
 
     pub(super) fn fixed_buffer(&self, start: *const u8, len: usize) -> Option<u16> {
-        self.registered.borrow().piece_of(start as usize, len)
+        self.registered.borrow().index_of(start as usize, len)
     }
 }
 

@@ -13,14 +13,14 @@ use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, opcode};
 
 use super::fd::RingFd;
-use super::op::{Op, Payload, Policy, Rearm, Running, Slot};
+use super::op::{Op, OpSlot, Payload, Policy, Rearm, Running};
 use super::register::Registered;
 use super::sleeper::RingSleeper;
 use super::wakeup::Wakeup;
 use super::{RingOwner, UringError, UringOptions};
 
 /// User data of requests that have no slot (cancellations).
-const NOBODY: u64 = u64::MAX;
+const NO_SLOT: u64 = u64::MAX;
 
 /// The smallest useful submission queue.
 const SUBMISSION_ENTRIES_MIN: u32 = 8;
@@ -31,14 +31,14 @@ const DRAIN_MS_MAX: u32 = 2000;
 pub(super) struct Ring {
     pub(super) owner: RingOwner,
     uring: RefCell<IoUring>,
-    slots: RefCell<Vec<Slot>>,
+    slots: RefCell<Vec<OpSlot>>,
     free: RefCell<Vec<usize>>,
     running: Cell<usize>,
     /// Entries that did not fit into the submission queue.
     backlog: RefCell<VecDeque<Entry>>,
     completions: RefCell<Vec<(u64, i32)>>,
     wakeup_armed: Cell<bool>,
-    complained: Cell<bool>,
+    error_logged: Cell<bool>,
     pub(super) wakeup: Arc<Wakeup>,
     pub(super) registered: RefCell<Registered>,
 }
@@ -55,7 +55,7 @@ impl Ring {
             backlog: RefCell::new(VecDeque::new()),
             completions: RefCell::new(Vec::new()),
             wakeup_armed: Cell::new(false),
-            complained: Cell::new(false),
+            error_logged: Cell::new(false),
             wakeup: Arc::new(Wakeup::new()?),
             registered: RefCell::new(Registered::default()),
         });
@@ -67,7 +67,7 @@ impl Ring {
         self.uring.borrow_mut()
     }
 
-    pub(super) fn slots(&self) -> RefMut<'_, Vec<Slot>> {
+    pub(super) fn slots(&self) -> RefMut<'_, Vec<OpSlot>> {
         self.slots.borrow_mut()
     }
 
@@ -90,11 +90,11 @@ impl Ring {
         let (index, entry) = {
             let mut slots = self.slots();
             let index = self.free.borrow_mut().pop().unwrap_or_else(|| {
-                slots.push(Slot::Free);
+                slots.push(OpSlot::Free);
                 slots.len() - 1
             });
             let entry = entry.user_data(index as u64);
-            slots[index] = Slot::Running(Running {
+            slots[index] = OpSlot::Running(Running {
                 entry: entry.clone(),
                 payload,
                 fd,
@@ -113,7 +113,7 @@ impl Ring {
     /// Queues a cancellation of the operation in slot `index`. A slot is not reused until its
     /// operation completes, and the queue is ordered, so this cannot cancel a later operation.
     pub(super) fn cancel(&self, index: usize) {
-        self.push(opcode::AsyncCancel::new(index as u64).build().user_data(NOBODY));
+        self.push(opcode::AsyncCancel::new(index as u64).build().user_data(NO_SLOT));
     }
 
     fn push(&self, entry: Entry) {
@@ -148,7 +148,7 @@ impl Ring {
 
     /// Submits queued requests and reaps completions. Enters the kernel only if there are requests
     /// to submit or the kernel has flagged pending work.
-    pub(super) fn turn(&self) -> usize {
+    pub(super) fn submit_and_reap(&self) -> usize {
         self.push_backlog();
         let (needed, has_ended) = {
             let mut uring = self.uring();
@@ -178,7 +178,7 @@ impl Ring {
     }
 
     /// Whether [`Ring::submit_and_reap`] would find a completion, judging only by shared memory.
-    pub(super) fn has_news(&self) -> bool {
+    pub(super) fn has_completions(&self) -> bool {
         let mut uring = self.uring();
         let (_, submissions, completions) = uring.split();
         !completions.is_empty() || submissions.taskrun() || submissions.cq_overflow()
@@ -211,16 +211,16 @@ impl Ring {
             // until the next iteration.
             Some(libc::EINTR | libc::ETIME | libc::EBUSY | libc::EAGAIN | libc::ENOMEM) => {}
             _ => {
-                if !self.complained.replace(true) {
+                if !self.error_logged.replace(true) {
                     tracing::error!(
                         %error,
                         "io_uring_enter failed; I/O on this ring cannot make progress"
                     );
                 }
                 // No request will ever complete. Sleep, so that the loop does not occupy the core.
-                let pause = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
+                let delay = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
                 // SAFETY: `delay` is readable, and the remainder pointer may be null.
-                unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
+                unsafe { libc::nanosleep(&raw const delay, std::ptr::null_mut()) };
             }
         }
     }
@@ -232,7 +232,7 @@ impl Ring {
         let taken = batch.len();
         for (user_data, result) in batch.drain(..) {
             if let Ok(index) = usize::try_from(user_data)
-                && user_data != NOBODY
+                && user_data != NO_SLOT
             {
                 self.complete(index, result);
             }
@@ -249,11 +249,14 @@ impl Ring {
         let (waker, fd, discarded) = {
             let mut slots = self.slots();
             let slot = &mut slots[index];
-            let Slot::Running(running) = std::mem::replace(slot, Slot::Free) else {
+            let OpSlot::Running(running) = std::mem::replace(slot, OpSlot::Free) else {
                 unreachable!("an operation completes only once");
             };
-            let done =
-                Slot::Done { result, payload: running.payload, opens_fd: running.policy.opens_fd };
+            let done = OpSlot::Done {
+                result,
+                payload: running.payload,
+                opens_fd: running.policy.opens_fd,
+            };
             if running.abandoned {
                 (None, running.fd, Some(done))
             } else {
@@ -264,7 +267,7 @@ impl Ring {
         // No borrow may be held here, because these run arbitrary destructors.
         if let Some(slot) = discarded {
             self.release(index);
-            if let Slot::Done { payload: Payload::Wakeup(_), .. } = &slot {
+            if let OpSlot::Done { payload: Payload::Wakeup(_), .. } = &slot {
                 self.wakeup_armed.set(false);
             }
             slot.discard();
@@ -279,7 +282,7 @@ impl Ring {
     fn rearm(&self, index: usize) -> bool {
         let entry = {
             let mut slots = self.slots();
-            let Slot::Running(running) = &mut slots[index] else { return false };
+            let OpSlot::Running(running) = &mut slots[index] else { return false };
             if running.cancelled {
                 return false;
             }
@@ -302,7 +305,7 @@ impl Ring {
         let mut counter = Box::new([0_u8; 8]);
         let entry = opcode::Read::new(Fd(self.wakeup.raw_fd()), counter.as_mut_ptr(), 8).build();
         let index = self.insert(entry, None, Payload::Wakeup(counter), Policy::WAKEUP);
-        if let Slot::Running(running) = &mut self.slots()[index] {
+        if let OpSlot::Running(running) = &mut self.slots()[index] {
             running.abandoned = true;
         }
     }
@@ -324,11 +327,11 @@ impl Drop for Ring {
     /// not freed.
     fn drop(&mut self) {
         for slot in self.slots.get_mut() {
-            if let Slot::Running(running) = slot {
+            if let OpSlot::Running(running) = slot {
                 running.cancelled = true;
             }
         }
-        self.push(opcode::AsyncCancel2::new(CancelBuilder::any()).build().user_data(NOBODY));
+        self.push(opcode::AsyncCancel2::new(CancelBuilder::any()).build().user_data(NO_SLOT));
         let mut waited_ms = 0;
         while self.running() > 0 && waited_ms < DRAIN_MS_MAX {
             self.push_backlog();

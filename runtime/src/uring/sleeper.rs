@@ -33,12 +33,12 @@ struct Timeout {
 pub(super) struct RingSleeper {
     /// A duplicate descriptor, because the ring may be dropped while a thread sleeps on it.
     ring: OwnedFd,
-    complained: AtomicBool,
+    error_logged: AtomicBool,
 }
 
 impl RingSleeper {
     pub(super) fn new(ring: BorrowedFd<'_>) -> io::Result<Self> {
-        Ok(Self { ring: ring.try_clone_to_owned()?, complained: AtomicBool::new(false) })
+        Ok(Self { ring: ring.try_clone_to_owned()?, error_logged: AtomicBool::new(false) })
     }
 
     fn enter(&self, timeout: Option<&Timeout>) -> io::Result<()> {
@@ -79,16 +79,16 @@ impl Sleeper for RingSleeper {
             // A signal, a timeout or a temporary lack of resources. The caller retries.
             Some(libc::EINTR | libc::ETIME | libc::EBUSY | libc::EAGAIN | libc::ENOMEM) => {}
             _ => {
-                if !self.complained.swap(true, Ordering::Relaxed) {
+                if !self.error_logged.swap(true, Ordering::Relaxed) {
                     tracing::error!(
                         %error,
                         "cannot wait on io_uring; polling every millisecond instead"
                     );
                 }
                 // Without a delay, the caller's loop would occupy the whole core.
-                let pause = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
+                let delay = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
                 // SAFETY: `delay` is readable, and the remainder pointer may be null.
-                unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
+                unsafe { libc::nanosleep(&raw const delay, std::ptr::null_mut()) };
             }
         }
     }

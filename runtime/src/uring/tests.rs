@@ -37,7 +37,7 @@ fn begin<F: Future>(future: std::pin::Pin<&mut F>) {
 }
 
 #[test]
-fn what_is_written_is_read_back_with_and_without_registration() {
+fn write_then_read_with_and_without_registration() {
     for registered in [false, true] {
         let (executor, uring) = reactor();
         // Keep it small: an ordinary user may lock 8 MiB across all processes.
@@ -70,7 +70,7 @@ fn what_is_written_is_read_back_with_and_without_registration() {
 }
 
 #[test]
-fn an_error_of_the_kernel_reaches_its_caller_only() {
+fn io_error_affects_only_its_own_operation() {
     let (executor, uring) = reactor();
     let (read_only, _peer) = std::io::pipe().expect("pipe");
     let fd = uring.adopt(read_only.into());
@@ -83,7 +83,7 @@ fn an_error_of_the_kernel_reaches_its_caller_only() {
 }
 
 #[test]
-fn more_operations_than_the_queues_hold_all_end() {
+fn operations_beyond_queue_size_all_complete() {
     let options = UringOptions { submission_entries: 8, ..UringOptions::for_reactor() };
     let (executor, uring) = executor(&options).expect("ring");
     let rt = executor.rt();
@@ -181,7 +181,7 @@ fn a_refused_connection_and_a_closed_peer_are_errors() {
 }
 
 #[test]
-fn a_dropped_receive_keeps_its_buffer_until_the_kernel_lets_go() {
+fn dropped_receive_keeps_its_buffer_until_completion() {
     let (executor, uring) = reactor();
     let rt = executor.rt();
     let pool = pool();
@@ -204,7 +204,7 @@ fn a_dropped_receive_keeps_its_buffer_until_the_kernel_lets_go() {
 }
 
 #[test]
-fn a_dropped_write_is_still_done() {
+fn dropped_write_still_completes() {
     let (executor, uring) = reactor();
     let rt = executor.rt();
     let pool = pool();
@@ -224,8 +224,8 @@ fn a_dropped_write_is_still_done() {
 }
 
 #[test]
-fn a_connection_that_nobody_takes_is_closed() {
-    for turns in [0, 3] {
+fn dropped_accept_closes_its_connection() {
+    for iterations in [0, 3] {
         let (executor, uring) = reactor();
         let rt = executor.rt();
         executor.block_on(async {
@@ -240,7 +240,7 @@ fn a_connection_that_nobody_takes_is_closed() {
                 peer = TcpStream::connect(address).expect("connects");
                 // With extra iterations the accept completes before it is dropped. Without them it
                 // completes afterwards.
-                for _ in 0..turns {
+                for _ in 0..iterations {
                     rt.sleep(Duration::from_millis(5)).await;
                 }
             }
@@ -251,7 +251,7 @@ fn a_connection_that_nobody_takes_is_closed() {
             peer.set_read_timeout(Some(Duration::from_secs(5))).expect("a socket");
             // Closed, or reset together with the listener's backlog.
             assert!(matches!(peer.read(&mut [0; 8]), Ok(0) | Err(_)));
-            if turns > 0 {
+            if iterations > 0 {
                 let error = peer.read(&mut [0; 8]).map_err(|error| error.kind());
                 assert_ne!(error, Err(std::io::ErrorKind::WouldBlock));
             }
@@ -260,7 +260,7 @@ fn a_connection_that_nobody_takes_is_closed() {
 }
 
 #[test]
-fn a_descriptor_is_closed_after_its_last_operation_and_freed_in_the_table() {
+fn descriptor_is_closed_and_unregistered_after_last_operation() {
     let options = UringOptions { registered_files: 1, ..UringOptions::for_reactor() };
     let (executor, uring) = executor(&options).expect("ring");
     let rt = executor.rt();
@@ -295,10 +295,10 @@ fn timers_fire_and_other_threads_wake_a_sleeper() {
         let (sender, receiver) = futures_channel::oneshot::channel();
         let thread = std::thread::Builder::new().spawn(move || {
             // Some wake-ups arrive during the spin, and others during the sleep.
-            let pause =
+            let delay =
                 libc::timespec { tv_sec: 0, tv_nsec: i64::try_from(round).unwrap() * 10_000 };
             // SAFETY: `delay` is readable, and the remainder pointer may be null.
-            unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
+            unsafe { libc::nanosleep(&raw const delay, std::ptr::null_mut()) };
             sender.send(round).expect("the receiver is alive");
         });
         let got = executor.block_on(rt.timeout(Duration::from_secs(10), receiver));
@@ -326,7 +326,7 @@ fn on_another_thread<T, R>(value: T, run: impl FnOnce(&T) -> R) -> (T, R) {
 }
 
 #[test]
-fn a_receive_waits_until_it_is_full_and_gives_what_came_where_its_thread_ends() {
+fn partial_receive_loses_no_data_when_its_thread_exits() {
     let (executor, uring) = executor(&UringOptions::for_library()).expect("ring");
     let (rt, pool) = (executor.rt(), pool());
     let (near, mut far) = connected();
@@ -399,9 +399,9 @@ fn requests_outlive_the_thread_that_submitted_them() {
     // The wake-up read was also submitted by a thread that has exited.
     let (sender, receiver) = futures_channel::oneshot::channel();
     let thread = std::thread::Builder::new().spawn(move || {
-        let pause = libc::timespec { tv_sec: 0, tv_nsec: 20_000_000 };
+        let delay = libc::timespec { tv_sec: 0, tv_nsec: 20_000_000 };
         // SAFETY: `delay` is readable, and the remainder pointer may be null.
-        unsafe { libc::nanosleep(&raw const pause, std::ptr::null_mut()) };
+        unsafe { libc::nanosleep(&raw const delay, std::ptr::null_mut()) };
         sender.send(()).expect("the receiver is alive");
     });
     executor
@@ -412,7 +412,7 @@ fn requests_outlive_the_thread_that_submitted_them() {
 }
 
 #[test]
-fn the_end_of_a_ring_gives_all_buffers_back() {
+fn dropping_a_ring_releases_all_buffers() {
     let pool = pool();
     let (near, _far) = connected();
     {
@@ -433,7 +433,7 @@ fn the_end_of_a_ring_gives_all_buffers_back() {
 }
 
 #[test]
-fn operations_dropped_at_any_moment_leave_nothing_behind() {
+fn operations_dropped_at_any_moment_leak_nothing() {
     for owner in [RingOwner::Thread, RingOwner::Process] {
         let options = UringOptions { submission_entries: 16, owner, ..UringOptions::for_reactor() };
         let (executor, uring) = executor(&options).expect("ring");

@@ -26,7 +26,7 @@ pub trait GroupDatabase {
 
 /// The inputs for authorization with munge.
 #[derive(Clone)]
-pub struct Secured {
+pub struct SecurityConfig {
     /// The cluster's key.
     pub key: ClusterKey,
     /// The group database.
@@ -41,8 +41,8 @@ pub struct Security {
 
 impl Security {
     /// Derives the signing keys for `cluster`.
-    pub fn new(secured: Secured, cluster: &[u8]) -> Self {
-        Self { signer: Signer::new(&secured.key, cluster), groups: secured.groups }
+    pub fn new(config: SecurityConfig, cluster: &[u8]) -> Self {
+        Self { signer: Signer::new(&config.key, cluster), groups: config.groups }
     }
 
     /// The signer of capabilities and group permissions.
@@ -78,7 +78,7 @@ impl Signer {
     }
 
     /// Whether this capability was issued to `uid`.
-    pub fn is_given(&self, capability: &Capability, uid: u32) -> bool {
+    pub fn verify(&self, capability: &Capability, uid: u32) -> bool {
         self.capability.verify(&capability_message(capability, uid), &capability.signature)
     }
 
@@ -90,7 +90,7 @@ impl Signer {
     }
 
     /// Whether `signature` is such a permission.
-    pub fn is_group_given(&self, pg: PgId, fid: Fid, uid: u32, signature: &[u8; 16]) -> bool {
+    pub fn verify_group(&self, pg: PgId, fid: Fid, uid: u32, signature: &[u8; 16]) -> bool {
         self.group.verify(&group_message(pg, fid, uid), signature)
     }
 }

@@ -11,7 +11,7 @@ use bb_runtime::{Instant, Rt, ThreadPool};
 use super::signer::{GroupDatabase, GroupsFuture, UserGroups};
 
 /// How long a result is cached. A change of a user's groups takes effect after this time.
-const KEPT: Duration = Duration::from_secs(60);
+const CACHE_TTL: Duration = Duration::from_secs(60);
 /// A lookup may hang. The other threads keep serving other users.
 const THREADS: usize = 4;
 const QUEUE_MAX: usize = 256;
@@ -21,54 +21,54 @@ const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// The kernel's limit on the groups of a process.
 const GROUPS_MAX: usize = 65_536;
 
-type Known = Rc<RefCell<BTreeMap<u32, (Instant, Rc<UserGroups>)>>>;
+type GroupCache = Rc<RefCell<BTreeMap<u32, (Instant, Rc<UserGroups>)>>>;
 
 /// This machine's group database, queried on a thread pool and cached.
 pub struct OsGroups {
     rt: Rt,
     threads: ThreadPool,
-    known: Known,
+    cache: GroupCache,
 }
 
 impl OsGroups {
     /// Creates the database with an empty cache.
     pub fn new(rt: &Rt) -> Self {
         let threads = ThreadPool::new("groups", THREADS, QUEUE_MAX);
-        Self { rt: rt.clone(), threads, known: Known::default() }
+        Self { rt: rt.clone(), threads, cache: GroupCache::default() }
     }
 }
 
 impl GroupDatabase for OsGroups {
     fn groups_of(&self, uid: u32) -> GroupsFuture {
         let now = self.rt.now();
-        let fresh = |(at, _): &&(Instant, Rc<UserGroups>)| now.since(*at) < KEPT;
-        if let Some((_, groups)) = self.known.borrow().get(&uid).filter(fresh) {
+        let fresh = |(at, _): &&(Instant, Rc<UserGroups>)| now.since(*at) < CACHE_TTL;
+        if let Some((_, groups)) = self.cache.borrow().get(&uid).filter(fresh) {
             return Box::pin(std::future::ready(Ok(groups.clone())));
         }
-        let answer = self.threads.run(move || ask(uid));
-        let known = self.known.clone();
+        let lookup = self.threads.run(move || lookup_groups(uid));
+        let cache = self.cache.clone();
         Box::pin(async move {
-            let groups = answer.await.map_err(|error| error.to_string())??;
+            let groups = lookup.await.map_err(|error| error.to_string())??;
             let groups = Rc::new(UserGroups { groups });
-            let mut known = known.borrow_mut();
-            known.retain(|_, (at, _)| now.since(*at) < KEPT);
-            known.insert(uid, (now, groups.clone()));
+            let mut cache = cache.borrow_mut();
+            cache.retain(|_, (at, _)| now.since(*at) < CACHE_TTL);
+            cache.insert(uid, (now, groups.clone()));
             Ok(groups)
         })
     }
 }
 
 /// Looks up a user's groups. An unknown user has none.
-fn ask(uid: u32) -> Result<Vec<u32>, String> {
-    let mut room = vec![0; ENTRY_BYTES];
+fn lookup_groups(uid: u32) -> Result<Vec<u32>, String> {
+    let mut buffer = vec![0; ENTRY_BYTES];
     loop {
         let mut found = std::ptr::null_mut();
         // SAFETY: all-zero is valid for this struct of integers and pointers.
         let mut entry: libc::passwd = unsafe { std::mem::zeroed() };
-        let len = room.len();
+        let len = buffer.len();
         // SAFETY: the entry, the buffer of `len` bytes and the result pointer are writable.
         let error = unsafe {
-            libc::getpwuid_r(uid, &raw mut entry, room.as_mut_ptr(), len, &raw mut found)
+            libc::getpwuid_r(uid, &raw mut entry, buffer.as_mut_ptr(), len, &raw mut found)
         };
         match error {
             0 if found.is_null() => return Ok(Vec::new()),
@@ -76,7 +76,7 @@ fn ask(uid: u32) -> Result<Vec<u32>, String> {
             0 => return groups_of(unsafe { CStr::from_ptr(entry.pw_name) }, entry.pw_gid),
             libc::ENOENT | libc::ESRCH | libc::EPERM => return Ok(Vec::new()),
             libc::EINTR => {}
-            libc::ERANGE if len < ENTRY_BYTES_MAX => room.resize(len * 2, 0),
+            libc::ERANGE if len < ENTRY_BYTES_MAX => buffer.resize(len * 2, 0),
             error => {
                 let error = std::io::Error::from_raw_os_error(error);
                 return Err(format!("cannot look up user {uid}: {error}"));
@@ -110,8 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_is_in_its_group_and_who_is_not_known_is_in_none() {
-        assert!(ask(0).expect("known").contains(&0));
-        assert!(ask(4_000_000_123).expect("lookup succeeds").is_empty());
+    fn root_has_group_0_and_an_unknown_user_has_none() {
+        assert!(lookup_groups(0).expect("known").contains(&0));
+        assert!(lookup_groups(4_000_000_123).expect("lookup succeeds").is_empty());
     }
 }

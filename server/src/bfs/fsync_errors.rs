@@ -10,7 +10,7 @@ use std::rc::{Rc, Weak};
 
 use bb_mutants::Mutant;
 use bb_proto::Fid;
-use bb_proto::meta::Binding;
+use bb_proto::meta::BfsHandle;
 use bb_runtime::sync::Semaphore;
 
 use super::{Bfs, BfsError};
@@ -18,12 +18,12 @@ use super::{Bfs, BfsError};
 /// Files that this process writes on the backing file system.
 #[derive(Default)]
 pub struct Writers {
-    files: RefCell<BTreeMap<Fid, Weak<File>>>,
+    files: RefCell<BTreeMap<Fid, Weak<FileFsyncState>>>,
 }
 
-struct File {
+struct FileFsyncState {
     /// Allows one fsync at a time, because each must see the previous one's error.
-    turn: Semaphore,
+    lock: Semaphore,
     /// Number of fsyncs started.
     begun: Cell<u64>,
     /// Number of failed fsyncs. `error` holds the last error.
@@ -33,9 +33,9 @@ struct File {
 
 /// One task's registration as a writer of a file.
 pub struct Writer {
-    file: Rc<File>,
+    file: Rc<FileFsyncState>,
     /// The failure count at registration. Earlier failures do not affect this writer.
-    before: u64,
+    failures_before: u64,
 }
 
 impl Writers {
@@ -44,14 +44,14 @@ impl Writers {
         let mut files = self.files.borrow_mut();
         let file = files.get(&fid).and_then(Weak::upgrade).unwrap_or_else(|| {
             files.retain(|_, file| file.strong_count() > 0);
-            let turn = Semaphore::new(1);
+            let lock = Semaphore::new(1);
             let (begun, failed, error) = (Cell::new(0), Cell::new(0), RefCell::default());
-            let file = Rc::new(File { turn, begun, failed, error });
+            let file = Rc::new(FileFsyncState { lock, begun, failed, error });
             files.insert(fid, Rc::downgrade(&file));
             file
         });
-        let before = file.failed.get();
-        Writer { file, before }
+        let failures_before = file.failed.get();
+        Writer { file, failures_before }
     }
 }
 
@@ -62,20 +62,20 @@ impl Writer {
     /// # Errors
     /// The error of this fsync, or of any other fsync of the file since this writer registered,
     /// because that may have concerned its data.
-    pub async fn fsync(&self, bfs: &dyn Bfs, binding: &Binding) -> Result<(), BfsError> {
-        let File { turn, begun, failed, error } = &*self.file;
-        let asked = begun.get();
-        let _turn = turn.acquire(1).await;
+    pub async fn fsync(&self, bfs: &dyn Bfs, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
+        let FileFsyncState { lock, begun, failed, error } = &*self.file;
+        let begun_at_call = begun.get();
+        let _lock = lock.acquire(1).await;
         let mut own = Ok(());
-        if begun.get() == asked {
-            begun.set(asked + 1);
-            own = bfs.fsync(binding).await;
-            if let Err(told) = &own {
+        if begun.get() == begun_at_call {
+            begun.set(begun_at_call + 1);
+            own = bfs.fsync(bfs_handle).await;
+            if let Err(fsync_error) = &own {
                 failed.set(failed.get() + 1);
-                *error.borrow_mut() = Some(told.clone());
+                *error.borrow_mut() = Some(fsync_error.clone());
             }
         }
-        if failed.get() == self.before || Mutant::OwnFsyncOnly.is_active() {
+        if failed.get() == self.failures_before || Mutant::OwnFsyncOnly.is_active() {
             return own;
         }
         error.borrow().clone().map_or(own, Err)

@@ -1,6 +1,6 @@
 //! The interface to the backing file system (BFS), implemented by [`posix`] and by the simulator.
 //!
-//! Calls by path run with the caller's credentials. Calls by [`Binding`] run with the server's. A
+//! Calls by path run with the caller's credentials. Calls by [`BfsHandle`] run with the server's. A
 //! call can hang in the kernel for minutes and complete late, even after its future was dropped or
 //! the process was killed. This module does not fence such calls. See invariant 10 (fencing).
 
@@ -11,7 +11,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use crate::process_id::ProcessId;
-use bb_proto::meta::{Attributes, Binding, Credentials, DirEntry, Space};
+use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry, Space};
 use bb_runtime::{Buf, BufMut};
 
 pub use fsync_errors::{Writer, Writers};
@@ -48,11 +48,11 @@ pub async fn confirmed<T>(bfs: &dyn Bfs, result: Result<T, BfsError>) -> Result<
 
 /// The result of a lookup, open or mkdir.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct FoundFile {
     /// The attributes. `size` is the size on the BFS and ignores buffered data.
     pub attributes: Attributes,
     /// The file's identity. Any type of file has one.
-    pub binding: Binding,
+    pub bfs_handle: BfsHandle,
     /// True if this call created it.
     pub created: bool,
 }
@@ -86,7 +86,7 @@ pub struct Times {
 
 /// Burstbay's private directory in the BFS root, hidden from applications. It holds the marker, the
 /// lock files and the hidden links of files that were unlinked while open.
-pub const OWN_DIRECTORY: &str = ".burstbay";
+pub const PRIVATE_DIRECTORY: &str = ".burstbay";
 
 /// A backing file system.
 ///
@@ -117,22 +117,28 @@ pub trait Bfs {
     }
 
     /// Takes this incarnation's lock file and holds it until the process exits.
-    fn hold(&self, process: ProcessId) -> BfsFuture<()>;
+    fn hold_lock(&self, process: ProcessId) -> BfsFuture<()>;
 
     /// Returns true if `process` is fenced, which means that its lock file can be locked. False
     /// means that the process may still be running.
-    fn proven_gone(&self, process: ProcessId) -> BfsFuture<bool>;
+    fn is_fenced(&self, process: ProcessId) -> BfsFuture<bool>;
 
     /// Looks up a path.
-    fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<Found>;
+    fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile>;
 
     /// Opens a file with all the checks of open(2), creating it if the flags say so, and closes it
     /// again. `O_TRUNC` is masked out, because truncation has its own protocol. See invariant 7
     /// (truncate).
-    fn open(&self, caller: &Credentials, path: &[u8], flags: i32, mode: u32) -> BfsFuture<Found>;
+    fn open(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        flags: i32,
+        mode: u32,
+    ) -> BfsFuture<FoundFile>;
 
     /// Creates a directory.
-    fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<Found>;
+    fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile>;
 
     /// Removes an empty directory.
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()>;
@@ -176,29 +182,29 @@ pub trait Bfs {
     /// Creates a hidden hard link to a file in the private directory, so that the file survives the
     /// removal of its last visible link. Used for files that are unlinked or renamed over while
     /// open. Succeeds if the link already exists.
-    fn keep(&self, binding: &Binding, name: &str) -> BfsFuture<()>;
+    fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str) -> BfsFuture<()>;
 
     /// Removes a hidden link. Succeeds if it does not exist.
     fn remove_hidden(&self, name: &str) -> BfsFuture<()>;
 
     /// Returns a file's attributes, or `ESTALE` if the file no longer exists.
-    fn stat(&self, binding: &Binding) -> BfsFuture<Attributes>;
+    fn stat(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes>;
 
     /// Reads up to `buf.len()` bytes. Returns the buffer and the byte count, which is short only at
     /// end of file.
-    fn read(&self, binding: &Binding, offset: u64, buf: BufMut) -> BfsFuture<(BufMut, usize)>;
+    fn read(&self, bfs_handle: &BfsHandle, offset: u64, buf: BufMut) -> BfsFuture<(BufMut, usize)>;
 
     /// Writes each buffer completely at its offset. The buffers are sorted by offset. The caller
     /// must follow up with an fsync.
-    fn write(&self, binding: &Binding, pieces: Vec<(u64, Buf)>) -> BfsFuture<()>;
+    fn write(&self, bfs_handle: &BfsHandle, pieces: Vec<(u64, Buf)>) -> BfsFuture<()>;
 
     /// Makes written data durable. A writeback error is reported only once, to one caller. See
     /// [`Writer::fsync`].
-    fn fsync(&self, binding: &Binding) -> BfsFuture<()>;
+    fn fsync(&self, bfs_handle: &BfsHandle) -> BfsFuture<()>;
 
     /// Closes the cached writable descriptor of a file. While it is open, the file cannot be
     /// executed.
-    fn release(&self, binding: &Binding) -> BfsFuture<()>;
+    fn release(&self, bfs_handle: &BfsHandle) -> BfsFuture<()>;
 
     /// Closes the cached descriptors of files that were deleted out of band, so that their space is
     /// freed.
@@ -207,21 +213,24 @@ pub trait Bfs {
     }
 
     /// Makes a file's inode and directory entry durable with an fsync of its parent directory.
-    fn fsync_name(&self, binding: &Binding) -> BfsFuture<()>;
+    fn fsync_name(&self, bfs_handle: &BfsHandle) -> BfsFuture<()>;
 
     /// Like [`Bfs::fsync_name`] for several files in one directory, with a single fsync. Returns
     /// for each file whether it was found there under the given name. The caller must use
     /// [`Bfs::fsync_name`] for the others.
-    fn fsync_names(&self, directory: &[u8], files: Vec<(Vec<u8>, Binding)>)
-    -> BfsFuture<Vec<bool>>;
+    fn fsync_names(
+        &self,
+        directory: &[u8],
+        files: Vec<(Vec<u8>, BfsHandle)>,
+    ) -> BfsFuture<Vec<bool>>;
 
     /// Makes removals from `directory` durable. `None` syncs the whole file system, which can take
     /// very long. Returns false, and syncs nothing, if the directory does not exist.
     fn fsync_removals(&self, directory: Option<&[u8]>) -> BfsFuture<bool>;
 
     /// Sets the size.
-    fn truncate(&self, binding: &Binding, size: u64) -> BfsFuture<()>;
+    fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> BfsFuture<()>;
 
     /// Sets times as the server.
-    fn set_times(&self, binding: &Binding, times: Times) -> BfsFuture<()>;
+    fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> BfsFuture<()>;
 }

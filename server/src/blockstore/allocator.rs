@@ -21,14 +21,14 @@ const CLASSES: usize = (CHUNK_LOG2 - BLOCK_LOG2_MIN) as usize + 1;
 
 /// The location of a block in the data area.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Address {
+pub struct BlockAddress {
     /// Index of the chunk.
     pub chunk: u32,
     /// Index of the slot within the chunk, in units of the chunk's size class.
     pub slot: u8,
 }
 
-impl Address {
+impl BlockAddress {
     /// Offset in the data area, in bytes.
     pub fn offset(self, block_log2: u8) -> u64 {
         u64::from(self.chunk) * CHUNK_BYTES + (u64::from(self.slot) << block_log2)
@@ -92,12 +92,12 @@ struct Chunk {
 const _: () = assert!(size_of::<Chunk>() == 24);
 
 /// The allocator state of one device.
-pub struct Space {
+pub struct BlockAllocator {
     chunks: Vec<Chunk>,
     /// Chunks that have no size class and can be allocated.
     empty: BitTree,
     /// Empty chunks that have not been unmapped since their last use.
-    stale: BitTree,
+    needs_unmap: BitTree,
     /// Per class: chunks with a free slot.
     partial: [BitTree; CLASSES],
     /// Chunks that are being unmapped.
@@ -118,7 +118,7 @@ fn slots_of(block_log2: u8) -> usize {
     1 << (CHUNK_LOG2 - block_log2)
 }
 
-impl Space {
+impl BlockAllocator {
     /// Creates an allocator with `chunks` empty chunks, of which `reserve_chunks` are not for
     /// clients.
     pub fn new(chunks: u32, reserve_chunks: u32) -> Self {
@@ -131,7 +131,7 @@ impl Space {
         Self {
             chunks: (0..bound).map(|_| none()).collect(),
             empty,
-            stale: BitTree::new(bound),
+            needs_unmap: BitTree::new(bound),
             partial: std::array::from_fn(|_| BitTree::new(bound)),
             unmapping: 0,
             cursor: 0,
@@ -142,7 +142,7 @@ impl Space {
 
     /// Allocates a slot. Returns `None` if there is none, or if only the reserve is left and the
     /// caller may not use it.
-    pub fn allocate(&mut self, block_log2: u8, may_use_reserve: bool) -> Option<Address> {
+    pub fn allocate(&mut self, block_log2: u8, may_use_reserve: bool) -> Option<BlockAddress> {
         let class = class_of(block_log2);
         let at = match self.partial[class].first() {
             Some(at) => at,
@@ -158,7 +158,7 @@ impl Space {
         };
         let slot = self.chunks[at].free.first().expect("a partial chunk has a free slot");
         self.occupy(at, slot);
-        Some(Address {
+        Some(BlockAddress {
             chunk: u32::try_from(at).expect("made from 32 bits"),
             slot: u8::try_from(slot).expect("at most 256 slots"),
         })
@@ -168,7 +168,7 @@ impl Space {
     ///
     /// # Errors
     /// [`ClaimError`].
-    pub fn claim(&mut self, address: Address, block_log2: u8) -> Result<(), ClaimError> {
+    pub fn claim(&mut self, address: BlockAddress, block_log2: u8) -> Result<(), ClaimError> {
         let (at, slot) = (address.chunk as usize, usize::from(address.slot));
         let chunk = self.chunks.get(at).ok_or(ClaimError::Outside)?;
         if slot >= slots_of(block_log2) {
@@ -191,7 +191,7 @@ impl Space {
     /// # Panics
     /// If the slot is not allocated. A double free would lead to data loss, so the process must
     /// stop.
-    pub fn release(&mut self, address: Address) {
+    pub fn release(&mut self, address: BlockAddress) {
         let (at, slot) = (address.chunk as usize, usize::from(address.slot));
         let chunk = &mut self.chunks[at];
         let mask = 1 << (slot % 64);
@@ -209,12 +209,12 @@ impl Space {
         chunk.block_log2 = 0;
         chunk.free = Slots::Few(0);
         self.empty.insert(at);
-        self.stale.insert(at);
+        self.needs_unmap.insert(at);
     }
 
     fn assign(&mut self, at: usize, block_log2: u8) {
         self.empty.remove(at);
-        self.stale.remove(at);
+        self.needs_unmap.remove(at);
         let chunk = &mut self.chunks[at];
         chunk.block_log2 = block_log2;
         chunk.free = Slots::all_free(slots_of(block_log2));
@@ -233,11 +233,11 @@ impl Space {
 
     /// Takes up to `chunks_max` adjacent chunks that await an unmap out of the free pool.
     pub fn begin_unmap(&mut self, chunks_max: u32) -> Option<UnmapRun> {
-        let first = self.stale.first()?;
+        let first = self.needs_unmap.first()?;
         let mut count = 0;
         while count < chunks_max as usize
             && first + count < self.chunks.len()
-            && self.stale.remove(first + count)
+            && self.needs_unmap.remove(first + count)
         {
             self.empty.remove(first + count);
             count += 1;
@@ -268,7 +268,7 @@ impl Space {
 
     /// Bytes in empty chunks that await an unmap or are being unmapped.
     pub const fn unmap_bytes(&self) -> u64 {
-        (self.stale.len() + self.unmapping) as u64 * CHUNK_BYTES
+        (self.needs_unmap.len() + self.unmapping) as u64 * CHUNK_BYTES
     }
 
     /// Bytes in empty chunks that are available to clients.
@@ -284,7 +284,7 @@ impl Space {
     /// Bytes of memory.
     pub fn memory_bytes(&self) -> usize {
         let many = self.chunks.iter().filter(|chunk| matches!(chunk.free, Slots::Many(_))).count();
-        let trees = self.partial.iter().chain([&self.empty, &self.stale]);
+        let trees = self.partial.iter().chain([&self.empty, &self.needs_unmap]);
         self.chunks.len() * size_of::<Chunk>()
             + many * size_of::<[u64; 4]>()
             + trees.map(BitTree::memory_bytes).sum::<usize>()
@@ -342,13 +342,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn space_is_never_given_twice_never_overlaps_and_never_leaks(
+        fn allocations_never_overlap_or_leak(
             chunks in 1_u32..9,
             reserve in 0_u32..3,
             steps in prop::collection::vec(step(), 1..400),
         ) {
-            let mut space = Space::new(chunks, reserve);
-            let mut replayed = Space::new(chunks, reserve);
+            let mut space = BlockAllocator::new(chunks, reserve);
+            let mut replayed = BlockAllocator::new(chunks, reserve);
             let capacity = space.capacity_bytes();
             let (mut model, mut held) = (Model::new(), Vec::new());
             for step in steps {
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn clients_leave_the_reserve_to_rebuild() {
-        let mut space = Space::new(4, 1);
+        let mut space = BlockAllocator::new(4, 1);
         let taken: Vec<_> = std::iter::from_fn(|| space.allocate(20, false)).collect();
         assert_eq!(taken.len(), 3);
         assert_eq!(space.client_free_bytes(), 0);
@@ -420,8 +420,8 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "double free")]
-    fn giving_a_slot_back_twice_stops_the_process() {
-        let mut space = Space::new(1, 0);
+    fn double_free_panics() {
+        let mut space = BlockAllocator::new(1, 0);
         let address = space.allocate(12, true).expect("free space");
         let _other = space.allocate(12, true).expect("free space");
         space.release(address);

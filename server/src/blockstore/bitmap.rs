@@ -112,7 +112,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_finds_what_a_sorted_set_finds(
+        fn bit_tree_matches_a_sorted_set(
             bound in 1_usize..20_000,
             steps in prop::collection::vec((any::<bool>(), any::<u32>(), any::<u32>()), 1..200),
         ) {

@@ -5,7 +5,7 @@ use bb_commitlog::{Append, LogError};
 
 use super::BlockStore;
 use super::record::{DEVICE_PAGE, encode_confirmed, encode_page};
-use super::table::State;
+use super::table::BlockState;
 
 impl BlockStore {
     /// All pages that may have a log stream: [`DEVICE_PAGE`], then the pages of the data area.
@@ -23,7 +23,7 @@ impl BlockStore {
         if page == DEVICE_PAGE {
             return Some(encode_confirmed(state.confirmed_through));
         }
-        let holds = |state: State| matches!(state, State::Pending | State::Live);
+        let holds = |state: BlockState| matches!(state, BlockState::Pending | BlockState::Live);
         state
             .table
             .page(page)

@@ -4,7 +4,7 @@ use bb_commitlog::{Lsn, Nonce};
 use bb_nvme::DeviceError;
 use bb_proto::Failure;
 
-use super::allocator::{Address, ClaimError};
+use super::allocator::{BlockAddress, ClaimError};
 use super::record::RecordError;
 use super::superblock::Uuid;
 use super::table::BlockKey;
@@ -24,7 +24,7 @@ pub enum OpenError {
     },
     /// A superblock exists, but no copy is valid.
     #[error("{device}: both copies of the superblock are corrupt; treat the device as failed")]
-    Damaged {
+    Corrupt {
         /// The device.
         device: String,
     },
@@ -133,13 +133,13 @@ pub enum ReplayFault {
         /// Position of the record.
         lsn: Lsn,
         /// The address.
-        address: Address,
+        address: BlockAddress,
         /// The cause.
         error: ClaimError,
     },
     /// The same block was put twice.
     #[error("block {key} has a duplicate put record at LSN {lsn}")]
-    Twice {
+    DuplicatePut {
         /// The block.
         key: BlockKey,
         /// Position of the record.

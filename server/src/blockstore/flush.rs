@@ -14,7 +14,7 @@ use bb_runtime::{Buf, Rt};
 pub(super) struct Flusher {
     rt: Rt,
     dev: DeviceRef,
-    writes_under_way: Cell<u32>,
+    writes_in_flight: Cell<u32>,
     /// Number of flushes submitted. The last one is in flight while `running` is set.
     submitted: Cell<u64>,
     /// The number of the last successful flush.
@@ -24,9 +24,9 @@ pub(super) struct Flusher {
     changed: Notify,
 }
 
-struct UnderWay<'a>(&'a Cell<u32>);
+struct InFlightGuard<'a>(&'a Cell<u32>);
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
@@ -37,7 +37,7 @@ impl Flusher {
         Rc::new(Self {
             rt,
             dev,
-            writes_under_way: Cell::new(0),
+            writes_in_flight: Cell::new(0),
             submitted: Cell::new(0),
             done: Cell::new(0),
             running: Cell::new(false),
@@ -48,27 +48,27 @@ impl Flusher {
 
     /// Number of writes in flight.
     pub(super) fn depth(&self) -> u32 {
-        self.writes_under_way.get()
+        self.writes_in_flight.get()
     }
 
     /// Writes `buf` and returns when it is durable.
     pub(super) async fn write(self: &Rc<Self>, offset: u64, buf: Buf) -> Result<(), DeviceError> {
-        self.writes_under_way.set(self.writes_under_way.get() + 1);
-        let under_way = UnderWay(&self.writes_under_way);
+        self.writes_in_flight.set(self.writes_in_flight.get() + 1);
+        let in_flight = InFlightGuard(&self.writes_in_flight);
         let volatile = self.dev.info().volatile_cache;
-        if volatile && self.writes_under_way.get() == 1 && !Mutant::AckBeforeFlush.is_active() {
+        if volatile && self.writes_in_flight.get() == 1 && !Mutant::AckBeforeFlush.is_active() {
             return self.dev.write(offset, buf, Durability::Durable).await;
         }
         self.dev.write(offset, buf, Durability::Cached).await?;
-        drop(under_way);
+        drop(in_flight);
         if !volatile || Mutant::AckBeforeFlush.is_active() {
             return Ok(());
         }
-        self.cover().await
+        self.flush_completed_writes().await
     }
 
     /// Makes all writes durable that completed before this call.
-    pub(super) async fn cover(self: &Rc<Self>) -> Result<(), DeviceError> {
+    pub(super) async fn flush_completed_writes(self: &Rc<Self>) -> Result<(), DeviceError> {
         // The flush in flight may have been submitted before the caller's write completed.
         let needed = self.submitted.get() + 1;
         loop {

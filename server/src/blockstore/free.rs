@@ -12,10 +12,10 @@ use bb_mutants::Mutant;
 use bb_proto::Failure;
 use futures_util::future::try_join_all;
 
-use super::record::{NAMES_PER_RECORD, encode_free, free_bytes};
+use super::record::{KEYS_PER_RECORD, encode_free, free_bytes};
 #[cfg(feature = "mutants")]
 use super::table::EntryId;
-use super::table::{BlockKey, State};
+use super::table::{BlockKey, BlockState};
 use super::{BlockStore, State as StoreState};
 
 impl BlockStore {
@@ -25,7 +25,7 @@ impl BlockStore {
     /// # Errors
     /// `Busy` if some or all blocks were not freed and the caller should retry, or `DeviceFailed`.
     pub async fn handle_free(self: &Rc<Self>, keys: Vec<BlockKey>) -> Result<(), Failure> {
-        self.free_all(keys, Class::Reclaim, NAMES_PER_RECORD).await
+        self.free_all(keys, Class::Reclaim, KEYS_PER_RECORD).await
     }
 
     /// Frees blocks in batches of `batch_len`. Log space is reserved per batch.
@@ -33,11 +33,11 @@ impl BlockStore {
         self: &Rc<Self>,
         keys: Vec<BlockKey>,
         class: Class,
-        at_once: usize,
+        batch_len: usize,
     ) -> Result<(), Failure> {
         let store = self.clone();
         let task = self.env.rt.spawn(async move {
-            for part in keys.chunks(at_once) {
+            for part in keys.chunks(batch_len) {
                 store.free(part, class).await?;
             }
             Ok(())
@@ -55,7 +55,7 @@ impl BlockStore {
             return Ok(());
         }
         let sizes = groups.values().map(|keys| free_bytes(keys.len())).collect();
-        let mut room = self.admit(class, sizes).await?;
+        let mut reservation = self.admit(class, sizes).await?;
         let mut records = Vec::new();
         {
             let state = &mut *self.state.borrow_mut();
@@ -63,8 +63,8 @@ impl BlockStore {
                 // Some may have been freed during the wait.
                 keys.retain(|key| is_freeable(state, *page, *key));
                 let stream = self.stream(*page).id();
-                let append = self.env.log.append(stream, &mut room, &encode_free(keys));
-                records.push(append.map_err(|error| self.log_refused(&error))?.durable);
+                let append = self.env.log.append(stream, &mut reservation, &encode_free(keys));
+                records.push(append.map_err(|error| self.handle_log_error(&error))?.durable);
                 for key in keys {
                     mark_freeing(state, *key);
                 }
@@ -87,7 +87,7 @@ impl BlockStore {
             let page = state.table.page_of(address.chunk);
             let there = |id: &&EntryId| {
                 let entry = state.table.get(**id);
-                entry.address() == address && entry.state == State::Live
+                entry.address() == address && entry.state == BlockState::Live
             };
             if state.table.page_ids(page).iter().any(|id| there(&id)) {
                 state.space.release(address);
@@ -101,11 +101,11 @@ impl BlockStore {
         for key in keys {
             loop {
                 self.check_alive()?;
-                let settled = self.settled.notified();
+                let settled = self.changed.notified();
                 let pending = {
                     let state = self.state.borrow();
                     let found = state.table.find(*key);
-                    found.is_some_and(|id| state.table.get(id).state == State::Pending)
+                    found.is_some_and(|id| state.table.get(id).state == BlockState::Pending)
                 };
                 if !pending {
                     break;
@@ -121,7 +121,7 @@ impl BlockStore {
         for key in keys {
             release(state, *key);
         }
-        self.settled.notify_all();
+        self.changed.notify_all();
     }
 }
 
@@ -144,12 +144,13 @@ fn by_page(state: &StoreState, keys: &[BlockKey]) -> BTreeMap<u32, Vec<BlockKey>
 fn is_freeable(state: &StoreState, page: u32, key: BlockKey) -> bool {
     let Some(id) = state.table.find(key) else { return false };
     let entry = state.table.get(id);
-    state.table.page_of(entry.chunk) == page && matches!(entry.state, State::Live | State::Freeing)
+    state.table.page_of(entry.chunk) == page
+        && matches!(entry.state, BlockState::Live | BlockState::Freeing)
 }
 
 fn mark_freeing(state: &mut StoreState, key: BlockKey) {
     if let Some(id) = state.table.find(key) {
-        state.table.get_mut(id).state = State::Freeing;
+        state.table.get_mut(id).state = BlockState::Freeing;
     }
 }
 
@@ -157,20 +158,20 @@ fn mark_freeing(state: &mut StoreState, key: BlockKey) {
 fn release(state: &mut StoreState, key: BlockKey) {
     let Some(id) = state.table.find(key) else { return };
     let entry = state.table.get_mut(id);
-    if entry.state != State::Freeing {
+    if entry.state != BlockState::Freeing {
         return;
     }
-    let (slot, address, read) = (entry.pg.slot, entry.address(), entry.pins > 0);
-    entry.state = State::Zombie;
+    let (slot, address, has_readers) = (entry.pg.slot, entry.address(), entry.pins > 0);
+    entry.state = BlockState::Zombie;
     state.unconfirmed.remove(&(slot, id));
     state.table.unlink(id);
-    state.forget_unread(key);
+    state.clear_unreadable(key);
     #[cfg(feature = "mutants")]
     state.ghosts.insert(key, address);
-    if !read {
+    if !has_readers {
         state.table.remove(id);
     }
-    if !read || Mutant::FreeUnderReader.is_active() {
+    if !has_readers || Mutant::FreeUnderReader.is_active() {
         state.space.release(address);
     }
 }

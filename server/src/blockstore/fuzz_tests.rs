@@ -3,24 +3,24 @@
 use bb_fuzz::{Target, crc_slot};
 use bb_proto::{PartitionId, PgId, SessionId, Tick};
 
-use super::allocator::Address;
+use super::allocator::BlockAddress;
 use super::record::{
     PageRecord, decode_confirmed, decode_page, decode_record, encode_confirmed, encode_free,
     encode_page, encode_put, kind_name,
 };
 use super::superblock::for_fuzz;
-use super::table::{BlockKey, Entry, Logs, Standing, State};
+use super::table::{BlockKey, BlockState, CommitStatus, Entry, SizesLog2};
 
 const DIR: &str = env!("CARGO_MANIFEST_DIR");
 
-fn entry(sequence: u32, logs: Logs) -> Entry {
+fn entry(sequence: u32, logs: SizesLog2) -> Entry {
     let (slot, session, home) = (Tick(3), SessionId(9), PartitionId(2));
     let key = BlockKey { pg: PgId { slot, session, sequence, home }, index: 1 };
     let crcs: Vec<u32> = (0..1 << (logs.block - logs.chunk)).collect();
-    let address = Address { chunk: 7, slot: 1 };
+    let address = BlockAddress { chunk: 7, slot: 1 };
     let mut entry = Entry::new(key, address, logs, crcs.as_slice().into());
-    entry.standing = Standing::Confirmed;
-    entry.state = State::Live;
+    entry.commit_status = CommitStatus::Confirmed;
+    entry.state = BlockState::Live;
     entry
 }
 
@@ -43,8 +43,8 @@ fn run_record(bytes: &[u8]) -> bool {
 
 #[test]
 fn fuzz_block_records() {
-    let small = Logs { block: 12, chunk: 12 };
-    let large = Logs { block: 18, chunk: 14 };
+    let small = SizesLog2 { block: 12, chunk: 12 };
+    let large = SizesLog2 { block: 18, chunk: 14 };
     let put = encode_put(&entry(1, large));
     let mut newer = put.clone();
     newer[0] = 2;
@@ -75,8 +75,8 @@ fn fuzz_device_superblocks() {
         seeds: vec![("good-64-mib", for_fuzz::example()), ("bad-zeros", vec![0; 100])],
         repair: Some(&|bytes| {
             if let Some(wire) = bytes.get_mut(..for_fuzz::BYTES) {
-                let sum = |all: &[u8]| bb_erasure::crc32c(&all[..for_fuzz::BYTES - 4]);
-                crc_slot(wire, for_fuzz::BYTES - 4, sum);
+                let checksum = |all: &[u8]| bb_erasure::crc32c(&all[..for_fuzz::BYTES - 4]);
+                crc_slot(wire, for_fuzz::BYTES - 4, checksum);
             }
         }),
         memory_bytes_max: (4096, 1),

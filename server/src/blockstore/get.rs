@@ -18,11 +18,11 @@ use bb_transport::Response;
 use futures_util::future::join_all;
 
 use super::page_crcs::check_chunks;
-use super::table::{BlockKey, Entry, EntryId, State};
+use super::table::{BlockKey, BlockState, Entry, EntryId};
 use super::{BlockStore, State as StoreState};
 
 /// A read request, resolved to device offsets.
-pub(super) struct Wanted {
+pub(super) struct ReadPlan {
     pub id: EntryId,
     /// The device offset of the whole block. `block_bytes` is its written size.
     pub block_at: u64,
@@ -33,12 +33,12 @@ pub(super) struct Wanted {
 }
 
 /// Keeps a block's space from being reused while it is read.
-pub(super) struct Pin<'a> {
+pub(super) struct BlockPin<'a> {
     store: &'a BlockStore,
     id: EntryId,
 }
 
-impl Drop for Pin<'_> {
+impl Drop for BlockPin<'_> {
     fn drop(&mut self) {
         self.store.unpin(self.id);
     }
@@ -56,38 +56,38 @@ impl BlockStore {
         if !permitted && !Mutant::IgnoreCapability.is_active() {
             return Err(Failure::new(Code::Denied, "the file was not opened for reading"));
         }
-        let mut wanted = self.wanted(get)?;
+        let mut plan = self.plan_read(get)?;
         let _counted = self.load.read();
         let no_buffer = || Failure::new(Code::Busy, "no buffer is available for the read");
-        if !get.more.is_empty() {
-            if let Some(block) = self.read_together(get, &wanted).await {
+        if !get.extra_runs.is_empty() {
+            if let Some(block) = self.read_coalesced(get, &plan).await {
                 let bytes =
                     |run: Range<usize>| run.start << get.chunk_log2..run.end << get.chunk_log2;
                 return Ok(Response {
-                    body: GetBlockReply { chunk_crcs: wanted.chunk_crcs }.encode(),
+                    body: GetBlockReply { chunk_crcs: plan.chunk_crcs }.encode(),
                     payload: get.runs().map(|run| block.slice(bytes(run))).collect(),
                 });
             }
             // The block may have been freed during the await.
-            wanted = self.wanted(get)?;
+            plan = self.plan_read(get)?;
         }
         let part = get.part();
         // A block's contents never change, so this CRC stays valid across an await.
-        let known = part.as_ref().and_then(|_| self.crc_of_pages(get, &wanted));
+        let known = part.as_ref().and_then(|_| self.crc_of_pages(get, &plan));
         let mut sizes = get.runs().map(|run| run.len() << get.chunk_log2);
         let whole = sizes.next().unwrap_or(0);
         let (skipped, first) = match &part {
             Some(part) if known.is_some() => (part.start as u64, part.len()),
             _ => (0, whole),
         };
-        let mut bufs = Vec::with_capacity(1 + get.more.len());
+        let mut bufs = Vec::with_capacity(1 + get.extra_runs.len());
         bufs.push(match self.env.pool.try_alloc(first) {
             Some(buf) => buf,
             None => {
                 let wait = self.env.rt.timeout(self.config.wait_max, self.env.pool.alloc(first));
                 let buf = wait.await.map_err(|_| no_buffer())?;
                 // The block may have been freed during the await.
-                wanted = self.wanted(get)?;
+                plan = self.plan_read(get)?;
                 buf
             }
         });
@@ -97,14 +97,14 @@ impl BlockStore {
             bufs.push(self.env.pool.try_alloc(size).ok_or_else(no_buffer)?);
         }
         // There is no await between the last lookup and the pin.
-        let _pin = self.pin(wanted.id)?;
+        let _pin = self.pin(plan.id)?;
         let reads =
-            wanted.offsets.iter().zip(bufs).map(|(at, buf)| self.dev.read(*at + skipped, buf));
+            plan.offsets.iter().zip(bufs).map(|(at, buf)| self.dev.read(*at + skipped, buf));
         let read = join_all(reads).await.into_iter().collect::<Result<Vec<BufMut>, _>>();
         match (read, part) {
-            (Ok(bufs), Some(part)) => self.part_of(get, part, &wanted, known, bufs),
+            (Ok(bufs), Some(part)) => self.pages_response(get, part, &plan, known, bufs),
             (Ok(bufs), None) => Ok(Response {
-                body: GetBlockReply { chunk_crcs: wanted.chunk_crcs }.encode(),
+                body: GetBlockReply { chunk_crcs: plan.chunk_crcs }.encode(),
                 payload: bufs.into_iter().map(BufMut::freeze).collect(),
             }),
             (Err(error @ DeviceError::Failed(_)), _) => {
@@ -115,7 +115,7 @@ impl BlockStore {
         }
     }
 
-    fn wanted(&self, get: &GetBlock) -> Result<Wanted, Failure> {
+    fn plan_read(&self, get: &GetBlock) -> Result<ReadPlan, Failure> {
         let state = &*self.state.borrow();
         let key = BlockKey { pg: get.pg, index: get.index };
         let id = find_live(state, key).ok_or_else(|| {
@@ -143,11 +143,11 @@ impl BlockStore {
             offsets.push(start + ((run.start as u64) << get.chunk_log2));
         }
         let block_bytes = entry.crcs.as_slice().len() << get.chunk_log2;
-        Ok(Wanted { id, block_at: start, block_bytes, offsets, chunk_crcs })
+        Ok(ReadPlan { id, block_at: start, block_bytes, offsets, chunk_crcs })
     }
 
     /// The device byte range of a block's written part. The simulator uses it to inject corruption.
-    pub fn place_of(&self, pg: PgId, index: u8) -> Option<Range<u64>> {
+    pub fn device_range_of(&self, pg: PgId, index: u8) -> Option<Range<u64>> {
         let state = &*self.state.borrow();
         let entry = state.table.get(find_live(state, BlockKey { pg, index })?);
         let start = self.offset_of(entry.address(), entry.block_log2);
@@ -156,37 +156,37 @@ impl BlockStore {
     }
 
     /// The CRC of the requested pages of a single-chunk read, if it is cached.
-    fn crc_of_pages(&self, get: &GetBlock, wanted: &Wanted) -> Option<u32> {
-        let chunk = (usize::from(get.chunk_first), get.chunk_log2, *wanted.chunk_crcs.first()?);
-        self.state.borrow().table.page_crcs().of_pages(wanted.id, chunk, &get.pages)
+    fn crc_of_pages(&self, get: &GetBlock, plan: &ReadPlan) -> Option<u32> {
+        let chunk = (usize::from(get.chunk_first), get.chunk_log2, *plan.chunk_crcs.first()?);
+        self.state.borrow().table.page_crcs().of_pages(plan.id, chunk, &get.pages)
     }
 
     /// Builds the reply for a read of some pages. `read` holds only those pages if their CRC was
     /// cached, and otherwise their whole chunk. The block is pinned.
-    fn part_of(
+    fn pages_response(
         &self,
         get: &GetBlock,
         part: Range<usize>,
-        wanted: &Wanted,
+        plan: &ReadPlan,
         known: Option<u32>,
         read: Vec<BufMut>,
     ) -> Result<Response, Failure> {
-        let damaged = || {
+        let corrupt = || {
             let block = BlockKey { pg: get.pg, index: get.index };
             Failure::new(Code::Corrupt, format!("block {block} does not match its checksum"))
         };
-        let read = read.into_iter().next().map(BufMut::freeze).ok_or_else(damaged)?;
+        let read = read.into_iter().next().map(BufMut::freeze).ok_or_else(corrupt)?;
         let unseen = Mutant::SendPagesUnseen.is_active();
         let pages = if known.is_some() {
             read
         } else {
-            let is_right = |_, crc| wanted.chunk_crcs == [crc] || unseen;
-            let beginnings =
-                check_chunks(&read, get.chunk_log2, is_right).map_err(|_| damaged())?;
+            let is_valid = |_, crc| plan.chunk_crcs == [crc] || unseen;
+            let prefix_crcs =
+                check_chunks(&read, get.chunk_log2, is_valid).map_err(|_| corrupt())?;
             let (chunks, chunk) =
-                (wanted.block_bytes >> get.chunk_log2, usize::from(get.chunk_first));
+                (plan.block_bytes >> get.chunk_log2, usize::from(get.chunk_first));
             let table = &mut self.state.borrow_mut().table;
-            table.page_crcs_mut().learn(wanted.id, chunks, chunk, &beginnings);
+            table.page_crcs_mut().insert_chunk(plan.id, chunks, chunk, &prefix_crcs);
             read.slice(part)
         };
         let crc = known.filter(|_| !unseen).unwrap_or_else(|| crc32c(&pages));
@@ -194,21 +194,21 @@ impl BlockStore {
         Ok(Response { body, payload: vec![pages] })
     }
 
-    pub(super) fn pin(&self, id: EntryId) -> Result<Pin<'_>, Failure> {
+    pub(super) fn pin(&self, id: EntryId) -> Result<BlockPin<'_>, Failure> {
         let state = &mut *self.state.borrow_mut();
         let entry = state.table.get_mut(id);
         entry.pins = entry
             .pins
             .checked_add(1)
             .ok_or_else(|| Failure::new(Code::Busy, "too many readers of one block"))?;
-        Ok(Pin { store: self, id })
+        Ok(BlockPin { store: self, id })
     }
 
     fn unpin(&self, id: EntryId) {
         let state = &mut *self.state.borrow_mut();
         let entry = state.table.get_mut(id);
         entry.pins -= 1;
-        if entry.pins > 0 || entry.state != State::Zombie {
+        if entry.pins > 0 || entry.state != BlockState::Zombie {
             return;
         }
         let address = entry.address();
@@ -216,12 +216,12 @@ impl BlockStore {
             state.space.release(address);
         }
         state.table.remove(id);
-        self.settled.notify_all();
+        self.changed.notify_all();
     }
 }
 
 fn is_live(entry: &Entry) -> bool {
-    entry.state == State::Live
+    entry.state == BlockState::Live
 }
 
 fn find_live(state: &StoreState, key: BlockKey) -> Option<EntryId> {

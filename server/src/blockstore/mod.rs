@@ -66,10 +66,10 @@ pub use superblock::{
 };
 pub use table::BlockKey;
 
-use allocator::Space;
+use allocator::BlockAllocator;
 use flush::Flusher;
-use read_coalescing::Together;
-use table::{EntryId, Table};
+use read_coalescing::ReadCoalescer;
+use table::{BlockTable, EntryId};
 
 /// The server resources that a block store uses.
 #[derive(Clone)]
@@ -140,41 +140,41 @@ pub struct BlockStore {
     state: RefCell<State>,
     flusher: Rc<Flusher>,
     /// Signaled when a put or free completes, or the store fails.
-    settled: Notify,
+    changed: Notify,
     /// Once set, every request fails with this error.
     failed: RefCell<Option<Failure>>,
     on_failure: RefCell<Option<FailureCallback>>,
     load: status::Load,
-    together: Rc<Together>,
+    coalescer: Rc<ReadCoalescer>,
     unmap_wanted: Cell<bool>,
 }
 
 type FailureCallback = Box<dyn Fn(&str)>;
 
 struct State {
-    table: Table,
-    space: Space,
+    table: BlockTable,
+    space: BlockAllocator,
     /// Blocks that their home partition has not confirmed, ordered by the slot of their group id.
     unconfirmed: BTreeSet<(Tick, EntryId)>,
     /// Every block with a slot up to this one is confirmed or marked `UnconfirmedLate`.
     confirmed_through: Tick,
     /// LSNs of puts whose data is not durable yet. See invariant 12 (log corruption).
-    data_under_way: BTreeSet<Lsn>,
-    data_under_way_max: Lsn,
+    data_in_flight: BTreeSet<Lsn>,
+    data_in_flight_max: Lsn,
     /// Unconfirmed blocks that recovery could not read, with the LSNs of their puts. They count as
     /// in flight, because the client may not have received a reply and may retry the put.
-    unread: BTreeMap<BlockKey, Lsn>,
+    unreadable: BTreeMap<BlockKey, Lsn>,
     /// The former addresses of freed blocks.
     #[cfg(feature = "mutants")]
-    ghosts: BTreeMap<BlockKey, allocator::Address>,
+    ghosts: BTreeMap<BlockKey, allocator::BlockAddress>,
 }
 
 impl State {
     /// Stops tracking an unreadable block whose put will not be retried, so that a restart need not
     /// verify it.
-    fn forget_unread(&mut self, key: BlockKey) {
-        if let Some(lsn) = self.unread.remove(&key) {
-            self.data_under_way.remove(&lsn);
+    fn clear_unreadable(&mut self, key: BlockKey) {
+        if let Some(lsn) = self.unreadable.remove(&key) {
+            self.data_in_flight.remove(&lsn);
         }
     }
 }
@@ -195,11 +195,11 @@ impl BlockStore {
             superblock,
             state: RefCell::new(state),
             flusher,
-            settled: Notify::new(),
+            changed: Notify::new(),
             failed: RefCell::new(None),
             on_failure: RefCell::new(None),
             load: status::Load::default(),
-            together: Rc::default(),
+            coalescer: Rc::default(),
             unmap_wanted: Cell::new(false),
         })
     }
@@ -230,8 +230,8 @@ impl BlockStore {
         if Incarnation(fence) == self.superblock.incarnation {
             return Ok(());
         }
-        let ours = self.superblock.incarnation;
-        Err(Failure::new(Code::Fenced, format!("the device has incarnation {ours}")))
+        let current = self.superblock.incarnation;
+        Err(Failure::new(Code::Fenced, format!("the device has incarnation {current}")))
     }
 
     fn check_alive(&self) -> Result<(), Failure> {
@@ -242,12 +242,12 @@ impl BlockStore {
     }
 
     /// Stops serving requests. Returns false if the store had already stopped.
-    fn end(&self, failure: &Failure) -> bool {
+    fn stop_serving(&self, failure: &Failure) -> bool {
         if self.failed.borrow().is_some() {
             return false;
         }
         *self.failed.borrow_mut() = Some(failure.clone());
-        self.settled.notify_all();
+        self.changed.notify_all();
         true
     }
 
@@ -255,7 +255,7 @@ impl BlockStore {
     fn fail_device(&self, doing: &str, error: &DeviceError) -> Failure {
         let why = format!("{doing}: {error}");
         let failure = Failure::new(Code::DeviceFailed, why.as_str());
-        if self.end(&failure) {
+        if self.stop_serving(&failure) {
             tracing::error!(
                 device = %self.dev.info().name, id = %self.superblock.device, why,
                 "data device failed: replace it; its blocks are reconstructed from others"
@@ -272,12 +272,12 @@ impl BlockStore {
     /// Clients see a restart.
     fn fail_log(&self, error: &LogError) -> Failure {
         let failure = Failure::new(Code::Busy, format!("commit log: {error}"));
-        self.end(&failure);
+        self.stop_serving(&failure);
         failure
     }
 
     /// Converts the error of a log append or reservation, which may be temporary or fatal.
-    fn log_refused(&self, error: &LogError) -> Failure {
+    fn handle_log_error(&self, error: &LogError) -> Failure {
         match error.kind() {
             LogErrorKind::NoSpace | LogErrorKind::Caller => {
                 Failure::new(Code::Busy, error.to_string())
@@ -286,7 +286,7 @@ impl BlockStore {
         }
     }
 
-    fn offset_of(&self, address: allocator::Address, block_log2: u8) -> u64 {
+    fn offset_of(&self, address: allocator::BlockAddress, block_log2: u8) -> u64 {
         self.superblock.data_offset() + address.offset(block_log2)
     }
 
@@ -300,7 +300,7 @@ impl BlockStore {
         let admitted = self.env.log.admit_all(class, sizes);
         match self.env.rt.timeout(self.config.wait_max, admitted).await {
             Ok(Ok(reservation)) => Ok(reservation),
-            Ok(Err(error)) => Err(self.log_refused(&error)),
+            Ok(Err(error)) => Err(self.handle_log_error(&error)),
             Err(_) => Err(Failure::new(Code::Busy, "the commit log is full")),
         }
     }

@@ -17,27 +17,27 @@ use bb_runtime::Rt;
 use bb_transport::Outgoing;
 
 use super::record::{DEVICE_PAGE, encode_confirmed};
-use super::table::{BlockKey, Standing, State};
+use super::table::{BlockKey, BlockState, CommitStatus};
 use super::{BlockStore, State as StoreState};
 
 const GROUPS_PER_CALL: usize = 256;
-const CALL_DEADLINE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of one orphan scan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OrphanReport {
     /// Number of blocks queried.
-    pub asked: usize,
+    pub queried: usize,
     /// Number of blocks that are committed on this device.
     pub confirmed: usize,
     /// Number of blocks freed.
     pub freed: usize,
 }
 
-enum Verdict {
+enum OrphanDecision {
     Confirmed,
     Free,
-    Later,
+    Undecided,
 }
 
 pub(super) async fn run(store: Weak<BlockStore>, rt: Rt) {
@@ -47,23 +47,23 @@ pub(super) async fn run(store: Weak<BlockStore>, rt: Rt) {
         if store.problem().is_some() {
             return;
         }
-        store.settle_orphans().await;
+        store.scan_orphans().await;
     }
 }
 
 impl BlockStore {
     /// Queries the home of every unconfirmed block that is older than the commit window, and
     /// confirms or frees the block.
-    pub async fn settle_orphans(self: &Rc<Self>) -> OrphanReport {
+    pub async fn scan_orphans(self: &Rc<Self>) -> OrphanReport {
         let mut report = OrphanReport::default();
         for (home, keys) in self.candidates() {
             for keys in keys.chunks(GROUPS_PER_CALL) {
-                report.asked += keys.len();
-                self.settle(home, keys, &mut report).await;
+                report.queried += keys.len();
+                self.resolve_batch(home, keys, &mut report).await;
             }
         }
         if report.confirmed > 0 || report.freed > 0 {
-            self.keep_confirmed_through().await;
+            self.log_confirmed_through().await;
         }
         report
     }
@@ -78,29 +78,29 @@ impl BlockStore {
                 break;
             }
             let entry = state.table.get(*id);
-            if entry.state == State::Live {
+            if entry.state == BlockState::Live {
                 by_home.entry(entry.pg.home).or_default().push(entry.key());
             }
         }
         by_home
     }
 
-    async fn settle(
+    async fn resolve_batch(
         self: &Rc<Self>,
         home: PartitionId,
         keys: &[BlockKey],
         report: &mut OrphanReport,
     ) {
-        let Some(reply) = self.ask(home, keys).await else { return };
+        let Some(reply) = self.query_home(home, keys).await else { return };
         let mut unwanted = Vec::new();
         for (key, entry) in keys.iter().zip(&reply.entries) {
-            match self.verdict(*key, entry.state, &entry.descriptor) {
-                Verdict::Confirmed => {
+            match self.decide(*key, entry.state, &entry.descriptor) {
+                OrphanDecision::Confirmed => {
                     confirm(&mut self.state.borrow_mut(), *key);
                     report.confirmed += 1;
                 }
-                Verdict::Free => unwanted.push(*key),
-                Verdict::Later => {}
+                OrphanDecision::Free => unwanted.push(*key),
+                OrphanDecision::Undecided => {}
             }
         }
         let count = unwanted.len();
@@ -109,14 +109,13 @@ impl BlockStore {
         }
     }
 
-    async fn ask(&self, home: PartitionId, keys: &[BlockKey]) -> Option<PgStatusReply> {
-        let question =
-            PgStatus { pgs: keys.iter().map(|key| key.pg.into()).collect(), settle: true };
-        let body = encode(&question);
-        let request = Outgoing::new(Kind::PgStatus, ServiceClass::Reclaim, CALL_DEADLINE, body);
+    async fn query_home(&self, home: PartitionId, keys: &[BlockKey]) -> Option<PgStatusReply> {
+        let query = PgStatus { pgs: keys.iter().map(|key| key.pg.into()).collect(), resolve: true };
+        let body = encode(&query);
+        let request = Outgoing::new(Kind::PgStatus, ServiceClass::Reclaim, CALL_TIMEOUT, body);
         let env = &self.env;
-        let answer = match env.shared.ask_primary(&env.rt, &*env.caller, home, request).await {
-            Ok(answer) => answer,
+        let response = match env.shared.call_primary(&env.rt, &*env.caller, home, request).await {
+            Ok(response) => response,
             Err(error) => {
                 tracing::debug!(
                     %home,
@@ -126,7 +125,7 @@ impl BlockStore {
                 return None;
             }
         };
-        let reply = decode::<PgStatusReply>(&answer.body).ok();
+        let reply = decode::<PgStatusReply>(&response.body).ok();
         let reply = reply.filter(|reply| reply.entries.len() == keys.len());
         if reply.is_none() {
             tracing::warn!(%home, "malformed parity group status reply");
@@ -134,42 +133,42 @@ impl BlockStore {
         reply
     }
 
-    fn verdict(&self, key: BlockKey, state: u32, descriptor: &[u8]) -> Verdict {
+    fn decide(&self, key: BlockKey, state: u32, descriptor: &[u8]) -> OrphanDecision {
         match state {
-            0 | 2 => Verdict::Free,
+            0 | 2 => OrphanDecision::Free,
             1 => {
                 let Ok(descriptor) = PgDescriptor::decode(&mut Reader::new(descriptor)) else {
                     tracing::warn!(%key, "cannot decode a parity group descriptor");
-                    return Verdict::Later;
+                    return OrphanDecision::Undecided;
                 };
                 if descriptor.pg != key.pg {
-                    return Verdict::Later;
+                    return OrphanDecision::Undecided;
                 }
-                let ours = match &descriptor.body {
+                let is_member = match &descriptor.body {
                     PgBody::Blocks { members, .. } => members
                         .get(usize::from(key.index))
                         .is_some_and(|member| member.device == self.superblock.device),
                     PgBody::Inline { .. } => false,
                 };
-                if ours { Verdict::Confirmed } else { Verdict::Free }
+                if is_member { OrphanDecision::Confirmed } else { OrphanDecision::Free }
             }
             // The commit is undecided, or the state comes from a newer release.
-            _ => Verdict::Later,
+            _ => OrphanDecision::Undecided,
         }
     }
 
     /// Logs the slot through which all blocks are resolved, if it has advanced.
-    async fn keep_confirmed_through(&self) {
+    async fn log_confirmed_through(&self) {
         let sizes = vec![encode_confirmed(Tick(0)).len()];
-        let Ok(mut room) = self.admit(Class::Reclaim, sizes).await else { return };
+        let Ok(mut reservation) = self.admit(Class::Reclaim, sizes).await else { return };
         let append = {
             let state = &mut *self.state.borrow_mut();
-            let through = self.settled_through(state);
+            let through = self.resolved_through(state);
             if through <= state.confirmed_through {
                 return;
             }
             let stream = self.stream(DEVICE_PAGE).id();
-            let append = self.env.log.append(stream, &mut room, &encode_confirmed(through));
+            let append = self.env.log.append(stream, &mut reservation, &encode_confirmed(through));
             if append.is_ok() {
                 // Update it without an await, so that every later put is marked as late if
                 // necessary.
@@ -182,16 +181,16 @@ impl BlockStore {
             Err(error) => Err(error),
         };
         if let Err(error) = result {
-            self.log_refused(&error);
+            self.handle_log_error(&error);
         }
     }
 
-    fn settled_through(&self, state: &StoreState) -> Tick {
+    fn resolved_through(&self, state: &StoreState) -> Tick {
         // Late blocks are marked individually, so they do not hold the slot back.
         let open = state
             .unconfirmed
             .iter()
-            .find(|(_, id)| state.table.get(*id).standing == Standing::Unconfirmed);
+            .find(|(_, id)| state.table.get(*id).commit_status == CommitStatus::Unconfirmed);
         let window = u64::from(self.env.shared.map().window_ticks);
         let old = self.env.shared.tick().0.saturating_sub(window);
         match open {
@@ -204,9 +203,9 @@ impl BlockStore {
 fn confirm(state: &mut StoreState, key: BlockKey) {
     let Some(id) = state.table.find(key) else { return };
     let entry = state.table.get_mut(id);
-    if entry.state == State::Live {
-        entry.standing = Standing::Confirmed;
+    if entry.state == BlockState::Live {
+        entry.commit_status = CommitStatus::Confirmed;
         state.unconfirmed.remove(&(key.pg.slot, id));
-        state.forget_unread(key);
+        state.clear_unreadable(key);
     }
 }

@@ -22,7 +22,7 @@ const BLOCKS_MAX: usize = 1 << 16;
 /// The prefix CRCs of each chunk of a block, in order. Each prefix is one page longer than the
 /// previous one, and the whole chunk is excluded. Unknown entries are zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Beginnings(Box<[u32]>);
+pub struct PrefixCrcs(Box<[u32]>);
 
 /// Computes the CRC of each chunk of `bytes` and checks it with `is_valid(index, crc)`. Returns the
 /// prefix CRCs computed on the way.
@@ -32,27 +32,27 @@ pub struct Beginnings(Box<[u32]>);
 pub fn check_chunks(
     bytes: &[u8],
     chunk_log2: u8,
-    is_right: impl Fn(usize, u32) -> bool,
-) -> Result<Beginnings, usize> {
+    is_valid: impl Fn(usize, u32) -> bool,
+) -> Result<PrefixCrcs, usize> {
     let pages_log2 = chunk_log2 - PAGE_LOG2;
-    let mut beginnings =
-        Vec::with_capacity((bytes.len() >> chunk_log2) * beginnings_of(chunk_log2));
+    let mut prefix_crcs =
+        Vec::with_capacity((bytes.len() >> chunk_log2) * prefixes_per_chunk(chunk_log2));
     let mut crc = 0;
-    for (number, page) in bb_erasure::pieces(bytes, 1 << PAGE_LOG2).enumerate() {
+    for (number, page) in bb_erasure::chunks(bytes, 1 << PAGE_LOG2).enumerate() {
         crc = crc32c_append(crc, page);
         let chunk = number >> pages_log2;
         if (number + 1) >> pages_log2 == chunk {
-            beginnings.push(crc);
-        } else if is_right(chunk, crc) {
+            prefix_crcs.push(crc);
+        } else if is_valid(chunk, crc) {
             crc = 0;
         } else {
             return Err(chunk);
         }
     }
-    Ok(Beginnings(beginnings.into()))
+    Ok(PrefixCrcs(prefix_crcs.into()))
 }
 
-const fn beginnings_of(chunk_log2: u8) -> usize {
+const fn prefixes_per_chunk(chunk_log2: u8) -> usize {
     (1 << (chunk_log2 - PAGE_LOG2)) - 1
 }
 
@@ -65,7 +65,7 @@ static SHIFTS: LazyLock<Vec<Shift>> = LazyLock::new(|| {
 #[derive(Default)]
 pub struct PageCrcs {
     /// Indexed by entry id. Ids are small if there are few blocks, so the vector grows on demand.
-    slots: Vec<Option<(EntryId, Beginnings)>>,
+    slots: Vec<Option<(EntryId, PrefixCrcs)>>,
 }
 
 impl PageCrcs {
@@ -74,22 +74,28 @@ impl PageCrcs {
     }
 
     /// Caches a block's prefix CRCs, evicting any other block in the same slot.
-    pub fn keep(&mut self, id: EntryId, beginnings: Beginnings) {
-        if beginnings.0.is_empty() {
+    pub fn insert(&mut self, id: EntryId, prefix_crcs: PrefixCrcs) {
+        if prefix_crcs.0.is_empty() {
             return;
         }
         let slot = Self::slot(id);
         if slot >= self.slots.len() {
             self.slots.resize(slot + 1, None);
         }
-        self.slots[slot] = Some((id, beginnings));
+        self.slots[slot] = Some((id, prefix_crcs));
     }
 
     /// Caches the prefix CRCs of one chunk of a block that has `chunks` chunks.
-    pub fn learn(&mut self, id: EntryId, chunks: usize, chunk: usize, of_chunk: &Beginnings) {
+    pub fn insert_chunk(
+        &mut self,
+        id: EntryId,
+        chunks: usize,
+        chunk: usize,
+        of_chunk: &PrefixCrcs,
+    ) {
         let count = of_chunk.0.len();
-        if self.of(id).is_none() {
-            self.keep(id, Beginnings(vec![0; chunks * count].into()));
+        if self.get(id).is_none() {
+            self.insert(id, PrefixCrcs(vec![0; chunks * count].into()));
         }
         if let Some(Some((_, known))) = self.slots.get_mut(Self::slot(id)) {
             known.0[chunk * count..][..count].copy_from_slice(&of_chunk.0);
@@ -104,8 +110,8 @@ impl PageCrcs {
         (chunk, chunk_log2, crc): (usize, u8, u32),
         pages: &Range<u8>,
     ) -> Option<u32> {
-        let count = beginnings_of(chunk_log2);
-        let known = self.of(id)?.0.get(chunk * count..)?.get(..count)?;
+        let count = prefixes_per_chunk(chunk_log2);
+        let known = self.get(id)?.0.get(chunk * count..)?.get(..count)?;
         if known.iter().all(|crc| *crc == 0) {
             return None;
         }
@@ -118,13 +124,13 @@ impl PageCrcs {
     }
 
     /// Evicts a block.
-    pub fn forget(&mut self, id: EntryId) {
-        if self.of(id).is_some() {
+    pub fn evict(&mut self, id: EntryId) {
+        if self.get(id).is_some() {
             self.slots[Self::slot(id)] = None;
         }
     }
 
-    fn of(&self, id: EntryId) -> Option<&Beginnings> {
+    fn get(&self, id: EntryId) -> Option<&PrefixCrcs> {
         let (owner, known) = self.slots.get(Self::slot(id))?.as_ref()?;
         (*owner == id).then_some(known)
     }
@@ -144,7 +150,7 @@ mod tests {
         (0..pages * PAGE).map(|i| ((i * 7 + i / PAGE) % 251) as u8).collect()
     }
 
-    fn known_of(block: &[u8], chunk_log2: u8) -> Beginnings {
+    fn prefix_crcs_of(block: &[u8], chunk_log2: u8) -> PrefixCrcs {
         check_chunks(block, chunk_log2, |chunk, crc| {
             crc == crc32c(&block[chunk << chunk_log2..(chunk + 1) << chunk_log2])
         })
@@ -153,11 +159,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_crc_of_pages_follows_from_those_of_the_beginnings_around_them(
+        fn page_range_crc_is_derived_from_prefix_crcs(
             chunk_log2 in 13_u8..17,
             chunk in 0_usize..4,
             ends in (0_u8..16, 1_u8..=16),
-            learned: bool,
+            single_chunk: bool,
         ) {
             let block = bytes(4 << (chunk_log2 - PAGE_LOG2));
             let count = 1 << (chunk_log2 - PAGE_LOG2);
@@ -165,41 +171,41 @@ mod tests {
             prop_assume!(pages.start < pages.end);
             let of_chunk = &block[chunk << chunk_log2..(chunk + 1) << chunk_log2];
             let mut crcs = PageCrcs::default();
-            if learned {
-                crcs.learn(EntryId::new(7), 4, chunk, &known_of(of_chunk, chunk_log2));
+            if single_chunk {
+                crcs.insert_chunk(EntryId::new(7), 4, chunk, &prefix_crcs_of(of_chunk, chunk_log2));
             } else {
-                crcs.keep(EntryId::new(7), known_of(&block, chunk_log2));
+                crcs.insert(EntryId::new(7), prefix_crcs_of(&block, chunk_log2));
             }
-            let place = (chunk, chunk_log2, crc32c(of_chunk));
+            let chunk_info = (chunk, chunk_log2, crc32c(of_chunk));
             let part =
                 &of_chunk[usize::from(pages.start) * PAGE..usize::from(pages.end) * PAGE];
-            prop_assert_eq!(crcs.of_pages(EntryId::new(7), place, &pages), Some(crc32c(part)));
-            let other = (if learned { (chunk + 1) % 4 } else { 4 }, chunk_log2, 1);
+            prop_assert_eq!(crcs.of_pages(EntryId::new(7), chunk_info, &pages), Some(crc32c(part)));
+            let other = (if single_chunk { (chunk + 1) % 4 } else { 4 }, chunk_log2, 1);
             prop_assert_eq!(crcs.of_pages(EntryId::new(7), other, &pages), None);
         }
     }
 
     #[test]
-    fn the_first_wrong_chunk_is_named() {
+    fn check_chunks_reports_the_first_invalid_chunk() {
         let block = bytes(16);
         assert_eq!(check_chunks(&block, 14, |chunk, _| chunk < 2), Err(2));
     }
 
     #[test]
-    fn a_block_that_is_gone_or_pushed_out_leaves_nothing_behind() {
+    fn evicted_block_leaves_no_entry() {
         let mut crcs = PageCrcs::default();
         let (one, other) = (EntryId::new(3), EntryId::new(3 + BLOCKS_MAX));
-        let known = known_of(&bytes(8), 14);
+        let known = prefix_crcs_of(&bytes(8), 14);
         let of = |crcs: &PageCrcs, id| crcs.of_pages(id, (0, 14, 9), &(0..1)).is_some();
-        crcs.keep(one, known.clone());
+        crcs.insert(one, known.clone());
         assert!(of(&crcs, one) && !of(&crcs, other));
-        crcs.keep(other, known);
+        crcs.insert(other, known);
         assert!(!of(&crcs, one) && of(&crcs, other));
-        crcs.forget(one);
+        crcs.evict(one);
         assert!(of(&crcs, other), "evicting one block keeps the other");
-        crcs.forget(other);
+        crcs.evict(other);
         assert!(!of(&crcs, other));
-        crcs.keep(one, known_of(&bytes(1), 12));
+        crcs.insert(one, prefix_crcs_of(&bytes(1), 12));
         assert!(!of(&crcs, one), "a one-page chunk has no prefixes");
     }
 }

@@ -15,26 +15,26 @@ use bb_proto::{Code, Failure, PutBlock, Rights, ServiceClass};
 use bb_runtime::Buf;
 use futures_util::future::join;
 
-use super::allocator::Address;
-use super::page_crcs::{Beginnings, check_chunks};
+use super::allocator::BlockAddress;
+use super::page_crcs::{PrefixCrcs, check_chunks};
 use super::record::{encode_free, encode_put, free_bytes, put_bytes};
-use super::table::{BlockKey, ChunkCrcs, Entry, EntryId, Logs, Standing, State};
+use super::table::{BlockKey, BlockState, ChunkCrcs, CommitStatus, Entry, EntryId, SizesLog2};
 use super::{BlockStore, external_tag, log_class};
 
 /// The result of looking up a put's block key.
-enum Found {
-    Nothing,
+enum ExistingBlock {
+    Absent,
     /// The same block exists, so the request is a retry.
     Same,
     /// The same block exists, but recovery could not read it.
-    Unread(EntryId),
+    Unreadable(EntryId),
     /// Another put of this block is in flight.
-    Undecided,
+    InFlight,
 }
 
-struct Begun {
+struct StartedPut {
     id: EntryId,
-    address: Address,
+    address: BlockAddress,
     append: Append,
 }
 
@@ -53,16 +53,16 @@ impl BlockStore {
         class: ServiceClass,
     ) -> Result<(), Failure> {
         self.check_alive()?;
-        let beginnings = self.check_put(&put, &payload)?;
+        let prefix_crcs = self.check_put(&put, &payload)?;
         let store = self.clone();
         // Use a separate task, so that the put completes even if the caller is cancelled. Its space
         // is then never in doubt.
         let task =
-            self.env.rt.spawn(async move { store.put(&put, payload, beginnings, class).await });
+            self.env.rt.spawn(async move { store.put(&put, payload, prefix_crcs, class).await });
         task.await.unwrap_or_else(|_| Err(Failure::new(Code::Busy, "the server is stopping")))
     }
 
-    fn check_put(&self, put: &PutBlock, payload: &Buf) -> Result<Beginnings, Failure> {
+    fn check_put(&self, put: &PutBlock, payload: &Buf) -> Result<PrefixCrcs, Failure> {
         let capability = &put.capability;
         if !capability.rights.allows(Rights::WRITE) {
             return Err(Failure::new(Code::Denied, "the file was not opened for writing"));
@@ -101,31 +101,31 @@ impl BlockStore {
         &self,
         put: &PutBlock,
         payload: Buf,
-        beginnings: Beginnings,
+        prefix_crcs: PrefixCrcs,
         class: ServiceClass,
     ) -> Result<(), Failure> {
         let started = self.env.rt.now();
         let crcs = ChunkCrcs::from(put.chunk_crcs.as_slice());
-        let mut room: Option<Reservation> = None;
+        let mut reservation: Option<Reservation> = None;
         let begun = loop {
             self.check_alive()?;
-            let settled = self.settled.notified();
-            match self.look(put, &crcs)? {
-                Found::Same => return Ok(()),
-                Found::Unread(id) => return self.put_again(id, payload).await,
-                Found::Undecided => settled.await,
-                Found::Nothing => match room.take() {
-                    Some(room) => break self.begin(put, crcs, class, room)?,
+            let changed = self.changed.notified();
+            match self.lookup(put, &crcs)? {
+                ExistingBlock::Same => return Ok(()),
+                ExistingBlock::Unreadable(id) => return self.rewrite(id, payload).await,
+                ExistingBlock::InFlight => changed.await,
+                ExistingBlock::Absent => match reservation.take() {
+                    Some(reservation) => break self.begin(put, crcs, class, reservation)?,
                     // Another put may take the key during this wait, so look it up again
                     // afterwards.
                     None => {
                         let sizes = vec![put_bytes(crcs.as_slice().len())];
-                        room = Some(self.admit(log_class(class), sizes).await?);
+                        reservation = Some(self.admit(log_class(class), sizes).await?);
                     }
                 },
             }
         };
-        let Begun { id, address, append } = begun;
+        let StartedPut { id, address, append } = begun;
         let lsn = append.lsn;
         let offset = self.offset_of(address, put.block_log2);
         let data = async {
@@ -136,43 +136,45 @@ impl BlockStore {
             written
         };
         let (written, recorded) = join(data, append.durable).await;
-        let written = written.map_err(|error| self.not_written(&error));
+        let written = written.map_err(|error| self.handle_write_error(&error));
         recorded.map_err(|error| self.fail_log(&error))?;
         if let Err(failure) = written {
             if failure.kind() == Code::NoSpace {
-                self.take_back(id).await?;
+                self.roll_back(id).await?;
             }
             return Err(failure);
         }
         {
             let table = &mut self.state.borrow_mut().table;
-            table.get_mut(id).state = State::Live;
-            table.page_crcs_mut().keep(id, beginnings);
+            table.get_mut(id).state = BlockState::Live;
+            table.page_crcs_mut().insert(id, prefix_crcs);
         }
-        self.settled.notify_all();
-        self.load.put_took(self.env.rt.now().since(started));
+        self.changed.notify_all();
+        self.load.record_put_latency(self.env.rt.now().since(started));
         Ok(())
     }
 
-    fn look(&self, put: &PutBlock, crcs: &ChunkCrcs) -> Result<Found, Failure> {
+    fn lookup(&self, put: &PutBlock, crcs: &ChunkCrcs) -> Result<ExistingBlock, Failure> {
         let state = self.state.borrow();
         let Some(id) = state.table.find(BlockKey { pg: put.pg, index: put.index }) else {
-            return Ok(Found::Nothing);
+            return Ok(ExistingBlock::Absent);
         };
         let entry = state.table.get(id);
-        let same_logs = entry.block_log2 == put.block_log2 && entry.chunk_log2 == put.chunk_log2;
-        if !same_logs || entry.crcs != *crcs {
+        let same_sizes = entry.block_log2 == put.block_log2 && entry.chunk_log2 == put.chunk_log2;
+        if !same_sizes || entry.crcs != *crcs {
             return Err(Failure::new(
                 Code::Invalid,
                 "a different block with this parity group id and index exists",
             ));
         }
         match entry.state {
-            State::Live if state.unread.contains_key(&entry.key()) => Ok(Found::Unread(id)),
-            State::Live => Ok(Found::Same),
-            State::Pending => Ok(Found::Undecided),
+            BlockState::Live if state.unreadable.contains_key(&entry.key()) => {
+                Ok(ExistingBlock::Unreadable(id))
+            }
+            BlockState::Live => Ok(ExistingBlock::Same),
+            BlockState::Pending => Ok(ExistingBlock::InFlight),
             // This is a delayed retry. The home partition has already freed the group.
-            State::Freeing | State::Zombie => {
+            BlockState::Freeing | BlockState::Zombie => {
                 Err(Failure::new(Code::Stale, "the block is being freed"))
             }
         }
@@ -185,8 +187,8 @@ impl BlockStore {
         put: &PutBlock,
         crcs: ChunkCrcs,
         class: ServiceClass,
-        mut room: Reservation,
-    ) -> Result<Begun, Failure> {
+        mut reservation: Reservation,
+    ) -> Result<StartedPut, Failure> {
         let state = &mut *self.state.borrow_mut();
         let may_use_reserve = class <= ServiceClass::Reclaim;
         let Some(address) = state.space.allocate(put.block_log2, may_use_reserve) else {
@@ -196,30 +198,30 @@ impl BlockStore {
             return Err(Failure::new(Code::NoSpace, "the device is full"));
         };
         let key = BlockKey { pg: put.pg, index: put.index };
-        let logs = Logs { block: put.block_log2, chunk: put.chunk_log2 };
-        let mut entry = Entry::new(key, address, logs, crcs);
+        let sizes = SizesLog2 { block: put.block_log2, chunk: put.chunk_log2 };
+        let mut entry = Entry::new(key, address, sizes, crcs);
         if put.pg.slot <= state.confirmed_through {
-            entry.standing = Standing::UnconfirmedLate;
+            entry.commit_status = CommitStatus::UnconfirmedLate;
         }
         let stream = self.stream(state.table.page_of(address.chunk)).id();
-        let append = match self.env.log.append(stream, &mut room, &encode_put(&entry)) {
+        let append = match self.env.log.append(stream, &mut reservation, &encode_put(&entry)) {
             Ok(append) => append,
             Err(error) => {
                 state.space.release(address);
-                return Err(self.log_refused(&error));
+                return Err(self.handle_log_error(&error));
             }
         };
         entry.lsn = append.lsn;
         let id = state.table.insert(entry);
         state.unconfirmed.insert((put.pg.slot, id));
-        state.data_under_way.insert(append.lsn);
-        state.data_under_way_max = append.lsn;
-        Ok(Begun { id, address, append })
+        state.data_in_flight.insert(append.lsn);
+        state.data_in_flight_max = append.lsn;
+        Ok(StartedPut { id, address, append })
     }
 
     /// Converts a write error. Any error other than lack of space fails the device.
-    fn not_written(&self, error: &DeviceError) -> Failure {
-        if error.lacks_room() {
+    fn handle_write_error(&self, error: &DeviceError) -> Failure {
+        if error.is_out_of_space() {
             return Failure::new(Code::NoSpace, error.to_string());
         }
         self.fail_device("writing a block", error)
@@ -227,7 +229,7 @@ impl BlockStore {
 
     /// Rewrites a block that recovery could not read, and whose data may never have arrived. The
     /// same bytes go to the same address, so concurrent readers are unaffected.
-    async fn put_again(&self, id: EntryId, payload: Buf) -> Result<(), Failure> {
+    async fn rewrite(&self, id: EntryId, payload: Buf) -> Result<(), Failure> {
         // The pin keeps a concurrent free from releasing the space for reuse.
         let pin = self.pin(id)?;
         let (key, lsn, offset) = {
@@ -236,9 +238,9 @@ impl BlockStore {
             (entry.key(), entry.lsn, self.offset_of(entry.address(), entry.block_log2))
         };
         let written = self.flusher.write(offset, payload).await;
-        written.map_err(|error| self.not_written(&error))?;
+        written.map_err(|error| self.handle_write_error(&error))?;
         drop(pin);
-        self.state.borrow_mut().unread.remove(&key);
+        self.state.borrow_mut().unreadable.remove(&key);
         self.data_is_durable(lsn);
         Ok(())
     }
@@ -246,16 +248,16 @@ impl BlockStore {
     /// Rolls back a logged put whose data write found no space, which happens if the device is a
     /// file on a full file system. The device stays healthy. The put was never acknowledged, so
     /// this can wait for log space. The block's address and key stay reserved until then.
-    async fn take_back(&self, id: EntryId) -> Result<(), Failure> {
+    async fn roll_back(&self, id: EntryId) -> Result<(), Failure> {
         let admitted = self.env.log.admit(Class::Reclaim, free_bytes(1)).await;
-        let mut room = admitted.map_err(|error| self.log_refused(&error))?;
+        let mut reservation = admitted.map_err(|error| self.handle_log_error(&error))?;
         let (lsn, freed) = {
             let state = &mut *self.state.borrow_mut();
             let entry = state.table.get(id);
             let (key, lsn) = (entry.key(), entry.lsn);
             let stream = self.stream(state.table.page_of(entry.chunk)).id();
-            let freed = self.env.log.append(stream, &mut room, &encode_free(&[key]));
-            let freed = freed.map_err(|error| self.log_refused(&error))?;
+            let freed = self.env.log.append(stream, &mut reservation, &encode_free(&[key]));
+            let freed = freed.map_err(|error| self.handle_log_error(&error))?;
             // Unlink without yielding, or a later checkpoint would bring the block back.
             state.unconfirmed.remove(&(key.pg.slot, id));
             state.table.unlink(id);
@@ -269,22 +271,22 @@ impl BlockStore {
         }
         // There is no data for recovery to verify.
         self.data_is_durable(lsn);
-        self.settled.notify_all();
+        self.changed.notify_all();
         Ok(())
     }
 
     /// Marks a put's data as durable and advances the device's durability mark in the log. Recovery
     /// verifies only the blocks after that mark. See invariant 12 (log corruption).
     fn data_is_durable(&self, lsn: Lsn) {
-        self.state.borrow_mut().data_under_way.remove(&lsn);
+        self.state.borrow_mut().data_in_flight.remove(&lsn);
         self.note_durable_data();
     }
 
     pub(super) fn note_durable_data(&self) {
         let state = self.state.borrow();
-        let through = match state.data_under_way.first() {
+        let through = match state.data_in_flight.first() {
             Some(first) => Lsn(first.0.saturating_sub(1)),
-            None => state.data_under_way_max,
+            None => state.data_in_flight_max,
         };
         if let Err(error) =
             self.env.log.note_external_durable(external_tag(&self.superblock), through)

@@ -14,80 +14,80 @@ use bb_runtime::Buf;
 use bb_runtime::sync::Notify;
 
 use super::BlockStore;
-use super::get::Wanted;
+use super::get::ReadPlan;
 use super::table::BlockKey;
 
 /// Number of recent partial reads that are tracked to detect interleaving.
-const REMEMBERED: usize = 16;
+const HISTORY_LEN: usize = 16;
 
 /// Number of blocks that are read whole after an interleaved read was seen.
-const TRUST: u32 = 16;
+const CREDIT_MAX: u32 = 16;
 
 /// How long a block stays cached for its other readers.
-const KEPT: Duration = Duration::from_millis(100);
+const CACHE_TTL: Duration = Duration::from_millis(100);
 
 /// State of read coalescing for one device.
 #[derive(Default)]
-pub(super) struct Together {
+pub(super) struct ReadCoalescer {
     /// Recent partial reads: the block, and the chunk at which the read ended.
-    asked: RefCell<VecDeque<(BlockKey, usize)>>,
+    recent_reads: RefCell<VecDeque<(BlockKey, usize)>>,
     /// Number of further blocks to read whole unless another interleaved read renews the credit.
-    trust: Cell<u32>,
-    whole: RefCell<Vec<Rc<Whole>>>,
+    credit: Cell<u32>,
+    blocks: RefCell<Vec<Rc<CachedBlock>>>,
 }
 
 /// A block that was read whole, or whose read is in flight.
-struct Whole {
+struct CachedBlock {
     key: BlockKey,
     bytes: RefCell<Option<Buf>>,
     /// Signaled when the read completes or the entry is removed.
-    settled: Notify,
-    gone: Cell<bool>,
+    ready: Notify,
+    removed: Cell<bool>,
     /// Number of chunks that no reader has consumed yet.
-    left: Cell<usize>,
+    chunks_left: Cell<usize>,
 }
 
-impl Together {
+impl ReadCoalescer {
     /// Records a partial read. Returns true if the whole block should be read: recent blocks had
     /// interleaved readers, and this block's other readers may still be to come.
-    fn is_worth(&self, key: BlockKey, get: &GetBlock) -> bool {
+    fn should_read_whole(&self, key: BlockKey, get: &GetBlock) -> bool {
         let end = get.runs().last().map_or(0, |run| run.end);
-        let mut asked = self.asked.borrow_mut();
+        let mut recent_reads = self.recent_reads.borrow_mut();
         // A sequential reader continues at or after the end of its last read.
         let between = |(other, ended): &(BlockKey, usize)| {
             *other == key && usize::from(get.chunk_first) < *ended
         };
-        let is_late = asked.iter().any(between);
-        asked.push_back((key, end));
-        if asked.len() > REMEMBERED {
-            asked.pop_front();
+        let is_interleaved = recent_reads.iter().any(between);
+        recent_reads.push_back((key, end));
+        if recent_reads.len() > HISTORY_LEN {
+            recent_reads.pop_front();
         }
-        let trust = self.trust.get();
-        self.trust.set(if is_late { TRUST } else { trust.saturating_sub(1) });
-        trust > 0 && !is_late
+        let credit = self.credit.get();
+        self.credit.set(if is_interleaved { CREDIT_MAX } else { credit.saturating_sub(1) });
+        credit > 0 && !is_interleaved
     }
 
-    fn find(&self, key: BlockKey) -> Option<Rc<Whole>> {
-        self.whole.borrow().iter().find(|whole| whole.key == key).cloned()
+    fn find(&self, key: BlockKey) -> Option<Rc<CachedBlock>> {
+        self.blocks.borrow().iter().find(|whole| whole.key == key).cloned()
     }
 
-    fn remove(&self, gone: &Rc<Whole>) {
-        self.whole.borrow_mut().retain(|whole| !Rc::ptr_eq(whole, gone));
-        gone.gone.set(true);
-        gone.settled.notify_all();
+    fn remove(&self, gone: &Rc<CachedBlock>) {
+        self.blocks.borrow_mut().retain(|whole| !Rc::ptr_eq(whole, gone));
+        gone.removed.set(true);
+        gone.ready.notify_all();
     }
 
     /// Waits for the block's bytes and counts `chunks` as consumed.
-    async fn take(&self, whole: &Rc<Whole>, chunks: usize) -> Option<Buf> {
+    async fn take(&self, whole: &Rc<CachedBlock>, chunks: usize) -> Option<Buf> {
         loop {
-            let settled = whole.settled.notified();
-            if whole.gone.get() {
+            let settled = whole.ready.notified();
+            if whole.removed.get() {
                 return None;
             }
             let bytes = whole.bytes.borrow().clone();
             if bytes.is_some() {
-                whole.left.set(whole.left.get().saturating_sub(chunks));
-                if whole.left.get() == 0 {
+                whole.chunks_left.set(whole.chunks_left.get().saturating_sub(chunks));
+                if whole.chunks_left.get() == 0 {
                     self.remove(whole);
                 }
                 return bytes;
@@ -99,15 +99,15 @@ impl Together {
 
 /// Held by the task that reads a block for all readers. If it ends early, the others read for
 /// themselves.
-struct Reading<'a> {
-    together: &'a Together,
-    whole: Rc<Whole>,
+struct ReadGuard<'a> {
+    coalescer: &'a ReadCoalescer,
+    whole: Rc<CachedBlock>,
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
         if self.whole.bytes.borrow().is_none() {
-            self.together.remove(&self.whole);
+            self.coalescer.remove(&self.whole);
         }
     }
 }
@@ -116,16 +116,16 @@ impl BlockStore {
     /// Serves a partial read from a whole-block read if other readers are expected for the rest.
     /// Returns `None` if they are not, or if the read fails. The caller then reads only its own
     /// ranges.
-    pub(super) async fn read_together(&self, get: &GetBlock, wanted: &Wanted) -> Option<Buf> {
+    pub(super) async fn read_coalesced(&self, get: &GetBlock, wanted: &ReadPlan) -> Option<Buf> {
         let key = BlockKey { pg: get.pg, index: get.index };
         let chunks = get.runs().map(|run| run.len()).sum();
-        let together = &self.together;
-        if let Some(whole) = together.find(key) {
-            let bytes = together.take(&whole, chunks).await?;
-            together.trust.set(TRUST);
+        let coalescer = &self.coalescer;
+        if let Some(whole) = coalescer.find(key) {
+            let bytes = coalescer.take(&whole, chunks).await?;
+            coalescer.credit.set(CREDIT_MAX);
             return Some(bytes);
         }
-        if !together.is_worth(key, get) {
+        if !coalescer.should_read_whole(key, get) {
             return None;
         }
         // Cached blocks must not take buffers that other requests need.
@@ -134,15 +134,15 @@ impl BlockStore {
             return None;
         }
         let buf = self.env.pool.try_alloc(wanted.block_bytes)?;
-        let whole = Rc::new(Whole {
+        let whole = Rc::new(CachedBlock {
             key,
             bytes: RefCell::default(),
-            settled: Notify::new(),
-            gone: Cell::new(false),
-            left: Cell::new(wanted.block_bytes >> get.chunk_log2),
+            ready: Notify::new(),
+            removed: Cell::new(false),
+            chunks_left: Cell::new(wanted.block_bytes >> get.chunk_log2),
         });
-        let reading = Reading { together, whole: whole.clone() };
-        together.whole.borrow_mut().push(whole.clone());
+        let reading = ReadGuard { coalescer, whole: whole.clone() };
+        coalescer.blocks.borrow_mut().push(whole.clone());
         let pin = self.pin(wanted.id).ok()?;
         // Ignore errors. The bad sector may be outside the requested ranges, so the fallback read
         // decides.
@@ -150,13 +150,13 @@ impl BlockStore {
         drop(pin);
         *whole.bytes.borrow_mut() = Some(bytes.freeze());
         drop(reading);
-        whole.settled.notify_all();
-        let bytes = together.take(&whole, chunks).await;
-        let (rt, together) = (self.env.rt.clone(), Rc::downgrade(together));
+        whole.ready.notify_all();
+        let bytes = coalescer.take(&whole, chunks).await;
+        let (rt, coalescer) = (self.env.rt.clone(), Rc::downgrade(coalescer));
         self.env.rt.spawn_detached(|| async move {
-            rt.sleep(KEPT).await;
-            if let Some(together) = together.upgrade() {
-                together.remove(&whole);
+            rt.sleep(CACHE_TTL).await;
+            if let Some(coalescer) = coalescer.upgrade() {
+                coalescer.remove(&whole);
             }
         });
         bytes

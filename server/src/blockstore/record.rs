@@ -17,13 +17,13 @@ use bb_proto::{DecodeError, PartitionId, PgId, Reader, SessionId, Tick, Writer};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::allocator::{Address, BLOCK_LOG2_MIN, CHUNK_LOG2};
-use super::table::{BlockKey, ChunkCrcs, Entry, Logs, Standing, State};
+use super::allocator::{BLOCK_LOG2_MIN, BlockAddress, CHUNK_LOG2};
+use super::table::{BlockKey, BlockState, ChunkCrcs, CommitStatus, Entry, SizesLog2};
 
 const VERSION: u8 = 1;
 
 /// Maximum number of block keys in one free record. They take 28 KiB, well within one log group.
-pub const NAMES_PER_RECORD: usize = 1000;
+pub const KEYS_PER_RECORD: usize = 1000;
 
 /// The page number of the stream that covers the device as a whole.
 pub const DEVICE_PAGE: u32 = (1 << 24) - 1;
@@ -49,7 +49,7 @@ struct Head {
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
-struct NameWire {
+struct KeyWire {
     slot: U64,
     session: U64,
     sequence: U32,
@@ -62,7 +62,7 @@ struct NameWire {
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct PutWire {
-    name: NameWire,
+    name: KeyWire,
     chunk: U32,
     slot: u8,
     block_log2: u8,
@@ -71,7 +71,7 @@ struct PutWire {
 }
 
 const _: () = assert!(size_of::<Head>() == 8);
-const _: () = assert!(size_of::<NameWire>() == 28);
+const _: () = assert!(size_of::<KeyWire>() == 28);
 const _: () = assert!(size_of::<PutWire>() == 36);
 
 /// A record that cannot be decoded.
@@ -90,7 +90,7 @@ pub enum RecordError {
     Decode(#[from] DecodeError),
 }
 
-impl From<BlockKey> for NameWire {
+impl From<BlockKey> for KeyWire {
     fn from(key: BlockKey) -> Self {
         Self {
             slot: U64::new(key.pg.slot.0),
@@ -103,8 +103,8 @@ impl From<BlockKey> for NameWire {
     }
 }
 
-impl From<&NameWire> for BlockKey {
-    fn from(wire: &NameWire) -> Self {
+impl From<&KeyWire> for BlockKey {
+    fn from(wire: &KeyWire) -> Self {
         let pg = PgId {
             slot: Tick(wire.slot.get()),
             session: SessionId(wire.session.get()),
@@ -121,10 +121,10 @@ fn head(kind: u8, count: usize) -> Head {
 }
 
 fn put_wire(entry: &Entry) -> PutWire {
-    let flags = match entry.standing {
-        Standing::Unconfirmed => 0,
-        Standing::UnconfirmedLate => FLAG_LATE,
-        Standing::Confirmed => FLAG_CONFIRMED,
+    let flags = match entry.commit_status {
+        CommitStatus::Unconfirmed => 0,
+        CommitStatus::UnconfirmedLate => FLAG_LATE,
+        CommitStatus::Confirmed => FLAG_CONFIRMED,
     };
     PutWire {
         name: entry.key().into(),
@@ -148,8 +148,8 @@ pub const fn put_bytes(chunks: usize) -> usize {
 }
 
 /// Size of a free record, in bytes.
-pub const fn free_bytes(names: usize) -> usize {
-    size_of::<Head>() + names * size_of::<NameWire>()
+pub const fn free_bytes(keys: usize) -> usize {
+    size_of::<Head>() + keys * size_of::<KeyWire>()
 }
 
 /// Encodes a put record.
@@ -165,7 +165,7 @@ pub fn encode_free(keys: &[BlockKey]) -> Vec<u8> {
     let mut out = Writer::with_capacity(free_bytes(keys.len()));
     out.put(&head(KIND_FREE, keys.len()));
     for key in keys {
-        out.put(&NameWire::from(*key));
+        out.put(&KeyWire::from(*key));
     }
     out.finish()
 }
@@ -183,7 +183,9 @@ pub fn encode_confirmed(through: Tick) -> Vec<u8> {
 pub fn encode_page<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<u8> {
     let mut out = Writer::default();
     let mut count = 0;
-    for entry in entries.filter(|entry| matches!(entry.state, State::Pending | State::Live)) {
+    for entry in
+        entries.filter(|entry| matches!(entry.state, BlockState::Pending | BlockState::Live))
+    {
         out.put(&put_wire(entry)).put(&U64::new(entry.lsn.0));
         write_crcs(&mut out, &entry.crcs);
         count += 1;
@@ -212,24 +214,24 @@ fn read_head<'a>(reader: &mut Reader<'a>) -> Result<&'a Head, RecordError> {
 
 fn read_put(reader: &mut Reader<'_>, with_lsn: bool) -> Result<Entry, RecordError> {
     let wire: &PutWire = reader.take()?;
-    let logs = Logs { block: wire.block_log2, chunk: wire.chunk_log2 };
-    if !(BLOCK_LOG2_MIN..=CHUNK_LOG2).contains(&logs.block) {
+    let sizes = SizesLog2 { block: wire.block_log2, chunk: wire.chunk_log2 };
+    if !(BLOCK_LOG2_MIN..=CHUNK_LOG2).contains(&sizes.block) {
         return Err(DecodeError::Field("block_log2").into());
     }
-    if !(BLOCK_LOG2_MIN..=logs.block).contains(&logs.chunk) {
+    if !(BLOCK_LOG2_MIN..=sizes.block).contains(&sizes.chunk) {
         return Err(DecodeError::Field("chunk_log2").into());
     }
     let lsn = if with_lsn { Lsn(reader.take::<U64>()?.get()) } else { Lsn(0) };
-    let crcs = reader.take_slice::<U32>(1 << (logs.block - logs.chunk))?;
+    let crcs = reader.take_slice::<U32>(1 << (sizes.block - sizes.chunk))?;
     let crcs: Vec<u32> = crcs.iter().map(|crc| crc.get()).collect();
-    let address = Address { chunk: wire.chunk.get(), slot: wire.slot };
-    let mut entry = Entry::new((&wire.name).into(), address, logs, crcs.as_slice().into());
+    let address = BlockAddress { chunk: wire.chunk.get(), slot: wire.slot };
+    let mut entry = Entry::new((&wire.name).into(), address, sizes, crcs.as_slice().into());
     entry.lsn = lsn;
-    entry.state = State::Live;
-    entry.standing = match wire.flags {
-        0 => Standing::Unconfirmed,
-        FLAG_LATE => Standing::UnconfirmedLate,
-        FLAG_CONFIRMED => Standing::Confirmed,
+    entry.state = BlockState::Live;
+    entry.commit_status = match wire.flags {
+        0 => CommitStatus::Unconfirmed,
+        FLAG_LATE => CommitStatus::UnconfirmedLate,
+        FLAG_CONFIRMED => CommitStatus::Confirmed,
         _ => return Err(DecodeError::Field("flags").into()),
     };
     Ok(entry)
@@ -245,8 +247,8 @@ pub fn decode_record(bytes: &[u8]) -> Result<PageRecord, RecordError> {
     let record = match head.kind {
         KIND_PUT => PageRecord::Put(read_put(&mut reader, false)?),
         KIND_FREE => {
-            let names = reader.take_slice::<NameWire>(head.count.get() as usize)?;
-            PageRecord::Free(names.iter().map(BlockKey::from).collect())
+            let keys = reader.take_slice::<KeyWire>(head.count.get() as usize)?;
+            PageRecord::Free(keys.iter().map(BlockKey::from).collect())
         }
         kind => return Err(RecordError::Kind(kind)),
     };
@@ -303,58 +305,63 @@ mod tests {
 
     use super::*;
 
-    fn entry(sequence: u32, logs: Logs, standing: Standing) -> Entry {
+    fn entry(sequence: u32, sizes: SizesLog2, commit_status: CommitStatus) -> Entry {
         let pg = PgId {
             slot: Tick(0x0102_0304),
             session: SessionId(0x1112_1314_1516_1718),
             sequence,
             home: PartitionId(0x21),
         };
-        let crcs: Vec<u32> = (0..1 << (logs.block - logs.chunk)).map(|n| 0xC0C0 + n).collect();
-        let address = Address { chunk: 0x31, slot: 5 };
+        let crcs: Vec<u32> = (0..1 << (sizes.block - sizes.chunk)).map(|n| 0xC0C0 + n).collect();
+        let address = BlockAddress { chunk: 0x31, slot: 5 };
         let key = BlockKey { pg, index: 7 };
-        let mut entry = Entry::new(key, address, logs, crcs.as_slice().into());
-        entry.standing = standing;
+        let mut entry = Entry::new(key, address, sizes, crcs.as_slice().into());
+        entry.commit_status = commit_status;
         entry.lsn = Lsn(0x4142);
         entry
     }
 
     fn same(a: &Entry, b: &Entry) -> bool {
-        (a.key(), a.address(), a.block_log2, a.chunk_log2, &a.crcs, a.standing)
-            == (b.key(), b.address(), b.block_log2, b.chunk_log2, &b.crcs, b.standing)
+        (a.key(), a.address(), a.block_log2, a.chunk_log2, &a.crcs, a.commit_status)
+            == (b.key(), b.address(), b.block_log2, b.chunk_log2, &b.crcs, b.commit_status)
     }
 
     #[test]
-    fn the_format_never_changes_unnoticed() {
-        let put = encode_put(&entry(9, Logs { block: 13, chunk: 12 }, Standing::UnconfirmedLate));
+    fn encoding_matches_the_golden_bytes() {
+        let put = encode_put(&entry(
+            9,
+            SizesLog2 { block: 13, chunk: 12 },
+            CommitStatus::UnconfirmedLate,
+        ));
         let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
         let name = "04030201000000001817161514131211090000002100000007000000";
         assert_eq!(hex(&put), format!("0101000001000000{name}31000000050d0c01c0c00000c1c00000"));
-        let key = entry(9, Logs { block: 12, chunk: 12 }, Standing::Confirmed).key();
+        let key = entry(9, SizesLog2 { block: 12, chunk: 12 }, CommitStatus::Confirmed).key();
         assert_eq!(hex(&encode_free(&[key])), format!("0102000001000000{name}"));
         assert_eq!(hex(&encode_confirmed(Tick(6))), "01030000010000000600000000000000");
     }
 
     #[test]
-    fn a_newer_version_is_refused() {
-        let mut put = encode_put(&entry(1, Logs { block: 12, chunk: 12 }, Standing::Confirmed));
+    fn decode_rejects_a_newer_version() {
+        let mut put =
+            encode_put(&entry(1, SizesLog2 { block: 12, chunk: 12 }, CommitStatus::Confirmed));
         put[0] = VERSION + 1;
         assert_eq!(decode_record(&put).err(), Some(RecordError::Newer(VERSION + 1)));
     }
 
     proptest! {
         #[test]
-        fn what_was_written_is_read(
+        fn records_and_snapshots_round_trip(
             blocks in prop::collection::vec((12_u8..=20, 0_u8..9, 0_u8..3), 0..20)
         ) {
-            let entries: Vec<Entry> = (0..).zip(&blocks).map(|(n, (block, less, standing))| {
+            let entries: Vec<Entry> = (0..).zip(&blocks).map(|(n, (block, less, commit_status))| {
                 let chunk = block.saturating_sub(*less).max(12);
-                let standing = match standing {
-                    0 => Standing::Unconfirmed,
-                    1 => Standing::UnconfirmedLate,
-                    _ => Standing::Confirmed,
+                let commit_status = match commit_status {
+                    0 => CommitStatus::Unconfirmed,
+                    1 => CommitStatus::UnconfirmedLate,
+                    _ => CommitStatus::Confirmed,
                 };
-                entry(n, Logs { block: *block, chunk }, standing)
+                entry(n, SizesLog2 { block: *block, chunk }, commit_status)
             }).collect();
             for entry in &entries {
                 let record = encode_put(entry);
@@ -370,7 +377,7 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_refused_and_never_panics(
+        fn decoding_random_bytes_never_panics(
             mut bytes in prop::collection::vec(any::<u8>(), 0..300),
             kind in 0_u8..6,
         ) {

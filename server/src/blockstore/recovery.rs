@@ -20,17 +20,17 @@ use bb_runtime::BufPool;
 use futures_util::StreamExt;
 use rustc_hash::FxHashMap;
 
-use super::allocator::{CHUNK_BYTES, Space};
+use super::allocator::{BlockAllocator, CHUNK_BYTES};
 use super::error::{OpenError, ReplayFault};
 use super::record::{DEVICE_PAGE, PageRecord, decode_confirmed, decode_page, decode_record};
 use super::superblock::Superblock;
-use super::table::{BlockKey, Entry, Standing, Table};
+use super::table::{BlockKey, BlockTable, CommitStatus, Entry};
 use super::{BlockStore, Config, Env, State, external_tag};
 use bb_proto::Tick;
 
 /// Number of torn blocks freed per batch. Each may take one block of the log, which may be almost
 /// full before the first checkpoint.
-const TORN_AT_ONCE: usize = 32;
+const TORN_BATCH_LEN: usize = 32;
 
 /// Collects one device's log records during replay.
 pub struct Recovery {
@@ -75,13 +75,13 @@ struct Suspect {
 
 /// Blocks that failed verification or could not be read.
 #[derive(Default)]
-struct Doubtful {
+struct BadBlocks {
     torn: Vec<BlockKey>,
-    unread: Vec<BlockKey>,
+    unreadable: Vec<BlockKey>,
 }
 
-enum Finding {
-    Whole,
+enum VerifyResult {
+    Intact,
     Torn,
     Unreadable(DeviceError),
 }
@@ -157,7 +157,7 @@ impl Recovery {
         }
         let (key, lsn) = (entry.key(), entry.lsn);
         match self.page(page)?.insert(key, entry) {
-            Some(_) => Err(ReplayFault::Twice { key, lsn }),
+            Some(_) => Err(ReplayFault::DuplicatePut { key, lsn }),
             None => Ok(()),
         }
     }
@@ -182,17 +182,17 @@ impl Recovery {
         let through = env.log.external_durable(external_tag(&superblock));
         let suspects = suspects(&state, &superblock, through);
         let mut report = RecoveryReport { blocks: state.table.len(), ..Default::default() };
-        let Doubtful { torn, unread } =
-            check(&env.pool, &dev, &config, suspects, &mut report, progress)
+        let BadBlocks { torn, unreadable } =
+            verify_all(&env.pool, &dev, &config, suspects, &mut report, progress)
                 .await
                 .map_err(|error| OpenError::Device { device: device.clone(), error })?;
-        state.doubt(&unread);
-        state.data_under_way_max = Lsn(env.log.head().0.saturating_sub(1));
+        state.track_unreadable(&unreadable);
+        state.data_in_flight_max = Lsn(env.log.head().0.saturating_sub(1));
         let store = BlockStore::new(env, config, dev, superblock, state);
-        let flushed = store.flusher.cover().await;
+        let flushed = store.flusher.flush_completed_writes().await;
         flushed.map_err(|error| OpenError::Device { device: device.clone(), error })?;
         if !torn.is_empty() {
-            let freed = store.free_all(torn, Class::Start, TORN_AT_ONCE).await;
+            let freed = store.free_all(torn, Class::Start, TORN_BATCH_LEN).await;
             freed.map_err(|failure| OpenError::Log { device: device.clone(), failure })?;
         }
         // Advance the durability mark, so that the next recovery skips the verified blocks.
@@ -208,13 +208,13 @@ impl Recovery {
         let chunks = self.superblock.chunks();
         let reserve = u64::from(chunks) * u64::from(reserve_permille) / 1000;
         let mut state = State {
-            table: Table::new(self.superblock.pages(), self.superblock.page_log2),
-            space: Space::new(chunks, u32::try_from(reserve.max(1)).unwrap_or(u32::MAX)),
+            table: BlockTable::new(self.superblock.pages(), self.superblock.page_log2),
+            space: BlockAllocator::new(chunks, u32::try_from(reserve.max(1)).unwrap_or(u32::MAX)),
             unconfirmed: BTreeSet::new(),
             confirmed_through: self.confirmed_through,
-            data_under_way: BTreeSet::new(),
-            data_under_way_max: Lsn(0),
-            unread: BTreeMap::new(),
+            data_in_flight: BTreeSet::new(),
+            data_in_flight_max: Lsn(0),
+            unreadable: BTreeMap::new(),
             #[cfg(feature = "mutants")]
             ghosts: BTreeMap::new(),
         };
@@ -223,17 +223,17 @@ impl Recovery {
             // Sort for a deterministic order.
             entries.sort_unstable_by_key(Entry::address);
             for entry in entries {
-                place(&mut state, entry)?;
+                insert_recovered(&mut state, entry)?;
             }
         }
         Ok(state)
     }
 }
 
-fn place(state: &mut State, mut entry: Entry) -> Result<(), ReplayFault> {
+fn insert_recovered(state: &mut State, mut entry: Entry) -> Result<(), ReplayFault> {
     let (key, lsn, address) = (entry.key(), entry.lsn, entry.address());
     if state.table.find(key).is_some() {
-        return Err(ReplayFault::Twice { key, lsn });
+        return Err(ReplayFault::DuplicatePut { key, lsn });
     }
     state.space.claim(address, entry.block_log2).map_err(|error| ReplayFault::Space {
         key,
@@ -241,10 +241,11 @@ fn place(state: &mut State, mut entry: Entry) -> Result<(), ReplayFault> {
         address,
         error,
     })?;
-    if entry.standing == Standing::Unconfirmed && entry.pg.slot <= state.confirmed_through {
-        entry.standing = Standing::Confirmed;
+    if entry.commit_status == CommitStatus::Unconfirmed && entry.pg.slot <= state.confirmed_through
+    {
+        entry.commit_status = CommitStatus::Confirmed;
     }
-    let open = entry.standing != Standing::Confirmed;
+    let open = entry.commit_status != CommitStatus::Confirmed;
     let id = state.table.insert(entry);
     if open {
         state.unconfirmed.insert((key.pg.slot, id));
@@ -276,68 +277,72 @@ impl State {
     /// Tracks the unconfirmed blocks that recovery could not read. A client that got no reply may
     /// retry their put, and every recovery verifies them again. That ends when the home confirms
     /// the commit, which proves that the put was acknowledged.
-    fn doubt(&mut self, unread: &[BlockKey]) {
-        for key in unread {
+    fn track_unreadable(&mut self, unreadable: &[BlockKey]) {
+        for key in unreadable {
             let Some(id) = self.table.find(*key) else { continue };
             let entry = self.table.get(id);
-            if entry.standing != Standing::Confirmed {
-                self.unread.insert(*key, entry.lsn);
-                self.data_under_way.insert(entry.lsn);
+            if entry.commit_status != CommitStatus::Confirmed {
+                self.unreadable.insert(*key, entry.lsn);
+                self.data_in_flight.insert(entry.lsn);
             }
         }
     }
 }
 
 /// Reads and verifies `suspects`. Returns those that are torn or unreadable.
-async fn check(
+async fn verify_all(
     pool: &BufPool,
     dev: &DeviceRef,
     config: &Config,
     suspects: Vec<Suspect>,
     report: &mut RecoveryReport,
     progress: impl Fn(RecoveryProgress),
-) -> Result<Doubtful, DeviceError> {
+) -> Result<BadBlocks, DeviceError> {
     let blocks_total = suspects.len();
-    let mut doubtful = Doubtful::default();
+    let mut bad = BadBlocks::default();
     let mut findings = futures_util::stream::iter(suspects)
-        .map(|suspect| look(pool, dev, suspect))
+        .map(|suspect| verify_block(pool, dev, suspect))
         .buffer_unordered(config.recovery_reads.max(1));
     while let Some((suspect, finding)) = findings.next().await {
         report.checked += 1;
         report.checked_bytes += suspect.len as u64;
         match finding {
-            Finding::Whole => {}
-            Finding::Torn => {
+            VerifyResult::Intact => {}
+            VerifyResult::Torn => {
                 tracing::info!(
                     block = %suspect.key,
                     "freeing a torn block left by an interrupted write"
                 );
-                doubtful.torn.push(suspect.key);
+                bad.torn.push(suspect.key);
             }
-            Finding::Unreadable(error @ DeviceError::Failed(_)) => return Err(error),
+            VerifyResult::Unreadable(error @ DeviceError::Failed(_)) => return Err(error),
             // The put may have been acknowledged. The home partition decides whether the block
             // stays.
-            Finding::Unreadable(error) => {
+            VerifyResult::Unreadable(error) => {
                 tracing::warn!(block = %suspect.key, %error, "cannot read a block during recovery");
                 report.unreadable += 1;
-                doubtful.unread.push(suspect.key);
+                bad.unreadable.push(suspect.key);
             }
         }
         progress(RecoveryProgress { blocks_total, blocks_done: report.checked });
     }
-    report.torn = doubtful.torn.len();
-    Ok(doubtful)
+    report.torn = bad.torn.len();
+    Ok(bad)
 }
 
-async fn look(pool: &BufPool, dev: &DeviceRef, suspect: Suspect) -> (Suspect, Finding) {
+async fn verify_block(
+    pool: &BufPool,
+    dev: &DeviceRef,
+    suspect: Suspect,
+) -> (Suspect, VerifyResult) {
     let buf = pool.alloc(suspect.len).await;
     let finding = match dev.read(suspect.offset, buf).await {
-        Err(error) => Finding::Unreadable(error),
+        Err(error) => VerifyResult::Unreadable(error),
         Ok(buf) => {
             let chunks = buf.chunks_exact(1 << suspect.chunk_log2);
-            let whole =
+            let intact =
                 chunks.zip(suspect.crcs.as_slice()).all(|(c, crc)| bb_erasure::crc32c(c) == *crc);
-            if whole { Finding::Whole } else { Finding::Torn }
+            if intact { VerifyResult::Intact } else { VerifyResult::Torn }
         }
     };
     (suspect, finding)

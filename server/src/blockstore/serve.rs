@@ -8,7 +8,7 @@ use bb_transport::{Incoming, Response};
 
 use super::BlockStore;
 use super::table::BlockKey;
-use crate::authorize::{check_block_read, check_claim, check_server};
+use crate::authorize::{check_authentic, check_block_read, check_server};
 
 impl BlockStore {
     /// Handles a request addressed to this device.
@@ -20,7 +20,7 @@ impl BlockStore {
         match request.header.kind {
             Kind::PutBlock => {
                 let put = PutBlock::decode(&request.body).map_err(malformed)?;
-                check_claim(&self.env.shared, &put.capability, &request.peer)?;
+                check_authentic(&self.env.shared, &put.capability, &request.peer)?;
                 let payload = request
                     .payload
                     .ok_or_else(|| Failure::new(Code::Invalid, "the put request has no payload"))?;
@@ -35,7 +35,7 @@ impl BlockStore {
             Kind::FreeBlocks => {
                 // A free carries no capability. Only home partitions may send it.
                 check_server(&request.peer)?;
-                self.handle_free(names(&decode(&request.body)?)?).await?;
+                self.handle_free(block_keys(&decode(&request.body)?)?).await?;
                 Ok(Response::body(encode(&Done {})))
             }
             kind => Err(Failure::new(Code::Invalid, format!("{kind:?} is not a device request"))),
@@ -47,12 +47,12 @@ fn malformed(error: DecodeError) -> Failure {
     Failure::new(Code::Invalid, error.to_string())
 }
 
-fn names(free: &FreeBlocks) -> Result<Vec<BlockKey>, Failure> {
-    let name = |block: &bb_proto::meta::BlockName| {
+fn block_keys(free: &FreeBlocks) -> Result<Vec<BlockKey>, Failure> {
+    let to_key = |block: &bb_proto::meta::BlockName| {
         let index = u8::try_from(block.index).ok();
         let index = index.filter(|index| usize::from(*index) < MEMBERS_MAX)?;
         Some(BlockKey { pg: block.pg.into(), index })
     };
-    let names: Option<Vec<BlockKey>> = free.blocks.iter().map(name).collect();
-    names.ok_or_else(|| Failure::new(Code::Invalid, "the block index is out of range"))
+    let block_keys: Option<Vec<BlockKey>> = free.blocks.iter().map(to_key).collect();
+    block_keys.ok_or_else(|| Failure::new(Code::Invalid, "the block index is out of range"))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bb_nvme::{DeviceError, DeviceRef};
 use bb_proto::meta::{DeviceHealth, DeviceStatus};
-use bb_transport::Vitals;
+use bb_transport::LoadReport;
 
 use super::BlockStore;
 use super::table::EntryId;
@@ -24,22 +24,22 @@ pub(super) struct Load {
     put_us: Cell<u64>,
 }
 
-pub(super) struct Reading<'a>(&'a Load);
+pub(super) struct ReadInFlight<'a>(&'a Load);
 
-impl Drop for Reading<'_> {
+impl Drop for ReadInFlight<'_> {
     fn drop(&mut self) {
         self.0.reads.set(self.0.reads.get() - 1);
     }
 }
 
 impl Load {
-    pub(super) fn read(&self) -> Reading<'_> {
+    pub(super) fn read(&self) -> ReadInFlight<'_> {
         self.operations.set(self.operations.get() + 1);
         self.reads.set(self.reads.get() + 1);
-        Reading(self)
+        ReadInFlight(self)
     }
 
-    pub(super) fn put_took(&self, time: Duration) {
+    pub(super) fn record_put_latency(&self, time: Duration) {
         self.operations.set(self.operations.get() + 1);
         let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX) >> MEAN_SHIFT;
         let old = self.put_us.get();
@@ -71,7 +71,7 @@ impl BlockStore {
     }
 
     /// The load report that accompanies every reply.
-    pub fn vitals(&self) -> Vitals {
+    pub fn load_report(&self) -> LoadReport {
         let depth = u64::from(self.flusher.depth()) + self.load.reads.get();
         let by_depth = depth * 1000 / DEPTH_FULL;
         // An idle device is not reported as slow because of its last put.
@@ -80,7 +80,7 @@ impl BlockStore {
         let failed = self.failed.borrow().is_some();
         let load = if failed { 1000 } else { by_depth.max(by_time).min(1000) };
         let free_mib = if failed { 0 } else { free_bytes >> 20 };
-        Vitals {
+        LoadReport {
             tick: self.env.shared.tick(),
             load: u32::try_from(load).unwrap_or(1000),
             free_mib: u32::try_from(free_mib).unwrap_or(u32::MAX),

@@ -59,7 +59,7 @@ impl fmt::Debug for Uuid {
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
 #[repr(C)]
-struct Wire {
+struct SuperblockWire {
     /// Detects contents that are not a superblock.
     magic: [u8; 8],
     /// Detects a device written by a newer release.
@@ -84,7 +84,7 @@ struct Wire {
     crc: U32,
 }
 
-const _: () = assert!(size_of::<Wire>() == 88);
+const _: () = assert!(size_of::<SuperblockWire>() == 88);
 const _: () = assert!(BLOCK_LEN as u64 == BLOCK_BYTES);
 
 /// A decoded superblock: the device's identity and geometry.
@@ -167,8 +167,8 @@ impl Superblock {
         Ok(())
     }
 
-    fn encode(&self) -> Wire {
-        let mut wire = Wire {
+    fn encode(&self) -> SuperblockWire {
+        let mut wire = SuperblockWire {
             magic: MAGIC,
             version: U32::new(VERSION),
             page_log2: U32::new(self.page_log2.into()),
@@ -181,47 +181,53 @@ impl Superblock {
             device: U32::new(self.device.0),
             crc: U32::new(0),
         };
-        wire.crc = U32::new(wire.sum());
+        wire.crc = U32::new(wire.checksum());
         wire
     }
 }
 
-impl Wire {
-    fn sum(&self) -> u32 {
+impl SuperblockWire {
+    fn checksum(&self) -> u32 {
         let bytes = self.as_bytes();
         bb_erasure::crc32c(&bytes[..bytes.len() - size_of::<U32>()])
     }
 }
 
-enum Copy {
-    Whole(Superblock),
+enum SuperblockCopy {
+    Valid(Superblock),
     Newer(u32),
-    Broken,
+    Corrupt,
     Absent,
 }
 
-fn decode(block: &[u8]) -> Copy {
-    let Ok((wire, _)) = Wire::ref_from_prefix(block) else { return Copy::Absent };
+fn decode(block: &[u8]) -> SuperblockCopy {
+    let Ok((wire, _)) = SuperblockWire::ref_from_prefix(block) else {
+        return SuperblockCopy::Absent;
+    };
     if wire.magic != MAGIC {
-        return Copy::Absent;
+        return SuperblockCopy::Absent;
     }
     // Check the version before the checksum: a newer format may store the checksum elsewhere.
     if wire.version.get() > VERSION {
-        let ours = Wire { version: U32::new(VERSION), ..*wire };
-        let only_version_damaged = ours.crc.get() == ours.sum();
-        return if only_version_damaged { Copy::Broken } else { Copy::Newer(wire.version.get()) };
+        let ours = SuperblockWire { version: U32::new(VERSION), ..*wire };
+        let only_version_corrupt = ours.crc.get() == ours.checksum();
+        return if only_version_corrupt {
+            SuperblockCopy::Corrupt
+        } else {
+            SuperblockCopy::Newer(wire.version.get())
+        };
     }
     let page_log2 = u8::try_from(wire.page_log2.get()).ok().filter(|log2| *log2 < 32);
-    let Some(page_log2) = page_log2.filter(|_| wire.crc.get() == wire.sum()) else {
-        return Copy::Broken;
+    let Some(page_log2) = page_log2.filter(|_| wire.crc.get() == wire.checksum()) else {
+        return SuperblockCopy::Corrupt;
     };
     // Later arithmetic relies on these bounds.
     let sizes =
         wire.capacity_bytes.get() >= DATA_OFFSET + CHUNK_BYTES && page_log2 >= PAGE_LOG2_MIN;
     if wire.data_offset.get() != DATA_OFFSET || wire.version.get() == 0 || !sizes {
-        return Copy::Broken;
+        return SuperblockCopy::Corrupt;
     }
-    Copy::Whole(Superblock {
+    SuperblockCopy::Valid(Superblock {
         device: DeviceId(wire.device.get()),
         uuid: Uuid(wire.uuid),
         incarnation: Incarnation(wire.incarnation.get()),
@@ -252,7 +258,7 @@ pub async fn format_device(
     dev: &DeviceRef,
     pool: &BufPool,
     identity: Identity,
-    write_through: bool,
+    zero_fill: bool,
     mut progress: impl FnMut(u64),
 ) -> Result<Superblock, OpenError> {
     let name = &dev.info().name;
@@ -267,7 +273,7 @@ pub async fn format_device(
     for at in COPIES {
         write_block(dev, pool, at, &[]).await.map_err(failed)?;
     }
-    if write_through {
+    if zero_fill {
         fill_with_zeros(dev, pool, &mut progress).await.map_err(failed)?;
     }
     dev.flush().await.map_err(failed)?;
@@ -324,8 +330,8 @@ async fn fill_with_zeros(
 /// [`OpenError`] if there is no usable superblock.
 pub async fn read_superblock(dev: &DeviceRef, pool: &BufPool) -> Result<Superblock, OpenError> {
     let name = &dev.info().name;
-    let (superblock, broken) = find_superblock(dev, pool).await?;
-    for at in broken {
+    let (superblock, corrupt) = find_superblock(dev, pool).await?;
+    for at in corrupt {
         tracing::warn!(device = %name, offset = at, "repairing a corrupt copy of the superblock");
         let written = write_block(dev, pool, at, superblock.encode().as_bytes()).await;
         written.map_err(|error| OpenError::Device { device: name.clone(), error })?;
@@ -347,30 +353,30 @@ async fn find_superblock(
     pool: &BufPool,
 ) -> Result<(Superblock, Vec<u64>), OpenError> {
     let name = &dev.info().name;
-    let (mut whole, mut broken) = (None, Vec::new());
+    let (mut valid, mut corrupt) = (None, Vec::new());
     let mut saw_magic = false;
     let mut last_error = None;
     for at in COPIES {
         let buf = pool.alloc(BLOCK_LEN).await;
         match dev.read(at, buf).await.map(|block| decode(&block)) {
-            Ok(Copy::Whole(found)) => whole = whole.or(Some(found)),
-            Ok(Copy::Newer(found)) => {
+            Ok(SuperblockCopy::Valid(found)) => valid = valid.or(Some(found)),
+            Ok(SuperblockCopy::Newer(found)) => {
                 let device = name.clone();
                 return Err(OpenError::NewerVersion { device, found, supported: VERSION });
             }
-            Ok(Copy::Broken) => {
+            Ok(SuperblockCopy::Corrupt) => {
                 saw_magic = true;
-                broken.push(at);
+                corrupt.push(at);
             }
-            Ok(Copy::Absent) => broken.push(at),
+            Ok(SuperblockCopy::Absent) => corrupt.push(at),
             Err(error) => last_error = Some(error),
         }
     }
-    let Some(superblock) = whole else {
+    let Some(superblock) = valid else {
         let device = name.clone();
         return Err(match last_error {
             Some(error) => OpenError::Device { device, error },
-            None if saw_magic => OpenError::Damaged { device },
+            None if saw_magic => OpenError::Corrupt { device },
             None => OpenError::NotFormatted { device },
         });
     };
@@ -379,7 +385,7 @@ async fn find_superblock(
         let expected = superblock.capacity_bytes;
         return Err(OpenError::Truncated { device: name.clone(), found, expected });
     }
-    Ok((superblock, broken))
+    Ok((superblock, corrupt))
 }
 
 /// Access to the layout for the fuzz test.
@@ -387,7 +393,7 @@ async fn find_superblock(
 pub(super) mod for_fuzz {
     use super::*;
 
-    pub const BYTES: usize = size_of::<Wire>();
+    pub const BYTES: usize = size_of::<SuperblockWire>();
 
     pub fn example() -> Vec<u8> {
         let superblock = Superblock {
@@ -403,7 +409,7 @@ pub(super) mod for_fuzz {
     }
 
     pub fn accepts(bytes: &[u8]) -> bool {
-        let Copy::Whole(found) = decode(bytes) else { return false };
+        let SuperblockCopy::Valid(found) = decode(bytes) else { return false };
         assert!(found.chunks() > 0);
         found.pages() > 0
     }

@@ -14,7 +14,7 @@ use bb_proto::PgId;
 use hashbrown::HashTable;
 use rustc_hash::FxBuildHasher;
 
-use super::allocator::Address;
+use super::allocator::BlockAddress;
 use super::page_crcs::PageCrcs;
 
 /// Identifies a block by parity group and index, never by address. See invariant 4 (block
@@ -70,7 +70,7 @@ impl From<&[u32]> for ChunkCrcs {
 
 /// The lifecycle state of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum State {
+pub enum BlockState {
     /// The data or the record is not durable yet, and the put is not acknowledged.
     Pending,
     /// The block is durable and readable.
@@ -106,16 +106,16 @@ pub struct Entry {
     /// log2 of its chunks' size, in bytes.
     pub chunk_log2: u8,
     /// Its lifecycle state.
-    pub state: State,
+    pub state: BlockState,
     /// Whether its home partition has confirmed the commit.
-    pub standing: Standing,
+    pub commit_status: CommitStatus,
 }
 
 const _: () = assert!(size_of::<Option<Entry>>() == 64, "one cache line");
 
 /// Whether a block is known to be committed. See invariant 1 (orphan blocks).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum CommitStatus {
     /// The home partition has not been queried, or has not decided.
     Unconfirmed,
     /// Unconfirmed, and put after the device had confirmed all blocks through its slot. A restart
@@ -127,7 +127,7 @@ pub enum Standing {
 
 impl Entry {
     /// Creates the entry of a newly allocated block.
-    pub fn new(key: BlockKey, address: Address, logs: Logs, crcs: ChunkCrcs) -> Self {
+    pub fn new(key: BlockKey, address: BlockAddress, sizes: SizesLog2, crcs: ChunkCrcs) -> Self {
         Self {
             pg: key.pg,
             lsn: Lsn(0),
@@ -137,10 +137,10 @@ impl Entry {
             pins: 0,
             slot: address.slot,
             index: key.index,
-            block_log2: logs.block,
-            chunk_log2: logs.chunk,
-            state: State::Pending,
-            standing: Standing::Unconfirmed,
+            block_log2: sizes.block,
+            chunk_log2: sizes.chunk,
+            state: BlockState::Pending,
+            commit_status: CommitStatus::Unconfirmed,
         }
     }
 
@@ -150,8 +150,8 @@ impl Entry {
     }
 
     /// The block's address.
-    pub const fn address(&self) -> Address {
-        Address { chunk: self.chunk, slot: self.slot }
+    pub const fn address(&self) -> BlockAddress {
+        BlockAddress { chunk: self.chunk, slot: self.slot }
     }
 
     /// Size, in bytes.
@@ -162,7 +162,7 @@ impl Entry {
 
 /// Sizes of a block and of its chunks, as powers of two in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Logs {
+pub struct SizesLog2 {
     /// log2 of the block's size.
     pub block: u8,
     /// log2 of the chunks' size.
@@ -191,7 +191,7 @@ const SLAB: usize = 64;
 const SHARDS: usize = 64;
 
 /// All blocks of a device.
-pub struct Table {
+pub struct BlockTable {
     slabs: Vec<Vec<Option<Entry>>>,
     vacant: Vec<EntryId>,
     index: Vec<HashTable<EntryId>>,
@@ -215,7 +215,7 @@ fn entry_at(slabs: &[Vec<Option<Entry>>], id: EntryId) -> &Entry {
     slabs[id.0 as usize / SLAB][id.0 as usize % SLAB].as_ref().expect("the id of an entry")
 }
 
-impl Table {
+impl BlockTable {
     /// Creates an empty table for a device of `pages` pages of `2^page_log2` chunks.
     pub fn new(pages: u32, page_log2: u8) -> Self {
         Self {
@@ -293,7 +293,7 @@ impl Table {
         EntryId(first)
     }
 
-    /// Removes a block from the index and its page. The entry stays until [`Table::remove`].
+    /// Removes a block from the index and its page. The entry stays until [`BlockTable::remove`].
     pub fn unlink(&mut self, id: EntryId) {
         let key = self.get(id).key();
         let hash = hash_of(key);
@@ -309,10 +309,10 @@ impl Table {
 
     /// Drops an entry that was unlinked.
     pub fn remove(&mut self, id: EntryId) -> Entry {
-        let place = &mut self.slabs[id.0 as usize / SLAB][id.0 as usize % SLAB];
-        let entry = place.take().expect("the id of an entry");
+        let cell = &mut self.slabs[id.0 as usize / SLAB][id.0 as usize % SLAB];
+        let entry = cell.take().expect("the id of an entry");
         self.crc_bytes -= entry.crcs.heap_bytes();
-        self.page_crcs.forget(id);
+        self.page_crcs.evict(id);
         self.vacant.push(id);
         entry
     }

@@ -40,7 +40,7 @@ impl BlockStore {
         loop {
             // Any new operation ends the idle period.
             let still_idle = idle && self.load.operations() == before;
-            if !still_idle && !self.unmap_wanted.get() && !self.much_waits() {
+            if !still_idle && !self.unmap_wanted.get() && !self.backlog_is_large() {
                 return;
             }
             if !self.unmap_some().await {
@@ -50,7 +50,7 @@ impl BlockStore {
         }
     }
 
-    fn much_waits(&self) -> bool {
+    fn backlog_is_large(&self) -> bool {
         let state = self.state.borrow();
         let share = u64::from(self.config.unmap_permille);
         let limit = state.space.capacity_bytes() / 1000 * share;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bb_transport::Part;
+use bb_transport::BudgetShare;
 use toml::Spanned;
 
 use super::raw::{RawAuth, RawCluster, RawConfig, RawNode};
@@ -19,22 +19,22 @@ const BUFFER_BYTES_MIN: u64 = 64 << 20;
 const REACTORS_MAX: u32 = 64;
 /// Buffer space per reactor: enough for one payload of every service class (invariant 14), given
 /// that connections get half of the pool.
-const REACTOR_BUFFER_BYTES_MIN: u64 = 2 * Part::bytes_min(1);
+const REACTOR_BUFFER_BYTES_MIN: u64 = 2 * BudgetShare::bytes_min(1);
 
-pub(super) struct Check<'a> {
+pub(super) struct Validator<'a> {
     pub(super) text: &'a str,
     pub(super) errors: Vec<(usize, String)>,
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn line_of(&self, offset: usize) -> usize {
         self.text[..offset.min(self.text.len())].matches('\n').count() + 1
     }
 
-    pub(super) fn require<T>(&mut self, at: &Spanned<T>, good: bool, sentence: impl Into<String>) {
-        if !good {
+    pub(super) fn require<T>(&mut self, at: &Spanned<T>, valid: bool, message: impl Into<String>) {
+        if !valid {
             let line = if at.span().is_empty() { 0 } else { self.line_of(at.span().start) };
-            self.errors.push((line, sentence.into()));
+            self.errors.push((line, message.into()));
         }
     }
 
@@ -94,12 +94,12 @@ impl Check<'_> {
 
     fn reactors(&mut self, node: &RawNode) {
         let count = *node.reactors.get_ref();
-        let good = (1..=REACTORS_MAX).contains(&count);
-        self.require(&node.reactors, good, format!("reactors must be 1 to {REACTORS_MAX}"));
+        let valid = (1..=REACTORS_MAX).contains(&count);
+        self.require(&node.reactors, valid, format!("reactors must be 1 to {REACTORS_MAX}"));
         let needed = u64::from(count) * REACTOR_BUFFER_BYTES_MIN;
         let text = format!("buffers must be at least {} MiB for {count} reactors", needed >> 20);
         let enough = count < 2 || needed <= node.buffers.get_ref().0;
-        self.require(&node.reactors, !good || enough, text);
+        self.require(&node.reactors, !valid || enough, text);
     }
 
     fn auth(&mut self, raw: &RawAuth) -> AuthConfig {

@@ -12,7 +12,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use check::Check;
+use check::Validator;
 use raw::RawConfig;
 
 pub use bytes::{Bytes, parse_bytes};
@@ -87,7 +87,7 @@ pub struct AuthConfig {
 
 impl AuthConfig {
     /// The warning for authentication method "none".
-    pub const TRUSTED: &str = "authentication is off (method \"none\" in [auth]), so clients are trusted: anyone who \
+    pub const NO_AUTH_WARNING: &str = "authentication is off (method \"none\" in [auth]), so clients are trusted: anyone who \
          can connect can act as any user, including root, or as a server";
 }
 
@@ -155,7 +155,7 @@ impl Config {
     /// # Errors
     /// The line number and message of each error.
     pub fn parse(text: &str) -> Result<Self, Vec<(usize, String)>> {
-        let mut check = Check { text, errors: Vec::new() };
+        let mut check = Validator { text, errors: Vec::new() };
         let raw: RawConfig = toml::from_str(text).map_err(|error| {
             let line = error.span().map_or(0, |span| check.line_of(span.start));
             vec![(line, error.message().to_owned())]

@@ -6,7 +6,7 @@ use bb_proto::{Rail, RailProtocol, RailTraffic};
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::check::Check;
+use super::check::Validator;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -16,7 +16,7 @@ pub(super) struct RawRail {
     traffic: Option<Spanned<String>>,
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn rails(&mut self, raw: &[RawRail], listen: &str) -> Vec<Rail> {
         let mut rails: Vec<Rail> = Vec::new();
         for (at, one) in raw.iter().enumerate() {

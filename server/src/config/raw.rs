@@ -71,8 +71,8 @@ pub(super) struct RawAuth {
 impl Default for RawAuth {
     fn default() -> Self {
         Self {
-            method: unplaced("none".to_owned()),
-            key: unplaced(PathBuf::from("/etc/burstbay/cluster.key")),
+            method: without_span("none".to_owned()),
+            key: without_span(PathBuf::from("/etc/burstbay/cluster.key")),
             munge_socket: None,
         }
     }
@@ -92,35 +92,35 @@ impl Default for RawCluster {
     fn default() -> Self {
         Self {
             join: Vec::new(),
-            geometry: unplaced("2+1".to_owned()),
-            partitions: unplaced(64),
-            region: unplaced(Bytes(64 << 20)),
-            placement: unplaced("least-loaded".to_owned()),
+            geometry: without_span("2+1".to_owned()),
+            partitions: without_span(64),
+            region: without_span(Bytes(64 << 20)),
+            placement: without_span("least-loaded".to_owned()),
         }
     }
 }
 
-fn unplaced<T>(value: T) -> Spanned<T> {
+fn without_span<T>(value: T) -> Spanned<T> {
     Spanned::new(0..0, value)
 }
 
 fn default_id() -> Spanned<u32> {
-    unplaced(1)
+    without_span(1)
 }
 fn default_reactors() -> Spanned<u32> {
-    unplaced(1)
+    without_span(1)
 }
 fn default_buffers() -> Spanned<Bytes> {
-    unplaced(Bytes(256 << 20))
+    without_span(Bytes(256 << 20))
 }
 fn default_metadata() -> Spanned<Bytes> {
-    unplaced(Bytes(1 << 30))
+    without_span(Bytes(1 << 30))
 }
 fn default_threads() -> Spanned<usize> {
-    unplaced(8)
+    without_span(8)
 }
 fn default_nvme_timeout() -> Spanned<u64> {
-    unplaced(COMMAND_TIMEOUT_DEFAULT.as_secs())
+    without_span(COMMAND_TIMEOUT_DEFAULT.as_secs())
 }
 fn default_true() -> bool {
     true

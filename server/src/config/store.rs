@@ -7,7 +7,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::Bytes;
-use super::check::Check;
+use super::check::Validator;
 
 /// The smallest commit log. A smaller one would be checkpointed continuously.
 const LOG_BYTES_MIN: u64 = 64 << 20;
@@ -34,7 +34,7 @@ pub(super) struct RawStore {
     driver: Option<Spanned<String>>,
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Returns the log and the data devices. The result is incomplete if errors were reported.
     pub(super) fn stores(
         &mut self,

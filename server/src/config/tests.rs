@@ -21,7 +21,7 @@ path = "/scratch"
 "#;
 
 #[test]
-fn a_short_file_gets_the_defaults() {
+fn minimal_file_gets_defaults() {
     let config = Config::parse(GOOD).expect("good");
     assert_eq!(config.devices.len(), 3);
     assert_eq!(config.devices[2].size_bytes, Some(1 << 30));
@@ -30,7 +30,7 @@ fn a_short_file_gets_the_defaults() {
 }
 
 #[test]
-fn the_example_is_good_also_with_its_defaults_written_out() {
+fn sample_parses_and_shows_the_real_defaults() {
     let example = include_str!("../../../docs/bb.conf");
     let config = Config::parse(example).expect("good");
     assert!(config.cluster.join.is_empty() && config.node.restart);
@@ -48,7 +48,7 @@ fn the_example_is_good_also_with_its_defaults_written_out() {
 }
 
 #[test]
-fn clients_are_trusted_unless_the_file_says_munge_and_other_methods_are_errors() {
+fn auth_defaults_to_none_and_rejects_invalid_values() {
     assert!(!Config::parse(GOOD).expect("good").auth.munge);
     let with = |auth: &str| Config::parse(&format!("{GOOD}[auth]\n{auth}\n"));
     let munge = with("method = \"munge\"\nkey = \"/k\"").expect("good").auth;
@@ -71,7 +71,7 @@ fn every_error_is_reported_with_its_line() {
 }
 
 #[test]
-fn a_node_listens_where_others_can_find_it() {
+fn listen_rejects_wildcard_addresses() {
     let with = |listen: &str| Config::parse(&GOOD.replace("127.0.0.1:7400", listen));
     for bad in ["0.0.0.0:7400", "[::]:7400", ":::7400", "[::ffff:0.0.0.0]:1", "0:1", "*:1"] {
         let errors = with(bad).expect_err(bad);
@@ -84,7 +84,7 @@ fn a_node_listens_where_others_can_find_it() {
 }
 
 #[test]
-fn one_reactor_is_the_default_and_others_need_buffers() {
+fn reactors_default_to_one_and_need_enough_buffers() {
     assert_eq!(Config::parse(GOOD).expect("good").node.reactors, 1);
     let with = |more: &str| Config::parse(&GOOD.replace("[log]", &format!("{more}\n[log]")));
     assert_eq!(with("reactors = 8").expect("the default is enough").node.reactors, 8);

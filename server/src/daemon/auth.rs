@@ -7,7 +7,7 @@ use bb_runtime::Rt;
 use bb_transport::auth::{ClusterKey, LibMunge, Method, Munge, NoAuth};
 
 use super::DaemonError;
-use crate::auth::signer::Secured;
+use crate::auth::signer::SecurityConfig;
 use crate::auth::unix_groups::OsGroups;
 use crate::config::AuthConfig;
 
@@ -20,7 +20,7 @@ pub(super) struct Auth {
 
 impl Auth {
     /// Checks that the configured method works on this machine, before anything is served.
-    pub fn begin(config: &AuthConfig) -> Result<Self, DaemonError> {
+    pub fn new(config: &AuthConfig) -> Result<Self, DaemonError> {
         let munge_socket = config.munge_socket.clone();
         if !config.munge {
             return Ok(Self { key: None, munge_socket });
@@ -40,8 +40,8 @@ impl Auth {
     }
 
     /// The key and group database for authorizing clients, or `None` if authentication is off.
-    pub fn secured(&self, rt: &Rt) -> Option<Secured> {
+    pub fn secured(&self, rt: &Rt) -> Option<SecurityConfig> {
         let key = self.key.clone()?;
-        Some(Secured { key, groups: Rc::new(OsGroups::new(rt)) })
+        Some(SecurityConfig { key, groups: Rc::new(OsGroups::new(rt)) })
     }
 }

@@ -20,7 +20,7 @@ use super::{DaemonError, check_providers, opener, pool};
 use crate::bfs::posix::{self, Limits, PosixBfs, SetupError};
 use crate::blockstore::Uuid;
 use crate::config::{Config, StoreConfig};
-use crate::node::{self, JoinPlan, Plan, StartError};
+use crate::node::{self, FormatPlan, JoinPlan, StartError};
 
 /// The window W of invariant 1 (orphan blocks). It exceeds the time for which a client may hold a
 /// sealed group, plus a failover.
@@ -35,7 +35,7 @@ pub struct FormatReport {
     /// UUID of the cluster.
     pub cluster: String,
     /// This format created the cluster key. Every other server needs a copy.
-    pub key_made: bool,
+    pub key_created: bool,
     /// The node id.
     pub node: u32,
     /// Total capacity of the data devices.
@@ -59,10 +59,10 @@ pub fn format(
     progress: &mut dyn FnMut(&str, u64, u64),
 ) -> Result<FormatReport, DaemonError> {
     check_providers(config)?;
-    let founds = config.cluster.join.is_empty();
-    let key_made = config.auth.munge && founds && ClusterKey::create(&config.auth.key)?;
+    let creates_cluster = config.cluster.join.is_empty();
+    let key_created = config.auth.munge && creates_cluster && ClusterKey::create(&config.auth.key)?;
     // Report authentication errors before the slow zero-fill.
-    let auth = Auth::begin(&config.auth)?;
+    let auth = Auth::new(&config.auth)?;
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
     let rt = executor.rt();
     let pool = pool(config)?;
@@ -71,7 +71,7 @@ pub fn format(
     // This must happen before any file is created or removed.
     executor.block_on(claim_namespaces(&mut opener, &pool, stores(), force))?;
     // Lock all files before removing the first, so that a running server loses none.
-    let held = if force { executor.block_on(hold(&rt, stores()))? } else { Vec::new() };
+    let held = if force { executor.block_on(lock_files(&rt, stores()))? } else { Vec::new() };
     for store in stores() {
         if let DeviceAddress::Path(path) = &store.address {
             prepare(path, store.size_bytes, force, sparse, progress)?;
@@ -87,8 +87,8 @@ pub fn format(
             devices.push(opener.open(&store.address).await?);
         }
         device_bytes = devices.iter().map(|device| device.info().capacity_bytes).sum();
-        if founds {
-            let plan = plan(config, marked_bfs(config)?);
+        if creates_cluster {
+            let plan = plan(config, mark_bfs(config)?);
             let map = node::format(&rt, &pool, &log, &devices, &plan, progress).await?;
             return Ok::<_, DaemonError>((map.cluster, config.node.id));
         }
@@ -99,7 +99,7 @@ pub fn format(
     let cluster: [u8; 16] = cluster.as_slice().try_into().unwrap_or_default();
     Ok(FormatReport {
         cluster: Uuid(cluster).to_string(),
-        key_made,
+        key_created,
         node,
         device_bytes,
         devices: config.devices.len(),
@@ -107,7 +107,7 @@ pub fn format(
 }
 
 /// How long to retry joining a cluster.
-const JOIN_PATIENCE: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fetches the map of the cluster to join.
 async fn join_plan(
@@ -129,14 +129,14 @@ async fn join_plan(
         Client::new(rt, Tcp::network(uring), settings)
     };
     // Any client may fetch the map. Joining needs a server connection with the cluster's UUID.
-    let stranger = caller(Role::Client, Vec::new());
+    let client = caller(Role::Client, Vec::new());
     let mut why = String::new();
     for peer in &config.cluster.join {
         let body = encode(&GetMap { epoch: 0, deltas: false });
-        let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, JOIN_PATIENCE / 10, body);
-        let answer = stranger.call(&Address::from(peer.as_str()), request).await;
-        let map = answer.map_err(|error| error.to_string()).and_then(|answer| {
-            let reply: GetMapReply = decode(&answer.body).map_err(|f| f.to_string())?;
+        let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, JOIN_TIMEOUT / 10, body);
+        let result = client.call(&Address::from(peer.as_str()), request).await;
+        let map = result.map_err(|error| error.to_string()).and_then(|result| {
+            let reply: GetMapReply = decode(&result.body).map_err(|f| f.to_string())?;
             ClusterMap::decode_map(&reply.map).map_err(|error| error.to_string())
         });
         let map = match map {
@@ -146,26 +146,26 @@ async fn join_plan(
                 continue;
             }
         };
-        stranger.close();
+        client.close();
         let bfs = PosixBfs::open(&config.bfs.path, Limits::default())?;
         node::check_bfs(&map, &bfs)?;
         let known = caller(Role::Server, map.cluster.clone());
         return Ok(JoinPlan {
             address: config.node.listen.clone(),
             witness: config.node.witness,
-            write_through: false,
+            zero_fill: false,
             caller: Rc::new(known),
-            patience: JOIN_PATIENCE,
+            timeout: JOIN_TIMEOUT,
             map,
         });
     }
     Err(StartError::Join(why).into())
 }
 
-fn plan(config: &Config, bfs: [u8; 16]) -> Plan {
+fn plan(config: &Config, bfs: [u8; 16]) -> FormatPlan {
     let cluster = &config.cluster;
     let codec = if cfg!(feature = "isal") { CodecId::ISAL } else { CodecId::REED_SOLOMON_SIMD };
-    Plan {
+    FormatPlan {
         node: config.node.id,
         address: config.node.listen.clone(),
         bfs,
@@ -177,17 +177,17 @@ fn plan(config: &Config, bfs: [u8; 16]) -> Plan {
         window_ticks: WINDOW_TICKS,
         deterministic: cluster.deterministic,
         // Files were zero-filled when they were created, and block devices do not need it.
-        write_through: false,
+        zero_fill: false,
     }
 }
 
 /// Delay between attempts to lock a file, and the number of attempts. The `io_uring` of a killed
 /// server keeps its files open for a while.
-const LOCK_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 const LOCK_TRIES: u32 = 60;
 
 /// Locks the existing device files, as a running server does.
-async fn hold(
+async fn lock_files(
     rt: &Rt,
     stores: impl Iterator<Item = &StoreConfig>,
 ) -> Result<Vec<File>, DaemonError> {
@@ -204,7 +204,7 @@ async fn hold(
         while let Err(error) = file.try_lock() {
             tries -= 1;
             match error {
-                TryLockError::WouldBlock if tries > 0 => rt.sleep(LOCK_PAUSE).await,
+                TryLockError::WouldBlock if tries > 0 => rt.sleep(LOCK_RETRY_DELAY).await,
                 TryLockError::WouldBlock => {
                     return Err(OpenError::InUse { path: path.clone() }.into());
                 }
@@ -236,7 +236,7 @@ async fn claim_namespaces(
         let first = device.read(0, pool.alloc(BLANK_BYTES.min(capacity)).await).await;
         let unreadable = |source| DaemonError::Unreadable { device: address.to_string(), source };
         if first.map_err(unreadable)?.iter().any(|byte| *byte != 0) {
-            return Err(DaemonError::Occupied { path: address.to_string() });
+            return Err(DaemonError::NotBlank { path: address.to_string() });
         }
     }
     Ok(())
@@ -253,13 +253,13 @@ fn prepare(
     let path = file.display().to_string();
     let failed = |error| DaemonError::Create { path: path.clone(), error };
     // Replace the target of a symbolic link, so that the new file is on the same file system.
-    let place = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    match std::fs::metadata(&place) {
+    let target = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
+    match std::fs::metadata(&target) {
         Ok(found) if found.is_file() && force && size_bytes.is_some() => {
-            std::fs::remove_file(&place).map_err(failed)?;
+            std::fs::remove_file(&target).map_err(failed)?;
         }
         Ok(_) if force || is_blank(file).map_err(failed)? => return Ok(()),
-        Ok(_) => return Err(DaemonError::Occupied { path }),
+        Ok(_) => return Err(DaemonError::NotBlank { path }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed(error)),
     }
@@ -269,7 +269,7 @@ fn prepare(
         );
         return Err(failed(error));
     };
-    create_file(&place, bytes, !sparse, |done| progress(&path, done, bytes)).map_err(failed)
+    create_file(&target, bytes, !sparse, |done| progress(&path, done, bytes)).map_err(failed)
 }
 
 /// Whether the first MiB is all zeros, which rules out a file system and a Burstbay device.
@@ -281,7 +281,7 @@ fn is_blank(path: &Path) -> std::io::Result<bool> {
 }
 
 /// Returns the UUID of the backing file system, and marks it first if necessary.
-fn marked_bfs(config: &Config) -> Result<[u8; 16], DaemonError> {
+fn mark_bfs(config: &Config) -> Result<[u8; 16], DaemonError> {
     let path = &config.bfs.path;
     let mut fresh = [0_u8; 16];
     // SAFETY: `fresh` is 16 writable bytes.

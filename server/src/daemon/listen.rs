@@ -10,7 +10,7 @@ use bb_transport::link::{LinkError, Listener, Network};
 use bb_transport::{Address, Server, Service, SystemNetwork, Tcp};
 
 use super::DaemonError;
-use super::reactors::{Others, Takers, Terms};
+use super::reactors::{ConnectionSenders, ReactorSettings, SecondaryReactors};
 
 /// The networks of the first reactor.
 pub(super) struct Listeners<'a> {
@@ -25,7 +25,7 @@ impl Listeners<'_> {
     /// registration of the buffers with each adapter is over before the node holds a lease.
     pub async fn check_rails(&self) -> Result<(), DaemonError> {
         for rail in self.rails {
-            self.open(&rail.address, rail.protocol(), &Takers::default()).await?;
+            self.open(&rail.address, rail.protocol(), &ConnectionSenders::default()).await?;
         }
         Ok(())
     }
@@ -35,13 +35,14 @@ impl Listeners<'_> {
     pub async fn serve(
         &self,
         service: Rc<dyn Service>,
-        terms: &Terms,
-    ) -> Result<(Server, Option<Others>), DaemonError> {
-        let started = (terms.reactors > 1).then(|| Others::start(self.rt, &service, terms));
+        settings: &ReactorSettings,
+    ) -> Result<(Server, Option<SecondaryReactors>), DaemonError> {
+        let started =
+            (settings.reactors > 1).then(|| SecondaryReactors::start(self.rt, &service, settings));
         let (others, takers) = started.transpose()?.unzip();
         let takers = takers.unwrap_or_default();
-        let main = self.open(&terms.address, RailProtocol::Tcp, &takers).await?;
-        let server = Server::start(self.rt, main, service, terms.server(0));
+        let main = self.open(&settings.address, RailProtocol::Tcp, &takers).await?;
+        let server = Server::start(self.rt, main, service, settings.server(0));
         for rail in self.rails {
             server.add_listener(self.open(&rail.address, rail.protocol(), &takers).await?);
             tracing::info!(%rail, "added a rail");
@@ -53,7 +54,7 @@ impl Listeners<'_> {
         &self,
         address: &str,
         protocol: RailProtocol,
-        takers: &Takers,
+        takers: &ConnectionSenders,
     ) -> Result<Box<dyn Listener>, DaemonError> {
         let at = Address::from(address);
         let opened = match protocol {

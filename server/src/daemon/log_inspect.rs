@@ -17,7 +17,7 @@ const BUFFER_BYTES: usize = 32 << 20;
 
 /// Output options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Show {
+pub struct InspectOptions {
     /// Print JSON: one line per listed record, then the report as the last line.
     pub json: bool,
     /// List every record.
@@ -29,7 +29,11 @@ pub struct Show {
 /// # Errors
 /// [`DaemonError::LogInUse`] while a server runs; [`DaemonError::Replay`], after the report, if
 /// replay would fail; or any error that a start could hit before it reads the log.
-pub fn log_inspect(config: &Config, show: Show, out: &mut dyn Write) -> Result<(), DaemonError> {
+pub fn log_inspect(
+    config: &Config,
+    options: InspectOptions,
+    out: &mut dyn Write,
+) -> Result<(), DaemonError> {
     check_providers(config)?;
     let map_failed = |error| DaemonError::Os { context: "cannot map memory for buffers", error };
     // SPDK needs reserved huge pages.
@@ -46,8 +50,9 @@ pub fn log_inspect(config: &Config, show: Show, out: &mut dyn Write) -> Result<(
         };
         let (devices, unusable) = open_devices(&mut opener, config).await;
         let visit = &mut |line: &RecordLine| {
-            if show.records && printed.is_ok() {
-                printed = if show.json { print_json(out, line) } else { print_record(out, line) };
+            if options.records && printed.is_ok() {
+                printed =
+                    if options.json { print_json(out, line) } else { print_record(out, line) };
             }
         };
         inspect_log(&rt, &pool, &log, &devices, unusable, visit)
@@ -55,7 +60,7 @@ pub fn log_inspect(config: &Config, show: Show, out: &mut dyn Write) -> Result<(
             .map_err(|error| StartError::Log(error).into())
     })?;
     let printed = printed.and_then(|()| {
-        if show.json { print_json(out, &report) } else { print_report(out, &report) }
+        if options.json { print_json(out, &report) } else { print_report(out, &report) }
     });
     match printed {
         // The reader closed the pipe, as `head` does.
@@ -111,21 +116,21 @@ fn print_report(out: &mut dyn Write, report: &LogInspection) -> io::Result<()> {
         )?;
     }
     writeln!(out, "\n{:<26} streams  snapshots  oldest start    records       bytes", "owner")?;
-    for (owner, sum) in &report.streams {
-        let oldest = sum.oldest_start.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string());
+    for (owner, totals) in &report.streams {
+        let oldest = totals.oldest_start.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string());
         writeln!(
             out,
             "{:<26} {:>7}  {:>9}  {oldest:>12}  {:>9}  {:>10}",
             owner.to_string(),
-            sum.streams,
-            sum.snapshots,
-            sum.records.records,
-            sum.records.payload_bytes
+            totals.streams,
+            totals.snapshots,
+            totals.records.records,
+            totals.records.payload_bytes
         )?;
     }
     writeln!(out, "\n{:<26}   records       bytes", "kind")?;
-    for (kind, sum) in &report.kinds {
-        writeln!(out, "{kind:<26} {:>9}  {:>10}", sum.records, sum.payload_bytes)?;
+    for (kind, totals) in &report.kinds {
+        writeln!(out, "{kind:<26} {:>9}  {:>10}", totals.records, totals.payload_bytes)?;
     }
     writeln!(out)?;
     for (path, why) in &report.unusable {

@@ -21,9 +21,9 @@ use crate::config::{Config, ConfigErrors};
 use crate::node::StartError;
 
 pub use format::{FormatReport, format};
-pub use log_inspect::{Show, log_inspect};
+pub use log_inspect::{InspectOptions, log_inspect};
 pub use restart::Restart;
-pub use run::{Slower, run};
+pub use run::{Slowdown, run};
 
 /// An error that ends the process.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +55,7 @@ pub enum DaemonError {
     },
     /// A device to be formatted already contains data.
     #[error("{path} already contains data; use --force to overwrite it")]
-    Occupied {
+    NotBlank {
         /// The device's path or address.
         path: String,
     },
@@ -95,7 +95,7 @@ pub enum DaemonError {
         "{0}; not restarting. To rejoin as a new, empty node, set `join` in [cluster] and run \
          `bbd format --force`"
     )]
-    GivenUp(String),
+    NodeRemoved(String),
     /// A running server holds the log.
     #[error("{0}. A running server holds its commit log exclusively; stop it first")]
     LogInUse(bb_nvme::OpenError),
@@ -133,10 +133,10 @@ impl DaemonError {
             Self::Config(_) | Self::Unsupported { .. } | Self::Key(_) | Self::Munge(_) => 2,
             Self::Open(_)
             | Self::Start(_)
-            | Self::Occupied { .. }
+            | Self::NotBlank { .. }
             | Self::Unreadable { .. }
             | Self::LogFailed(_)
-            | Self::GivenUp(_)
+            | Self::NodeRemoved(_)
             | Self::LogInUse(_) => 3,
             Self::Replay(_) => 4,
             // EX_TEMPFAIL of sysexits.h.

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use super::DaemonError;
 
 /// Passes the number of consecutive quick restarts to the next process image.
-const VARIABLE: &str = "BB_QUICK_RESTARTS";
+const QUICK_RESTARTS_VAR: &str = "BB_QUICK_RESTARTS";
 /// The backoff is reset after a process has run for this long.
-const LONG_LIFE: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 /// The initial backoff, which doubles with each quick restart.
-const PAUSE: Duration = Duration::from_millis(100);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// The state needed for a restart. It is captured at start-up, because the executable may be
 /// replaced later.
@@ -25,7 +25,7 @@ pub struct Restart {
     program: PathBuf,
     arguments: Vec<OsString>,
     started: Instant,
-    quick: u32,
+    quick_restarts: u32,
 }
 
 impl Restart {
@@ -33,15 +33,16 @@ impl Restart {
     ///
     /// # Errors
     /// If the path of the executable cannot be determined.
-    pub fn noted() -> Result<Self, DaemonError> {
+    pub fn capture() -> Result<Self, DaemonError> {
         let failed =
             |error| DaemonError::Os { context: "cannot find the path of this executable", error };
-        let quick = std::env::var(VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+        let quick_restarts =
+            std::env::var(QUICK_RESTARTS_VAR).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
         Ok(Self {
             program: std::env::current_exe().map_err(failed)?,
             arguments: std::env::args_os().collect(),
             started: now(),
-            quick,
+            quick_restarts,
         })
     }
 
@@ -53,11 +54,12 @@ impl Restart {
     ///
     /// # Errors
     /// If the wait or the `exec` fails.
-    pub fn start_anew(&self) -> Result<(), DaemonError> {
-        let quick = if self.started.elapsed() >= LONG_LIFE { 0 } else { self.quick };
-        let pause = pause(quick);
-        tracing::info!(backoff_ms = u64::try_from(pause.as_millis()).unwrap_or(0), "restarting");
-        if signalled_within(pause)
+    pub fn exec(&self) -> Result<(), DaemonError> {
+        let quick_restarts =
+            if self.started.elapsed() >= BACKOFF_RESET_AFTER { 0 } else { self.quick_restarts };
+        let backoff = backoff(quick_restarts);
+        tracing::info!(backoff_ms = u64::try_from(backoff.as_millis()).unwrap_or(0), "restarting");
+        if signalled_within(backoff)
             .map_err(|error| DaemonError::Os { context: "cannot wait for signals", error })?
         {
             return Ok(());
@@ -67,7 +69,10 @@ impl Restart {
             Some((name, rest)) => (name.clone(), rest),
             None => (self.program.clone().into_os_string(), [].as_slice()),
         };
-        command.arg0(name).args(rest).env(VARIABLE, quick.saturating_add(1).to_string());
+        command
+            .arg0(name)
+            .args(rest)
+            .env(QUICK_RESTARTS_VAR, quick_restarts.saturating_add(1).to_string());
         close_descriptors_on_exec();
         // `exec` returns only on failure.
         Err(DaemonError::Os { context: "cannot restart", error: command.exec() })
@@ -81,8 +86,8 @@ fn close_descriptors_on_exec() {
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
-fn pause(quick: u32) -> Duration {
-    PAUSE.saturating_mul(2_u32.saturating_pow(quick)).min(PAUSE_MAX)
+fn backoff(quick_restarts: u32) -> Duration {
+    BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(quick_restarts)).min(BACKOFF_MAX)
 }
 
 #[expect(clippy::disallowed_methods, reason = "between two process images there is no runtime")]
@@ -91,11 +96,11 @@ fn now() -> Instant {
 }
 
 /// Whether SIGTERM or SIGINT arrives within the given time. Both are blocked since start-up.
-fn signalled_within(pause: Duration) -> io::Result<bool> {
+fn signalled_within(backoff: Duration) -> io::Result<bool> {
     // SAFETY: all-zero is a valid `timespec` on every supported platform.
     let mut limit: libc::timespec = unsafe { std::mem::zeroed() };
-    limit.tv_sec = libc::time_t::try_from(pause.as_secs()).unwrap_or(libc::time_t::MAX);
-    limit.tv_nsec = pause.subsec_nanos().into();
+    limit.tv_sec = libc::time_t::try_from(backoff.as_secs()).unwrap_or(libc::time_t::MAX);
+    limit.tv_nsec = backoff.subsec_nanos().into();
     loop {
         // SAFETY: `set` is initialised by sigemptyset before it is used; both live through the call.
         let signal = unsafe {
@@ -135,11 +140,12 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_a_bound() {
-        let all: Vec<u64> = (0..9).map(|quick| pause(quick).as_secs()).collect();
-        assert_eq!(pause(0), Duration::from_millis(100));
-        assert_eq!(pause(1), Duration::from_millis(200));
+    fn backoff_doubles_up_to_the_maximum() {
+        let all: Vec<u64> =
+            (0..9).map(|quick_restarts| backoff(quick_restarts).as_secs()).collect();
+        assert_eq!(backoff(0), Duration::from_millis(100));
+        assert_eq!(backoff(1), Duration::from_millis(200));
         assert_eq!(all[6..], [6, 10, 10]);
-        assert_eq!(pause(u32::MAX), PAUSE_MAX);
+        assert_eq!(backoff(u32::MAX), BACKOFF_MAX);
     }
 }

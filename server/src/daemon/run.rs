@@ -11,28 +11,28 @@ use bb_runtime::uring::{self, Uring, UringOptions};
 use bb_runtime::{BufPool, Rt, allow_many_open_files, wake_without_preempting};
 use futures_util::future;
 
-use bb_transport::{Address, Client, ClientConfig, Complaints, Identity, Role, SystemNetwork};
+use bb_transport::{Address, Client, ClientConfig, Identity, LogLimiter, Role, SystemNetwork};
 
 use super::auth::Auth;
 use super::listen::Listeners;
-use super::reactors::{Others, Terms, log_stopped};
+use super::reactors::{ReactorSettings, SecondaryReactors, log_stopped};
 use super::{DaemonError, check_providers, open_devices, opener, pool};
 use crate::bfs::posix::{Limits, PosixBfs};
 use crate::blockstore;
 use crate::config::{AuthConfig, Config};
-use crate::node::{Node, Parts, SESSION_LEASE};
+use crate::node::{Node, NodeResources, SESSION_LEASE};
 use crate::partition::HostConfig;
 
 /// How long requests in flight may run after a signal. It is short because some of them wait for
 /// other servers, which may in turn wait for this one.
-const STOP_LIMIT: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same timeout after a fatal error or loss of membership. This process's replies no longer
 /// count, and the cluster is waiting for its next incarnation.
-const END_LIMIT: Duration = Duration::from_millis(200);
+const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// For tests: factors by which device operations are slowed down.
 #[derive(Clone, Copy, Debug)]
-pub struct Slower {
+pub struct Slowdown {
     /// The factor for the data devices.
     pub devices: u32,
     /// The factor for the commit log device.
@@ -48,7 +48,7 @@ pub struct Slower {
 pub fn run(
     config: &Config,
     give_up: &[DeviceId],
-    slower: Slower,
+    slowdown: Slowdown,
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
     check_providers(config)?;
@@ -58,7 +58,7 @@ pub fn run(
         wake_without_preempting();
     }
     allow_many_open_files();
-    let auth = Auth::begin(&config.auth)?;
+    let auth = Auth::new(&config.auth)?;
     let bfs = PosixBfs::open(&config.bfs.path, bfs_limits(config))?;
     let pool = pool(config)?;
     let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
@@ -69,7 +69,7 @@ pub fn run(
     executor.block_on(serve(
         config,
         give_up,
-        slower,
+        slowdown,
         &rt,
         &uring,
         &mut opener,
@@ -98,7 +98,7 @@ fn bfs_limits(config: &Config) -> Limits {
 async fn serve(
     config: &Config,
     give_up: &[DeviceId],
-    slower: Slower,
+    slowdown: Slowdown,
     rt: &Rt,
     uring: &Uring,
     opener: &mut Opener,
@@ -108,9 +108,9 @@ async fn serve(
     signals: OwnedFd,
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
-    let log = slower_device(rt, opener.open(&config.log.address).await?, slower.log);
+    let log = slower_device(rt, opener.open(&config.log.address).await?, slowdown.log);
     let (devices, unusable) = open_devices(opener, config).await;
-    let devices = devices.into_iter().map(|dev| slower_device(rt, dev, slower.devices)).collect();
+    let devices = devices.into_iter().map(|dev| slower_device(rt, dev, slowdown.devices)).collect();
     let network = SystemNetwork::new(rt, uring, &pool);
     let listeners = Listeners { rt, uring, network: &network, rails: &config.rails };
     listeners.check_rails().await?;
@@ -124,7 +124,7 @@ async fn serve(
     };
     let caller = Client::new(rt, network.clone(), ClientConfig::new(identity, pool.clone()));
     let address = Address::from(config.node.listen.as_str());
-    let parts = Parts {
+    let parts = NodeResources {
         address: address.clone(),
         rails: config.rails.clone(),
         pool: pool.clone(),
@@ -156,7 +156,7 @@ async fn serve(
     caller.set_local(address, node.clone());
     let shared = node.context().shared.clone();
     caller.set_cluster(shared.map().cluster.clone());
-    let terms = Terms {
+    let settings = ReactorSettings {
         reactors: config.node.reactors,
         address: config.node.listen.clone(),
         host,
@@ -164,29 +164,29 @@ async fn serve(
         incarnation: shared.incarnation.0,
         auth,
         pool,
-        complaints: Complaints::default(),
+        log_limiter: LogLimiter::default(),
     };
-    let (server, mut others) = listeners.serve(node.clone(), &terms).await?;
+    let (server, mut others) = listeners.serve(node.clone(), &settings).await?;
     if node.context().shared.security().is_none() {
-        tracing::warn!("{}", AuthConfig::TRUSTED);
+        tracing::warn!("{}", AuthConfig::NO_AUTH_WARNING);
     }
     tracing::info!(
         address = %server.address().0,
         incarnation = %shared.incarnation,
-        reactors = terms.reactors,
+        reactors = settings.reactors,
         "listening"
     );
-    let council = node.council().clone();
+    let membership = node.membership().clone();
     rt.spawn(async move {
-        council.joined().await;
+        membership.joined().await;
         tracing::info!("serving");
         ready();
     });
     let outcome = until_stopped(uring, &node, others.as_ref(), signals).await;
     if outcome.is_ok() {
-        node.council().leave_in_order().await;
+        node.membership().shut_down_gracefully().await;
     }
-    let limit = if outcome.is_ok() { STOP_LIMIT } else { END_LIMIT };
+    let limit = if outcome.is_ok() { STOP_TIMEOUT } else { ABORT_TIMEOUT };
     let others_end = async {
         if let Some(others) = &mut others {
             others.stop(rt, limit).await;
@@ -210,25 +210,25 @@ async fn serve(
 async fn until_stopped(
     uring: &Uring,
     node: &Node,
-    others: Option<&Others>,
+    others: Option<&SecondaryReactors>,
     signals: OwnedFd,
 ) -> Result<(), DaemonError> {
     let signals = uring.adopt(signals);
     let signal = std::pin::pin!(uring.poll_fd(&signals, libc::POLLIN));
     let log = node.context().log.clone();
     let failed = async {
-        let ends = std::pin::pin!(node.council().must_end());
+        let ends = std::pin::pin!(node.membership().wait_for_exit());
         match future::select(std::pin::pin!(log.failed()), ends).await {
             future::Either::Left((error, _)) => DaemonError::LogFailed(error),
-            future::Either::Right((why, _)) if node.council().is_given_up() => {
-                DaemonError::GivenUp(why)
+            future::Either::Right((why, _)) if node.membership().is_removed() => {
+                DaemonError::NodeRemoved(why)
             }
             future::Either::Right((why, _)) => DaemonError::MustRestart(why),
         }
     };
     let reactor_ended = async {
         match others {
-            Some(others) => others.one_ended().await,
+            Some(others) => others.any_exited().await,
             None => future::pending().await,
         }
         DaemonError::ReactorEnded

@@ -12,13 +12,13 @@ use futures_util::stream::{self, StreamExt};
 use crate::context::Shared;
 
 /// Timeout of one attempt.
-const ATTEMPT: Duration = Duration::from_secs(10);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to retry a node that does not reply or is still taking over.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of requests in flight.
-const NODES_AT_ONCE: usize = 64;
+const NODES_IN_FLIGHT: usize = 64;
 
 /// The request target that addresses all partitions that a node serves.
 pub const WHOLE_NODE: u32 = u32::MAX;
@@ -38,48 +38,48 @@ struct Process {
 ///
 /// # Errors
 /// [`Code::Busy`] if a node does not reply within the retry timeout, or the first permanent error.
-pub async fn tell_nodes(
+pub async fn broadcast(
     rt: &Rt,
     caller: &dyn Caller,
     shared: &Shared,
     kind: Kind,
     body: Vec<u8>,
 ) -> Result<(), Failure> {
-    let give_up = rt.now() + PATIENCE;
-    let mut told: BTreeSet<(u32, u64)> = BTreeSet::new();
-    let mut pause = BACKOFF_MIN;
+    let deadline = rt.now() + RETRY_TIMEOUT;
+    let mut acknowledged: BTreeSet<(u32, u64)> = BTreeSet::new();
+    let mut backoff = BACKOFF_MIN;
     loop {
-        let mut left = primaries(shared);
-        left.retain(|process| !told.contains(&(process.node, process.incarnation)));
-        if left.is_empty() {
+        let mut remaining = primaries(shared);
+        remaining.retain(|process| !acknowledged.contains(&(process.node, process.incarnation)));
+        if remaining.is_empty() {
             return Ok(());
         }
-        let calls = left.iter().map(|process| {
-            let request = Outgoing::new(kind, ServiceClass::Client, ATTEMPT, body.clone());
+        let calls = remaining.iter().map(|process| {
+            let request = Outgoing::new(kind, ServiceClass::Client, ATTEMPT_TIMEOUT, body.clone());
             let call = caller.call(&process.address, request.to(WHOLE_NODE, 0));
             async move { ((process.node, process.incarnation), call.await) }
         });
-        let answers: Vec<_> = stream::iter(calls).buffer_unordered(NODES_AT_ONCE).collect().await;
-        let mut open = None;
-        for (process, answer) in answers {
-            match answer {
+        let replies: Vec<_> = stream::iter(calls).buffer_unordered(NODES_IN_FLIGHT).collect().await;
+        let mut last_error = None;
+        for (process, reply) in replies {
+            match reply {
                 Ok(_) => {
-                    told.insert(process);
+                    acknowledged.insert(process);
                 }
                 Err(CallError::Refused(failure, _))
                     if !matches!(failure.kind(), Code::Busy | Code::Fenced) =>
                 {
                     return Err(failure);
                 }
-                Err(error) => open = Some((process.0, error)),
+                Err(error) => last_error = Some((process.0, error)),
             }
         }
-        let Some((node, error)) = open else { continue };
-        if rt.now() + pause > give_up {
+        let Some((node, error)) = last_error else { continue };
+        if rt.now() + backoff > deadline {
             return Err(Failure::new(Code::Busy, format!("node {node}: {error}")));
         }
-        rt.sleep(pause).await;
-        pause = (pause * 2).min(BACKOFF_MAX);
+        rt.sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
@@ -105,14 +105,14 @@ mod tests {
     use bb_cluster::{ClusterMap, NodeEntry, NodeState, PartitionEntry};
     use bb_proto::{Incarnation, NodeId, Tick};
     use bb_runtime::Executor;
-    use bb_transport::{Answer, CallFuture, Vitals};
+    use bb_transport::{CallFuture, CallReply, LoadReport};
 
     use super::*;
 
     /// Mock nodes that count requests. Each replies `Busy` until it has received enough of them.
     struct Nodes {
-        told: RefCell<BTreeMap<String, u32>>,
-        answers_after: u32,
+        requests: RefCell<BTreeMap<String, u32>>,
+        replies_after: u32,
         shared: Rc<Shared>,
     }
 
@@ -120,8 +120,8 @@ mod tests {
         fn call(&self, to: &Address, request: Outgoing) -> CallFuture {
             assert_eq!((request.target, request.fence), (WHOLE_NODE, 0));
             let count = {
-                let mut told = self.told.borrow_mut();
-                let count = told.entry(to.0.to_string()).or_default();
+                let mut requests = self.requests.borrow_mut();
+                let count = requests.entry(to.0.to_string()).or_default();
                 *count += 1;
                 *count
             };
@@ -135,15 +135,15 @@ mod tests {
                 self.shared.set_map(map);
                 return Box::pin(std::future::ready(Err(CallError::TimedOut)));
             }
-            let busy = count < self.answers_after;
+            let busy = count < self.replies_after;
             Box::pin(async move {
                 if busy {
                     return Err(CallError::Refused(
                         Failure::new(Code::Busy, ""),
-                        Vitals::default(),
+                        LoadReport::default(),
                     ));
                 }
-                Ok(Answer { body: Vec::new(), payload: None, vitals: Vitals::default() })
+                Ok(CallReply { body: Vec::new(), payload: None, vitals: LoadReport::default() })
             })
         }
     }
@@ -163,29 +163,34 @@ mod tests {
     }
 
     #[test]
-    fn each_node_that_serves_is_told_once_and_so_is_who_takes_over_meanwhile() {
+    fn broadcast_reaches_each_primary_once_despite_failover() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         let (address, incarnation) = (Address::from("n1"), Incarnation(1));
         let shared = Rc::new(Shared::new(&rt, NodeId(1), address, incarnation, map(), Tick(1)));
-        let nodes = Nodes { told: RefCell::default(), answers_after: 1, shared: shared.clone() };
-        let end = tell_nodes(&rt, &nodes, &shared, Kind::SessionClose, Vec::new());
+        let nodes =
+            Nodes { requests: RefCell::default(), replies_after: 1, shared: shared.clone() };
+        let end = broadcast(&rt, &nodes, &shared, Kind::SessionClose, Vec::new());
         executor.block_on(end).expect("the broadcast succeeds");
-        let told: Vec<(String, u32)> = nodes.told.into_inner().into_iter().collect();
+        let requests: Vec<(String, u32)> = nodes.requests.into_inner().into_iter().collect();
         let once = ["n1", "n2", "n3", "n4"].map(|node| (node.to_owned(), 1));
-        assert_eq!(told, once, "five messages instead of 16,384; the fifth node serves nothing");
+        assert_eq!(
+            requests, once,
+            "five messages instead of 16,384; the fifth node serves nothing"
+        );
     }
 
     #[test]
-    fn a_node_that_is_busy_is_told_again_and_given_up_on_in_the_end() {
+    fn broadcast_retries_a_busy_node_until_the_timeout() {
         let executor = Executor::simulated(2);
         let rt = executor.rt();
-        for (answers_after, well) in [(4, true), (100_000, false)] {
+        for (replies_after, succeeds) in [(4, true), (100_000, false)] {
             let (address, incarnation) = (Address::from("n1"), Incarnation(1));
             let shared = Rc::new(Shared::new(&rt, NodeId(1), address, incarnation, map(), Tick(1)));
-            let nodes = Nodes { told: RefCell::default(), answers_after, shared: shared.clone() };
-            let end = tell_nodes(&rt, &nodes, &shared, Kind::SessionClose, Vec::new());
-            assert_eq!(executor.block_on(end).is_ok(), well);
+            let nodes =
+                Nodes { requests: RefCell::default(), replies_after, shared: shared.clone() };
+            let end = broadcast(&rt, &nodes, &shared, Kind::SessionClose, Vec::new());
+            assert_eq!(executor.block_on(end).is_ok(), succeeds);
         }
     }
 }

@@ -4,29 +4,29 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::meta::{Binding, Done, decode, encode};
+use bb_proto::meta::{BfsHandle, Done, decode, encode};
 use bb_proto::{Code, Failure, Fid, Kind, PartitionId, RegionIndex, ServiceClass, partition_of};
 use bb_runtime::Rt;
 use bb_transport::{CallError, Caller, Outgoing};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use super::broadcast::tell_nodes;
+use super::broadcast::broadcast;
 use crate::bfs::{Bfs, BfsError};
 use crate::context::{Context, Shared};
 use crate::process_id::ProcessId;
 
 /// Timeout of one attempt.
-const ATTEMPT: Duration = Duration::from_secs(10);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request is retried. This covers a restart of the target.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of region requests in flight. A file has up to 1,024 regions per registered run.
-const REGIONS_AT_ONCE: usize = 64;
+const REGIONS_IN_FLIGHT: usize = 64;
 
 /// The node services that file and namespace operations use. Cheap to clone.
 #[derive(Clone)]
-pub struct Parts {
+pub struct FileContext {
     /// Clock, random numbers and tasks.
     pub rt: Rt,
     /// Sends messages to partitions, this node's included.
@@ -37,7 +37,7 @@ pub struct Parts {
     pub shared: Rc<Shared>,
 }
 
-impl From<&Context> for Parts {
+impl From<&Context> for FileContext {
     fn from(ctx: &Context) -> Self {
         Self {
             rt: ctx.rt.clone(),
@@ -48,7 +48,7 @@ impl From<&Context> for Parts {
     }
 }
 
-impl Parts {
+impl FileContext {
     /// This incarnation of this node.
     pub fn process(&self) -> ProcessId {
         self.shared.process()
@@ -62,30 +62,30 @@ impl Parts {
     /// Sends a request to the partition that holds a file's record.
     ///
     /// # Errors
-    /// As [`Parts::ask`].
-    pub async fn ask_file<M: prost::Message, R: prost::Message + Default>(
+    /// As [`FileContext::call`].
+    pub async fn call_file<M: prost::Message, R: prost::Message + Default>(
         &self,
         kind: Kind,
         fid: Fid,
         message: &M,
     ) -> Result<R, Failure> {
-        self.ask(kind, self.partition_of(fid, RegionIndex(0)), message).await
+        self.call(kind, self.partition_of(fid, RegionIndex(0)), message).await
     }
 
     /// Sends an idempotent request to a partition's primary and retries until it replies.
     ///
     /// # Errors
     /// The partition's error, or [`Code::Busy`] after the retry timeout.
-    pub async fn ask<M: prost::Message, R: prost::Message + Default>(
+    pub async fn call<M: prost::Message, R: prost::Message + Default>(
         &self,
         kind: Kind,
         to: PartitionId,
         message: &M,
     ) -> Result<R, Failure> {
-        let give_up = self.rt.now() + PATIENCE;
-        let mut pause = BACKOFF_MIN;
+        let deadline = self.rt.now() + RETRY_TIMEOUT;
+        let mut backoff = BACKOFF_MIN;
         loop {
-            let last = match self.ask_once(kind, to, message).await {
+            let last = match self.call_once(kind, to, message).await {
                 Ok(body) => return decode(&body),
                 Err(CallError::Refused(failure, _)) => match failure.kind() {
                     Code::Busy | Code::Fenced => failure,
@@ -94,34 +94,34 @@ impl Parts {
                 Err(error) => Failure::new(Code::Busy, error.to_string()),
             };
             tracing::debug!(partition = to.0, ?kind, failure = %last, "retrying a request");
-            if self.rt.now() + pause > give_up {
+            if self.rt.now() + backoff > deadline {
                 return Err(Failure::new(Code::Busy, format!("partition {to}: {last}")));
             }
-            self.rt.sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
+            self.rt.sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
-    async fn ask_once<M: prost::Message>(
+    async fn call_once<M: prost::Message>(
         &self,
         kind: Kind,
         to: PartitionId,
         message: &M,
     ) -> Result<Vec<u8>, CallError> {
-        let request = Outgoing::new(kind, ServiceClass::Client, ATTEMPT, encode(message));
-        Ok(self.shared.ask_primary(&self.rt, &*self.caller, to, request).await?.body)
+        let request = Outgoing::new(kind, ServiceClass::Client, ATTEMPT_TIMEOUT, encode(message));
+        Ok(self.shared.call_primary(&self.rt, &*self.caller, to, request).await?.body)
     }
 
     /// Sends a request once to every node that serves partitions.
     ///
     /// # Errors
-    /// As [`tell_nodes`].
-    pub async fn tell_nodes<M: prost::Message>(
+    /// As [`broadcast`].
+    pub async fn broadcast<M: prost::Message>(
         &self,
         kind: Kind,
         message: &M,
     ) -> Result<(), Failure> {
-        tell_nodes(&self.rt, &*self.caller, &self.shared, kind, encode(message)).await
+        broadcast(&self.rt, &*self.caller, &self.shared, kind, encode(message)).await
     }
 
     /// Sends a request to the partition of each region, many in parallel, and waits for all
@@ -129,51 +129,51 @@ impl Parts {
     ///
     /// # Errors
     /// The first error.
-    pub async fn ask_regions<M: prost::Message, R: prost::Message + Default>(
+    pub async fn call_regions<M: prost::Message, R: prost::Message + Default>(
         &self,
         kind: Kind,
         fid: Fid,
         regions: impl Iterator<Item = RegionIndex>,
         message: impl Fn(RegionIndex) -> M,
-        mut answer: impl FnMut(R),
+        mut on_reply: impl FnMut(R),
     ) -> Result<(), Failure> {
-        let questions = regions.map(|region| {
+        let requests = regions.map(|region| {
             let (to, message) = (self.partition_of(fid, region), message(region));
-            async move { self.ask::<M, R>(kind, to, &message).await }
+            async move { self.call::<M, R>(kind, to, &message).await }
         });
-        let mut answers = stream::iter(questions).buffer_unordered(REGIONS_AT_ONCE);
-        while let Some(one) = answers.try_next().await? {
-            answer(one);
+        let mut replies = stream::iter(requests).buffer_unordered(REGIONS_IN_FLIGHT);
+        while let Some(one) = replies.try_next().await? {
+            on_reply(one);
         }
         Ok(())
     }
 
-    /// Like [`Parts::ask_regions`], for requests with an empty reply.
+    /// Like [`FileContext::call_regions`], for requests with an empty reply.
     ///
     /// # Errors
     /// The first error.
-    pub async fn tell_regions<M: prost::Message>(
+    pub async fn notify_regions<M: prost::Message>(
         &self,
         kind: Kind,
         fid: Fid,
         regions: impl Iterator<Item = RegionIndex>,
         message: impl Fn(RegionIndex) -> M,
     ) -> Result<(), Failure> {
-        self.ask_regions(kind, fid, regions, message, |_: Done| ()).await
+        self.call_regions(kind, fid, regions, message, |_: Done| ()).await
     }
 }
 
 /// Computes a file's id: XXH3-128 over the BFS UUID, the handle's type and length (little-endian,
 /// 32 bits each), the handle and the birth time. Every node computes it, so it is part of the
 /// format.
-pub fn fid_of(binding: &Binding) -> Fid {
+pub fn fid_of(bfs_handle: &BfsHandle) -> Fid {
     let mut bytes = Vec::with_capacity(160);
-    bytes.extend_from_slice(&binding.bfs);
-    bytes.extend_from_slice(&binding.handle_type.to_le_bytes());
-    let len = u32::try_from(binding.handle.len()).unwrap_or(u32::MAX);
+    bytes.extend_from_slice(&bfs_handle.bfs);
+    bytes.extend_from_slice(&bfs_handle.handle_type.to_le_bytes());
+    let len = u32::try_from(bfs_handle.handle.len()).unwrap_or(u32::MAX);
     bytes.extend_from_slice(&len.to_le_bytes());
-    bytes.extend_from_slice(&binding.handle);
-    bytes.extend_from_slice(&binding.birth_ns.to_le_bytes());
+    bytes.extend_from_slice(&bfs_handle.handle);
+    bytes.extend_from_slice(&bfs_handle.birth_ns.to_le_bytes());
     Fid(xxhash_rust::xxh3::xxh3_128(&bytes))
 }
 
@@ -183,7 +183,7 @@ pub fn hidden_name(fid: Fid) -> String {
 }
 
 /// Converts a BFS error to the failure that a client receives.
-pub fn refusal(error: &BfsError) -> Failure {
+pub fn to_failure(error: &BfsError) -> Failure {
     match error {
         BfsError::Errno(libc::ESTALE) => {
             Failure::new(Code::StaleFile, "the file no longer exists on the backing file system")

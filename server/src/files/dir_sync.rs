@@ -13,56 +13,62 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bb_mutants::Mutant;
-use bb_proto::meta::Binding;
+use bb_proto::meta::BfsHandle;
 use bb_proto::{Failure, Fid};
 use futures_channel::oneshot;
 
-use super::context::{Parts, refusal};
+use super::context::{FileContext, to_failure};
 use super::service::{FileService, stale};
 use crate::bfs::confirmed;
 use crate::partition::Partition;
 
 /// Minimum number of files cached as durable, at 16 bytes each. An evicted file costs one more
 /// directory fsync.
-const DURABLE: usize = 1 << 15;
+const DURABLE_CACHE_LEN: usize = 1 << 15;
 
 /// Tracks which files have a durable directory entry.
 #[derive(Default)]
-pub(super) struct Names {
+pub(super) struct DirSync {
     /// Files with a durable entry, in two generations: current and previous.
     durable: RefCell<[BTreeSet<Fid>; 2]>,
     /// Files whose directory fsync is in flight or queued, with the tasks that wait for it.
-    wanted: RefCell<BTreeMap<Fid, Vec<oneshot::Sender<bool>>>>,
+    pending: RefCell<BTreeMap<Fid, Vec<oneshot::Sender<bool>>>>,
     /// For each directory, the files queued for the fsync after the one in flight.
-    next: RefCell<BTreeMap<Vec<u8>, Vec<Wanted>>>,
+    queued: RefCell<BTreeMap<Vec<u8>, Vec<QueuedFile>>>,
 }
 
 /// A file's name in its directory, and its BFS handle.
-type Named = (Vec<u8>, Binding);
+type NamedFile = (Vec<u8>, BfsHandle);
 /// A file queued for a directory fsync.
-type Wanted = (Fid, Named);
+type QueuedFile = (Fid, NamedFile);
 
-impl Names {
+impl DirSync {
     /// Starts the directory fsync for a file that was opened for writing at `path`. Its close will
     /// need the entry to be durable.
-    pub fn opened(self: &Rc<Self>, parts: &Parts, fid: Fid, binding: Binding, path: &[u8]) {
+    pub fn on_open(
+        self: &Rc<Self>,
+        ctx: &FileContext,
+        fid: Fid,
+        bfs_handle: BfsHandle,
+        path: &[u8],
+    ) {
         let Some(cut) = path.iter().rposition(|byte| *byte == b'/') else { return };
-        let is_known = self.is_durable(fid) || self.wanted.borrow().contains_key(&fid);
+        let is_known = self.is_durable(fid) || self.pending.borrow().contains_key(&fid);
         if is_known || Mutant::ForgetName.is_active() {
             return;
         }
-        self.wanted.borrow_mut().insert(fid, Vec::new());
+        self.pending.borrow_mut().insert(fid, Vec::new());
         let directory = &path[..cut];
-        let wanted = (fid, (path[cut + 1..].to_vec(), binding));
-        let mut next = self.next.borrow_mut();
+        let wanted = (fid, (path[cut + 1..].to_vec(), bfs_handle));
+        let mut next = self.queued.borrow_mut();
         if let Some(others) = next.get_mut(directory) {
             others.push(wanted);
             return;
         }
         let directory = directory.to_vec();
         next.insert(directory.clone(), vec![wanted]);
-        let (this, parts_of) = (self.clone(), parts.clone());
-        parts.rt.spawn(async move { this.sync(&parts_of, directory).await });
+        let (this, task_ctx) = (self.clone(), ctx.clone());
+        ctx.rt.spawn(async move { this.sync(&task_ctx, directory).await });
     }
 
     fn is_durable(&self, fid: Fid) -> bool {
@@ -71,37 +77,37 @@ impl Names {
 
     fn add(&self, fid: Fid) {
         let [now, before] = &mut *self.durable.borrow_mut();
-        if now.len() == DURABLE {
+        if now.len() == DURABLE_CACHE_LEN {
             *before = std::mem::take(now);
         }
         now.insert(fid);
     }
 
     /// Fsyncs `directory` repeatedly until no file is queued for it.
-    async fn sync(&self, parts: &Parts, directory: Vec<u8>) {
+    async fn sync(&self, ctx: &FileContext, directory: Vec<u8>) {
         loop {
-            let wanted = self.next.borrow_mut().get_mut(&directory).map(std::mem::take);
+            let wanted = self.queued.borrow_mut().get_mut(&directory).map(std::mem::take);
             let wanted = wanted.unwrap_or_default();
             if wanted.is_empty() {
-                self.next.borrow_mut().remove(&directory);
+                self.queued.borrow_mut().remove(&directory);
                 return;
             }
-            let (fids, files): (Vec<Fid>, Vec<Named>) = wanted.into_iter().unzip();
-            let found = parts.bfs.fsync_names(&directory, files).await;
+            let (fids, files): (Vec<Fid>, Vec<NamedFile>) = wanted.into_iter().unzip();
+            let found = ctx.bfs.fsync_names(&directory, files).await;
             // After an error, close retries by handle. That cannot mask the error, because a file
             // system whose journal write failed accepts no further writes.
             let found = found.unwrap_or_default();
             for (at, fid) in fids.into_iter().enumerate() {
-                self.ended(fid, found.get(at) == Some(&true));
+                self.complete(fid, found.get(at) == Some(&true));
             }
         }
     }
 
-    fn ended(&self, fid: Fid, is_durable: bool) {
+    fn complete(&self, fid: Fid, is_durable: bool) {
         if is_durable {
             self.add(fid);
         }
-        let waiting = self.wanted.borrow_mut().remove(&fid);
+        let waiting = self.pending.borrow_mut().remove(&fid);
         for one in waiting.unwrap_or_default() {
             // The waiter may have been cancelled.
             let _ = one.send(is_durable);
@@ -110,17 +116,17 @@ impl Names {
 
     /// Waits for the fsync that the open started, if it is still pending. Returns true if the entry
     /// is durable.
-    async fn settle(&self, fid: Fid) -> bool {
+    async fn wait_durable(&self, fid: Fid) -> bool {
         if self.is_durable(fid) {
             return true;
         }
-        let asked = self.wanted.borrow_mut().get_mut(&fid).map(|waiting| {
+        let receiver = self.pending.borrow_mut().get_mut(&fid).map(|waiting| {
             let (sender, receiver) = oneshot::channel();
             waiting.push(sender);
             receiver
         });
-        match asked {
-            Some(answer) => answer.await.unwrap_or(false),
+        match receiver {
+            Some(receiver) => receiver.await.unwrap_or(false),
             None => false,
         }
     }
@@ -137,7 +143,7 @@ impl FileService {
         partition: &Partition,
         fid: Fid,
     ) -> Result<(), Failure> {
-        if Mutant::ForgetName.is_active() || self.names.settle(fid).await {
+        if Mutant::ForgetName.is_active() || self.dir_sync.wait_durable(fid).await {
             return Ok(());
         }
         let record = self.record(partition, fid).ok_or_else(stale)?;
@@ -146,9 +152,9 @@ impl FileService {
         }
         // The file was renamed, was opened on another node or long ago, or the earlier fsync
         // failed.
-        let named = self.parts.bfs.fsync_name(&self.binding(&record.key)).await;
-        confirmed(&*self.parts.bfs, named).await.map_err(|error| refusal(&error))?;
-        self.names.add(fid);
+        let named = self.ctx.bfs.fsync_name(&self.bfs_handle(&record.key)).await;
+        confirmed(&*self.ctx.bfs, named).await.map_err(|error| to_failure(&error))?;
+        self.dir_sync.add(fid);
         Ok(())
     }
 }
@@ -158,15 +164,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_files_are_remembered_and_memory_is_bounded() {
-        let names = Names::default();
-        let last = 5 * DURABLE as u128;
+    fn durable_cache_keeps_recent_files_and_is_bounded() {
+        let names = DirSync::default();
+        let last = 5 * DURABLE_CACHE_LEN as u128;
         for fid in 0..=last {
-            names.ended(Fid(fid), true);
+            names.complete(Fid(fid), true);
         }
-        assert!((0..DURABLE as u128).all(|back| names.is_durable(Fid(last - back))));
+        assert!((0..DURABLE_CACHE_LEN as u128).all(|back| names.is_durable(Fid(last - back))));
         assert!(!names.is_durable(Fid(0)));
         let count: usize = names.durable.borrow().iter().map(BTreeSet::len).sum();
-        assert!(count <= 2 * DURABLE);
+        assert!(count <= 2 * DURABLE_CACHE_LEN);
     }
 }

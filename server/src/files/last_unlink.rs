@@ -8,25 +8,25 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_mutants::Mutant;
-use bb_proto::meta::{Binding, FileDrop, RegionName};
+use bb_proto::meta::{BfsHandle, FileDrop, RegionName};
 use bb_proto::{Code, Failure, Fid, Kind, RegionIndex};
 
-use super::context::{hidden_name, refusal};
+use super::context::{hidden_name, to_failure};
 use super::service::FileService;
 use crate::bfs::{BfsError, confirmed};
 use crate::partition::Partition;
 use crate::partition::file::{FileChange, FileRecord};
 
 /// Interval between background retries.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl FileService {
-    pub(super) async fn last_name_gone(
+    pub(super) async fn handle_last_unlink(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
-        ask: &FileDrop,
+        request: &FileDrop,
     ) -> Result<(), Failure> {
-        let fid = Fid::from(ask.fid);
+        let fid = Fid::from(request.fid);
         let _lock = self.locks.lock(fid).await;
         let Some(record) = self.record(partition, fid) else {
             // The file is not open and has no buffered data. It may still have a hidden link: if it
@@ -34,10 +34,10 @@ impl FileService {
             // request arrived.
             return self.remove_hidden(fid).await;
         };
-        if self.binding(&record.key) != ask.binding {
+        if self.bfs_handle(&record.key) != request.bfs_handle {
             return Ok(());
         }
-        if self.opens.is_open(fid, self.parts.rt.now()) && !record.rare().dropping {
+        if self.opens.is_open(fid, self.ctx.rt.now()) && !record.rare().dropping {
             if !record.rare().hidden {
                 self.change(partition, fid, FileChange::SetHidden { hidden: true }).await?;
             }
@@ -49,22 +49,22 @@ impl FileService {
     }
 
     async fn remove_hidden(&self, fid: Fid) -> Result<(), Failure> {
-        let removed = self.parts.bfs.remove_hidden(&hidden_name(fid)).await;
-        removed.map_err(|error| refusal(&error))
+        let removed = self.ctx.bfs.remove_hidden(&hidden_name(fid)).await;
+        removed.map_err(|error| to_failure(&error))
     }
 
     /// Whether a file has any link on the BFS, including a hidden one.
-    async fn has_name(&self, binding: &Binding) -> Result<bool, Failure> {
-        let mut found = self.parts.bfs.stat(binding).await;
+    async fn has_link(&self, bfs_handle: &BfsHandle) -> Result<bool, Failure> {
+        let mut found = self.ctx.bfs.stat(bfs_handle).await;
         if !Mutant::TrustUnmounted.is_active() {
             // An unmounted BFS reports every file as gone.
-            found = confirmed(&*self.parts.bfs, found).await;
+            found = confirmed(&*self.ctx.bfs, found).await;
         }
         match found {
             // Only `ESTALE` proves that the file is gone.
             Err(BfsError::Errno(libc::ESTALE)) => Ok(false),
             _ if Mutant::DropBeforeBfsAgreed.is_active() => Ok(false),
-            Err(error) => Err(refusal(&error)),
+            Err(error) => Err(to_failure(&error)),
             Ok(_) => Ok(true),
         }
     }
@@ -78,11 +78,11 @@ impl FileService {
     ) -> Result<(), Failure> {
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
         if !record.rare().dropping {
-            let binding = self.binding(&record.key);
-            if self.has_name(&binding).await? {
+            let bfs_handle = self.bfs_handle(&record.key);
+            if self.has_link(&bfs_handle).await? {
                 // The hidden link may be the only one.
                 self.remove_hidden(fid).await?;
-                if self.has_name(&binding).await? {
+                if self.has_link(&bfs_handle).await? {
                     // The file has another hard link, possibly one created out of band.
                     if record.rare().hidden {
                         self.change(partition, fid, FileChange::SetHidden { hidden: false })
@@ -96,39 +96,39 @@ impl FileService {
         // Read the record again: a region may have been registered during the BFS calls.
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
-        self.parts.tell_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
+        self.ctx.notify_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
         // If this record is lost, the next primary drops the regions again and logs it.
-        self.change_in_passing(partition, fid, FileChange::DropEnd).await
+        self.change_no_wait(partition, fid, FileChange::DropEnd).await
     }
 
     /// Completes a file's unfinished truncate or drop in the background. If this node's tenure
     /// ends, the next primary takes over the work.
     pub(super) fn finish_later(self: &Rc<Self>, partition: &Rc<Partition>, fid: Fid) {
         let Some(tenure) = partition.tenure() else { return };
-        if !self.at_work.borrow_mut().insert((fid, tenure)) {
+        if !self.background_tasks.borrow_mut().insert((fid, tenure)) {
             return;
         }
         let (this, partition) = (self.clone(), partition.clone());
-        self.parts.rt.spawn(async move {
+        self.ctx.rt.spawn(async move {
             loop {
                 // The grace period restarts whenever this node takes over a partition. A truncate
                 // may need finishing meanwhile, so poll.
                 if this.waits_for_grace(&partition, fid) {
-                    this.parts.rt.sleep(RETRY).await;
+                    this.ctx.rt.sleep(RETRY_INTERVAL).await;
                     continue;
                 }
-                let turn = this.finishing.acquire(1).await;
+                let permit = this.background_permits.acquire(1).await;
                 if this.waits_for_grace(&partition, fid) {
                     continue;
                 }
                 let Err(failure) = this.finish(&partition, tenure, fid).await else { break };
-                drop(turn);
+                drop(permit);
                 if failure.kind() != Code::Busy {
                     tracing::warn!(%fid, %failure, "cannot finish a truncate or drop; will retry");
                 }
-                this.parts.rt.sleep(RETRY).await;
+                this.ctx.rt.sleep(RETRY_INTERVAL).await;
             }
-            this.at_work.borrow_mut().remove(&(fid, tenure));
+            this.background_tasks.borrow_mut().remove(&(fid, tenure));
         });
     }
 
@@ -140,7 +140,7 @@ impl FileService {
             let rare = record.rare();
             rare.hidden && !rare.dropping && rare.truncating.is_none()
         };
-        self.parts.rt.now() < self.opens.grace_until()
+        self.ctx.rt.now() < self.opens.grace_until()
             && self.record(partition, fid).is_some_and(only_hidden)
     }
 
@@ -166,7 +166,7 @@ impl FileService {
         if !rare.hidden || self.opens.is_known(fid) {
             return Ok(());
         }
-        if self.opens.is_open(fid, self.parts.rt.now()) {
+        if self.opens.is_open(fid, self.ctx.rt.now()) {
             // A grace period began while this task waited for the file lock. No close will trigger
             // the drop, so retry.
             return Err(Failure::new(

@@ -24,5 +24,5 @@ mod service;
 mod truncate;
 
 pub use broadcast::WHOLE_NODE;
-pub use context::{Parts, fid_of};
+pub use context::{FileContext, fid_of};
 pub use service::FileService;

@@ -13,11 +13,11 @@ use bb_proto::{Fid, Rights, SessionId};
 use bb_runtime::Instant;
 use bb_runtime::sync::{Permit, Semaphore};
 
-use crate::expiry_queue::{Recent, Retention};
+use crate::expiry_queue::{ExpiryQueue, Retention};
 
 /// How long an ended session is remembered, at about 40 bytes each. This is much longer than a
 /// request can be in flight between servers or wait for a file lock.
-const ENDED_KEPT: Retention =
+const ENDED_SESSION_RETENTION: Retention =
     Retention { time: Duration::from_secs(3_600), min: 0, max: usize::MAX };
 
 /// One open.
@@ -41,7 +41,7 @@ pub struct Opens {
     /// Ended sessions. A delayed open for one of them is rejected, because it would never be
     /// closed.
     ended: RefCell<BTreeSet<SessionId>>,
-    ends: RefCell<Recent<SessionId>>,
+    ends: RefCell<ExpiryQueue<SessionId>>,
 }
 
 impl Opens {
@@ -57,7 +57,7 @@ impl Opens {
     }
 
     /// Removes all opens of the files that `which` selects.
-    pub fn forget(&self, which: impl Fn(Fid) -> bool) {
+    pub fn remove_files(&self, which: impl Fn(Fid) -> bool) {
         self.files.borrow_mut().retain(|(fid, _), _| !which(*fid));
         self.sessions.borrow_mut().retain(|(_, fid, _)| !which(*fid));
     }
@@ -111,12 +111,14 @@ impl Opens {
     ) -> Vec<(Fid, bool)> {
         let mut ended = self.ended.borrow_mut();
         if ended.insert(session) {
-            self.ends.borrow_mut().push(now, session, ENDED_KEPT, |old| _ = ended.remove(&old));
+            self.ends
+                .borrow_mut()
+                .push(now, session, ENDED_SESSION_RETENTION, |old| _ = ended.remove(&old));
         }
         let (mut files, mut sessions) = (self.files.borrow_mut(), self.sessions.borrow_mut());
-        let its = (session, Fid(0), 0)..=(session, Fid(u128::MAX), u64::MAX);
+        let session_range = (session, Fid(0), 0)..=(session, Fid(u128::MAX), u64::MAX);
         let mut wrote = BTreeMap::<Fid, bool>::new();
-        for (_, fid, open_id) in sessions.extract_if(its, |(_, fid, _)| here(*fid)) {
+        for (_, fid, open_id) in sessions.extract_if(session_range, |(_, fid, _)| here(*fid)) {
             let open = files.remove(&(fid, open_id)).expect("both tables have each open");
             *wrote.entry(fid).or_default() |= open.rights.allows(Rights::WRITE);
         }
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_8_an_open_that_comes_after_the_end_of_its_session_keeps_no_file() {
+    fn invariant_8_open_after_session_end_is_rejected() {
         let opens = Opens::new(at(0));
         assert!(opens.add(FID, 1, open(1)));
         assert!(opens.add(FID, 2, open(2)));
@@ -182,13 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_session_ends_the_opens_that_are_still_its_own() {
+    fn end_session_removes_only_that_sessions_opens() {
         let opens = Opens::new(at(0));
         assert!((1..=5).all(|fid| opens.add(Fid(fid), 2, open(1))));
         assert!(opens.add(Fid(1), 1, Open { rights: Rights::WRITE, ..open(1) }));
         assert!(opens.add(Fid(2), 2, open(2)), "reclaimed by the client's next session");
         opens.remove(Fid(3), 2);
-        opens.forget(|fid| fid == Fid(4));
+        opens.remove_files(|fid| fid == Fid(4));
         assert_eq!(opens.end_session(SessionId(1), at(1), |fid| fid != Fid(5)), [(Fid(1), true)]);
         let known: Vec<_> = (0..=6).filter(|fid| opens.is_known(Fid(*fid))).collect();
         assert_eq!(known, [2, 5]);

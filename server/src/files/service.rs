@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::meta::{
-    Binding, ByteCounts, Done, FileDrop, FileHandle, FileOpen, FileRegions, FileSize, FileStart,
-    FileStat, FileState, FileTruncate, Guard, RegionName, SessionRenew, decode, encode,
+    BfsHandle, BfsStamp, ByteCounts, Done, FileDrop, FileHandle, FileOpen, FileRegions, FileSize,
+    FileStart, FileStat, FileState, FileTruncate, RegionName, SessionRenew, decode, encode,
 };
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, ServiceClass,
@@ -18,28 +18,28 @@ use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Peer, Response};
 use futures_util::future::join;
 
-use super::context::{Parts, fid_of, refusal};
-use super::dir_sync::Names;
+use super::context::{FileContext, fid_of, to_failure};
+use super::dir_sync::DirSync;
 use super::opens::{FileLocks, Open, Opens};
 use crate::authorize::{check_capability, check_server, group_permission, signed};
 use crate::bfs::confirmed;
 use crate::partition::file::record::{FileRecord, HandleKey, RUN_REGIONS};
-use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRefusal, has_run};
-use crate::partition::handlers::region::look_up;
+use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRejection, has_run};
+use crate::partition::handlers::region::lookup_fragments;
 use crate::partition::table::FileRecords;
 use crate::partition::{Mutation, Partition, PartitionHost};
 
 /// Serves the files of this node's partitions.
 pub struct FileService {
-    pub(super) parts: Parts,
+    pub(super) ctx: FileContext,
     pub(super) opens: Opens,
-    pub(super) names: Rc<Names>,
+    pub(super) dir_sync: Rc<DirSync>,
     pub(super) locks: FileLocks,
     /// Files that have a background task, with the tenure of their partition.
-    pub(super) at_work: RefCell<BTreeSet<(Fid, u64)>>,
+    pub(super) background_tasks: RefCell<BTreeSet<(Fid, u64)>>,
     /// Limits concurrent background tasks. When a grace period ends, thousands of deleted files may
     /// be due at once, and clients need the BFS too.
-    pub(super) finishing: Semaphore,
+    pub(super) background_permits: Semaphore,
     grace: Duration,
 }
 
@@ -49,23 +49,31 @@ const START_BYTES_MAX: u64 = 1 << 20;
 const START_FRAGMENTS_BYTES_MAX: usize = 2 << 10;
 
 /// Maximum number of files that are finished in the background concurrently.
-const FINISHING: u64 = 16;
+const BACKGROUND_TASKS_MAX: u64 = 16;
 
 impl FileService {
     /// Creates the service with no known opens. `grace` is how long clients have to reclaim theirs.
-    pub fn new(parts: Parts, grace: Duration) -> Rc<Self> {
-        let opens = Opens::new(parts.rt.now() + grace);
-        let (locks, at_work) = (FileLocks::default(), RefCell::default());
-        let finishing = Semaphore::new(FINISHING);
+    pub fn new(ctx: FileContext, grace: Duration) -> Rc<Self> {
+        let opens = Opens::new(ctx.rt.now() + grace);
+        let (locks, background_tasks) = (FileLocks::default(), RefCell::default());
+        let finishing = Semaphore::new(BACKGROUND_TASKS_MAX);
         let names = Rc::default();
-        Rc::new(Self { parts, opens, names, locks, at_work, finishing, grace })
+        Rc::new(Self {
+            ctx,
+            opens,
+            dir_sync: names,
+            locks,
+            background_tasks,
+            background_permits: finishing,
+            grace,
+        })
     }
 
     /// Starts the grace period for a newly served partition. Opens recorded in an earlier tenure
     /// are discarded, because they may have been closed on another node.
     pub fn begin_grace(&self, partition: PartitionId) {
-        self.opens.forget(|fid| self.parts.partition_of(fid, RegionIndex(0)) == partition);
-        self.opens.begin_grace(self.parts.rt.now() + self.grace);
+        self.opens.remove_files(|fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition);
+        self.opens.begin_grace(self.ctx.rt.now() + self.grace);
     }
 
     /// Acquires a file's lock, which excludes truncates and BFS stamp checks.
@@ -84,30 +92,36 @@ impl FileService {
     ) -> Result<Response, Failure> {
         let body = request.body.as_slice();
         let peer = &request.peer;
-        let answer = match request.header.kind {
+        let reply = match request.header.kind {
             Kind::FileOpen => {
                 check_server(peer)?;
                 encode(&self.open(&partition, decode(body)?).await?)
             }
-            Kind::FileClose => encode(&self.size(&partition, peer, decode(body)?, true).await?),
-            Kind::FileSize => encode(&self.size(&partition, peer, decode(body)?, false).await?),
+            Kind::FileClose => {
+                encode(&self.update_size(&partition, peer, decode(body)?, true).await?)
+            }
+            Kind::FileSize => {
+                encode(&self.update_size(&partition, peer, decode(body)?, false).await?)
+            }
             Kind::FileStat => encode(&self.stat(&partition, &decode(body)?).await?),
-            Kind::FileRegions => encode(&self.regions(&partition, peer, decode(body)?).await?),
+            Kind::FileRegions => {
+                encode(&self.register_regions(&partition, peer, decode(body)?).await?)
+            }
             Kind::FileTruncate => {
-                let ask: FileTruncate = decode(body)?;
-                encode(&self.truncate(&partition, peer, &ask).await?)
+                let message: FileTruncate = decode(body)?;
+                encode(&self.truncate(&partition, peer, &message).await?)
             }
             Kind::FileDrop => {
                 check_server(peer)?;
-                let ask: FileDrop = decode(body)?;
-                self.last_name_gone(&partition, &ask).await?;
+                let message: FileDrop = decode(body)?;
+                self.handle_last_unlink(&partition, &message).await?;
                 encode(&Done {})
             }
             Kind::SessionClose => {
                 check_server(peer)?;
-                let ask: SessionRenew = decode(body)?;
+                let message: SessionRenew = decode(body)?;
                 let served = BTreeMap::from([(partition.id(), partition.clone())]);
-                self.end_session(&served, SessionId(ask.session)).await;
+                self.end_session(&served, SessionId(message.session)).await;
                 encode(&Done {})
             }
             kind => {
@@ -117,7 +131,7 @@ impl FileService {
                 ));
             }
         };
-        Ok(Response::body(answer))
+        Ok(Response::body(reply))
     }
 
     /// Handles a commit and, if the commit requests it, closes the open. Such a commit carries the
@@ -150,7 +164,7 @@ impl FileService {
         }
         self.opens.remove(fid, open_id);
         if let Some(record) = self.record(&partition, fid) {
-            self.closed(&partition, fid, &record);
+            self.after_close(&partition, fid, &record);
         }
         Ok(Response::body(Commit::OPEN_ENDED.to_vec()))
     }
@@ -177,14 +191,14 @@ impl FileService {
         let mutation = Mutation::File(FileMutation { fid, change });
         let submitted = partition.submit_within(tenure, ServiceClass::Client, mutation);
         match submitted.await?.file()? {
-            FileOutcome::Refused(refused) => Err(why(refused)),
+            FileOutcome::Rejected(rejection) => Err(rejection_to_failure(rejection)),
             outcome => Ok(outcome),
         }
     }
 
     /// Logs a change without waiting for it to be durable. Use it only for changes that are redone
     /// if lost.
-    pub(super) async fn change_in_passing(
+    pub(super) async fn change_no_wait(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -200,21 +214,25 @@ impl FileService {
     }
 
     /// Rebuilds the full BFS handle from a record's key.
-    pub(super) fn binding(&self, key: &HandleKey) -> Binding {
-        Binding {
-            bfs: self.parts.bfs.uuid().to_vec(),
+    pub(super) fn bfs_handle(&self, key: &HandleKey) -> BfsHandle {
+        BfsHandle {
+            bfs: self.ctx.bfs.uuid().to_vec(),
             handle_type: key.handle_type,
             handle: key.handle.to_vec(),
             birth_ns: key.birth_ns,
         }
     }
 
-    async fn open(&self, partition: &Rc<Partition>, ask: FileOpen) -> Result<FileHandle, Failure> {
-        let fid = Fid::from(ask.fid);
-        if ask.open_id == 0 {
+    async fn open(
+        &self,
+        partition: &Rc<Partition>,
+        request: FileOpen,
+    ) -> Result<FileHandle, Failure> {
+        let fid = Fid::from(request.fid);
+        if request.open_id == 0 {
             return Err(Failure::new(Code::Invalid, "the open request has no open id"));
         }
-        if ask.truncate {
+        if request.truncate {
             // Such a truncate would have no sequence number, so a delayed duplicate could destroy
             // newer data.
             return Err(Failure::new(
@@ -222,7 +240,7 @@ impl FileService {
                 "truncate is not supported in a file open request; send it separately",
             ));
         }
-        if ask.binding.bfs != self.parts.bfs.uuid() || fid_of(&ask.binding) != fid {
+        if request.bfs_handle.bfs != self.ctx.bfs.uuid() || fid_of(&request.bfs_handle) != fid {
             return Err(Failure::new(
                 Code::StaleFile,
                 "the file handle does not belong to this cluster's backing file system",
@@ -230,53 +248,53 @@ impl FileService {
         }
         let _lock = self.locks.lock(fid).await;
         let key = HandleKey {
-            handle_type: ask.binding.handle_type,
-            handle: ask.binding.handle.as_slice().into(),
-            birth_ns: ask.binding.birth_ns,
+            handle_type: request.bfs_handle.handle_type,
+            handle: request.bfs_handle.handle.as_slice().into(),
+            birth_ns: request.bfs_handle.birth_ns,
         };
         let known = self.record(partition, fid);
         let stays = |record: &FileRecord| record.key == key && !record.rare().dropping;
-        if !known.as_ref().is_some_and(stays) || partition.forgets(fid) {
-            let epoch = partition.state().files.first_epoch(self.parts.shared.tick());
+        if !known.as_ref().is_some_and(stays) || partition.has_pending_removal(fid) {
+            let epoch = partition.state().files.first_epoch(self.ctx.shared.tick());
             let seen = known.as_ref().map_or(0, |record| record.epoch.0);
-            let region_log2 = self.parts.shared.map().region_log2;
-            let meet = FileChange::Meet {
+            let region_log2 = self.ctx.shared.map().region_log2;
+            let create = FileChange::Create {
                 key,
                 region_log2: u8::try_from(region_log2).unwrap_or(u8::MAX),
                 epoch: epoch.max(TruncateEpoch(seen + 1)),
-                guard: ask.guard,
+                stamp: request.stamp,
             };
             if known.is_none() {
                 // Do not wait for the log. Later changes to the file are logged after this one, and
                 // if the record is lost, the client opens the file again.
-                self.change_in_passing(partition, fid, meet).await?;
+                self.change_no_wait(partition, fid, create).await?;
             } else {
-                self.change(partition, fid, meet).await?;
+                self.change(partition, fid, create).await?;
             }
         }
-        self.compare_guard(partition, fid, ask.guard).await?;
+        self.check_external_change(partition, fid, request.stamp).await?;
         let record = self.record(partition, fid).ok_or_else(stale)?;
-        let session = SessionId(ask.session);
-        let rights = Rights(ask.rights);
+        let session = SessionId(request.session);
+        let rights = Rights(request.rights);
         // The session may have ended while the request waited for the file lock.
-        if !self.opens.add(fid, ask.open_id, Open { session, rights }) {
+        if !self.opens.add(fid, request.open_id, Open { session, rights }) {
             return Err(session_ended());
         }
-        if !ask.path.is_empty() {
-            self.names.opened(&self.parts, fid, ask.binding.clone(), &ask.path);
+        if !request.path.is_empty() {
+            self.dir_sync.on_open(&self.ctx, fid, request.bfs_handle.clone(), &request.path);
         }
         let capability = Capability { session, fid, rights, signature: [0; 16] };
-        let capability = signed(&self.parts.shared, capability, ask.owner);
+        let capability = signed(&self.ctx.shared, capability, request.owner);
         Ok(FileHandle {
             capability: (&capability).into(),
             region_log2: u32::from(record.region_log2),
             epoch: record.epoch.0,
             size: record.size,
-            open_id: ask.open_id,
+            open_id: request.open_id,
             runs: record.whole_runs(),
-            binding: Some(ask.binding),
+            bfs_handle: Some(request.bfs_handle),
             start: if rights.allows(Rights::READ) {
-                self.start(partition, fid, record.size, ask.owner)
+                self.small_file_data(partition, fid, record.size, request.owner)
             } else {
                 None
             },
@@ -285,7 +303,7 @@ impl FileService {
 
     /// Returns the fragment map and inline data of a small file, for the open reply. Region 0 is in
     /// the same partition as the record.
-    fn start(
+    fn small_file_data(
         &self,
         partition: &Partition,
         fid: Fid,
@@ -296,8 +314,8 @@ impl FileService {
             return None;
         }
         let state = partition.state();
-        let permit = |pg| group_permission(&self.parts.shared, pg, fid, owner);
-        let found = look_up(&state, fid, 0, size, 0, permit).ok()?;
+        let permit = |pg| group_permission(&self.ctx.shared, pg, fid, owner);
+        let found = lookup_fragments(&state, fid, 0, size, 0, permit).ok()?;
         let contents = match &found.groups[..] {
             [(group, _)] => state.pgs.find(group.pg).map(|pg| pg.inline.to_vec()),
             _ => None,
@@ -309,60 +327,62 @@ impl FileService {
 
     /// Handles a size update or a close: raises size and mtime, makes the directory entry durable,
     /// reserves an append range and ends the open, each as requested.
-    async fn size(
+    async fn update_size(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         peer: &Peer,
-        ask: FileSize,
+        request: FileSize,
         close: bool,
     ) -> Result<FileState, Failure> {
-        let capability = Capability::from(&ask.capability);
+        let capability = Capability::from(&request.capability);
         let fid = capability.fid;
-        let changes = ask.size > 0 || ask.append > 0 || ask.mtime_ns != 0;
+        let changes = request.size > 0 || request.append > 0 || request.mtime_ns != 0;
         let wanted = if changes { Rights::WRITE } else { Rights(0) };
-        check_capability(&self.parts.shared, &capability, wanted, peer)?;
+        check_capability(&self.ctx.shared, &capability, wanted, peer)?;
         let Some(record) = self.record(partition, fid) else {
-            self.opens.remove(fid, ask.open_id);
-            let nothing_left = close && !ask.durable_name;
+            self.opens.remove(fid, request.open_id);
+            let nothing_left = close && !request.durable_name;
             return if nothing_left { Ok(FileState::default()) } else { Err(stale()) };
         };
-        if ask.open_id != 0 && !close {
+        if request.open_id != 0 && !close {
             let open = Open { session: capability.session, rights: capability.rights };
-            if !self.opens.add(fid, ask.open_id, open) {
+            if !self.opens.add(fid, request.open_id, open) {
                 return Err(session_ended());
             }
         }
-        if ask.size > record.size || (ask.mtime_ns != 0 && ask.mtime_ns != record.mtime_ns) {
-            let (epoch, size) = (TruncateEpoch(ask.epoch), ask.size);
-            let raise = FileChange::Raise { epoch, size, mtime_ns: ask.mtime_ns };
+        if request.size > record.size
+            || (request.mtime_ns != 0 && request.mtime_ns != record.mtime_ns)
+        {
+            let (epoch, size) = (TruncateEpoch(request.epoch), request.size);
+            let raise = FileChange::RaiseSize { epoch, size, mtime_ns: request.mtime_ns };
             self.change(partition, fid, raise).await?;
         }
-        if ask.durable_name {
+        if request.durable_name {
             // Size and mtime are already logged, even if this fails.
             self.make_name_durable(partition, fid).await?;
         }
         let mut append_at = 0;
-        if ask.append > 0 {
-            let append = FileChange::Append { len: ask.append };
+        if request.append > 0 {
+            let append = FileChange::Append { len: request.append };
             if let FileOutcome::Reserved { at } = self.change(partition, fid, append).await? {
                 append_at = at;
             }
         }
-        if capability.rights.allows(Rights::SERVER) && ask.mtime_ns != 0 {
+        if capability.rights.allows(Rights::SERVER) && request.mtime_ns != 0 {
             // The namespace service has set the times on the BFS. That is not an out-of-band
             // change.
-            self.read_guard_again(partition, fid).await?;
+            self.refresh_stamp(partition, fid).await?;
         }
         let record = self.record(partition, fid).ok_or_else(stale)?;
         if close {
-            self.opens.remove(fid, ask.open_id);
-            self.closed(partition, fid, &record);
+            self.opens.remove(fid, request.open_id);
+            self.after_close(partition, fid, &record);
         }
         Ok(FileState { append_at, ..self.state(fid, &record) })
     }
 
     /// Cleans up after a close: drops an unlinked file, or evicts a redundant record.
-    pub(super) fn closed(
+    pub(super) fn after_close(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         fid: Fid,
@@ -371,13 +391,13 @@ impl FileService {
         if record.rare().hidden && !self.opens.is_known(fid) {
             // This also waits out a grace period that another partition has started meanwhile.
             self.finish_later(partition, fid);
-        } else if record.is_needless() && !self.opens.is_open(fid, self.parts.rt.now()) {
+        } else if record.is_redundant() && !self.opens.is_open(fid, self.ctx.rt.now()) {
             let (this, partition) = (self.clone(), partition.clone());
-            self.parts.rt.spawn(async move {
+            self.ctx.rt.spawn(async move {
                 let _lock = this.locks.lock(fid).await;
-                if !this.opens.is_open(fid, this.parts.rt.now()) {
+                if !this.opens.is_open(fid, this.ctx.rt.now()) {
                     // Best effort: a leftover record is harmless.
-                    let _ = this.change_in_passing(&partition, fid, FileChange::Forget).await;
+                    let _ = this.change_no_wait(&partition, fid, FileChange::Evict).await;
                 }
             });
         }
@@ -396,24 +416,24 @@ impl FileService {
             conflict: record.rare().conflict,
             region_log2: u32::from(record.region_log2),
             runs: record.whole_runs(),
-            binding: Some(self.binding(&record.key)),
+            binding: Some(self.bfs_handle(&record.key)),
             truncating: record.rare().truncating.is_some(),
-            open: self.opens.is_open(fid, self.parts.rt.now()),
+            open: self.opens.is_open(fid, self.ctx.rt.now()),
             run_ends: record.run_ends(),
         }
     }
 
-    async fn stat(&self, partition: &Partition, ask: &FileStat) -> Result<FileState, Failure> {
-        let fid = Fid::from(ask.fid);
+    async fn stat(&self, partition: &Partition, request: &FileStat) -> Result<FileState, Failure> {
+        let fid = Fid::from(request.fid);
         let Some(record) = self.record(partition, fid).filter(|r| !r.rare().dropping) else {
             return Ok(FileState::default());
         };
         let mut state = self.state(fid, &record);
-        if let Some(after) = ask.truncates_after {
-            let terms = partition.state().files.region_terms(fid, TruncateEpoch(after));
+        if let Some(after) = request.truncates_after {
+            let terms = partition.state().files.truncate_state(fid, TruncateEpoch(after));
             state.size = terms.map_or(u64::MAX, |terms| terms.size);
         }
-        if ask.counts {
+        if request.counts {
             state.bytes = Some(self.count(fid, &record).await?);
         }
         Ok(state)
@@ -421,43 +441,43 @@ impl FileService {
 
     /// Sums the bytes in each state over all regions.
     pub(super) async fn count(&self, fid: Fid, record: &FileRecord) -> Result<ByteCounts, Failure> {
-        let mut sum = ByteCounts::default();
+        let mut total = ByteCounts::default();
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
         let add = |one: ByteCounts| {
-            sum.dirty += one.dirty;
-            sum.pending += one.pending;
-            sum.clean += one.clean;
-            sum.deletable += one.deletable;
-            sum.end = sum.end.max(one.end);
-            sum.fragments += one.fragments;
-            sum.groups += one.groups;
+            total.dirty += one.dirty;
+            total.pending += one.pending;
+            total.clean += one.clean;
+            total.deletable += one.deletable;
+            total.end = total.end.max(one.end);
+            total.fragments += one.fragments;
+            total.groups += one.groups;
         };
-        self.parts.ask_regions(Kind::RegionStat, fid, record.regions(), name, add).await?;
-        Ok(sum)
+        self.ctx.call_regions(Kind::RegionStat, fid, record.regions(), name, add).await?;
+        Ok(total)
     }
 
-    async fn regions(
+    async fn register_regions(
         &self,
         partition: &Rc<Partition>,
         peer: &Peer,
-        ask: FileRegions,
+        request: FileRegions,
     ) -> Result<FileState, Failure> {
-        let capability = Capability::from(&ask.capability);
-        check_capability(&self.parts.shared, &capability, Rights::WRITE, peer)?;
+        let capability = Capability::from(&request.capability);
+        check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
         let fid = capability.fid;
         let record = self.record(partition, fid).ok_or_else(stale)?;
-        if !has_run(ask.run, record.region_log2) {
+        if !has_run(request.run, record.region_log2) {
             return Err(Failure::new(Code::Invalid, "the maximum file size would be exceeded"));
         }
-        if !(1..=RUN_REGIONS).contains(&ask.regions) {
+        if !(1..=RUN_REGIONS).contains(&request.regions) {
             return Err(Failure::new(
                 Code::Invalid,
                 "the region count of a run must be from 1 to 1,024",
             ));
         }
-        let last = RegionIndex(ask.run * RUN_REGIONS + ask.regions - 1);
+        let last = RegionIndex(request.run * RUN_REGIONS + request.regions - 1);
         if !record.is_registered(last) {
-            let register = FileChange::Register { run: ask.run, regions: ask.regions };
+            let register = FileChange::Register { run: request.run, regions: request.regions };
             self.change(partition, fid, register).await?;
         }
         let record = self.record(partition, fid).ok_or_else(stale)?;
@@ -474,9 +494,9 @@ impl FileService {
         request: &Incoming,
     ) -> Result<Response, Failure> {
         check_server(&request.peer)?;
-        let ask: SessionRenew = decode(&request.body)?;
+        let message: SessionRenew = decode(&request.body)?;
         let served: BTreeMap<_, _> = served.map(|partition| (partition.id(), partition)).collect();
-        self.end_session(&served, SessionId(ask.session)).await;
+        self.end_session(&served, SessionId(message.session)).await;
         Ok(Response::body(encode(&Done {})))
     }
 
@@ -488,8 +508,8 @@ impl FileService {
         served: &BTreeMap<PartitionId, Rc<Partition>>,
         session: SessionId,
     ) {
-        let at = |fid| served.get(&self.parts.partition_of(fid, RegionIndex(0)));
-        let ended = self.opens.end_session(session, self.parts.rt.now(), |fid| at(fid).is_some());
+        let at = |fid| served.get(&self.ctx.partition_of(fid, RegionIndex(0)));
+        let ended = self.opens.end_session(session, self.ctx.rt.now(), |fid| at(fid).is_some());
         for (fid, wrote) in ended {
             let Some(partition) = at(fid) else { continue };
             if let Err(failure) = self.end_open(partition, fid, wrote).await {
@@ -517,7 +537,7 @@ impl FileService {
         // The open has ended even if that failed. Read the record again, because it may have
         // changed.
         if let Some(record) = self.record(partition, fid) {
-            self.closed(partition, fid, &record);
+            self.after_close(partition, fid, &record);
         }
         sized
     }
@@ -531,22 +551,22 @@ impl FileService {
     ) -> Result<(), Failure> {
         let end = self.count(fid, record).await?.end;
         if end > record.size {
-            let raise = FileChange::Raise { epoch: record.epoch, size: end, mtime_ns: 0 };
+            let raise = FileChange::RaiseSize { epoch: record.epoch, size: end, mtime_ns: 0 };
             self.change(partition, fid, raise).await?;
         }
         Ok(())
     }
 
     /// Refreshes the BFS stamp after Burstbay itself set the file's times.
-    async fn read_guard_again(&self, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
+    async fn refresh_stamp(&self, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
         let tenure = partition.tenure();
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
-        let found = self.parts.bfs.stat(&self.binding(&record.key)).await;
-        let found = confirmed(&*self.parts.bfs, found).await;
-        let found = found.map_err(|error| refusal(&error))?;
+        let found = self.ctx.bfs.stat(&self.bfs_handle(&record.key)).await;
+        let found = confirmed(&*self.ctx.bfs, found).await;
+        let found = found.map_err(|error| to_failure(&error))?;
         // Keep the old size, so that an out-of-band size change is still detected.
-        let guard = Guard { size: record.guard.size, mtime_ns: found.mtime_ns };
-        let change = FileChange::SetGuard { guard };
+        let stamp = BfsStamp { size: record.stamp.size, mtime_ns: found.mtime_ns };
+        let change = FileChange::SetStamp { stamp };
         self.change_within(partition, tenure, fid, change).await.map(drop)
     }
 }
@@ -561,17 +581,17 @@ fn session_ended() -> Failure {
     Failure::new(Code::NoSession, "the session has ended")
 }
 
-fn why(refused: FileRefusal) -> Failure {
-    match refused {
-        FileRefusal::Unknown | FileRefusal::OtherFile => stale(),
-        FileRefusal::Dropping => Failure::new(Code::StaleFile, "the file was deleted"),
-        FileRefusal::Truncating => {
+fn rejection_to_failure(rejection: FileRejection) -> Failure {
+    match rejection {
+        FileRejection::Unknown | FileRejection::OtherFile => stale(),
+        FileRejection::Dropping => Failure::new(Code::StaleFile, "the file was deleted"),
+        FileRejection::Truncating => {
             Failure::new(Code::Busy, "a truncate of the file is in progress")
         }
-        FileRefusal::Syncing => Failure::new(Code::Busy, "a sync of the file is in progress"),
-        FileRefusal::TooLarge => {
+        FileRejection::Syncing => Failure::new(Code::Busy, "a sync of the file is in progress"),
+        FileRejection::TooLarge => {
             Failure::errno(libc::EFBIG, "the maximum file size would be exceeded")
         }
-        FileRefusal::Needed => Failure::new(Code::Busy, "the file record is still in use"),
+        FileRejection::Needed => Failure::new(Code::Busy, "the file record is still in use"),
     }
 }

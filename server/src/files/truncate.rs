@@ -4,11 +4,11 @@
 use std::rc::Rc;
 
 use bb_mutants::Mutant;
-use bb_proto::meta::{FileState, FileTruncate, Guard, RegionTruncate};
+use bb_proto::meta::{BfsStamp, FileState, FileTruncate, RegionTruncate};
 use bb_proto::{Capability, ClientSequence, Code, Failure, Fid, Kind, Rights, SessionId};
 use bb_transport::Peer;
 
-use super::context::{fid_of, refusal};
+use super::context::{fid_of, to_failure};
 use super::service::{FileService, stale};
 use crate::authorize::check_capability;
 use crate::bfs::{BfsError, confirmed};
@@ -21,15 +21,15 @@ impl FileService {
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         peer: &Peer,
-        ask: &FileTruncate,
+        request: &FileTruncate,
     ) -> Result<FileState, Failure> {
-        let capability = Capability::from(&ask.capability);
-        check_capability(&self.parts.shared, &capability, Rights::WRITE, peer)?;
+        let capability = Capability::from(&request.capability);
+        check_capability(&self.ctx.shared, &capability, Rights::WRITE, peer)?;
         let fid = capability.fid;
         let _lock = self.locks.lock(fid).await;
         let known = self.record(partition, fid).ok_or_else(stale)?;
-        let (session, sequence) = (SessionId(ask.session), ClientSequence(ask.sequence));
-        let mine = known
+        let (session, sequence) = (SessionId(request.session), ClientSequence(request.sequence));
+        let retried_epoch = known
             .rare()
             .truncates
             .iter()
@@ -39,15 +39,15 @@ impl FileService {
         if known.rare().truncating.is_some() {
             self.finish_truncate(partition, fid).await?;
         }
-        if mine.is_none() {
+        if retried_epoch.is_none() {
             let begin = FileChange::TruncateBegin {
-                size: ask.size,
+                size: request.size,
                 session,
                 sequence,
-                process: self.parts.process(),
+                process: self.ctx.process(),
             };
             let begun = self.change(partition, fid, begin).await?;
-            if matches!(begun, FileOutcome::Truncating { again: false, .. })
+            if matches!(begun, FileOutcome::Truncating { is_retry: false, .. })
                 && let Err(failure) = self.finish_truncate(partition, fid).await
             {
                 // The intent is logged, so the truncate must complete even if the client does not
@@ -69,40 +69,40 @@ impl FileService {
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
         let Some(process) = record.rare().truncating else { return Ok(()) };
         let Some(last) = record.rare().truncates.last().copied() else { return Ok(()) };
-        if process != self.parts.process() {
+        if process != self.ctx.process() {
             // The previous owner's call may still hang in its kernel, and would truncate later
             // writes.
-            let gone = self.parts.bfs.proven_gone(process).await;
-            if !gone.map_err(|error| refusal(&error))? {
+            let fenced = self.ctx.bfs.is_fenced(process).await;
+            if !fenced.map_err(|error| to_failure(&error))? {
                 return Err(Failure::new(
                     Code::Busy,
                     "waiting for the server that began an earlier truncate of the file to be \
                      fenced",
                 ));
             }
-            let resume = FileChange::TruncateResume { process: self.parts.process() };
+            let resume = FileChange::TruncateResume { process: self.ctx.process() };
             self.change(partition, fid, resume).await?;
         }
-        self.tell_truncate(&record, fid, last.size, false).await?;
-        let guard = self.truncate_bfs(&record, last.size).await?;
+        self.notify_truncate(&record, fid, last.size, false).await?;
+        let stamp = self.truncate_bfs(&record, last.size).await?;
         // Regions that registered meanwhile have the newest epoch from the start.
-        let done = FileChange::TruncateDone { epoch: last.epoch, guard };
+        let done = FileChange::TruncateDone { epoch: last.epoch, stamp };
         self.change(partition, fid, done).await?;
         // A region that misses this notification queries the file's partition itself.
-        if let Err(failure) = self.tell_truncate(&record, fid, last.size, true).await {
+        if let Err(failure) = self.notify_truncate(&record, fid, last.size, true).await {
             tracing::warn!(%fid, %failure, "cannot notify a region that a truncate has completed");
         }
         Ok(())
     }
 
-    async fn tell_truncate(
+    async fn notify_truncate(
         &self,
         record: &FileRecord,
         fid: Fid,
         size: u64,
         done: bool,
     ) -> Result<(), Failure> {
-        let tell = |region: bb_proto::RegionIndex| RegionTruncate {
+        let message = |region: bb_proto::RegionIndex| RegionTruncate {
             fid: fid.into(),
             region: region.0,
             epoch: record.epoch.0,
@@ -110,38 +110,42 @@ impl FileService {
             done,
             region_log2: u32::from(record.region_log2),
         };
-        self.parts.tell_regions(Kind::RegionTruncate, fid, record.regions(), tell).await
+        self.ctx.notify_regions(Kind::RegionTruncate, fid, record.regions(), message).await
     }
 
     /// Truncates the file on the BFS and returns its new stamp, or `None` if the file is gone.
     ///
     /// The truncate is made durable before the log records it. Otherwise a power cut could undo it,
     /// which would look like an out-of-band change.
-    async fn truncate_bfs(&self, record: &FileRecord, size: u64) -> Result<Option<Guard>, Failure> {
-        let bfs = &self.parts.bfs;
-        bfs.check().await.map_err(|error| refusal(&error))?;
-        let binding = self.binding(&record.key);
-        let mut cut = bfs.truncate(&binding, size).await;
-        if cut.is_ok() && !Mutant::TrustLooseChange.is_active() {
-            let writer = self.parts.shared.writers.begin(fid_of(&binding));
-            cut = writer.fsync(&**bfs, &binding).await;
+    async fn truncate_bfs(
+        &self,
+        record: &FileRecord,
+        size: u64,
+    ) -> Result<Option<BfsStamp>, Failure> {
+        let bfs = &self.ctx.bfs;
+        bfs.check().await.map_err(|error| to_failure(&error))?;
+        let bfs_handle = self.bfs_handle(&record.key);
+        let mut result = bfs.truncate(&bfs_handle, size).await;
+        if result.is_ok() && !Mutant::TrustLooseChange.is_active() {
+            let writer = self.ctx.shared.writers.begin(fid_of(&bfs_handle));
+            result = writer.fsync(&**bfs, &bfs_handle).await;
         }
-        match confirmed(&**bfs, cut).await {
+        match confirmed(&**bfs, result).await {
             Ok(()) => {}
             Err(BfsError::Errno(libc::ESTALE)) => return Ok(None),
             Err(BfsError::Errno(
                 libc::EFBIG | libc::EINVAL | libc::ENOSPC | libc::EDQUOT | libc::EPERM,
-            )) if size >= record.guard.size => {
+            )) if size >= record.stamp.size => {
                 // The file only grows, and the BFS cannot extend it now. The record holds the size
                 // until the next sync.
             }
-            Err(error) => return Err(refusal(&error)),
+            Err(error) => return Err(to_failure(&error)),
         }
-        let found = bfs.stat(&binding).await;
+        let found = bfs.stat(&bfs_handle).await;
         match confirmed(&**bfs, found).await {
-            Ok(found) => Ok(Some(Guard { size: found.size, mtime_ns: found.mtime_ns })),
+            Ok(found) => Ok(Some(BfsStamp { size: found.size, mtime_ns: found.mtime_ns })),
             Err(BfsError::Errno(libc::ESTALE)) => Ok(None),
-            Err(error) => Err(refusal(&error)),
+            Err(error) => Err(to_failure(&error)),
         }
     }
 }

@@ -8,16 +8,16 @@ use bb_proto::cluster::{Filled, Lease as LeaseRequest, LeaseReply};
 use bb_proto::meta::{GetMap, GetMapReply, decode};
 use bb_proto::{Code, Kind, NodeId, Tick};
 
-use super::{AGAIN, Council};
-use crate::lease::{Refused, exit_after};
+use super::{Membership, RETRY_DELAY};
+use crate::lease::{DenialTimer, exit_after};
 
 /// Interval between reports of completed backfills.
-const REPORT: Duration = Duration::from_millis(200);
+const BACKFILL_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Council {
+impl Membership {
     pub(super) async fn run(self: Rc<Self>) {
         if let Err(why) = self.announce().await {
-            return self.end_for_good(why);
+            return self.exit_permanently(why);
         }
         loop {
             let map = self.shared.map();
@@ -25,43 +25,43 @@ impl Council {
             if mine.is_some_and(|node| node.incarnation == self.shared.incarnation.0) {
                 break;
             }
-            self.rt.sleep(AGAIN).await;
+            self.rt.sleep(RETRY_DELAY).await;
             self.fetch_map(None).await;
         }
         self.joined.set(true);
         self.changed.notify_all();
-        self.follow_replicas();
+        self.update_replicas();
         let tasks: [std::pin::Pin<Box<dyn Future<Output = ()>>>; 3] = [
-            Box::pin(self.clone().keep_lease()),
-            Box::pin(self.clone().watch_others()),
-            Box::pin(self.clone().report_filled()),
+            Box::pin(self.clone().renew_lease_loop()),
+            Box::pin(self.clone().heartbeat_loop()),
+            Box::pin(self.clone().report_backfills_loop()),
         ];
         for task in tasks {
             self.rt.spawn(task);
         }
     }
 
-    async fn keep_lease(self: Rc<Self>) {
+    async fn renew_lease_loop(self: Rc<Self>) {
         let mut granted = (None, 0);
-        let mut refused = Refused::default();
-        while !self.stopping.get() && self.ending.borrow().is_none() {
+        let mut denials = DenialTimer::default();
+        while !self.stopping.get() && self.exit_reason.borrow().is_none() {
             let map = self.shared.map();
-            let pause = Duration::from_millis(u64::from(map.lease_ms / 6).max(1));
-            let asked = self.rt.now();
+            let interval = Duration::from_millis(u64::from(map.lease_ms / 6).max(1));
+            let requested_at = self.rt.now();
             let leader = self.leader();
-            let ask = LeaseRequest {
+            let request = LeaseRequest {
                 node: self.shared.node.0,
                 incarnation: self.shared.incarnation.0,
                 epoch: map.epoch,
                 granted: if granted.0 == leader { granted.1 } else { 0 },
             };
-            match self.ask_leader(Kind::Lease, &ask).await {
+            match self.call_leader(Kind::Lease, &request).await {
                 Ok(body) => match decode::<LeaseReply>(&body) {
                     Ok(reply) => {
                         granted = (leader, reply.grant);
-                        refused = Refused::default();
-                        self.take_lease(asked, &reply);
-                        self.rt.sleep(pause).await;
+                        denials = DenialTimer::default();
+                        self.accept_lease(requested_at, &reply);
+                        self.rt.sleep(interval).await;
                     }
                     Err(failure) => tracing::warn!(%failure, "cannot decode a lease reply"),
                 },
@@ -69,12 +69,12 @@ impl Council {
                     tracing::debug!(%failure, "lease request failed; will retry");
                     // The leader is reachable but denies this process a lease.
                     if failure.kind() == Code::Denied
-                        && refused.again(self.rt.now()) >= exit_after(&map)
+                        && denials.record(self.rt.now()) >= exit_after(&map)
                     {
                         let why = "the leader has denied this node a lease for too long";
-                        return self.end_process(why.to_owned());
+                        return self.request_exit(why.to_owned());
                     }
-                    self.rt.sleep(AGAIN.min(pause)).await;
+                    self.rt.sleep(RETRY_DELAY.min(interval)).await;
                     // The leader may have marked this node down. The map would show that.
                     self.fetch_map(None).await;
                 }
@@ -82,35 +82,35 @@ impl Council {
         }
     }
 
-    fn take_lease(self: &Rc<Self>, asked: bb_runtime::Instant, reply: &LeaseReply) {
+    fn accept_lease(self: &Rc<Self>, requested_at: bb_runtime::Instant, reply: &LeaseReply) {
         let held = self.shared.lease.was_held();
         let length = Duration::from_millis(reply.lease_ms.into());
-        self.shared.lease.granted(asked, length, reply.epoch);
+        self.shared.lease.granted(requested_at, length, reply.epoch);
         self.shared.set_tick(Tick(reply.tick));
         if let Some(update) = &reply.map {
-            self.take_update(update);
+            self.apply_map_update(update);
         }
         self.shared.lease.is_valid(self.shared.map().epoch);
         if !held && self.shared.lease.was_held() {
             // The map is now recent enough to delete the local replicas that it does not list.
-            self.follow_replicas();
+            self.update_replicas();
         }
     }
 
     /// Fetches the latest map from `from`, or from the leader.
     pub(super) async fn fetch_map(self: &Rc<Self>, from: Option<NodeId>) {
-        let ask = GetMap { epoch: self.shared.map().epoch, deltas: true };
-        let answer = match from {
-            Some(node) => self.ask(node, Kind::GetMap, &ask).await,
-            None => self.ask_leader(Kind::GetMap, &ask).await,
+        let request = GetMap { epoch: self.shared.map().epoch, deltas: true };
+        let result = match from {
+            Some(node) => self.call_node(node, Kind::GetMap, &request).await,
+            None => self.call_leader(Kind::GetMap, &request).await,
         };
-        match answer.and_then(|body| decode::<GetMapReply>(&body)) {
-            Ok(reply) => self.take_update(&reply),
+        match result.and_then(|body| decode::<GetMapReply>(&body)) {
+            Ok(reply) => self.apply_map_update(&reply),
             Err(failure) => tracing::debug!(%failure, "failed to fetch the cluster map"),
         }
     }
 
-    fn take_update(self: &Rc<Self>, reply: &GetMapReply) {
+    fn apply_map_update(self: &Rc<Self>, reply: &GetMapReply) {
         let map = if reply.delta.is_empty() {
             if reply.map.is_empty() {
                 return;
@@ -120,31 +120,31 @@ impl Council {
             MapDelta::decode_delta(&reply.delta).and_then(|delta| delta.apply(&self.shared.map()))
         };
         match map {
-            Ok(map) => self.put_in_force(map),
+            Ok(map) => self.install_map(map),
             // Either another update arrived first, or the sender runs another version. The latter
             // repeats often, so log at debug level.
             Err(error) => tracing::debug!(%error, "ignoring a cluster map update"),
         }
     }
 
-    async fn report_filled(self: Rc<Self>) {
+    async fn report_backfills_loop(self: Rc<Self>) {
         loop {
             let changed = self.changed.notified();
             let map = self.shared.map();
-            self.filled.borrow_mut().retain(|replica| {
+            self.backfilled.borrow_mut().retain(|replica| {
                 map.partitions.get(replica.partition as usize).is_some_and(|entry| {
                     entry.config == replica.config && entry.filling.contains(&replica.node)
                 })
             });
-            let replicas: Vec<_> = self.filled.borrow().iter().copied().collect();
+            let replicas: Vec<_> = self.backfilled.borrow().iter().copied().collect();
             if replicas.is_empty() {
                 changed.await;
                 continue;
             }
-            if let Err(failure) = self.ask_leader(Kind::Filled, &Filled { replicas }).await {
+            if let Err(failure) = self.call_leader(Kind::Filled, &Filled { replicas }).await {
                 tracing::debug!(%failure, "failed to report completed backfills; will retry");
             }
-            self.rt.sleep(REPORT).await;
+            self.rt.sleep(BACKFILL_REPORT_INTERVAL).await;
         }
     }
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 use bb_cluster::{Change, NewReplicas, Reconfigure};
 use bb_proto::ConfigNumber;
 
-use super::Council;
+use super::Membership;
 use crate::partition::Partition;
 
 /// How long new requests are blocked while operations in flight drain. After that the handover is
 /// abandoned.
-pub(super) const DRAIN: Duration = Duration::from_secs(2);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Council {
+impl Membership {
     pub(super) async fn hand_over_one(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -25,7 +25,7 @@ impl Council {
             return;
         }
         let process = self.shared.process();
-        let drained = self.rt.timeout(DRAIN, partition.drained(config, process)).await;
+        let drained = self.rt.timeout(DRAIN_TIMEOUT, partition.drained(config, process)).await;
         if !drained.unwrap_or(false) {
             // Nothing has been proposed yet, so this node can simply resume.
             partition.end_hand_over(config);
@@ -45,7 +45,7 @@ impl Council {
             if self.reconfigure(NewReplicas { entry, ..change.clone() }).await {
                 self.fetch_map(None).await;
             }
-            self.rt.sleep(super::AGAIN).await;
+            self.rt.sleep(super::RETRY_DELAY).await;
         }
     }
 
@@ -54,6 +54,6 @@ impl Council {
         let partition = change.partition;
         let executed =
             self.propose(Change::Reconfigure(Reconfigure { changes: vec![change] })).await;
-        executed.void.is_empty() && !executed.not_changed.contains(&partition)
+        executed.rejection.is_empty() && !executed.not_changed.contains(&partition)
     }
 }

@@ -5,35 +5,35 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::watched_by;
+use bb_cluster::monitored_by;
 use bb_proto::cluster::{Heartbeat, Suspect};
 use bb_proto::meta::encode;
 use bb_proto::{Kind, NodeId, ServiceClass};
 use bb_runtime::Instant;
 use bb_transport::{Address, Outgoing};
 
-use super::Council;
+use super::Membership;
 
 /// When each monitored process last replied, or when monitoring began.
-type Answers = Rc<RefCell<BTreeMap<(NodeId, u64), Instant>>>;
+type LastReplies = Rc<RefCell<BTreeMap<(NodeId, u64), Instant>>>;
 
-impl Council {
-    pub(super) async fn watch_others(self: Rc<Self>) {
-        let answers = Answers::default();
-        while !self.stopping.get() && self.ending.borrow().is_none() {
+impl Membership {
+    pub(super) async fn heartbeat_loop(self: Rc<Self>) {
+        let last_replies = LastReplies::default();
+        while !self.stopping.get() && self.exit_reason.borrow().is_none() {
             let map = self.shared.map();
             self.rt.sleep(Duration::from_millis(u64::from(map.heartbeat_ms).max(1))).await;
             let now = self.rt.now();
-            let processes: Vec<(NodeId, u64)> = watched_by(&map, self.shared.node)
+            let processes: Vec<(NodeId, u64)> = monitored_by(&map, self.shared.node)
                 .into_iter()
                 .filter_map(|node| Some((node, map.node(node)?.incarnation)))
                 .collect();
-            answers.borrow_mut().retain(|process, _| processes.contains(process));
+            last_replies.borrow_mut().retain(|process, _| processes.contains(process));
             for process in processes {
-                let heard = *answers.borrow_mut().entry(process).or_insert(now);
-                let (this, answers) = (self.clone(), answers.clone());
-                self.rt.spawn(async move { this.beat(process, &answers).await });
-                if now.since(heard) >= Duration::from_millis(map.suspect_ms.into()) {
+                let last_reply = *last_replies.borrow_mut().entry(process).or_insert(now);
+                let (this, last_replies) = (self.clone(), last_replies.clone());
+                self.rt.spawn(async move { this.send_heartbeat(process, &last_replies).await });
+                if now.since(last_reply) >= Duration::from_millis(map.suspect_ms.into()) {
                     let this = self.clone();
                     self.rt.spawn(async move { this.suspect(process).await });
                 }
@@ -41,14 +41,14 @@ impl Council {
         }
     }
 
-    async fn beat(&self, process: (NodeId, u64), answers: &Answers) {
+    async fn send_heartbeat(&self, process: (NodeId, u64), last_replies: &LastReplies) {
         let (node, incarnation) = process;
-        let ask = self.heartbeat(node.0, incarnation);
+        let request = self.heartbeat(node.0, incarnation);
         // A rejection means that the incarnation in the map no longer exists, so it does not count.
-        if self.ask(node, Kind::Heartbeat, &ask).await.is_ok()
-            && let Some(heard) = answers.borrow_mut().get_mut(&process)
+        if self.call_node(node, Kind::Heartbeat, &request).await.is_ok()
+            && let Some(last_reply) = last_replies.borrow_mut().get_mut(&process)
         {
-            *heard = self.rt.now();
+            *last_reply = self.rt.now();
         }
     }
 
@@ -58,20 +58,21 @@ impl Council {
 
     /// Notifies all active nodes of a new map epoch. Otherwise non-voters would learn of it only
     /// with their next lease, and requests for their new roles would wait until then.
-    pub(super) fn tell_of_map(&self) {
+    pub(super) fn broadcast_epoch(&self) {
         let map = self.shared.map();
         let others =
             map.nodes.iter().filter(|node| node.is_active() && node.id != self.shared.node.0);
         for node in others {
             let body = encode(&self.heartbeat(node.id, node.incarnation));
-            let request = Outgoing::new(Kind::Heartbeat, ServiceClass::Control, super::ASK, body);
+            let request =
+                Outgoing::new(Kind::Heartbeat, ServiceClass::Control, super::RPC_TIMEOUT, body);
             self.rt.spawn(self.caller.call(&Address::from(node.address.as_str()), request));
         }
     }
 
     async fn suspect(&self, (node, incarnation): (NodeId, u64)) {
         let report = Suspect { reporter: self.shared.node.0, node: node.0, incarnation };
-        if let Err(failure) = self.ask_leader(Kind::Suspect, &report).await {
+        if let Err(failure) = self.call_leader(Kind::Suspect, &report).await {
             tracing::debug!(node = node.0, %failure, "failed to report an unresponsive node");
         }
     }

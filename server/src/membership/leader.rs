@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    Change, ClusterState, Command, Heard, Judgement, Known, NodeName, NodeState, Reconfigure,
-    Suspicion, Tick, may_take_down, plan,
+    Change, ClusterState, Command, DownDecision, LivenessView, NodeIncarnation, NodeState,
+    PlanInput, Reconfigure, Suspicion, Tick, decide_down, plan,
 };
 use bb_consensus::VoterNumber;
 use bb_mutants::Mutant;
@@ -16,19 +16,19 @@ use bb_proto::{Code, ConfigNumber, Failure, Incarnation, Kind, NodeId, Partition
 use prost::Message;
 
 use super::raft::voter::Voter;
-use super::{Council, Leading, outcome};
+use super::{LeaderState, Membership, outcome};
 
 /// Interval of the leader's main loop.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Iterations of the main loop per planning round.
-const LOOKS_PER_PLAN: u32 = 5;
+const POLLS_PER_PLAN: u32 = 5;
 /// Time before a handover that did not happen is requested again in the same configuration. It is
 /// several times the drain timeout, because each attempt blocks requests for up to two seconds.
-const ASK_AGAIN: Duration = Duration::from_secs(20);
+const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Length of a tick.
 const TICK: Duration = Duration::from_secs(1);
 
-impl Council {
+impl Membership {
     pub(super) async fn lead_when_elected(self: Rc<Self>, voter: Rc<Voter>) {
         loop {
             let changed = voter.consensus.changed().notified();
@@ -39,7 +39,7 @@ impl Council {
                 self.lead(&voter).await;
                 // If leadership could not be confirmed, the group resolves it within an election
                 // timeout.
-                self.rt.sleep(LOOK).await;
+                self.rt.sleep(POLL_INTERVAL).await;
             } else {
                 changed.await;
             }
@@ -49,30 +49,30 @@ impl Council {
     async fn lead(self: &Rc<Self>, voter: &Rc<Voter>) {
         let term = voter.consensus.term();
         tracing::info!(term, "elected Raft leader");
-        *self.leading.borrow_mut() = Leading { term, ..Leading::default() };
+        *self.leading.borrow_mut() = LeaderState { term, ..LeaderState::default() };
         // Never decide on a stale state.
         if voter.consensus.read_barrier().await.is_err() {
             return;
         }
         // The previous leader may have failed before it announced its last changes.
-        self.tell_of_map();
-        let (mut ticked, mut looks) = (self.rt.now(), 0);
+        self.broadcast_epoch();
+        let (mut ticked, mut polls) = (self.rt.now(), 0);
         while voter.is_leader() && voter.consensus.term() == term && !self.stopping.get() {
-            self.note_states(voter);
+            self.track_node_states(voter);
             if self.rt.now().since(ticked) >= TICK {
                 ticked = self.rt.now();
                 let tick = voter.replicated.state().tick.0 + 1;
-                self.order(voter, Command::new(Change::Tick(Tick { tick })));
+                self.spawn_proposal(voter, Command::new(Change::Tick(Tick { tick })));
             }
-            self.judge(voter, term);
-            looks += 1;
-            if looks % LOOKS_PER_PLAN == 0 {
+            self.detect_failures(voter, term);
+            polls += 1;
+            if polls % POLLS_PER_PLAN == 0 {
                 self.plan(voter, term);
                 self.change_voters(voter);
             }
-            self.rt.sleep(LOOK).await;
+            self.rt.sleep(POLL_INTERVAL).await;
         }
-        *self.leading.borrow_mut() = Leading::default();
+        *self.leading.borrow_mut() = LeaderState::default();
     }
 
     fn now(&self) -> Duration {
@@ -80,11 +80,11 @@ impl Council {
     }
 
     /// Proposes a command without waiting for the result.
-    fn order(&self, voter: &Rc<Voter>, command: Command) {
+    fn spawn_proposal(&self, voter: &Rc<Voter>, command: Command) {
         let voter = voter.clone();
         self.rt.spawn(async move {
-            match Self::propose_here(&voter, command.encode_command()).await {
-                Ok(executed) if executed.void.is_empty() => {}
+            match Self::propose_as_leader(&voter, command.encode_command()).await {
+                Ok(executed) if executed.rejection.is_empty() => {}
                 Ok(executed) => tracing::debug!(outcome = outcome(&executed), "command rejected"),
                 Err(failure) => tracing::debug!(%failure, "failed to propose a command"),
             }
@@ -92,7 +92,7 @@ impl Council {
     }
 
     /// Records when each node entered its current state and incarnation.
-    fn note_states(&self, voter: &Voter) {
+    fn track_node_states(&self, voter: &Voter) {
         let now = self.now();
         let state = voter.replicated.state();
         let mut leading = self.leading.borrow_mut();
@@ -110,55 +110,62 @@ impl Council {
             leading.states.insert(id, (node.state, node.incarnation, now));
             let started_at = (!are_all_new).then_some(now);
             let before = leading.leases.get(&id).copied().unwrap_or_default();
-            leading.leases.insert(id, before.of_new_process(started_at));
-            leading.going.remove(&id);
+            leading.leases.insert(id, before.for_new_incarnation(started_at));
+            leading.going_down.remove(&id);
         }
     }
 
-    fn heard_by<T>(&self, voter: &Voter, ask: impl FnOnce(&ClusterState, &Heard<'_>) -> T) -> T {
+    fn with_liveness_view<T>(
+        &self,
+        voter: &Voter,
+        decide: impl FnOnce(&ClusterState, &LivenessView<'_>) -> T,
+    ) -> T {
         let state = voter.replicated.state();
         let leading = self.leading.borrow();
         let since = voter.consensus.leading_since().unwrap_or_else(|| self.rt.now());
-        ask(
+        decide(
             &state,
-            &Heard {
+            &LivenessView {
                 now: self.now(),
                 leader: self.shared.node,
                 elected_at: Duration::from_nanos(since.as_nanos()),
                 suspicions: &leading.suspicions,
                 leases: &leading.leases,
-                going: &leading.going,
+                going_down: &leading.going_down,
             },
         )
     }
 
-    fn judge(&self, voter: &Rc<Voter>, term: u64) {
-        let active: Vec<NodeName> = {
+    fn detect_failures(&self, voter: &Rc<Voter>, term: u64) {
+        let active: Vec<NodeIncarnation> = {
             let state = voter.replicated.state();
             let active = state.map.nodes.iter().filter(|node| node.is_active());
-            active.map(|node| NodeName { node: node.id, incarnation: node.incarnation }).collect()
+            active
+                .map(|node| NodeIncarnation { node: node.id, incarnation: node.incarnation })
+                .collect()
         };
         for name in active {
-            let is_damaged = self.leading.borrow().damaged.contains(&NodeId(name.node));
-            if is_damaged {
+            let is_corrupt = self.leading.borrow().corrupt.contains(&NodeId(name.node));
+            if is_corrupt {
                 // This also denies a lease to a process that has just started.
-                self.leading.borrow_mut().going.insert(NodeId(name.node));
+                self.leading.borrow_mut().going_down.insert(NodeId(name.node));
             }
             // Decide one node at a time, so that no more go down than the map allows.
-            let judgement =
-                self.heard_by(voter, |state, heard| may_take_down(state, NodeId(name.node), heard));
-            if judgement == Judgement::Stays {
+            let decision = self.with_liveness_view(voter, |state, view| {
+                decide_down(state, NodeId(name.node), view)
+            });
+            if decision == DownDecision::Keep {
                 continue;
             }
-            if self.leading.borrow_mut().going.insert(NodeId(name.node)) {
+            if self.leading.borrow_mut().going_down.insert(NodeId(name.node)) {
                 tracing::warn!(
                     node = name.node,
                     "node is unresponsive or its log is corrupt; marking it down"
                 );
             }
-            if judgement == Judgement::GoesNow || Mutant::SkipLeaseWait.is_active() {
-                let change = if is_damaged { Change::Damaged(name) } else { Change::Down(name) };
-                self.order(voter, Command::of_term(change, term));
+            if decision == DownDecision::DownNow || Mutant::SkipLeaseWait.is_active() {
+                let change = if is_corrupt { Change::Damaged(name) } else { Change::Down(name) };
+                self.spawn_proposal(voter, Command::in_term(change, term));
             }
         }
     }
@@ -168,34 +175,34 @@ impl Council {
         let next = {
             let state = voter.replicated.state();
             let mut leading = self.leading.borrow_mut();
-            leading.filled.retain(|replica| is_filled(&state, replica));
+            leading.backfilled.retain(|replica| is_current_backfill(&state, replica));
             let filled: BTreeSet<(PartitionId, NodeId)> = leading
-                .filled
+                .backfilled
                 .iter()
                 .map(|replica| (PartitionId(replica.partition), NodeId(replica.node)))
                 .collect();
-            let for_how_long: BTreeMap<NodeId, Duration> = leading
+            let time_in_state: BTreeMap<NodeId, Duration> = leading
                 .states
                 .iter()
                 .map(|(node, (_, _, since))| (*node, now.saturating_sub(*since)))
                 .collect();
-            let known = Known {
+            let known = PlanInput {
                 leader: self.shared.node,
-                for_how_long: &for_how_long,
-                filled: &filled,
+                time_in_state: &time_in_state,
+                backfilled: &filled,
                 load: &BTreeMap::new(),
             };
             plan(&state.map, &known, &self.limits)
         };
         for command in next.commands {
-            self.order(voter, Command { term, ..command });
+            self.spawn_proposal(voter, Command { term, ..command });
         }
-        self.ask_for_handovers(voter, next.handovers);
+        self.request_handovers(voter, next.handovers);
     }
 
     /// Requests each handover once per configuration, and retries later. The primary may not have
     /// drained in time, or the request may have been lost.
-    fn ask_for_handovers(&self, voter: &Rc<Voter>, wanted: Vec<bb_cluster::NewReplicas>) {
+    fn request_handovers(&self, voter: &Rc<Voter>, wanted: Vec<bb_cluster::NewReplicas>) {
         let now = self.now();
         let mut by_node: BTreeMap<NodeId, Reconfigure> = BTreeMap::new();
         for change in wanted {
@@ -203,11 +210,11 @@ impl Council {
             let primary =
                 voter.replicated.state().map.partition(id).map(|entry| NodeId(entry.primary));
             let Some(primary) = primary else { continue };
-            let handed = &mut self.leading.borrow_mut().handed;
-            let asked = handed.get(&id).is_some_and(|(before, at)| {
-                *before == config && now.saturating_sub(*at) < ASK_AGAIN
+            let handed = &mut self.leading.borrow_mut().handover_requests;
+            let requested = handed.get(&id).is_some_and(|(before, at)| {
+                *before == config && now.saturating_sub(*at) < HANDOVER_RETRY_INTERVAL
             });
-            if !asked {
+            if !requested {
                 handed.insert(id, (config, now));
                 by_node.entry(primary).or_default().changes.push(change);
             }
@@ -216,7 +223,8 @@ impl Council {
             let Some(address) = self.shared.address_of(node) else { continue };
             let body = HandOver { reconfigure: reconfigure.encode_to_vec() }.encode_to_vec();
             let class = bb_proto::ServiceClass::Control;
-            let request = bb_transport::Outgoing::new(Kind::HandOver, class, super::ASK, body);
+            let request =
+                bb_transport::Outgoing::new(Kind::HandOver, class, super::RPC_TIMEOUT, body);
             self.rt.spawn(self.caller.call(&address, request));
         }
     }
@@ -255,16 +263,19 @@ impl Council {
     }
 
     /// Grants a lease.
-    pub(super) async fn grant(self: &Rc<Self>, ask: LeaseRequest) -> Result<LeaseReply, Failure> {
+    pub(super) async fn grant_lease(
+        self: &Rc<Self>,
+        request: LeaseRequest,
+    ) -> Result<LeaseReply, Failure> {
         let voter = self.leading_voter()?;
         let barrier = voter.consensus.read_barrier().await;
         if barrier.is_err() {
             return Err(self.not_leader());
         }
         // No await from here on: the checks and the grant must be atomic.
-        self.follow_state(&voter);
+        self.sync_from_raft(&voter);
         let now = self.now();
-        let node = NodeId(ask.node);
+        let node = NodeId(request.node);
         let mut leading = self.leading.borrow_mut();
         let leading = &mut *leading;
         if leading.term != voter.consensus.term() {
@@ -273,9 +284,9 @@ impl Council {
         let state = voter.replicated.state();
         let entry = state.map.node(node);
         let active = entry.is_some_and(|entry| {
-            entry.state() == NodeState::Active && entry.incarnation == ask.incarnation
+            entry.state() == NodeState::Active && entry.incarnation == request.incarnation
         });
-        if !active || leading.going.contains(&node) {
+        if !active || leading.going_down.contains(&node) {
             return Err(Failure::new(
                 Code::Denied,
                 "this incarnation is down or is being marked down",
@@ -283,7 +294,7 @@ impl Council {
         }
         let seen = leading.leases.entry(node).or_default();
         let last = leading.last_grants.get(&node).copied();
-        if ask.granted != 0 && last == Some(ask.granted) {
+        if request.granted != 0 && last == Some(request.granted) {
             seen.renewed_at = Some(now);
         }
         let length = Duration::from_millis(state.map.lease_ms.into());
@@ -294,12 +305,12 @@ impl Council {
             lease_ms: state.map.lease_ms,
             epoch: state.map.epoch,
             tick: state.tick.0,
-            map: Some(self.map_update(ask.epoch, true)),
+            map: Some(self.map_update(request.epoch, true)),
             grant: leading.grants,
         })
     }
 
-    pub(super) fn take_suspicion(&self, report: &Suspect) -> Result<(), Failure> {
+    pub(super) fn handle_suspect(&self, report: &Suspect) -> Result<(), Failure> {
         self.leading_voter()?;
         let now = self.now();
         let mut leading = self.leading.borrow_mut();
@@ -323,9 +334,9 @@ impl Council {
         Ok(())
     }
 
-    pub(super) fn take_filled(&self, replicas: Vec<FilledReplica>) -> Result<(), Failure> {
+    pub(super) fn handle_backfilled(&self, replicas: Vec<FilledReplica>) -> Result<(), Failure> {
         self.leading_voter()?;
-        self.leading.borrow_mut().filled.extend(replicas);
+        self.leading.borrow_mut().backfilled.extend(replicas);
         Ok(())
     }
 
@@ -340,7 +351,7 @@ impl Council {
     }
 }
 
-fn is_filled(state: &ClusterState, replica: &FilledReplica) -> bool {
+fn is_current_backfill(state: &ClusterState, replica: &FilledReplica) -> bool {
     state.map.partition(PartitionId(replica.partition)).is_some_and(|entry| {
         entry.config == replica.config && entry.filling.contains(&replica.node)
     })

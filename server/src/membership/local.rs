@@ -14,7 +14,7 @@ use prost::Message;
 use crate::context::Stream;
 
 /// Delay before a retry.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Version of the records of this stream.
 const FORMAT_VERSION: u32 = 1;
@@ -107,13 +107,13 @@ impl LocalState {
 }
 
 /// Maintains the local state stream while the node runs.
-pub struct Local {
+pub struct LocalStore {
     rt: Rt,
     log: Rc<Log>,
     state: RefCell<LocalState>,
 }
 
-impl Local {
+impl LocalStore {
     /// Continues from the replayed state.
     pub fn new(rt: Rt, log: Rc<Log>, state: LocalState) -> Rc<Self> {
         Rc::new(Self { rt, log, state: RefCell::new(state) })
@@ -124,28 +124,28 @@ impl Local {
     ///
     /// # Errors
     /// If the log fails.
-    pub async fn begin(&self, incarnation: Incarnation) -> Result<(), LogError> {
+    pub async fn begin_incarnation(&self, incarnation: Incarnation) -> Result<(), LogError> {
         let record = LocalRecord {
             version: FORMAT_VERSION,
             incarnation: Some(incarnation.0),
             ..LocalRecord::default()
         };
         let bytes = record.encode_to_vec();
-        let mut room = self.log.admit(Class::Start, bytes.len()).await?;
-        self.log.append(Stream::Node.id(), &mut room, &bytes)?.durable.await?;
+        let mut reservation = self.log.admit(Class::Start, bytes.len()).await?;
+        self.log.append(Stream::Node.id(), &mut reservation, &bytes)?.durable.await?;
         self.state.borrow_mut().incarnation = incarnation.0;
         Ok(())
     }
 
     /// Persists a newer map if its devices, addresses or voters differ. This is redundant on a
     /// voter, but cheap.
-    pub(super) fn note_map(self: &Rc<Self>, map: &ClusterMap) {
+    pub(super) fn persist_map(self: &Rc<Self>, map: &ClusterMap) {
         let known = self.state.borrow().map();
         let same = known.is_ok_and(|known| {
-            let places = |map: &ClusterMap| -> Vec<_> {
+            let endpoints = |map: &ClusterMap| -> Vec<_> {
                 map.nodes.iter().map(|n| (n.id, n.address.clone(), n.voter)).collect()
             };
-            known.devices == map.devices && places(&known) == places(map)
+            known.devices == map.devices && endpoints(&known) == endpoints(map)
         });
         if same {
             return;
@@ -162,7 +162,7 @@ impl Local {
                 match written {
                     Ok(()) => return,
                     // The checkpoint in progress may hold an older map.
-                    Err(LogError::CheckpointUnderWay { .. }) => this.rt.sleep(AGAIN).await,
+                    Err(LogError::CheckpointInProgress { .. }) => this.rt.sleep(RETRY_DELAY).await,
                     Err(error) => {
                         tracing::warn!(%error, "failed to write the cluster map to the commit log");
                         return;

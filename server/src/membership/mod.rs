@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bb_cluster::{ClusterMap, Executed, LeaseSeen, MapHistory, PlanLimits, Suspicion};
+use bb_cluster::{ClusterMap, CommandResult, LeaseHistory, MapHistory, PlanLimits, Suspicion};
 use bb_commitlog::Log;
 use bb_proto::cluster::FilledReplica;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
@@ -41,27 +41,27 @@ use bb_transport::Caller;
 use crate::context::{Context, Shared};
 use crate::partition::PartitionHost;
 
-pub use local::{Local, LocalState};
-pub use raft::state_machine::Replicated;
-pub use raft::storage::{Ballots, LogStore};
-pub use raft::voter::{VoterError, found};
+pub use local::{LocalState, LocalStore};
+pub use raft::state_machine::ReplicatedState;
+pub use raft::storage::{RaftReplay, RaftStorage};
+pub use raft::voter::{VoterError, create_raft_group};
 
 use raft::voter::Voter;
 
 /// Timeout of one request between nodes.
-const ASK: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error for a node that may not rejoin with its current log.
-const GIVEN_UP: &str = "this node was removed from the cluster or its commit log is corrupt";
+const NODE_REMOVED: &str = "this node was removed from the cluster or its commit log is corrupt";
 /// Delay before a retry.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The membership service of one node.
-pub struct Council {
+pub struct Membership {
     rt: Rt,
     log: Rc<Log>,
     caller: Rc<dyn Caller>,
     shared: Rc<Shared>,
-    local: Rc<Local>,
+    local: Rc<LocalStore>,
     voter: RefCell<Option<Rc<Voter>>>,
     /// Computes deltas up to this node's current map.
     history: RefCell<MapHistory>,
@@ -70,14 +70,14 @@ pub struct Council {
     joined: Cell<bool>,
     changed: Notify,
     /// Why this process must exit, if it must.
-    ending: RefCell<Option<String>>,
+    exit_reason: RefCell<Option<String>>,
     /// The node was removed from the cluster or its log is corrupt, so a restart would not help.
-    given_up: Cell<bool>,
+    removed: Cell<bool>,
     /// The last known leader.
     leader: Cell<Option<NodeId>>,
     /// Completed backfills to report to the leader.
-    filled: RefCell<BTreeSet<FilledReplica>>,
-    leading: RefCell<Leading>,
+    backfilled: RefCell<BTreeSet<FilledReplica>>,
+    leading: RefCell<LeaderState>,
     limits: PlanLimits,
     stopping: Cell<bool>,
     /// Nodes whose corrupt logs are being reported.
@@ -87,58 +87,58 @@ pub struct Council {
 
 /// The leader's state for its term. Empty on other nodes.
 #[derive(Default)]
-struct Leading {
+struct LeaderState {
     term: u64,
     grants: u64,
     last_grants: BTreeMap<NodeId, u64>,
     /// Nodes that have a corrupt log and may still hold a lease.
-    damaged: BTreeSet<NodeId>,
-    leases: BTreeMap<NodeId, LeaseSeen>,
+    corrupt: BTreeSet<NodeId>,
+    leases: BTreeMap<NodeId, LeaseHistory>,
     suspicions: Vec<Suspicion>,
-    going: BTreeSet<NodeId>,
-    filled: BTreeSet<FilledReplica>,
+    going_down: BTreeSet<NodeId>,
+    backfilled: BTreeSet<FilledReplica>,
     states: BTreeMap<NodeId, (i32, u64, Duration)>,
     /// The configuration and time of the last handover request for each partition.
-    handed: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
+    handover_requests: BTreeMap<PartitionId, (ConfigNumber, Duration)>,
 }
 
 /// The inputs of [`Membership::new`].
-pub struct Begin {
+pub struct MembershipInit {
     /// The node's local state.
-    pub local: Rc<Local>,
+    pub local: Rc<LocalStore>,
     /// The replayed Raft log.
-    pub ballots: Ballots,
+    pub raft_log: RaftReplay,
     /// Rate limits of the planner, used while this node is the leader.
     pub limits: PlanLimits,
 }
 
-impl Council {
+impl Membership {
     /// Creates the service. It does not announce the node until [`Membership::start`].
-    pub fn new(ctx: &Context, begin: Begin) -> Result<Rc<Self>, VoterError> {
+    pub fn new(ctx: &Context, init: MembershipInit) -> Result<Rc<Self>, VoterError> {
         let map = ctx.shared.map();
-        let council = Rc::new(Self {
+        let membership = Rc::new(Self {
             rt: ctx.rt.clone(),
             log: ctx.log.clone(),
             caller: ctx.caller.clone(),
             shared: ctx.shared.clone(),
-            local: begin.local,
+            local: init.local,
             voter: RefCell::default(),
             history: RefCell::new(MapHistory::new(&map)),
             partitions: RefCell::default(),
             joined: Cell::new(false),
             changed: Notify::new(),
-            ending: RefCell::default(),
-            given_up: Cell::new(false),
+            exit_reason: RefCell::default(),
+            removed: Cell::new(false),
             leader: Cell::new(None),
-            filled: RefCell::default(),
+            backfilled: RefCell::default(),
             leading: RefCell::default(),
-            limits: begin.limits,
+            limits: init.limits,
             stopping: Cell::new(false),
             reporting: RefCell::default(),
             fetching: Cell::new(false),
         });
-        council.begin_voting(begin.ballots)?;
-        Ok(council)
+        membership.start_voter(init.raft_log)?;
+        Ok(membership)
     }
 
     /// Joins the cluster as a new incarnation, and then keeps `partitions` in step with the map.
@@ -166,10 +166,10 @@ impl Council {
 
     /// Waits until this process must exit, and returns the reason. The caller should restart it
     /// unless [`Membership::is_removed`].
-    pub async fn must_end(&self) -> String {
+    pub async fn wait_for_exit(&self) -> String {
         loop {
             let changed = self.changed.notified();
-            if let Some(why) = &*self.ending.borrow() {
+            if let Some(why) = &*self.exit_reason.borrow() {
                 return why.clone();
             }
             changed.await;
@@ -178,20 +178,20 @@ impl Council {
 
     /// Whether the cluster refuses this node with its current log. The operator must then
     /// intervene.
-    pub fn is_given_up(&self) -> bool {
-        self.given_up.get()
+    pub fn is_removed(&self) -> bool {
+        self.removed.get()
     }
 
     /// Exits without a restart: no process can serve with this log.
-    fn end_for_good(&self, why: String) {
-        self.given_up.set(true);
-        self.end_process(why);
+    fn exit_permanently(&self, why: String) {
+        self.removed.set(true);
+        self.request_exit(why);
     }
 
-    fn end_process(&self, why: String) {
+    fn request_exit(&self, why: String) {
         tracing::warn!(why, "this process must exit");
         self.shared.lease.end();
-        self.ending.borrow_mut().get_or_insert(why);
+        self.exit_reason.borrow_mut().get_or_insert(why);
         self.changed.notify_all();
     }
 
@@ -200,7 +200,7 @@ impl Council {
         self.stopping.set(true);
         self.shared.lease.end();
         if let Some(voter) = &*self.voter.borrow() {
-            voter.consensus.end();
+            voter.consensus.shutdown();
         }
     }
 
@@ -224,64 +224,66 @@ impl Council {
     }
 
     /// Checkpoints the Raft stream. Returns `None` if this node is not a voter.
-    pub(crate) fn checkpoint_votes(&self) -> Option<raft::storage::Written> {
+    pub(crate) fn checkpoint_raft_log(&self) -> Option<raft::storage::WriteFuture> {
         self.voter.borrow().as_ref().map(|voter| voter.store.checkpoint_now())
     }
 
     /// The node's local state.
-    pub(crate) const fn local(&self) -> &Rc<Local> {
+    pub(crate) const fn local(&self) -> &Rc<LocalStore> {
         &self.local
     }
 
     /// Installs `map` if it is newer than the current one, and acts on it.
-    fn put_in_force(self: &Rc<Self>, map: ClusterMap) {
+    fn install_map(self: &Rc<Self>, map: ClusterMap) {
         let before = self.shared.map();
         if map.epoch <= before.epoch {
             return;
         }
         self.history.borrow_mut().changed(&before, &map);
-        let place = map.node(self.shared.node).cloned();
+        let entry = map.node(self.shared.node).cloned();
         self.caller.set_rails(&map.rails());
         self.shared.set_map(map);
-        self.local.note_map(&self.shared.map());
-        self.follow_voting();
+        self.local.persist_map(&self.shared.map());
+        self.update_voter();
         if !self.joined.get() {
             return;
         }
         if self.leading_voter().is_ok() {
-            self.tell_of_map();
+            self.broadcast_epoch();
         }
-        match place {
-            Some(node) if node.damaged || node.has_left() => self.end_for_good(GIVEN_UP.to_owned()),
-            Some(node) if node.is_active() && node.incarnation == self.shared.incarnation.0 => {
-                self.follow_replicas();
+        match entry {
+            Some(node) if node.damaged || node.has_left() => {
+                self.exit_permanently(NODE_REMOVED.to_owned())
             }
-            _ => self.end_process("the cluster has marked this node down".to_owned()),
+            Some(node) if node.is_active() && node.incarnation == self.shared.incarnation.0 => {
+                self.update_replicas();
+            }
+            _ => self.request_exit("the cluster has marked this node down".to_owned()),
         }
     }
 
-    fn follow_replicas(&self) {
+    fn update_replicas(&self) {
         if let Some(host) = self.partitions.borrow().upgrade() {
             host.follow_map(self.shared.lease.was_held());
         }
     }
 }
 
-impl crate::partition::Council for Rc<Council> {
-    fn damaged(&self, node: NodeId, why: &str) {
+impl crate::partition::MembershipHooks for Rc<Membership> {
+    fn report_corrupt_log(&self, node: NodeId, why: &str) {
         tracing::error!(node = node.0, why, "a node's commit log has lost acknowledged records");
         if self.reporting.borrow_mut().insert(node) {
             let (this, why) = (self.clone(), why.to_owned());
             self.rt.spawn(async move {
-                this.report_damage(node, &why).await;
+                this.report_corruption(node, &why).await;
                 this.reporting.borrow_mut().remove(&node);
             });
         }
     }
 
-    fn filled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId) {
+    fn backfilled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId) {
         let replica = FilledReplica { partition: partition.0, config: config.0, node: node.0 };
-        if self.filled.borrow_mut().insert(replica) {
+        if self.backfilled.borrow_mut().insert(replica) {
             self.changed.notify_all();
         }
     }
@@ -298,6 +300,6 @@ impl crate::partition::Council for Rc<Council> {
 }
 
 /// Describes a command's result for log messages.
-fn outcome(executed: &Executed) -> &str {
-    if executed.void.is_empty() { "done" } else { &executed.void }
+fn outcome(executed: &CommandResult) -> &str {
+    if executed.rejection.is_empty() { "done" } else { &executed.rejection }
 }

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use bb_cluster::{Change, Command, DeviceName, Executed, NodeName, Started};
+use bb_cluster::{Change, Command, CommandResult, DeviceIncarnation, NodeIncarnation, Started};
 use bb_mutants::Mutant;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{decode, encode};
@@ -11,11 +11,11 @@ use bb_transport::{CallError, Outgoing};
 use prost::Message;
 
 use super::raft::voter::Voter;
-use super::{AGAIN, ASK, Council, GIVEN_UP, outcome};
+use super::{Membership, NODE_REMOVED, RETRY_DELAY, RPC_TIMEOUT, outcome};
 
-impl Council {
+impl Membership {
     /// Calls one node.
-    pub(super) async fn ask<M: Message>(
+    pub(super) async fn call_node<M: Message>(
         &self,
         node: NodeId,
         kind: Kind,
@@ -26,9 +26,9 @@ impl Council {
             .shared
             .address_of(node)
             .ok_or_else(|| busy(&"the node is not in the cluster map"))?;
-        let request = Outgoing::new(kind, ServiceClass::Control, ASK, encode(message));
+        let request = Outgoing::new(kind, ServiceClass::Control, RPC_TIMEOUT, encode(message));
         match self.caller.call(&address, request).await {
-            Ok(answer) => Ok(answer.body),
+            Ok(reply) => Ok(reply.body),
             Err(CallError::Refused(failure, _)) => Err(failure),
             Err(error) => Err(busy(&error)),
         }
@@ -36,14 +36,14 @@ impl Council {
 
     /// Calls the leader. If it is unknown, calls a random voter and remembers the leader hint in
     /// its reply.
-    pub(super) async fn ask_leader<M: Message>(
+    pub(super) async fn call_leader<M: Message>(
         &self,
         kind: Kind,
         message: &M,
     ) -> Result<Vec<u8>, Failure> {
-        let leader = self.leader().unwrap_or_else(|| self.some_voter());
-        let answer = self.ask(leader, kind, message).await;
-        match &answer {
+        let leader = self.leader().unwrap_or_else(|| self.random_voter());
+        let reply = self.call_node(leader, kind, message).await;
+        match &reply {
             Ok(_) => self.leader.set(Some(leader)),
             Err(failure) if failure.kind() == Code::NotLeader => {
                 let hint = u32::try_from(failure.value).unwrap_or(0);
@@ -52,10 +52,10 @@ impl Council {
             Err(failure) if failure.kind() == Code::Busy => self.leader.set(None),
             Err(_) => {}
         }
-        answer
+        reply
     }
 
-    fn some_voter(&self) -> NodeId {
+    fn random_voter(&self) -> NodeId {
         let map = self.shared.map();
         let voters: Vec<u32> =
             map.nodes.iter().filter(|node| node.voter != 0).map(|node| node.id).collect();
@@ -69,20 +69,24 @@ impl Council {
     }
 
     /// Proposes a command without retrying.
-    pub(super) async fn propose_once(&self, command: &Command) -> Result<Executed, Failure> {
+    pub(super) async fn propose_once(&self, command: &Command) -> Result<CommandResult, Failure> {
         let own = self.voter.borrow().clone().filter(|voter| voter.is_leader());
         if let Some(voter) = own {
-            self.check_role(&voter, command)?;
-            return Self::propose_here(&voter, command.encode_command()).await;
+            self.check_lease_expired(&voter, command)?;
+            return Self::propose_as_leader(&voter, command.encode_command()).await;
         }
-        let ask = Propose { command: command.encode_command() };
-        let reply: ProposeReply = decode(&self.ask_leader(Kind::Propose, &ask).await?)?;
+        let request = Propose { command: command.encode_command() };
+        let reply: ProposeReply = decode(&self.call_leader(Kind::Propose, &request).await?)?;
         decode(&reply.outcome)
     }
 
     /// Defers a `Damaged` command for an active node, which may still be serving. The leader
     /// proposes the command itself once the node's leases have expired.
-    pub(super) fn check_role(&self, voter: &Voter, command: &Command) -> Result<(), Failure> {
+    pub(super) fn check_lease_expired(
+        &self,
+        voter: &Voter,
+        command: &Command,
+    ) -> Result<(), Failure> {
         let Some(Change::Damaged(name)) = &command.change else { return Ok(()) };
         let is_serving = voter.replicated.state().map.is_active(name.node);
         if !is_serving || Mutant::SkipLeaseWait.is_active() {
@@ -90,17 +94,17 @@ impl Council {
         }
         let mut leading = self.leading.borrow_mut();
         if leading.term == voter.consensus.term() {
-            leading.damaged.insert(NodeId(name.node));
+            leading.corrupt.insert(NodeId(name.node));
         }
         Err(Failure::new(Code::Busy, "the node may still hold a lease"))
     }
 
     /// Proposes a command on this node, which must be the leader.
-    pub(super) async fn propose_here(
+    pub(super) async fn propose_as_leader(
         voter: &Rc<Voter>,
         command: Vec<u8>,
-    ) -> Result<Executed, Failure> {
-        let command = Self::in_term(command, voter.consensus.term());
+    ) -> Result<CommandResult, Failure> {
+        let command = Self::stamp_term(command, voter.consensus.term());
         match voter.consensus.propose(command).await {
             Ok(bytes) => decode(&bytes),
             Err(bb_consensus::ProposeError::NotLeader(_)) => Err(Failure::new(Code::NotLeader, "")),
@@ -109,14 +113,14 @@ impl Council {
     }
 
     /// Retries a proposal until it is applied or rejected.
-    pub(super) async fn propose(&self, change: Change) -> Executed {
+    pub(super) async fn propose(&self, change: Change) -> CommandResult {
         let command = Command::new(change);
         loop {
             match self.propose_once(&command).await {
                 Ok(executed) => return executed,
                 Err(failure) => {
                     tracing::debug!(%failure, "failed to propose a command; will retry");
-                    self.rt.sleep(AGAIN).await;
+                    self.rt.sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -135,19 +139,19 @@ impl Council {
         tracing::debug!(outcome = outcome(&executed), "announced this incarnation");
         self.fetch_map(None).await;
         let map = self.shared.map();
-        let place = map.node(self.shared.node);
-        match place {
+        let entry = map.node(self.shared.node);
+        match entry {
             Some(node) if node.incarnation == self.shared.incarnation.0 => Ok(()),
-            Some(node) if node.damaged || node.has_left() => Err(GIVEN_UP.to_owned()),
-            _ if executed.void.is_empty() => Ok(()),
-            _ => Err(executed.void),
+            Some(node) if node.damaged || node.has_left() => Err(NODE_REMOVED.to_owned()),
+            _ if executed.rejection.is_empty() => Ok(()),
+            _ => Err(executed.rejection),
         }
     }
 
     /// Marks a device of this node as permanently failed in the map.
-    pub async fn give_up_device(self: &Rc<Self>, device: DeviceId) {
+    pub async fn mark_device_failed(self: &Rc<Self>, device: DeviceId) {
         let incarnation = self.shared.map().device_incarnation(device).0;
-        let name = DeviceName { device: device.0, incarnation };
+        let name = DeviceIncarnation { device: device.0, incarnation };
         let executed = self.propose(Change::DeviceFailed(name)).await;
         tracing::warn!(%device, outcome = outcome(&executed), "marked the device as failed in the cluster map");
         self.fetch_map(None).await;
@@ -155,20 +159,20 @@ impl Council {
 
     /// Reports a node's log as corrupt. Retries if the node restarts meanwhile, because the new
     /// incarnation has the same log.
-    pub(super) async fn report_damage(self: &Rc<Self>, node: NodeId, why: &str) {
+    pub(super) async fn report_corruption(self: &Rc<Self>, node: NodeId, why: &str) {
         loop {
             let known = self.shared.map().node(node).cloned();
             let Some(entry) = known.filter(|node| !node.damaged && !node.has_left()) else {
                 return;
             };
-            let name = NodeName { node: node.0, incarnation: entry.incarnation };
+            let name = NodeIncarnation { node: node.0, incarnation: entry.incarnation };
             match self.propose_once(&Command::new(Change::Damaged(name))).await {
                 Ok(executed) => {
                     let outcome = outcome(&executed);
                     tracing::warn!(node = node.0, why, outcome, "reported a corrupt commit log");
                     self.fetch_map(None).await;
                     let now = self.shared.map().node(node).map(|node| node.incarnation);
-                    if executed.void.is_empty() || now == Some(entry.incarnation) {
+                    if executed.rejection.is_empty() || now == Some(entry.incarnation) {
                         return;
                     }
                 }
@@ -176,7 +180,7 @@ impl Council {
                     tracing::debug!(%failure, "failed to report a corrupt commit log; will retry")
                 }
             }
-            self.rt.sleep(AGAIN).await;
+            self.rt.sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -12,12 +12,12 @@ use bb_proto::meta::{Done, GetMap, GetMapReply, decode, encode};
 use bb_proto::{Code, Failure, Kind, NodeId, PartitionId};
 use bb_transport::{Incoming, Response};
 
-use super::Council;
+use super::Membership;
 use super::raft::voter::Voter;
 use crate::authorize::check_server;
-use crate::partition::Council as _;
+use crate::partition::MembershipHooks as _;
 
-impl Council {
+impl Membership {
     /// Handles a membership request.
     ///
     /// # Errors
@@ -28,27 +28,27 @@ impl Council {
             return Ok(Response::body(encode(&self.get_map(decode(body)?))));
         }
         check_server(&request.peer)?;
-        let answer = match request.header.kind {
+        let reply = match request.header.kind {
             Kind::Raft => {
-                self.take_votes(&decode(body)?);
+                self.handle_raft(&decode(body)?);
                 encode(&Done {})
             }
-            Kind::Propose => encode(&self.take_proposal(decode(body)?).await?),
-            Kind::Lease => encode(&self.grant(decode::<LeaseRequest>(body)?).await?),
+            Kind::Propose => encode(&self.handle_propose(decode(body)?).await?),
+            Kind::Lease => encode(&self.grant_lease(decode::<LeaseRequest>(body)?).await?),
             Kind::Heartbeat => {
-                self.beat_back(decode(body)?)?;
+                self.handle_heartbeat(decode(body)?)?;
                 encode(&Done {})
             }
             Kind::Suspect => {
-                self.take_suspicion(&decode::<Suspect>(body)?)?;
+                self.handle_suspect(&decode::<Suspect>(body)?)?;
                 encode(&Done {})
             }
             Kind::Filled => {
-                self.take_filled(decode::<Filled>(body)?.replicas)?;
+                self.handle_backfilled(decode::<Filled>(body)?.replicas)?;
                 encode(&Done {})
             }
             Kind::HandOver => {
-                self.take_handover(&decode(body)?)?;
+                self.handle_handover(&decode(body)?)?;
                 encode(&Done {})
             }
             kind => {
@@ -58,25 +58,25 @@ impl Council {
                 ));
             }
         };
-        Ok(Response::body(answer))
+        Ok(Response::body(reply))
     }
 
-    fn get_map(self: &Rc<Self>, ask: GetMap) -> GetMapReply {
+    fn get_map(self: &Rc<Self>, request: GetMap) -> GetMapReply {
         if let Some(voter) = &*self.voter.borrow() {
-            self.follow_state(voter);
+            self.sync_from_raft(voter);
         }
-        self.map_update(ask.epoch, ask.deltas)
+        self.map_update(request.epoch, request.deltas)
     }
 
     /// Installs the map and tick from this voter's applied state.
-    pub(super) fn follow_state(self: &Rc<Self>, voter: &Voter) {
+    pub(super) fn sync_from_raft(self: &Rc<Self>, voter: &Voter) {
         let newer = {
             let state = voter.replicated.state();
             self.shared.set_tick(state.tick);
             (state.map.epoch > self.shared.map().epoch).then(|| state.map.clone())
         };
         if let Some(map) = newer {
-            self.put_in_force(map);
+            self.install_map(map);
         }
     }
 
@@ -94,11 +94,11 @@ impl Council {
         }
     }
 
-    fn take_votes(&self, messages: &RaftMessages) {
+    fn handle_raft(&self, messages: &RaftMessages) {
         let voter = self.voter.borrow().clone();
         let Some(voter) = voter else { return };
         let from = VoterNumber(messages.from);
-        voter.moved.heard(&self.shared.map(), from, &messages.address);
+        voter.moved.record(&self.shared.map(), from, &messages.address);
         for message in &messages.messages {
             if let Err(error) = voter.consensus.step(from, message) {
                 tracing::debug!(%error, from = messages.from, "dropped a Raft message");
@@ -106,26 +106,26 @@ impl Council {
         }
     }
 
-    async fn take_proposal(self: &Rc<Self>, ask: Propose) -> Result<ProposeReply, Failure> {
+    async fn handle_propose(self: &Rc<Self>, request: Propose) -> Result<ProposeReply, Failure> {
         let voter = self.leading_voter()?;
         // A command that cannot be decoded is rejected when it is applied.
-        if let Ok(command) = Command::decode_command(&ask.command) {
-            self.check_role(&voter, &command)?;
+        if let Ok(command) = Command::decode_command(&request.command) {
+            self.check_lease_expired(&voter, &command)?;
         }
-        let executed = match Self::propose_here(&voter, ask.command).await {
+        let executed = match Self::propose_as_leader(&voter, request.command).await {
             Err(failure) if failure.kind() == Code::NotLeader => return Err(self.not_leader()),
             other => other?,
         };
-        self.follow_state(&voter);
+        self.sync_from_raft(&voter);
         Ok(ProposeReply { epoch: self.shared.map().epoch, outcome: encode(&executed) })
     }
 
-    fn beat_back(self: &Rc<Self>, ask: Heartbeat) -> Result<(), Failure> {
-        if ask.epoch > self.shared.map().epoch {
-            self.refresh_map(Some(NodeId(ask.from)));
+    fn handle_heartbeat(self: &Rc<Self>, request: Heartbeat) -> Result<(), Failure> {
+        if request.epoch > self.shared.map().epoch {
+            self.refresh_map(Some(NodeId(request.from)));
         }
         let me = (self.shared.node.0, self.shared.incarnation.0);
-        if (ask.node, ask.incarnation) == me {
+        if (request.node, request.incarnation) == me {
             Ok(())
         } else {
             let text = format!("this is node {} in incarnation {}", me.0, me.1);
@@ -133,8 +133,8 @@ impl Council {
         }
     }
 
-    fn take_handover(self: &Rc<Self>, ask: &HandOver) -> Result<(), Failure> {
-        let wanted: Reconfigure = decode(&ask.reconfigure)?;
+    fn handle_handover(self: &Rc<Self>, request: &HandOver) -> Result<(), Failure> {
+        let wanted: Reconfigure = decode(&request.reconfigure)?;
         let host = self.partitions.borrow().upgrade();
         let Some(host) = host else { return Ok(()) };
         for change in wanted.changes {

@@ -7,34 +7,36 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_cluster::{Change, Command, NewReplicas, NodeName, PartitionEntry, Reconfigure, fail_over};
+use bb_cluster::{
+    Change, Command, NewReplicas, NodeIncarnation, PartitionEntry, Reconfigure, fail_over,
+};
 use bb_proto::{ConfigNumber, PartitionId};
 use futures_util::future::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::handover::DRAIN;
-use super::{AGAIN, Council};
+use super::handover::DRAIN_TIMEOUT;
+use super::{Membership, RETRY_DELAY};
 use crate::partition::Partition;
 
 /// Timeout for handing over all partitions: the drain timeout plus two map updates.
-const HAND_OVER_LIMIT: Duration = Duration::from_secs(3);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the leadership transfer, and again for `Down`: one election timeout each.
-const MAP_LIMIT: Duration = Duration::from_secs(1);
+const MAP_UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Keeps a command far below the maximum size of a log entry.
 const CHANGES_PER_COMMAND: usize = 1024;
 
-impl Council {
+impl Membership {
     /// Hands this process's roles over to other nodes as far as possible, within five seconds.
-    pub async fn leave_in_order(self: &Rc<Self>) {
-        if !self.joined.get() || self.ending.borrow().is_some() || !self.has_company() {
+    pub async fn shut_down_gracefully(self: &Rc<Self>) {
+        if !self.joined.get() || self.exit_reason.borrow().is_some() || !self.has_active_peer() {
             return;
         }
         let began = self.rt.now();
-        let given = self.rt.timeout(HAND_OVER_LIMIT, self.hand_over_all()).await;
-        let lead = self.rt.timeout(MAP_LIMIT, self.give_lead_away()).await;
+        let given = self.rt.timeout(HANDOVER_TIMEOUT, self.hand_over_all()).await;
+        let lead = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.transfer_leadership()).await;
         // The remaining partitions stop serving now, so the map may fail them over at once.
         self.shared.lease.end();
-        let down = self.rt.timeout(MAP_LIMIT, self.go_down()).await;
+        let down = self.rt.timeout(MAP_UPDATE_TIMEOUT, self.mark_self_down()).await;
         tracing::info!(
             handover_finished = given.is_ok(),
             leadership_released = lead.is_ok(),
@@ -45,7 +47,7 @@ impl Council {
     }
 
     /// Whether another node is active.
-    fn has_company(&self) -> bool {
+    fn has_active_peer(&self) -> bool {
         let map = self.shared.map();
         map.nodes.iter().any(|node| node.id != self.shared.node.0 && node.is_active())
     }
@@ -56,7 +58,7 @@ impl Council {
         let map = self.shared.map();
         let wanted = host.replicas().into_iter().filter_map(|partition| {
             let entry = map.partition(partition.id())?;
-            let change = self.without_this(partition.id(), entry)?;
+            let change = self.handover_change(partition.id(), entry)?;
             Some((partition, change))
         });
         let mut drains: FuturesUnordered<_> =
@@ -80,15 +82,15 @@ impl Council {
 
     /// If this node is the primary, returns the change that promotes the backup that a failover
     /// would choose.
-    fn without_this(&self, id: PartitionId, entry: &PartitionEntry) -> Option<NewReplicas> {
+    fn handover_change(&self, id: PartitionId, entry: &PartitionEntry) -> Option<NewReplicas> {
         let me = self.shared.node;
-        let heir = fail_over(id, entry, me).filter(|next| next.primary != me.0)?;
+        let successor = fail_over(id, entry, me).filter(|next| next.primary != me.0)?;
         if entry.primary != me.0 {
             return None;
         }
         let mut next = entry.clone();
-        next.primary = heir.primary;
-        next.backups.retain(|backup| *backup != heir.primary);
+        next.primary = successor.primary;
+        next.backups.retain(|backup| *backup != successor.primary);
         next.backups.push(me.0);
         Some(NewReplicas { partition: id.0, entry: next })
     }
@@ -101,7 +103,7 @@ impl Council {
             return None;
         }
         let process = self.shared.process();
-        let drained = self.rt.timeout(DRAIN, partition.drained(config, process)).await;
+        let drained = self.rt.timeout(DRAIN_TIMEOUT, partition.drained(config, process)).await;
         if drained.unwrap_or(false) {
             return Some(change);
         }
@@ -109,33 +111,37 @@ impl Council {
         None
     }
 
-    async fn give_lead_away(&self) {
+    async fn transfer_leadership(&self) {
         let voter = self.voter.borrow().clone();
         let Some(voter) = voter else { return };
         loop {
             let changed = voter.consensus.changed().notified();
-            if !voter.is_leader() || !voter.consensus.give_lead_away() {
+            if !voter.is_leader() || !voter.consensus.transfer_leadership() {
                 return;
             }
-            let _ = self.rt.timeout(AGAIN, changed).await;
+            let _ = self.rt.timeout(RETRY_DELAY, changed).await;
         }
     }
 
     /// Proposes `Down` for this process, which has already ended its lease.
-    async fn go_down(self: &Rc<Self>) {
-        let name = NodeName { node: self.shared.node.0, incarnation: self.shared.incarnation.0 };
+    async fn mark_self_down(self: &Rc<Self>) {
+        let name =
+            NodeIncarnation { node: self.shared.node.0, incarnation: self.shared.incarnation.0 };
         let executed = self.propose(Change::Down(name)).await;
-        if !executed.void.is_empty() {
-            tracing::info!(why = executed.void, "could not mark this node down before shutdown");
+        if !executed.rejection.is_empty() {
+            tracing::info!(
+                why = executed.rejection,
+                "could not mark this node down before shutdown"
+            );
         }
     }
 
     /// Adds the leader's term to a `Down` that has none. A process proposes its own `Down` without
     /// knowing the term. That is safe in any term, because it has ended its lease permanently.
-    pub(super) fn in_term(command: Vec<u8>, term: u64) -> Vec<u8> {
+    pub(super) fn stamp_term(command: Vec<u8>, term: u64) -> Vec<u8> {
         match Command::decode_command(&command) {
             Ok(Command { change: Some(Change::Down(name)), term: 0, .. }) => {
-                Command::of_term(Change::Down(name), term).encode_command()
+                Command::in_term(Change::Down(name), term).encode_command()
             }
             _ => command,
         }

@@ -12,29 +12,29 @@ use bb_mutants::Mutant;
 use bb_proto::meta::{Namespace as Request, NamespaceOp, NamespaceReply, OpOpen};
 use bb_proto::{Code, Failure, SessionId, Tick};
 
-use super::write_through::{WriteThrough, still_within};
+use super::write_through::{WriteThrough, check_tenure};
 use crate::partition::Partition;
 use crate::partition::session::SessionChange;
 use crate::process_id::ProcessId;
 
 /// How far a client's tick may be ahead of this server's, which may receive each tick later.
-const AHEAD_TICKS: u64 = 5;
+const TICKS_AHEAD_MAX: u64 = 5;
 
 impl WriteThrough {
     /// Handles `open(O_CREAT)` without `O_EXCL`: opens the file, creating it if it does not exist.
-    pub(super) async fn open_or_make(
+    pub(super) async fn open_or_create(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         tenure: Option<u64>,
         request: &Request,
     ) -> Result<NamespaceReply, Failure> {
         // This guard delays a handover of the primary role until the open has finished.
-        let _work = partition.begin_work();
-        let (process, sent) = (self.parts.process(), Tick(request.sent_tick));
-        if request.again && !Mutant::SettleUnproven.is_active() {
+        let _work = partition.begin_unlogged_op();
+        let (process, sent) = (self.ctx.process(), Tick(request.sent_tick));
+        if request.is_retry && !Mutant::SettleUnproven.is_active() {
             let state = partition.state();
-            let mut before = state.sessions.makers().filter(|maker| *maker != process);
-            if before.any(|maker| state.sessions.may_make(maker, sent)) {
+            let mut previous = state.sessions.creators().filter(|creator| *creator != process);
+            if previous.any(|creator| state.sessions.may_create(creator, sent)) {
                 return Err(Failure::new(
                     Code::Busy,
                     "waiting for the previous primary, which may still create this file, to be \
@@ -42,43 +42,47 @@ impl WriteThrough {
                 ));
             }
         }
-        if !partition.state().sessions.may_make(process, sent) {
+        if !partition.state().sessions.may_create(process, sent) {
             // Try the open without `O_CREAT` first. An existing file needs no intent, so a later
             // primary does not have to wait for this process to be fenced.
-            match self.repeatable(&without_creation(request)).await {
+            match self.run_idempotent(&without_creation(request)).await {
                 Err(failure) if failure.errno == libc::ENOENT => {}
                 result => return result,
             }
         }
-        while !partition.state().sessions.may_make(process, sent) {
-            let now = self.parts.shared.tick();
-            if sent.0 > now.0 + AHEAD_TICKS {
+        while !partition.state().sessions.may_create(process, sent) {
+            let now = self.ctx.shared.tick();
+            if sent.0 > now.0 + TICKS_AHEAD_MAX {
                 return Err(Failure::new(
                     Code::Busy,
                     "the request's tick is ahead of this server's cluster clock",
                 ));
             }
-            let standing = SessionChange::Standing { process, upto: sent.max(now) };
-            self.log(partition, SessionId(0), standing).await?;
+            let intent = SessionChange::BlanketCreate { process, upto: sent.max(now) };
+            self.log(partition, SessionId(0), intent).await?;
         }
-        still_within(partition, tenure)?;
-        self.repeatable(request).await
+        check_tenure(partition, tenure)?;
+        self.run_idempotent(request).await
     }
 
     /// Removes the blanket create intent of a previous primary, in the background, once that
     /// process is fenced. Until then, retries of the creates that it covers are rejected.
-    pub(super) fn end_standing(self: &Rc<Self>, partition: &Rc<Partition>, before: ProcessId) {
+    pub(super) fn end_blanket_create(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        previous: ProcessId,
+    ) {
         let (this, partition) = (self.clone(), partition.clone());
         let tenure = partition.tenure();
-        self.parts.rt.spawn(async move {
+        self.ctx.rt.spawn(async move {
             while partition.tenure() == tenure {
-                if this.parts.bfs.proven_gone(before).await == Ok(true) {
-                    let end = SessionChange::StandingEnd { process: before };
+                if this.ctx.bfs.is_fenced(previous).await == Ok(true) {
+                    let end = SessionChange::BlanketCreateEnd { process: previous };
                     if this.log(&partition, SessionId(0), end).await.is_ok() {
                         return;
                     }
                 }
-                this.parts.rt.sleep(super::RETRY).await;
+                this.ctx.rt.sleep(super::RETRY_INTERVAL).await;
             }
         });
     }
@@ -94,11 +98,11 @@ fn without_creation(request: &Request) -> Request {
 }
 
 /// True for an open with `O_CREAT` but without `O_EXCL`.
-pub(super) const fn may_make(open: &OpOpen) -> bool {
+pub(super) const fn is_nonexclusive_create(open: &OpOpen) -> bool {
     open.flags & (libc::O_CREAT | libc::O_EXCL) == libc::O_CREAT
 }
 
 /// True if the operation needs a blanket create intent.
-pub(super) fn is_standing(op: Option<&NamespaceOp>) -> bool {
-    matches!(op, Some(NamespaceOp::Open(open)) if may_make(open))
+pub(super) fn needs_blanket_intent(op: Option<&NamespaceOp>) -> bool {
+    matches!(op, Some(NamespaceOp::Open(open)) if is_nonexclusive_create(open))
 }

@@ -8,18 +8,20 @@ use std::rc::Rc;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{
-    Attributes, Binding, Credentials, Namespace as Request, NamespaceOp, NamespaceReply, OpMode,
-    OpOpen, OpTwo,
+    Attributes, BfsHandle, Credentials, Namespace as Request, NamespaceOp, NamespaceReply, OpMode,
+    OpOpen, OpRename,
 };
 use bb_proto::{ClientSequence, Code, Failure, ServiceClass, SessionId};
 
-use super::pending_removals::{gone_by, replaces};
-use super::write_through::{WriteThrough, final_answer, no_session};
-use crate::bfs::{BfsError, Found, confirmed};
-use crate::files::context::{hidden_name, refusal};
+use super::pending_removals::{removal_of, replaces};
+use super::write_through::{WriteThrough, final_reply, no_session};
+use crate::bfs::{BfsError, FoundFile, confirmed};
+use crate::files::context::{hidden_name, to_failure};
 use crate::files::fid_of;
 use crate::partition::session::Operation;
-use crate::partition::session::{Answer, Intent, SessionChange, SessionMutation, SessionOutcome};
+use crate::partition::session::{
+    Intent, SessionChange, SessionMutation, SessionOutcome, StoredReply,
+};
 use crate::partition::{Mutation, Partition};
 use crate::process_id::ProcessId;
 
@@ -31,68 +33,72 @@ const CLOCK_SLACK_NS: i64 = 2_000_000_000;
 
 /// Number of lookups that must all fail before a name counts as absent. A single lookup on the BFS
 /// can lose a race and miss an existing entry.
-const LOOKS: u32 = 3;
-/// Like [`LOOKS`], for the check before a create or mkdir. It is lower because every such operation
+const LOOKUP_ATTEMPTS: u32 = 3;
+/// Like [`LOOKUP_ATTEMPTS`], for the check before a create or mkdir. It is lower because every such operation
 /// waits for these lookups.
-const LOOKS_BEFORE: u32 = 2;
+const PRECHECK_ATTEMPTS: u32 = 2;
 
-type Number = (SessionId, ClientSequence);
+type OperationId = (SessionId, ClientSequence);
 
 impl WriteThrough {
     /// Runs a new operation: checks the names, logs the intent, calls the BFS and logs the result.
-    pub(super) async fn begin(
+    pub(super) async fn run_logged(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         tenure: Option<u64>,
-        number: Number,
+        op_id: OperationId,
         request: Request,
     ) -> Result<NamespaceReply, Failure> {
-        let (source, victim) = match self.look_before(&request).await {
+        let (source, victim) = match self.precheck(&request).await {
             Ok(victims) => victims,
             Err(failure) => {
                 // Nothing was started, so nothing is logged. Cache the error, so that a delayed
                 // duplicate of the request gets the same reply and is not executed.
-                self.remember(number, &Err(failure.clone()));
+                self.cache_reply(op_id, &Err(failure.clone()));
                 return Err(failure);
             }
         };
         let intent = Intent {
-            process: self.parts.process(),
-            at_ns: self.parts.rt.wall().0,
+            process: self.ctx.process(),
+            at_ns: self.ctx.rt.wall().0,
             source,
             victim,
             request,
         };
         let begin = SessionChange::Begin {
-            sequence: number.1,
+            sequence: op_id.1,
             acknowledged: ClientSequence(intent.request.acknowledged),
             intent: Box::new(intent.clone()),
         };
-        let begin = Mutation::Session(SessionMutation { session: number.0, change: begin });
+        let begin = Mutation::Session(SessionMutation { session: op_id.0, change: begin });
         match partition.submit_within(tenure, ServiceClass::Client, begin).await?.session()? {
             SessionOutcome::Done => {}
-            SessionOutcome::Known if Mutant::RetryTwice.is_active() => {}
-            SessionOutcome::Known => {
+            SessionOutcome::Duplicate if Mutant::RetryTwice.is_active() => {}
+            SessionOutcome::Duplicate => {
                 return Err(Failure::new(Code::Busy, "the operation is already in progress"));
             }
             _ => return Err(no_session()),
         }
-        let result = match self.execute(partition, number, &intent).await {
-            Ok(reply) if makes_a_file(&intent) => {
+        let result = match self.execute(partition, op_id, &intent).await {
+            Ok(reply) if is_exclusive_create(&intent) => {
                 // Reply without waiting for the log. If the result record is lost, the client
                 // either does not retry or finds its file (see `resolve_abandoned_create`).
-                let answer = Answer::Done(Box::new(reply.clone()));
-                let end = SessionChange::End { sequence: number.1, answer, gone: Vec::new() };
+                let stored_reply = StoredReply::Done(Box::new(reply.clone()));
+                let end = SessionChange::End {
+                    sequence: op_id.1,
+                    reply: stored_reply,
+                    removals: Vec::new(),
+                };
                 let result = Ok(reply);
-                self.remember(number, &result);
-                self.log_in_passing(partition, number.0, end).await?;
+                self.cache_reply(op_id, &result);
+                self.log_no_wait(partition, op_id.0, end).await?;
                 return result;
             }
-            result => self.end(partition, number, result).await,
+            result => self.log_result(partition, op_id, result).await,
         };
-        if final_answer(&result).is_none() {
+        if final_reply(&result).is_none() {
             // Give the client a chance to retry before resolving it in the background.
-            self.settle_later(partition, number, super::RETRY);
+            self.resolve_later(partition, op_id, super::RETRY_INTERVAL);
         }
         result
     }
@@ -102,26 +108,28 @@ impl WriteThrough {
     /// This never creates the file: the client may have received a reply, and the file may have
     /// been unlinked since. If the client does retry later, it either finds its file or starts the
     /// operation again.
-    pub(super) async fn forsaken(
+    pub(super) async fn resolve_abandoned_create(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
-        number: Number,
+        op_id: OperationId,
         intent: Intent,
     ) -> Result<(), Failure> {
-        self.take_over(partition, number, intent.process).await?;
+        self.take_over(partition, op_id, intent.process).await?;
         let path = match &intent.request.op {
             Some(NamespaceOp::Open(op)) => &op.path,
-            _ => return self.log(partition, number.0, undone(number.1)).await.map(drop),
+            _ => return self.log(partition, op_id.0, undone(op_id.1)).await.map(drop),
         };
-        let change = match self.look_again(path).await? {
-            Some(found) if self.is_ours(&intent, path, &found).await? => SessionChange::End {
-                sequence: number.1,
-                answer: Answer::Done(Box::new(made_reply(found.attributes))),
-                gone: Vec::new(),
-            },
-            _ => undone(number.1),
+        let change = match self.lookup_as_server(path).await? {
+            Some(found) if self.was_created_by(&intent, path, &found).await? => {
+                SessionChange::End {
+                    sequence: op_id.1,
+                    reply: StoredReply::Done(Box::new(created_reply(found.attributes))),
+                    removals: Vec::new(),
+                }
+            }
+            _ => undone(op_id.1),
         };
-        self.log(partition, number.0, change).await.map(drop)
+        self.log(partition, op_id.0, change).await.map(drop)
     }
 
     /// Takes over an intent from `previous`, which must be fenced first because its BFS call could
@@ -129,67 +137,67 @@ impl WriteThrough {
     async fn take_over(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
-        number: Number,
-        before: ProcessId,
+        op_id: OperationId,
+        previous: ProcessId,
     ) -> Result<(), Failure> {
-        let process = self.parts.process();
-        if before != process {
-            let gone = self.parts.bfs.proven_gone(before).await;
-            let gone = gone.map_err(|error| undecided(&error))?;
-            if !gone && !Mutant::SettleUnproven.is_active() {
+        let process = self.ctx.process();
+        if previous != process {
+            let fenced = self.ctx.bfs.is_fenced(previous).await;
+            let fenced = fenced.map_err(|error| still_in_doubt(&error))?;
+            if !fenced && !Mutant::SettleUnproven.is_active() {
                 return Err(Failure::new(
                     Code::Busy,
                     "waiting for the server that began this operation to be fenced",
                 ));
             }
-            let resume = SessionChange::Resume { sequence: number.1, process };
-            self.log(partition, number.0, resume).await?;
+            let resume = SessionChange::Resume { sequence: op_id.1, process };
+            self.log(partition, op_id.0, resume).await?;
         }
-        self.parts.bfs.check().await.map_err(|error| undecided(&error))
+        self.ctx.bfs.check().await.map_err(|error| still_in_doubt(&error))
     }
 
     /// Resolves an in-doubt operation, executing it if it did not take effect.
-    pub(super) async fn settle(
+    pub(super) async fn resolve_in_doubt(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
-        number: Number,
+        op_id: OperationId,
         intent: Intent,
     ) -> Result<NamespaceReply, Failure> {
-        self.take_over(partition, number, intent.process).await?;
-        let result = match self.outcome(&intent).await {
+        self.take_over(partition, op_id, intent.process).await?;
+        let result = match self.check_outcome(&intent).await {
             Ok(Some(done)) => Ok(done),
-            Ok(None) => self.execute(partition, number, &intent).await,
+            Ok(None) => self.execute(partition, op_id, &intent).await,
             Err(failure) => Err(failure),
         };
-        let (session, sequence) = (number.0.0, number.1.0);
+        let (session, sequence) = (op_id.0.0, op_id.1.0);
         let failure = result.as_ref().err().map(|failure| failure.to_string());
         tracing::debug!(session, sequence, failure, "checked an in-doubt operation");
-        self.end(partition, number, result).await
+        self.log_result(partition, op_id, result).await
     }
 
-    async fn end(
+    async fn log_result(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
-        number: Number,
+        op_id: OperationId,
         result: Result<NamespaceReply, Failure>,
     ) -> Result<NamespaceReply, Failure> {
-        let Some(answer) = final_answer(&result) else { return result };
+        let Some(stored_reply) = final_reply(&result) else { return result };
         // Notify the file's partition even if nothing was removed, because the attempt may have
         // created a hidden link. Only that partition knows whether another client's unlink still
         // needs the link.
-        let gone = {
+        let removal = {
             let state = partition.state();
-            let session = state.sessions.iter().find(|(id, _)| *id == number.0);
-            match session.and_then(|(_, session)| session.operation(number.1)) {
-                Some(Operation::Begun(intent)) => gone_by(intent),
+            let session = state.sessions.iter().find(|(id, _)| *id == op_id.0);
+            match session.and_then(|(_, session)| session.operation(op_id.1)) {
+                Some(Operation::Begun(intent)) => removal_of(intent),
                 _ => None,
             }
         };
-        let files = gone.iter().map(|(fid, binding, _)| (*fid, binding.clone())).collect();
-        let end = SessionChange::End { sequence: number.1, answer, gone: files };
-        self.log(partition, number.0, end).await?;
-        if let Some((fid, binding, directory)) = gone {
-            self.tell_gone(partition, number.0, (fid, binding), Some(directory));
+        let files = removal.iter().map(|(fid, bfs_handle, _)| (*fid, bfs_handle.clone())).collect();
+        let end = SessionChange::End { sequence: op_id.1, reply: stored_reply, removals: files };
+        self.log(partition, op_id.0, end).await?;
+        if let Some((fid, bfs_handle, directory)) = removal {
+            self.queue_removal(partition, op_id.0, (fid, bfs_handle), Some(directory));
         }
         result
     }
@@ -200,20 +208,20 @@ impl WriteThrough {
     ///
     /// A create or mkdir starts only if the name does not exist. Otherwise, after an I/O error, an
     /// existing object could be mistaken for the operation's result. This costs two lookups.
-    async fn look_before(
+    async fn precheck(
         &self,
         request: &Request,
-    ) -> Result<(Option<Binding>, Option<Binding>), Failure> {
-        let look = |path: &[u8]| self.parts.bfs.lookup(&request.credentials, path, true);
+    ) -> Result<(Option<BfsHandle>, Option<BfsHandle>), Failure> {
+        let lookup = |path: &[u8]| self.ctx.bfs.lookup(&request.credentials, path, true);
         Ok(match &request.op {
             Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)) => {
-                (Some(self.ours(look(&op.path).await).await?.binding), None)
+                (Some(self.check_found(lookup(&op.path).await).await?.bfs_handle), None)
             }
             Some(NamespaceOp::Rename(op)) => {
-                let source = self.ours(look(&op.from).await).await?.binding;
-                let victim = match self.ours(look(&op.to).await).await {
+                let source = self.check_found(lookup(&op.from).await).await?.bfs_handle;
+                let victim = match self.check_found(lookup(&op.to).await).await {
                     Err(failure) if failure.errno == libc::ENOENT => None,
-                    other => Some(other?.binding),
+                    other => Some(other?.bfs_handle),
                 };
                 (Some(source), victim)
             }
@@ -222,8 +230,8 @@ impl WriteThrough {
             ) => {
                 // One lookup may lose a race. If the create then failed with an I/O error, another
                 // client's new file would be mistaken for this one.
-                for _ in 0..LOOKS_BEFORE {
-                    match self.ours(look(path).await).await {
+                for _ in 0..PRECHECK_ATTEMPTS {
+                    match self.check_found(lookup(path).await).await {
                         Err(failure) if failure.errno == libc::ENOENT => {}
                         found => {
                             found?;
@@ -239,8 +247,8 @@ impl WriteThrough {
 
     /// Checks on the BFS whether an in-doubt operation took effect. Returns its reply if it did, or
     /// `None` if it must be executed.
-    async fn outcome(&self, intent: &Intent) -> Result<Option<NamespaceReply>, Failure> {
-        let (path, made) = match &intent.request.op {
+    async fn check_outcome(&self, intent: &Intent) -> Result<Option<NamespaceReply>, Failure> {
+        let (path, created) = match &intent.request.op {
             Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)) => (&op.path, None),
             Some(NamespaceOp::Rename(op)) => (&op.from, None),
             Some(NamespaceOp::Mkdir(op)) => (&op.path, Some(None)),
@@ -252,23 +260,23 @@ impl WriteThrough {
                 ));
             }
         };
-        let found = self.look_again(path).await?;
-        match (made, found) {
+        let found = self.lookup_as_server(path).await?;
+        match (created, found) {
             // The name does not exist: a create did not happen, and a removal did.
             (Some(_), None) => Ok(None),
             (None, found) => {
                 let same =
-                    found.is_some_and(|found| Some(&found.binding) == intent.source.as_ref());
+                    found.is_some_and(|found| Some(&found.bfs_handle) == intent.source.as_ref());
                 Ok((!same).then(NamespaceReply::default))
             }
             (Some(open), Some(found)) => {
-                if !self.is_ours(intent, path, &found).await? {
+                if !self.was_created_by(intent, path, &found).await? {
                     return Err(Failure::errno(libc::EEXIST, ""));
                 }
-                let found = Found { created: true, ..found };
+                let found = FoundFile { created: true, ..found };
                 let reply = match open {
-                    Some(op) => self.opened(&intent.request, op, found).await?,
-                    None => made_reply(found.attributes),
+                    Some(op) => self.finish_open(&intent.request, op, found).await?,
+                    None => created_reply(found.attributes),
                 };
                 Ok(Some(reply))
             }
@@ -280,14 +288,14 @@ impl WriteThrough {
     ///
     /// The name counts as absent only if every lookup fails. One lookup may lose a race, and a
     /// wrong conclusion (such as "the rename happened") cannot be undone.
-    async fn look_again(&self, path: &[u8]) -> Result<Option<Found>, Failure> {
-        for _ in 0..LOOKS {
-            match self.parts.bfs.lookup(&Credentials::default(), path, true).await {
+    async fn lookup_as_server(&self, path: &[u8]) -> Result<Option<FoundFile>, Failure> {
+        for _ in 0..LOOKUP_ATTEMPTS {
+            match self.ctx.bfs.lookup(&Credentials::default(), path, true).await {
                 Ok(found) => return Ok(Some(found)),
                 Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR)) => {
-                    self.parts.bfs.check().await.map_err(|error| undecided(&error))?;
+                    self.ctx.bfs.check().await.map_err(|error| still_in_doubt(&error))?;
                 }
-                Err(error) => return Err(undecided(&error)),
+                Err(error) => return Err(still_in_doubt(&error)),
             }
         }
         Ok(None)
@@ -295,7 +303,12 @@ impl WriteThrough {
 
     /// True if `found` is the object that the intent created: it has the right type, is empty,
     /// belongs to the caller and is not older than the intent.
-    async fn is_ours(&self, intent: &Intent, path: &[u8], found: &Found) -> Result<bool, Failure> {
+    async fn was_created_by(
+        &self,
+        intent: &Intent,
+        path: &[u8],
+        found: &FoundFile,
+    ) -> Result<bool, Failure> {
         let attributes = &found.attributes;
         let kind = match intent.request.op {
             Some(NamespaceOp::Mkdir(_)) => libc::S_IFDIR,
@@ -310,42 +323,42 @@ impl WriteThrough {
         if kind == libc::S_IFREG {
             return Ok(attributes.size == 0);
         }
-        let page = self.parts.bfs.readdir(&Credentials::default(), path, b"", 1).await;
-        Ok(page.map_err(|error| undecided(&error))?.entries.is_empty())
+        let page = self.ctx.bfs.readdir(&Credentials::default(), path, b"", 1).await;
+        Ok(page.map_err(|error| still_in_doubt(&error))?.entries.is_empty())
     }
 
     /// Executes the operation on the BFS.
     async fn execute(
         &self,
         partition: &Rc<Partition>,
-        number: Number,
+        op_id: OperationId,
         intent: &Intent,
     ) -> Result<NamespaceReply, Failure> {
-        let (bfs, caller) = (&self.parts.bfs, &intent.request.credentials);
+        let (bfs, caller) = (&self.ctx.bfs, &intent.request.credentials);
         match &intent.request.op {
             Some(NamespaceOp::Mkdir(op)) => {
-                let made = bfs.mkdir(caller, &op.path, op.mode).await;
-                let found = self.made(intent, made).await?;
-                Ok(made_reply(found.attributes))
+                let created = bfs.mkdir(caller, &op.path, op.mode).await;
+                let found = self.check_created(intent, created).await?;
+                Ok(created_reply(found.attributes))
             }
             Some(NamespaceOp::Open(op)) => {
                 let opened = bfs.open(caller, &op.path, op.flags, op.mode).await;
-                let found = self.made(intent, opened).await?;
-                self.opened(&intent.request, op, found).await
+                let found = self.check_created(intent, opened).await?;
+                self.finish_open(&intent.request, op, found).await
             }
             Some(NamespaceOp::Rmdir(op)) => {
                 let removed = bfs.rmdir(caller, &op.path).await;
-                self.removed(intent, removed).await?;
+                self.check_removed(intent, removed).await?;
                 Ok(NamespaceReply::default())
             }
             Some(NamespaceOp::Unlink(op)) => self.unlink(intent, &op.path).await,
-            Some(NamespaceOp::Rename(op)) => self.rename(partition, number, intent, op).await,
+            Some(NamespaceOp::Rename(op)) => self.rename(partition, op_id, intent, op).await,
             _ => Err(Failure::new(Code::Unsupported, "the operation type does not use an intent")),
         }
     }
 
     async fn unlink(&self, intent: &Intent, path: &[u8]) -> Result<NamespaceReply, Failure> {
-        let unlink = async || self.parts.bfs.unlink(&intent.request.credentials, path).await;
+        let unlink = async || self.ctx.bfs.unlink(&intent.request.credentials, path).await;
         self.remove(intent, intent.source.as_ref(), unlink).await?;
         Ok(NamespaceReply::default())
     }
@@ -355,15 +368,15 @@ impl WriteThrough {
     async fn rename(
         &self,
         partition: &Rc<Partition>,
-        number: Number,
+        op_id: OperationId,
         intent: &Intent,
-        op: &OpTwo,
+        op: &OpRename,
     ) -> Result<NamespaceReply, Failure> {
         if op.flags != 0 || intent.victim.is_some() {
             return self.rename_over(intent, op, op.flags).await;
         }
         let caller = &intent.request.credentials;
-        for _ in 0..LOOKS {
+        for _ in 0..LOOKUP_ATTEMPTS {
             let flags = libc::RENAME_NOREPLACE;
             match self.rename_over(intent, op, flags).await {
                 Err(failure) if failure.errno == libc::EEXIST => {}
@@ -373,17 +386,17 @@ impl WriteThrough {
                 }
                 result => return result,
             }
-            match self.ours(self.parts.bfs.lookup(caller, &op.to, true).await).await {
+            match self.check_found(self.ctx.bfs.lookup(caller, &op.to, true).await).await {
                 Err(failure) if failure.errno == libc::ENOENT => {}
                 Err(failure) => return Err(failure),
                 Ok(found) => {
-                    let intent = Intent { victim: Some(found.binding), ..intent.clone() };
+                    let intent = Intent { victim: Some(found.bfs_handle), ..intent.clone() };
                     let begin = SessionChange::Begin {
-                        sequence: number.1,
+                        sequence: op_id.1,
                         acknowledged: ClientSequence(intent.request.acknowledged),
                         intent: Box::new(intent.clone()),
                     };
-                    return match self.log(partition, number.0, begin).await? {
+                    return match self.log(partition, op_id.0, begin).await? {
                         SessionOutcome::Done => self.rename_over(&intent, op, op.flags).await,
                         _ => Err(Failure::new(
                             Code::Busy,
@@ -399,81 +412,85 @@ impl WriteThrough {
     async fn rename_over(
         &self,
         intent: &Intent,
-        op: &OpTwo,
+        op: &OpRename,
         flags: u32,
     ) -> Result<NamespaceReply, Failure> {
         let caller = &intent.request.credentials;
         let victim = intent.victim.as_ref().filter(|_| replaces(intent));
-        let rename = async || self.parts.bfs.rename(caller, &op.from, &op.to, flags).await;
+        let rename = async || self.ctx.bfs.rename(caller, &op.from, &op.to, flags).await;
         self.remove(intent, victim, rename).await?;
         Ok(NamespaceReply::default())
     }
 
     /// Silly-rename: creates a hidden link to a file that is about to lose its last link, if a
     /// client has it open.
-    async fn keep_if_open(&self, binding: &Binding) -> Result<(), Failure> {
-        let fid = fid_of(binding);
+    async fn hide_if_open(&self, bfs_handle: &BfsHandle) -> Result<(), Failure> {
+        let fid = fid_of(bfs_handle);
         if Mutant::DropBeforeBfsAgreed.is_active() {
-            self.tell_drop(fid, binding).await?;
+            self.notify_drop(fid, bfs_handle).await?;
         }
         let state = self.file_state(fid).await?;
         if !state.known || !state.open {
             return Ok(());
         }
-        let found = self.parts.bfs.stat(binding).await;
-        let attributes = match confirmed(&*self.parts.bfs, found).await {
+        let found = self.ctx.bfs.stat(bfs_handle).await;
+        let attributes = match confirmed(&*self.ctx.bfs, found).await {
             Ok(attributes) => attributes,
             // The file is gone. The removal itself will report the error.
             Err(BfsError::Errno(libc::ESTALE)) => return Ok(()),
-            Err(error) => return Err(refusal(&error)),
+            Err(error) => return Err(to_failure(&error)),
         };
         // With two links, the second may be the hidden link of an earlier attempt. If it is not,
         // the unneeded hidden link is removed at the last close.
         if attributes.links > 2 {
             return Ok(());
         }
-        self.sure(self.parts.bfs.keep(binding, &hidden_name(fid)).await).await
+        self.check_result(self.ctx.bfs.link_hidden(bfs_handle, &hidden_name(fid)).await).await
     }
 
     /// Runs `call`, which removes a link to `victim` if there is one.
     async fn remove(
         &self,
         intent: &Intent,
-        victim: Option<&Binding>,
+        victim: Option<&BfsHandle>,
         call: impl AsyncFnOnce() -> Result<(), BfsError>,
     ) -> Result<(), Failure> {
         if let Some(victim) = victim {
-            self.keep_if_open(victim).await?;
+            self.hide_if_open(victim).await?;
         }
-        self.removed(intent, call().await).await
+        self.check_removed(intent, call().await).await
     }
 
     /// Checks the result of a removal. After an I/O error the effect is unknown, so the names on
     /// the BFS decide.
-    async fn removed(&self, intent: &Intent, result: Result<(), BfsError>) -> Result<(), Failure> {
+    async fn check_removed(
+        &self,
+        intent: &Intent,
+        result: Result<(), BfsError>,
+    ) -> Result<(), Failure> {
         match result {
-            Err(error) if is_doubtful(&error) => match self.outcome(intent).await {
+            Err(error) if is_ambiguous(&error) => match self.check_outcome(intent).await {
                 Ok(Some(_)) => Ok(()),
-                Ok(None) => Err(refusal(&error)),
+                Ok(None) => Err(to_failure(&error)),
                 Err(_) => Err(Failure::new(
                     Code::Busy,
                     "the outcome of the operation is unknown after an I/O error on the backing \
                      file system",
                 )),
             },
-            result => self.sure(result).await,
+            result => self.check_result(result).await,
         }
     }
 
     /// Checks the result of a create or mkdir.
-    async fn made(
+    async fn check_created(
         &self,
         intent: &Intent,
-        result: Result<Found, BfsError>,
-    ) -> Result<Found, Failure> {
+        result: Result<FoundFile, BfsError>,
+    ) -> Result<FoundFile, Failure> {
         match result {
             // The operation is in doubt. The next attempt checks whether the object exists.
-            Err(error) if is_doubtful(&error) => {
+            Err(error) if is_ambiguous(&error) => {
                 let detail = format!(
                     "the outcome of the create is unknown after an error on the backing file \
                      system: {error}"
@@ -481,13 +498,13 @@ impl WriteThrough {
                 tracing::warn!(session = intent.request.session, "{detail}");
                 Err(Failure::new(Code::Busy, detail))
             }
-            result => self.ours(result).await,
+            result => self.check_found(result).await,
         }
     }
 }
 
 /// Converts a BFS error during resolution to a retryable failure. The operation stays in doubt.
-fn undecided(error: &BfsError) -> Failure {
+fn still_in_doubt(error: &BfsError) -> Failure {
     match error {
         BfsError::Errno(_) => Failure::new(
             Code::Busy,
@@ -495,23 +512,23 @@ fn undecided(error: &BfsError) -> Failure {
                 "cannot check the outcome of the operation on the backing file system: {error}"
             ),
         ),
-        error => refusal(error),
+        error => to_failure(error),
     }
 }
 
 const fn undone(sequence: ClientSequence) -> SessionChange {
-    SessionChange::Undone { sequence }
+    SessionChange::Abort { sequence }
 }
 
 /// True for an exclusive create.
-pub(super) fn makes_a_file(intent: &Intent) -> bool {
+pub(super) fn is_exclusive_create(intent: &Intent) -> bool {
     matches!(&intent.request.op, Some(NamespaceOp::Open(_)))
 }
 
-pub(super) fn is_doubtful(error: &BfsError) -> bool {
+pub(super) fn is_ambiguous(error: &BfsError) -> bool {
     matches!(error, BfsError::Errno(libc::EIO | libc::ETIMEDOUT | libc::EINTR))
 }
 
-fn made_reply(attributes: Attributes) -> NamespaceReply {
+fn created_reply(attributes: Attributes) -> NamespaceReply {
     NamespaceReply { attributes: Some(attributes), ..Default::default() }
 }

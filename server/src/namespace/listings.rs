@@ -21,30 +21,30 @@ use crate::bfs::DirPage;
 const PAGE_ENTRIES: usize = 1000;
 /// Capacity of the cache, in entries of 40 bytes plus the name. One listing takes at most half of
 /// the free capacity.
-const KEPT_ENTRIES: u64 = 512 << 10;
+const CACHE_ENTRIES: u64 = 512 << 10;
 /// How long a listing stays cached if its client does not continue.
-const KEPT_FOR: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The entries that a scan found beyond the last returned page.
-struct Rest {
+struct CachedListing {
     /// The credentials and the request that the next page must match.
     caller: Credentials,
     next: OpReaddir,
     entries: VecDeque<DirEntry>,
     last: bool,
-    _room: Option<Permit>,
+    _permit: Option<Permit>,
 }
 
 /// Listings in progress, by listing id.
-pub(super) struct Listings {
+pub(super) struct ListingCache {
     rt: Rt,
-    rests: Rc<RefCell<BTreeMap<u64, Rest>>>,
-    room: Semaphore,
+    cache: Rc<RefCell<BTreeMap<u64, CachedListing>>>,
+    capacity: Semaphore,
 }
 
-impl Listings {
+impl ListingCache {
     pub(super) fn new(rt: Rt) -> Self {
-        Self { rt, rests: Rc::default(), room: Semaphore::new(KEPT_ENTRIES) }
+        Self { rt, cache: Rc::default(), capacity: Semaphore::new(CACHE_ENTRIES) }
     }
 
     /// Returns the page that `op` requests. `scan(n)` lists up to `n` names after `op.after`.
@@ -52,47 +52,48 @@ impl Listings {
         &self,
         caller: &Credentials,
         op: &OpReaddir,
-        pass: impl AsyncFnOnce(usize) -> Result<DirPage, Failure>,
+        scan: impl AsyncFnOnce(usize) -> Result<DirPage, Failure>,
     ) -> Result<DirPage, Failure> {
         if op.after.is_empty() || op.listing == 0 {
-            return pass(PAGE_ENTRIES).await;
+            return scan(PAGE_ENTRIES).await;
         }
-        let kept = self.rests.borrow_mut().remove(&op.listing);
-        let mut rest = match kept.filter(|rest| rest.next == *op && rest.caller == *caller) {
-            Some(rest) => rest,
-            None => {
-                let more = self.room.free() / 2;
-                let room = self.room.try_acquire(more);
-                let found = pass(PAGE_ENTRIES + usize::try_from(more).unwrap_or(0)).await?;
-                drop(room);
-                let beyond = found.entries.len().saturating_sub(PAGE_ENTRIES);
-                if beyond == 0 {
-                    return Ok(found);
+        let previous = self.cache.borrow_mut().remove(&op.listing);
+        let mut cached =
+            match previous.filter(|cached| cached.next == *op && cached.caller == *caller) {
+                Some(cached) => cached,
+                None => {
+                    let more = self.capacity.free() / 2;
+                    let permit = self.capacity.try_acquire(more);
+                    let found = scan(PAGE_ENTRIES + usize::try_from(more).unwrap_or(0)).await?;
+                    drop(permit);
+                    let beyond = found.entries.len().saturating_sub(PAGE_ENTRIES);
+                    if beyond == 0 {
+                        return Ok(found);
+                    }
+                    self.expire_later(op.listing);
+                    CachedListing {
+                        caller: caller.clone(),
+                        next: op.clone(),
+                        entries: found.entries.into(),
+                        last: found.last,
+                        _permit: self.capacity.try_acquire(beyond as u64),
+                    }
                 }
-                self.forget_later(op.listing);
-                Rest {
-                    caller: caller.clone(),
-                    next: op.clone(),
-                    entries: found.entries.into(),
-                    last: found.last,
-                    _room: self.room.try_acquire(beyond as u64),
-                }
-            }
-        };
-        if rest.entries.len() <= PAGE_ENTRIES {
-            return Ok(DirPage { entries: rest.entries.into(), last: rest.last });
+            };
+        if cached.entries.len() <= PAGE_ENTRIES {
+            return Ok(DirPage { entries: cached.entries.into(), last: cached.last });
         }
-        let entries: Vec<DirEntry> = rest.entries.drain(..PAGE_ENTRIES).collect();
-        rest.next.after.clone_from(&entries[PAGE_ENTRIES - 1].name);
-        self.rests.borrow_mut().insert(op.listing, rest);
+        let entries: Vec<DirEntry> = cached.entries.drain(..PAGE_ENTRIES).collect();
+        cached.next.after.clone_from(&entries[PAGE_ENTRIES - 1].name);
+        self.cache.borrow_mut().insert(op.listing, cached);
         Ok(DirPage { entries, last: false })
     }
 
-    fn forget_later(&self, listing: u64) {
-        let (rt, rests) = (self.rt.clone(), self.rests.clone());
+    fn expire_later(&self, listing: u64) {
+        let (rt, cache) = (self.rt.clone(), self.cache.clone());
         self.rt.spawn(async move {
-            rt.sleep(KEPT_FOR).await;
-            rests.borrow_mut().remove(&listing);
+            rt.sleep(CACHE_TTL).await;
+            cache.borrow_mut().remove(&listing);
         });
     }
 }
@@ -107,35 +108,35 @@ mod tests {
 
     /// A fake directory whose names are the numbers from 1 to `len`.
     struct Directory {
-        listings: Listings,
+        listings: ListingCache,
         len: u32,
-        passes: Cell<u32>,
+        scans: Cell<u32>,
     }
 
     impl Directory {
         fn test(len: u32, test: impl AsyncFnOnce(&Self)) {
             let executor = Executor::simulated(1);
-            let listings = Listings::new(executor.rt());
-            executor.block_on(test(&Self { listings, len, passes: Cell::new(0) }));
+            let listings = ListingCache::new(executor.rt());
+            executor.block_on(test(&Self { listings, len, scans: Cell::new(0) }));
         }
 
         /// Checks the page that follows `after` and returns its last name.
         async fn page(&self, uid: u32, path: &[u8], listing: u64, after: u32) -> u32 {
             let name = |number: u32| number.to_be_bytes().to_vec();
-            let behind =
+            let following =
                 || (after + 1..=self.len).map(|n| DirEntry { name: name(n), inode: 0, kind: 0 });
-            let pass = async |limit: usize| {
-                self.passes.set(self.passes.get() + 1);
+            let scan = async |limit: usize| {
+                self.scans.set(self.scans.get() + 1);
                 let last = (self.len - after) as usize <= limit;
-                Ok(DirPage { entries: behind().take(limit).collect(), last })
+                Ok(DirPage { entries: following().take(limit).collect(), last })
             };
             let from = if after == 0 { Vec::new() } else { name(after) };
             let op = OpReaddir { path: path.to_vec(), after: from, listing };
             let caller = Credentials { uid, ..Credentials::default() };
             let DirPage { entries, last } =
-                self.listings.page(&caller, &op, pass).await.expect("a page");
+                self.listings.page(&caller, &op, scan).await.expect("a page");
             assert!((1..=PAGE_ENTRIES).contains(&entries.len()));
-            assert!(behind().zip(&entries).all(|(expected, entry)| expected == *entry));
+            assert!(following().zip(&entries).all(|(expected, entry)| expected == *entry));
             let end = after + u32::try_from(entries.len()).expect("a page");
             assert_eq!(last, end == self.len);
             end
@@ -143,21 +144,21 @@ mod tests {
     }
 
     #[test]
-    fn a_large_directory_is_listed_in_few_passes_and_nothing_is_left() {
-        for (len, passes) in [(1_000, 1), (2_000, 2), (2_001, 2), (100_000, 2), (600_000, 4)] {
+    fn large_directory_takes_few_scans_and_leaves_no_cache() {
+        for (len, scans) in [(1_000, 1), (2_000, 2), (2_001, 2), (100_000, 2), (600_000, 4)] {
             Directory::test(len, async |directory| {
                 let mut at = 0;
                 while at < len {
                     at = directory.page(0, b"/", 7, at).await;
                 }
-                assert_eq!(directory.passes.get(), passes, "{len}");
-                assert_eq!(directory.listings.room.free(), KEPT_ENTRIES);
+                assert_eq!(directory.scans.get(), scans, "{len}");
+                assert_eq!(directory.listings.capacity.free(), CACHE_ENTRIES);
             });
         }
     }
 
     #[test]
-    fn what_is_kept_is_only_for_the_next_page_of_the_same_listing_by_the_same_user() {
+    fn cache_serves_only_the_same_listing_page_and_user() {
         let others = [
             (1, b"/a", 7, 2_000),
             (0, b"/b", 7, 2_000),
@@ -168,22 +169,23 @@ mod tests {
             Directory::test(5_000, async |directory| {
                 directory.page(0, b"/a", 7, 1_000).await;
                 directory.page(uid, path, listing, after).await;
-                assert_eq!(directory.passes.get(), 2);
+                assert_eq!(directory.scans.get(), 2);
             });
         }
     }
 
     #[test]
-    fn listings_that_are_given_up_take_bounded_memory_and_not_for_long() {
+    fn abandoned_listings_use_bounded_memory_and_expire() {
         Directory::test(100_000, async |directory| {
-            let Listings { rt, rests, room } = &directory.listings;
+            let ListingCache { rt, cache, capacity } = &directory.listings;
             for listing in 1..40 {
                 directory.page(0, b"/", listing, 1_000).await;
             }
-            let kept: usize = rests.borrow().values().map(|rest| rest.entries.len()).sum();
-            assert!(kept as u64 <= KEPT_ENTRIES);
-            rt.sleep(2 * KEPT_FOR).await;
-            assert_eq!((rests.borrow().len(), room.free()), (0, KEPT_ENTRIES));
+            let cached_entries: usize =
+                cache.borrow().values().map(|cached| cached.entries.len()).sum();
+            assert!(cached_entries as u64 <= CACHE_ENTRIES);
+            rt.sleep(2 * CACHE_TTL).await;
+            assert_eq!((cache.borrow().len(), capacity.free()), (0, CACHE_ENTRIES));
         });
     }
 }

@@ -65,7 +65,7 @@ pub use write_through::WriteThrough;
 use crate::partition::Partition;
 
 /// Interval between background retries.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The future of an operation.
 pub type NamespaceFuture<T> = Pin<Box<dyn Future<Output = Result<T, Failure>>>>;

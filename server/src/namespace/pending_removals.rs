@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bb_mutants::Mutant;
-use bb_proto::meta::{Binding, NamespaceOp};
+use bb_proto::meta::{BfsHandle, NamespaceOp};
 use bb_proto::{Fid, SessionId};
 use bb_runtime::sync::Semaphore;
 
@@ -19,43 +19,44 @@ use crate::partition::Partition;
 use crate::partition::session::{Intent, SessionChange};
 
 /// Maximum number of directory fsyncs in flight. Each occupies a BFS thread that clients also need.
-const FSYNCS: u64 = 2;
+const FSYNCS_IN_FLIGHT: u64 = 2;
 /// Maximum number of drop notifications in flight. Each causes BFS calls at its receiver.
-const TOLD: u64 = 32;
+const NOTIFICATIONS_IN_FLIGHT: u64 = 32;
 
-pub(super) struct Removals {
+pub(super) struct PendingRemovals {
     /// For each directory, the removals since its last fsync started. `None` stands for directories
     /// that are gone or no longer known.
-    next: RefCell<BTreeMap<Option<Vec<u8>>, Vec<Removed>>>,
+    queued: RefCell<BTreeMap<Option<Vec<u8>>, Vec<PendingRemoval>>>,
     fsyncs: Semaphore,
-    told: Semaphore,
+    notifications: Semaphore,
 }
 
-impl Default for Removals {
+impl Default for PendingRemovals {
     fn default() -> Self {
-        let (fsyncs, told) = (Semaphore::new(FSYNCS), Semaphore::new(TOLD));
-        Self { next: RefCell::default(), fsyncs, told }
+        let (fsyncs, notifications) =
+            (Semaphore::new(FSYNCS_IN_FLIGHT), Semaphore::new(NOTIFICATIONS_IN_FLIGHT));
+        Self { queued: RefCell::default(), fsyncs, notifications }
     }
 }
 
 /// A removal to report to the file's partition. `partition` is the session's partition, which holds
 /// the pending removal until then.
-struct Removed {
+struct PendingRemoval {
     fid: Fid,
-    binding: Binding,
+    bfs_handle: BfsHandle,
     partition: Rc<Partition>,
     session: SessionId,
 }
 
 /// The file whose last link an operation may remove, and the directory of that link.
-pub(super) fn gone_by(intent: &Intent) -> Option<(Fid, Binding, Vec<u8>)> {
-    let (binding, path) = match &intent.request.op {
+pub(super) fn removal_of(intent: &Intent) -> Option<(Fid, BfsHandle, Vec<u8>)> {
+    let (bfs_handle, path) = match &intent.request.op {
         Some(NamespaceOp::Unlink(op)) => (intent.source.as_ref()?, &op.path),
         Some(NamespaceOp::Rename(op)) if replaces(intent) => (intent.victim.as_ref()?, &op.to),
         _ => return None,
     };
     let cut = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
-    Some((fid_of(binding), binding.clone(), path[..cut].to_vec()))
+    Some((fid_of(bfs_handle), bfs_handle.clone(), path[..cut].to_vec()))
 }
 
 /// True if the operation is a rename that replaces its target.
@@ -69,49 +70,49 @@ pub(super) fn replaces(intent: &Intent) -> bool {
 impl WriteThrough {
     /// Queues a notification to a file's partition that the file may have lost its last link. The
     /// session table holds the removal until the notification is delivered.
-    pub(super) fn tell_gone(
+    pub(super) fn queue_removal(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         session: SessionId,
-        (fid, binding): (Fid, Binding),
+        (fid, bfs_handle): (Fid, BfsHandle),
         directory: Option<Vec<u8>>,
     ) {
-        self.settle_removal(
-            Removed { fid, binding, partition: partition.clone(), session },
+        self.enqueue_removal(
+            PendingRemoval { fid, bfs_handle, partition: partition.clone(), session },
             directory,
         );
     }
 
-    fn settle_removal(self: &Rc<Self>, removed: Removed, directory: Option<Vec<u8>>) {
-        let mut next = self.removals.next.borrow_mut();
+    fn enqueue_removal(self: &Rc<Self>, removed: PendingRemoval, directory: Option<Vec<u8>>) {
+        let mut next = self.removals.queued.borrow_mut();
         if let Some(others) = next.get_mut(&directory) {
             others.push(removed);
             return;
         }
         next.insert(directory.clone(), vec![removed]);
         let this = self.clone();
-        self.parts.rt.spawn(async move { this.settle_removals(directory).await });
+        self.ctx.rt.spawn(async move { this.flush_removals(directory).await });
     }
 
-    async fn settle_removals(self: &Rc<Self>, directory: Option<Vec<u8>>) {
+    async fn flush_removals(self: &Rc<Self>, directory: Option<Vec<u8>>) {
         loop {
             // More removals may join the batch while this waits for a permit.
-            let turn = self.removals.fsyncs.acquire(1).await;
-            let removed = self.removals.next.borrow_mut().get_mut(&directory).map(std::mem::take);
+            let permit = self.removals.fsyncs.acquire(1).await;
+            let removed = self.removals.queued.borrow_mut().get_mut(&directory).map(std::mem::take);
             let removed = removed.unwrap_or_default();
             if removed.is_empty() {
-                self.removals.next.borrow_mut().remove(&directory);
+                self.removals.queued.borrow_mut().remove(&directory);
                 return;
             }
             let is_durable = self.make_durable(directory.as_deref()).await;
-            drop(turn);
+            drop(permit);
             for one in removed {
                 if is_durable {
                     let this = self.clone();
-                    self.parts.rt.spawn(async move { this.tell(one).await });
+                    self.ctx.rt.spawn(async move { this.notify_removal(one).await });
                 } else {
                     // The directory is gone. Join the batch that syncs the whole file system.
-                    self.settle_removal(one, None);
+                    self.enqueue_removal(one, None);
                 }
             }
         }
@@ -123,27 +124,27 @@ impl WriteThrough {
             return true;
         }
         loop {
-            match self.parts.bfs.fsync_removals(directory).await {
+            match self.ctx.bfs.fsync_removals(directory).await {
                 Ok(is_durable) => return is_durable,
                 Err(error) => {
                     tracing::warn!(%error, "cannot make removals durable on the BFS; will retry");
                 }
             }
-            self.parts.rt.sleep(super::RETRY).await;
+            self.ctx.rt.sleep(super::RETRY_INTERVAL).await;
         }
     }
 
-    async fn tell(&self, removed: Removed) {
-        let Removed { fid, binding, partition, session } = removed;
+    async fn notify_removal(&self, removed: PendingRemoval) {
+        let PendingRemoval { fid, bfs_handle, partition, session } = removed;
         loop {
-            let turn = self.removals.told.acquire(1).await;
-            let Err(failure) = self.tell_drop(fid, &binding).await else { break };
-            drop(turn);
+            let permit = self.removals.notifications.acquire(1).await;
+            let Err(failure) = self.notify_drop(fid, &bfs_handle).await else { break };
+            drop(permit);
             tracing::warn!(%fid, %failure, "cannot drop the data of a deleted file; will retry");
-            self.parts.rt.sleep(super::RETRY).await;
+            self.ctx.rt.sleep(super::RETRY_INTERVAL).await;
         }
         // If this record is lost, the notification is repeated after a restart.
-        let told = SessionChange::GoneTold { fid };
-        let _ = self.log_in_passing(&partition, session, told).await;
+        let change = SessionChange::RemovalNotified { fid };
+        let _ = self.log_no_wait(&partition, session, change).await;
     }
 }

@@ -15,7 +15,7 @@ use bb_transport::{Incoming, Peer, Response, Role};
 use super::Namespace;
 use super::write_through::no_session;
 use crate::authorize;
-use crate::files::{FileService, Parts};
+use crate::files::{FileContext, FileService};
 use crate::partition::session::{SessionChange, SessionMutation, SessionOutcome};
 use crate::partition::{Mutation, Partition};
 
@@ -27,12 +27,12 @@ pub type FindPartition = Rc<dyn Fn(PartitionId) -> Option<Rc<Partition>>>;
 
 /// Serves the sessions of this node's partitions.
 pub struct SessionService {
-    parts: Parts,
+    ctx: FileContext,
     find: FindPartition,
     namespace: Rc<dyn Namespace>,
     files: Rc<FileService>,
     lease: Duration,
-    heard: RefCell<BTreeMap<SessionId, Instant>>,
+    last_seen: RefCell<BTreeMap<SessionId, Instant>>,
 }
 
 /// Derives a session id as XXH3-64 of the client's key, so that a retry reaches the same partition.
@@ -47,13 +47,13 @@ fn is_known(partition: &Partition, session: SessionId) -> bool {
 impl SessionService {
     /// Creates the service. A session expires if its client sends nothing for `lease`.
     pub fn new(
-        parts: Parts,
+        ctx: FileContext,
         find: FindPartition,
         namespace: Rc<dyn Namespace>,
         files: Rc<FileService>,
         lease: Duration,
     ) -> Rc<Self> {
-        Rc::new(Self { parts, find, namespace, files, lease, heard: RefCell::default() })
+        Rc::new(Self { ctx, find, namespace, files, lease, last_seen: RefCell::default() })
     }
 
     /// Handles `SessionOpen`. The request names no partition, so this node forwards it if
@@ -66,13 +66,13 @@ impl SessionService {
         let mut open: SessionOpen = decode(&request.body)?;
         // A request forwarded by a server already carries its owner.
         if request.peer.role == Role::Client {
-            open.owner = authorize::owner(&self.parts.shared, &request.peer)?;
+            open.owner = authorize::owner(&self.ctx.shared, &request.peer)?;
         }
         if !KEY_BYTES.contains(&open.key.len()) {
             return Err(Failure::new(Code::Invalid, "a session key must have 16 to 64 bytes"));
         }
         let session = session_of_key(&open.key);
-        let id = partition_of_session(session, self.parts.shared.map().partition_count());
+        let id = partition_of_session(session, self.ctx.shared.map().partition_count());
         let Some(partition) = (self.find)(id) else {
             // Forward at most once. The map may name this process while it is still taking over,
             // and two servers with different maps would bounce the request between them.
@@ -82,7 +82,7 @@ impl SessionService {
                     "the session's partition has no serving primary yet",
                 ));
             }
-            let reply: SessionOpenReply = self.parts.ask(Kind::SessionOpen, id, &open).await?;
+            let reply: SessionOpenReply = self.ctx.call(Kind::SessionOpen, id, &open).await?;
             return Ok(Response::body(encode(&reply)));
         };
         match self.log(&partition, session, SessionChange::Open(open)).await? {
@@ -94,10 +94,10 @@ impl SessionService {
                 ));
             }
         }
-        self.hear(session);
+        self.renew_lease(session);
         let reply = SessionOpenReply {
             session: session.0,
-            tick: self.parts.shared.tick().0,
+            tick: self.ctx.shared.tick().0,
             lease_ms: u32::try_from(self.lease.as_millis()).unwrap_or(u32::MAX),
         };
         Ok(Response::body(encode(&reply)))
@@ -114,20 +114,22 @@ impl SessionService {
     ) -> Result<Response, Failure> {
         match request.header.kind {
             Kind::Namespace => {
-                let mut ask: Request = decode(&request.body)?;
-                let session = SessionId(ask.session);
-                ask.owner = self.known(&partition, session, &request.peer)?;
-                self.hear(session);
-                let shared = &self.parts.shared;
-                ask.credentials = authorize::acting(shared, ask.credentials, &request.peer).await?;
-                let reply = self.namespace.clone().perform(partition, ask).await?;
+                let mut message: Request = decode(&request.body)?;
+                let session = SessionId(message.session);
+                message.owner = self.authorize(&partition, session, &request.peer)?;
+                self.renew_lease(session);
+                let shared = &self.ctx.shared;
+                message.credentials =
+                    authorize::effective_credentials(shared, message.credentials, &request.peer)
+                        .await?;
+                let reply = self.namespace.clone().perform(partition, message).await?;
                 Ok(Response::body(encode(&reply)))
             }
             Kind::SessionRenew => {
-                let ask: SessionRenew = decode(&request.body)?;
-                let session = SessionId(ask.session);
-                self.known(&partition, session, &request.peer)?;
-                self.hear(session);
+                let message: SessionRenew = decode(&request.body)?;
+                let session = SessionId(message.session);
+                self.authorize(&partition, session, &request.peer)?;
+                self.renew_lease(session);
                 Ok(Response::body(encode(&Done {})))
             }
             // From a server, this ends the session's opens in one partition.
@@ -135,10 +137,10 @@ impl SessionService {
                 self.files.clone().handle(partition, request).await
             }
             Kind::SessionClose => {
-                let ask: SessionRenew = decode(&request.body)?;
-                let session = SessionId(ask.session);
+                let message: SessionRenew = decode(&request.body)?;
+                let session = SessionId(message.session);
                 if is_known(&partition, session) {
-                    self.known(&partition, session, &request.peer)?;
+                    self.authorize(&partition, session, &request.peer)?;
                 }
                 self.close(&partition, session).await?;
                 Ok(Response::body(encode(&Done {})))
@@ -151,7 +153,7 @@ impl SessionService {
     }
 
     /// Checks that the session exists and that `peer` may use it. Returns its owner.
-    fn known(
+    fn authorize(
         &self,
         partition: &Partition,
         session: SessionId,
@@ -159,12 +161,12 @@ impl SessionService {
     ) -> Result<Option<u32>, Failure> {
         let state = partition.state();
         let owner = state.sessions.get(session).ok_or_else(no_session)?.open.owner;
-        authorize::check_session(&self.parts.shared, owner, peer)?;
+        authorize::check_session(&self.ctx.shared, owner, peer)?;
         Ok(owner)
     }
 
-    fn hear(&self, session: SessionId) {
-        self.heard.borrow_mut().insert(session, self.parts.rt.now());
+    fn renew_lease(&self, session: SessionId) {
+        self.last_seen.borrow_mut().insert(session, self.ctx.rt.now());
     }
 
     async fn log(
@@ -184,36 +186,36 @@ impl SessionService {
             return Ok(());
         }
         let end = SessionRenew { session: session.0, acknowledged: 0 };
-        self.parts.tell_nodes(Kind::SessionClose, &end).await?;
+        self.ctx.broadcast(Kind::SessionClose, &end).await?;
         self.log(partition, session, SessionChange::Close).await?;
-        self.heard.borrow_mut().remove(&session);
+        self.last_seen.borrow_mut().remove(&session);
         self.namespace.session_ended(session);
         Ok(())
     }
 
     /// Gives each session of a newly served partition a full lease.
     pub fn begin_lease(&self, partition: &Partition) {
-        let now = self.parts.rt.now();
+        let now = self.ctx.rt.now();
         let ids: Vec<SessionId> = partition.state().sessions.iter().map(|(id, _)| id).collect();
-        self.heard.borrow_mut().extend(ids.into_iter().map(|id| (id, now)));
+        self.last_seen.borrow_mut().extend(ids.into_iter().map(|id| (id, now)));
     }
 
     /// Ends the expired sessions of the served partitions, in an endless loop. After a restart
     /// every session gets a full lease.
     pub async fn expire(self: Rc<Self>, served: impl Fn() -> Vec<Rc<Partition>>) {
         loop {
-            self.parts.rt.sleep(self.lease / 4).await;
-            let now = self.parts.rt.now();
+            self.ctx.rt.sleep(self.lease / 4).await;
+            let now = self.ctx.rt.now();
             for partition in &served() {
-                let dead: Vec<SessionId> = {
+                let expired: Vec<SessionId> = {
                     let state = partition.state();
-                    let mut heard = self.heard.borrow_mut();
+                    let mut last_seen = self.last_seen.borrow_mut();
                     let open = state.sessions.iter().filter(|(_, session)| !session.closed);
                     open.map(|(id, _)| id)
-                        .filter(|id| now.since(*heard.entry(*id).or_insert(now)) > self.lease)
+                        .filter(|id| now.since(*last_seen.entry(*id).or_insert(now)) > self.lease)
                         .collect()
                 };
-                for session in dead {
+                for session in expired {
                     tracing::info!(session = session.0, "session lease expired");
                     if let Err(failure) = self.close(partition, session).await {
                         tracing::warn!(

@@ -22,49 +22,49 @@ use bb_proto::meta::{Namespace as Request, NamespaceOp, NamespaceReply, OpOpen};
 use bb_proto::{ClientSequence, Code, Failure, ServiceClass, SessionId};
 use bb_runtime::sync::Notify;
 
-use super::create::is_standing;
-use super::exactly_once::makes_a_file;
-use super::listings::Listings;
-use super::pending_removals::Removals;
+use super::create::needs_blanket_intent;
+use super::exactly_once::is_exclusive_create;
+use super::listings::ListingCache;
+use super::pending_removals::PendingRemovals;
 use super::{Namespace, NamespaceFuture};
-use crate::files::Parts;
+use crate::files::FileContext;
 use crate::partition::session::Operation;
-use crate::partition::session::{Answer, SessionChange, SessionMutation, SessionOutcome};
+use crate::partition::session::{SessionChange, SessionMutation, SessionOutcome, StoredReply};
 use crate::partition::{Mutation, Partition};
 
 /// Identifies an operation: the session and the client's sequence number.
-type Number = (SessionId, ClientSequence);
+type OperationId = (SessionId, ClientSequence);
 
 /// Namespace operations that go straight to the backing file system.
 pub struct WriteThrough {
-    pub(super) parts: Parts,
+    pub(super) ctx: FileContext,
     /// Operations in flight. A duplicate request waits for the first to finish.
-    in_flight: RefCell<BTreeMap<Number, Notify>>,
+    in_flight: RefCell<BTreeMap<OperationId, Notify>>,
     /// Cached replies of operations that are not logged.
-    answered: RefCell<BTreeMap<SessionId, Answers>>,
-    pub(super) removals: Removals,
-    pub(super) listings: Listings,
+    reply_cache: RefCell<BTreeMap<SessionId, SessionReplies>>,
+    pub(super) removals: PendingRemovals,
+    pub(super) listings: ListingCache,
 }
 
 /// One session's cached replies.
 #[derive(Default)]
-struct Answers {
+struct SessionReplies {
     /// The client has received all replies up to this sequence number, so they are discarded. A
     /// delayed duplicate of such a request must not run, because the namespace may have changed
     /// since.
     acknowledged: ClientSequence,
-    kept: BTreeMap<ClientSequence, Answer>,
+    replies: BTreeMap<ClientSequence, StoredReply>,
 }
 
 /// Marks an operation as in flight until it is dropped.
-struct InFlight<'a> {
-    mode: &'a WriteThrough,
-    number: Number,
+struct InFlightGuard<'a> {
+    namespace: &'a WriteThrough,
+    op_id: OperationId,
 }
 
-impl Drop for InFlight<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        if let Some(waiting) = self.mode.in_flight.borrow_mut().remove(&self.number) {
+        if let Some(waiting) = self.namespace.in_flight.borrow_mut().remove(&self.op_id) {
             waiting.notify_all();
         }
     }
@@ -72,22 +72,28 @@ impl Drop for InFlight<'_> {
 
 impl WriteThrough {
     /// Creates the namespace with no operation in flight.
-    pub fn new(parts: Parts) -> Rc<Self> {
-        let (in_flight, answered) = (RefCell::default(), RefCell::default());
-        let listings = Listings::new(parts.rt.clone());
-        Rc::new(Self { parts, in_flight, answered, removals: Removals::default(), listings })
+    pub fn new(ctx: FileContext) -> Rc<Self> {
+        let (in_flight, reply_cache) = (RefCell::default(), RefCell::default());
+        let listings = ListingCache::new(ctx.rt.clone());
+        Rc::new(Self {
+            ctx,
+            in_flight,
+            reply_cache,
+            removals: PendingRemovals::default(),
+            listings,
+        })
     }
 
     /// Waits until no other task is running this operation, then claims it.
-    async fn claim(&self, number: Number) -> InFlight<'_> {
+    async fn claim(&self, op_id: OperationId) -> InFlightGuard<'_> {
         loop {
             let waiting = {
                 let mut in_flight = self.in_flight.borrow_mut();
-                match in_flight.get(&number) {
+                match in_flight.get(&op_id) {
                     Some(first) => first.notified(),
                     None => {
-                        in_flight.insert(number, Notify::new());
-                        return InFlight { mode: self, number };
+                        in_flight.insert(op_id, Notify::new());
+                        return InFlightGuard { namespace: self, op_id };
                     }
                 }
             };
@@ -100,10 +106,10 @@ impl WriteThrough {
         partition: &Rc<Partition>,
         request: Request,
     ) -> Result<NamespaceReply, Failure> {
-        let number = (SessionId(request.session), ClientSequence(request.sequence));
+        let op_id = (SessionId(request.session), ClientSequence(request.sequence));
         if is_read_only(request.op.as_ref()) {
-            self.check_session(partition, number.0)?;
-            return self.read(&request).await;
+            self.check_session(partition, op_id.0)?;
+            return self.run_read_only(&request).await;
         }
         if request.sequence == 0 {
             return Err(Failure::new(
@@ -112,61 +118,61 @@ impl WriteThrough {
             ));
         }
         let tenure = partition.tenure();
-        let _claim = self.claim(number).await;
-        still_within(partition, tenure)?;
-        let forget = ClientSequence(request.acknowledged);
+        let _claim = self.claim(op_id).await;
+        check_tenure(partition, tenure)?;
+        let newly_acknowledged = ClientSequence(request.acknowledged);
         let known = {
             let state = partition.state();
-            let session = state.sessions.get(number.0).ok_or_else(no_session)?;
-            if number.1 <= session.acknowledged {
+            let session = state.sessions.get(op_id.0).ok_or_else(no_session)?;
+            if op_id.1 <= session.acknowledged {
                 return Err(was_acknowledged());
             }
-            session.operation(number.1).cloned()
+            session.operation(op_id.1).cloned()
         };
         {
-            let mut answered = self.answered.borrow_mut();
-            let answers = answered.entry(number.0).or_default();
-            answers.acknowledged = answers.acknowledged.max(forget);
-            let acknowledged = answers.acknowledged;
-            answers.kept.retain(|sequence, _| *sequence > acknowledged);
-            if number.1 <= acknowledged {
+            let mut reply_cache = self.reply_cache.borrow_mut();
+            let session_replies = reply_cache.entry(op_id.0).or_default();
+            session_replies.acknowledged = session_replies.acknowledged.max(newly_acknowledged);
+            let acknowledged = session_replies.acknowledged;
+            session_replies.replies.retain(|sequence, _| *sequence > acknowledged);
+            if op_id.1 <= acknowledged {
                 return Err(was_acknowledged());
             }
-            if let Some(answer) = answers.kept.get(&number.1)
+            if let Some(stored_reply) = session_replies.replies.get(&op_id.1)
                 && !Mutant::RetryTwice.is_active()
             {
-                return answer.clone().into();
+                return stored_reply.clone().into();
             }
         }
         match known {
-            Some(Operation::Ended(answer)) if !Mutant::RetryTwice.is_active() => {
-                return match found_again(&request, &answer) {
-                    Some(existing) => self.repeatable(&existing).await,
-                    None => answer.into(),
+            Some(Operation::Ended(stored_reply)) if !Mutant::RetryTwice.is_active() => {
+                return match reopen_request(&request, &stored_reply) {
+                    Some(existing) => self.run_idempotent(&existing).await,
+                    None => stored_reply.into(),
                 };
             }
             Some(Operation::Begun(intent)) => {
-                return self.settle(partition, number, *intent).await;
+                return self.resolve_in_doubt(partition, op_id, *intent).await;
             }
             _ => {}
         }
-        if is_logged(request.op.as_ref()) {
-            return self.begin(partition, tenure, number, request).await;
+        if needs_intent(request.op.as_ref()) {
+            return self.run_logged(partition, tenure, op_id, request).await;
         }
-        let result = if is_standing(request.op.as_ref()) {
-            self.open_or_make(partition, tenure, &request).await
+        let result = if needs_blanket_intent(request.op.as_ref()) {
+            self.open_or_create(partition, tenure, &request).await
         } else {
-            self.repeatable(&request).await
+            self.run_idempotent(&request).await
         };
-        self.remember(number, &result);
+        self.cache_reply(op_id, &result);
         result
     }
 
     /// Caches a final reply in memory, for duplicate requests.
-    pub(super) fn remember(&self, number: Number, result: &Result<NamespaceReply, Failure>) {
-        if let Some(answer) = final_answer(result) {
-            let mut answered = self.answered.borrow_mut();
-            answered.entry(number.0).or_default().kept.insert(number.1, answer);
+    pub(super) fn cache_reply(&self, op_id: OperationId, result: &Result<NamespaceReply, Failure>) {
+        if let Some(stored_reply) = final_reply(result) {
+            let mut reply_cache = self.reply_cache.borrow_mut();
+            reply_cache.entry(op_id.0).or_default().replies.insert(op_id.1, stored_reply);
         }
     }
 
@@ -185,7 +191,7 @@ impl WriteThrough {
     }
 
     /// Logs a session change without waiting for it to be durable.
-    pub(super) async fn log_in_passing(
+    pub(super) async fn log_no_wait(
         &self,
         partition: &Rc<Partition>,
         session: SessionId,
@@ -206,13 +212,13 @@ impl Namespace for WriteThrough {
     }
 
     fn session_ended(&self, session: SessionId) {
-        self.answered.borrow_mut().remove(&session);
+        self.reply_cache.borrow_mut().remove(&session);
     }
 
     fn resume(self: Rc<Self>, partition: &Rc<Partition>) {
-        let (doubts, gone, makers) = {
+        let (in_doubt, removals, creators) = {
             let state = partition.state();
-            let doubts: Vec<Number> = state
+            let in_doubt: Vec<OperationId> = state
                 .sessions
                 .iter()
                 .flat_map(|(id, session)| {
@@ -222,18 +228,19 @@ impl Namespace for WriteThrough {
                         .map(move |(sequence, _)| (id, sequence))
                 })
                 .collect();
-            let gone: Vec<_> = state.sessions.gone().map(|(f, b)| (f, b.clone())).collect();
-            (doubts, gone, state.sessions.makers().collect::<Vec<_>>())
+            let removals: Vec<_> =
+                state.sessions.pending_removals().map(|(f, b)| (f, b.clone())).collect();
+            (in_doubt, removals, state.sessions.creators().collect::<Vec<_>>())
         };
-        let process = self.parts.process();
-        for before in makers.into_iter().filter(|maker| *maker != process) {
-            self.end_standing(partition, before);
+        let process = self.ctx.process();
+        for previous in creators.into_iter().filter(|creator| *creator != process) {
+            self.end_blanket_create(partition, previous);
         }
-        for number in doubts {
-            self.settle_later(partition, number, Duration::ZERO);
+        for op_id in in_doubt {
+            self.resolve_later(partition, op_id, Duration::ZERO);
         }
-        for file in gone {
-            self.tell_gone(partition, SessionId(0), file, None);
+        for file in removals {
+            self.queue_removal(partition, SessionId(0), file, None);
         }
     }
 }
@@ -241,67 +248,67 @@ impl Namespace for WriteThrough {
 impl WriteThrough {
     /// Resolves an in-doubt operation in the background, in case its client never retries. If this
     /// node's tenure ends, the next primary resolves it.
-    pub(super) fn settle_later(
+    pub(super) fn resolve_later(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
-        number: Number,
+        op_id: OperationId,
         after: Duration,
     ) {
         let (this, partition) = (self.clone(), partition.clone());
         let tenure = partition.tenure();
-        self.parts.rt.spawn(async move {
-            this.parts.rt.sleep(after).await;
+        self.ctx.rt.spawn(async move {
+            this.ctx.rt.sleep(after).await;
             while partition.tenure() == tenure {
-                let claim = this.claim(number).await;
+                let claim = this.claim(op_id).await;
                 let operation = {
                     let state = partition.state();
-                    let session = state.sessions.iter().find(|(id, _)| *id == number.0);
-                    session.and_then(|(_, session)| session.operation(number.1).cloned())
+                    let session = state.sessions.iter().find(|(id, _)| *id == op_id.0);
+                    session.and_then(|(_, session)| session.operation(op_id.1).cloned())
                 };
                 let Some(Operation::Begun(intent)) = operation else { return };
-                let settled = if makes_a_file(&intent) {
-                    this.forsaken(&partition, number, *intent).await
+                let resolved = if is_exclusive_create(&intent) {
+                    this.resolve_abandoned_create(&partition, op_id, *intent).await
                 } else {
-                    this.settle(&partition, number, *intent).await.map(drop)
+                    this.resolve_in_doubt(&partition, op_id, *intent).await.map(drop)
                 };
-                match settled {
-                    Err(failure) if is_open_ended(&failure) => {}
+                match resolved {
+                    Err(failure) if is_retryable(&failure) => {}
                     _ => return,
                 }
                 drop(claim);
-                this.parts.rt.sleep(super::RETRY).await;
+                this.ctx.rt.sleep(super::RETRY_INTERVAL).await;
             }
         });
     }
 }
 
-impl From<Answer> for Result<NamespaceReply, Failure> {
-    fn from(answer: Answer) -> Self {
-        match answer {
-            Answer::Done(reply) => Ok(*reply),
-            Answer::Failed(failure) => Err(failure),
+impl From<StoredReply> for Result<NamespaceReply, Failure> {
+    fn from(stored_reply: StoredReply) -> Self {
+        match stored_reply {
+            StoredReply::Done(reply) => Ok(*reply),
+            StoredReply::Failed(failure) => Err(failure),
         }
     }
 }
 
 /// True if the failure is not the operation's final result, so that the client or the server
 /// retries.
-pub(super) fn is_open_ended(failure: &Failure) -> bool {
+pub(super) fn is_retryable(failure: &Failure) -> bool {
     matches!(failure.kind(), Code::Busy | Code::BfsUnavailable | Code::Fenced | Code::NoSession)
 }
 
 /// The reply to store for retries, or `None` if the result is not final.
-pub(super) fn final_answer(result: &Result<NamespaceReply, Failure>) -> Option<Answer> {
+pub(super) fn final_reply(result: &Result<NamespaceReply, Failure>) -> Option<StoredReply> {
     match result {
-        Ok(reply) => Some(Answer::Done(Box::new(reply.clone()))),
-        Err(failure) if is_open_ended(failure) => None,
-        Err(failure) => Some(Answer::Failed(failure.clone())),
+        Ok(reply) => Some(StoredReply::Done(Box::new(reply.clone()))),
+        Err(failure) if is_retryable(failure) => None,
+        Err(failure) => Some(StoredReply::Failed(failure.clone())),
     }
 }
 
 /// Fails if the tenure in which a request was admitted has ended. Another primary may have replied
 /// to the request in between, and most error replies are cached only on the node that sent them.
-pub(super) fn still_within(partition: &Partition, tenure: Option<u64>) -> Result<(), Failure> {
+pub(super) fn check_tenure(partition: &Partition, tenure: Option<u64>) -> Result<(), Failure> {
     if partition.tenure() == tenure {
         return Ok(());
     }
@@ -330,9 +337,9 @@ fn is_read_only(op: Option<&NamespaceOp>) -> bool {
 
 /// Handles the retry of an exclusive create that was resolved in the background, which found the
 /// file but did not open it. Returns a request that opens the existing file.
-fn found_again(request: &Request, answer: &Answer) -> Option<Request> {
-    match (&request.op, answer) {
-        (Some(NamespaceOp::Open(open)), Answer::Done(reply)) if reply.file.is_none() => {
+fn reopen_request(request: &Request, stored_reply: &StoredReply) -> Option<Request> {
+    match (&request.op, stored_reply) {
+        (Some(NamespaceOp::Open(open)), StoredReply::Done(reply)) if reply.file.is_none() => {
             let flags = open.flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC);
             let op = Some(NamespaceOp::Open(OpOpen { flags, ..open.clone() }));
             Some(Request { op, ..request.clone() })
@@ -342,7 +349,7 @@ fn found_again(request: &Request, answer: &Answer) -> Option<Request> {
 }
 
 /// True for operations that are not idempotent and need their own intent.
-fn is_logged(op: Option<&NamespaceOp>) -> bool {
+fn needs_intent(op: Option<&NamespaceOp>) -> bool {
     match op {
         Some(NamespaceOp::Open(open)) => {
             let exclusive = libc::O_CREAT | libc::O_EXCL;

@@ -9,18 +9,18 @@ use bb_runtime::{Instant, Rt};
 use crate::bfs::BfsFuture;
 
 /// A probe that takes longer than this counts as a problem.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of the probe. Only one runs at a time, because a hung probe occupies a thread.
 #[derive(Default)]
-pub(super) struct BfsWatch {
+pub(super) struct BfsProbe {
     /// When the probe in flight started.
     since: Cell<Option<Instant>>,
     /// The error from the last probe, or empty.
-    found: RefCell<String>,
+    last_error: RefCell<String>,
 }
 
-impl BfsWatch {
+impl BfsProbe {
     /// Describes what is wrong with the backing file system. The result is empty if it is mounted,
     /// belongs to this cluster and responds within a second. Calls `check` unless a probe is still
     /// in flight.
@@ -31,21 +31,21 @@ impl BfsWatch {
     ) -> String {
         if self.since.get().is_none() {
             self.since.set(Some(rt.now()));
-            let (watch, look) = (self.clone(), check());
-            let look = rt.spawn(async move {
-                let found = look.await.map_or_else(|error| error.to_string(), |()| String::new());
-                watch.found.replace(found);
-                watch.since.set(None);
+            let (probe, task) = (self.clone(), check());
+            let task = rt.spawn(async move {
+                let found = task.await.map_or_else(|error| error.to_string(), |()| String::new());
+                probe.last_error.replace(found);
+                probe.since.set(None);
             });
             // The probe keeps running after the timeout, and no other starts until it finishes.
-            let _ = rt.timeout(PATIENCE, look).await;
+            let _ = rt.timeout(PROBE_TIMEOUT, task).await;
         }
         self.since.get().map_or_else(
-            || self.found.borrow().clone(),
+            || self.last_error.borrow().clone(),
             |since| {
                 let seconds = rt.now().since(since).as_secs();
-                if seconds < PATIENCE.as_secs() {
-                    return self.found.borrow().clone();
+                if seconds < PROBE_TIMEOUT.as_secs() {
+                    return self.last_error.borrow().clone();
                 }
                 format!("no reply for {seconds} s")
             },
@@ -62,35 +62,35 @@ mod tests {
     use crate::bfs::BfsError;
 
     #[test]
-    fn one_look_at_a_time_and_one_that_hangs_is_a_problem() {
+    fn hung_probe_is_reported_and_not_repeated() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         executor.block_on(async {
-            let watch = Rc::new(BfsWatch::default());
+            let probe = Rc::new(BfsProbe::default());
             let gone = || -> BfsFuture<()> {
                 Box::pin(async { Err(BfsError::Unavailable("not mounted".to_owned())) })
             };
-            let well = || -> BfsFuture<()> { Box::pin(async { Ok(()) }) };
-            assert_eq!(watch.problem(&rt, well).await, "");
-            let said = watch.problem(&rt, gone).await;
-            assert!(said.contains("not mounted"), "{said}");
-            assert_eq!(watch.problem(&rt, well).await, "", "it is back");
+            let healthy = || -> BfsFuture<()> { Box::pin(async { Ok(()) }) };
+            assert_eq!(probe.problem(&rt, healthy).await, "");
+            let problem = probe.problem(&rt, gone).await;
+            assert!(problem.contains("not mounted"), "{problem}");
+            assert_eq!(probe.problem(&rt, healthy).await, "", "it is back");
 
-            let answered = Rc::new(Notify::default());
-            let waits = answered.clone();
+            let replied = Rc::new(Notify::default());
+            let waits = replied.clone();
             let hangs = move || -> BfsFuture<()> {
                 Box::pin(async move {
                     waits.notified().await;
                     Ok(())
                 })
             };
-            assert_eq!(watch.problem(&rt, hangs).await, "no reply for 1 s");
+            assert_eq!(probe.problem(&rt, hangs).await, "no reply for 1 s");
             rt.sleep(Duration::from_secs(4)).await;
             let none = || -> BfsFuture<()> { panic!("a probe is already in flight") };
-            assert_eq!(watch.problem(&rt, none).await, "no reply for 5 s");
-            answered.notify_all();
+            assert_eq!(probe.problem(&rt, none).await, "no reply for 5 s");
+            replied.notify_all();
             rt.sleep(Duration::from_millis(1)).await;
-            assert_eq!(watch.problem(&rt, well).await, "");
+            assert_eq!(probe.problem(&rt, healthy).await, "");
         });
     }
 }

@@ -11,7 +11,7 @@ use super::Node;
 use crate::context::Stream;
 
 /// Polling interval. Even the smallest log takes at least this long to fill by half.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Ring usage, in thousandths, above which snapshots are written. Replay reads at most this much,
 /// plus what is appended while the snapshots are written.
 const START_PERMILLE: u64 = 400;
@@ -20,40 +20,42 @@ impl Node {
     /// Keeps log usage below the threshold until the node stops.
     pub(super) async fn run_checkpoints(self: Rc<Self>) {
         loop {
-            self.ctx.rt.sleep(LOOK).await;
+            self.ctx.rt.sleep(POLL_INTERVAL).await;
             if self.stopping.get() {
                 return;
             }
-            while self.log_is_long() {
+            while self.needs_checkpoint() {
                 let Some((stream, _)) = self.ctx.log.oldest() else { break };
                 match self.checkpoint(stream).await {
                     Ok(()) => {}
                     Err(error) if error.kind() == LogErrorKind::Caller => {
                         // Another snapshot of this stream is in progress.
-                        self.ctx.rt.sleep(LOOK).await;
+                        self.ctx.rt.sleep(POLL_INTERVAL).await;
                     }
                     Err(error) => {
                         tracing::error!(%error, %stream, "cannot write a checkpoint");
-                        self.ctx.rt.sleep(LOOK * 10).await;
+                        self.ctx.rt.sleep(POLL_INTERVAL * 10).await;
                     }
                 }
             }
         }
     }
 
-    fn log_is_long(&self) -> bool {
+    fn needs_checkpoint(&self) -> bool {
         let usage = self.ctx.log.usage();
         usage.used_bytes > usage.ring_bytes / 1000 * START_PERMILLE
     }
 
     async fn checkpoint(&self, id: StreamId) -> Result<(), LogError> {
         let append = match Stream::from_id(id) {
-            Some(Stream::Map) => match self.council.checkpoint_votes() {
+            Some(Stream::Map) => match self.membership.checkpoint_raft_log() {
                 Some(written) => return written.await,
                 // The stream belongs to a former voter.
                 None => self.ctx.log.retire(id)?,
             },
-            Some(Stream::Node) => self.ctx.log.checkpoint(id, self.council.local().snapshot())?,
+            Some(Stream::Node) => {
+                self.ctx.log.checkpoint(id, self.membership.local().snapshot())?
+            }
             Some(Stream::Blocks { device, page }) => match self.stores.get(&device) {
                 Some(store) => store.checkpoint(page)?,
                 // The stream belongs to a failed device, and would pin the log's tail forever.
@@ -62,7 +64,7 @@ impl Node {
             Some(Stream::Partition(partition)) => {
                 let done = self.partitions.checkpoint(partition).await;
                 return done.map_err(|failure| match failure.kind() {
-                    Code::Invalid => LogError::CheckpointUnderWay { stream: id },
+                    Code::Invalid => LogError::CheckpointInProgress { stream: id },
                     _ => LogError::Failed(failure.to_string()),
                 });
             }

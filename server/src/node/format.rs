@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    Change, ClusterMap, ClusterState, Command, DeviceEntry, Executed, Join, NewDevice, NodeEntry,
-    PartitionEntry,
+    Change, ClusterMap, ClusterState, Command, CommandResult, DeviceEntry, Join, NewDevice,
+    NodeEntry, PartitionEntry,
 };
 use bb_commitlog::{
     ClusterUuid, FormatOptions as LogFormat, Log, LogIdentity, LogUuid, Nonce, Options,
@@ -21,7 +21,7 @@ use super::StartError;
 use super::replay::Replayed;
 use crate::blockstore::{self, Uuid};
 use crate::context::Stream;
-use crate::membership::{LocalState, found};
+use crate::membership::{LocalState, create_raft_group};
 use crate::partition::PartitionState;
 use crate::partition::snapshot::encode_snapshot;
 
@@ -30,7 +30,7 @@ pub const PARTITIONS_MAX: u32 = 32_768;
 
 /// The parameters of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct FormatPlan {
     /// Id of the first node.
     pub node: u32,
     /// The first node's listen address.
@@ -52,7 +52,7 @@ pub struct Plan {
     /// Use rendezvous placement instead of least-loaded placement.
     pub deterministic: bool,
     /// Zero-fill the devices first. See invariant 13 (volatile caches).
-    pub write_through: bool,
+    pub zero_fill: bool,
 }
 
 /// A progress callback. It receives the device name, the bytes done and the total bytes.
@@ -75,7 +75,7 @@ pub async fn format(
     pool: &BufPool,
     log_device: &DeviceRef,
     devices: &[DeviceRef],
-    plan: &Plan,
+    plan: &FormatPlan,
     progress: Progress<'_>,
 ) -> Result<ClusterMap, StartError> {
     let identity = LogIdentity {
@@ -85,7 +85,7 @@ pub async fn format(
     };
     let named: Vec<(u32, [u8; 16])> = (1..).zip(devices.iter().map(|_| uuid(rt))).collect();
     let capacities =
-        format_devices(pool, devices, &named, identity, plan.write_through, progress).await?;
+        format_devices(pool, devices, &named, identity, plan.zero_fill, progress).await?;
     let entries = named
         .iter()
         .zip(capacities)
@@ -100,10 +100,10 @@ pub async fn format(
         .collect();
     let state = ClusterState::new(first_map(plan, identity, entries), Tick(1))?;
     let map = state.map.clone();
-    let log = format_log(rt, pool, log_device, identity, plan.write_through, progress).await?;
-    found(rt, &log, 1, state).await?;
-    bear_partitions(&log, plan.partitions).await?;
-    note_node(&log, NodeId(plan.node), &map).await?;
+    let log = format_log(rt, pool, log_device, identity, plan.zero_fill, progress).await?;
+    create_raft_group(rt, &log, 1, state).await?;
+    create_partitions(&log, plan.partitions).await?;
+    write_local_state(&log, NodeId(plan.node), &map).await?;
     log.close().await?;
     Ok(map)
 }
@@ -142,11 +142,11 @@ pub async fn join(
         witness: plan.witness,
         ..Join::default()
     };
-    let (node, ids, map) = ask_to_join(rt, plan, join).await?;
+    let (node, ids, map) = request_join(rt, plan, join).await?;
     let named: Vec<(u32, [u8; 16])> = ids.into_iter().zip(uuids).collect();
-    format_devices(pool, devices, &named, identity, plan.write_through, progress).await?;
-    let log = format_log(rt, pool, log_device, identity, plan.write_through, progress).await?;
-    note_node(&log, node, &map).await?;
+    format_devices(pool, devices, &named, identity, plan.zero_fill, progress).await?;
+    let log = format_log(rt, pool, log_device, identity, plan.zero_fill, progress).await?;
+    write_local_state(&log, node, &map).await?;
     log.close().await?;
     Ok(node)
 }
@@ -160,16 +160,16 @@ pub struct JoinPlan {
     /// The node votes but holds no data or partitions.
     pub witness: bool,
     /// Zero-fill the devices first (invariant 13).
-    pub write_through: bool,
+    pub zero_fill: bool,
     /// Sends requests to the cluster's nodes.
     pub caller: Rc<dyn Caller>,
     /// How long to retry.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// Proposes `Join` to each node until the leader accepts it. Returns the node id, the device ids
 /// and a map that contains them.
-async fn ask_to_join(
+async fn request_join(
     rt: &Rt,
     plan: &JoinPlan,
     join: Join,
@@ -177,24 +177,24 @@ async fn ask_to_join(
     let command = Command::new(Change::Join(join)).encode_command();
     let body = encode(&Propose { command });
     let refused = |why: String| StartError::Join(why);
-    let give_up = rt.now() + plan.patience;
+    let deadline = rt.now() + plan.timeout;
     let mut last = "no node replied".to_owned();
-    while rt.now() < give_up {
+    while rt.now() < deadline {
         let mut rejections = 0;
         for node in &plan.map.nodes {
             let address = Address::from(node.address.as_str());
-            let ask = |kind, body: Vec<u8>| {
+            let call = |kind, body: Vec<u8>| {
                 let wait = Duration::from_secs(2);
                 plan.caller.call(&address, Outgoing::new(kind, ServiceClass::Control, wait, body))
             };
             // `Join` is idempotent: a retry returns the same ids.
             let both = async {
-                let proposed = ask(Kind::Propose, body.clone()).await?;
-                let asked = GetMap { epoch: 0, deltas: false };
-                Ok((proposed, ask(Kind::GetMap, encode(&asked)).await?))
+                let proposed = call(Kind::Propose, body.clone()).await?;
+                let get_map = GetMap { epoch: 0, deltas: false };
+                Ok((proposed, call(Kind::GetMap, encode(&get_map)).await?))
             };
-            let (proposed, answer) = match both.await {
-                Ok(answers) => answers,
+            let (proposed, map_reply) = match both.await {
+                Ok(replies) => replies,
                 Err(error) => {
                     rejections += usize::from(matches!(error, CallError::Rejected(_)));
                     last = format!("{}: {error}", node.address);
@@ -203,13 +203,13 @@ async fn ask_to_join(
             };
             let reply: ProposeReply =
                 decode(&proposed.body).map_err(|failure| refused(failure.to_string()))?;
-            let executed: Executed =
+            let executed: CommandResult =
                 decode(&reply.outcome).map_err(|failure| refused(failure.to_string()))?;
-            if !executed.void.is_empty() {
-                return Err(refused(executed.void));
+            if !executed.rejection.is_empty() {
+                return Err(refused(executed.rejection));
             }
             let reply: GetMapReply =
-                decode(&answer.body).map_err(|failure| refused(failure.to_string()))?;
+                decode(&map_reply.body).map_err(|failure| refused(failure.to_string()))?;
             let map = ClusterMap::decode_map(&reply.map)?;
             return Ok((NodeId(executed.node), executed.devices, map));
         }
@@ -229,7 +229,7 @@ async fn format_devices(
     devices: &[DeviceRef],
     named: &[(u32, [u8; 16])],
     identity: LogIdentity,
-    write_through: bool,
+    zero_fill: bool,
     progress: Progress<'_>,
 ) -> Result<Vec<u64>, StartError> {
     let mut capacities = Vec::new();
@@ -242,7 +242,7 @@ async fn format_devices(
             nonce: identity.nonce,
         };
         let info = device.info();
-        let superblock = blockstore::format_device(device, pool, id, write_through, |done| {
+        let superblock = blockstore::format_device(device, pool, id, zero_fill, |done| {
             progress(&info.name, done, info.capacity_bytes);
         })
         .await?;
@@ -256,11 +256,11 @@ async fn format_log(
     pool: &BufPool,
     device: &DeviceRef,
     identity: LogIdentity,
-    write_through: bool,
+    zero_fill: bool,
     progress: Progress<'_>,
 ) -> Result<Rc<Log>, StartError> {
     let name = device.info().name.clone();
-    let options = LogFormat { zero_ring: write_through, ..LogFormat::new(identity) };
+    let options = LogFormat { zero_ring: zero_fill, ..LogFormat::new(identity) };
     Log::format(rt, pool, device, &options, &mut |done, all| progress(&name, done, all)).await?;
     let mut nothing = Replayed::default();
     Ok(Rc::new(Log::open(rt, pool, device, Options::default(), &mut nothing).await?))
@@ -268,7 +268,7 @@ async fn format_log(
 
 /// Writes an empty snapshot for each partition. A stream that is missing later is then known to be
 /// lost rather than empty.
-async fn bear_partitions(log: &Log, count: u32) -> Result<(), StartError> {
+async fn create_partitions(log: &Log, count: u32) -> Result<(), StartError> {
     let mut written = Vec::new();
     for id in (0..count).map(PartitionId) {
         let empty = encode_snapshot(&PartitionState::new(id), std::iter::empty());
@@ -280,7 +280,7 @@ async fn bear_partitions(log: &Log, count: u32) -> Result<(), StartError> {
     Ok(())
 }
 
-async fn note_node(log: &Log, node: NodeId, map: &ClusterMap) -> Result<(), StartError> {
+async fn write_local_state(log: &Log, node: NodeId, map: &ClusterMap) -> Result<(), StartError> {
     // Use a checkpoint, because a map can exceed the maximum record size.
     let first = LocalState::new(node, map).snapshot();
     Ok(log.checkpoint(Stream::Node.id(), first)?.durable.await?)
@@ -295,7 +295,7 @@ const HEARTBEAT_MS: u32 = 250;
 /// Eight missed heartbeats, so that a busy server is not mistaken for a failed one.
 const SUSPECT_MS: u32 = 2_000;
 
-fn first_map(plan: &Plan, identity: LogIdentity, devices: Vec<DeviceEntry>) -> ClusterMap {
+fn first_map(plan: &FormatPlan, identity: LogIdentity, devices: Vec<DeviceEntry>) -> ClusterMap {
     let next_device = devices.iter().map(|device| device.id + 1).max().unwrap_or(1);
     let own =
         PartitionEntry { config: 1, since: 1, primary: plan.node, ..PartitionEntry::default() };
@@ -336,14 +336,14 @@ mod tests {
 
     use bb_nvme::{SimDisk, SimDiskOptions};
     use bb_runtime::Executor;
-    use bb_transport::{Answer, CallFuture, Vitals};
+    use bb_transport::{CallFuture, CallReply, LoadReport};
 
     use super::*;
 
     /// A leader whose first reply to each kind of request is lost.
     struct Leader {
         state: RefCell<ClusterState>,
-        asked: RefCell<Vec<Kind>>,
+        requests: RefCell<Vec<Kind>>,
     }
 
     impl Caller for Leader {
@@ -357,16 +357,16 @@ mod tests {
             } else {
                 encode(&GetMapReply { map: state.map.encode_map(), ..GetMapReply::default() })
             };
-            let is_lost = !self.asked.borrow().contains(&request.kind);
-            self.asked.borrow_mut().push(request.kind);
-            let answer = Answer { body, payload: None, vitals: Vitals::default() };
-            let answer = if is_lost { Err(CallError::TimedOut) } else { Ok(answer) };
-            Box::pin(std::future::ready(answer))
+            let is_lost = !self.requests.borrow().contains(&request.kind);
+            self.requests.borrow_mut().push(request.kind);
+            let reply = CallReply { body, payload: None, vitals: LoadReport::default() };
+            let reply = if is_lost { Err(CallError::TimedOut) } else { Ok(reply) };
+            Box::pin(std::future::ready(reply))
         }
     }
 
-    fn plan(partitions: u32) -> Plan {
-        Plan {
+    fn plan(partitions: u32) -> FormatPlan {
+        FormatPlan {
             node: 1,
             address: "n1".into(),
             bfs: [5; 16],
@@ -377,12 +377,12 @@ mod tests {
             region_log2: 26,
             window_ticks: 60,
             deterministic: false,
-            write_through: false,
+            zero_fill: false,
         }
     }
 
     #[test]
-    fn as_many_partitions_as_can_be_configured_can_be_formatted_and_read_again() {
+    fn maximum_partition_count_formats_and_replays() {
         let executor = Executor::simulated(2);
         let rt = executor.rt();
         let disk = |name, bytes| SimDisk::new(&rt, &SimDiskOptions::new(name, bytes));
@@ -402,26 +402,26 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_joins_asks_again_for_what_was_lost_and_gets_one_number() {
+    fn join_retries_lost_replies_and_gets_one_node_id() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         let identity =
             LogIdentity { log: LogUuid([1; 16]), cluster: ClusterUuid([2; 16]), nonce: Nonce(3) };
         let map = first_map(&plan(1), identity, Vec::new());
         let state = ClusterState::new(map.clone(), Tick(1)).expect("a good map");
-        let leader = Rc::new(Leader { state: RefCell::new(state), asked: RefCell::default() });
+        let leader = Rc::new(Leader { state: RefCell::new(state), requests: RefCell::default() });
         let plan = JoinPlan {
             map,
             address: "n2".into(),
             witness: false,
-            write_through: false,
+            zero_fill: false,
             caller: leader.clone(),
-            patience: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
         };
         let join = Join { log: vec![4; 16], address: "n2".into(), ..Join::default() };
-        let (node, _, map) = executor.block_on(ask_to_join(&rt, &plan, join)).expect("it joins");
+        let (node, _, map) = executor.block_on(request_join(&rt, &plan, join)).expect("it joins");
         assert_eq!((node, map.nodes.len()), (NodeId(2), 2));
-        let asked = [Kind::Propose, Kind::Propose, Kind::GetMap, Kind::Propose, Kind::GetMap];
-        assert_eq!(*leader.asked.borrow(), asked);
+        let requests = [Kind::Propose, Kind::Propose, Kind::GetMap, Kind::Propose, Kind::GetMap];
+        assert_eq!(*leader.requests.borrow(), requests);
     }
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::record_names;
 use super::replay::Replayed;
-use super::start::expecting;
+use super::start::with_expected_identity;
 use crate::blockstore::{self, DEVICE_PAGE};
 use crate::context::Stream;
 
@@ -75,14 +75,14 @@ pub struct RecordLine {
 
 /// Totals of the records between the log's tail and its end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Kind {
+pub struct RecordTotals {
     /// Records.
     pub records: u64,
     /// Bytes of payload.
     pub payload_bytes: u64,
 }
 
-impl Kind {
+impl RecordTotals {
     fn add(&mut self, payload_bytes: usize) {
         self.records += 1;
         self.payload_bytes += payload_bytes as u64;
@@ -91,7 +91,7 @@ impl Kind {
 
 /// Totals for one owner.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct StreamSum {
+pub struct StreamTotals {
     /// Streams in the superblock's table.
     pub streams: u64,
     /// The number of these streams that start with a complete snapshot.
@@ -99,7 +99,7 @@ pub struct StreamSum {
     /// The oldest start of these streams, which pins the log's tail.
     pub oldest_start: Option<Lsn>,
     /// Records between the tail and the end.
-    pub records: Kind,
+    pub records: RecordTotals,
     /// Snapshots completed between the tail and the end.
     pub checkpoints: u64,
 }
@@ -144,9 +144,9 @@ pub struct LogInspection {
     pub externals: Vec<(u64, Lsn)>,
     /// Totals by owner.
     #[serde(serialize_with = "as_list")]
-    pub streams: BTreeMap<Owner, StreamSum>,
+    pub streams: BTreeMap<Owner, StreamTotals>,
     /// Totals by record type.
-    pub kinds: BTreeMap<&'static str, Kind>,
+    pub kinds: BTreeMap<&'static str, RecordTotals>,
     /// The position at which the scan stopped.
     pub end: Lsn,
     /// Why the scan stopped there.
@@ -165,13 +165,13 @@ pub struct LogInspection {
 
 impl LogInspection {
     /// Whether replay would succeed.
-    pub const fn is_well(&self) -> bool {
+    pub const fn is_replayable(&self) -> bool {
         matches!(self.replay, ReplayVerdict::WouldSucceed { .. })
     }
 }
 
 fn as_list<S: serde::Serializer>(
-    streams: &BTreeMap<Owner, StreamSum>,
+    streams: &BTreeMap<Owner, StreamTotals>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
@@ -179,27 +179,27 @@ fn as_list<S: serde::Serializer>(
         #[serde(flatten)]
         owner: &'a Owner,
         #[serde(flatten)]
-        sum: &'a StreamSum,
+        sum: &'a StreamTotals,
     }
     serializer.collect_seq(streams.iter().map(|(owner, sum)| Line { owner, sum }))
 }
 
 /// Totals accumulated during the scan.
 #[derive(Default)]
-struct Sums {
+struct ScanTotals {
     groups: u64,
     last_incarnation: Option<u64>,
     externals: Vec<(u64, Lsn)>,
-    streams: BTreeMap<Owner, StreamSum>,
-    kinds: BTreeMap<&'static str, Kind>,
+    streams: BTreeMap<Owner, StreamTotals>,
+    kinds: BTreeMap<&'static str, RecordTotals>,
     end: Lsn,
     ending: Option<Ending>,
     strays: u64,
     first_stray: Option<StrayReport>,
 }
 
-impl Sums {
-    fn see(&mut self, finding: Finding, visit: &mut dyn FnMut(&RecordLine)) {
+impl ScanTotals {
+    fn add(&mut self, finding: Finding, visit: &mut dyn FnMut(&RecordLine)) {
         match finding {
             Finding::Group(group) => self.group(group, visit),
             Finding::End { lsn, ending } => {
@@ -256,29 +256,29 @@ pub async fn inspect_log(
     mut unusable: Vec<(String, String)>,
     visit: &mut dyn FnMut(&RecordLine),
 ) -> Result<LogInspection, LogError> {
-    let mut sums = Sums::default();
-    let superblock = inspect(rt, pool, log, &mut |finding| sums.see(finding, visit)).await?;
+    let mut totals = ScanTotals::default();
+    let superblock = inspect(rt, pool, log, &mut |finding| totals.add(finding, visit)).await?;
     for stream in &superblock.streams {
-        let sum = sums.streams.entry(Owner::of(stream.stream)).or_default();
+        let sum = totals.streams.entry(Owner::of(stream.stream)).or_default();
         sum.streams += 1;
         sum.snapshots += u64::from(stream.snapshot);
         let oldest = sum.oldest_start.get_or_insert(stream.start);
         *oldest = stream.start.min(*oldest);
     }
-    let (replay, known) = verdict(rt, pool, log, devices, &mut unusable).await;
+    let (replay, known) = predict_replay(rt, pool, log, devices, &mut unusable).await;
     Ok(LogInspection {
         log: superblock.identity.log.to_string(),
         cluster: superblock.identity.cluster.to_string(),
-        groups: sums.groups,
-        used_bytes: sums.end.0.saturating_sub(superblock.trim.0),
-        last_incarnation: sums.last_incarnation,
-        externals: sums.externals,
-        streams: sums.streams,
-        kinds: sums.kinds,
-        end: sums.end,
-        ending: sums.ending,
-        strays: sums.strays,
-        first_stray: sums.first_stray,
+        groups: totals.groups,
+        used_bytes: totals.end.0.saturating_sub(superblock.trim.0),
+        last_incarnation: totals.last_incarnation,
+        externals: totals.externals,
+        streams: totals.streams,
+        kinds: totals.kinds,
+        end: totals.end,
+        ending: totals.ending,
+        strays: totals.strays,
+        first_stray: totals.first_stray,
         devices: known,
         unusable,
         replay,
@@ -287,7 +287,7 @@ pub async fn inspect_log(
 }
 
 /// Does a dry run of replay. Also returns the ids of the readable data devices.
-async fn verdict(
+async fn predict_replay(
     rt: &Rt,
     pool: &BufPool,
     log: &DeviceRef,
@@ -304,7 +304,7 @@ async fn verdict(
     }
     let known = superblocks.iter().map(|superblock| superblock.device.0).collect();
     let mut replayed = Replayed::new(&superblocks);
-    let options = expecting(Options::default(), &superblocks);
+    let options = with_expected_identity(Options::default(), &superblocks);
     let end = match dry_replay(rt, pool, log, &options, &mut replayed).await {
         Ok(end) => end,
         Err(error) => return (fail(error.to_string()), known),

@@ -32,14 +32,14 @@ use crate::bfs::BfsError;
 use crate::blockstore::{BlockStore, OpenError};
 use crate::context::Context;
 use crate::files::FileService;
-use crate::membership::{Council, VoterError};
+use crate::membership::{Membership, VoterError};
 use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
 use crate::residency::Residency;
 
-pub use format::{JoinPlan, PARTITIONS_MAX, Plan, Progress, format, join};
-pub use inspect::{Kind, LogInspection, Owner, RecordLine, ReplayVerdict, inspect_log};
-pub use start::{Parts, RecoveryNews, SESSION_LEASE, check_bfs};
+pub use format::{FormatPlan, JoinPlan, PARTITIONS_MAX, Progress, format, join};
+pub use inspect::{LogInspection, Owner, RecordLine, RecordTotals, ReplayVerdict, inspect_log};
+pub use start::{NodeResources, RecoveryCallback, SESSION_LEASE, check_bfs};
 
 /// An error from starting or formatting a node.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ pub enum StartError {
         "the backing file system has UUID {found}, but the cluster was formatted with \
          {expected}; check `path` in [bfs] and that the right file system is mounted there"
     )]
-    OtherBfs {
+    WrongBfs {
         /// UUID of the mounted file system.
         found: crate::blockstore::Uuid,
         /// UUID in the cluster map.
@@ -81,14 +81,14 @@ pub enum StartError {
 /// A running node.
 pub struct Node {
     ctx: Context,
-    council: Rc<Council>,
+    membership: Rc<Membership>,
     stores: BTreeMap<DeviceId, Rc<BlockStore>>,
     partitions: Rc<PartitionHost>,
     files: Rc<FileService>,
     sessions: Rc<SessionService>,
     residency: Rc<Residency>,
     metadata_bytes_max: u64,
-    bfs_watch: Rc<bfs_probe::BfsWatch>,
+    bfs_probe: Rc<bfs_probe::BfsProbe>,
     stopping: Cell<bool>,
 }
 
@@ -99,8 +99,8 @@ impl Node {
     }
 
     /// The node's membership service.
-    pub const fn council(&self) -> &Rc<Council> {
-        &self.council
+    pub const fn membership(&self) -> &Rc<Membership> {
+        &self.membership
     }
 
     /// The partitions that this node serves, in order.
@@ -114,8 +114,8 @@ impl Node {
     }
 
     /// The byte range that the written part of a block occupies on one of this node's devices.
-    pub fn place_of(&self, device: DeviceId, pg: PgId, index: u8) -> Option<Range<u64>> {
-        self.stores.get(&device)?.place_of(pg, index)
+    pub fn block_range(&self, device: DeviceId, pg: PgId, index: u8) -> Option<Range<u64>> {
+        self.stores.get(&device)?.device_range_of(pg, index)
     }
 
     /// Whether this node may reply as the primary of its partitions.
@@ -130,7 +130,7 @@ impl Node {
     /// If the log fails.
     pub async fn stop(&self) -> Result<(), LogError> {
         self.stopping.set(true);
-        self.council.stop();
+        self.membership.stop();
         // Background work may still have mutations in flight to the log.
         self.ctx.rt.sleep(Duration::from_millis(10)).await;
         self.ctx.log.close().await

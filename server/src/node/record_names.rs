@@ -42,7 +42,7 @@ const fn mutation(mutation: &Mutation) -> &'static str {
             RegionMutation::TruncateDone { .. } => "region truncate done",
             RegionMutation::SyncBegin { .. } => "region sync begin",
             RegionMutation::SyncEnd { .. } => "region sync end",
-            RegionMutation::ProcessGone { .. } => "region process gone",
+            RegionMutation::ProcessFenced { .. } => "region process gone",
             RegionMutation::StageBegin { .. } => "region stage begin",
             RegionMutation::StageEnd { .. } => "region stage end",
             RegionMutation::Purge { .. } => "region purge",
@@ -55,25 +55,25 @@ const fn mutation(mutation: &Mutation) -> &'static str {
             SessionChange::Begin { .. } => "session begin",
             SessionChange::End { .. } => "session end",
             SessionChange::Resume { .. } => "session resume",
-            SessionChange::Undone { .. } => "session undone",
-            SessionChange::GoneTold { .. } => "session gone told",
+            SessionChange::Abort { .. } => "session undone",
+            SessionChange::RemovalNotified { .. } => "session gone told",
             SessionChange::Close => "session close",
-            SessionChange::Standing { .. } => "session standing intent",
-            SessionChange::StandingEnd { .. } => "session standing intent end",
+            SessionChange::BlanketCreate { .. } => "session standing intent",
+            SessionChange::BlanketCreateEnd { .. } => "session standing intent end",
         },
     }
 }
 
 const fn file_change(change: &FileChange) -> &'static str {
     match change {
-        FileChange::Meet { .. } => "file meet",
+        FileChange::Create { .. } => "file meet",
         FileChange::Register { .. } => "file register",
-        FileChange::Raise { .. } => "file raise",
+        FileChange::RaiseSize { .. } => "file raise",
         FileChange::Append { .. } => "file append",
         FileChange::TruncateBegin { .. } => "file truncate begin",
         FileChange::TruncateResume { .. } => "file truncate resume",
         FileChange::TruncateDone { .. } => "file truncate done",
-        FileChange::SetGuard { .. } => "file set guard",
+        FileChange::SetStamp { .. } => "file set guard",
         FileChange::Rebase { .. } => "file rebase",
         FileChange::SyncBegin { .. } => "file sync begin",
         FileChange::SyncEnd { .. } => "file sync end",
@@ -82,7 +82,7 @@ const fn file_change(change: &FileChange) -> &'static str {
         FileChange::SetHidden { .. } => "file set hidden",
         FileChange::DropBegin => "file drop begin",
         FileChange::DropEnd => "file drop end",
-        FileChange::Forget => "file forget",
+        FileChange::Evict => "file forget",
     }
 }
 
@@ -91,7 +91,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::mutation as name_of;
-    use crate::fuzz_tests::life;
+    use crate::fuzz_tests::sample_history;
     use crate::partition::Mutation;
 
     /// Parses the mutation tables of the format document into (table, kind) -> (name, size).
@@ -123,10 +123,10 @@ mod tests {
     }
 
     #[test]
-    fn documented_kinds_and_sizes_are_those_of_the_source() {
+    fn documented_kinds_and_sizes_match_the_code() {
         let documented = documented();
         let mut seen = BTreeSet::new();
-        for mutation in life() {
+        for mutation in sample_history() {
             let (table, body) = (mutation.table() as u8, mutation.encode_body());
             let kind = body[kind_at(table)];
             let (name, size) =

@@ -7,14 +7,14 @@ use bb_proto::DeviceId;
 
 use crate::blockstore::{Recovery, Superblock};
 use crate::context::Stream;
-use crate::membership::{Ballots, LocalState};
+use crate::membership::{LocalState, RaftReplay};
 use crate::partition::PartitionReplay;
 
 /// The state recovered by replay.
 #[derive(Default)]
 pub(super) struct Replayed {
     pub(super) local: LocalState,
-    pub(super) ballots: Ballots,
+    pub(super) raft_log: RaftReplay,
     pub(super) stores: BTreeMap<DeviceId, Recovery>,
     pub(super) partitions: PartitionReplay,
 }
@@ -33,14 +33,14 @@ enum Event<'a> {
 }
 
 impl Replayed {
-    fn take(&mut self, stream: StreamId, lsn: Lsn, event: &Event<'_>) -> Result<(), String> {
+    fn dispatch(&mut self, stream: StreamId, lsn: Lsn, event: &Event<'_>) -> Result<(), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         match Stream::from_id(stream) {
             Some(Stream::Map) => match event {
-                Event::Snapshot(bytes) => self.ballots.snapshot(bytes),
-                Event::Record(bytes) => self.ballots.record(bytes),
+                Event::Snapshot(bytes) => self.raft_log.snapshot(bytes),
+                Event::Record(bytes) => self.raft_log.record(bytes),
                 Event::Retired => {
-                    self.ballots = Ballots::default();
+                    self.raft_log = RaftReplay::default();
                     Ok(())
                 }
             },
@@ -77,7 +77,7 @@ impl Replayed {
 
 impl Replay for Replayed {
     fn snapshot(&mut self, stream: StreamId, lsn: Lsn, bytes: &[u8]) -> Result<(), ReplayError> {
-        self.take(stream, lsn, &Event::Snapshot(bytes)).map_err(|why| ReplayError {
+        self.dispatch(stream, lsn, &Event::Snapshot(bytes)).map_err(|why| ReplayError {
             stream,
             lsn,
             why,
@@ -85,7 +85,7 @@ impl Replay for Replayed {
     }
 
     fn record(&mut self, stream: StreamId, lsn: Lsn, bytes: &[u8]) -> Result<(), ReplayError> {
-        self.take(stream, lsn, &Event::Record(bytes)).map_err(|why| ReplayError {
+        self.dispatch(stream, lsn, &Event::Record(bytes)).map_err(|why| ReplayError {
             stream,
             lsn,
             why,
@@ -93,6 +93,6 @@ impl Replay for Replayed {
     }
 
     fn retired(&mut self, stream: StreamId, lsn: Lsn) -> Result<(), ReplayError> {
-        self.take(stream, lsn, &Event::Retired).map_err(|why| ReplayError { stream, lsn, why })
+        self.dispatch(stream, lsn, &Event::Retired).map_err(|why| ReplayError { stream, lsn, why })
     }
 }

@@ -6,7 +6,7 @@ use bb_cluster::DeviceState;
 use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus};
 use bb_proto::{Code, DeviceId, Failure, Kind, PartitionId};
 use bb_runtime::boxed;
-use bb_transport::{HandleFuture, Incoming, Peer, Response, Service, Vitals};
+use bb_transport::{HandleFuture, Incoming, LoadReport, Peer, Response, Service};
 
 use super::Node;
 use crate::files::WHOLE_NODE;
@@ -17,7 +17,7 @@ impl Service for Node {
         boxed(|| async move {
             let leased = needs_lease(request.header.kind);
             let addressed = if leased { self.tenure_of(&request) } else { None };
-            let answer = self.route(request).await;
+            let reply = self.route(request).await;
             // Check the lease after computing the reply, with no await before it is sent. The reply
             // then cannot miss a change made by a later primary.
             if leased && !self.has_lease() {
@@ -28,11 +28,11 @@ impl Service for Node {
             }) {
                 return Err(Failure::new(Code::Fenced, "the partition's primary has changed"));
             }
-            answer
+            reply
         })
     }
 
-    fn vitals(&self, kind: Kind, target: u32) -> Vitals {
+    fn load_report(&self, kind: Kind, target: u32) -> LoadReport {
         let addressed = match kind {
             Kind::PutBlock | Kind::GetBlock | Kind::FreeBlocks => {
                 self.stores.get(&DeviceId(target))
@@ -40,8 +40,8 @@ impl Service for Node {
             _ => None,
         };
         addressed.map_or_else(
-            || Vitals { tick: self.ctx.shared.tick(), ..Vitals::default() },
-            |store| store.vitals(),
+            || LoadReport { tick: self.ctx.shared.tick(), ..LoadReport::default() },
+            |store| store.load_report(),
         )
     }
 
@@ -126,7 +126,7 @@ impl Node {
             | Kind::Heartbeat
             | Kind::Suspect
             | Kind::Filled
-            | Kind::HandOver => boxed(|| self.council.handle(request)).await,
+            | Kind::HandOver => boxed(|| self.membership.handle(request)).await,
             Kind::SessionOpen => boxed(|| self.sessions.open(&request)).await,
             // A server announces the end of a session once per node, for all of that node's
             // partitions.
@@ -159,7 +159,7 @@ impl Node {
     }
 
     async fn node_status(&self) -> Result<Response, Failure> {
-        let bfs_problem = self.bfs_watch.problem(&self.ctx.rt, || self.ctx.bfs.check()).await;
+        let bfs_problem = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check()).await;
         let shared = &self.ctx.shared;
         let usage = self.ctx.log.usage();
         let bfs_calls = self.ctx.bfs.calls();
@@ -190,15 +190,15 @@ impl Node {
             bfs_problem,
             reconstructed_blocks: self.residency.reconstructed_blocks(),
             sessions,
-            leader: self.council.leader().map_or(0, |node| node.0),
-            term: self.council.term(),
-            voters: self.council.raft_voters(),
+            leader: self.membership.leader().map_or(0, |node| node.0),
+            term: self.membership.term(),
+            voters: self.membership.raft_voters(),
             has_lease: shared.lease.is_valid(shared.map().epoch),
-            has_joined: self.council.has_joined(),
+            has_joined: self.membership.has_joined(),
             replicas: self.partitions.replica_counts(),
             degraded_groups: self.partitions.degraded().groups,
             unreadable_groups: self.partitions.degraded().unreadable,
-            crowded_groups: self.partitions.degraded().crowded,
+            crowded_groups: self.partitions.degraded().colocated,
             log_written_bytes: log_done.write.bytes,
             log_flushes: log_done.flushes(),
             log_read_bytes: log_done.read.bytes,

@@ -21,12 +21,12 @@ use bb_transport::{Address, Caller};
 
 use super::replay::Replayed;
 use super::{Node, StartError};
-use crate::auth::signer::Secured;
+use crate::auth::signer::SecurityConfig;
 use crate::bfs::Bfs;
 use crate::blockstore::{self, BlockStore, Env, Expected, RecoveryProgress, Superblock, Uuid};
 use crate::context::{Context, Shared};
 use crate::files::FileService;
-use crate::membership::{Begin, Council, Local};
+use crate::membership::{LocalStore, Membership, MembershipInit};
 use crate::namespace::{FindPartition, Namespace, SessionService, WriteThrough};
 use crate::partition::replication::journal::Journal;
 use crate::partition::{HostConfig, OnServe, PartitionHost, background};
@@ -37,7 +37,7 @@ use crate::residency::Residency;
 pub const SESSION_LEASE: Duration = Duration::from_secs(60);
 
 /// The resources and settings from which a node is started.
-pub struct Parts {
+pub struct NodeResources {
     /// The listen address. It replaces the one in the map.
     pub address: Address,
     /// The node's additional endpoints.
@@ -71,11 +71,11 @@ pub struct Parts {
     /// Rate limits of the planner, used while this node is the leader.
     pub plan: PlanLimits,
     /// The key and group database for authorizing clients. `None` means that clients are trusted.
-    pub security: Option<Secured>,
+    pub security: Option<SecurityConfig>,
 }
 
 /// A callback that reports the recovery progress of a device.
-pub type RecoveryNews<'a> = &'a dyn Fn(&str, RecoveryProgress);
+pub type RecoveryCallback<'a> = &'a dyn Fn(&str, RecoveryProgress);
 
 impl Node {
     /// Starts a node. It can handle requests when this returns.
@@ -84,71 +84,72 @@ impl Node {
     /// [`StartError`]. Nothing was served and nothing was lost.
     pub async fn start(
         rt: &Rt,
-        mut parts: Parts,
-        news: RecoveryNews<'_>,
+        mut resources: NodeResources,
+        on_progress: RecoveryCallback<'_>,
     ) -> Result<Rc<Self>, StartError> {
-        let (superblocks, devices) = identify(&mut parts).await?;
+        let (superblocks, devices) = identify(&mut resources).await?;
         let mut replayed = Replayed::new(&superblocks);
-        let log = open_log(rt, &parts, &superblocks, &mut replayed).await?;
-        let map = without(newest_map(&replayed)?, &parts.give_up);
-        check_devices(&map, replayed.local.node(), &superblocks, &log, &parts.unusable)?;
-        check_bfs(&map, &*parts.bfs)?;
-        parts.bfs.check().await?;
-        warn_of_codec(&map);
-        let metadata_bytes_max = metadata_budget(parts.metadata_bytes_max, &log);
-        let ctx = context(rt, &parts, log, &replayed, map);
+        let log = open_log(rt, &resources, &superblocks, &mut replayed).await?;
+        let map = with_failed_devices(newest_map(&replayed)?, &resources.give_up);
+        check_devices(&map, replayed.local.node(), &superblocks, &log, &resources.unusable)?;
+        check_bfs(&map, &*resources.bfs)?;
+        resources.bfs.check().await?;
+        warn_if_codec_missing(&map);
+        let metadata_bytes_max = metadata_budget(resources.metadata_bytes_max, &log);
+        let ctx = context(rt, &resources, log, &replayed, map);
         let process = ProcessId { node: ctx.shared.node, incarnation: ctx.shared.incarnation };
-        parts.bfs.hold(process).await?;
+        resources.bfs.hold_lock(process).await?;
         let local = std::mem::take(&mut replayed.local);
-        let local = Local::new(rt.clone(), ctx.log.clone(), local);
-        local.begin(ctx.shared.incarnation).await?;
-        let stores = recover_stores(&ctx, &parts, &mut replayed, devices, news).await?;
+        let local = LocalStore::new(rt.clone(), ctx.log.clone(), local);
+        local.begin_incarnation(ctx.shared.incarnation).await?;
+        let stores = recover_stores(&ctx, &resources, &mut replayed, devices, on_progress).await?;
         let journal: Rc<dyn Journal> = ctx.log.clone();
         let host_config = HostConfig {
             metadata_bytes_max,
             // Serve a partition only once the map names this incarnation as its primary.
             serve_at_once: false,
-            ..parts.host
+            ..resources.host
         };
         let states = replayed.partitions.finish();
         let partitions = PartitionHost::new((&ctx).into(), &journal, host_config, states);
-        let files = FileService::new((&ctx).into(), parts.session_lease);
-        let names: Rc<dyn Namespace> = WriteThrough::new((&ctx).into());
+        let files = FileService::new((&ctx).into(), resources.session_lease);
+        let namespace: Rc<dyn Namespace> = WriteThrough::new((&ctx).into());
         let sessions = {
             let host = partitions.clone();
             let find: FindPartition = Rc::new(move |id| host.partition(id));
-            let lease = parts.session_lease;
-            SessionService::new((&ctx).into(), find, names.clone(), files.clone(), lease)
+            let lease = resources.session_lease;
+            SessionService::new((&ctx).into(), find, namespace.clone(), files.clone(), lease)
         };
         let residency = Residency::new(ctx.clone(), partitions.clone(), files.clone());
-        let ballots = std::mem::take(&mut replayed.ballots);
-        let council = Council::new(&ctx, Begin { local, ballots, limits: parts.plan })?;
-        let on_serve = on_serve(&names, &files, &sessions, &residency);
-        partitions.join(Rc::new(council.clone()), on_serve);
+        let raft_log = std::mem::take(&mut replayed.raft_log);
+        let membership =
+            Membership::new(&ctx, MembershipInit { local, raft_log, limits: resources.plan })?;
+        let on_serve = on_serve(&namespace, &files, &sessions, &residency);
+        partitions.attach_membership(Rc::new(membership.clone()), on_serve);
         let node = Rc::new(Self {
             ctx,
-            council,
+            membership,
             stores,
             partitions,
             files,
             sessions,
             residency,
             metadata_bytes_max,
-            bfs_watch: Rc::default(),
+            bfs_probe: Rc::default(),
             stopping: false.into(),
         });
         node.start_background();
-        node.give_up_devices(parts.give_up);
+        node.mark_devices_failed(resources.give_up);
         Ok(node)
     }
 
     /// Marks the operator's `--give-up` devices as failed in the map, once this node has joined.
-    fn give_up_devices(&self, devices: Vec<DeviceId>) {
-        let council = self.council.clone();
+    fn mark_devices_failed(&self, devices: Vec<DeviceId>) {
+        let membership = self.membership.clone();
         self.ctx.rt.spawn(async move {
-            council.joined().await;
+            membership.joined().await;
             for device in devices {
-                council.give_up_device(device).await;
+                membership.mark_device_failed(device).await;
             }
         });
     }
@@ -157,30 +158,30 @@ impl Node {
         let rt = &self.ctx.rt;
         rt.spawn(self.clone().run_checkpoints());
         for (id, store) in &self.stores {
-            self.watch(*id, store);
+            self.watch_device_failure(*id, store);
             store.start();
         }
         rt.spawn(background::run(Rc::downgrade(&self.partitions)));
         let served = self.partitions.clone();
         rt.spawn(self.sessions.clone().expire(move || served.partitions().collect()));
         self.residency.start();
-        self.council.start(&self.partitions);
+        self.membership.start(&self.partitions);
     }
 }
 
 /// Returns the hook that runs when this node becomes a partition's primary. It recovers the
 /// partition's services as after a restart.
 fn on_serve(
-    names: &Rc<dyn Namespace>,
+    namespace: &Rc<dyn Namespace>,
     files: &Rc<FileService>,
     sessions: &Rc<SessionService>,
     residency: &Rc<Residency>,
 ) -> OnServe {
-    let (names, files) = (names.clone(), files.clone());
+    let (namespace, files) = (namespace.clone(), files.clone());
     let (sessions, residency) = (Rc::downgrade(sessions), Rc::downgrade(residency));
     Box::new(move |partition| {
         files.begin_grace(partition.id());
-        names.clone().resume(partition);
+        namespace.clone().resume(partition);
         files.resume(partition);
         if let Some(sessions) = sessions.upgrade() {
             sessions.begin_lease(partition);
@@ -194,7 +195,7 @@ fn on_serve(
 /// Returns the newer of the maps in the Raft stream and in the node's local stream.
 fn newest_map(replayed: &Replayed) -> Result<ClusterMap, StartError> {
     let noted = replayed.local.map()?;
-    let voted = replayed.ballots.recovered().machine();
+    let voted = replayed.raft_log.recovered().machine();
     let voted = voted.and_then(|(_, bytes)| ClusterState::decode_snapshot(bytes).ok());
     Ok(match voted {
         Some(state) if state.map.epoch > noted.epoch => state.map,
@@ -205,15 +206,15 @@ fn newest_map(replayed: &Replayed) -> Result<ClusterMap, StartError> {
 type Devices = BTreeMap<DeviceId, DeviceRef>;
 
 /// Reads the superblocks. A device whose superblock cannot be read is added to `unusable`.
-async fn identify(parts: &mut Parts) -> Result<(Vec<Superblock>, Devices), StartError> {
+async fn identify(resources: &mut NodeResources) -> Result<(Vec<Superblock>, Devices), StartError> {
     let mut superblocks: Vec<Superblock> = Vec::new();
     let mut devices = BTreeMap::new();
-    for device in &parts.devices {
+    for device in &resources.devices {
         let name = device.info().name.clone();
-        let superblock = match blockstore::read_superblock(device, &parts.pool).await {
+        let superblock = match blockstore::read_superblock(device, &resources.pool).await {
             Ok(superblock) => superblock,
             Err(error) => {
-                parts.unusable.push((name, error.to_string()));
+                resources.unusable.push((name, error.to_string()));
                 continue;
             }
         };
@@ -232,7 +233,7 @@ async fn identify(parts: &mut Parts) -> Result<(Vec<Superblock>, Devices), Start
 
 /// Warns if this build lacks the cluster's erasure code. Reads still work while all data blocks are
 /// available, so the operator would otherwise find out only when a device fails.
-fn warn_of_codec(map: &ClusterMap) {
+fn warn_if_codec_missing(map: &ClusterMap) {
     let id = CodecId(u8::try_from(map.codec).unwrap_or(u8::MAX));
     if let Err(error) = codec(id) {
         tracing::warn!(%error, "this build lacks the cluster's erasure code, so it cannot reconstruct lost blocks");
@@ -242,7 +243,7 @@ fn warn_of_codec(map: &ClusterMap) {
 /// Marks devices as failed in the local copy of the map. The epoch is unchanged: only the cluster
 /// assigns epochs, and a node that claimed the next one would never fetch the real map of that
 /// epoch.
-fn without(mut map: ClusterMap, give_up: &[DeviceId]) -> ClusterMap {
+fn with_failed_devices(mut map: ClusterMap, give_up: &[DeviceId]) -> ClusterMap {
     for entry in &mut map.devices {
         if give_up.contains(&DeviceId(entry.id)) && entry.state() != DeviceState::Failed {
             entry.set_state(DeviceState::Failed);
@@ -254,14 +255,14 @@ fn without(mut map: ClusterMap, give_up: &[DeviceId]) -> ClusterMap {
 impl Node {
     /// Marks the device as failed in the map when it fails. Clients then stop placing blocks on it
     /// and reconstruct the blocks that it held.
-    fn watch(self: &Rc<Self>, id: DeviceId, store: &BlockStore) {
+    fn watch_device_failure(self: &Rc<Self>, id: DeviceId, store: &BlockStore) {
         let node = Rc::downgrade(self);
         store.on_failure(move |why| {
             let Some(node) = node.upgrade() else { return };
             tracing::error!(device = %id, why, "data device failed; marking it as failed in the cluster map");
             let rt = node.ctx.rt.clone();
             rt.spawn(async move {
-                node.council.give_up_device(id).await;
+                node.membership.mark_device_failed(id).await;
             });
         });
     }
@@ -269,16 +270,16 @@ impl Node {
 
 async fn open_log(
     rt: &Rt,
-    parts: &Parts,
+    resources: &NodeResources,
     superblocks: &[Superblock],
     replayed: &mut Replayed,
 ) -> Result<Log, StartError> {
-    let options = expecting(parts.log_options.clone(), superblocks);
-    Ok(Log::open(rt, &parts.pool, &parts.log, options, replayed).await?)
+    let options = with_expected_identity(resources.log_options.clone(), superblocks);
+    Ok(Log::open(rt, &resources.pool, &resources.log, options, replayed).await?)
 }
 
 /// Returns options that reject a log belonging to other devices, before replay starts.
-pub(super) fn expecting(mut options: Options, superblocks: &[Superblock]) -> Options {
+pub(super) fn with_expected_identity(mut options: Options, superblocks: &[Superblock]) -> Options {
     let first = superblocks.first();
     if let Some(first) = first.filter(|_| !Mutant::TrustAnyDevice.is_active()) {
         options.expect.cluster = Some(ClusterUuid(first.cluster.0));
@@ -354,7 +355,7 @@ pub fn check_bfs(map: &ClusterMap, bfs: &dyn Bfs) -> Result<(), StartError> {
     if found == expected {
         return Ok(());
     }
-    Err(StartError::OtherBfs { found: Uuid(found), expected: Uuid(expected) })
+    Err(StartError::WrongBfs { found: Uuid(found), expected: Uuid(expected) })
 }
 
 /// Limits the metadata budget to what the log can checkpoint, which is a quarter of the ring. A
@@ -374,35 +375,41 @@ fn metadata_budget(wanted_bytes: u64, log: &Log) -> u64 {
     wanted_bytes.min(log_bytes)
 }
 
-fn context(rt: &Rt, parts: &Parts, log: Log, replayed: &Replayed, mut map: ClusterMap) -> Context {
+fn context(
+    rt: &Rt,
+    resources: &NodeResources,
+    log: Log,
+    replayed: &Replayed,
+    mut map: ClusterMap,
+) -> Context {
     let incarnation = Incarnation(replayed.local.incarnation().0 + 1);
     let node = replayed.local.node();
     for entry in map.nodes.iter_mut().filter(|entry| entry.id == node.0) {
-        entry.address = parts.address.0.to_string();
+        entry.address = resources.address.0.to_string();
     }
     let tick = replayed.local.tick();
-    parts.caller.set_rails(&map.rails());
-    let mut shared = Shared::new(rt, node, parts.address.clone(), incarnation, map, tick);
-    shared.rails.clone_from(&parts.rails);
-    if let Some(security) = &parts.security {
-        shared.secure(security.clone());
+    resources.caller.set_rails(&map.rails());
+    let mut shared = Shared::new(rt, node, resources.address.clone(), incarnation, map, tick);
+    shared.rails.clone_from(&resources.rails);
+    if let Some(security) = &resources.security {
+        shared.enable_auth(security.clone());
     }
     Context {
         rt: rt.clone(),
-        pool: parts.pool.clone(),
+        pool: resources.pool.clone(),
         log: Rc::new(log),
-        caller: parts.caller.clone(),
-        bfs: parts.bfs.clone(),
+        caller: resources.caller.clone(),
+        bfs: resources.bfs.clone(),
         shared: Rc::new(shared),
     }
 }
 
 async fn recover_stores(
     ctx: &Context,
-    parts: &Parts,
+    resources: &NodeResources,
     replayed: &mut Replayed,
     devices: BTreeMap<DeviceId, DeviceRef>,
-    news: RecoveryNews<'_>,
+    on_progress: RecoveryCallback<'_>,
 ) -> Result<BTreeMap<DeviceId, Rc<BlockStore>>, StartError> {
     let mut stores = BTreeMap::new();
     for (id, device) in devices {
@@ -415,8 +422,8 @@ async fn recover_stores(
         let Some(recovery) = replayed.stores.remove(&id) else { continue };
         let name = device.info().name.clone();
         let (store, _report) = recovery
-            .finish(Env::from(ctx), device, parts.blocks.clone(), |progress| {
-                news(&name, progress);
+            .finish(Env::from(ctx), device, resources.blocks.clone(), |progress| {
+                on_progress(&name, progress);
             })
             .await?;
         stores.insert(id, store);
@@ -429,11 +436,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_epoch_of_a_map_is_given_by_the_cluster_alone() {
+    fn marking_devices_failed_locally_keeps_the_epoch() {
         let device = |id| bb_cluster::DeviceEntry { id, ..Default::default() };
         let devices = vec![device(1), device(2)];
         let map = ClusterMap { epoch: 7, devices, ..ClusterMap::default() };
-        let left = without(map, &[DeviceId(2)]);
+        let left = with_failed_devices(map, &[DeviceId(2)]);
         let failed: Vec<bool> =
             left.devices.iter().map(|entry| entry.state() == DeviceState::Failed).collect();
         assert_eq!((left.epoch, failed), (7, vec![false, true]));

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bb_mutants::Mutant;
 use bb_proto::{Commit, Fid, Fragment, OpId, PgBody, RegionIndex};
 
-use super::pg::mutation::{CommitRecord, CommitRefusal, InlineBytes, PgOutcome};
-use super::pg::{Fate, HomeRecord, Ledger, Participant};
+use super::pg::mutation::{CommitRecord, CommitRejection, InlineBytes, PgOutcome};
+use super::pg::{HomeRecord, Participant, RefChanges, Tombstone};
 use super::region::fragment_map::PgRef;
 use super::region::mutation::RegionId;
 use super::state::PartitionState;
@@ -14,35 +14,35 @@ use super::table::FileRecords;
 
 /// The result of checking a commit against the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum CommitCheck {
     /// The commit can be applied.
     Apply,
     /// The commit was already applied.
     Duplicate,
     /// The commit must be rejected.
-    Refuse(CommitRefusal),
+    Reject(CommitRejection),
 }
 
 impl PartitionState {
     pub(super) fn apply_commit(&mut self, record: &CommitRecord) -> PgOutcome {
-        match self.judge_commit(&record.commit) {
-            Verdict::Apply => {}
-            Verdict::Duplicate => return PgOutcome::Committed { duplicate: true },
-            Verdict::Refuse(refusal) => return PgOutcome::Refused(refusal),
+        match self.check_commit(&record.commit) {
+            CommitCheck::Apply => {}
+            CommitCheck::Duplicate => return PgOutcome::Committed { duplicate: true },
+            CommitCheck::Reject(rejection) => return PgOutcome::Rejected(rejection),
         }
         let commit = &record.commit;
-        let mut ledger = Ledger::default();
-        let at = self.put_on_record(record);
+        let mut refs = RefChanges::default();
+        let at = self.insert_pg(record);
         // Add an entry even if no byte of the commit survives, so that the group is still released.
-        ledger.add(at, 0);
+        refs.add(at, 0);
         let region_log2 = self.regions.region_log2(commit.capability.fid).unwrap_or(0);
         // A source group that no longer exists has no bytes to replace.
         let packed: BTreeSet<PgRef> =
             commit.packed.iter().filter_map(|pg| self.pgs.reference(*pg)).collect();
         for fragment in &commit.fragments {
-            self.place_fragment(commit, at, fragment, region_log2, &packed, &mut ledger);
+            self.apply_fragment(commit, at, fragment, region_log2, &packed, &mut refs);
         }
-        self.pgs.settle(&ledger);
+        self.pgs.apply_ref_changes(&refs);
         if commit.size_raise > 0 || commit.mtime_ns != 0 {
             let (fid, size) = (commit.capability.fid, commit.size_raise);
             self.files.raise(fid, commit.epoch, size, commit.mtime_ns);
@@ -51,40 +51,40 @@ impl PartitionState {
     }
 
     /// Checks a commit against the current state without applying it.
-    pub fn judge_commit(&self, commit: &Commit) -> Verdict {
+    pub fn check_commit(&self, commit: &Commit) -> CommitCheck {
         let id = commit.descriptor.pg;
-        let known = match self.pgs.fate(id) {
-            Some(Fate::Cancelled) => return Verdict::Refuse(CommitRefusal::Cancelled),
-            Some(Fate::Gone) => true,
+        let known = match self.pgs.tombstone(id) {
+            Some(Tombstone::Cancelled) => return CommitCheck::Reject(CommitRejection::Cancelled),
+            Some(Tombstone::Removed) => true,
             None => self.pgs.reference(id).is_some(),
         };
         if known && !Mutant::ForgetCommitIds.is_active() {
-            return Verdict::Duplicate;
+            return CommitCheck::Duplicate;
         }
         if !known && id.slot <= self.pgs.horizon() {
-            return Verdict::Refuse(CommitRefusal::BehindHorizon);
+            return CommitCheck::Reject(CommitRejection::BehindHorizon);
         }
-        match self.region_refusal(commit) {
-            Some(refusal) => Verdict::Refuse(refusal),
-            None => Verdict::Apply,
+        match self.check_regions(commit) {
+            Some(rejection) => CommitCheck::Reject(rejection),
+            None => CommitCheck::Apply,
         }
     }
 
     /// Every target region must be open, and at the truncate epoch under which the bytes were
     /// written.
-    fn region_refusal(&self, commit: &Commit) -> Option<CommitRefusal> {
+    fn check_regions(&self, commit: &Commit) -> Option<CommitRejection> {
         let fid = commit.capability.fid;
         if self.regions.is_dropped(fid) {
-            return Some(CommitRefusal::FileDropped);
+            return Some(CommitRejection::FileDropped);
         }
         let Some(region_log2) = self.regions.region_log2(fid) else {
-            return Some(CommitRefusal::RegionBehind(bb_proto::TruncateEpoch(0)));
+            return Some(CommitRejection::RegionBehind(bb_proto::TruncateEpoch(0)));
         };
         let mut newest = commit.epoch;
         let mut behind = None;
         for fragment in &commit.fragments {
             let Some(id) = region_of(fid, fragment, region_log2) else {
-                return Some(CommitRefusal::Invalid("a fragment crosses a region boundary"));
+                return Some(CommitRejection::Invalid("a fragment crosses a region boundary"));
             };
             let epoch = self.regions.get(id).map(super::region::Region::epoch);
             newest = newest.max(epoch.unwrap_or_default());
@@ -96,12 +96,12 @@ impl PartitionState {
             return None;
         }
         if newest > commit.epoch {
-            return Some(CommitRefusal::OldEpoch(newest));
+            return Some(CommitRejection::OldEpoch(newest));
         }
-        behind.map(CommitRefusal::RegionBehind)
+        behind.map(CommitRejection::RegionBehind)
     }
 
-    fn put_on_record(&mut self, record: &CommitRecord) -> PgRef {
+    fn insert_pg(&mut self, record: &CommitRecord) -> PgRef {
         let commit = &record.commit;
         if Mutant::ForgetCommitIds.is_active()
             && let Some(at) = self.pgs.reference(commit.descriptor.pg)
@@ -128,25 +128,25 @@ impl PartitionState {
         self.pgs.insert(commit.capability.fid, commit.descriptor.clone(), home, inline)
     }
 
-    fn place_fragment(
+    fn apply_fragment(
         &mut self,
         commit: &Commit,
         at: PgRef,
         fragment: &Fragment,
         region_log2: u8,
         packed: &BTreeSet<PgRef>,
-        ledger: &mut Ledger,
+        refs: &mut RefChanges,
     ) {
         let fid = commit.capability.fid;
         let id = region_of(fid, fragment, region_log2).expect("validated by check_commit");
         self.regions
             .change(id, |region| {
                 if commit.stage != OpId(0) {
-                    region.stage(commit.stage, at, fragment, ledger);
+                    region.stage(commit.stage, at, fragment, refs);
                 } else if !commit.packed.is_empty() {
-                    region.pack(packed, at, fragment, ledger);
+                    region.pack(packed, at, fragment, refs);
                 } else {
-                    region.write(at, fragment, ledger);
+                    region.write(at, fragment, refs);
                 }
             })
             .expect("check_commit found the region open");

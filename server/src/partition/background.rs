@@ -27,24 +27,24 @@ const GROUPS_PER_CALL: usize = 1024;
 /// Maximum number of dead groups handled per partition and round.
 const DEAD_PER_ROUND: usize = 4096;
 /// Groups tend to die in bursts, so a short delay batches many into one request.
-const GATHER: Duration = Duration::from_millis(10);
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 
 /// Runs the background loop until the host is dropped.
 pub async fn run(host: Weak<PartitionHost>) {
     let Some((rt, config)) = host.upgrade().map(|host| (host.env.rt.clone(), host.config)) else {
         return;
     };
-    let mut asked = rt.now();
+    let mut last_query = rt.now();
     let mut counted = None;
     loop {
         let Some(woken) = host.upgrade().map(|host| host.meter.work.notified()) else { return };
         let left = match host.upgrade() {
             Some(host) => {
-                host.tend_fillings();
+                host.maintain_backfills();
                 let left = host.reclaim().await;
                 let now = (host.env.shared.map().epoch, rt.now());
                 let old = |(epoch, at): (u64, bb_runtime::Instant)| {
-                    epoch != now.0 || now.1.since(at) >= config.ask_interval
+                    epoch != now.0 || now.1.since(at) >= config.query_interval
                 };
                 if counted.is_none_or(old) {
                     counted = Some(now);
@@ -54,12 +54,12 @@ pub async fn run(host: Weak<PartitionHost>) {
             }
             None => return,
         };
-        if rt.now().since(asked) >= config.ask_interval {
-            asked = rt.now();
+        if rt.now().since(last_query) >= config.query_interval {
+            last_query = rt.now();
             if let Some(host) = host.upgrade() {
-                host.forget_old().await;
-                host.ask_silent().await;
-                host.ask_truncates().await;
+                host.expire_tombstones().await;
+                host.query_silent_participants().await;
+                host.poll_truncates().await;
             }
         }
         if left {
@@ -67,7 +67,7 @@ pub async fn run(host: Weak<PartitionHost>) {
         } else {
             // The timeout is expected: it drives the periodic queries.
             let _ = rt.timeout(config.work_interval, woken).await;
-            rt.sleep(GATHER).await;
+            rt.sleep(BATCH_DELAY).await;
         }
     }
 }
@@ -86,7 +86,7 @@ impl PartitionHost {
     async fn report_releases(&self) {
         let mut releases = Releases::new();
         for partition in self.partitions() {
-            for pg in partition.state().pgs.owed() {
+            for pg in partition.state().pgs.unreported_releases() {
                 releases.entry((partition.id(), pg.home)).or_default().push(pg);
             }
         }
@@ -99,18 +99,18 @@ impl PartitionHost {
     async fn report_release(&self, participant: PartitionId, home: PartitionId, pgs: &[PgId]) {
         let list =
             PgList { pgs: pgs.iter().map(|pg| (*pg).into()).collect(), participant: participant.0 };
-        let answer = self.ask_partition(Kind::PgRelease, ServiceClass::Reclaim, home, &list).await;
-        if let Err(error) = answer {
+        let reply = self.call_partition(Kind::PgRelease, ServiceClass::Reclaim, home, &list).await;
+        if let Err(error) = reply {
             tracing::debug!(%home, %error, "failed to report a release to the home partition; will retry");
             return;
         }
         let acked = PgMutation::ReleaseAcked { pgs: pgs.to_vec() };
-        self.log(participant, Mutation::Pg(acked)).await;
+        self.submit_background(participant, Mutation::Pg(acked)).await;
     }
 
     /// Submits a background mutation. Errors are only logged, because other paths report a failed
     /// log.
-    async fn log(&self, partition: PartitionId, mutation: Mutation) {
+    async fn submit_background(&self, partition: PartitionId, mutation: Mutation) {
         let Some(partition) = self.partition(partition) else { return };
         if let Err(failure) = partition.submit(ServiceClass::Reclaim, mutation).await {
             tracing::debug!(%failure, "failed to log a background mutation");
@@ -131,7 +131,7 @@ impl PartitionHost {
             logs.entry(partition).or_default().push(FreedMembers { pg, members });
         }
         join_all(logs.into_iter().map(|(partition, groups)| {
-            self.log(partition, Mutation::Pg(PgMutation::Freed { groups }))
+            self.submit_background(partition, Mutation::Pg(PgMutation::Freed { groups }))
         }))
         .await;
     }
@@ -152,7 +152,7 @@ impl PartitionHost {
                 let before = parked.len();
                 parked.push(id);
                 for (device, index) in members_to_free(pg) {
-                    if !is_away(&map, device) {
+                    if !is_offline(&map, device) {
                         parked.truncate(before);
                         blocks.entry(device).or_default().push((partition.id(), id, index));
                     }
@@ -176,7 +176,7 @@ impl PartitionHost {
             // every block for orphans.
             return blocks.to_vec();
         }
-        let Some((address, incarnation)) = self.env.shared.driver(device) else {
+        let Some((address, incarnation)) = self.env.shared.device_owner(device) else {
             return Vec::new();
         };
         let name = |(_, pg, index): &(PartitionId, PgId, u32)| BlockName {
@@ -185,7 +185,7 @@ impl PartitionHost {
         };
         let list = FreeBlocks { blocks: blocks.iter().map(name).collect() };
         let target = (device.0, incarnation);
-        match self.ask(&address, Kind::FreeBlocks, ServiceClass::Reclaim, target, &list).await {
+        match self.call(&address, Kind::FreeBlocks, ServiceClass::Reclaim, target, &list).await {
             Ok(_) => blocks.to_vec(),
             Err(_) if Mutant::ForgetUnfreed.is_active() => blocks.to_vec(),
             Err(error) => {
@@ -197,37 +197,38 @@ impl PartitionHost {
 
     /// Queries the participants that alone keep a group alive. A participant that never received
     /// its commit will never report a release. See invariant 2 (partial commits).
-    pub async fn ask_silent(&self) {
+    pub async fn query_silent_participants(&self) {
         let old = self.old_slots_end();
-        let mut questions = Releases::new();
+        let mut queries = Releases::new();
         let mut silent = std::collections::BTreeSet::new();
         for partition in self.partitions() {
             for pg in partition.state().pgs.silent() {
                 let id = pg.descriptor.pg;
                 for participant in unreleased(pg) {
                     silent.insert((id, participant));
-                    let asked = self.holders.borrow().contains(&(id, participant));
-                    if id.slot.0 < old && !asked {
-                        questions.entry((partition.id(), participant)).or_default().push(id);
+                    let known_holder = self.holders.borrow().contains(&(id, participant));
+                    if id.slot.0 < old && !known_holder {
+                        queries.entry((partition.id(), participant)).or_default().push(id);
                     }
                 }
             }
         }
         self.holders.borrow_mut().retain(|holder| silent.contains(holder));
-        join_all(questions.iter().flat_map(|((home, participant), pgs)| {
-            pgs.chunks(GROUPS_PER_CALL).map(|pgs| self.ask_holds(*home, *participant, pgs))
+        join_all(queries.iter().flat_map(|((home, participant), pgs)| {
+            pgs.chunks(GROUPS_PER_CALL).map(|pgs| self.query_holds(*home, *participant, pgs))
         }))
         .await;
     }
 
-    async fn ask_holds(&self, home: PartitionId, participant: PartitionId, pgs: &[PgId]) {
+    async fn query_holds(&self, home: PartitionId, participant: PartitionId, pgs: &[PgId]) {
         let list =
             PgList { pgs: pgs.iter().map(|pg| (*pg).into()).collect(), participant: participant.0 };
         let class = ServiceClass::Reclaim;
-        let Ok(answer) = self.ask_partition(Kind::PgHolds, class, participant, &list).await else {
+        let Ok(response) = self.call_partition(Kind::PgHolds, class, participant, &list).await
+        else {
             return;
         };
-        let Ok(reply) = decode::<PgHoldsReply>(&answer.body) else { return };
+        let Ok(reply) = decode::<PgHoldsReply>(&response.body) else { return };
         if reply.held.len() != pgs.len() {
             return;
         }
@@ -249,7 +250,7 @@ impl PartitionHost {
 
     /// Queries the file record for each region with an unfinished truncate. The completion message
     /// may have been lost, or sent before the region was opened.
-    pub async fn ask_truncates(&self) {
+    pub async fn poll_truncates(&self) {
         let mut open: Vec<(Rc<Partition>, RegionId, TruncateEpoch)> = Vec::new();
         for partition in self.partitions() {
             let state = partition.state();
@@ -265,14 +266,14 @@ impl PartitionHost {
             let Ok(file) = self.file_state(owner, id.fid, epoch, class).await else { continue };
             if file.known && file.epoch == epoch.0 && !file.truncating {
                 let done = RegionMutation::TruncateDone { id, epoch };
-                self.log(partition.id(), Mutation::Region(done)).await;
+                self.submit_background(partition.id(), Mutation::Region(done)).await;
             }
         }
     }
 }
 
 /// Whether the device's node is down and may return with its blocks.
-fn is_away(map: &ClusterMap, device: DeviceId) -> bool {
+fn is_offline(map: &ClusterMap, device: DeviceId) -> bool {
     let entry = map.device(device).filter(|entry| entry.state() == DeviceState::Active);
     entry.is_some_and(|entry| !map.is_active(entry.node))
 }

@@ -18,18 +18,18 @@ pub struct Degraded {
     pub unreadable: u64,
     /// Groups with parity that have two blocks on one node. They were written while there were too
     /// few nodes, and tolerate fewer node failures than their geometry suggests.
-    pub crowded: u64,
+    pub colocated: u64,
 }
 
 /// The node of each device, sorted by device id. It is `None` if the device is unavailable.
-struct Places(Vec<(DeviceId, Option<u32>)>);
+struct DeviceNodes(Vec<(DeviceId, Option<u32>)>);
 
-impl Places {
+impl DeviceNodes {
     fn of(map: &ClusterMap) -> Self {
-        let there =
+        let is_available =
             |entry: &DeviceEntry| entry.state() == DeviceState::Active && map.is_active(entry.node);
-        let place = |entry: &DeviceEntry| there(entry).then_some(entry.node);
-        Self(map.devices.iter().map(|entry| (DeviceId(entry.id), place(entry))).collect())
+        let node_of = |entry: &DeviceEntry| is_available(entry).then_some(entry.node);
+        Self(map.devices.iter().map(|entry| (DeviceId(entry.id), node_of(entry))).collect())
     }
 
     /// An unknown device is not missing: it belongs to a newer map.
@@ -48,19 +48,19 @@ impl Places {
 }
 
 impl Degraded {
-    fn add(&mut self, pg: &Pg, places: &Places) {
+    fn add(&mut self, pg: &Pg, nodes: &DeviceNodes) {
         let PgBody::Blocks { members, parity, .. } = &pg.descriptor.body else { return };
         if pg.home.as_ref().is_none_or(|home| home.dead) {
             return;
         }
-        let lost = members.iter().filter(|m| places.is_missing(m.device)).count();
+        let lost = members.iter().filter(|m| nodes.is_missing(m.device)).count();
         self.groups += u64::from(lost > 0);
         self.unreadable += u64::from(lost > usize::from(*parity));
         let shares = |(at, member): (usize, &Member)| {
-            let node = places.node(member.device);
-            node.is_some() && members[..at].iter().any(|other| places.node(other.device) == node)
+            let node = nodes.node(member.device);
+            node.is_some() && members[..at].iter().any(|other| nodes.node(other.device) == node)
         };
-        self.crowded += u64::from(*parity > 0 && members.iter().enumerate().any(shares));
+        self.colocated += u64::from(*parity > 0 && members.iter().enumerate().any(shares));
     }
 }
 
@@ -72,11 +72,11 @@ impl PartitionHost {
 
     /// Recomputes the counts.
     pub async fn count_degraded(&self) {
-        let places = Places::of(&self.env.shared.map());
+        let nodes = DeviceNodes::of(&self.env.shared.map());
         let mut sum = Degraded::default();
         for partition in self.partitions() {
             for (_, pg) in partition.state().pgs.iter() {
-                sum.add(pg, &places);
+                sum.add(pg, &nodes);
             }
             // Yield, so that the scan does not stall requests.
             self.env.rt.yield_now().await;

@@ -15,20 +15,20 @@ use bb_proto::{
 };
 use bb_runtime::sync::Semaphore;
 use bb_runtime::{BufPool, Rt};
-use bb_transport::{Address, Answer, CallError, Caller, Incoming, Outgoing, Response, Role};
+use bb_transport::{Address, CallError, CallReply, Caller, Incoming, Outgoing, Response, Role};
 use futures_util::future::join_all;
 
 use super::degraded::Degraded;
-use super::handlers::single_flight::Learning;
+use super::handlers::single_flight::SingleFlight;
 use super::mutation::Mutation;
 use super::pg::mutation::PgMutation;
-use super::region::fragment_map::Counts;
+use super::region::fragment_map::FragmentCounts;
 use super::replay::Replica;
 use super::replication::backfill::SNAPSHOTS_MAX;
-use super::replication::engine::{Meter, Outbox, Partition, not_primary};
+use super::replication::engine::{MemoryMeter, Outbox, Partition, not_primary};
 use super::replication::journal::Journal;
 use super::replication::role::Phase;
-use super::replication::senders::{Council, NoCouncil, Senders};
+use super::replication::senders::{MembershipHooks, NoMembership, Replicators};
 use super::replication::serve_replica::IncomingSnapshots;
 use crate::context::{Context, Shared};
 
@@ -52,7 +52,7 @@ pub struct HostConfig {
     pub work_interval: Duration,
     /// Interval for querying silent participants, polling unfinished truncates and expiring
     /// tombstones.
-    pub ask_interval: Duration,
+    pub query_interval: Duration,
     /// For unit tests: serve partitions without backups at once, without a takeover.
     pub serve_at_once: bool,
 }
@@ -72,7 +72,7 @@ impl Default for HostConfig {
             pack_groups_min: 32,
             call_deadline: Duration::from_secs(10),
             work_interval: Duration::from_secs(1),
-            ask_interval: Duration::from_secs(10),
+            query_interval: Duration::from_secs(10),
             serve_at_once: true,
         }
     }
@@ -109,32 +109,32 @@ pub type OnServe = Box<dyn Fn(&Rc<Partition>)>;
 pub struct PartitionHost {
     pub(super) env: HostEnv,
     pub(super) config: HostConfig,
-    pub(crate) meter: Rc<Meter>,
+    pub(crate) meter: Rc<MemoryMeter>,
     pub(super) journal: Rc<dyn Journal>,
     pub(super) replicas: RefCell<BTreeMap<PartitionId, Rc<Partition>>>,
-    pub(super) outbox: Rc<Senders>,
+    pub(super) outbox: Rc<Replicators>,
     pub(super) incoming: RefCell<IncomingSnapshots>,
     /// Snapshots being sent, by partition and target node.
-    pub(super) fillings: RefCell<BTreeSet<(PartitionId, NodeId)>>,
+    pub(super) backfills: RefCell<BTreeSet<(PartitionId, NodeId)>>,
     /// Partitions whose horizon is being moved.
     horizons: RefCell<BTreeSet<PartitionId>>,
     /// Limits the number of outgoing snapshots in memory.
-    pub(super) snapshot_room: Semaphore,
+    pub(super) snapshot_permits: Semaphore,
     pub(super) on_serve: RefCell<Option<OnServe>>,
     /// The incarnation of each node in the last processed map.
     pub(super) incarnations: RefCell<BTreeMap<NodeId, u64>>,
-    council: RefCell<Rc<dyn Council>>,
+    membership: RefCell<Rc<dyn MembershipHooks>>,
     snapshots: Cell<u64>,
     /// The map epoch under which dead groups were parked.
     pub(super) parked_at: Cell<u64>,
     pub(super) degraded: Cell<Degraded>,
     /// Partitions being recreated here, whose first snapshot is not yet durable.
-    pub(super) births: RefCell<BTreeSet<PartitionId>>,
+    pub(super) recreating: RefCell<BTreeSet<PartitionId>>,
     /// Participants that confirmed holding fragments of a group, and so will report their release
     /// themselves. Losing this set in a restart only costs another query.
     pub(super) holders: RefCell<BTreeSet<(PgId, PartitionId)>>,
     /// Fetches of a file's truncate state that are in flight.
-    pub(super) learning: Learning,
+    pub(super) truncate_fetches: SingleFlight,
 }
 
 impl PartitionHost {
@@ -148,11 +148,11 @@ impl PartitionHost {
         mut replicas: BTreeMap<PartitionId, Replica>,
     ) -> Rc<Self> {
         let map = env.shared.map();
-        let outbox = Rc::new(Senders::default());
+        let outbox = Rc::new(Replicators::default());
         let host = Rc::new(Self {
             env,
             config,
-            meter: Rc::new(Meter::new(
+            meter: Rc::new(MemoryMeter::new(
                 config.pack_above_bytes.min(config.inline_bytes_max() / 2),
                 config.pack_groups_min,
             )),
@@ -160,40 +160,40 @@ impl PartitionHost {
             replicas: RefCell::default(),
             outbox,
             incoming: RefCell::default(),
-            fillings: RefCell::default(),
+            backfills: RefCell::default(),
             horizons: RefCell::default(),
-            snapshot_room: Semaphore::new(SNAPSHOTS_MAX),
+            snapshot_permits: Semaphore::new(SNAPSHOTS_MAX),
             on_serve: RefCell::default(),
             incarnations: RefCell::default(),
-            council: RefCell::new(Rc::new(NoCouncil)),
+            membership: RefCell::new(Rc::new(NoMembership)),
             snapshots: Cell::new(0),
             parked_at: Cell::new(0),
             degraded: Cell::default(),
-            births: RefCell::default(),
+            recreating: RefCell::default(),
             holders: RefCell::default(),
-            learning: Learning::default(),
+            truncate_fetches: SingleFlight::default(),
         });
-        host.outbox.belong_to(&host);
+        host.outbox.set_host(&host);
         let me = host.env.shared.node.0;
         for (id, entry) in (0..).map(PartitionId).zip(&map.partitions) {
             let named = entry.primary == me && config.serve_at_once;
             let replica = match replicas.remove(&id) {
                 Some(replica) => replica,
-                None if named => Replica::born(id),
+                None if named => Replica::empty(id),
                 None => continue,
             };
             let alone = config.serve_at_once && entry.primary == me && entry.backups.is_empty();
-            host.bring_back(replica, entry, alone);
+            host.restore_replica(replica, entry, alone);
         }
         host
     }
 
-    fn bring_back(&self, mut replica: Replica, entry: &PartitionEntry, alone: bool) {
+    fn restore_replica(&self, mut replica: Replica, entry: &PartitionEntry, alone: bool) {
         let id = replica.state.id();
         if alone {
             replica.commit_all();
         }
-        let partition = self.make(replica);
+        let partition = self.new_partition(replica);
         partition.set_config(ConfigNumber(entry.config));
         if alone {
             partition.begin_tenure(entry.since);
@@ -202,7 +202,7 @@ impl PartitionHost {
         self.replicas.borrow_mut().insert(id, partition);
     }
 
-    pub(super) fn make(&self, replica: Replica) -> Rc<Partition> {
+    pub(super) fn new_partition(&self, replica: Replica) -> Rc<Partition> {
         let config = self.env.shared.map().config(replica.state.id());
         let (rt, journal) = (self.env.rt.clone(), self.journal.clone());
         let outbox: Rc<dyn Outbox> = self.outbox.clone();
@@ -210,13 +210,13 @@ impl PartitionHost {
     }
 
     /// Connects the host to the membership service, and sets the hook for newly served partitions.
-    pub fn join(&self, council: Rc<dyn Council>, on_serve: OnServe) {
-        *self.council.borrow_mut() = council;
+    pub fn attach_membership(&self, membership: Rc<dyn MembershipHooks>, on_serve: OnServe) {
+        *self.membership.borrow_mut() = membership;
         *self.on_serve.borrow_mut() = Some(on_serve);
     }
 
-    pub(super) fn council(&self) -> Rc<dyn Council> {
-        self.council.borrow().clone()
+    pub(super) fn membership(&self) -> Rc<dyn MembershipHooks> {
+        self.membership.borrow().clone()
     }
 
     pub(super) fn next_snapshot(&self) -> u64 {
@@ -235,7 +235,7 @@ impl PartitionHost {
     }
 
     /// The partition's replicas other than this node.
-    pub(super) fn members_of(&self, id: PartitionId) -> Vec<NodeId> {
+    pub(super) fn peer_replicas(&self, id: PartitionId) -> Vec<NodeId> {
         let map = self.env.shared.map();
         let Some(entry) = map.partition(id) else { return Vec::new() };
         let all = std::iter::once(entry.primary).chain(entry.backups.iter().copied());
@@ -258,10 +258,10 @@ impl PartitionHost {
     }
 
     /// Bytes by state, over all partitions of this node.
-    pub fn counts(&self) -> Counts {
-        let mut sum = Counts::default();
+    pub fn counts(&self) -> FragmentCounts {
+        let mut sum = FragmentCounts::default();
         for partition in self.partitions() {
-            sum.replace(&Counts::default(), &partition.state().regions.totals());
+            sum.replace(&FragmentCounts::default(), &partition.state().regions.totals());
         }
         sum
     }
@@ -276,7 +276,7 @@ impl PartitionHost {
         if header.fence > self.env.shared.map().config(id).0 {
             // The newer map may make this node the primary. Fetch it now rather than with the next
             // lease.
-            self.council().refresh_map(None);
+            self.membership().refresh_map(None);
         }
         let partition = self.replica(id).ok_or_else(|| not_primary(id))?;
         match partition.phase() {
@@ -333,9 +333,10 @@ impl PartitionHost {
     /// Advances the horizon of each partition with tombstones older than the window W. See
     /// invariant 3 (idempotent commits). Checkpoints alone are not enough: tombstones count against
     /// the budget, and a log that accepts no commits is never checkpointed.
-    pub(super) async fn forget_old(self: &Rc<Self>) {
+    pub(super) async fn expire_tombstones(self: &Rc<Self>) {
         let slot = self.last_old_slot();
-        let due = self.partitions().filter(|partition| partition.state().remembers_through(slot));
+        let due =
+            self.partitions().filter(|partition| partition.state().has_tombstones_through(slot));
         join_all(due.map(|partition| async move { self.move_horizon(&partition).await })).await;
     }
 
@@ -376,26 +377,26 @@ impl PartitionHost {
     }
 
     /// Calls the primary of another partition, which may be this node.
-    pub(super) async fn ask_partition<M: prost::Message>(
+    pub(super) async fn call_partition<M: prost::Message>(
         &self,
         kind: Kind,
         class: ServiceClass,
         to: PartitionId,
         message: &M,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<CallReply, CallError> {
         let request = Outgoing::new(kind, class, self.config.call_deadline, encode(message));
         let env = &self.env;
-        env.shared.ask_primary(&env.rt, &*env.caller, to, request).await
+        env.shared.call_primary(&env.rt, &*env.caller, to, request).await
     }
 
-    pub(super) async fn ask<M: prost::Message>(
+    pub(super) async fn call<M: prost::Message>(
         &self,
         address: &Address,
         kind: Kind,
         class: ServiceClass,
         (target, fence): (u32, u64),
         message: &M,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<CallReply, CallError> {
         let request = Outgoing::new(kind, class, self.config.call_deadline, encode(message));
         self.env.caller.call(address, request.to(target, fence)).await
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bb_erasure::crc32c;
 use bb_proto::meta::{
-    ByteCounts, CancelCommit, CancelCommitReply, GetInline, Guard, Lookup, PgHoldsReply, PgList,
+    BfsStamp, ByteCounts, CancelCommit, CancelCommitReply, GetInline, Lookup, PgHoldsReply, PgList,
     PgStatus, PgStatusReply, RegionName, RegionTruncate, decode, encode,
 };
 use bb_proto::{
@@ -26,7 +26,7 @@ use crate::partition::region::mutation::{
 };
 use crate::partition::replication::role::Follower;
 use crate::partition::test_world::{
-    EPOCH, Life, REGION_LOG2, WINDOW, World, commit_of, far_region, pg_at, simulate,
+    EPOCH, REGION_LOG2, TestNode, WINDOW, World, commit_of, far_region, pg_at, simulate,
 };
 use crate::process_id::ProcessId;
 
@@ -37,9 +37,9 @@ fn code<T>(result: Result<T, Failure>) -> (Code, u64) {
     (failure.kind(), failure.value)
 }
 
-fn look_up(life: &Life, fid: Fid, at: PartitionId) -> LookupReply {
-    let partition = life.host.partition(at).unwrap();
-    crate::partition::handlers::region::look_up(
+fn lookup_region(node: &TestNode, fid: Fid, at: PartitionId) -> LookupReply {
+    let partition = node.host.partition(at).unwrap();
+    crate::partition::handlers::region::lookup_fragments(
         &partition.state(),
         fid,
         REGION_START,
@@ -50,20 +50,20 @@ fn look_up(life: &Life, fid: Fid, at: PartitionId) -> LookupReply {
     .unwrap()
 }
 
-async fn submit(life: &Life, at: PartitionId, mutation: RegionMutation) -> RegionOutcome {
-    let partition = life.host.partition(at).unwrap();
+async fn submit(node: &TestNode, at: PartitionId, mutation: RegionMutation) -> RegionOutcome {
+    let partition = node.host.partition(at).unwrap();
     let mutation = Mutation::Region(mutation);
     partition.submit(ServiceClass::Client, mutation).await.unwrap().region().unwrap()
 }
 
-async fn status(life: &Life, role: Role, pg: PgId, settle: bool) -> Result<u32, Failure> {
-    let question = encode(&PgStatus { pgs: vec![pg.into()], settle });
-    let response = life.send(role, Kind::PgStatus, pg.home, question, None).await?;
+async fn status(node: &TestNode, role: Role, pg: PgId, settle: bool) -> Result<u32, Failure> {
+    let request = encode(&PgStatus { pgs: vec![pg.into()], resolve: settle });
+    let response = node.send(role, Kind::PgStatus, pg.home, request, None).await?;
     Ok(decode::<PgStatusReply>(&response.body).unwrap().entries[0].state)
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_power_cut_at_any_moment() {
+fn acknowledged_commits_survive_a_power_cut() {
     let (mut acked_in_all, mut issued_in_all) = (0, 0);
     for seed in 0..40 {
         issued_in_all += 60;
@@ -71,16 +71,16 @@ fn what_was_acknowledged_survives_a_power_cut_at_any_moment() {
             let (fid, _, at) = far_region(1);
             world.add_file(fid, EPOCH);
             let acked: Rc<Cell<u64>> = Rc::default();
-            let life = world.start().await;
-            let tick = life.shared.tick().0;
+            let node = world.start().await;
+            let tick = node.shared.tick().0;
             for n in 0..60_u32 {
-                let host = life.host.clone();
+                let host = node.host.clone();
                 let (rt, acked) = (world.rt.clone(), acked.clone());
                 let commit = commit_of(fid, pg_at(at, tick, n), u64::from(n) * 100, 100);
-                let life = Life::clone_for_test(&life);
+                let node = TestNode::clone_for_test(&node);
                 world.rt.spawn(async move {
                     rt.sleep(Duration::from_micros(rt.random_below(20_000))).await;
-                    if life.commit(at, &commit).await.is_ok() {
+                    if node.commit(at, &commit).await.is_ok() {
                         acked.set(acked.get() | 1 << n);
                     }
                     drop(host);
@@ -90,22 +90,22 @@ fn what_was_acknowledged_survives_a_power_cut_at_any_moment() {
             if seed % 2 == 0 {
                 // The checkpoint starts while commits are in flight, and the power cut may
                 // interrupt it.
-                let host = life.host.clone();
+                let host = node.host.clone();
                 world.rt.spawn(async move { host.checkpoint(at).await });
                 world.rt.sleep(Duration::from_micros(world.rt.random_below(5_000))).await;
             }
             let acked_by_then = acked.get();
-            world.cut(life);
-            let life = world.start().await;
-            let partition = life.host.partition(at).unwrap();
+            world.power_cut(node);
+            let node = world.start().await;
+            let partition = node.host.partition(at).unwrap();
             let before = partition.state_bytes();
             for n in (0..60).filter(|n| acked_by_then & 1 << n != 0) {
                 let found = partition.state().pgs.find(pg_at(at, tick, n)).is_some();
                 assert!(found, "seed {seed}: acknowledged commit {n} is lost");
             }
-            world.cut(life);
-            let life = world.start().await;
-            let after = life.host.partition(at).unwrap().state_bytes();
+            world.power_cut(node);
+            let node = world.start().await;
+            let after = node.host.partition(at).unwrap().state_bytes();
             assert_eq!(before, after, "seed {seed}: the same log, the same state");
             acked_by_then.count_ones()
         });
@@ -117,31 +117,31 @@ fn what_was_acknowledged_survives_a_power_cut_at_any_moment() {
 }
 
 #[test]
-fn a_small_file_is_committed_in_one_partition_without_asking_another() {
+fn small_file_commit_uses_one_partition() {
     simulate(1, |world| async move {
-        let life = world.start().await;
+        let node = world.start().await;
         let fid = Fid(5);
         let at = partition_of(fid, RegionIndex(0), 8);
         let mut commit = commit_of(fid, pg_at(at, 990, 1), 0, 10);
         commit.fragments[0].offset = 0;
         commit.size_raise = 10;
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::StaleFile);
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::StaleFile);
         let key = HandleKey { handle_type: 1, handle: vec![1; 8].into(), birth_ns: 0 };
-        let meet = FileChange::Meet {
+        let meet = FileChange::Create {
             key,
             region_log2: REGION_LOG2,
             epoch: EPOCH,
-            guard: Guard { size: 0, mtime_ns: 0 },
+            stamp: BfsStamp { size: 0, mtime_ns: 0 },
         };
         let change = async |change: FileChange| {
             let mutation = Mutation::File(FileMutation { fid, change });
-            life.host.partition(at).unwrap().submit(ServiceClass::Client, mutation).await.unwrap();
+            node.host.partition(at).unwrap().submit(ServiceClass::Client, mutation).await.unwrap();
         };
         change(meet).await;
         // One log round registers the region, opens it and commits the group.
-        let partition = life.host.partition(at).unwrap();
+        let partition = node.host.partition(at).unwrap();
         let before = partition.state().applied();
-        life.commit(at, &commit).await.unwrap();
+        node.commit(at, &commit).await.unwrap();
         assert_eq!(partition.state().applied() - before, 2);
         assert!(partition.state().files.get(fid).unwrap().is_registered(RegionIndex(0)));
         // The region is beyond the maximum file size. Replay could not decode such a record.
@@ -150,7 +150,7 @@ fn a_small_file_is_committed_in_one_partition_without_asking_another() {
         let mut commit = commit_of(fid, pg_at(at, 990, 2), 0, 10);
         commit.fragments[0].offset = u64::from(region.0) << REGION_LOG2;
         let before = partition.state().applied();
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::Invalid);
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::Invalid);
         assert_eq!(partition.state().applied(), before);
         let state = partition.state();
         assert_eq!(state.files.get(fid).unwrap().size, 10);
@@ -163,74 +163,74 @@ fn a_request_with_another_configuration_is_fenced() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
+        let node = world.start().await;
         let mut map = world.map.borrow().clone();
         map.partitions[at.0 as usize].config = 4;
-        life.shared.set_map(map);
-        life.host.follow_map(true);
+        node.shared.set_map(map);
+        node.host.follow_map(true);
         let commit = commit_of(fid, pg_at(at, 1000, 1), 0, 10);
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::Fenced);
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::Fenced);
     });
 }
 
 #[test]
-fn rule_1_unknown_is_answered_only_with_a_horizon_in_the_log() {
+fn invariant_1_unknown_is_replied_only_after_logging_a_horizon() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
+        let node = world.start().await;
         let (old, young) = (pg_at(at, 900, 1), pg_at(at, 1000 - WINDOW, 2));
-        assert_eq!(status(&life, Role::Client, old, false).await.unwrap(), 3);
-        assert_eq!(code(status(&life, Role::Client, old, true).await).0, Code::Denied);
-        assert_eq!(status(&life, Role::Server, young, true).await.unwrap(), 3);
-        assert_eq!(status(&life, Role::Server, old, true).await.unwrap(), 0);
-        world.cut(life);
-        let life = world.start().await;
-        let late = life.commit(at, &commit_of(fid, old, 0, 10)).await;
+        assert_eq!(status(&node, Role::Client, old, false).await.unwrap(), 3);
+        assert_eq!(code(status(&node, Role::Client, old, true).await).0, Code::Denied);
+        assert_eq!(status(&node, Role::Server, young, true).await.unwrap(), 3);
+        assert_eq!(status(&node, Role::Server, old, true).await.unwrap(), 0);
+        world.power_cut(node);
+        let node = world.start().await;
+        let late = node.commit(at, &commit_of(fid, old, 0, 10)).await;
         assert_eq!(code(late), (Code::BehindHorizon, 1000));
-        life.commit(at, &commit_of(fid, young, 0, 10)).await.unwrap();
-        assert_eq!(status(&life, Role::Server, young, true).await.unwrap(), 1);
-        let ahead = life.commit(at, &commit_of(fid, pg_at(at, 1001, 3), 0, 10)).await;
+        node.commit(at, &commit_of(fid, young, 0, 10)).await.unwrap();
+        assert_eq!(status(&node, Role::Server, young, true).await.unwrap(), 1);
+        let ahead = node.commit(at, &commit_of(fid, pg_at(at, 1001, 3), 0, 10)).await;
         assert_eq!(code(ahead), (Code::SlotAhead, 1000));
     });
 }
 
 #[test]
-fn rule_1_a_checkpoint_moves_the_horizon_past_old_slots_only() {
+fn invariant_1_checkpoint_moves_the_horizon_past_old_slots_only() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
-        life.host.checkpoint(at).await.unwrap();
-        assert_eq!(life.host.partition(at).unwrap().state().horizon(), Tick(1000 - WINDOW - 1));
+        let node = world.start().await;
+        node.host.checkpoint(at).await.unwrap();
+        assert_eq!(node.host.partition(at).unwrap().state().horizon(), Tick(1000 - WINDOW - 1));
     });
 }
 
 #[test]
-fn rule_3_what_is_gone_is_remembered_for_the_window_and_then_forgotten_without_a_checkpoint() {
+fn invariant_3_tombstones_expire_after_the_window_without_a_checkpoint() {
     simulate(1, |world| async move {
         let (fid, region, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
-        let partition = life.host.partition(at).unwrap();
+        let node = world.start().await;
+        let partition = node.host.partition(at).unwrap();
         let empty = partition.state().memory_bytes();
         let commit = commit_of(fid, pg_at(at, 990, 1), 0, 10);
-        life.commit(at, &commit).await.unwrap();
+        node.commit(at, &commit).await.unwrap();
         let id = RegionId { fid, region };
-        submit(&life, at, RegionMutation::Drop { id, tick: Tick(1000) }).await;
-        let remembered_at = async |tick: u64| {
-            life.shared.set_tick(Tick(tick + WINDOW));
+        submit(&node, at, RegionMutation::Drop { id, tick: Tick(1000) }).await;
+        let tombstones_at = async |tick: u64| {
+            node.shared.set_tick(Tick(tick + WINDOW));
             world.wait_s(30).await;
             let state = partition.state();
-            (state.pgs.fate(commit.descriptor.pg).is_some(), state.regions.is_dropped(fid))
+            (state.pgs.tombstone(commit.descriptor.pg).is_some(), state.regions.is_dropped(fid))
         };
-        assert_eq!(remembered_at(990).await, (true, true));
-        assert_eq!(remembered_at(991).await, (false, true));
-        assert_eq!(remembered_at(1001).await, (false, false));
+        assert_eq!(tombstones_at(990).await, (true, true));
+        assert_eq!(tombstones_at(991).await, (false, true));
+        assert_eq!(tombstones_at(1001).await, (false, false));
         assert_eq!(partition.state().memory_bytes(), empty);
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::BehindHorizon);
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::BehindHorizon);
         let applied = partition.state().applied();
-        remembered_at(2000).await;
+        tombstones_at(2000).await;
         assert_eq!(
             partition.state().applied(),
             applied,
@@ -240,57 +240,62 @@ fn rule_3_what_is_gone_is_remembered_for_the_window_and_then_forgotten_without_a
 }
 
 /// Commits a group with its home in `at` that lists another partition as a participant.
-async fn spread(world: &World, life: &Life, fid: Fid, at: PartitionId) -> (PgId, PartitionId) {
+async fn commit_with_participant(
+    world: &World,
+    node: &TestNode,
+    fid: Fid,
+    at: PartitionId,
+) -> (PgId, PartitionId) {
     world.add_file(fid, EPOCH);
     let (pg, other) = (pg_at(at, 990, 1), PartitionId((at.0 + 1) % 8));
     let mut commit = commit_of(fid, pg, 0, 10);
     commit.participants = vec![other];
-    life.commit(at, &commit).await.unwrap();
-    life.commit(at, &commit_of(fid, pg_at(at, 990, 2), 0, 10)).await.unwrap();
+    node.commit(at, &commit).await.unwrap();
+    node.commit(at, &commit_of(fid, pg_at(at, 990, 2), 0, 10)).await.unwrap();
     (pg, other)
 }
 
 #[test]
-fn rule_2_a_participant_that_never_got_its_commit_is_asked_and_refuses_it_from_then_on() {
+fn invariant_2_participant_without_its_commit_is_queried_and_fenced() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
-        let life = world.start().await;
-        let (pg, other) = spread(&world, &life, fid, at).await;
+        let node = world.start().await;
+        let (pg, other) = commit_with_participant(&world, &node, fid, at).await;
         world.wait_s(60).await;
         assert_eq!(world.freed(pg, 0), 0, "the group is too young to query");
-        life.shared.set_tick(Tick(990 + WINDOW + 1));
+        node.shared.set_tick(Tick(990 + WINDOW + 1));
         world.wait_s(60).await;
         assert_eq!([0, 1, 2].map(|index| world.freed(pg, index)), [1; 3]);
-        assert!(life.host.partition(other).unwrap().state().horizon() >= Tick(990));
-        let found = life.host.partition(at).unwrap().state().pgs.find(pg).is_some();
+        assert!(node.host.partition(other).unwrap().state().horizon() >= Tick(990));
+        let found = node.host.partition(at).unwrap().state().pgs.find(pg).is_some();
         assert!(!found, "the record goes when all members have acked");
     });
 }
 
 #[test]
-fn rule_2_home_that_is_a_tick_ahead_asks_again_instead_of_waiting_for_a_release_for_ever() {
+fn invariant_2_holds_query_stays_open_until_the_slot_is_old() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
-        let life = world.start().await;
-        let (pg, other) = spread(&world, &life, fid, at).await;
+        let node = world.start().await;
+        let (pg, other) = commit_with_participant(&world, &node, fid, at).await;
         let list = PgList { pgs: vec![pg.into()], participant: other.0 };
-        let ask = async || {
-            let answer = life.send(Role::Server, Kind::PgHolds, other, encode(&list), None).await;
-            decode::<PgHoldsReply>(&answer.unwrap().body).unwrap()
+        let request = async || {
+            let reply = node.send(Role::Server, Kind::PgHolds, other, encode(&list), None).await;
+            decode::<PgHoldsReply>(&reply.unwrap().body).unwrap()
         };
-        let early = ask().await;
+        let early = request().await;
         assert_eq!((early.held, early.open), (vec![true], vec![true]), "it may yet be committed");
-        life.shared.set_tick(Tick(990 + WINDOW + 1));
-        let settled = ask().await;
+        node.shared.set_tick(Tick(990 + WINDOW + 1));
+        let settled = request().await;
         assert_eq!((settled.held, settled.open), (vec![false], vec![false]));
     });
 }
 
 #[test]
-fn rule_2_a_participant_reports_its_release_until_home_has_heard_it() {
+fn invariant_2_participant_retries_its_release_until_acknowledged() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
-        let life = world.start().await;
+        let node = world.start().await;
         world.add_file(fid, EPOCH);
         let home = PartitionId((at.0 + 1) % 8);
         let (home_fid, _, _) =
@@ -299,119 +304,119 @@ fn rule_2_a_participant_reports_its_release_until_home_has_heard_it() {
         let pg = pg_at(home, 990, 1);
         let mut first = commit_of(home_fid, pg, 0, 10);
         first.participants = vec![at];
-        life.commit(home, &first).await.unwrap();
-        life.commit(at, &commit_of(fid, pg, 0, 10)).await.unwrap();
+        node.commit(home, &first).await.unwrap();
+        node.commit(at, &commit_of(fid, pg, 0, 10)).await.unwrap();
         let range = Range { start: 0, end: u64::MAX };
         for (fid, at) in [(home_fid, home), (fid, at)] {
             let id = RegionId { fid, region: RegionIndex(1) };
-            submit(&life, at, RegionMutation::Purge { id, range, mode: PurgeMode::All }).await;
+            submit(&node, at, RegionMutation::Purge { id, range, mode: PurgeMode::All }).await;
         }
-        world.elsewhere.lost_answers.borrow_mut().insert(Kind::PgRelease, 3);
+        world.fake_cluster.lost_replies.borrow_mut().insert(Kind::PgRelease, 3);
         world.wait_s(10).await;
         assert_eq!(world.freed(pg, 2), 1);
-        assert!(!life.host.partition(at).unwrap().state().pgs.has_work());
+        assert!(!node.host.partition(at).unwrap().state().pgs.has_work());
     });
 }
 
 #[test]
-fn rule_3_a_cancel_and_a_commit_exclude_each_other() {
+fn invariant_3_cancel_and_commit_exclude_each_other() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
-        let ask = |pg: PgId, session| {
+        let node = world.start().await;
+        let request = |pg: PgId, session| {
             let capability = Capability { session, fid, rights: Rights::WRITE, signature: [0; 16] };
             encode(&CancelCommit { pg: pg.into(), capability: (&capability).into() })
         };
         let cancel = async |pg: PgId| {
-            let body = ask(pg, pg.session);
-            let response = life.send(Role::Client, Kind::CancelCommit, at, body, None).await;
+            let body = request(pg, pg.session);
+            let response = node.send(Role::Client, Kind::CancelCommit, at, body, None).await;
             decode::<CancelCommitReply>(&response.unwrap().body).unwrap().committed
         };
         let (first, second) = (pg_at(at, 990, 1), pg_at(at, 990, 2));
-        let others = ask(first, SessionId(first.session.0 + 1));
-        let denied = life.send(Role::Client, Kind::CancelCommit, at, others, None).await;
+        let others = request(first, SessionId(first.session.0 + 1));
+        let denied = node.send(Role::Client, Kind::CancelCommit, at, others, None).await;
         assert_eq!(code(denied).0, Code::Denied, "invariant 17 (client trust)");
         assert!(!cancel(first).await);
-        let refused = life.commit(at, &commit_of(fid, first, 0, 10)).await;
+        let refused = node.commit(at, &commit_of(fid, first, 0, 10)).await;
         assert_eq!(code(refused).0, Code::CommitCancelled);
-        life.commit(at, &commit_of(fid, second, 0, 10)).await.unwrap();
+        node.commit(at, &commit_of(fid, second, 0, 10)).await.unwrap();
         assert!(cancel(second).await);
-        life.commit(at, &commit_of(fid, second, 0, 10)).await.unwrap();
-        assert_eq!(look_up(&life, fid, at).fragments.len(), 1);
+        node.commit(at, &commit_of(fid, second, 0, 10)).await.unwrap();
+        assert_eq!(lookup_region(&node, fid, at).fragments.len(), 1);
     });
 }
 
 #[test]
-fn rule_4_members_are_told_until_all_have_acked_and_the_record_stays_until_then() {
+fn invariant_4_record_stays_until_all_members_have_freed() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
-        world.elsewhere.silent_devices.borrow_mut().insert(bb_proto::DeviceId(1));
+        let node = world.start().await;
+        world.fake_cluster.silent_devices.borrow_mut().insert(bb_proto::DeviceId(1));
         let (first, second) = (pg_at(at, 990, 1), pg_at(at, 990, 2));
-        life.commit(at, &commit_of(fid, first, 0, 10)).await.unwrap();
+        node.commit(at, &commit_of(fid, first, 0, 10)).await.unwrap();
         world.wait_s(5).await;
-        assert!(world.elsewhere.freed.borrow().is_empty(), "it lives");
-        life.commit(at, &commit_of(fid, second, 0, 10)).await.unwrap();
+        assert!(world.fake_cluster.freed.borrow().is_empty(), "it lives");
+        node.commit(at, &commit_of(fid, second, 0, 10)).await.unwrap();
         world.wait_s(5).await;
         assert_eq!([0, 1, 2].map(|index| world.freed(first, index)), [1, 0, 1]);
-        assert_eq!(status(&life, Role::Server, first, true).await.unwrap(), 2);
-        world.cut(life);
-        let life = world.start().await;
+        assert_eq!(status(&node, Role::Server, first, true).await.unwrap(), 2);
+        world.power_cut(node);
+        let node = world.start().await;
         world.wait_s(5).await;
         assert_eq!(world.freed(first, 0), 1, "acks are in the log");
-        world.elsewhere.silent_devices.borrow_mut().clear();
+        world.fake_cluster.silent_devices.borrow_mut().clear();
         world.wait_s(5).await;
         assert_eq!(world.freed(first, 1), 1);
-        assert!(life.host.partition(at).unwrap().state().pgs.find(first).is_none());
+        assert!(node.host.partition(at).unwrap().state().pgs.find(first).is_none());
     });
 }
 
 #[test]
-fn rule_5_a_member_that_failed_before_the_commit_is_on_record_and_more_than_k_are_refused() {
+fn invariant_5_commit_records_absent_members_and_rejects_more_than_k() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
         world.map.borrow_mut().devices[1].state = 1;
-        let life = world.start().await;
+        let node = world.start().await;
         let pg = pg_at(at, 990, 1);
-        life.commit(at, &commit_of(fid, pg, 0, 10)).await.unwrap();
+        node.commit(at, &commit_of(fid, pg, 0, 10)).await.unwrap();
         let absent = {
-            let partition = life.host.partition(at).unwrap();
+            let partition = node.host.partition(at).unwrap();
             let state = partition.state();
             state.pgs.find(pg).unwrap().home.as_ref().unwrap().absent_members
         };
         assert_eq!(absent, 0b010);
         let mut map = world.map.borrow().clone();
         map.devices[2].state = 1;
-        life.shared.set_map(map);
+        node.shared.set_map(map);
         // The cancel is permanent: the client rewrites the data, so a delayed copy must not win.
         let second = commit_of(fid, pg_at(at, 990, 2), 0, 10);
-        assert_eq!(code(life.commit(at, &second).await).0, Code::CommitCancelled);
+        assert_eq!(code(node.commit(at, &second).await).0, Code::CommitCancelled);
         world.map.borrow_mut().devices[1].state = 0;
-        world.cut(life);
-        let life = world.start().await;
-        assert_eq!(code(life.commit(at, &second).await).0, Code::CommitCancelled);
-        assert_eq!(status(&life, Role::Server, second.descriptor.pg, true).await.unwrap(), 0);
+        world.power_cut(node);
+        let node = world.start().await;
+        assert_eq!(code(node.commit(at, &second).await).0, Code::CommitCancelled);
+        assert_eq!(status(&node, Role::Server, second.descriptor.pg, true).await.unwrap(), 0);
     });
 }
 
 #[test]
-fn rule_7_a_region_learns_the_truncates_that_it_missed_before_it_takes_a_commit() {
+fn invariant_7_region_catches_up_on_truncates_before_a_commit() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
-        let life = world.start().await;
+        let node = world.start().await;
         let commit = commit_of(fid, pg_at(at, 990, 1), 0, 100);
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::StaleFile);
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::StaleFile);
         world.add_file(fid, EPOCH);
         world.change_file(fid, |file| file.runs.clear());
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::RegionUnknown);
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::RegionUnknown);
         world.change_file(fid, |file| file.run_ends = vec![1]);
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::RegionUnknown);
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::RegionUnknown);
         // The run is registered only up to this region.
         world.change_file(fid, |file| file.run_ends = vec![2]);
-        life.commit(at, &commit).await.unwrap();
+        node.commit(at, &commit).await.unwrap();
         world.change_file(fid, |file| {
             file.epoch = 9;
             file.size = REGION_START + 40;
@@ -419,18 +424,18 @@ fn rule_7_a_region_learns_the_truncates_that_it_missed_before_it_takes_a_commit(
         });
         let mut newer = commit_of(fid, pg_at(at, 990, 2), 60, 10);
         newer.epoch = TruncateEpoch(9);
-        life.commit(at, &newer).await.unwrap();
-        let reply = look_up(&life, fid, at);
+        node.commit(at, &newer).await.unwrap();
+        let reply = lookup_region(&node, fid, at);
         let ranges: Vec<_> =
             reply.fragments.iter().map(|(f, _)| (f.offset - REGION_START, f.len)).collect();
         assert_eq!(ranges, [(0, 40), (60, 10)]);
         assert_eq!((reply.epoch, reply.zeros_from), (9, REGION_START + 40));
-        let old = life.commit(at, &commit_of(fid, pg_at(at, 990, 3), 0, 10)).await;
+        let old = node.commit(at, &commit_of(fid, pg_at(at, 990, 3), 0, 10)).await;
         assert_eq!(code(old), (Code::OldTruncateEpoch, 9));
         world.change_file(fid, |file| file.truncating = false);
         world.wait_s(30).await;
         assert_eq!(
-            look_up(&life, fid, at).zeros_from,
+            lookup_region(&node, fid, at).zeros_from,
             u64::MAX,
             "the region polls for the truncate's end"
         );
@@ -438,17 +443,17 @@ fn rule_7_a_region_learns_the_truncates_that_it_missed_before_it_takes_a_commit(
 }
 
 #[test]
-fn rule_7_a_truncate_is_answered_when_the_syncs_of_the_region_have_ended() {
+fn invariant_7_truncate_waits_for_syncs_in_flight() {
     simulate(1, |world| async move {
         let (fid, region, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
-        life.commit(at, &commit_of(fid, pg_at(at, 990, 1), 0, 100)).await.unwrap();
+        let node = world.start().await;
+        node.commit(at, &commit_of(fid, pg_at(at, 990, 1), 0, 100)).await.unwrap();
         let id = RegionId { fid, region };
         let process = ProcessId { node: NodeId(1), incarnation: Incarnation(1) };
         let range = Range { start: REGION_START, end: 2 * REGION_START };
         let begin = RegionMutation::SyncBegin { id, op: OpId(1), process, range };
-        assert_eq!(submit(&life, at, begin).await, RegionOutcome::Bytes(100));
+        assert_eq!(submit(&node, at, begin).await, RegionOutcome::Bytes(100));
         let truncate = encode(&RegionTruncate {
             fid: fid.into(),
             region: region.0,
@@ -458,24 +463,24 @@ fn rule_7_a_truncate_is_answered_when_the_syncs_of_the_region_have_ended() {
             region_log2: u32::from(REGION_LOG2),
         });
         let refused =
-            life.send(Role::Client, Kind::RegionTruncate, at, truncate.clone(), None).await;
+            node.send(Role::Client, Kind::RegionTruncate, at, truncate.clone(), None).await;
         assert_eq!(code(refused).0, Code::Denied);
-        let sender = Life::clone_for_test(&life);
+        let sender = TestNode::clone_for_test(&node);
         let sent = truncate.clone();
         let waiting = world.rt.spawn(async move {
             sender.send(Role::Server, Kind::RegionTruncate, at, sent, None).await
         });
         world.wait_s(2).await;
         assert!(!waiting.is_finished(), "a sync is in flight");
-        submit(&life, at, RegionMutation::SyncEnd { id, op: OpId(1), written: vec![] }).await;
+        submit(&node, at, RegionMutation::SyncEnd { id, op: OpId(1), written: vec![] }).await;
         waiting.await.unwrap().unwrap();
-        life.send(Role::Server, Kind::RegionTruncate, at, truncate, None).await.unwrap();
-        assert!(look_up(&life, fid, at).fragments.is_empty());
+        node.send(Role::Server, Kind::RegionTruncate, at, truncate, None).await.unwrap();
+        assert!(lookup_region(&node, fid, at).fragments.is_empty());
     });
 }
 
 #[test]
-fn rule_16_the_budget_of_metadata_is_kept_and_passing_it_is_missing_space() {
+fn invariant_16_exceeding_the_metadata_budget_returns_no_space() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
@@ -484,22 +489,22 @@ fn rule_16_the_budget_of_metadata_is_kept_and_passing_it_is_missing_space() {
             config: crate::partition::HostConfig { metadata_bytes_max: 3000, ..world.config },
             ..world
         };
-        let life = limited.start().await;
+        let node = limited.start().await;
         let mut taken = 0;
         for n in 0..20 {
             let commit = commit_of(fid, pg_at(at, 990, n), u64::from(n) * 100, 10);
-            match life.commit(at, &commit).await {
+            match node.commit(at, &commit).await {
                 Ok(_) => taken += 1,
                 refused => assert_eq!(code(refused).0, Code::NoSpace),
             }
         }
         assert!((2..10).contains(&taken), "{taken} were taken");
-        assert!(life.host.metadata_bytes() <= 3000, "{}", life.host.metadata_bytes());
+        assert!(node.host.metadata_bytes() <= 3000, "{}", node.host.metadata_bytes());
     });
 }
 
 #[test]
-fn rule_16_inline_groups_have_half_of_the_budget_and_blocks_the_rest() {
+fn invariant_16_inline_groups_get_half_of_the_budget() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
@@ -508,62 +513,62 @@ fn rule_16_inline_groups_have_half_of_the_budget_and_blocks_the_rest() {
             config: crate::partition::HostConfig { metadata_bytes_max: 64 << 10, ..world.config },
             ..world
         };
-        let life = limited.start().await;
+        let node = limited.start().await;
         let bytes = vec![7; 4096];
         // Send all at once: commits in flight count against the budget too.
-        let answers = join_all((0..16).map(|n| {
+        let replies = join_all((0..16).map(|n| {
             let mut commit = commit_of(fid, pg_at(at, 990, n), u64::from(n) * 4096, 4096);
             commit.descriptor.body = PgBody::Inline { len: 4096, crc: crc32c(&bytes) };
-            life.send(Role::Client, Kind::Commit, at, commit.encode(), Some(bytes.clone()))
+            node.send(Role::Client, Kind::Commit, at, commit.encode(), Some(bytes.clone()))
         }));
         let mut taken = 0;
-        for answer in answers.await {
-            match answer {
+        for reply in replies.await {
+            match reply {
                 Ok(_) => taken += 1,
                 refused => assert_eq!(code(refused).0, Code::NoSpace),
             }
         }
         assert_eq!(taken, 8, "half of 64 KiB");
         let blocks = commit_of(fid, pg_at(at, 991, 1), 16 * 4096, 4096);
-        life.commit(at, &blocks).await.expect("blocks fit the budget");
+        node.commit(at, &blocks).await.expect("blocks fit the budget");
     });
 }
 
 #[test]
-fn rule_17_a_capability_must_permit_what_is_asked() {
+fn invariant_17_capability_must_permit_the_request() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
+        let node = world.start().await;
         let mut commit = commit_of(fid, pg_at(at, 990, 1), 0, 10);
         commit.capability.rights = bb_proto::Rights::READ;
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::Denied);
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::Denied);
         commit.capability.rights = bb_proto::Rights::SERVER;
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::Denied, "not for clients");
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::Denied, "not for clients");
         commit.capability.rights = bb_proto::Rights::WRITE;
         commit.stage = OpId(1);
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::Denied, "only servers prestage");
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::Denied, "only servers prestage");
         commit.stage = OpId(0);
         commit.capability.session = bb_proto::SessionId(2);
-        assert_eq!(code(life.commit(at, &commit).await).0, Code::Denied, "another session's group");
+        assert_eq!(code(node.commit(at, &commit).await).0, Code::Denied, "another session's group");
     });
 }
 
-async fn page(life: &Life, fid: Fid, at: PartitionId, offset: u64) -> LookupReply {
+async fn page(node: &TestNode, fid: Fid, at: PartitionId, offset: u64) -> LookupReply {
     let capability = commit_of(fid, pg_at(at, 1, 1), 0, 1).capability;
     let len = 2 * REGION_START - offset;
-    let body = encode(&Lookup { capability: (&capability).into(), offset, len, ahead: 0 });
-    let response: Response = life.send(Role::Client, Kind::Lookup, at, body, None).await.unwrap();
+    let body = encode(&Lookup { capability: (&capability).into(), offset, len, readahead: 0 });
+    let response: Response = node.send(Role::Client, Kind::Lookup, at, body, None).await.unwrap();
     assert!(response.body.len() < 1 << 20);
     LookupReply::decode(&response.body).unwrap()
 }
 
 #[test]
-fn a_lookup_is_answered_in_pages_that_together_hold_every_fragment() {
+fn paged_lookup_returns_every_fragment() {
     simulate(1, |world| async move {
         let (fid, region, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
+        let node = world.start().await;
         for n in 0..8_u32 {
             let mut commit = commit_of(fid, pg_at(at, 990, n), 0, 1);
             commit.fragments = (0..4000)
@@ -573,11 +578,11 @@ fn a_lookup_is_answered_in_pages_that_together_hold_every_fragment() {
                     len: 1,
                 })
                 .collect();
-            life.commit(at, &commit).await.unwrap();
+            node.commit(at, &commit).await.unwrap();
         }
         let (mut offset, mut fragments, mut pages) = (REGION_START, 0, 0);
         while offset < 2 * REGION_START {
-            let reply = page(&life, fid, at, offset).await;
+            let reply = page(&node, fid, at, offset).await;
             assert!(reply.end > offset);
             let inside = offset..reply.end;
             assert!(reply.fragments.iter().all(|(f, _)| inside.contains(&f.offset)));
@@ -588,9 +593,9 @@ fn a_lookup_is_answered_in_pages_that_together_hold_every_fragment() {
         assert_eq!(fragments, 32_000);
         assert!(pages > 1);
         // A lookup with read-ahead returns more than the requested range, if that is cheap.
-        let look = |from: u64, ahead: u64| {
-            let partition = life.host.partition(at).unwrap();
-            crate::partition::handlers::region::look_up(
+        let lookup = |from: u64, ahead: u64| {
+            let partition = node.host.partition(at).unwrap();
+            crate::partition::handlers::region::lookup_fragments(
                 &partition.state(),
                 fid,
                 REGION_START + from,
@@ -600,75 +605,75 @@ fn a_lookup_is_answered_in_pages_that_together_hold_every_fragment() {
             )
             .unwrap()
         };
-        let told = |ahead: u64| (look(0, ahead).end, look(0, ahead).fragments.len());
-        assert_eq!([told(0), told(16)], [(REGION_START + 16, 8), (REGION_START + 32, 16)]);
-        assert_eq!(look(63_000, u64::MAX).end, 2 * REGION_START, "as far as the region goes");
-        let far = look(0, u64::MAX);
+        let returned = |ahead: u64| (lookup(0, ahead).end, lookup(0, ahead).fragments.len());
+        assert_eq!([returned(0), returned(16)], [(REGION_START + 16, 8), (REGION_START + 32, 16)]);
+        assert_eq!(lookup(63_000, u64::MAX).end, 2 * REGION_START, "as far as the region goes");
+        let far = lookup(0, u64::MAX);
         assert!((500..2_000).contains(&far.fragments.len()), "{}", far.fragments.len());
         assert_eq!(far.end, REGION_START + 2 * far.fragments.len() as u64);
         let name = encode(&RegionName { fid: fid.into(), region: region.0 });
-        let counts = life.send(Role::Server, Kind::RegionStat, at, name.clone(), None).await;
+        let counts = node.send(Role::Server, Kind::RegionStat, at, name.clone(), None).await;
         let counts: ByteCounts = decode(&counts.unwrap().body).unwrap();
         assert_eq!((counts.dirty, counts.fragments, counts.groups), (32_000, 32_000, 8));
-        life.send(Role::Server, Kind::RegionDrop, at, name, None).await.unwrap();
-        assert!(page(&life, fid, at, REGION_START).await.fragments.is_empty());
-        let late = life.commit(at, &commit_of(fid, pg_at(at, 1000, 9), 0, 10)).await;
+        node.send(Role::Server, Kind::RegionDrop, at, name, None).await.unwrap();
+        assert!(page(&node, fid, at, REGION_START).await.fragments.is_empty());
+        let late = node.commit(at, &commit_of(fid, pg_at(at, 1000, 9), 0, 10)).await;
         assert_eq!(code(late).0, Code::StaleFile);
     });
 }
 
 #[test]
-fn an_inline_group_is_read_back_after_a_power_cut_and_damaged_ones_are_refused() {
+fn inline_group_survives_a_power_cut_and_bad_crc_is_rejected() {
     simulate(1, |world| async move {
         let (fid, _, at) = far_region(1);
         world.add_file(fid, EPOCH);
-        let life = world.start().await;
+        let node = world.start().await;
         let bytes = b"small things".to_vec();
         let mut commit = commit_of(fid, pg_at(at, 990, 1), 0, 12);
         commit.descriptor.body = PgBody::Inline { len: 12, crc: crc32c(&bytes) };
-        let send = async |life: &Life, bytes: &[u8]| {
+        let send = async |node: &TestNode, bytes: &[u8]| {
             let payload = Some(bytes.to_vec());
-            life.send(Role::Client, Kind::Commit, at, commit.encode(), payload).await
+            node.send(Role::Client, Kind::Commit, at, commit.encode(), payload).await
         };
-        assert_eq!(code(send(&life, b"small thingz").await).0, Code::Corrupt);
-        assert_eq!(code(send(&life, b"small").await).0, Code::Invalid);
-        send(&life, &bytes).await.unwrap();
-        world.cut(life);
-        let life = world.start().await;
-        life.host.checkpoint(at).await.unwrap();
-        world.cut(life);
-        let life = world.start().await;
+        assert_eq!(code(send(&node, b"small thingz").await).0, Code::Corrupt);
+        assert_eq!(code(send(&node, b"small").await).0, Code::Invalid);
+        send(&node, &bytes).await.unwrap();
+        world.power_cut(node);
+        let node = world.start().await;
+        node.host.checkpoint(at).await.unwrap();
+        world.power_cut(node);
+        let node = world.start().await;
         let get = |fid: Fid| {
             let mut capability = commit.capability;
             capability.fid = fid;
             let pg = commit.descriptor.pg.into();
             encode(&GetInline { capability: (&capability).into(), pg })
         };
-        let response = life.send(Role::Client, Kind::GetInline, at, get(fid), None).await.unwrap();
+        let response = node.send(Role::Client, Kind::GetInline, at, get(fid), None).await.unwrap();
         assert_eq!(response.payload[0][..], bytes[..]);
-        let foreign = life.send(Role::Client, Kind::GetInline, at, get(Fid(1)), None).await;
+        let foreign = node.send(Role::Client, Kind::GetInline, at, get(Fid(1)), None).await;
         assert_eq!(code(foreign).0, Code::Stale, "a capability for another file");
-        life.commit(at, &commit_of(fid, pg_at(at, 990, 2), 0, 12)).await.unwrap();
-        let gone = life.send(Role::Client, Kind::GetInline, at, get(fid), None).await;
+        node.commit(at, &commit_of(fid, pg_at(at, 990, 2), 0, 12)).await.unwrap();
+        let gone = node.send(Role::Client, Kind::GetInline, at, get(fid), None).await;
         assert_eq!(code(gone).0, Code::Stale);
-        assert_eq!(life.host.partition(at).unwrap().state().pgs.totals().inline_bytes, 0);
+        assert_eq!(node.host.partition(at).unwrap().state().pgs.totals().inline_bytes, 0);
     });
 }
 
 #[test]
-fn a_backup_that_has_answered_nothing_yet_is_sent_what_there_is_after_a_lost_frame() {
+fn resend_to_a_new_backup_starts_at_the_oldest_record_held() {
     simulate(1, |world| async move {
-        let life = world.start().await;
+        let node = world.start().await;
         let at = PartitionId(3);
-        let partition = life.host.partition(at).unwrap();
+        let partition = node.host.partition(at).unwrap();
         let horizon = || Mutation::Pg(PgMutation::Horizon { slot: Tick(5) });
         for _ in 0..3 {
             partition.submit(ServiceClass::Client, horizon()).await.unwrap();
         }
         // A newly promoted backup, which has acknowledged nothing in this tenure.
         let other = NodeId(2);
-        partition.with_primary(|primary| primary.followers.insert(other, Follower::member(0)));
-        partition.send_again(other);
+        partition.with_primary(|primary| primary.followers.insert(other, Follower::backup(0)));
+        partition.resend(other);
         let applied = partition.state().applied();
         let submitted = partition.submit_unawaited(ServiceClass::Client, horizon()).await;
         submitted.unwrap();

@@ -48,5 +48,5 @@ pub use host::{HostConfig, OnServe, PartitionHost};
 pub use mutation::{Mutation, Outcome};
 pub use replay::{PartitionReplay, Replica};
 pub use replication::engine::{InlineMeter, Partition};
-pub use replication::senders::{Council, NoCouncil};
+pub use replication::senders::{MembershipHooks, NoMembership};
 pub use state::PartitionState;

@@ -6,7 +6,7 @@ use bb_proto::{Fragment, Incarnation, Kind, NodeId, OpId, TruncateEpoch};
 use bb_transport::Role;
 
 use super::mutation::Mutation;
-use super::region::fragment_map::Place;
+use super::region::fragment_map::ExtentLocation;
 use super::region::mutation::{Range, RegionId, RegionMutation, Written};
 use super::state::PartitionState;
 use super::test_world::{EPOCH, REGION_LOG2, commit_of, far_region, pg_at, simulate};
@@ -58,11 +58,11 @@ impl Subject {
     /// The sequence of the group that stores the first byte, and that byte's state.
     fn first(&self) -> Option<(u32, FragmentState)> {
         let region = self.state.regions.get(self.id)?;
-        match region.fragments().pieces(START, START + 1).next()?.place {
-            Place::Pg { pg, state, .. } => {
+        match region.fragments().extents(START, START + 1).next()?.location {
+            ExtentLocation::Pg { pg, state, .. } => {
                 Some((self.state.pgs.get(pg).descriptor.pg.sequence, state))
             }
-            Place::Placeholder(_) => None,
+            ExtentLocation::Placeholder(_) => None,
         }
     }
 }
@@ -133,13 +133,13 @@ fn skip_horizon_lets_a_commit_follow_the_answer_unknown() {
         simulate(1, |world| async move {
             let (fid, _, at) = far_region(1);
             world.add_file(fid, EPOCH);
-            let life = world.start().await;
+            let node = world.start().await;
             let pg = pg_at(at, 900, 1);
-            let body = encode(&PgStatus { pgs: vec![pg.into()], settle: true });
-            let answer = life.send(Role::Server, Kind::PgStatus, at, body, None).await.unwrap();
-            let reply: PgStatusReply = decode(&answer.body).unwrap();
+            let body = encode(&PgStatus { pgs: vec![pg.into()], resolve: true });
+            let response = node.send(Role::Server, Kind::PgStatus, at, body, None).await.unwrap();
+            let reply: PgStatusReply = decode(&response.body).unwrap();
             assert_eq!(reply.entries[0].state, 0);
-            life.commit(at, &commit_of(fid, pg, 0, 10)).await.is_ok()
+            node.commit(at, &commit_of(fid, pg, 0, 10)).await.is_ok()
         })
     };
     assert!(!run());
@@ -153,19 +153,19 @@ fn free_before_commit_frees_what_a_power_cut_brings_back() {
         simulate(1, |world| async move {
             let (fid, _, at) = far_region(1);
             world.add_file(fid, EPOCH);
-            let life = world.start().await;
+            let node = world.start().await;
             let (first, second) = (pg_at(at, 990, 1), pg_at(at, 990, 2));
-            life.commit(at, &commit_of(fid, first, 0, 10)).await.unwrap();
+            node.commit(at, &commit_of(fid, first, 0, 10)).await.unwrap();
             world.disk.stall();
-            let sender = super::test_world::Life::clone_for_test(&life);
+            let sender = super::test_world::TestNode::clone_for_test(&node);
             world.rt.spawn(async move {
                 let _ = sender.commit(at, &commit_of(fid, second, 0, 10)).await;
             });
             world.wait_s(1).await;
             world.disk.release();
-            world.cut(life);
-            let life = world.start().await;
-            let lives = life.host.partition(at).unwrap().state().pgs.find(first).is_some();
+            world.power_cut(node);
+            let node = world.start().await;
+            let lives = node.host.partition(at).unwrap().state().pgs.find(first).is_some();
             lives && world.freed(first, 0) > 0
         })
     };

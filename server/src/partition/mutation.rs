@@ -107,7 +107,7 @@ impl Mutation {
     }
 }
 
-fn foreign() -> Failure {
+fn wrong_table() -> Failure {
     Failure::new(Code::Unknown, "internal error: the outcome belongs to another table")
 }
 
@@ -117,7 +117,7 @@ impl Outcome {
     /// # Errors
     /// If it belongs to another table, which is a bug.
     pub fn pg(self) -> Result<PgOutcome, Failure> {
-        if let Self::Pg(outcome) = self { Ok(outcome) } else { Err(foreign()) }
+        if let Self::Pg(outcome) = self { Ok(outcome) } else { Err(wrong_table()) }
     }
 
     /// Returns the outcome of a region mutation.
@@ -125,7 +125,7 @@ impl Outcome {
     /// # Errors
     /// If it belongs to another table, which is a bug.
     pub fn region(self) -> Result<RegionOutcome, Failure> {
-        if let Self::Region(outcome) = self { Ok(outcome) } else { Err(foreign()) }
+        if let Self::Region(outcome) = self { Ok(outcome) } else { Err(wrong_table()) }
     }
 
     /// Returns the outcome of a file mutation.
@@ -133,7 +133,7 @@ impl Outcome {
     /// # Errors
     /// If it belongs to another table, which is a bug.
     pub fn file(self) -> Result<FileOutcome, Failure> {
-        if let Self::File(outcome) = self { Ok(outcome) } else { Err(foreign()) }
+        if let Self::File(outcome) = self { Ok(outcome) } else { Err(wrong_table()) }
     }
 
     /// Returns the outcome of a session mutation.
@@ -141,6 +141,6 @@ impl Outcome {
     /// # Errors
     /// If it belongs to another table, which is a bug.
     pub fn session(self) -> Result<SessionOutcome, Failure> {
-        if let Self::Session(outcome) = self { Ok(outcome) } else { Err(foreign()) }
+        if let Self::Session(outcome) = self { Ok(outcome) } else { Err(wrong_table()) }
     }
 }

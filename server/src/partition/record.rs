@@ -52,7 +52,7 @@ const CRC_AT: usize = RECORD_HEADER_BYTES - 4;
 pub enum RecordError {
     /// The bytes are corrupt or not a record.
     #[error("partition record is corrupt: {0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
     /// Written by a newer version.
     #[error("partition record has version {0}; this program supports up to {VERSION}")]
     Newer(u8),
@@ -86,7 +86,7 @@ pub struct Record {
 
 /// The header fields that are assigned when a mutation is numbered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Numbers {
+pub struct RecordNumbers {
     /// As [`Record::config`].
     pub config: ConfigNumber,
     /// As [`Record::sequence`].
@@ -96,7 +96,7 @@ pub struct Numbers {
 }
 
 /// Fills in the header of a record that consists of a blank header and the body.
-pub fn number_record(record: &mut [u8], numbers: Numbers, table: TableKind) {
+pub fn number_record(record: &mut [u8], numbers: RecordNumbers, table: TableKind) {
     let (header, body) = record.split_at_mut(RECORD_HEADER_BYTES);
     let wire = RecordWire {
         magic: U32::new(MAGIC),
@@ -121,19 +121,19 @@ impl Record {
     /// [`RecordError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut reader = Reader::new(bytes);
-        let wire: &RecordWire = reader.take().map_err(|_| RecordError::Damaged("too short"))?;
+        let wire: &RecordWire = reader.take().map_err(|_| RecordError::Corrupt("too short"))?;
         let body = reader.rest();
         if wire.magic.get() != MAGIC {
-            return Err(RecordError::Damaged("bad magic number"));
+            return Err(RecordError::Corrupt("bad magic number"));
         }
         if wire.version > VERSION {
             return Err(RecordError::Newer(wire.version));
         }
         if u32::try_from(body.len()) != Ok(wire.body_len.get()) {
-            return Err(RecordError::Damaged("wrong length"));
+            return Err(RecordError::Corrupt("wrong length"));
         }
         if crc32c_append(crc32c(&bytes[..CRC_AT]), body) != wire.crc.get() {
-            return Err(RecordError::Damaged("checksum mismatch"));
+            return Err(RecordError::Corrupt("checksum mismatch"));
         }
         Ok(Self {
             config: ConfigNumber(wire.config.get()),

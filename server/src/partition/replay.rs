@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bb_proto::{ConfigNumber, PartitionId};
 
 use super::record::{Record, RecordError};
-use super::replication::tail::{Logged, Tail};
+use super::replication::tail::{Tail, TailRecord};
 use super::snapshot::{decode_snapshot, encode_snapshot};
 use super::state::PartitionState;
 
@@ -20,13 +20,13 @@ pub struct Replica {
 
 impl Replica {
     /// Creates an empty replica.
-    pub fn born(partition: PartitionId) -> Self {
-        Self::of(PartitionState::new(partition))
+    pub fn empty(partition: PartitionId) -> Self {
+        Self::from_state(PartitionState::new(partition))
     }
 
     /// Creates an empty replica of an abandoned partition, as of configuration `born`.
-    pub fn reborn(partition: PartitionId, born: ConfigNumber) -> Self {
-        Self::of(PartitionState::reborn(partition, born))
+    pub fn recreated(partition: PartitionId, born: ConfigNumber) -> Self {
+        Self::from_state(PartitionState::recreated(partition, born))
     }
 
     /// Encodes the state and tail as a snapshot.
@@ -35,7 +35,7 @@ impl Replica {
     }
 
     /// A replica with a state and no tail.
-    pub fn of(state: PartitionState) -> Self {
+    pub fn from_state(state: PartitionState) -> Self {
         let tail = Tail::new(state.applied(), state.applied_config());
         Self { state, tail }
     }
@@ -46,8 +46,8 @@ impl Replica {
     /// [`RecordError`].
     pub fn decode(partition: PartitionId, bytes: &[u8]) -> Result<Self, RecordError> {
         let (state, records) = decode_snapshot(partition, bytes)?;
-        let mut replica = Self::of(state);
-        records.iter().try_for_each(|record| replica.take(partition, record))?;
+        let mut replica = Self::from_state(state);
+        records.iter().try_for_each(|record| replica.replay_record(partition, record))?;
         Ok(replica)
     }
 
@@ -55,7 +55,11 @@ impl Replica {
     ///
     /// # Errors
     /// [`RecordError`].
-    pub fn take(&mut self, partition: PartitionId, bytes: &[u8]) -> Result<(), RecordError> {
+    pub fn replay_record(
+        &mut self,
+        partition: PartitionId,
+        bytes: &[u8],
+    ) -> Result<(), RecordError> {
         let record = Record::decode(bytes)?;
         let (applied, found) = (self.tail.applied(), record.sequence);
         if found <= applied {
@@ -67,16 +71,16 @@ impl Replica {
             return Err(RecordError::Gap { partition, applied: self.tail.end(), found });
         }
         if self.tail.config_at(found).is_some_and(|held| held > record.config) {
-            return Err(RecordError::Damaged("a record replaces one of a newer configuration"));
+            return Err(RecordError::Corrupt("a record replaces one of a newer configuration"));
         }
-        self.tail.cut(found);
-        self.tail.push(Logged {
+        self.tail.truncate(found);
+        self.tail.push(TailRecord {
             record: Rc::new(bytes.to_vec()),
             config: record.config,
             mutation: record.mutation,
-            answer: None,
+            waiter: None,
         });
-        self.tail.note_durable(found, record.config);
+        self.tail.mark_durable(found, record.config);
         while self.tail.applied() < record.committed && self.apply_next() {}
         Ok(())
     }
@@ -119,8 +123,8 @@ impl PartitionReplay {
     /// # Errors
     /// [`RecordError`].
     pub fn record(&mut self, partition: PartitionId, bytes: &[u8]) -> Result<(), RecordError> {
-        let replica = self.replicas.entry(partition).or_insert_with(|| Replica::born(partition));
-        replica.take(partition, bytes)
+        let replica = self.replicas.entry(partition).or_insert_with(|| Replica::empty(partition));
+        replica.replay_record(partition, bytes)
     }
 
     /// Removes a partition whose stream was retired.

@@ -62,13 +62,13 @@ pub fn decode_snapshot(
     bytes: &[u8],
 ) -> Result<(PartitionState, Vec<Vec<u8>>), RecordError> {
     let (bytes, crc) =
-        bytes.split_last_chunk::<4>().ok_or(RecordError::Damaged("snapshot too short"))?;
+        bytes.split_last_chunk::<4>().ok_or(RecordError::Corrupt("snapshot too short"))?;
     if crc32c(bytes) != u32::from_le_bytes(*crc) {
-        return Err(RecordError::Damaged("snapshot checksum mismatch"));
+        return Err(RecordError::Corrupt("snapshot checksum mismatch"));
     }
     let mut reader = Reader::new(bytes);
     if take_u32(&mut reader)? != MAGIC {
-        return Err(RecordError::Damaged("bad snapshot magic number"));
+        return Err(RecordError::Corrupt("bad snapshot magic number"));
     }
     let version = take_u32(&mut reader)?;
     if version > VERSION {
@@ -79,7 +79,7 @@ pub fn decode_snapshot(
     let state = PartitionState::decode(&mut body)?;
     body.finish()?;
     if state.id() != partition {
-        return Err(RecordError::Damaged("snapshot of another partition"));
+        return Err(RecordError::Corrupt("snapshot of another partition"));
     }
     let mut tail = Vec::new();
     for _ in 0..take_len(&mut reader)? {

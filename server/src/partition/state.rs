@@ -5,11 +5,11 @@ use bb_proto::{ConfigNumber, DecodeError, PartitionId, Reader, Tick, Writer};
 use super::file::FileTable;
 use super::mutation::{Mutation, Outcome};
 use super::pg::mutation::{PgMutation, PgOutcome};
-use super::pg::{Ledger, PgTable};
-use super::region::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRefusal};
+use super::pg::{PgTable, RefChanges};
+use super::region::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRejection};
 use super::region::table::RegionTable;
 use super::session::SessionTable;
-use super::table::{ApplyContext, Encoded, FileRecords, RegionTerms, Table};
+use super::table::{ApplyContext, Encoded, FileRecords, Table, TruncateState};
 use super::table::{put_u32, put_u64, take_bytes, take_u32, take_u64};
 
 /// All tables of a partition.
@@ -43,7 +43,7 @@ impl PartitionState {
     }
 
     /// Creates the empty state of an abandoned partition, as of configuration `born`.
-    pub fn reborn(id: PartitionId, born: ConfigNumber) -> Self {
+    pub fn recreated(id: PartitionId, born: ConfigNumber) -> Self {
         Self { applied_config: born, ..Self::new(id) }
     }
 
@@ -68,9 +68,9 @@ impl PartitionState {
     }
 
     /// Whether a horizon at `slot` would expire any group or region tombstone.
-    pub(super) fn remembers_through(&self, slot: Tick) -> bool {
+    pub(super) fn has_tombstones_through(&self, slot: Tick) -> bool {
         let marks = self.regions.dropped.values().copied();
-        self.pgs.remembered.oldest().into_iter().chain(marks).any(|tick| tick <= slot)
+        self.pgs.tombstones.oldest().into_iter().chain(marks).any(|tick| tick <= slot)
     }
 
     /// For a mutant: resets the horizon.
@@ -128,7 +128,7 @@ impl PartitionState {
             }
             PgMutation::Horizon { slot } => {
                 self.pgs.move_horizon(*slot);
-                self.regions.forget_dropped(*slot);
+                self.regions.expire_tombstones(*slot);
             }
             PgMutation::Release { participant, pgs } => {
                 pgs.iter().for_each(|pg| self.pgs.release(*participant, *pg));
@@ -150,12 +150,12 @@ impl PartitionState {
             return RegionOutcome::Done;
         }
         if self.regions.is_dropped(id.fid) {
-            return RegionOutcome::Refused(RegionRefusal::Dropped);
+            return RegionOutcome::Rejected(RegionRejection::Dropped);
         }
         let Some(terms) = self.files.open_region(id.fid, id.region) else {
-            return RegionOutcome::Refused(RegionRefusal::Dropped);
+            return RegionOutcome::Rejected(RegionRejection::Dropped);
         };
-        let RegionTerms { region_log2, epoch, size, truncating } = terms;
+        let TruncateState { region_log2, epoch, size, truncating } = terms;
         let done = !truncating;
         self.apply_region(&RegionMutation::Truncate { id, region_log2, epoch, size, done })
     }
@@ -164,9 +164,9 @@ impl PartitionState {
         if let RegionMutation::Open { id } = mutation {
             return self.open_region(*id);
         }
-        let mut ledger = Ledger::default();
-        let outcome = self.regions.apply(mutation, &self.pgs, &mut ledger);
-        self.pgs.settle(&ledger);
+        let mut refs = RefChanges::default();
+        let outcome = self.regions.apply(mutation, &self.pgs, &mut refs);
+        self.pgs.apply_ref_changes(&refs);
         outcome
     }
 }
@@ -209,9 +209,9 @@ impl Encoded for PartitionState {
         let applied = take_u64(reader)?;
         let applied_config = ConfigNumber(take_u64(reader)?);
         let mut pgs = take_table(reader, PgTable::decode)?;
-        let mut ledger = Ledger::default();
-        let regions = RegionTable::decode(reader, pgs.len(), &mut ledger)?;
-        pgs.settle_loaded(&ledger).map_err(|_| DecodeError::Field("a group without references"))?;
+        let mut refs = RefChanges::default();
+        let regions = RegionTable::decode(reader, pgs.len(), &mut refs)?;
+        pgs.finish_load(&refs).map_err(|_| DecodeError::Field("a group without references"))?;
         let files = take_table(reader, Encoded::decode)?;
         let sessions = take_table(reader, Encoded::decode)?;
         Ok(Self { id, applied, applied_config, pgs, regions, files, sessions })

@@ -1,6 +1,6 @@
 //! Tests of the partition state machine: invariants, mutation conditions and deterministic replay.
 
-use bb_proto::meta::{FragmentState, Guard};
+use bb_proto::meta::{BfsStamp, FragmentState};
 use bb_proto::{
     Capability, ClientSequence, Commit, DeviceId, Fid, Fragment, Incarnation, Member, NodeId, OpId,
     PartitionId, PgBody, PgDescriptor, PgId, Reader, RegionIndex, Rights, SessionId, Tick,
@@ -11,13 +11,13 @@ use proptest::prelude::*;
 use crate::partition::file::record::HandleKey;
 use crate::partition::file::{FileChange, FileMutation};
 use crate::partition::mutation::{Mutation, Outcome};
-use crate::partition::pg::Fate;
+use crate::partition::pg::Tombstone;
 use crate::partition::pg::mutation::{
-    CommitRecord, CommitRefusal, FreedMembers, InlineBytes, PgMutation, PgOutcome,
+    CommitRecord, CommitRejection, FreedMembers, InlineBytes, PgMutation, PgOutcome,
 };
-use crate::partition::region::fragment_map::Place;
+use crate::partition::region::fragment_map::ExtentLocation;
 use crate::partition::region::mutation::{
-    PurgeMode, Range, RegionId, RegionMutation, RegionOutcome, RegionRefusal, Written,
+    PurgeMode, Range, RegionId, RegionMutation, RegionOutcome, RegionRejection, Written,
 };
 use crate::partition::state::PartitionState;
 use crate::partition::table::Encoded;
@@ -29,7 +29,7 @@ const FID: Fid = Fid(77);
 const REGION: RegionId = RegionId { fid: FID, region: RegionIndex(0) };
 const EPOCH: TruncateEpoch = TruncateEpoch(5);
 const OURS: ProcessId = ProcessId { node: NodeId(1), incarnation: Incarnation(3) };
-const GONE: ProcessId = ProcessId { node: NodeId(1), incarnation: Incarnation(2) };
+const PREDECESSOR: ProcessId = ProcessId { node: NodeId(1), incarnation: Incarnation(2) };
 
 fn pg(slot: u64, sequence: u32) -> PgId {
     PgId { slot: Tick(slot), session: SessionId(1), sequence, home: HOME }
@@ -115,8 +115,8 @@ fn at_participant() -> PartitionState {
 }
 
 fn state_at(state: &PartitionState, offset: u64) -> Option<(PgId, FragmentState)> {
-    let piece = state.regions.get(REGION)?.fragments().pieces(offset, offset + 1).next()?;
-    let Place::Pg { pg, state: fragment, .. } = piece.place else { return None };
+    let extent = state.regions.get(REGION)?.fragments().extents(offset, offset + 1).next()?;
+    let ExtentLocation::Pg { pg, state: fragment, .. } = extent.location else { return None };
     Some((state.pgs.get(pg).descriptor.pg, fragment))
 }
 
@@ -125,10 +125,10 @@ const DUPLICATE: PgOutcome = PgOutcome::Committed { duplicate: true };
 const ALL: Range = Range { start: 0, end: 1 << 20 };
 
 #[test]
-fn rule_1_a_first_commit_at_or_below_the_horizon_is_refused_and_changes_nothing() {
+fn invariant_1_new_commit_at_or_below_the_horizon_is_rejected() {
     let mut state = opened();
     apply(&mut state, PgMutation::Horizon { slot: Tick(10) });
-    let refused = PgOutcome::Refused(CommitRefusal::BehindHorizon);
+    let refused = PgOutcome::Rejected(CommitRejection::BehindHorizon);
     assert_eq!(write(&mut state, pg(10, 1), &[(0, 0, 10)]), refused);
     assert_eq!(state_at(&state, 0), None);
     assert_eq!(write(&mut state, pg(11, 1), &[(0, 0, 10)]), APPLIED);
@@ -137,7 +137,7 @@ fn rule_1_a_first_commit_at_or_below_the_horizon_is_refused_and_changes_nothing(
 }
 
 #[test]
-fn rule_2_home_frees_when_the_set_of_participants_has_released_however_often_one_says_so() {
+fn invariant_2_group_dies_only_after_every_participant_releases() {
     let mut state = opened();
     let mut spread = commit(pg(1, 1), &[(0, 0, 10)]);
     spread.participants = vec![OTHER, PartitionId(2), OTHER];
@@ -155,20 +155,20 @@ fn rule_2_home_frees_when_the_set_of_participants_has_released_however_often_one
 }
 
 #[test]
-fn rule_2_a_participant_owes_its_release_until_home_has_logged_it() {
+fn invariant_2_release_stays_pending_until_the_home_acknowledges() {
     let mut state = at_participant();
     assert_eq!(write(&mut state, pg(1, 1), &[(0, 0, 10)]), APPLIED);
     assert!(state.pgs.find(pg(1, 1)).unwrap().home.is_none(), "a stub");
     region(&mut state, RegionMutation::Purge { id: REGION, range: ALL, mode: PurgeMode::All });
     assert!(state.pgs.find(pg(1, 1)).is_none());
-    assert_eq!(state.pgs.owed().collect::<Vec<_>>(), [pg(1, 1)]);
+    assert_eq!(state.pgs.unreported_releases().collect::<Vec<_>>(), [pg(1, 1)]);
     apply(&mut state, PgMutation::ReleaseAcked { pgs: vec![pg(1, 1)] });
-    assert_eq!(state.pgs.owed().count(), 0);
+    assert_eq!(state.pgs.unreported_releases().count(), 0);
     assert_eq!(write(&mut state, pg(1, 1), &[(0, 0, 10)]), DUPLICATE, "it stays released");
 }
 
 #[test]
-fn rule_3_a_commit_that_comes_again_changes_nothing_also_when_the_group_is_gone() {
+fn invariant_3_duplicate_commit_is_a_no_op_even_after_removal() {
     let mut state = opened();
     assert_eq!(write(&mut state, pg(1, 1), &[(0, 0, 10)]), APPLIED);
     assert_eq!(write(&mut state, pg(1, 2), &[(0, 0, 10)]), APPLIED);
@@ -176,22 +176,22 @@ fn rule_3_a_commit_that_comes_again_changes_nothing_also_when_the_group_is_gone(
     assert_eq!(state_at(&state, 0), Some((pg(1, 2), FragmentState::Dirty)));
     let groups = vec![FreedMembers { pg: pg(1, 1), members: 7 }];
     apply(&mut state, PgMutation::Freed { groups });
-    assert_eq!(state.pgs.fate(pg(1, 1)), Some(Fate::Gone));
+    assert_eq!(state.pgs.tombstone(pg(1, 1)), Some(Tombstone::Removed));
     assert_eq!(write(&mut state, pg(1, 1), &[(0, 0, 10)]), DUPLICATE);
     apply(&mut state, PgMutation::Horizon { slot: Tick(1) });
-    assert_eq!(state.pgs.fate(pg(1, 1)), None, "the tombstone expires with the horizon");
-    let refused = PgOutcome::Refused(CommitRefusal::BehindHorizon);
+    assert_eq!(state.pgs.tombstone(pg(1, 1)), None, "the tombstone expires with the horizon");
+    let refused = PgOutcome::Rejected(CommitRejection::BehindHorizon);
     assert_eq!(write(&mut state, pg(1, 1), &[(0, 0, 10)]), refused);
     assert_eq!(write(&mut state, pg(1, 2), &[(0, 0, 10)]), DUPLICATE, "this one still lives");
 }
 
 #[test]
-fn rule_3_a_cancelled_commit_is_never_applied_and_an_applied_one_is_never_cancelled() {
+fn invariant_3_first_of_cancel_and_commit_wins() {
     let mut state = opened();
     let cancel = |id| PgMutation::Cancel { pg: id };
     let outcome = apply(&mut state, cancel(pg(1, 1)));
     assert_eq!(outcome, PgOutcome::Cancelled { committed: false });
-    let refused = PgOutcome::Refused(CommitRefusal::Cancelled);
+    let refused = PgOutcome::Rejected(CommitRejection::Cancelled);
     assert_eq!(write(&mut state, pg(1, 1), &[(0, 0, 10)]), refused);
     write(&mut state, pg(1, 2), &[(0, 0, 10)]);
     let outcome = apply(&mut state, cancel(pg(1, 2)));
@@ -200,7 +200,7 @@ fn rule_3_a_cancelled_commit_is_never_applied_and_an_applied_one_is_never_cancel
 }
 
 #[test]
-fn rule_4_a_dead_record_stays_until_every_member_has_acked() {
+fn invariant_4_dead_record_stays_until_every_member_has_acked() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 10)]);
     let freed =
@@ -216,12 +216,12 @@ fn rule_4_a_dead_record_stays_until_every_member_has_acked() {
 }
 
 #[test]
-fn rule_7_a_commit_of_an_old_epoch_is_refused_with_the_current_one() {
+fn invariant_7_commit_with_an_old_epoch_gets_the_current_one() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 100)]);
     truncate(&mut state, TruncateEpoch(6), 40, false);
     assert_eq!(state.regions.get(REGION).unwrap().fragments().end(), 40);
-    let refused = PgOutcome::Refused(CommitRefusal::OldEpoch(TruncateEpoch(6)));
+    let refused = PgOutcome::Rejected(CommitRejection::OldEpoch(TruncateEpoch(6)));
     assert_eq!(write(&mut state, pg(1, 2), &[(50, 0, 10)]), refused);
     let mut again = commit(pg(1, 2), &[(50, 0, 10)]);
     again.epoch = TruncateEpoch(6);
@@ -231,12 +231,12 @@ fn rule_7_a_commit_of_an_old_epoch_is_refused_with_the_current_one() {
 }
 
 #[test]
-fn rule_7_a_region_that_missed_a_truncate_takes_no_commit_of_the_new_epoch_before_it_learns() {
+fn invariant_7_lagging_region_rejects_commits_until_it_catches_up() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 100)]);
     let mut newer = commit(pg(1, 2), &[(50, 0, 10)]);
     newer.epoch = TruncateEpoch(8);
-    let behind = Outcome::Pg(PgOutcome::Refused(CommitRefusal::RegionBehind(EPOCH)));
+    let behind = Outcome::Pg(PgOutcome::Rejected(CommitRejection::RegionBehind(EPOCH)));
     assert_eq!(state.apply(&logged(newer.clone())), behind);
     truncate(&mut state, TruncateEpoch(8), 10, true);
     assert_eq!(state.apply(&logged(newer)), Outcome::Pg(APPLIED));
@@ -245,13 +245,13 @@ fn rule_7_a_region_that_missed_a_truncate_takes_no_commit_of_the_new_epoch_befor
 }
 
 #[test]
-fn rule_7_nothing_is_synchronized_between_a_truncate_and_its_end() {
+fn invariant_7_sync_is_rejected_during_a_truncate() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 100)]);
     truncate(&mut state, TruncateEpoch(6), 40, false);
     assert_eq!(state.regions.get(REGION).unwrap().truncating(), Some(40));
     let begin = RegionMutation::SyncBegin { id: REGION, op: OpId(1), process: OURS, range: ALL };
-    let refused = RegionOutcome::Refused(RegionRefusal::Truncating);
+    let refused = RegionOutcome::Rejected(RegionRejection::Truncating);
     assert_eq!(region(&mut state, begin.clone()), refused);
     region(&mut state, RegionMutation::TruncateDone { id: REGION, epoch: EPOCH });
     assert_eq!(region(&mut state, begin.clone()), refused, "the end of an older one");
@@ -260,7 +260,7 @@ fn rule_7_nothing_is_synchronized_between_a_truncate_and_its_end() {
 }
 
 #[test]
-fn rule_7_two_truncates_whose_ends_were_missed_read_as_zeros_from_the_smaller_size() {
+fn invariant_7_two_unfinished_truncates_keep_the_smaller_size() {
     let mut state = opened();
     truncate(&mut state, TruncateEpoch(6), 40, false);
     truncate(&mut state, TruncateEpoch(7), 90, false);
@@ -268,12 +268,12 @@ fn rule_7_two_truncates_whose_ends_were_missed_read_as_zeros_from_the_smaller_si
 }
 
 #[test]
-fn rule_8_a_dropped_file_is_not_opened_again_by_what_is_still_on_its_way() {
+fn invariant_8_delayed_mutations_do_not_reopen_a_dropped_file() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 100)]);
     region(&mut state, RegionMutation::Drop { id: REGION, tick: Tick(9) });
     assert_eq!(state.pgs.dead().count(), 1);
-    let refused = PgOutcome::Refused(CommitRefusal::FileDropped);
+    let refused = PgOutcome::Rejected(CommitRejection::FileDropped);
     assert_eq!(write(&mut state, pg(2, 2), &[(0, 0, 10)]), refused);
     let again = RegionMutation::Truncate {
         id: REGION,
@@ -282,7 +282,7 @@ fn rule_8_a_dropped_file_is_not_opened_again_by_what_is_still_on_its_way() {
         size: u64::MAX,
         done: true,
     };
-    let dropped = RegionOutcome::Refused(RegionRefusal::Dropped);
+    let dropped = RegionOutcome::Rejected(RegionRejection::Dropped);
     assert_eq!(region(&mut state, again.clone()), dropped);
     apply(&mut state, PgMutation::Horizon { slot: Tick(9) });
     assert_eq!(region(&mut state, again), RegionOutcome::Done);
@@ -297,7 +297,7 @@ fn written(id: PgId, offset: u64, pg_offset: u32, len: u32) -> Written {
 }
 
 #[test]
-fn rule_9_sync_marks_clean_only_what_is_unchanged() {
+fn invariant_9_sync_marks_only_unchanged_bytes_clean() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 100)]);
     assert_eq!(begin(&mut state, 1, OURS, ALL), RegionOutcome::Bytes(100));
@@ -314,13 +314,13 @@ fn rule_9_sync_marks_clean_only_what_is_unchanged() {
     assert_eq!(state_at(&state, 20), Some((pg(1, 2), FragmentState::Dirty)));
     assert_eq!(state_at(&state, 30), Some((pg(1, 1), FragmentState::Clean)));
     assert_eq!(state_at(&state, 55), Some((pg(1, 1), FragmentState::Dirty)));
-    assert_eq!(region(&mut state, end), RegionOutcome::Refused(RegionRefusal::UnknownOperation));
+    assert_eq!(region(&mut state, end), RegionOutcome::Rejected(RegionRejection::UnknownOperation));
     let totals = state.regions.totals();
     assert_eq!((totals.dirty, totals.pending, totals.clean), (60, 0, 40));
 }
 
 #[test]
-fn rule_9_a_failed_sync_turns_pending_back_to_dirty() {
+fn invariant_9_failed_sync_makes_pending_bytes_dirty() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 100)]);
     begin(&mut state, 1, OURS, ALL);
@@ -330,7 +330,7 @@ fn rule_9_a_failed_sync_turns_pending_back_to_dirty() {
 }
 
 #[test]
-fn rule_9_a_prestage_replaces_only_bytes_still_under_its_placeholders() {
+fn invariant_9_prestage_fills_only_its_remaining_placeholders() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 10)]);
     let stage = |op: u64| RegionMutation::StageBegin {
@@ -364,7 +364,7 @@ fn rule_9_a_prestage_replaces_only_bytes_still_under_its_placeholders() {
 }
 
 #[test]
-fn rule_9_packing_replaces_only_bytes_that_still_lie_in_the_packed_groups() {
+fn invariant_9_packing_remaps_only_bytes_still_in_the_source_groups() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 30)]);
     write(&mut state, pg(1, 2), &[(30, 0, 30)]);
@@ -380,23 +380,23 @@ fn rule_9_packing_replaces_only_bytes_that_still_lie_in_the_packed_groups() {
     assert_eq!(state_at(&state, 55), Some((pg(1, 2), FragmentState::Pending)), "is being written");
     assert!(state.pgs.find(pg(1, 1)).is_none_or(|group| group.live_bytes() == 0));
     assert_eq!(state.pgs.find(pg(1, 4)).unwrap().live_bytes(), 30);
-    let piece = state.regions.get(REGION).unwrap().fragments().pieces(45, 46).next().unwrap();
-    assert!(matches!(piece.place, Place::Pg { pg_offset: 145, .. }), "{piece:?}");
+    let extent = state.regions.get(REGION).unwrap().fragments().extents(45, 46).next().unwrap();
+    assert!(matches!(extent.location, ExtentLocation::Pg { pg_offset: 145, .. }), "{extent:?}");
 }
 
 #[test]
-fn rule_10_ranges_under_a_predecessors_intent_wait_for_the_proof_of_its_death() {
+fn invariant_10_sync_waits_until_the_predecessor_is_fenced() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 100)]);
-    begin(&mut state, 1, GONE, Range { start: 0, end: 50 });
+    begin(&mut state, 1, PREDECESSOR, Range { start: 0, end: 50 });
     write(&mut state, pg(1, 2), &[(10, 0, 10)]);
-    let unproven = RegionOutcome::Refused(RegionRefusal::PredecessorUnproven);
-    assert_eq!(begin(&mut state, 2, OURS, ALL), unproven);
+    let not_fenced = RegionOutcome::Rejected(RegionRejection::PredecessorNotFenced);
+    assert_eq!(begin(&mut state, 2, OURS, ALL), not_fenced);
     let free = Range { start: 50, end: 100 };
     assert_eq!(begin(&mut state, 3, OURS, free), RegionOutcome::Bytes(50));
-    let overlap = RegionOutcome::Refused(RegionRefusal::Overlap);
+    let overlap = RegionOutcome::Rejected(RegionRejection::Overlap);
     assert_eq!(begin(&mut state, 4, OURS, free), overlap);
-    region(&mut state, RegionMutation::ProcessGone { process: GONE });
+    region(&mut state, RegionMutation::ProcessFenced { process: PREDECESSOR });
     let totals = state.regions.totals();
     assert_eq!((totals.dirty, totals.pending), (50, 50), "only the predecessor's are dirty again");
     let range = Range { start: 0, end: 50 };
@@ -404,7 +404,7 @@ fn rule_10_ranges_under_a_predecessors_intent_wait_for_the_proof_of_its_death() 
 }
 
 #[test]
-fn rule_9_a_prestage_brings_nothing_that_it_read_before_a_purge() {
+fn invariant_9_purge_invalidates_a_prestage_in_flight() {
     let mut state = opened();
     let range = Range { start: 0, end: 60 };
     let stage =
@@ -419,7 +419,7 @@ fn rule_9_a_prestage_brings_nothing_that_it_read_before_a_purge() {
 }
 
 #[test]
-fn rule_15_live_and_allocated_bytes_follow_every_change() {
+fn invariant_15_live_and_allocated_bytes_track_every_change() {
     let mut state = opened();
     write(&mut state, pg(1, 1), &[(0, 0, 100), (200, 100, 100)]);
     write(&mut state, pg(1, 2), &[(50, 0, 100)]);
@@ -450,18 +450,18 @@ fn any_commit() -> impl Strategy<Value = Mutation> {
                 offset += gap + u64::from(len);
                 pg_offset += len;
             }
-            let mut made = commit(pg(slot, sequence), &fragments);
-            made.epoch = TruncateEpoch(epoch);
-            made.stage = OpId(stage);
-            made.participants = if spread { vec![OTHER] } else { vec![] };
-            logged(made)
+            let mut generated = commit(pg(slot, sequence), &fragments);
+            generated.epoch = TruncateEpoch(epoch);
+            generated.stage = OpId(stage);
+            generated.participants = if spread { vec![OTHER] } else { vec![] };
+            logged(generated)
         },
     )
 }
 
 fn any_region_mutation() -> impl Strategy<Value = RegionMutation> {
     let id = REGION;
-    let process = || prop_oneof![Just(OURS), Just(GONE)];
+    let process = || prop_oneof![Just(OURS), Just(PREDECESSOR)];
     prop_oneof![
         (4..9_u64, 0..100_u64, any::<bool>()).prop_map(move |(epoch, size, done)| {
             let epoch = TruncateEpoch(epoch);
@@ -475,7 +475,7 @@ fn any_region_mutation() -> impl Strategy<Value = RegionMutation> {
             let written = vec![written(pg(slot, n), offset, 0, 40)];
             RegionMutation::SyncEnd { id, op: OpId(op), written }
         }),
-        process().prop_map(|process| RegionMutation::ProcessGone { process }),
+        process().prop_map(|process| RegionMutation::ProcessFenced { process }),
         (1..3_u64, process(), any_range(), 4..9_u64).prop_map(move |(op, process, range, e)| {
             let epoch = TruncateEpoch(e);
             RegionMutation::StageBegin { id, op: OpId(op), process, range, epoch }
@@ -519,19 +519,19 @@ fn bytes(state: &PartitionState) -> Vec<u8> {
 
 /// Checks the invariants that hold after any mutation.
 fn check_invariants(state: &PartitionState) {
-    let (mut named, mut fragments) = (std::collections::BTreeMap::new(), 0);
+    let (mut referenced, mut fragments) = (std::collections::BTreeMap::new(), 0);
     for (_, region) in state.regions.iter() {
-        for piece in region.fragments().pieces(0, u64::MAX) {
+        for extent in region.fragments().extents(0, u64::MAX) {
             fragments += 1;
-            if let Place::Pg { pg, .. } = piece.place {
-                *named.entry(pg).or_insert(0) += u64::from(piece.len);
+            if let ExtentLocation::Pg { pg, .. } = extent.location {
+                *referenced.entry(pg).or_insert(0) += u64::from(extent.len);
             }
         }
     }
     assert_eq!(state.regions.totals().fragments, fragments);
     assert_eq!(state.regions.totals().bytes(), state.pgs.totals().live_bytes);
     for (at, pg) in state.pgs.iter() {
-        let live = named.remove(&at).unwrap_or(0);
+        let live = referenced.remove(&at).unwrap_or(0);
         assert_eq!(pg.live_bytes(), live);
         let waits = pg.home.as_ref().is_some_and(|home| {
             home.dead || home.participants.iter().any(|participant| !participant.released)
@@ -539,12 +539,12 @@ fn check_invariants(state: &PartitionState) {
         assert!(live > 0 || waits, "{:?} is leaked", pg.descriptor.pg);
         assert!(live == 0 || !pg.home.as_ref().is_some_and(|home| home.dead));
         assert_eq!(
-            state.pgs.fate(pg.descriptor.pg),
+            state.pgs.tombstone(pg.descriptor.pg),
             None,
             "a group has both a record and a tombstone"
         );
     }
-    assert!(named.is_empty(), "fragments reference a missing group");
+    assert!(referenced.is_empty(), "fragments reference a missing group");
 }
 
 proptest! {
@@ -554,32 +554,32 @@ proptest! {
         mutations in proptest::collection::vec(any_mutation(), 1..80),
         cut in 0..80_usize,
     ) {
-        let mut lived = PartitionState::new(home);
-        open(&mut lived);
+        let mut original = PartitionState::new(home);
+        open(&mut original);
         let mut restored = None;
         for (number, mutation) in mutations.iter().enumerate() {
             if number == cut % mutations.len() {
-                let snapshot = bytes(&lived);
+                let snapshot = bytes(&original);
                 restored = Some(PartitionState::decode(&mut Reader::new(&snapshot)).unwrap());
             }
             let logged = mutation.encode_body();
             let read = Mutation::decode_body(mutation.table() as u8, &logged).unwrap();
             prop_assert_eq!(&read, mutation);
-            let outcome = lived.apply(mutation);
+            let outcome = original.apply(mutation);
             if let Some(restored) = &mut restored {
                 prop_assert_eq!(restored.apply(&read), outcome);
             }
-            check_invariants(&lived);
+            check_invariants(&original);
         }
         let restored = restored.unwrap();
-        prop_assert_eq!(bytes(&restored), bytes(&lived));
-        prop_assert_eq!(restored.pgs.totals(), lived.pgs.totals());
-        prop_assert_eq!(restored.regions.totals(), lived.regions.totals());
-        prop_assert_eq!(restored.memory_bytes(), lived.memory_bytes());
+        prop_assert_eq!(bytes(&restored), bytes(&original));
+        prop_assert_eq!(restored.pgs.totals(), original.pgs.totals());
+        prop_assert_eq!(restored.regions.totals(), original.regions.totals());
+        prop_assert_eq!(restored.memory_bytes(), original.memory_bytes());
     }
 
     #[test]
-    fn damaged_snapshots_are_refused_without_a_panic(
+    fn corrupt_snapshot_does_not_panic(
         mutations in proptest::collection::vec(any_mutation(), 1..20),
         at in any::<prop::sample::Index>(),
         with in 1..=255_u8,
@@ -588,23 +588,23 @@ proptest! {
         for mutation in &mutations {
             state.apply(mutation);
         }
-        let mut damaged = bytes(&state);
-        let at = at.index(damaged.len());
-        damaged[at] ^= with;
+        let mut corrupt = bytes(&state);
+        let at = at.index(corrupt.len());
+        corrupt[at] ^= with;
         // A snapshot's checksum would catch this, but decoding must still not panic.
-        let _ = PartitionState::decode(&mut Reader::new(&damaged));
+        let _ = PartitionState::decode(&mut Reader::new(&corrupt));
     }
 }
 
 /// Creates the file's record, as an open does.
-fn meet(state: &mut PartitionState) {
+fn create_record(state: &mut PartitionState) {
     change(
         state,
-        FileChange::Meet {
+        FileChange::Create {
             key: HandleKey { handle_type: 1, handle: vec![1; 8].into(), birth_ns: 0 },
             region_log2: 20,
             epoch: EPOCH,
-            guard: Guard { size: 0, mtime_ns: 0 },
+            stamp: BfsStamp { size: 0, mtime_ns: 0 },
         },
     );
 }
@@ -614,13 +614,13 @@ fn change(state: &mut PartitionState, change: FileChange) {
 }
 
 #[test]
-fn a_region_is_registered_and_opened_in_one_step_with_what_the_record_says_then() {
+fn open_registers_the_region_atomically() {
     let mut state = PartitionState::new(HOME);
-    meet(&mut state);
+    create_record(&mut state);
     assert_eq!(region(&mut state, RegionMutation::Open { id: REGION }), RegionOutcome::Done);
     assert!(state.files.get(FID).unwrap().is_registered(REGION.region));
-    let told = Commit { size_raise: 10, mtime_ns: 99, ..commit(pg(10, 1), &[(0, 0, 10)]) };
-    assert_eq!(state.apply(&logged(told)).pg().unwrap(), APPLIED);
+    let raising = Commit { size_raise: 10, mtime_ns: 99, ..commit(pg(10, 1), &[(0, 0, 10)]) };
+    assert_eq!(state.apply(&logged(raising)).pg().unwrap(), APPLIED);
     let record = state.files.get(FID).unwrap();
     assert_eq!((record.size, record.mtime_ns), (10, 99));
     // Repeat it, as a concurrent commit to the same region would.
@@ -629,9 +629,9 @@ fn a_region_is_registered_and_opened_in_one_step_with_what_the_record_says_then(
 }
 
 #[test]
-fn rule_7_a_truncate_that_comes_before_a_region_is_opened_refuses_what_was_written_before_it() {
+fn invariant_7_truncate_before_region_open_rejects_older_commits() {
     let mut state = PartitionState::new(HOME);
-    meet(&mut state);
+    create_record(&mut state);
     // The truncate lands after the handler read the record, and before its mutations are applied.
     let begin = FileChange::TruncateBegin {
         size: 0,
@@ -644,16 +644,16 @@ fn rule_7_a_truncate_that_comes_before_a_region_is_opened_refuses_what_was_writt
     let next = TruncateEpoch(EPOCH.0 + 1);
     let opened = state.regions.get(REGION).unwrap();
     assert_eq!((opened.epoch(), opened.truncating()), (next, Some(0)));
-    let refused = PgOutcome::Refused(CommitRefusal::OldEpoch(next));
+    let refused = PgOutcome::Rejected(CommitRejection::OldEpoch(next));
     assert_eq!(write(&mut state, pg(10, 1), &[(0, 0, 10)]), refused);
 }
 
 #[test]
-fn a_region_of_a_file_that_is_being_dropped_is_not_opened() {
-    let gone = RegionOutcome::Refused(RegionRefusal::Dropped);
+fn open_is_rejected_while_the_file_is_being_dropped() {
+    let gone = RegionOutcome::Rejected(RegionRejection::Dropped);
     let mut state = PartitionState::new(HOME);
     assert_eq!(region(&mut state, RegionMutation::Open { id: REGION }), gone, "no record");
-    meet(&mut state);
+    create_record(&mut state);
     change(&mut state, FileChange::DropBegin);
     // The drop has already listed the regions, so a new one would leak.
     assert_eq!(region(&mut state, RegionMutation::Open { id: REGION }), gone);
@@ -669,6 +669,6 @@ fn a_prestage_covers_no_more_than_a_region() {
     let begin =
         RegionMutation::StageBegin { id: REGION, op: OpId(1), process: OURS, range, epoch: EPOCH };
     let refused = region(&mut state, begin);
-    assert!(matches!(refused, RegionOutcome::Refused(RegionRefusal::Invalid(_))), "{refused:?}");
+    assert!(matches!(refused, RegionOutcome::Rejected(RegionRejection::Invalid(_))), "{refused:?}");
     assert_eq!(state.regions.totals().fragments, 0);
 }

@@ -62,12 +62,12 @@ pub trait Table: Default + Encoded {
 pub trait FileRecords {
     /// Returns the truncate state of `fid` for a region at epoch `after`, or `None` if the file has
     /// no record.
-    fn region_terms(&self, fid: Fid, after: TruncateEpoch) -> Option<RegionTerms>;
+    fn truncate_state(&self, fid: Fid, after: TruncateEpoch) -> Option<TruncateState>;
 
     /// Registers a region and returns the state to open it with. Only the latest truncate matters,
     /// because the region has no data yet. Returns `None` if the file has no record or the region
     /// is beyond the maximum file size.
-    fn open_region(&mut self, fid: Fid, region: RegionIndex) -> Option<RegionTerms>;
+    fn open_region(&mut self, fid: Fid, region: RegionIndex) -> Option<TruncateState>;
 
     /// Raises the file size to `size` (0 = unchanged) after a commit, if `epoch` is still the
     /// current truncate epoch. See invariant 7 (truncate). `mtime_ns` is the time of the write, or
@@ -77,7 +77,7 @@ pub trait FileRecords {
 
 /// A file's truncate state, which a region needs when it is opened or has fallen behind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RegionTerms {
+pub struct TruncateState {
     /// log2 of the file's region size in bytes.
     pub region_log2: u8,
     /// The newest truncate epoch.

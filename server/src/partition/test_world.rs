@@ -20,8 +20,8 @@ use bb_proto::{
 };
 use bb_runtime::{BufPool, Executor, Rt};
 use bb_transport::{
-    Address, Answer, CallError, CallFuture, Caller, Incoming, Outgoing, Peer, Response, Role,
-    Vitals,
+    Address, CallError, CallFuture, CallReply, Caller, Incoming, LoadReport, Outgoing, Peer,
+    Response, Role,
 };
 
 use super::host::{HostConfig, HostEnv, PartitionHost};
@@ -36,45 +36,45 @@ pub const EPOCH: TruncateEpoch = TruncateEpoch(5);
 const RING_BYTES: u64 = 32 << 20;
 
 /// The fake rest of the cluster.
-pub struct Elsewhere {
+pub struct FakeCluster {
     rt: Rt,
     host: RefCell<Option<Rc<PartitionHost>>>,
     pub files: RefCell<BTreeMap<Fid, FileState>>,
     /// How often each block was freed.
     pub freed: RefCell<BTreeMap<(PgId, u32), u32>>,
     /// Number of `FreeBlocks` requests, by device.
-    pub asked_to_free: RefCell<BTreeMap<DeviceId, u32>>,
+    pub free_requests: RefCell<BTreeMap<DeviceId, u32>>,
     /// Devices that do not reply.
     pub silent_devices: RefCell<BTreeSet<DeviceId>>,
     /// The number of replies to drop, by request kind.
-    pub lost_answers: RefCell<BTreeMap<Kind, u32>>,
+    pub lost_replies: RefCell<BTreeMap<Kind, u32>>,
 }
 
-struct ToElsewhere(Rc<Elsewhere>);
+struct FakeCaller(Rc<FakeCluster>);
 
-impl Caller for ToElsewhere {
+impl Caller for FakeCaller {
     fn call(&self, _to: &Address, request: Outgoing) -> CallFuture {
-        let elsewhere = self.0.clone();
+        let fake_cluster = self.0.clone();
         Box::pin(async move {
-            let delay = Duration::from_micros(elsewhere.rt.random_below(2_000));
-            elsewhere.rt.sleep(delay).await;
+            let delay = Duration::from_micros(fake_cluster.rt.random_below(2_000));
+            fake_cluster.rt.sleep(delay).await;
             let kind = request.kind;
-            let answer = elsewhere.clone().answer(request).await;
-            let lost = match elsewhere.lost_answers.borrow_mut().get_mut(&kind) {
+            let reply = fake_cluster.clone().reply(request).await;
+            let lost = match fake_cluster.lost_replies.borrow_mut().get_mut(&kind) {
                 Some(left) if *left > 0 => {
                     *left -= 1;
                     true
                 }
                 _ => false,
             };
-            if lost { Err(CallError::TimedOut) } else { answer }
+            if lost { Err(CallError::TimedOut) } else { reply }
         })
     }
 }
 
-impl Elsewhere {
-    async fn answer(self: Rc<Self>, request: Outgoing) -> Result<Answer, CallError> {
-        let good = |body| Ok(Answer { body, payload: None, vitals: Vitals::default() });
+impl FakeCluster {
+    async fn reply(self: Rc<Self>, request: Outgoing) -> Result<CallReply, CallError> {
+        let good = |body| Ok(CallReply { body, payload: None, vitals: LoadReport::default() });
         match request.kind {
             Kind::FileStat => {
                 let stat: FileStat = decode(&request.body).unwrap();
@@ -83,7 +83,7 @@ impl Elsewhere {
             }
             Kind::FreeBlocks => {
                 let device = DeviceId(request.target);
-                *self.asked_to_free.borrow_mut().entry(device).or_default() += 1;
+                *self.free_requests.borrow_mut().entry(device).or_default() += 1;
                 if self.silent_devices.borrow().contains(&DeviceId(request.target)) {
                     return Err(CallError::TimedOut);
                 }
@@ -104,7 +104,7 @@ impl Elsewhere {
                 let (body, peer) = (request.body, peer(Role::Server));
                 match host.handle(Incoming { header, body, payload: None, peer }).await {
                     Ok(response) => good(response.body),
-                    Err(failure) => Err(CallError::Refused(failure, Vitals::default())),
+                    Err(failure) => Err(CallError::Refused(failure, LoadReport::default())),
                 }
             }
         }
@@ -120,14 +120,14 @@ pub struct World {
     pub rt: Rt,
     pub disk: SimDisk,
     pub pool: BufPool,
-    pub elsewhere: Rc<Elsewhere>,
+    pub fake_cluster: Rc<FakeCluster>,
     pub map: RefCell<ClusterMap>,
     pub tick: Cell<u64>,
     pub config: HostConfig,
 }
 
 /// One incarnation of the server.
-pub struct Life {
+pub struct TestNode {
     pub host: Rc<PartitionHost>,
     pub shared: Rc<Shared>,
     pub log: Log,
@@ -203,20 +203,20 @@ pub fn simulate<F: Future>(seed: u64, test: impl FnOnce(Rc<World>) -> F) -> F::O
     let pool = BufPool::new(16 << 20, false).unwrap();
     let capacity = bb_commitlog::format::RING_OFFSET + RING_BYTES;
     let disk = SimDisk::new(&rt, &SimDiskOptions::new("log", capacity));
-    let elsewhere = Rc::new(Elsewhere {
+    let fake_cluster = Rc::new(FakeCluster {
         rt: rt.clone(),
         host: RefCell::default(),
         files: RefCell::default(),
         freed: RefCell::default(),
-        asked_to_free: RefCell::default(),
+        free_requests: RefCell::default(),
         silent_devices: RefCell::default(),
-        lost_answers: RefCell::default(),
+        lost_replies: RefCell::default(),
     });
     let world = Rc::new(World {
         rt,
         disk,
         pool,
-        elsewhere,
+        fake_cluster,
         map: RefCell::new(sample_map()),
         tick: Cell::new(1000),
         config: HostConfig::default(),
@@ -236,7 +236,7 @@ pub fn simulate<F: Future>(seed: u64, test: impl FnOnce(Rc<World>) -> F) -> F::O
 
 impl World {
     /// Starts a server from the log's contents.
-    pub async fn start(&self) -> Life {
+    pub async fn start(&self) -> TestNode {
         let process = self.rt.new_domain();
         let dev: DeviceRef = self.disk.attach();
         let mut replay = OnlyPartitions(PartitionReplay::new());
@@ -253,23 +253,23 @@ impl World {
         let env = HostEnv {
             rt: process.clone(),
             pool: self.pool.clone(),
-            caller: Rc::new(ToElsewhere(self.elsewhere.clone())),
+            caller: Rc::new(FakeCaller(self.fake_cluster.clone())),
             shared: shared.clone(),
         };
         let journal: Rc<dyn Journal> = Rc::new(log.clone());
         let host = PartitionHost::new(env, &journal, self.config, replay.0.finish());
-        *self.elsewhere.host.borrow_mut() = Some(host.clone());
+        *self.fake_cluster.host.borrow_mut() = Some(host.clone());
         process.spawn(super::background::run(Rc::downgrade(&host)));
-        Life { host, shared, log, process }
+        TestNode { host, shared, log, process }
     }
 
     /// Cuts the power.
-    pub fn cut(&self, life: Life) {
-        self.tick.set(life.shared.tick().0);
-        *self.elsewhere.host.borrow_mut() = None;
-        self.rt.kill(life.process.domain());
+    pub fn power_cut(&self, node: TestNode) {
+        self.tick.set(node.shared.tick().0);
+        *self.fake_cluster.host.borrow_mut() = None;
+        self.rt.kill(node.process.domain());
         self.disk.power_loss();
-        drop(life);
+        drop(node);
     }
 
     /// Advances virtual time, so that background work runs.
@@ -287,28 +287,28 @@ impl World {
             runs: vec![0],
             ..FileState::default()
         };
-        self.elsewhere.files.borrow_mut().insert(fid, state);
+        self.fake_cluster.files.borrow_mut().insert(fid, state);
     }
 
     /// Modifies a file's fake record.
     pub fn change_file(&self, fid: Fid, change: impl FnOnce(&mut FileState)) {
-        change(self.elsewhere.files.borrow_mut().get_mut(&fid).expect("added"));
+        change(self.fake_cluster.files.borrow_mut().get_mut(&fid).expect("added"));
     }
 
     /// How often a block was freed.
     pub fn freed(&self, pg: PgId, index: u32) -> u32 {
-        self.elsewhere.freed.borrow().get(&(pg, index)).copied().unwrap_or(0)
+        self.fake_cluster.freed.borrow().get(&(pg, index)).copied().unwrap_or(0)
     }
 }
 
-impl Life {
+impl TestNode {
     /// Clones the handle, for use in a task.
-    pub fn clone_for_test(life: &Self) -> Self {
+    pub fn clone_for_test(node: &Self) -> Self {
         Self {
-            host: life.host.clone(),
-            shared: life.shared.clone(),
-            log: life.log.clone(),
-            process: life.process.clone(),
+            host: node.host.clone(),
+            shared: node.shared.clone(),
+            log: node.log.clone(),
+            process: node.process.clone(),
         }
     }
 

@@ -24,7 +24,7 @@ const READ_BYTES_MAX: u32 = 1 << 20;
 
 /// A range of the file and its location in a parity group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Part {
+pub(super) struct SyncExtent {
     /// Index into the round's parity groups.
     pub group: usize,
     pub fragment: Fragment,
@@ -39,11 +39,11 @@ pub(super) struct Span {
 
 /// A range to read from a parity group, and the extents in it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Read {
+pub(super) struct PgRead {
     pub group: usize,
     pub from: u32,
     pub to: u32,
-    pub parts: Vec<Part>,
+    pub extents: Vec<SyncExtent>,
 }
 
 /// Extents that are read, buffered and written together.
@@ -51,7 +51,7 @@ pub(super) struct Read {
 pub(super) struct Batch {
     pub spans: Vec<Span>,
     /// Sorted by file offset. Each is within one span.
-    pub parts: Vec<Part>,
+    pub extents: Vec<SyncExtent>,
 }
 
 /// The data that one round of a sync writes.
@@ -59,11 +59,11 @@ pub(super) struct Batch {
 pub(super) struct Round {
     pub groups: Vec<PgDescriptor>,
     /// Sorted by file offset, without overlap.
-    pub parts: Vec<Part>,
+    pub extents: Vec<SyncExtent>,
 }
 
-impl Part {
-    fn cut(self, from: u64, to: u64) -> Self {
+impl SyncExtent {
+    fn slice(self, from: u64, to: u64) -> Self {
         let Fragment { offset, pg_offset, .. } = self.fragment;
         let skipped = u32::try_from(from - offset).expect("within the extent");
         let len = u32::try_from(to - from).expect("within the extent");
@@ -80,47 +80,47 @@ impl Span {
 
 impl Batch {
     /// Splits extents, sorted by file offset, into batches.
-    pub(super) fn all_of(parts: &[Part]) -> Vec<Self> {
+    pub(super) fn split(extents: &[SyncExtent]) -> Vec<Self> {
         let mut batches: Vec<Self> = Vec::new();
-        for whole in parts {
+        for whole in extents {
             let (mut at, end) = (whole.fragment.offset, whole.fragment.end());
             while at < end {
-                let border = (at / BUFFER_BYTES + 1) * BUFFER_BYTES;
-                let part = whole.cut(at, end.min(border));
-                let fits = batches.last().is_some_and(|batch| batch.takes(&part));
+                let boundary = (at / BUFFER_BYTES + 1) * BUFFER_BYTES;
+                let extent = whole.slice(at, end.min(boundary));
+                let fits = batches.last().is_some_and(|batch| batch.has_space_for(&extent));
                 if !fits {
                     batches.push(Self::default());
                 }
                 if let Some(batch) = batches.last_mut() {
-                    batch.push(part);
+                    batch.push(extent);
                 }
-                at = part.fragment.end();
+                at = extent.fragment.end();
             }
         }
         batches
     }
 
-    fn takes(&self, part: &Part) -> bool {
+    fn has_space_for(&self, extent: &SyncExtent) -> bool {
         let Some(first) = self.spans.first() else { return true };
-        let same = first.offset / BATCH_BYTES == part.fragment.offset / BATCH_BYTES;
-        same && (self.continues(part) || self.buffer_bytes() < BATCH_BYTES)
+        let same = first.offset / BATCH_BYTES == extent.fragment.offset / BATCH_BYTES;
+        same && (self.continues(extent) || self.buffer_bytes() < BATCH_BYTES)
     }
 
-    fn continues(&self, part: &Part) -> bool {
-        let at = part.fragment.offset;
+    fn continues(&self, extent: &SyncExtent) -> bool {
+        let at = extent.fragment.offset;
         self.spans.last().is_some_and(|s| s.end() == at && !at.is_multiple_of(BUFFER_BYTES))
     }
 
-    fn push(&mut self, part: Part) {
-        let len = part.fragment.len as usize;
-        if self.continues(&part) {
+    fn push(&mut self, extent: SyncExtent) {
+        let len = extent.fragment.len as usize;
+        if self.continues(&extent) {
             if let Some(span) = self.spans.last_mut() {
                 span.len += len;
             }
         } else {
-            self.spans.push(Span { offset: part.fragment.offset, len });
+            self.spans.push(Span { offset: extent.fragment.offset, len });
         }
-        self.parts.push(part);
+        self.extents.push(extent);
     }
 
     /// Memory used by the batch's buffers. Slab sizes are powers of two.
@@ -134,17 +134,17 @@ impl Batch {
     }
 
     /// The reads for this batch, by parity group, with nearby ranges merged.
-    pub(super) fn reads(&self) -> Vec<Read> {
-        let mut by_group: BTreeMap<usize, Vec<Part>> = BTreeMap::new();
-        for part in &self.parts {
-            by_group.entry(part.group).or_default().push(*part);
+    pub(super) fn reads(&self) -> Vec<PgRead> {
+        let mut by_group: BTreeMap<usize, Vec<SyncExtent>> = BTreeMap::new();
+        for extent in &self.extents {
+            by_group.entry(extent.group).or_default().push(*extent);
         }
-        let mut reads: Vec<Read> = Vec::new();
-        for (group, mut parts) in by_group {
-            parts.sort_unstable_by_key(|part| part.fragment.pg_offset);
-            for part in parts {
-                let from = part.fragment.pg_offset;
-                let to = from + part.fragment.len;
+        let mut reads: Vec<PgRead> = Vec::new();
+        for (group, mut extents) in by_group {
+            extents.sort_unstable_by_key(|extent| extent.fragment.pg_offset);
+            for extent in extents {
+                let from = extent.fragment.pg_offset;
+                let to = from + extent.fragment.len;
                 match reads.last_mut() {
                     Some(read)
                         if read.group == group
@@ -152,9 +152,9 @@ impl Batch {
                             && to.max(read.to) - read.from <= READ_BYTES_MAX =>
                     {
                         read.to = read.to.max(to);
-                        read.parts.push(part);
+                        read.extents.push(extent);
                     }
-                    _ => reads.push(Read { group, from, to, parts: vec![part] }),
+                    _ => reads.push(PgRead { group, from, to, extents: vec![extent] }),
                 }
             }
         }
@@ -163,23 +163,23 @@ impl Batch {
 }
 
 /// The contiguous file ranges that the sorted `extents` cover, in order.
-pub(super) fn runs(parts: &[Part]) -> Vec<(u64, u64)> {
+pub(super) fn runs(extents: &[SyncExtent]) -> Vec<(u64, u64)> {
     let mut runs: Vec<(u64, u64)> = Vec::new();
-    for part in parts {
+    for extent in extents {
         match runs.last_mut() {
-            Some(run) if run.1 == part.fragment.offset => run.1 = part.fragment.end(),
-            _ => runs.push((part.fragment.offset, part.fragment.end())),
+            Some(run) if run.1 == extent.fragment.offset => run.1 = extent.fragment.end(),
+            _ => runs.push((extent.fragment.offset, extent.fragment.end())),
         }
     }
     runs
 }
 
 /// Converts sorted `extents` to the list for the log record, merging contiguous ones.
-pub(super) fn written(groups: &[PgDescriptor], parts: &[Part]) -> Vec<Written> {
+pub(super) fn written(groups: &[PgDescriptor], extents: &[SyncExtent]) -> Vec<Written> {
     let mut list: Vec<Written> = Vec::new();
-    let name = |part: &Part| -> PgId { groups[part.group].pg };
-    for part in parts {
-        let (pg, next) = (name(part), part.fragment);
+    let name = |extent: &SyncExtent| -> PgId { groups[extent.group].pg };
+    for extent in extents {
+        let (pg, next) = (name(extent), extent.fragment);
         if let Some(last) = list.last_mut()
             && last.pg == pg
             && last.fragment.end() == next.offset

@@ -4,7 +4,7 @@ use bb_pgio::{ReadError, WriteError};
 use bb_proto::{Code, Failure};
 
 use crate::bfs::{Bfs, BfsError, confirmed};
-use crate::partition::region::mutation::RegionRefusal;
+use crate::partition::region::mutation::RegionRejection;
 
 /// Converts the result of the BFS call `what`. An errno is trusted only if the file system is still
 /// the BFS. See invariant 11 (BFS identity).
@@ -13,11 +13,11 @@ pub(super) async fn confirm<T>(
     result: Result<T, BfsError>,
     what: &str,
 ) -> Result<T, Failure> {
-    confirmed(bfs, result).await.map_err(|error| of_bfs(&error, what))
+    confirmed(bfs, result).await.map_err(|error| from_bfs(&error, what))
 }
 
 /// Converts the error of the BFS call `what`.
-pub(super) fn of_bfs(error: &BfsError, what: &str) -> Failure {
+pub(super) fn from_bfs(error: &BfsError, what: &str) -> Failure {
     match error {
         BfsError::Errno(libc::ESTALE) => Failure::new(
             Code::StaleFile,
@@ -35,33 +35,33 @@ pub(super) fn of_bfs(error: &BfsError, what: &str) -> Failure {
 }
 
 /// Converts a region's rejection.
-pub(super) fn of_region(refusal: RegionRefusal) -> Failure {
-    match refusal {
-        RegionRefusal::NotOpen => Failure::new(Code::RegionUnknown, "the region is not open"),
-        RegionRefusal::Dropped => Failure::new(Code::StaleFile, "the file was deleted"),
-        RegionRefusal::Truncating => {
+pub(super) fn from_region(rejection: RegionRejection) -> Failure {
+    match rejection {
+        RegionRejection::NotOpen => Failure::new(Code::RegionUnknown, "the region is not open"),
+        RegionRejection::Dropped => Failure::new(Code::StaleFile, "the file was deleted"),
+        RegionRejection::Truncating => {
             Failure::new(Code::Busy, "a truncate of the file is in progress")
         }
-        RegionRefusal::Overlap => {
+        RegionRejection::Overlap => {
             Failure::new(Code::Busy, "another sync or prestage of this range is in progress")
         }
-        RegionRefusal::PredecessorUnproven => Failure::new(
+        RegionRejection::PredecessorNotFenced => Failure::new(
             Code::Busy,
             "a failed server may still be writing this range to the backing file system; retry \
              after its process has exited and released its lock file",
         ),
-        RegionRefusal::Epoch(epoch) => {
+        RegionRejection::Epoch(epoch) => {
             Failure::new(Code::OldTruncateEpoch, "the file was truncated").with_value(epoch.0)
         }
-        RegionRefusal::UnknownOperation => {
+        RegionRejection::UnknownOperation => {
             Failure::new(Code::StaleFile, "the file was deleted during the operation")
         }
-        RegionRefusal::Invalid(why) => Failure::new(Code::Invalid, why),
+        RegionRejection::Invalid(why) => Failure::new(Code::Invalid, why),
     }
 }
 
 /// Converts a parity group read error.
-pub(super) fn of_read(error: &ReadError) -> Failure {
+pub(super) fn from_read(error: &ReadError) -> Failure {
     let code = match error {
         ReadError::Stale | ReadError::Unreachable => Code::Busy,
         ReadError::Refused(failure) => return failure.clone(),
@@ -71,7 +71,7 @@ pub(super) fn of_read(error: &ReadError) -> Failure {
 }
 
 /// Converts a parity group write error.
-pub(super) fn of_write(error: &WriteError) -> Failure {
+pub(super) fn from_write(error: &WriteError) -> Failure {
     let code = match &error {
         WriteError::NoSpace { .. } => Code::NoSpace,
         WriteError::Unreachable => Code::Busy,

@@ -7,7 +7,7 @@ use bb_proto::meta::Residency as Kind;
 use bb_proto::{Code, Failure, RegionIndex};
 
 use super::file_jobs::{FileJob, Force};
-use super::file_run::guard_of;
+use super::file_run::stamp_of;
 use super::{Residency, error};
 use crate::partition::file::FileChange;
 use crate::partition::file::record::FileRecord;
@@ -16,22 +16,23 @@ impl Residency {
     /// Compares the file on the BFS with its BFS stamp. If it changed, its clean data is purged. If
     /// it also has dirty data, that is a conflict, which `job.force` can resolve either way.
     /// Returns false if nothing is left to sync.
-    pub(super) async fn settle_changes(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
-        let record = self.settled_record(job)?;
-        let found = self.ctx.bfs.stat(&self.binding(&record)).await;
-        let mut guard = guard_of(&error::confirm(&*self.ctx.bfs, found, "stat").await?);
+    pub(super) async fn resolve_external_change(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
+        let record = self.quiescent_record(job)?;
+        let found = self.ctx.bfs.stat(&self.bfs_handle(&record)).await;
+        let mut stamp = stamp_of(&error::confirm(&*self.ctx.bfs, found, "stat").await?);
         // Another node may have served the partition and synced the file during the stat.
-        let record = self.settled_record(job)?;
-        let same = record.guard == guard && !record.rare().conflict;
+        let record = self.quiescent_record(job)?;
+        let same = record.stamp == stamp && !record.rare().conflict;
         if same || Mutant::IgnoreGuard.is_active() {
             return Ok(true);
         }
-        let unsaved = self.unsaved(job, &record).await?.bytes > 0;
-        let ours = unsaved || record.rare().conflict || record.size != record.guard.size;
-        match (ours, job.force) {
+        let has_unsynced = self.unsynced(job, &record).await?.bytes > 0;
+        let has_local_changes =
+            has_unsynced || record.rare().conflict || record.size != record.stamp.size;
+        match (has_local_changes, job.force) {
             (false, _) => {
                 self.purge_all(job, &record, Kind::Purge).await?;
-                self.change_file(job, FileChange::Rebase { guard }).await?;
+                self.change_file(job, FileChange::Rebase { stamp }).await?;
                 Ok(false)
             }
             (true, Force::Stop) => {
@@ -42,23 +43,23 @@ impl Residency {
                      with --force buffer or --force backing",
                 ))
             }
-            (true, Force::Ours) => {
+            (true, Force::Buffer) => {
                 self.purge_all(job, &record, Kind::Purge).await?;
-                if guard.size > record.size {
+                if stamp.size > record.size {
                     // Remove the data that was written out of band beyond the buffered file's end.
-                    let (bfs, binding) = (&*self.ctx.bfs, self.binding(&record));
-                    let cut = bfs.truncate(&binding, record.size).await;
-                    error::confirm(bfs, cut, "truncate").await?;
-                    let found = bfs.stat(&binding).await;
-                    guard = guard_of(&error::confirm(bfs, found, "stat").await?);
+                    let (bfs, bfs_handle) = (&*self.ctx.bfs, self.bfs_handle(&record));
+                    let truncated = bfs.truncate(&bfs_handle, record.size).await;
+                    error::confirm(bfs, truncated, "truncate").await?;
+                    let found = bfs.stat(&bfs_handle).await;
+                    stamp = stamp_of(&error::confirm(bfs, found, "stat").await?);
                 }
-                self.change_file(job, FileChange::SetGuard { guard }).await?;
+                self.change_file(job, FileChange::SetStamp { stamp }).await?;
                 self.change_file(job, FileChange::SetConflict { conflict: false }).await?;
                 Ok(true)
             }
-            (true, Force::Theirs) => {
+            (true, Force::Backing) => {
                 self.purge_all(job, &record, Kind::PurgeDirty).await?;
-                self.change_file(job, FileChange::Rebase { guard }).await?;
+                self.change_file(job, FileChange::Rebase { stamp }).await?;
                 Ok(false)
             }
         }
@@ -72,7 +73,7 @@ impl Residency {
         record: &FileRecord,
         residency: Kind,
     ) -> Result<(), Failure> {
-        let last = record.size.max(record.guard.size).saturating_sub(1) >> record.region_log2;
+        let last = record.size.max(record.stamp.size).saturating_sub(1) >> record.region_log2;
         let held = record.regions().take_while(|region| u64::from(region.0) <= last);
         let whole = crate::partition::region::mutation::Range { start: 0, end: u64::MAX };
         let op = self.file_jobs.new_op(&self.ctx.shared);

@@ -19,12 +19,13 @@ use bb_transport::{Incoming, Response};
 
 use super::Residency;
 use crate::context::Shared;
-use crate::expiry_queue::{Recent, Retention};
+use crate::expiry_queue::{ExpiryQueue, Retention};
 use crate::partition::Partition;
 use crate::partition::region::mutation::Range;
 
 /// How long a job's status stays available after it ends.
-const REMEMBERED: Retention = Retention { time: Duration::from_secs(600), min: 2_048, max: 16_384 };
+const RESULT_RETENTION: Retention =
+    Retention { time: Duration::from_secs(600), min: 2_048, max: 16_384 };
 /// Longest wait within one request.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -34,9 +35,9 @@ pub(super) enum Force {
     /// Report the conflict and stop.
     Stop,
     /// The dirty data in the buffer wins.
-    Ours,
+    Buffer,
     /// The file on the BFS wins. All buffered data is discarded.
-    Theirs,
+    Backing,
 }
 
 /// A residency operation on a file.
@@ -60,7 +61,7 @@ pub(super) struct FileJob {
     result: RefCell<Option<Result<(), Failure>>>,
     ended: Notify,
     /// The operation id under which a client started the job.
-    number: Option<(SessionId, ClientSequence)>,
+    client_op: Option<(SessionId, ClientSequence)>,
 }
 
 impl FileJob {
@@ -86,7 +87,7 @@ impl FileJob {
             cancelled: Cell::new(false),
             result: RefCell::new(None),
             ended: Notify::new(),
-            number: None,
+            client_op: None,
         }
     }
 
@@ -140,8 +141,8 @@ impl FileJob {
 pub(super) struct FileJobs {
     jobs: RefCell<BTreeMap<OpId, Rc<FileJob>>>,
     /// Maps a client's operation id to its job, so that a retry finds the job.
-    numbers: RefCell<BTreeMap<(SessionId, ClientSequence), OpId>>,
-    done: RefCell<Recent<OpId>>,
+    by_client_op: RefCell<BTreeMap<(SessionId, ClientSequence), OpId>>,
+    done: RefCell<ExpiryQueue<OpId>>,
     counter: Cell<u64>,
 }
 
@@ -160,21 +161,23 @@ impl FileJobs {
         self.jobs.borrow().get(&op).cloned()
     }
 
-    fn numbered(&self, number: (SessionId, ClientSequence)) -> Option<Rc<FileJob>> {
-        let op = self.numbers.borrow().get(&number).copied()?;
+    fn find_by_client_op(&self, client_op: (SessionId, ClientSequence)) -> Option<Rc<FileJob>> {
+        let op = self.by_client_op.borrow().get(&client_op).copied()?;
         self.get(op)
     }
 
     fn add(&self, job: Rc<FileJob>) {
-        self.numbers.borrow_mut().extend(job.number.map(|number| (number, job.op)));
+        self.by_client_op.borrow_mut().extend(job.client_op.map(|client_op| (client_op, job.op)));
         self.jobs.borrow_mut().insert(job.op, job);
     }
 
     /// Marks a job as finished, including its cleanup, and expires old jobs.
     fn finished(&self, op: OpId, now: Instant) {
-        self.done.borrow_mut().push(now, op, REMEMBERED, |old| {
-            if let Some(number) = self.jobs.borrow_mut().remove(&old).and_then(|job| job.number) {
-                self.numbers.borrow_mut().remove(&number);
+        self.done.borrow_mut().push(now, op, RESULT_RETENTION, |old| {
+            if let Some(client_op) =
+                self.jobs.borrow_mut().remove(&old).and_then(|job| job.client_op)
+            {
+                self.by_client_op.borrow_mut().remove(&client_op);
             }
         });
     }
@@ -186,30 +189,32 @@ impl Residency {
         partition: Rc<Partition>,
         request: &Incoming,
     ) -> Result<Response, Failure> {
-        let wanted: FileOperation = decode(&request.body)?;
-        let capability = Capability::from(&wanted.capability);
-        let residency = Kind::try_from(wanted.residency).unwrap_or(Kind::None);
+        let message: FileOperation = decode(&request.body)?;
+        let capability = Capability::from(&message.capability);
+        let residency = Kind::try_from(message.residency).unwrap_or(Kind::None);
         let invalid = |why: &str| Failure::new(Code::Invalid, why);
         if residency == Kind::None {
             return Err(invalid("unknown residency operation"));
         }
-        let force = match wanted.force {
+        let force = match message.force {
             0 => Force::Stop,
-            1 => Force::Ours,
-            2 => Force::Theirs,
+            1 => Force::Buffer,
+            2 => Force::Backing,
             _ => return Err(invalid("the force mode must be 0, 1 or 2")),
         };
         // Moving data requires read or write access. Discarding data requires write access.
-        let throws_away = residency == Kind::PurgeDirty || force != Force::Stop;
+        let discards_data = residency == Kind::PurgeDirty || force != Force::Stop;
         let writes = capability.rights.allows(Rights::WRITE);
-        let rights = if throws_away || writes { Rights::WRITE } else { Rights::READ };
+        let rights = if discards_data || writes { Rights::WRITE } else { Rights::READ };
         check_capability(&self.ctx.shared, &capability, rights, &request.peer)?;
-        if self.parts.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
+        if self.file_ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
             return Err(invalid("the file belongs to another partition"));
         }
-        let number = (SessionId(wanted.session), ClientSequence(wanted.sequence));
-        let number = (number.0 != SessionId(0)).then_some(number);
-        if let Some(job) = number.and_then(|number| self.file_jobs.numbered(number)) {
+        let client_op = (SessionId(message.session), ClientSequence(message.sequence));
+        let client_op = (client_op.0 != SessionId(0)).then_some(client_op);
+        if let Some(job) =
+            client_op.and_then(|client_op| self.file_jobs.find_by_client_op(client_op))
+        {
             return Ok(Response::body(encode(&job.state())));
         }
         if partition.file(capability.fid).is_none() {
@@ -218,21 +223,21 @@ impl Residency {
                 "the server has no record of the file; open it again",
             ));
         }
-        let end = match wanted.len {
+        let end = match message.len {
             0 => u64::MAX,
-            len => wanted.offset.saturating_add(len),
+            len => message.offset.saturating_add(len),
         };
         let op = self.file_jobs.new_op(&self.ctx.shared);
-        let range = Range { start: wanted.offset, end };
+        let range = Range { start: message.offset, end };
         let mut job = FileJob::new(op, capability.fid, partition, residency, range);
         job.force = force;
         job.owner = owner(&self.ctx.shared, &request.peer)?;
-        job.number = number;
-        Ok(Response::body(encode(&self.begin(job).state())))
+        job.client_op = client_op;
+        Ok(Response::body(encode(&self.spawn_job(job).state())))
     }
 
     /// Spawns a job as its own task.
-    pub(super) fn begin(self: &Rc<Self>, job: FileJob) -> Rc<FileJob> {
+    pub(super) fn spawn_job(self: &Rc<Self>, job: FileJob) -> Rc<FileJob> {
         let job = Rc::new(job);
         self.file_jobs.add(job.clone());
         let (this, running) = (self.clone(), job.clone());
@@ -252,21 +257,21 @@ impl Residency {
         &self,
         request: &Incoming,
     ) -> Result<Response, Failure> {
-        let wanted: OperationStatus = decode(&request.body)?;
-        let Some(job) = self.file_jobs.get(OpId(wanted.op)) else {
+        let message: OperationStatus = decode(&request.body)?;
+        let Some(job) = self.file_jobs.get(OpId(message.op)) else {
             let why = "the operation is no longer known, because the server restarted or its \
                        result expired; start it again";
             let failure = Failure::new(Code::Cancelled, why).with_value(OPERATION_UNKNOWN);
             let failure = Some(failure);
             let state =
-                OperationState { op: wanted.op, ended: true, failure, ..Default::default() };
+                OperationState { op: message.op, ended: true, failure, ..Default::default() };
             return Ok(Response::body(encode(&state)));
         };
         check_operation(&self.ctx.shared, job.owner, &request.peer)?;
-        if wanted.cancel && !job.cancelled.replace(true) {
+        if message.cancel && !job.cancelled.replace(true) {
             job.ended.notify_all();
         }
-        let wait = Duration::from_millis(u64::from(wanted.wait_ms)).min(WAIT_MAX);
+        let wait = Duration::from_millis(u64::from(message.wait_ms)).min(WAIT_MAX);
         let ended = async {
             loop {
                 let changed = job.ended.notified();

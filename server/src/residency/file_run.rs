@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{
-    Binding, ByteCounts, RegionName, RegionOperation, RegionOperationReply, Residency as Kind,
+    BfsHandle, ByteCounts, RegionName, RegionOperation, RegionOperationReply, Residency as Kind,
     decode, encode,
 };
 use bb_proto::{Code, Failure, Fid, RegionIndex, ServiceClass};
@@ -15,30 +15,30 @@ use futures_util::future::{Either, select};
 use futures_util::stream::{self, StreamExt};
 
 use super::file_jobs::FileJob;
-use super::region::UNDER_WAY;
+use super::region::STILL_RUNNING;
 use super::{Residency, error};
 use crate::bfs::{BfsError, confirmed};
 use crate::partition::Mutation;
 use crate::partition::file::record::{FileRecord, RUN_REGIONS};
-use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRefusal};
+use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRejection};
 
 /// Number of regions of a file that are processed concurrently: a minimum, and a number per node so
 /// that few nodes are idle.
-const REGIONS_AT_ONCE_MIN: usize = 8;
+const REGIONS_IN_FLIGHT_MIN: usize = 8;
 const REGIONS_PER_NODE: usize = 2;
 /// Maximum number of byte count requests in flight.
-const COUNTS_AT_ONCE: usize = 64;
+const COUNTS_IN_FLIGHT: usize = 64;
 /// Timeout of one region request. The request is then sent again.
-const ATTEMPT: Duration = Duration::from_secs(10);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a busy region is retried before the operation fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between retries.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between retries while the BFS is unavailable.
-const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The regions that hold dirty or pending data, and its total size.
-pub(super) struct Unsaved {
+pub(super) struct UnsyncedData {
     pub regions: Vec<RegionIndex>,
     pub bytes: u64,
 }
@@ -46,7 +46,7 @@ pub(super) struct Unsaved {
 impl Residency {
     pub(super) async fn run_file(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         // Run one operation per file at a time: a purge must not overlap with a sync.
-        let _turn = self.turns.lock(job.fid).await;
+        let _job_lock = self.job_locks.lock(job.fid).await;
         if job.is_cancelled() {
             return Err(cancelled());
         }
@@ -62,12 +62,12 @@ impl Residency {
     async fn run_sync(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
         let record = self.record(job)?;
-        let unsaved = self.unsaved(job, &record).await?;
-        job.bytes_total.set(unsaved.bytes);
-        let grown = job.is_whole() && record.size > record.guard.size;
+        let unsynced = self.unsynced(job, &record).await?;
+        job.bytes_total.set(unsynced.bytes);
+        let grown = job.is_whole() && record.size > record.stamp.size;
         // After a BFS outage, a truncate may still be unfinished. The sync must wait for it.
-        let settled = !record.rare().conflict && record.rare().truncating.is_none();
-        if unsaved.bytes == 0 && !grown && settled && !job.resumed {
+        let quiescent = !record.rare().conflict && record.rare().truncating.is_none();
+        if unsynced.bytes == 0 && !grown && quiescent && !job.resumed {
             return Ok(());
         }
         if job.resumed {
@@ -76,7 +76,7 @@ impl Residency {
         if !self.begin_session(job).await? {
             return Ok(());
         }
-        let mut regions = unsaved.regions;
+        let mut regions = unsynced.regions;
         loop {
             let result = self.run_regions(job, &regions).await;
             match result {
@@ -88,8 +88,8 @@ impl Residency {
                         %failure,
                         "cannot resume a sync session; will retry"
                     );
-                    self.ctx.rt.sleep(OUTAGE_PAUSE).await;
-                    regions = self.unsaved(job, &self.record(job)?).await?.regions;
+                    self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await;
+                    regions = self.unsynced(job, &self.record(job)?).await?.regions;
                 }
                 result => return self.end_session(job, result).await,
             }
@@ -100,9 +100,9 @@ impl Residency {
     /// nothing is left to sync.
     async fn begin_session(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
         let process = self.process();
-        self.patiently(job, async || {
+        self.retry_while_busy(job, async || {
             let _lock = self.files.lock(job.fid).await;
-            if !job.resumed && !self.settle_changes(job).await? {
+            if !job.resumed && !self.resolve_external_change(job).await? {
                 return Ok(false);
             }
             self.change_file(job, FileChange::SyncBegin { op: job.op, process }).await?;
@@ -142,7 +142,7 @@ impl Residency {
                     );
                     result = result.and(Err(failure));
                     job.end(result.clone());
-                    self.ctx.rt.sleep(OUTAGE_PAUSE).await;
+                    self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await;
                 }
             }
         }
@@ -155,51 +155,51 @@ impl Residency {
         whole: bool,
     ) -> Result<Result<(), Failure>, Failure> {
         let record = self.record(job)?;
-        let binding = self.binding(&record);
+        let bfs_handle = self.bfs_handle(&record);
         let bfs = &self.ctx.bfs;
         self.check_bfs_for(job).await?;
-        let mut told = Ok(());
+        let mut attributes_set = Ok(());
         if record.rare().truncating.is_none() {
-            told = self.tell_size_and_time(job.fid, &record, &binding, whole).await;
+            attributes_set = self.sync_size_and_time(job.fid, &record, &bfs_handle, whole).await;
         }
         // Close the file before the stat, because a close may change its attributes. If this fails,
         // no descriptor is open.
-        let _ = bfs.release(&binding).await;
-        let found = bfs.stat(&binding).await;
-        let guard = match confirmed(&**bfs, found).await {
-            Ok(found) => Some(guard_of(&found)),
+        let _ = bfs.release(&bfs_handle).await;
+        let found = bfs.stat(&bfs_handle).await;
+        let stamp = match confirmed(&**bfs, found).await {
+            Ok(found) => Some(stamp_of(&found)),
             Err(BfsError::Errno(libc::ESTALE)) => {
                 tracing::debug!(fid = %job.fid, "the file was deleted during its sync");
                 None
             }
-            Err(error) => return Err(error::of_bfs(&error, "stat")),
+            Err(error) => return Err(error::from_bfs(&error, "stat")),
         };
-        self.change_file(job, FileChange::SyncEnd { op: job.op, guard }).await?;
-        Ok(told)
+        self.change_file(job, FileChange::SyncEnd { op: job.op, stamp }).await?;
+        Ok(attributes_set)
     }
 
-    async fn tell_size_and_time(
+    async fn sync_size_and_time(
         &self,
         fid: Fid,
         record: &FileRecord,
-        binding: &Binding,
+        bfs_handle: &BfsHandle,
         whole: bool,
     ) -> Result<(), Failure> {
         let bfs = &self.ctx.bfs;
-        let found = bfs.stat(binding).await;
+        let found = bfs.stat(bfs_handle).await;
         let found = error::confirm(&*self.ctx.bfs, found, "stat").await?;
         let grows = whole && found.size < record.size;
         if !grows && record.mtime_ns == 0 {
             return Ok(());
         }
-        let set = self.set_size_and_time(record, binding, grows).await;
+        let set = self.set_size_and_time(record, bfs_handle, grows).await;
         if Mutant::TrustLooseChange.is_active() {
             return set;
         }
         // The log is about to record the file's current stamp, even if a call took effect and then
         // failed. Make it durable first: a change undone by a power cut would look like an
         // out-of-band change.
-        let fsync = async || self.ctx.shared.writers.begin(fid).fsync(&**bfs, binding).await;
+        let fsync = async || self.ctx.shared.writers.begin(fid).fsync(&**bfs, bfs_handle).await;
         let mut durable = fsync().await;
         if durable.is_err() {
             // A retried fsync proves nothing about data, but the data is already durable here.
@@ -211,18 +211,18 @@ impl Residency {
     async fn set_size_and_time(
         &self,
         record: &FileRecord,
-        binding: &Binding,
+        bfs_handle: &BfsHandle,
         grows: bool,
     ) -> Result<(), Failure> {
         let bfs = &self.ctx.bfs;
         if grows {
             // The file ends in a hole. The file lock excludes a concurrent truncate.
-            let grown = bfs.truncate(binding, record.size).await;
+            let grown = bfs.truncate(bfs_handle, record.size).await;
             error::confirm(&**bfs, grown, "setting the size").await?;
         }
         if record.mtime_ns != 0 {
             let times = crate::bfs::Times { atime_ns: None, mtime_ns: Some(record.mtime_ns) };
-            let set = bfs.set_times(binding, times).await;
+            let set = bfs.set_times(bfs_handle, times).await;
             error::confirm(&**bfs, set, "setting the times").await?;
         }
         Ok(())
@@ -231,11 +231,11 @@ impl Residency {
     async fn run_prestage(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
         let (first, end, log2) = self
-            .patiently(job, async || {
+            .retry_while_busy(job, async || {
                 let _lock = self.files.lock(job.fid).await;
-                self.settle_changes(job).await?;
+                self.resolve_external_change(job).await?;
                 let record = self.record(job)?;
-                let found = self.ctx.bfs.stat(&self.binding(&record)).await;
+                let found = self.ctx.bfs.stat(&self.bfs_handle(&record)).await;
                 let found = error::confirm(&*self.ctx.bfs, found, "stat").await?;
                 let end = job.range.end.min(found.size).min(record.size);
                 Ok((job.range.start, end, record.region_log2))
@@ -269,12 +269,12 @@ impl Residency {
         self.run_regions(job, &regions_of(job, &record)).await?;
         if job.residency == Kind::PurgeDirty && job.is_whole() {
             // All buffered writes are discarded, so adopt the file's state on the BFS.
-            self.patiently(job, async || {
+            self.retry_while_busy(job, async || {
                 let _lock = self.files.lock(job.fid).await;
-                let record = self.settled_record(job)?;
-                let found = self.ctx.bfs.stat(&self.binding(&record)).await;
+                let record = self.quiescent_record(job)?;
+                let found = self.ctx.bfs.stat(&self.bfs_handle(&record)).await;
                 let found = error::confirm(&*self.ctx.bfs, found, "stat").await?;
-                self.change_file(job, FileChange::Rebase { guard: guard_of(&found) }).await
+                self.change_file(job, FileChange::Rebase { stamp: stamp_of(&found) }).await
             })
             .await?;
         }
@@ -289,7 +289,7 @@ impl Residency {
         regions: &[RegionIndex],
     ) -> Result<(), Failure> {
         let stop = std::cell::Cell::new(false);
-        let ask = |region: RegionIndex| {
+        let run_one = |region: RegionIndex| {
             let stop = &stop;
             async move {
                 if stop.get() || job.is_cancelled() {
@@ -305,11 +305,12 @@ impl Residency {
             }
         };
         let nodes = self.ctx.shared.map().nodes.iter().filter(|node| node.is_active()).count();
-        let at_once = REGIONS_AT_ONCE_MIN.max(REGIONS_PER_NODE * nodes);
-        let mut answers = stream::iter(regions.iter().copied()).map(ask).buffer_unordered(at_once);
+        let in_flight_max = REGIONS_IN_FLIGHT_MIN.max(REGIONS_PER_NODE * nodes);
+        let mut replies =
+            stream::iter(regions.iter().copied()).map(run_one).buffer_unordered(in_flight_max);
         let mut failure = None;
-        while let Some(answer) = answers.next().await {
-            failure = failure.or(answer.err());
+        while let Some(reply) = replies.next().await {
+            failure = failure.or(reply.err());
         }
         match failure {
             Some(failure) => Err(failure),
@@ -325,22 +326,22 @@ impl Residency {
         region: RegionIndex,
         residency: Kind,
     ) -> Result<RegionOperationReply, Failure> {
-        let mut give_up = self.ctx.rt.now() + PATIENCE;
-        let mut told = false;
+        let mut deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
+        let mut cancel_sent = false;
         loop {
             let record = self.record(job)?;
-            let mut order = self.order(job, &record, region, residency);
-            if job.is_cancelled() && !told {
-                order.cancel = true;
-                told = true;
+            let mut operation = self.region_request(job, &record, region, residency);
+            if job.is_cancelled() && !cancel_sent {
+                operation.cancel = true;
+                cancel_sent = true;
             }
-            let is_cancel = order.cancel;
-            let asked = Box::pin(self.ask_region(job, &order));
-            let result = if told {
-                asked.await
+            let is_cancel = operation.cancel;
+            let call = Box::pin(self.call_region(job, &operation));
+            let result = if cancel_sent {
+                call.await
             } else {
                 let cancel = Box::pin(job.cancelled());
-                match select(asked, cancel).await {
+                match select(call, cancel).await {
                     Either::Left((result, _)) => result,
                     // The region's job continues without its caller. The next request cancels it.
                     Either::Right(_) => continue,
@@ -349,41 +350,41 @@ impl Residency {
             match result {
                 Ok(reply) if !is_cancel => return Ok(reply),
                 Ok(_) => {}
-                Err(CallError::TimedOut) => give_up = self.ctx.rt.now() + PATIENCE,
+                Err(CallError::TimedOut) => deadline = self.ctx.rt.now() + RETRY_TIMEOUT,
                 Err(CallError::Refused(failure, _)) => match failure.kind() {
-                    Code::Busy if failure.value == UNDER_WAY => {
-                        give_up = self.ctx.rt.now() + PATIENCE;
+                    Code::Busy if failure.value == STILL_RUNNING => {
+                        deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
                     }
                     // After a concurrent truncate, the retry uses the new size and epoch.
                     Code::Busy | Code::Fenced | Code::OldTruncateEpoch
-                        if self.ctx.rt.now() < give_up =>
+                        if self.ctx.rt.now() < deadline =>
                     {
-                        self.ctx.rt.sleep(PAUSE).await;
+                        self.ctx.rt.sleep(RETRY_INTERVAL).await;
                     }
                     _ => return Err(failure),
                 },
-                Err(error) if self.ctx.rt.now() >= give_up => {
+                Err(error) if self.ctx.rt.now() >= deadline => {
                     return Err(Failure::new(Code::Busy, error.to_string()));
                 }
-                Err(_) => self.ctx.rt.sleep(PAUSE).await,
+                Err(_) => self.ctx.rt.sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
-    async fn ask_region(
+    async fn call_region(
         &self,
         job: &FileJob,
-        order: &RegionOperation,
+        operation: &RegionOperation,
     ) -> Result<RegionOperationReply, CallError> {
-        let to = self.parts.partition_of(job.fid, RegionIndex(order.region));
+        let to = self.file_ctx.partition_of(job.fid, RegionIndex(operation.region));
         let (kind, class) = (bb_proto::Kind::RegionOperation, ServiceClass::Reclaim);
-        let request = Outgoing::new(kind, class, ATTEMPT, encode(order));
+        let request = Outgoing::new(kind, class, ATTEMPT_TIMEOUT, encode(operation));
         let ctx = &self.ctx;
-        let answer = ctx.shared.ask_primary(&ctx.rt, &*ctx.caller, to, request).await?;
-        decode(&answer.body).map_err(|failure| CallError::Refused(failure, answer.vitals))
+        let reply = ctx.shared.call_primary(&ctx.rt, &*ctx.caller, to, request).await?;
+        decode(&reply.body).map_err(|failure| CallError::Refused(failure, reply.vitals))
     }
 
-    fn order(
+    fn region_request(
         &self,
         job: &FileJob,
         record: &FileRecord,
@@ -397,7 +398,7 @@ impl Residency {
             residency: residency.into(),
             offset: job.range.start,
             end: job.range.end,
-            binding: self.binding(record),
+            bfs_handle: self.bfs_handle(record),
             epoch: record.epoch.0,
             size: record.size,
             region_log2: u32::from(record.region_log2),
@@ -406,49 +407,50 @@ impl Residency {
     }
 
     /// Finds the regions that hold data not yet on the BFS.
-    pub(super) async fn unsaved(
+    pub(super) async fn unsynced(
         &self,
         job: &FileJob,
         record: &FileRecord,
-    ) -> Result<Unsaved, Failure> {
+    ) -> Result<UnsyncedData, Failure> {
         let count = |region: RegionIndex| async move {
             let name = RegionName { fid: job.fid.into(), region: region.0 };
-            let to = self.parts.partition_of(job.fid, region);
-            let counts: ByteCounts = self.parts.ask(bb_proto::Kind::RegionStat, to, &name).await?;
+            let to = self.file_ctx.partition_of(job.fid, region);
+            let counts: ByteCounts =
+                self.file_ctx.call(bb_proto::Kind::RegionStat, to, &name).await?;
             Ok::<_, Failure>((region, counts.dirty + counts.pending))
         };
         let regions = regions_of(job, record);
-        let mut answers = stream::iter(regions).map(count).buffer_unordered(COUNTS_AT_ONCE);
-        let mut unsaved = Unsaved { regions: Vec::new(), bytes: 0 };
-        while let Some(answer) = answers.next().await {
-            let (region, bytes) = answer?;
+        let mut replies = stream::iter(regions).map(count).buffer_unordered(COUNTS_IN_FLIGHT);
+        let mut unsynced = UnsyncedData { regions: Vec::new(), bytes: 0 };
+        while let Some(reply) = replies.next().await {
+            let (region, bytes) = reply?;
             if bytes > 0 {
-                unsaved.regions.push(region);
-                unsaved.bytes += bytes;
+                unsynced.regions.push(region);
+                unsynced.bytes += bytes;
             }
         }
-        unsaved.regions.sort_unstable();
-        Ok(unsaved)
+        unsynced.regions.sort_unstable();
+        Ok(unsynced)
     }
 
     /// Retries `attempt` while it fails with `Busy`, up to the retry timeout. A resumed job retries
     /// without limit.
-    async fn patiently<T>(
+    async fn retry_while_busy<T>(
         &self,
         job: &FileJob,
         mut attempt: impl AsyncFnMut() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let give_up = self.ctx.rt.now() + PATIENCE;
+        let deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
         loop {
             match attempt().await {
                 Err(failure)
                     if failure.kind() == Code::Busy
-                        && (job.resumed || self.ctx.rt.now() < give_up) =>
+                        && (job.resumed || self.ctx.rt.now() < deadline) =>
                 {
                     if job.is_cancelled() {
                         return Err(cancelled());
                     }
-                    self.ctx.rt.sleep(PAUSE).await;
+                    self.ctx.rt.sleep(RETRY_INTERVAL).await;
                 }
                 result => return result,
             }
@@ -459,8 +461,8 @@ impl Residency {
         loop {
             match self.ctx.bfs.check().await {
                 Ok(()) => return Ok(()),
-                Err(_) if job.resumed => self.ctx.rt.sleep(OUTAGE_PAUSE).await,
-                Err(error) => return Err(error::of_bfs(&error, "checking the marker file")),
+                Err(_) if job.resumed => self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await,
+                Err(error) => return Err(error::from_bfs(&error, "checking the marker file")),
             }
         }
     }
@@ -483,7 +485,7 @@ impl Residency {
     }
 
     /// Returns the file's record, or `Busy` if a truncate or another sync is in progress.
-    pub(super) fn settled_record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
+    pub(super) fn quiescent_record(&self, job: &FileJob) -> Result<FileRecord, Failure> {
         let record = self.record(job)?;
         if record.rare().truncating.is_some() {
             return Err(Failure::new(Code::Busy, "a truncate of the file is in progress"));
@@ -494,8 +496,8 @@ impl Residency {
         Ok(record)
     }
 
-    pub(super) fn binding(&self, record: &FileRecord) -> Binding {
-        Binding {
+    pub(super) fn bfs_handle(&self, record: &FileRecord) -> BfsHandle {
+        BfsHandle {
             bfs: self.ctx.bfs.uuid().to_vec(),
             handle_type: record.key.handle_type,
             handle: record.key.handle.to_vec(),
@@ -511,15 +513,15 @@ impl Residency {
         let mutation = Mutation::File(FileMutation { fid: job.fid, change });
         let submitted = job.partition.submit_within(job.tenure, ServiceClass::Reclaim, mutation);
         match submitted.await?.file()? {
-            FileOutcome::Refused(FileRefusal::Syncing) => {
+            FileOutcome::Rejected(FileRejection::Syncing) => {
                 Err(Failure::new(Code::Busy, "another sync of the file is in progress"))
             }
-            FileOutcome::Refused(FileRefusal::Truncating) => {
+            FileOutcome::Rejected(FileRejection::Truncating) => {
                 Err(Failure::new(Code::Busy, "a truncate of the file is in progress"))
             }
-            FileOutcome::Refused(refused) => {
+            FileOutcome::Rejected(rejection) => {
                 let detail = format!(
-                    "cannot update the file's record ({refused:?}); the file may have been \
+                    "cannot update the file's record ({rejection:?}); the file may have been \
                      deleted"
                 );
                 Err(Failure::new(Code::StaleFile, detail))
@@ -541,8 +543,8 @@ fn regions_of(job: &FileJob, record: &FileRecord) -> Vec<RegionIndex> {
     record.regions().filter(in_range).collect()
 }
 
-pub(super) const fn guard_of(found: &bb_proto::meta::Attributes) -> bb_proto::meta::Guard {
-    bb_proto::meta::Guard { size: found.size, mtime_ns: found.mtime_ns }
+pub(super) const fn stamp_of(found: &bb_proto::meta::Attributes) -> bb_proto::meta::BfsStamp {
+    bb_proto::meta::BfsStamp { size: found.size, mtime_ns: found.mtime_ns }
 }
 
 fn cancelled() -> Failure {

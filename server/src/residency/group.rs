@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_pgio::{Sealed, Shape, WriteError};
+use bb_pgio::{PgLayout, Sealed, WriteError};
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Fragment, Kind, OpId, PgId, Rights, ServiceClass,
     SessionId, Tick, TruncateEpoch,
@@ -12,17 +12,17 @@ use bb_runtime::sync::Permit;
 use bb_runtime::{BufMut, Instant};
 use bb_transport::{CallError, Outgoing};
 
-use super::region::PATIENCE;
+use super::region::BUSY_TIMEOUT;
 use super::{Residency, error};
 use crate::partition::Partition;
 
 /// Timeout of one commit request.
-const COMMIT_DEADLINE: Duration = Duration::from_secs(10);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between commit retries.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The fields of a commit other than the block locations.
-pub(super) struct Contents {
+pub(super) struct GroupContents {
     /// The file.
     pub fid: Fid,
     /// Truncate epoch of the region under which the bytes were read.
@@ -38,24 +38,27 @@ pub(super) struct Contents {
 impl Residency {
     /// Acquires the budget and all data and parity buffers of a group before its first request. See
     /// invariant 14 (no deadlock when full).
-    pub(super) async fn group_buffers(&self, shape: &Shape) -> (Permit, Vec<BufMut>, Vec<BufMut>) {
-        let (block, blocks) = (shape.block_bytes(), shape.geometry.total());
+    pub(super) async fn group_buffers(
+        &self,
+        layout: &PgLayout,
+    ) -> (Permit, Vec<BufMut>, Vec<BufMut>) {
+        let (block, blocks) = (layout.block_bytes(), layout.geometry.total());
         let permit = self.budget.acquire((blocks * block) as u64).await;
         let mut data = self.writes.take_buffers(&vec![block; blocks]).await;
-        let parity = data.split_off(shape.geometry.data());
+        let parity = data.split_off(layout.geometry.data());
         (permit, data, parity)
     }
 
     /// Sleeps before a retry under a new group id. After `deadline` it fails with `Busy`, because
     /// the caller can retry later but cannot act on a horizon error.
-    async fn try_again(&self, why: &Failure, give_up: Instant) -> Result<(), Failure> {
-        if self.ctx.rt.now() >= give_up {
+    async fn wait_before_retry(&self, why: &Failure, deadline: Instant) -> Result<(), Failure> {
+        if self.ctx.rt.now() >= deadline {
             return Err(Failure::new(
                 Code::Busy,
                 format!("a parity group write was rejected until the retry timeout: {why}"),
             ));
         }
-        self.ctx.rt.sleep(PAUSE).await;
+        self.ctx.rt.sleep(RETRY_INTERVAL).await;
         Ok(())
     }
 
@@ -65,11 +68,11 @@ impl Residency {
         &self,
         partition: &Rc<Partition>,
         sealed: &Sealed,
-        contents: &Contents,
+        contents: &GroupContents,
     ) -> Result<(), Failure> {
         let (session, fid) = (self.own_session(), contents.fid);
         let capability = Capability { session, fid, rights: Rights::SERVER, signature: [0; 16] };
-        let give_up = self.ctx.rt.now() + PATIENCE;
+        let deadline = self.ctx.rt.now() + BUSY_TIMEOUT;
         loop {
             let sequence = self.pg_sequence.get().wrapping_add(1);
             self.pg_sequence.set(sequence);
@@ -79,11 +82,11 @@ impl Residency {
             let pg = PgId { slot, session, sequence, home: partition.id() };
             let descriptor = match self.writes.write(&capability, pg, sealed).await {
                 Ok(descriptor) => descriptor,
-                Err(WriteError::Refused(failure)) if is_for_another_id(&failure) => {
-                    self.try_again(&failure, give_up).await?;
+                Err(WriteError::Refused(failure)) if needs_new_id(&failure) => {
+                    self.wait_before_retry(&failure, deadline).await?;
                     continue;
                 }
-                Err(error) => return Err(error::of_write(&error)),
+                Err(error) => return Err(error::from_write(&error)),
             };
             let commit = Commit {
                 capability,
@@ -103,20 +106,20 @@ impl Residency {
                     Ok(_) => return Ok(()),
                     Err(CallError::Refused(failure, _)) => match failure.kind() {
                         Code::Busy | Code::Fenced | Code::SlotAhead
-                            if self.ctx.rt.now() < give_up => {}
+                            if self.ctx.rt.now() < deadline => {}
                         _ => break failure,
                     },
-                    Err(error) if self.ctx.rt.now() >= give_up => {
+                    Err(error) if self.ctx.rt.now() >= deadline => {
                         break Failure::new(Code::Busy, error.to_string());
                     }
                     Err(_) => {}
                 }
-                self.ctx.rt.sleep(PAUSE).await;
+                self.ctx.rt.sleep(RETRY_INTERVAL).await;
             };
-            if !is_for_another_id(&failure) {
+            if !needs_new_id(&failure) {
                 return Err(failure);
             }
-            self.try_again(&failure, give_up).await?;
+            self.wait_before_retry(&failure, deadline).await?;
         }
     }
 
@@ -124,11 +127,11 @@ impl Residency {
         &self,
         partition: &Partition,
         body: Vec<u8>,
-    ) -> Result<bb_transport::Answer, CallError> {
+    ) -> Result<bb_transport::CallReply, CallError> {
         let class = ServiceClass::Background;
-        let request = Outgoing::new(Kind::Commit, class, COMMIT_DEADLINE, body);
+        let request = Outgoing::new(Kind::Commit, class, COMMIT_TIMEOUT, body);
         let (rt, caller) = (&self.ctx.rt, &*self.ctx.caller);
-        self.ctx.shared.ask_primary(rt, caller, partition.id(), request).await
+        self.ctx.shared.call_primary(rt, caller, partition.id(), request).await
     }
 
     /// The session id for the groups that this process writes: bit 63, then 23 bits of the node and
@@ -143,6 +146,6 @@ impl Residency {
 }
 
 /// True if the write can be retried under a new group id.
-fn is_for_another_id(failure: &Failure) -> bool {
+fn needs_new_id(failure: &Failure) -> bool {
     matches!(failure.kind(), Code::BehindHorizon | Code::CommitCancelled)
 }

@@ -13,16 +13,16 @@ use bb_proto::meta::Residency as Kind;
 use bb_proto::{Code, Failure};
 
 use super::file_jobs::FileJob;
-use super::region::PATIENCE;
-use super::region_request::Job;
+use super::region::BUSY_TIMEOUT;
+use super::region_request::RegionJob;
 use super::{Residency, error};
 use crate::partition::Partition;
-use crate::partition::region::fragment_map::Place;
-use crate::partition::region::mutation::{Range, RegionMutation, RegionRefusal};
+use crate::partition::region::fragment_map::ExtentLocation;
+use crate::partition::region::mutation::{Range, RegionMutation, RegionRejection};
 use crate::process_id::ProcessId;
 
 /// Interval between checks of whether a process is fenced.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Residency {
     /// Resumes the sync sessions of previous primaries. A file's BFS stamp cannot be compared until
@@ -33,19 +33,19 @@ impl Residency {
 
     /// Resumes the sync sessions of one newly served partition.
     pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
-        let ours = self.process();
+        let this_process = self.process();
         let open: Vec<_> = {
             let state = partition.state();
             let left = state.files.iter().filter(|(_, record)| !record.rare().dropping);
             left.filter_map(|(fid, record)| Some((fid, record.rare().sync?)))
-                .filter(|(_, sync)| sync.process != ours)
+                .filter(|(_, sync)| sync.process != this_process)
                 .collect()
         };
         for (fid, sync) in open {
             let range = Range { start: 0, end: u64::MAX };
             let mut job = FileJob::new(sync.op, fid, partition.clone(), Kind::Sync, range);
             job.resumed = true;
-            self.begin(job);
+            self.spawn_job(job);
         }
     }
 
@@ -58,7 +58,7 @@ impl Residency {
             let Some(sync) = session.filter(|sync| sync.process != self.process()) else {
                 return Ok(());
             };
-            match self.is_gone(sync.process).await {
+            match self.is_fenced(sync.process).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(failure) => {
@@ -72,15 +72,15 @@ impl Residency {
             if !job.partition.serves() {
                 return Err(Failure::new(Code::Fenced, "another node has taken over the sync"));
             }
-            self.ctx.rt.sleep(ASK_AGAIN).await;
+            self.ctx.rt.sleep(FENCE_POLL_INTERVAL).await;
         }
     }
 
     /// In all partitions, marks the data that fenced processes were syncing as dirty again.
-    pub(super) async fn settle_predecessors(&self) {
+    pub(super) async fn recover_intents(&self) {
         for partition in self.partitions.all() {
-            for process in self.left_in(&partition) {
-                if let Err(failure) = self.settle(&partition, process).await {
+            for process in self.intent_owners(&partition) {
+                if let Err(failure) = self.recover_process(&partition, process).await {
                     tracing::debug!(partition = partition.id().0, ?process, %failure,
                         "cannot recover the intents of a previous primary yet");
                 }
@@ -89,82 +89,88 @@ impl Residency {
     }
 
     /// The other processes that have sync or prestage intents in a partition.
-    fn left_in(&self, partition: &Partition) -> BTreeSet<ProcessId> {
-        let ours = self.process();
+    fn intent_owners(&self, partition: &Partition) -> BTreeSet<ProcessId> {
+        let this_process = self.process();
         let state = partition.state();
         let in_region = |region: &crate::partition::region::Region| {
             let intents = region.intents().values().map(|intent| intent.process);
             let stages = region.stages().values().map(|stage| stage.process);
-            intents.chain(stages).filter(|process| *process != ours).collect::<Vec<_>>()
+            intents.chain(stages).filter(|process| *process != this_process).collect::<Vec<_>>()
         };
         state.regions.iter().flat_map(|(_, region)| in_region(region)).collect()
     }
 
-    async fn settle(&self, partition: &Rc<Partition>, process: ProcessId) -> Result<(), Failure> {
-        if !self.is_gone(process).await? {
-            return Err(error::of_region(RegionRefusal::PredecessorUnproven));
+    async fn recover_process(
+        &self,
+        partition: &Rc<Partition>,
+        process: ProcessId,
+    ) -> Result<(), Failure> {
+        if !self.is_fenced(process).await? {
+            return Err(error::from_region(RegionRejection::PredecessorNotFenced));
         }
-        self.change(partition, RegionMutation::ProcessGone { process }).await.map(drop)
+        self.change(partition, RegionMutation::ProcessFenced { process }).await.map(drop)
     }
 
     /// True if `process` is fenced. Fencing is permanent, so a positive result is cached.
-    pub(super) async fn is_gone(&self, process: ProcessId) -> Result<bool, Failure> {
-        if Mutant::IgnoreHungWrite.is_active() || self.gone.borrow().contains(&process) {
+    pub(super) async fn is_fenced(&self, process: ProcessId) -> Result<bool, Failure> {
+        if Mutant::IgnoreHungWrite.is_active() || self.fenced.borrow().contains(&process) {
             return Ok(true);
         }
-        let proven = self.ctx.bfs.proven_gone(process).await;
-        let proven = proven.map_err(|error| error::of_bfs(&error, "checking a lock file"))?;
-        if proven {
-            self.gone.borrow_mut().insert(process);
+        let fenced = self.ctx.bfs.is_fenced(process).await;
+        let fenced = fenced.map_err(|error| error::from_bfs(&error, "checking a lock file"))?;
+        if fenced {
+            self.fenced.borrow_mut().insert(process);
         }
-        Ok(proven)
+        Ok(fenced)
     }
 
     /// Waits until no other operation, of this or a previous process, has an intent in the job's
     /// range.
-    pub(super) async fn settle_range(
+    pub(super) async fn wait_for_range(
         &self,
         partition: &Rc<Partition>,
-        job: &Job,
+        job: &RegionJob,
     ) -> Result<(), Failure> {
-        let give_up = self.ctx.rt.now() + PATIENCE;
+        let deadline = self.ctx.rt.now() + BUSY_TIMEOUT;
         loop {
             let changed = partition.changed().notified();
-            let Some(process) = self.in_the_way(partition, job) else { return Ok(()) };
+            let Some(process) = self.blocking_process(partition, job) else { return Ok(()) };
             let failure = if process == self.process() {
-                error::of_region(RegionRefusal::Overlap)
+                error::from_region(RegionRejection::Overlap)
             } else {
-                match self.settle(partition, process).await {
+                match self.recover_process(partition, process).await {
                     Ok(()) => continue,
                     Err(failure) if failure.kind() == Code::BfsUnavailable => return Err(failure),
                     Err(failure) => failure,
                 }
             };
-            if self.ctx.rt.now() >= give_up {
+            if self.ctx.rt.now() >= deadline {
                 return Err(failure);
             }
             // Check again after either a change or the timeout.
-            let _ = self.ctx.rt.timeout(ASK_AGAIN, changed).await;
+            let _ = self.ctx.rt.timeout(FENCE_POLL_INTERVAL, changed).await;
         }
     }
 
-    fn in_the_way(&self, partition: &Partition, job: &Job) -> Option<ProcessId> {
+    fn blocking_process(&self, partition: &Partition, job: &RegionJob) -> Option<ProcessId> {
         let state = partition.state();
-        let region = state.regions.get(job.order.id)?;
-        let overlapping = region.intents().values().find(|i| i.range.overlaps(job.order.range));
-        let same = region.stages().get(&job.order.op).map(|stage| stage.process);
+        let region = state.regions.get(job.request.id)?;
+        let overlapping = region.intents().values().find(|i| i.range.overlaps(job.request.range));
+        let same = region.stages().get(&job.request.op).map(|stage| stage.process);
         let same = same.filter(|process| *process != self.process());
         overlapping.map(|intent| intent.process).or(same).or_else(|| {
             // Placeholders of another prestage do not count as buffered data, because that prestage
             // may have died with its process.
-            let Range { start, end } = job.order.range;
-            let is_stage = job.order.residency == Kind::Prestage;
-            let pieces = region.fragments().pieces(start, end).filter(|_| is_stage);
-            let mut stages = pieces.filter_map(|piece| match piece.place {
-                Place::Placeholder(local) => region.stages().iter().find(|(_, s)| s.local == local),
+            let Range { start, end } = job.request.range;
+            let is_stage = job.request.residency == Kind::Prestage;
+            let extents = region.fragments().extents(start, end).filter(|_| is_stage);
+            let mut stages = extents.filter_map(|extent| match extent.location {
+                ExtentLocation::Placeholder(local) => {
+                    region.stages().iter().find(|(_, s)| s.local == local)
+                }
                 _ => None,
             });
-            let other = stages.find(|(op, _)| **op != job.order.op);
+            let other = stages.find(|(op, _)| **op != job.request.op);
             other.map(|(_, stage)| stage.process)
         })
     }

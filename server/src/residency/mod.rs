@@ -48,12 +48,12 @@ use bb_cluster::ClusterMap;
 use bb_pgio::{Limits, PgIo, View};
 use bb_proto::{Code, Failure, Kind, ServiceClass};
 use bb_runtime::sync::Semaphore;
-use bb_transport::{Incoming, Response, Vitals};
+use bb_transport::{Incoming, LoadReport, Response};
 
 pub use self::partitions::Partitions;
 use crate::context::{Context, Shared};
 use crate::files::opens::FileLocks;
-use crate::files::{FileService, Parts};
+use crate::files::{FileContext, FileService};
 use crate::partition::region::mutation::{RegionMutation, RegionOutcome};
 use crate::partition::{Mutation, Partition};
 use crate::process_id::ProcessId;
@@ -61,18 +61,18 @@ use crate::process_id::ProcessId;
 /// Residency may hold the buffer pool's size divided by this number while it waits for more
 /// buffers. That is small enough never to starve other users. See invariant 14 (no deadlock when
 /// full).
-const POOL_SHARE: u64 = 8;
+const POOL_DIVISOR: u64 = 8;
 /// Minimum buffer budget: enough for two batches.
 const BUDGET_BYTES_MIN: u64 = 10 << 20;
 /// Interval between scans for intents of previous primaries.
-const PREDECESSOR_INTERVAL: Duration = Duration::from_secs(1);
+const INTENT_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between scans for cached descriptors of files that were deleted out of band.
-const DELETED_INTERVAL: Duration = Duration::from_secs(5);
+const DELETED_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The residency operations of a node.
 pub struct Residency {
     ctx: Context,
-    parts: Parts,
+    file_ctx: FileContext,
     partitions: Rc<dyn Partitions>,
     files: Rc<FileService>,
     /// I/O for the reads of a sync. A sync frees space, so it may use the reclaim reserves.
@@ -82,27 +82,27 @@ pub struct Residency {
     /// Buffer budget of sync, prestage and packing, in bytes.
     budget: Semaphore,
     /// Buffer budget of read-through, in bytes.
-    passing: Semaphore,
-    jobs: region_request::Jobs,
+    read_through_budget: Semaphore,
+    jobs: region_request::RegionJobs,
     file_jobs: file_jobs::FileJobs,
     /// Allows one operation per file at a time.
-    turns: FileLocks,
+    job_locks: FileLocks,
     /// Sequence number of the last parity group that this process wrote.
     pg_sequence: Cell<u32>,
     /// Processes known to be fenced.
-    gone: RefCell<BTreeSet<ProcessId>>,
+    fenced: RefCell<BTreeSet<ProcessId>>,
     started: Cell<bool>,
 }
 
 /// The server's own view of the cluster.
-struct OwnView(Rc<Shared>);
+struct ServerView(Rc<Shared>);
 
-impl View for OwnView {
+impl View for ServerView {
     fn map(&self) -> Rc<ClusterMap> {
         self.0.map()
     }
 
-    fn seen(&self, _vitals: Vitals) {}
+    fn observe_load(&self, _load: LoadReport) {}
 
     fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>> {
         Box::pin(std::future::ready(()))
@@ -113,24 +113,24 @@ impl Residency {
     /// Creates the service with no jobs.
     pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
         let io = |class| {
-            let view: Rc<dyn View> = Rc::new(OwnView(ctx.shared.clone()));
+            let view: Rc<dyn View> = Rc::new(ServerView(ctx.shared.clone()));
             let limits = Limits { class, ..Limits::default() };
             PgIo::new(ctx.rt.clone(), ctx.pool.clone(), ctx.caller.clone(), view, limits)
         };
-        let budget = (ctx.pool.stats().total_bytes / POOL_SHARE).max(BUDGET_BYTES_MIN);
+        let budget = (ctx.pool.stats().total_bytes / POOL_DIVISOR).max(BUDGET_BYTES_MIN);
         Rc::new(Self {
-            parts: Parts::from(&ctx),
+            file_ctx: FileContext::from(&ctx),
             partitions,
             files,
             reads: io(ServiceClass::Reclaim),
             writes: io(ServiceClass::Background),
             budget: Semaphore::new(budget),
-            passing: Semaphore::new(budget),
-            jobs: region_request::Jobs::default(),
+            read_through_budget: Semaphore::new(budget),
+            jobs: region_request::RegionJobs::default(),
             file_jobs: file_jobs::FileJobs::default(),
-            turns: FileLocks::default(),
+            job_locks: FileLocks::default(),
             pg_sequence: Cell::new(0),
-            gone: RefCell::default(),
+            fenced: RefCell::default(),
             started: Cell::new(false),
             ctx,
         })
@@ -150,16 +150,16 @@ impl Residency {
         let this = self.clone();
         self.ctx.rt.spawn(async move {
             loop {
-                this.settle_predecessors().await;
-                this.ctx.rt.sleep(PREDECESSOR_INTERVAL).await;
+                this.recover_intents().await;
+                this.ctx.rt.sleep(INTENT_SCAN_INTERVAL).await;
             }
         });
         let this = self.clone();
-        self.ctx.rt.spawn(async move { this.pack_when_crowded().await });
+        self.ctx.rt.spawn(async move { this.pack_loop().await });
         let (rt, bfs) = (self.ctx.rt.clone(), self.ctx.bfs.clone());
         self.ctx.rt.spawn(async move {
             loop {
-                rt.sleep(DELETED_INTERVAL).await;
+                rt.sleep(DELETED_SCAN_INTERVAL).await;
                 // If no thread is available, the next scan does it.
                 let _ = bfs.release_deleted().await;
             }
@@ -201,12 +201,12 @@ impl Residency {
 
     /// Like `change`, but retries while the log is full. For mutations that must not be left
     /// undone.
-    async fn change_for_sure(
+    async fn change_with_retry(
         &self,
         partition: &Rc<Partition>,
         mutation: RegionMutation,
     ) -> Result<RegionOutcome, Failure> {
-        let mut pause = Duration::from_millis(10);
+        let mut backoff = Duration::from_millis(10);
         for _ in 0..60 {
             match self.change(partition, mutation.clone()).await {
                 Err(failure) if failure.kind() == Code::Busy => {
@@ -217,8 +217,8 @@ impl Residency {
                 }
                 result => return result,
             }
-            self.ctx.rt.sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_secs(1));
+            self.ctx.rt.sleep(backoff).await;
+            backoff = (backoff * 2).min(Duration::from_secs(1));
         }
         self.change(partition, mutation).await
     }

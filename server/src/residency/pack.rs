@@ -9,30 +9,30 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_erasure::Geometry;
-use bb_pgio::{Sealed, Shape, chunk_log2_for};
+use bb_pgio::{PgLayout, Sealed, chunk_log2_for};
 use bb_proto::{Failure, Fid, Fragment, OpId, PG_DATA_BYTES_MAX, PgId, TruncateEpoch};
 use bb_runtime::{Buf, BufMut};
 use futures_util::stream::{self, StreamExt};
 
-use super::group::Contents;
+use super::group::GroupContents;
 use super::{Residency, error};
 use crate::partition::Partition;
 use crate::partition::pg::mutation::InlineBytes;
-use crate::partition::region::fragment_map::Place;
-use crate::partition::region::is_packed;
+use crate::partition::region::fragment_map::ExtentLocation;
+use crate::partition::region::is_packable;
 use crate::partition::region::mutation::RegionId;
 
 /// Maximum number of groups packed into one. The commit lists each of them.
 const GROUPS_MAX: usize = 2048;
 /// Maximum number of new groups in flight.
-const NEW_AT_ONCE: usize = 2;
+const PACKS_IN_FLIGHT: usize = 2;
 /// Initial backoff after a pass that packed nothing although memory is above the high watermark.
-const PAUSE: Duration = Duration::from_millis(50);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff. It is reached with many small files that each have their own group.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// A fragment of an inline group.
-struct Small {
+struct InlineFragment {
     pg: PgId,
     offset: u64,
     bytes: InlineBytes,
@@ -44,23 +44,23 @@ struct Small {
 struct Packing {
     fid: Fid,
     epoch: TruncateEpoch,
-    parts: Vec<Small>,
+    parts: Vec<InlineFragment>,
 }
 
 impl Residency {
     /// Packs whenever inline groups exceed their high watermark. Never returns.
-    pub(super) async fn pack_when_crowded(&self) {
-        let mut pause = PAUSE;
+    pub(super) async fn pack_loop(&self) {
+        let mut backoff = BACKOFF_MIN;
         loop {
-            let woken = self.partitions.inline().crowded.notified();
-            if !self.partitions.inline().is_crowded() {
+            let woken = self.partitions.inline().high_watermark_crossed.notified();
+            if !self.partitions.inline().is_above_high_watermark() {
                 woken.await;
             }
             if self.pack_round().await > 0 {
-                pause = PAUSE;
+                backoff = BACKOFF_MIN;
             } else {
-                self.ctx.rt.sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                self.ctx.rt.sleep(backoff).await;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
             }
         }
     }
@@ -71,28 +71,29 @@ impl Residency {
         let min = self.partitions.inline().groups_min;
         let mut regions: Vec<(usize, RegionId, Rc<Partition>)> = Vec::new();
         for partition in self.partitions.all() {
-            let worth_it = regions_with_small_groups(&partition, min);
-            regions.extend(worth_it.into_iter().map(|(id, count)| (count, id, partition.clone())));
+            let candidates = regions_with_small_groups(&partition, min);
+            regions
+                .extend(candidates.into_iter().map(|(id, count)| (count, id, partition.clone())));
             // There may be many partitions.
             self.ctx.rt.yield_now().await;
         }
         regions.sort_by_key(|(count, id, _)| (std::cmp::Reverse(*count), *id));
         let packing = regions.iter().map(|(_, id, partition)| async move {
-            let mut sum = 0;
-            while self.partitions.inline().is_to_shrink() {
+            let mut total = 0;
+            while self.partitions.inline().is_above_low_watermark() {
                 match self.pack(partition, *id, min).await {
                     Ok(0) => break,
-                    Ok(bytes) => sum += bytes,
+                    Ok(bytes) => total += bytes,
                     Err(failure) => {
                         tracing::debug!(fid = %id.fid, %failure, "cannot pack inline groups");
                         break;
                     }
                 }
             }
-            sum
+            total
         });
-        let packed = stream::iter(packing).buffer_unordered(NEW_AT_ONCE);
-        packed.fold(0, |sum, bytes| async move { sum + bytes }).await
+        let packed = stream::iter(packing).buffer_unordered(PACKS_IN_FLIGHT);
+        packed.fold(0, |total, bytes| async move { total + bytes }).await
     }
 
     /// Packs inline groups of a region into one new group. Returns the number of bytes packed, or 0
@@ -101,19 +102,19 @@ impl Residency {
         &self,
         partition: &Rc<Partition>,
         id: RegionId,
-        least: usize,
+        groups_min: usize,
     ) -> Result<u64, Failure> {
         let geometry = self.stage_geometry()?;
-        let packing = Packing::gather(partition, id, geometry);
-        let Some(packing) = packing.filter(|packing| packing.groups().len() >= least) else {
+        let packing = Packing::collect(partition, id, geometry);
+        let Some(packing) = packing.filter(|packing| packing.groups().len() >= groups_min) else {
             return Ok(0);
         };
         let len = packing.len();
         let chunk = chunk_log2_for(len, packing.parts.len());
-        let shape = Shape::fit(geometry, len, chunk).coded(self.ctx.shared.map().codec);
-        let (_permit, data, parity) = self.group_buffers(&shape).await;
-        let data = packing.fill(data, shape.block_bytes());
-        let sealed = Sealed::new(shape, data, parity).map_err(|e| error::of_write(&e))?;
+        let layout = PgLayout::fit(geometry, len, chunk).with_codec(self.ctx.shared.map().codec);
+        let (_permit, data, parity) = self.group_buffers(&layout).await;
+        let data = packing.fill(data, layout.block_bytes());
+        let sealed = Sealed::new(layout, data, parity).map_err(|e| error::from_write(&e))?;
         self.write_group(partition, &sealed, &packing.contents()).await?;
         Ok(len as u64)
     }
@@ -121,32 +122,34 @@ impl Residency {
 
 impl Packing {
     /// Collects as many inline fragments as fill the blocks of one new group.
-    fn gather(partition: &Partition, id: RegionId, geometry: Geometry) -> Option<Self> {
+    fn collect(partition: &Partition, id: RegionId, geometry: Geometry) -> Option<Self> {
         let state = partition.state();
         let region = state.regions.get(id)?;
-        let full = Shape::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX);
+        let full = PgLayout::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX);
         let (mut parts, mut len) = (Vec::new(), 0);
-        for piece in region.fragments().pieces(0, u64::MAX) {
-            let Place::Pg { pg, pg_offset, state: bytes_state } = piece.place else { continue };
+        for extent in region.fragments().extents(0, u64::MAX) {
+            let ExtentLocation::Pg { pg, pg_offset, state: bytes_state } = extent.location else {
+                continue;
+            };
             let group = state.pgs.get(pg);
-            let piece_len = piece.len as usize;
-            if group.inline.is_empty() || !is_packed(bytes_state) {
+            let extent_len = extent.len as usize;
+            if group.inline.is_empty() || !is_packable(bytes_state) {
                 continue;
             }
-            if len + piece_len > full || parts.len() == GROUPS_MAX {
+            if len + extent_len > full || parts.len() == GROUPS_MAX {
                 break;
             }
-            len += piece_len;
-            parts.push(Small {
+            len += extent_len;
+            parts.push(InlineFragment {
                 pg: group.descriptor.pg,
-                offset: piece.offset,
+                offset: extent.offset,
                 bytes: group.inline.clone(),
                 from: pg_offset as usize,
-                len: piece_len,
+                len: extent_len,
             });
         }
-        let room = whole_blocks(geometry, len);
-        while len > room {
+        let capacity = whole_blocks(geometry, len);
+        while len > capacity {
             len -= parts.pop()?.len;
         }
         Some(Self { fid: id.fid, epoch: region.epoch(), parts })
@@ -185,7 +188,7 @@ impl Packing {
         blocks.into_iter().map(fill).collect()
     }
 
-    fn contents(&self) -> Contents {
+    fn contents(&self) -> GroupContents {
         let mut fragments: Vec<Fragment> = Vec::new();
         let mut at = 0;
         for part in &self.parts {
@@ -196,7 +199,7 @@ impl Packing {
             }
             at += len;
         }
-        Contents {
+        GroupContents {
             fid: self.fid,
             epoch: self.epoch,
             stage: OpId(0),
@@ -208,10 +211,10 @@ impl Packing {
 
 /// The regions of the files that have at least `groups_min` inline groups in a partition, each with
 /// its file's count.
-fn regions_with_small_groups(partition: &Partition, least: usize) -> Vec<(RegionId, usize)> {
+fn regions_with_small_groups(partition: &Partition, groups_min: usize) -> Vec<(RegionId, usize)> {
     let state = partition.state();
     let regions = |(fid, count)| state.regions.of_file(fid).map(move |id| (id, count));
-    state.pgs.small().files(least).flat_map(regions).collect()
+    state.pgs.inline_counts().files(groups_min).flat_map(regions).collect()
 }
 
 /// The largest size up to `len` that fills N blocks of a power-of-two size. Returns `len` if it is
@@ -226,11 +229,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_group_has_full_blocks_where_there_is_enough() {
+    fn packed_group_has_full_blocks_if_there_is_enough_data() {
         let geometry = Geometry::new(2, 1).expect("valid");
         let cases = [(5000, 5000), (8192, 8192), (336 << 10, 256 << 10), (3 << 20, 2 << 20)];
-        for (len, room) in cases {
-            assert_eq!(whole_blocks(geometry, len), room);
+        for (len, capacity) in cases {
+            assert_eq!(whole_blocks(geometry, len), capacity);
         }
     }
 }

@@ -12,48 +12,48 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_erasure::Geometry;
-use bb_pgio::{Sealed, Shape, chunk_log2_for};
+use bb_pgio::{PgLayout, Sealed, chunk_log2_for};
 use bb_proto::meta::{FileStat, FileState, RegionOperationReply};
 use bb_proto::{Code, Failure, Fragment, Kind, PG_DATA_BYTES_MAX};
 use bb_runtime::{Buf, BufMut};
 use futures_util::stream::{self, StreamExt};
 
-use super::group::Contents;
-use super::region_request::Job;
+use super::group::GroupContents;
+use super::region_request::RegionJob;
 use super::{Residency, error};
 use crate::partition::Partition;
-use crate::partition::region::fragment_map::Place;
-use crate::partition::region::mutation::{Range, RegionMutation, RegionOutcome, RegionRefusal};
+use crate::partition::region::fragment_map::ExtentLocation;
+use crate::partition::region::mutation::{Range, RegionMutation, RegionOutcome, RegionRejection};
 
 /// Maximum number of groups in flight per region.
-const GROUPS_AT_ONCE: usize = 2;
+const GROUPS_IN_FLIGHT: usize = 2;
 /// Space taken by the smallest group, without parity.
 const GROUP_BYTES_MIN: u64 = 4096;
 /// How long a group write is retried if too few devices have space. An unresponsive device is
 /// avoided for about a second.
-const ROOM_PATIENCE: Duration = Duration::from_secs(3);
-const ROOM_PAUSE: Duration = Duration::from_millis(200);
+const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
+const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Residency {
-    pub(super) async fn stage(
+    pub(super) async fn prestage(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
     ) -> Result<RegionOperationReply, Failure> {
-        let (id, op) = (job.order.id, job.order.op);
-        self.settle_range(partition, job).await?;
+        let (id, op) = (job.request.id, job.request.op);
+        self.wait_for_range(partition, job).await?;
         self.open_region(job, partition).await?;
         let begin = RegionMutation::StageBegin {
             id,
             op,
             process: self.process(),
-            range: job.order.range,
-            epoch: job.order.epoch,
+            range: job.request.range,
+            epoch: job.request.epoch,
         };
         match self.change(partition, begin).await? {
             RegionOutcome::Bytes(0) => return Ok(RegionOperationReply::default()),
             RegionOutcome::Bytes(_) => {}
-            RegionOutcome::Refused(refusal) => return Err(error::of_region(refusal)),
+            RegionOutcome::Rejected(rejection) => return Err(error::from_region(rejection)),
             _ => {
                 return Err(Failure::new(
                     Code::Unknown,
@@ -63,37 +63,39 @@ impl Residency {
         }
         let result = self.stage_all(job, partition).await;
         let end = RegionMutation::StageEnd { id, op };
-        match self.change_for_sure(partition, end).await? {
-            RegionOutcome::Refused(refusal) if refusal != RegionRefusal::UnknownOperation => {
-                result.and(Err(error::of_region(refusal)))
+        match self.change_with_retry(partition, end).await? {
+            RegionOutcome::Rejected(rejection)
+                if rejection != RegionRejection::UnknownOperation =>
+            {
+                result.and(Err(error::from_region(rejection)))
             }
             _ => result.map(|bytes| RegionOperationReply { bytes, dirty_again: 0 }),
         }
     }
 
     /// Opens the region with the file's region size and epoch, if it is not open yet.
-    async fn open_region(&self, job: &Job, partition: &Rc<Partition>) -> Result<(), Failure> {
-        let id = job.order.id;
+    async fn open_region(&self, job: &RegionJob, partition: &Rc<Partition>) -> Result<(), Failure> {
+        let id = job.request.id;
         let known = partition.state().regions.get(id).map(|region| self.check_epoch(job, region));
         if let Some(check) = known {
             return check;
         }
         // A delayed request may refer to a file that was dropped long ago. Reopening its region
         // would leak it.
-        let ask = FileStat { fid: id.fid.into(), counts: false, truncates_after: None };
-        let file: FileState = self.parts.ask_file(Kind::FileStat, id.fid, &ask).await?;
+        let query = FileStat { fid: id.fid.into(), counts: false, truncates_after: None };
+        let file: FileState = self.file_ctx.call_file(Kind::FileStat, id.fid, &query).await?;
         if !file.known {
-            return Err(error::of_region(RegionRefusal::Dropped));
+            return Err(error::from_region(RegionRejection::Dropped));
         }
-        let (region_log2, epoch) = (job.order.region_log2, job.order.epoch);
+        let (region_log2, epoch) = (job.request.region_log2, job.request.epoch);
         let open = RegionMutation::Truncate { id, region_log2, epoch, size: u64::MAX, done: true };
         match self.change(partition, open).await? {
-            RegionOutcome::Refused(refusal) => Err(error::of_region(refusal)),
+            RegionOutcome::Rejected(rejection) => Err(error::from_region(rejection)),
             _ => Ok(()),
         }
     }
 
-    async fn stage_all(&self, job: &Job, partition: &Rc<Partition>) -> Result<u64, Failure> {
+    async fn stage_all(&self, job: &RegionJob, partition: &Rc<Partition>) -> Result<u64, Failure> {
         let window = window_of(self.stage_geometry()?);
         let failure: RefCell<Option<Failure>> = RefCell::default();
         let stage = |range: Range| {
@@ -110,8 +112,8 @@ impl Residency {
             }
         };
         let ranges = windows(job, partition, window);
-        let counts = stream::iter(ranges).map(stage).buffer_unordered(GROUPS_AT_ONCE);
-        let bytes = counts.fold(0, |sum, bytes| async move { sum + bytes }).await;
+        let counts = stream::iter(ranges).map(stage).buffer_unordered(GROUPS_IN_FLIGHT);
+        let bytes = counts.fold(0, |total, bytes| async move { total + bytes }).await;
         failure.into_inner().map_or(Ok(bytes), Err)
     }
 
@@ -131,12 +133,12 @@ impl Residency {
     /// planned.
     async fn stage_range(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
         range: Range,
     ) -> Result<u64, Failure> {
         let (mut start, mut bytes) = (range.start, 0);
-        let mut give_up = None;
+        let mut deadline = None;
         while start < range.end {
             let geometry = self.stage_geometry()?;
             let window = window_of(geometry);
@@ -145,13 +147,13 @@ impl Residency {
                 Ok(staged) => {
                     bytes += staged;
                     start = end;
-                    give_up = None;
+                    deadline = None;
                 }
                 Err(failure) if matches!(failure.kind(), Code::NoSpace | Code::Busy) => {
                     // Devices of the group may have failed or stopped responding. Soon either the
                     // map shows that or they are back.
-                    let until = *give_up.get_or_insert(self.ctx.rt.now() + ROOM_PATIENCE);
-                    self.ctx.rt.sleep(ROOM_PAUSE).await;
+                    let until = *deadline.get_or_insert(self.ctx.rt.now() + NO_SPACE_TIMEOUT);
+                    self.ctx.rt.sleep(NO_SPACE_RETRY_INTERVAL).await;
                     let shrank = self.stage_geometry()?.total() < geometry.total();
                     if !shrank && self.ctx.rt.now() >= until {
                         return Err(failure);
@@ -166,7 +168,7 @@ impl Residency {
     /// Prestages one range as one group. Returns the number of file bytes in the range.
     async fn stage_group(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
         geometry: Geometry,
         range: Range,
@@ -174,10 +176,10 @@ impl Residency {
         job.check_cancelled()?;
         self.check_bfs(job, partition).await?;
         let len = usize::try_from(range.end - range.start).unwrap_or(PG_DATA_BYTES_MAX);
-        let shape =
-            Shape::fit(geometry, len, chunk_log2_for(len, 1)).coded(self.ctx.shared.map().codec);
-        let block = shape.block_bytes();
-        let (_permit, data, parity) = self.group_buffers(&shape).await;
+        let layout = PgLayout::fit(geometry, len, chunk_log2_for(len, 1))
+            .with_codec(self.ctx.shared.map().codec);
+        let block = layout.block_bytes();
+        let (_permit, data, parity) = self.group_buffers(&layout).await;
         let mut filled: Vec<Buf> = Vec::with_capacity(data.len());
         let mut used = 0;
         for (index, buffer) in data.into_iter().enumerate() {
@@ -192,12 +194,12 @@ impl Residency {
         if used == 0 {
             return Ok(0);
         }
-        let sealed = Sealed::new(shape, filled, parity).map_err(|e| error::of_write(&e))?;
+        let sealed = Sealed::new(layout, filled, parity).map_err(|e| error::from_write(&e))?;
         let len = u32::try_from(used).expect("a group's size fits 32 bits");
-        let contents = Contents {
-            fid: job.order.id.fid,
-            epoch: job.order.epoch,
-            stage: job.order.op,
+        let contents = GroupContents {
+            fid: job.request.id.fid,
+            epoch: job.request.epoch,
+            stage: job.request.op,
             packed: Vec::new(),
             fragments: vec![Fragment { offset: range.start, pg_offset: 0, len }],
         };
@@ -208,7 +210,7 @@ impl Residency {
     /// Reads up to `wanted` bytes of the file into a block and pads it with zeros.
     async fn read_block(
         &self,
-        job: &Job,
+        job: &RegionJob,
         at: u64,
         mut buffer: BufMut,
         block: usize,
@@ -217,7 +219,7 @@ impl Residency {
         let mut got = 0;
         if wanted > 0 {
             buffer.set_len(wanted);
-            let read = self.ctx.bfs.read(&job.order.binding, at, buffer).await;
+            let read = self.ctx.bfs.read(&job.request.bfs_handle, at, buffer).await;
             let (filled, count) = error::confirm(&*self.ctx.bfs, read, "read").await?;
             (buffer, got) = (filled, count.min(wanted));
         }
@@ -229,38 +231,39 @@ impl Residency {
 
 /// Maximum number of data bytes in a group.
 fn window_of(geometry: Geometry) -> u64 {
-    Shape::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
+    PgLayout::full(geometry, 14).data_bytes().min(PG_DATA_BYTES_MAX) as u64
 }
 
 /// Splits the ranges under the job's placeholders at multiples of the group size. Separate ranges
 /// share one group, including the data between them, if that takes at most twice the space of one
 /// group per range.
-fn windows(job: &Job, partition: &Partition, window: u64) -> Vec<Range> {
+fn windows(job: &RegionJob, partition: &Partition, window: u64) -> Vec<Range> {
     let state = partition.state();
-    let Some(region) = state.regions.get(job.order.id) else { return Vec::new() };
-    let Some(stage) = region.stages().get(&job.order.op) else { return Vec::new() };
-    let Range { start, end } = job.order.range;
-    let ours = region
+    let Some(region) = state.regions.get(job.request.id) else { return Vec::new() };
+    let Some(stage) = region.stages().get(&job.request.op) else { return Vec::new() };
+    let Range { start, end } = job.request.range;
+    let placeholders = region
         .fragments()
-        .pieces(start, end)
-        .filter(|piece| piece.place == Place::Placeholder(stage.local));
+        .extents(start, end)
+        .filter(|extent| extent.location == ExtentLocation::Placeholder(stage.local));
     let mut ranges: Vec<Range> = Vec::new();
-    let mut apart_bytes = 0;
-    for piece in ours {
-        let mut at = piece.offset;
-        while at < piece.end() {
-            let to = piece.end().min((at / window + 1) * window);
+    let mut separate_bytes = 0;
+    for extent in placeholders {
+        let mut at = extent.offset;
+        while at < extent.end() {
+            let to = extent.end().min((at / window + 1) * window);
             let bytes = (to - at).max(GROUP_BYTES_MIN);
-            apart_bytes += bytes;
+            separate_bytes += bytes;
             match ranges.last_mut() {
                 Some(last)
-                    if last.start / window == at / window && to - last.start <= 2 * apart_bytes =>
+                    if last.start / window == at / window
+                        && to - last.start <= 2 * separate_bytes =>
                 {
                     last.end = to;
                 }
                 _ => {
                     ranges.push(Range { start: at, end: to });
-                    apart_bytes = bytes;
+                    separate_bytes = bytes;
                 }
             }
             at = to;

@@ -10,19 +10,19 @@ use bb_proto::meta::{RegionOperation, RegionOperationReply, Residency as Kind, d
 use bb_proto::{Code, Failure, partition_of};
 use bb_transport::{Incoming, Response};
 
-use super::region_request::{Job, Order};
+use super::region_request::{RegionJob, RegionRequest};
 use super::{Residency, error};
 use crate::partition::Partition;
 use crate::partition::region::Region;
 use crate::partition::region::mutation::{PurgeMode, RegionMutation, RegionOutcome};
 
 /// How long a region waits for a conflicting operation before it fails with `Busy`.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The value of a [`Code::Busy`] failure that means: the job is still running, send the request
 /// again.
-pub(super) const UNDER_WAY: u64 = 1;
+pub(super) const STILL_RUNNING: u64 = 1;
 /// How long a request waits for the result if the caller gives no deadline.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const REPLY_WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl Residency {
     pub(super) async fn serve_region(
@@ -31,17 +31,17 @@ impl Residency {
         request: &Incoming,
     ) -> Result<Response, Failure> {
         check_server(&request.peer)?;
-        let wanted: RegionOperation = decode(&request.body)?;
-        let order = Order::new(&wanted)?;
+        let message: RegionOperation = decode(&request.body)?;
+        let region_request = RegionRequest::new(&message)?;
         let count = self.ctx.shared.map().partition_count();
-        if partition_of(order.id.fid, order.id.region, count) != partition.id() {
+        if partition_of(region_request.id.fid, region_request.id.region, count) != partition.id() {
             return Err(Failure::new(Code::Invalid, "the region belongs to another partition"));
         }
-        if wanted.cancel {
-            self.jobs.cancel(order.key());
+        if message.cancel {
+            self.jobs.cancel(region_request.key());
             return Ok(Response::body(encode(&RegionOperationReply::default())));
         }
-        let (job, is_new) = self.jobs.join(order);
+        let (job, is_new) = self.jobs.join(region_request);
         if is_new {
             let (this, job) = (self.clone(), job.clone());
             // Run the job as its own task. Once a BFS write is in flight, only a crash may stop the
@@ -53,28 +53,29 @@ impl Residency {
         }
         // Wait a little less than the caller does, so that it learns that the job is still running.
         let limit = match request.header.deadline_ms {
-            0 => ANSWER_MAX,
+            0 => REPLY_WAIT_MAX,
             ms => Duration::from_millis(u64::from(ms)) * 3 / 4,
         };
         let result = self.ctx.rt.timeout(limit, job.result()).await;
-        let under_way =
-            |_| Failure::new(Code::Busy, "the operation is still running").with_value(UNDER_WAY);
-        let reply = result.map_err(under_way)??;
+        let still_running = |_| {
+            Failure::new(Code::Busy, "the operation is still running").with_value(STILL_RUNNING)
+        };
+        let reply = result.map_err(still_running)??;
         Ok(Response::body(encode(&reply)))
     }
 
     async fn run(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
     ) -> Result<RegionOperationReply, Failure> {
-        if job.order.range.start >= job.order.range.end {
+        if job.request.range.start >= job.request.range.end {
             return Ok(RegionOperationReply::default());
         }
         self.check_bfs(job, partition).await?;
-        match job.order.residency {
+        match job.request.residency {
             Kind::Sync => self.sync(job, partition).await,
-            Kind::Prestage => self.stage(job, partition).await,
+            Kind::Prestage => self.prestage(job, partition).await,
             Kind::Purge => self.purge(job, partition, PurgeMode::Clean).await,
             Kind::PurgeDirty => self.purge(job, partition, PurgeMode::All).await,
             _ => Err(Failure::new(Code::Invalid, "the operation does not apply to a region")),
@@ -86,39 +87,39 @@ impl Residency {
     /// because there is no other copy to read.
     pub(super) async fn check_bfs(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
     ) -> Result<(), Failure> {
         let Err(error) = self.ctx.bfs.check().await else { return Ok(()) };
         if Mutant::DropDirtyUnmounted.is_active() {
             self.purge(job, partition, PurgeMode::All).await?;
         }
-        Err(error::of_bfs(&error, "checking the marker file"))
+        Err(error::from_bfs(&error, "checking the marker file"))
     }
 
     async fn purge(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
         mode: PurgeMode,
     ) -> Result<RegionOperationReply, Failure> {
-        let (id, range) = (job.order.id, job.order.range);
+        let (id, range) = (job.request.id, job.request.range);
         match self.change(partition, RegionMutation::Purge { id, range, mode }).await? {
             RegionOutcome::Bytes(bytes) => Ok(RegionOperationReply { bytes, dirty_again: 0 }),
-            RegionOutcome::Refused(refusal) => Err(error::of_region(refusal)),
+            RegionOutcome::Rejected(rejection) => Err(error::from_region(rejection)),
             _ => Err(Failure::new(Code::Unknown, "internal error: unexpected outcome of a purge")),
         }
     }
 
     /// Checks that the region is at the request's truncate epoch. The request's size is valid only
     /// in that epoch.
-    pub(super) fn check_epoch(&self, job: &Job, region: &Region) -> Result<(), Failure> {
+    pub(super) fn check_epoch(&self, job: &RegionJob, region: &Region) -> Result<(), Failure> {
         let epoch = region.epoch();
-        if epoch > job.order.epoch {
+        if epoch > job.request.epoch {
             let failure = Failure::new(Code::OldTruncateEpoch, "the file was truncated");
             return Err(failure.with_value(epoch.0));
         }
-        if epoch < job.order.epoch {
+        if epoch < job.request.epoch {
             return Err(Failure::new(
                 Code::Busy,
                 "the region has not applied the latest truncate yet",
@@ -134,17 +135,17 @@ impl Residency {
         partition: &Partition,
         mut ready: impl FnMut() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let give_up = self.ctx.rt.now() + PATIENCE;
+        let deadline = self.ctx.rt.now() + BUSY_TIMEOUT;
         loop {
             let changed = partition.changed().notified();
             match ready() {
                 Err(failure) if failure.kind() == Code::Busy => {
                     let now = self.ctx.rt.now();
-                    if now >= give_up {
+                    if now >= deadline {
                         return Err(failure);
                     }
                     // Check again after either a change or the timeout.
-                    let _ = self.ctx.rt.timeout(give_up.since(now), changed).await;
+                    let _ = self.ctx.rt.timeout(deadline.since(now), changed).await;
                 }
                 result => return result,
             }

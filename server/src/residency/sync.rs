@@ -25,69 +25,69 @@ use bb_runtime::{Buf, BufMut};
 use bb_transport::Outgoing;
 use futures_util::stream::{self, StreamExt};
 
-use super::batch::{BATCH_BYTES, Batch, Part, Read, Round, runs, written};
-use super::region_request::Job;
+use super::batch::{BATCH_BYTES, Batch, PgRead, Round, SyncExtent, runs, written};
+use super::region_request::RegionJob;
 use super::{Residency, error};
 use crate::bfs::Writer;
 use crate::partition::Partition;
 use crate::partition::region::Region;
-use crate::partition::region::fragment_map::{PgRef, Piece, Place};
+use crate::partition::region::fragment_map::{ExtentLocation, MappedExtent, PgRef};
 use crate::partition::region::mutation::{
-    Range, RegionMutation, RegionOutcome, RegionRefusal, Written,
+    Range, RegionMutation, RegionOutcome, RegionRejection, Written,
 };
 use crate::partition::state::PartitionState;
 
 /// Maximum number of fragments per round. Each takes 40 bytes in the end record, which is limited
 /// to 256 KiB.
-const ROUND_PARTS: usize = 4_096;
+const ROUND_EXTENTS_MAX: usize = 4_096;
 /// Maximum number of bytes per round. Larger rounds need fewer fsyncs but log their progress less
 /// often.
 const ROUND_BYTES: u64 = 256 << 20;
 /// Maximum number of batches in flight per region.
-const BATCHES_AT_ONCE: usize = 3;
+const BATCHES_IN_FLIGHT: usize = 3;
 /// Maximum number of reads in flight per batch.
-const READS_AT_ONCE: usize = 8;
+const READS_IN_FLIGHT: usize = 8;
 /// Timeout of a request to a parity group's home partition.
-const HOME_DEADLINE: std::time::Duration = std::time::Duration::from_secs(10);
+const HOME_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The progress of a round.
-struct Progress {
+struct RoundProgress {
     stop: Cell<bool>,
     /// The first error that stopped the round, such as a BFS error. No data of the round becomes
     /// clean.
     failure: RefCell<Option<Failure>>,
     /// The first error in reading a parity group. That data stays dirty, and the rest of the round
     /// continues.
-    unread: RefCell<Option<Failure>>,
-    written: RefCell<Vec<Part>>,
+    read_failure: RefCell<Option<Failure>>,
+    written: RefCell<Vec<SyncExtent>>,
 }
 
 impl Residency {
     pub(super) async fn sync(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
     ) -> Result<RegionOperationReply, Failure> {
         let result = self.sync_rounds(job, partition).await;
         // The descriptor for region 0 is still needed at the end of the sync session.
-        if job.order.id.region != RegionIndex(0) {
+        if job.request.id.region != RegionIndex(0) {
             // If this fails, no descriptor is open.
-            let _ = self.ctx.bfs.release(&job.order.binding).await;
+            let _ = self.ctx.bfs.release(&job.request.bfs_handle).await;
         }
         result
     }
 
     async fn sync_rounds(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
     ) -> Result<RegionOperationReply, Failure> {
-        let Range { mut start, end } = job.order.range;
+        let Range { mut start, end } = job.request.range;
         let mut reply = RegionOperationReply::default();
-        let mut unread = None;
+        let mut read_failure = None;
         loop {
             job.check_cancelled()?;
-            self.settle_range(partition, job).await?;
+            self.wait_for_range(partition, job).await?;
             let next = self.next_round(job, partition, Range { start, end }).await?;
             let Some(range) = next else { break };
             let result = self.round(job, partition, range).await?;
@@ -96,25 +96,25 @@ impl Residency {
             if let Some(failure) = result.failure {
                 return Err(failure);
             }
-            unread = unread.or(result.unread);
-            start = result.cut_at.unwrap_or(range.end);
+            read_failure = read_failure.or(result.read_failure);
+            start = result.resume_at.unwrap_or(range.end);
         }
-        unread.map_or(Ok(reply), Err)
+        read_failure.map_or(Ok(reply), Err)
     }
 
     /// Returns the next dirty range. Waits while the region is being truncated.
     async fn next_round(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Partition,
         range: Range,
     ) -> Result<Option<Range>, Failure> {
         let next = || {
             let state = partition.state();
-            let Some(region) = state.regions.get(job.order.id) else { return Ok(None) };
-            let Some(round) = round_in(region, range) else { return Ok(None) };
+            let Some(region) = state.regions.get(job.request.id) else { return Ok(None) };
+            let Some(round) = next_dirty_range(region, range) else { return Ok(None) };
             if region.truncating().is_some() {
-                return Err(error::of_region(RegionRefusal::Truncating));
+                return Err(error::from_region(RegionRejection::Truncating));
             }
             self.check_epoch(job, region)?;
             Ok(Some(round))
@@ -124,15 +124,15 @@ impl Residency {
 
     async fn round(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
         range: Range,
     ) -> Result<RoundResult, Failure> {
-        let (id, op) = (job.order.id, job.order.op);
+        let (id, op) = (job.request.id, job.request.op);
         let writer = self.ctx.shared.writers.begin(id.fid);
         let begin = RegionMutation::SyncBegin { id, op, process: self.process(), range };
         if Mutant::SyncWithoutIntent.is_active() {
-            let round = round_of(&partition.state(), job, range, FragmentState::Dirty);
+            let round = collect_round(&partition.state(), job, range, FragmentState::Dirty);
             let progress = self.write_round(job, partition, &round, FragmentState::Dirty).await;
             self.change(partition, begin).await?;
             return self.end_round(job, partition, &writer, &round, progress).await;
@@ -140,7 +140,7 @@ impl Residency {
         match self.change(partition, begin).await? {
             RegionOutcome::Bytes(0) => return Ok(RoundResult::default()),
             RegionOutcome::Bytes(_) => {}
-            RegionOutcome::Refused(refusal) => return Err(error::of_region(refusal)),
+            RegionOutcome::Rejected(rejection) => return Err(error::from_region(rejection)),
             _ => {
                 return Err(Failure::new(
                     Code::Unknown,
@@ -150,15 +150,15 @@ impl Residency {
         }
         let epoch = match partition.state().regions.get(id) {
             Some(region) => self.check_epoch(job, region),
-            None => Err(error::of_region(RegionRefusal::Dropped)),
+            None => Err(error::from_region(RegionRejection::Dropped)),
         };
         if let Err(failure) = epoch {
             // The file was truncated between planning and the intent, so the request's size is
             // stale.
-            let progress = Progress::failed(failure);
+            let progress = RoundProgress::failed(failure);
             return self.end_round(job, partition, &writer, &Round::default(), progress).await;
         }
-        let round = round_of(&partition.state(), job, range, FragmentState::Pending);
+        let round = collect_round(&partition.state(), job, range, FragmentState::Pending);
         let progress = self.write_round(job, partition, &round, FragmentState::Pending).await;
         self.end_round(job, partition, &writer, &round, progress).await
     }
@@ -166,36 +166,37 @@ impl Residency {
     /// Fsyncs the file and logs which fragments became clean. If the BFS failed, none did.
     async fn end_round(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
         writer: &Writer,
         round: &Round,
-        progress: Progress,
+        progress: RoundProgress,
     ) -> Result<RoundResult, Failure> {
-        let (id, op) = (job.order.id, job.order.op);
+        let (id, op) = (job.request.id, job.request.op);
         let mut failure = progress.failure.into_inner();
         let late = Mutant::CleanBeforeBfsFsync.is_active();
         if failure.is_none() && !late {
             failure = self.fsync(job, writer).await.err();
         }
-        let mut parts = progress.written.into_inner();
-        parts.sort_unstable_by_key(|part| part.fragment.offset);
+        let mut extents = progress.written.into_inner();
+        extents.sort_unstable_by_key(|extent| extent.fragment.offset);
         let list: Vec<Written> =
-            if failure.is_none() { written(&round.groups, &parts) } else { Vec::new() };
+            if failure.is_none() { written(&round.groups, &extents) } else { Vec::new() };
         let end = RegionMutation::SyncEnd { id, op, written: list };
-        let outcome = self.change_for_sure(partition, end).await?;
+        let outcome = self.change_with_retry(partition, end).await?;
         if failure.is_none() && late {
             failure = self.fsync(job, writer).await.err();
         }
-        let unread = progress.unread.into_inner();
+        let read_failure = progress.read_failure.into_inner();
         match outcome {
             RegionOutcome::Synced { clean, dirty_again } => {
                 // Writes since the round was planned may have pushed it over the fragment limit.
-                let last = round.parts.last().filter(|_| round.parts.len() >= ROUND_PARTS);
-                let cut_at = last.map(|part| part.fragment.end());
-                Ok(RoundResult { clean, dirty_again, failure, unread, cut_at })
+                let last =
+                    round.extents.last().filter(|_| round.extents.len() >= ROUND_EXTENTS_MAX);
+                let resume_at = last.map(|extent| extent.fragment.end());
+                Ok(RoundResult { clean, dirty_again, failure, read_failure, resume_at })
             }
-            RegionOutcome::Refused(refusal) => Err(error::of_region(refusal)),
+            RegionOutcome::Rejected(rejection) => Err(error::from_region(rejection)),
             _ => Err(Failure::new(
                 Code::Unknown,
                 "internal error: unexpected outcome of a sync end record",
@@ -203,20 +204,20 @@ impl Residency {
         }
     }
 
-    async fn fsync(&self, job: &Job, writer: &Writer) -> Result<(), Failure> {
-        let done = writer.fsync(&*self.ctx.bfs, &job.order.binding).await;
+    async fn fsync(&self, job: &RegionJob, writer: &Writer) -> Result<(), Failure> {
+        let done = writer.fsync(&*self.ctx.bfs, &job.request.bfs_handle).await;
         error::confirm(&*self.ctx.bfs, done, "fsync").await
     }
 
     async fn write_round(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
         round: &Round,
         expected: FragmentState,
-    ) -> Progress {
-        let progress = Progress::default();
-        let batches = Batch::all_of(&round.parts);
+    ) -> RoundProgress {
+        let progress = RoundProgress::default();
+        let batches = Batch::split(&round.extents);
         let run = |batch: Batch| {
             let progress = &progress;
             async move {
@@ -231,18 +232,18 @@ impl Residency {
             }
         };
         // Drain the stream even after a failure, so that no write is left in flight.
-        stream::iter(batches).map(run).buffer_unordered(BATCHES_AT_ONCE).collect::<()>().await;
+        stream::iter(batches).map(run).buffer_unordered(BATCHES_IN_FLIGHT).collect::<()>().await;
         progress
     }
 
     async fn write_batch(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
         round: &Round,
         batch: &Batch,
         expected: FragmentState,
-        progress: &Progress,
+        progress: &RoundProgress,
     ) -> Result<(), Failure> {
         job.check_cancelled()?;
         // Take all buffers of the batch before the first request. See invariant 14 (no deadlock
@@ -254,7 +255,7 @@ impl Residency {
             buffer.set_len(*size);
         }
         let buffers = RefCell::new(buffers);
-        let fill = |read: Read| {
+        let fill = |read: PgRead| {
             let buffers = &buffers;
             async move {
                 let result =
@@ -262,29 +263,29 @@ impl Residency {
                 (read, result)
             }
         };
-        let mut fills = stream::iter(batch.reads()).map(fill).buffer_unordered(READS_AT_ONCE);
-        let mut parts: Vec<Part> = Vec::with_capacity(batch.parts.len());
+        let mut fills = stream::iter(batch.reads()).map(fill).buffer_unordered(READS_IN_FLIGHT);
+        let mut extents: Vec<SyncExtent> = Vec::with_capacity(batch.extents.len());
         while let Some((read, result)) = fills.next().await {
             match result {
-                Ok(true) => parts.extend(read.parts),
+                Ok(true) => extents.extend(read.extents),
                 // The data was overwritten meanwhile and its group is gone, so skip it.
                 Ok(false) => {}
                 Err(failure) => {
-                    progress.unread.borrow_mut().get_or_insert(failure);
+                    progress.read_failure.borrow_mut().get_or_insert(failure);
                 }
             }
         }
         drop(fills);
-        parts.sort_unstable_by_key(|part| part.fragment.offset);
+        extents.sort_unstable_by_key(|extent| extent.fragment.offset);
         self.check_bfs(job, partition).await?;
         let buffers: Vec<Buf> = buffers.into_inner().into_iter().map(BufMut::freeze).collect();
-        let cut = |(start, end)| cut(batch, &buffers, start, end);
-        let pieces: Vec<_> = runs(&parts).into_iter().flat_map(cut).collect();
-        if !pieces.is_empty() {
-            let done = self.ctx.bfs.write(&job.order.binding, pieces).await;
+        let slices = |(start, end)| slice_buffers(batch, &buffers, start, end);
+        let writes: Vec<_> = runs(&extents).into_iter().flat_map(slices).collect();
+        if !writes.is_empty() {
+            let done = self.ctx.bfs.write(&job.request.bfs_handle, writes).await;
             error::confirm(&*self.ctx.bfs, done, "write").await?;
         }
-        progress.written.borrow_mut().extend(parts);
+        progress.written.borrow_mut().extend(extents);
         Ok(())
     }
 
@@ -293,83 +294,84 @@ impl Residency {
     #[expect(clippy::too_many_arguments, reason = "one step of one loop")]
     async fn fill(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
         round: &Round,
         batch: &Batch,
-        read: &Read,
+        read: &PgRead,
         expected: FragmentState,
         buffers: &RefCell<Vec<BufMut>>,
     ) -> Result<bool, Failure> {
         let descriptor = &round.groups[read.group];
         let mut result = self.fetch(job, descriptor, read, ReadOptions::default()).await;
         if matches!(result, Err(ReadError::Stale)) {
-            let Some(newer) = self.look_again(job, partition, read, descriptor, expected).await?
+            let Some(newer) =
+                self.refresh_descriptor(job, partition, read, descriptor, expected).await?
             else {
                 return Ok(false);
             };
             let confirmed = ReadOptions { stale_is_missing: true };
             result = self.fetch(job, &newer, read, confirmed).await;
         }
-        let pieces = match result {
-            Ok(pieces) => pieces,
+        let chunks = match result {
+            Ok(chunks) => chunks,
             Err(_) if !is_current(partition, job, read, descriptor, expected) => return Ok(false),
-            Err(error) => return Err(error::of_read(&error)),
+            Err(error) => return Err(error::from_read(&error)),
         };
         let mut buffers = buffers.borrow_mut();
-        for part in &read.parts {
-            let at = batch.span_of(part.fragment.offset);
-            let skipped = part.fragment.offset - batch.spans[at].offset;
+        for extent in &read.extents {
+            let at = batch.span_of(extent.fragment.offset);
+            let skipped = extent.fragment.offset - batch.spans[at].offset;
             let skipped = usize::try_from(skipped).expect("within the span");
-            let out = &mut buffers[at][skipped..][..part.fragment.len as usize];
-            copy(&pieces, part.fragment.pg_offset as usize, out);
+            let out = &mut buffers[at][skipped..][..extent.fragment.len as usize];
+            copy(&chunks, extent.fragment.pg_offset as usize, out);
         }
         Ok(true)
     }
 
     async fn fetch(
         &self,
-        job: &Job,
+        job: &RegionJob,
         descriptor: &PgDescriptor,
-        read: &Read,
+        read: &PgRead,
         options: ReadOptions,
-    ) -> Result<Vec<bb_pgio::Piece>, ReadError> {
+    ) -> Result<Vec<bb_pgio::PgSlice>, ReadError> {
         let capability = Capability {
             session: SessionId(0),
-            fid: job.order.id.fid,
+            fid: job.request.id.fid,
             rights: Rights::SERVER,
             signature: [0; 16],
         };
         let (from, len) = (read.from as usize, (read.to - read.from) as usize);
         let fetched = self.reads.fetch(&capability, descriptor, from, len, options).await;
-        fetched.map(|(pieces, _report)| pieces)
+        fetched.map(|(chunks, _report)| chunks)
     }
 
     /// Handles a `Stale` reply from a member. If the fragment is still current, fetches the group's
     /// descriptor from its home partition. See invariant 4 (block identity).
-    async fn look_again(
+    async fn refresh_descriptor(
         &self,
-        job: &Job,
+        job: &RegionJob,
         partition: &Rc<Partition>,
-        read: &Read,
+        read: &PgRead,
         descriptor: &PgDescriptor,
         expected: FragmentState,
     ) -> Result<Option<PgDescriptor>, Failure> {
         if !is_current(partition, job, read, descriptor, expected) {
             return Ok(None);
         }
-        let body = encode(&PgStatus { pgs: vec![descriptor.pg.into()], settle: false });
+        let body = encode(&PgStatus { pgs: vec![descriptor.pg.into()], resolve: false });
         let class = ServiceClass::Reclaim;
-        let request = Outgoing::new(Kind::PgStatus, class, HOME_DEADLINE, body);
+        let request = Outgoing::new(Kind::PgStatus, class, HOME_TIMEOUT, body);
         let (rt, caller, home) = (&self.ctx.rt, &*self.ctx.caller, descriptor.pg.home);
-        let answer = self.ctx.shared.ask_primary(rt, caller, home, request).await;
-        let answer = answer.map_err(|error| {
+        let response = self.ctx.shared.call_primary(rt, caller, home, request).await;
+        let response = response.map_err(|error| {
             Failure::new(
                 Code::Busy,
                 format!("cannot query home partition {home} of a parity group: {error}"),
             )
         })?;
-        let reply: PgStatusReply = decode(&answer.body)?;
+        let reply: PgStatusReply = decode(&response.body)?;
         let bytes = reply.entries.first().filter(|entry| entry.state == 1);
         let newer = bytes.and_then(|entry| {
             let mut reader = Reader::new(&entry.descriptor);
@@ -392,38 +394,39 @@ struct RoundResult {
     clean: u64,
     dirty_again: u64,
     failure: Option<Failure>,
-    unread: Option<Failure>,
+    read_failure: Option<Failure>,
     /// The offset at which the next round starts, if this one did not reach the end of its range.
-    cut_at: Option<u64>,
+    resume_at: Option<u64>,
 }
 
-impl Default for Progress {
+impl Default for RoundProgress {
     fn default() -> Self {
         Self {
             stop: Cell::new(false),
             failure: RefCell::default(),
-            unread: RefCell::default(),
+            read_failure: RefCell::default(),
             written: RefCell::default(),
         }
     }
 }
 
-impl Progress {
+impl RoundProgress {
     fn failed(failure: Failure) -> Self {
         Self { failure: RefCell::new(Some(failure)), ..Self::default() }
     }
 }
 
 /// The range of the next round, or `None` if nothing is dirty.
-fn round_in(region: &Region, range: Range) -> Option<Range> {
-    let dirty =
-        |piece: &Piece| matches!(piece.place, Place::Pg { state: FragmentState::Dirty, .. });
+fn next_dirty_range(region: &Region, range: Range) -> Option<Range> {
+    let dirty = |entry: &MappedExtent| {
+        matches!(entry.location, ExtentLocation::Pg { state: FragmentState::Dirty, .. })
+    };
     let (mut bytes, mut round) = (0, None::<Range>);
-    let pieces = region.fragments().pieces(range.start, range.end).filter(dirty);
-    for piece in pieces.take(ROUND_PARTS) {
-        let start = round.map_or(piece.offset, |round| round.start);
-        round = Some(Range { start, end: piece.end() });
-        bytes += u64::from(piece.len);
+    let dirty_extents = region.fragments().extents(range.start, range.end).filter(dirty);
+    for entry in dirty_extents.take(ROUND_EXTENTS_MAX) {
+        let start = round.map_or(entry.offset, |round| round.start);
+        round = Some(Range { start, end: entry.end() });
+        bytes += u64::from(entry.len);
         if bytes >= ROUND_BYTES {
             break;
         }
@@ -433,21 +436,28 @@ fn round_in(region: &Region, range: Range) -> Option<Range> {
 
 /// Collects the fragments that the round must write from the region's current state, up to the
 /// limit of one log record.
-fn round_of(state: &PartitionState, job: &Job, range: Range, expected: FragmentState) -> Round {
+fn collect_round(
+    state: &PartitionState,
+    job: &RegionJob,
+    range: Range,
+    expected: FragmentState,
+) -> Round {
     let mut round = Round::default();
-    let Some(region) = state.regions.get(job.order.id) else { return round };
+    let Some(region) = state.regions.get(job.request.id) else { return round };
     let mut known: BTreeMap<PgRef, usize> = BTreeMap::new();
-    for piece in region.fragments().pieces(range.start, range.end) {
-        let Place::Pg { pg, pg_offset, state: fragment } = piece.place else { continue };
-        if fragment != expected || round.parts.len() >= ROUND_PARTS {
+    for entry in region.fragments().extents(range.start, range.end) {
+        let ExtentLocation::Pg { pg, pg_offset, state: fragment } = entry.location else {
+            continue;
+        };
+        if fragment != expected || round.extents.len() >= ROUND_EXTENTS_MAX {
             continue;
         }
         let group = *known.entry(pg).or_insert_with(|| {
             round.groups.push(state.pgs.get(pg).descriptor.clone());
             round.groups.len() - 1
         });
-        let fragment = Fragment { offset: piece.offset, pg_offset, len: piece.len };
-        round.parts.push(Part { group, fragment });
+        let fragment = Fragment { offset: entry.offset, pg_offset, len: entry.len };
+        round.extents.push(SyncExtent { group, fragment });
     }
     round
 }
@@ -455,24 +465,24 @@ fn round_of(state: &PartitionState, job: &Job, range: Range, expected: FragmentS
 /// True if the region still maps any byte of the read to this parity group.
 fn is_current(
     partition: &Partition,
-    job: &Job,
-    read: &Read,
+    job: &RegionJob,
+    read: &PgRead,
     descriptor: &PgDescriptor,
     expected: FragmentState,
 ) -> bool {
     let state = partition.state();
-    let Some(region) = state.regions.get(job.order.id) else { return false };
+    let Some(region) = state.regions.get(job.request.id) else { return false };
     let Some(group) = state.pgs.reference(descriptor.pg) else { return false };
-    read.parts.iter().any(|part| {
-        let Fragment { offset, .. } = part.fragment;
-        region.fragments().pieces(offset, part.fragment.end()).any(|piece| {
-            matches!(piece.place, Place::Pg { pg, state, .. } if pg == group && state == expected)
+    read.extents.iter().any(|extent| {
+        let Fragment { offset, .. } = extent.fragment;
+        region.fragments().extents(offset, extent.fragment.end()).any(|entry| {
+            matches!(entry.location, ExtentLocation::Pg { pg, state, .. } if pg == group && state == expected)
         })
     })
 }
 
 /// Returns the buffer slices, with their file offsets, for a contiguous range of a batch.
-fn cut(batch: &Batch, buffers: &[Buf], start: u64, end: u64) -> Vec<(u64, Buf)> {
+fn slice_buffers(batch: &Batch, buffers: &[Buf], start: u64, end: u64) -> Vec<(u64, Buf)> {
     let mut bytes = Vec::new();
     let mut at = start;
     while at < end {
@@ -488,14 +498,14 @@ fn cut(batch: &Batch, buffers: &[Buf], start: u64, end: u64) -> Vec<(u64, Buf)> 
 }
 
 /// Copies a range of a group from `chunks`, which must cover it, into `out`.
-fn copy(pieces: &[bb_pgio::Piece], pg_offset: usize, out: &mut [u8]) {
+fn copy(chunks: &[bb_pgio::PgSlice], pg_offset: usize, out: &mut [u8]) {
     let end = pg_offset + out.len();
-    for piece in pieces {
-        let piece_end = piece.pg_offset + piece.bytes.len();
-        let (from, to) = (pg_offset.max(piece.pg_offset), end.min(piece_end));
+    for chunk in chunks {
+        let chunk_end = chunk.pg_offset + chunk.bytes.len();
+        let (from, to) = (pg_offset.max(chunk.pg_offset), end.min(chunk_end));
         if from < to {
             out[from - pg_offset..to - pg_offset]
-                .copy_from_slice(&piece.bytes[from - piece.pg_offset..to - piece.pg_offset]);
+                .copy_from_slice(&chunk.bytes[from - chunk.pg_offset..to - chunk.pg_offset]);
         }
     }
 }

@@ -18,14 +18,14 @@ async fn open(world: &World) -> Result<Superblock, OpenError> {
 }
 
 #[test]
-fn a_device_that_was_never_formatted_is_refused() {
+fn open_rejects_an_unformatted_device() {
     simulate(1, 4, |world| async move {
         assert!(matches!(open(&world).await, Err(OpenError::NotFormatted { .. })));
     });
 }
 
 #[test]
-fn a_device_overwritten_with_garbage_is_refused() {
+fn open_rejects_an_overwritten_device() {
     formatted(1, 4, |world| async move {
         world.data.poke(0, &vec![0xA5; 1 << 20]);
         assert!(matches!(open(&world).await, Err(OpenError::NotFormatted { .. })));
@@ -33,7 +33,7 @@ fn a_device_overwritten_with_garbage_is_refused() {
 }
 
 #[test]
-fn one_damaged_copy_is_repaired_and_two_are_refused() {
+fn open_repairs_one_corrupt_superblock_and_rejects_two() {
     formatted(1, 4, |world| async move {
         let good = open(&world).await.unwrap();
         world.data.poke(20, b"rot");
@@ -51,12 +51,12 @@ fn one_damaged_copy_is_repaired_and_two_are_refused() {
         for at in COPIES {
             world.data.poke(at + 20, b"rot");
         }
-        assert!(matches!(open(&world).await, Err(OpenError::Damaged { .. })));
+        assert!(matches!(open(&world).await, Err(OpenError::Corrupt { .. })));
     });
 }
 
 #[test]
-fn a_newer_format_is_refused() {
+fn open_rejects_a_newer_format() {
     formatted(1, 4, |world| async move {
         world.data.poke(8, &(VERSION + 1).to_le_bytes());
         world.data.poke(84, b"its checksum");
@@ -70,7 +70,7 @@ fn a_newer_format_is_refused() {
 }
 
 #[test]
-fn a_truncated_device_is_refused() {
+fn open_rejects_a_truncated_device() {
     formatted(1, 8, |world| async move {
         let head = world.data.peek(0, 4096);
         let smaller = simulated_with(&world, 4 << 20, &head);
@@ -93,7 +93,7 @@ fn simulated_with(world: &World, capacity_bytes: u64, head: &[u8]) -> World {
 }
 
 #[test]
-fn rule_5_the_device_of_another_cluster_or_another_log_is_refused() {
+fn invariant_5_device_of_another_cluster_or_log_is_rejected() {
     formatted(1, 4, |world| async move {
         let found = open(&world).await.unwrap();
         let check = |cluster, nonce| found.check("data", &Expected { cluster, nonce });
@@ -104,7 +104,7 @@ fn rule_5_the_device_of_another_cluster_or_another_log_is_refused() {
 }
 
 #[test]
-fn a_format_that_is_cut_off_leaves_no_device() {
+fn interrupted_format_leaves_the_device_unformatted() {
     for seed in 0..20 {
         formatted(seed, 4, |world| async move {
             let process = world.rt.new_domain();
@@ -113,8 +113,8 @@ fn a_format_that_is_cut_off_leaves_no_device() {
                 let pool = BufPool::new(4 << 20, false).unwrap();
                 let _ = format_device(&dev, &pool, identity(), true, |_| ()).await;
             });
-            let life = 300 + world.rt.random_below(1500);
-            world.rt.sleep(std::time::Duration::from_micros(life)).await;
+            let uptime_us = 300 + world.rt.random_below(1500);
+            world.rt.sleep(std::time::Duration::from_micros(uptime_us)).await;
             world.rt.kill(process.domain());
             world.data.power_loss();
             assert!(

@@ -11,7 +11,7 @@ use bb_proto::{
 };
 use bb_server::blockstore::DEVICE_PAGE;
 use bb_server::context::Stream;
-use bb_server::membership::{Local, LocalState};
+use bb_server::membership::{LocalState, LocalStore};
 use futures_util::future::join;
 
 use crate::world::{DEVICE, Process, capability, content, formatted, key, pg, put_of};
@@ -33,7 +33,7 @@ fn a_block_reads_back_whole_and_in_parts_until_it_is_freed() {
 }
 
 #[test]
-fn a_repeated_put_is_answered_the_same_and_takes_no_more_space() {
+fn put_is_idempotent() {
     formatted(2, 8, |world| async move {
         let process = Rc::new(world.start().await);
         let block = key(1, 0);
@@ -51,14 +51,14 @@ fn a_repeated_put_is_answered_the_same_and_takes_no_more_space() {
         let other = put_of(key(9, 9), 14, 12);
         let lying = bb_proto::PutBlock { pg: block.pg, index: block.index, ..other };
         let payload = process.payload(&content(key(9, 9), 14)).await;
-        let answer = process.store.handle_put(lying, payload, ServiceClass::Client).await;
-        assert_eq!(answer.unwrap_err().kind(), Code::Invalid);
+        let reply = process.store.handle_put(lying, payload, ServiceClass::Client).await;
+        assert_eq!(reply.unwrap_err().kind(), Code::Invalid);
         assert_eq!(process.get(block, 14).await, Ok(content(block, 14)));
     });
 }
 
 #[test]
-fn a_block_that_arrives_damaged_changes_nothing() {
+fn corrupt_payload_changes_nothing() {
     formatted(3, 8, |world| async move {
         let process = world.start().await;
         let block = key(1, 0);
@@ -66,15 +66,15 @@ fn a_block_that_arrives_damaged_changes_nothing() {
         bytes[20_000] ^= 1;
         let payload = process.payload(&bytes).await;
         let put = put_of(block, 15, 12);
-        let answer = process.store.handle_put(put, payload, ServiceClass::Client).await;
-        assert_eq!(answer.unwrap_err().kind(), Code::Corrupt);
+        let reply = process.store.handle_put(put, payload, ServiceClass::Client).await;
+        assert_eq!(reply.unwrap_err().kind(), Code::Corrupt);
         assert_eq!(process.store.status().used_bytes, 0);
         process.put(block, 15).await.unwrap();
     });
 }
 
 #[test]
-fn rule_17_who_may_not_is_refused() {
+fn invariant_17_unauthorized_and_invalid_requests_are_rejected() {
     formatted(4, 8, |world| async move {
         let process = world.start().await;
         let block = key(1, 0);
@@ -82,8 +82,8 @@ fn rule_17_who_may_not_is_refused() {
             let mut put = put_of(block, 12, 12);
             change(&mut put);
             let payload = process.payload(&content(block, 12)).await;
-            let answer = process.store.handle_put(put, payload, ServiceClass::Client).await;
-            answer.unwrap_err()
+            let reply = process.store.handle_put(put, payload, ServiceClass::Client).await;
+            reply.unwrap_err()
         };
         assert_eq!(attempt(&|p| p.capability.rights = Rights::READ).await.kind(), Code::Denied);
         let other = |p: &mut bb_proto::PutBlock| p.capability.session = SessionId(8);
@@ -99,7 +99,7 @@ fn rule_17_who_may_not_is_refused() {
             chunk_log2: 12,
             chunk_first: 0,
             chunk_count: 1,
-            more: Vec::new(),
+            extra_runs: Vec::new(),
             pages: 0..0,
         };
         let attempt =
@@ -109,7 +109,7 @@ fn rule_17_who_may_not_is_refused() {
             attempt(GetBlock { chunk_first: 3, chunk_count: 2, ..get.clone() }).await,
             Code::Invalid
         );
-        let beyond = GetBlock { more: vec![(2, 1), (4, 1)], ..get.clone() };
+        let beyond = GetBlock { extra_runs: vec![(2, 1), (4, 1)], ..get.clone() };
         assert_eq!(attempt(beyond).await, Code::Invalid);
         assert_eq!(attempt(GetBlock { index: 1, ..get.clone() }).await, Code::Stale);
         let mut cannot = get;
@@ -119,7 +119,7 @@ fn rule_17_who_may_not_is_refused() {
 }
 
 #[test]
-fn chunks_that_lie_apart_come_in_one_answer_in_their_order() {
+fn non_contiguous_chunks_are_returned_in_order() {
     formatted(4, 8, |world| async move {
         let process = world.start().await;
         let block = key(1, 0);
@@ -131,20 +131,20 @@ fn chunks_that_lie_apart_come_in_one_answer_in_their_order() {
             chunk_log2: 12,
             chunk_first: 1,
             chunk_count: 2,
-            more: vec![(5, 1), (6, 3), (15, 1)],
+            extra_runs: vec![(5, 1), (6, 3), (15, 1)],
             pages: 0..0,
         };
         let get = GetBlock::decode(&get.encode()).expect("well formed");
-        let answer = process.store.handle_get(&get).await.unwrap();
-        let bytes: Vec<u8> = answer.payload.iter().flat_map(|buf| buf.to_vec()).collect();
+        let reply = process.store.handle_get(&get).await.unwrap();
+        let bytes: Vec<u8> = reply.payload.iter().flat_map(|buf| buf.to_vec()).collect();
         let all = content(block, 16);
         let wanted: Vec<u8> =
             get.runs().flat_map(|run| all[run.start << 12..run.end << 12].to_vec()).collect();
         assert!(bytes == wanted && bytes.len() == 7 << 12);
-        let crcs = GetBlockReply::decode(&answer.body).unwrap().chunk_crcs;
+        let crcs = GetBlockReply::decode(&reply.body).unwrap().chunk_crcs;
         assert_eq!(crcs, bytes.chunks(4096).map(bb_erasure::crc32c).collect::<Vec<_>>());
         for more in [vec![(0, 1)], vec![(2, 1)], vec![(5, 0)], vec![(6, 1), (5, 1)]] {
-            let body = GetBlock { more: more.clone(), ..get.clone() }.encode();
+            let body = GetBlock { extra_runs: more.clone(), ..get.clone() }.encode();
             assert!(GetBlock::decode(&body).is_err(), "{more:?} is unsorted or empty");
         }
     });
@@ -162,13 +162,13 @@ fn every_other(block: bb_server::blockstore::BlockKey, odd: bool) -> GetBlock {
         chunk_log2: 12,
         chunk_first,
         chunk_count,
-        more: runs.collect(),
+        extra_runs: runs.collect(),
         pages: 0..0,
     }
 }
 
 #[test]
-fn what_two_read_between_each_other_the_device_reads_once() {
+fn interleaved_reads_are_coalesced() {
     formatted(5, 8, |world| async move {
         let process = Rc::new(world.start().await);
         for n in 1..=40 {
@@ -182,12 +182,12 @@ fn what_two_read_between_each_other_the_device_reads_once() {
             world.rt.spawn(async move {
                 for n in blocks {
                     let get = every_other(key(n, 0), odd);
-                    let answer = process.store.handle_get(&get).await.unwrap();
-                    let bytes: Vec<u8> = answer.payload.iter().flat_map(|b| b.to_vec()).collect();
+                    let reply = process.store.handle_get(&get).await.unwrap();
+                    let bytes: Vec<u8> = reply.payload.iter().flat_map(|b| b.to_vec()).collect();
                     let all = content(key(n, 0), 16);
                     let wanted = get.runs().flat_map(|run| &all[run.start << 12..run.end << 12]);
                     assert!(bytes.iter().eq(wanted), "block {n}");
-                    let crcs = GetBlockReply::decode(&answer.body).unwrap().chunk_crcs;
+                    let crcs = GetBlockReply::decode(&reply.body).unwrap().chunk_crcs;
                     assert!(bytes.chunks(4096).map(bb_erasure::crc32c).eq(crcs));
                 }
             })
@@ -210,13 +210,13 @@ fn what_two_read_between_each_other_the_device_reads_once() {
         // A freed block is not served, even if it is still cached.
         read_all(true, 1..=1).await.unwrap();
         process.free(key(1, 0)).await.unwrap();
-        let refused = process.store.handle_get(&every_other(key(1, 0), false)).await;
-        assert_eq!(refused.err().unwrap().kind(), Code::Stale);
+        let rejected = process.store.handle_get(&every_other(key(1, 0), false)).await;
+        assert_eq!(rejected.err().unwrap().kind(), Code::Stale);
     });
 }
 
 #[test]
-fn pages_of_a_chunk_come_alone_from_the_device_with_the_checksum_that_they_were_put_with() {
+fn page_read_fetches_only_its_pages_with_the_original_crc() {
     formatted(6, 8, |world| async move {
         let process = world.start().await;
         let block = key(1, 0);
@@ -231,7 +231,7 @@ fn pages_of_a_chunk_come_alone_from_the_device_with_the_checksum_that_they_were_
             chunk_log2: 14,
             chunk_first: 2,
             chunk_count: 1,
-            more: Vec::new(),
+            extra_runs: Vec::new(),
             pages: 1..3,
         };
         let get = GetBlock::decode(&get.encode()).expect("well formed");
@@ -239,10 +239,10 @@ fn pages_of_a_chunk_come_alone_from_the_device_with_the_checksum_that_they_were_
         // Returns how many bytes the device read for the request.
         let read = async |process: &Process| {
             let before = process.store.status().read_bytes;
-            let answer = process.store.handle_get(&get).await?;
-            let bytes: Vec<u8> = answer.payload.iter().flat_map(|buf| buf.to_vec()).collect();
+            let reply = process.store.handle_get(&get).await?;
+            let bytes: Vec<u8> = reply.payload.iter().flat_map(|buf| buf.to_vec()).collect();
             // The CRC is that of the data as it was put, whatever was read.
-            let crcs = GetBlockReply::decode(&answer.body).unwrap().chunk_crcs;
+            let crcs = GetBlockReply::decode(&reply.body).unwrap().chunk_crcs;
             let wanted = &all[from..from + (2 << 12)];
             assert_eq!(crcs, [bb_erasure::crc32c(wanted)]);
             let read = process.store.status().read_bytes - before;
@@ -255,9 +255,10 @@ fn pages_of_a_chunk_come_alone_from_the_device_with_the_checksum_that_they_were_
         assert_eq!(read(&process).await.unwrap(), (1 << 14, true));
         assert_eq!(read(&process).await.unwrap(), (2 << 12, true));
         let rot = |from: usize| {
-            let lies = |at: &u64| world.data.peek(*at, 4096) == all[from..from + 4096];
-            let at = world.data.blocks_in_use().into_iter().find(lies).expect("on the disk");
-            world.data.rot(at);
+            let matches_page = |at: &u64| world.data.peek(*at, 4096) == all[from..from + 4096];
+            let at =
+                world.data.blocks_in_use().into_iter().find(matches_page).expect("on the disk");
+            world.data.flip_bit(at);
         };
         // Corruption in the preceding page does not matter unless the whole chunk must be read.
         rot(2 << 14);
@@ -270,14 +271,14 @@ fn pages_of_a_chunk_come_alone_from_the_device_with_the_checksum_that_they_were_
         assert_eq!(process.store.handle_get(&unknown).await.err().unwrap().kind(), Code::Corrupt);
         for (first, end, chunk_count) in [(1, 1, 1), (2, 1, 1), (3, 5, 1), (1, 2, 2)] {
             let body = GetBlock { pages: first..end, chunk_count, ..get.clone() }.encode();
-            let refused = GetBlock::decode(&body).is_err();
-            assert!(refused, "pages {first} to {end} of {chunk_count} chunks");
+            let rejected = GetBlock::decode(&body).is_err();
+            assert!(rejected, "pages {first} to {end} of {chunk_count} chunks");
         }
     });
 }
 
 #[test]
-fn a_full_device_says_so_and_everything_else_goes_on() {
+fn full_device_rejects_puts_but_serves_other_requests() {
     formatted(5, 8, |world| async move {
         let process = world.start().await;
         let mut held = Vec::new();
@@ -291,7 +292,7 @@ fn a_full_device_says_so_and_everything_else_goes_on() {
             }
         }
         assert_eq!(held.len(), 7 * 4, "all but the reserve");
-        assert_eq!(process.store.vitals().free_mib, 0);
+        assert_eq!(process.store.load_report().free_mib, 0);
         process.put_as(key(900, 0), 20, ServiceClass::Reclaim).await.unwrap();
         for block in &held {
             assert_eq!(process.get(*block, 18).await, Ok(content(*block, 18)));
@@ -300,7 +301,7 @@ fn a_full_device_says_so_and_everything_else_goes_on() {
         process.put(key(901, 0), 18).await.unwrap();
         let again = process.put(key(902, 0), 18).await;
         assert_eq!(again.unwrap_err().kind(), Code::NoSpace);
-        world.cut(process);
+        world.cut_power(process);
         let process = world.start().await;
         assert_eq!(process.get(key(901, 0), 18).await, Ok(content(key(901, 0), 18)));
         assert_eq!(process.store.status().blocks, 29);
@@ -308,32 +309,32 @@ fn a_full_device_says_so_and_everything_else_goes_on() {
 }
 
 #[test]
-fn a_write_that_finds_no_room_is_a_full_device_and_no_failed_one() {
+fn enospc_on_write_does_not_fail_the_device() {
     formatted(5, 8, |world| async move {
         let process = world.start().await;
-        let heard = Rc::new(std::cell::Cell::new(false));
-        let heard_2 = heard.clone();
-        process.store.on_failure(move |_| heard_2.set(true));
+        let notified = Rc::new(std::cell::Cell::new(false));
+        let notified_2 = notified.clone();
+        process.store.on_failure(move |_| notified_2.set(true));
         process.put(key(1, 0), 18).await.unwrap();
         let before = (process.store.status().blocks, process.store.status().used_bytes);
         for sequence in 2..6 {
-            world.data.inject(FaultKind::NoRoom);
+            world.data.inject(FaultKind::NoSpace);
             // The second put waits for the first, and then succeeds.
             let puts = join(process.put(key(sequence, 0), 18), process.put(key(sequence, 0), 18));
-            let (refused, written) = puts.await;
-            assert_eq!(refused.unwrap_err().kind(), Code::NoSpace);
+            let (rejected, written) = puts.await;
+            assert_eq!(rejected.unwrap_err().kind(), Code::NoSpace);
             written.unwrap();
             process.free(key(sequence, 0)).await.unwrap();
-            world.data.inject(FaultKind::NoRoom);
-            let refused = process.put(key(sequence, 1), 18).await.unwrap_err();
-            assert_eq!(refused.kind(), Code::NoSpace);
+            world.data.inject(FaultKind::NoSpace);
+            let rejected = process.put(key(sequence, 1), 18).await.unwrap_err();
+            assert_eq!(rejected.kind(), Code::NoSpace);
             assert_eq!(process.get(key(sequence, 1), 18).await.unwrap_err().kind(), Code::Stale);
         }
-        assert!(!heard.get());
+        assert!(!notified.get());
         let after = (process.store.status().blocks, process.store.status().used_bytes);
         assert_eq!(before, after);
         process.put(key(7, 0), 18).await.unwrap();
-        world.cut(process);
+        world.cut_power(process);
         let process = world.start().await;
         // The rejected puts leave nothing behind and do not make recovery verify later blocks.
         assert_eq!((process.report.blocks, process.report.torn), (2, 0));
@@ -346,7 +347,7 @@ fn a_write_that_finds_no_room_is_a_full_device_and_no_failed_one() {
 }
 
 #[test]
-fn rule_13_puts_at_the_same_time_share_a_flush_and_a_lone_one_needs_none() {
+fn invariant_13_concurrent_puts_share_a_flush() {
     formatted(6, 24, |world| async move {
         let process = Rc::new(world.start().await);
         let before = process.flushes();
@@ -370,13 +371,13 @@ fn rule_13_puts_at_the_same_time_share_a_flush_and_a_lone_one_needs_none() {
 }
 
 #[test]
-fn a_failed_flush_fails_the_device_for_good() {
+fn failed_flush_fails_the_device_permanently() {
     formatted(7, 8, |world| async move {
         let process = Rc::new(world.start().await);
         process.put(key(0, 0), 12).await.unwrap();
-        let heard = Rc::new(std::cell::RefCell::new(Vec::new()));
-        let heard_2 = heard.clone();
-        process.store.on_failure(move |why| heard_2.borrow_mut().push(why.to_owned()));
+        let notified = Rc::new(std::cell::RefCell::new(Vec::new()));
+        let notified_2 = notified.clone();
+        process.store.on_failure(move |why| notified_2.borrow_mut().push(why.to_owned()));
         world.data.inject(FaultKind::FailedFlush);
         let puts: Vec<_> = (1..9)
             .map(|sequence| {
@@ -392,7 +393,7 @@ fn a_failed_flush_fails_the_device_for_good() {
             }
         }
         assert!(failed > 0);
-        assert_eq!(heard.borrow().len(), 1, "the callback runs once");
+        assert_eq!(notified.borrow().len(), 1, "the callback runs once");
         let kinds = [
             process.put(key(20, 0), 12).await.unwrap_err().kind(),
             process.get(key(0, 0), 12).await.unwrap_err().kind(),
@@ -400,18 +401,21 @@ fn a_failed_flush_fails_the_device_for_good() {
         ];
         assert_eq!(kinds, [Code::DeviceFailed; 3]);
         assert!(!process.store.status().problem.is_empty());
-        assert_eq!((process.store.vitals().load, process.store.vitals().free_mib), (1000, 0));
+        assert_eq!(
+            (process.store.load_report().load, process.store.load_report().free_mib),
+            (1000, 0)
+        );
     });
 }
 
 #[test]
-fn a_failed_log_costs_a_restart_and_no_device() {
+fn log_failure_does_not_fail_the_data_device() {
     formatted(7, 8, |world| async move {
         let process = Rc::new(world.start().await);
         process.put(key(0, 0), 12).await.unwrap();
-        let heard = Rc::new(std::cell::Cell::new(false));
-        let heard_2 = heard.clone();
-        process.store.on_failure(move |_| heard_2.set(true));
+        let notified = Rc::new(std::cell::Cell::new(false));
+        let notified_2 = notified.clone();
+        process.store.on_failure(move |_| notified_2.set(true));
         world.log.inject(FaultKind::WriteError);
         let puts: Vec<_> = (1..9)
             .map(|sequence| {
@@ -423,7 +427,7 @@ fn a_failed_log_costs_a_restart_and_no_device() {
             assert_eq!(put.await.unwrap().unwrap_err().kind(), Code::Busy);
         }
         // No device failure is reported, either to the cluster or to clients.
-        assert!(!heard.get());
+        assert!(!notified.get());
         let kinds = [
             process.put(key(20, 0), 12).await.unwrap_err().kind(),
             process.get(key(0, 0), 12).await.unwrap_err().kind(),
@@ -439,7 +443,7 @@ fn a_failed_log_costs_a_restart_and_no_device() {
 }
 
 #[test]
-fn a_bad_place_on_the_medium_costs_one_block_only() {
+fn medium_error_affects_only_one_block() {
     formatted(8, 8, |world| async move {
         let process = world.start().await;
         process.put(key(1, 0), 12).await.unwrap();
@@ -453,12 +457,12 @@ fn a_bad_place_on_the_medium_costs_one_block_only() {
 }
 
 #[test]
-fn rot_is_passed_on_with_the_checksum_that_shows_it() {
+fn bit_rot_is_returned_with_the_original_checksum() {
     formatted(9, 8, |world| async move {
         let process = world.start().await;
         let block = key(1, 0);
         process.put(block, 12).await.unwrap();
-        world.data.rot(1 << 20);
+        world.data.flip_bit(1 << 20);
         let get = GetBlock {
             pg: block.pg,
             capability: capability(),
@@ -466,18 +470,18 @@ fn rot_is_passed_on_with_the_checksum_that_shows_it() {
             chunk_log2: 12,
             chunk_first: 0,
             chunk_count: 1,
-            more: Vec::new(),
+            extra_runs: Vec::new(),
             pages: 0..0,
         };
-        let answer = process.store.handle_get(&get).await.unwrap();
-        let crcs = bb_proto::GetBlockReply::decode(&answer.body).unwrap().chunk_crcs;
+        let reply = process.store.handle_get(&get).await.unwrap();
+        let crcs = bb_proto::GetBlockReply::decode(&reply.body).unwrap().chunk_crcs;
         assert_eq!(crcs, put_of(block, 12, 12).chunk_crcs);
-        assert_ne!(bb_erasure::crc32c(&answer.payload[0]), crcs[0]);
+        assert_ne!(bb_erasure::crc32c(&reply.payload[0]), crcs[0]);
     });
 }
 
 #[test]
-fn rule_4_space_is_not_used_again_while_it_is_read() {
+fn invariant_4_space_is_not_reused_while_it_is_read() {
     formatted(10, 2, |world| async move {
         let process = Rc::new(world.start().await);
         // Clients can use one chunk, and this block fills it.
@@ -488,8 +492,8 @@ fn rule_4_space_is_not_used_again_while_it_is_read() {
         let reading = world.rt.spawn(async move { reader.get(block, 20).await });
         world.rt.sleep(Duration::from_millis(1)).await;
         process.free(block).await.unwrap();
-        let refused = process.put(key(2, 0), 20).await.unwrap_err();
-        assert_eq!(refused.kind(), Code::NoSpace);
+        let rejected = process.put(key(2, 0), 20).await.unwrap_err();
+        assert_eq!(rejected.kind(), Code::NoSpace);
         world.data.release();
         assert_eq!(reading.await, Ok(Ok(content(block, 20))));
         process.put(key(2, 0), 20).await.unwrap();
@@ -497,7 +501,7 @@ fn rule_4_space_is_not_used_again_while_it_is_read() {
 }
 
 #[test]
-fn rule_15_freed_chunks_are_unmapped_when_nobody_needs_the_device() {
+fn invariant_15_freed_chunks_are_unmapped_when_idle() {
     formatted(11, 8, |world| async move {
         let process = world.start().await;
         for sequence in 0..4 {
@@ -518,13 +522,13 @@ fn rule_15_freed_chunks_are_unmapped_when_nobody_needs_the_device() {
 }
 
 #[test]
-fn rule_12_a_restart_checks_only_what_may_be_torn() {
+fn invariant_12_recovery_verifies_only_possibly_torn_blocks() {
     formatted(12, 24, |world| async move {
         let process = world.start().await;
         for sequence in 0..200 {
             process.put(key(sequence, 0), 14).await.unwrap();
         }
-        world.cut(process);
+        world.cut_power(process);
         let process = world.start().await;
         assert_eq!(process.report.blocks, 200);
         assert!(process.report.checked <= 4, "{:?}", process.report);
@@ -533,13 +537,13 @@ fn rule_12_a_restart_checks_only_what_may_be_torn() {
 }
 
 #[test]
-fn rule_12_a_block_that_a_restart_cannot_read_is_written_when_it_is_put_again() {
+fn invariant_12_retried_put_rewrites_an_unreadable_block() {
     formatted(14, 8, |world| async move {
         let process = world.start().await;
         // The next process cannot know whether this put was acknowledged.
         let block = key(1, 0);
         process.put(block, 14).await.unwrap();
-        world.cut(process);
+        world.cut_power(process);
         world.data.break_block(1 << 20);
         let process = world.start().await;
         assert_eq!(process.report.unreadable, 1);
@@ -548,14 +552,14 @@ fn rule_12_a_block_that_a_restart_cannot_read_is_written_when_it_is_put_again() 
         for sequence in 2..10 {
             process.put(key(sequence, 0), 14).await.unwrap();
         }
-        world.cut(process);
+        world.cut_power(process);
         let process = world.start().await;
         assert_eq!(process.report.unreadable, 1);
         assert_eq!(process.get(block, 14).await.unwrap_err().kind(), Code::DeviceFailed);
         process.put(block, 14).await.unwrap();
         assert_eq!(process.get(block, 14).await, Ok(content(block, 14)));
         process.put(key(10, 0), 14).await.unwrap();
-        world.cut(process);
+        world.cut_power(process);
         let process = world.start().await;
         assert_eq!((process.report.blocks, process.report.unreadable), (10, 0));
         assert!(process.report.checked <= 1, "{:?}", process.report);
@@ -568,13 +572,13 @@ async fn fill_log(process: &Process) {
     // A "confirmed through slot 0" record.
     let record = [[1, 3, 0, 0, 1, 0, 0, 0], [0; 8]].concat();
     let stream = Stream::Blocks { device: DEVICE, page: DEVICE_PAGE }.id();
-    while let Some(mut room) = process.log.try_admit(Class::Control, record.len()).unwrap() {
-        process.log.append(stream, &mut room, &record).unwrap().durable.await.unwrap();
+    while let Some(mut reservation) = process.log.try_admit(Class::Control, record.len()).unwrap() {
+        process.log.append(stream, &mut reservation, &record).unwrap().durable.await.unwrap();
     }
 }
 
 #[test]
-fn rule_14_a_node_starts_though_its_log_was_full_when_the_power_failed() {
+fn invariant_14_node_starts_with_a_full_log() {
     formatted(15, 24, |world| async move {
         world.has_checkpoints.set(false);
         let process = Rc::new(world.start().await);
@@ -592,7 +596,7 @@ fn rule_14_a_node_starts_though_its_log_was_full_when_the_power_failed() {
             world.rt.sleep(Duration::from_millis(5)).await;
         }
         world.rt.kill(process.rt.domain());
-        world.cut(Rc::into_inner(process).expect("its tasks are gone"));
+        world.cut_power(Rc::into_inner(process).expect("its tasks are gone"));
         world.data.release();
 
         let process = world.start().await;
@@ -600,14 +604,15 @@ fn rule_14_a_node_starts_though_its_log_was_full_when_the_power_failed() {
         assert!(process.log.try_admit(Class::Control, 100).unwrap().is_none());
         assert_eq!(process.get(key(0, 0), 18).await, Ok(content(key(0, 0), 18)));
         // The other record that a node logs before its checkpoints begin.
-        let local = Local::new(process.rt.clone(), process.log.clone(), LocalState::default());
-        let begun = world.rt.timeout(Duration::from_secs(1), local.begin(Incarnation(2))).await;
+        let local = LocalStore::new(process.rt.clone(), process.log.clone(), LocalState::default());
+        let begun =
+            world.rt.timeout(Duration::from_secs(1), local.begin_incarnation(Incarnation(2))).await;
         begun.expect("does not wait for log space").expect("logged");
     });
 }
 
 #[test]
-fn memory_per_block_is_what_the_documentation_says() {
+fn memory_per_block_is_within_the_documented_limit() {
     formatted(13, 256, |world| async move {
         let process = world.start().await;
         let before = process.store.memory_bytes();

@@ -24,7 +24,7 @@ use bb_server::blockstore::{
     Uuid, format_device, read_superblock,
 };
 use bb_server::context::{Shared, Stream};
-use bb_transport::{Address, Answer, CallError, CallFuture, Caller, Outgoing, Vitals};
+use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 
 pub const DEVICE: DeviceId = DeviceId(3);
 pub const CLUSTER: Uuid = Uuid([9; 16]);
@@ -71,26 +71,30 @@ fn map() -> ClusterMap {
 /// A mock that replies for every home partition.
 #[derive(Default)]
 pub struct Home {
-    pub answers: RefCell<BTreeMap<PgId, (u32, Vec<u8>)>>,
-    pub asked: RefCell<Vec<PgId>>,
-    pub silent: Cell<bool>,
+    pub replies: RefCell<BTreeMap<PgId, (u32, Vec<u8>)>>,
+    pub queried: RefCell<Vec<PgId>>,
+    pub unresponsive: Cell<bool>,
 }
 
 impl Caller for Home {
     fn call(&self, _: &Address, request: Outgoing) -> CallFuture {
-        if self.silent.get() {
+        if self.unresponsive.get() {
             return Box::pin(std::future::ready(Err(CallError::TimedOut)));
         }
-        let question: PgStatus = decode(&request.body).unwrap();
-        assert!(question.settle, "members request a final decision");
-        let entries = question.pgs.iter().map(|pg| {
+        let query: PgStatus = decode(&request.body).unwrap();
+        assert!(query.resolve, "members request a final decision");
+        let entries = query.pgs.iter().map(|pg| {
             let pg = PgId::from(*pg);
-            self.asked.borrow_mut().push(pg);
-            let (state, descriptor) = self.answers.borrow().get(&pg).cloned().unwrap_or_default();
+            self.queried.borrow_mut().push(pg);
+            let (state, descriptor) = self.replies.borrow().get(&pg).cloned().unwrap_or_default();
             PgStatusEntry { state, descriptor }
         });
         let body = encode(&PgStatusReply { entries: entries.collect() });
-        Box::pin(std::future::ready(Ok(Answer { body, payload: None, vitals: Vitals::default() })))
+        Box::pin(std::future::ready(Ok(CallReply {
+            body,
+            payload: None,
+            vitals: LoadReport::default(),
+        })))
     }
 }
 
@@ -232,7 +236,7 @@ impl World {
     }
 
     /// Simulates a power cut.
-    pub fn cut(&self, process: Process) {
+    pub fn cut_power(&self, process: Process) {
         self.rt.kill(process.rt.domain());
         self.data.power_loss();
         self.log.power_loss();
@@ -326,12 +330,12 @@ impl Process {
             chunk_log2: 12,
             chunk_first: first,
             chunk_count: count,
-            more: Vec::new(),
+            extra_runs: Vec::new(),
             pages: 0..0,
         };
-        let answer = self.store.handle_get(&get).await?;
-        let crcs = GetBlockReply::decode(&answer.body).unwrap().chunk_crcs;
-        let bytes: Vec<u8> = answer.payload.iter().flat_map(|buf| buf.to_vec()).collect();
+        let reply = self.store.handle_get(&get).await?;
+        let crcs = GetBlockReply::decode(&reply.body).unwrap().chunk_crcs;
+        let bytes: Vec<u8> = reply.payload.iter().flat_map(|buf| buf.to_vec()).collect();
         let found: Vec<u32> = bytes.chunks(4096).map(bb_erasure::crc32c).collect();
         assert_eq!(found, crcs, "{key}: the bytes do not match the checksums that came along");
         Ok(bytes)

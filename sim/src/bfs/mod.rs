@@ -13,9 +13,9 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_proto::Fid;
-use bb_proto::meta::{Attributes, Binding, Credentials, Space};
+use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
 use bb_runtime::{Buf, BufMut, Instant, Rt};
-use bb_server::bfs::{Bfs, BfsError, BfsFuture, DirPage, Found, Times};
+use bb_server::bfs::{Bfs, BfsError, BfsFuture, DirPage, FoundFile, Times};
 use bb_server::files::context::fid_of;
 use bb_server::process_id::ProcessId;
 use futures_channel::oneshot;
@@ -51,7 +51,7 @@ pub struct BfsFaultCounts {
     /// Calls that hung.
     pub hung: u64,
     /// Calls that took effect after their process was killed.
-    pub finished_after_death: u64,
+    pub completed_after_kill: u64,
     /// Calls that failed with ENOSPC.
     pub no_space: u64,
     /// Calls made while the file system was unmounted.
@@ -72,7 +72,7 @@ pub enum BfsFault {
     /// A call reached the bare mount point instead of the file system.
     Unmounted,
     /// The file system was mounted again.
-    CameBack,
+    Remounted,
 }
 
 struct Shared {
@@ -80,18 +80,18 @@ struct Shared {
     uuid: [u8; 16],
     tree: RefCell<Tree>,
     /// The directory tree under the mount point, visible while the file system is unmounted.
-    beneath: RefCell<Tree>,
+    mount_point: RefCell<Tree>,
     mounted: Cell<bool>,
     faults: Cell<BfsFaults>,
     counts: Cell<BfsFaultCounts>,
-    locks: RefCell<BTreeMap<ProcessId, Weak<Life>>>,
+    locks: RefCell<BTreeMap<ProcessId, Weak<ProcessState>>>,
     /// When each fault last affected a call.
     last: RefCell<BTreeMap<BfsFault, Instant>>,
 }
 
 /// A server process as the file system sees it. It is alive until it was killed and its last call
 /// has completed.
-struct Life {
+struct ProcessState {
     killed: Cell<bool>,
     calls: Cell<u64>,
 }
@@ -110,7 +110,7 @@ impl SimBfs {
                 rt: rt.new_domain(),
                 uuid,
                 tree: RefCell::new(Tree::new(uuid)),
-                beneath: RefCell::new(Tree::new([0; 16])),
+                mount_point: RefCell::new(Tree::new([0; 16])),
                 mounted: Cell::new(true),
                 faults: Cell::default(),
                 counts: Cell::default(),
@@ -123,8 +123,8 @@ impl SimBfs {
     /// Creates the handle for one server process. Dropping it or calling [`SimProcess::kill`] ends
     /// that process.
     pub fn process(&self) -> Rc<SimProcess> {
-        let life = Rc::new(Life { killed: Cell::new(false), calls: Cell::new(0) });
-        Rc::new(SimProcess { shared: self.shared.clone(), life })
+        let process_state = Rc::new(ProcessState { killed: Cell::new(false), calls: Cell::new(0) });
+        Rc::new(SimProcess { shared: self.shared.clone(), process_state })
     }
 
     /// Sets the fault rates for future calls.
@@ -138,7 +138,7 @@ impl SimBfs {
     }
 
     /// Whether `fault` has affected a call at or after `since`.
-    pub fn has_met(&self, fault: BfsFault, since: Instant) -> bool {
+    pub fn has_occurred(&self, fault: BfsFault, since: Instant) -> bool {
         self.shared.last.borrow().get(&fault).is_some_and(|last| *last >= since)
     }
 
@@ -150,7 +150,7 @@ impl SimBfs {
     /// Mounts or unmounts the file system.
     pub fn set_mounted(&self, mounted: bool) {
         if mounted && !self.shared.mounted.replace(mounted) {
-            self.shared.met(BfsFault::CameBack);
+            self.shared.record_fault(BfsFault::Remounted);
         }
         self.shared.mounted.set(mounted);
     }
@@ -163,23 +163,23 @@ impl SimBfs {
     /// Simulates a power cut: each file with unflushed changes may lose them, at random.
     pub fn power_cut(&self) {
         let rt = &self.shared.rt;
-        let hurt = self.shared.tree.borrow_mut().power_cut(|| rt.random_below(4) > 0);
-        self.shared.count(|counts| counts.lost_at_power_cut += hurt);
+        let affected = self.shared.tree.borrow_mut().power_cut(|| rt.random_below(4) > 0);
+        self.shared.count(|counts| counts.lost_at_power_cut += affected);
     }
 
     /// Whether any file has unflushed changes that a power cut could lose.
-    pub fn has_loose_bytes(&self) -> bool {
-        self.shared.tree.borrow().has_loose_bytes()
+    pub fn has_unflushed_data(&self) -> bool {
+        self.shared.tree.borrow().has_unflushed_data()
     }
 
     /// Whether the file has a directory entry that is not durable yet.
-    pub fn has_loose_name(&self, file: Fid) -> bool {
-        self.shared.tree.borrow().has_loose_name(|binding| fid_of(binding) == file)
+    pub fn has_unflushed_name(&self, file: Fid) -> bool {
+        self.shared.tree.borrow().has_unflushed_name(|handle| fid_of(handle) == file)
     }
 
     /// Whether a power cut could undo an unlink of the file.
-    pub fn has_loose_removal(&self, file: Fid) -> bool {
-        self.shared.tree.borrow().has_loose_removal(|binding| fid_of(binding) == file)
+    pub fn has_unflushed_unlink(&self, file: Fid) -> bool {
+        self.shared.tree.borrow().has_unflushed_unlink(|handle| fid_of(handle) == file)
     }
 
     /// The path and contents of every file.
@@ -196,15 +196,15 @@ impl SimBfs {
     ///
     /// # Errors
     /// The errors of open, truncate, write and fsync.
-    pub fn outside_write(&self, path: &[u8], bytes: &[u8]) -> Result<(), BfsError> {
+    pub fn external_write(&self, path: &[u8], bytes: &[u8]) -> Result<(), BfsError> {
         let flags = libc::O_CREAT | libc::O_WRONLY;
-        let mut tree = self.shared.now_tree();
+        let mut tree = self.shared.current_tree();
         let found = tree.open(&Credentials::default(), path, flags, 0o666)?;
-        tree.truncate(&found.binding, 0)?;
+        tree.truncate(&found.bfs_handle, 0)?;
         // Sync even after ENOSPC: a power cut must not undo an out-of-band change that clients have
         // seen.
-        let written = tree.write(&found.binding, 0, bytes);
-        tree.fsync(&found.binding, true)?;
+        let written = tree.write(&found.bfs_handle, 0, bytes);
+        tree.fsync(&found.bfs_handle, true)?;
         written
     }
 
@@ -212,8 +212,8 @@ impl SimBfs {
     ///
     /// # Errors
     /// The errors of unlink.
-    pub fn outside_remove(&self, path: &[u8]) -> Result<(), BfsError> {
-        let mut tree = self.shared.now_tree();
+    pub fn external_remove(&self, path: &[u8]) -> Result<(), BfsError> {
+        let mut tree = self.shared.current_tree();
         tree.remove(&Credentials::default(), path, false)?;
         tree.fsync_removals(None);
         Ok(())
@@ -223,14 +223,14 @@ impl SimBfs {
     ///
     /// # Errors
     /// The errors of symlink.
-    pub fn outside_symlink(&self, path: &[u8], target: &[u8]) -> Result<(), BfsError> {
-        self.shared.now_tree().symlink(path, target)
+    pub fn external_symlink(&self, path: &[u8], target: &[u8]) -> Result<(), BfsError> {
+        self.shared.current_tree().symlink(path, target)
     }
 }
 
 impl Shared {
-    fn now_tree(&self) -> std::cell::RefMut<'_, Tree> {
-        let tree = if self.mounted.get() { &self.tree } else { &self.beneath };
+    fn current_tree(&self) -> std::cell::RefMut<'_, Tree> {
+        let tree = if self.mounted.get() { &self.tree } else { &self.mount_point };
         let mut tree = tree.borrow_mut();
         tree.now_ns = self.rt.wall().0;
         tree
@@ -242,7 +242,7 @@ impl Shared {
         self.counts.set(counts);
     }
 
-    fn met(&self, fault: BfsFault) {
+    fn record_fault(&self, fault: BfsFault) {
         tracing::debug!(?fault, "fault in the backing file system");
         self.last.borrow_mut().insert(fault, self.rt.now());
     }
@@ -259,9 +259,9 @@ impl Shared {
     }
 
     /// Executes one call, with injected latency and faults.
-    async fn carry_out<T>(
+    async fn execute<T>(
         &self,
-        life: &Life,
+        process_state: &ProcessState,
         is_lookup: bool,
         call: impl FnOnce(&mut Tree) -> Result<T, BfsError>,
         lose: impl FnOnce(&mut Tree),
@@ -275,31 +275,31 @@ impl Shared {
         }
         if !self.mounted.get() {
             self.count(|counts| counts.unmounted += 1);
-            self.met(BfsFault::Unmounted);
+            self.record_fault(BfsFault::Unmounted);
         }
         if is_lookup && self.hits(faults.race_ppm) {
             self.count(|counts| counts.races += 1);
-            self.met(BfsFault::Race);
+            self.record_fault(BfsFault::Race);
             return Err(BfsError::Errno(libc::ENOENT));
         }
         let fails = self.hits(faults.io_error_ppm);
         if fails && self.rt.random_below(2) == 0 {
             self.count(|counts| counts.io_errors += 1);
-            self.met(BfsFault::IoError);
-            lose(&mut self.now_tree());
+            self.record_fault(BfsFault::IoError);
+            lose(&mut self.current_tree());
             return Err(BfsError::Errno(libc::EIO));
         }
-        if life.killed.get() {
-            self.count(|counts| counts.finished_after_death += 1);
+        if process_state.killed.get() {
+            self.count(|counts| counts.completed_after_kill += 1);
         }
-        let result = call(&mut self.now_tree());
+        let result = call(&mut self.current_tree());
         if matches!(result, Err(BfsError::Errno(libc::ENOSPC))) {
             self.count(|counts| counts.no_space += 1);
-            self.met(BfsFault::NoSpace);
+            self.record_fault(BfsFault::NoSpace);
         }
         if fails {
             self.count(|counts| counts.io_errors_late += 1);
-            self.met(BfsFault::IoError);
+            self.record_fault(BfsFault::IoError);
             return Err(BfsError::Errno(libc::EIO));
         }
         result
@@ -309,14 +309,14 @@ impl Shared {
 /// The file system as one server process sees it.
 pub struct SimProcess {
     shared: Rc<Shared>,
-    life: Rc<Life>,
+    process_state: Rc<ProcessState>,
 }
 
 impl SimProcess {
     /// Marks the process as killed. Its calls in flight continue, and its lock is held until the
     /// last one completes.
     pub fn kill(&self) {
-        self.life.killed.set(true);
+        self.process_state.killed.set(true);
     }
 
     fn call<T: 'static>(
@@ -335,11 +335,11 @@ impl SimProcess {
         lose: impl FnOnce(&mut Tree) + 'static,
     ) -> BfsFuture<T> {
         let (sender, receiver) = oneshot::channel();
-        let (shared, life) = (self.shared.clone(), self.life.clone());
-        life.calls.set(life.calls.get() + 1);
+        let (shared, process_state) = (self.shared.clone(), self.process_state.clone());
+        process_state.calls.set(process_state.calls.get() + 1);
         drop(self.shared.rt.spawn(async move {
-            let result = shared.carry_out(&life, is_lookup, call, lose).await;
-            life.calls.set(life.calls.get() - 1);
+            let result = shared.execute(&process_state, is_lookup, call, lose).await;
+            process_state.calls.set(process_state.calls.get() - 1);
             // The caller may be gone.
             let _ = sender.send(result);
         }));
@@ -363,7 +363,7 @@ impl Bfs for SimProcess {
         let shared = self.shared.clone();
         let was_there = shared.mounted.get();
         if !was_there {
-            shared.met(BfsFault::Unmounted);
+            shared.record_fault(BfsFault::Unmounted);
         }
         let call = self.call(false, move |_| {
             if was_there && shared.mounted.get() {
@@ -379,16 +379,18 @@ impl Bfs for SimProcess {
         self.shared.uuid
     }
 
-    fn hold(&self, process: ProcessId) -> BfsFuture<()> {
+    fn hold_lock(&self, process: ProcessId) -> BfsFuture<()> {
         let result = match self.unavailable() {
             Some(error) => Err(error),
             None => {
                 let mut locks = self.shared.locks.borrow_mut();
                 let held = locks.get(&process).and_then(Weak::upgrade);
-                if held.is_some_and(|life| life.is_alive() && !Rc::ptr_eq(&life, &self.life)) {
+                if held.is_some_and(|process_state| {
+                    process_state.is_alive() && !Rc::ptr_eq(&process_state, &self.process_state)
+                }) {
                     Err(BfsError::Errno(libc::EWOULDBLOCK))
                 } else {
-                    locks.insert(process, Rc::downgrade(&self.life));
+                    locks.insert(process, Rc::downgrade(&self.process_state));
                     Ok(())
                 }
             }
@@ -396,28 +398,34 @@ impl Bfs for SimProcess {
         self.call(false, move |_| result)
     }
 
-    fn proven_gone(&self, process: ProcessId) -> BfsFuture<bool> {
+    fn is_fenced(&self, process: ProcessId) -> BfsFuture<bool> {
         let shared = self.shared.clone();
         self.call(false, move |_| {
             if !shared.mounted.get() {
                 return Err(BfsError::Unavailable("not mounted".to_owned()));
             }
-            let life = shared.locks.borrow().get(&process).and_then(Weak::upgrade);
-            Ok(life.is_none_or(|life| !life.is_alive()))
+            let process_state = shared.locks.borrow().get(&process).and_then(Weak::upgrade);
+            Ok(process_state.is_none_or(|process_state| !process_state.is_alive()))
         })
     }
 
-    fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<Found> {
+    fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.call(true, move |tree| tree.lookup(&caller, &path, !no_follow))
     }
 
-    fn open(&self, caller: &Credentials, path: &[u8], flags: i32, mode: u32) -> BfsFuture<Found> {
+    fn open(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        flags: i32,
+        mode: u32,
+    ) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.call(flags & libc::O_CREAT == 0, move |tree| tree.open(&caller, &path, flags, mode))
     }
 
-    fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<Found> {
+    fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.call(false, move |tree| tree.mkdir(&caller, &path, mode))
     }
@@ -484,9 +492,9 @@ impl Bfs for SimProcess {
         })
     }
 
-    fn keep(&self, binding: &Binding, name: &str) -> BfsFuture<()> {
-        let (binding, name) = (binding.clone(), name.to_owned());
-        self.call(false, move |tree| tree.keep(&binding, &name))
+    fn link_hidden(&self, handle: &BfsHandle, name: &str) -> BfsFuture<()> {
+        let (handle, name) = (handle.clone(), name.to_owned());
+        self.call(false, move |tree| tree.link_hidden(&handle, &name))
     }
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {
@@ -497,36 +505,36 @@ impl Bfs for SimProcess {
         })
     }
 
-    fn stat(&self, binding: &Binding) -> BfsFuture<Attributes> {
-        let binding = binding.clone();
-        self.call(false, move |tree| tree.stat(&binding))
+    fn stat(&self, handle: &BfsHandle) -> BfsFuture<Attributes> {
+        let handle = handle.clone();
+        self.call(false, move |tree| tree.stat(&handle))
     }
 
-    fn read(&self, binding: &Binding, offset: u64, mut buf: BufMut) -> BfsFuture<(BufMut, usize)> {
-        let binding = binding.clone();
+    fn read(&self, handle: &BfsHandle, offset: u64, mut buf: BufMut) -> BfsFuture<(BufMut, usize)> {
+        let handle = handle.clone();
         self.call(false, move |tree| {
-            let len = tree.read(&binding, offset, &mut buf)?;
+            let len = tree.read(&handle, offset, &mut buf)?;
             Ok((buf, len))
         })
     }
 
-    fn write(&self, binding: &Binding, pieces: Vec<(u64, Buf)>) -> BfsFuture<()> {
-        let binding = binding.clone();
+    fn write(&self, handle: &BfsHandle, ranges: Vec<(u64, Buf)>) -> BfsFuture<()> {
+        let handle = handle.clone();
         self.call(false, move |tree| {
-            pieces.iter().try_for_each(|(at, bytes)| tree.write(&binding, *at, bytes))
+            ranges.iter().try_for_each(|(at, bytes)| tree.write(&handle, *at, bytes))
         })
     }
 
-    fn fsync(&self, binding: &Binding) -> BfsFuture<()> {
-        let (binding, lost) = (binding.clone(), binding.clone());
+    fn fsync(&self, handle: &BfsHandle) -> BfsFuture<()> {
+        let (handle, lost) = (handle.clone(), handle.clone());
         self.call_or(
             false,
-            move |tree| tree.fsync(&binding, false),
-            move |tree| tree.lose_written(&lost),
+            move |tree| tree.fsync(&handle, false),
+            move |tree| tree.fail_writeback(&lost),
         )
     }
 
-    fn release(&self, _: &Binding) -> BfsFuture<()> {
+    fn release(&self, _: &BfsHandle) -> BfsFuture<()> {
         self.call(false, |_| Ok(()))
     }
 
@@ -535,25 +543,25 @@ impl Bfs for SimProcess {
         self.call(false, move |tree| Ok(tree.fsync_removals(directory.as_deref())))
     }
 
-    fn fsync_name(&self, binding: &Binding) -> BfsFuture<()> {
-        let binding = binding.clone();
-        self.call(false, move |tree| tree.fsync(&binding, true))
+    fn fsync_name(&self, handle: &BfsHandle) -> BfsFuture<()> {
+        let handle = handle.clone();
+        self.call(false, move |tree| tree.fsync(&handle, true))
     }
 
     fn fsync_names(
         &self,
         directory: &[u8],
-        files: Vec<(Vec<u8>, Binding)>,
+        files: Vec<(Vec<u8>, BfsHandle)>,
     ) -> BfsFuture<Vec<bool>> {
         let directory = directory.to_vec();
         self.call(false, move |tree| {
             let mut found = Vec::new();
-            for (name, binding) in files {
+            for (name, handle) in files {
                 let path = [&directory[..], b"/", &name].concat();
                 let there = tree.lookup(&Credentials::default(), &path, false);
-                let is_there = there.is_ok_and(|there| there.binding == binding);
+                let is_there = there.is_ok_and(|there| there.bfs_handle == handle);
                 if is_there {
-                    tree.fsync(&binding, true)?;
+                    tree.fsync(&handle, true)?;
                 }
                 found.push(is_there);
             }
@@ -561,18 +569,18 @@ impl Bfs for SimProcess {
         })
     }
 
-    fn truncate(&self, binding: &Binding, size: u64) -> BfsFuture<()> {
-        let binding = binding.clone();
-        self.call(false, move |tree| tree.truncate(&binding, size))
+    fn truncate(&self, handle: &BfsHandle, size: u64) -> BfsFuture<()> {
+        let handle = handle.clone();
+        self.call(false, move |tree| tree.truncate(&handle, size))
     }
 
-    fn set_times(&self, binding: &Binding, times: Times) -> BfsFuture<()> {
-        let binding = binding.clone();
-        self.call(false, move |tree| tree.set_times(&binding, times))
+    fn set_times(&self, handle: &BfsHandle, times: Times) -> BfsFuture<()> {
+        let handle = handle.clone();
+        self.call(false, move |tree| tree.set_times(&handle, times))
     }
 }
 
-impl Life {
+impl ProcessState {
     fn is_alive(&self) -> bool {
         !self.killed.get() || self.calls.get() > 0
     }

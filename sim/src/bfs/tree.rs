@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use bb_proto::meta::{Attributes, Binding, Credentials, DirEntry};
-use bb_server::bfs::{BfsError, DirPage, Found, OWN_DIRECTORY, Times};
+use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry};
+use bb_server::bfs::{BfsError, DirPage, FoundFile, PRIVATE_DIRECTORY, Times};
 
 /// The maximum number of symbolic links that one lookup follows.
 const LINKS_MAX: usize = 40;
@@ -13,9 +13,9 @@ const READ: u32 = 4;
 const WRITE: u32 = 2;
 const SEARCH: u32 = 1;
 
-type Answer<T> = Result<T, BfsError>;
+type FsResult<T> = Result<T, BfsError>;
 
-fn err<T>(errno: i32) -> Answer<T> {
+fn err<T>(errno: i32) -> FsResult<T> {
     Err(BfsError::Errno(errno))
 }
 
@@ -53,13 +53,13 @@ pub(super) struct Tree {
     /// Entries of the servers' private directory, which no path can reach.
     hidden: BTreeMap<String, u64>,
     /// Unlinked files with their parent directories. A power cut could undo these unlinks.
-    removed: Vec<(Binding, u64)>,
+    removed: Vec<(BfsHandle, u64)>,
     pub capacity_bytes: u64,
     pub now_ns: i64,
 }
 
 /// A resolved path: the parent directory, the last component, and its inode if it exists.
-struct Place {
+struct ResolvedPath {
     dir: u64,
     name: Vec<u8>,
     inode: Option<u64>,
@@ -89,16 +89,16 @@ impl Tree {
         }
     }
 
-    fn node(&self, inode: u64) -> &Inode {
+    fn inode(&self, inode: u64) -> &Inode {
         &self.inodes[&inode]
     }
 
-    fn node_mut(&mut self, inode: u64) -> &mut Inode {
+    fn inode_mut(&mut self, inode: u64) -> &mut Inode {
         self.inodes.get_mut(&inode).expect("directory entries refer to existing inodes")
     }
 
-    fn entries(&self, dir: u64) -> Answer<&BTreeMap<Vec<u8>, u64>> {
-        match &self.node(dir).kind {
+    fn entries(&self, dir: u64) -> FsResult<&BTreeMap<Vec<u8>, u64>> {
+        match &self.inode(dir).kind {
             Kind::Dir(entries) => Ok(entries),
             _ => err(libc::ENOTDIR),
         }
@@ -106,7 +106,7 @@ impl Tree {
 
     fn entries_mut(&mut self, dir: u64) -> &mut BTreeMap<Vec<u8>, u64> {
         let now = self.now_ns;
-        let node = self.node_mut(dir);
+        let node = self.inode_mut(dir);
         (node.mtime_ns, node.ctime_ns) = (now, now);
         match &mut node.kind {
             Kind::Dir(entries) => entries,
@@ -114,8 +114,8 @@ impl Tree {
         }
     }
 
-    fn may(&self, caller: &Credentials, inode: u64, wanted: u32) -> Answer<()> {
-        let node = self.node(inode);
+    fn check_access(&self, caller: &Credentials, inode: u64, wanted: u32) -> FsResult<()> {
+        let node = self.inode(inode);
         let shift = if caller.uid == node.uid {
             6
         } else if caller.gid == node.gid || caller.groups.contains(&node.gid) {
@@ -133,35 +133,35 @@ impl Tree {
     }
 
     /// Resolves a path. A symbolic link in the last component is followed only if `follow` is set.
-    fn walk(&self, caller: &Credentials, path: &[u8], follow: bool) -> Answer<Place> {
+    fn walk(&self, caller: &Credentials, path: &[u8], follow: bool) -> FsResult<ResolvedPath> {
         let mut left: Vec<Vec<u8>> = split(path);
         if left.iter().any(|part| part == b"..") {
             return err(libc::EINVAL);
         }
         left.reverse();
         let mut stack = vec![ROOT];
-        let mut place = Place { dir: ROOT, name: Vec::new(), inode: Some(ROOT) };
+        let mut resolved = ResolvedPath { dir: ROOT, name: Vec::new(), inode: Some(ROOT) };
         let mut links = 0;
         while let Some(part) = left.pop() {
             let dir = *stack.last().unwrap_or(&ROOT);
             let entries = self.entries(dir)?;
-            self.may(caller, dir, SEARCH)?;
+            self.check_access(caller, dir, SEARCH)?;
             if part == b".." {
                 if stack.len() > 1 {
                     stack.pop();
                 }
                 let here = *stack.last().unwrap_or(&ROOT);
-                place = Place { dir: here, name: Vec::new(), inode: Some(here) };
+                resolved = ResolvedPath { dir: here, name: Vec::new(), inode: Some(here) };
                 continue;
             }
             let last = left.is_empty();
             let Some(&inode) = entries.get(&part) else {
                 if last {
-                    return Ok(Place { dir, name: part, inode: None });
+                    return Ok(ResolvedPath { dir, name: part, inode: None });
                 }
                 return err(libc::ENOENT);
             };
-            match &self.node(inode).kind {
+            match &self.inode(inode).kind {
                 Kind::Link(target) if follow || !last => {
                     links += 1;
                     if links > LINKS_MAX {
@@ -172,38 +172,43 @@ impl Tree {
                     }
                     left.extend(split(target).into_iter().rev());
                     let here = *stack.last().unwrap_or(&ROOT);
-                    place = Place { dir: here, name: Vec::new(), inode: Some(here) };
+                    resolved = ResolvedPath { dir: here, name: Vec::new(), inode: Some(here) };
                 }
                 Kind::Dir(_) => {
-                    place = Place { dir, name: part, inode: Some(inode) };
+                    resolved = ResolvedPath { dir, name: part, inode: Some(inode) };
                     stack.push(inode);
                 }
-                _ if last => place = Place { dir, name: part, inode: Some(inode) },
+                _ if last => resolved = ResolvedPath { dir, name: part, inode: Some(inode) },
                 _ => return err(libc::ENOTDIR),
             }
         }
-        Ok(place)
+        Ok(resolved)
     }
 
     /// Resolves a path whose entry is to be created, removed or renamed. Fails with `of_root` for
     /// the root directory.
-    fn walk_to_change(&self, caller: &Credentials, path: &[u8], of_root: i32) -> Answer<Place> {
-        let place = self.walk(caller, path, false)?;
-        if place.name.is_empty() {
+    fn walk_to_change(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        of_root: i32,
+    ) -> FsResult<ResolvedPath> {
+        let resolved = self.walk(caller, path, false)?;
+        if resolved.name.is_empty() {
             return err(of_root);
         }
-        if place.dir == ROOT && place.name == OWN_DIRECTORY.as_bytes() {
+        if resolved.dir == ROOT && resolved.name == PRIVATE_DIRECTORY.as_bytes() {
             return err(libc::EACCES);
         }
-        Ok(place)
+        Ok(resolved)
     }
 
-    fn existing(&self, caller: &Credentials, path: &[u8], follow: bool) -> Answer<u64> {
+    fn existing(&self, caller: &Credentials, path: &[u8], follow: bool) -> FsResult<u64> {
         self.walk(caller, path, follow)?.inode.ok_or(BfsError::Errno(libc::ENOENT))
     }
 
     fn attributes(&self, inode: u64) -> Attributes {
-        let node = self.node(inode);
+        let node = self.inode(inode);
         let size = match &node.kind {
             Kind::File { data, .. } => data.len() as u64,
             Kind::Dir(_) => 4096,
@@ -224,15 +229,15 @@ impl Tree {
         }
     }
 
-    fn found(&self, inode: u64, created: bool) -> Found {
-        let generation = self.node(inode).generation.to_le_bytes();
+    fn found(&self, inode: u64, created: bool) -> FoundFile {
+        let generation = self.inode(inode).generation.to_le_bytes();
         let handle = [&inode.to_le_bytes()[..], &generation].concat();
-        let binding = Binding { bfs: self.uuid.to_vec(), handle_type: 1, handle, birth_ns: 0 };
-        Found { attributes: self.attributes(inode), binding, created }
+        let binding = BfsHandle { bfs: self.uuid.to_vec(), handle_type: 1, handle, birth_ns: 0 };
+        FoundFile { attributes: self.attributes(inode), bfs_handle: binding, created }
     }
 
     /// The inode number for a BFS handle, or ESTALE.
-    fn bound(&self, binding: &Binding) -> Answer<u64> {
+    fn inode_of(&self, binding: &BfsHandle) -> FsResult<u64> {
         let parts = binding.handle.split_first_chunk::<8>();
         let inode = parts.map_or(0, |(inode, _)| u64::from_le_bytes(*inode));
         let generation =
@@ -244,8 +249,14 @@ impl Tree {
         }
     }
 
-    fn make(&mut self, caller: &Credentials, place: &Place, mode: u32, kind: Kind) -> Answer<u64> {
-        self.may(caller, place.dir, WRITE | SEARCH)?;
+    fn create_inode(
+        &mut self,
+        caller: &Credentials,
+        resolved: &ResolvedPath,
+        mode: u32,
+        kind: Kind,
+    ) -> FsResult<u64> {
+        self.check_access(caller, resolved.dir, WRITE | SEARCH)?;
         // Take the lowest free number, as real file systems do, so that a deleted file's number is
         // reused at once.
         let inode = (2..).find(|n| !self.inodes.contains_key(n)).expect("an inode number is free");
@@ -264,14 +275,14 @@ impl Tree {
             ctime_ns: now,
         };
         self.inodes.insert(inode, node);
-        self.entries_mut(place.dir).insert(place.name.clone(), inode);
+        self.entries_mut(resolved.dir).insert(resolved.name.clone(), inode);
         Ok(inode)
     }
 
     /// Drops one link of an inode.
     fn unlinked(&mut self, inode: u64) {
         let now = self.now_ns;
-        let node = self.node_mut(inode);
+        let node = self.inode_mut(inode);
         node.ctime_ns = now;
         node.links = if matches!(node.kind, Kind::Dir(_)) { 0 } else { node.links - 1 };
         if node.links == 0 {
@@ -279,7 +290,12 @@ impl Tree {
         }
     }
 
-    pub(super) fn lookup(&self, caller: &Credentials, path: &[u8], follow: bool) -> Answer<Found> {
+    pub(super) fn lookup(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        follow: bool,
+    ) -> FsResult<FoundFile> {
         Ok(self.found(self.existing(caller, path, follow)?, false))
     }
 
@@ -289,20 +305,20 @@ impl Tree {
         path: &[u8],
         flags: i32,
         mode: u32,
-    ) -> Answer<Found> {
+    ) -> FsResult<FoundFile> {
         let create = flags & libc::O_CREAT != 0;
         let exclusive = create && flags & libc::O_EXCL != 0;
-        let place = self.walk(caller, path, flags & libc::O_NOFOLLOW == 0 && !exclusive)?;
-        let Some(inode) = place.inode else {
+        let resolved = self.walk(caller, path, flags & libc::O_NOFOLLOW == 0 && !exclusive)?;
+        let Some(inode) = resolved.inode else {
             if !create {
                 return err(libc::ENOENT);
             }
-            if place.dir == ROOT && place.name == OWN_DIRECTORY.as_bytes() {
+            if resolved.dir == ROOT && resolved.name == PRIVATE_DIRECTORY.as_bytes() {
                 return err(libc::EACCES);
             }
             let mode = libc::S_IFREG | (mode & 0o7777 & !caller.umask);
             let kind = Kind::File { data: Vec::new(), durable: None, name_durable: false };
-            let inode = self.make(caller, &place, mode, kind)?;
+            let inode = self.create_inode(caller, &resolved, mode, kind)?;
             return Ok(self.found(inode, true));
         };
         if exclusive {
@@ -310,39 +326,50 @@ impl Tree {
         }
         let access = flags & libc::O_ACCMODE;
         let writes = access != libc::O_RDONLY || flags & libc::O_TRUNC != 0;
-        match &self.node(inode).kind {
+        match &self.inode(inode).kind {
             Kind::Link(_) => return err(libc::ELOOP),
             Kind::Dir(_) if writes || create => return err(libc::EISDIR),
             Kind::File { .. } if flags & libc::O_DIRECTORY != 0 => return err(libc::ENOTDIR),
             _ => {}
         }
         let reads = if access == libc::O_WRONLY { 0 } else { READ };
-        self.may(caller, inode, reads | if writes { WRITE } else { 0 })?;
+        self.check_access(caller, inode, reads | if writes { WRITE } else { 0 })?;
         Ok(self.found(inode, false))
     }
 
-    pub(super) fn mkdir(&mut self, caller: &Credentials, path: &[u8], mode: u32) -> Answer<Found> {
-        let place = self.walk_to_change(caller, path, libc::EEXIST)?;
-        if place.inode.is_some() {
+    pub(super) fn mkdir(
+        &mut self,
+        caller: &Credentials,
+        path: &[u8],
+        mode: u32,
+    ) -> FsResult<FoundFile> {
+        let resolved = self.walk_to_change(caller, path, libc::EEXIST)?;
+        if resolved.inode.is_some() {
             return err(libc::EEXIST);
         }
         let mode = libc::S_IFDIR | (mode & 0o7777 & !caller.umask);
-        let inode = self.make(caller, &place, mode, Kind::Dir(BTreeMap::new()))?;
+        let inode = self.create_inode(caller, &resolved, mode, Kind::Dir(BTreeMap::new()))?;
         Ok(self.found(inode, true))
     }
 
-    pub(super) fn symlink(&mut self, path: &[u8], target: &[u8]) -> Answer<()> {
+    pub(super) fn symlink(&mut self, path: &[u8], target: &[u8]) -> FsResult<()> {
         let root = Credentials::default();
-        let place = self.walk_to_change(&root, path, libc::EEXIST)?;
-        if place.inode.is_some() {
+        let resolved = self.walk_to_change(&root, path, libc::EEXIST)?;
+        if resolved.inode.is_some() {
             return err(libc::EEXIST);
         }
-        self.make(&root, &place, libc::S_IFLNK | 0o777, Kind::Link(target.to_vec())).map(drop)
+        self.create_inode(&root, &resolved, libc::S_IFLNK | 0o777, Kind::Link(target.to_vec()))
+            .map(drop)
     }
 
-    fn may_remove(&self, caller: &Credentials, place: &Place, inode: u64) -> Answer<()> {
-        self.may(caller, place.dir, WRITE | SEARCH)?;
-        let (dir, node) = (self.node(place.dir), self.node(inode));
+    fn check_removable(
+        &self,
+        caller: &Credentials,
+        resolved: &ResolvedPath,
+        inode: u64,
+    ) -> FsResult<()> {
+        self.check_access(caller, resolved.dir, WRITE | SEARCH)?;
+        let (dir, node) = (self.inode(resolved.dir), self.inode(inode));
         let sticky = dir.mode & libc::S_ISVTX != 0;
         if sticky && ![0, dir.uid, node.uid].contains(&caller.uid) {
             return err(libc::EPERM);
@@ -350,19 +377,19 @@ impl Tree {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, caller: &Credentials, path: &[u8], dir: bool) -> Answer<()> {
+    pub(super) fn remove(&mut self, caller: &Credentials, path: &[u8], dir: bool) -> FsResult<()> {
         let of_root = if dir { libc::EBUSY } else { libc::EISDIR };
-        let place = self.walk_to_change(caller, path, of_root)?;
-        let inode = place.inode.ok_or(BfsError::Errno(libc::ENOENT))?;
-        self.may_remove(caller, &place, inode)?;
-        match (&self.node(inode).kind, dir) {
+        let resolved = self.walk_to_change(caller, path, of_root)?;
+        let inode = resolved.inode.ok_or(BfsError::Errno(libc::ENOENT))?;
+        self.check_removable(caller, &resolved, inode)?;
+        match (&self.inode(inode).kind, dir) {
             (Kind::Dir(entries), true) if !entries.is_empty() => return err(libc::ENOTEMPTY),
             (Kind::Dir(_), false) => return err(libc::EISDIR),
             (Kind::File { .. } | Kind::Link(_), true) => return err(libc::ENOTDIR),
             _ => {}
         }
-        self.entries_mut(place.dir).remove(&place.name);
-        self.removed.push((self.found(inode, false).binding, place.dir));
+        self.entries_mut(resolved.dir).remove(&resolved.name);
+        self.removed.push((self.found(inode, false).bfs_handle, resolved.dir));
         self.unlinked(inode);
         Ok(())
     }
@@ -373,15 +400,15 @@ impl Tree {
         from: &[u8],
         to: &[u8],
         flags: u32,
-    ) -> Answer<()> {
+    ) -> FsResult<()> {
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE) != 0 {
             return err(libc::EINVAL);
         }
         let source = self.walk_to_change(caller, from, libc::EBUSY)?;
         let target = self.walk_to_change(caller, to, libc::EBUSY)?;
         let inode = source.inode.ok_or(BfsError::Errno(libc::ENOENT))?;
-        self.may_remove(caller, &source, inode)?;
-        self.may(caller, target.dir, WRITE | SEARCH)?;
+        self.check_removable(caller, &source, inode)?;
+        self.check_access(caller, target.dir, WRITE | SEARCH)?;
         if self.is_below(target.dir, inode) {
             return err(libc::EINVAL);
         }
@@ -393,7 +420,7 @@ impl Tree {
             self.entries_mut(target.dir).insert(target.name, inode);
             return Ok(());
         };
-        self.may_remove(caller, &target, victim)?;
+        self.check_removable(caller, &target, victim)?;
         if flags & libc::RENAME_NOREPLACE != 0 {
             return err(libc::EEXIST);
         }
@@ -405,7 +432,7 @@ impl Tree {
         if victim == inode {
             return Ok(());
         }
-        match (&self.node(inode).kind, &self.node(victim).kind) {
+        match (&self.inode(inode).kind, &self.inode(victim).kind) {
             (Kind::Dir(_), Kind::Dir(entries)) if !entries.is_empty() => {
                 return err(libc::ENOTEMPTY);
             }
@@ -416,7 +443,7 @@ impl Tree {
         }
         self.entries_mut(source.dir).remove(&source.name);
         self.entries_mut(target.dir).insert(target.name, inode);
-        self.removed.push((self.found(victim, false).binding, target.dir));
+        self.removed.push((self.found(victim, false).bfs_handle, target.dir));
         self.unlinked(victim);
         Ok(())
     }
@@ -424,7 +451,7 @@ impl Tree {
     /// Whether `dir` is `above` or one of its descendants.
     fn is_below(&self, dir: u64, above: u64) -> bool {
         dir == above
-            || match &self.node(above).kind {
+            || match &self.inode(above).kind {
                 Kind::Dir(entries) => entries.values().any(|child| self.is_below(dir, *child)),
                 _ => false,
             }
@@ -436,24 +463,24 @@ impl Tree {
         path: &[u8],
         after: &[u8],
         limit: usize,
-    ) -> Answer<DirPage> {
+    ) -> FsResult<DirPage> {
         let dir = self.existing(caller, path, true)?;
         let entries = self.entries(dir)?;
-        self.may(caller, dir, READ)?;
+        self.check_access(caller, dir, READ)?;
         let mut rest = entries.iter().filter(|(name, _)| name.as_slice() > after);
         let entry = |(name, inode): (&Vec<u8>, &u64)| DirEntry {
             name: name.clone(),
             inode: *inode,
-            kind: self.node(*inode).mode >> 12 & 0xF,
+            kind: self.inode(*inode).mode >> 12 & 0xF,
         };
         let entries = rest.by_ref().take(limit).map(entry).collect();
         Ok(DirPage { entries, last: rest.next().is_none() })
     }
 
-    pub(super) fn chmod(&mut self, caller: &Credentials, path: &[u8], mode: u32) -> Answer<()> {
+    pub(super) fn chmod(&mut self, caller: &Credentials, path: &[u8], mode: u32) -> FsResult<()> {
         let inode = self.existing(caller, path, true)?;
         let now = self.now_ns;
-        let node = self.node_mut(inode);
+        let node = self.inode_mut(inode);
         if ![0, node.uid].contains(&caller.uid) {
             return err(libc::EPERM);
         }
@@ -468,10 +495,10 @@ impl Tree {
         path: &[u8],
         uid: Option<u32>,
         gid: Option<u32>,
-    ) -> Answer<()> {
+    ) -> FsResult<()> {
         let inode = self.existing(caller, path, true)?;
         let now = self.now_ns;
-        let node = self.node_mut(inode);
+        let node = self.inode_mut(inode);
         let own_group = gid.is_none_or(|gid| gid == caller.gid || caller.groups.contains(&gid));
         let same_owner = uid.is_none_or(|uid| uid == node.uid);
         if caller.uid != 0 && !(caller.uid == node.uid && same_owner && own_group) {
@@ -488,9 +515,9 @@ impl Tree {
         caller: &Credentials,
         path: &[u8],
         times: Times,
-    ) -> Answer<()> {
+    ) -> FsResult<()> {
         let inode = self.existing(caller, path, true)?;
-        if ![0, self.node(inode).uid].contains(&caller.uid) {
+        if ![0, self.inode(inode).uid].contains(&caller.uid) {
             return err(libc::EPERM);
         }
         self.apply_times(inode, times);
@@ -499,25 +526,25 @@ impl Tree {
 
     fn apply_times(&mut self, inode: u64, times: Times) {
         let now = self.now_ns;
-        let node = self.node_mut(inode);
+        let node = self.inode_mut(inode);
         node.atime_ns = times.atime_ns.unwrap_or(node.atime_ns);
         node.mtime_ns = times.mtime_ns.unwrap_or(node.mtime_ns);
         node.ctime_ns = now;
     }
 
-    pub(super) fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> Answer<()> {
-        self.may(caller, self.existing(caller, path, true)?, mode & 7)
+    pub(super) fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> FsResult<()> {
+        self.check_access(caller, self.existing(caller, path, true)?, mode & 7)
     }
 
-    pub(super) fn keep(&mut self, binding: &Binding, name: &str) -> Answer<()> {
-        let inode = self.bound(binding)?;
+    pub(super) fn link_hidden(&mut self, binding: &BfsHandle, name: &str) -> FsResult<()> {
+        let inode = self.inode_of(binding)?;
         match self.hidden.get(name) {
             Some(there) if *there == inode => return Ok(()),
             Some(_) => return err(libc::EEXIST),
             None => {}
         }
         self.hidden.insert(name.to_owned(), inode);
-        self.node_mut(inode).links += 1;
+        self.inode_mut(inode).links += 1;
         Ok(())
     }
 
@@ -531,12 +558,12 @@ impl Tree {
         self.hidden.keys().cloned().collect()
     }
 
-    pub(super) fn stat(&self, binding: &Binding) -> Answer<Attributes> {
-        Ok(self.attributes(self.bound(binding)?))
+    pub(super) fn stat(&self, binding: &BfsHandle) -> FsResult<Attributes> {
+        Ok(self.attributes(self.inode_of(binding)?))
     }
 
-    pub(super) fn read(&self, binding: &Binding, offset: u64, out: &mut [u8]) -> Answer<usize> {
-        let Kind::File { data, .. } = &self.node(self.bound(binding)?).kind else {
+    pub(super) fn read(&self, binding: &BfsHandle, offset: u64, out: &mut [u8]) -> FsResult<usize> {
+        let Kind::File { data, .. } = &self.inode(self.inode_of(binding)?).kind else {
             return err(libc::EISDIR);
         };
         let from = usize::try_from(offset).unwrap_or(usize::MAX).min(data.len());
@@ -556,9 +583,9 @@ impl Tree {
     }
 
     /// Returns a file's data for modification, after saving its durable state.
-    fn data_mut(&mut self, inode: u64) -> Answer<&mut Vec<u8>> {
+    fn data_mut(&mut self, inode: u64) -> FsResult<&mut Vec<u8>> {
         let now = self.now_ns;
-        let node = self.node_mut(inode);
+        let node = self.inode_mut(inode);
         let mtime_ns = std::mem::replace(&mut node.mtime_ns, now);
         node.ctime_ns = now;
         match &mut node.kind {
@@ -570,8 +597,8 @@ impl Tree {
         }
     }
 
-    pub(super) fn write(&mut self, binding: &Binding, offset: u64, bytes: &[u8]) -> Answer<()> {
-        let inode = self.bound(binding)?;
+    pub(super) fn write(&mut self, binding: &BfsHandle, offset: u64, bytes: &[u8]) -> FsResult<()> {
+        let inode = self.inode_of(binding)?;
         let size = self.attributes(inode).size;
         let end = offset + bytes.len() as u64;
         let grows = end.saturating_sub(size);
@@ -587,16 +614,16 @@ impl Tree {
         Ok(())
     }
 
-    pub(super) fn truncate(&mut self, binding: &Binding, size: u64) -> Answer<()> {
-        let inode = self.bound(binding)?;
+    pub(super) fn truncate(&mut self, binding: &BfsHandle, size: u64) -> FsResult<()> {
+        let inode = self.inode_of(binding)?;
         let size = to_usize(size)?;
         self.data_mut(inode)?.resize(size, 0);
         Ok(())
     }
 
-    pub(super) fn fsync(&mut self, binding: &Binding, name: bool) -> Answer<()> {
-        let inode = self.bound(binding)?;
-        if let Kind::File { durable, name_durable, .. } = &mut self.node_mut(inode).kind {
+    pub(super) fn fsync(&mut self, binding: &BfsHandle, name: bool) -> FsResult<()> {
+        let inode = self.inode_of(binding)?;
+        if let Kind::File { durable, name_durable, .. } = &mut self.inode_mut(inode).kind {
             *durable = None;
             *name_durable |= name;
         }
@@ -605,9 +632,9 @@ impl Tree {
 
     /// Simulates a failed writeback: unflushed data reverts to the old contents, which then count
     /// as durable.
-    pub(super) fn lose_written(&mut self, binding: &Binding) {
-        let Ok(inode) = self.bound(binding) else { return };
-        let Kind::File { data, durable, .. } = &mut self.node_mut(inode).kind else { return };
+    pub(super) fn fail_writeback(&mut self, binding: &BfsHandle) {
+        let Ok(inode) = self.inode_of(binding) else { return };
+        let Kind::File { data, durable, .. } = &mut self.inode_mut(inode).kind else { return };
         // A truncated file is left unchanged, because a writeback error affects pages and not the
         // size.
         if let Some((old, _)) = durable.take_if(|(old, _)| old.len() <= data.len()) {
@@ -631,13 +658,13 @@ impl Tree {
     }
 
     /// Whether a power cut could undo an unlink of a matching file.
-    pub(super) fn has_loose_removal(&self, is_it: impl Fn(&Binding) -> bool) -> bool {
-        self.removed.iter().any(|(binding, _)| is_it(binding))
+    pub(super) fn has_unflushed_unlink(&self, is_match: impl Fn(&BfsHandle) -> bool) -> bool {
+        self.removed.iter().any(|(binding, _)| is_match(binding))
     }
 
-    pub(super) fn set_times(&mut self, binding: &Binding, times: Times) -> Answer<()> {
-        let inode = self.bound(binding)?;
-        let node = self.node_mut(inode);
+    pub(super) fn set_times(&mut self, binding: &BfsHandle, times: Times) -> FsResult<()> {
+        let inode = self.inode_of(binding)?;
+        let node = self.inode_mut(inode);
         let mtime_ns = node.mtime_ns;
         if let Kind::File { data, durable, .. } = &mut node.kind {
             durable.get_or_insert_with(|| (data.clone(), mtime_ns));
@@ -650,34 +677,34 @@ impl Tree {
     /// returns the number of such files. Directory entries are not reverted; their durability is
     /// checked through `has_unflushed_name` instead.
     pub(super) fn power_cut(&mut self, mut lose: impl FnMut() -> bool) -> u64 {
-        let mut hurt = 0;
+        let mut affected = 0;
         for node in self.inodes.values_mut() {
             let Kind::File { data, durable, .. } = &mut node.kind else { continue };
             if let Some(old) = durable.take()
                 && lose()
             {
                 (*data, node.mtime_ns) = old;
-                hurt += 1;
+                affected += 1;
             }
         }
-        hurt
+        affected
     }
 
     /// Whether any file has data, a size or an mtime that is not durable.
-    pub(super) fn has_loose_bytes(&self) -> bool {
-        let is_loose = |node: &Inode| matches!(node.kind, Kind::File { durable: Some(_), .. });
-        self.inodes.values().any(is_loose)
+    pub(super) fn has_unflushed_data(&self) -> bool {
+        let is_unflushed = |node: &Inode| matches!(node.kind, Kind::File { durable: Some(_), .. });
+        self.inodes.values().any(is_unflushed)
     }
 
     /// Whether a matching file has a directory entry that is not durable yet.
-    pub(super) fn has_loose_name(&self, is_it: impl Fn(&Binding) -> bool) -> bool {
+    pub(super) fn has_unflushed_name(&self, is_match: impl Fn(&BfsHandle) -> bool) -> bool {
         let names = self.inodes.values().filter_map(|node| match &node.kind {
             Kind::Dir(entries) => Some(entries.values()),
             _ => None,
         });
         names.flatten().any(|inode| {
-            matches!(self.node(*inode).kind, Kind::File { name_durable: false, .. })
-                && is_it(&self.found(*inode, false).binding)
+            matches!(self.inode(*inode).kind, Kind::File { name_durable: false, .. })
+                && is_match(&self.found(*inode, false).bfs_handle)
         })
     }
 
@@ -686,7 +713,7 @@ impl Tree {
         let mut files = BTreeMap::new();
         let mut left = vec![(Vec::new(), ROOT)];
         while let Some((path, inode)) = left.pop() {
-            match &self.node(inode).kind {
+            match &self.inode(inode).kind {
                 Kind::Dir(entries) => left.extend(
                     entries.iter().map(|(name, child)| ([&path, &b"/"[..], name].concat(), *child)),
                 ),
@@ -700,7 +727,7 @@ impl Tree {
     }
 }
 
-fn to_usize(value: u64) -> Answer<usize> {
+fn to_usize(value: u64) -> FsResult<usize> {
     usize::try_from(value).map_err(|_| BfsError::Errno(libc::EFBIG))
 }
 

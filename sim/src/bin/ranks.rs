@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use bb_sim::scale::{Shape, print, run};
+use bb_sim::scale::{ScaleSpec, print, run};
 use clap::Parser;
 
 /// Simulates a cluster under many ranks and prints counts of requests, log records and metadata. It
@@ -10,25 +10,25 @@ use clap::Parser;
 #[derive(Parser)]
 struct Arguments {
     /// Number of client processes, with one rank each
-    #[arg(long, default_value_t = Shape::default().ranks)]
+    #[arg(long, default_value_t = ScaleSpec::default().ranks)]
     ranks: u64,
     /// Number of servers, with two data devices each
-    #[arg(long, default_value_t = Shape::default().servers)]
+    #[arg(long, default_value_t = ScaleSpec::default().servers)]
     servers: usize,
     /// Parity group geometry, as N+K
     #[arg(long, default_value = "2+1", value_parser = geometry)]
     pgeom: (u8, u8),
     /// Number of metadata partitions
-    #[arg(long, default_value_t = Shape::default().partitions)]
+    #[arg(long, default_value_t = ScaleSpec::default().partitions)]
     partitions: u32,
     /// Base-2 logarithm of the region size in bytes
-    #[arg(long, default_value_t = Shape::default().region_log2, value_parser = clap::value_parser!(u32).range(20..=40))]
+    #[arg(long, default_value_t = ScaleSpec::default().region_log2, value_parser = clap::value_parser!(u32).range(20..=40))]
     region_log2: u32,
     /// Number of parity groups that each rank writes
-    #[arg(long, default_value_t = Shape::default().groups_each)]
+    #[arg(long, default_value_t = ScaleSpec::default().groups_each)]
     groups: u64,
     /// Number of small files that each rank creates
-    #[arg(long, default_value_t = Shape::default().files_each)]
+    #[arg(long, default_value_t = ScaleSpec::default().files_each)]
     files: u64,
 }
 
@@ -39,8 +39,8 @@ fn geometry(text: &str) -> Result<(u8, u8), String> {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    bb_sim::check::logs::listen(false);
-    let shape = Shape {
+    bb_sim::check::logs::install(false);
+    let spec = ScaleSpec {
         ranks: arguments.ranks.max(1),
         servers: arguments.servers.max(1),
         data: arguments.pgeom.0,
@@ -50,9 +50,9 @@ fn main() -> ExitCode {
         groups_each: arguments.groups.max(1),
         files_each: arguments.files,
     };
-    match run(&shape) {
+    match run(&spec) {
         Ok(counted) => {
-            print(&shape, &counted);
+            print(&spec, &counted);
             ExitCode::SUCCESS
         }
         Err(why) => {

@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use bb_sim::report::Totals;
-use bb_sim::run::{Order, Outcome, run};
-use bb_sim::runner::{Batch, Ended, do_all};
-use bb_sim::scenario::profile::Family;
+use bb_sim::run::{Outcome, RunSpec, run};
+use bb_sim::runner::{Batch, CompletedRun, run_batches};
+use bb_sim::scenario::profile::Scenario;
 use clap::Parser;
 
 /// Runs simulated clusters under injected faults and checks every result against a model.
@@ -26,8 +26,8 @@ struct Arguments {
     /// away, outage, mixed, any, nodes-calm, nodes-crash, nodes-power, nodes-net, nodes-slow,
     /// nodes-drift, nodes-rot, nodes-full, nodes-hot, nodes-mixed, nodes-any, rdma, nodes-rdma,
     /// nodes-rails
-    #[arg(long = "scenario", alias = "family", value_name = "NAME")]
-    family: Option<Family>,
+    #[arg(long, alias = "family", value_name = "NAME")]
+    scenario: Option<Scenario>,
     /// Number of client operations in each run
     #[arg(long, default_value_t = 2_200)]
     operations: u64,
@@ -66,15 +66,16 @@ const QUICK_SEEDS: u64 = 20;
 /// Runs per worker process.
 const BATCH: u64 = 5;
 /// One seed in this many runs twice, to check that its trace is reproducible.
-const TWICE: u64 = 10;
+const RERUN_INTERVAL: u64 = 10;
 /// With at least this many runs over all scenarios, every kind of fault must have occurred.
 const RUNS_FOR_ALL_FAULTS: u64 = 100;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    bb_sim::check::logs::listen(arguments.verbose);
+    bb_sim::check::logs::install(arguments.verbose);
     let result = if arguments.worker {
-        batch(&arguments, arguments.seed.unwrap_or(0), arguments.seeds.unwrap_or(1)).work()
+        batch(&arguments, arguments.seed.unwrap_or(0), arguments.seeds.unwrap_or(1))
+            .run_in_process()
     } else if arguments.mutants {
         find_mutants(&arguments)
     } else if let (Some(seed), None) = (arguments.seed, arguments.seeds) {
@@ -95,7 +96,7 @@ fn batch(arguments: &Arguments, first: u64, count: u64) -> Batch {
     Batch {
         first,
         count,
-        family: arguments.family,
+        scenario: arguments.scenario,
         operations: arguments.operations,
         mutant: arguments.mutant.clone(),
         stop_at_failure: arguments.stop,
@@ -107,8 +108,8 @@ fn cores(arguments: &Arguments) -> usize {
     arguments.cores.unwrap_or_else(all)
 }
 
-fn show(seed: u64, family: Family, outcome: &Outcome, mutant: Option<&str>) {
-    println!("\nseed {seed}, scenario {family}, {} virtual seconds:", outcome.seconds);
+fn print_failure(seed: u64, scenario: Scenario, outcome: &Outcome, mutant: Option<&str>) {
+    println!("\nseed {seed}, scenario {scenario}, {} virtual seconds:", outcome.seconds);
     for line in &outcome.log {
         println!("  {line}");
     }
@@ -116,24 +117,24 @@ fn show(seed: u64, family: Family, outcome: &Outcome, mutant: Option<&str>) {
         println!("FAILED: {violation}");
     }
     let mutant = mutant.map(|name| format!(" --mutant {name}")).unwrap_or_default();
-    println!("to replay: ./x sim --scenario {family} --seed {seed}{mutant} [--verbose]");
+    println!("to replay: ./x sim --scenario {scenario} --seed {seed}{mutant} [--verbose]");
 }
 
 fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
     let mutant = arguments.mutant.as_deref().map(bb_sim::mutants::catalog::find).transpose()?;
-    let family = arguments.family.unwrap_or_else(|| Family::of_seed(seed));
+    let scenario = arguments.scenario.unwrap_or_else(|| Scenario::of_seed(seed));
     let (operations, verbose) = (arguments.operations, arguments.verbose);
     let began = Instant::now();
-    let outcome = run(&Order { seed, family, operations, mutant, verbose });
+    let outcome = run(&RunSpec { seed, scenario, operations, mutant, verbose });
     let mut totals = Totals::default();
-    totals.add(family, &outcome);
+    totals.add(scenario, &outcome);
     totals.print();
     println!("trace {:016x}, {:.1} s", outcome.trace, began.elapsed().as_secs_f64());
     if outcome.violations.is_empty() {
-        println!("seed {seed}, scenario {family}: passed");
+        println!("seed {seed}, scenario {scenario}: passed");
         return Ok(());
     }
-    show(seed, family, &outcome, arguments.mutant.as_deref());
+    print_failure(seed, scenario, &outcome, arguments.mutant.as_deref());
     Err("failed".to_owned())
 }
 
@@ -142,13 +143,14 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
     let mut batches: Vec<Batch> = (0..count.div_ceil(BATCH))
         .map(|n| batch(arguments, first + n * BATCH, BATCH.min(count - n * BATCH)))
         .collect();
-    let again = (0..count.div_ceil(TWICE)).map(|n| batch(arguments, first + n * TWICE, 1));
+    let again = (0..count.div_ceil(RERUN_INTERVAL))
+        .map(|n| batch(arguments, first + n * RERUN_INTERVAL, 1));
     batches.extend(again);
     let began = Instant::now();
     let mut totals = Totals::default();
     let mut traces: BTreeMap<u64, u64> = BTreeMap::new();
     let (mut failed, mut differ, mut twice) = (Vec::new(), Vec::new(), 0_u64);
-    do_all(batches, cores(arguments), |Ended { seed, family, outcome }| {
+    run_batches(batches, cores(arguments), |CompletedRun { seed, scenario, outcome }| {
         if let Some(other) = traces.insert(seed, outcome.trace) {
             twice += 1;
             if other != outcome.trace {
@@ -156,10 +158,10 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
             }
             return true;
         }
-        totals.add(family, &outcome);
+        totals.add(scenario, &outcome);
         if !outcome.violations.is_empty() {
-            show(seed, family, &outcome, arguments.mutant.as_deref());
-            failed.push((family, seed));
+            print_failure(seed, scenario, &outcome, arguments.mutant.as_deref());
+            failed.push((scenario, seed));
             return arguments.keep_going;
         }
         true
@@ -179,7 +181,7 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
     }
     if !failed.is_empty() {
         let list: Vec<String> =
-            failed.iter().map(|(family, seed)| format!("{family} {seed}")).collect();
+            failed.iter().map(|(scenario, seed)| format!("{scenario} {seed}")).collect();
         return Err(format!(
             "{} of {} runs failed: {}",
             failed.len(),
@@ -195,7 +197,7 @@ fn run_many(arguments: &Arguments) -> Result<(), String> {
         return Err(format!("a run completed only {fewest} operations; expected at least {least}"));
     }
     let missing = totals.missing();
-    if arguments.family.is_none() && totals.runs >= RUNS_FOR_ALL_FAULTS && !missing.is_empty() {
+    if arguments.scenario.is_none() && totals.runs >= RUNS_FOR_ALL_FAULTS && !missing.is_empty() {
         return Err(format!("these faults never occurred: {}", missing.join("; ")));
     }
     Ok(())
@@ -213,7 +215,7 @@ fn find_mutants(arguments: &Arguments) -> Result<(), String> {
         first: if arguments.quick { arguments.seed } else { Some(arguments.seed.unwrap_or(0)) },
         seeds: arguments.seeds.unwrap_or(if arguments.quick { QUICK_SEEDS } else { SEEDS }),
         only: arguments.mutant.clone(),
-        family: arguments.family,
+        scenario: arguments.scenario,
         operations: arguments.operations,
         cores: cores(arguments),
     }
@@ -233,7 +235,7 @@ mod tests {
             let parsed = Arguments::try_parse_from(line.split(' ')).expect(line);
             assert!(parsed.mutants && parsed.quick, "{line}");
             assert_eq!(parsed.mutant.as_deref(), Some("trust-crc"));
-            assert_eq!(parsed.family, Some(Family::Rot));
+            assert_eq!(parsed.scenario, Some(Scenario::Rot));
         }
     }
 }

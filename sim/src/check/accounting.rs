@@ -12,53 +12,53 @@ use bb_proto::meta::{
 use bb_proto::{DeviceId, Fid, Kind, PgBody, ServiceClass};
 use bb_server::node::Node;
 use bb_server::partition::PartitionState;
-use bb_server::partition::region::fragment_map::{Counts, Piece, Place};
+use bb_server::partition::region::fragment_map::{ExtentLocation, FragmentCounts, MappedExtent};
 use bb_transport::Outgoing;
 
-use crate::workload::Bench;
+use crate::workload::RunContext;
 use crate::world::ClientProcess;
 
 /// The timeout for one request. No faults are active while these checks run.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Adds one range of a fragment map to `sum`.
-fn count(sum: &mut Counts, piece: &Piece) {
+fn count(sum: &mut FragmentCounts, extent: &MappedExtent) {
     sum.fragments += 1;
-    let bytes = u64::from(piece.len);
-    match piece.place {
-        Place::Pg { state: FragmentState::Dirty, .. } => sum.dirty += bytes,
-        Place::Pg { state: FragmentState::Pending, .. } => sum.pending += bytes,
-        Place::Pg { state: FragmentState::Clean, .. } => sum.clean += bytes,
-        Place::Pg { state: FragmentState::Deletable, .. } => sum.deletable += bytes,
-        Place::Placeholder(_) => {}
+    let bytes = u64::from(extent.len);
+    match extent.location {
+        ExtentLocation::Pg { state: FragmentState::Dirty, .. } => sum.dirty += bytes,
+        ExtentLocation::Pg { state: FragmentState::Pending, .. } => sum.pending += bytes,
+        ExtentLocation::Pg { state: FragmentState::Clean, .. } => sum.clean += bytes,
+        ExtentLocation::Pg { state: FragmentState::Deletable, .. } => sum.deletable += bytes,
+        ExtentLocation::Placeholder(_) => {}
     }
 }
 
 /// Checks that each partition's running totals match its maps. This must hold at all times.
-pub fn check_partitions(bench: &Bench, node: &Node) {
+pub fn check_partitions(ctx: &RunContext, node: &Node) {
     for partition in node.partitions() {
         if let Err(why) = check_partition(&partition.state()) {
-            return bench.violation(format!("partition {}: {why}", partition.id()));
+            return ctx.violation(format!("partition {}: {why}", partition.id()));
         }
     }
 }
 
 fn check_partition(state: &PartitionState) -> Result<(), String> {
-    let mut all = Counts::default();
+    let mut all = FragmentCounts::default();
     let mut live: BTreeMap<u32, u64> = BTreeMap::new();
     for (id, region) in state.regions.iter() {
-        let mut sum = Counts::default();
-        for piece in region.fragments().pieces(0, u64::MAX) {
-            count(&mut sum, &piece);
-            if let Place::Pg { pg, .. } = piece.place {
-                *live.entry(pg.0).or_default() += u64::from(piece.len);
+        let mut sum = FragmentCounts::default();
+        for extent in region.fragments().extents(0, u64::MAX) {
+            count(&mut sum, &extent);
+            if let ExtentLocation::Pg { pg, .. } = extent.location {
+                *live.entry(pg.0).or_default() += u64::from(extent.len);
             }
         }
         if sum != region.fragments().counts() {
-            let kept = region.fragments().counts();
-            return Err(format!("{id:?} counts {kept:?}, its map has {sum:?}"));
+            let counted = region.fragments().counts();
+            return Err(format!("{id:?} counts {counted:?}, its map has {sum:?}"));
         }
-        all.replace(&Counts::default(), &sum);
+        all.replace(&FragmentCounts::default(), &sum);
     }
     if all != state.regions.totals() {
         return Err(format!(
@@ -71,16 +71,16 @@ fn check_partition(state: &PartitionState) -> Result<(), String> {
         let named = live.remove(&at.0).unwrap_or(0);
         bytes += named;
         if named != pg.live_bytes() {
-            let (id, kept) = (pg.descriptor.pg, pg.live_bytes());
+            let (id, counted) = (pg.descriptor.pg, pg.live_bytes());
             return Err(format!(
-                "group {id:?} counts {kept} live bytes, fragments reference {named}"
+                "group {id:?} counts {counted} live bytes, fragments reference {named}"
             ));
         }
     }
     if bytes != state.pgs.totals().live_bytes || !live.is_empty() {
-        let kept = state.pgs.totals().live_bytes;
+        let counted = state.pgs.totals().live_bytes;
         return Err(format!(
-            "the partition counts {kept} live bytes, fragments reference {bytes}; {live:?}"
+            "the partition counts {counted} live bytes, fragments reference {bytes}; {live:?}"
         ));
     }
     Ok(())
@@ -90,17 +90,17 @@ fn check_partition(state: &PartitionState) -> Result<(), String> {
 ///
 /// # Errors
 /// A server does not reply.
-pub async fn status(bench: &Bench, process: &ClientProcess) -> Result<Vec<NodeStatus>, Error> {
+pub async fn status(ctx: &RunContext, process: &ClientProcess) -> Result<Vec<NodeStatus>, Error> {
     let mut all = Vec::new();
-    for node in bench.world.nodes() {
-        let request = Outgoing::new(Kind::NodeStatus, ServiceClass::Control, PATIENCE, Vec::new());
-        all.push(decode(&ask(&node, process, request).await?)?);
+    for node in ctx.world.nodes() {
+        let request = Outgoing::new(Kind::NodeStatus, ServiceClass::Control, TIMEOUT, Vec::new());
+        all.push(decode(&call(&node, process, request).await?)?);
     }
     Ok(all)
 }
 
 /// Sums the byte counts that the servers report.
-pub fn all_bytes(status: &[NodeStatus]) -> ByteCounts {
+pub fn total_bytes(status: &[NodeStatus]) -> ByteCounts {
     let mut sum = ByteCounts::default();
     status.iter().for_each(|node| add(&mut sum, &node.bytes));
     sum
@@ -115,9 +115,9 @@ fn add(sum: &mut ByteCounts, one: &ByteCounts) {
     sum.groups += one.groups;
 }
 
-async fn ask(node: &Node, process: &ClientProcess, request: Outgoing) -> Result<Vec<u8>, Error> {
+async fn call(node: &Node, process: &ClientProcess, request: Outgoing) -> Result<Vec<u8>, Error> {
     match process.caller.call(&node.context().shared.address, request).await {
-        Ok(answer) => Ok(answer.body),
+        Ok(reply) => Ok(reply.body),
         Err(error) => Err(Error::Protocol(format!("request to the server failed: {error}"))),
     }
 }
@@ -127,11 +127,11 @@ async fn ask(node: &Node, process: &ClientProcess, request: Outgoing) -> Result<
 ///
 /// # Errors
 /// A server does not reply.
-pub async fn check_quiet(bench: &Bench, process: &ClientProcess) -> Result<(), Error> {
-    let nodes = bench.world.nodes();
-    nodes.iter().for_each(|node| check_partitions(bench, node));
-    let status = status(bench, process).await?;
-    let bytes = all_bytes(&status);
+pub async fn check_idle(ctx: &RunContext, process: &ClientProcess) -> Result<(), Error> {
+    let nodes = ctx.world.nodes();
+    nodes.iter().for_each(|node| check_partitions(ctx, node));
+    let status = status(ctx, process).await?;
+    let bytes = total_bytes(&status);
     let mut sum = ByteCounts::default();
     for fid in fids(&nodes) {
         if let Some(one) = file_counts(process, &nodes, fid).await? {
@@ -141,9 +141,9 @@ pub async fn check_quiet(bench: &Bench, process: &ClientProcess) -> Result<(), E
     let parts = |c: &ByteCounts| (c.dirty, c.pending, c.clean, c.deletable, c.fragments);
     if parts(&sum) != parts(&bytes) {
         let leftovers = leftovers(&nodes);
-        bench.violation(format!("the nodes count {bytes:?}, the files {sum:?}: {leftovers}"));
+        ctx.violation(format!("the nodes count {bytes:?}, the files {sum:?}: {leftovers}"));
     }
-    check_devices(bench, &nodes, &status);
+    check_devices(ctx, &nodes, &status);
     Ok(())
 }
 
@@ -165,9 +165,9 @@ async fn file_counts(
     let home = all.into_iter().find(|(_, p)| p.state().files.get(fid).is_some());
     let Some((node, home)) = home else { return Ok(None) };
     let body = encode(&FileStat { fid: fid.into(), counts: true, truncates_after: None });
-    let request = Outgoing::new(Kind::FileStat, ServiceClass::Client, PATIENCE, body);
+    let request = Outgoing::new(Kind::FileStat, ServiceClass::Client, TIMEOUT, body);
     let request = request.to(home.id().0, home.config().0);
-    let state: FileState = decode(&ask(node, process, request).await?)?;
+    let state: FileState = decode(&call(node, process, request).await?)?;
     Ok(state.bytes)
 }
 
@@ -184,9 +184,9 @@ pub fn devices(nodes: &[Rc<Node>], status: &[NodeStatus]) -> Vec<DeviceStatus> {
     all
 }
 
-fn check_devices(bench: &Bench, nodes: &[Rc<Node>], status: &[NodeStatus]) {
+fn check_devices(ctx: &RunContext, nodes: &[Rc<Node>], status: &[NodeStatus]) {
     let mut held: BTreeMap<DeviceId, (u64, u64)> = BTreeMap::new();
-    let mut lacking: BTreeMap<DeviceId, (u64, u64, Vec<String>)> = BTreeMap::new();
+    let mut missing: BTreeMap<DeviceId, (u64, u64, Vec<String>)> = BTreeMap::new();
     for partition in nodes.iter().flat_map(|node| node.partitions()) {
         for (_, pg) in partition.state().pgs.iter().filter(|(_, pg)| pg.home.is_some()) {
             let PgBody::Blocks { block_log2, members, .. } = &pg.descriptor.body else { continue };
@@ -195,8 +195,8 @@ fn check_devices(bench: &Bench, nodes: &[Rc<Node>], status: &[NodeStatus]) {
                 *blocks += 1;
                 *bytes += 1_u64 << *block_log2;
                 let id = pg.descriptor.pg;
-                if nodes.iter().all(|node| node.place_of(member.device, id, index).is_none()) {
-                    let (blocks, bytes, names) = lacking.entry(member.device).or_default();
+                if nodes.iter().all(|node| node.block_range(member.device, id, index).is_none()) {
+                    let (blocks, bytes, names) = missing.entry(member.device).or_default();
                     *blocks += 1;
                     *bytes += 1_u64 << *block_log2;
                     names.push(format!("{id}#{index}"));
@@ -207,18 +207,18 @@ fn check_devices(bench: &Bench, nodes: &[Rc<Node>], status: &[NodeStatus]) {
     for device in devices(nodes, status) {
         let (blocks, bytes) = held.get(&DeviceId(device.device)).copied().unwrap_or_default();
         let (less, less_bytes, names) =
-            lacking.remove(&DeviceId(device.device)).unwrap_or_default();
+            missing.remove(&DeviceId(device.device)).unwrap_or_default();
         // A block that was written shortly before a power cut and is corrupt afterwards is
         // indistinguishable from a torn put, so it is discarded. Parity covers it like any other
         // corrupt block.
-        let excused = if bench.world.has_hurt_blocks() { (less, less_bytes) } else { (0, 0) };
+        let excused = if ctx.world.has_corrupt_blocks() { (less, less_bytes) } else { (0, 0) };
         // Skip failed devices, which free nothing, and devices whose log lost its tail, which hold
         // too few blocks.
         if device.problem.is_empty()
-            && !bench.world.has_lost_blocks(device.device)
+            && !ctx.world.has_lost_blocks(device.device)
             && (device.blocks + excused.0, device.used_bytes + excused.1) != (blocks, bytes)
         {
-            bench.violation(format!(
+            ctx.violation(format!(
                 "device {} holds {} blocks, {} bytes; recorded parity groups have {blocks} \
                  blocks, {bytes} bytes there; missing: {names:?}",
                 device.device, device.blocks, device.used_bytes

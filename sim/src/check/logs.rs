@@ -10,7 +10,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 thread_local! {
     static ERRORS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
-    static DAMAGE: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    static CORRUPTION: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
     static PANIC: RefCell<String> = const { RefCell::new(String::new()) };
     static VERBOSE: Cell<bool> = const { Cell::new(false) };
 }
@@ -19,11 +19,11 @@ thread_local! {
 const ERRORS_MAX: usize = 100;
 
 /// Part of the warning that a reader logs for a corrupt block.
-const DAMAGED: &str = "does not match its checksum";
+const CHECKSUM_MISMATCH: &str = "does not match its checksum";
 
-struct Listener;
+struct LogCapture;
 
-fn is_of_readers(metadata: &Metadata<'_>) -> bool {
+fn is_reader_warning(metadata: &Metadata<'_>) -> bool {
     *metadata.level() == Level::WARN && metadata.target() == "bb_pgio::get"
 }
 
@@ -39,10 +39,10 @@ impl Visit for Text {
     }
 }
 
-impl Subscriber for Listener {
+impl Subscriber for LogCapture {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= if VERBOSE.get() { Level::DEBUG } else { Level::ERROR }
-            || is_of_readers(metadata)
+            || is_reader_warning(metadata)
     }
     fn new_span(&self, _: &Attributes<'_>) -> Id {
         Id::from_u64(1)
@@ -55,8 +55,8 @@ impl Subscriber for Listener {
         if VERBOSE.get() {
             println!("            {}", text.0);
         }
-        if is_of_readers(event.metadata()) && text.0.contains(DAMAGED) {
-            DAMAGE.with_borrow_mut(|damage| {
+        if is_reader_warning(event.metadata()) && text.0.contains(CHECKSUM_MISMATCH) {
+            CORRUPTION.with_borrow_mut(|damage| {
                 if damage.len() < ERRORS_MAX {
                     damage.push(text.0.clone());
                 }
@@ -75,10 +75,10 @@ impl Subscriber for Listener {
 }
 
 /// Installs the log subscriber and the panic hook for the rest of the process.
-pub fn listen(verbose: bool) {
+pub fn install(verbose: bool) {
     VERBOSE.set(verbose);
     // In tests, a subscriber may already be installed.
-    let _ = tracing::subscriber::set_global_default(Listener);
+    let _ = tracing::subscriber::set_global_default(LogCapture);
     std::panic::set_hook(Box::new(move |info| {
         let backtrace = if verbose {
             format!("\n{}", std::backtrace::Backtrace::force_capture())
@@ -92,7 +92,7 @@ pub fn listen(verbose: bool) {
 /// Discards everything captured so far.
 pub fn clear() {
     ERRORS.with_borrow_mut(Vec::clear);
-    DAMAGE.with_borrow_mut(Vec::clear);
+    CORRUPTION.with_borrow_mut(Vec::clear);
     PANIC.with_borrow_mut(String::clear);
 }
 
@@ -103,8 +103,8 @@ pub fn errors() -> Vec<String> {
 
 /// The captured checksum mismatch warnings. Parity hides corrupt blocks from the application, so
 /// these warnings are the only sign that a server has mixed up its blocks.
-pub fn damaged_blocks() -> Vec<String> {
-    DAMAGE.with_borrow(Clone::clone)
+pub fn corrupt_blocks() -> Vec<String> {
+    CORRUPTION.with_borrow(Clone::clone)
 }
 
 /// The message of the last panic.

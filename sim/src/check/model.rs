@@ -43,7 +43,7 @@ struct Write {
 pub struct FileModel {
     writes: Vec<Write>,
     /// When the file was created.
-    born: Moment,
+    created: Moment,
 }
 
 /// The model of all files of a run.
@@ -90,15 +90,15 @@ impl Model {
     }
 
     /// Advances the event counter and returns the new moment.
-    pub fn tick(&mut self) -> Moment {
+    pub fn next_moment(&mut self) -> Moment {
         self.now += 1;
         Moment(self.now)
     }
 
     /// Adds an empty file.
     pub fn create(&mut self, file: u64) {
-        let born = self.tick();
-        self.files.insert(file, FileModel { writes: Vec::new(), born });
+        let created = self.next_moment();
+        self.files.insert(file, FileModel { writes: Vec::new(), created });
     }
 
     /// Removes a file.
@@ -122,7 +122,7 @@ impl Model {
     }
 
     fn begin(&mut self, file: u64, actor: Actor, from: u64, to: u64, truncate: bool) -> WriteId {
-        let begun = self.tick();
+        let begun = self.next_moment();
         self.next_write += 1;
         let id = WriteId(self.next_write);
         let write = Write { id, actor, from, to, truncate, begun, returned: None, durable: None };
@@ -134,13 +134,13 @@ impl Model {
 
     /// Records that the write returned successfully. Its client must see it from now on.
     pub fn returned(&mut self, file: u64, id: WriteId) {
-        let now = self.tick();
+        let now = self.next_moment();
         self.with(file, id, |write| write.returned = Some(now));
     }
 
     /// Records that the write was acknowledged as durable.
     pub fn durable(&mut self, file: u64, id: WriteId) {
-        let now = self.tick();
+        let now = self.next_moment();
         self.with(file, id, |write| {
             write.returned.get_or_insert(now);
             write.durable = Some(now);
@@ -150,7 +150,7 @@ impl Model {
     /// Records a successful fsync or close: all writes of `actor` that returned before `before` are
     /// durable.
     pub fn synced(&mut self, file: u64, actor: Actor, before: Moment) {
-        let now = self.tick();
+        let now = self.next_moment();
         let Some(model) = self.files.get_mut(&file) else { return };
         for write in &mut model.writes {
             let covered = write.actor == actor && write.returned.is_some_and(|at| at < before);
@@ -163,7 +163,7 @@ impl Model {
 
     /// Records that an error was reported for the writes of `actor` that are not durable yet. Each
     /// of them may have taken effect, may do so later, or may never do so.
-    pub fn given_up(&mut self, file: u64, actor: Actor) {
+    pub fn writes_failed(&mut self, file: u64, actor: Actor) {
         let Some(model) = self.files.get_mut(&file) else { return };
         for write in &mut model.writes {
             if write.actor == actor && write.durable.is_none() {
@@ -210,10 +210,10 @@ impl Model {
         cuts.sort_unstable();
         cuts.dedup();
         for pair in cuts.windows(2) {
-            let reader_sees = if self.writes_may_fail { NOBODY } else { reader };
+            let reader_sees = if self.writes_may_fail { NO_ACTOR } else { reader };
             let candidates = model.candidates(reader_sees, fresh_since, read_begun, pair[0]);
-            let piece = &bytes[index(pair[0] - offset)..index(pair[1] - offset)];
-            if candidates.iter().any(|c| c.explains(pair[0], piece)) {
+            let range = &bytes[index(pair[0] - offset)..index(pair[1] - offset)];
+            if candidates.iter().any(|c| c.explains(pair[0], range)) {
                 continue;
             }
             for at in pair[0]..pair[1] {
@@ -243,12 +243,12 @@ impl Model {
         file: u64,
         reader: Actor,
         fresh_since: Moment,
-        asked: Moment,
+        requested: Moment,
         end: u64,
     ) -> Result<(), Violation> {
         let Some(model) = self.files.get(&file) else { return Ok(()) };
-        let reader = if self.writes_may_fail { NOBODY } else { reader };
-        let (least, _) = model.size_bounds(reader, fresh_since, asked);
+        let reader = if self.writes_may_fail { NO_ACTOR } else { reader };
+        let (least, _) = model.size_bounds(reader, fresh_since, requested);
         if least <= end {
             return Ok(());
         }
@@ -265,12 +265,12 @@ impl Model {
         file: u64,
         reader: Actor,
         fresh_since: Moment,
-        asked: Moment,
+        requested: Moment,
         size: u64,
     ) -> Result<(), Violation> {
         let Some(model) = self.files.get(&file) else { return Ok(()) };
-        let reader = if self.writes_may_fail { NOBODY } else { reader };
-        let (least, most) = model.size_bounds(reader, fresh_since, asked);
+        let reader = if self.writes_may_fail { NO_ACTOR } else { reader };
+        let (least, most) = model.size_bounds(reader, fresh_since, requested);
         if (least..=most).contains(&size) {
             return Ok(());
         }
@@ -280,7 +280,7 @@ impl Model {
 }
 
 /// An actor that matches no client.
-const NOBODY: Actor = Actor(u64::MAX);
+const NO_ACTOR: Actor = Actor(u64::MAX);
 
 fn index(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
@@ -307,7 +307,7 @@ impl Write {
     }
 
     /// Whether `reader` must see this write. A client sees its own writes immediately.
-    fn over(&self, reader: Actor, fresh_since: Moment, read_begun: Moment) -> bool {
+    fn is_visible_to(&self, reader: Actor, fresh_since: Moment, read_begun: Moment) -> bool {
         let own = self.actor == reader && self.returned.is_some_and(|at| at < read_begun);
         own || self.durable.is_some_and(|at| at < fresh_since)
     }
@@ -323,7 +323,7 @@ impl FileModel {
     ) -> Vec<Candidate> {
         let here: Vec<&Write> = self.writes.iter().filter(|w| w.covers(offset)).collect();
         let over: Vec<&&Write> =
-            here.iter().filter(|w| w.over(reader, fresh_since, read_begun)).collect();
+            here.iter().filter(|w| w.is_visible_to(reader, fresh_since, read_begun)).collect();
         let hidden = |a: &Write| {
             over.iter().any(|b| {
                 b.id != a.id
@@ -343,8 +343,8 @@ impl FileModel {
         candidates
     }
 
-    fn size_bounds(&self, reader: Actor, fresh_since: Moment, asked: Moment) -> (u64, u64) {
-        let over = |w: &Write| w.over(reader, fresh_since, asked);
+    fn size_bounds(&self, reader: Actor, fresh_since: Moment, requested: Moment) -> (u64, u64) {
+        let over = |w: &Write| w.is_visible_to(reader, fresh_since, requested);
         // A write counts towards the lower bound if no truncate can be ordered after it.
         let least = self
             .writes
@@ -403,7 +403,7 @@ impl FileModel {
     fn describe(&self, offset: u64) -> String {
         let lines: Vec<String> =
             self.writes.iter().filter(|w| w.covers(offset)).map(|w| format!("{w:?}")).collect();
-        format!("created {:?}; {}", self.born, lines.join("; "))
+        format!("created {:?}; {}", self.created, lines.join("; "))
     }
 
     fn describe_all(&self) -> String {
@@ -420,13 +420,13 @@ mod tests {
     const B: Actor = Actor(2);
 
     fn read(model: &mut Model, reader: Actor, byte_of: Option<WriteId>) -> Result<(), Violation> {
-        let now = model.tick();
+        let now = model.next_moment();
         let bytes: Vec<u8> = (0..16).map(|at| byte_of.map_or(0, |id| pattern(id, at))).collect();
         model.check_read(1, reader, now, now, 0, &bytes)
     }
 
     #[test]
-    fn what_was_acknowledged_must_be_read() {
+    fn acknowledged_write_must_be_visible() {
         let mut model = Model::default();
         model.create(1);
         let write = model.begin_write(1, A, 0, 16);
@@ -434,14 +434,14 @@ mod tests {
         assert!(read(&mut model, B, None).is_ok(), "not durable yet");
         assert!(read(&mut model, B, Some(write)).is_ok(), "may already be visible");
         assert!(read(&mut model, A, None).is_err(), "its writer sees it");
-        let before = model.tick();
+        let before = model.next_moment();
         model.synced(1, A, before);
         assert!(read(&mut model, B, None).is_err());
         assert!(read(&mut model, B, Some(write)).is_ok());
     }
 
     #[test]
-    fn an_overwritten_byte_must_not_come_back() {
+    fn overwritten_data_must_not_reappear() {
         let mut model = Model::default();
         model.create(1);
         let old = model.begin_write(1, A, 0, 16);
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_writes_may_win_either_way_and_strange_bytes_never() {
+    fn either_concurrent_write_may_win_but_no_other_data() {
         let mut model = Model::default();
         model.create(1);
         let a = model.begin_write(1, A, 0, 16);
@@ -467,16 +467,16 @@ mod tests {
     }
 
     #[test]
-    fn a_truncate_hides_what_was_before_and_bounds_the_size() {
+    fn truncate_hides_earlier_writes_and_bounds_the_size() {
         let mut model = Model::default();
         model.create(1);
         let write = model.begin_write(1, A, 0, 16);
         model.durable(1, write);
         let cut = model.begin_truncate(1, B, 4);
-        let now = model.tick();
+        let now = model.next_moment();
         assert!(model.check_size(1, A, now, now, 16).is_ok(), "the truncate is in flight");
         model.durable(1, cut);
-        let now = model.tick();
+        let now = model.next_moment();
         assert!(model.check_size(1, A, now, now, 16).is_err());
         assert!(model.check_size(1, A, now, now, 4).is_ok());
         assert!(read(&mut model, A, Some(write)).is_err(), "truncated bytes read as zeros");

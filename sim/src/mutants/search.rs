@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use super::catalog::{self, ALL, Target};
 use crate::run::Outcome;
-use crate::runner::{Batch, Ended, do_all, is_verdict};
-use crate::scenario::profile::Family;
+use crate::runner::{Batch, CompletedRun, has_result, run_batches};
+use crate::scenario::profile::Scenario;
 
 /// The parameters of a search.
 #[derive(Clone, Debug)]
@@ -21,7 +21,7 @@ pub struct Search {
     /// Search for this mutant only.
     pub only: Option<String>,
     /// Overrides each mutant's own scenario.
-    pub family: Option<Family>,
+    pub scenario: Option<Scenario>,
     /// Client operations per run.
     pub operations: u64,
     /// The number of worker processes.
@@ -29,30 +29,30 @@ pub struct Search {
 }
 
 /// The number of seeds that are run without a mutant to learn a scenario's baseline failures.
-const SEEDS_WITHOUT: u64 = 30;
+const BASELINE_SEEDS: u64 = 30;
 
 /// Statistics of the search for one mutant.
 #[derive(Default)]
-struct Tried {
+struct SearchStats {
     /// Seeds tried.
     count: u64,
     /// Runs whose process died before it reported a result.
     undecided: u64,
     /// Seeds that also fail without the mutant, or that fail like a baseline run.
-    ill: u64,
+    baseline_failures: u64,
 }
 
 /// The failure signatures of each scenario without a mutant.
-type Ways = BTreeMap<Family, BTreeSet<String>>;
+type Signatures = BTreeMap<Scenario, BTreeSet<String>>;
 
 /// A failure's signature: the start of its message, without digits.
-fn way(how: &str) -> String {
-    how.chars().filter(|c| !c.is_ascii_digit()).take(60).collect()
+fn signature(message: &str) -> String {
+    message.chars().filter(|c| !c.is_ascii_digit()).take(60).collect()
 }
 
-struct Find {
+struct Detection {
     seed: u64,
-    how: String,
+    message: String,
 }
 
 impl Search {
@@ -67,23 +67,23 @@ impl Search {
         let began = Instant::now();
         let mut missed = Vec::new();
         let mut found = 0;
-        let mut ways = Ways::new();
+        let mut signatures = Signatures::new();
         println!(
             "{:<26} {:<9} {:<12} {:>5} {:>6} detected by",
             "mutant", "invariant", "scenario", "seed", "tried"
         );
         for target in ALL.iter().filter(|p| self.only.as_deref().is_none_or(|name| name == p.name))
         {
-            let mut tried = Tried::default();
-            let family = self.family.unwrap_or(target.scenario);
-            let find = self.find(target, family, &mut tried, &mut ways)?;
-            let (seed, how) = match &find {
-                Some(find) => (find.seed.to_string(), find.how.as_str()),
+            let mut tried = SearchStats::default();
+            let scenario = self.scenario.unwrap_or(target.scenario);
+            let find = self.find(target, scenario, &mut tried, &mut signatures)?;
+            let (seed, message) = match &find {
+                Some(find) => (find.seed.to_string(), find.message.as_str()),
                 None => ("-".to_owned(), "NOT FOUND"),
             };
             let notes = tried.notes();
             println!(
-                "{:<26} {:<9} {family:<12} {seed:>5} {:>6} {how}{notes}",
+                "{:<26} {:<9} {scenario:<12} {seed:>5} {:>6} {message}{notes}",
                 target.name, target.breaks, tried.count
             );
             match find {
@@ -102,32 +102,35 @@ impl Search {
     fn find(
         &self,
         target: &Target,
-        family: Family,
-        tried: &mut Tried,
-        ways: &mut Ways,
-    ) -> Result<Option<Find>, String> {
+        scenario: Scenario,
+        tried: &mut SearchStats,
+        signatures: &mut Signatures,
+    ) -> Result<Option<Detection>, String> {
         let first = self.first.unwrap_or(target.seed);
         let end = first + self.seeds;
         let mut next = first;
         while next < end {
-            let runs = self.run(next..end, family, Some(target.name), true)?;
+            let runs = self.run(next..end, scenario, Some(target.name), true)?;
             next = runs.last_key_value().map_or(end, |(seed, _)| seed + 1);
             tried.count = next - first;
             for (seed, outcome) in runs {
                 if outcome.violations.is_empty() {
                     continue;
                 }
-                if !is_verdict(&outcome) {
+                if !has_result(&outcome) {
                     tried.undecided += 1;
                     continue;
                 }
-                let how = outcome.violations.first().cloned().unwrap_or_default();
-                let without = self.run(seed..seed + 1, family, None, true)?;
-                let well = without.values().all(|outcome| outcome.violations.is_empty());
-                if well && !self.fails_so_without(family, &how, ways)? {
-                    return Ok(Some(Find { seed, how: how.chars().take(130).collect() }));
+                let message = outcome.violations.first().cloned().unwrap_or_default();
+                let without = self.run(seed..seed + 1, scenario, None, true)?;
+                let passed = without.values().all(|outcome| outcome.violations.is_empty());
+                if passed && !self.is_baseline_failure(scenario, &message, signatures)? {
+                    return Ok(Some(Detection {
+                        seed,
+                        message: message.chars().take(130).collect(),
+                    }));
                 }
-                tried.ill += 1;
+                tried.baseline_failures += 1;
             }
         }
         Ok(None)
@@ -135,18 +138,23 @@ impl Search {
 
     /// Whether a seed of the scenario fails in the same way without a mutant. A mutant changes all
     /// later random draws, so it can also trigger an unrelated failure.
-    fn fails_so_without(&self, family: Family, how: &str, ways: &mut Ways) -> Result<bool, String> {
-        let known = match ways.entry(family) {
+    fn is_baseline_failure(
+        &self,
+        scenario: Scenario,
+        message: &str,
+        signatures: &mut Signatures,
+    ) -> Result<bool, String> {
+        let known = match signatures.entry(scenario) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {
                 let first = self.first.unwrap_or(0);
-                let seeds = first..first + SEEDS_WITHOUT.min(self.seeds);
-                let runs = self.run(seeds, family, None, false)?;
+                let seeds = first..first + BASELINE_SEEDS.min(self.seeds);
+                let runs = self.run(seeds, scenario, None, false)?;
                 let failures = runs.values().filter_map(|outcome| outcome.violations.first());
-                unknown.insert(failures.map(|how| way(how)).collect())
+                unknown.insert(failures.map(|message| signature(message)).collect())
             }
         };
-        Ok(known.contains(&way(how)))
+        Ok(known.contains(&signature(message)))
     }
 
     /// Runs seeds in order, until the first failure if `stop` is set. Runs that are in flight at
@@ -154,36 +162,37 @@ impl Search {
     fn run(
         &self,
         seeds: std::ops::Range<u64>,
-        family: Family,
+        scenario: Scenario,
         mutant: Option<&str>,
         stop: bool,
     ) -> Result<BTreeMap<u64, Outcome>, String> {
         let batches = seeds.map(|seed| Batch {
             first: seed,
             count: 1,
-            family: Some(family),
+            scenario: Some(scenario),
             operations: self.operations,
             mutant: mutant.map(str::to_owned),
             stop_at_failure: stop,
         });
         let mut runs = BTreeMap::new();
-        do_all(batches.collect(), self.cores, |Ended { seed, outcome, .. }| {
-            let well = outcome.violations.is_empty();
+        run_batches(batches.collect(), self.cores, |CompletedRun { seed, outcome, .. }| {
+            let passed = outcome.violations.is_empty();
             runs.insert(seed, outcome);
-            well || !stop
+            passed || !stop
         })?;
         Ok(runs)
     }
 }
 
-impl Tried {
+impl SearchStats {
     fn notes(&self) -> String {
         let mut notes = String::new();
         if self.undecided > 0 {
             notes = format!("; {} runs died without a result", self.undecided);
         }
-        if self.ill > 0 {
-            notes = format!("{notes}; {} seeds failed for unrelated reasons", self.ill);
+        if self.baseline_failures > 0 {
+            notes =
+                format!("{notes}; {} seeds failed for unrelated reasons", self.baseline_failures);
         }
         notes
     }

@@ -11,22 +11,22 @@ use bb_nvme::{FaultKind, FaultRates, SimDisk};
 use bb_proto::{DeviceId, PgBody, PgId};
 use bb_transport::sim::SimNetConfig;
 
-use super::node::{bfs_outage, fail_device, kill_client, rot, spare_of};
+use super::node::{bfs_outage, corrupt_blocks, fail_device, kill_client, pick_victims};
 use crate::bfs::BfsFaults;
-use crate::scenario::profile::{Family, Trait};
-use crate::workload::{Bench, Place, change_from_outside};
+use crate::scenario::profile::{Feature, Scenario};
+use crate::workload::{ClientHost, RunContext, change_out_of_band};
 use crate::world::{Machine, disk_rates, network};
 
 /// The cluster must be healthy again within this time after its faults end.
-const WHOLE_WITHIN: Duration = Duration::from_secs(90);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Longer than it takes to mark an unresponsive node down and to fail its partitions over.
-const FAIL_OVER: Duration = Duration::from_secs(12);
+const FAILOVER_TIME: Duration = Duration::from_secs(12);
 /// How long the simulated operator waits before attending to a node with a corrupt log.
-const OPERATOR: Duration = Duration::from_secs(20);
+const OPERATOR_DELAY: Duration = Duration::from_secs(20);
 
 /// A fault that the nemesis can inject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Strike {
+enum Fault {
     /// A node that was held back joins the cluster.
     LateJoin,
     /// A server stops and restarts.
@@ -37,21 +37,21 @@ enum Strike {
     FailLog,
     /// One machine or all machines lose power.
     PowerCut,
-    PartClient,
-    PartServers,
-    CutOff,
+    PartitionClient,
+    PartitionServers,
+    IsolateServer,
     SlowDown,
     Stall,
     KillClient,
     BfsOutage,
     /// A device on one of the designated machines corrupts data or fails.
-    SpoilDevice,
+    CorruptDevice,
     /// One block is corrupted in some of the complete parity groups.
-    Decay,
+    CorruptBlocks,
     Nothing,
 }
 
-impl Strike {
+impl Fault {
     /// The faults that `nodes-any` draws from.
     const ANY: [Self; 12] = [
         Self::LateJoin,
@@ -59,9 +59,9 @@ impl Strike {
         Self::Crashes,
         Self::FailLog,
         Self::PowerCut,
-        Self::PartClient,
-        Self::PartServers,
-        Self::CutOff,
+        Self::PartitionClient,
+        Self::PartitionServers,
+        Self::IsolateServer,
         Self::SlowDown,
         Self::Stall,
         Self::KillClient,
@@ -69,35 +69,52 @@ impl Strike {
     ];
 
     /// The faults of this run. Repeated entries are proportionally more likely.
-    fn all_of(bench: &Bench) -> Vec<Self> {
-        use Strike as S;
-        let fixed: &[Self] = match bench.family {
-            Family::NodesCalm => &[S::LateJoin],
-            Family::NodesCrash => &[S::Crashes],
-            Family::NodesPower => &[S::Crash, S::PowerCut, S::PowerCut, S::PowerCut],
-            Family::NodesNet => {
-                &[S::Crash, S::PartClient, S::PartServers, S::PartServers, S::CutOff, S::CutOff]
-            }
-            Family::NodesSlow => {
+    fn for_run(ctx: &RunContext) -> Vec<Self> {
+        use Fault as S;
+        let fixed: &[Self] = match ctx.scenario {
+            Scenario::NodesCalm => &[S::LateJoin],
+            Scenario::NodesCrash => &[S::Crashes],
+            Scenario::NodesPower => &[S::Crash, S::PowerCut, S::PowerCut, S::PowerCut],
+            Scenario::NodesNet => &[
+                S::Crash,
+                S::PartitionClient,
+                S::PartitionServers,
+                S::PartitionServers,
+                S::IsolateServer,
+                S::IsolateServer,
+            ],
+            Scenario::NodesSlow => {
                 &[S::Crash, S::FailLog, S::Stall, S::Stall, S::SlowDown, S::SlowDown, S::SlowDown]
             }
-            Family::NodesDrift => &[S::Crash, S::PartServers, S::CutOff, S::CutOff],
-            Family::NodesHot => &[S::Crash, S::CutOff, S::PartServers, S::SlowDown],
-            Family::NodesRdma => {
-                &[S::Crash, S::Crash, S::PartClient, S::PartServers, S::CutOff, S::KillClient]
+            Scenario::NodesDrift => {
+                &[S::Crash, S::PartitionServers, S::IsolateServer, S::IsolateServer]
             }
-            Family::NodesRails => &[S::Nothing],
-            Family::NodesRot => &[S::SpoilDevice],
-            Family::NodesFull => {
-                &[S::Crash, S::CutOff, S::PowerCut, S::PartClient, S::PartServers, S::Nothing]
-            }
-            Family::NodesAny => {
+            Scenario::NodesHot => &[S::Crash, S::IsolateServer, S::PartitionServers, S::SlowDown],
+            Scenario::NodesRdma => &[
+                S::Crash,
+                S::Crash,
+                S::PartitionClient,
+                S::PartitionServers,
+                S::IsolateServer,
+                S::KillClient,
+            ],
+            Scenario::NodesRails => &[S::Nothing],
+            Scenario::NodesRot => &[S::CorruptDevice],
+            Scenario::NodesFull => &[
+                S::Crash,
+                S::IsolateServer,
+                S::PowerCut,
+                S::PartitionClient,
+                S::PartitionServers,
+                S::Nothing,
+            ],
+            Scenario::NodesAny => {
                 let mut some = Self::ANY.to_vec();
-                some.retain(|_| bench.world.one_in(2));
-                if bench.has(Trait::Rots) {
-                    some.push(Self::SpoilDevice);
-                } else if bench.has(Trait::Decay) {
-                    some.extend([Self::Decay; 2]);
+                some.retain(|_| ctx.world.one_in(2));
+                if ctx.has(Feature::CorruptDevices) {
+                    some.push(Self::CorruptDevice);
+                } else if ctx.has(Feature::CorruptBlocks) {
+                    some.extend([Self::CorruptBlocks; 2]);
                 }
                 some.push(Self::Nothing);
                 return some;
@@ -105,9 +122,9 @@ impl Strike {
             _ => &[
                 S::Crash,
                 S::Crash,
-                S::PartClient,
-                S::PartServers,
-                S::CutOff,
+                S::PartitionClient,
+                S::PartitionServers,
+                S::IsolateServer,
                 S::SlowDown,
                 S::KillClient,
                 S::BfsOutage,
@@ -119,61 +136,64 @@ impl Strike {
 }
 
 /// The state of the nemesis.
-struct Storm {
-    bench: Rc<Bench>,
-    places: Vec<Rc<Place>>,
-    strikes: Vec<Strike>,
+struct ClusterNemesis {
+    ctx: Rc<RunContext>,
+    hosts: Vec<Rc<ClientHost>>,
+    faults: Vec<Fault>,
     /// The machines that currently have a fault.
-    hurt: RefCell<BTreeSet<usize>>,
+    faulty: RefCell<BTreeSet<usize>>,
     /// Whether a log corruption is still to be injected. One per run is enough.
-    damages: Cell<bool>,
+    corrupts_log: Cell<bool>,
     /// Machines with a device that loses data. If there are any, no other machine gets a fault,
     /// because that would exceed K.
-    sick: Vec<usize>,
+    with_bad_device: Vec<usize>,
     /// Groups that already have a corrupt block. A second one could exceed their parity.
-    decayed: RefCell<BTreeSet<PgId>>,
+    corrupted_groups: RefCell<BTreeSet<PgId>>,
     /// Set while a node is joining. Nodes join one at a time.
     joining: Cell<bool>,
 }
 
 /// Marks a machine as faulty until it is dropped.
-struct Hurt {
-    storm: Rc<Storm>,
+struct Victim {
+    nemesis: Rc<ClusterNemesis>,
     at: usize,
 }
 
-impl Hurt {
+impl Victim {
     fn machine(&self) -> &Rc<Machine> {
-        &self.storm.bench.world.machines[self.at]
+        &self.nemesis.ctx.world.machines[self.at]
     }
 }
 
-impl Drop for Hurt {
+impl Drop for Victim {
     fn drop(&mut self) {
-        self.storm.hurt.borrow_mut().remove(&self.at);
+        self.nemesis.faulty.borrow_mut().remove(&self.at);
     }
 }
 
 /// Injects faults until the run's operations are used up.
-pub async fn run_storm(bench: Rc<Bench>, places: Vec<Rc<Place>>) {
-    let world = &bench.world;
-    let family = bench.family;
+pub async fn run_cluster_nemesis(ctx: Rc<RunContext>, hosts: Vec<Rc<ClientHost>>) {
+    let world = &ctx.world;
+    let scenario = ctx.scenario;
     world.net.set_config(network(&world.setup));
-    if matches!(family, Family::NodesPower | Family::NodesMixed) {
+    if matches!(scenario, Scenario::NodesPower | Scenario::NodesMixed) {
         // Slow operations are more likely to be in flight when the power fails.
         let slow = FaultRates { slow_ppm: 100_000, ..FaultRates::default() };
         for disk in world.machines.iter().flat_map(|machine| machine.all_disks()) {
             disk.set_rates(slow);
         }
     }
-    let sick =
-        if bench.has(Trait::Rots) { spare_of(&bench, world.machines.len()) } else { Vec::new() };
-    for at in &sick {
+    let with_bad_device = if ctx.has(Feature::CorruptDevices) {
+        pick_victims(&ctx, world.machines.len())
+    } else {
+        Vec::new()
+    };
+    for at in &with_bad_device {
         world.machines[*at].disks[0].set_rates(disk_rates());
     }
     let latency_max = Duration::from_millis(2);
     let mut bfs = BfsFaults { latency_max, ..BfsFaults::default() };
-    if bench.has(Trait::BadBfs) {
+    if ctx.has(Feature::FaultyBfs) {
         bfs = BfsFaults {
             io_error_ppm: 4_000,
             race_ppm: 2_000,
@@ -183,135 +203,141 @@ pub async fn run_storm(bench: Rc<Bench>, places: Vec<Rc<Place>>) {
         };
     }
     world.bfs.set_faults(bfs);
-    let storm = Rc::new(Storm {
-        bench: bench.clone(),
-        places,
-        strikes: Strike::all_of(&bench),
-        hurt: RefCell::default(),
+    let nemesis = Rc::new(ClusterNemesis {
+        ctx: ctx.clone(),
+        hosts,
+        faults: Fault::for_run(&ctx),
+        faulty: RefCell::default(),
         // Not in every run, because such a run spends much of its time waiting for the operator and
         // gets few other faults. Three in four is enough for `./x test` to include this fault
         // reliably.
-        damages: Cell::new(
-            matches!(family, Family::NodesPower | Family::NodesMixed) && !world.one_in(4),
+        corrupts_log: Cell::new(
+            matches!(scenario, Scenario::NodesPower | Scenario::NodesMixed) && !world.one_in(4),
         ),
-        sick,
-        decayed: RefCell::default(),
+        with_bad_device,
+        corrupted_groups: RefCell::default(),
         joining: Cell::new(false),
     });
     // Inject as many concurrent faults as the cluster must survive.
-    let count = if matches!(family, Family::NodesMixed | Family::NodesAny) {
-        world.setup.spare_nodes()
+    let count = if matches!(scenario, Scenario::NodesMixed | Scenario::NodesAny) {
+        world.setup.tolerated_failures()
     } else {
         1
     };
-    let fronts: Vec<_> = (0..count).map(|_| world.rt.spawn(storm.clone().blow())).collect();
-    for front in fronts {
-        let _ = front.await;
+    let tasks: Vec<_> = (0..count).map(|_| world.rt.spawn(nemesis.clone().run())).collect();
+    for task in tasks {
+        let _ = task.await;
     }
 }
 
-impl Storm {
-    async fn blow(self: Rc<Self>) {
-        let world = &self.bench.world;
-        while self.bench.left.get() > 0 {
-            world.pause(Duration::from_millis(2_000)).await;
-            if self.bench.left.get() == 0 {
+impl ClusterNemesis {
+    async fn run(self: Rc<Self>) {
+        let world = &self.ctx.world;
+        while self.ctx.remaining.get() > 0 {
+            world.sleep_up_to(Duration::from_millis(2_000)).await;
+            if self.ctx.remaining.get() == 0 {
                 return;
             }
-            change_from_outside(&self.bench);
-            self.strike().await;
+            change_out_of_band(&self.ctx);
+            self.inject_fault().await;
         }
     }
 
-    async fn strike(self: &Rc<Self>) {
-        let world = &self.bench.world;
+    async fn inject_fault(self: &Rc<Self>) {
+        let world = &self.ctx.world;
         // Corrupt the log as early as possible: it is no longer safe once a group is missing a
         // block.
-        if self.damages.get() && self.hurt.borrow().is_empty() && !self.has_degraded_groups() {
+        if self.corrupts_log.get() && self.faulty.borrow().is_empty() && !self.has_degraded_groups()
+        {
             return self.site_power_cut(true).await;
         }
-        let at = match self.strikes.len() {
+        let at = match self.faults.len() {
             1 => 0,
             count => usize::try_from(world.draw(count as u64)).unwrap_or(0),
         };
-        match self.strikes[at] {
-            Strike::LateJoin => self.late_join().await,
-            Strike::Crash => self.crash(1).await,
-            Strike::Crashes => self.crash(world.setup.spare_nodes()).await,
-            Strike::FailLog => self.fail_log().await,
-            Strike::PowerCut => self.site_power_cut(false).await,
-            Strike::PartClient => self.part_client().await,
-            Strike::PartServers => self.part_servers().await,
-            Strike::CutOff => self.cut_off().await,
-            Strike::SlowDown => self.slow_down().await,
-            Strike::Stall => self.stall().await,
-            Strike::KillClient => kill_client(&self.bench, &self.places),
-            Strike::BfsOutage => bfs_outage(&self.bench).await,
-            Strike::SpoilDevice => self.spoil_device().await,
-            Strike::Decay => self.decay(),
-            Strike::Nothing => {}
+        match self.faults[at] {
+            Fault::LateJoin => self.late_join().await,
+            Fault::Crash => self.crash(1).await,
+            Fault::Crashes => self.crash(world.setup.tolerated_failures()).await,
+            Fault::FailLog => self.fail_log().await,
+            Fault::PowerCut => self.site_power_cut(false).await,
+            Fault::PartitionClient => self.partition_client().await,
+            Fault::PartitionServers => self.partition_servers().await,
+            Fault::IsolateServer => self.isolate_server().await,
+            Fault::SlowDown => self.slow_down().await,
+            Fault::Stall => self.stall().await,
+            Fault::KillClient => kill_client(&self.ctx, &self.hosts),
+            Fault::BfsOutage => bfs_outage(&self.ctx).await,
+            Fault::CorruptDevice => self.corrupt_device().await,
+            Fault::CorruptBlocks => self.corrupt_blocks(),
+            Fault::Nothing => {}
         }
     }
 
     /// Picks a healthy machine for a fault. Returns `None` if K machines are faulty already.
-    fn victim(self: &Rc<Self>) -> Option<Hurt> {
-        let world = &self.bench.world;
-        let mut hurt = self.hurt.borrow_mut();
-        if hurt.len() >= world.setup.spare_nodes() {
+    fn pick_victim(self: &Rc<Self>) -> Option<Victim> {
+        let world = &self.ctx.world;
+        let mut faulty = self.faulty.borrow_mut();
+        if faulty.len() >= world.setup.tolerated_failures() {
             return None;
         }
-        let may_be_hurt = |at: &usize| self.sick.is_empty() || self.sick.contains(at);
-        let well = self.members().into_iter().filter(may_be_hurt).filter(|at| !hurt.contains(at));
-        let well: Vec<usize> = well.collect();
-        if well.is_empty() {
+        let is_eligible =
+            |at: &usize| self.with_bad_device.is_empty() || self.with_bad_device.contains(at);
+        let healthy = self
+            .joined_machines()
+            .into_iter()
+            .filter(is_eligible)
+            .filter(|at| !faulty.contains(at));
+        let healthy: Vec<usize> = healthy.collect();
+        if healthy.is_empty() {
             return None;
         }
-        let at = well[usize::try_from(world.draw(well.len() as u64)).unwrap_or(0)];
-        hurt.insert(at);
-        Some(Hurt { storm: self.clone(), at })
+        let at = healthy[usize::try_from(world.draw(healthy.len() as u64)).unwrap_or(0)];
+        faulty.insert(at);
+        Some(Victim { nemesis: self.clone(), at })
     }
 
     /// Marks all machines as faulty together. Returns `None` if any has a fault already.
-    fn everybody(self: &Rc<Self>) -> Option<Vec<Hurt>> {
-        let mut hurt = self.hurt.borrow_mut();
+    fn pick_all(self: &Rc<Self>) -> Option<Vec<Victim>> {
+        let mut faulty = self.faulty.borrow_mut();
         // Groups written before all nodes are back are missing blocks. A device that loses data on
         // top of that would exceed K.
-        if !hurt.is_empty() || !self.sick.is_empty() {
+        if !faulty.is_empty() || !self.with_bad_device.is_empty() {
             return None;
         }
-        let all = self.members();
-        hurt.extend(&all);
-        Some(all.into_iter().map(|at| Hurt { storm: self.clone(), at }).collect())
+        let all = self.joined_machines();
+        faulty.extend(&all);
+        Some(all.into_iter().map(|at| Victim { nemesis: self.clone(), at }).collect())
     }
 
     /// The indices of the machines that belong to the cluster.
-    fn members(&self) -> Vec<usize> {
-        let machines = self.bench.world.machines.iter().enumerate();
-        machines.filter(|(_, machine)| machine.is_member.get()).map(|(at, _)| at).collect()
+    fn joined_machines(&self) -> Vec<usize> {
+        let machines = self.ctx.world.machines.iter().enumerate();
+        machines.filter(|(_, machine)| machine.has_joined.get()).map(|(at, _)| at).collect()
     }
 
     /// Waits for the duration of an outage: either briefly, or usually long enough for a failover.
     async fn outage(&self) {
-        let world = &self.bench.world;
+        let world = &self.ctx.world;
         if world.one_in(3) {
-            world.rt.sleep(FAIL_OVER / 3).await;
-            world.pause(FAIL_OVER).await;
+            world.rt.sleep(FAILOVER_TIME / 3).await;
+            world.sleep_up_to(FAILOVER_TIME).await;
         } else {
-            world.pause(Duration::from_millis(2_500)).await;
+            world.sleep_up_to(Duration::from_millis(2_500)).await;
         }
     }
 
-    async fn whole_again(&self) {
-        let world = &self.bench.world;
-        if !world.until_whole(WHOLE_WITHIN).await {
-            let missing = world.what_is_missing();
-            self.bench.violation(format!("the cluster does not become healthy: {missing}"));
+    async fn expect_recovery(&self) {
+        let world = &self.ctx.world;
+        if !world.wait_until_healthy(RECOVERY_TIMEOUT).await {
+            let missing = world.health_problems();
+            self.ctx.violation(format!("the cluster does not become healthy: {missing}"));
         }
     }
 
     /// Whether any recorded group was committed with a member absent.
     fn has_degraded_groups(&self) -> bool {
-        let nodes = self.bench.world.machines.iter().filter_map(|machine| machine.node());
+        let nodes = self.ctx.world.machines.iter().filter_map(|machine| machine.node());
         nodes.flat_map(|node| node.partitions().collect::<Vec<_>>()).any(|partition| {
             let state = partition.state();
             state.pgs.iter().any(|(_, pg)| pg.home.as_ref().is_some_and(|h| h.absent_members != 0))
@@ -319,87 +345,87 @@ impl Storm {
     }
 
     async fn late_join(&self) {
-        let world = &self.bench.world;
-        let Some(machine) = world.machines.iter().find(|machine| !machine.is_member.get()) else {
+        let world = &self.ctx.world;
+        let Some(machine) = world.machines.iter().find(|machine| !machine.has_joined.get()) else {
             return;
         };
         if self.joining.replace(true) {
             return;
         }
-        self.bench.note(|| format!("{:?} joins", machine.address));
+        self.ctx.log_event(|| format!("{:?} joins", machine.address));
         world.tally.borrow_mut().joined += 1;
-        let joined = world.take_in(machine).await;
+        let joined = world.add_machine(machine).await;
         self.joining.set(false);
         if let Err(why) = joined {
-            return self.bench.violation(why);
+            return self.ctx.violation(why);
         }
-        self.whole_again().await;
+        self.expect_recovery().await;
     }
 
     /// Stops up to `most` servers, together or in turn, and restarts them.
     async fn crash(self: &Rc<Self>, most: usize) {
-        let world = &self.bench.world;
+        let world = &self.ctx.world;
         let all = world.one_in(12);
         let count = 1 + usize::try_from(world.draw(most as u64)).unwrap_or(0);
         let victims = if all {
-            self.everybody().unwrap_or_default()
+            self.pick_all().unwrap_or_default()
         } else {
-            (0..count).filter_map(|_| self.victim()).collect()
+            (0..count).filter_map(|_| self.pick_victim()).collect()
         };
-        for hurt in &victims {
-            let machine = hurt.machine();
-            machine.is_kept_up.set(false);
-            let gently = world.one_in(6);
+        for victim in &victims {
+            let machine = victim.machine();
+            machine.auto_restart.set(false);
+            let graceful = world.one_in(6);
             let address = &machine.address;
-            self.bench.note(|| format!("{address:?} stops; graceful: {gently}"));
-            if gently {
+            self.ctx.log_event(|| format!("{address:?} stops; graceful: {graceful}"));
+            if graceful {
                 machine.stop(Duration::from_secs(5)).await;
             } else {
                 machine.kill();
             }
             if world.one_in(2) {
-                world.pause(Duration::from_secs(3)).await;
+                world.sleep_up_to(Duration::from_secs(3)).await;
             }
         }
         self.outage().await;
-        for hurt in &victims {
-            let machine = hurt.machine();
+        for victim in &victims {
+            let machine = victim.machine();
             // Sometimes crash again during recovery.
             while world.one_in(5) {
                 machine.start();
-                world.pause(Duration::from_millis(200)).await;
+                world.sleep_up_to(Duration::from_millis(200)).await;
                 machine.kill();
             }
-            self.bench.note(|| format!("{:?} starts", machine.address));
-            machine.is_kept_up.set(true);
+            self.ctx.log_event(|| format!("{:?} starts", machine.address));
+            machine.auto_restart.set(true);
         }
         if world.one_in(2) {
-            self.whole_again().await;
+            self.expect_recovery().await;
         }
     }
 
     /// Fails a write to a server's log. The server must restart without losing a device.
     async fn fail_log(self: &Rc<Self>) {
-        let world = &self.bench.world;
-        let Some(hurt) = self.victim() else { return };
-        let machine = hurt.machine();
+        let world = &self.ctx.world;
+        let Some(victim) = self.pick_victim() else { return };
+        let machine = victim.machine();
         let failed = || machine.log_disk.fault_counts().get(FaultKind::WriteError);
         let before = failed();
-        self.bench.note(|| format!("the log of {:?} fails", machine.address));
+        self.ctx.log_event(|| format!("the log of {:?} fails", machine.address));
         machine.log_disk.inject(FaultKind::WriteError);
-        while failed() == before && self.bench.left.get() > 0 {
+        while failed() == before && self.ctx.remaining.get() > 0 {
             world.rt.sleep(Duration::from_millis(10)).await;
         }
         self.outage().await;
-        if self.sick.is_empty() && world.has_given_up_device(machine) {
+        if self.with_bad_device.is_empty() && world.has_failed_device(machine) {
             let address = &machine.address;
-            self.bench.violation(format!("{address:?} lost devices after a failed log write"));
+            self.ctx.violation(format!("{address:?} lost devices after a failed log write"));
         }
     }
 
     /// Waits briefly until a disk has unflushed writes for a power cut to lose.
-    async fn aim(&self) {
-        let world = &self.bench.world;
+    async fn wait_for_unflushed_writes(&self) {
+        let world = &self.ctx.world;
         let unflushed = || {
             let disks = world.machines.iter().flat_map(|machine| machine.all_disks());
             disks.map(|disk| disk.unflushed_blocks()).sum::<usize>() > 0
@@ -407,78 +433,78 @@ impl Storm {
         self.wait_until(unflushed, Duration::from_millis(40)).await;
     }
 
-    async fn wait_until(&self, is_so: impl Fn() -> bool, longest: Duration) {
-        let rt = &self.bench.world.rt;
+    async fn wait_until(&self, condition: impl Fn() -> bool, longest: Duration) {
+        let rt = &self.ctx.world.rt;
         let end = rt.now() + longest;
-        while !is_so() && rt.now() < end {
+        while !condition() && rt.now() < end {
             rt.sleep(Duration::from_micros(20)).await;
         }
     }
 
-    /// Cuts the power of all machines or of one. If `damages` is set, also corrupts one log.
-    async fn site_power_cut(self: &Rc<Self>, mut damages: bool) {
-        let world = &self.bench.world;
-        if !damages && world.one_in(3) {
+    /// Cuts the power of all machines or of one. If `corrupts_log` is set, also corrupts one log.
+    async fn site_power_cut(self: &Rc<Self>, mut corrupts_log: bool) {
+        let world = &self.ctx.world;
+        if !corrupts_log && world.one_in(3) {
             // Only one machine.
-            let Some(hurt) = self.victim() else { return };
-            hurt.machine().is_kept_up.set(false);
-            self.aim().await;
-            self.bench.note(|| format!("{:?} loses power", hurt.machine().address));
-            hurt.machine().cut_power();
+            let Some(victim) = self.pick_victim() else { return };
+            victim.machine().auto_restart.set(false);
+            self.wait_for_unflushed_writes().await;
+            self.ctx.log_event(|| format!("{:?} loses power", victim.machine().address));
+            victim.machine().cut_power();
             self.outage().await;
-            hurt.machine().is_kept_up.set(true);
+            victim.machine().auto_restart.set(true);
             return;
         }
-        if damages {
+        if corrupts_log {
             // The corruption must not hit a record that only one log holds. Groups written while a
             // node was offline also rule it out, because they are missing a block until a rebuild.
-            self.whole_again().await;
-            damages = self.damages.get() && !self.has_degraded_groups();
+            self.expect_recovery().await;
+            corrupts_log = self.corrupts_log.get() && !self.has_degraded_groups();
         }
-        let Some(all) = self.everybody() else { return };
+        let Some(all) = self.pick_all() else { return };
         let at = usize::try_from(world.draw(all.len() as u64)).unwrap_or(0);
-        let before = if damages { Some(all[at].machine().log_disk.image()) } else { None };
-        if damages {
-            world.pause(Duration::from_millis(400)).await;
+        let before = if corrupts_log { Some(all[at].machine().log_disk.image()) } else { None };
+        if corrupts_log {
+            world.sleep_up_to(Duration::from_millis(400)).await;
         }
         if world.one_in(3) {
-            self.aim().await;
+            self.wait_for_unflushed_writes().await;
         } else {
-            self.wait_until(|| world.bfs.has_loose_bytes(), Duration::from_secs(5)).await;
+            self.wait_until(|| world.bfs.has_unflushed_data(), Duration::from_secs(5)).await;
         }
-        self.bench.note(|| "the whole site loses power".to_owned());
+        self.ctx.log_event(|| "the whole site loses power".to_owned());
         world.tally.borrow_mut().site_power_cuts += 1;
-        for hurt in &all {
-            let machine = hurt.machine();
-            machine.note_devices();
-            machine.is_kept_up.set(false);
+        for victim in &all {
+            let machine = victim.machine();
+            machine.record_device_ids();
+            machine.auto_restart.set(false);
             machine.cut_power();
         }
         world.bfs.power_cut();
-        let hit = before.is_some_and(|before| self.damage_log(all[at].machine(), &before));
-        for hurt in &all {
+        let hit = before.is_some_and(|before| self.corrupt_log(all[at].machine(), &before));
+        for victim in &all {
             // With a corrupt log, all other nodes must return promptly. Another failure would
             // exceed K.
             let longest = Duration::from_millis(if hit { 50 } else { 1_000 });
-            world.pause(longest).await;
+            world.sleep_up_to(longest).await;
             if !hit && world.one_in(8) {
-                world.pause(FAIL_OVER).await;
+                world.sleep_up_to(FAILOVER_TIME).await;
             }
-            hurt.machine().is_kept_up.set(true);
+            victim.machine().auto_restart.set(true);
         }
         if hit {
-            self.look_after(all[at].machine()).await;
+            self.replace_if_down(all[at].machine()).await;
         }
         drop(all);
     }
 
     /// Corrupts the part of the log that was written since `before`: either a record in the middle
     /// is garbled, or the tail is lost, acknowledged or not. Returns false if nothing was written.
-    fn damage_log(&self, machine: &Machine, before: &bb_nvme::SimImage) -> bool {
+    fn corrupt_log(&self, machine: &Machine, before: &bb_nvme::SimImage) -> bool {
         const BLOCK: usize = 4096;
         /// The size of the header that begins every group of records.
         const HEAD_BYTES: usize = 64;
-        let (world, disk) = (&self.bench.world, &machine.log_disk);
+        let (world, disk) = (&self.ctx.world, &machine.log_disk);
         let bytes = usize::try_from(world.setup.log_bytes).unwrap_or(0);
         let (after, now) = (disk.image(), disk.peek(0, bytes));
         disk.restore(before);
@@ -489,32 +515,33 @@ impl Storm {
         let Some(victim) = changed.get(changed.len() / 2) else { return false };
         let address = &machine.address;
         if world.one_in(2) {
-            self.bench.note(|| format!("the log of {address:?} has lost {} blocks", changed.len()));
+            self.ctx
+                .log_event(|| format!("the log of {address:?} has lost {} blocks", changed.len()));
             let devices = machine.devices.borrow();
             world.lost_blocks.borrow_mut().extend(devices.iter());
         } else {
-            self.bench.note(|| format!("the log of {address:?} is corrupted at block {victim}"));
+            self.ctx.log_event(|| format!("the log of {address:?} is corrupted at block {victim}"));
             disk.restore(&after);
             let at = victim * BLOCK;
             let rotten: Vec<u8> = now[at..at + HEAD_BYTES].iter().map(|byte| !byte).collect();
             disk.poke(at as u64, &rotten);
         }
-        world.tally.borrow_mut().logs_damaged += 1;
-        self.damages.set(false);
+        world.tally.borrow_mut().logs_corrupted += 1;
+        self.corrupts_log.set(false);
         true
     }
 
     /// Acts as the operator for a node with a corrupt log. If the node does not recover by itself,
     /// it is removed, formatted, and joins as a new node.
-    async fn look_after(&self, machine: &Rc<Machine>) {
-        let world = &self.bench.world;
-        world.rt.sleep(OPERATOR).await;
+    async fn replace_if_down(&self, machine: &Rc<Machine>) {
+        let world = &self.ctx.world;
+        world.rt.sleep(OPERATOR_DELAY).await;
         if machine.is_serving() {
-            return self.bench.note(|| format!("{:?} has recovered by itself", machine.address));
+            return self.ctx.log_event(|| format!("{:?} has recovered by itself", machine.address));
         }
-        machine.is_kept_up.set(false);
+        machine.auto_restart.set(false);
         machine.kill();
-        self.bench.note(|| format!("{:?} is removed and replaced", machine.address));
+        self.ctx.log_event(|| format!("{:?} is removed and replaced", machine.address));
         world.tally.borrow_mut().replaced += 1;
         let entry = world.map().and_then(|map| {
             let mut nodes = map.nodes.iter().filter(|node| !node.has_left());
@@ -522,56 +549,56 @@ impl Storm {
         });
         let Some(entry) = entry else {
             return self
-                .bench
+                .ctx
                 .violation("the node with the corrupt log is not in the map".to_owned());
         };
-        if let Err(why) = world.give_up_node(&entry, false).await {
+        if let Err(why) = world.remove_node(&entry, false).await {
             return self
-                .bench
+                .ctx
                 .violation(format!("cannot remove the node with the corrupt log: {why}"));
         }
-        if let Err(why) = world.take_in(machine).await {
-            return self.bench.violation(why);
+        if let Err(why) = world.add_machine(machine).await {
+            return self.ctx.violation(why);
         }
-        self.whole_again().await;
+        self.expect_recovery().await;
     }
 
     /// Partitions two servers from each other, in one direction or both.
-    async fn part_servers(self: &Rc<Self>) {
-        let world = &self.bench.world;
-        let Some(one) = self.victim() else { return };
-        let other = self.another_than(one.at);
+    async fn partition_servers(self: &Rc<Self>) {
+        let world = &self.ctx.world;
+        let Some(one) = self.pick_victim() else { return };
+        let other = self.other_machine(one.at);
         let (a, b) = (&one.machine().address, &world.machines[other].address);
         let both = world.one_in(2);
-        self.bench.note(|| format!("partition from {a:?} to {b:?}; both ways: {both}"));
+        self.ctx.log_event(|| format!("partition from {a:?} to {b:?}; both ways: {both}"));
         if both {
-            world.tally.borrow_mut().parted_two_ways += 1;
+            world.tally.borrow_mut().two_way_partitions += 1;
             world.net.partition(a, b);
         } else {
-            world.tally.borrow_mut().parted_one_way += 1;
+            world.tally.borrow_mut().one_way_partitions += 1;
             world.net.block(a, b);
         }
         self.outage().await;
         world.net.heal(a, b);
-        self.bench.note(|| format!("{a:?} and {b:?} are connected again"));
+        self.ctx.log_event(|| format!("{a:?} and {b:?} are connected again"));
     }
 
-    fn another_than(&self, at: usize) -> usize {
-        let count = self.bench.world.machines.len();
-        let other = usize::try_from(self.bench.world.draw(count as u64 - 1)).unwrap_or(0);
+    fn other_machine(&self, at: usize) -> usize {
+        let count = self.ctx.world.machines.len();
+        let other = usize::try_from(self.ctx.world.draw(count as u64 - 1)).unwrap_or(0);
         if other < at { other } else { other + 1 }
     }
 
     /// Isolates a server from all other servers, in one direction or both.
-    async fn cut_off(self: &Rc<Self>) {
-        let world = &self.bench.world;
-        let Some(hurt) = self.victim() else { return };
-        let own = &hurt.machine().address;
-        let way = world.draw(4);
-        self.bench.note(|| format!("{own:?} is isolated, mode {way}"));
-        world.tally.borrow_mut().cut_off += 1;
+    async fn isolate_server(self: &Rc<Self>) {
+        let world = &self.ctx.world;
+        let Some(victim) = self.pick_victim() else { return };
+        let own = &victim.machine().address;
+        let mode = world.draw(4);
+        self.ctx.log_event(|| format!("{own:?} is isolated, mode {mode}"));
+        world.tally.borrow_mut().isolations += 1;
         for other in world.machines.iter().map(|machine| &machine.address).filter(|a| *a != own) {
-            match way {
+            match mode {
                 0 => world.net.block(own, other),
                 1 => world.net.block(other, own),
                 _ => world.net.partition(own, other),
@@ -581,72 +608,72 @@ impl Storm {
         for other in world.machines.iter().map(|machine| &machine.address) {
             world.net.heal(own, other);
         }
-        self.bench.note(|| format!("{own:?} reaches the others again"));
+        self.ctx.log_event(|| format!("{own:?} reaches the others again"));
     }
 
     /// Partitions a client from a server, in one direction or both.
-    async fn part_client(self: &Rc<Self>) {
-        let world = &self.bench.world;
-        let at = usize::try_from(world.draw(self.places.len() as u64)).unwrap_or(0);
-        let number = self.places[at].process.borrow().as_ref().map(|process| process.actor.0);
+    async fn partition_client(self: &Rc<Self>) {
+        let world = &self.ctx.world;
+        let at = usize::try_from(world.draw(self.hosts.len() as u64)).unwrap_or(0);
+        let number = self.hosts[at].process.borrow().as_ref().map(|process| process.actor.0);
         let Some(number) = number else { return };
         let client = bb_transport::Address::from(format!("client{number}").as_str());
         let at = usize::try_from(world.draw(world.machines.len() as u64)).unwrap_or(0);
         let server = &world.machines[at].address;
-        let way = world.draw(3);
-        self.bench.note(|| format!("partition of c{number} and {server:?}, mode {way}"));
+        let mode = world.draw(3);
+        self.ctx.log_event(|| format!("partition of c{number} and {server:?}, mode {mode}"));
         world.tally.borrow_mut().partitions += 1;
-        match way {
+        match mode {
             0 => world.net.block(&client, server),
             1 => world.net.block(server, &client),
             _ => world.net.partition(&client, server),
         }
-        world.pause(Duration::from_secs(4)).await;
+        world.sleep_up_to(Duration::from_secs(4)).await;
         world.net.heal(&client, server);
     }
 
     /// Slows a machine's disks or network for a while.
     async fn slow_down(self: &Rc<Self>) {
-        let world = &self.bench.world;
-        let Some(hurt) = self.victim() else { return };
-        let machine = hurt.machine();
-        let way = world.draw(3);
-        self.bench.note(|| format!("{:?} is slow, mode {way}", machine.address));
+        let world = &self.ctx.world;
+        let Some(victim) = self.pick_victim() else { return };
+        let machine = victim.machine();
+        let mode = world.draw(3);
+        self.ctx.log_event(|| format!("{:?} is slow, mode {mode}", machine.address));
         world.tally.borrow_mut().slow_machines += 1;
         let slow = FaultRates { slow_ppm: 700_000, ..FaultRates::default() };
-        if way != 1 {
+        if mode != 1 {
             machine.all_disks().for_each(|disk| disk.set_rates(slow));
         }
-        if way != 0 {
+        if mode != 0 {
             world.net.slow_down(&machine.address, Duration::from_millis(40));
         }
-        world.pause(Duration::from_secs(10)).await;
+        world.sleep_up_to(Duration::from_secs(10)).await;
         machine.all_disks().for_each(|disk| disk.set_rates(FaultRates::default()));
-        if self.sick.contains(&hurt.at) {
+        if self.with_bad_device.contains(&victim.at) {
             machine.disks[0].set_rates(disk_rates());
         }
         world.net.slow_down(&machine.address, Duration::ZERO);
     }
 
     /// Corrupts a device or fails it permanently, and sometimes kills a server.
-    async fn spoil_device(self: &Rc<Self>) {
-        let world = &self.bench.world;
-        let at = usize::try_from(world.draw(self.sick.len() as u64)).unwrap_or(0);
-        let machine = &world.machines[self.sick[at]];
+    async fn corrupt_device(self: &Rc<Self>) {
+        let world = &self.ctx.world;
+        let at = usize::try_from(world.draw(self.with_bad_device.len() as u64)).unwrap_or(0);
+        let machine = &world.machines[self.with_bad_device[at]];
         match world.draw(5) {
             0 => self.crash(1).await,
             1 if machine.is_serving() => {
-                fail_device(&self.bench, machine, &machine.disks[0]).await;
+                fail_device(&self.ctx, machine, &machine.disks[0]).await;
             }
-            _ => rot(&self.bench, &machine.disks[0]),
+            _ => corrupt_blocks(&self.ctx, &machine.disks[0]),
         }
     }
 
     /// Corrupts one block in some groups. Their other blocks are intact, but may be offline when
     /// the group is read.
-    fn decay(&self) {
-        let world = &self.bench.world;
-        world.machines.iter().for_each(|machine| machine.note_devices());
+    fn corrupt_blocks(&self) {
+        let world = &self.ctx.world;
+        world.machines.iter().for_each(|machine| machine.record_device_ids());
         let mut whole: Vec<(PgId, Vec<DeviceId>)> = Vec::new();
         for partition in world.nodes().iter().flat_map(|node| node.partitions()) {
             let state = partition.state();
@@ -661,17 +688,18 @@ impl Storm {
         whole.sort_unstable();
         // Two servers can both believe that they serve a partition if one of them is isolated.
         whole.dedup();
-        let mut decayed = self.decayed.borrow_mut();
-        whole.retain(|(pg, _)| !decayed.contains(pg) && world.one_in(3));
-        let before = decayed.len();
+        let mut corrupted_groups = self.corrupted_groups.borrow_mut();
+        whole.retain(|(pg, _)| !corrupted_groups.contains(pg) && world.one_in(3));
+        let before = corrupted_groups.len();
         for (pg, members) in whole {
             let index = usize::try_from(world.draw(members.len() as u64)).unwrap_or(0);
-            let Some((disk, place)) = self.find_block(pg, members[index], index) else { continue };
-            disk.rot(place.start + world.draw(place.end - place.start));
-            decayed.insert(pg);
+            let Some((disk, range)) = self.find_block(pg, members[index], index) else { continue };
+            disk.flip_bit(range.start + world.draw(range.end - range.start));
+            corrupted_groups.insert(pg);
         }
-        self.bench
-            .note(|| format!("corrupted one block in each of {} groups", decayed.len() - before));
+        self.ctx.log_event(|| {
+            format!("corrupted one block in each of {} groups", corrupted_groups.len() - before)
+        });
     }
 
     /// The disk and byte range of a block, if its server is running.
@@ -681,32 +709,32 @@ impl Storm {
         device: DeviceId,
         index: usize,
     ) -> Option<(&SimDisk, Range<u64>)> {
-        self.bench.world.machines.iter().find_map(|machine| {
+        self.ctx.world.machines.iter().find_map(|machine| {
             let at = machine.devices.borrow().iter().position(|number| *number == device.0)?;
-            let place = machine.node()?.place_of(device, pg, u8::try_from(index).ok()?)?;
-            Some((&machine.disks[at], place))
+            let range = machine.node()?.block_range(device, pg, u8::try_from(index).ok()?)?;
+            Some((&machine.disks[at], range))
         })
     }
 
     /// Stalls a disk for a while.
     async fn stall(self: &Rc<Self>) {
-        let world = &self.bench.world;
-        let Some(hurt) = self.victim() else { return };
-        let machine = hurt.machine();
+        let world = &self.ctx.world;
+        let Some(victim) = self.pick_victim() else { return };
+        let machine = victim.machine();
         let at = usize::try_from(world.draw(machine.disks.len() as u64 + 1)).unwrap_or(0);
         let disk = machine.disks.get(at).unwrap_or(&machine.log_disk);
-        self.bench.note(|| format!("disk {at} of {:?} stalls", machine.address));
+        self.ctx.log_event(|| format!("disk {at} of {:?} stalls", machine.address));
         world.tally.borrow_mut().slow_machines += 1;
         disk.stall();
-        world.pause(Duration::from_secs(6)).await;
+        world.sleep_up_to(Duration::from_secs(6)).await;
         disk.release();
     }
 }
 
 /// Removes all faults and waits until the cluster is healthy.
-pub async fn calm_down(bench: &Rc<Bench>) {
-    let world = &bench.world;
-    world.net.set_config(SimNetConfig::calm());
+pub async fn heal_cluster(ctx: &Rc<RunContext>) {
+    let world = &ctx.world;
+    world.net.set_config(SimNetConfig::fault_free());
     world.net.heal_all();
     world.bfs.set_faults(BfsFaults::default());
     world.bfs.set_capacity(1 << 40);
@@ -717,12 +745,12 @@ pub async fn calm_down(bench: &Rc<Bench>) {
             disk.release();
         }
         world.net.slow_down(&machine.address, Duration::ZERO);
-        machine.is_kept_up.set(machine.is_member.get());
+        machine.auto_restart.set(machine.has_joined.get());
     }
-    bench.note(|| "all faults are removed".to_owned());
-    if !world.until_whole(WHOLE_WITHIN).await {
-        let missing = world.what_is_missing();
-        bench.violation(format!("the cluster does not become healthy: {missing}"));
+    ctx.log_event(|| "all faults are removed".to_owned());
+    if !world.wait_until_healthy(RECOVERY_TIMEOUT).await {
+        let missing = world.health_problems();
+        ctx.violation(format!("the cluster does not become healthy: {missing}"));
     }
-    bench.note(|| "the cluster is healthy".to_owned());
+    ctx.log_event(|| "the cluster is healthy".to_owned());
 }

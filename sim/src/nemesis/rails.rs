@@ -6,24 +6,24 @@ use std::time::Duration;
 
 use bb_transport::Address;
 
-use crate::scenario::profile::Family;
-use crate::workload::Bench;
+use crate::scenario::profile::Scenario;
+use crate::workload::RunContext;
 
 /// Most outages are longer than it takes to declare a silent node down.
 const OUTAGE_MAX: Duration = Duration::from_secs(15);
 /// Long enough for connections to return to a healed rail, in most cases.
-const PAUSE_MAX: Duration = Duration::from_secs(6);
+const INTERVAL_MAX: Duration = Duration::from_secs(6);
 /// Runs without other faults are short, so the first failure comes early.
-const FIRST_PAUSE_MAX: Duration = Duration::from_millis(500);
+const FIRST_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// Fails one rail at a time until the operations of the run are used up: either one server's port,
 /// or the switch that all servers share.
-pub async fn fail_rails(bench: Rc<Bench>) {
-    let world = &bench.world;
+pub async fn fail_rails(ctx: Rc<RunContext>) {
+    let world = &ctx.world;
     let pick = |count: usize| usize::try_from(world.draw(count as u64)).unwrap_or(0);
-    let nodes_before = nodes(&bench);
-    world.pause(FIRST_PAUSE_MAX).await;
-    while bench.left.get() > 0 && !bench.has_failed() {
+    let nodes_before = nodes(&ctx);
+    world.sleep_up_to(FIRST_INTERVAL_MAX).await;
+    while ctx.remaining.get() > 0 && !ctx.has_failed() {
         let rail = pick(world.setup.rails.len());
         let machines = if world.one_in(2) {
             &world.machines[..]
@@ -32,16 +32,16 @@ pub async fn fail_rails(bench: Rc<Bench>) {
         };
         let ports: Vec<Address> =
             machines.iter().map(|machine| machine.rails()[rail].address.as_str().into()).collect();
-        bench.note(|| format!("rail {rail} fails at {ports:?}"));
+        ctx.log_event(|| format!("rail {rail} fails at {ports:?}"));
         world.tally.borrow_mut().rails_failed += 1;
         ports.iter().for_each(|port| world.net.set_rail_failed(port, true));
-        world.pause(OUTAGE_MAX).await;
+        world.sleep_up_to(OUTAGE_MAX).await;
         ports.iter().for_each(|port| world.net.set_rail_failed(port, false));
-        bench.note(|| format!("rail {rail} works again"));
-        world.pause(PAUSE_MAX).await;
-        let nodes_now = nodes(&bench);
-        if bench.family == Family::NodesRails && nodes_now != nodes_before {
-            bench.violation(format!(
+        ctx.log_event(|| format!("rail {rail} works again"));
+        world.sleep_up_to(INTERVAL_MAX).await;
+        let nodes_now = nodes(&ctx);
+        if ctx.scenario == Scenario::NodesRails && nodes_now != nodes_before {
+            ctx.violation(format!(
                 "a failed rail took a node down: {nodes_before:?} became {nodes_now:?}"
             ));
         }
@@ -49,8 +49,8 @@ pub async fn fail_rails(bench: Rc<Bench>) {
 }
 
 /// The id and incarnation of each active node. A node that was down returns with a new incarnation.
-fn nodes(bench: &Bench) -> Vec<(u32, u64)> {
-    let Some(map) = bench.world.map() else { return Vec::new() };
+fn nodes(ctx: &RunContext) -> Vec<(u32, u64)> {
+    let Some(map) = ctx.world.map() else { return Vec::new() };
     let active = map.nodes.iter().filter(|node| node.is_active());
     active.map(|node| (node.id, node.incarnation)).collect()
 }

@@ -11,7 +11,7 @@ use crate::world::World;
 
 /// The counters at one time, or their increase over an interval.
 #[derive(Clone, Default, Debug)]
-pub struct Gauge {
+pub struct CounterSnapshot {
     /// Virtual time, in nanoseconds.
     pub nanos: u64,
     /// Requests received by the servers.
@@ -32,7 +32,7 @@ pub struct Gauge {
     pub fragments: u64,
 }
 
-impl Gauge {
+impl CounterSnapshot {
     /// Reads the current counters.
     pub fn of(world: &World) -> Self {
         let mut gauge = Self {
@@ -79,7 +79,7 @@ impl Gauge {
 
 /// How the parity groups of one file are distributed over partitions.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
-pub struct Groups {
+pub struct GroupDistribution {
     /// For each group: the number of partitions with fragments of it, and the number of nodes that
     /// are their primaries.
     pub spread: Vec<(usize, usize)>,
@@ -91,7 +91,7 @@ pub struct Groups {
     pub fragments: u64,
 }
 
-impl Groups {
+impl GroupDistribution {
     /// Collects the figures for one file from the primaries.
     pub fn of(nodes: &[Rc<Node>], fid: Fid) -> Self {
         let mut groups = Self::default();
@@ -126,16 +126,16 @@ impl Groups {
 
     /// Partitions per group: mean and maximum.
     pub fn participants(&self) -> (f64, usize) {
-        mean_and_most(self.spread.iter().map(|(partitions, _)| *partitions))
+        mean_and_max(self.spread.iter().map(|(partitions, _)| *partitions))
     }
 
     /// Primary nodes per group: mean and maximum.
-    pub fn leaders(&self) -> (f64, usize) {
-        mean_and_most(self.spread.iter().map(|(_, leaders)| *leaders))
+    pub fn primaries(&self) -> (f64, usize) {
+        mean_and_max(self.spread.iter().map(|(_, leaders)| *leaders))
     }
 }
 
-fn mean_and_most(counts: impl Iterator<Item = usize>) -> (f64, usize) {
+fn mean_and_max(counts: impl Iterator<Item = usize>) -> (f64, usize) {
     let (mut number, mut sum, mut most) = (0_usize, 0_usize, 0);
     for count in counts {
         number += 1;

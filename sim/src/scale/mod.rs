@@ -16,10 +16,10 @@ use bb_proto::Fid;
 use bb_runtime::{Executor, Rt};
 
 pub use self::report::print;
-pub use self::tap::{Class, From, Tally, Tap, Traffic};
-use crate::scenario::profile::Family;
+pub use self::tap::{Origin, RequestClass, Tally, Tap, Traffic};
+use crate::scenario::profile::Scenario;
 use crate::world::{ClientProcess, Setup, World};
-pub use counters::{Gauge, Groups};
+pub use counters::{CounterSnapshot, GroupDistribution};
 
 /// The record size in the shared file, as in IOR-hard.
 pub const RECORD_BYTES: u64 = 47_008;
@@ -30,14 +30,14 @@ pub const GROUP_BYTES: u64 = 2 << 20;
 /// How long the idle cluster is observed.
 const IDLE: Duration = Duration::from_secs(60);
 /// Time for a new cluster to finish balancing its roles and replicas.
-const SETTLE: Duration = Duration::from_secs(240);
+const BALANCE_TIME: Duration = Duration::from_secs(240);
 /// Time for all replicas to apply the committed mutations.
-const SETTLED: Duration = Duration::from_secs(1);
+const APPLY_TIME: Duration = Duration::from_secs(1);
 const SHARED: &[u8] = b"/shared";
 
 /// The simulated cluster and workload.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct ScaleSpec {
     /// Client processes, each with one rank.
     pub ranks: u64,
     /// Servers, each with two data devices.
@@ -56,7 +56,7 @@ pub struct Shape {
     pub files_each: u64,
 }
 
-impl Default for Shape {
+impl Default for ScaleSpec {
     fn default() -> Self {
         Self {
             ranks: 16,
@@ -71,7 +71,7 @@ impl Default for Shape {
     }
 }
 
-impl Shape {
+impl ScaleSpec {
     /// The number of records that each rank writes. Its last group is not quite full.
     pub const fn records_each(&self) -> u64 {
         self.groups_each * GROUP_BYTES / RECORD_BYTES
@@ -98,69 +98,75 @@ impl Shape {
             deterministic: false,
             calls_itself_by_network: false,
             counts_traffic: true,
-            ..Setup::draw(rt, Family::NodesCalm)
+            ..Setup::draw(rt, Scenario::NodesCalm)
         }
     }
 }
 
 /// The counters for each phase.
 #[derive(Clone, Default, Debug)]
-pub struct Counted {
+pub struct PhaseCounts {
     /// While the cluster is idle.
-    pub idle: Gauge,
+    pub idle: CounterSnapshot,
     /// While the shared file is written: record `i` by rank `i` mod ranks, then an fsync.
-    pub write: Gauge,
+    pub write: CounterSnapshot,
     /// The shared file's parity groups.
-    pub groups: Groups,
+    pub groups: GroupDistribution,
     /// While each rank reads the records that its neighbour wrote.
-    pub read: Gauge,
+    pub read: CounterSnapshot,
     /// While small files are created, written and closed in one directory.
-    pub small: Gauge,
+    pub small: CounterSnapshot,
     /// While each rank reads the small files that its neighbour created.
-    pub small_read: Gauge,
+    pub small_read: CounterSnapshot,
 }
 
 /// Simulates the workload and returns the counters.
 ///
 /// # Errors
 /// Describes the step that failed.
-pub fn run(shape: &Shape) -> Result<Counted, String> {
+pub fn run(spec: &ScaleSpec) -> Result<PhaseCounts, String> {
     let executor = Executor::simulated(1);
     let rt = executor.rt();
-    executor.block_on(count(&rt, shape))
+    executor.block_on(count(&rt, spec))
 }
 
-async fn count(rt: &Rt, shape: &Shape) -> Result<Counted, String> {
-    let world = World::new(rt, shape.setup(rt));
+async fn count(rt: &Rt, spec: &ScaleSpec) -> Result<PhaseCounts, String> {
+    let world = World::new(rt, spec.setup(rt));
     world.metadata_bytes_max.set(1 << 30);
-    world.begin(0).await?;
-    rt.sleep(SETTLE).await;
+    world.start_cluster(0).await?;
+    rt.sleep(BALANCE_TIME).await;
     let mut ranks = Vec::new();
-    for _ in 0..shape.ranks {
+    for _ in 0..spec.ranks {
         let options =
             ClientOptions { request_timeout: Duration::from_secs(60), ..ClientOptions::default() };
         ranks.push(world.connect(options).await?);
     }
-    make_shared(&ranks[0]).await?;
-    let mut counted = Counted {
+    create_shared_file(&ranks[0]).await?;
+    let mut counted = PhaseCounts {
         idle: measure(&world, async {
             rt.sleep(IDLE).await;
             Ok(())
         })
         .await?,
-        ..Counted::default()
+        ..PhaseCounts::default()
     };
-    let shape = *shape;
+    let spec = *spec;
     counted.write =
-        measure(&world, each(rt, &ranks, move |rank, me| write_records(me, rank, shape))).await?;
+        measure(&world, each(rt, &ranks, move |rank, process| write_records(process, rank, spec)))
+            .await?;
     let fid = fid_of(&ranks[0]).await?;
-    counted.groups = Groups::of(&world.nodes(), fid);
+    counted.groups = GroupDistribution::of(&world.nodes(), fid);
     counted.read =
-        measure(&world, each(rt, &ranks, move |rank, me| read_records(me, rank, shape))).await?;
-    counted.small =
-        measure(&world, each(rt, &ranks, move |rank, me| make_small(me, rank, shape))).await?;
+        measure(&world, each(rt, &ranks, move |rank, process| read_records(process, rank, spec)))
+            .await?;
+    counted.small = measure(
+        &world,
+        each(rt, &ranks, move |rank, process| create_small_files(process, rank, spec)),
+    )
+    .await?;
     counted.small_read =
-        measure(&world, each(rt, &ranks, move |rank, me| read_small(me, rank, shape))).await?;
+        measure(&world, each(rt, &ranks, move |rank, process| read_small(process, rank, spec)))
+            .await?;
     for rank in &ranks {
         world.kill_client(rank);
     }
@@ -170,12 +176,12 @@ async fn count(rt: &Rt, shape: &Shape) -> Result<Counted, String> {
 async fn measure(
     world: &World,
     work: impl Future<Output = Result<(), String>>,
-) -> Result<Gauge, String> {
-    let before = Gauge::of(world);
+) -> Result<CounterSnapshot, String> {
+    let before = CounterSnapshot::of(world);
     work.await?;
     // Backups learn of commits slightly later.
-    world.rt.sleep(SETTLED).await;
-    Ok(Gauge::of(world).since(&before))
+    world.rt.sleep(APPLY_TIME).await;
+    Ok(CounterSnapshot::of(world).since(&before))
 }
 
 /// Runs `work` on all ranks concurrently.
@@ -185,7 +191,7 @@ async fn each<F: Future<Output = Result<(), bb_client::Error>> + 'static>(
     work: impl Fn(u64, Rc<ClientProcess>) -> F,
 ) -> Result<(), String> {
     let begun: Vec<_> =
-        (0..).zip(ranks).map(|(rank, me)| rt.spawn(work(rank, me.clone()))).collect();
+        (0..).zip(ranks).map(|(rank, process)| rt.spawn(work(rank, process.clone()))).collect();
     for (rank, ended) in begun.into_iter().enumerate() {
         let result = ended.await.map_err(|error| format!("rank {rank}: {error}"))?;
         result.map_err(|error| format!("rank {rank}: {error}"))?;
@@ -193,7 +199,7 @@ async fn each<F: Future<Output = Result<(), bb_client::Error>> + 'static>(
     Ok(())
 }
 
-async fn make_shared(first: &ClientProcess) -> Result<(), String> {
+async fn create_shared_file(first: &ClientProcess) -> Result<(), String> {
     let make = async {
         first.client.mkdir(b"/small", 0o755).await?;
         let file = first.client.open(SHARED, libc::O_CREAT | libc::O_RDWR, 0o644).await?;
@@ -210,44 +216,44 @@ async fn fid_of(first: &ClientProcess) -> Result<Fid, String> {
 }
 
 async fn write_records(
-    me: Rc<ClientProcess>,
+    process: Rc<ClientProcess>,
     rank: u64,
-    shape: Shape,
+    spec: ScaleSpec,
 ) -> Result<(), bb_client::Error> {
-    let file = me.client.open(SHARED, libc::O_RDWR, 0).await?;
+    let file = process.client.open(SHARED, libc::O_RDWR, 0).await?;
     let record = vec![0x5A; usize::try_from(RECORD_BYTES).unwrap_or(0)];
-    for number in 0..shape.records_each() {
-        file.pwrite(&record, (number * shape.ranks + rank) * RECORD_BYTES).await?;
+    for number in 0..spec.records_each() {
+        file.pwrite(&record, (number * spec.ranks + rank) * RECORD_BYTES).await?;
     }
     file.fsync().await?;
     file.close().await
 }
 
 async fn read_records(
-    me: Rc<ClientProcess>,
+    process: Rc<ClientProcess>,
     rank: u64,
-    shape: Shape,
+    spec: ScaleSpec,
 ) -> Result<(), bb_client::Error> {
-    let file = me.client.open(SHARED, libc::O_RDONLY, 0).await?;
+    let file = process.client.open(SHARED, libc::O_RDONLY, 0).await?;
     let mut record = vec![0; usize::try_from(RECORD_BYTES).unwrap_or(0)];
-    let neighbour = (rank + 1) % shape.ranks;
-    for number in 0..shape.records_each() {
-        let offset = (number * shape.ranks + neighbour) * RECORD_BYTES;
+    let neighbour = (rank + 1) % spec.ranks;
+    for number in 0..spec.records_each() {
+        let offset = (number * spec.ranks + neighbour) * RECORD_BYTES;
         file.pread(&mut record, offset).await?;
         assert!(record.iter().all(|byte| *byte == 0x5A), "wrong data in the neighbour's record");
     }
     file.close().await
 }
 
-async fn make_small(
-    me: Rc<ClientProcess>,
+async fn create_small_files(
+    process: Rc<ClientProcess>,
     rank: u64,
-    shape: Shape,
+    spec: ScaleSpec,
 ) -> Result<(), bb_client::Error> {
     let flags = libc::O_CREAT | libc::O_TRUNC | libc::O_WRONLY;
-    for number in 0..shape.files_each {
+    for number in 0..spec.files_each {
         let name = format!("/small/{rank}.{number}");
-        let file = me.client.open(name.as_bytes(), flags, 0o644).await?;
+        let file = process.client.open(name.as_bytes(), flags, 0o644).await?;
         file.pwrite(&[0x5A; SMALL_BYTES], 0).await?;
         file.close().await?;
     }
@@ -255,14 +261,14 @@ async fn make_small(
 }
 
 async fn read_small(
-    me: Rc<ClientProcess>,
+    process: Rc<ClientProcess>,
     rank: u64,
-    shape: Shape,
+    spec: ScaleSpec,
 ) -> Result<(), bb_client::Error> {
-    let neighbour = (rank + 1) % shape.ranks;
-    for number in 0..shape.files_each {
+    let neighbour = (rank + 1) % spec.ranks;
+    for number in 0..spec.files_each {
         let name = format!("/small/{neighbour}.{number}");
-        let file = me.client.open(name.as_bytes(), libc::O_RDONLY, 0).await?;
+        let file = process.client.open(name.as_bytes(), libc::O_RDONLY, 0).await?;
         let mut bytes = [0; SMALL_BYTES + 1];
         let len = file.pread(&mut bytes, 0).await?;
         assert!(len == SMALL_BYTES && bytes[..len].iter().all(|byte| *byte == 0x5A));

@@ -4,35 +4,35 @@ use std::collections::BTreeMap;
 
 use bb_proto::Kind;
 
-use super::tap::{Class, From, Tally};
-use super::{Counted, GROUP_BYTES, Gauge, RECORD_BYTES, Shape};
+use super::tap::{Origin, RequestClass, Tally};
+use super::{CounterSnapshot, GROUP_BYTES, PhaseCounts, RECORD_BYTES, ScaleSpec};
 
 const MIB: f64 = (1 << 20) as f64;
 /// Background requests, which do not depend on the workload.
-const STANDING: [Kind; 6] =
+const BACKGROUND: [Kind; 6] =
     [Kind::Raft, Kind::Lease, Kind::Heartbeat, Kind::GetMap, Kind::SessionRenew, Kind::NodeStatus];
 
 /// Prints the report.
-pub fn print(shape: &Shape, counted: &Counted) {
+pub fn print(spec: &ScaleSpec, counted: &PhaseCounts) {
     println!(
         "{} ranks, {} servers, {}+{}, {} partitions, regions of {} MiB; {:.0} MiB of records of {} \
          bytes, {} small files",
-        shape.ranks,
-        shape.servers,
-        shape.data,
-        shape.parity,
-        shape.partitions,
-        (1_u64 << shape.region_log2) >> 20,
-        shape.shared_bytes() as f64 / MIB,
+        spec.ranks,
+        spec.servers,
+        spec.data,
+        spec.parity,
+        spec.partitions,
+        (1_u64 << spec.region_log2) >> 20,
+        spec.shared_bytes() as f64 / MIB,
         RECORD_BYTES,
-        shape.ranks * shape.files_each,
+        spec.ranks * spec.files_each,
     );
-    print_write(shape, counted);
-    print_read(shape, counted);
-    if shape.files_each > 0 {
-        print_small(shape, counted);
+    print_write(spec, counted);
+    print_read(spec, counted);
+    if spec.files_each > 0 {
+        print_small(spec, counted);
     }
-    print_idle(shape, counted);
+    print_idle(spec, counted);
 }
 
 fn per(count: u64, number: u64) -> f64 {
@@ -47,28 +47,28 @@ fn load<K>(tallies: &BTreeMap<K, Tally>) -> (u64, f64, u64) {
     (most, per(sum, number), number)
 }
 
-fn is_standing(kind: Kind) -> bool {
-    STANDING.contains(&kind)
+fn is_background(kind: Kind) -> bool {
+    BACKGROUND.contains(&kind)
 }
 
-fn print_kinds(gauge: &Gauge, number: u64, of: &str) {
-    let over_net = |class: &Class| (class.from != From::Itself).then_some(class.kind);
+fn print_kinds(gauge: &CounterSnapshot, number: u64, of: &str) {
+    let over_net = |class: &RequestClass| (class.from != Origin::Itself).then_some(class.kind);
     let kinds = gauge.traffic.by(over_net);
     let list: Vec<String> = kinds
         .iter()
-        .filter(|(kind, _)| !is_standing(**kind))
+        .filter(|(kind, _)| !is_background(**kind))
         .map(|(kind, tally)| {
             let (requests, bytes) = (per(tally.requests, number), per(tally.bytes, number));
             format!("{kind:?} {requests:.2} ({bytes:.0} bytes)")
         })
         .collect();
     println!("  requests over the network per {of}: {}", list.join(", "));
-    for (kind, why, count) in gauge.traffic.refusals() {
+    for (kind, why, count) in gauge.traffic.rejections() {
         println!("  {count} of {kind:?} were rejected and retried: {why}");
     }
 }
 
-fn print_log(gauge: &Gauge, number: u64, of: &str) {
+fn print_log(gauge: &CounterSnapshot, number: u64, of: &str) {
     println!(
         "  commit logs of all servers per {of}: {:.2} records, {:.0} bytes of records, {:.2} writes, \
          {:.0} bytes written",
@@ -79,7 +79,7 @@ fn print_log(gauge: &Gauge, number: u64, of: &str) {
     );
 }
 
-fn print_load(gauge: &Gauge, kind: Kind, partitions: u32) {
+fn print_load(gauge: &CounterSnapshot, kind: Kind, partitions: u32) {
     let by_partition = gauge.traffic.by(|class| (class.kind == kind).then_some(class.target));
     let by_server = gauge.traffic.by(|class| (class.kind == kind).then_some(class.server));
     let (most, mean, used) = load(&by_partition);
@@ -90,7 +90,7 @@ fn print_load(gauge: &Gauge, kind: Kind, partitions: u32) {
     );
 }
 
-fn print_mutations(gauge: &Gauge, number: u64, of: &str) {
+fn print_mutations(gauge: &CounterSnapshot, number: u64, of: &str) {
     let sum: u64 = gauge.mutations.values().sum();
     let most = gauge.mutations.values().max().copied().unwrap_or(0);
     println!(
@@ -100,24 +100,24 @@ fn print_mutations(gauge: &Gauge, number: u64, of: &str) {
     );
 }
 
-fn print_write(shape: &Shape, counted: &Counted) {
+fn print_write(spec: &ScaleSpec, counted: &PhaseCounts) {
     let (write, groups) = (&counted.write, &counted.groups);
     let number = groups.spread.len() as u64;
     let (partitions, partitions_most) = groups.participants();
-    let (leaders, leaders_most) = groups.leaders();
+    let (leaders, leaders_most) = groups.primaries();
     println!("shared write: {number} parity groups");
     println!(
         "  a group's {:.1} fragments are in {partitions:.2} partitions (max {partitions_most}) \
          with primaries on {leaders:.2} servers (max {leaders_most}); {:.2} expected",
         per(groups.fragments, number),
-        shape.expected_participants(),
+        spec.expected_participants(),
     );
     println!("  the file spans {} regions in {} partitions", groups.regions, groups.partitions);
     print_kinds(write, number, "group");
     print_mutations(write, number, "group");
     print_log(write, number, "group");
-    print_load(write, Kind::Commit, shape.partitions);
-    let copies = u64::from(shape.parity) + 1;
+    print_load(write, Kind::Commit, spec.partitions);
+    let copies = u64::from(spec.parity) + 1;
     println!(
         "  accounted metadata memory: {:.1} bytes per fragment and replica, groups \
          and stubs included",
@@ -125,15 +125,15 @@ fn print_write(shape: &Shape, counted: &Counted) {
     );
 }
 
-fn print_read(shape: &Shape, counted: &Counted) {
-    let groups = shape.shared_bytes() / GROUP_BYTES;
+fn print_read(spec: &ScaleSpec, counted: &PhaseCounts) {
+    let groups = spec.shared_bytes() / GROUP_BYTES;
     println!("shared read: each rank reads its neighbour's records");
     print_kinds(&counted.read, groups, "2 MiB");
-    print_load(&counted.read, Kind::Lookup, shape.partitions);
+    print_load(&counted.read, Kind::Lookup, spec.partitions);
 }
 
-fn print_small(shape: &Shape, counted: &Counted) {
-    let files = shape.ranks * shape.files_each;
+fn print_small(spec: &ScaleSpec, counted: &PhaseCounts) {
+    let files = spec.ranks * spec.files_each;
     println!("small files in one directory: {files}");
     print_kinds(&counted.small, files, "file");
     print_mutations(&counted.small, files, "file");
@@ -141,20 +141,20 @@ fn print_small(shape: &Shape, counted: &Counted) {
     println!(
         "  accounted metadata memory: {:.0} bytes per file and replica, its \
          contents included",
-        per(counted.small.metadata_bytes, files * (u64::from(shape.parity) + 1)),
+        per(counted.small.metadata_bytes, files * (u64::from(spec.parity) + 1)),
     );
-    print_load(&counted.small, Kind::Namespace, shape.partitions);
-    print_load(&counted.small, Kind::Commit, shape.partitions);
+    print_load(&counted.small, Kind::Namespace, spec.partitions);
+    print_load(&counted.small, Kind::Commit, spec.partitions);
     println!("the same files read by neighbours");
     print_kinds(&counted.small_read, files, "file");
 }
 
-fn print_idle(shape: &Shape, counted: &Counted) {
+fn print_idle(spec: &ScaleSpec, counted: &PhaseCounts) {
     let seconds = counted.idle.nanos / 1_000_000_000;
-    let each = seconds * shape.servers as u64;
-    println!("idle for {seconds} s with {} sessions open; per server and second", shape.ranks);
+    let each = seconds * spec.servers as u64;
+    println!("idle for {seconds} s with {} sessions open; per server and second", spec.ranks);
     let kinds = counted.idle.traffic.by(|class| {
-        (class.from != From::Itself).then_some((class.kind, class.from == From::Client))
+        (class.from != Origin::Itself).then_some((class.kind, class.from == Origin::Client))
     });
     for ((kind, from_clients), tally) in kinds {
         println!(
@@ -167,7 +167,7 @@ fn print_idle(shape: &Shape, counted: &Counted) {
     println!("  log writes: {:.3}", per(counted.idle.log_writes, each));
 }
 
-impl Shape {
+impl ScaleSpec {
     /// The expected number of partitions that hold fragments of a full group. The group spans
     /// `ranks` times its own size, starts anywhere in a region, and has a limited number of
     /// fragments.

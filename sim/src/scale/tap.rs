@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bb_proto::{HEADER_BYTES, Kind};
-use bb_transport::{HandleFuture, Incoming, Peer, Role, Service, Vitals};
+use bb_transport::{HandleFuture, Incoming, LoadReport, Peer, Role, Service};
 
 /// Counters for one class of requests.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -14,7 +14,7 @@ pub struct Tally {
     /// The number of requests.
     pub requests: u64,
     /// The number of those that were rejected.
-    pub refused: u64,
+    pub rejected: u64,
     /// Bytes of requests and replies, with headers.
     pub bytes: u64,
 }
@@ -22,14 +22,14 @@ pub struct Tally {
 impl Tally {
     fn add(&mut self, other: &Self) {
         self.requests += other.requests;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
         self.bytes += other.bytes;
     }
 
     const fn since(&self, before: &Self) -> Self {
         Self {
             requests: self.requests - before.requests,
-            refused: self.refused - before.refused,
+            rejected: self.rejected - before.rejected,
             bytes: self.bytes - before.bytes,
         }
     }
@@ -37,7 +37,7 @@ impl Tally {
 
 /// The sender of a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum From {
+pub enum Origin {
     /// A client.
     Client,
     /// Another server.
@@ -48,11 +48,11 @@ pub enum From {
 
 /// The key by which requests are counted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Class {
+pub struct RequestClass {
     /// The index of the receiving server.
     pub server: usize,
     /// The sender.
-    pub from: From,
+    pub from: Origin,
     /// The request kind.
     pub kind: Kind,
     /// The target partition or device.
@@ -62,34 +62,39 @@ pub struct Class {
 /// Counters for all requests.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Traffic {
-    tallies: BTreeMap<Class, Tally>,
+    tallies: BTreeMap<RequestClass, Tally>,
     /// Rejections by request kind and error code.
-    refusals: BTreeMap<(Kind, String), u64>,
+    rejections: BTreeMap<(Kind, String), u64>,
 }
 
 impl Traffic {
     /// The increase since `before`.
     pub fn since(&self, before: &Self) -> Self {
-        let tally = |(class, tally): (&Class, &Tally)| {
+        let tally = |(class, tally): (&RequestClass, &Tally)| {
             let before = before.tallies.get(class).copied().unwrap_or_default();
             (*class, tally.since(&before))
         };
         let refusal = |(what, count): (&(Kind, String), &u64)| {
-            (what.clone(), count - before.refusals.get(what).copied().unwrap_or(0))
+            (what.clone(), count - before.rejections.get(what).copied().unwrap_or(0))
         };
         Self {
             tallies: self.tallies.iter().map(tally).filter(|(_, t)| t.requests > 0).collect(),
-            refusals: self.refusals.iter().map(refusal).filter(|(_, count)| *count > 0).collect(),
+            rejections: self
+                .rejections
+                .iter()
+                .map(refusal)
+                .filter(|(_, count)| *count > 0)
+                .collect(),
         }
     }
 
     /// Rejections by request kind and error code.
-    pub fn refusals(&self) -> impl Iterator<Item = (Kind, &str, u64)> {
-        self.refusals.iter().map(|((kind, why), count)| (*kind, why.as_str(), *count))
+    pub fn rejections(&self) -> impl Iterator<Item = (Kind, &str, u64)> {
+        self.rejections.iter().map(|((kind, why), count)| (*kind, why.as_str(), *count))
     }
 
     /// Sums the classes that `wanted` selects.
-    pub fn sum(&self, wanted: impl Fn(&Class) -> bool) -> Tally {
+    pub fn sum(&self, wanted: impl Fn(&RequestClass) -> bool) -> Tally {
         let mut sum = Tally::default();
         self.tallies
             .iter()
@@ -99,7 +104,7 @@ impl Traffic {
     }
 
     /// Sums the classes by `key`, skipping those for which it returns `None`.
-    pub fn by<K: Ord>(&self, key: impl Fn(&Class) -> Option<K>) -> BTreeMap<K, Tally> {
+    pub fn by<K: Ord>(&self, key: impl Fn(&RequestClass) -> Option<K>) -> BTreeMap<K, Tally> {
         let mut sums: BTreeMap<K, Tally> = BTreeMap::new();
         for (class, tally) in &self.tallies {
             if let Some(key) = key(class) {
@@ -129,36 +134,37 @@ fn len(bytes: usize) -> u64 {
 impl Service for Tap {
     fn handle(self: Rc<Self>, request: Incoming) -> HandleFuture {
         let from = match (self.local, request.peer.role) {
-            (true, _) => From::Itself,
-            (false, Role::Client) => From::Client,
-            (false, Role::Server) => From::Server,
+            (true, _) => Origin::Itself,
+            (false, Role::Client) => Origin::Client,
+            (false, Role::Server) => Origin::Server,
         };
         let header = &request.header;
-        let class = Class { server: self.server, from, kind: header.kind, target: header.target };
-        let asked = len(2 * HEADER_BYTES) + u64::from(header.body_len + header.payload_len);
-        let answer = self.service.clone().handle(request);
+        let class =
+            RequestClass { server: self.server, from, kind: header.kind, target: header.target };
+        let request_bytes = len(2 * HEADER_BYTES) + u64::from(header.body_len + header.payload_len);
+        let reply = self.service.clone().handle(request);
         let traffic = self.traffic.clone();
         Box::pin(async move {
-            let answer = answer.await;
-            let mut tally = Tally { requests: 1, refused: 0, bytes: asked };
-            match &answer {
+            let reply = reply.await;
+            let mut tally = Tally { requests: 1, rejected: 0, bytes: request_bytes };
+            match &reply {
                 Ok(response) => {
                     let payload: usize = response.payload.iter().map(|part| part.len()).sum();
                     tally.bytes += len(response.body.len() + payload);
                 }
                 Err(failure) => {
-                    tally.refused = 1;
+                    tally.rejected = 1;
                     let why = (class.kind, format!("{:?}", failure.kind()));
-                    *traffic.borrow_mut().refusals.entry(why).or_default() += 1;
+                    *traffic.borrow_mut().rejections.entry(why).or_default() += 1;
                 }
             }
             traffic.borrow_mut().tallies.entry(class).or_default().add(&tally);
-            answer
+            reply
         })
     }
 
-    fn vitals(&self, kind: Kind, target: u32) -> Vitals {
-        self.service.vitals(kind, target)
+    fn load_report(&self, kind: Kind, target: u32) -> LoadReport {
+        self.service.load_report(kind, target)
     }
 
     fn disconnected(&self, peer: &Peer) {

@@ -13,15 +13,15 @@ use bb_proto::{
 use bb_runtime::BufPool;
 use bb_transport::{CallError, Outgoing};
 
-use super::profile::{Family, Trait};
+use super::profile::{Feature, Scenario};
 use crate::bfs::BfsFaults;
 use crate::check::logs;
-use crate::workload::Bench;
+use crate::workload::RunContext;
 use crate::world::{ClientProcess, World};
 
 /// A directed fault test for one invariant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ordeal {
+pub enum DirectedTest {
     /// Invariant 4 (block identity): reads stall while their blocks are overwritten, freed and
     /// reused.
     SlowReader,
@@ -35,7 +35,7 @@ pub enum Ordeal {
     /// system and complete late.
     HungWrite,
     /// Invariant 12 (log corruption): the middle of the log is corrupted while the server is down.
-    DamagedLog,
+    CorruptLog,
     /// Invariant 12 (log corruption): the power fails repeatedly while long records are being
     /// written.
     TornLog,
@@ -44,66 +44,66 @@ pub enum Ordeal {
     /// Invariant 16 (metadata budget): a file has more fragments than fit in memory.
     ManyFragments,
     /// Invariant 17 (client trust): a client requests data of a file that it has not opened.
-    Intruder,
+    UnauthorizedClient,
 }
 
-impl Ordeal {
+impl DirectedTest {
     /// All directed tests.
     pub const ALL: [Self; 9] = [
         Self::SlowReader,
         Self::ForeignDevice,
         Self::FailingUnlink,
         Self::HungWrite,
-        Self::DamagedLog,
+        Self::CorruptLog,
         Self::TornLog,
         Self::FewBuffers,
         Self::ManyFragments,
-        Self::Intruder,
+        Self::UnauthorizedClient,
     ];
 
     /// Runs the test against a serving node.
     ///
     /// # Errors
     /// A description of the violated guarantee.
-    pub async fn inflict(self, world: &Rc<World>) -> Result<(), String> {
+    pub async fn run(self, world: &Rc<World>) -> Result<(), String> {
         match self {
             Self::SlowReader => slow_reader(world).await,
             Self::ForeignDevice => foreign_device(world).await,
-            Self::DamagedLog => damaged_log(world).await,
+            Self::CorruptLog => corrupt_log(world).await,
             Self::FailingUnlink => {
                 failing_unlink(world).await?;
-                loose_removal(world).await
+                unflushed_unlink(world).await
             }
             Self::HungWrite => {
                 hung_write(world).await?;
-                hung_creation(world).await
+                hung_create(world).await
             }
             Self::TornLog => torn_log(world).await,
             Self::FewBuffers => few_buffers(world).await,
             Self::ManyFragments => many_fragments(world).await,
-            Self::Intruder => intruder(world).await,
+            Self::UnauthorizedClient => unauthorized_client(world).await,
         }
     }
 }
 
 /// Runs one random directed test on a node that has passed its run.
-pub async fn one_ordeal(bench: &Rc<Bench>) {
-    if bench.has(Trait::DeviceFails) {
+pub async fn run_directed_test(ctx: &Rc<RunContext>) {
+    if ctx.has(Feature::DeviceFails) {
         return;
     }
-    let at = usize::try_from(bench.world.draw(Ordeal::ALL.len() as u64)).unwrap_or(0);
-    // Corrupt blocks are reconstructed from others, so the `rot` scenario favours the test of
+    let at = usize::try_from(ctx.world.draw(DirectedTest::ALL.len() as u64)).unwrap_or(0);
+    // Corrupt blocks are reconstructed from others, so the `flip_bit` scenario favours the test of
     // reconstruction memory.
-    let rots = bench.family == Family::Rot && bench.world.one_in(2);
-    let ordeal = if rots { Ordeal::FewBuffers } else { Ordeal::ALL[at] };
-    bench.note(|| format!("directed test: {ordeal:?}"));
-    if let Err(why) = ordeal.inflict(&bench.world).await {
-        bench.violation(format!("{ordeal:?}: {why}"));
+    let rots = ctx.scenario == Scenario::Rot && ctx.world.one_in(2);
+    let test = if rots { DirectedTest::FewBuffers } else { DirectedTest::ALL[at] };
+    ctx.log_event(|| format!("directed test: {test:?}"));
+    if let Err(why) = test.run(&ctx.world).await {
+        ctx.violation(format!("{test:?}: {why}"));
     }
 }
 
 /// A node that is not serving after this time has refused to start.
-const REFUSES_AFTER: Duration = Duration::from_secs(4);
+const START_TIMEOUT: Duration = Duration::from_secs(4);
 const PATH: &[u8] = b"/ordeal";
 
 fn text(error: impl std::fmt::Display) -> String {
@@ -111,10 +111,10 @@ fn text(error: impl std::fmt::Display) -> String {
 }
 
 async fn connect(world: &World, pool_bytes: usize) -> Result<Rc<ClientProcess>, String> {
-    connect_for(world, pool_bytes, Duration::from_secs(3)).await
+    connect_with_timeout(world, pool_bytes, Duration::from_secs(3)).await
 }
 
-async fn connect_for(
+async fn connect_with_timeout(
     world: &World,
     pool_bytes: usize,
     command_timeout: Duration,
@@ -145,12 +145,12 @@ async fn slow_reader(world: &Rc<World>) -> Result<(), String> {
     /// Time for the home partition to free the overwritten groups and to notify all members.
     const FREED_WITHIN: Duration = Duration::from_millis(500);
     let fill = |round: usize| vec![byte_of(round); FILE_BYTES];
-    let writer = connect_for(world, 16 << 20, PATIENCE).await?;
-    let reader = connect_for(world, 16 << 20, PATIENCE).await?;
+    let writer = connect_with_timeout(world, 16 << 20, LONG_TIMEOUT).await?;
+    let reader = connect_with_timeout(world, 16 << 20, LONG_TIMEOUT).await?;
     let file = create(&writer).await?;
     file.pwrite(&fill(0), 0).await.map_err(text)?;
     file.fsync().await.map_err(text)?;
-    let damaged = logs::damaged_blocks().len();
+    let damaged = logs::corrupt_blocks().len();
     world.first().disks.iter().for_each(bb_nvme::SimDisk::stall_reads);
     let other = reader.clone();
     let reading = reader.rt.spawn(async move {
@@ -171,9 +171,9 @@ async fn slow_reader(world: &Rc<World>) -> Result<(), String> {
         return Err(format!("byte {at} was never written"));
     }
     // The checksum hides a reused block from the reader, so look for the warning instead.
-    let found = logs::damaged_blocks();
+    let found = logs::corrupt_blocks();
     match found.get(damaged) {
-        Some(line) if !world.setup.traits.damage_blocks() => {
+        Some(line) if !world.setup.features.may_corrupt_blocks() => {
             Err(format!("a read returned data from a freed and reused block: {line}"))
         }
         _ => Ok(()),
@@ -185,7 +185,7 @@ async fn foreign_device(world: &Rc<World>) -> Result<(), String> {
     let image = world.first().disks[0].image();
     world.format().await?;
     world.first().disks[0].restore(&image);
-    if world.first().start_until_serving(REFUSES_AFTER).await {
+    if world.first().start_until_serving(START_TIMEOUT).await {
         return Err("the node serves with a device from another format".to_owned());
     }
     Ok(())
@@ -194,7 +194,7 @@ async fn foreign_device(world: &Rc<World>) -> Result<(), String> {
 async fn failing_unlink(world: &Rc<World>) -> Result<(), String> {
     const FILES: usize = 12;
     const FILE_BYTES: usize = 20_000;
-    let process = connect_for(world, 8 << 20, PATIENCE).await?;
+    let process = connect_with_timeout(world, 8 << 20, LONG_TIMEOUT).await?;
     let client = &process.client;
     let expected: Vec<u8> = (0..FILE_BYTES).map(byte_of).collect();
     let path = |n: usize| format!("/ordeal{n}").into_bytes();
@@ -229,7 +229,7 @@ async fn failing_unlink(world: &Rc<World>) -> Result<(), String> {
 
 /// Checks that the buffer keeps an unlinked file's state for as long as a power cut could undo the
 /// unlink.
-async fn loose_removal(world: &Rc<World>) -> Result<(), String> {
+async fn unflushed_unlink(world: &Rc<World>) -> Result<(), String> {
     let process = connect(world, 8 << 20).await?;
     let file = create(&process).await?;
     let fid = file.fid();
@@ -245,9 +245,9 @@ async fn loose_removal(world: &Rc<World>) -> Result<(), String> {
         partitions.filter_map(|partition| partition.file(fid)).any(|file| !file.rare().dropping)
     };
     while is_here() {
-        world.pause(Duration::from_micros(100)).await;
+        world.sleep_up_to(Duration::from_micros(100)).await;
     }
-    let comes_back = world.bfs.has_loose_removal(fid);
+    let comes_back = world.bfs.has_unflushed_unlink(fid);
     world.bfs.set_faults(BfsFaults::default());
     match comes_back {
         true => Err("an unlinked file was dropped before its unlink was durable".to_owned()),
@@ -256,26 +256,26 @@ async fn loose_removal(world: &Rc<World>) -> Result<(), String> {
 }
 
 /// The timeout for calls that must wait until a killed process's BFS calls have completed.
-const PATIENCE: Duration = Duration::from_secs(100);
+const LONG_TIMEOUT: Duration = Duration::from_secs(100);
 
-async fn hung_creation(world: &Rc<World>) -> Result<(), String> {
+async fn hung_create(world: &Rc<World>) -> Result<(), String> {
     const ROUNDS: usize = 4;
     const HANG_MAX: Duration = Duration::from_secs(8);
     for round in 0..ROUNDS {
-        let process = connect_for(world, 8 << 20, PATIENCE).await?;
+        let process = connect_with_timeout(world, 8 << 20, LONG_TIMEOUT).await?;
         let path = format!("/ordeal-made{round}").into_bytes();
         let hang = BfsFaults { hang_ppm: 600_000, hang_max: HANG_MAX, ..BfsFaults::default() };
         world.bfs.set_faults(hang);
         let (client, name) = (process.client.clone(), path.clone());
         let flags = libc::O_RDWR | libc::O_CREAT;
-        let making = process.rt.spawn(async move { client.open(&name, flags, 0o644).await });
-        world.pause(Duration::from_millis(100)).await;
+        let creating = process.rt.spawn(async move { client.open(&name, flags, 0o644).await });
+        world.sleep_up_to(Duration::from_millis(100)).await;
         world.first().kill();
         world.bfs.set_faults(BfsFaults::default());
-        if !world.first().start_until_serving(PATIENCE).await {
-            return Err(format!("the server does not start: {:?}", world.first().start_mistake()));
+        if !world.first().start_until_serving(LONG_TIMEOUT).await {
+            return Err(format!("the server does not start: {:?}", world.first().start_failure()));
         }
-        let file = making.await.map_err(text)?.map_err(text)?;
+        let file = creating.await.map_err(text)?.map_err(text)?;
         file.close().await.map_err(text)?;
         process.client.unlink(&path).await.map_err(text)?;
         world.rt.sleep(HANG_MAX).await;
@@ -292,7 +292,7 @@ async fn hung_write(world: &Rc<World>) -> Result<(), String> {
     const FILE_BYTES: usize = 50_000;
     const HANG_MAX: Duration = Duration::from_secs(8);
     for round in 0..ROUNDS {
-        let process = connect_for(world, 8 << 20, PATIENCE).await?;
+        let process = connect_with_timeout(world, 8 << 20, LONG_TIMEOUT).await?;
         let file = create(&process).await?;
         let fill = |salt: usize| -> Vec<u8> {
             (0..FILE_BYTES).map(|at| byte_of(at + 10 * round + salt)).collect()
@@ -306,15 +306,15 @@ async fn hung_write(world: &Rc<World>) -> Result<(), String> {
                 let _ = operation.wait(|_| {}).await;
             }
         });
-        world.pause(HANG_MAX).await;
+        world.sleep_up_to(HANG_MAX).await;
         world.first().kill();
         world.kill_client(&process);
         drop(syncing);
         world.bfs.set_faults(BfsFaults::default());
-        if !world.first().start_until_serving(PATIENCE).await {
-            return Err(format!("the server does not start: {:?}", world.first().start_mistake()));
+        if !world.first().start_until_serving(LONG_TIMEOUT).await {
+            return Err(format!("the server does not start: {:?}", world.first().start_failure()));
         }
-        let process = connect_for(world, 8 << 20, PATIENCE).await?;
+        let process = connect_with_timeout(world, 8 << 20, LONG_TIMEOUT).await?;
         let file = create(&process).await?;
         let newer = fill(5);
         file.pwrite(&newer, 0).await.map_err(text)?;
@@ -336,16 +336,16 @@ async fn hung_write(world: &Rc<World>) -> Result<(), String> {
 }
 
 /// The raw contents of the log device, including the superblocks.
-fn whole(world: &World) -> Vec<u8> {
+fn read_log_device(world: &World) -> Vec<u8> {
     let bytes = usize::try_from(world.setup.log_bytes).unwrap_or(0);
     world.first().log_disk.peek(0, bytes)
 }
 
-async fn damaged_log(world: &Rc<World>) -> Result<(), String> {
+async fn corrupt_log(world: &Rc<World>) -> Result<(), String> {
     const BLOCK: usize = 4096;
     let process = connect(world, 8 << 20).await?;
     let file = create(&process).await?;
-    let before = whole(world);
+    let before = read_log_device(world);
     let mut expected = vec![0; 64 * 1000];
     for at in 0..64 {
         let part = at * 1000..(at + 1) * 1000;
@@ -356,13 +356,13 @@ async fn damaged_log(world: &Rc<World>) -> Result<(), String> {
     drop(file);
     world.first().kill();
     world.kill_client(&process);
-    let after = whole(world);
+    let after = read_log_device(world);
     let changed: Vec<usize> = (0..after.len() / BLOCK)
         .filter(|n| before[n * BLOCK..(n + 1) * BLOCK] != after[n * BLOCK..(n + 1) * BLOCK])
         .collect();
     let victim = changed.get(changed.len() / 2).copied().ok_or("nothing was logged")?;
-    world.first().log_disk.rot((victim * BLOCK) as u64);
-    if !world.first().start_until_serving(REFUSES_AFTER).await {
+    world.first().log_disk.flip_bit((victim * BLOCK) as u64);
+    if !world.first().start_until_serving(START_TIMEOUT).await {
         return Ok(());
     }
     // The corrupt block may be in a part of the log that is no longer needed. Then all data must be
@@ -388,12 +388,12 @@ async fn torn_log(world: &Rc<World>) -> Result<(), String> {
             file.pwrite(&[byte_of(at); 16], at as u64).await.map_err(text)?;
         }
         let syncing = process.rt.spawn(async move { drop(file.fsync().await) });
-        world.pause(Duration::from_millis(12)).await;
+        world.sleep_up_to(Duration::from_millis(12)).await;
         world.first().cut_power();
         world.kill_client(&process);
         drop(syncing);
-        if !world.first().start_until_serving(REFUSES_AFTER).await {
-            return Err(format!("after a power cut: {:?}", world.first().start_mistake()));
+        if !world.first().start_until_serving(START_TIMEOUT).await {
+            return Err(format!("after a power cut: {:?}", world.first().start_failure()));
         }
     }
     world.first().log_disk.set_rates(FaultRates::default());
@@ -414,20 +414,20 @@ async fn few_buffers(world: &Rc<World>) -> Result<(), String> {
     const READERS: usize = 24;
     const PART_BYTES: usize = 4 << 20;
     const POOL_BYTES: usize = 5 << 20;
-    let writer = connect_for(world, 32 << 20, PATIENCE).await?;
+    let writer = connect_with_timeout(world, 32 << 20, LONG_TIMEOUT).await?;
     let file = create(&writer).await?;
     let expected: Rc<Vec<u8>> = Rc::new((0..FILE_BYTES).map(byte_of).collect());
     file.pwrite(&expected, 0).await.map_err(text)?;
     file.fsync().await.map_err(text)?;
     // Every read of this device fails, so all its blocks are reconstructed. Unlike a device with
     // read errors, one that returns corrupt data keeps being read.
-    let rates = if world.setup.traits.damage_blocks() {
+    let rates = if world.setup.features.may_corrupt_blocks() {
         FaultRates { bit_rot_ppm: 1_000_000, ..FaultRates::default() }
     } else {
         FaultRates { read_error_ppm: 1_000_000, ..FaultRates::default() }
     };
     world.first().disks[0].set_rates(rates);
-    let reader = connect_for(world, POOL_BYTES, PATIENCE).await?;
+    let reader = connect_with_timeout(world, POOL_BYTES, LONG_TIMEOUT).await?;
     let tasks: Vec<_> = (0..READERS)
         .map(|n| {
             let (process, expected) = (reader.clone(), expected.clone());
@@ -460,8 +460,8 @@ async fn many_fragments(world: &Rc<World>) -> Result<(), String> {
     const BUDGET_BYTES: u64 = 256 << 10;
     world.first().stop(Duration::from_secs(5)).await;
     world.metadata_bytes_max.set(BUDGET_BYTES);
-    if !world.first().start_until_serving(REFUSES_AFTER).await {
-        return Err(format!("the server does not start: {:?}", world.first().start_mistake()));
+    if !world.first().start_until_serving(START_TIMEOUT).await {
+        return Err(format!("the server does not start: {:?}", world.first().start_failure()));
     }
     let process = connect(world, 16 << 20).await?;
     let file = create(&process).await?;
@@ -495,10 +495,10 @@ async fn many_fragments(world: &Rc<World>) -> Result<(), String> {
     file.fsync().await.map_err(|error| format!("write failed after metadata was freed: {error}"))
 }
 
-async fn intruder(world: &Rc<World>) -> Result<(), String> {
+async fn unauthorized_client(world: &Rc<World>) -> Result<(), String> {
     let process = connect(world, 8 << 20).await?;
     let context = world.first().node().ok_or("no node")?.context().shared.clone();
-    let (address, incarnation) = context.driver(DeviceId(1)).ok_or("no device 1")?;
+    let (address, incarnation) = context.device_owner(DeviceId(1)).ok_or("no device 1")?;
     let config = context.map().partition(PartitionId(0)).ok_or("no partition 0")?.config;
     let pool = BufPool::new(1 << 20, false).map_err(text)?;
     for rights in [Rights(0), Rights::WRITE, Rights::SERVER] {
@@ -511,7 +511,7 @@ async fn intruder(world: &Rc<World>) -> Result<(), String> {
             chunk_log2: 12,
             chunk_first: 0,
             chunk_count: 1,
-            more: Vec::new(),
+            extra_runs: Vec::new(),
             pages: 0..0,
         }
         .encode();
@@ -519,9 +519,9 @@ async fn intruder(world: &Rc<World>) -> Result<(), String> {
         let block = Outgoing::new(Kind::GetBlock, ServiceClass::Client, second, get)
             .to(1, incarnation)
             .with_sink(pool.alloc(4096).await);
-        let look =
-            encode(&Lookup { capability: (&capability).into(), offset: 0, len: 1, ahead: 0 });
-        let map = Outgoing::new(Kind::Lookup, ServiceClass::Client, second, look);
+        let lookup =
+            encode(&Lookup { capability: (&capability).into(), offset: 0, len: 1, readahead: 0 });
+        let map = Outgoing::new(Kind::Lookup, ServiceClass::Client, second, lookup);
         let map = map.to(0, config);
         for (what, request) in [("a block", block), ("a fragment map", map)] {
             match process.caller.call(&address, request).await {

@@ -20,9 +20,9 @@ const HALF: usize = 20_000;
 const REGION_BYTES: u64 = 1 << 20;
 /// Time for two nodes to be marked down in turn. The second is marked down only long after the
 /// first.
-const DOWN_WITHIN: Duration = Duration::from_secs(200);
+const DOWN_TIMEOUT: Duration = Duration::from_secs(200);
 /// Longer than members need to query the home partitions about all their blocks.
-const ASKED_WITHIN: Duration = Duration::from_secs(40);
+const ORPHAN_SCAN_TIME: Duration = Duration::from_secs(40);
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
@@ -43,8 +43,8 @@ fn bytes_of(number: usize) -> Vec<u8> {
 }
 
 /// Whether the cluster can run this test: it must keep its Raft quorum without two nodes.
-pub fn fits(world: &World) -> bool {
-    world.setup.parity == 1 && world.members().count() >= 5
+pub fn is_applicable(world: &World) -> bool {
+    world.setup.parity == 1 && world.joined_machines().count() >= 5
 }
 
 /// Makes a partition lose its state, and checks that readable data stays readable.
@@ -69,17 +69,17 @@ pub async fn lose_state(world: &Rc<World>) -> Result<(), String> {
     for machine in &world.machines {
         let node = machine.node().map(|node| node.context().shared.node);
         if node.is_some_and(|node| victims.contains(&node.0)) {
-            machine.is_kept_up.set(false);
+            machine.auto_restart.set(false);
             machine.kill();
         }
     }
-    let gone = until_down(world, &victims).await?;
+    let gone = wait_until_down(world, &victims).await?;
     // Some files had blocks on the failed nodes and are unreadable already.
     let readable: Vec<usize> = read_all(world, &files).await?;
     for node in &gone {
-        world.give_up_node(node, true).await?;
+        world.remove_node(node, true).await?;
     }
-    world.rt.sleep(ASKED_WITHIN).await;
+    world.rt.sleep(ORPHAN_SCAN_TIME).await;
     let still = read_all(world, &readable).await?;
     match readable.iter().find(|number| !still.contains(number)) {
         Some(number) => Err(format!("file {number} lost blocks whose home had lost its state")),
@@ -92,7 +92,7 @@ pub async fn lose_state(world: &Rc<World>) -> Result<(), String> {
 fn choose(map: &ClusterMap, fids: &[Fid]) -> Option<(BTreeSet<u32>, Vec<usize>)> {
     let members = |fid: Fid, region: u32| -> BTreeSet<u32> {
         let partition = partition_of(fid, RegionIndex(region), map.partition_count());
-        map.partition(partition).map(|entry| entry.members().collect()).unwrap_or_default()
+        map.partition(partition).map(|entry| entry.replicas().collect()).unwrap_or_default()
     };
     let votes = |node: &u32| map.node(NodeId(*node)).is_some_and(|entry| entry.voter != 0);
     let mut by_victims: BTreeMap<BTreeSet<u32>, Vec<usize>> = BTreeMap::new();
@@ -106,8 +106,8 @@ fn choose(map: &ClusterMap, fids: &[Fid]) -> Option<(BTreeSet<u32>, Vec<usize>)>
     by_victims.into_iter().max_by_key(|(_, files)| files.len())
 }
 
-async fn until_down(world: &World, victims: &BTreeSet<u32>) -> Result<Vec<NodeEntry>, String> {
-    let deadline = world.rt.now() + DOWN_WITHIN;
+async fn wait_until_down(world: &World, victims: &BTreeSet<u32>) -> Result<Vec<NodeEntry>, String> {
+    let deadline = world.rt.now() + DOWN_TIMEOUT;
     loop {
         let map = world.map().ok_or("no running node has a cluster map")?;
         let nodes: Vec<NodeEntry> =

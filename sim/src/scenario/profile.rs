@@ -13,7 +13,7 @@ use bb_runtime::Rt;
 
 /// A kind of fault or workload property that a run can have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Trait {
+pub enum Feature {
     /// The server process is killed now and then. In multi-node runs, the cluster nemesis decides
     /// this instead.
     Kills,
@@ -22,13 +22,13 @@ pub enum Trait {
     /// Client processes are killed.
     KillsClients,
     /// The network loses, delays, duplicates, reorders and corrupts messages.
-    RoughNetwork,
+    FaultyNetwork,
     /// Messages are delayed and duplicated.
-    Late,
+    DelayedMessages,
     /// Devices corrupt data.
-    Rots,
+    CorruptDevices,
     /// Single blocks are corrupted on any device, but at most one per parity group.
-    Decay,
+    CorruptBlocks,
     /// A device fails permanently.
     DeviceFails,
     /// Devices are slow, one of them most of the time.
@@ -38,9 +38,9 @@ pub enum Trait {
     /// Writes can fail with ENOSPC.
     FillsUp,
     /// The backing file system fails, hangs, fills up or is unmounted.
-    BadBfs,
+    FaultyBfs,
     /// The machines' clocks run at different rates.
-    Drifts,
+    ClockDrift,
     /// All clients write, read, sync and purge the same few ranges of a few files.
     Hot,
     /// Servers offer verbs rails, which fail now and then.
@@ -49,10 +49,10 @@ pub enum Trait {
 
 /// The set of features of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub struct Traits(u16);
+pub struct Features(u16);
 
-impl Traits {
-    const fn of(all: &[Trait]) -> Self {
+impl Features {
+    const fn of(all: &[Feature]) -> Self {
         let (mut bits, mut at) = (0, 0);
         while at < all.len() {
             bits |= 1 << all[at] as u16;
@@ -61,78 +61,80 @@ impl Traits {
         Self(bits)
     }
 
-    const fn with(self, one: Trait) -> Self {
-        Self(self.0 | 1 << one as u16)
+    const fn with(self, feature: Feature) -> Self {
+        Self(self.0 | 1 << feature as u16)
     }
 
     /// Whether the set contains the feature.
-    pub const fn has(self, one: Trait) -> bool {
-        self.0 & 1 << one as u16 != 0
+    pub const fn has(self, feature: Feature) -> bool {
+        self.0 & 1 << feature as u16 != 0
     }
 
     /// Whether readers can legitimately encounter corrupt blocks.
-    pub const fn damage_blocks(self) -> bool {
-        self.has(Trait::Rots) || self.has(Trait::Decay) || self.has(Trait::RoughNetwork)
+    pub const fn may_corrupt_blocks(self) -> bool {
+        self.has(Feature::CorruptDevices)
+            || self.has(Feature::CorruptBlocks)
+            || self.has(Feature::FaultyNetwork)
     }
 
     /// Includes each feature of `all` with probability 1/3.
-    fn some_of(rt: &Rt, all: &[Trait]) -> Self {
+    fn random_subset(rt: &Rt, all: &[Feature]) -> Self {
         let drawn = all.iter().filter(|_| rt.random_below(3) == 0);
-        drawn.fold(Self::default(), |so_far, one| so_far.with(*one))
+        drawn.fold(Self::default(), |so_far, feature| so_far.with(*feature))
     }
 }
 
-impl fmt::Debug for Traits {
+impl fmt::Debug for Features {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(ALL_TRAITS.iter().filter(|one| self.has(**one))).finish()
+        f.debug_set().entries(ALL_FEATURES.iter().filter(|feature| self.has(**feature))).finish()
     }
 }
 
-const ALL_TRAITS: [Trait; 15] = [
-    Trait::Kills,
-    Trait::CutsPower,
-    Trait::KillsClients,
-    Trait::RoughNetwork,
-    Trait::Late,
-    Trait::Rots,
-    Trait::DeviceFails,
-    Trait::SlowDevices,
-    Trait::Stalls,
-    Trait::FillsUp,
-    Trait::BadBfs,
-    Trait::Drifts,
-    Trait::Hot,
-    Trait::Decay,
-    Trait::Rails,
+const ALL_FEATURES: [Feature; 15] = [
+    Feature::Kills,
+    Feature::CutsPower,
+    Feature::KillsClients,
+    Feature::FaultyNetwork,
+    Feature::DelayedMessages,
+    Feature::CorruptDevices,
+    Feature::DeviceFails,
+    Feature::SlowDevices,
+    Feature::Stalls,
+    Feature::FillsUp,
+    Feature::FaultyBfs,
+    Feature::ClockDrift,
+    Feature::Hot,
+    Feature::CorruptBlocks,
+    Feature::Rails,
 ];
 /// The number of features that `any` draws from: all but the last two.
-const TRAITS_OF_ONE: usize = ALL_TRAITS.len() - 2;
+const SINGLE_NODE_FEATURES: usize = ALL_FEATURES.len() - 2;
 /// The features that `nodes-any` draws from. The cluster nemesis draws the other faults.
-const TRAITS_OF_NODES: [Trait; 8] = [
-    Trait::RoughNetwork,
-    Trait::Late,
-    Trait::Rots,
-    Trait::FillsUp,
-    Trait::BadBfs,
-    Trait::Drifts,
-    Trait::Hot,
-    Trait::Decay,
+const MULTI_NODE_FEATURES: [Feature; 8] = [
+    Feature::FaultyNetwork,
+    Feature::DelayedMessages,
+    Feature::CorruptDevices,
+    Feature::FillsUp,
+    Feature::FaultyBfs,
+    Feature::ClockDrift,
+    Feature::Hot,
+    Feature::CorruptBlocks,
 ];
 
 /// The features of `mixed`.
-const MIXED: [Trait; 7] = [
-    Trait::Kills,
-    Trait::CutsPower,
-    Trait::KillsClients,
-    Trait::RoughNetwork,
-    Trait::Rots,
-    Trait::Stalls,
-    Trait::BadBfs,
+const MIXED: [Feature; 7] = [
+    Feature::Kills,
+    Feature::CutsPower,
+    Feature::KillsClients,
+    Feature::FaultyNetwork,
+    Feature::CorruptDevices,
+    Feature::Stalls,
+    Feature::FaultyBfs,
 ];
 
 /// A scenario: a fault profile and workload mix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
-pub enum Family {
+pub enum Scenario {
     /// No faults. A failure here does not depend on fault handling.
     Calm,
     /// Server and client processes are killed.
@@ -194,7 +196,7 @@ pub enum Family {
     NodesRails,
 }
 
-impl Family {
+impl Scenario {
     /// All scenarios.
     pub const ALL: [Self; 28] = [
         Self::Calm,
@@ -230,7 +232,7 @@ impl Family {
     const WITH_RAILS: usize = 3;
     /// The number of targeted single-node scenarios that default seeds use. They are first in
     /// [`Self::ALL`].
-    const NARROW: usize = 11;
+    const TARGETED: usize = 11;
 
     /// The default scenario for a seed. Many seeds get a mix of faults, one in six has several
     /// nodes over TCP, and one in 18 has rails.
@@ -239,16 +241,16 @@ impl Family {
         if seed % 18 == 14 {
             return with_rails[usize::try_from(seed / 18 % with_rails.len() as u64).unwrap_or(0)];
         }
-        let nodes = &tcp[Self::NARROW + 3..];
+        let nodes = &tcp[Self::TARGETED + 3..];
         if let at @ (13 | 15 | 17) = seed % 18 {
             let number = seed / 18 * 3 + (at - 13) / 2;
             let at = usize::try_from(number % nodes.len() as u64).unwrap_or(0);
             return nodes[at];
         }
         // `outage` is stalled most of the time, so it runs only on request.
-        let narrow = &Self::ALL[..Self::NARROW];
+        let targeted = &Self::ALL[..Self::TARGETED];
         match usize::try_from(seed % 18) {
-            Ok(at) if at < narrow.len() => narrow[at],
+            Ok(at) if at < targeted.len() => targeted[at],
             Ok(12 | 16) => Self::Any,
             _ => Self::Mixed,
         }
@@ -289,7 +291,7 @@ impl Family {
     }
 
     /// Whether the scenario has several nodes.
-    pub const fn has_nodes(self) -> bool {
+    pub const fn is_multi_node(self) -> bool {
         matches!(
             self,
             Self::NodesCalm
@@ -309,11 +311,11 @@ impl Family {
     }
 
     /// The scenario's features. `any` and `nodes-any` draw them from `rt`.
-    pub fn traits(self, rt: &Rt) -> Traits {
-        use Trait as T;
-        let fixed: &[Trait] = match self {
-            Self::Any => return Traits::some_of(rt, &ALL_TRAITS[..TRAITS_OF_ONE]),
-            Self::NodesAny => return Traits::some_of(rt, &TRAITS_OF_NODES),
+    pub fn features(self, rt: &Rt) -> Features {
+        use Feature as T;
+        let fixed: &[Feature] = match self {
+            Self::Any => return Features::random_subset(rt, &ALL_FEATURES[..SINGLE_NODE_FEATURES]),
+            Self::NodesAny => return Features::random_subset(rt, &MULTI_NODE_FEATURES),
             Self::Calm
             | Self::NodesCalm
             | Self::NodesCrash
@@ -321,29 +323,29 @@ impl Family {
             | Self::NodesSlow => &[],
             Self::Crash => &[T::Kills, T::KillsClients, T::Stalls],
             Self::Power => &[T::Kills, T::CutsPower],
-            Self::Net => &[T::RoughNetwork, T::KillsClients],
-            Self::Away | Self::NodesNet => &[T::RoughNetwork],
-            Self::Rot => &[T::Kills, T::Rots],
+            Self::Net => &[T::FaultyNetwork, T::KillsClients],
+            Self::Away | Self::NodesNet => &[T::FaultyNetwork],
+            Self::Rot => &[T::Kills, T::CorruptDevices],
             Self::DeviceGone => &[T::DeviceFails],
             Self::Full | Self::NodesFull => &[T::FillsUp],
-            Self::Bfs => &[T::Kills, T::BadBfs],
+            Self::Bfs => &[T::Kills, T::FaultyBfs],
             Self::Names => &[T::Kills, T::KillsClients],
-            Self::Hot => &[T::Hot, T::Late, T::SlowDevices, T::Stalls],
-            Self::Outage => &[T::Hot, T::Kills, T::BadBfs],
-            Self::NodesDrift => &[T::Drifts],
-            Self::NodesRot => &[T::Rots],
-            Self::NodesHot => &[T::Hot, T::Late],
-            Self::NodesMixed => &[T::Drifts, T::RoughNetwork, T::KillsClients, T::BadBfs],
+            Self::Hot => &[T::Hot, T::DelayedMessages, T::SlowDevices, T::Stalls],
+            Self::Outage => &[T::Hot, T::Kills, T::FaultyBfs],
+            Self::NodesDrift => &[T::ClockDrift],
+            Self::NodesRot => &[T::CorruptDevices],
+            Self::NodesHot => &[T::Hot, T::DelayedMessages],
+            Self::NodesMixed => &[T::ClockDrift, T::FaultyNetwork, T::KillsClients, T::FaultyBfs],
             Self::Mixed => &MIXED,
-            Self::Rdma => return Traits::of(&MIXED).with(T::Rails),
-            Self::NodesRdma => &[T::Rails, T::RoughNetwork],
+            Self::Rdma => return Features::of(&MIXED).with(T::Rails),
+            Self::NodesRdma => &[T::Rails, T::FaultyNetwork],
             Self::NodesRails => &[T::Rails],
         };
-        Traits::of(fixed)
+        Features::of(fixed)
     }
 
     /// The percentage of operations that are namespace operations.
-    pub fn names_percent(self, rt: &Rt) -> u64 {
+    pub fn namespace_percent(self, rt: &Rt) -> u64 {
         match self {
             Self::Any | Self::NodesAny => 4 + rt.random_below(8) * 8,
             Self::Names => 60,
@@ -354,17 +356,17 @@ impl Family {
     }
 }
 
-impl fmt::Display for Family {
+impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
 }
 
-impl FromStr for Family {
+impl FromStr for Scenario {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        Self::ALL.into_iter().find(|family| family.name() == text).ok_or_else(|| {
-            let names: Vec<&str> = Self::ALL.iter().map(|family| family.name()).collect();
+        Self::ALL.into_iter().find(|scenario| scenario.name() == text).ok_or_else(|| {
+            let names: Vec<&str> = Self::ALL.iter().map(|scenario| scenario.name()).collect();
             format!("unknown scenario '{text}'; choose one of: {}", names.join(", "))
         })
     }

@@ -13,7 +13,7 @@ use bb_runtime::{Instant, Rt};
 use super::names::Names;
 use crate::bfs::BfsFault;
 use crate::check::model::{Actor, Model, Moment, Violation};
-use crate::scenario::profile::{Family, Trait};
+use crate::scenario::profile::{Feature, Scenario};
 use crate::world::World;
 
 /// The number of operation log lines retained.
@@ -22,14 +22,14 @@ const LOG_LINES: usize = 400;
 const MAP_AGE: Duration = Duration::from_secs(1);
 
 /// One version of a file that is changed out of band: when it was written, and its contents.
-pub type Outside = (Moment, Vec<u8>);
+pub type ExternalVersion = (Moment, Vec<u8>);
 
 /// The state that all tasks of a run share.
-pub struct Bench {
+pub struct RunContext {
     /// The simulated world.
     pub world: Rc<World>,
     /// The scenario.
-    pub family: Family,
+    pub scenario: Scenario,
     /// The oracle for file contents and sizes.
     pub model: RefCell<Model>,
     /// The oracle for file names.
@@ -37,13 +37,13 @@ pub struct Bench {
     /// The oracle for directory names.
     pub dirs: Names,
     /// All versions of each file that is changed only out of band.
-    pub outside: RefCell<BTreeMap<usize, Vec<Outside>>>,
+    pub external_versions: RefCell<BTreeMap<usize, Vec<ExternalVersion>>>,
     /// For each appended record, by number: whether it was acknowledged as durable.
     pub appended: RefCell<BTreeMap<u64, bool>>,
     /// Operations that have not been started yet.
-    pub left: Cell<u64>,
+    pub remaining: Cell<u64>,
     /// Completed operations.
-    pub ended: Cell<u64>,
+    pub completed: Cell<u64>,
     /// Operation counts by kind and result.
     pub outcomes: RefCell<BTreeMap<(&'static str, &'static str), u64>>,
     /// The violations found so far.
@@ -53,37 +53,37 @@ pub struct Bench {
     log: RefCell<VecDeque<String>>,
     verbose: bool,
     /// Notified when a violation is found.
-    pub decided: bb_runtime::sync::Notify,
+    pub on_violation: bb_runtime::sync::Notify,
 }
 
-impl Bench {
+impl RunContext {
     /// Creates the context for a run of `operations` client operations.
     pub fn new(world: &Rc<World>, operations: u64, verbose: bool) -> Rc<Self> {
-        let gives_up = world.setup.has(Trait::FillsUp);
-        let model = if gives_up { Model::with_writes_that_fail() } else { Model::default() };
+        let writes_may_fail = world.setup.has(Feature::FillsUp);
+        let model = if writes_may_fail { Model::with_writes_that_fail() } else { Model::default() };
         Rc::new(Self {
             world: world.clone(),
-            family: world.setup.family,
+            scenario: world.setup.scenario,
             model: RefCell::new(model),
             names: Names::default(),
             dirs: Names::default(),
-            outside: RefCell::default(),
+            external_versions: RefCell::default(),
             appended: RefCell::default(),
-            left: Cell::new(operations),
-            ended: Cell::new(0),
+            remaining: Cell::new(operations),
+            completed: Cell::new(0),
             outcomes: RefCell::default(),
             violations: RefCell::default(),
             next_file: Cell::new(0),
             moments: RefCell::default(),
             log: RefCell::default(),
             verbose,
-            decided: bb_runtime::sync::Notify::new(),
+            on_violation: bb_runtime::sync::Notify::new(),
         })
     }
 
     /// Whether the run has this feature.
-    pub fn has(&self, one: Trait) -> bool {
-        self.world.setup.has(one)
+    pub fn has(&self, feature: Feature) -> bool {
+        self.world.setup.has(feature)
     }
 
     /// The world's runtime.
@@ -98,15 +98,15 @@ impl Bench {
     }
 
     /// Advances the model's event counter and returns the new moment.
-    pub fn tick(&self) -> Moment {
-        let moment = self.model.borrow_mut().tick();
+    pub fn next_moment(&self) -> Moment {
+        let moment = self.model.borrow_mut().next_moment();
         let mut moments = self.moments.borrow_mut();
         moments.push_back((self.rt().now(), moment));
         moment
     }
 
     /// The latest moment that is older than any client's cached fragment maps can be.
-    pub fn forgotten(&self) -> Moment {
+    pub fn cache_expiry_moment(&self) -> Moment {
         let now = self.rt().now();
         let mut moments = self.moments.borrow_mut();
         let old = |entry: &(Instant, Moment)| now.since(entry.0) > MAP_AGE;
@@ -117,7 +117,7 @@ impl Bench {
     }
 
     /// Writes a line of the operation log.
-    pub fn note(&self, text: impl FnOnce() -> String) {
+    pub fn log_event(&self, text: impl FnOnce() -> String) {
         let now = self.rt().now().as_nanos();
         let line = format!("{:>4}.{:06} {}", now / 1_000_000_000, now / 1_000 % 1_000_000, text());
         if self.verbose {
@@ -138,10 +138,10 @@ impl Bench {
 
     /// Records a violation. The run ends soon after the first one.
     pub fn violation(&self, text: String) {
-        self.note(|| format!("VIOLATION {text}"));
+        self.log_event(|| format!("VIOLATION {text}"));
         self.violations.borrow_mut().push(text);
-        self.left.set(0);
-        self.decided.notify_all();
+        self.remaining.set(0);
+        self.on_violation.notify_all();
     }
 
     /// Whether a violation was found.
@@ -150,11 +150,11 @@ impl Bench {
     }
 
     /// Records a violation if a model check failed.
-    pub fn judge(&self, what: &str, who: Actor, verdict: Result<(), Violation>) {
-        if let Err(violation) = verdict {
+    pub fn record_check(&self, what: &str, actor: Actor, checked: Result<(), Violation>) {
+        if let Err(violation) = checked {
             self.violation(format!(
                 "{what} by client {} of file {} at {}: {}",
-                who.0, violation.file, violation.offset, violation.text
+                actor.0, violation.file, violation.offset, violation.text
             ));
         }
     }
@@ -170,19 +170,19 @@ impl Bench {
     pub fn failed(
         &self,
         what: &'static str,
-        who: Actor,
+        actor: Actor,
         begun: Instant,
         error: &Error,
         gone: bool,
     ) {
-        self.note(|| format!("c{} {what} failed: {error}", who.0));
+        self.log_event(|| format!("c{} {what} failed: {error}", actor.0));
         let errno = error.errno();
         if errno == libc::ENOSPC {
             self.world.tally.borrow_mut().no_space += 1;
         }
         self.count(what, errno_name(errno));
         let permitted = match errno {
-            libc::ENOSPC | libc::ETIMEDOUT if self.has(Trait::FillsUp) => true,
+            libc::ENOSPC | libc::ETIMEDOUT if self.has(Feature::FillsUp) => true,
             // These operations exist only in a server's memory. A server whose log has failed may
             // still report them as aborted.
             libc::ETIMEDOUT if matches!(what, "sync" | "prestage" | "purge") => {
@@ -192,7 +192,7 @@ impl Bench {
             _ => false,
         };
         if !permitted && !self.bfs_explains(begun, error) {
-            self.violation(format!("{what} by client {} failed: {error} ({errno})", who.0));
+            self.violation(format!("{what} by client {} failed: {error} ({errno})", actor.0));
         }
     }
 
@@ -200,14 +200,14 @@ impl Bench {
     /// system is unmounted, the server must report that, and not an error from the bare mount
     /// point; see invariant 11 (BFS identity).
     fn bfs_explains(&self, begun: Instant, error: &Error) -> bool {
-        let met = |fault| self.world.bfs.has_met(fault, begun);
+        let occurred = |fault| self.world.bfs.has_occurred(fault, begun);
         match error {
             Error::Lost(_) | Error::Protocol(_) => false,
-            error if error.is(Code::BfsUnavailable) => met(BfsFault::Unmounted),
+            error if error.is(Code::BfsUnavailable) => occurred(BfsFault::Unmounted),
             error => match error.errno() {
-                libc::EIO => met(BfsFault::IoError),
-                libc::ENOENT => met(BfsFault::Race),
-                libc::ENOSPC => met(BfsFault::NoSpace),
+                libc::EIO => occurred(BfsFault::IoError),
+                libc::ENOENT => occurred(BfsFault::Race),
+                libc::ENOSPC => occurred(BfsFault::NoSpace),
                 _ => false,
             },
         }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use bb_client::{Error, File};
 use bb_runtime::Instant;
 
-use super::context::Bench;
+use super::context::RunContext;
 use super::names::Owner;
 use crate::check::model::Moment;
-use crate::scenario::profile::Trait;
+use crate::scenario::profile::Feature;
 use crate::world::{ClientProcess, client_options, pool_bytes};
 
 /// The maximum number of open files per process.
@@ -23,7 +23,7 @@ const TASKS: usize = 2;
 
 /// A host that runs one client process at a time.
 #[derive(Default)]
-pub struct Place {
+pub struct ClientHost {
     /// The current process.
     pub process: RefCell<Option<Rc<ClientProcess>>>,
     /// Set when the host has finished its work.
@@ -44,9 +44,9 @@ pub(super) struct Handle {
 /// One task of a process.
 #[derive(Clone)]
 pub(super) struct Worker {
-    pub(super) bench: Rc<Bench>,
+    pub(super) ctx: Rc<RunContext>,
     pub(super) process: Rc<ClientProcess>,
-    pub(super) place: usize,
+    pub(super) host: usize,
     pub(super) handles: Rc<RefCell<Vec<Rc<Handle>>>>,
     pub(super) appender: Rc<RefCell<Option<Rc<File>>>>,
     /// When this task's current operation started.
@@ -54,49 +54,49 @@ pub(super) struct Worker {
 }
 
 /// Registers the file and directory names that the run uses.
-pub fn lay_out(bench: &Bench, places: usize) {
-    let files = if bench.has(Trait::Hot) { 1 } else { 3 };
+pub fn register_names(ctx: &RunContext, hosts: usize) {
+    let files = if ctx.has(Feature::Hot) { 1 } else { 3 };
     for n in 0..files {
-        bench.names.add(&format!("/shared{n}"), Owner::Shared);
+        ctx.names.add(&format!("/shared{n}"), Owner::Shared);
     }
-    for place in 0..places {
+    for host in 0..hosts {
         for n in 0..files {
-            bench.names.add(&format!("/own{place}.{n}"), Owner::Place(place));
+            ctx.names.add(&format!("/own{host}.{n}"), Owner::Host(host));
         }
     }
     for n in 0..4 {
-        bench.dirs.add(&format!("/dir{n}"), Owner::Shared);
+        ctx.dirs.add(&format!("/dir{n}"), Owner::Shared);
     }
 }
 
 /// Runs client processes on a host until the run's operations are used up.
-pub async fn run_place(bench: Rc<Bench>, place: Rc<Place>, number: usize) {
-    let impatient = bench.has(Trait::FillsUp);
+pub async fn run_client_host(ctx: Rc<RunContext>, host: Rc<ClientHost>, number: usize) {
+    let short_timeout = ctx.has(Feature::FillsUp);
     let mut refused = 0;
-    while bench.left.get() > 0 {
-        let options = client_options(bench.rt(), impatient);
-        let memory = pool_bytes(bench.rt());
-        let process = match bench.world.connect_with(options, memory).await {
+    while ctx.remaining.get() > 0 {
+        let options = client_options(ctx.rt(), short_timeout);
+        let memory = pool_bytes(ctx.rt());
+        let process = match ctx.world.connect_with(options, memory).await {
             Ok(process) => process,
-            Err(_) if impatient && refused < ATTEMPTS_MAX => {
+            Err(_) if short_timeout && refused < ATTEMPTS_MAX => {
                 refused += 1;
                 continue;
             }
             Err(why) => {
-                bench.violation(format!("a client cannot connect: {why}"));
+                ctx.violation(format!("a client cannot connect: {why}"));
                 break;
             }
         };
         refused = 0;
-        bench.note(|| format!("c{} starts on host {number}", process.actor.0));
-        *place.process.borrow_mut() = Some(process.clone());
+        ctx.log_event(|| format!("c{} starts on host {number}", process.actor.0));
+        *host.process.borrow_mut() = Some(process.clone());
         let worker = Worker {
-            bench: bench.clone(),
+            ctx: ctx.clone(),
             process: process.clone(),
-            place: number,
+            host: number,
             handles: Rc::default(),
             appender: Rc::default(),
-            begun: Cell::new(bench.rt().now()),
+            begun: Cell::new(ctx.rt().now()),
         };
         let tasks: Vec<_> = (0..TASKS)
             .map(|_| {
@@ -110,16 +110,16 @@ pub async fn run_place(bench: Rc<Bench>, place: Rc<Place>, number: usize) {
         }
         if !killed {
             let ending = worker.clone();
-            killed = process.rt.spawn(async move { ending.end().await }).await.is_err();
+            killed = process.rt.spawn(async move { ending.finish().await }).await.is_err();
         }
-        bench.note(|| format!("c{} has exited, killed: {killed}", process.actor.0));
-        *place.process.borrow_mut() = None;
-        bench.world.kill_client(&process);
+        ctx.log_event(|| format!("c{} has exited, killed: {killed}", process.actor.0));
+        *host.process.borrow_mut() = None;
+        ctx.world.kill_client(&process);
         drop(worker);
         // Kill the tasks that destructors have spawned.
-        bench.world.kill_client(&process);
+        ctx.world.kill_client(&process);
     }
-    place.ended.set(true);
+    host.ended.set(true);
 }
 
 /// Remaps a draw to favour fsync and residency operations, for runs with high contention.
@@ -135,7 +135,7 @@ const fn hot(drawn: u64) -> u64 {
 
 impl Worker {
     pub(super) fn draw(&self, bound: u64) -> u64 {
-        self.bench.world.draw(bound)
+        self.ctx.world.draw(bound)
     }
 
     pub(super) fn begun(&self) -> Instant {
@@ -144,17 +144,17 @@ impl Worker {
 
     /// Records a failed operation, which is a violation unless a fault explains it.
     pub(super) fn failed(&self, what: &'static str, error: &Error, gone: bool) {
-        self.bench.failed(what, self.process.actor, self.begun.get(), error, gone);
+        self.ctx.failed(what, self.process.actor, self.begun.get(), error, gone);
     }
 
     async fn run(&self) {
-        while self.bench.left.get() > 0 {
+        while self.ctx.remaining.get() > 0 {
             self.think().await;
-            let left = self.bench.left.get();
-            self.bench.left.set(left.saturating_sub(1));
+            let left = self.ctx.remaining.get();
+            self.ctx.remaining.set(left.saturating_sub(1));
             if left > 0 {
                 self.operate().await;
-                self.bench.ended.set(self.bench.ended.get() + 1);
+                self.ctx.completed.set(self.ctx.completed.get() + 1);
             }
         }
     }
@@ -167,59 +167,59 @@ impl Worker {
             1..=4 => Duration::from_millis(50),
             _ => Duration::from_micros(200),
         };
-        self.bench.world.pause(longest).await;
+        self.ctx.world.sleep_up_to(longest).await;
     }
 
     async fn operate(&self) {
-        self.begun.set(self.bench.rt().now());
-        if self.draw(100) < self.bench.world.setup.names_percent {
-            return self.change_names().await;
+        self.begun.set(self.ctx.rt().now());
+        if self.draw(100) < self.ctx.world.setup.namespace_percent {
+            return self.namespace_operation().await;
         }
         let open = self.handles.borrow().len();
         if open == 0 || open < HANDLES_MAX && self.draw(12) == 0 {
-            return self.open_some().await;
+            return self.open_random().await;
         }
-        let Some(handle) = self.some_handle() else { return };
+        let Some(handle) = self.random_handle() else { return };
         let kind = match self.draw(100) {
-            drawn if self.bench.has(Trait::Hot) => hot(drawn),
+            drawn if self.ctx.has(Feature::Hot) => hot(drawn),
             drawn => drawn,
         };
         match kind {
             0..=34 => self.write(&handle).await,
             35..=62 => self.read(&handle).await,
             63..=72 => self.fsync(&handle).await,
-            73..=78 => self.close_some(handle).await,
+            73..=78 => self.close_if_unused(handle).await,
             79..=82 => self.truncate(&handle).await,
             83..=87 => self.fstat(&handle).await,
             // Residency operations need read access.
             88..=93 if handle.flags & libc::O_ACCMODE == libc::O_WRONLY => {}
             88..=93 => self.residency(&handle).await,
             94..=95 => self.append().await,
-            _ => self.read_outside().await,
+            _ => self.read_external().await,
         }
     }
 
     /// Closes all open files.
-    async fn end(&self) {
+    async fn finish(&self) {
         loop {
             let Some(handle) = self.handles.borrow_mut().pop() else { break };
-            self.begun.set(self.bench.rt().now());
+            self.begun.set(self.ctx.rt().now());
             self.close(handle).await;
         }
         let appender = self.appender.borrow_mut().take();
         drop(appender);
-        let tally = &self.bench.world.tally;
+        let tally = &self.ctx.world.tally;
         tally.borrow_mut().reconstructed += self.process.client.reconstructed_blocks();
     }
 
-    fn some_handle(&self) -> Option<Rc<Handle>> {
+    fn random_handle(&self) -> Option<Rc<Handle>> {
         let handles = self.handles.borrow();
         let at = self.draw(handles.len().max(1) as u64);
         handles.get(usize::try_from(at).unwrap_or(0)).cloned()
     }
 
     /// Closes the handle, unless the process's other task is using it.
-    async fn close_some(&self, handle: Rc<Handle>) {
+    async fn close_if_unused(&self, handle: Rc<Handle>) {
         self.handles.borrow_mut().retain(|other| !Rc::ptr_eq(other, &handle));
         self.close(handle).await;
     }

@@ -1,6 +1,6 @@
 //! Files that are changed only out of band. A read must return data that is no older than its open.
 
-use super::context::Bench;
+use super::context::RunContext;
 use super::driver::Worker;
 
 /// Number of such files.
@@ -11,7 +11,7 @@ fn path(number: usize) -> String {
 }
 
 /// Contents of version `version` of a file.
-pub fn outside_bytes(number: usize, version: u64, len: usize) -> Vec<u8> {
+pub fn external_bytes(number: usize, version: u64, len: usize) -> Vec<u8> {
     let seed = (number as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ version;
     (0..len as u64)
         .map(|at| {
@@ -22,48 +22,50 @@ pub fn outside_bytes(number: usize, version: u64, len: usize) -> Vec<u8> {
 }
 
 /// Rewrites one of the files directly on the backing file system.
-pub fn change_from_outside(bench: &Bench) {
-    if !bench.world.bfs.is_mounted() {
+pub fn change_out_of_band(ctx: &RunContext) {
+    if !ctx.world.bfs.is_mounted() {
         return;
     }
-    let number = usize::try_from(bench.world.draw(FILES)).unwrap_or(0);
-    let len = usize::try_from(bench.world.draw(200_000)).unwrap_or(0);
-    let version = bench.outside.borrow().get(&number).map_or(0, Vec::len) as u64;
-    let bytes = outside_bytes(number, version, len);
-    let done = bench.world.bfs.outside_write(path(number).as_bytes(), &bytes);
-    let now = bench.world.bfs.files().remove(path(number).as_bytes()).unwrap_or_default();
-    bench.world.tally.borrow_mut().outside_changes += 1;
-    let moment = bench.tick();
-    bench.note(|| format!("{} changed out of band: {} bytes, {done:?}", path(number), now.len()));
-    bench.outside.borrow_mut().entry(number).or_default().push((moment, now));
+    let number = usize::try_from(ctx.world.draw(FILES)).unwrap_or(0);
+    let len = usize::try_from(ctx.world.draw(200_000)).unwrap_or(0);
+    let version = ctx.external_versions.borrow().get(&number).map_or(0, Vec::len) as u64;
+    let bytes = external_bytes(number, version, len);
+    let done = ctx.world.bfs.external_write(path(number).as_bytes(), &bytes);
+    let now = ctx.world.bfs.files().remove(path(number).as_bytes()).unwrap_or_default();
+    ctx.world.tally.borrow_mut().external_changes += 1;
+    let moment = ctx.next_moment();
+    ctx.log_event(|| {
+        format!("{} changed out of band: {} bytes, {done:?}", path(number), now.len())
+    });
+    ctx.external_versions.borrow_mut().entry(number).or_default().push((moment, now));
 }
 
 impl Worker {
     /// Reads one of the files, sometimes after prestaging it.
-    pub(super) async fn read_outside(&self) {
-        let (bench, actor) = (&self.bench, self.process.actor);
+    pub(super) async fn read_external(&self) {
+        let (ctx, actor) = (&self.ctx, self.process.actor);
         let number = usize::try_from(self.draw(FILES)).unwrap_or(0);
-        if !bench.outside.borrow().contains_key(&number) {
+        if !ctx.external_versions.borrow().contains_key(&number) {
             return;
         }
         let path = path(number);
-        let begun = bench.tick();
-        bench.note(|| format!("c{} open {path}", actor.0));
+        let begun = ctx.next_moment();
+        ctx.log_event(|| format!("c{} open {path}", actor.0));
         let file = match self.process.client.open(path.as_bytes(), libc::O_RDONLY, 0).await {
             Ok(file) => file,
             Err(error) => return self.failed("open", &error, false),
         };
         if self.draw(3) == 0 {
-            self.operate_on(&file, bb_proto::meta::Residency::Prestage, number as u64).await;
+            self.run_residency(&file, bb_proto::meta::Residency::Prestage, number as u64).await;
         }
         let mut out = vec![0xEE; 220_000];
         let offset = if self.draw(2) == 0 { 0 } else { self.draw(100_000) };
-        bench.note(|| format!("c{} read {path} at {offset}", actor.0));
+        ctx.log_event(|| format!("c{} read {path} at {offset}", actor.0));
         match file.pread(&mut out, offset).await {
             Ok(got) => {
-                bench.count("read external", "ok");
-                if let Some(at) = self.unexplained(number, begun, offset, &out[..got]) {
-                    bench.violation(format!(
+                ctx.count("read external", "ok");
+                if let Some(at) = self.first_wrong_byte(number, begun, offset, &out[..got]) {
+                    ctx.violation(format!(
                         "client {} read {path}: {got} bytes at {offset} match no version since \
                          the open; first mismatch at {at}",
                         actor.0
@@ -79,14 +81,14 @@ impl Worker {
 
     /// The offset of the first byte that no version since `begun` explains. A wrong length counts
     /// as a wrong byte at the end.
-    fn unexplained(
+    fn first_wrong_byte(
         &self,
         number: usize,
         begun: crate::check::model::Moment,
         offset: u64,
         bytes: &[u8],
     ) -> Option<u64> {
-        let outside = self.bench.outside.borrow();
+        let outside = self.ctx.external_versions.borrow();
         let all = &outside[&number];
         let first = all.iter().rposition(|(at, _)| *at <= begun).unwrap_or(0);
         let versions = &all[first..];

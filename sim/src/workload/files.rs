@@ -6,7 +6,7 @@ use bb_proto::Fid;
 
 use super::driver::{Handle, Worker};
 use crate::check::model::fill_pattern;
-use crate::scenario::profile::Trait;
+use crate::scenario::profile::Feature;
 
 /// An upper bound on file offsets.
 const FILE_BYTES: u64 = 3 << 20;
@@ -22,14 +22,14 @@ impl Worker {
 
     /// A range near a region boundary, so that parity groups span several partitions.
     fn hot_extent(&self) -> (u64, usize) {
-        let border = self.draw(3) << 20;
-        let offset = (border + 4096 * self.draw(8)).saturating_sub(16_384);
+        let boundary = self.draw(3) << 20;
+        let offset = (boundary + 4096 * self.draw(8)).saturating_sub(16_384);
         let len = 4096 * (1 + self.draw(6)) - self.draw(2) * self.draw(4_000);
         (offset, usize::try_from(len).unwrap_or(1))
     }
 
     fn extent(&self) -> (u64, usize) {
-        if self.bench.has(Trait::Hot) {
+        if self.ctx.has(Feature::Hot) {
             return self.hot_extent();
         }
         let len = match self.draw(10) {
@@ -52,20 +52,20 @@ impl Worker {
             return;
         }
         let (offset, len) = self.extent();
-        let (bench, actor) = (&self.bench, self.process.actor);
-        let id = bench.model.borrow_mut().begin_write(handle.id, actor, offset, len as u64);
-        bench.tick();
-        bench.note(|| format!("c{} write f{} {offset}+{len} as {id:?}", actor.0, handle.id));
+        let (ctx, actor) = (&self.ctx, self.process.actor);
+        let id = ctx.model.borrow_mut().begin_write(handle.id, actor, offset, len as u64);
+        ctx.next_moment();
+        ctx.log_event(|| format!("c{} write f{} {offset}+{len} as {id:?}", actor.0, handle.id));
         let mut data = vec![0; len];
         fill_pattern(id, offset, &mut data);
         match handle.file.pwrite(&data, offset).await {
             Ok(written) if written == len => {
-                bench.model.borrow_mut().returned(handle.id, id);
-                bench.count("write", "ok");
+                ctx.model.borrow_mut().returned(handle.id, id);
+                ctx.count("write", "ok");
             }
-            Ok(written) => bench.violation(format!("short write: {written} of {len} bytes")),
+            Ok(written) => ctx.violation(format!("short write: {written} of {len} bytes")),
             Err(error) => {
-                self.failed("write", &error, bench.names.is_gone(handle.id));
+                self.failed("write", &error, ctx.names.may_be_unlinked(handle.id));
             }
         }
     }
@@ -84,18 +84,18 @@ impl Worker {
     }
 
     async fn read_at(&self, handle: &Handle, offset: u64, len: usize) {
-        let (bench, actor) = (&self.bench, self.process.actor);
+        let (ctx, actor) = (&self.ctx, self.process.actor);
         let fresh_size = handle.fresh_size;
-        let fresh = handle.fresh.get().max(bench.forgotten());
-        let begun = bench.tick();
-        bench.note(|| format!("c{} read f{} {offset}+{len}", actor.0, handle.id));
+        let fresh = handle.fresh.get().max(ctx.cache_expiry_moment());
+        let begun = ctx.next_moment();
+        ctx.log_event(|| format!("c{} read f{} {offset}+{len}", actor.0, handle.id));
         let mut out = vec![0xEE; len];
         match handle.file.pread(&mut out, offset).await {
             Ok(got) => {
-                bench.count("read", "ok");
-                bench.note(|| format!("c{} read f{} {offset}: {got}", actor.0, handle.id));
-                let verdict = {
-                    let model = bench.model.borrow();
+                ctx.count("read", "ok");
+                ctx.log_event(|| format!("c{} read f{} {offset}: {got}", actor.0, handle.id));
+                let checked = {
+                    let model = ctx.model.borrow();
                     model.check_read(handle.id, actor, fresh, begun, offset, &out[..got]).and_then(
                         |()| match got {
                             got if got == len => Ok(()),
@@ -107,43 +107,43 @@ impl Worker {
                         },
                     )
                 };
-                bench.judge("read", actor, verdict);
+                ctx.record_check("read", actor, checked);
             }
-            Err(error) => self.failed("read", &error, bench.names.is_gone(handle.id)),
+            Err(error) => self.failed("read", &error, ctx.names.may_be_unlinked(handle.id)),
         }
     }
 
     pub(super) async fn fsync(&self, handle: &Handle) {
-        let (bench, actor) = (&self.bench, self.process.actor);
-        let before = bench.tick();
-        bench.note(|| format!("c{} fsync f{}", actor.0, handle.id));
+        let (ctx, actor) = (&self.ctx, self.process.actor);
+        let before = ctx.next_moment();
+        ctx.log_event(|| format!("c{} fsync f{}", actor.0, handle.id));
         match handle.file.fsync().await {
             Ok(()) => {
-                bench.count("fsync", "ok");
-                bench.note(|| format!("c{} fsync f{} ok", actor.0, handle.id));
-                bench.model.borrow_mut().synced(handle.id, actor, before);
+                ctx.count("fsync", "ok");
+                ctx.log_event(|| format!("c{} fsync f{} ok", actor.0, handle.id));
+                ctx.model.borrow_mut().synced(handle.id, actor, before);
                 handle.fresh.set(handle.fresh.get().max(before));
                 if Self::may_write(handle) {
-                    self.is_named_durably("fsync", handle.file.fid());
+                    self.check_name_is_durable("fsync", handle.file.fid());
                 }
             }
             Err(error) => {
-                bench.model.borrow_mut().given_up(handle.id, actor);
-                self.failed("fsync", &error, bench.names.is_gone(handle.id));
+                ctx.model.borrow_mut().writes_failed(handle.id, actor);
+                self.failed("fsync", &error, ctx.names.may_be_unlinked(handle.id));
             }
         }
     }
 
     /// Checks that the file's name is durable once its data is acknowledged; see invariant 8
     /// (namespace operations).
-    fn is_named_durably(&self, after: &str, file: Fid) {
-        if self.bench.world.bfs.has_loose_name(file) {
-            self.bench.violation(format!("the name of {file} is not durable after {after}"));
+    fn check_name_is_durable(&self, after: &str, file: Fid) {
+        if self.ctx.world.bfs.has_unflushed_name(file) {
+            self.ctx.violation(format!("the name of {file} is not durable after {after}"));
         }
     }
 
     pub(super) async fn close(&self, handle: Rc<Handle>) {
-        let (bench, actor) = (&self.bench, self.process.actor);
+        let (ctx, actor) = (&self.ctx, self.process.actor);
         let handle = match Rc::try_unwrap(handle) {
             Ok(handle) => handle,
             Err(handle) => {
@@ -152,22 +152,22 @@ impl Worker {
                 return;
             }
         };
-        let before = bench.tick();
-        bench.note(|| format!("c{} close f{}", actor.0, handle.id));
+        let before = ctx.next_moment();
+        ctx.log_event(|| format!("c{} close f{}", actor.0, handle.id));
         let writer = Self::may_write(&handle);
         let fid = handle.file.fid();
         match handle.file.close().await {
             Ok(()) => {
-                bench.count("close", "ok");
-                bench.note(|| format!("c{} close f{} ok", actor.0, handle.id));
+                ctx.count("close", "ok");
+                ctx.log_event(|| format!("c{} close f{} ok", actor.0, handle.id));
                 if writer {
-                    bench.model.borrow_mut().synced(handle.id, actor, before);
-                    self.is_named_durably("close", fid);
+                    ctx.model.borrow_mut().synced(handle.id, actor, before);
+                    self.check_name_is_durable("close", fid);
                 }
             }
             Err(error) => {
-                bench.model.borrow_mut().given_up(handle.id, actor);
-                self.failed("close", &error, bench.names.is_gone(handle.id));
+                ctx.model.borrow_mut().writes_failed(handle.id, actor);
+                self.failed("close", &error, ctx.names.may_be_unlinked(handle.id));
             }
         }
     }
@@ -177,56 +177,56 @@ impl Worker {
             return;
         }
         let size = if self.draw(3) == 0 { self.draw(FILE_BYTES) } else { self.draw(300_000) };
-        let (bench, actor) = (&self.bench, self.process.actor);
-        let id = bench.model.borrow_mut().begin_truncate(handle.id, actor, size);
-        bench.tick();
-        bench.note(|| format!("c{} truncate f{} to {size} as {id:?}", actor.0, handle.id));
+        let (ctx, actor) = (&self.ctx, self.process.actor);
+        let id = ctx.model.borrow_mut().begin_truncate(handle.id, actor, size);
+        ctx.next_moment();
+        ctx.log_event(|| format!("c{} truncate f{} to {size} as {id:?}", actor.0, handle.id));
         match handle.file.truncate(size).await {
             Ok(()) => {
-                bench.note(|| format!("c{} truncate f{} to {size} ok", actor.0, handle.id));
-                bench.model.borrow_mut().durable(handle.id, id);
-                bench.count("truncate", "ok");
+                ctx.log_event(|| format!("c{} truncate f{} to {size} ok", actor.0, handle.id));
+                ctx.model.borrow_mut().durable(handle.id, id);
+                ctx.count("truncate", "ok");
             }
-            Err(error) => self.failed("truncate", &error, bench.names.is_gone(handle.id)),
+            Err(error) => self.failed("truncate", &error, ctx.names.may_be_unlinked(handle.id)),
         }
     }
 
     pub(super) async fn fstat(&self, handle: &Handle) {
-        let (bench, actor) = (&self.bench, self.process.actor);
-        let asked = bench.tick();
+        let (ctx, actor) = (&self.ctx, self.process.actor);
+        let requested = ctx.next_moment();
         match handle.file.fstat().await {
             Ok(attributes) => {
-                bench.count("fstat", "ok");
+                ctx.count("fstat", "ok");
                 let size = attributes.size;
-                bench.note(|| format!("c{} fstat f{}: {size}", actor.0, handle.id));
-                let model = bench.model.borrow();
-                let verdict = model.check_size(handle.id, actor, asked, asked, size);
+                ctx.log_event(|| format!("c{} fstat f{}: {size}", actor.0, handle.id));
+                let model = ctx.model.borrow();
+                let checked = model.check_size(handle.id, actor, requested, requested, size);
                 drop(model);
-                bench.judge("fstat", actor, verdict);
+                ctx.record_check("fstat", actor, checked);
             }
-            Err(error) => self.failed("fstat", &error, bench.names.is_gone(handle.id)),
+            Err(error) => self.failed("fstat", &error, ctx.names.may_be_unlinked(handle.id)),
         }
     }
 
     /// Appends a record to the file that all clients append to.
     pub(super) async fn append(&self) {
-        let (bench, actor) = (&self.bench, self.process.actor);
+        let (ctx, actor) = (&self.ctx, self.process.actor);
         let file = match self.appender().await {
             Ok(file) => file,
             Err(error) => return self.failed("open", &error, false),
         };
-        let number = bench.new_file();
+        let number = ctx.new_file();
         let record = append_record(number, usize::try_from(self.draw(3_000)).unwrap_or(0));
-        bench.appended.borrow_mut().insert(number, false);
-        bench.note(|| format!("c{} append r{number} {}", actor.0, record.len()));
+        ctx.appended.borrow_mut().insert(number, false);
+        ctx.log_event(|| format!("c{} append r{number} {}", actor.0, record.len()));
         let mut result = file.pwrite(&record, 0).await.map(drop);
         if result.is_ok() {
             result = file.fsync().await;
         }
         match result {
             Ok(()) => {
-                bench.count("append", "ok");
-                bench.appended.borrow_mut().insert(number, true);
+                ctx.count("append", "ok");
+                ctx.appended.borrow_mut().insert(number, true);
             }
             Err(error) => self.failed("append", &error, false),
         }

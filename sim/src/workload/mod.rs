@@ -8,9 +8,9 @@ mod names;
 mod namespace;
 mod residency;
 
-pub use context::{Bench, errno_name};
-pub use driver::{Place, lay_out, run_place};
-pub use external::{change_from_outside, outside_bytes};
+pub use context::{RunContext, errno_name};
+pub use driver::{ClientHost, register_names, run_client_host};
+pub use external::{change_out_of_band, external_bytes};
 pub use files::appended_records;
-pub use names::{NameGuard, Names, Owner, Slot};
-pub use residency::STRANGER;
+pub use names::{NameEntry, NameGuard, Names, Owner};
+pub use residency::OBSERVER;

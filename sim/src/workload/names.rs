@@ -15,12 +15,12 @@ pub enum Owner {
     /// All clients.
     Shared,
     /// The successive client processes of this host.
-    Place(usize),
+    Host(usize),
 }
 
 /// The state of one name.
 #[derive(Clone, Debug)]
-pub struct Slot {
+pub struct NameEntry {
     /// The path.
     pub path: String,
     /// The clients that may use it.
@@ -34,9 +34,9 @@ pub struct Slot {
     exclusive: bool,
 }
 
-impl Slot {
+impl NameEntry {
     /// Whether an operation is changing the name.
-    pub const fn is_taken(&self) -> bool {
+    pub const fn is_locked(&self) -> bool {
         self.exclusive
     }
 }
@@ -44,16 +44,16 @@ impl Slot {
 /// All names. Clones share the state.
 #[derive(Clone, Default)]
 pub struct Names {
-    slots: Rc<RefCell<Vec<Slot>>>,
-    given_up: Rc<RefCell<Vec<String>>>,
-    gone: Rc<RefCell<BTreeSet<u64>>>,
+    entries: Rc<RefCell<Vec<NameEntry>>>,
+    abandoned: Rc<RefCell<Vec<String>>>,
+    unlinked: Rc<RefCell<BTreeSet<u64>>>,
 }
 
 impl Names {
     /// Adds a name and returns its index.
     pub fn add(&self, path: &str, owner: Owner) -> usize {
-        let mut slots = self.slots.borrow_mut();
-        slots.push(Slot {
+        let mut entries = self.entries.borrow_mut();
+        entries.push(NameEntry {
             path: path.to_owned(),
             owner,
             file: None,
@@ -62,77 +62,78 @@ impl Names {
             shared: 0,
             exclusive: false,
         });
-        slots.len() - 1
+        entries.len() - 1
     }
 
     /// The number of names.
     pub fn len(&self) -> usize {
-        self.slots.borrow().len()
+        self.entries.borrow().len()
     }
 
     /// Whether there are no names.
     pub fn is_empty(&self) -> bool {
-        self.slots.borrow().is_empty()
+        self.entries.borrow().is_empty()
     }
 
     /// A copy of the state of one name.
-    pub fn get(&self, slot: usize) -> Slot {
-        self.slots.borrow()[slot].clone()
+    pub fn get(&self, index: usize) -> NameEntry {
+        self.entries.borrow()[index].clone()
     }
 
     /// The indices of the names that a host may use.
-    pub fn of(&self, place: usize) -> Vec<usize> {
-        let slots = self.slots.borrow();
-        let mine = |slot: &Slot| slot.owner == Owner::Shared || slot.owner == Owner::Place(place);
-        (0..slots.len()).filter(|at| mine(&slots[*at])).collect()
+    pub fn usable_by(&self, host: usize) -> Vec<usize> {
+        let entries = self.entries.borrow();
+        let mine =
+            |entry: &NameEntry| entry.owner == Owner::Shared || entry.owner == Owner::Host(host);
+        (0..entries.len()).filter(|at| mine(&entries[*at])).collect()
     }
 
     /// The abandoned paths.
-    pub fn given_up(&self) -> Vec<String> {
-        self.given_up.borrow().clone()
+    pub fn abandoned(&self) -> Vec<String> {
+        self.abandoned.borrow().clone()
     }
 
     /// Records that a file may have lost its last link.
-    pub fn lose(&self, file: u64) {
-        self.gone.borrow_mut().insert(file);
+    pub fn mark_unlinked(&self, file: u64) {
+        self.unlinked.borrow_mut().insert(file);
     }
 
     /// Whether a file may have no link left. Clients other than the one that unlinked it can then
     /// get ESTALE.
-    pub fn is_gone(&self, file: u64) -> bool {
-        self.gone.borrow().contains(&file)
+    pub fn may_be_unlinked(&self, file: u64) -> bool {
+        self.unlinked.borrow().contains(&file)
     }
 
     /// Records which file a name now refers to.
-    pub fn set(&self, slot: usize, file: Option<u64>) {
-        let mut slots = self.slots.borrow_mut();
-        slots[slot].file = file;
-        slots[slot].version += 1;
+    pub fn set(&self, index: usize, file: Option<u64>) {
+        let mut entries = self.entries.borrow_mut();
+        entries[index].file = file;
+        entries[index].version += 1;
     }
 
     /// Locks a name for use without changing it. Returns `None` if it is being changed.
-    pub fn share(&self, slot: usize) -> Option<NameGuard> {
-        let mut slots = self.slots.borrow_mut();
-        if slots[slot].exclusive {
+    pub fn lock_shared(&self, index: usize) -> Option<NameGuard> {
+        let mut entries = self.entries.borrow_mut();
+        if entries[index].exclusive {
             return None;
         }
-        slots[slot].shared += 1;
-        Some(NameGuard { names: self.clone(), slots: vec![slot], exclusive: false, done: true })
+        entries[index].shared += 1;
+        Some(NameGuard { names: self.clone(), entries: vec![index], exclusive: false, done: true })
     }
 
     /// Locks names in order to change them. Returns `None` if any is in use.
-    pub fn take(&self, wanted: &[usize]) -> Option<NameGuard> {
-        let mut slots = self.slots.borrow_mut();
-        if wanted.iter().any(|at| slots[*at].exclusive || slots[*at].shared > 0) {
+    pub fn lock_exclusive(&self, wanted: &[usize]) -> Option<NameGuard> {
+        let mut entries = self.entries.borrow_mut();
+        if wanted.iter().any(|at| entries[*at].exclusive || entries[*at].shared > 0) {
             return None;
         }
         for at in wanted {
-            slots[*at].exclusive = true;
-            slots[*at].version += 1;
+            entries[*at].exclusive = true;
+            entries[*at].version += 1;
         }
         Some(NameGuard {
             names: self.clone(),
-            slots: wanted.to_vec(),
+            entries: wanted.to_vec(),
             exclusive: true,
             done: false,
         })
@@ -143,14 +144,14 @@ impl Names {
 /// [`NameGuard::done`] abandons the paths.
 pub struct NameGuard {
     names: Names,
-    slots: Vec<usize>,
+    entries: Vec<usize>,
     exclusive: bool,
     done: bool,
 }
 
 impl NameGuard {
     /// Declares that the operation could recreate the name if it is delayed past an unlink.
-    pub fn may_make(mut self) -> Self {
+    pub fn may_create(mut self) -> Self {
         self.done = false;
         self
     }
@@ -163,26 +164,26 @@ impl NameGuard {
 
 impl Drop for NameGuard {
     fn drop(&mut self) {
-        let mut slots = self.names.slots.borrow_mut();
-        for at in &self.slots {
-            let slot = &mut slots[*at];
+        let mut entries = self.names.entries.borrow_mut();
+        for at in &self.entries {
+            let entry = &mut entries[*at];
             if self.exclusive {
-                slot.exclusive = false;
+                entry.exclusive = false;
             } else {
-                slot.shared -= 1;
+                entry.shared -= 1;
                 if self.done {
                     continue;
                 }
             }
-            slot.version += 1;
+            entry.version += 1;
             if !self.done {
-                self.names.given_up.borrow_mut().push(slot.path.clone());
-                slot.generation += 1;
-                if let Some(file) = slot.file.take() {
-                    self.names.gone.borrow_mut().insert(file);
+                self.names.abandoned.borrow_mut().push(entry.path.clone());
+                entry.generation += 1;
+                if let Some(file) = entry.file.take() {
+                    self.names.unlinked.borrow_mut().insert(file);
                 }
-                let base = slot.path.split('~').next().unwrap_or_default().to_owned();
-                slot.path = format!("{base}~{}", slot.generation);
+                let base = entry.path.split('~').next().unwrap_or_default().to_owned();
+                entry.path = format!("{base}~{}", entry.generation);
             }
         }
     }

@@ -7,7 +7,7 @@ use super::driver::{Handle, Worker};
 use crate::check::model::Actor;
 
 /// A client that has written nothing.
-pub const STRANGER: Actor = Actor(0);
+pub const OBSERVER: Actor = Actor(0);
 
 impl Worker {
     pub(super) async fn residency(&self, handle: &Handle) {
@@ -17,34 +17,34 @@ impl Worker {
             5..=6 => Residency::Purge,
             _ => return self.statistics(handle).await,
         };
-        let (bench, actor) = (&self.bench, self.process.actor);
+        let (ctx, actor) = (&self.ctx, self.process.actor);
         // The operation first flushes this client's writes, as fsync does.
-        let before = bench.tick();
-        bench.note(|| format!("c{} {kind:?} f{}", actor.0, handle.id));
-        let ok = self.operate_on(&handle.file, kind, handle.id).await;
-        bench.note(|| format!("c{} {kind:?} f{} succeeded: {ok}", actor.0, handle.id));
-        let quiet = bench.model.borrow().is_quiet_since(handle.id, before);
+        let before = ctx.next_moment();
+        ctx.log_event(|| format!("c{} {kind:?} f{}", actor.0, handle.id));
+        let ok = self.run_residency(&handle.file, kind, handle.id).await;
+        ctx.log_event(|| format!("c{} {kind:?} f{} succeeded: {ok}", actor.0, handle.id));
+        let quiet = ctx.model.borrow().is_quiet_since(handle.id, before);
         if !ok || !quiet || kind != Residency::Sync {
             return;
         }
-        let slots = (0..bench.names.len()).map(|at| bench.names.get(at));
-        let same = |slot: &super::Slot| slot.file == Some(handle.id) && !slot.is_taken();
+        let slots = (0..ctx.names.len()).map(|at| ctx.names.get(at));
+        let same = |slot: &super::NameEntry| slot.file == Some(handle.id) && !slot.is_locked();
         let Some(slot) = slots.into_iter().find(same) else { return };
-        let Some(bytes) = bench.world.bfs.files().remove(slot.path.as_bytes()) else {
-            return bench.violation(format!("{} is not on the backing file system", slot.path));
+        let Some(bytes) = ctx.world.bfs.files().remove(slot.path.as_bytes()) else {
+            return ctx.violation(format!("{} is not on the backing file system", slot.path));
         };
-        let verdict = {
-            let model = bench.model.borrow();
-            model.check_read(handle.id, STRANGER, before, before, 0, &bytes).and_then(|()| {
-                model.check_size(handle.id, STRANGER, before, before, bytes.len() as u64)
+        let checked = {
+            let model = ctx.model.borrow();
+            model.check_read(handle.id, OBSERVER, before, before, 0, &bytes).and_then(|()| {
+                model.check_size(handle.id, OBSERVER, before, before, bytes.len() as u64)
             })
         };
-        bench.judge("BFS check after sync", STRANGER, verdict);
+        ctx.record_check("BFS check after sync", OBSERVER, checked);
     }
 
     /// Runs one residency operation and returns whether it succeeded.
-    pub(super) async fn operate_on(&self, file: &File, kind: Residency, id: u64) -> bool {
-        let (bench, actor) = (&self.bench, self.process.actor);
+    pub(super) async fn run_residency(&self, file: &File, kind: Residency, id: u64) -> bool {
+        let (ctx, actor) = (&self.ctx, self.process.actor);
         let what = match kind {
             Residency::Sync => "sync",
             Residency::Prestage => "prestage",
@@ -63,22 +63,22 @@ impl Worker {
         }
         .await;
         match &result {
-            Ok(()) => bench.count(what, "ok"),
-            Err(error) if error.errno() == libc::ECANCELED => bench.count(what, "ECANCELED"),
+            Ok(()) => ctx.count(what, "ok"),
+            Err(error) if error.errno() == libc::ECANCELED => ctx.count(what, "ECANCELED"),
             Err(error) => {
                 // The flush that precedes the operation may have failed too.
-                bench.model.borrow_mut().given_up(id, actor);
-                self.failed(what, error, bench.names.is_gone(id));
+                ctx.model.borrow_mut().writes_failed(id, actor);
+                self.failed(what, error, ctx.names.may_be_unlinked(id));
             }
         }
         result.is_ok()
     }
 
     async fn statistics(&self, handle: &Handle) {
-        let bench = &self.bench;
+        let ctx = &self.ctx;
         match handle.file.fragment_statistics().await {
-            Ok(_) => bench.count("frag-stat", "ok"),
-            Err(error) => self.failed("frag-stat", &error, bench.names.is_gone(handle.id)),
+            Ok(_) => ctx.count("frag-stat", "ok"),
+            Err(error) => self.failed("frag-stat", &error, ctx.names.may_be_unlinked(handle.id)),
         }
     }
 }

@@ -5,27 +5,27 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    Change, ClusterMap, Command, DeviceState, Executed, Leave, NodeEntry, redundancy,
+    Change, ClusterMap, Command, CommandResult, DeviceState, Leave, NodeEntry, redundancy,
 };
 use bb_nvme::DeviceRef;
 use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
 use bb_proto::{Kind, NodeId, ServiceClass};
 use bb_runtime::{BufPool, Rt};
-use bb_server::node::{self, JoinPlan, Node, Plan};
+use bb_server::node::{self, FormatPlan, JoinPlan, Node};
 use bb_transport::auth::NoAuth;
 use bb_transport::{Caller, Client, ClientConfig, Identity, Outgoing, Role};
 
 use super::machine::POOL_BYTES;
 use super::{Machine, World};
-use crate::scenario::profile::Trait;
+use crate::scenario::profile::Feature;
 
 /// Time for a server to start serving in the absence of faults.
-const START_LIMIT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a join or a node removal is retried.
-const JOIN_PATIENCE: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for all partitions to get all their replicas in the absence of faults.
-const SPREAD_LIMIT: Duration = Duration::from_secs(60);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum clock drift of one machine. Twice this value is the drift between two machines that
 /// a 3 s lease with a 130 ms margin tolerates.
@@ -46,7 +46,7 @@ impl World {
         let log: DeviceRef = machine.log_disk.attach();
         let devices: Vec<DeviceRef> =
             machine.disks.iter().map(|disk| -> DeviceRef { disk.attach() }).collect();
-        let plan = Plan {
+        let plan = FormatPlan {
             node: 1,
             address: machine.address.0.to_string(),
             bfs: [7; 16],
@@ -57,7 +57,7 @@ impl World {
             region_log2: self.setup.region_log2,
             window_ticks: self.setup.window_ticks,
             deterministic: self.setup.deterministic,
-            write_through: false,
+            zero_fill: false,
         };
         node::format(&self.rt, &pool, &log, &devices, &plan, &mut |_, _, _| {})
             .await
@@ -70,13 +70,13 @@ impl World {
     ///
     /// # Errors
     /// Describes the step that failed.
-    pub async fn begin(&self, late: usize) -> Result<(), String> {
+    pub async fn start_cluster(&self, late: usize) -> Result<(), String> {
         self.format().await.map_err(|why| format!("cannot format the cluster: {why}"))?;
         let first = self.first();
-        if self.setup.has(Trait::FillsUp) && self.one_in(2) {
+        if self.setup.has(Feature::FillsUp) && self.one_in(2) {
             self.metadata_bytes_max.set((64 + self.draw(512)) << 10);
         }
-        if self.setup.has(Trait::Drifts) {
+        if self.setup.has(Feature::ClockDrift) {
             for machine in &self.machines {
                 let ppm = i32::try_from(self.draw(2 * DRIFT_PPM + 1)).unwrap_or(0);
                 machine.drift_ppm.set(ppm - i32::try_from(DRIFT_PPM).unwrap_or(0));
@@ -85,19 +85,19 @@ impl World {
         }
         if self.machines.len() > 1 {
             for machine in &self.machines {
-                self.rt.spawn(machine.clone().keep_up());
+                self.rt.spawn(machine.clone().supervise());
             }
-            first.is_kept_up.set(true);
+            first.auto_restart.set(true);
         }
-        first.is_member.set(true);
-        if !first.start_until_serving(START_LIMIT).await {
-            return Err(format!("the first server does not start: {:?}", first.start_mistake()));
+        first.has_joined.set(true);
+        if !first.start_until_serving(START_TIMEOUT).await {
+            return Err(format!("the first server does not start: {:?}", first.start_failure()));
         }
         for machine in &self.machines[1..self.machines.len() - late] {
-            self.take_in(machine).await?;
+            self.add_machine(machine).await?;
         }
-        if self.machines.len() > 1 && !self.until_whole(SPREAD_LIMIT).await {
-            return Err(format!("the cluster does not become healthy: {}", self.what_is_missing()));
+        if self.machines.len() > 1 && !self.wait_until_healthy(REPLICATION_TIMEOUT).await {
+            return Err(format!("the cluster does not become healthy: {}", self.health_problems()));
         }
         Ok(())
     }
@@ -106,14 +106,14 @@ impl World {
     ///
     /// # Errors
     /// The join failed.
-    pub async fn take_in(&self, machine: &Rc<Machine>) -> Result<(), String> {
+    pub async fn add_machine(&self, machine: &Rc<Machine>) -> Result<(), String> {
         let address = &machine.address;
         let rt = self.rt.new_domain();
         let joined = self.join(machine, &rt).await;
         self.rt.kill(rt.domain());
         joined.map_err(|why| format!("{address:?} cannot join: {why}"))?;
-        machine.is_member.set(true);
-        machine.is_kept_up.set(true);
+        machine.has_joined.set(true);
+        machine.auto_restart.set(true);
         machine.start();
         Ok(())
     }
@@ -131,13 +131,13 @@ impl World {
             };
             Client::new(rt, network.clone(), ClientConfig::new(identity, pool.clone()))
         };
-        let map = self.ask_for_map(machine, &caller(Role::Client, Vec::new())).await?;
+        let map = self.fetch_map(machine, &caller(Role::Client, Vec::new())).await?;
         let plan = JoinPlan {
             address: machine.address.0.to_string(),
             witness: false,
-            write_through: false,
+            zero_fill: false,
             caller: Rc::new(caller(Role::Server, map.cluster.clone())),
-            patience: JOIN_PATIENCE,
+            timeout: JOIN_TIMEOUT,
             map,
         };
         let log: DeviceRef = machine.log_disk.attach();
@@ -149,17 +149,17 @@ impl World {
             .map_err(text)
     }
 
-    async fn ask_for_map(&self, joining: &Machine, caller: &Client) -> Result<ClusterMap, String> {
+    async fn fetch_map(&self, joining: &Machine, caller: &Client) -> Result<ClusterMap, String> {
         let mut why = "no server replied".to_owned();
-        let deadline = self.rt.now() + JOIN_PATIENCE;
+        let deadline = self.rt.now() + JOIN_TIMEOUT;
         while self.rt.now() < deadline {
             for peer in self.machines.iter().filter(|peer| peer.address != joining.address) {
                 let body = encode(&GetMap { epoch: 0, deltas: false });
                 let wait = Duration::from_secs(2);
-                let ask = Outgoing::new(Kind::GetMap, ServiceClass::Control, wait, body);
-                match caller.call(&peer.address, ask).await {
-                    Ok(answer) => {
-                        let reply: GetMapReply = decode(&answer.body).map_err(text)?;
+                let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, wait, body);
+                match caller.call(&peer.address, request).await {
+                    Ok(response) => {
+                        let reply: GetMapReply = decode(&response.body).map_err(text)?;
                         return ClusterMap::decode_map(&reply.map).map_err(text);
                     }
                     Err(error) => why = error.to_string(),
@@ -171,8 +171,8 @@ impl World {
     }
 
     /// The machines that have joined the cluster.
-    pub fn members(&self) -> impl Iterator<Item = &Rc<Machine>> {
-        self.machines.iter().filter(|machine| machine.is_member.get())
+    pub fn joined_machines(&self) -> impl Iterator<Item = &Rc<Machine>> {
+        self.machines.iter().filter(|machine| machine.has_joined.get())
     }
 
     /// The running nodes, in machine order.
@@ -180,12 +180,12 @@ impl World {
         self.machines.iter().filter_map(|machine| machine.node()).collect()
     }
 
-    /// Permanently removes a down node from the map, as an operator would. With `lose`, does so
+    /// Permanently removes a down node from the map, as an operator would. With `force`, does so
     /// even if it holds the last replica of a partition.
     ///
     /// # Errors
     /// The cluster rejected the removal or did not reply.
-    pub async fn give_up_node(&self, node: &NodeEntry, lose: bool) -> Result<(), String> {
+    pub async fn remove_node(&self, node: &NodeEntry, force: bool) -> Result<(), String> {
         let rt = self.rt.new_domain();
         let pool = BufPool::new(1 << 20, false).map_err(text)?;
         let cluster = self.map().map(|map| map.cluster.clone()).unwrap_or_default();
@@ -198,24 +198,26 @@ impl World {
         };
         let network = self.net.host(&rt, "operator");
         let caller = Client::new(&rt, network, ClientConfig::new(identity, pool));
-        let leave = Leave { node: node.id, incarnation: node.incarnation, give_up: lose };
+        let leave =
+            Leave { node: node.id, incarnation: node.incarnation, abandon_partitions: force };
         let command = Command::new(Change::Leave(leave)).encode_command();
         let body = encode(&Propose { command });
         let mut why = "no server replied".to_owned();
-        let deadline = self.rt.now() + JOIN_PATIENCE;
+        let deadline = self.rt.now() + JOIN_TIMEOUT;
         while self.rt.now() < deadline {
-            for machine in self.members() {
+            for machine in self.joined_machines() {
                 let wait = Duration::from_secs(2);
-                let ask = Outgoing::new(Kind::Propose, ServiceClass::Control, wait, body.clone());
-                match caller.call(&machine.address, ask).await {
-                    Ok(answer) => {
-                        let reply: ProposeReply = decode(&answer.body).map_err(text)?;
-                        let executed: Executed = decode(&reply.outcome).map_err(text)?;
-                        if executed.void.is_empty() {
+                let request =
+                    Outgoing::new(Kind::Propose, ServiceClass::Control, wait, body.clone());
+                match caller.call(&machine.address, request).await {
+                    Ok(response) => {
+                        let reply: ProposeReply = decode(&response.body).map_err(text)?;
+                        let executed: CommandResult = decode(&reply.outcome).map_err(text)?;
+                        if executed.rejection.is_empty() {
                             self.rt.kill(rt.domain());
                             return Ok(());
                         }
-                        why = executed.void;
+                        why = executed.rejection;
                     }
                     Err(error) => why = error.to_string(),
                 }
@@ -233,7 +235,7 @@ impl World {
     }
 
     /// Whether the cluster has marked one of the machine's devices as failed.
-    pub fn has_given_up_device(&self, machine: &Machine) -> bool {
+    pub fn has_failed_device(&self, machine: &Machine) -> bool {
         let Some(map) = self.map() else { return false };
         let is_its = |node: u32| {
             map.node(NodeId(node)).is_some_and(|entry| entry.address == *machine.address.0)
@@ -244,9 +246,9 @@ impl World {
 
     /// Waits until every machine serves and every partition has all its replicas. Returns false
     /// after `limit`.
-    pub async fn until_whole(&self, limit: Duration) -> bool {
+    pub async fn wait_until_healthy(&self, limit: Duration) -> bool {
         let deadline = self.rt.now() + limit;
-        while !self.what_is_missing().is_empty() {
+        while !self.health_problems().is_empty() {
             if self.rt.now() >= deadline {
                 return false;
             }
@@ -256,13 +258,14 @@ impl World {
     }
 
     /// Describes why the cluster is not healthy. Empty if it is.
-    pub fn what_is_missing(&self) -> String {
+    pub fn health_problems(&self) -> String {
         let mut missing = Vec::new();
-        for machine in self.members().filter(|machine| !machine.is_serving()) {
+        for machine in self.joined_machines().filter(|machine| !machine.is_serving()) {
             missing.push(format!("{:?} is not serving", machine.address));
         }
         let Some(map) = self.map() else { return "no running node has a cluster map".to_owned() };
-        let addresses: BTreeSet<&str> = self.members().map(|machine| &*machine.address.0).collect();
+        let addresses: BTreeSet<&str> =
+            self.joined_machines().map(|machine| &*machine.address.0).collect();
         let active = map.nodes.iter().filter(|node| node.is_active());
         let active: BTreeSet<&str> = active.map(|node| node.address.as_str()).collect();
         for address in addresses.difference(&active) {

@@ -7,7 +7,7 @@ use bb_nvme::{FaultKind, FaultRates, SimDisk};
 use bb_transport::sim::SimNetConfig;
 
 use super::{Setup, World};
-use crate::scenario::profile::Trait;
+use crate::scenario::profile::Feature;
 
 /// Counters of the faults and events that the simulated network, disks and BFS do not count
 /// themselves.
@@ -28,21 +28,21 @@ pub struct FaultTally {
     /// Client processes killed.
     pub client_kills: u64,
     /// Servers that exited by themselves and were restarted.
-    pub ended_by_themselves: u64,
+    pub self_exits: u64,
     /// Network partitions between a client and a server.
     pub partitions: u64,
     /// One-way partitions between servers.
-    pub parted_one_way: u64,
+    pub one_way_partitions: u64,
     /// Two-way partitions between servers.
-    pub parted_two_ways: u64,
+    pub two_way_partitions: u64,
     /// Servers isolated from all others.
-    pub cut_off: u64,
+    pub isolations: u64,
     /// Rails that failed silently.
     pub rails_failed: u64,
     /// Power cuts of all machines at once.
     pub site_power_cuts: u64,
     /// Logs corrupted while their server was down.
-    pub logs_damaged: u64,
+    pub logs_corrupted: u64,
     /// Machines that were formatted and rejoined as new nodes.
     pub replaced: u64,
     /// Machines that were slow for a while.
@@ -52,15 +52,15 @@ pub struct FaultTally {
     /// Nodes that joined while the clients were running.
     pub joined: u64,
     /// Partitions that failed over from a dead primary.
-    pub take_overs: u64,
+    pub failovers: u64,
     /// Partitions that a live primary handed over.
-    pub hand_overs: u64,
+    pub handovers: u64,
     /// Completed replica backfills.
-    pub fillings: u64,
+    pub backfills: u64,
     /// Unmounts of the backing file system.
     pub unmounts: u64,
     /// Out-of-band changes to the backing file system.
-    pub outside_changes: u64,
+    pub external_changes: u64,
     /// Client calls that failed with ENOSPC.
     pub no_space: u64,
     /// Blocks that clients read by reconstruction.
@@ -69,14 +69,14 @@ pub struct FaultTally {
 
 /// The network configuration for a run.
 pub fn network(setup: &Setup) -> SimNetConfig {
-    let (is_rough, has_nodes) = (setup.has(Trait::RoughNetwork), setup.nodes > 1);
-    if setup.has(Trait::Late) && !is_rough {
+    let (is_rough, has_nodes) = (setup.has(Feature::FaultyNetwork), setup.nodes > 1);
+    if setup.has(Feature::DelayedMessages) && !is_rough {
         return SimNetConfig {
             latency_max: Duration::from_millis(2),
             duplicate_ppm: 30_000,
             late_ppm: 10_000,
             late_max: Duration::from_secs(3),
-            ..SimNetConfig::calm()
+            ..SimNetConfig::fault_free()
         };
     }
     if is_rough && has_nodes {
@@ -84,7 +84,7 @@ pub fn network(setup: &Setup) -> SimNetConfig {
             late_max: Duration::from_secs(2),
             keepalive: Duration::from_secs(5),
             corrupt_payload_ppm: 500,
-            ..SimNetConfig::rough()
+            ..SimNetConfig::faulty()
         }
     } else if is_rough {
         SimNetConfig {
@@ -92,10 +92,10 @@ pub fn network(setup: &Setup) -> SimNetConfig {
             half_open_ppm: 300_000,
             keepalive: Duration::from_secs(5),
             corrupt_payload_ppm: 500,
-            ..SimNetConfig::rough()
+            ..SimNetConfig::faulty()
         }
     } else {
-        SimNetConfig { latency_max: Duration::from_millis(1), ..SimNetConfig::calm() }
+        SimNetConfig { latency_max: Duration::from_millis(1), ..SimNetConfig::fault_free() }
     }
 }
 
@@ -112,7 +112,7 @@ pub fn disk_rates() -> FaultRates {
 
 impl World {
     /// Whether any data disk has corrupted a block, or lost or misdirected a write.
-    pub fn has_hurt_blocks(&self) -> bool {
+    pub fn has_corrupt_blocks(&self) -> bool {
         let kinds = [FaultKind::BitRot, FaultKind::LostWrite, FaultKind::MisdirectedWrite];
         let disks = self.machines.iter().flat_map(|machine| &machine.disks);
         disks
@@ -140,18 +140,18 @@ impl World {
             ("process: client killed", tally.client_kills),
             ("process: power cut", tally.power_cuts),
             ("process: power cut of the whole site", tally.site_power_cuts),
-            ("process: server exited by itself", tally.ended_by_themselves),
-            ("node: commit log corrupted", tally.logs_damaged),
+            ("process: server exited by itself", tally.self_exits),
+            ("node: commit log corrupted", tally.logs_corrupted),
             ("node: replaced by a new one", tally.replaced),
             ("node: joined under load", tally.joined),
             ("node: slow", tally.slow_machines),
             ("node: clock drifts", tally.drifting),
-            ("cluster: partitions failed over", tally.take_overs),
-            ("cluster: partitions handed over", tally.hand_overs),
-            ("cluster: replicas backfilled", tally.fillings),
-            ("net: one-way partitions between servers", tally.parted_one_way),
-            ("net: two-way partitions between servers", tally.parted_two_ways),
-            ("net: servers isolated from all others", tally.cut_off),
+            ("cluster: partitions failed over", tally.failovers),
+            ("cluster: partitions handed over", tally.handovers),
+            ("cluster: replicas backfilled", tally.backfills),
+            ("net: one-way partitions between servers", tally.one_way_partitions),
+            ("net: two-way partitions between servers", tally.two_way_partitions),
+            ("net: servers isolated from all others", tally.isolations),
             ("net: frames of slow hosts", net.slowed),
             ("net: frames lost", net.lost),
             ("net: frames duplicated", net.duplicated),
@@ -159,7 +159,7 @@ impl World {
             ("net: frames delayed", net.late),
             ("net: frames corrupted", net.corrupted),
             ("net: payloads corrupted", net.payloads_corrupted),
-            ("net: frames dropped by a partition or a dead host", net.swallowed),
+            ("net: frames dropped by a partition or a dead host", net.blackholed),
             ("net: connections reset", net.resets),
             ("net: hosts died silently", net.died_silently),
             ("net: partitions between a client and a server", tally.partitions),
@@ -171,12 +171,12 @@ impl World {
             ("bfs: I/O errors after the call took effect", bfs.io_errors_late),
             ("bfs: lookups that lost a race", bfs.races),
             ("bfs: calls that hung", bfs.hung),
-            ("bfs: calls completed after their process was killed", bfs.finished_after_death),
+            ("bfs: calls completed after their process was killed", bfs.completed_after_kill),
             ("bfs: no space", bfs.no_space),
             ("bfs: calls while not mounted", bfs.unmounted),
             ("bfs: files that lost changes in a power cut", bfs.lost_at_power_cut),
             ("bfs: unmounted", tally.unmounts),
-            ("bfs: out-of-band changes", tally.outside_changes),
+            ("bfs: out-of-band changes", tally.external_changes),
             ("space: calls that failed with ENOSPC", tally.no_space),
             ("read: blocks reconstructed", tally.reconstructed),
         ]);
@@ -193,10 +193,10 @@ const fn disk_fault(kind: FaultKind) -> &'static str {
         FaultKind::BitRot => "disk: bit rot",
         FaultKind::ReadError => "disk: read errors",
         FaultKind::WriteError => "disk: write errors",
-        FaultKind::NoRoom => "disk: writes that failed with ENOSPC",
+        FaultKind::NoSpace => "disk: writes that failed with ENOSPC",
         FaultKind::Slow => "disk: slow operations",
         FaultKind::Stall => "disk: operations that stalled",
-        FaultKind::Gone => "disk: operations on a removed device",
+        FaultKind::Removed => "disk: operations on a removed device",
         FaultKind::FailedFlush => "disk: failed flushes",
     }
 }

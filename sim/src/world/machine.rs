@@ -11,7 +11,7 @@ use bb_nvme::{DeviceRef, SimDisk, SimDiskOptions};
 use bb_proto::{DeviceId, Rail, RailProtocol};
 use bb_runtime::sync::Notify;
 use bb_runtime::{BufPool, Instant, Rt};
-use bb_server::node::{Node, Parts};
+use bb_server::node::{Node, NodeResources};
 use bb_server::{blockstore, partition::HostConfig};
 use bb_transport::auth::NoAuth;
 use bb_transport::{Address, Client, ClientConfig, Identity, Role, Server, ServerConfig, Service};
@@ -19,7 +19,7 @@ use bb_transport::{Address, Client, ClientConfig, Identity, Role, Server, Server
 use super::Site;
 use crate::bfs::SimProcess;
 use crate::scale::Tap;
-use crate::scenario::profile::Trait;
+use crate::scenario::profile::Feature;
 
 /// The buffer pool size of a server process.
 pub(super) const POOL_BYTES: usize = 64 << 20;
@@ -32,12 +32,12 @@ const PACK_ABOVE: (u64, usize) = (8 << 10, 3);
 /// The packing thresholds for runs that write few ranges and therefore have few groups at a time.
 const PACK_ABOVE_HOT: (u64, usize) = (1 << 10, 2);
 /// How long the simulated operator waits before starting a server without its missing device.
-const OPERATOR: Duration = Duration::from_secs(5);
+const OPERATOR_DELAY: Duration = Duration::from_secs(5);
 /// The delay before a restart.
-const START_PAUSE: Duration = Duration::from_millis(300);
+const RESTART_DELAY: Duration = Duration::from_millis(300);
 
 /// A server process.
-pub struct Life {
+pub struct ServerProcess {
     /// The runtime handle for the process's task domain.
     rt: Rt,
     bfs: RefCell<Option<Rc<SimProcess>>>,
@@ -50,7 +50,7 @@ pub struct Life {
 
 /// A failure to start the server.
 #[derive(Clone, Debug)]
-pub struct StartMistake {
+pub struct StartFailure {
     /// When the starts began to fail.
     pub since: Instant,
     /// The error of the last start.
@@ -70,13 +70,13 @@ pub struct Machine {
     /// If set, future server processes listen here instead.
     pub moved_to: RefCell<Option<Address>>,
     /// The server process, if one runs.
-    life: RefCell<Option<Rc<Life>>>,
+    process: RefCell<Option<Rc<ServerProcess>>>,
     /// Set while the server fails to start.
-    mistake: RefCell<Option<StartMistake>>,
+    failure: RefCell<Option<StartFailure>>,
     /// Whether the machine has joined the cluster.
-    pub is_member: Cell<bool>,
+    pub has_joined: Cell<bool>,
     /// Whether the server is restarted automatically after it exits.
-    pub is_kept_up: Cell<bool>,
+    pub auto_restart: Cell<bool>,
     /// The ids of its devices, as last recorded.
     pub devices: RefCell<Vec<u32>>,
     /// The clock drift of future server processes, in parts per million.
@@ -101,10 +101,10 @@ impl Machine {
             log_disk: disk("log", setup.log_bytes),
             address: Address::from(name("server").as_str()),
             moved_to: RefCell::default(),
-            life: RefCell::default(),
-            mistake: RefCell::default(),
-            is_member: Cell::new(false),
-            is_kept_up: Cell::new(false),
+            process: RefCell::default(),
+            failure: RefCell::default(),
+            has_joined: Cell::new(false),
+            auto_restart: Cell::new(false),
             devices: RefCell::default(),
             drift_ppm: Cell::new(0),
         })
@@ -125,7 +125,7 @@ impl Machine {
 
     /// Starts a server process in the background. A failed start is recorded, not returned.
     pub fn start(self: &Rc<Self>) {
-        let life = Rc::new(Life {
+        let process = Rc::new(ServerProcess {
             rt: self.site.rt.new_domain_with_drift(self.drift_ppm.get()),
             bfs: RefCell::default(),
             node: RefCell::default(),
@@ -134,27 +134,27 @@ impl Machine {
             stop: Notify::new(),
             changed: Notify::new(),
         });
-        *self.life.borrow_mut() = Some(life.clone());
+        *self.process.borrow_mut() = Some(process.clone());
         let machine = self.clone();
         self.site.tally.borrow_mut().starts += 1;
-        life.rt.clone().spawn(async move {
-            let result = machine.serve(&life).await;
-            life.serving.set(false);
-            life.ended.set(true);
+        process.rt.clone().spawn(async move {
+            let result = machine.serve(&process).await;
+            process.serving.set(false);
+            process.ended.set(true);
             if let Err(why) = &result {
                 machine.site.tally.borrow_mut().failed_starts += 1;
                 tracing::warn!(why, "the server failed to start or exited");
                 let since = machine.site.rt.now();
-                let mut mistake = machine.mistake.borrow_mut();
-                let since = mistake.as_ref().map_or(since, |mistake| mistake.since);
-                *mistake = Some(StartMistake { since, why: why.clone() });
+                let mut failure = machine.failure.borrow_mut();
+                let since = failure.as_ref().map_or(since, |failure| failure.since);
+                *failure = Some(StartFailure { since, why: why.clone() });
             }
-            life.changed.notify_all();
+            process.changed.notify_all();
         });
     }
 
-    async fn serve(&self, life: &Rc<Life>) -> Result<(), String> {
-        let rt = &life.rt;
+    async fn serve(&self, process: &Rc<ServerProcess>) -> Result<(), String> {
+        let rt = &process.rt;
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let pool = BufPool::new(POOL_BYTES, false).map_err(|error| text(&error))?;
         let moved_to = self.moved_to.borrow().clone();
@@ -169,11 +169,11 @@ impl Machine {
         };
         let caller =
             Client::new(rt, network.clone(), ClientConfig::new(identity.clone(), pool.clone()));
-        let is_hot = self.site.setup.has(Trait::Hot);
+        let is_hot = self.site.setup.has(Feature::Hot);
         let (pack_above_bytes, pack_groups_min) = if is_hot { PACK_ABOVE_HOT } else { PACK_ABOVE };
         let bfs = self.site.bfs.process();
-        *life.bfs.borrow_mut() = Some(bfs.clone());
-        let parts = Parts {
+        *process.bfs.borrow_mut() = Some(bfs.clone());
+        let parts = NodeResources {
             security: None,
             address: address.clone(),
             rails: self.rails(),
@@ -182,7 +182,7 @@ impl Machine {
             log_options: Options::default(),
             devices: self.disks.iter().map(|disk| -> DeviceRef { disk.attach() }).collect(),
             unusable: Vec::new(),
-            give_up: self.given_up(),
+            give_up: self.devices_to_mark_failed(),
             bfs,
             caller: Rc::new(caller.clone()),
             blocks: blockstore::Config {
@@ -195,7 +195,7 @@ impl Machine {
                 pack_groups_min,
                 call_deadline: Duration::from_secs(2),
                 work_interval: Duration::from_millis(300),
-                ask_interval: Duration::from_secs(2),
+                query_interval: Duration::from_secs(2),
                 ..HostConfig::default()
             },
             metadata_bytes_max: self.site.metadata_bytes_max.get(),
@@ -203,7 +203,7 @@ impl Machine {
         };
         let node = Node::start(rt, parts, &|_, _| {}).await.map_err(|error| text(&error))?;
         if !self.site.setup.calls_itself_by_network {
-            caller.set_local(address.clone(), self.counted(&node, true));
+            caller.set_local(address.clone(), self.service(&node, true));
         }
         let shared = node.context().shared.clone();
         caller.set_cluster(shared.map().cluster.clone());
@@ -213,24 +213,25 @@ impl Machine {
             ..identity
         };
         let listener = network.listen(&address).await.map_err(|error| text(&error))?;
-        let service = self.counted(&node, false);
+        let service = self.service(&node, false);
         let server = Server::start(rt, listener, service, ServerConfig::new(identity, pool));
         for rail in self.rails() {
             let listener = network.listen(&rail.address.as_str().into()).await;
             server.add_listener(listener.map_err(|error| text(&error))?);
         }
-        *life.node.borrow_mut() = Some(node.clone());
-        let stop = std::pin::pin!(life.stop.notified());
+        *process.node.borrow_mut() = Some(node.clone());
+        let stop = std::pin::pin!(process.stop.notified());
         let log = node.context().log.clone();
         let failed = async { format!("the commit log failed: {}", log.failed().await) };
-        let (failed, ends) = (std::pin::pin!(failed), std::pin::pin!(node.council().must_end()));
+        let (failed, ends) =
+            (std::pin::pin!(failed), std::pin::pin!(node.membership().wait_for_exit()));
         let ends = futures_util::future::select(failed, ends);
         // The node can be told to exit before it starts serving.
         let joined = async {
-            node.council().joined().await;
-            *self.mistake.borrow_mut() = None;
-            life.serving.set(true);
-            life.changed.notify_all();
+            node.membership().joined().await;
+            *self.failure.borrow_mut() = None;
+            process.serving.set(true);
+            process.changed.notify_all();
             stop.await;
         };
         let stop = std::pin::pin!(joined);
@@ -239,7 +240,7 @@ impl Machine {
         {
             return Err(why.factor_first().0);
         }
-        node.council().leave_in_order().await;
+        node.membership().shut_down_gracefully().await;
         server.stop(Duration::from_secs(2)).await;
         caller.close();
         node.stop().await.map_err(|error| text(&error))
@@ -248,18 +249,18 @@ impl Machine {
     /// The devices that the simulated operator passes to `--give-up`: removed devices that have
     /// kept the server from starting for a while. A device that failed while the node could not
     /// reach the cluster is not marked failed yet.
-    fn given_up(&self) -> Vec<DeviceId> {
-        let mistake = self.start_mistake();
-        let waits = mistake.is_some_and(|it| {
-            it.why.contains("--give-up") && self.site.rt.now().since(it.since) > OPERATOR
+    fn devices_to_mark_failed(&self) -> Vec<DeviceId> {
+        let failure = self.start_failure();
+        let waits = failure.is_some_and(|it| {
+            it.why.contains("--give-up") && self.site.rt.now().since(it.since) > OPERATOR_DELAY
         });
         let numbers = self.devices.borrow();
-        let gone = self.disks.iter().zip(&*numbers).filter(|(disk, _)| waits && disk.is_gone());
+        let gone = self.disks.iter().zip(&*numbers).filter(|(disk, _)| waits && disk.is_removed());
         gone.map(|(_, number)| DeviceId(*number)).collect()
     }
 
     /// The node's service, wrapped in a request counter if the setup asks for one.
-    fn counted(&self, node: &Rc<Node>, local: bool) -> Rc<dyn Service> {
+    fn service(&self, node: &Rc<Node>, local: bool) -> Rc<dyn Service> {
         if !self.site.setup.counts_traffic {
             return node.clone();
         }
@@ -269,14 +270,14 @@ impl Machine {
 
     /// Restarts the server after it exits, as a service manager does, while auto-restart is
     /// enabled.
-    pub async fn keep_up(self: Rc<Self>) {
+    pub async fn supervise(self: Rc<Self>) {
         loop {
-            self.site.rt.sleep(START_PAUSE).await;
-            let ended = self.life.borrow().as_ref().is_none_or(|life| life.ended.get());
-            if self.is_kept_up.get() && ended {
-                if self.life.borrow().is_some() {
-                    self.site.tally.borrow_mut().ended_by_themselves += 1;
-                    self.clear();
+            self.site.rt.sleep(RESTART_DELAY).await;
+            let ended = self.process.borrow().as_ref().is_none_or(|process| process.ended.get());
+            if self.auto_restart.get() && ended {
+                if self.process.borrow().is_some() {
+                    self.site.tally.borrow_mut().self_exits += 1;
+                    self.reap();
                 }
                 self.start();
             }
@@ -289,7 +290,7 @@ impl Machine {
             return PlanLimits::default();
         }
         PlanLimits {
-            settle: Duration::from_secs(3),
+            stable_after: Duration::from_secs(3),
             voter_grace: Duration::from_secs(15),
             ..PlanLimits::default()
         }
@@ -297,16 +298,16 @@ impl Machine {
 
     /// Whether a server process is serving.
     pub fn is_serving(&self) -> bool {
-        self.life.borrow().as_ref().is_some_and(|life| life.serving.get())
+        self.process.borrow().as_ref().is_some_and(|process| process.serving.get())
     }
 
     /// The running node, for inspection.
     pub fn node(&self) -> Option<Rc<Node>> {
-        self.life.borrow().as_ref().and_then(|life| life.node.borrow().clone())
+        self.process.borrow().as_ref().and_then(|process| process.node.borrow().clone())
     }
 
     /// Records the ids of its devices.
-    pub fn note_devices(&self) {
+    pub fn record_device_ids(&self) {
         let Some(node) = self.node() else { return };
         let shared = &node.context().shared;
         let map = shared.map();
@@ -316,27 +317,27 @@ impl Machine {
 
     /// Kills the server process immediately.
     pub fn kill(&self) {
-        self.end(false);
+        self.terminate(false);
     }
 
     /// Cuts the machine's power.
     pub fn cut_power(&self) {
-        self.end(true);
+        self.terminate(true);
     }
 
-    fn end(&self, power: bool) {
-        let Some(life) = self.life.borrow_mut().take() else { return };
+    fn terminate(&self, power: bool) {
+        let Some(process) = self.process.borrow_mut().take() else { return };
         let mut tally = self.site.tally.borrow_mut();
         if power {
             tally.power_cuts += 1;
         } else {
             tally.kills += 1;
         }
-        if !life.serving.get() {
+        if !process.serving.get() {
             tally.killed_in_recovery += 1;
         }
         drop(tally);
-        self.end_life(&life);
+        self.kill_tasks(&process);
         for disk in self.all_disks() {
             if power {
                 disk.power_loss();
@@ -347,29 +348,29 @@ impl Machine {
     }
 
     /// Cleans up after a process that has exited.
-    fn clear(&self) {
-        let Some(life) = self.life.borrow_mut().take() else { return };
-        self.end_life(&life);
+    fn reap(&self) {
+        let Some(process) = self.process.borrow_mut().take() else { return };
+        self.kill_tasks(&process);
         self.all_disks().for_each(SimDisk::process_crash);
     }
 
-    fn end_life(&self, life: &Life) {
-        *life.node.borrow_mut() = None;
-        self.site.rt.kill(life.rt.domain());
-        if let Some(bfs) = life.bfs.borrow_mut().take() {
+    fn kill_tasks(&self, process: &ServerProcess) {
+        *process.node.borrow_mut() = None;
+        self.site.rt.kill(process.rt.domain());
+        if let Some(bfs) = process.bfs.borrow_mut().take() {
             bfs.kill();
         }
     }
 
     /// Shuts the server down gracefully, and kills it if that takes longer than `limit`.
     pub async fn stop(&self, limit: Duration) {
-        let Some(life) = self.life.borrow().clone() else { return };
-        if life.serving.get() {
+        let Some(process) = self.process.borrow().clone() else { return };
+        if process.serving.get() {
             self.site.tally.borrow_mut().stops += 1;
-            life.stop.notify_all();
+            process.stop.notify_all();
             let ended = async {
-                while !life.ended.get() {
-                    life.changed.notified().await;
+                while !process.ended.get() {
+                    process.changed.notified().await;
                 }
             };
             let _ = self.site.rt.timeout(limit, ended).await;
@@ -383,15 +384,15 @@ impl Machine {
     pub async fn start_until_serving(self: &Rc<Self>, limit: Duration) -> bool {
         let deadline = self.site.rt.now() + limit;
         loop {
-            let life = self.life.borrow().clone();
-            match life {
-                Some(life) if life.serving.get() => return true,
-                Some(life) if life.ended.get() => {
+            let process = self.process.borrow().clone();
+            match process {
+                Some(process) if process.serving.get() => return true,
+                Some(process) if process.ended.get() => {
                     self.kill();
-                    self.site.rt.sleep(START_PAUSE).await;
+                    self.site.rt.sleep(RESTART_DELAY).await;
                 }
-                Some(life) => {
-                    let changed = life.changed.notified();
+                Some(process) => {
+                    let changed = process.changed.notified();
                     let _ = self.site.rt.timeout(Duration::from_secs(5), changed).await;
                 }
                 None => self.start(),
@@ -403,7 +404,7 @@ impl Machine {
     }
 
     /// The current failure to start, if any.
-    pub fn start_mistake(&self) -> Option<StartMistake> {
-        self.mistake.borrow().clone()
+    pub fn start_failure(&self) -> Option<StartFailure> {
+        self.failure.borrow().clone()
     }
 }

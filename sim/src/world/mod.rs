@@ -21,29 +21,29 @@ use bb_transport::sim::{SimNet, SimNetConfig};
 
 pub use self::client::{ClientProcess, client_options, pool_bytes};
 pub use self::faults::{FaultTally, disk_rates, network};
-pub use self::machine::{Life, Machine, StartMistake};
+pub use self::machine::{Machine, ServerProcess, StartFailure};
 
 use crate::bfs::SimBfs;
 use crate::scale::Traffic;
-use crate::scenario::profile::{Family, Trait, Traits};
+use crate::scenario::profile::{Feature, Features, Scenario};
 
 /// Small, so that files of a few megabytes have several regions.
 const REGION_LOG2: u32 = 20;
 
 /// The total device capacity in MiB of a cluster that should fill up. Each device still gets a
 /// usable minimum.
-const SMALL_MIB: usize = 64;
-const LEAST_MIB: usize = 12;
+const SMALL_CLUSTER_MIB: usize = 64;
+const DEVICE_MIB_MIN: usize = 12;
 
 /// The configuration of a world.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// The scenario of the run.
-    pub family: Family,
+    pub scenario: Scenario,
     /// The features of the run.
-    pub traits: Traits,
+    pub features: Features,
     /// The percentage of operations that are namespace operations.
-    pub names_percent: u64,
+    pub namespace_percent: u64,
     /// The number of machines.
     pub nodes: usize,
     /// Data devices per machine.
@@ -74,19 +74,19 @@ pub struct Setup {
 
 impl Setup {
     /// Draws a configuration for a scenario from `rt`.
-    pub fn draw(rt: &Rt, family: Family) -> Self {
-        if family.has_nodes() {
-            return Self::draw_cluster(rt, family);
+    pub fn draw(rt: &Rt, scenario: Scenario) -> Self {
+        if scenario.is_multi_node() {
+            return Self::draw_cluster(rt, scenario);
         }
         let geometries: &[(u8, u8)] = &[(2, 1), (2, 1), (3, 1), (2, 2), (1, 1), (1, 2)];
         let at = usize::try_from(rt.random_below(geometries.len() as u64)).unwrap_or(0);
         let (data, parity) = geometries[at];
-        let (traits, names_percent) = (family.traits(rt), family.names_percent(rt));
-        let device_bytes = if traits.has(Trait::FillsUp) { 16 << 20 } else { 96 << 20 };
+        let (features, namespace_percent) = (scenario.features(rt), scenario.namespace_percent(rt));
+        let device_bytes = if features.has(Feature::FillsUp) { 16 << 20 } else { 96 << 20 };
         Self {
-            family,
-            traits,
-            names_percent,
+            scenario,
+            features,
+            namespace_percent,
             nodes: 1,
             devices: 4,
             device_bytes,
@@ -98,12 +98,12 @@ impl Setup {
             window_ticks: 5,
             deterministic: rt.random_below(4) == 0,
             calls_itself_by_network: rt.random_below(2) == 0,
-            rails: draw_rails(rt, traits),
+            rails: draw_rails(rt, features),
             counts_traffic: false,
         }
     }
 
-    fn draw_cluster(rt: &Rt, family: Family) -> Self {
+    fn draw_cluster(rt: &Rt, scenario: Scenario) -> Self {
         let pick = |all: &[(usize, u8, u8)]| {
             all[usize::try_from(rt.random_below(all.len() as u64)).unwrap_or(0)]
         };
@@ -113,13 +113,13 @@ impl Setup {
             _ => pick(&[(3, 2, 1), (4, 2, 1), (5, 2, 1), (4, 3, 1), (3, 1, 1), (3, 3, 1)]),
         };
         let devices = 1 + usize::try_from(rt.random_below(2)).unwrap_or(0);
-        let small_mib = (SMALL_MIB / (nodes * devices)).max(LEAST_MIB);
-        let (traits, names_percent) = (family.traits(rt), family.names_percent(rt));
-        let device_mib = if traits.has(Trait::FillsUp) { small_mib } else { 96 };
+        let small_mib = (SMALL_CLUSTER_MIB / (nodes * devices)).max(DEVICE_MIB_MIN);
+        let (features, namespace_percent) = (scenario.features(rt), scenario.namespace_percent(rt));
+        let device_mib = if features.has(Feature::FillsUp) { small_mib } else { 96 };
         Self {
-            family,
-            traits,
-            names_percent,
+            scenario,
+            features,
+            namespace_percent,
             nodes,
             devices,
             device_bytes: (device_mib as u64) << 20,
@@ -131,26 +131,26 @@ impl Setup {
             window_ticks: 15,
             deterministic: rt.random_below(4) == 0,
             calls_itself_by_network: rt.random_below(2) == 0,
-            rails: draw_rails(rt, traits),
+            rails: draw_rails(rt, features),
             counts_traffic: false,
         }
     }
 
     /// Whether the run has this feature.
-    pub const fn has(&self, one: Trait) -> bool {
-        self.traits.has(one)
+    pub const fn has(&self, feature: Feature) -> bool {
+        self.features.has(feature)
     }
 
     /// The number of nodes that may be faulty at a time: K.
-    pub fn spare_nodes(&self) -> usize {
+    pub fn tolerated_failures(&self) -> usize {
         usize::from(self.parity)
     }
 }
 
 /// One or two rails for clients, which servers either share or avoid for a rail of their own.
-fn draw_rails(rt: &Rt, traits: Traits) -> &'static [RailTraffic] {
+fn draw_rails(rt: &Rt, features: Features) -> &'static [RailTraffic] {
     use RailTraffic::{All, Clients, Servers};
-    if !traits.has(Trait::Rails) {
+    if !features.has(Feature::Rails) {
         return &[];
     }
     match rt.random_below(4) {
@@ -203,7 +203,7 @@ impl World {
         let nodes = setup.nodes;
         let site = Rc::new(Site {
             rt: rt.clone(),
-            net: SimNet::new(rt, SimNetConfig::calm()),
+            net: SimNet::new(rt, SimNetConfig::fault_free()),
             bfs: SimBfs::new(rt, [7; 16]),
             tally: RefCell::default(),
             metadata_bytes_max: Cell::new(64 << 20),
@@ -239,7 +239,7 @@ impl Site {
     }
 
     /// Sleeps for a random time of up to `longest`.
-    pub async fn pause(&self, longest: Duration) {
+    pub async fn sleep_up_to(&self, longest: Duration) {
         let nanos = u64::try_from(longest.as_nanos()).unwrap_or(u64::MAX).max(1);
         self.rt.sleep(Duration::from_nanos(self.draw(nanos))).await;
     }

@@ -8,8 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::meta::{
-    FileDrop, FileSize, FileTruncate, NamespaceOp, NamespaceReply, OpOpen, OpenAgain, decode,
-    encode,
+    FileDrop, FileSize, FileTruncate, NamespaceOp, NamespaceReply, OpOpen, Reopen, decode, encode,
 };
 use bb_proto::{Capability, Code, Kind, Rights};
 use bb_sim::bfs::BfsFaults;
@@ -34,7 +33,7 @@ async fn crash_soon(world: &Rc<World>, within_us: u64) {
 }
 
 #[test]
-fn rule_8_a_retry_across_a_crash_gets_the_answer_of_the_first() {
+fn invariant_8_retry_across_a_crash_gets_the_original_reply() {
     for seed in 0..SEEDS {
         simulate(seed, |world| async move {
             world.bfs.set_faults(slow());
@@ -61,27 +60,27 @@ fn rule_8_a_retry_across_a_crash_gets_the_answer_of_the_first() {
 }
 
 #[test]
-fn rule_8_a_second_request_of_one_number_is_not_done_again() {
+fn invariant_8_duplicate_request_is_not_executed_twice() {
     simulate(3, |world| async move {
         world.bfs.set_faults(slow());
         let client = world.session(1).await;
-        let body = client.request(client.number(), mkdir("/d"));
-        let ask = || world.ask(Kind::Namespace, client.home(), body.clone());
-        let (first, second) = join(ask(), ask()).await;
+        let body = client.request(client.next_sequence(), mkdir("/d"));
+        let send = || world.call(Kind::Namespace, client.home(), body.clone());
+        let (first, second) = join(send(), send()).await;
         let first = first.expect("created");
         assert_eq!(second.expect("the same reply"), first);
-        assert_eq!(ask().await.expect("later, too"), first);
+        assert_eq!(send().await.expect("later, too"), first);
         // A retry of a failed request gets the same error.
-        let missing = client.request(client.number(), rename("/x", "/y"));
-        let ask = || world.ask(Kind::Namespace, client.home(), missing.clone());
-        assert_eq!(ask().await.expect_err("no such file").errno, libc::ENOENT);
+        let missing = client.request(client.next_sequence(), rename("/x", "/y"));
+        let send = || world.call(Kind::Namespace, client.home(), missing.clone());
+        assert_eq!(send().await.expect_err("no such file").errno, libc::ENOENT);
         let again = client.op(mkdir("/d")).await.expect_err("a new request");
         assert_eq!(again.errno, libc::EEXIST);
     });
 }
 
 #[test]
-fn rule_8_after_an_io_error_what_was_there_before_is_not_taken_for_our_own_work() {
+fn invariant_8_create_of_an_existing_name_fails_despite_io_errors() {
     for seed in 0..SEEDS {
         simulate(seed, |world| async move {
             let client = world.session(1).await;
@@ -97,7 +96,7 @@ fn rule_8_after_an_io_error_what_was_there_before_is_not_taken_for_our_own_work(
 }
 
 #[test]
-fn rule_8_what_another_has_just_made_is_not_ours_where_a_look_missed_it_and_the_call_failed() {
+fn invariant_8_second_mkdir_fails_despite_missed_lookups_and_io_errors() {
     for seed in 0..600 {
         simulate(seed, |world| async move {
             let (first, second) = (world.session(1).await, world.session(2).await);
@@ -111,32 +110,32 @@ fn rule_8_what_another_has_just_made_is_not_ours_where_a_look_missed_it_and_the_
 }
 
 #[test]
-fn rule_8_a_failure_is_answered_as_it_was_also_when_it_would_succeed_now() {
+fn invariant_8_retry_gets_the_original_error_even_if_it_would_succeed() {
     simulate(11, |world| async move {
         let client = world.session(1).await;
         client.op(mkdir("/d")).await.expect("mkdir");
-        let mkdir_again = client.request(client.number(), mkdir("/d"));
-        let unlink = client.request(client.number(), NamespaceOp::Unlink(at("/f")));
-        let ask = |body: &Vec<u8>| world.ask(Kind::Namespace, client.home(), body.clone());
-        assert_eq!(ask(&mkdir_again).await.expect_err("exists").errno, libc::EEXIST);
-        assert_eq!(ask(&unlink).await.expect_err("does not exist").errno, libc::ENOENT);
+        let mkdir_again = client.request(client.next_sequence(), mkdir("/d"));
+        let unlink = client.request(client.next_sequence(), NamespaceOp::Unlink(at("/f")));
+        let send = |body: &Vec<u8>| world.call(Kind::Namespace, client.home(), body.clone());
+        assert_eq!(send(&mkdir_again).await.expect_err("exists").errno, libc::EEXIST);
+        assert_eq!(send(&unlink).await.expect_err("does not exist").errno, libc::ENOENT);
         client.op(NamespaceOp::Rmdir(at("/d"))).await.expect("rmdir");
         client.open("/f", NEW).await.expect("create");
-        assert_eq!(ask(&mkdir_again).await.expect_err("late").errno, libc::EEXIST);
-        assert_eq!(ask(&unlink).await.expect_err("late").errno, libc::ENOENT);
+        assert_eq!(send(&mkdir_again).await.expect_err("late").errno, libc::EEXIST);
+        assert_eq!(send(&unlink).await.expect_err("late").errno, libc::ENOENT);
         assert!(world.bfs.files().contains_key(&b"/f"[..]));
     });
 }
 
 #[test]
-fn rule_8_a_file_that_was_made_answered_and_removed_is_not_made_again() {
+fn invariant_8_recovery_does_not_recreate_a_removed_file() {
     for flags in [NEW, libc::O_CREAT | libc::O_RDWR] {
         simulate(12, |world| async move {
             let client = world.session(1).await;
             client.open("/f", flags).await.expect("create");
             // The create's result is not durable yet, and its client does not retry.
             world.kill();
-            world.bfs.outside_remove(b"/f").expect("the file exists");
+            world.bfs.external_remove(b"/f").expect("the file exists");
             world.start().await;
             world.rt.sleep(Duration::from_secs(5)).await;
             assert!(world.bfs.files().is_empty(), "the file has reappeared");
@@ -145,21 +144,21 @@ fn rule_8_a_file_that_was_made_answered_and_removed_is_not_made_again() {
 }
 
 #[test]
-fn rule_8_a_client_that_asks_again_after_a_crash_gets_the_file_that_was_made_for_it() {
+fn invariant_8_create_retried_after_a_crash_returns_an_open_file() {
     for (flags, removed) in [(NEW, false), (NEW, true), (libc::O_CREAT | libc::O_RDWR, true)] {
         simulate(13, |world| async move {
             let client = world.session(1).await;
-            let create = client.request(client.number(), open("/f", flags));
-            world.ask(Kind::Namespace, client.home(), create.clone()).await.expect("create");
+            let create = client.request(client.next_sequence(), open("/f", flags));
+            world.call(Kind::Namespace, client.home(), create.clone()).await.expect("create");
             world.kill();
             if removed {
-                world.bfs.outside_remove(b"/f").expect("the file exists");
+                world.bfs.external_remove(b"/f").expect("the file exists");
             }
             world.start().await;
             // By then, in-doubt operations that no client has retried are resolved.
             world.rt.sleep(Duration::from_secs(5)).await;
-            let answer = world.ask(Kind::Namespace, client.home(), create).await.expect("again");
-            let reply: NamespaceReply = decode(&answer).expect("a reply");
+            let body = world.call(Kind::Namespace, client.home(), create).await.expect("again");
+            let reply: NamespaceReply = decode(&body).expect("a reply");
             let fid = Capability::from(&reply.file.expect("open").capability).fid;
             assert!(world.file(fid).await.open);
             assert!(world.bfs.files().contains_key(&b"/f"[..]));
@@ -168,7 +167,7 @@ fn rule_8_a_client_that_asks_again_after_a_crash_gets_the_file_that_was_made_for
 }
 
 #[test]
-fn a_file_that_a_new_process_has_not_heard_of_is_opened_again_whatever_its_name_is() {
+fn file_unknown_after_a_restart_is_reopened_by_handle() {
     simulate(14, |world| async move {
         let client = world.session(1).await;
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
@@ -178,9 +177,9 @@ fn a_file_that_a_new_process_has_not_heard_of_is_opened_again_whatever_its_name_
         client.op(rename("/f", "/g")).await.expect("rename");
         let reopen = |rights: Rights| {
             let had = Capability { rights, ..Capability::from(&handle.capability) };
-            let binding = handle.binding.clone().expect("of an open");
-            let again = Some(OpenAgain { capability: (&had).into(), binding });
-            let op = OpOpen { path: "/f".into(), flags: libc::O_RDWR, mode: 0, again };
+            let binding = handle.bfs_handle.clone().expect("of an open");
+            let again = Some(Reopen { capability: (&had).into(), bfs_handle: binding });
+            let op = OpOpen { path: "/f".into(), flags: libc::O_RDWR, mode: 0, reopen: again };
             client.op(NamespaceOp::Open(op))
         };
         let refused = reopen(Rights::READ).await.expect_err("it was open for reading only");
@@ -193,7 +192,7 @@ fn a_file_that_a_new_process_has_not_heard_of_is_opened_again_whatever_its_name_
 }
 
 #[test]
-fn rule_10_a_creation_that_hangs_does_not_bring_a_removed_file_back() {
+fn invariant_10_hung_create_does_not_resurrect_an_unlinked_file() {
     for seed in 0..SEEDS {
         simulate(seed, |world| async move {
             let client = world.session(1).await;
@@ -217,7 +216,7 @@ fn rule_10_a_creation_that_hangs_does_not_bring_a_removed_file_back() {
 }
 
 #[test]
-fn rule_8_an_open_file_lives_on_until_its_last_close() {
+fn invariant_8_unlinked_file_survives_until_its_last_close() {
     simulate(4, |world| async move {
         let client = world.session(1).await;
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
@@ -228,7 +227,7 @@ fn rule_8_an_open_file_lives_on_until_its_last_close() {
         assert_eq!(world.file(fid).await.bytes.expect("counts").dirty, 5000);
         let lookup = client.op(NamespaceOp::Stat(at("/f"))).await.expect_err("no name");
         assert_eq!(lookup.errno, libc::ENOENT);
-        client.tell(fid, &handle, 0, Kind::FileClose).await.expect("close");
+        client.update_size(fid, &handle, 0, Kind::FileClose).await.expect("close");
         world.rt.sleep(Duration::from_secs(2)).await;
         assert!(!world.file(fid).await.known);
         assert_eq!(world.bfs.hidden_names(), Vec::<String>::new());
@@ -238,7 +237,7 @@ fn rule_8_an_open_file_lives_on_until_its_last_close() {
 }
 
 #[test]
-fn rule_8_an_open_ends_with_the_commit_of_its_last_bytes() {
+fn invariant_8_final_commit_closes_its_open() {
     simulate(4, |world| async move {
         let client = world.session(1).await;
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
@@ -248,7 +247,7 @@ fn rule_8_an_open_ends_with_the_commit_of_its_last_bytes() {
         client.commit_last(fid, &handle, 5000).await.expect("commit");
         let state = world.file(fid).await;
         assert_eq!((state.size, state.open), (5000, true), "the other open");
-        client.tell(fid, &other, 0, Kind::FileClose).await.expect("close");
+        client.update_size(fid, &other, 0, Kind::FileClose).await.expect("close");
         assert!(!world.file(fid).await.open);
         client.op(NamespaceOp::Unlink(at("/f"))).await.expect("unlink");
         world.rt.sleep(Duration::from_secs(2)).await;
@@ -258,7 +257,7 @@ fn rule_8_an_open_ends_with_the_commit_of_its_last_bytes() {
 }
 
 #[test]
-fn rule_8_the_last_commit_of_an_open_makes_the_name_durable_wherever_it_is() {
+fn invariant_8_final_commit_makes_the_name_durable_even_after_rename() {
     simulate(4, |world| async move {
         world.bfs.set_faults(slow());
         let client = world.session(1).await;
@@ -269,14 +268,14 @@ fn rule_8_the_last_commit_of_an_open_makes_the_name_durable_wherever_it_is() {
                 client.op(rename(path, to)).await.expect("rename");
             }
             client.commit_last(fid, &handle, 5000).await.expect("commit");
-            assert!(!world.bfs.has_loose_name(fid), "{path}");
+            assert!(!world.bfs.has_unflushed_name(fid), "{path}");
             assert!(!world.file(fid).await.open);
         }
     });
 }
 
 #[test]
-fn rule_8_a_name_is_flushed_while_the_file_is_written_and_its_error_comes_at_the_close() {
+fn invariant_8_name_is_flushed_early_and_errors_surface_at_close() {
     simulate(4, |world| async move {
         let client = world.session(1).await;
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
@@ -291,7 +290,7 @@ fn rule_8_a_name_is_flushed_while_the_file_is_written_and_its_error_comes_at_the
         // The new process does not know which names are durable.
         world.kill();
         world.start().await;
-        client.tell(fid, &handle, 0, Kind::FileSize).await.expect("reclaim");
+        client.update_size(fid, &handle, 0, Kind::FileSize).await.expect("reclaim");
         world.bfs.set_faults(BfsFaults { io_error_ppm: 1_000_000, ..BfsFaults::default() });
         client.commit_last(fid, &handle, 5000).await.expect("the data is committed");
         let state = world.file(fid).await;
@@ -301,7 +300,7 @@ fn rule_8_a_name_is_flushed_while_the_file_is_written_and_its_error_comes_at_the
 }
 
 #[test]
-fn rule_8_no_hidden_name_is_left_by_an_unlink_that_failed() {
+fn invariant_8_failed_unlink_leaves_no_hidden_link() {
     for seed in 0..SEEDS {
         simulate(seed, |world| async move {
             let client = world.session(1).await;
@@ -310,7 +309,7 @@ fn rule_8_no_hidden_name_is_left_by_an_unlink_that_failed() {
             world.bfs.set_faults(BfsFaults { io_error_ppm: 400_000, ..slow() });
             let unlinked = client.op(NamespaceOp::Unlink(at("/f"))).await;
             world.bfs.set_faults(BfsFaults::default());
-            client.tell(fid, &handle, 0, Kind::FileClose).await.expect("close");
+            client.update_size(fid, &handle, 0, Kind::FileClose).await.expect("close");
             world.rt.sleep(Duration::from_secs(2)).await;
             assert_eq!(world.bfs.hidden_names(), Vec::<String>::new(), "{seed}: {unlinked:?}");
             assert_eq!(world.bfs.files().is_empty(), unlinked.is_ok(), "{seed}: {unlinked:?}");
@@ -319,7 +318,7 @@ fn rule_8_no_hidden_name_is_left_by_an_unlink_that_failed() {
 }
 
 #[test]
-fn rule_8_no_hidden_name_is_left_where_the_last_close_overtakes_the_unlink() {
+fn invariant_8_close_racing_with_unlink_leaves_no_hidden_link() {
     for seed in 0..SEEDS {
         simulate(seed, |world| async move {
             let client = world.session(1).await;
@@ -327,7 +326,7 @@ fn rule_8_no_hidden_name_is_left_where_the_last_close_overtakes_the_unlink() {
             world.bfs.set_faults(slow());
             let close = async {
                 world.rt.sleep(Duration::from_micros(world.rt.random_below(900))).await;
-                client.tell(fid, &handle, 0, Kind::FileClose).await
+                client.update_size(fid, &handle, 0, Kind::FileClose).await
             };
             let (unlinked, closed) = join(client.op(NamespaceOp::Unlink(at("/f"))), close).await;
             unlinked.expect("unlink");
@@ -340,7 +339,7 @@ fn rule_8_no_hidden_name_is_left_where_the_last_close_overtakes_the_unlink() {
 }
 
 #[test]
-fn rule_8_an_open_file_lives_on_also_where_two_clients_remove_its_name_at_once() {
+fn invariant_8_open_file_survives_two_concurrent_unlinks() {
     for seed in 0..SEEDS {
         simulate(seed, |world| async move {
             let (client, other) = (world.session(1).await, world.session(2).await);
@@ -351,7 +350,7 @@ fn rule_8_an_open_file_lives_on_also_where_two_clients_remove_its_name_at_once()
             assert!(first.is_ok() || second.is_ok(), "seed {seed}");
             world.rt.sleep(Duration::from_secs(2)).await;
             assert_eq!(world.bfs.hidden_names().len(), 1, "seed {seed}: {first:?}, {second:?}");
-            client.tell(fid, &handle, 0, Kind::FileClose).await.expect("close");
+            client.update_size(fid, &handle, 0, Kind::FileClose).await.expect("close");
             world.rt.sleep(Duration::from_secs(5)).await;
             assert_eq!(world.bfs.hidden_names(), Vec::<String>::new(), "seed {seed}");
             assert!(!world.file(fid).await.known, "seed {seed}");
@@ -360,25 +359,25 @@ fn rule_8_an_open_file_lives_on_also_where_two_clients_remove_its_name_at_once()
 }
 
 #[test]
-fn rule_8_data_of_a_removed_file_goes_only_when_no_power_cut_can_bring_its_name_back() {
+fn invariant_8_data_is_dropped_only_after_the_unlink_is_durable() {
     for seed in 0..SEEDS {
         simulate(seed, |world| async move {
             let client = world.session(1).await;
             let (fid, handle) = client.open("/f", NEW).await.expect("create");
             client.write(fid, &handle, 100).await.expect("write");
-            client.tell(fid, &handle, 100, Kind::FileClose).await.expect("close");
+            client.update_size(fid, &handle, 100, Kind::FileClose).await.expect("close");
             world.bfs.set_faults(slow());
             client.op(NamespaceOp::Unlink(at("/f"))).await.expect("unlink");
             while world.file(fid).await.known {
                 world.rt.sleep(Duration::from_micros(50)).await;
             }
-            assert!(!world.bfs.has_loose_removal(fid), "seed {seed}");
+            assert!(!world.bfs.has_unflushed_unlink(fid), "seed {seed}");
         });
     }
 }
 
 #[test]
-fn rule_8_after_a_restart_a_file_counts_as_open_until_the_grace_ends() {
+fn invariant_8_files_count_as_open_during_the_restart_grace_period() {
     simulate(5, |world| async move {
         let client = world.session(1).await;
         let (kept, kept_handle) = client.open("/kept", NEW).await.expect("create");
@@ -391,7 +390,7 @@ fn rule_8_after_a_restart_a_file_counts_as_open_until_the_grace_ends() {
         client.op(NamespaceOp::Unlink(at("/kept"))).await.expect("unlink");
         client.op(NamespaceOp::Unlink(at("/lost"))).await.expect("unlink");
         // The client reclaims one open, but not the other.
-        client.tell(kept, &kept_handle, 100, Kind::FileSize).await.expect("reclaim");
+        client.update_size(kept, &kept_handle, 100, Kind::FileSize).await.expect("reclaim");
         world.rt.sleep(Duration::from_secs(5)).await;
         assert!(world.file(lost).await.known, "the grace period is not over");
         world.rt.sleep(Duration::from_secs(10)).await;
@@ -401,13 +400,13 @@ fn rule_8_after_a_restart_a_file_counts_as_open_until_the_grace_ends() {
 }
 
 #[test]
-fn rule_8_data_goes_only_when_the_backing_file_system_has_removed_the_last_name() {
+fn invariant_8_data_is_dropped_only_after_the_bfs_unlink_succeeds() {
     simulate(6, |world| async move {
         let mut client = world.session(1).await;
         client.op(mkdir("/d")).await.expect("mkdir");
         let (fid, handle) = client.open("/d/f", NEW).await.expect("create");
         client.write(fid, &handle, 100).await.expect("write");
-        client.tell(fid, &handle, 0, Kind::FileClose).await.expect("close");
+        client.update_size(fid, &handle, 0, Kind::FileClose).await.expect("close");
         client.uid = 8;
         let refused = client.op(NamespaceOp::Unlink(at("/d/f"))).await.expect_err("not the owner");
         assert_eq!(refused.errno, libc::EACCES);
@@ -421,7 +420,7 @@ fn rule_8_data_goes_only_when_the_backing_file_system_has_removed_the_last_name(
 }
 
 #[test]
-fn rule_8_a_dead_sessions_file_gets_the_size_of_its_highest_byte() {
+fn invariant_8_session_expiry_extends_the_size_to_the_committed_data() {
     simulate(7, |world| async move {
         let client = world.session(1).await;
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
@@ -436,7 +435,7 @@ fn rule_8_a_dead_sessions_file_gets_the_size_of_its_highest_byte() {
 }
 
 #[test]
-fn rule_7_a_truncate_is_finished_after_a_crash_at_any_moment() {
+fn invariant_7_truncate_completes_after_a_crash_at_any_point() {
     for seed in 0..SEEDS {
         simulate(seed, |world| async move {
             world.bfs.set_faults(slow());
@@ -447,10 +446,10 @@ fn rule_7_a_truncate_is_finished_after_a_crash_at_any_moment() {
                 capability: handle.capability.clone(),
                 size: 1000,
                 session: client.session.0,
-                sequence: client.number(),
+                sequence: client.next_sequence(),
             });
-            let ask = || world.ask(Kind::FileTruncate, home(fid), truncate.clone());
-            let (result, ()) = join(ask(), crash_soon(&world, 20_000)).await;
+            let send = || world.call(Kind::FileTruncate, home(fid), truncate.clone());
+            let (result, ()) = join(send(), crash_soon(&world, 20_000)).await;
             result.expect("truncated");
             let state = world.file(fid).await;
             assert_eq!((state.size, state.truncating), (1000, false), "seed {seed}");
@@ -463,9 +462,12 @@ fn rule_7_a_truncate_is_finished_after_a_crash_at_any_moment() {
             assert_eq!(old.kind(), Code::OldTruncateEpoch);
             let fresh = bb_proto::meta::FileHandle { epoch: state.epoch, ..handle.clone() };
             client.write(fid, &fresh, 4000).await.expect("write");
-            ask().await.expect("the retry succeeds");
+            send().await.expect("the retry succeeds");
             assert_eq!(world.file(fid).await.size, 4000, "seed {seed}");
-            client.tell(fid, &handle, 9000, Kind::FileSize).await.expect("stale size update");
+            client
+                .update_size(fid, &handle, 9000, Kind::FileSize)
+                .await
+                .expect("stale size update");
             assert_eq!(
                 world.file(fid).await.size,
                 4000,
@@ -476,7 +478,7 @@ fn rule_7_a_truncate_is_finished_after_a_crash_at_any_moment() {
 }
 
 #[test]
-fn rule_10_a_truncate_that_hangs_is_not_overtaken_by_the_next_process() {
+fn invariant_10_new_process_waits_for_a_hung_truncate() {
     simulate(8, |world| async move {
         let client = world.session(1).await;
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
@@ -485,11 +487,11 @@ fn rule_10_a_truncate_that_hangs_is_not_overtaken_by_the_next_process() {
             capability: handle.capability.clone(),
             size: 1000,
             session: client.session.0,
-            sequence: client.number(),
+            sequence: client.next_sequence(),
         });
         let hang = Duration::from_secs(20);
         let faults = BfsFaults { hang_ppm: 1_000_000, hang_max: hang, ..BfsFaults::default() };
-        let ask = || world.ask_once(Kind::FileTruncate, home(fid), truncate.clone());
+        let send = || world.call_once(Kind::FileTruncate, home(fid), truncate.clone());
         let crash = async {
             // Let the preceding check succeed, so that the truncate itself hangs.
             while !world.file(fid).await.truncating {}
@@ -501,25 +503,25 @@ fn rule_10_a_truncate_that_hangs_is_not_overtaken_by_the_next_process() {
             world.bfs.set_faults(BfsFaults::default());
             world.start().await;
         };
-        let (first, ()) = join(ask(), crash).await;
+        let (first, ()) = join(send(), crash).await;
         assert_eq!(first.expect_err("died").kind(), Code::Busy);
-        let late = world.bfs.counts().finished_after_death;
-        let second = ask().await.expect_err("not fenced yet");
+        let late = world.bfs.counts().completed_after_kill;
+        let second = send().await.expect_err("not fenced yet");
         assert_eq!((second.kind(), late), (Code::Busy, 0));
         world.rt.sleep(hang * 2).await;
-        ask().await.expect("fenced now");
-        assert_eq!(world.bfs.counts().finished_after_death, 1);
+        send().await.expect("fenced now");
+        assert_eq!(world.bfs.counts().completed_after_kill, 1);
         assert_eq!(world.file(fid).await.size, 1000);
     });
 }
 
 #[test]
-fn rule_11_an_unmounted_file_system_drops_nothing_and_finds_nothing() {
+fn invariant_11_unmounted_bfs_fails_requests_and_drops_no_data() {
     simulate(9, |world| async move {
         let client = world.session(1).await;
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
         client.write(fid, &handle, 100).await.expect("write");
-        client.tell(fid, &handle, 0, Kind::FileClose).await.expect("close");
+        client.update_size(fid, &handle, 0, Kind::FileClose).await.expect("close");
         let binding = world.file(fid).await.binding.expect("known");
         // The new process does not know that the name is durable.
         world.kill();
@@ -538,10 +540,10 @@ fn rule_11_an_unmounted_file_system_drops_nothing_and_finds_nothing() {
             open_id: 0,
             mtime_ns: 0,
         });
-        let refused = world.ask_once(Kind::FileSize, home(fid), fsync).await;
+        let refused = world.call_once(Kind::FileSize, home(fid), fsync).await;
         assert_eq!(refused.expect_err("unmounted").kind(), Code::BfsUnavailable);
-        let drop_it = encode(&FileDrop { fid: fid.into(), binding });
-        let refused = world.ask_as_server(Kind::FileDrop, home(fid), drop_it).await;
+        let drop_it = encode(&FileDrop { fid: fid.into(), bfs_handle: binding });
+        let refused = world.call_as_server(Kind::FileDrop, home(fid), drop_it).await;
         assert_eq!(refused.expect_err("unmounted").kind(), Code::BfsUnavailable);
         world.bfs.set_mounted(true);
         assert_eq!(world.file(fid).await.bytes.expect("counts").dirty, 100);
@@ -551,15 +553,15 @@ fn rule_11_an_unmounted_file_system_drops_nothing_and_finds_nothing() {
 }
 
 #[test]
-fn a_change_behind_our_back_is_a_conflict_for_dirty_data_and_a_new_start_for_none() {
+fn out_of_band_change_is_a_conflict_only_with_dirty_data() {
     simulate(10, |world| async move {
         let client = world.session(1).await;
         let (dirty, handle) = client.open("/dirty", NEW).await.expect("create");
         client.write(dirty, &handle, 100).await.expect("write");
         let (none, _) = client.open("/none", NEW).await.expect("create");
         world.rt.sleep(Duration::from_secs(1)).await;
-        world.bfs.outside_write(b"/dirty", b"an outside edit").expect("out-of-band change");
-        world.bfs.outside_write(b"/none", b"an outside edit").expect("out-of-band change");
+        world.bfs.external_write(b"/dirty", b"an outside edit").expect("out-of-band change");
+        world.bfs.external_write(b"/none", b"an outside edit").expect("out-of-band change");
         client.open("/dirty", libc::O_RDONLY).await.expect("open");
         client.open("/none", libc::O_RDONLY).await.expect("open");
         let state = world.file(dirty).await;
@@ -571,13 +573,13 @@ fn a_change_behind_our_back_is_a_conflict_for_dirty_data_and_a_new_start_for_non
 }
 
 #[test]
-fn a_file_made_again_behind_our_back_never_shows_old_fragments() {
+fn file_recreated_out_of_band_never_shows_old_fragments() {
     simulate(11, |world| async move {
         let client = world.session(1).await;
         let (old, handle) = client.open("/f", NEW).await.expect("create");
         client.write(old, &handle, 100).await.expect("write");
-        world.bfs.outside_remove(b"/f").expect("out-of-band change");
-        world.bfs.outside_write(b"/f", b"new").expect("out-of-band change");
+        world.bfs.external_remove(b"/f").expect("out-of-band change");
+        world.bfs.external_write(b"/f", b"new").expect("out-of-band change");
         let (new, handle) = client.open("/f", libc::O_RDWR).await.expect("open");
         assert_ne!(new, old);
         assert_eq!(handle.size, 3);
@@ -596,41 +598,39 @@ mod mutants {
     }
 
     #[test]
-    fn a_retry_that_is_done_twice() {
-        found(Mutant::RetryTwice, super::rule_8_a_second_request_of_one_number_is_not_done_again);
+    fn retry_executed_twice() {
+        found(Mutant::RetryTwice, super::invariant_8_duplicate_request_is_not_executed_twice);
     }
 
     #[test]
-    fn data_that_is_dropped_before_the_name() {
-        let test =
-            super::rule_8_data_goes_only_when_the_backing_file_system_has_removed_the_last_name;
+    fn data_dropped_before_the_unlink() {
+        let test = super::invariant_8_data_is_dropped_only_after_the_bfs_unlink_succeeds;
         found(Mutant::DropBeforeBfsAgreed, test);
     }
 
     #[test]
-    fn a_name_that_is_forgotten() {
-        let test = super::rule_8_the_last_commit_of_an_open_makes_the_name_durable_wherever_it_is;
+    fn name_not_made_durable() {
+        let test = super::invariant_8_final_commit_makes_the_name_durable_even_after_rename;
         found(Mutant::ForgetName, test);
     }
 
     #[test]
-    fn a_size_raise_of_an_old_epoch() {
+    fn size_update_from_an_old_epoch() {
         found(
             Mutant::OldSizeRaise,
-            super::rule_7_a_truncate_is_finished_after_a_crash_at_any_moment,
+            super::invariant_7_truncate_completes_after_a_crash_at_any_point,
         );
     }
 
     #[test]
-    fn a_guard_that_is_not_compared() {
-        let test =
-            super::a_change_behind_our_back_is_a_conflict_for_dirty_data_and_a_new_start_for_none;
+    fn bfs_stamp_not_compared() {
+        let test = super::out_of_band_change_is_a_conflict_only_with_dirty_data;
         found(Mutant::IgnoreGuard, test);
     }
 
     #[test]
-    fn an_unmounted_file_system_that_is_trusted() {
-        let test = super::rule_11_an_unmounted_file_system_drops_nothing_and_finds_nothing;
+    fn unmounted_bfs_trusted() {
+        let test = super::invariant_11_unmounted_bfs_fails_requests_and_drops_no_data;
         found(Mutant::TrustUnmounted, test);
     }
 }

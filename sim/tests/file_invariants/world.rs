@@ -11,7 +11,7 @@ use bb_cluster::{ClusterMap, DeviceEntry, NodeEntry, PartitionEntry};
 use bb_commitlog::Pace;
 use bb_proto::meta::{
     Credentials, FileHandle, FileRegions, FileSize, FileStat, FileState, Namespace, NamespaceOp,
-    NamespaceReply, OpMode, OpOpen, OpPath, OpTwo, RegionOperation, RegionOperationReply,
+    NamespaceReply, OpMode, OpOpen, OpPath, OpRename, RegionOperation, RegionOperationReply,
     SessionOpen, SessionOpenReply, decode, encode,
 };
 use bb_proto::{
@@ -21,7 +21,7 @@ use bb_proto::{
 };
 use bb_runtime::{BufPool, Executor, Rt};
 use bb_server::context::Shared;
-use bb_server::files::{FileService, Parts};
+use bb_server::files::{FileContext, FileService};
 use bb_server::namespace::{Namespace as _, SessionService, WriteThrough};
 use bb_server::partition::host::{HostConfig, HostEnv, PartitionHost};
 use bb_server::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation};
@@ -30,8 +30,8 @@ use bb_server::partition::{Mutation, PartitionReplay};
 use bb_server::process_id::ProcessId;
 use bb_sim::bfs::{SimBfs, SimProcess};
 use bb_transport::{
-    Address, Answer, CallError, CallFuture, Caller, Incoming, Outgoing, Peer, Response, Role,
-    Vitals,
+    Address, CallError, CallFuture, CallReply, Caller, Incoming, LoadReport, Outgoing, Peer,
+    Response, Role,
 };
 
 pub const PARTITIONS: u32 = 4;
@@ -104,13 +104,13 @@ pub struct World {
     /// The number of trailing records that no caller waits for.
     unawaited: Rc<Cell<usize>>,
     incarnation: Cell<u64>,
-    life: RefCell<Option<Rc<Life>>>,
+    server: RefCell<Option<Rc<ServerProcess>>>,
     pool: BufPool,
     pub grace: Cell<Duration>,
 }
 
 /// One incarnation of the server.
-struct Life {
+struct ServerProcess {
     domain: Rt,
     process: Rc<SimProcess>,
     host: Rc<PartitionHost>,
@@ -118,27 +118,29 @@ struct Life {
     sessions: Rc<SessionService>,
 }
 
-struct ToWorld(std::rc::Weak<World>);
+struct LoopbackCaller(std::rc::Weak<World>);
 
-impl Caller for ToWorld {
+impl Caller for LoopbackCaller {
     fn call(&self, _: &Address, request: Outgoing) -> CallFuture {
         let world = self.0.upgrade().expect("the world outlives its servers");
         Box::pin(async move {
             let Outgoing { kind, target, body, .. } = request;
             world.rt.sleep(Duration::from_micros(1 + world.rt.random_below(20))).await;
-            let life = world.life.borrow().clone();
-            let life = life.ok_or(CallError::Disconnected { maybe_sent: false })?;
-            match life.handle(Role::Server, kind, PartitionId(target), body).await {
-                Ok(response) => {
-                    Ok(Answer { body: response.body, payload: None, vitals: Vitals::default() })
-                }
-                Err(failure) => Err(CallError::Refused(failure, Vitals::default())),
+            let server = world.server.borrow().clone();
+            let server = server.ok_or(CallError::Disconnected { maybe_sent: false })?;
+            match server.handle(Role::Server, kind, PartitionId(target), body).await {
+                Ok(response) => Ok(CallReply {
+                    body: response.body,
+                    payload: None,
+                    vitals: LoadReport::default(),
+                }),
+                Err(failure) => Err(CallError::Refused(failure, LoadReport::default())),
             }
         })
     }
 }
 
-impl Life {
+impl ServerProcess {
     async fn handle(
         &self,
         role: Role,
@@ -167,8 +169,9 @@ impl Life {
             | Kind::FileTruncate
             | Kind::FileDrop => self.files.clone().handle(partition, request).await,
             Kind::RegionOperation => {
-                let ask: RegionOperation = decode(&request.body)?;
-                let id = RegionId { fid: ask.fid.into(), region: RegionIndex(ask.region) };
+                let operation: RegionOperation = decode(&request.body)?;
+                let id =
+                    RegionId { fid: operation.fid.into(), region: RegionIndex(operation.region) };
                 let range = Range { start: 0, end: u64::MAX };
                 let purge = RegionMutation::Purge { id, range, mode: PurgeMode::Clean };
                 partition.submit(ServiceClass::Client, Mutation::Region(purge)).await?;
@@ -224,7 +227,7 @@ pub fn simulate<F: Future>(seed: u64, test: impl FnOnce(Rc<World>) -> F) -> F::O
         records: Records::default(),
         unawaited: Rc::default(),
         incarnation: Cell::new(0),
-        life: RefCell::default(),
+        server: RefCell::default(),
         pool: BufPool::new(4 << 20, false).expect("pool"),
         grace: Cell::new(Duration::ZERO),
     });
@@ -244,11 +247,11 @@ impl World {
         let domain = self.rt.new_domain();
         let process = self.bfs.process();
         let bfs: Rc<dyn bb_server::bfs::Bfs> = process.clone();
-        bfs.hold(ProcessId::new(1, incarnation.0)).await.expect("lock");
+        bfs.hold_lock(ProcessId::new(1, incarnation.0)).await.expect("lock");
         let address = Address::from("n1");
         let shared =
             Rc::new(Shared::new(&domain, NodeId(1), address, incarnation, map(), Tick(TICK)));
-        let caller: Rc<dyn Caller> = Rc::new(ToWorld(Rc::downgrade(self)));
+        let caller: Rc<dyn Caller> = Rc::new(LoopbackCaller(Rc::downgrade(self)));
         let mut replay = PartitionReplay::new();
         for (partition, record) in self.records.borrow().iter() {
             replay.record(*partition, record).expect("replay");
@@ -265,28 +268,28 @@ impl World {
             shared: shared.clone(),
         };
         let host = PartitionHost::new(env, &journal, HostConfig::default(), replay.finish());
-        let parts = Parts { rt: domain.clone(), caller, bfs, shared };
+        let parts = FileContext { rt: domain.clone(), caller, bfs, shared };
         let files = FileService::new(parts.clone(), self.grace.get());
         let namespace = WriteThrough::new(parts.clone());
         let finder = host.clone();
         let find = Rc::new(move |id| finder.partition(id));
         let sessions = SessionService::new(parts, find, namespace.clone(), files.clone(), LEASE);
-        let life = Life { domain, process, host, files, sessions };
-        let partitions: Vec<_> = life.host.partitions().collect();
-        *self.life.borrow_mut() = Some(Rc::new(life));
-        let life = self.life.borrow().clone().expect("set above");
+        let server = ServerProcess { domain, process, host, files, sessions };
+        let partitions: Vec<_> = server.host.partitions().collect();
+        *self.server.borrow_mut() = Some(Rc::new(server));
+        let server = self.server.borrow().clone().expect("set above");
         for partition in &partitions {
-            life.files.resume(partition);
+            server.files.resume(partition);
             namespace.clone().resume(partition);
         }
-        drop(life.domain.spawn(life.sessions.clone().expire(move || partitions.clone())));
+        drop(server.domain.spawn(server.sessions.clone().expire(move || partitions.clone())));
     }
 
     /// Kills the server immediately.
     pub fn kill(&self) {
-        if let Some(life) = self.life.borrow_mut().take() {
-            life.process.kill();
-            self.rt.kill(life.domain.domain());
+        if let Some(server) = self.server.borrow_mut().take() {
+            server.process.kill();
+            self.rt.kill(server.domain.domain());
             let mut records = self.records.borrow_mut();
             let kept = records.len() - self.unawaited.take();
             records.truncate(kept);
@@ -294,14 +297,14 @@ impl World {
     }
 
     /// Sends a request as a client does, retrying while the server is busy or down.
-    pub async fn ask(
+    pub async fn call(
         &self,
         kind: Kind,
         to: PartitionId,
         body: Vec<u8>,
     ) -> Result<Vec<u8>, Failure> {
         loop {
-            match self.ask_once(kind, to, body.clone()).await {
+            match self.call_once(kind, to, body.clone()).await {
                 Err(failure) if failure.kind() == Code::Busy => {
                     self.rt.sleep(Duration::from_millis(5)).await;
                 }
@@ -311,41 +314,41 @@ impl World {
     }
 
     /// Sends a request once. Fails with `Busy` if the server is down or dies meanwhile.
-    pub async fn ask_once(
+    pub async fn call_once(
         &self,
         kind: Kind,
         to: PartitionId,
         body: Vec<u8>,
     ) -> Result<Vec<u8>, Failure> {
         let gone = || Failure::new(Code::Busy, "no server");
-        let life = self.life.borrow().clone().ok_or_else(gone)?;
-        let domain = life.domain.clone();
-        let answer = domain.spawn(async move { life.handle(Role::Client, kind, to, body).await });
-        answer.await.map_err(|_| gone())?.map(|response| response.body)
+        let server = self.server.borrow().clone().ok_or_else(gone)?;
+        let domain = server.domain.clone();
+        let reply = domain.spawn(async move { server.handle(Role::Client, kind, to, body).await });
+        reply.await.map_err(|_| gone())?.map(|response| response.body)
     }
 
     /// Sends a request once, in the role of a server.
-    pub async fn ask_as_server(
+    pub async fn call_as_server(
         &self,
         kind: Kind,
         to: PartitionId,
         body: Vec<u8>,
     ) -> Result<Vec<u8>, Failure> {
-        let life = self.life.borrow().clone().expect("alive");
-        life.handle(Role::Server, kind, to, body).await.map(|response| response.body)
+        let server = self.server.borrow().clone().expect("alive");
+        server.handle(Role::Server, kind, to, body).await.map(|response| response.body)
     }
 
     pub async fn session(&self, key: u8) -> Client<'_> {
         let open =
             SessionOpen { key: vec![key; 16], host: "h".into(), pid: 1, job: 0, owner: None };
-        let body = self.ask(Kind::SessionOpen, PartitionId(0), encode(&open)).await.expect("open");
+        let body = self.call(Kind::SessionOpen, PartitionId(0), encode(&open)).await.expect("open");
         let reply: SessionOpenReply = decode(&body).expect("reply");
         Client { world: self, session: SessionId(reply.session), next: Cell::new(1), uid: 7 }
     }
 
     pub async fn file(&self, fid: Fid) -> FileState {
         let stat = FileStat { fid: fid.into(), counts: true, truncates_after: None };
-        let body = self.ask(Kind::FileStat, home(fid), encode(&stat)).await.expect("stat");
+        let body = self.call(Kind::FileStat, home(fid), encode(&stat)).await.expect("stat");
         decode(&body).expect("state")
     }
 }
@@ -364,7 +367,7 @@ pub struct Client<'a> {
 }
 
 impl Client<'_> {
-    pub fn number(&self) -> u64 {
+    pub fn next_sequence(&self) -> u64 {
         self.next.replace(self.next.get() + 1)
     }
 
@@ -376,7 +379,7 @@ impl Client<'_> {
             sequence,
             credentials,
             // Retries resend the same bytes, so mark every request as a possible retry.
-            again: true,
+            is_retry: true,
             op: Some(op),
             ..Namespace::default()
         })
@@ -388,8 +391,8 @@ impl Client<'_> {
 
     /// Runs one operation, retrying with the same sequence number until it gets a reply.
     pub async fn op(&self, op: NamespaceOp) -> Result<NamespaceReply, Failure> {
-        let body = self.request(self.number(), op);
-        decode(&self.world.ask(Kind::Namespace, self.home(), body).await?)
+        let body = self.request(self.next_sequence(), op);
+        decode(&self.world.call(Kind::Namespace, self.home(), body).await?)
     }
 
     pub async fn open(&self, path: &str, flags: i32) -> Result<(Fid, FileHandle), Failure> {
@@ -400,13 +403,13 @@ impl Client<'_> {
     /// Commits `len` bytes at the start of a file and updates its size.
     pub async fn write(&self, fid: Fid, handle: &FileHandle, len: u32) -> Result<(), Failure> {
         let regions = FileRegions { capability: handle.capability.clone(), run: 0, regions: 1024 };
-        self.world.ask(Kind::FileRegions, home(fid), encode(&regions)).await?;
+        self.world.call(Kind::FileRegions, home(fid), encode(&regions)).await?;
         self.commit(fid, handle, len).await?;
-        self.tell(fid, handle, u64::from(len), Kind::FileSize).await.map(drop)
+        self.update_size(fid, handle, u64::from(len), Kind::FileSize).await.map(drop)
     }
 
     pub async fn commit(&self, fid: Fid, handle: &FileHandle, len: u32) -> Result<(), Failure> {
-        self.commit_and(fid, handle, len, 0, 0).await
+        self.commit_with(fid, handle, len, 0, 0).await
     }
 
     /// Commits the last data of an open, and closes it in the same request.
@@ -416,10 +419,10 @@ impl Client<'_> {
         handle: &FileHandle,
         len: u32,
     ) -> Result<(), Failure> {
-        self.commit_and(fid, handle, len, u64::from(len), handle.open_id).await
+        self.commit_with(fid, handle, len, u64::from(len), handle.open_id).await
     }
 
-    async fn commit_and(
+    async fn commit_with(
         &self,
         fid: Fid,
         handle: &FileHandle,
@@ -427,7 +430,7 @@ impl Client<'_> {
         size_raise: u64,
         closes: u64,
     ) -> Result<(), Failure> {
-        let sequence = u32::try_from(self.number()).expect("few");
+        let sequence = u32::try_from(self.next_sequence()).expect("few");
         let pg = PgId { slot: Tick(1000), session: self.session, sequence, home: home(fid) };
         let members = (0..3).map(|d| Member { device: DeviceId(d), crc: 0 }).collect();
         let body = PgBody::Blocks {
@@ -450,17 +453,17 @@ impl Client<'_> {
             participants: Vec::new(),
             fragments: vec![Fragment { offset: 0, pg_offset: 0, len }],
         };
-        self.world.ask(Kind::Commit, home(fid), commit.encode()).await.map(drop)
+        self.world.call(Kind::Commit, home(fid), commit.encode()).await.map(drop)
     }
 
-    pub async fn tell(
+    pub async fn update_size(
         &self,
         fid: Fid,
         handle: &FileHandle,
         size: u64,
         kind: Kind,
     ) -> Result<FileState, Failure> {
-        let ask = FileSize {
+        let request = FileSize {
             capability: handle.capability.clone(),
             epoch: handle.epoch,
             size,
@@ -469,12 +472,12 @@ impl Client<'_> {
             open_id: handle.open_id,
             mtime_ns: 0,
         };
-        decode(&self.world.ask(kind, home(fid), encode(&ask)).await?)
+        decode(&self.world.call(kind, home(fid), encode(&request)).await?)
     }
 }
 
 pub fn open(path: &str, flags: i32) -> NamespaceOp {
-    NamespaceOp::Open(OpOpen { path: path.into(), flags, mode: 0o644, again: None })
+    NamespaceOp::Open(OpOpen { path: path.into(), flags, mode: 0o644, reopen: None })
 }
 
 pub fn at(path: &str) -> OpPath {
@@ -486,5 +489,5 @@ pub fn mkdir(path: &str) -> NamespaceOp {
 }
 
 pub fn rename(from: &str, to: &str) -> NamespaceOp {
-    NamespaceOp::Rename(OpTwo { from: from.into(), to: to.into(), flags: 0 })
+    NamespaceOp::Rename(OpRename { from: from.into(), to: to.into(), flags: 0 })
 }

@@ -263,7 +263,7 @@ fn wait_for_namespaces(host: &Host<'_>, addresses: &[PciAddress]) -> Result<(), 
         if addresses.is_empty() || stable >= needed {
             return Ok(());
         }
-        host.kernel.pause(PROBE_INTERVAL);
+        host.kernel.sleep(PROBE_INTERVAL);
     }
     let dead = addresses.iter().zip(counts).filter(|(_, count)| count.is_none());
     let problems: Problems = dead

@@ -195,7 +195,7 @@ impl Kernel for Machine {
         Ok(())
     }
 
-    fn pause(&self, _: Duration) {}
+    fn sleep(&self, _: Duration) {}
 }
 
 impl Drop for Machine {

@@ -20,7 +20,7 @@ pub trait Kernel {
     /// Loads a module. The error is modprobe's message.
     fn load_module(&self, name: &str) -> Result<(), String>;
     /// Gives the kernel time to probe a device.
-    fn pause(&self, duration: Duration);
+    fn sleep(&self, duration: Duration);
 }
 
 /// The running kernel.
@@ -50,7 +50,7 @@ impl Kernel for Linux {
     }
 
     #[expect(clippy::disallowed_methods, reason = "waits for the real kernel")]
-    fn pause(&self, duration: Duration) {
+    fn sleep(&self, duration: Duration) {
         std::thread::sleep(duration);
     }
 }

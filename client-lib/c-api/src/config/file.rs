@@ -7,7 +7,7 @@ use crate::ffi_boundary::Errno;
 use crate::syscalls;
 
 /// The default configuration files, in search order.
-const USUAL: [&str; 2] = ["/etc/ddn/ime/ime.conf", "/etc/burstbay/bb.conf"];
+const DEFAULT_PATHS: [&str; 2] = ["/etc/ddn/ime/ime.conf", "/etc/burstbay/bb.conf"];
 
 /// Reads the given file, or else the first default file that exists. Returns its values and its
 /// path.
@@ -22,7 +22,7 @@ pub fn read(named: Option<&str>) -> Result<(FileValues, String), String> {
             Err(error) => Err(error),
         };
     }
-    for path in USUAL {
+    for path in DEFAULT_PATHS {
         if let Some(text) = contents(path)? {
             return values(path, &text);
         }
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mount_s_shell_fragment_is_understood() {
+    fn shell_fragment_is_parsed() {
         let text = "# BFSDIR=/no\nBFSDIR=/mnt/bfs # here\nexport MNTDIR='/ime mount'\nBFSDIRX=/x\n";
         assert_eq!(shell_value(text, "BFSDIR").as_deref(), Some("/mnt/bfs"));
         assert_eq!(shell_value(text, "MNTDIR").as_deref(), Some("/ime mount"));
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fragment_beside_the_file_fills_what_the_file_leaves_open() {
+    fn ime_fuse_conf_supplies_missing_mount_points() {
         let directory = std::env::temp_dir().join(format!("bb-fuse-{}", std::process::id()));
         std::fs::create_dir_all(&directory).expect("a directory");
         let path = directory.join("ime.conf");

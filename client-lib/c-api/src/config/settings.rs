@@ -7,7 +7,7 @@ use bb_erasure::Geometry;
 
 use super::Values;
 use super::definitions::{geometry, server_list};
-use crate::paths::Places;
+use crate::paths::MountPoints;
 
 /// The validated settings.
 #[derive(Clone, Debug)]
@@ -17,7 +17,7 @@ pub struct Settings {
     /// Network interfaces to use; empty for automatic selection.
     pub interfaces: Vec<InterfaceName>,
     /// The mount points that determine which paths belong to the buffer.
-    pub places: Places,
+    pub mounts: MountPoints,
     /// Timeout of the initial connection.
     pub init_timeout: Duration,
     /// Timeout of a call.
@@ -66,7 +66,7 @@ impl Settings {
             servers: server_list(text("servers")),
             interfaces: InterfaceName::parse_list(text("net_if"))
                 .map_err(|error| format!("net_if: {error}"))?,
-            places: Places::new(text("mount_point"), text("fuse_mount_point")),
+            mounts: MountPoints::new(text("mount_point"), text("fuse_mount_point")),
             init_timeout: seconds("init_timeout")?,
             command_timeout: seconds("command_timeout")?,
             request_timeout: Some(seconds("rpc_client_timeout")?).filter(|time| !time.is_zero()),
@@ -99,23 +99,23 @@ impl Settings {
 
     /// The client options for this process.
     pub fn options(&self) -> ClientOptions {
-        let usual = ClientOptions::default();
+        let defaults = ClientOptions::default();
         let job = if self.track_job { std::env::var("SLURM_JOB_ID").ok() } else { None };
         ClientOptions {
             host: host_name(),
             pid: std::process::id(),
             job: job.and_then(|id| id.trim().parse().ok()).unwrap_or(0),
-            credentials: crate::credentials::present(),
+            credentials: crate::credentials::current(),
             interfaces: self.interfaces.clone(),
             geometry: self.geometry,
             command_timeout: self.command_timeout,
             connect_timeout: Some(self.init_timeout),
             deterministic: self.deterministic,
-            request_timeout: self.request_timeout.unwrap_or(usual.request_timeout),
+            request_timeout: self.request_timeout.unwrap_or(defaults.request_timeout),
             write_back_bytes: self.write_bytes,
             read_cache_bytes: self.read_bytes,
-            read_ahead_bytes: if self.read_ahead { usual.read_ahead_bytes } else { 0 },
-            ..usual
+            read_ahead_bytes: if self.read_ahead { defaults.read_ahead_bytes } else { 0 },
+            ..defaults
         }
     }
 }
@@ -134,22 +134,22 @@ mod tests {
     use crate::config::gather;
 
     fn options(environment: &[(&str, &str)]) -> ClientOptions {
-        let said =
+        let lookup =
             |name: &str| environment.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
-        let (values, errors) = gather(said);
+        let (values, errors) = gather(lookup);
         assert_eq!(errors, Vec::<String>::new());
         Settings::from_values(&values).expect("good").options()
     }
 
     /// client-lib/tests/options.rs and cli/tests/native_api test the effect of each option.
     #[test]
-    fn variables_become_the_options_of_the_client() {
-        let usual = options(&[]);
-        assert_eq!(usual.deterministic, None);
+    fn environment_variables_map_to_client_options() {
+        let defaults = options(&[]);
+        assert_eq!(defaults.deterministic, None);
         let kind = |kind| options(&[("IM_CLIENT_DATA_PLACEMENT_TYPE", kind)]).deterministic;
         assert_eq!(kind("DETERMINISTIC"), Some(true));
         assert_eq!(kind("NONDETERMINISTIC"), Some(false));
-        assert!(usual.read_ahead_bytes > 0);
+        assert!(defaults.read_ahead_bytes > 0);
         assert_eq!(options(&[("IM_CLIENT_DISABLE_RA", "1")]).read_ahead_bytes, 0);
         let buffers = [("IM_CLIENT_RD_BUFFERS", "64"), ("IM_CLIENT_WR_BUFFERS", "128")];
         let buffers = options(&buffers);
@@ -158,6 +158,6 @@ mod tests {
         let times = options(&times);
         assert_eq!(times.command_timeout, Duration::from_secs(7));
         assert_eq!(times.request_timeout, Duration::from_secs(3));
-        assert_eq!(usual.request_timeout, ClientOptions::default().request_timeout);
+        assert_eq!(defaults.request_timeout, ClientOptions::default().request_timeout);
     }
 }

@@ -86,7 +86,7 @@ fn parse_ime(text: &str) -> Result<FileValues, String> {
                 continue;
             }
             if let Some((key, value)) = key_and_value(part) {
-                take(&sections, &key, value, &mut values);
+                store_setting(&sections, &key, value, &mut values);
             } else if !part.trim().is_empty() {
                 return Err(format!("line {}: '{}' is not KEY: VALUE;", number + 1, part.trim()));
             }
@@ -114,7 +114,7 @@ fn key_and_value(part: &str) -> Option<(String, &str)> {
 }
 
 /// Stores a client setting. Other keys belong to the servers and are ignored.
-fn take(sections: &[String], key: &str, value: &str, values: &mut FileValues) {
+fn store_setting(sections: &[String], key: &str, value: &str, values: &mut FileValues) {
     let section = sections.join(".");
     let full = if section.is_empty() { key.to_owned() } else { format!("{section}.{key}") };
     for definition in DEFINITIONS.iter().filter(|d| d.name != "config_file") {
@@ -145,7 +145,7 @@ server { device { path: /dev/nvme0n1; } threads: 4; }
 ";
 
     #[test]
-    fn the_old_syntax_is_read() {
+    fn ime_conf_syntax_is_parsed() {
         let values = parse(IME).expect("good");
         assert_eq!(values["mount_point"], "/fsmnt/bfs");
         assert_eq!(values["pgeom"], "8+2");
@@ -156,7 +156,7 @@ server { device { path: /dev/nvme0n1; } threads: 4; }
     }
 
     #[test]
-    fn toml_is_read_and_a_server_s_own_file_says_where_it_is() {
+    fn toml_is_parsed_and_server_config_supplies_addresses() {
         let values =
             parse("[client]\nservers = [\"a:1\", \"b:2\"]\nwr_buffers = 64\ndisable_ra = true\n")
                 .expect("good");
@@ -169,7 +169,7 @@ server { device { path: /dev/nvme0n1; } threads: 4; }
     }
 
     #[test]
-    fn what_is_neither_is_an_error_with_its_place() {
+    fn syntax_errors_report_their_location() {
         assert!(parse("ime_bfs {\n mount_point: /a;\n").expect_err("open").contains("ime_bfs"));
         assert!(parse("a: b;\n} \n").expect_err("closed").contains("line 2"));
         assert!(parse("nonsense;\n").expect_err("nothing").contains("line 1"));
@@ -178,7 +178,7 @@ server { device { path: /dev/nvme0n1; } threads: 4; }
 
     proptest::proptest! {
         #[test]
-        fn no_input_makes_it_panic(text in "[a-z{};:=#\"\n /]{0,200}") {
+        fn parser_never_panics(text in "[a-z{};:=#\"\n /]{0,200}") {
             let _ = parse(&text);
         }
     }

@@ -17,7 +17,7 @@ pub struct Disk {
     rt: Rt,
     items: RefCell<Vec<(u64, Item, bool)>>,
     next: Cell<u64>,
-    life: Cell<u64>,
+    incarnation: Cell<u64>,
     records_durable_at: Cell<Instant>,
     pub slow_us: Cell<u64>,
     pub appends: Cell<u64>,
@@ -30,7 +30,7 @@ impl Disk {
             rt: rt.clone(),
             items: RefCell::default(),
             next: Cell::new(0),
-            life: Cell::new(0),
+            incarnation: Cell::new(0),
             records_durable_at: Cell::new(Instant::ZERO),
             slow_us: Cell::new(200),
             appends: Cell::new(0),
@@ -58,7 +58,7 @@ impl Disk {
     /// Simulates a crash. Of the writes that were not durable, a prefix of the records may survive,
     /// and so may the checkpoint.
     pub fn crash(&self) {
-        self.life.set(self.life.get() + 1);
+        self.incarnation.set(self.incarnation.get() + 1);
         self.records_durable_at.set(Instant::ZERO);
         let mut lost = false;
         self.items.borrow_mut().retain_mut(|(_, item, durable)| {
@@ -101,18 +101,18 @@ impl Disk {
         self.items.borrow().iter().map(one).collect()
     }
 
-    fn later(self: &Rc<Self>, numbers: std::ops::Range<u64>, at: Instant) -> Durable {
-        let (tell, told) = futures_channel::oneshot::channel();
-        let (disk, life) = (self.clone(), self.life.get());
+    fn complete_at(self: &Rc<Self>, numbers: std::ops::Range<u64>, at: Instant) -> Durable {
+        let (sender, receiver) = futures_channel::oneshot::channel();
+        let (disk, life) = (self.clone(), self.incarnation.get());
         self.rt.spawn(async move {
             disk.rt.sleep_until(at).await;
-            if disk.life.get() == life {
+            if disk.incarnation.get() == life {
                 disk.made_durable(numbers);
-                let _ = tell.send(());
+                let _ = sender.send(());
             }
         });
         Box::pin(async move {
-            if told.await.is_err() {
+            if receiver.await.is_err() {
                 // The write belongs to an earlier incarnation, so it never completes.
                 std::future::pending::<()>().await;
             }
@@ -140,12 +140,12 @@ impl Store for DiskStore {
         }
         let at = (disk.rt.now() + disk.delay(1)).max(disk.records_durable_at.get());
         disk.records_durable_at.set(at);
-        disk.later(first..disk.next.get(), at)
+        disk.complete_at(first..disk.next.get(), at)
     }
 
     fn checkpoint(&self, snapshot: Vec<u8>) -> Durable {
         let disk = &self.0;
         let number = disk.push(Item::Checkpoint(snapshot));
-        disk.later(number..number + 1, disk.rt.now() + disk.delay(20))
+        disk.complete_at(number..number + 1, disk.rt.now() + disk.delay(20))
     }
 }

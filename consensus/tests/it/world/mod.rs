@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_consensus::{
-    Consensus, Machine, Net, Position, Recovered, Role, Settings, SnapshotRefused, VoterNumber,
+    Consensus, Machine, Net, Position, Recovered, Role, Settings, SnapshotRejected, VoterNumber,
 };
 use bb_runtime::{Executor, Rt};
 
@@ -17,41 +17,41 @@ pub use disk::{Disk, DiskStore};
 
 /// The oracle: the single command order that all state machines must agree on.
 #[derive(Default)]
-pub struct Truth {
+pub struct Oracle {
     pub history: Vec<u64>,
     seen: BTreeSet<u64>,
     pub acknowledged: usize,
     leaders: BTreeMap<u64, VoterNumber>,
-    pub broken: Option<String>,
+    pub violation: Option<String>,
 }
 
-impl Truth {
+impl Oracle {
     fn applied(&mut self, position: usize, id: u64) {
         match self.history.get(position) {
             Some(known) if *known == id => {}
             Some(known) => self
-                .complain(format!("conflicting commands at position {position}: {known} and {id}")),
+                .report(format!("conflicting commands at position {position}: {known} and {id}")),
             None if position > self.history.len() => {
-                self.complain(format!("a gap before {position}"));
+                self.report(format!("a gap before {position}"));
             }
             None => {
                 self.history.push(id);
                 if !self.seen.insert(id) {
-                    self.complain(format!("{id} is applied twice"));
+                    self.report(format!("{id} is applied twice"));
                 }
             }
         }
     }
 
     /// Records a violation. Only the first is kept; the mutant tests look for it.
-    pub fn complain(&mut self, what: String) {
-        self.broken.get_or_insert(what);
+    pub fn report(&mut self, what: String) {
+        self.violation.get_or_insert(what);
     }
 }
 
 /// A state machine that lists its commands. The result of a command is its position.
 pub struct ListMachine {
-    truth: Rc<RefCell<Truth>>,
+    oracle: Rc<RefCell<Oracle>>,
     list: Rc<RefCell<Vec<u64>>>,
     last_index: u64,
     padding: usize,
@@ -60,16 +60,16 @@ pub struct ListMachine {
 impl Machine for ListMachine {
     fn apply(&mut self, Position { index, .. }: Position, data: &[u8]) -> Vec<u8> {
         if index <= self.last_index {
-            self.truth
+            self.oracle
                 .borrow_mut()
-                .complain(format!("index {index} applied after index {}", self.last_index));
+                .report(format!("index {index} applied after index {}", self.last_index));
         }
         self.last_index = index;
         // A test that forges messages may change the command's length too.
         let id = data.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
         let position = self.list.borrow().len();
         self.list.borrow_mut().push(id);
-        self.truth.borrow_mut().applied(position, id);
+        self.oracle.borrow_mut().applied(position, id);
         position.to_le_bytes().to_vec()
     }
 
@@ -81,9 +81,9 @@ impl Machine for ListMachine {
         bytes
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), SnapshotRefused> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), SnapshotRejected> {
         if snapshot.len() < 8 + self.padding {
-            return Err(SnapshotRefused { reason: "truncated".to_owned() });
+            return Err(SnapshotRejected { reason: "truncated".to_owned() });
         }
         let words: Vec<u64> = snapshot[..snapshot.len() - self.padding]
             .chunks_exact(8)
@@ -91,9 +91,9 @@ impl Machine for ListMachine {
             .collect();
         self.last_index = words[0];
         *self.list.borrow_mut() = words[1..].to_vec();
-        let mut truth = self.truth.borrow_mut();
+        let mut oracle = self.oracle.borrow_mut();
         for (position, id) in words[1..].iter().enumerate() {
-            truth.applied(position, *id);
+            oracle.applied(position, *id);
         }
         Ok(())
     }
@@ -108,11 +108,11 @@ pub struct Voter {
 pub struct World {
     pub rt: Rt,
     pub settings: Settings,
-    pub truth: Rc<RefCell<Truth>>,
+    pub oracle: Rc<RefCell<Oracle>>,
     pub disks: RefCell<BTreeMap<VoterNumber, Rc<Disk>>>,
     pub voters: RefCell<BTreeMap<VoterNumber, Voter>>,
     pub loss_percent: Cell<u64>,
-    pub twice_percent: Cell<u64>,
+    pub duplicate_percent: Cell<u64>,
     pub delay_us: Cell<u64>,
     pub blocked: RefCell<BTreeSet<(VoterNumber, VoterNumber)>>,
     /// Voters whose removal succeeded. They stay down until the next voter change.
@@ -143,9 +143,9 @@ impl Net for Wire {
             if let Some(tapped) = &mut *world.tapped.borrow_mut() {
                 tapped.push((self.from, to, message.clone()));
             }
-            let times = 1 + u64::from(world.rt.random_below(100) < world.twice_percent.get());
+            let times = 1 + u64::from(world.rt.random_below(100) < world.duplicate_percent.get());
             for _ in 0..times {
-                world.clone().carry(self.from, to, message.clone());
+                world.clone().deliver(self.from, to, message.clone());
             }
         }
     }
@@ -156,11 +156,11 @@ impl World {
         Rc::new(Self {
             rt: rt.clone(),
             settings,
-            truth: Rc::default(),
+            oracle: Rc::default(),
             disks: RefCell::default(),
             voters: RefCell::default(),
             loss_percent: Cell::new(0),
-            twice_percent: Cell::new(0),
+            duplicate_percent: Cell::new(0),
             delay_us: Cell::new(500),
             blocked: RefCell::default(),
             retired: RefCell::default(),
@@ -172,7 +172,7 @@ impl World {
         })
     }
 
-    fn carry(self: Rc<Self>, from: VoterNumber, to: VoterNumber, message: Vec<u8>) {
+    fn deliver(self: Rc<Self>, from: VoterNumber, to: VoterNumber, message: Vec<u8>) {
         if self.rt.random_below(100) < self.loss_percent.get() {
             return;
         }
@@ -216,14 +216,14 @@ impl World {
         let consensus =
             Consensus::start(&rt, number, store, net, Box::new(machine), recovered, settings)
                 .unwrap();
-        rt.spawn(watch(consensus.clone(), self.truth.clone()));
+        rt.spawn(check_single_leader(consensus.clone(), self.oracle.clone()));
         self.voters.borrow_mut().insert(number, Voter { consensus, list, rt });
     }
 
     fn machine(&self) -> (ListMachine, Rc<RefCell<Vec<u64>>>) {
         let list = Rc::new(RefCell::new(Vec::new()));
-        let truth = self.truth.clone();
-        (ListMachine { truth, list: list.clone(), last_index: 0, padding: self.padding }, list)
+        let oracle = self.oracle.clone();
+        (ListMachine { oracle, list: list.clone(), last_index: 0, padding: self.padding }, list)
     }
 
     /// Creates a group of voters `1..=count`.
@@ -273,11 +273,11 @@ impl World {
             self.rt.timeout(Duration::from_secs(5), at.propose(id.to_le_bytes().to_vec()));
         let Ok(Ok(position)) = outcome.await else { return false };
         let position = usize::from_le_bytes(position.try_into().unwrap());
-        let mut truth = self.truth.borrow_mut();
-        if truth.history.get(position) != Some(&id) {
-            truth.complain(format!("{id} was acknowledged at {position}, and is not there"));
+        let mut oracle = self.oracle.borrow_mut();
+        if oracle.history.get(position) != Some(&id) {
+            oracle.report(format!("{id} was acknowledged at {position}, and is not there"));
         }
-        truth.acknowledged = truth.acknowledged.max(position + 1);
+        oracle.acknowledged = oracle.acknowledged.max(position + 1);
         true
     }
 
@@ -299,13 +299,13 @@ impl World {
         else {
             return false;
         };
-        let before = self.truth.borrow().acknowledged;
+        let before = self.oracle.borrow().acknowledged;
         let barrier = self.rt.timeout(Duration::from_secs(5), consensus.read_barrier());
         let Ok(Ok(())) = barrier.await else { return false };
         let seen = list.borrow().len();
         if seen < before {
             let what = format!("stale read at {at}: {seen} of {before}");
-            self.truth.borrow_mut().complain(what);
+            self.oracle.borrow_mut().report(what);
         }
         true
     }
@@ -314,12 +314,12 @@ impl World {
     pub async fn converge(&self) {
         loop {
             let numbers = self.wait_leader().await.status().voters;
-            let all = self.truth.borrow().history.len();
+            let all = self.oracle.borrow().history.len();
             let equal = {
                 let voters = self.voters.borrow();
                 numbers.iter().all(|n| voters.get(n).is_some_and(|v| v.list.borrow().len() == all))
             };
-            if equal || self.truth.borrow().broken.is_some() {
+            if equal || self.oracle.borrow().violation.is_some() {
                 return;
             }
             self.rt.sleep(Duration::from_millis(50)).await;
@@ -339,7 +339,7 @@ impl World {
 
     pub fn heal(&self) {
         self.loss_percent.set(0);
-        self.twice_percent.set(0);
+        self.duplicate_percent.set(0);
         self.delay_us.set(500);
         self.blocked.borrow_mut().clear();
         for disk in self.disks.borrow().values() {
@@ -348,8 +348,8 @@ impl World {
     }
 
     pub fn check(&self) {
-        let truth = self.truth.borrow();
-        assert!(truth.broken.is_none(), "{}", truth.broken.as_deref().unwrap_or_default());
+        let oracle = self.oracle.borrow();
+        assert!(oracle.violation.is_none(), "{}", oracle.violation.as_deref().unwrap_or_default());
         for (number, voter) in &*self.voters.borrow() {
             assert_eq!(voter.consensus.stopped(), None, "{number}");
         }
@@ -357,14 +357,14 @@ impl World {
 }
 
 /// Checks that no term has two leaders.
-async fn watch(consensus: Consensus, truth: Rc<RefCell<Truth>>) {
+async fn check_single_leader(consensus: Consensus, oracle: Rc<RefCell<Oracle>>) {
     loop {
         let changed = consensus.changed().notified();
         if consensus.role() == Role::Leader {
             let (term, number) = (consensus.term(), consensus.number());
-            let first = *truth.borrow_mut().leaders.entry(term).or_insert(number);
+            let first = *oracle.borrow_mut().leaders.entry(term).or_insert(number);
             if first != number {
-                truth.borrow_mut().complain(format!("{first} and {number} lead term {term}"));
+                oracle.borrow_mut().report(format!("{first} and {number} lead term {term}"));
             }
         }
         changed.await;
@@ -372,7 +372,7 @@ async fn watch(consensus: Consensus, truth: Rc<RefCell<Truth>>) {
 }
 
 /// Small limits that make checkpoints, snapshots and chunking frequent.
-pub fn tight() -> Settings {
+pub fn small_limits() -> Settings {
     Settings {
         message_bytes_max: 2048,
         append_bytes_max: 400,

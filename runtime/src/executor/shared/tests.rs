@@ -14,7 +14,7 @@ use crate::time::WallTime;
 use crate::uring::{Receive, Uring, UringOptions, executor};
 
 /// An executor behind a lock, with counters of its leader's activity.
-struct Together {
+struct SharedExecutor {
     core: Mutex<Core>,
     unparker: Arc<dyn Unpark>,
     steps: AtomicU64,
@@ -30,7 +30,7 @@ struct Core {
 // SAFETY: no handle into it escapes, and it is used only under the lock.
 unsafe impl Send for Core {}
 
-impl Together {
+impl SharedExecutor {
     fn new() -> Self {
         let (executor, uring) = executor(&UringOptions::for_library()).expect("io_uring");
         Self {
@@ -67,7 +67,7 @@ impl Together {
     }
 
     /// Runs `work` alongside a leader thread that is asleep when `work` starts.
-    fn beside_a_sleeper<R>(&self, work: impl FnOnce() -> R) -> R {
+    fn with_sleeping_leader<R>(&self, work: impl FnOnce() -> R) -> R {
         thread::scope(|scope| {
             scope.spawn(|| self.lead());
             while !self.asleep.load(Ordering::SeqCst) {
@@ -85,7 +85,7 @@ impl Together {
 }
 
 /// Stops the leader, even if an assertion fails.
-struct Stop<'a>(&'a Together);
+struct Stop<'a>(&'a SharedExecutor);
 
 impl Drop for Stop<'_> {
     fn drop(&mut self) {
@@ -95,13 +95,13 @@ impl Drop for Stop<'_> {
 }
 
 #[test]
-fn what_an_assistant_can_end_by_itself_wakes_nobody() {
-    let together = Together::new();
+fn tasks_completed_in_assist_do_not_wake_the_leader() {
+    let shared = SharedExecutor::new();
     let ran = Arc::new(AtomicU64::new(0));
-    together.beside_a_sleeper(|| {
-        let before = together.steps.load(Ordering::SeqCst);
+    shared.with_sleeping_leader(|| {
+        let before = shared.steps.load(Ordering::SeqCst);
         for _ in 0..1_000 {
-            together.assist(|rt, _| {
+            shared.assist(|rt, _| {
                 let (rt2, ran) = (rt.clone(), ran.clone());
                 drop(rt.spawn(async move {
                     rt2.yield_now().await;
@@ -111,20 +111,20 @@ fn what_an_assistant_can_end_by_itself_wakes_nobody() {
         }
         assert_eq!(ran.load(Ordering::SeqCst), 1_000);
         // Stopping and continuing the process, as a debugger does, also ends a sleep.
-        let steps = together.steps.load(Ordering::SeqCst) - before;
+        let steps = shared.steps.load(Ordering::SeqCst) - before;
         assert!(steps < 50, "woken {steps} times for 1000 tasks");
     });
 }
 
 #[test]
-fn a_timer_of_an_assistant_is_not_slept_through() {
-    let together = Together::new();
+fn timer_added_in_assist_wakes_the_leader() {
+    let shared = SharedExecutor::new();
     let (ended, end) = mpsc::channel();
-    together.beside_a_sleeper(|| {
+    shared.with_sleeping_leader(|| {
         // Each timer is due before the leader's current deadline, which is initially infinite.
         for ms in [400, 200, 20, 1] {
             let ended = ended.clone();
-            together.assist(|rt, _| {
+            shared.assist(|rt, _| {
                 let rt2 = rt.clone();
                 drop(rt.spawn(async move {
                     rt2.sleep(Duration::from_millis(ms)).await;
@@ -138,13 +138,13 @@ fn a_timer_of_an_assistant_is_not_slept_through() {
 }
 
 #[test]
-fn no_timer_is_lost_whatever_the_leader_does_when_it_is_made() {
-    let together = Together::new();
+fn no_timer_is_lost_in_a_race_with_the_leader() {
+    let shared = SharedExecutor::new();
     let (ended, end) = mpsc::channel();
-    together.beside_a_sleeper(|| {
+    shared.with_sleeping_leader(|| {
         for n in 0..3_000_u64 {
             let ended = ended.clone();
-            together.assist(|rt, _| {
+            shared.assist(|rt, _| {
                 let rt2 = rt.clone();
                 let time = Duration::from_micros(rt.random_below(60));
                 drop(rt.spawn(async move {
@@ -164,11 +164,11 @@ fn no_timer_is_lost_whatever_the_leader_does_when_it_is_made() {
 }
 
 #[test]
-fn tasks_that_an_assistant_leaves_are_run_by_the_leader() {
-    let together = Together::new();
+fn leader_runs_tasks_left_over_from_assist() {
+    let shared = SharedExecutor::new();
     let (ended, end) = mpsc::channel();
-    together.beside_a_sleeper(|| {
-        together.assist(|rt, _| {
+    shared.with_sleeping_leader(|| {
+        shared.assist(|rt, _| {
             for n in 0..1_000_u32 {
                 let ended = ended.clone();
                 drop(rt.spawn(async move { ended.send(n).expect("the receiver is alive") }));
@@ -179,14 +179,14 @@ fn tasks_that_an_assistant_leaves_are_run_by_the_leader() {
 }
 
 #[test]
-fn a_request_of_an_assistant_that_is_gone_ends_all_the_same() {
-    let together = Together::new();
+fn request_completes_after_its_assisting_thread_exits() {
+    let shared = SharedExecutor::new();
     let (ended, end) = mpsc::channel();
     let (reader, mut writer) = std::os::unix::net::UnixStream::pair().expect("sockets");
-    together.beside_a_sleeper(|| {
+    shared.with_sleeping_leader(|| {
         thread::scope(|scope| {
             scope.spawn(|| {
-                together.assist(|rt, uring| {
+                shared.assist(|rt, uring| {
                     let uring = uring.clone();
                     let fd = uring.adopt(reader.into());
                     drop(rt.spawn(async move {
@@ -203,12 +203,12 @@ fn a_request_of_an_assistant_that_is_gone_ends_all_the_same() {
 }
 
 #[test]
-fn a_task_that_another_thread_wakes_runs_though_everybody_sleeps() {
-    let together = Together::new();
+fn cross_thread_wake_runs_task_while_leader_sleeps() {
+    let shared = SharedExecutor::new();
     let (ended, end) = mpsc::channel();
     let slot = Arc::new(Mutex::new((0_u32, None::<Waker>)));
-    together.beside_a_sleeper(|| {
-        together.assist(|rt, _| {
+    shared.with_sleeping_leader(|| {
+        shared.assist(|rt, _| {
             let slot = slot.clone();
             drop(rt.spawn(std::future::poll_fn(move |cx| {
                 let mut slot = slot.lock().expect("not poisoned");
@@ -230,9 +230,9 @@ fn a_task_that_another_thread_wakes_runs_though_everybody_sleeps() {
 
 /// A driver that records its calls and always lets the leader sleep.
 #[derive(Default)]
-struct Witness {
+struct RecordingDriver {
     seen: Rc<RefCell<Vec<&'static str>>>,
-    takes_nothing: Cell<bool>,
+    submit_fails: Cell<bool>,
     unparks: Arc<Unparks>,
 }
 
@@ -245,7 +245,7 @@ impl Unpark for Unparks {
     }
 }
 
-impl Driver for Witness {
+impl Driver for RecordingDriver {
     fn now(&self) -> Instant {
         Instant::ZERO
     }
@@ -259,7 +259,7 @@ impl Driver for Witness {
         unreachable!("the leader sleeps by itself");
     }
     fn submit(&self) -> bool {
-        !self.takes_nothing.get()
+        !self.submit_fails.get()
     }
     fn rest(&self, _deadline: Option<Instant>) -> bool {
         true
@@ -270,27 +270,27 @@ impl Driver for Witness {
 }
 
 #[test]
-fn what_a_caller_begins_goes_its_way_before_the_kernel_is_asked_for_anything() {
-    let witness = Rc::new(Witness::default());
-    let executor = Executor::new(witness.clone(), Order::Fifo, 1);
-    let seen = witness.seen.clone();
+fn step_runs_queued_tasks_before_polling_the_driver() {
+    let driver = Rc::new(RecordingDriver::default());
+    let executor = Executor::new(driver.clone(), Order::Fifo, 1);
+    let seen = driver.seen.clone();
     executor.resume();
     drop(executor.rt().spawn(async move { seen.borrow_mut().push("request") }));
     assert_eq!(executor.step(), Step::Again);
-    assert_eq!(*witness.seen.borrow(), ["request", "kernel"]);
+    assert_eq!(*driver.seen.borrow(), ["request", "kernel"]);
     executor.resume();
     assert_eq!(executor.step(), Step::Sleep(None));
 }
 
 #[test]
-fn requests_of_an_assistant_that_the_kernel_did_not_take_wake_the_leader() {
-    let witness = Rc::new(Witness::default());
-    let executor = Executor::new(witness.clone(), Order::Fifo, 1);
+fn unsubmitted_requests_wake_the_leader() {
+    let driver = Rc::new(RecordingDriver::default());
+    let executor = Executor::new(driver.clone(), Order::Fifo, 1);
     executor.resume();
     assert_eq!(executor.step(), Step::Sleep(None));
     executor.assist(|| ());
-    assert_eq!(witness.unparks.0.load(Ordering::SeqCst), 0);
-    witness.takes_nothing.set(true);
+    assert_eq!(driver.unparks.0.load(Ordering::SeqCst), 0);
+    driver.submit_fails.set(true);
     executor.assist(|| ());
-    assert_eq!(witness.unparks.0.load(Ordering::SeqCst), 1);
+    assert_eq!(driver.unparks.0.load(Ordering::SeqCst), 1);
 }

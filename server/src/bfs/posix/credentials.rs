@@ -20,13 +20,13 @@ const UNCHANGED: libc::c_long = -1;
 
 /// The server's own credentials.
 #[derive(Clone, Debug)]
-pub(super) struct Own {
+pub(super) struct ServerCredentials {
     uid: u32,
     gid: u32,
     groups: Vec<u32>,
 }
 
-impl Own {
+impl ServerCredentials {
     /// Reads the credentials of the calling thread.
     pub(super) fn of_this_thread() -> Result<Self, BfsError> {
         // SAFETY: these two cannot fail.
@@ -42,7 +42,7 @@ impl Own {
 
     /// True if a thread loses its capabilities when it switches to another user and regains them
     /// when it switches back. Otherwise a caller would get more than its own permissions.
-    pub(super) fn can_act_for_others(&self) -> bool {
+    pub(super) fn can_impersonate(&self) -> bool {
         const NO_SETUID_FIXUP: libc::c_int = 1 << 2;
         // SAFETY: takes no pointers.
         let bits = unsafe { libc::prctl(libc::PR_GET_SECUREBITS) };
@@ -57,7 +57,7 @@ thread_local! {
 
 /// Runs `call` as the caller.
 pub(super) fn as_caller<T>(
-    own: &Own,
+    own: &ServerCredentials,
     caller: &Credentials,
     call: impl FnOnce() -> Result<T, BfsError>,
 ) -> Result<T, BfsError> {
@@ -91,7 +91,7 @@ pub(super) fn as_caller<T>(
 }
 
 struct Restore<'a> {
-    own: &'a Own,
+    own: &'a ServerCredentials,
 }
 
 impl Drop for Restore<'_> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 
-use bb_proto::meta::Binding;
+use bb_proto::meta::BfsHandle;
 
 /// Handle type, handle bytes, and whether the descriptor is writable.
 type Key = (i32, Vec<u8>, bool);
@@ -16,13 +16,13 @@ struct Entry {
 }
 
 /// The descriptor cache.
-pub(super) struct Descriptors {
+pub(super) struct FdCache {
     max: usize,
     clock: u64,
     entries: BTreeMap<Key, Entry>,
 }
 
-impl Descriptors {
+impl FdCache {
     /// Creates an empty cache for at most `max` descriptors.
     pub(super) const fn new(max: usize) -> Self {
         Self { max, clock: 0, entries: BTreeMap::new() }
@@ -30,9 +30,9 @@ impl Descriptors {
 
     /// Returns a cached descriptor for a file. If `writable` is set, only a writable one is
     /// returned.
-    pub(super) fn get(&mut self, binding: &Binding, writable: bool) -> Option<Arc<OwnedFd>> {
+    pub(super) fn get(&mut self, bfs_handle: &BfsHandle, writable: bool) -> Option<Arc<OwnedFd>> {
         self.clock += 1;
-        let mut key = (binding.handle_type, binding.handle.clone(), true);
+        let mut key = (bfs_handle.handle_type, bfs_handle.handle.clone(), true);
         if !self.entries.contains_key(&key) && !writable {
             key.2 = false;
         }
@@ -42,7 +42,13 @@ impl Descriptors {
     }
 
     /// Caches a descriptor, evicting the least recently used one if the cache is full.
-    pub(super) fn put(&mut self, binding: &Binding, writable: bool, fd: Arc<OwnedFd>, inode: u64) {
+    pub(super) fn put(
+        &mut self,
+        bfs_handle: &BfsHandle,
+        writable: bool,
+        fd: Arc<OwnedFd>,
+        inode: u64,
+    ) {
         self.clock += 1;
         if self.entries.len() >= self.max {
             let oldest = self.entries.iter().min_by_key(|(_, e)| e.used).map(|(k, _)| k.clone());
@@ -50,25 +56,25 @@ impl Descriptors {
                 self.entries.remove(&key);
             }
         }
-        let key = (binding.handle_type, binding.handle.clone(), writable);
+        let key = (bfs_handle.handle_type, bfs_handle.handle.clone(), writable);
         self.entries.insert(key, Entry { fd, inode, used: self.clock });
     }
 
     /// Evicts a file after an unlink. An open descriptor would keep its space allocated.
-    pub(super) fn forget_inode(&mut self, inode: u64) {
+    pub(super) fn evict_inode(&mut self, inode: u64) {
         self.entries.retain(|_, entry| entry.inode != inode);
     }
 
     /// Evicts all descriptors of a file.
-    pub(super) fn forget(&mut self, binding: &Binding) {
+    pub(super) fn evict(&mut self, bfs_handle: &BfsHandle) {
         for writable in [false, true] {
-            self.entries.remove(&(binding.handle_type, binding.handle.clone(), writable));
+            self.entries.remove(&(bfs_handle.handle_type, bfs_handle.handle.clone(), writable));
         }
     }
 
     /// Evicts the writable descriptor of a file.
-    pub(super) fn forget_writable(&mut self, binding: &Binding) {
-        self.entries.remove(&(binding.handle_type, binding.handle.clone(), true));
+    pub(super) fn evict_writable(&mut self, bfs_handle: &BfsHandle) {
+        self.entries.remove(&(bfs_handle.handle_type, bfs_handle.handle.clone(), true));
     }
 
     /// Returns weak references to all descriptors, so that the caller can scan them without holding
@@ -78,7 +84,7 @@ impl Descriptors {
     }
 
     /// Evicts one descriptor.
-    pub(super) fn forget_descriptor(&mut self, fd: &Arc<OwnedFd>) {
+    pub(super) fn evict_descriptor(&mut self, fd: &Arc<OwnedFd>) {
         self.entries.retain(|_, entry| !Arc::ptr_eq(&entry.fd, fd));
     }
 }

@@ -4,64 +4,65 @@ use std::ffi::CString;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Weak};
 
-use bb_proto::meta::{Attributes, Binding};
+use bb_proto::meta::{Attributes, BfsHandle};
 use bb_runtime::{Buf, BufMut};
 
-use super::root::{Root, own_name, raw};
+use super::root::{Root, private_name, raw};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, Times};
 
 /// A contiguous write of at least this size starts writeback immediately, so that it overlaps with
 /// fetching the next data.
-const WRITE_OUT_BYTES_MIN: usize = 1 << 20;
+const WRITEBACK_BYTES_MIN: usize = 1 << 20;
 
 impl Inner {
     /// Returns an open descriptor for a file, and its attributes. Fails with `ESTALE` if the file
     /// has no links left.
-    fn bound(
+    fn cached_fd(
         &self,
-        binding: &Binding,
+        bfs_handle: &BfsHandle,
         writable: bool,
     ) -> Result<(Arc<OwnedFd>, Attributes), BfsError> {
-        if binding.bfs != self.uuid {
+        if bfs_handle.bfs != self.uuid {
             return Err(BfsError::Errno(libc::ESTALE));
         }
         let root = self.root();
-        let kept = root.files().get(binding, writable);
-        let is_kept = kept.is_some();
-        let fd = match kept {
+        let cached = root.files().get(bfs_handle, writable);
+        let is_cached = cached.is_some();
+        let fd = match cached {
             Some(fd) => fd,
-            None => Arc::new(open(&root, binding, writable)?),
+            None => Arc::new(open(&root, bfs_handle, writable)?),
         };
         let status = sys::status(fd.as_fd(), c"")?;
         if status.attributes.links == 0 {
-            root.files().forget(binding);
+            root.files().evict(bfs_handle);
             return Err(BfsError::Errno(libc::ESTALE));
         }
-        if !is_kept {
+        if !is_cached {
             let born = status.birth_ns.map(|ns| if ns == 0 { 1 } else { ns });
-            if binding.birth_ns != 0 && born != Some(binding.birth_ns) {
+            if bfs_handle.birth_ns != 0 && born != Some(bfs_handle.birth_ns) {
                 return Err(BfsError::Errno(libc::ESTALE));
             }
-            root.files().put(binding, writable, fd.clone(), status.attributes.inode);
+            root.files().put(bfs_handle, writable, fd.clone(), status.attributes.inode);
         }
         Ok((fd, status.attributes))
     }
 
-    pub(super) fn stat(&self, binding: &Binding) -> Result<Attributes, BfsError> {
-        if self.root().files().get(binding, false).is_some() {
-            return Ok(self.bound(binding, false)?.1);
+    pub(super) fn stat(&self, bfs_handle: &BfsHandle) -> Result<Attributes, BfsError> {
+        if self.root().files().get(bfs_handle, false).is_some() {
+            return Ok(self.cached_fd(bfs_handle, false)?.1);
         }
         // Use `O_PATH`, because the handle may refer to a symbolic link or a device.
-        if binding.bfs != self.uuid {
+        if bfs_handle.bfs != self.uuid {
             return Err(BfsError::Errno(libc::ESTALE));
         }
         let flags = libc::O_PATH | libc::O_NOFOLLOW;
-        let (kind, handle) = (binding.handle_type, &binding.handle);
+        let (kind, handle) = (bfs_handle.handle_type, &bfs_handle.handle);
         let fd = sys::open_handle(self.root().fd.as_fd(), kind, handle, flags)?;
         let status = sys::status(fd.as_fd(), c"")?;
         let born = status.birth_ns.map(|ns| if ns == 0 { 1 } else { ns });
-        if status.attributes.links == 0 || (binding.birth_ns != 0 && born != Some(binding.birth_ns))
+        if status.attributes.links == 0
+            || (bfs_handle.birth_ns != 0 && born != Some(bfs_handle.birth_ns))
         {
             return Err(BfsError::Errno(libc::ESTALE));
         }
@@ -70,23 +71,27 @@ impl Inner {
 
     pub(super) fn read(
         &self,
-        binding: &Binding,
+        bfs_handle: &BfsHandle,
         offset: u64,
         mut buf: BufMut,
     ) -> Result<(BufMut, usize), BfsError> {
-        let (fd, _) = self.bound(binding, false)?;
+        let (fd, _) = self.cached_fd(bfs_handle, false)?;
         let len = sys::read_all(fd.as_fd(), offset, &mut buf)?;
         Ok((buf, len))
     }
 
-    pub(super) fn write(&self, binding: &Binding, pieces: &[(u64, Buf)]) -> Result<(), BfsError> {
-        let (fd, _) = self.bound(binding, true)?;
+    pub(super) fn write(
+        &self,
+        bfs_handle: &BfsHandle,
+        pieces: &[(u64, Buf)],
+    ) -> Result<(), BfsError> {
+        let (fd, _) = self.cached_fd(bfs_handle, true)?;
         for run in pieces.chunk_by(|(at, bytes), (next, _)| at + bytes.len() as u64 == *next) {
             let (offset, bufs) = (run[0].0, run.iter().map(|(_, bytes)| bytes));
             let len = bufs.clone().map(|bytes| bytes.len()).sum();
             sys::write_all(fd.as_fd(), offset, bufs)?;
-            if len >= WRITE_OUT_BYTES_MIN {
-                sys::begin_write_out(fd.as_fd(), offset, len)?;
+            if len >= WRITEBACK_BYTES_MIN {
+                sys::start_writeback(fd.as_fd(), offset, len)?;
             }
         }
         Ok(())
@@ -94,34 +99,34 @@ impl Inner {
 
     pub(super) fn release_deleted(&self) {
         let root = self.root();
-        let kept = root.files().all();
-        for fd in kept.iter().filter_map(Weak::upgrade) {
+        let cached = root.files().all();
+        for fd in cached.iter().filter_map(Weak::upgrade) {
             if !sys::status(fd.as_fd(), c"").is_ok_and(|status| status.attributes.links > 0) {
-                root.files().forget_descriptor(&fd);
+                root.files().evict_descriptor(&fd);
             }
         }
     }
 
-    pub(super) fn fsync(&self, binding: &Binding) -> Result<(), BfsError> {
-        let (fd, _) = self.bound(binding, true)?;
+    pub(super) fn fsync(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
+        let (fd, _) = self.cached_fd(bfs_handle, true)?;
         fsync(&fd)
     }
 
-    pub(super) fn truncate(&self, binding: &Binding, size: u64) -> Result<(), BfsError> {
+    pub(super) fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> Result<(), BfsError> {
         let size = i64::try_from(size).map_err(|_| BfsError::Errno(libc::EFBIG))?;
-        let (fd, _) = self.bound(binding, true)?;
+        let (fd, _) = self.cached_fd(bfs_handle, true)?;
         // SAFETY: takes no pointers.
         sys::check(unsafe { libc::ftruncate(raw(&fd), size) }).map(drop)
     }
 
-    pub(super) fn set_times(&self, binding: &Binding, times: Times) -> Result<(), BfsError> {
-        sys::set_times(self.bound(binding, false)?.0.as_fd(), times)
+    pub(super) fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> Result<(), BfsError> {
+        sys::set_times(self.cached_fd(bfs_handle, false)?.0.as_fd(), times)
     }
 
     /// A directory entry and its inode become durable atomically (decision 12), so all new files in
     /// a directory can share one fsync of that directory.
-    pub(super) fn fsync_name(&self, binding: &Binding) -> Result<(), BfsError> {
-        let (fd, attributes) = self.bound(binding, true)?;
+    pub(super) fn fsync_name(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
+        let (fd, attributes) = self.cached_fd(bfs_handle, true)?;
         let root = self.root();
         match parent_of(&root, &fd, attributes.inode) {
             Some(parent) => self.fsync_directory(&parent),
@@ -156,15 +161,15 @@ impl Inner {
     pub(super) fn fsync_names(
         &self,
         directory: &[u8],
-        files: &[(Vec<u8>, Binding)],
+        files: &[(Vec<u8>, BfsHandle)],
     ) -> Result<Vec<bool>, BfsError> {
         // The directory was renamed or removed. The caller must locate each file individually.
         let Ok(parent) = open_directory(&self.root(), directory) else {
             return Ok(vec![false; files.len()]);
         };
-        let is_there = |(name, binding): &(Vec<u8>, Binding)| {
+        let is_there = |(name, bfs_handle): &(Vec<u8>, BfsHandle)| {
             let Ok(name) = CString::new(name.as_slice()) else { return false };
-            self.binding_of(parent.as_fd(), &name).is_ok_and(|there| there == *binding)
+            self.bfs_handle_at(parent.as_fd(), &name).is_ok_and(|there| there == *bfs_handle)
         };
         // Check before the fsync: only entries that exist when it starts are durable when it ends.
         let found: Vec<bool> = files.iter().map(is_there).collect();
@@ -175,19 +180,19 @@ impl Inner {
     }
 
     /// Links an open file into the private directory. Returns false if that link already exists.
-    pub(super) fn link_hidden(
+    pub(super) fn link_hidden_fd(
         &self,
         root: &Root,
         file: &OwnedFd,
         name: &str,
     ) -> Result<bool, BfsError> {
-        let name = own_name(name)?;
+        let name = private_name(name)?;
         // SAFETY: both are C strings.
         let linked = sys::check(unsafe {
             libc::linkat(
                 raw(file),
                 c"".as_ptr(),
-                raw(&root.own),
+                raw(&root.private),
                 name.as_ptr(),
                 libc::AT_EMPTY_PATH,
             )
@@ -196,7 +201,7 @@ impl Inner {
             Ok(_) => Ok(true),
             Err(BfsError::Errno(libc::EEXIST)) => {
                 // The link may be left over from before a crash, or it may refer to another file.
-                let there = sys::status(root.own.as_fd(), &name)?.attributes.inode;
+                let there = sys::status(root.private.as_fd(), &name)?.attributes.inode;
                 let same = there == sys::status(file.as_fd(), c"")?.attributes.inode;
                 if same { Ok(false) } else { Err(BfsError::Errno(libc::EEXIST)) }
             }
@@ -204,31 +209,31 @@ impl Inner {
         }
     }
 
-    pub(super) fn keep(&self, binding: &Binding, name: &str) -> Result<(), BfsError> {
-        let (fd, _) = self.bound(binding, false)?;
-        self.link_hidden(&self.root(), &fd, name).map(drop)
+    pub(super) fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str) -> Result<(), BfsError> {
+        let (fd, _) = self.cached_fd(bfs_handle, false)?;
+        self.link_hidden_fd(&self.root(), &fd, name).map(drop)
     }
 
     pub(super) fn remove_hidden(&self, name: &str) -> Result<(), BfsError> {
         let root = self.root();
-        let name = own_name(name)?;
-        let victim = sys::status(root.own.as_fd(), &name).ok();
+        let name = private_name(name)?;
+        let victim = sys::status(root.private.as_fd(), &name).ok();
         // SAFETY: name is a C string without a slash.
-        match sys::check(unsafe { libc::unlinkat(raw(&root.own), name.as_ptr(), 0) }) {
+        match sys::check(unsafe { libc::unlinkat(raw(&root.private), name.as_ptr(), 0) }) {
             Ok(_) => {}
             Err(BfsError::Errno(libc::ENOENT)) => return Ok(()),
             Err(error) => return Err(error),
         }
         if let Some(victim) = victim {
-            root.files().forget_inode(victim.attributes.inode);
+            root.files().evict_inode(victim.attributes.inode);
         }
         Ok(())
     }
 }
 
-fn open(root: &Root, binding: &Binding, writable: bool) -> Result<OwnedFd, BfsError> {
+fn open(root: &Root, bfs_handle: &BfsHandle, writable: bool) -> Result<OwnedFd, BfsError> {
     let flags = if writable { libc::O_RDWR } else { libc::O_RDONLY };
-    sys::open_handle(root.fd.as_fd(), binding.handle_type, &binding.handle, flags)
+    sys::open_handle(root.fd.as_fd(), bfs_handle.handle_type, &bfs_handle.handle, flags)
 }
 
 /// Opens a directory for fsync.

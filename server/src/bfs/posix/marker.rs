@@ -29,7 +29,7 @@ const _: () = assert!(size_of::<MarkerFile>() == 64);
 pub enum MarkerError {
     /// The length, magic number or checksum is wrong.
     #[error("the file is corrupt or is not a Burstbay marker")]
-    Damaged,
+    Corrupt,
     /// Written by a newer version.
     #[error(
         "it has format version {0}, but this release supports up to version {VERSION}; use a \
@@ -51,10 +51,10 @@ pub(super) fn encode(uuid: [u8; 16]) -> Vec<u8> {
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Result<[u8; 16], MarkerError> {
-    let mut file = *MarkerFile::ref_from_bytes(bytes).map_err(|_| MarkerError::Damaged)?;
+    let mut file = *MarkerFile::ref_from_bytes(bytes).map_err(|_| MarkerError::Corrupt)?;
     let crc = std::mem::replace(&mut file.crc, 0.into());
     if file.magic.get() != MAGIC || crc.get() != crc32c(file.as_bytes()) {
-        return Err(MarkerError::Damaged);
+        return Err(MarkerError::Corrupt);
     }
     if file.version.get() > VERSION {
         return Err(MarkerError::Newer(file.version.get()));
@@ -67,15 +67,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_is_read_back_and_a_damaged_or_newer_one_is_refused() {
+    fn marker_round_trips_and_rejects_corrupt_or_newer_files() {
         let good = encode([7; 16]);
         assert_eq!(decode(&good), Ok([7; 16]));
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;
-            assert_eq!(decode(&bad), Err(MarkerError::Damaged), "byte {at}");
+            assert_eq!(decode(&bad), Err(MarkerError::Corrupt), "byte {at}");
         }
-        assert_eq!(decode(&good[..63]), Err(MarkerError::Damaged));
+        assert_eq!(decode(&good[..63]), Err(MarkerError::Corrupt));
         let mut newer = MarkerFile::read_from_bytes(&good).expect("length");
         newer.version = 2.into();
         newer.crc = 0.into();

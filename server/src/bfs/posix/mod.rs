@@ -20,14 +20,14 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bb_proto::meta::{Attributes, Binding, Credentials, Space};
+use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
 use bb_runtime::{Buf, BufMut, ThreadPool};
 
-use self::credentials::Own;
+use self::credentials::ServerCredentials;
 pub use self::marker::MarkerError;
-use self::root::{Root, shown};
+use self::root::{Root, display_path};
 pub use self::root::{SetupError, format};
-use super::{Bfs, BfsCalls, BfsError, BfsFuture, DirPage, Found, Times};
+use super::{Bfs, BfsCalls, BfsError, BfsFuture, DirPage, FoundFile, Times};
 use crate::process_id::ProcessId;
 
 /// Resource limits.
@@ -60,13 +60,13 @@ pub struct PosixBfs {
 struct Inner {
     path: PathBuf,
     uuid: [u8; 16],
-    own: Own,
+    credentials: ServerCredentials,
     files_max: usize,
     current: Mutex<Arc<Root>>,
     /// Lock files of this process. They stay open until it exits.
     locks: Mutex<Vec<OwnedFd>>,
     /// Directory fsyncs in flight.
-    directories: dir_fsync_batch::Turns,
+    directories: dir_fsync_batch::DirFsyncBatcher,
 }
 
 impl PosixBfs {
@@ -75,34 +75,34 @@ impl PosixBfs {
     /// # Errors
     /// [`SetupError`].
     pub fn open(path: &Path, limits: Limits) -> Result<Self, SetupError> {
-        let own = Own::of_this_thread().map_err(|error| SetupError::Os {
+        let own = ServerCredentials::of_this_thread().map_err(|error| SetupError::Os {
             doing: "read the server's credentials".into(),
             error,
         })?;
-        if !own.can_act_for_others() {
+        if !own.can_impersonate() {
             let missing = "the effective user is not root, or SECBIT_NO_SETUID_FIXUP is set";
             return Err(SetupError::Privileges { missing: missing.into() });
         }
         let root = Root::open(path, limits.files_max).map_err(|error| match error {
             BfsError::Errno(libc::ENOENT) if path.is_dir() => {
-                SetupError::NoMarker { path: shown(path) }
+                SetupError::NoMarker { path: display_path(path) }
             }
-            error => SetupError::Open { path: shown(path), error },
+            error => SetupError::Open { path: display_path(path), error },
         })?;
         let bytes = root.marker().map_err(|error| match error {
-            BfsError::Errno(libc::ENOENT) => SetupError::NoMarker { path: shown(path) },
-            error => SetupError::Open { path: shown(path), error },
+            BfsError::Errno(libc::ENOENT) => SetupError::NoMarker { path: display_path(path) },
+            error => SetupError::Open { path: display_path(path), error },
         })?;
         let uuid = marker::decode(&bytes)
-            .map_err(|error| SetupError::Marker { path: shown(path), error })?;
+            .map_err(|error| SetupError::Marker { path: display_path(path), error })?;
         let inner = Inner {
             path: path.to_owned(),
             uuid,
-            own,
+            credentials: own,
             files_max: limits.files_max,
             current: Mutex::new(Arc::new(root)),
             locks: Mutex::new(Vec::new()),
-            directories: dir_fsync_batch::Turns::default(),
+            directories: dir_fsync_batch::DirFsyncBatcher::default(),
         };
         inner.probe()?;
         Ok(Self {
@@ -123,12 +123,12 @@ impl PosixBfs {
         call: impl FnOnce(&Inner) -> Result<T, BfsError> + Send + 'static,
     ) -> BfsFuture<T> {
         let inner = self.inner.clone();
-        let answer = pool.run(move || {
-            let asked = inner.root();
+        let completion = pool.run(move || {
+            let root_before = inner.root();
             let result = call(&inner);
             if matches!(result, Err(BfsError::Errno(_))) {
                 inner.check()?;
-                if !Arc::ptr_eq(&asked, &inner.root()) {
+                if !Arc::ptr_eq(&root_before, &inner.root()) {
                     let why = "it was remounted during the operation";
                     return Err(BfsError::Unavailable(why.into()));
                 }
@@ -136,7 +136,7 @@ impl PosixBfs {
             result
         });
         Box::pin(async move {
-            answer.await.unwrap_or_else(|error| Err(BfsError::Unavailable(error.to_string())))
+            completion.await.unwrap_or_else(|error| Err(BfsError::Unavailable(error.to_string())))
         })
     }
 }
@@ -149,39 +149,41 @@ impl Inner {
     /// Uses the marker to test that files have a stable identity and can be opened by handle.
     fn probe(&self) -> Result<(), SetupError> {
         let root = self.root();
-        let open = |error| SetupError::Open { path: shown(&self.path), error };
-        let fd = root.open_own(marker::NAME, libc::O_RDONLY).map_err(open)?;
+        let open = |error| SetupError::Open { path: display_path(&self.path), error };
+        let fd = root.open_private(marker::NAME, libc::O_RDONLY).map_err(open)?;
         if let Err(error) = sys::handle_of(fd.as_fd(), c"") {
-            return Err(SetupError::NoHandles { path: shown(&self.path), error });
+            return Err(SetupError::NoHandles { path: display_path(&self.path), error });
         }
-        let binding =
-            self.binding(&fd).map_err(|_| SetupError::NoIdentity { path: shown(&self.path) })?;
+        let bfs_handle = self
+            .bfs_handle(&fd)
+            .map_err(|_| SetupError::NoIdentity { path: display_path(&self.path) })?;
         match sys::open_handle(
             root.fd.as_fd(),
-            binding.handle_type,
-            &binding.handle,
+            bfs_handle.handle_type,
+            &bfs_handle.handle,
             libc::O_RDONLY,
         ) {
             Ok(_) => Ok(()),
             Err(BfsError::Errno(libc::EPERM)) => {
                 Err(SetupError::Privileges { missing: "open_by_handle_at is not permitted".into() })
             }
-            Err(error) => Err(SetupError::NoHandles { path: shown(&self.path), error }),
+            Err(error) => Err(SetupError::NoHandles { path: display_path(&self.path), error }),
         }
     }
 
     /// Checks invariant 11: the path must lead to the held root, and the root must have this
     /// cluster's marker. If the file system was remounted, the new root replaces the old one.
     fn check(&self) -> Result<(), BfsError> {
-        let lost = |why: String| BfsError::Unavailable(format!("{}: {why}", shown(&self.path)));
+        let lost =
+            |why: String| BfsError::Unavailable(format!("{}: {why}", display_path(&self.path)));
         let held = self.root();
         let there = Root::open(&self.path, self.files_max);
         let there = there.map_err(|error| {
             lost(format!("cannot open .burstbay there: {error}; check the mount"))
         })?;
         let use_other = !held.same_as(&there);
-        let looked_at = if use_other { &there } else { &*held };
-        let bytes = looked_at
+        let checked = if use_other { &there } else { &*held };
+        let bytes = checked
             .marker()
             .map_err(|error| lost(format!("cannot read the marker file: {error}")))?;
         let uuid = marker::decode(&bytes)
@@ -195,9 +197,9 @@ impl Inner {
         Ok(())
     }
 
-    fn hold(&self, process: ProcessId) -> Result<(), BfsError> {
+    fn hold_lock(&self, process: ProcessId) -> Result<(), BfsError> {
         let flags = libc::O_RDWR | libc::O_CREAT;
-        let fd = self.root().open_own(&lock_name(process), flags)?;
+        let fd = self.root().open_private(&lock_name(process), flags)?;
         if !sys::try_lock(fd.as_fd())? {
             // Another process has the same incarnation number. Do not continue.
             return Err(BfsError::Errno(libc::EWOULDBLOCK));
@@ -206,10 +208,10 @@ impl Inner {
         Ok(())
     }
 
-    fn proven_gone(&self, process: ProcessId) -> Result<bool, BfsError> {
+    fn is_fenced(&self, process: ProcessId) -> Result<bool, BfsError> {
         // Another file system would lack the lock file too, which would prove nothing.
         self.check()?;
-        match self.root().open_own(&lock_name(process), libc::O_RDWR) {
+        match self.root().open_private(&lock_name(process), libc::O_RDWR) {
             Ok(fd) => sys::try_lock(fd.as_fd()),
             // Every process takes its lock before any other BFS operation, so this one never did
             // any.
@@ -262,25 +264,31 @@ impl Bfs for PosixBfs {
         }
     }
 
-    fn hold(&self, process: ProcessId) -> BfsFuture<()> {
-        self.run(&self.data, move |inner| inner.hold(process))
+    fn hold_lock(&self, process: ProcessId) -> BfsFuture<()> {
+        self.run(&self.data, move |inner| inner.hold_lock(process))
     }
 
-    fn proven_gone(&self, process: ProcessId) -> BfsFuture<bool> {
-        self.run(&self.data, move |inner| inner.proven_gone(process))
+    fn is_fenced(&self, process: ProcessId) -> BfsFuture<bool> {
+        self.run(&self.data, move |inner| inner.is_fenced(process))
     }
 
-    fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<Found> {
+    fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.run(&self.names, move |inner| inner.lookup(&caller, &path, no_follow))
     }
 
-    fn open(&self, caller: &Credentials, path: &[u8], flags: i32, mode: u32) -> BfsFuture<Found> {
+    fn open(
+        &self,
+        caller: &Credentials,
+        path: &[u8],
+        flags: i32,
+        mode: u32,
+    ) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.run(&self.names, move |inner| inner.open(&caller, &path, flags, mode))
     }
 
-    fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<Found> {
+    fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.run(&self.names, move |inner| inner.mkdir(&caller, &path, mode))
     }
@@ -341,9 +349,9 @@ impl Bfs for PosixBfs {
         self.run(&self.names, Inner::statvfs)
     }
 
-    fn keep(&self, binding: &Binding, name: &str) -> BfsFuture<()> {
-        let (binding, name) = (binding.clone(), name.to_owned());
-        self.run(&self.names, move |inner| inner.keep(&binding, &name))
+    fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str) -> BfsFuture<()> {
+        let (bfs_handle, name) = (bfs_handle.clone(), name.to_owned());
+        self.run(&self.names, move |inner| inner.link_hidden(&bfs_handle, &name))
     }
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {
@@ -351,30 +359,30 @@ impl Bfs for PosixBfs {
         self.run(&self.names, move |inner| inner.remove_hidden(&name))
     }
 
-    fn stat(&self, binding: &Binding) -> BfsFuture<Attributes> {
-        let binding = binding.clone();
-        self.run(&self.data, move |inner| inner.stat(&binding))
+    fn stat(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.data, move |inner| inner.stat(&bfs_handle))
     }
 
-    fn read(&self, binding: &Binding, offset: u64, buf: BufMut) -> BfsFuture<(BufMut, usize)> {
-        let binding = binding.clone();
-        self.run(&self.data, move |inner| inner.read(&binding, offset, buf))
+    fn read(&self, bfs_handle: &BfsHandle, offset: u64, buf: BufMut) -> BfsFuture<(BufMut, usize)> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.data, move |inner| inner.read(&bfs_handle, offset, buf))
     }
 
-    fn write(&self, binding: &Binding, pieces: Vec<(u64, Buf)>) -> BfsFuture<()> {
-        let binding = binding.clone();
-        self.run(&self.data, move |inner| inner.write(&binding, &pieces))
+    fn write(&self, bfs_handle: &BfsHandle, pieces: Vec<(u64, Buf)>) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.data, move |inner| inner.write(&bfs_handle, &pieces))
     }
 
-    fn fsync(&self, binding: &Binding) -> BfsFuture<()> {
-        let binding = binding.clone();
-        self.run(&self.data, move |inner| inner.fsync(&binding))
+    fn fsync(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.data, move |inner| inner.fsync(&bfs_handle))
     }
 
-    fn release(&self, binding: &Binding) -> BfsFuture<()> {
-        let binding = binding.clone();
+    fn release(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
         self.run(&self.data, move |inner| {
-            inner.root().files().forget_writable(&binding);
+            inner.root().files().evict_writable(&bfs_handle);
             Ok(())
         })
     }
@@ -386,15 +394,15 @@ impl Bfs for PosixBfs {
         })
     }
 
-    fn fsync_name(&self, binding: &Binding) -> BfsFuture<()> {
-        let binding = binding.clone();
-        self.run(&self.data, move |inner| inner.fsync_name(&binding))
+    fn fsync_name(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.data, move |inner| inner.fsync_name(&bfs_handle))
     }
 
     fn fsync_names(
         &self,
         directory: &[u8],
-        files: Vec<(Vec<u8>, Binding)>,
+        files: Vec<(Vec<u8>, BfsHandle)>,
     ) -> BfsFuture<Vec<bool>> {
         let directory = directory.to_vec();
         self.run(&self.data, move |inner| inner.fsync_names(&directory, &files))
@@ -405,13 +413,13 @@ impl Bfs for PosixBfs {
         self.run(&self.data, move |inner| inner.fsync_removals(directory.as_deref()))
     }
 
-    fn truncate(&self, binding: &Binding, size: u64) -> BfsFuture<()> {
-        let binding = binding.clone();
-        self.run(&self.data, move |inner| inner.truncate(&binding, size))
+    fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.data, move |inner| inner.truncate(&bfs_handle, size))
     }
 
-    fn set_times(&self, binding: &Binding, times: Times) -> BfsFuture<()> {
-        let binding = binding.clone();
-        self.run(&self.data, move |inner| inner.set_times(&binding, times))
+    fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.data, move |inner| inner.set_times(&bfs_handle, times))
     }
 }

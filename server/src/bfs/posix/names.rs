@@ -4,15 +4,15 @@ use std::collections::BinaryHeap;
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
 
-use bb_proto::meta::{Binding, Credentials, DirEntry};
+use bb_proto::meta::{BfsHandle, Credentials, DirEntry};
 
 use super::credentials::as_caller;
-use super::root::{Root, is_own, raw};
+use super::root::{Root, is_private, raw};
 use super::{Inner, sys};
-use crate::bfs::{BfsError, DirPage, Found, OWN_DIRECTORY, Times};
+use crate::bfs::{BfsError, DirPage, FoundFile, PRIVATE_DIRECTORY, Times};
 
 /// A path, split before its last component.
-struct Name {
+struct SplitPath {
     /// Relative to the root; "." for the root itself.
     whole: CString,
     parent: CString,
@@ -20,7 +20,7 @@ struct Name {
     last: Option<CString>,
 }
 
-impl Name {
+impl SplitPath {
     fn parse(path: &[u8]) -> Result<Self, BfsError> {
         let parts: Vec<&[u8]> =
             path.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
@@ -51,37 +51,43 @@ impl Inner {
         no_follow: bool,
     ) -> Result<OwnedFd, BfsError> {
         let flags = libc::O_PATH | if no_follow { libc::O_NOFOLLOW } else { 0 };
-        self.open_there(root, caller, &Name::parse(path)?.whole, flags)
+        self.open_existing(root, caller, &SplitPath::parse(path)?.whole, flags)
     }
 
     /// Opens an existing file. Only a symbolic link can reach the private directory under another
     /// name, so a path without links needs no further check.
-    fn open_there(
+    fn open_existing(
         &self,
         root: &Root,
         caller: &Credentials,
         path: &CStr,
         flags: i32,
     ) -> Result<OwnedFd, BfsError> {
-        if !may_name_own(path) {
-            let plain = as_caller(&self.own, caller, || {
+        if !may_be_private(path) {
+            let plain = as_caller(&self.credentials, caller, || {
                 sys::open_without_links(root.fd.as_fd(), path, flags, 0)
             });
             if !matches!(plain, Err(BfsError::Errno(libc::ELOOP))) {
                 return plain;
             }
         }
-        let fd =
-            as_caller(&self.own, caller, || sys::open_beneath(root.fd.as_fd(), path, flags, 0))?;
-        self.refuse_own(root, caller, &fd)?;
+        let fd = as_caller(&self.credentials, caller, || {
+            sys::open_beneath(root.fd.as_fd(), path, flags, 0)
+        })?;
+        self.reject_private(root, caller, &fd)?;
         Ok(fd)
     }
 
     /// Fails with `ENOENT` for the private directory and its contents, which are hidden from
     /// callers.
-    fn refuse_own(&self, root: &Root, caller: &Credentials, fd: &OwnedFd) -> Result<(), BfsError> {
+    fn reject_private(
+        &self,
+        root: &Root,
+        caller: &Credentials,
+        fd: &OwnedFd,
+    ) -> Result<(), BfsError> {
         let inode = sys::status(fd.as_fd(), c"")?.attributes.inode;
-        if is_own(root, fd, inode, caller.uid == 0) { Err(NO_SUCH_FILE) } else { Ok(()) }
+        if is_private(root, fd, inode, caller.uid == 0) { Err(NO_SUCH_FILE) } else { Ok(()) }
     }
 
     /// Opens the parent directory of `path` and returns it with the last component. For the root
@@ -91,13 +97,13 @@ impl Inner {
         root: &Root,
         caller: &Credentials,
         path: &[u8],
-        of_root: i32,
+        root_errno: i32,
     ) -> Result<(OwnedFd, CString), BfsError> {
-        let name = Name::parse(path)?;
-        let Some(last) = name.last else { return Err(BfsError::Errno(of_root)) };
+        let name = SplitPath::parse(path)?;
+        let Some(last) = name.last else { return Err(BfsError::Errno(root_errno)) };
         let flags = libc::O_PATH | libc::O_DIRECTORY;
-        let fd = self.open_there(root, caller, &name.parent, flags)?;
-        if last.as_bytes() == OWN_DIRECTORY.as_bytes()
+        let fd = self.open_existing(root, caller, &name.parent, flags)?;
+        if last.as_bytes() == PRIVATE_DIRECTORY.as_bytes()
             && sys::status(fd.as_fd(), c"")?.attributes.inode == root.inode
         {
             // Only an attempt to create or replace the private directory reveals that it exists.
@@ -107,13 +113,17 @@ impl Inner {
     }
 
     /// Returns the BFS handle of an open file.
-    pub(super) fn binding(&self, fd: &OwnedFd) -> Result<Binding, BfsError> {
-        self.binding_of(fd.as_fd(), c"")
+    pub(super) fn bfs_handle(&self, fd: &OwnedFd) -> Result<BfsHandle, BfsError> {
+        self.bfs_handle_at(fd.as_fd(), c"")
     }
 
     /// Returns the BFS handle of `name` in the directory `fd`, or of `fd` itself if `name` is
     /// empty.
-    pub(super) fn binding_of(&self, fd: BorrowedFd<'_>, name: &CStr) -> Result<Binding, BfsError> {
+    pub(super) fn bfs_handle_at(
+        &self,
+        fd: BorrowedFd<'_>,
+        name: &CStr,
+    ) -> Result<BfsHandle, BfsError> {
         let (handle_type, handle) = sys::handle_of(fd, name)?;
         let birth_ns = if has_generation(handle_type, &handle) {
             0
@@ -123,12 +133,12 @@ impl Inner {
             let birth = birth.ok_or(BfsError::Errno(libc::EOPNOTSUPP))?;
             if birth == 0 { 1 } else { birth }
         };
-        Ok(Binding { bfs: self.uuid.to_vec(), handle_type, handle, birth_ns })
+        Ok(BfsHandle { bfs: self.uuid.to_vec(), handle_type, handle, birth_ns })
     }
 
-    fn found(&self, fd: &OwnedFd, created: bool) -> Result<Found, BfsError> {
+    fn found(&self, fd: &OwnedFd, created: bool) -> Result<FoundFile, BfsError> {
         let attributes = sys::status(fd.as_fd(), c"")?.attributes;
-        Ok(Found { attributes, binding: self.binding(fd)?, created })
+        Ok(FoundFile { attributes, bfs_handle: self.bfs_handle(fd)?, created })
     }
 
     pub(super) fn lookup(
@@ -136,14 +146,14 @@ impl Inner {
         caller: &Credentials,
         path: &[u8],
         no_follow: bool,
-    ) -> Result<Found, BfsError> {
+    ) -> Result<FoundFile, BfsError> {
         let root = self.root();
         let fd = self.resolve(&root, caller, path, no_follow)?;
         self.found(&fd, false)
     }
 
     /// Creates a file exclusively.
-    fn make(
+    fn create(
         &self,
         root: &Root,
         caller: &Credentials,
@@ -152,18 +162,18 @@ impl Inner {
         mode: u32,
     ) -> Result<OwnedFd, BfsError> {
         let flags = flags | libc::O_EXCL | libc::O_NOFOLLOW;
-        let name = Name::parse(path)?;
-        if name.last.is_some() && !may_name_own(&name.whole) {
-            let made = as_caller(&self.own, caller, || {
+        let name = SplitPath::parse(path)?;
+        if name.last.is_some() && !may_be_private(&name.whole) {
+            let result = as_caller(&self.credentials, caller, || {
                 sys::open_without_links(root.fd.as_fd(), &name.whole, flags, mode)
             });
-            if !matches!(made, Err(BfsError::Errno(libc::ELOOP))) {
-                return made;
+            if !matches!(result, Err(BfsError::Errno(libc::ELOOP))) {
+                return result;
             }
         }
         // This rejects the private directory before anything is created in it.
         let (dir, last) = self.parent(root, caller, path, libc::EISDIR)?;
-        as_caller(&self.own, caller, || sys::open_beneath(dir.as_fd(), &last, flags, mode))
+        as_caller(&self.credentials, caller, || sys::open_beneath(dir.as_fd(), &last, flags, mode))
     }
 
     pub(super) fn open(
@@ -172,8 +182,8 @@ impl Inner {
         path: &[u8],
         flags: i32,
         mode: u32,
-    ) -> Result<Found, BfsError> {
-        const KEPT: i32 = libc::O_ACCMODE
+    ) -> Result<FoundFile, BfsError> {
+        const PASSED_FLAGS: i32 = libc::O_ACCMODE
             | libc::O_CREAT
             | libc::O_EXCL
             | libc::O_DIRECTORY
@@ -183,32 +193,32 @@ impl Inner {
         if flags & libc::O_TMPFILE == libc::O_TMPFILE {
             return Err(BfsError::Errno(libc::EOPNOTSUPP));
         }
-        let mut kept = flags & KEPT;
-        if flags & libc::O_TRUNC != 0 && kept & libc::O_ACCMODE == libc::O_RDONLY {
+        let mut passed = flags & PASSED_FLAGS;
+        if flags & libc::O_TRUNC != 0 && passed & libc::O_ACCMODE == libc::O_RDONLY {
             // `O_TRUNC` requires write permission. It is masked out, so request write access
             // explicitly.
-            kept |= libc::O_RDWR;
+            passed |= libc::O_RDWR;
         }
         // A FIFO must not block the thread, and a terminal must not become the controlling
         // terminal.
-        let open_flags = kept | libc::O_NONBLOCK | libc::O_NOCTTY;
+        let open_flags = passed | libc::O_NONBLOCK | libc::O_NOCTTY;
         let root = self.root();
-        if kept & libc::O_CREAT != 0 {
-            match self.make(&root, caller, path, open_flags, mode) {
-                Err(BfsError::Errno(libc::EEXIST)) if kept & libc::O_EXCL == 0 => {}
-                made => return self.found(&made?, true),
+        if passed & libc::O_CREAT != 0 {
+            match self.create(&root, caller, path, open_flags, mode) {
+                Err(BfsError::Errno(libc::EEXIST)) if passed & libc::O_EXCL == 0 => {}
+                result => return self.found(&result?, true),
             }
         }
-        let name = Name::parse(path)?;
+        let name = SplitPath::parse(path)?;
         let existing = open_flags & !(libc::O_CREAT | libc::O_EXCL);
-        let (fd, created) = match self.open_there(&root, caller, &name.whole, existing) {
-            Err(NO_SUCH_FILE) if kept & libc::O_CREAT != 0 => {
+        let (fd, created) = match self.open_existing(&root, caller, &name.whole, existing) {
+            Err(NO_SUCH_FILE) if passed & libc::O_CREAT != 0 => {
                 // The name is a dangling symbolic link or was just removed. Let the kernel handle
                 // it.
-                let fd = as_caller(&self.own, caller, || {
+                let fd = as_caller(&self.credentials, caller, || {
                     sys::open_beneath(root.fd.as_fd(), &name.whole, open_flags, mode)
                 })?;
-                self.refuse_own(&root, caller, &fd)?;
+                self.reject_private(&root, caller, &fd)?;
                 (fd, true)
             }
             opened => (opened?, false),
@@ -219,9 +229,9 @@ impl Inner {
         }
         let mut attributes = status.attributes;
         if open_flags & libc::O_ACCMODE != libc::O_RDONLY && caller.uid != 0 {
-            attributes.mode = without_privileges(&fd, attributes.mode)?;
+            attributes.mode = clear_setid_bits(&fd, attributes.mode)?;
         }
-        Ok(Found { attributes, binding: self.binding(&fd)?, created })
+        Ok(FoundFile { attributes, bfs_handle: self.bfs_handle(&fd)?, created })
     }
 
     pub(super) fn mkdir(
@@ -229,10 +239,10 @@ impl Inner {
         caller: &Credentials,
         path: &[u8],
         mode: u32,
-    ) -> Result<Found, BfsError> {
+    ) -> Result<FoundFile, BfsError> {
         let root = self.root();
         let (dir, name) = self.parent(&root, caller, path, libc::EEXIST)?;
-        let fd = as_caller(&self.own, caller, || {
+        let fd = as_caller(&self.credentials, caller, || {
             // SAFETY: name is a C string without a slash.
             sys::check(unsafe { libc::mkdirat(raw(&dir), name.as_ptr(), mode & 0o7777) })?;
             let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW;
@@ -249,15 +259,15 @@ impl Inner {
         flags: i32,
     ) -> Result<(), BfsError> {
         let root = self.root();
-        let of_root = if flags & libc::AT_REMOVEDIR != 0 { libc::EBUSY } else { libc::EISDIR };
-        let (dir, name) = self.parent(&root, caller, path, of_root)?;
+        let root_errno = if flags & libc::AT_REMOVEDIR != 0 { libc::EBUSY } else { libc::EISDIR };
+        let (dir, name) = self.parent(&root, caller, path, root_errno)?;
         let victim = sys::status(dir.as_fd(), &name).ok();
-        as_caller(&self.own, caller, || {
+        as_caller(&self.credentials, caller, || {
             // SAFETY: name is a C string without a slash.
             sys::check(unsafe { libc::unlinkat(raw(&dir), name.as_ptr(), flags) })
         })?;
         if let Some(victim) = victim {
-            root.files().forget_inode(victim.attributes.inode);
+            root.files().evict_inode(victim.attributes.inode);
         }
         Ok(())
     }
@@ -276,7 +286,7 @@ impl Inner {
         let (from_dir, from_name) = self.parent(&root, caller, from, libc::EBUSY)?;
         let (to_dir, to_name) = self.parent(&root, caller, to, libc::EBUSY)?;
         let victim = sys::status(to_dir.as_fd(), &to_name).ok();
-        as_caller(&self.own, caller, || {
+        as_caller(&self.credentials, caller, || {
             // SAFETY: both names are C strings without a slash.
             let result = unsafe {
                 libc::syscall(
@@ -291,7 +301,7 @@ impl Inner {
             if result < 0 { Err(sys::last_error()) } else { Ok(()) }
         })?;
         if let Some(victim) = victim {
-            root.files().forget_inode(victim.attributes.inode);
+            root.files().evict_inode(victim.attributes.inode);
         }
         Ok(())
     }
@@ -304,16 +314,16 @@ impl Inner {
         limit: usize,
     ) -> Result<DirPage, BfsError> {
         let root = self.root();
-        let name = Name::parse(path)?;
+        let name = SplitPath::parse(path)?;
         let flags = libc::O_RDONLY | libc::O_DIRECTORY;
-        let fd = self.open_there(&root, caller, &name.whole, flags)?;
+        let fd = self.open_existing(&root, caller, &name.whole, flags)?;
         let is_root = sys::status(fd.as_fd(), c"")?.attributes.inode == root.inode;
         // The kernel returns entries in arbitrary order. Select the `limit` smallest names after
         // `after` in one pass with bounded memory. Each call therefore reads the whole directory.
         let mut smallest: BinaryHeap<(Vec<u8>, u64, u32)> = BinaryHeap::new();
         let mut last = true;
         for_each_entry(fd, |name, inode, kind| {
-            if name <= after || (is_root && name == OWN_DIRECTORY.as_bytes()) {
+            if name <= after || (is_root && name == PRIVATE_DIRECTORY.as_bytes()) {
                 return;
             }
             if smallest.len() < limit {
@@ -341,7 +351,7 @@ impl Inner {
         let fd = self.resolve(&self.root(), caller, path, false)?;
         // fchmod rejects an `O_PATH` descriptor. The name under /proc refers to the same file.
         let name = sys::proc_name(fd.as_fd());
-        as_caller(&self.own, caller, || {
+        as_caller(&self.credentials, caller, || {
             // SAFETY: name is a C string.
             sys::check(unsafe { libc::chmod(name.as_ptr(), mode & 0o7777) }).map(drop)
         })
@@ -356,7 +366,7 @@ impl Inner {
     ) -> Result<(), BfsError> {
         let fd = self.resolve(&self.root(), caller, path, false)?;
         let (uid, gid) = (uid.unwrap_or(u32::MAX), gid.unwrap_or(u32::MAX));
-        as_caller(&self.own, caller, || {
+        as_caller(&self.credentials, caller, || {
             // SAFETY: the path is an empty C string. An id of `u32::MAX` means "unchanged".
             sys::check(unsafe {
                 libc::fchownat(raw(&fd), c"".as_ptr(), uid, gid, libc::AT_EMPTY_PATH)
@@ -372,7 +382,7 @@ impl Inner {
         times: Times,
     ) -> Result<(), BfsError> {
         let fd = self.resolve(&self.root(), caller, path, false)?;
-        as_caller(&self.own, caller, || sys::set_times(fd.as_fd(), times))
+        as_caller(&self.credentials, caller, || sys::set_times(fd.as_fd(), times))
     }
 
     pub(super) fn access(
@@ -383,7 +393,7 @@ impl Inner {
     ) -> Result<(), BfsError> {
         let fd = self.resolve(&self.root(), caller, path, false)?;
         let flags = libc::AT_EMPTY_PATH | libc::AT_EACCESS;
-        as_caller(&self.own, caller, || {
+        as_caller(&self.credentials, caller, || {
             // SAFETY: the path is an empty C string. The glibc wrapper rejects that, hence the raw
             // call.
             let result = unsafe {
@@ -398,7 +408,7 @@ impl Inner {
 /// file. The kernel cannot do it here: the server writes the data later, during sync, and by then
 /// the owner may have set the bits again. They are therefore cleared when the file is opened for
 /// writing.
-fn without_privileges(fd: &OwnedFd, mode: u32) -> Result<u32, BfsError> {
+fn clear_setid_bits(fd: &OwnedFd, mode: u32) -> Result<u32, BfsError> {
     let mut taken = libc::S_ISUID;
     if mode & libc::S_IXGRP != 0 {
         taken |= libc::S_ISGID;
@@ -412,8 +422,8 @@ fn without_privileges(fd: &OwnedFd, mode: u32) -> Result<u32, BfsError> {
 }
 
 /// True if a path without symbolic links may lead to the private directory.
-fn may_name_own(path: &CStr) -> bool {
-    let own = OWN_DIRECTORY.as_bytes();
+fn may_be_private(path: &CStr) -> bool {
+    let own = PRIVATE_DIRECTORY.as_bytes();
     path.to_bytes().get(..own.len()).is_some_and(|first| first.eq_ignore_ascii_case(own))
 }
 

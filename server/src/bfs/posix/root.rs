@@ -8,10 +8,10 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use super::fd_cache::Descriptors;
+use super::fd_cache::FdCache;
 use super::marker::{self, MarkerError};
 use super::sys;
-use crate::bfs::{BfsError, OWN_DIRECTORY};
+use crate::bfs::{BfsError, PRIVATE_DIRECTORY};
 
 /// Why a directory cannot be used as a backing file system.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -95,13 +95,13 @@ pub(super) struct Root {
     /// Open for reading, since open_by_handle_at takes no O_PATH descriptor.
     pub fd: OwnedFd,
     /// The private directory.
-    pub own: OwnedFd,
+    pub private: OwnedFd,
     pub inode: u64,
-    pub own_inode: u64,
+    pub private_inode: u64,
     dev: (u32, u32),
     mount: u64,
     /// Cached descriptors of files on this mount.
-    pub files: Mutex<Descriptors>,
+    pub files: Mutex<FdCache>,
 }
 
 impl Root {
@@ -110,31 +110,31 @@ impl Root {
         let flags = libc::O_DIRECTORY | libc::O_CLOEXEC;
         let file = std::fs::File::options().read(true).custom_flags(flags).open(path);
         let fd = OwnedFd::from(file.map_err(|error| io_error(&error))?);
-        let own_name = CString::new(OWN_DIRECTORY).expect("no zero byte");
+        let private_name = CString::new(PRIVATE_DIRECTORY).expect("no zero byte");
         let own_flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW;
-        let own = sys::open_beneath(fd.as_fd(), &own_name, own_flags, 0)?;
+        let own = sys::open_beneath(fd.as_fd(), &private_name, own_flags, 0)?;
         let status = sys::status(fd.as_fd(), c"")?;
         let own_inode = sys::status(own.as_fd(), c"")?.attributes.inode;
         Ok(Self {
             fd,
-            own,
+            private: own,
             inode: status.attributes.inode,
-            own_inode,
+            private_inode: own_inode,
             dev: status.dev,
             mount: status.mount,
-            files: Mutex::new(Descriptors::new(files_max)),
+            files: Mutex::new(FdCache::new(files_max)),
         })
     }
 
     /// True if both are the same directory of the same mount.
     pub(super) fn same_as(&self, other: &Self) -> bool {
-        (self.dev, self.mount, self.inode, self.own_inode)
-            == (other.dev, other.mount, other.inode, other.own_inode)
+        (self.dev, self.mount, self.inode, self.private_inode)
+            == (other.dev, other.mount, other.inode, other.private_inode)
     }
 
     /// The bytes of the marker.
     pub(super) fn marker(&self) -> Result<Vec<u8>, BfsError> {
-        let file = std::fs::File::from(self.open_own(marker::NAME, libc::O_RDONLY)?);
+        let file = std::fs::File::from(self.open_private(marker::NAME, libc::O_RDONLY)?);
         let mut bytes = vec![0; 4096];
         let len = file.read_at(&mut bytes, 0).map_err(|error| io_error(&error))?;
         bytes.truncate(len);
@@ -142,18 +142,23 @@ impl Root {
     }
 
     /// Opens a file in the private directory.
-    pub(super) fn open_own(&self, name: &str, flags: i32) -> Result<OwnedFd, BfsError> {
-        sys::open_beneath(self.own.as_fd(), &own_name(name)?, flags | libc::O_NOFOLLOW, 0o600)
+    pub(super) fn open_private(&self, name: &str, flags: i32) -> Result<OwnedFd, BfsError> {
+        sys::open_beneath(
+            self.private.as_fd(),
+            &private_name(name)?,
+            flags | libc::O_NOFOLLOW,
+            0o600,
+        )
     }
 
     /// Locks the descriptor cache.
-    pub(super) fn files(&self) -> std::sync::MutexGuard<'_, Descriptors> {
+    pub(super) fn files(&self) -> std::sync::MutexGuard<'_, FdCache> {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Validates a name in the private directory: a single component other than "." and "..".
-pub(super) fn own_name(name: &str) -> Result<CString, BfsError> {
+pub(super) fn private_name(name: &str) -> Result<CString, BfsError> {
     let plain = !name.is_empty() && name != "." && name != ".." && !name.contains('/');
     CString::new(name).ok().filter(|_| plain).ok_or(BfsError::Errno(libc::EINVAL))
 }
@@ -166,7 +171,7 @@ pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
     let os = |doing: String| {
         move |error: std::io::Error| SetupError::Os { doing, error: io_error(&error) }
     };
-    let own = path.join(OWN_DIRECTORY);
+    let own = path.join(PRIVATE_DIRECTORY);
     match std::fs::DirBuilder::new().mode(0o700).create(&own) {
         Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
             return Err(os(format!("create {}", own.display()))(error));
@@ -191,21 +196,21 @@ pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
 
 /// True if `fd` is the private directory or a file in it. The directory has mode 0700, so only root
 /// can reach its contents, through a symbolic link.
-pub(super) fn is_own(root: &Root, fd: &OwnedFd, inode: u64, caller_is_root: bool) -> bool {
-    if inode == root.own_inode {
+pub(super) fn is_private(root: &Root, fd: &OwnedFd, inode: u64, caller_is_root: bool) -> bool {
+    if inode == root.private_inode {
         return true;
     }
     if !caller_is_root {
         return false;
     }
-    let (Ok(path), Ok(own)) = (sys::path_of(fd.as_fd()), sys::path_of(root.own.as_fd())) else {
+    let (Ok(path), Ok(own)) = (sys::path_of(fd.as_fd()), sys::path_of(root.private.as_fd())) else {
         return false;
     };
     path.strip_prefix(own.as_slice()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
 /// Formats a path for messages.
-pub(super) fn shown(path: &Path) -> String {
+pub(super) fn display_path(path: &Path) -> String {
     String::from_utf8_lossy(path.as_os_str().as_bytes()).into_owned()
 }
 

@@ -13,10 +13,10 @@ pub(super) const HANDLE_BYTES_MAX: usize = 128;
 
 /// Number of attempts for an `openat2` that fails with `EAGAIN` because it raced with a rename.
 /// That is rare. The limit only keeps a hostile process from occupying a thread forever.
-const RACES_MAX: u32 = 64;
+const OPEN_ATTEMPTS_MAX: u32 = 64;
 
 /// Maximum number of iovecs per `pwritev` (`UIO_MAXIOV`).
-const PIECES_MAX: usize = 1024;
+const IOVECS_MAX: usize = 1024;
 
 /// The errno of the last failed call.
 pub(super) fn last_error() -> BfsError {
@@ -66,7 +66,7 @@ fn open_with(
     how.mode = if flags & libc::O_CREAT != 0 { u64::from(mode & 0o7777) } else { 0 };
     how.resolve = libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS | libc::RESOLVE_NO_XDEV;
     how.resolve |= resolve;
-    for _ in 0..RACES_MAX {
+    for _ in 0..OPEN_ATTEMPTS_MAX {
         // SAFETY: path is a C string, `how` has the length given.
         let fd = unsafe {
             libc::syscall(
@@ -151,7 +151,7 @@ pub(super) fn open_handle(
 }
 
 /// The fields of `statx` that are used here.
-pub(super) struct Status {
+pub(super) struct FileStatus {
     pub attributes: Attributes,
     /// Birth time in nanoseconds since 1970, if the file system records it.
     pub birth_ns: Option<i64>,
@@ -159,7 +159,7 @@ pub(super) struct Status {
     pub mount: u64,
 }
 
-impl Status {
+impl FileStatus {
     pub(super) fn is(&self, kind: libc::mode_t) -> bool {
         self.attributes.mode & libc::S_IFMT == kind
     }
@@ -167,7 +167,7 @@ impl Status {
 
 /// Calls `statx` on `name` in the directory `fd`, or on `fd` itself if `name` is empty. Never
 /// follows a symbolic link.
-pub(super) fn status(fd: BorrowedFd<'_>, name: &CStr) -> Result<Status, BfsError> {
+pub(super) fn status(fd: BorrowedFd<'_>, name: &CStr) -> Result<FileStatus, BfsError> {
     // SAFETY: all zeros is a valid statx buffer.
     let mut raw: libc::statx = unsafe { std::mem::zeroed() };
     let flags = libc::AT_EMPTY_PATH | libc::AT_SYMLINK_NOFOLLOW;
@@ -177,7 +177,7 @@ pub(super) fn status(fd: BorrowedFd<'_>, name: &CStr) -> Result<Status, BfsError
     let ns = |time: libc::statx_timestamp| {
         time.tv_sec.saturating_mul(1_000_000_000).saturating_add(i64::from(time.tv_nsec))
     };
-    Ok(Status {
+    Ok(FileStatus {
         attributes: Attributes {
             inode: raw.stx_ino,
             mode: u32::from(raw.stx_mode),
@@ -255,13 +255,13 @@ pub(super) fn write_all<'a>(
     bufs: impl Iterator<Item = &'a Buf>,
 ) -> Result<(), BfsError> {
     let mut offset = i64::try_from(offset).map_err(|_| BfsError::Errno(libc::EFBIG))?;
-    let mut pieces: Vec<libc::iovec> = bufs
+    let mut iovecs: Vec<libc::iovec> = bufs
         .filter(|buf| !buf.is_empty())
         .map(|buf| libc::iovec { iov_base: buf.as_ptr().cast_mut().cast(), iov_len: buf.len() })
         .collect();
-    let mut rest = pieces.as_mut_slice();
+    let mut rest = iovecs.as_mut_slice();
     while !rest.is_empty() {
-        let count = libc::c_int::try_from(rest.len().min(PIECES_MAX)).expect("small");
+        let count = libc::c_int::try_from(rest.len().min(IOVECS_MAX)).expect("small");
         // SAFETY: each iovec points into a `Buf` that outlives this call. The kernel only reads
         // them.
         let written = unsafe { libc::pwritev(fd.as_raw_fd(), rest.as_ptr(), count, offset) };
@@ -295,7 +295,7 @@ pub(super) fn write_all<'a>(
 
 /// Starts writeback of a range, if the file system supports that. It does not wait, so a later
 /// writeback error is still reported to the next fsync.
-pub(super) fn begin_write_out(fd: BorrowedFd<'_>, offset: u64, len: usize) -> Result<(), BfsError> {
+pub(super) fn start_writeback(fd: BorrowedFd<'_>, offset: u64, len: usize) -> Result<(), BfsError> {
     let (offset, len) = (offset.cast_signed(), (len as u64).cast_signed());
     // SAFETY: takes no pointers.
     let begun =

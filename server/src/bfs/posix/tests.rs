@@ -59,7 +59,7 @@ fn errno<T: std::fmt::Debug>(result: Result<T, BfsError>) -> i32 {
 }
 
 #[test]
-fn the_kernel_checks_the_callers_rights_and_not_the_servers() {
+fn permissions_are_checked_with_the_callers_credentials() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     real().block_on(async {
@@ -113,13 +113,13 @@ fn a_thread_never_keeps_a_callers_credentials_or_umask() {
         assert_eq!(errno(bfs.open(&nobody, b"/n", O_NEW, 0o666).await), libc::EINVAL);
         let identity = bfs
             .run(&bfs.names, |_| {
-                let own = Own::of_this_thread()?;
+                let own = ServerCredentials::of_this_thread()?;
                 let status = std::fs::read_to_string("/proc/thread-self/status").expect("proc");
                 Ok((format!("{own:?}"), status))
             })
             .await
             .expect("runs");
-        assert_eq!(identity.0, format!("{:?}", bfs.inner.own));
+        assert_eq!(identity.0, format!("{:?}", bfs.inner.credentials));
         let line = |text: &str| {
             let line = text.lines().find(|line| line.starts_with("CapEff")).expect("line");
             line.to_owned()
@@ -163,7 +163,7 @@ fn no_path_leads_out_of_the_root() {
 }
 
 #[test]
-fn our_own_directory_does_not_exist_for_callers() {
+fn private_directory_is_hidden_from_callers() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     symlink(".burstbay", scratch.bfs_path().join("link")).expect("symlink");
@@ -179,9 +179,9 @@ fn our_own_directory_does_not_exist_for_callers() {
         assert_eq!(errno(bfs.unlink(&root, b"/link/marker").await), libc::ENOENT);
         assert_eq!(errno(bfs.rename(&root, b"/link/marker", b"/m", 0).await), libc::ENOENT);
         assert_eq!(errno(bfs.open(&root, b"/link/new", O_NEW, 0o600).await), libc::ENOENT);
-        let make = libc::O_CREAT | libc::O_RDWR;
-        assert_eq!(errno(bfs.open(&root, b"/link/new", make, 0o600).await), libc::ENOENT);
-        assert_eq!(errno(bfs.open(&root, b"/.burstbay/new", make, 0o600).await), libc::ENOENT);
+        let create = libc::O_CREAT | libc::O_RDWR;
+        assert_eq!(errno(bfs.open(&root, b"/link/new", create, 0o600).await), libc::ENOENT);
+        assert_eq!(errno(bfs.open(&root, b"/.burstbay/new", create, 0o600).await), libc::ENOENT);
         assert!(!scratch.bfs_path().join(".burstbay/new").exists());
         assert_eq!(errno(bfs.rename(&root, b"/.burstbay", b"/m", 0).await), libc::EACCES);
         let names = bfs.readdir(&root, b"/", b"", 100).await.expect("list").entries;
@@ -192,7 +192,7 @@ fn our_own_directory_does_not_exist_for_callers() {
 }
 
 #[test]
-fn a_file_that_is_deleted_and_made_again_is_another_and_the_old_one_is_stale() {
+fn recreated_file_gets_a_new_handle_and_the_old_is_stale() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     let pool = BufPool::new(4 << 20, false).expect("pool");
@@ -201,36 +201,36 @@ fn a_file_that_is_deleted_and_made_again_is_another_and_the_old_one_is_stale() {
         let old = bfs.open(&root, b"/f", O_NEW, 0o600).await.expect("create");
         let mut buf = pool.alloc(4096).await;
         buf.fill(7);
-        bfs.write(&old.binding, vec![(0, buf.freeze())]).await.expect("write");
+        bfs.write(&old.bfs_handle, vec![(0, buf.freeze())]).await.expect("write");
         // Recreate the file out of band while its descriptor is cached. The inode number may be
         // reused immediately.
         std::fs::remove_file(scratch.bfs_path().join("f")).expect("remove");
         std::fs::write(scratch.bfs_path().join("f"), b"").expect("write");
         let new = bfs.open(&root, b"/f", libc::O_RDWR, 0).await.expect("open");
         assert!(!new.created);
-        assert_ne!(new.binding, old.binding);
-        assert_eq!(errno(bfs.stat(&old.binding).await), libc::ESTALE);
-        assert_eq!(errno(bfs.fsync(&old.binding).await), libc::ESTALE);
+        assert_ne!(new.bfs_handle, old.bfs_handle);
+        assert_eq!(errno(bfs.stat(&old.bfs_handle).await), libc::ESTALE);
+        assert_eq!(errno(bfs.fsync(&old.bfs_handle).await), libc::ESTALE);
         let buf = pool.alloc(4096).await;
-        assert_eq!(errno(bfs.read(&old.binding, 0, buf).await), libc::ESTALE);
-        assert_eq!(bfs.stat(&new.binding).await.expect("stat").size, 0);
+        assert_eq!(errno(bfs.read(&old.bfs_handle, 0, buf).await), libc::ESTALE);
+        assert_eq!(bfs.stat(&new.bfs_handle).await.expect("stat").size, 0);
         // Now let the file system actually reuse inode numbers, if it does so.
         bfs.unlink(&root, b"/f").await.expect("unlink");
         let mut seen = std::collections::BTreeMap::new();
         for _ in 0..20 {
             let found = bfs.open(&root, b"/g", O_NEW, 0o600).await.expect("create");
             let inode = found.attributes.inode;
-            let before = seen.insert(found.binding.handle.clone(), inode);
+            let before = seen.insert(found.bfs_handle.handle.clone(), inode);
             assert_eq!(before, None, "inode {inode} has had this handle before");
             bfs.unlink(&root, b"/g").await.expect("unlink");
         }
-        let foreign = Binding { bfs: vec![9; 16], ..new.binding };
+        let foreign = BfsHandle { bfs: vec![9; 16], ..new.bfs_handle };
         assert_eq!(errno(bfs.stat(&foreign).await), libc::ESTALE);
     });
 }
 
 #[test]
-fn a_root_that_vanished_or_was_replaced_is_noticed() {
+fn missing_or_replaced_root_is_detected() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     let (path, aside) = (scratch.bfs_path(), scratch.0.join("aside"));
@@ -240,7 +240,7 @@ fn a_root_that_vanished_or_was_replaced_is_noticed() {
         assert!(matches!(bfs.check().await, Err(BfsError::Unavailable(_))), "gone");
         std::fs::create_dir(&path).expect("mkdir");
         assert!(matches!(bfs.check().await, Err(BfsError::Unavailable(_))), "empty");
-        let gone = bfs.proven_gone(ProcessId::new(1, 1)).await;
+        let gone = bfs.is_fenced(ProcessId::new(1, 1)).await;
         assert!(
             matches!(gone, Err(BfsError::Unavailable(_))),
             "a missing lock file proves nothing here"
@@ -275,27 +275,27 @@ fn a_root_that_vanished_or_was_replaced_is_noticed() {
 }
 
 #[test]
-fn only_a_process_that_has_ended_is_proven_gone() {
+fn process_is_fenced_only_after_it_releases_its_lock() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     real().block_on(async {
         let successor = PosixBfs::open(&scratch.bfs_path(), Limits::default()).expect("open");
-        bfs.hold(ProcessId::new(1, 1)).await.expect("hold");
-        assert_eq!(errno(successor.hold(ProcessId::new(1, 1)).await), libc::EWOULDBLOCK);
-        assert_eq!(successor.proven_gone(ProcessId::new(1, 1)).await, Ok(false));
+        bfs.hold_lock(ProcessId::new(1, 1)).await.expect("hold");
+        assert_eq!(errno(successor.hold_lock(ProcessId::new(1, 1)).await), libc::EWOULDBLOCK);
+        assert_eq!(successor.is_fenced(ProcessId::new(1, 1)).await, Ok(false));
         assert_eq!(
-            successor.proven_gone(ProcessId::new(1, 1)).await,
+            successor.is_fenced(ProcessId::new(1, 1)).await,
             Ok(false),
             "the check has no side effect"
         );
         // Closing the descriptor releases the lock, as a process exit does.
         bfs.inner.locks.lock().expect("lock").clear();
-        assert_eq!(successor.proven_gone(ProcessId::new(1, 1)).await, Ok(true));
+        assert_eq!(successor.is_fenced(ProcessId::new(1, 1)).await, Ok(true));
     });
 }
 
 #[test]
-fn what_cannot_be_used_is_refused_with_a_reason() {
+fn open_rejects_an_unusable_directory_with_a_reason() {
     let scratch = Scratch::new();
     let path = scratch.bfs_path();
     let open = || PosixBfs::open(&path, Limits::default()).err().expect("refused");
@@ -311,14 +311,14 @@ fn what_cannot_be_used_is_refused_with_a_reason() {
 }
 
 #[test]
-fn without_the_privileges_that_it_needs_it_does_not_start() {
+fn open_fails_without_the_required_privileges() {
     let scratch = Scratch::new();
     format(&scratch.bfs_path(), UUID).expect("format");
     // Credentials are per thread, so run one thread as another user.
     let path = scratch.bfs_path();
-    let own = Own::of_this_thread().expect("own");
+    let own = ServerCredentials::of_this_thread().expect("own");
     let caller = Credentials { umask: 0, ..user(4001) };
-    let refused = std::thread::scope(|scope| {
+    let rejected = std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             credentials::as_caller(&own, &caller, || {
                 Ok(PosixBfs::open(&path, Limits::default()).err())
@@ -326,7 +326,7 @@ fn without_the_privileges_that_it_needs_it_does_not_start() {
         });
         thread.join().expect("runs").expect("switches")
     });
-    assert!(matches!(refused, Some(SetupError::Privileges { .. })), "{refused:?}");
+    assert!(matches!(rejected, Some(SetupError::Privileges { .. })), "{rejected:?}");
 }
 
 #[test]
@@ -343,13 +343,13 @@ fn special_files_cannot_be_opened_and_do_not_block_a_thread() {
         symlink("nowhere", scratch.bfs_path().join("link")).expect("symlink");
         for path in [&b"/fifo"[..], b"/link"] {
             let found = bfs.lookup(&root, path, true).await.expect("found");
-            assert_eq!(bfs.stat(&found.binding).await, Ok(found.attributes));
+            assert_eq!(bfs.stat(&found.bfs_handle).await, Ok(found.attributes));
         }
     });
 }
 
 #[test]
-fn whoever_may_write_a_program_does_not_get_its_owners_rights() {
+fn open_for_writing_clears_setuid_and_setgid() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     real().block_on(async {
@@ -373,7 +373,7 @@ fn whoever_may_write_a_program_does_not_get_its_owners_rights() {
 }
 
 #[test]
-fn a_program_can_be_run_once_what_was_kept_open_is_released() {
+fn program_can_run_after_its_descriptor_is_released() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     real().block_on(async {
@@ -383,17 +383,17 @@ fn a_program_can_be_run_once_what_was_kept_open_is_released() {
         let mut bytes = pool.alloc(program.len()).await;
         bytes.set_len(program.len());
         bytes.copy_from_slice(&program);
-        bfs.write(&found.binding, vec![(0, bytes.freeze())]).await.expect("write");
-        bfs.fsync(&found.binding).await.expect("fsync");
+        bfs.write(&found.bfs_handle, vec![(0, bytes.freeze())]).await.expect("write");
+        bfs.fsync(&found.bfs_handle).await.expect("fsync");
         let run = || std::process::Command::new(scratch.bfs_path().join("true")).status();
         assert_eq!(run().expect_err("busy").raw_os_error(), Some(libc::ETXTBSY));
-        bfs.release(&found.binding).await.expect("closed");
+        bfs.release(&found.bfs_handle).await.expect("closed");
         assert!(run().expect("runs").success());
     });
 }
 
 #[test]
-fn pieces_land_at_their_offsets_and_what_lies_between_them_stays() {
+fn scattered_write_leaves_the_gaps_unchanged() {
     let scratch = Scratch::new();
     let (bfs, path) = (scratch.bfs(), scratch.bfs_path().join("f"));
     let pool = BufPool::new(8 << 20, false).expect("pool");
@@ -401,37 +401,40 @@ fn pieces_land_at_their_offsets_and_what_lies_between_them_stays() {
     std::fs::write(&path, &expected).expect("write");
     real().block_on(async {
         let found = bfs.lookup(&user(0), b"/f", false).await.expect("found");
-        let mut pieces = Vec::new();
+        let mut writes = Vec::new();
         for (byte, (at, len)) in (1..).zip([(3, 4), (7, 9), (17, 3), (20, 1 << 20), (2 << 20, 1)]) {
             let mut bytes = pool.alloc(len).await;
             bytes.set_len(len);
             bytes.fill(byte);
             expected[at..at + len].fill(byte);
-            pieces.push((at as u64, bytes.freeze()));
+            writes.push((at as u64, bytes.freeze()));
         }
-        bfs.write(&found.binding, pieces).await.expect("write");
+        bfs.write(&found.bfs_handle, writes).await.expect("write");
     });
     assert!(std::fs::read(&path).expect("read") == expected);
 }
 
 #[test]
-fn files_that_others_have_deleted_are_closed_and_the_rest_stays_open() {
+fn release_deleted_closes_only_deleted_files() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     real().block_on(async {
         for name in [b"/a", b"/b", b"/c"] {
             let found = bfs.open(&user(0), name, O_NEW, 0o644).await.expect("create");
-            bfs.truncate(&found.binding, 1).await.expect("truncate");
+            bfs.truncate(&found.bfs_handle, 1).await.expect("truncate");
         }
-        let kept = bfs.inner.root().files().all();
+        let cached = bfs.inner.root().files().all();
         std::fs::remove_file(scratch.bfs_path().join("b")).expect("remove");
         bfs.release_deleted().await.expect("released");
-        assert_eq!((kept.len(), kept.iter().filter(|fd| fd.strong_count() > 0).count()), (3, 2));
+        assert_eq!(
+            (cached.len(), cached.iter().filter(|fd| fd.strong_count() > 0).count()),
+            (3, 2)
+        );
     });
 }
 
 #[test]
-fn removals_are_made_durable_and_a_directory_that_is_gone_is_said_to_be() {
+fn fsync_removals_reports_a_missing_directory() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     real().block_on(async {

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use bb_proto::DeviceId;
 use bb_server::config::{AuthConfig, Config};
-use bb_server::daemon::{self, DaemonError, Restart, Show, Slower};
+use bb_server::daemon::{self, DaemonError, InspectOptions, Restart, Slowdown};
 use bb_transport::auth::{ClusterKey, KeyError};
 use clap::{CommandFactory, Parser, Subcommand};
 use sd_notify::NotifyState;
@@ -115,14 +115,14 @@ fn main() -> ExitCode {
 fn execute(arguments: &Arguments) -> Result<(), DaemonError> {
     match &arguments.command {
         Command::Run { give_up, no_restart, testing_slow_devices, testing_slow_log } => {
-            let slower = Slower { devices: *testing_slow_devices, log: *testing_slow_log };
-            run(&arguments.config, give_up, slower, *no_restart)
+            let slowdown = Slowdown { devices: *testing_slow_devices, log: *testing_slow_log };
+            run(&arguments.config, give_up, slowdown, *no_restart)
         }
         Command::Format { force, sparse } => format(&arguments.config, *force, *sparse),
         Command::Check => check(&arguments.config),
         Command::LogInspect { json, records } => {
             let config = Config::load(&arguments.config)?;
-            let show = Show { json: *json, records: *records };
+            let show = InspectOptions { json: *json, records: *records };
             let mut out = std::io::BufWriter::new(std::io::stdout().lock());
             daemon::log_inspect(&config, show, &mut out)
         }
@@ -139,11 +139,16 @@ fn execute(arguments: &Arguments) -> Result<(), DaemonError> {
     }
 }
 
-fn run(path: &Path, give_up: &[u32], slower: Slower, no_restart: bool) -> Result<(), DaemonError> {
-    let restart = Restart::noted()?;
+fn run(
+    path: &Path,
+    give_up: &[u32],
+    slowdown: Slowdown,
+    no_restart: bool,
+) -> Result<(), DaemonError> {
+    let restart = Restart::capture()?;
     let config = Config::load(path)?;
     let give_up: Vec<DeviceId> = give_up.iter().copied().map(DeviceId).collect();
-    match daemon::run(&config, &give_up, slower, || notify(&[NotifyState::Ready])) {
+    match daemon::run(&config, &give_up, slowdown, || notify(&[NotifyState::Ready])) {
         Err(error @ DaemonError::MustRestart(_)) if config.node.restart && !no_restart => {
             // Report the restart to the service manager as a reload: the process ID stays the same.
             let why = error.to_string();
@@ -151,7 +156,7 @@ fn run(path: &Path, give_up: &[u32], slower: Slower, no_restart: bool) -> Result
                 Ok(time) => notify(&[NotifyState::Reloading, time, NotifyState::Status(&why)]),
                 Err(error) => tracing::warn!(%error, "cannot notify the service manager"),
             }
-            restart.start_anew()
+            restart.exec()
         }
         outcome => outcome,
     }
@@ -185,7 +190,7 @@ fn format(path: &Path, force: bool, sparse: bool) -> Result<(), DaemonError> {
         report.devices,
         report.device_bytes >> 20
     );
-    if report.key_made {
+    if report.key_created {
         println!(
             "created cluster key {}; copy it to every other server before running `bbd format` \
              there",
@@ -229,7 +234,7 @@ fn check(path: &Path) -> Result<(), DaemonError> {
             Err(error) => return Err(error.into()),
         }
     } else {
-        println!("note: {}", AuthConfig::TRUSTED);
+        println!("note: {}", AuthConfig::NO_AUTH_WARNING);
     }
     if let Some(note) = too_few_devices(&config) {
         println!("{note}");

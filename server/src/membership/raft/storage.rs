@@ -23,13 +23,13 @@ const VERSION: u32 = 1;
 
 /// A voter's stream as recovered by replay.
 #[derive(Default)]
-pub struct Ballots {
+pub struct RaftReplay {
     recovered: Recovered,
     checkpoint: Vec<u8>,
     records: Vec<Vec<u8>>,
 }
 
-impl Ballots {
+impl RaftReplay {
     /// Loads a snapshot of the stream.
     ///
     /// # Errors
@@ -98,20 +98,20 @@ impl Mirror {
 }
 
 /// Resolves when the write is durable.
-pub type Written = Pin<Box<dyn Future<Output = Result<(), LogError>>>>;
+pub type WriteFuture = Pin<Box<dyn Future<Output = Result<(), LogError>>>>;
 
-enum Step {
+enum StoreOp {
     Append(Vec<Vec<u8>>),
     Checkpoint(Vec<u8>),
     /// Rewrites the stream as a snapshot, so that the commit log can trim its ring.
-    Again,
+    Rewrite,
 }
 
 /// A queued operation and the channel for its result.
-type Queued = (Step, oneshot::Sender<Result<(), LogError>>);
+type Queued = (StoreOp, oneshot::Sender<Result<(), LogError>>);
 
 /// Writes the stream in call order.
-pub struct LogStore {
+pub struct RaftStorage {
     rt: Rt,
     log: Rc<Log>,
     mirror: RefCell<Mirror>,
@@ -122,7 +122,7 @@ pub struct LogStore {
     snapshots: Semaphore,
 }
 
-impl LogStore {
+impl RaftStorage {
     /// Continues from the replayed contents.
     pub(crate) fn new(rt: Rt, log: Rc<Log>, mirror: Mirror) -> Rc<Self> {
         let (queue, busy) = (RefCell::default(), Cell::new(false));
@@ -131,13 +131,13 @@ impl LogStore {
     }
 
     /// Rewrites the stream as a snapshot, so that the commit log can trim its ring.
-    pub(crate) fn checkpoint_now(self: &Rc<Self>) -> Written {
-        self.enqueue(Step::Again)
+    pub(crate) fn checkpoint_now(self: &Rc<Self>) -> WriteFuture {
+        self.enqueue(StoreOp::Rewrite)
     }
 
-    fn enqueue(self: &Rc<Self>, step: Step) -> Written {
+    fn enqueue(self: &Rc<Self>, op: StoreOp) -> WriteFuture {
         let (sender, receiver) = oneshot::channel();
-        self.queue.borrow_mut().push_back((step, sender));
+        self.queue.borrow_mut().push_back((op, sender));
         if !self.busy.replace(true) {
             let this = self.clone();
             self.rt.spawn(async move { this.drain().await });
@@ -151,8 +151,8 @@ impl LogStore {
     async fn drain(self: Rc<Self>) {
         loop {
             let next = self.queue.borrow_mut().pop_front();
-            let Some((step, done)) = next else { break };
-            match self.write(step).await {
+            let Some((op, done)) = next else { break };
+            match self.write(op).await {
                 Ok(written) => {
                     // The next write need not wait until this one is durable: the log preserves the
                     // order.
@@ -168,15 +168,15 @@ impl LogStore {
         self.busy.set(false);
     }
 
-    async fn write(&self, step: Step) -> Result<Written, LogError> {
+    async fn write(&self, op: StoreOp) -> Result<WriteFuture, LogError> {
         let stream = Stream::Map.id();
-        match step {
-            Step::Append(records) => {
+        match op {
+            StoreOp::Append(records) => {
                 let sizes: Vec<usize> = records.iter().map(Vec::len).collect();
-                let mut room = self.log.admit_all(Class::Control, sizes).await?;
+                let mut reservation = self.log.admit_all(Class::Control, sizes).await?;
                 let mut last = None;
                 for record in records {
-                    last = Some(self.log.append(stream, &mut room, &record)?.durable);
+                    last = Some(self.log.append(stream, &mut reservation, &record)?.durable);
                     self.mirror.borrow_mut().records.push(record);
                 }
                 Ok(match last {
@@ -184,36 +184,36 @@ impl LogStore {
                     None => Box::pin(std::future::ready(Ok(()))),
                 })
             }
-            Step::Checkpoint(checkpoint) => {
+            StoreOp::Checkpoint(checkpoint) => {
                 *self.mirror.borrow_mut() = Mirror { checkpoint, records: Vec::new() };
-                self.begin_anew().await
+                self.write_snapshot().await
             }
-            Step::Again => self.begin_anew().await,
+            StoreOp::Rewrite => self.write_snapshot().await,
         }
     }
 
-    async fn begin_anew(&self) -> Result<Written, LogError> {
-        let turn = self.snapshots.acquire(1).await;
+    async fn write_snapshot(&self) -> Result<WriteFuture, LogError> {
+        let permit = self.snapshots.acquire(1).await;
         let bundle = self.mirror.borrow().bundle();
         let written = self.log.checkpoint(Stream::Map.id(), bundle)?.durable;
         Ok(Box::pin(async move {
-            let _turn = turn;
+            let _permit = permit;
             written.await
         }))
     }
 }
 
 /// Implements the consensus crate's storage trait.
-pub(crate) struct Handle(pub(crate) Rc<LogStore>);
+pub(crate) struct StorageHandle(pub(crate) Rc<RaftStorage>);
 
-impl Store for Handle {
+impl Store for StorageHandle {
     fn append(&self, records: Vec<Vec<u8>>) -> Durable {
-        let written = self.0.enqueue(Step::Append(records));
+        let written = self.0.enqueue(StoreOp::Append(records));
         Box::pin(async move { written.await.map_err(|error| failed(&error)) })
     }
 
     fn checkpoint(&self, snapshot: Vec<u8>) -> Durable {
-        let written = self.0.enqueue(Step::Checkpoint(snapshot));
+        let written = self.0.enqueue(StoreOp::Checkpoint(snapshot));
         Box::pin(async move { written.await.map_err(|error| failed(&error)) })
     }
 }
@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_of_the_voter_waits_for_that_of_the_ring() {
+    fn raft_checkpoint_waits_for_ring_checkpoint() {
         let executor = Executor::simulated(1);
         let rt = executor.rt();
         let disk = SimDisk::new(&rt, &SimDiskOptions::new("log", 64 << 20));
@@ -247,10 +247,10 @@ mod tests {
             Log::format(&rt, &pool, &device, &options, &mut |_, _| ()).await.expect("a log");
             let log = Log::open(&rt, &pool, &device, Options::default(), &mut ()).await;
             let log = Rc::new(log.expect("it opens"));
-            let store = LogStore::new(rt.clone(), log, Mirror::default());
+            let store = RaftStorage::new(rt.clone(), log, Mirror::default());
             let ring = store.checkpoint_now();
-            let voter = Handle(store.clone()).checkpoint(vec![1; 1 << 20]);
-            let next = Handle(store.clone()).append(vec![vec![2; 100]]);
+            let voter = StorageHandle(store.clone()).checkpoint(vec![1; 1 << 20]);
+            let next = StorageHandle(store.clone()).append(vec![vec![2; 100]]);
             ring.await.expect("ring checkpoint");
             voter.await.expect("Raft checkpoint");
             next.await.expect("append after the checkpoints");

@@ -10,11 +10,11 @@ use bb_consensus::{Consensus, CreateError, Role, Settings, StartError, VoterNumb
 use bb_proto::NodeId;
 use bb_runtime::Rt;
 
-use super::network::{Moved, VoterNet};
-use super::state_machine::{MapMachine, Replicated};
-use super::storage::{Ballots, Handle, LogStore, Mirror};
+use super::network::{AddressOverrides, RaftNetwork};
+use super::state_machine::{MapStateMachine, ReplicatedState};
+use super::storage::{Mirror, RaftReplay, RaftStorage, StorageHandle};
 use crate::context::Stream;
-use crate::membership::Council;
+use crate::membership::Membership;
 
 /// An error from starting a voter.
 #[derive(Debug, thiserror::Error)]
@@ -33,9 +33,9 @@ pub enum VoterError {
 /// This node's member of the Raft group.
 pub(crate) struct Voter {
     pub(crate) consensus: Consensus,
-    pub(crate) replicated: Rc<Replicated>,
-    pub(crate) store: Rc<LogStore>,
-    pub(crate) moved: Rc<Moved>,
+    pub(crate) replicated: Rc<ReplicatedState>,
+    pub(crate) store: Rc<RaftStorage>,
+    pub(crate) moved: Rc<AddressOverrides>,
     /// A change of voters is in progress.
     pub(crate) changing: Cell<bool>,
 }
@@ -44,15 +44,15 @@ pub(crate) struct Voter {
 ///
 /// # Errors
 /// [`VoterError`].
-pub async fn found(
+pub async fn create_raft_group(
     rt: &Rt,
     log: &Rc<Log>,
     number: u64,
     state: ClusterState,
 ) -> Result<(), VoterError> {
     let number = VoterNumber(number);
-    let store = Handle(LogStore::new(rt.clone(), log.clone(), Mirror::default()));
-    let machine = MapMachine(Replicated::new(state));
+    let store = StorageHandle(RaftStorage::new(rt.clone(), log.clone(), Mirror::default()));
+    let machine = MapStateMachine(ReplicatedState::new(state));
     Consensus::create(number, &BTreeSet::from([number]), &machine, &store).await?;
     Ok(())
 }
@@ -72,40 +72,40 @@ impl Voter {
     }
 }
 
-impl Council {
+impl Membership {
     /// Starts the voter if the map lists this node as one.
-    pub(crate) fn begin_voting(self: &Rc<Self>, ballots: Ballots) -> Result<(), VoterError> {
+    pub(crate) fn start_voter(self: &Rc<Self>, raft_log: RaftReplay) -> Result<(), VoterError> {
         let map = self.shared.map();
         let Some(number) = map.node(self.shared.node).map(|node| node.voter).filter(|n| *n != 0)
         else {
             return Ok(());
         };
-        let ballots = match ballots.recovered().voter() {
-            Some(own) if own.0 == number => ballots,
+        let raft_log = match raft_log.recovered().voter() {
+            Some(own) if own.0 == number => raft_log,
             _ => {
-                self.forget_votes()?;
-                Ballots::default()
+                self.retire_raft_log()?;
+                RaftReplay::default()
             }
         };
-        let (recovered, mirror) = ballots.take();
+        let (recovered, mirror) = raft_log.take();
         let number = VoterNumber(number);
-        let replicated = Replicated::new(ClusterState::default());
-        let store = LogStore::new(self.rt.clone(), self.log.clone(), mirror);
-        let moved = Rc::new(Moved::default());
-        let net = VoterNet {
+        let replicated = ReplicatedState::new(ClusterState::default());
+        let store = RaftStorage::new(self.rt.clone(), self.log.clone(), mirror);
+        let moved = Rc::new(AddressOverrides::default());
+        let net = RaftNetwork {
             rt: self.rt.clone(),
             caller: self.caller.clone(),
             shared: self.shared.clone(),
             replicated: replicated.clone(),
             own: number,
-            moved: moved.clone(),
+            address_overrides: moved.clone(),
         };
         let consensus = Consensus::start(
             &self.rt,
             number,
-            Rc::new(Handle(store.clone())),
+            Rc::new(StorageHandle(store.clone())),
             Rc::new(net),
-            Box::new(MapMachine(replicated.clone())),
+            Box::new(MapStateMachine(replicated.clone())),
             recovered,
             Settings::default(),
         )?;
@@ -115,7 +115,7 @@ impl Council {
         let this = self.clone();
         self.rt.spawn({
             let voter = voter.clone();
-            async move { this.follow_votes(&voter).await }
+            async move { this.follow_raft(&voter).await }
         });
         let this = self.clone();
         self.rt.spawn(async move { this.lead_when_elected(voter).await });
@@ -124,7 +124,7 @@ impl Council {
 
     /// Retires the stream of a previous voter id. This must precede the new voter's first record,
     /// or the next replay would mix the records of two voters.
-    fn forget_votes(&self) -> Result<(), VoterError> {
+    fn retire_raft_log(&self) -> Result<(), VoterError> {
         match self.log.retire(Stream::Map.id()) {
             // The log preserves the order, so no later record becomes durable before the
             // retirement.
@@ -134,7 +134,7 @@ impl Council {
     }
 
     /// Starts voting, or restarts the process, if the map has given this node a new voter id.
-    pub(crate) fn follow_voting(self: &Rc<Self>) {
+    pub(crate) fn update_voter(self: &Rc<Self>) {
         let map = self.shared.map();
         let wanted = map.node(self.shared.node).map_or(0, |node| node.voter);
         let own = self.voter.borrow().as_ref().map_or(0, |voter| voter.consensus.number().0);
@@ -143,15 +143,15 @@ impl Council {
             return;
         }
         if own != 0 {
-            return self.end_process(format!("this node's voter id changed to {wanted}"));
+            return self.request_exit(format!("this node's voter id changed to {wanted}"));
         }
-        if let Err(error) = self.begin_voting(Ballots::default()) {
-            self.end_process(format!("cannot start the Raft voter: {error}"));
+        if let Err(error) = self.start_voter(RaftReplay::default()) {
+            self.request_exit(format!("cannot start the Raft voter: {error}"));
         }
     }
 
     /// Installs each map that the Raft group commits.
-    async fn follow_votes(self: Rc<Self>, voter: &Rc<Voter>) {
+    async fn follow_raft(self: Rc<Self>, voter: &Rc<Voter>) {
         loop {
             let (applied, role) =
                 (voter.replicated.changed.notified(), voter.consensus.changed().notified());
@@ -159,9 +159,9 @@ impl Council {
                 if self.stopping.get() {
                     return;
                 }
-                return self.end_process(format!("the Raft voter has stopped: {why}"));
+                return self.request_exit(format!("the Raft voter has stopped: {why}"));
             }
-            self.follow_state(voter);
+            self.sync_from_raft(voter);
             futures_util::future::select(Box::pin(applied), Box::pin(role)).await;
         }
     }

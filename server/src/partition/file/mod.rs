@@ -7,6 +7,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use mutation::{FileChange, FileMutation, FileOutcome, FileRefusal};
+pub use mutation::{FileChange, FileMutation, FileOutcome, FileRejection};
 pub use record::FileRecord;
 pub use table::{FILE_BYTES_MAX, FileTable, has_run};

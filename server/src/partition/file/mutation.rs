@@ -1,10 +1,10 @@
 //! Logged mutations of file records, and their encoding.
 
 use bb_proto::Writer;
-use bb_proto::meta::Guard;
+use bb_proto::meta::BfsStamp;
 use bb_proto::{ClientSequence, DecodeError, Fid, OpId, Reader, SessionId, TruncateEpoch};
 
-use super::record::{HandleKey, RUN_REGIONS, put_guard, put_i64, take_guard, take_i64};
+use super::record::{HandleKey, RUN_REGIONS, put_i64, put_stamp, take_i64, take_stamp};
 use crate::partition::table::{
     Encoded, put_u8, put_u32, put_u64, take_bool, take_u8, take_u32, take_u64,
 };
@@ -23,7 +23,7 @@ pub struct FileMutation {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FileChange {
     /// Creates the record if it does not exist.
-    Meet {
+    Create {
         /// The file's identity. An existing record must match it exactly.
         key: HandleKey,
         /// log2 of the region size of a new record, in bytes.
@@ -31,7 +31,7 @@ pub enum FileChange {
         /// Truncate epoch of a new record: see [`super::FileTable::first_epoch`].
         epoch: TruncateEpoch,
         /// The file's size and mtime on the BFS.
-        guard: Guard,
+        stamp: BfsStamp,
     },
     /// Registers the first regions of a run. Only registered regions can hold data.
     Register {
@@ -41,7 +41,7 @@ pub enum FileChange {
         regions: u32,
     },
     /// Raises the size, if the epoch is still the current one.
-    Raise {
+    RaiseSize {
         /// The truncate epoch in which the size was reached.
         epoch: TruncateEpoch,
         /// The new size, or 0 to leave it unchanged.
@@ -75,17 +75,17 @@ pub enum FileChange {
         /// The epoch.
         epoch: TruncateEpoch,
         /// The new BFS stamp, or `None` if the file is gone.
-        guard: Option<Guard>,
+        stamp: Option<BfsStamp>,
     },
     /// Updates the BFS stamp after Burstbay itself changed the file.
-    SetGuard {
+    SetStamp {
         /// The new stamp.
-        guard: Guard,
+        stamp: BfsStamp,
     },
     /// Adopts the state on the BFS after an out-of-band change. No data of the file is buffered.
     Rebase {
         /// The file's size and mtime on the BFS.
-        guard: Guard,
+        stamp: BfsStamp,
     },
     /// A sync session begins.
     SyncBegin {
@@ -99,7 +99,7 @@ pub enum FileChange {
         /// The operation.
         op: OpId,
         /// The new BFS stamp, or `None` if it could not be read.
-        guard: Option<Guard>,
+        stamp: Option<BfsStamp>,
     },
     /// Sets or clears the conflict flag. A conflict is an out-of-band change to a file that has
     /// dirty data.
@@ -123,12 +123,12 @@ pub enum FileChange {
     /// All regions are dropped. Removes the record.
     DropEnd,
     /// Removes a record that holds no information beyond what the BFS has.
-    Forget,
+    Evict,
 }
 
 /// The reason why a change was rejected. The record is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FileRefusal {
+pub enum FileRejection {
     /// There is no record.
     Unknown,
     /// The record belongs to another file: the file was deleted and recreated.
@@ -160,29 +160,29 @@ pub enum FileOutcome {
         /// Its epoch.
         epoch: TruncateEpoch,
         /// True if this is a retry.
-        again: bool,
+        is_retry: bool,
     },
     /// The change was rejected.
-    Refused(FileRefusal),
+    Rejected(FileRejection),
 }
 
 impl Encoded for FileMutation {
     fn encode(&self, out: &mut Writer) {
         self.fid.encode(out);
         match &self.change {
-            FileChange::Meet { key, region_log2, epoch, guard } => {
+            FileChange::Create { key, region_log2, epoch, stamp } => {
                 put_u8(out, 1);
                 key.encode(out);
                 put_u8(out, *region_log2);
                 put_u64(out, epoch.0);
-                put_guard(out, guard);
+                put_stamp(out, stamp);
             }
             FileChange::Register { run, regions } => {
                 put_u8(out, 2);
                 put_u32(out, *run);
                 put_u32(out, *regions);
             }
-            FileChange::Raise { epoch, size, mtime_ns } => {
+            FileChange::RaiseSize { epoch, size, mtime_ns } => {
                 put_u8(out, 3);
                 put_u64(out, epoch.0);
                 put_u64(out, *size);
@@ -203,49 +203,49 @@ impl Encoded for FileMutation {
                 put_u8(out, 6);
                 process.encode(out);
             }
-            FileChange::TruncateDone { epoch, guard } => {
+            FileChange::TruncateDone { epoch, stamp } => {
                 put_u8(out, 7);
                 put_u64(out, epoch.0);
-                put_maybe_guard(out, guard.as_ref());
+                put_optional_stamp(out, stamp.as_ref());
             }
-            FileChange::SetGuard { guard } => {
+            FileChange::SetStamp { stamp } => {
                 put_u8(out, 8);
-                put_guard(out, guard);
+                put_stamp(out, stamp);
             }
-            FileChange::Rebase { guard } => {
+            FileChange::Rebase { stamp } => {
                 put_u8(out, 9);
-                put_guard(out, guard);
+                put_stamp(out, stamp);
             }
             FileChange::SyncBegin { op, process } => {
                 put_u8(out, 10);
                 put_u64(out, op.0);
                 process.encode(out);
             }
-            FileChange::SyncEnd { op, guard } => {
+            FileChange::SyncEnd { op, stamp } => {
                 put_u8(out, 11);
                 put_u64(out, op.0);
-                put_maybe_guard(out, guard.as_ref());
+                put_optional_stamp(out, stamp.as_ref());
             }
             FileChange::SetConflict { conflict } => put_flag(out, 12, *conflict),
             FileChange::SetPinned { pinned } => put_flag(out, 13, *pinned),
             FileChange::SetHidden { hidden } => put_flag(out, 14, *hidden),
             FileChange::DropBegin => put_u8(out, 15),
             FileChange::DropEnd => put_u8(out, 16),
-            FileChange::Forget => put_u8(out, 17),
+            FileChange::Evict => put_u8(out, 17),
         }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let fid = Fid::decode(reader)?;
         let change = match take_u8(reader)? {
-            1 => FileChange::Meet {
+            1 => FileChange::Create {
                 key: HandleKey::decode(reader)?,
                 region_log2: take_region_log2(reader)?,
                 epoch: TruncateEpoch(take_u64(reader)?),
-                guard: take_guard(reader)?,
+                stamp: take_stamp(reader)?,
             },
             2 => take_register(reader)?,
-            3 => FileChange::Raise {
+            3 => FileChange::RaiseSize {
                 epoch: TruncateEpoch(take_u64(reader)?),
                 size: take_u64(reader)?,
                 mtime_ns: take_i64(reader)?,
@@ -260,24 +260,24 @@ impl Encoded for FileMutation {
             6 => FileChange::TruncateResume { process: ProcessId::decode(reader)? },
             7 => FileChange::TruncateDone {
                 epoch: TruncateEpoch(take_u64(reader)?),
-                guard: take_maybe_guard(reader)?,
+                stamp: take_optional_stamp(reader)?,
             },
-            8 => FileChange::SetGuard { guard: take_guard(reader)? },
-            9 => FileChange::Rebase { guard: take_guard(reader)? },
+            8 => FileChange::SetStamp { stamp: take_stamp(reader)? },
+            9 => FileChange::Rebase { stamp: take_stamp(reader)? },
             10 => FileChange::SyncBegin {
                 op: OpId(take_u64(reader)?),
                 process: ProcessId::decode(reader)?,
             },
             11 => FileChange::SyncEnd {
                 op: OpId(take_u64(reader)?),
-                guard: take_maybe_guard(reader)?,
+                stamp: take_optional_stamp(reader)?,
             },
             12 => FileChange::SetConflict { conflict: take_bool(reader)? },
             13 => FileChange::SetPinned { pinned: take_bool(reader)? },
             14 => FileChange::SetHidden { hidden: take_bool(reader)? },
             15 => FileChange::DropBegin,
             16 => FileChange::DropEnd,
-            17 => FileChange::Forget,
+            17 => FileChange::Evict,
             _ => return Err(DecodeError::Field("file change")),
         };
         Ok(Self { fid, change })
@@ -289,15 +289,15 @@ fn put_flag(out: &mut Writer, kind: u8, value: bool) {
     put_u8(out, u8::from(value));
 }
 
-fn put_maybe_guard(out: &mut Writer, guard: Option<&Guard>) {
-    put_u8(out, u8::from(guard.is_some()));
-    if let Some(guard) = guard {
-        put_guard(out, guard);
+fn put_optional_stamp(out: &mut Writer, stamp: Option<&BfsStamp>) {
+    put_u8(out, u8::from(stamp.is_some()));
+    if let Some(stamp) = stamp {
+        put_stamp(out, stamp);
     }
 }
 
-fn take_maybe_guard(reader: &mut Reader<'_>) -> Result<Option<Guard>, DecodeError> {
-    Ok(if take_bool(reader)? { Some(take_guard(reader)?) } else { None })
+fn take_optional_stamp(reader: &mut Reader<'_>) -> Result<Option<BfsStamp>, DecodeError> {
+    Ok(if take_bool(reader)? { Some(take_stamp(reader)?) } else { None })
 }
 
 fn take_region_log2(reader: &mut Reader<'_>) -> Result<u8, DecodeError> {

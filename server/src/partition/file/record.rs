@@ -1,11 +1,11 @@
 //! The file record: per-file state, held by the partition of the file's region 0.
 
-use bb_proto::meta::Guard;
+use bb_proto::meta::BfsStamp;
 use bb_proto::{ClientSequence, DecodeError, OpId, Reader, RegionIndex, SessionId};
 use bb_proto::{TruncateEpoch, Writer};
 
 use crate::partition::table::{
-    Encoded, RegionTerms, put_bytes, put_list, put_u8, put_u32, put_u64, take_bool, take_bytes,
+    Encoded, TruncateState, put_bytes, put_list, put_u8, put_u32, put_u64, take_bool, take_bytes,
     take_list, take_u8, take_u32, take_u64,
 };
 use crate::process_id::ProcessId;
@@ -62,7 +62,7 @@ pub struct Run {
 
 /// Rarely used fields of a file record. They are boxed because most records have none.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Rare {
+pub struct RareFields {
     /// Recent truncates, oldest first.
     pub truncates: Vec<Truncate>,
     /// The process that runs the newest truncate, until that truncate completes on the BFS.
@@ -82,7 +82,7 @@ pub struct Rare {
 /// A file record.
 ///
 /// It takes 112 bytes, plus 16 for the id and about 30 in the map. With an 8-byte handle and one
-/// run, the total is 170. If any field of [`Rare`] is set, add 56 bytes, and 40 per recorded
+/// run, the total is 170. If any field of [`RareFields`] is set, add 56 bytes, and 40 per recorded
 /// truncate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileRecord {
@@ -95,21 +95,21 @@ pub struct FileRecord {
     /// Truncate epoch.
     pub epoch: TruncateEpoch,
     /// The file's size and mtime on the BFS when they were last checked.
-    pub guard: Guard,
+    pub stamp: BfsStamp,
     /// log2 of the region size in bytes.
     pub region_log2: u8,
     /// Registered runs, sorted.
     pub runs: Vec<Run>,
     /// Rarely used fields.
-    pub rare: Option<Box<Rare>>,
+    pub rare: Option<Box<RareFields>>,
 }
 
 const _: () = assert!(size_of::<FileRecord>() <= 112);
 
 impl FileRecord {
     /// The rarely used fields, or their defaults.
-    pub fn rare(&self) -> &Rare {
-        static NONE: Rare = Rare {
+    pub fn rare(&self) -> &RareFields {
+        static NONE: RareFields = RareFields {
             truncates: Vec::new(),
             truncating: None,
             sync: None,
@@ -122,19 +122,19 @@ impl FileRecord {
     }
 
     /// Modifies the rarely used fields. Frees their box if all return to their defaults.
-    pub fn change_rare<T>(&mut self, change: impl FnOnce(&mut Rare) -> T) -> T {
+    pub fn change_rare<T>(&mut self, change: impl FnOnce(&mut RareFields) -> T) -> T {
         let mut rare = self.rare.take().unwrap_or_default();
         let result = change(&mut rare);
-        if *rare != Rare::default() {
+        if *rare != RareFields::default() {
             self.rare = Some(rare);
         }
         result
     }
 
     /// True if the record holds no information beyond what the BFS has.
-    pub fn is_needless(&self) -> bool {
+    pub fn is_redundant(&self) -> bool {
         self.runs.is_empty()
-            && self.size == self.guard.size
+            && self.size == self.stamp.size
             && self.mtime_ns == 0
             && self.rare().truncating.is_none()
             && self.rare().sync.is_none()
@@ -143,7 +143,7 @@ impl FileRecord {
     }
 
     /// Adds a truncate to the history.
-    pub fn remember(&mut self, truncate: Truncate) {
+    pub fn push_truncate(&mut self, truncate: Truncate) {
         self.change_rare(|rare| {
             if rare.truncates.len() == TRUNCATES_MAX {
                 let oldest = rare.truncates.remove(0);
@@ -155,9 +155,9 @@ impl FileRecord {
     }
 
     /// The file state needed by a region that has applied truncates up to epoch `after`.
-    pub fn terms(&self, after: TruncateEpoch) -> RegionTerms {
+    pub fn terms(&self, after: TruncateEpoch) -> TruncateState {
         let missed = self.rare().truncates.iter().filter(|t| t.epoch > after).map(|t| t.size);
-        RegionTerms {
+        TruncateState {
             region_log2: self.region_log2,
             epoch: self.epoch,
             size: missed.min().unwrap_or(u64::MAX),
@@ -201,14 +201,14 @@ impl FileRecord {
 
     /// The first unregistered region of each partly registered run.
     pub fn run_ends(&self) -> Vec<u32> {
-        let parts = self.runs.iter().filter(|r| r.regions < RUN_REGIONS);
-        parts.map(|r| r.run * RUN_REGIONS + r.regions).collect()
+        let partial = self.runs.iter().filter(|r| r.regions < RUN_REGIONS);
+        partial.map(|r| r.run * RUN_REGIONS + r.regions).collect()
     }
 
     /// Memory in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let rare = self.rare.as_ref().map_or(0, |rare| {
-            size_of::<Rare>() + rare.truncates.capacity() * size_of::<Truncate>()
+            size_of::<RareFields>() + rare.truncates.capacity() * size_of::<Truncate>()
         });
         let runs = self.runs.capacity() * size_of::<Run>();
         // A B-tree is two thirds full on average.
@@ -225,13 +225,13 @@ pub(crate) fn take_i64(reader: &mut Reader<'_>) -> Result<i64, DecodeError> {
     Ok(take_u64(reader)?.cast_signed())
 }
 
-pub(crate) fn put_guard(out: &mut Writer, guard: &Guard) {
-    put_u64(out, guard.size);
-    put_i64(out, guard.mtime_ns);
+pub(crate) fn put_stamp(out: &mut Writer, stamp: &BfsStamp) {
+    put_u64(out, stamp.size);
+    put_i64(out, stamp.mtime_ns);
 }
 
-pub(crate) fn take_guard(reader: &mut Reader<'_>) -> Result<Guard, DecodeError> {
-    Ok(Guard { size: take_u64(reader)?, mtime_ns: take_i64(reader)? })
+pub(crate) fn take_stamp(reader: &mut Reader<'_>) -> Result<BfsStamp, DecodeError> {
+    Ok(BfsStamp { size: take_u64(reader)?, mtime_ns: take_i64(reader)? })
 }
 
 fn put_option<T: Encoded>(out: &mut Writer, value: Option<&T>) {
@@ -315,7 +315,7 @@ impl Encoded for FileRecord {
         put_u64(out, self.size);
         put_i64(out, self.mtime_ns);
         put_u64(out, self.epoch.0);
-        put_guard(out, &self.guard);
+        put_stamp(out, &self.stamp);
         put_u8(out, self.region_log2);
         put_list(out, &self.runs);
         let rare = self.rare();
@@ -338,7 +338,7 @@ impl Encoded for FileRecord {
             size: take_u64(reader)?,
             mtime_ns: take_i64(reader)?,
             epoch: TruncateEpoch(take_u64(reader)?),
-            guard: take_guard(reader)?,
+            stamp: take_stamp(reader)?,
             region_log2: take_u8(reader)?,
             runs: take_list(reader)?,
             rare: None,
@@ -347,18 +347,18 @@ impl Encoded for FileRecord {
         if !sorted || !(20..=40).contains(&record.region_log2) {
             return Err(DecodeError::Field("file record"));
         }
-        let rare = Rare {
+        let rare = RareFields {
             truncates: take_list(reader)?,
             truncating: take_option(reader)?,
             sync: take_option(reader)?,
-            ..Rare::default()
+            ..RareFields::default()
         };
         let bits = take_u8(reader)?;
         if bits & !(PINNED | CONFLICT | HIDDEN | DROPPING) != 0 {
             return Err(DecodeError::Field("file flags"));
         }
         record.change_rare(|all| {
-            *all = Rare {
+            *all = RareFields {
                 pinned: bits & PINNED != 0,
                 conflict: bits & CONFLICT != 0,
                 hidden: bits & HIDDEN != 0,

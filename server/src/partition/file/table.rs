@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use bb_mutants::Mutant;
 use bb_proto::{DecodeError, Fid, Reader, RegionIndex, Tick, TruncateEpoch, Writer};
 
-use super::mutation::{FileChange, FileMutation, FileOutcome, FileRefusal};
+use super::mutation::{FileChange, FileMutation, FileOutcome, FileRejection};
 use super::record::{FileRecord, RUN_REGIONS, SyncSession, Truncate};
 use crate::partition::table::{
-    ApplyContext, Encoded, FileRecords, RegionTerms, Table, put_len, put_u64, take_len, take_u64,
+    ApplyContext, Encoded, FileRecords, Table, TruncateState, put_len, put_u64, take_len, take_u64,
 };
 
 /// Largest offset in a file.
@@ -67,7 +67,7 @@ impl FileTable {
         change: impl FnOnce(&mut FileRecord) -> FileOutcome,
     ) -> FileOutcome {
         let Some(record) = self.records.get_mut(&fid) else {
-            return FileOutcome::Refused(FileRefusal::Unknown);
+            return FileOutcome::Rejected(FileRejection::Unknown);
         };
         let before = record.memory_bytes();
         let outcome = change(record);
@@ -82,27 +82,27 @@ impl FileTable {
     }
 
     /// The record that a `Create` change would create, or `None` for any other change.
-    pub fn new_record(met: &FileChange) -> Option<FileRecord> {
-        let FileChange::Meet { key, region_log2, epoch, guard } = met else { return None };
+    pub fn new_record(change: &FileChange) -> Option<FileRecord> {
+        let FileChange::Create { key, region_log2, epoch, stamp } = change else { return None };
         Some(FileRecord {
             key: key.clone(),
-            size: guard.size,
+            size: stamp.size,
             mtime_ns: 0,
             epoch: *epoch,
-            guard: *guard,
+            stamp: *stamp,
             region_log2: *region_log2,
             runs: Vec::new(),
             rare: None,
         })
     }
 
-    fn meet(&mut self, fid: Fid, change: &FileChange) -> FileOutcome {
-        let FileChange::Meet { key, .. } = change else { return FileOutcome::Done };
+    fn create(&mut self, fid: Fid, change: &FileChange) -> FileOutcome {
+        let FileChange::Create { key, .. } = change else { return FileOutcome::Done };
         if let Some(record) = self.records.get(&fid) {
             return if record.key != *key {
-                FileOutcome::Refused(FileRefusal::OtherFile)
+                FileOutcome::Rejected(FileRejection::OtherFile)
             } else if record.rare().dropping {
-                FileOutcome::Refused(FileRefusal::Dropping)
+                FileOutcome::Rejected(FileRejection::Dropping)
             } else {
                 FileOutcome::Done
             };
@@ -117,13 +117,13 @@ impl FileTable {
 /// Applies a change to an existing record.
 fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
     if record.rare().dropping && !matches!(change, FileChange::DropBegin) {
-        return FileOutcome::Refused(FileRefusal::Dropping);
+        return FileOutcome::Rejected(FileRejection::Dropping);
     }
     match change {
         FileChange::Register { run, regions } => {
             record.register(*run, *regions);
         }
-        FileChange::Raise { epoch, size, mtime_ns } => raise(record, *epoch, *size, *mtime_ns),
+        FileChange::RaiseSize { epoch, size, mtime_ns } => raise(record, *epoch, *size, *mtime_ns),
         FileChange::Append { len } => {
             let at = record.size;
             return match at.checked_add(*len).filter(|end| *end <= FILE_BYTES_MAX) {
@@ -131,13 +131,13 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
                     record.size = end;
                     FileOutcome::Reserved { at }
                 }
-                None => FileOutcome::Refused(FileRefusal::TooLarge),
+                None => FileOutcome::Rejected(FileRejection::TooLarge),
             };
         }
-        FileChange::SetGuard { guard } => record.guard = *guard,
-        FileChange::Rebase { guard } => {
-            record.guard = *guard;
-            record.size = guard.size;
+        FileChange::SetStamp { stamp } => record.stamp = *stamp,
+        FileChange::Rebase { stamp } => {
+            record.stamp = *stamp;
+            record.size = stamp.size;
             record.mtime_ns = 0;
             record.change_rare(|rare| rare.conflict = false);
         }
@@ -151,7 +151,7 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
         | FileChange::TruncateResume { .. }
         | FileChange::TruncateDone { .. } => return truncate(record, change),
         FileChange::SyncBegin { .. } | FileChange::SyncEnd { .. } => return sync(record, change),
-        FileChange::Meet { .. } | FileChange::DropEnd | FileChange::Forget => {}
+        FileChange::Create { .. } | FileChange::DropEnd | FileChange::Evict => {}
     }
     FileOutcome::Done
 }
@@ -172,27 +172,27 @@ fn truncate(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
         FileChange::TruncateBegin { size, session, sequence, process } => {
             let same = |t: &&Truncate| t.session == *session && t.sequence == *sequence;
             if let Some(begun) = record.rare().truncates.iter().find(same) {
-                return FileOutcome::Truncating { epoch: begun.epoch, again: true };
+                return FileOutcome::Truncating { epoch: begun.epoch, is_retry: true };
             }
             if record.rare().truncating.is_some() {
-                return FileOutcome::Refused(FileRefusal::Truncating);
+                return FileOutcome::Rejected(FileRejection::Truncating);
             }
             if *size > FILE_BYTES_MAX {
-                return FileOutcome::Refused(FileRefusal::TooLarge);
+                return FileOutcome::Rejected(FileRejection::TooLarge);
             }
             let epoch = TruncateEpoch(record.epoch.0 + 1);
             record.epoch = epoch;
             record.size = *size;
             // The mtime that the truncate sets on the BFS applies until the next write.
             record.mtime_ns = 0;
-            record.remember(Truncate {
+            record.push_truncate(Truncate {
                 epoch,
                 size: *size,
                 session: *session,
                 sequence: *sequence,
             });
             record.change_rare(|rare| rare.truncating = Some(*process));
-            FileOutcome::Truncating { epoch, again: false }
+            FileOutcome::Truncating { epoch, is_retry: false }
         }
         FileChange::TruncateResume { process } => record.change_rare(|rare| {
             if rare.truncating.is_some() {
@@ -200,10 +200,10 @@ fn truncate(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             }
             FileOutcome::Done
         }),
-        FileChange::TruncateDone { epoch, guard } => {
+        FileChange::TruncateDone { epoch, stamp } => {
             if *epoch == record.epoch {
                 record.change_rare(|rare| rare.truncating = None);
-                record.guard = guard.unwrap_or(record.guard);
+                record.stamp = stamp.unwrap_or(record.stamp);
             }
             FileOutcome::Done
         }
@@ -216,17 +216,17 @@ fn sync(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
     match change {
         FileChange::SyncBegin { op, process } => {
             if current.is_some_and(|sync| sync.op != *op) {
-                return FileOutcome::Refused(FileRefusal::Syncing);
+                return FileOutcome::Rejected(FileRejection::Syncing);
             }
             let session = SyncSession { op: *op, process: *process };
             record.change_rare(|rare| rare.sync = Some(session));
         }
-        FileChange::SyncEnd { op, guard } => {
+        FileChange::SyncEnd { op, stamp } => {
             if current.is_none_or(|sync| sync.op != *op) {
-                return FileOutcome::Refused(FileRefusal::Syncing);
+                return FileOutcome::Rejected(FileRejection::Syncing);
             }
             record.change_rare(|rare| rare.sync = None);
-            record.guard = guard.unwrap_or(record.guard);
+            record.stamp = stamp.unwrap_or(record.stamp);
         }
         _ => {}
     }
@@ -240,18 +240,20 @@ impl Table for FileTable {
     fn apply(&mut self, _context: &ApplyContext, mutation: &FileMutation) -> FileOutcome {
         let FileMutation { fid, change } = mutation;
         match change {
-            FileChange::Meet { .. } => self.meet(*fid, change),
+            FileChange::Create { .. } => self.create(*fid, change),
             FileChange::DropEnd => match self.records.get(fid) {
                 Some(record) if !record.rare().dropping => {
-                    FileOutcome::Refused(FileRefusal::Needed)
+                    FileOutcome::Rejected(FileRejection::Needed)
                 }
                 _ => {
                     self.remove(*fid);
                     FileOutcome::Done
                 }
             },
-            FileChange::Forget => match self.records.get(fid) {
-                Some(record) if !record.is_needless() => FileOutcome::Refused(FileRefusal::Needed),
+            FileChange::Evict => match self.records.get(fid) {
+                Some(record) if !record.is_redundant() => {
+                    FileOutcome::Rejected(FileRejection::Needed)
+                }
                 _ => {
                     self.remove(*fid);
                     FileOutcome::Done
@@ -291,13 +293,14 @@ impl Encoded for FileTable {
 }
 
 impl FileRecords for FileTable {
-    fn region_terms(&self, fid: Fid, after: TruncateEpoch) -> Option<RegionTerms> {
+    fn truncate_state(&self, fid: Fid, after: TruncateEpoch) -> Option<TruncateState> {
         let record = self.records.get(&fid).filter(|record| !record.rare().dropping);
         record.map(|record| record.terms(after))
     }
 
-    fn open_region(&mut self, fid: Fid, region: RegionIndex) -> Option<RegionTerms> {
-        let RegionTerms { region_log2, epoch, .. } = self.region_terms(fid, TruncateEpoch(0))?;
+    fn open_region(&mut self, fid: Fid, region: RegionIndex) -> Option<TruncateState> {
+        let TruncateState { region_log2, epoch, .. } =
+            self.truncate_state(fid, TruncateEpoch(0))?;
         let (run, index) = (region.0 / RUN_REGIONS, region.0 % RUN_REGIONS);
         if !has_run(run, region_log2) {
             return None;
@@ -306,7 +309,7 @@ impl FileRecords for FileTable {
             record.register(run, index + 1);
             FileOutcome::Done
         });
-        self.region_terms(fid, TruncateEpoch(epoch.0.saturating_sub(1)))
+        self.truncate_state(fid, TruncateEpoch(epoch.0.saturating_sub(1)))
     }
 
     fn raise(&mut self, fid: Fid, epoch: TruncateEpoch, size: u64, mtime_ns: i64) {

@@ -1,6 +1,6 @@
 //! Tests of the file table, including replay from the log and from snapshots.
 
-use bb_proto::meta::Guard;
+use bb_proto::meta::BfsStamp;
 use bb_proto::{
     ClientSequence, Fid, Incarnation, NodeId, OpId, PartitionId, Reader, RegionIndex, SessionId,
     Tick, TruncateEpoch, Writer,
@@ -22,9 +22,9 @@ fn key(byte: u8) -> HandleKey {
     HandleKey { handle_type: 1, handle: vec![byte; 8].into(), birth_ns: 0 }
 }
 
-fn meet(byte: u8, tick: u64) -> FileChange {
-    let guard = Guard { size: 100, mtime_ns: 5 };
-    FileChange::Meet { key: key(byte), region_log2: 26, epoch: TruncateEpoch(tick), guard }
+fn create(byte: u8, tick: u64) -> FileChange {
+    let stamp = BfsStamp { size: 100, mtime_ns: 5 };
+    FileChange::Create { key: key(byte), region_log2: 26, epoch: TruncateEpoch(tick), stamp }
 }
 
 fn apply(table: &mut FileTable, change: FileChange) -> FileOutcome {
@@ -41,20 +41,20 @@ fn truncate(size: u64, sequence: u64) -> FileChange {
 }
 
 fn done(epoch: TruncateEpoch) -> FileChange {
-    FileChange::TruncateDone { epoch, guard: None }
+    FileChange::TruncateDone { epoch, stamp: None }
 }
 
 fn raise(epoch: u64, size: u64) -> FileChange {
-    FileChange::Raise { epoch: TruncateEpoch(epoch), size, mtime_ns: 0 }
+    FileChange::RaiseSize { epoch: TruncateEpoch(epoch), size, mtime_ns: 0 }
 }
 
 #[test]
-fn rule_7_a_size_raise_with_an_old_epoch_is_dropped() {
+fn invariant_7_size_raise_with_an_old_epoch_is_ignored() {
     let mut table = FileTable::default();
-    apply(&mut table, meet(1, 40));
+    apply(&mut table, create(1, 40));
     apply(&mut table, raise(40, 500));
     assert_eq!(table.get(Fid(7)).map(|r| r.size), Some(500));
-    let begun = FileOutcome::Truncating { epoch: TruncateEpoch(41), again: false };
+    let begun = FileOutcome::Truncating { epoch: TruncateEpoch(41), is_retry: false };
     assert_eq!(apply(&mut table, truncate(10, 1)), begun);
     apply(&mut table, raise(40, 500));
     table.raise(Fid(7), TruncateEpoch(40), 600, 0);
@@ -64,80 +64,83 @@ fn rule_7_a_size_raise_with_an_old_epoch_is_dropped() {
 }
 
 #[test]
-fn rule_7_a_retried_truncate_is_not_done_again_and_two_never_overlap() {
+fn invariant_7_truncates_are_idempotent_and_never_overlap() {
     let mut table = FileTable::default();
-    apply(&mut table, meet(1, 40));
+    apply(&mut table, create(1, 40));
     apply(&mut table, truncate(10, 1));
-    let busy = FileOutcome::Refused(FileRefusal::Truncating);
+    let busy = FileOutcome::Rejected(FileRejection::Truncating);
     assert_eq!(apply(&mut table, truncate(5, 2)), busy);
     apply(&mut table, done(TruncateEpoch(41)));
     apply(&mut table, raise(41, 700));
-    let again = FileOutcome::Truncating { epoch: TruncateEpoch(41), again: true };
+    let again = FileOutcome::Truncating { epoch: TruncateEpoch(41), is_retry: true };
     assert_eq!(apply(&mut table, truncate(10, 1)), again);
     assert_eq!(table.get(Fid(7)).map(|r| r.size), Some(700), "written since");
 }
 
 #[test]
-fn rule_7_a_region_that_missed_some_gets_the_smallest_size() {
+fn invariant_7_lagging_region_gets_the_smallest_missed_size() {
     let mut table = FileTable::default();
-    apply(&mut table, meet(1, 40));
+    apply(&mut table, create(1, 40));
     for (sequence, size) in [(1, 300), (2, 50), (3, 900)] {
         apply(&mut table, truncate(size, sequence));
         apply(&mut table, done(TruncateEpoch(40 + sequence)));
     }
-    let size = |after| table.region_terms(Fid(7), TruncateEpoch(after)).map(|terms| terms.size);
+    let size = |after| table.truncate_state(Fid(7), TruncateEpoch(after)).map(|terms| terms.size);
     assert_eq!(
         [size(39), size(41), size(42), size(43)],
         [Some(50), Some(50), Some(900), Some(u64::MAX)]
     );
-    assert_eq!(table.region_terms(Fid(8), TruncateEpoch(0)), None);
+    assert_eq!(table.truncate_state(Fid(8), TruncateEpoch(0)), None);
 }
 
 #[test]
-fn rule_7_a_record_that_comes_back_starts_above_every_epoch_it_had() {
+fn invariant_7_recreated_record_starts_above_all_earlier_epochs() {
     let mut table = FileTable::default();
-    apply(&mut table, meet(1, 40));
+    apply(&mut table, create(1, 40));
     for sequence in 1..=100 {
         apply(&mut table, truncate(100, sequence));
         apply(&mut table, done(TruncateEpoch(40 + sequence)));
     }
-    assert_eq!(apply(&mut table, FileChange::DropEnd), FileOutcome::Refused(FileRefusal::Needed));
+    assert_eq!(
+        apply(&mut table, FileChange::DropEnd),
+        FileOutcome::Rejected(FileRejection::Needed)
+    );
     apply(&mut table, FileChange::DropBegin);
     apply(&mut table, FileChange::DropEnd);
     assert!(table.get(Fid(7)).is_none());
     let epoch = table.first_epoch(Tick(41));
-    apply(&mut table, meet(1, epoch.0));
+    apply(&mut table, create(1, epoch.0));
     assert_eq!(table.get(Fid(7)).map(|r| r.epoch), Some(TruncateEpoch(141)));
 }
 
 #[test]
-fn a_file_made_again_behind_our_back_is_another() {
+fn create_rejects_a_different_handle_for_the_same_id() {
     let mut table = FileTable::default();
-    apply(&mut table, meet(1, 40));
-    assert_eq!(apply(&mut table, meet(1, 41)), FileOutcome::Done);
-    assert_eq!(apply(&mut table, meet(2, 41)), FileOutcome::Refused(FileRefusal::OtherFile));
+    apply(&mut table, create(1, 40));
+    assert_eq!(apply(&mut table, create(1, 41)), FileOutcome::Done);
+    assert_eq!(apply(&mut table, create(2, 41)), FileOutcome::Rejected(FileRejection::OtherFile));
 }
 
 #[test]
-fn a_record_is_forgotten_only_when_it_says_nothing() {
+fn record_is_evicted_only_when_redundant() {
     let mut table = FileTable::default();
-    apply(&mut table, meet(1, 40));
+    apply(&mut table, create(1, 40));
     apply(&mut table, FileChange::Register { run: 0, regions: 1 });
-    let needed = FileOutcome::Refused(FileRefusal::Needed);
-    assert_eq!(apply(&mut table, FileChange::Forget), needed);
+    let needed = FileOutcome::Rejected(FileRejection::Needed);
+    assert_eq!(apply(&mut table, FileChange::Evict), needed);
     assert!(table.get(Fid(7)).unwrap().is_registered(RegionIndex(0)));
     assert!(!table.get(Fid(7)).unwrap().is_registered(RegionIndex(1)));
     let mut table = FileTable::default();
-    apply(&mut table, meet(1, 40));
-    apply(&mut table, FileChange::Forget);
+    apply(&mut table, create(1, 40));
+    apply(&mut table, FileChange::Evict);
     assert!(table.is_empty());
     assert_eq!(table.memory_bytes(), 0);
 }
 
 #[test]
-fn an_append_reserves_at_the_end_and_never_past_the_largest_offset() {
+fn append_reserves_at_the_end_up_to_the_maximum_size() {
     let mut table = FileTable::default();
-    apply(&mut table, meet(1, 40));
+    apply(&mut table, create(1, 40));
     assert_eq!(
         apply(&mut table, FileChange::Append { len: 10 }),
         FileOutcome::Reserved { at: 100 }
@@ -147,38 +150,38 @@ fn an_append_reserves_at_the_end_and_never_past_the_largest_offset() {
         FileOutcome::Reserved { at: 110 }
     );
     let large = FileChange::Append { len: FILE_BYTES_MAX };
-    assert_eq!(apply(&mut table, large), FileOutcome::Refused(FileRefusal::TooLarge));
+    assert_eq!(apply(&mut table, large), FileOutcome::Rejected(FileRejection::TooLarge));
 }
 
 #[test]
-fn a_usual_record_costs_less_than_256_bytes() {
+fn typical_record_takes_at_most_256_bytes() {
     let mut table = FileTable::default();
-    apply(&mut table, meet(1, 40));
+    apply(&mut table, create(1, 40));
     apply(&mut table, FileChange::Register { run: 0, regions: 1024 });
     let bytes = table.memory_bytes();
     assert!((64..=256).contains(&bytes), "{bytes}");
 }
 
 fn changes() -> impl Strategy<Value = FileChange> {
-    let guard = || (0..1000_u64, 0..5_i64).prop_map(|(size, mtime_ns)| Guard { size, mtime_ns });
+    let stamp = || (0..1000_u64, 0..5_i64).prop_map(|(size, mtime_ns)| BfsStamp { size, mtime_ns });
     prop_oneof![
-        (0..2_u8, 0..100_u64).prop_map(|(byte, tick)| meet(byte, tick)),
+        (0..2_u8, 0..100_u64).prop_map(|(byte, tick)| create(byte, tick)),
         (0..4_u32, 1..=1024_u32).prop_map(|(run, regions)| FileChange::Register { run, regions }),
         (0..120_u64, 0..2000_u64).prop_map(|(epoch, size)| raise(epoch, size)),
         (0..2000_u64).prop_map(|len| FileChange::Append { len }),
         (0..2000_u64, 0..40_u64).prop_map(|(size, sequence)| truncate(size, sequence)),
         Just(FileChange::TruncateResume { process: PROCESS }),
         (0..120_u64).prop_map(|epoch| done(TruncateEpoch(epoch))),
-        guard().prop_map(|guard| FileChange::SetGuard { guard }),
-        guard().prop_map(|guard| FileChange::Rebase { guard }),
+        stamp().prop_map(|stamp| FileChange::SetStamp { stamp }),
+        stamp().prop_map(|stamp| FileChange::Rebase { stamp }),
         (0..3_u64).prop_map(|op| FileChange::SyncBegin { op: OpId(op), process: PROCESS }),
-        (0..3_u64).prop_map(|op| FileChange::SyncEnd { op: OpId(op), guard: None }),
+        (0..3_u64).prop_map(|op| FileChange::SyncEnd { op: OpId(op), stamp: None }),
         any::<bool>().prop_map(|conflict| FileChange::SetConflict { conflict }),
         any::<bool>().prop_map(|pinned| FileChange::SetPinned { pinned }),
         any::<bool>().prop_map(|hidden| FileChange::SetHidden { hidden }),
         Just(FileChange::DropBegin),
         Just(FileChange::DropEnd),
-        Just(FileChange::Forget),
+        Just(FileChange::Evict),
     ]
 }
 
@@ -229,7 +232,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_are_refused_and_never_panic(noise in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn decoding_random_bytes_never_panics(noise in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = FileMutation::decode(&mut Reader::new(&noise));
         let _ = FileTable::decode(&mut Reader::new(&noise));
     }

@@ -16,20 +16,20 @@ use bb_transport::{CallError, Incoming, Response};
 use futures_util::future::{join, join_all};
 
 use crate::authorize::check_capability;
-use crate::partition::apply_commit::{Verdict, region_of};
+use crate::partition::apply_commit::{CommitCheck, region_of};
 use crate::partition::file::has_run;
 use crate::partition::host::{PartitionHost, class_of};
 use crate::partition::mutation::Mutation;
 use crate::partition::pg::mutation::{
-    CommitRecord, CommitRefusal, InlineBytes, PgMutation, PgOutcome,
+    CommitRecord, CommitRejection, InlineBytes, PgMutation, PgOutcome,
 };
 use crate::partition::region::mutation::{RegionId, RegionMutation};
-use crate::partition::replication::engine::{Partition, Promise, Weight};
-use crate::partition::table::{FileRecords, RegionTerms};
+use crate::partition::replication::engine::{MemoryReservation, MemoryUsage, Partition};
+use crate::partition::table::{FileRecords, TruncateState};
 
 /// Maximum attempts to catch a region up. If truncates arrive faster than that, the caller must
 /// retry.
-const LEARN_ATTEMPTS: usize = 4;
+const CATCH_UP_ATTEMPTS: usize = 4;
 /// Regions per run in the file record.
 const REGIONS_PER_RUN: u32 = 1024;
 
@@ -62,34 +62,34 @@ impl PartitionHost {
         let inline = inline_bytes(&commit, partition, request)?;
         let class = class_of(request);
         let (mut attempts, mut waits) = (0, 0);
-        while attempts < LEARN_ATTEMPTS {
-            let verdict = partition.state().judge_commit(&commit);
-            let mut learning = None;
-            let lessons = match verdict {
-                Verdict::Duplicate => return Ok(Response::default()),
-                Verdict::Refuse(CommitRefusal::RegionBehind(_)) => {
+        while attempts < CATCH_UP_ATTEMPTS {
+            let check = partition.state().check_commit(&commit);
+            let mut fetch = None;
+            let catch_up = match check {
+                CommitCheck::Duplicate => return Ok(Response::default()),
+                CommitCheck::Reject(CommitRejection::RegionBehind(_)) => {
                     let fid = commit.capability.fid;
                     if self.partition_of(fid, RegionIndex(0)) == partition.id() {
-                        self.own_lessons(partition, &commit)?
-                    } else if waits < LEARN_ATTEMPTS
-                        && self.learning.wait((partition.id(), fid)).await
+                        self.local_catch_up(partition, &commit)?
+                    } else if waits < CATCH_UP_ATTEMPTS
+                        && self.truncate_fetches.wait((partition.id(), fid)).await
                     {
                         waits += 1;
                         continue;
                     } else {
-                        learning = Some(self.learning.begin((partition.id(), fid)));
-                        Box::pin(self.lessons(partition, &commit, class)).await?
+                        fetch = Some(self.truncate_fetches.start((partition.id(), fid)));
+                        Box::pin(self.remote_catch_up(partition, &commit, class)).await?
                     }
                 }
-                Verdict::Refuse(refusal) => return Err(self.refusal(refusal)),
-                Verdict::Apply => Vec::new(),
+                CommitCheck::Reject(rejection) => return Err(self.to_failure(rejection)),
+                CommitCheck::Apply => Vec::new(),
             };
             if let Some(response) =
-                self.take_in(partition, &commit, &inline, lessons, class).await?
+                self.log_commit(partition, &commit, &inline, catch_up, class).await?
             {
                 return Ok(response);
             }
-            drop(learning);
+            drop(fetch);
             attempts += 1;
         }
         Err(Failure::new(Code::Busy, "the file was truncated repeatedly during the commit"))
@@ -97,47 +97,49 @@ impl PartitionHost {
 
     /// Logs the catch-up mutations and then the commit, in one batch. Each is checked when it is
     /// applied. Returns `None` if a region has fallen behind again.
-    async fn take_in(
+    async fn log_commit(
         &self,
         partition: &Rc<Partition>,
         commit: &Commit,
         inline: &InlineBytes,
-        lessons: Vec<RegionMutation>,
+        catch_up: Vec<RegionMutation>,
         class: ServiceClass,
     ) -> Result<Option<Response>, Failure> {
-        let _promise = self.check_budget(partition, commit, inline.len())?;
+        let _reservation = self.check_budget(partition, commit, inline.len())?;
         let absent_members = self.absent_members(partition, commit);
-        if has_too_few(commit, absent_members) {
-            return Box::pin(self.forbid(partition, class, commit.descriptor.pg)).await.map(Some);
+        if too_many_absent(commit, absent_members) {
+            return Box::pin(self.cancel_commit(partition, class, commit.descriptor.pg))
+                .await
+                .map(Some);
         }
         #[cfg(feature = "mutants")]
         self.free_before_commit(partition, commit);
         let commit = Commit { closes: 0, ..commit.clone() };
         let record = CommitRecord { commit, absent_members, inline: inline.clone() };
         let mutation = Mutation::Pg(PgMutation::Commit(Box::new(record)));
-        let lessons = lessons.into_iter().map(|m| partition.submit(class, Mutation::Region(m)));
-        let (_, outcome) = join(join_all(lessons), partition.submit(class, mutation)).await;
+        let catch_up = catch_up.into_iter().map(|m| partition.submit(class, Mutation::Region(m)));
+        let (_, outcome) = join(join_all(catch_up), partition.submit(class, mutation)).await;
         match outcome?.pg()? {
-            PgOutcome::Refused(CommitRefusal::RegionBehind(_)) => Ok(None),
-            PgOutcome::Refused(refusal) => Err(self.refusal(refusal)),
+            PgOutcome::Rejected(CommitRejection::RegionBehind(_)) => Ok(None),
+            PgOutcome::Rejected(rejection) => Err(self.to_failure(rejection)),
             _ => Ok(Some(Response::default())),
         }
     }
 
-    fn refusal(&self, refusal: CommitRefusal) -> Failure {
-        match refusal {
-            CommitRefusal::BehindHorizon => {
+    fn to_failure(&self, rejection: CommitRejection) -> Failure {
+        match rejection {
+            CommitRejection::BehindHorizon => {
                 Failure::new(Code::BehindHorizon, "").with_value(self.env.shared.tick().0)
             }
-            CommitRefusal::Cancelled => Failure::new(Code::CommitCancelled, ""),
-            CommitRefusal::OldEpoch(current) => {
+            CommitRejection::Cancelled => Failure::new(Code::CommitCancelled, ""),
+            CommitRejection::OldEpoch(current) => {
                 Failure::new(Code::OldTruncateEpoch, "").with_value(current.0)
             }
-            CommitRefusal::RegionBehind(_) => {
+            CommitRejection::RegionBehind(_) => {
                 Failure::new(Code::Busy, "a region is behind the file's truncate epoch")
             }
-            CommitRefusal::FileDropped => Failure::new(Code::StaleFile, "the file was dropped"),
-            CommitRefusal::Invalid(why) => Failure::new(Code::Invalid, why),
+            CommitRejection::FileDropped => Failure::new(Code::StaleFile, "the file was dropped"),
+            CommitRejection::Invalid(why) => Failure::new(Code::Invalid, why),
         }
     }
 
@@ -149,7 +151,7 @@ impl PartitionHost {
         partition: &Partition,
         commit: &Commit,
         inline_bytes: usize,
-    ) -> Result<Promise<'_>, Failure> {
+    ) -> Result<MemoryReservation<'_>, Failure> {
         let inline_bytes = inline_bytes as u64;
         let fragments =
             commit.fragments.len() as u64 * crate::partition::region::table::FRAGMENT_BYTES;
@@ -162,8 +164,8 @@ impl PartitionHost {
             members,
             is_home.then_some(commit.participants.len()),
         );
-        let weight = Weight { memory_bytes: fragments + group + inline_bytes, inline_bytes };
-        let promise = self.meter.promise(weight);
+        let usage = MemoryUsage { memory_bytes: fragments + group + inline_bytes, inline_bytes };
+        let reservation = self.meter.reserve(usage);
         let claimed = self.meter.claimed();
         let enough = claimed.memory_bytes <= self.config.metadata_bytes_max
             && (inline_bytes == 0 || claimed.inline_bytes <= self.config.inline_bytes_max());
@@ -171,7 +173,7 @@ impl PartitionHost {
         if !enough && commit.packed.is_empty() && !Mutant::IgnoreBudget.is_active() {
             return Err(Failure::new(Code::NoSpace, "the server's metadata memory is exhausted"));
         }
-        Ok(promise)
+        Ok(reservation)
     }
 
     /// Returns the bitmap of members whose device has failed or whose node is down. See invariant 5
@@ -193,7 +195,7 @@ impl PartitionHost {
     /// Cancels a commit that has too many absent members. The client still has the data and writes
     /// it elsewhere. The cancel is logged, because a duplicate of the commit may be in flight: see
     /// invariant 3 (idempotent commits).
-    async fn forbid(
+    async fn cancel_commit(
         &self,
         partition: &Rc<Partition>,
         class: ServiceClass,
@@ -211,7 +213,7 @@ impl PartitionHost {
 
     /// Returns the catch-up mutations for the commit's regions when the file record is in this
     /// partition. No request is needed, so a small file costs one log round.
-    fn own_lessons(
+    fn local_catch_up(
         &self,
         partition: &Rc<Partition>,
         commit: &Commit,
@@ -220,13 +222,13 @@ impl PartitionHost {
         let state = partition.state();
         let record = partition.file(fid).filter(|record| !record.rare().dropping);
         let known = record.ok_or_else(stale)?.terms(TruncateEpoch(0));
-        let mut lessons = Vec::new();
+        let mut catch_up = Vec::new();
         for id in self.regions_of(partition, commit, known.region_log2)? {
             let at = state.regions.get(id).map(crate::partition::region::Region::epoch);
-            lessons.extend(match at {
+            catch_up.extend(match at {
                 Some(epoch) if epoch >= commit.epoch => None,
                 Some(epoch) => {
-                    let terms = state.files.region_terms(fid, epoch).ok_or_else(stale)?;
+                    let terms = state.files.truncate_state(fid, epoch).ok_or_else(stale)?;
                     Some(truncate(id, commit.epoch, &terms)?)
                 }
                 None if !has_run(id.region.0 / REGIONS_PER_RUN, known.region_log2) => {
@@ -239,7 +241,7 @@ impl PartitionHost {
                 None => Some(RegionMutation::Open { id }),
             });
         }
-        Ok(lessons)
+        Ok(catch_up)
     }
 
     /// Returns the regions that a commit writes to. All must belong to this partition.
@@ -262,7 +264,7 @@ impl PartitionHost {
 
     /// Returns the catch-up mutations for the commit's regions when the file record is in another
     /// partition. See invariant 7 (truncate).
-    async fn lessons(
+    async fn remote_catch_up(
         &self,
         partition: &Rc<Partition>,
         commit: &Commit,
@@ -272,16 +274,16 @@ impl PartitionHost {
         let known = partition.state().regions.region_log2(fid);
         let region_log2 = match known {
             Some(region_log2) => region_log2,
-            None => self.terms(fid, commit.epoch, None, class).await?.region_log2,
+            None => self.fetch_truncate_state(fid, commit.epoch, None, class).await?.region_log2,
         };
-        let mut lessons = Vec::new();
+        let mut catch_up = Vec::new();
         for id in self.regions_of(partition, commit, region_log2)? {
-            lessons.extend(self.lesson(partition, id, commit.epoch, class).await?);
+            catch_up.extend(self.region_catch_up(partition, id, commit.epoch, class).await?);
         }
-        Ok(lessons)
+        Ok(catch_up)
     }
 
-    async fn lesson(
+    async fn region_catch_up(
         &self,
         partition: &Rc<Partition>,
         id: RegionId,
@@ -295,18 +297,19 @@ impl PartitionHost {
         // A new region holds no data for older truncates to remove. It needs only the size of the
         // latest truncate, and whether that is still in progress.
         let before = TruncateEpoch(wanted.0.saturating_sub(1));
-        let terms = self.terms(id.fid, at.unwrap_or(before), Some(id.region), class).await?;
+        let terms =
+            self.fetch_truncate_state(id.fid, at.unwrap_or(before), Some(id.region), class).await?;
         truncate(id, wanted, &terms).map(Some)
     }
 
     /// Fetches the file's truncate state from its partition, for a region at epoch `after`.
-    async fn terms(
+    async fn fetch_truncate_state(
         &self,
         fid: Fid,
         after: TruncateEpoch,
         region: Option<RegionIndex>,
         class: ServiceClass,
-    ) -> Result<RegionTerms, Failure> {
+    ) -> Result<TruncateState, Failure> {
         let unregistered = || Failure::new(Code::RegionUnknown, "register the region first");
         let owner = self.partition_of(fid, RegionIndex(0));
         let file = self.file_state(owner, fid, after, class).await?;
@@ -317,7 +320,7 @@ impl PartitionHost {
             return Err(unregistered());
         }
         let region_log2 = u8::try_from(file.region_log2).ok().filter(|l| (20..=40).contains(l));
-        Ok(RegionTerms {
+        Ok(TruncateState {
             region_log2: region_log2
                 .ok_or_else(|| Failure::new(Code::Busy, "the file record has no region size"))?,
             epoch: TruncateEpoch(file.epoch),
@@ -333,9 +336,9 @@ impl PartitionHost {
         after: TruncateEpoch,
         class: ServiceClass,
     ) -> Result<FileState, Failure> {
-        let question = FileStat { fid: fid.into(), counts: false, truncates_after: Some(after.0) };
-        match self.ask_partition(Kind::FileStat, class, owner, &question).await {
-            Ok(answer) => decode(&answer.body),
+        let request = FileStat { fid: fid.into(), counts: false, truncates_after: Some(after.0) };
+        match self.call_partition(Kind::FileStat, class, owner, &request).await {
+            Ok(reply) => decode(&reply.body),
             // Permanent errors: the file does not exist, or its partition is lost.
             Err(CallError::Refused(failure, _))
                 if matches!(failure.kind(), Code::StaleFile | Code::Errno) =>
@@ -363,9 +366,9 @@ fn not_reached() -> Failure {
 fn truncate(
     id: RegionId,
     wanted: TruncateEpoch,
-    terms: &RegionTerms,
+    terms: &TruncateState,
 ) -> Result<RegionMutation, Failure> {
-    let RegionTerms { region_log2, epoch, size, truncating } = *terms;
+    let TruncateState { region_log2, epoch, size, truncating } = *terms;
     if epoch < wanted {
         return Err(not_reached());
     }
@@ -373,7 +376,7 @@ fn truncate(
 }
 
 /// Whether more members are absent than there are parity blocks.
-fn has_too_few(commit: &Commit, absent: u32) -> bool {
+fn too_many_absent(commit: &Commit, absent: u32) -> bool {
     match &commit.descriptor.body {
         PgBody::Blocks { parity, .. } => absent.count_ones() > u32::from(*parity),
         PgBody::Inline { .. } => false,

@@ -10,7 +10,7 @@ use bb_transport::Outgoing;
 use crate::partition::apply_commit::region_of;
 use crate::partition::host::PartitionHost;
 use crate::partition::pg::Pg;
-use crate::partition::region::fragment_map::Place;
+use crate::partition::region::fragment_map::ExtentLocation;
 use crate::partition::replication::engine::Partition;
 
 impl PartitionHost {
@@ -24,7 +24,8 @@ impl PartitionHost {
             for (index, member) in (0..).zip(members) {
                 let block = BlockName { pg: descriptor.pg.into(), index };
                 let body = encode(&FreeBlocks { blocks: vec![block] });
-                let Some((address, incarnation)) = self.env.shared.driver(member.device) else {
+                let Some((address, incarnation)) = self.env.shared.device_owner(member.device)
+                else {
                     continue;
                 };
                 let deadline = self.config.call_deadline;
@@ -46,9 +47,9 @@ fn overwritten(partition: &Partition, commit: &Commit) -> Vec<PgDescriptor> {
     for fragment in &commit.fragments {
         let id = region_of(fid, fragment, region_log2);
         let Some(region) = id.and_then(|id| state.regions.get(id)) else { continue };
-        for piece in region.fragments().pieces(fragment.offset, fragment.end()) {
-            if let Place::Pg { pg, .. } = piece.place {
-                *lost.entry(pg).or_insert(0) += u64::from(piece.len);
+        for extent in region.fragments().extents(fragment.offset, fragment.end()) {
+            if let ExtentLocation::Pg { pg, .. } = extent.location {
+                *lost.entry(pg).or_insert(0) += u64::from(extent.len);
             }
         }
     }

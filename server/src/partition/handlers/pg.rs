@@ -13,7 +13,7 @@ use bb_transport::{Incoming, Response};
 use crate::authorize::{check_capability, check_server};
 use crate::partition::host::{PartitionHost, class_of};
 use crate::partition::mutation::Mutation;
-use crate::partition::pg::Fate;
+use crate::partition::pg::Tombstone;
 use crate::partition::pg::mutation::{PgMutation, PgOutcome};
 use crate::partition::replication::engine::Partition;
 use crate::partition::state::PartitionState;
@@ -48,20 +48,24 @@ impl PartitionHost {
         partition: &Rc<Partition>,
         request: &Incoming,
     ) -> Result<Response, Failure> {
-        let question: PgStatus = decode(&request.body)?;
-        let pgs: Vec<PgId> = question.pgs.iter().map(|pg| (*pg).into()).collect();
-        if question.settle {
+        let query: PgStatus = decode(&request.body)?;
+        let pgs: Vec<PgId> = query.pgs.iter().map(|pg| (*pg).into()).collect();
+        if query.resolve {
             check_server(&request.peer)?;
             let open = pgs.iter().filter(|pg| !is_decided(&partition.state(), **pg));
-            self.settle_slots(partition, open.map(|pg| pg.slot)).await?;
+            self.close_old_slots(partition, open.map(|pg| pg.slot)).await?;
         }
         let old = Tick(self.old_slots_end());
-        let began_anew = self.began_anew(partition.id());
+        let was_recreated = self.was_recreated(partition.id());
         let state = partition.state();
         let entries = pgs.iter().map(|pg| match status(&state, *pg, old) {
             // A recreated partition has lost its records, and the block may be the only remaining
             // copy (invariant 1).
-            entry if began_anew && entry.state == UNKNOWN && state.pgs.fate(*pg).is_none() => {
+            entry
+                if was_recreated
+                    && entry.state == UNKNOWN
+                    && state.pgs.tombstone(*pg).is_none() =>
+            {
                 PgStatusEntry { state: UNDECIDED, ..entry }
             }
             entry => entry,
@@ -72,7 +76,7 @@ impl PartitionHost {
 
     /// Advances the horizon past those of `slots` that are older than the window W. Younger slots
     /// stay open, because a client may still commit.
-    async fn settle_slots(
+    async fn close_old_slots(
         &self,
         partition: &Rc<Partition>,
         slots: impl Iterator<Item = Tick>,
@@ -129,21 +133,22 @@ impl PartitionHost {
         let list: PgList = decode(&request.body)?;
         let pgs: Vec<PgId> = list.pgs.iter().map(|pg| (*pg).into()).collect();
         let open = pgs.iter().filter(|pg| !is_decided(&partition.state(), **pg));
-        self.settle_slots(partition, open.map(|pg| pg.slot)).await?;
-        let began_anew = self.began_anew(partition.id());
+        self.close_old_slots(partition, open.map(|pg| pg.slot)).await?;
+        let was_recreated = self.was_recreated(partition.id());
         let state = partition.state();
-        let is_open =
-            |pg: &PgId| !began_anew && !is_decided(&state, *pg) && !Mutant::SkipHorizon.is_active();
+        let is_open = |pg: &PgId| {
+            !was_recreated && !is_decided(&state, *pg) && !Mutant::SkipHorizon.is_active()
+        };
         let open: Vec<bool> = pgs.iter().map(is_open).collect();
         let held = pgs.iter().zip(&open).map(|(pg, open)| {
-            let forgotten = began_anew && state.pgs.fate(*pg).is_none();
-            state.pgs.find(*pg).is_some() || *open || forgotten
+            let maybe_lost = was_recreated && state.pgs.tombstone(*pg).is_none();
+            state.pgs.find(*pg).is_some() || *open || maybe_lost
         });
         Ok(Response::body(encode(&PgHoldsReply { held: held.collect(), open })))
     }
 
     /// Whether the partition was abandoned and recreated empty.
-    fn began_anew(&self, id: PartitionId) -> bool {
+    fn was_recreated(&self, id: PartitionId) -> bool {
         self.env.shared.map().partition(id).is_some_and(|entry| entry.born != 0)
             && !Mutant::UnknownAfterLostState.is_active()
     }
@@ -173,7 +178,7 @@ impl PartitionHost {
 
 /// Whether it is final that the group was, or was not, committed here.
 fn is_decided(state: &PartitionState, pg: PgId) -> bool {
-    pg.slot <= state.horizon() || state.pgs.find(pg).is_some() || state.pgs.fate(pg).is_some()
+    pg.slot <= state.horizon() || state.pgs.find(pg).is_some() || state.pgs.tombstone(pg).is_some()
 }
 
 fn is_awaited(state: &PartitionState, pg: PgId, participant: PartitionId) -> bool {
@@ -193,9 +198,9 @@ fn status(state: &PartitionState, pg: PgId, old: Tick) -> PgStatusEntry {
         found.descriptor.encode(&mut out);
         return PgStatusEntry { state: COMMITTED, descriptor: out.finish() };
     }
-    match state.pgs.fate(pg) {
-        Some(Fate::Gone) => plain(DEAD),
-        Some(Fate::Cancelled) => plain(UNKNOWN),
+    match state.pgs.tombstone(pg) {
+        Some(Tombstone::Removed) => plain(DEAD),
+        Some(Tombstone::Cancelled) => plain(UNKNOWN),
         None if pg.slot <= state.horizon() => plain(UNKNOWN),
         None if Mutant::SkipHorizon.is_active() && pg.slot < old => plain(UNKNOWN),
         None => plain(UNDECIDED),

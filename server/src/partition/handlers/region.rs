@@ -15,8 +15,10 @@ use crate::authorize::{check_capability, check_server, group_permission};
 use crate::partition::host::{PartitionHost, class_of};
 use crate::partition::mutation::Mutation;
 use crate::partition::region::Region;
-use crate::partition::region::fragment_map::{PgRef, Place};
-use crate::partition::region::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRefusal};
+use crate::partition::region::fragment_map::{ExtentLocation, PgRef};
+use crate::partition::region::mutation::{
+    RegionId, RegionMutation, RegionOutcome, RegionRejection,
+};
 use crate::partition::replication::engine::Partition;
 use crate::partition::state::PartitionState;
 
@@ -43,8 +45,14 @@ impl PartitionHost {
             end.ok_or_else(|| Failure::new(Code::Invalid, "the range is empty or overflows"))?;
         let user = request.peer.proven.map(|proven| proven.uid);
         let permit = |pg| group_permission(&self.env.shared, pg, capability.fid, user);
-        let reply =
-            look_up(&partition.state(), capability.fid, lookup.offset, end, lookup.ahead, permit)?;
+        let reply = lookup_fragments(
+            &partition.state(),
+            capability.fid,
+            lookup.offset,
+            end,
+            lookup.readahead,
+            permit,
+        )?;
         Ok(Response::body(reply.encode()))
     }
 
@@ -79,11 +87,11 @@ impl PartitionHost {
             let mutation = RegionMutation::Truncate { id, region_log2, epoch, size, done };
             let outcome = partition.submit(class_of(request), Mutation::Region(mutation)).await?;
             match outcome.region()? {
-                RegionOutcome::Refused(RegionRefusal::Dropped) => {
+                RegionOutcome::Rejected(RegionRejection::Dropped) => {
                     return Err(Failure::new(Code::StaleFile, "the file was dropped"));
                 }
-                RegionOutcome::Refused(refusal) => {
-                    return Err(Failure::new(Code::Invalid, format!("{refusal:?}")));
+                RegionOutcome::Rejected(rejection) => {
+                    return Err(Failure::new(Code::Invalid, format!("{rejection:?}")));
                 }
                 _ => {}
             }
@@ -164,10 +172,10 @@ pub fn byte_counts(region: &Region) -> ByteCounts {
     let counts = region.fragments().counts();
     let groups: BTreeSet<PgRef> = region
         .fragments()
-        .pieces(0, u64::MAX)
-        .filter_map(|piece| match piece.place {
-            Place::Pg { pg, .. } => Some(pg),
-            Place::Placeholder(_) => None,
+        .extents(0, u64::MAX)
+        .filter_map(|extent| match extent.location {
+            ExtentLocation::Pg { pg, .. } => Some(pg),
+            ExtentLocation::Placeholder(_) => None,
         })
         .collect();
     ByteCounts {
@@ -186,7 +194,7 @@ pub fn byte_counts(region: &Region) -> ByteCounts {
 ///
 /// # Errors
 /// [`Code::Invalid`] if the range crosses a region boundary.
-pub fn look_up(
+pub fn lookup_fragments(
     state: &PartitionState,
     fid: Fid,
     offset: u64,
@@ -194,7 +202,7 @@ pub fn look_up(
     ahead: u64,
     permit: impl Fn(PgId) -> Permission,
 ) -> Result<LookupReply, Failure> {
-    let mut reply = LookupReply::nothing(end);
+    let mut reply = LookupReply::empty(end);
     let Some(region_log2) = state.regions.region_log2(fid) else { return Ok(reply) };
     let number = offset >> region_log2;
     if number != (end - 1) >> region_log2 {
@@ -209,10 +217,10 @@ pub fn look_up(
     reply.epoch = region.epoch().0;
     reply.zeros_from = region.truncating().unwrap_or(u64::MAX);
     let (mut bytes, mut groups) = (0, BTreeMap::new());
-    for piece in region.fragments().pieces(offset, end) {
-        let Place::Pg { pg, pg_offset, .. } = piece.place else { continue };
-        if bytes > PAGE_BYTES || piece.offset >= wanted && bytes > AHEAD_BYTES {
-            reply.end = piece.offset;
+    for extent in region.fragments().extents(offset, end) {
+        let ExtentLocation::Pg { pg, pg_offset, .. } = extent.location else { continue };
+        if bytes > PAGE_BYTES || extent.offset >= wanted && bytes > AHEAD_BYTES {
+            reply.end = extent.offset;
             break;
         }
         let next = u32::try_from(reply.groups.len()).expect("a page is small");
@@ -227,7 +235,7 @@ pub fn look_up(
             reply.groups.push((found.clone(), permit(found.pg)));
         }
         bytes += LookupReply::FRAGMENT_BYTES;
-        let fragment = Fragment { offset: piece.offset, pg_offset, len: piece.len };
+        let fragment = Fragment { offset: extent.offset, pg_offset, len: extent.len };
         reply.fragments.push((fragment, group));
     }
     Ok(reply)

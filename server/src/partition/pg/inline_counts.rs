@@ -6,23 +6,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use bb_proto::Fid;
 
 /// A file with fewer inline groups is never packed.
-pub const SEVERAL: usize = 2;
+pub const PACKABLE_GROUPS_MIN: usize = 2;
 
 /// Inline group counts by file.
 #[derive(Default, Debug)]
-pub struct SmallGroups {
+pub struct InlineCounts {
     counts: BTreeMap<Fid, usize>,
     /// Files with at least [`PACKABLE_GROUPS_MIN`] inline groups.
-    several: BTreeSet<Fid>,
+    packable: BTreeSet<Fid>,
 }
 
-impl SmallGroups {
+impl InlineCounts {
     /// Counts one more inline group of `fid`.
     pub(crate) fn add(&mut self, fid: Fid) {
         let count = self.counts.entry(fid).or_default();
         *count += 1;
-        if *count == SEVERAL {
-            self.several.insert(fid);
+        if *count == PACKABLE_GROUPS_MIN {
+            self.packable.insert(fid);
         }
     }
 
@@ -32,15 +32,15 @@ impl SmallGroups {
         *count -= 1;
         if *count == 0 {
             self.counts.remove(&fid);
-        } else if *count == SEVERAL - 1 {
-            self.several.remove(&fid);
+        } else if *count == PACKABLE_GROUPS_MIN - 1 {
+            self.packable.remove(&fid);
         }
     }
 
     /// Returns the files with at least `least` inline groups and their counts, in id order. Files
     /// with fewer than [`PACKABLE_GROUPS_MIN`] are never returned.
     pub fn files(&self, least: usize) -> impl Iterator<Item = (Fid, usize)> + '_ {
-        let counted = self.several.iter().map(|fid| (*fid, self.counts[fid]));
+        let counted = self.packable.iter().map(|fid| (*fid, self.counts[fid]));
         counted.filter(move |(_, count)| *count >= least)
     }
 }
@@ -50,9 +50,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_with_many_groups_are_those_that_a_count_of_all_finds() {
+    fn inline_counts_match_a_full_scan() {
         let mut rng = fastrand::Rng::with_seed(3);
-        let (mut small, mut all) = (SmallGroups::default(), Vec::new());
+        let (mut small, mut all) = (InlineCounts::default(), Vec::new());
         let mut found = 0;
         for _ in 0..20_000 {
             if all.is_empty() || rng.u32(..100) < 51 {
@@ -63,7 +63,7 @@ mod tests {
             } else {
                 small.remove(all.swap_remove(rng.usize(..all.len())));
             }
-            let least = rng.usize(SEVERAL..30);
+            let least = rng.usize(PACKABLE_GROUPS_MIN..30);
             let count = |fid: &Fid| all.iter().filter(|other| *other == fid).count();
             if rng.u32(..50) == 0 {
                 let files: BTreeSet<Fid> = all.iter().copied().collect();
@@ -76,6 +76,6 @@ mod tests {
         }
         assert!(found > 500, "{found}");
         all.into_iter().for_each(|fid| small.remove(fid));
-        assert!(small.counts.is_empty() && small.several.is_empty());
+        assert!(small.counts.is_empty() && small.packable.is_empty());
     }
 }

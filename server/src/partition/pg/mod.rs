@@ -23,17 +23,17 @@ use bb_mutants::Mutant;
 use bb_proto::{Fid, PartitionId, PgBody, PgDescriptor, PgId, Tick};
 
 use super::region::fragment_map::PgRef;
-use inline_counts::SmallGroups;
+use inline_counts::InlineCounts;
 use mutation::InlineBytes;
-use slab::PgSlots;
-use tombstones::Remembered;
+use slab::PgSlab;
+use tombstones::Tombstones;
 
 /// Why a group has a tombstone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Fate {
+pub enum Tombstone {
     /// The group was committed here and has since been removed.
-    Gone = 1,
+    Removed = 1,
     /// The group's commit was cancelled.
     Cancelled = 2,
 }
@@ -137,11 +137,11 @@ pub fn record_bytes(members: u64, participants: Option<usize>) -> u64 {
 /// effect together, so that a group that loses its last fragment and gains a new one does not die
 /// in between.
 #[derive(Default, Debug)]
-pub struct Ledger {
+pub struct RefChanges {
     entries: Vec<(PgRef, i64)>,
 }
 
-impl Ledger {
+impl RefChanges {
     /// Adds `bytes` to the referenced bytes of `pg`. Zero only schedules a liveness check.
     pub fn add(&mut self, pg: PgRef, bytes: u32) {
         self.entries.push((pg, i64::from(bytes)));
@@ -157,10 +157,10 @@ impl Ledger {
 #[derive(Default, Debug)]
 pub struct PgTable {
     pub(super) horizon: Tick,
-    slots: PgSlots,
-    pub(super) remembered: Remembered,
+    slab: PgSlab,
+    pub(super) tombstones: Tombstones,
     /// Groups released here whose home has not acknowledged the release.
-    pub(super) owed: BTreeSet<PgId>,
+    pub(super) unreported_releases: BTreeSet<PgId>,
     dead: BTreeSet<PgId>,
     /// Dead groups whose unfreed members are all on offline nodes. They wait for a new map. This
     /// set is not replicated.
@@ -168,7 +168,7 @@ pub struct PgTable {
     /// Groups with their home here and no local fragment, for which a participant has not reported
     /// a release.
     silent: BTreeSet<PgId>,
-    small: SmallGroups,
+    inline_counts: InlineCounts,
     totals: PgTotals,
 }
 
@@ -190,27 +190,27 @@ impl PgTable {
     }
 
     /// Inline group counts by file.
-    pub const fn small(&self) -> &SmallGroups {
-        &self.small
+    pub const fn inline_counts(&self) -> &InlineCounts {
+        &self.inline_counts
     }
 
     /// Number of records and stubs.
     pub fn len(&self) -> usize {
-        self.slots.len()
+        self.slab.len()
     }
 
     /// Whether there are no records or stubs.
     pub fn is_empty(&self) -> bool {
-        self.slots.len() == 0
+        self.slab.len() == 0
     }
 
     /// Accounted memory, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let dead = self.dead.len() + self.parked.len();
-        let listed = self.owed.len() + dead + self.silent.len();
+        let listed = self.unreported_releases.len() + dead + self.silent.len();
         self.totals.record_bytes
             + self.totals.inline_bytes
-            + self.remembered.memory_bytes()
+            + self.tombstones.memory_bytes()
             + listed as u64 * LISTED_BYTES
     }
 
@@ -221,26 +221,26 @@ impl PgTable {
 
     /// Returns the table index of a group.
     pub fn reference(&self, id: PgId) -> Option<PgRef> {
-        self.slots.find(id)
+        self.slab.find(id)
     }
 
     /// Returns a group by table index.
     pub fn get(&self, at: PgRef) -> &Pg {
-        self.slots.get(at).expect("fragments reference only existing groups")
+        self.slab.get(at).expect("fragments reference only existing groups")
     }
 
     fn get_mut(&mut self, at: PgRef) -> &mut Pg {
-        self.slots.get_mut(at).expect("fragments reference only existing groups")
+        self.slab.get_mut(at).expect("fragments reference only existing groups")
     }
 
     /// Returns a group's tombstone, if it has one.
-    pub fn fate(&self, id: PgId) -> Option<Fate> {
-        self.remembered.get(id)
+    pub fn tombstone(&self, id: PgId) -> Option<Tombstone> {
+        self.tombstones.get(id)
     }
 
     /// All groups, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (PgRef, &Pg)> {
-        self.slots.iter()
+        self.slab.iter()
     }
 
     /// The table indexes of all groups, sorted by group id.
@@ -271,8 +271,8 @@ impl PgTable {
     }
 
     /// Groups released here whose home has not acknowledged the release.
-    pub fn owed(&self) -> impl Iterator<Item = PgId> + '_ {
-        self.owed.iter().copied()
+    pub fn unreported_releases(&self) -> impl Iterator<Item = PgId> + '_ {
+        self.unreported_releases.iter().copied()
     }
 
     /// Groups with their home here that only unreported participants keep alive.
@@ -282,7 +282,7 @@ impl PgTable {
 
     /// Whether there are blocks to free or releases to report.
     pub fn has_work(&self) -> bool {
-        !self.dead.is_empty() || !self.owed.is_empty()
+        !self.dead.is_empty() || !self.unreported_releases.is_empty()
     }
 
     /// Inserts a group, which has no fragments yet.
@@ -297,11 +297,11 @@ impl PgTable {
         assert!(self.reference(id).is_none(), "{id:?} already exists");
         let pg = Pg { fid, descriptor, home: home.map(Box::new), inline, live_bytes: 0 };
         self.count(&pg, true);
-        self.slots.put(pg)
+        self.slab.put(pg)
     }
 
     /// Marks a group loaded from a snapshot as dead.
-    pub(super) fn note_dead(&mut self, id: PgId) {
+    pub(super) fn mark_dead(&mut self, id: PgId) {
         self.dead.insert(id);
     }
 
@@ -310,15 +310,15 @@ impl PgTable {
     ///
     /// # Errors
     /// The id of a group that should have died before the snapshot was taken.
-    pub(super) fn settle_loaded(&mut self, ledger: &Ledger) -> Result<(), PgId> {
-        for (at, change) in &ledger.entries {
+    pub(super) fn finish_load(&mut self, refs: &RefChanges) -> Result<(), PgId> {
+        for (at, change) in &refs.entries {
             let pg = self.get_mut(*at);
             pg.live_bytes = pg.live_bytes.checked_add_signed(*change).ok_or(pg.descriptor.pg)?;
             self.totals.live_bytes += change.unsigned_abs();
         }
-        let unnamed: Vec<PgRef> =
+        let unreferenced: Vec<PgRef> =
             self.iter().filter(|(_, pg)| pg.live_bytes == 0).map(|(at, _)| at).collect();
-        for at in unnamed {
+        for at in unreferenced {
             let pg = self.get(at);
             let id = pg.descriptor.pg;
             let home = pg.home.as_ref().ok_or(id)?;
@@ -331,8 +331,8 @@ impl PgTable {
     }
 
     /// Applies a mutation's reference changes. A group left without references is released or dies.
-    pub fn settle(&mut self, ledger: &Ledger) {
-        for (at, change) in &ledger.entries {
+    pub fn apply_ref_changes(&mut self, refs: &RefChanges) {
+        for (at, change) in &refs.entries {
             let pg = self.get_mut(*at);
             pg.live_bytes =
                 pg.live_bytes.checked_add_signed(*change).expect("no byte is released twice");
@@ -342,9 +342,9 @@ impl PgTable {
                 .checked_add_signed(*change)
                 .expect("the total covers every group");
         }
-        for (at, _) in &ledger.entries {
+        for (at, _) in &refs.entries {
             // A group listed twice may already be removed. Its index has not been reused yet.
-            if self.slots.get(*at).is_some() {
+            if self.slab.get(*at).is_some() {
                 self.check_references(*at);
             }
         }
@@ -358,7 +358,7 @@ impl PgTable {
         }
         let Some(home) = &mut pg.home else {
             self.drop_record(at);
-            self.owed.insert(id);
+            self.unreported_releases.insert(id);
             return;
         };
         if home.dead {
@@ -380,24 +380,24 @@ impl PgTable {
 
     /// Removes a group and leaves a tombstone.
     fn drop_record(&mut self, at: PgRef) {
-        if let Some(pg) = self.slots.take(at) {
+        if let Some(pg) = self.slab.take(at) {
             self.count(&pg, false);
-            self.remember(pg.descriptor.pg, Fate::Gone);
+            self.add_tombstone(pg.descriptor.pg, Tombstone::Removed);
         }
     }
 
-    fn remember(&mut self, id: PgId, fate: Fate) {
+    fn add_tombstone(&mut self, id: PgId, tombstone: Tombstone) {
         // No commit at or below the horizon is accepted, so none needs a tombstone.
         if id.slot > self.horizon {
-            self.remembered.insert(id, fate);
+            self.tombstones.insert(id, tombstone);
         }
     }
 
     fn count(&mut self, pg: &Pg, add: bool) {
         match (pg.inline.is_empty(), add) {
             (true, _) => {}
-            (false, true) => self.small.add(pg.fid),
-            (false, false) => self.small.remove(pg.fid),
+            (false, true) => self.inline_counts.add(pg.fid),
+            (false, false) => self.inline_counts.remove(pg.fid),
         }
         let allocated = if pg.home.is_some() { pg.allocated_bytes() } else { 0 };
         let changes = [
@@ -412,17 +412,17 @@ impl PgTable {
 
     /// Cancels a commit. Returns true, and changes nothing, if it was already applied.
     pub fn cancel(&mut self, id: PgId) -> bool {
-        if self.reference(id).is_some() || self.fate(id) == Some(Fate::Gone) {
+        if self.reference(id).is_some() || self.tombstone(id) == Some(Tombstone::Removed) {
             return true;
         }
-        self.remember(id, Fate::Cancelled);
+        self.add_tombstone(id, Tombstone::Cancelled);
         false
     }
 
     /// Advances the horizon and expires the tombstones that it passes. It never moves back.
     pub fn move_horizon(&mut self, slot: Tick) {
         self.horizon = self.horizon.max(slot);
-        self.remembered.forget_through(self.horizon);
+        self.tombstones.expire_through(self.horizon);
     }
 
     /// Records that `participant` no longer holds any fragment of `id`.
@@ -438,7 +438,7 @@ impl PgTable {
 
     /// Records that the home has acknowledged this partition's release of `id`.
     pub fn release_acked(&mut self, id: PgId) {
-        self.owed.remove(&id);
+        self.unreported_releases.remove(&id);
     }
 
     /// Records that `members` of a dead group have freed their blocks.

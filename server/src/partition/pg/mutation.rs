@@ -89,7 +89,7 @@ pub enum PgMutation {
 
 /// Why a commit was rejected. The state is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum CommitRefusal {
+pub enum CommitRejection {
     /// The group's slot is at or below the horizon.
     BehindHorizon,
     /// The commit was cancelled.
@@ -114,7 +114,7 @@ pub enum PgOutcome {
         duplicate: bool,
     },
     /// The commit was rejected.
-    Refused(CommitRefusal),
+    Rejected(CommitRejection),
     /// The outcome of a cancel.
     Cancelled {
         /// True if the commit had been applied before: the cancel has no effect.

@@ -12,25 +12,25 @@ use super::Pg;
 use crate::partition::region::fragment_map::PgRef;
 
 /// Groups per slab. Only the last slab grows, so a partition with few groups stays small.
-const SLAB: usize = 32;
+const GROUPS_PER_SLAB: usize = 32;
 
 /// Groups by table index, with an index from group id to table index.
 #[derive(Default, Debug)]
-pub(crate) struct PgSlots {
+pub(crate) struct PgSlab {
     slabs: Vec<Vec<Option<Pg>>>,
     /// Unused table indexes.
     free: Vec<PgRef>,
-    index: HashTable<Named>,
+    index: HashTable<IndexEntry>,
 }
 
 /// An index entry. It stores the hash, so that rehashing does not touch the groups.
 #[derive(Clone, Copy, Debug)]
-struct Named {
+struct IndexEntry {
     hash: u32,
     at: PgRef,
 }
 
-impl Named {
+impl IndexEntry {
     /// The hash table takes the bucket from the low bits and the tag from the high bits.
     const fn spread(self) -> u64 {
         spread(self.hash)
@@ -45,26 +45,26 @@ fn hash_of(id: PgId) -> u32 {
     (FxBuildHasher.hash_one(id) >> 32) as u32
 }
 
-impl PgSlots {
+impl PgSlab {
     /// Returns the group at `at`, if any.
     pub(crate) fn get(&self, at: PgRef) -> Option<&Pg> {
         let at = at.0 as usize;
-        self.slabs.get(at / SLAB)?.get(at % SLAB)?.as_ref()
+        self.slabs.get(at / GROUPS_PER_SLAB)?.get(at % GROUPS_PER_SLAB)?.as_ref()
     }
 
     /// Returns the group at `at` for modification. Its id must not change.
     pub(crate) fn get_mut(&mut self, at: PgRef) -> Option<&mut Pg> {
         let at = at.0 as usize;
-        self.slabs.get_mut(at / SLAB)?.get_mut(at % SLAB)?.as_mut()
+        self.slabs.get_mut(at / GROUPS_PER_SLAB)?.get_mut(at % GROUPS_PER_SLAB)?.as_mut()
     }
 
     /// Returns the table index of the group with this id.
     pub(crate) fn find(&self, id: PgId) -> Option<PgRef> {
         let hash = hash_of(id);
-        let is_it = |named: &Named| {
-            named.hash == hash && self.get(named.at).is_some_and(|pg| pg.descriptor.pg == id)
+        let is_it = |entry: &IndexEntry| {
+            entry.hash == hash && self.get(entry.at).is_some_and(|pg| pg.descriptor.pg == id)
         };
-        self.index.find(spread(hash), is_it).map(|named| named.at)
+        self.index.find(spread(hash), is_it).map(|entry| entry.at)
     }
 
     /// Number of groups.
@@ -83,22 +83,22 @@ impl PgSlots {
     /// Inserts a group whose id is not present. The returned index may have been used before.
     pub(crate) fn put(&mut self, pg: Pg) -> PgRef {
         let hash = hash_of(pg.descriptor.pg);
-        let at = self.place(pg);
-        let named = Named { hash, at };
-        self.index.insert_unique(named.spread(), named, |other| other.spread());
+        let at = self.allocate(pg);
+        let entry = IndexEntry { hash, at };
+        self.index.insert_unique(entry.spread(), entry, |other| other.spread());
         at
     }
 
-    fn place(&mut self, pg: Pg) -> PgRef {
+    fn allocate(&mut self, pg: Pg) -> PgRef {
         if let Some(at) = self.free.pop() {
-            let at_slab = at.0 as usize / SLAB;
-            self.slabs[at_slab][at.0 as usize % SLAB] = Some(pg);
+            let at_slab = at.0 as usize / GROUPS_PER_SLAB;
+            self.slabs[at_slab][at.0 as usize % GROUPS_PER_SLAB] = Some(pg);
             return at;
         }
-        if self.slabs.last().is_none_or(|slab| slab.len() == SLAB) {
+        if self.slabs.last().is_none_or(|slab| slab.len() == GROUPS_PER_SLAB) {
             self.slabs.push(Vec::new());
         }
-        let before = (self.slabs.len() - 1) * SLAB;
+        let before = (self.slabs.len() - 1) * GROUPS_PER_SLAB;
         let slab = self.slabs.last_mut().expect("pushed just now, or not full");
         slab.push(Some(pg));
         PgRef(u32::try_from(before + slab.len() - 1).expect("the metadata budget is smaller"))
@@ -107,7 +107,11 @@ impl PgSlots {
     /// Removes a group.
     pub(crate) fn take(&mut self, at: PgRef) -> Option<Pg> {
         let index = at.0 as usize;
-        let pg = self.slabs.get_mut(index / SLAB)?.get_mut(index % SLAB)?.take()?;
+        let pg = self
+            .slabs
+            .get_mut(index / GROUPS_PER_SLAB)?
+            .get_mut(index % GROUPS_PER_SLAB)?
+            .take()?;
         let hash = hash_of(pg.descriptor.pg);
         let entry = self.index.find_entry(spread(hash), |named| named.at == at);
         entry.expect("every stored group is indexed").remove();
@@ -129,9 +133,9 @@ mod tests {
     }
 
     #[test]
-    fn names_of_groups_that_are_gone_are_given_again_and_no_other() {
+    fn only_freed_indexes_are_reused() {
         let mut table = PgTable::default();
-        let count = u32::try_from(3 * SLAB + 1).expect("small");
+        let count = u32::try_from(3 * GROUPS_PER_SLAB + 1).expect("small");
         let mut insert = |sequence| {
             let body = PgBody::Inline { len: 1, crc: 0 };
             let descriptor = PgDescriptor { pg: id(sequence), body };
@@ -140,7 +144,7 @@ mod tests {
         let mut all: Vec<PgRef> = (0..=count).map(&mut insert).collect();
         assert!(all.iter().zip(0..).all(|(at, number)| at.0 == number));
         let later = all.pop().expect("the last one");
-        let mut slots = PgSlots::default();
+        let mut slots = PgSlab::default();
         all.iter().for_each(|at| assert_eq!(slots.put(table.get(*at).clone()), *at));
         let gone = [PgRef(5), PgRef(40), PgRef(count - 1)];
         for at in gone {

@@ -4,7 +4,7 @@
 use bb_proto::{DecodeError, Fid, PartitionId, PgBody, PgDescriptor, PgId, Reader, Tick, Writer};
 
 use super::mutation::InlineBytes;
-use super::{Fate, HomeRecord, Participant, PgTable};
+use super::{HomeRecord, Participant, PgTable, Tombstone};
 use crate::partition::region::fragment_map::PgRef;
 use crate::partition::table::{
     Encoded, put_bytes, put_len, put_list, put_u8, put_u32, put_u64, take_bool, take_bytes,
@@ -54,12 +54,12 @@ impl PgTable {
             }
             put_bytes(out, &pg.inline);
         }
-        put_len(out, self.remembered.len());
-        for (id, fate) in self.remembered.in_order() {
+        put_len(out, self.tombstones.len());
+        for (id, tombstone) in self.tombstones.in_order() {
             id.encode(out);
-            put_u8(out, fate as u8);
+            put_u8(out, tombstone as u8);
         }
-        put_list(out, &self.owed().collect::<Vec<PgId>>());
+        put_list(out, &self.unreported_releases().collect::<Vec<PgId>>());
     }
 
     /// Decodes the table. Groups get the indexes 0, 1, 2, ... in id order. Referenced bytes are
@@ -85,19 +85,19 @@ impl PgTable {
             let (id, dead) = (descriptor.pg, home.as_ref().is_some_and(|home| home.dead));
             table.insert(fid, descriptor, home, inline);
             if dead {
-                table.note_dead(id);
+                table.mark_dead(id);
             }
         }
         for _ in 0..take_len(reader)? {
             let id = PgId::decode(reader)?;
-            let fate = match take_u8(reader)? {
-                1 => Fate::Gone,
-                2 => Fate::Cancelled,
+            let tombstone = match take_u8(reader)? {
+                1 => Tombstone::Removed,
+                2 => Tombstone::Cancelled,
                 _ => return Err(DecodeError::Field("tombstone")),
             };
-            table.remembered.insert(id, fate);
+            table.tombstones.insert(id, tombstone);
         }
-        table.owed = take_list(reader)?.into_iter().collect();
+        table.unreported_releases = take_list(reader)?.into_iter().collect();
         Ok(table)
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bb_proto::{PartitionId, PgId, SessionId, Tick};
 use rustc_hash::FxHashSet;
 
-use super::Fate;
+use super::Tombstone;
 
 /// Memory per tombstone in a slot that has many.
 const ID_BYTES: u64 = 40;
@@ -15,26 +15,26 @@ const SLOT_BYTES: u64 = 240;
 
 /// The tombstones of a partition.
 #[derive(Default, Debug)]
-pub(crate) struct Remembered {
+pub(crate) struct Tombstones {
     slots: BTreeMap<Tick, Slot>,
     len: usize,
 }
 
 #[derive(Default, Debug)]
 struct Slot {
-    gone: FxHashSet<Rest>,
-    cancelled: FxHashSet<Rest>,
+    removed: FxHashSet<IdInSlot>,
+    cancelled: FxHashSet<IdInSlot>,
 }
 
 /// An id without its slot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-struct Rest {
+struct IdInSlot {
     session: SessionId,
     sequence: u32,
     home: PartitionId,
 }
 
-impl Rest {
+impl IdInSlot {
     const fn of(id: PgId) -> Self {
         Self { session: id.session, sequence: id.sequence, home: id.home }
     }
@@ -44,33 +44,33 @@ impl Rest {
     }
 }
 
-impl Remembered {
+impl Tombstones {
     /// Adds a tombstone. An existing one for the same id is kept.
-    pub(crate) fn insert(&mut self, id: PgId, fate: Fate) {
-        let (slot, rest) = (self.slots.entry(id.slot).or_default(), Rest::of(id));
-        let (all, others) = match fate {
-            Fate::Gone => (&mut slot.gone, &slot.cancelled),
-            Fate::Cancelled => (&mut slot.cancelled, &slot.gone),
+    pub(crate) fn insert(&mut self, id: PgId, tombstone: Tombstone) {
+        let (slot, key) = (self.slots.entry(id.slot).or_default(), IdInSlot::of(id));
+        let (all, others) = match tombstone {
+            Tombstone::Removed => (&mut slot.removed, &slot.cancelled),
+            Tombstone::Cancelled => (&mut slot.cancelled, &slot.removed),
         };
-        if !others.contains(&rest) && all.insert(rest) {
+        if !others.contains(&key) && all.insert(key) {
             self.len += 1;
         }
     }
 
     /// Returns a group's tombstone, if it has one.
-    pub(crate) fn get(&self, id: PgId) -> Option<Fate> {
-        let (slot, rest) = (self.slots.get(&id.slot)?, Rest::of(id));
-        if slot.gone.contains(&rest) {
-            return Some(Fate::Gone);
+    pub(crate) fn get(&self, id: PgId) -> Option<Tombstone> {
+        let (slot, key) = (self.slots.get(&id.slot)?, IdInSlot::of(id));
+        if slot.removed.contains(&key) {
+            return Some(Tombstone::Removed);
         }
-        slot.cancelled.contains(&rest).then_some(Fate::Cancelled)
+        slot.cancelled.contains(&key).then_some(Tombstone::Cancelled)
     }
 
     /// Expires all slots up to and including `horizon`.
-    pub(crate) fn forget_through(&mut self, horizon: Tick) {
+    pub(crate) fn expire_through(&mut self, horizon: Tick) {
         while let Some(first) = self.slots.first_entry().filter(|first| *first.key() <= horizon) {
             let slot = first.remove();
-            self.len -= slot.gone.len() + slot.cancelled.len();
+            self.len -= slot.removed.len() + slot.cancelled.len();
         }
     }
 
@@ -90,13 +90,13 @@ impl Remembered {
     }
 
     /// All tombstones, in id order.
-    pub(crate) fn in_order(&self) -> impl Iterator<Item = (PgId, Fate)> {
+    pub(crate) fn in_order(&self) -> impl Iterator<Item = (PgId, Tombstone)> {
         self.slots.iter().flat_map(|(tick, slot)| {
-            let gone = slot.gone.iter().map(|rest| (*rest, Fate::Gone));
-            let cancelled = slot.cancelled.iter().map(|rest| (*rest, Fate::Cancelled));
-            let mut all: Vec<(Rest, Fate)> = gone.chain(cancelled).collect();
-            all.sort_unstable_by_key(|(rest, _)| *rest);
-            all.into_iter().map(|(rest, fate)| (rest.at(*tick), fate))
+            let removed = slot.removed.iter().map(|key| (*key, Tombstone::Removed));
+            let cancelled = slot.cancelled.iter().map(|key| (*key, Tombstone::Cancelled));
+            let mut all: Vec<(IdInSlot, Tombstone)> = removed.chain(cancelled).collect();
+            all.sort_unstable_by_key(|(key, _)| *key);
+            all.into_iter().map(|(key, tombstone)| (key.at(*tick), tombstone))
         })
     }
 }
@@ -106,9 +106,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_remembers_what_a_sorted_table_does() {
+    fn tombstones_match_a_sorted_map() {
         let mut rng = fastrand::Rng::with_seed(5);
-        let (mut remembered, mut expected) = (Remembered::default(), BTreeMap::new());
+        let (mut tombstones, mut expected) = (Tombstones::default(), BTreeMap::new());
         let mut most = 0;
         for step in 0..20_000_u64 {
             let id = PgId {
@@ -117,19 +117,20 @@ mod tests {
                 sequence: rng.u32(..20),
                 home: PartitionId(rng.u32(..2)),
             };
-            assert_eq!(remembered.get(id), expected.get(&id).copied());
-            let fate = if rng.bool() { Fate::Gone } else { Fate::Cancelled };
-            remembered.insert(id, fate);
-            expected.entry(id).or_insert(fate);
+            assert_eq!(tombstones.get(id), expected.get(&id).copied());
+            let tombstone = if rng.bool() { Tombstone::Removed } else { Tombstone::Cancelled };
+            tombstones.insert(id, tombstone);
+            expected.entry(id).or_insert(tombstone);
             if rng.u32(..50) == 0 {
                 let horizon = Tick((step / 100).saturating_sub(5));
-                remembered.forget_through(horizon);
+                tombstones.expire_through(horizon);
                 expected.retain(|id, _| id.slot > horizon);
-                let all: Vec<_> = expected.iter().map(|(id, fate)| (*id, *fate)).collect();
-                assert_eq!(remembered.in_order().collect::<Vec<_>>(), all);
+                let all: Vec<_> =
+                    expected.iter().map(|(id, tombstone)| (*id, *tombstone)).collect();
+                assert_eq!(tombstones.in_order().collect::<Vec<_>>(), all);
             }
-            assert_eq!(remembered.len(), expected.len());
-            most = most.max(remembered.len());
+            assert_eq!(tombstones.len(), expected.len());
+            most = most.max(tombstones.len());
         }
         assert!(most > 500, "{most}");
     }

@@ -18,7 +18,7 @@ pub struct StageRef(pub u32);
 
 /// What a fragment points at.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum ExtentLocation {
     /// Data stored in a parity group.
     Pg {
         /// The group.
@@ -35,16 +35,16 @@ pub enum Place {
 
 /// A fragment or a part of one, with its location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Piece {
+pub struct MappedExtent {
     /// Offset in the file, in bytes.
     pub offset: u64,
     /// Length in bytes.
     pub len: u32,
     /// Where the bytes are.
-    pub place: Place,
+    pub location: ExtentLocation,
 }
 
-impl Piece {
+impl MappedExtent {
     /// The exclusive end offset.
     pub const fn end(&self) -> u64 {
         self.offset + self.len as u64
@@ -56,18 +56,18 @@ impl Piece {
         let to = self.end().min(end);
         let skipped = u32::try_from(from - self.offset).expect("less than the extent's length");
         let len = u32::try_from(to - from).expect("less than the extent's length");
-        Self { offset: from, len, place: self.place.advanced(skipped) }
+        Self { offset: from, len, location: self.location.advanced(skipped) }
     }
 
     /// Whether `next` is contiguous with this extent, in the file and in the group.
-    fn continues_in(&self, next: &Self) -> bool {
+    fn is_contiguous_with(&self, next: &Self) -> bool {
         self.end() == next.offset
             && self.len.checked_add(next.len).is_some()
-            && self.place.advanced(self.len) == next.place
+            && self.location.advanced(self.len) == next.location
     }
 }
 
-impl Place {
+impl ExtentLocation {
     const fn advanced(self, by: u32) -> Self {
         match self {
             Self::Pg { pg, pg_offset, state } => Self::Pg { pg, pg_offset: pg_offset + by, state },
@@ -78,7 +78,7 @@ impl Place {
 
 /// Byte counts by state, and the number of fragments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Counts {
+pub struct FragmentCounts {
     /// Bytes that are only in the buffer.
     pub dirty: u64,
     /// Bytes being synchronized.
@@ -91,30 +91,30 @@ pub struct Counts {
     pub fragments: u64,
 }
 
-impl Counts {
-    fn of(&mut self, place: Place) -> Option<&mut u64> {
-        match place {
-            Place::Pg { state, .. } => Some(match state {
+impl FragmentCounts {
+    fn of(&mut self, location: ExtentLocation) -> Option<&mut u64> {
+        match location {
+            ExtentLocation::Pg { state, .. } => Some(match state {
                 FragmentState::Dirty => &mut self.dirty,
                 FragmentState::Pending => &mut self.pending,
                 FragmentState::Clean => &mut self.clean,
                 FragmentState::Deletable => &mut self.deletable,
             }),
-            Place::Placeholder(_) => None,
+            ExtentLocation::Placeholder(_) => None,
         }
     }
 
-    fn add(&mut self, piece: &Piece) {
+    fn add(&mut self, extent: &MappedExtent) {
         self.fragments += 1;
-        if let Some(bytes) = self.of(piece.place) {
-            *bytes += u64::from(piece.len);
+        if let Some(bytes) = self.of(extent.location) {
+            *bytes += u64::from(extent.len);
         }
     }
 
-    fn sub(&mut self, piece: &Piece) {
+    fn sub(&mut self, extent: &MappedExtent) {
         self.fragments -= 1;
-        if let Some(bytes) = self.of(piece.place) {
-            *bytes -= u64::from(piece.len);
+        if let Some(bytes) = self.of(extent.location) {
+            *bytes -= u64::from(extent.len);
         }
     }
 
@@ -137,18 +137,18 @@ impl Counts {
 #[derive(Default)]
 pub struct FragmentMap {
     leaves: Leaves,
-    counts: Counts,
+    counts: FragmentCounts,
 }
 
 impl std::fmt::Debug for FragmentMap {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.pieces(0, u64::MAX)).finish()
+        f.debug_list().entries(self.extents(0, u64::MAX)).finish()
     }
 }
 
 impl FragmentMap {
     /// Bytes by state.
-    pub const fn counts(&self) -> Counts {
+    pub const fn counts(&self) -> FragmentCounts {
         self.counts
     }
 
@@ -161,28 +161,28 @@ impl FragmentMap {
     pub fn end(&self) -> u64 {
         self.leaves
             .backwards()
-            .find(|piece| matches!(piece.place, Place::Pg { .. }))
-            .map_or(0, |piece| piece.end())
+            .find(|extent| matches!(extent.location, ExtentLocation::Pg { .. }))
+            .map_or(0, |extent| extent.end())
     }
 
     /// The extents in `start .. end`, in order and clipped to that range.
-    pub fn pieces(&self, start: u64, end: u64) -> impl Iterator<Item = Piece> + '_ {
-        let before = self.leaves.before(start).filter(|piece| piece.end() > start && start < end);
+    pub fn extents(&self, start: u64, end: u64) -> impl Iterator<Item = MappedExtent> + '_ {
+        let before = self.leaves.before(start).filter(|extent| extent.end() > start && start < end);
         before
             .into_iter()
-            .chain(self.leaves.from(start).take_while(move |piece| piece.offset < end))
-            .map(move |piece| piece.clipped(start, end))
+            .chain(self.leaves.from(start).take_while(move |extent| extent.offset < end))
+            .map(move |extent| extent.clipped(start, end))
     }
 
     /// The unmapped parts of `start .. end`.
     pub fn gaps(&self, start: u64, end: u64) -> Vec<(u64, u64)> {
         let mut gaps = Vec::new();
         let mut at = start;
-        for piece in self.pieces(start, end) {
-            if piece.offset > at {
-                gaps.push((at, piece.offset));
+        for extent in self.extents(start, end) {
+            if extent.offset > at {
+                gaps.push((at, extent.offset));
             }
-            at = piece.end();
+            at = extent.end();
         }
         if at < end {
             gaps.push((at, end));
@@ -191,7 +191,7 @@ impl FragmentMap {
     }
 
     /// Removes and returns the extents in `start .. end`.
-    pub fn remove(&mut self, start: u64, end: u64) -> Vec<Piece> {
+    pub fn remove(&mut self, start: u64, end: u64) -> Vec<MappedExtent> {
         // Fast path: most writes go to an unmapped range.
         let is_free = self.leaves.before(end).is_none_or(|last| last.end() <= start);
         if start >= end || is_free {
@@ -199,29 +199,29 @@ impl FragmentMap {
         }
         self.split_at(start);
         self.split_at(end);
-        let removed: Vec<Piece> =
-            self.leaves.from(start).take_while(|piece| piece.offset < end).collect();
+        let removed: Vec<MappedExtent> =
+            self.leaves.from(start).take_while(|extent| extent.offset < end).collect();
         self.leaves.remove(start, end, removed.len());
-        removed.iter().for_each(|piece| self.counts.sub(piece));
+        removed.iter().for_each(|extent| self.counts.sub(extent));
         removed
     }
 
     /// Inserts `extent`. Its range must be unmapped.
-    pub fn insert(&mut self, mut piece: Piece) {
-        debug_assert!(self.pieces(piece.offset, piece.end()).next().is_none(), "occupied");
-        if let Some(before) = self.leaves.before(piece.offset)
-            && before.continues_in(&piece)
+    pub fn insert(&mut self, mut extent: MappedExtent) {
+        debug_assert!(self.extents(extent.offset, extent.end()).next().is_none(), "occupied");
+        if let Some(before) = self.leaves.before(extent.offset)
+            && before.is_contiguous_with(&extent)
         {
             self.take(&before);
-            piece = Piece { len: before.len + piece.len, ..before };
+            extent = MappedExtent { len: before.len + extent.len, ..before };
         }
-        if let Some(after) = self.leaves.at(piece.end())
-            && piece.continues_in(&after)
+        if let Some(after) = self.leaves.at(extent.end())
+            && extent.is_contiguous_with(&after)
         {
             self.take(&after);
-            piece.len += after.len;
+            extent.len += after.len;
         }
-        self.put(&piece);
+        self.put(&extent);
     }
 
     /// Sets each extent in `start .. end` to the state that `decide` returns, if any. Returns the
@@ -230,41 +230,44 @@ impl FragmentMap {
         &mut self,
         start: u64,
         end: u64,
-        mut decide: impl FnMut(&Piece) -> Option<FragmentState>,
+        mut decide: impl FnMut(&MappedExtent) -> Option<FragmentState>,
     ) -> u64 {
         let mut changed = Vec::new();
-        for mut piece in self.pieces(start, end) {
-            if let (Some(new), Place::Pg { pg, pg_offset, state }) = (decide(&piece), piece.place)
+        for mut extent in self.extents(start, end) {
+            if let (Some(new), ExtentLocation::Pg { pg, pg_offset, state }) =
+                (decide(&extent), extent.location)
                 && new != state
             {
-                piece.place = Place::Pg { pg, pg_offset, state: new };
-                changed.push(piece);
+                extent.location = ExtentLocation::Pg { pg, pg_offset, state: new };
+                changed.push(extent);
             }
         }
-        for piece in &changed {
-            let stays_apart = |[before, old, after]: &[Piece; 3]| {
-                old.len == piece.len && !before.continues_in(piece) && !piece.continues_in(after)
+        for extent in &changed {
+            let no_merge = |[before, old, after]: &[MappedExtent; 3]| {
+                old.len == extent.len
+                    && !before.is_contiguous_with(extent)
+                    && !extent.is_contiguous_with(after)
             };
-            if let Some(old) = self.leaves.replace_if(piece, stays_apart) {
+            if let Some(old) = self.leaves.replace_if(extent, no_merge) {
                 self.counts.sub(&old);
-                self.counts.add(piece);
+                self.counts.add(extent);
             } else {
-                self.remove(piece.offset, piece.end());
-                self.insert(*piece);
+                self.remove(extent.offset, extent.end());
+                self.insert(*extent);
             }
         }
-        changed.iter().map(|piece| u64::from(piece.len)).sum()
+        changed.iter().map(|extent| u64::from(extent.len)).sum()
     }
 
-    fn put(&mut self, piece: &Piece) {
-        assert!(piece.len > 0, "an empty fragment");
-        self.counts.add(piece);
-        self.leaves.insert(piece);
+    fn put(&mut self, extent: &MappedExtent) {
+        assert!(extent.len > 0, "an empty fragment");
+        self.counts.add(extent);
+        self.leaves.insert(extent);
     }
 
-    fn take(&mut self, piece: &Piece) {
-        self.counts.sub(piece);
-        self.leaves.remove(piece.offset, piece.offset + 1, 1);
+    fn take(&mut self, extent: &MappedExtent) {
+        self.counts.sub(extent);
+        self.leaves.remove(extent.offset, extent.offset + 1, 1);
     }
 
     fn split_at(&mut self, at: u64) {

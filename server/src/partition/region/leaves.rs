@@ -19,50 +19,54 @@ use std::ops::Bound;
 
 use bb_proto::meta::FragmentState;
 
-use super::fragment_map::{PgRef, Piece, Place, StageRef};
+use super::fragment_map::{ExtentLocation, MappedExtent, PgRef, StageRef};
 
 /// A packed fragment. The lowest 3 bits of `tail` are the state tag. The rest is the offset in the
 /// group, which is below 2^24 (16 blocks of 1 MiB).
 #[derive(Clone, Copy)]
-struct Slot {
+struct PackedExtent {
     low: u32,
     len: u32,
     reference: u32,
     tail: u32,
 }
 
-const _: () = assert!(size_of::<Slot>() == 16);
+const _: () = assert!(size_of::<PackedExtent>() == 16);
 const PLACEHOLDER: u32 = 4;
 /// Maximum number of fragments in a leaf. An insert moves half of its 2 KiB on average.
 const LEAF_MAX: usize = 128;
 /// A leaf with fewer fragments is merged with a neighbor, if the result has at most [`MERGED_MAX`].
 const LEAF_SMALL: usize = 48;
-const UNITED_MAX: usize = 112;
+const MERGED_MAX: usize = 112;
 /// The step by which leaf capacity grows.
 const STEP: usize = 8;
 
-impl Slot {
-    fn pack(piece: &Piece) -> Self {
-        let (reference, tail) = match piece.place {
-            Place::Pg { pg, pg_offset, state } => {
+impl PackedExtent {
+    fn pack(extent: &MappedExtent) -> Self {
+        let (reference, tail) = match extent.location {
+            ExtentLocation::Pg { pg, pg_offset, state } => {
                 assert!(pg_offset < 1 << 29, "the offset in the group is too large");
                 (pg.0, pg_offset << 3 | state_tag(state))
             }
-            Place::Placeholder(stage) => (stage.0, PLACEHOLDER),
+            ExtentLocation::Placeholder(stage) => (stage.0, PLACEHOLDER),
         };
-        Self { low: low_of(piece.offset), len: piece.len, reference, tail }
+        Self { low: low_of(extent.offset), len: extent.len, reference, tail }
     }
 
-    fn unpack(self, window: u32) -> Piece {
-        let place = match self.tail & 7 {
-            PLACEHOLDER => Place::Placeholder(StageRef(self.reference)),
-            tag => Place::Pg {
+    fn unpack(self, window: u32) -> MappedExtent {
+        let location = match self.tail & 7 {
+            PLACEHOLDER => ExtentLocation::Placeholder(StageRef(self.reference)),
+            tag => ExtentLocation::Pg {
                 pg: PgRef(self.reference),
                 pg_offset: self.tail >> 3,
                 state: tag_state(tag),
             },
         };
-        Piece { offset: u64::from(window) << 32 | u64::from(self.low), len: self.len, place }
+        MappedExtent {
+            offset: u64::from(window) << 32 | u64::from(self.low),
+            len: self.len,
+            location,
+        }
     }
 }
 
@@ -93,11 +97,11 @@ const fn tag_state(tag: u32) -> FragmentState {
 }
 
 /// Sorted by offset. A leaf in the tree is never empty.
-type Leaf = Vec<Slot>;
+type Leaf = Vec<PackedExtent>;
 
 /// Identifies a leaf.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Which {
+enum LeafId {
     First,
     /// The leaf in the tree with this lower bound.
     Rest(u64),
@@ -115,75 +119,76 @@ pub(crate) struct Leaves {
 
 impl Leaves {
     /// Returns the last leaf whose lower bound is at most `offset`, or the first leaf.
-    fn which(&self, offset: u64) -> Which {
+    fn find_leaf(&self, offset: u64) -> LeafId {
         self.rest
             .range(..=offset)
             .next_back()
-            .map_or(Which::First, |(bound, _)| Which::Rest(*bound))
+            .map_or(LeafId::First, |(bound, _)| LeafId::Rest(*bound))
     }
 
-    fn leaf(&self, which: Which) -> (u32, &Leaf) {
-        match which {
-            Which::First => (self.first_window, &self.first),
-            Which::Rest(bound) => (window_of(bound), &self.rest[&bound]),
+    fn leaf(&self, leaf_id: LeafId) -> (u32, &Leaf) {
+        match leaf_id {
+            LeafId::First => (self.first_window, &self.first),
+            LeafId::Rest(bound) => (window_of(bound), &self.rest[&bound]),
         }
     }
 
-    fn leaf_mut(&mut self, which: Which) -> &mut Leaf {
-        match which {
-            Which::First => &mut self.first,
-            Which::Rest(bound) => self.rest.get_mut(&bound).expect("found just now"),
+    fn leaf_mut(&mut self, leaf_id: LeafId) -> &mut Leaf {
+        match leaf_id {
+            LeafId::First => &mut self.first,
+            LeafId::Rest(bound) => self.rest.get_mut(&bound).expect("found just now"),
         }
     }
 
     /// The leaves after `leaf_id`, in order.
-    fn behind(&self, which: Which) -> impl DoubleEndedIterator<Item = (u64, &Leaf)> {
-        let after = match which {
-            Which::First => Bound::Unbounded,
-            Which::Rest(bound) => Bound::Excluded(bound),
+    fn leaves_after(&self, leaf_id: LeafId) -> impl DoubleEndedIterator<Item = (u64, &Leaf)> {
+        let after = match leaf_id {
+            LeafId::First => Bound::Unbounded,
+            LeafId::Rest(bound) => Bound::Excluded(bound),
         };
         self.rest.range((after, Bound::Unbounded)).map(|(bound, leaf)| (*bound, leaf))
     }
 
     /// The leaf before `leaf_id`.
-    fn ahead(&self, which: Which) -> Option<Which> {
-        let Which::Rest(bound) = which else { return None };
+    fn previous_leaf(&self, leaf_id: LeafId) -> Option<LeafId> {
+        let LeafId::Rest(bound) = leaf_id else { return None };
         let before = self.rest.range(..bound).next_back();
-        Some(before.map_or(Which::First, |(bound, _)| Which::Rest(*bound)))
+        Some(before.map_or(LeafId::First, |(bound, _)| LeafId::Rest(*bound)))
     }
 
     /// Fragments that begin at or after `start`, in order.
-    pub(crate) fn from(&self, start: u64) -> impl Iterator<Item = Piece> + '_ {
-        let which = self.which(start);
-        let (window, leaf) = self.leaf(which);
+    pub(crate) fn from(&self, start: u64) -> impl Iterator<Item = MappedExtent> + '_ {
+        let leaf_id = self.find_leaf(start);
+        let (window, leaf) = self.leaf(leaf_id);
         let skipped = position(window, leaf, start);
-        let rest = self.behind(which).flat_map(|(bound, leaf)| unpacked(window_of(bound), leaf));
+        let rest =
+            self.leaves_after(leaf_id).flat_map(|(bound, leaf)| unpacked(window_of(bound), leaf));
         unpacked(window, &leaf[skipped..]).chain(rest)
     }
 
     /// All fragments in reverse order.
-    pub(crate) fn backwards(&self) -> impl Iterator<Item = Piece> + '_ {
+    pub(crate) fn backwards(&self) -> impl Iterator<Item = MappedExtent> + '_ {
         let first = unpacked(self.first_window, &self.first);
-        let rest = self.behind(Which::First);
+        let rest = self.leaves_after(LeafId::First);
         first.chain(rest.flat_map(|(bound, leaf)| unpacked(window_of(bound), leaf))).rev()
     }
 
     /// The last fragment that begins before `offset`.
-    pub(crate) fn before(&self, offset: u64) -> Option<Piece> {
-        let which = self.which(offset);
-        let (window, leaf) = self.leaf(which);
+    pub(crate) fn before(&self, offset: u64) -> Option<MappedExtent> {
+        let leaf_id = self.find_leaf(offset);
+        let (window, leaf) = self.leaf(leaf_id);
         if let Some(at) = position(window, leaf, offset).checked_sub(1) {
             return Some(leaf[at].unpack(window));
         }
-        let (window, leaf) = self.leaf(self.ahead(which)?);
-        leaf.last().map(|slot| slot.unpack(window))
+        let (window, leaf) = self.leaf(self.previous_leaf(leaf_id)?);
+        leaf.last().map(|packed| packed.unpack(window))
     }
 
     /// The fragment that begins at `offset`.
-    pub(crate) fn at(&self, offset: u64) -> Option<Piece> {
-        let (window, leaf) = self.leaf(self.which(offset));
-        let slot = leaf.get(position(window, leaf, offset))?;
-        Some(slot.unpack(window)).filter(|piece| piece.offset == offset)
+    pub(crate) fn at(&self, offset: u64) -> Option<MappedExtent> {
+        let (window, leaf) = self.leaf(self.find_leaf(offset));
+        let packed = leaf.get(position(window, leaf, offset))?;
+        Some(packed.unpack(window)).filter(|extent| extent.offset == offset)
     }
 
     /// Replaces the fragment that starts at the same offset as `extent`, and returns the old one.
@@ -191,40 +196,40 @@ impl Leaves {
     /// fragments.
     pub(crate) fn replace_if(
         &mut self,
-        piece: &Piece,
-        may: impl FnOnce(&[Piece; 3]) -> bool,
-    ) -> Option<Piece> {
-        let which = self.which(piece.offset);
-        let (window, leaf) = self.leaf(which);
-        let at = position(window, leaf, piece.offset);
-        let three = leaf[at.checked_sub(1)?..].first_chunk()?.map(|slot| slot.unpack(window));
-        (three[1].offset == piece.offset && may(&three)).then(|| {
-            self.leaf_mut(which)[at] = Slot::pack(piece);
+        extent: &MappedExtent,
+        allow: impl FnOnce(&[MappedExtent; 3]) -> bool,
+    ) -> Option<MappedExtent> {
+        let leaf_id = self.find_leaf(extent.offset);
+        let (window, leaf) = self.leaf(leaf_id);
+        let at = position(window, leaf, extent.offset);
+        let three = leaf[at.checked_sub(1)?..].first_chunk()?.map(|packed| packed.unpack(window));
+        (three[1].offset == extent.offset && allow(&three)).then(|| {
+            self.leaf_mut(leaf_id)[at] = PackedExtent::pack(extent);
             three[1]
         })
     }
 
     /// Adds a fragment. No other may start at its offset.
-    pub(crate) fn insert(&mut self, piece: &Piece) {
-        let which = self.room_for(piece.offset);
-        let (window, leaf) = self.leaf(which);
-        let at = position(window, leaf, piece.offset);
-        let low = low_of(piece.offset);
-        assert!(leaf.get(at).is_none_or(|slot| slot.low != low), "fragments overlap");
-        let leaf = self.leaf_mut(which);
+    pub(crate) fn insert(&mut self, extent: &MappedExtent) {
+        let leaf_id = self.leaf_for_insert(extent.offset);
+        let (window, leaf) = self.leaf(leaf_id);
+        let at = position(window, leaf, extent.offset);
+        let low = low_of(extent.offset);
+        assert!(leaf.get(at).is_none_or(|packed| packed.low != low), "fragments overlap");
+        let leaf = self.leaf_mut(leaf_id);
         if leaf.len() == leaf.capacity() {
             leaf.reserve_exact(capacity_for(leaf.len() + 1) - leaf.len());
         }
-        leaf.insert(at, Slot::pack(piece));
+        leaf.insert(at, PackedExtent::pack(extent));
     }
 
     /// Returns the leaf for a new fragment at `offset`, splitting or creating one if necessary.
-    fn room_for(&mut self, offset: u64) -> Which {
-        let which = self.which(offset);
-        let (window, leaf) = self.leaf(which);
-        if which == Which::First && leaf.is_empty() {
+    fn leaf_for_insert(&mut self, offset: u64) -> LeafId {
+        let leaf_id = self.find_leaf(offset);
+        let (window, leaf) = self.leaf(leaf_id);
+        if leaf_id == LeafId::First && leaf.is_empty() {
             self.first_window = window_of(offset);
-            return which;
+            return leaf_id;
         }
         if window_of(offset) < window {
             // The offset is in a lower window than the first leaf. Move that leaf into the tree.
@@ -232,111 +237,112 @@ impl Leaves {
             let old = self.rest.insert(u64::from(self.first_window) << 32, first);
             assert!(old.is_none(), "the first leaf must precede all others");
             self.first_window = window_of(offset);
-            return Which::First;
+            return LeafId::First;
         }
         if window_of(offset) > window {
             let bound = u64::from(window_of(offset)) << 32;
             self.rest.insert(bound, Leaf::new());
-            return Which::Rest(bound);
+            return LeafId::Rest(bound);
         }
         if leaf.len() < LEAF_MAX {
-            return which;
+            return leaf_id;
         }
         if position(window, leaf, offset) < LEAF_MAX {
-            return self.halve(which, offset);
+            return self.split(leaf_id, offset);
         }
         // The offset is past the end of a full leaf, which stays full.
-        let next = self.behind(which).next().map(|(bound, leaf)| (bound, leaf.len()));
+        let next = self.leaves_after(leaf_id).next().map(|(bound, leaf)| (bound, leaf.len()));
         match next {
             Some((bound, len)) if window_of(bound) == window && len < LEAF_MAX => {
                 let next = self.rest.remove(&bound).expect("found just now");
                 self.rest.insert(offset, next);
             }
-            Some((bound, _)) if window_of(bound) == window => return self.halve(which, offset),
+            Some((bound, _)) if window_of(bound) == window => return self.split(leaf_id, offset),
             _ => drop(self.rest.insert(offset, Leaf::new())),
         }
-        Which::Rest(offset)
+        LeafId::Rest(offset)
     }
 
     /// Splits a full leaf, and returns the half that covers `offset`.
-    fn halve(&mut self, which: Which, offset: u64) -> Which {
-        let (window, _) = self.leaf(which);
-        let leaf = self.leaf_mut(which);
+    fn split(&mut self, leaf_id: LeafId, offset: u64) -> LeafId {
+        let (window, _) = self.leaf(leaf_id);
+        let leaf = self.leaf_mut(leaf_id);
         let mut upper = Leaf::with_capacity(LEAF_MAX / 2 + STEP);
         upper.extend_from_slice(&leaf[LEAF_MAX / 2..]);
         leaf.truncate(LEAF_MAX / 2);
         leaf.shrink_to(LEAF_MAX / 2 + STEP);
         let bound = upper[0].unpack(window).offset;
         self.rest.insert(bound, upper);
-        if offset < bound { which } else { Which::Rest(bound) }
+        if offset < bound { leaf_id } else { LeafId::Rest(bound) }
     }
 
     /// Removes the `count` fragments that begin in `start .. end`.
     pub(crate) fn remove(&mut self, start: u64, end: u64, count: usize) {
         let mut left = count;
-        let mut which = self.which(start);
+        let mut leaf_id = self.find_leaf(start);
         while left > 0 {
-            let (window, leaf) = self.leaf(which);
+            let (window, leaf) = self.leaf(leaf_id);
             let (from, to) = (position(window, leaf, start), position(window, leaf, end));
-            let next = self.behind(which).next().map(|(bound, _)| Which::Rest(bound));
-            let leaf = self.leaf_mut(which);
+            let next = self.leaves_after(leaf_id).next().map(|(bound, _)| LeafId::Rest(bound));
+            let leaf = self.leaf_mut(leaf_id);
             leaf.drain(from..to);
             left -= to - from;
             let emptied = leaf.is_empty();
             if left == 0 {
-                self.tidy(which);
+                self.compact(leaf_id);
             } else if emptied {
-                self.drop_empty(which);
+                self.drop_empty(leaf_id);
             }
             // An emptied first leaf was replaced by the next one.
-            which = match next {
-                Some(next) if which != Which::First || !emptied => next,
-                _ => Which::First,
+            leaf_id = match next {
+                Some(next) if leaf_id != LeafId::First || !emptied => next,
+                _ => LeafId::First,
             };
         }
         // The leaf at `start` may have become small too.
-        self.tidy(self.which(start));
+        self.compact(self.find_leaf(start));
     }
 
-    fn drop_empty(&mut self, which: Which) {
-        match which {
-            Which::First => {
+    fn drop_empty(&mut self, leaf_id: LeafId) {
+        match leaf_id {
+            LeafId::First => {
                 self.first = Leaf::new();
                 if let Some((bound, leaf)) = self.rest.pop_first() {
                     (self.first_window, self.first) = (window_of(bound), leaf);
                 }
             }
-            Which::Rest(bound) => drop(self.rest.remove(&bound)),
+            LeafId::Rest(bound) => drop(self.rest.remove(&bound)),
         }
     }
 
     /// Compacts a leaf after a removal: drops it if it is empty, and merges it if it is small.
-    fn tidy(&mut self, which: Which) {
-        let (window, leaf) = self.leaf(which);
+    fn compact(&mut self, leaf_id: LeafId) {
+        let (window, leaf) = self.leaf(leaf_id);
         let len = leaf.len();
         if len == 0 {
-            return self.drop_empty(which);
+            return self.drop_empty(leaf_id);
         }
         if len < LEAF_SMALL {
             let fits =
-                |(other, leaf): (u32, &Leaf)| other == window && leaf.len() + len <= UNITED_MAX;
-            let next = self.behind(which).next();
+                |(other, leaf): (u32, &Leaf)| other == window && leaf.len() + len <= MERGED_MAX;
+            let next = self.leaves_after(leaf_id).next();
             if let Some((bound, _)) = next.filter(|(b, leaf)| fits((window_of(*b), *leaf))) {
-                return self.unite(which, bound);
+                return self.merge(leaf_id, bound);
             }
-            if let (Some(ahead), Which::Rest(bound)) = (self.ahead(which), which)
-                && fits(self.leaf(ahead))
+            if let (Some(previous_leaf), LeafId::Rest(bound)) =
+                (self.previous_leaf(leaf_id), leaf_id)
+                && fits(self.leaf(previous_leaf))
             {
-                return self.unite(ahead, bound);
+                return self.merge(previous_leaf, bound);
             }
         }
-        shrink(self.leaf_mut(which));
+        shrink(self.leaf_mut(leaf_id));
     }
 
     /// Merges the next leaf, whose lower bound is `bound`, into `leaf_id`.
-    fn unite(&mut self, which: Which, bound: u64) {
+    fn merge(&mut self, leaf_id: LeafId, bound: u64) {
         let next = self.rest.remove(&bound).expect("a neighbour");
-        let leaf = self.leaf_mut(which);
+        let leaf = self.leaf_mut(leaf_id);
         leaf.reserve_exact(next.len());
         leaf.extend(next);
         shrink(leaf);
@@ -344,19 +350,22 @@ impl Leaves {
 }
 
 /// Index of the first fragment in `leaf` that begins at or after `offset`.
-fn position(window: u32, leaf: &[Slot], offset: u64) -> usize {
+fn position(window: u32, leaf: &[PackedExtent], offset: u64) -> usize {
     match window_of(offset).cmp(&window) {
         std::cmp::Ordering::Less => 0,
         std::cmp::Ordering::Greater => leaf.len(),
         std::cmp::Ordering::Equal => {
             let low = low_of(offset);
-            leaf.partition_point(|slot| slot.low < low)
+            leaf.partition_point(|packed| packed.low < low)
         }
     }
 }
 
-fn unpacked(window: u32, leaf: &[Slot]) -> impl DoubleEndedIterator<Item = Piece> + '_ {
-    leaf.iter().map(move |slot| slot.unpack(window))
+fn unpacked(
+    window: u32,
+    leaf: &[PackedExtent],
+) -> impl DoubleEndedIterator<Item = MappedExtent> + '_ {
+    leaf.iter().map(move |packed| packed.unpack(window))
 }
 
 /// Capacity for a leaf of `len` fragments. It is exact for the one or two of a small file.

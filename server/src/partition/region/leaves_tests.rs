@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use bb_proto::meta::FragmentState;
 use proptest::prelude::*;
 
-use super::{LEAF_MAX, Leaf, Leaves, STEP, Slot};
-use crate::partition::region::fragment_map::{PgRef, Piece, Place};
+use super::{LEAF_MAX, Leaf, Leaves, PackedExtent, STEP};
+use crate::partition::region::fragment_map::{ExtentLocation, MappedExtent, PgRef};
 
 /// Start of the tested range, which has a window boundary in its middle.
 const START: u64 = (3 << 32) - (1 << 20);
@@ -19,7 +19,7 @@ enum Step {
     Insert {
         at: u64,
         count: u64,
-        apart: i64,
+        stride: i64,
     },
     Remove {
         at: u64,
@@ -30,29 +30,33 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let apart = prop_oneof![1..40_i64, -40..-1_i64, Just(4096_i64), Just(-4096_i64)];
+    let stride = prop_oneof![1..40_i64, -40..-1_i64, Just(4096_i64), Just(-4096_i64)];
     prop_oneof![
-        5 => (0..SPACE, 1..400_u64, apart)
-            .prop_map(|(at, count, apart)| Step::Insert { at, count, apart }),
+        5 => (0..SPACE, 1..400_u64, stride)
+            .prop_map(|(at, count, stride)| Step::Insert { at, count, stride }),
         2 => (0..SPACE, 1..40_000_u64).prop_map(|(at, len)| Step::Remove { at, len }),
         1 => (0..SPACE, Just(SPACE)).prop_map(|(at, len)| Step::Remove { at, len }),
         1 => (0..20_u64).prop_map(Step::Far),
     ]
 }
 
-fn piece(offset: u64) -> Piece {
+fn extent(offset: u64) -> MappedExtent {
     let pg = PgRef(u32::try_from(offset % 7919).unwrap());
-    Piece { offset, len: 1, place: Place::Pg { pg, pg_offset: 5, state: FragmentState::Clean } }
+    MappedExtent {
+        offset,
+        len: 1,
+        location: ExtentLocation::Pg { pg, pg_offset: 5, state: FragmentState::Clean },
+    }
 }
 
-fn put(leaves: &mut Leaves, model: &mut BTreeMap<u64, Piece>, offset: u64) {
+fn put(leaves: &mut Leaves, model: &mut BTreeMap<u64, MappedExtent>, offset: u64) {
     model.entry(offset).or_insert_with(|| {
-        leaves.insert(&piece(offset));
-        piece(offset)
+        leaves.insert(&extent(offset));
+        extent(offset)
     });
 }
 
-fn check(leaves: &Leaves, model: &BTreeMap<u64, Piece>) {
+fn check(leaves: &Leaves, model: &BTreeMap<u64, MappedExtent>) {
     assert!(leaves.from(0).eq(model.values().copied()));
     assert!(leaves.backwards().eq(model.values().rev().copied()));
     assert!(!leaves.first.is_empty() || leaves.rest.is_empty());
@@ -60,25 +64,25 @@ fn check(leaves: &Leaves, model: &BTreeMap<u64, Piece>) {
     assert!(fits(&leaves.first) && leaves.rest.values().all(|leaf| !leaf.is_empty() && fits(leaf)));
 }
 
-fn near(leaves: &Leaves, model: &BTreeMap<u64, Piece>, at: u64) {
-    assert_eq!(leaves.before(at), model.range(..at).next_back().map(|(_, piece)| *piece));
+fn near(leaves: &Leaves, model: &BTreeMap<u64, MappedExtent>, at: u64) {
+    assert_eq!(leaves.before(at), model.range(..at).next_back().map(|(_, extent)| *extent));
     assert_eq!(leaves.at(at), model.get(&at).copied());
-    assert_eq!(leaves.from(at).next(), model.range(at..).next().map(|(_, piece)| *piece));
+    assert_eq!(leaves.from(at).next(), model.range(at..).next().map(|(_, extent)| *extent));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn leaves_hold_what_was_put_in_and_not_removed(
+    fn leaves_match_the_model(
         steps in proptest::collection::vec(step(), 1..40),
-        looks in proptest::collection::vec(0..SPACE, 50),
+        probes in proptest::collection::vec(0..SPACE, 50),
     ) {
         let (mut leaves, mut model) = (Leaves::default(), BTreeMap::new());
         for step in steps {
             match step {
-                Step::Insert { at, count, apart } => {
+                Step::Insert { at, count, stride } => {
                     for number in 0..count.cast_signed() {
-                        if let Some(at) = at.checked_add_signed(number * apart) {
+                        if let Some(at) = at.checked_add_signed(number * stride) {
                             put(&mut leaves, &mut model, START + at);
                         }
                     }
@@ -93,7 +97,7 @@ proptest! {
             }
             check(&leaves, &model);
         }
-        for at in looks {
+        for at in probes {
             near(&leaves, &model, START + at);
         }
         for offset in model.keys().copied().collect::<Vec<u64>>() {
@@ -107,14 +111,14 @@ proptest! {
 
 fn mean_fill(leaves: &Leaves) -> f64 {
     let all = || std::iter::once(&leaves.first).chain(leaves.rest.values());
-    let (held, room) =
+    let (held, capacity) =
         (all().map(Vec::len).sum::<usize>(), all().map(Vec::capacity).sum::<usize>());
     assert!(all().count() * 40 <= held, "{} leaves for {held}", all().count());
-    held as f64 / room as f64
+    held as f64 / capacity as f64
 }
 
 #[test]
-fn memory_stays_in_use_in_whatever_order_fragments_come_and_go() {
+fn leaves_stay_dense_for_any_insert_and_remove_order() {
     const COUNT: u64 = 20_000;
     let scattered = |number: u64| number * 7_919 % COUNT;
     type Order<'a> = &'a dyn Fn(u64) -> u64;
@@ -126,7 +130,7 @@ fn memory_stays_in_use_in_whatever_order_fragments_come_and_go() {
     ];
     for (name, order) in orders {
         let mut leaves = Leaves::default();
-        (0..COUNT).for_each(|number| leaves.insert(&piece(order(number) * 8)));
+        (0..COUNT).for_each(|number| leaves.insert(&extent(order(number) * 8)));
         assert!(mean_fill(&leaves) > 0.85, "{name}: {}", mean_fill(&leaves));
         // Remove nine of every ten.
         for number in (0..COUNT).filter(|number| number % 10 != 0) {
@@ -138,9 +142,9 @@ fn memory_stays_in_use_in_whatever_order_fragments_come_and_go() {
 }
 
 #[test]
-fn a_fragment_alone_takes_no_more_than_it_needs() {
+fn single_fragment_allocates_one_entry() {
     let mut leaves = Leaves::default();
-    leaves.insert(&piece(4096));
+    leaves.insert(&extent(4096));
     assert_eq!((leaves.first.capacity(), leaves.rest.len()), (1, 0));
-    assert_eq!(size_of::<Slot>(), 16);
+    assert_eq!(size_of::<PackedExtent>(), 16);
 }

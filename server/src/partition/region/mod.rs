@@ -12,10 +12,10 @@ use bb_mutants::Mutant;
 use bb_proto::meta::FragmentState;
 use bb_proto::{Fragment, OpId, TruncateEpoch};
 
-use super::pg::Ledger;
+use super::pg::RefChanges;
 use crate::process_id::ProcessId;
-use fragment_map::{FragmentMap, PgRef, Piece, Place, StageRef};
-use mutation::{PurgeMode, Range, RegionOutcome, RegionRefusal};
+use fragment_map::{ExtentLocation, FragmentMap, MappedExtent, PgRef, StageRef};
+use mutation::{PurgeMode, Range, RegionOutcome, RegionRejection};
 
 /// A sync that may be writing to the backing file system. See invariant 10 (fencing).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,7 +28,7 @@ pub struct Intent {
 
 /// A prestage in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stage {
+pub struct Prestage {
     /// The prestaging process.
     pub process: ProcessId,
     /// The index that its placeholders store.
@@ -37,7 +37,7 @@ pub struct Stage {
 
 /// A fragment that a sync has written, with its group resolved to a table index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct WrittenPiece {
+pub struct WrittenFragment {
     /// The group, or `None` if it no longer exists.
     pub pg: Option<PgRef>,
     /// The range that was written.
@@ -53,7 +53,7 @@ pub struct Region {
     pub(super) truncating: Option<u64>,
     pub(super) fragments: FragmentMap,
     pub(super) intents: BTreeMap<OpId, Intent>,
-    pub(super) stages: BTreeMap<OpId, Stage>,
+    pub(super) stages: BTreeMap<OpId, Prestage>,
 }
 
 impl Region {
@@ -95,31 +95,31 @@ impl Region {
     }
 
     /// Prestages in flight, by operation.
-    pub const fn stages(&self) -> &BTreeMap<OpId, Stage> {
+    pub const fn stages(&self) -> &BTreeMap<OpId, Prestage> {
         &self.stages
     }
 
     /// Maps data written by an application as dirty, replacing whatever the range held.
-    pub fn write(&mut self, pg: PgRef, fragment: &Fragment, ledger: &mut Ledger) {
-        self.cut_out(fragment.offset, fragment.end(), ledger);
-        self.put(pg, fragment, FragmentState::Dirty, ledger);
+    pub fn write(&mut self, pg: PgRef, fragment: &Fragment, refs: &mut RefChanges) {
+        self.unmap(fragment.offset, fragment.end(), refs);
+        self.put(pg, fragment, FragmentState::Dirty, refs);
     }
 
     /// Maps prestaged data as clean, but only over the prestage's remaining placeholders. See
     /// invariant 9 (sync against writes).
-    pub fn stage(&mut self, op: OpId, pg: PgRef, fragment: &Fragment, ledger: &mut Ledger) {
+    pub fn stage(&mut self, op: OpId, pg: PgRef, fragment: &Fragment, refs: &mut RefChanges) {
         if Mutant::PrestageOverwrites.is_active() {
-            self.cut_out(fragment.offset, fragment.end(), ledger);
-            return self.put(pg, fragment, FragmentState::Clean, ledger);
+            self.unmap(fragment.offset, fragment.end(), refs);
+            return self.put(pg, fragment, FragmentState::Clean, refs);
         }
         let Some(stage) = self.stages.get(&op).map(|stage| stage.local) else { return };
-        let held: Vec<Piece> = self
+        let held: Vec<MappedExtent> = self
             .fragments
-            .pieces(fragment.offset, fragment.end())
-            .filter(|piece| piece.place == Place::Placeholder(stage))
+            .extents(fragment.offset, fragment.end())
+            .filter(|extent| extent.location == ExtentLocation::Placeholder(stage))
             .collect();
-        for piece in held {
-            self.replace(&piece, pg, fragment, FragmentState::Clean, ledger);
+        for extent in held {
+            self.replace(&extent, pg, fragment, FragmentState::Clean, refs);
         }
     }
 
@@ -130,77 +130,77 @@ impl Region {
         packed: &BTreeSet<PgRef>,
         pg: PgRef,
         fragment: &Fragment,
-        ledger: &mut Ledger,
+        refs: &mut RefChanges,
     ) {
-        let pieces = self.fragments.pieces(fragment.offset, fragment.end());
-        let held = pieces.filter_map(|piece| match piece.place {
+        let extents = self.fragments.extents(fragment.offset, fragment.end());
+        let held = extents.filter_map(|extent| match extent.location {
             // A group stores each file byte at most once, so the group offset need not be compared.
-            Place::Pg { pg, state, .. }
+            ExtentLocation::Pg { pg, state, .. }
                 if packed.contains(&pg) || Mutant::PackOverwrites.is_active() =>
             {
-                is_packed(state).then_some((piece, state))
+                is_packable(state).then_some((extent, state))
             }
             _ => None,
         });
         // Most extents are adjacent and will merge, so replace them in runs.
-        let mut runs: Vec<(Piece, FragmentState)> = Vec::new();
-        for (piece, state) in held {
+        let mut runs: Vec<(MappedExtent, FragmentState)> = Vec::new();
+        for (extent, state) in held {
             match runs.last_mut() {
-                Some((run, of)) if *of == state && run.end() == piece.offset => {
-                    run.len += piece.len;
+                Some((run, of)) if *of == state && run.end() == extent.offset => {
+                    run.len += extent.len;
                 }
-                _ => runs.push((piece, state)),
+                _ => runs.push((extent, state)),
             }
         }
         for (run, state) in runs {
-            self.replace(&run, pg, fragment, state, ledger);
+            self.replace(&run, pg, fragment, state, refs);
         }
     }
 
     /// Remaps the range of `extent` to the matching part of `fragment`, which must contain it.
     fn replace(
         &mut self,
-        piece: &Piece,
+        extent: &MappedExtent,
         pg: PgRef,
         fragment: &Fragment,
         state: FragmentState,
-        ledger: &mut Ledger,
+        refs: &mut RefChanges,
     ) {
-        let skipped = u32::try_from(piece.offset - fragment.offset).expect("within the fragment");
+        let skipped = u32::try_from(extent.offset - fragment.offset).expect("within the fragment");
         let pg_offset = fragment.pg_offset + skipped;
-        let part = Fragment { offset: piece.offset, pg_offset, len: piece.len };
-        self.cut_out(piece.offset, piece.end(), ledger);
-        self.put(pg, &part, state, ledger);
+        let part = Fragment { offset: extent.offset, pg_offset, len: extent.len };
+        self.unmap(extent.offset, extent.end(), refs);
+        self.put(pg, &part, state, refs);
     }
 
-    fn put(&mut self, pg: PgRef, at: &Fragment, state: FragmentState, ledger: &mut Ledger) {
-        let place = Place::Pg { pg, pg_offset: at.pg_offset, state };
-        self.fragments.insert(Piece { offset: at.offset, len: at.len, place });
-        ledger.add(pg, at.len);
+    fn put(&mut self, pg: PgRef, at: &Fragment, state: FragmentState, refs: &mut RefChanges) {
+        let location = ExtentLocation::Pg { pg, pg_offset: at.pg_offset, state };
+        self.fragments.insert(MappedExtent { offset: at.offset, len: at.len, location });
+        refs.add(pg, at.len);
     }
 
-    fn cut_out(&mut self, start: u64, end: u64, ledger: &mut Ledger) -> u64 {
+    fn unmap(&mut self, start: u64, end: u64, refs: &mut RefChanges) -> u64 {
         let mut bytes = 0;
-        for piece in self.fragments.remove(start, end) {
-            if let Place::Pg { pg, .. } = piece.place {
-                ledger.sub(pg, piece.len);
-                bytes += u64::from(piece.len);
+        for extent in self.fragments.remove(start, end) {
+            if let ExtentLocation::Pg { pg, .. } = extent.location {
+                refs.sub(pg, extent.len);
+                bytes += u64::from(extent.len);
             }
         }
         bytes
     }
 
     /// Drops everything.
-    pub fn clear(&mut self, ledger: &mut Ledger) -> u64 {
+    pub fn clear(&mut self, refs: &mut RefChanges) -> u64 {
         self.intents.clear();
         self.stages.clear();
-        self.cut_out(0, u64::MAX, ledger)
+        self.unmap(0, u64::MAX, refs)
     }
 
     /// Applies a truncate, once per epoch. See invariant 7 (truncate).
-    pub fn truncate(&mut self, epoch: TruncateEpoch, size: u64, done: bool, ledger: &mut Ledger) {
+    pub fn truncate(&mut self, epoch: TruncateEpoch, size: u64, done: bool, refs: &mut RefChanges) {
         if epoch > self.epoch {
-            self.cut_out(size, u64::MAX, ledger);
+            self.unmap(size, u64::MAX, refs);
             self.epoch = epoch;
             // If an earlier truncate is also unfinished, the backing file system may have stale
             // bytes from the smaller size on.
@@ -220,49 +220,52 @@ impl Region {
 
     /// Marks the dirty bytes in `range` as pending, and records the intent.
     pub fn sync_begin(&mut self, op: OpId, process: ProcessId, range: Range) -> RegionOutcome {
-        if let Some(refusal) = self.sync_refusal(op, process, range) {
-            return RegionOutcome::Refused(refusal);
+        if let Some(rejection) = self.check_sync(op, process, range) {
+            return RegionOutcome::Rejected(rejection);
         }
-        let bytes = self.fragments.set_states(range.start, range.end, |piece| match piece.place {
-            Place::Pg { state: FragmentState::Dirty, .. } => Some(FragmentState::Pending),
-            _ => None,
-        });
+        let bytes =
+            self.fragments.set_states(range.start, range.end, |extent| match extent.location {
+                ExtentLocation::Pg { state: FragmentState::Dirty, .. } => {
+                    Some(FragmentState::Pending)
+                }
+                _ => None,
+            });
         if bytes > 0 {
             self.intents.insert(op, Intent { process, range });
         }
         RegionOutcome::Bytes(bytes)
     }
 
-    fn sync_refusal(&self, op: OpId, process: ProcessId, range: Range) -> Option<RegionRefusal> {
+    fn check_sync(&self, op: OpId, process: ProcessId, range: Range) -> Option<RegionRejection> {
         if range.start >= range.end {
-            return Some(RegionRefusal::Invalid("the range is empty"));
+            return Some(RegionRejection::Invalid("the range is empty"));
         }
         if self.truncating.is_some() {
-            return Some(RegionRefusal::Truncating);
+            return Some(RegionRejection::Truncating);
         }
         if self.intents.contains_key(&op) {
-            return Some(RegionRefusal::Overlap);
+            return Some(RegionRejection::Overlap);
         }
         let overlapping = self.intents.values().filter(|intent| intent.range.overlaps(range));
         // An overlapping sync's writes could land after ours, so it must have ended or its process
         // must be fenced.
         overlapping.map(|intent| intent.process == process).min().map(|ours| {
-            if ours { RegionRefusal::Overlap } else { RegionRefusal::PredecessorUnproven }
+            if ours { RegionRejection::Overlap } else { RegionRejection::PredecessorNotFenced }
         })
     }
 
     /// Ends a sync. Written bytes that have not changed become clean. The other pending bytes
     /// become dirty again.
-    pub fn sync_end(&mut self, op: OpId, written: &[WrittenPiece]) -> RegionOutcome {
+    pub fn sync_end(&mut self, op: OpId, written: &[WrittenFragment]) -> RegionOutcome {
         let Some(intent) = self.intents.remove(&op) else {
-            return RegionOutcome::Refused(RegionRefusal::UnknownOperation);
+            return RegionOutcome::Rejected(RegionRejection::UnknownOperation);
         };
         let mut clean = 0;
-        for WrittenPiece { pg, fragment } in written {
+        for WrittenFragment { pg, fragment } in written {
             let start = fragment.offset.max(intent.range.start);
             let end = fragment.end().min(intent.range.end);
-            clean += self.fragments.set_states(start, end, |piece| {
-                let unchanged = piece.is_pending_at(*pg, fragment);
+            clean += self.fragments.set_states(start, end, |extent| {
+                let unchanged = extent.is_pending_at(*pg, fragment);
                 let unchanged = unchanged || Mutant::MarkCleanChanged.is_active();
                 unchanged.then_some(FragmentState::Clean)
             });
@@ -272,15 +275,15 @@ impl Region {
     }
 
     fn pending_to_dirty(&mut self, range: Range) -> u64 {
-        self.fragments.set_states(range.start, range.end, |piece| match piece.place {
-            Place::Pg { state: FragmentState::Pending, .. } => Some(FragmentState::Dirty),
+        self.fragments.set_states(range.start, range.end, |extent| match extent.location {
+            ExtentLocation::Pg { state: FragmentState::Pending, .. } => Some(FragmentState::Dirty),
             _ => None,
         })
     }
 
     /// Cleans up after a fenced process: its pending bytes become dirty, and its prestages are
     /// aborted.
-    pub fn process_gone(&mut self, process: ProcessId) -> u64 {
+    pub fn process_fenced(&mut self, process: ProcessId) -> u64 {
         let mut bytes = 0;
         for op in keys(&self.intents, |intent| intent.process == process) {
             if let Some(intent) = self.intents.remove(&op) {
@@ -296,19 +299,19 @@ impl Region {
     /// Begins a prestage by covering the unmapped parts of `range` with placeholders.
     pub fn stage_begin(&mut self, op: OpId, process: ProcessId, range: Range) -> RegionOutcome {
         if range.start >= range.end {
-            return RegionOutcome::Refused(RegionRefusal::Invalid("the range is empty"));
+            return RegionOutcome::Rejected(RegionRejection::Invalid("the range is empty"));
         }
         if range.end - range.start > 1 << self.region_log2 {
             // A placeholder covers at most 4 GiB, so an unbounded range could create billions of
             // them.
-            let why = RegionRefusal::Invalid("the range is longer than a region");
-            return RegionOutcome::Refused(why);
+            let why = RegionRejection::Invalid("the range is longer than a region");
+            return RegionOutcome::Rejected(why);
         }
         if self.truncating.is_some() {
-            return RegionOutcome::Refused(RegionRefusal::Truncating);
+            return RegionOutcome::Rejected(RegionRejection::Truncating);
         }
         if self.stages.contains_key(&op) {
-            return RegionOutcome::Refused(RegionRefusal::Overlap);
+            return RegionOutcome::Rejected(RegionRejection::Overlap);
         }
         let gaps = self.fragments.gaps(range.start, range.end);
         if gaps.is_empty() {
@@ -319,12 +322,12 @@ impl Region {
             let mut at = *start;
             while at < *end {
                 let len = u32::try_from(end - at).unwrap_or(u32::MAX);
-                let place = Place::Placeholder(local);
-                self.fragments.insert(Piece { offset: at, len, place });
+                let location = ExtentLocation::Placeholder(local);
+                self.fragments.insert(MappedExtent { offset: at, len, location });
                 at += u64::from(len);
             }
         }
-        self.stages.insert(op, Stage { process, local });
+        self.stages.insert(op, Prestage { process, local });
         RegionOutcome::Bytes(gaps.iter().map(|(start, end)| end - start).sum())
     }
 
@@ -337,56 +340,61 @@ impl Region {
     /// Ends a prestage and removes its remaining placeholders.
     pub fn stage_end(&mut self, op: OpId) -> RegionOutcome {
         let Some(stage) = self.stages.remove(&op) else {
-            return RegionOutcome::Refused(RegionRefusal::UnknownOperation);
+            return RegionOutcome::Rejected(RegionRejection::UnknownOperation);
         };
-        let left: Vec<Piece> = self
+        let left: Vec<MappedExtent> = self
             .fragments
-            .pieces(0, u64::MAX)
-            .filter(|piece| piece.place == Place::Placeholder(stage.local))
+            .extents(0, u64::MAX)
+            .filter(|extent| extent.location == ExtentLocation::Placeholder(stage.local))
             .collect();
         let mut bytes = 0;
-        for piece in left {
-            self.fragments.remove(piece.offset, piece.end());
-            bytes += u64::from(piece.len);
+        for extent in left {
+            self.fragments.remove(extent.offset, extent.end());
+            bytes += u64::from(extent.len);
         }
         RegionOutcome::Bytes(bytes)
     }
 
     /// Drops the bytes in `range`, or marks them as deletable.
-    pub fn purge(&mut self, range: Range, mode: PurgeMode, ledger: &mut Ledger) -> u64 {
+    pub fn purge(&mut self, range: Range, mode: PurgeMode, refs: &mut RefChanges) -> u64 {
         let Range { start, end } = range;
         match mode {
-            PurgeMode::Mark => self.fragments.set_states(start, end, |piece| match piece.place {
-                Place::Pg { state: FragmentState::Clean, .. } => Some(FragmentState::Deletable),
-                _ => None,
-            }),
-            PurgeMode::All => self.cut_out(start, end, ledger),
+            PurgeMode::Mark => {
+                self.fragments.set_states(start, end, |extent| match extent.location {
+                    ExtentLocation::Pg { state: FragmentState::Clean, .. } => {
+                        Some(FragmentState::Deletable)
+                    }
+                    _ => None,
+                })
+            }
+            PurgeMode::All => self.unmap(start, end, refs),
             PurgeMode::Clean => {
-                let given_up = |piece: &Piece| match piece.place {
-                    Place::Pg { state, .. } => {
+                let is_purgeable = |extent: &MappedExtent| match extent.location {
+                    ExtentLocation::Pg { state, .. } => {
                         matches!(state, FragmentState::Clean | FragmentState::Deletable)
                     }
                     // Drop placeholders too. The prestage may have read its data before an
                     // out-of-band change.
-                    Place::Placeholder(_) => true,
+                    ExtentLocation::Placeholder(_) => true,
                 };
-                let pieces: Vec<Piece> =
-                    self.fragments.pieces(start, end).filter(given_up).collect();
-                pieces.iter().map(|p| self.cut_out(p.offset, p.end(), ledger)).sum()
+                let extents: Vec<MappedExtent> =
+                    self.fragments.extents(start, end).filter(is_purgeable).collect();
+                extents.iter().map(|p| self.unmap(p.offset, p.end(), refs)).sum()
             }
         }
     }
 }
 
 /// Whether bytes in this state may be packed: they are neither being synced nor about to be purged.
-pub const fn is_packed(state: FragmentState) -> bool {
+pub const fn is_packable(state: FragmentState) -> bool {
     matches!(state, FragmentState::Dirty | FragmentState::Clean)
 }
 
-impl Piece {
+impl MappedExtent {
     /// Whether the extent is pending and still stored where the sync read it.
     fn is_pending_at(&self, written_pg: Option<PgRef>, written: &Fragment) -> bool {
-        let Place::Pg { pg, pg_offset, state: FragmentState::Pending } = self.place else {
+        let ExtentLocation::Pg { pg, pg_offset, state: FragmentState::Pending } = self.location
+        else {
             return false;
         };
         let skipped = self.offset - written.offset;

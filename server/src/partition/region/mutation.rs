@@ -104,7 +104,7 @@ pub enum RegionMutation {
     },
     /// Cleans up all regions of the partition after a process was fenced (invariant 10). Its
     /// pending bytes become dirty, and its prestages are aborted.
-    ProcessGone {
+    ProcessFenced {
         /// The process.
         process: ProcessId,
     },
@@ -148,7 +148,7 @@ pub enum RegionMutation {
 
 /// Why a region mutation was rejected. The state is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RegionRefusal {
+pub enum RegionRejection {
     /// The region is not open here.
     NotOpen,
     /// The file was dropped.
@@ -158,7 +158,7 @@ pub enum RegionRefusal {
     /// Another operation of this process has an intent in the range.
     Overlap,
     /// An earlier process that is not yet fenced has an intent in the range.
-    PredecessorUnproven,
+    PredecessorNotFenced,
     /// The region is at another truncate epoch.
     Epoch(TruncateEpoch),
     /// No such operation.
@@ -182,7 +182,7 @@ pub enum RegionOutcome {
         dirty_again: u64,
     },
     /// The mutation was rejected.
-    Refused(RegionRefusal),
+    Rejected(RegionRejection),
 }
 
 impl Encoded for RegionId {
@@ -266,7 +266,7 @@ impl Encoded for RegionMutation {
                 put_u64(out, op.0);
                 put_list(out, written);
             }
-            Self::ProcessGone { process } => {
+            Self::ProcessFenced { process } => {
                 put_u8(out, 5);
                 process.encode(out);
             }
@@ -304,7 +304,7 @@ impl Encoded for RegionMutation {
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let kind = take_u8(reader)?;
         if kind == 5 {
-            return Ok(Self::ProcessGone { process: ProcessId::decode(reader)? });
+            return Ok(Self::ProcessFenced { process: ProcessId::decode(reader)? });
         }
         let id = RegionId::decode(reader)?;
         Ok(match kind {

@@ -9,11 +9,11 @@ use rustc_hash::FxHashMap;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::fragment_map::{PgRef, Piece, Place, StageRef};
+use super::fragment_map::{ExtentLocation, MappedExtent, PgRef, StageRef};
 use super::mutation::{Range, RegionId, take_region_log2};
 use super::table::RegionTable;
-use super::{Intent, Region, Stage};
-use crate::partition::pg::Ledger;
+use super::{Intent, Prestage, Region};
+use crate::partition::pg::RefChanges;
 use crate::partition::table::{Encoded, put_len, put_u8, put_u64, take_bool, take_len, take_u64};
 use crate::process_id::ProcessId;
 
@@ -35,11 +35,11 @@ const PLACEHOLDER: u32 = 4;
 impl RegionTable {
     /// Encodes the table. Groups are referenced by their position in `order`, the snapshot's order.
     pub fn encode(&self, order: &[PgRef], out: &mut Writer) {
-        let places: FxHashMap<PgRef, u32> = order.iter().copied().zip(0..).collect();
+        let positions: FxHashMap<PgRef, u32> = order.iter().copied().zip(0..).collect();
         put_len(out, self.regions.len());
         for (id, region) in &self.regions {
             id.encode(out);
-            encode_region(region, &places, out);
+            encode_region(region, &positions, out);
         }
         put_len(out, self.dropped.len());
         for (id, tick) in &self.dropped {
@@ -56,12 +56,12 @@ impl RegionTable {
     pub fn decode(
         reader: &mut Reader<'_>,
         groups: usize,
-        ledger: &mut Ledger,
+        refs: &mut RefChanges,
     ) -> Result<Self, DecodeError> {
         let mut table = Self::default();
         for _ in 0..take_len(reader)? {
             let id = RegionId::decode(reader)?;
-            let region = decode_region(reader, groups, ledger)?;
+            let region = decode_region(reader, groups, refs)?;
             if region.truncating().is_some() {
                 table.truncating.insert(id);
             }
@@ -78,7 +78,7 @@ impl RegionTable {
     }
 }
 
-fn encode_region(region: &Region, places: &FxHashMap<PgRef, u32>, out: &mut Writer) {
+fn encode_region(region: &Region, positions: &FxHashMap<PgRef, u32>, out: &mut Writer) {
     put_u8(out, region.region_log2);
     put_u64(out, region.epoch.0);
     put_u8(out, u8::from(region.truncating.is_some()));
@@ -96,17 +96,17 @@ fn encode_region(region: &Region, places: &FxHashMap<PgRef, u32>, out: &mut Writ
         stage.process.encode(out);
         stages.insert(stage.local, number);
     }
-    put_len(out, region.fragments.pieces(0, u64::MAX).count());
-    for piece in region.fragments.pieces(0, u64::MAX) {
-        let (reference, tail) = match piece.place {
-            Place::Pg { pg, pg_offset, state } => {
-                (places[&pg], pg_offset << 3 | u32::try_from(i32::from(state)).unwrap_or(0))
+    put_len(out, region.fragments.extents(0, u64::MAX).count());
+    for extent in region.fragments.extents(0, u64::MAX) {
+        let (reference, tail) = match extent.location {
+            ExtentLocation::Pg { pg, pg_offset, state } => {
+                (positions[&pg], pg_offset << 3 | u32::try_from(i32::from(state)).unwrap_or(0))
             }
-            Place::Placeholder(stage) => (stages[&stage], PLACEHOLDER),
+            ExtentLocation::Placeholder(stage) => (stages[&stage], PLACEHOLDER),
         };
         out.put(&FragmentRecord {
-            offset: U64::new(piece.offset),
-            len: U32::new(piece.len),
+            offset: U64::new(extent.offset),
+            len: U32::new(extent.len),
             reference: U32::new(reference),
             tail: U32::new(tail),
         });
@@ -116,7 +116,7 @@ fn encode_region(region: &Region, places: &FxHashMap<PgRef, u32>, out: &mut Writ
 fn decode_region(
     reader: &mut Reader<'_>,
     groups: usize,
-    ledger: &mut Ledger,
+    refs: &mut RefChanges,
 ) -> Result<Region, DecodeError> {
     let region_log2 = take_region_log2(reader)?;
     let mut region = Region::new(region_log2, TruncateEpoch(take_u64(reader)?));
@@ -130,28 +130,28 @@ fn decode_region(
     for number in 0..take_len(reader)? {
         let local = StageRef(u32::try_from(number).map_err(|_| DecodeError::Field("stage"))?);
         let op = OpId(take_u64(reader)?);
-        region.stages.insert(op, Stage { process: ProcessId::decode(reader)?, local });
+        region.stages.insert(op, Prestage { process: ProcessId::decode(reader)?, local });
     }
     let mut end = 0;
     for _ in 0..take_len(reader)? {
-        let piece = decode_piece(reader.take()?, groups, region.stages.len())?;
-        if piece.offset < end {
+        let extent = decode_extent(reader.take()?, groups, region.stages.len())?;
+        if extent.offset < end {
             return Err(DecodeError::Field("fragments overlap"));
         }
-        end = piece.end();
-        if let Place::Pg { pg, .. } = piece.place {
-            ledger.add(pg, piece.len);
+        end = extent.end();
+        if let ExtentLocation::Pg { pg, .. } = extent.location {
+            refs.add(pg, extent.len);
         }
-        region.fragments.insert(piece);
+        region.fragments.insert(extent);
     }
     Ok(region)
 }
 
-fn decode_piece(
+fn decode_extent(
     record: &FragmentRecord,
     groups: usize,
     stages: usize,
-) -> Result<Piece, DecodeError> {
+) -> Result<MappedExtent, DecodeError> {
     let (offset, len) = (record.offset.get(), record.len.get());
     let (reference, tail) = (record.reference.get(), record.tail.get());
     let limit = if tail & 7 == PLACEHOLDER { stages } else { groups };
@@ -161,9 +161,9 @@ fn decode_piece(
     if len == 0 || offset.checked_add(u64::from(len)).is_none() {
         return Err(DecodeError::Field("fragment"));
     }
-    let place = match tail & 7 {
-        PLACEHOLDER => Place::Placeholder(StageRef(reference)),
-        state => Place::Pg {
+    let location = match tail & 7 {
+        PLACEHOLDER => ExtentLocation::Placeholder(StageRef(reference)),
+        state => ExtentLocation::Pg {
             pg: PgRef(reference),
             pg_offset: tail >> 3,
             state: i32::try_from(state)
@@ -172,5 +172,5 @@ fn decode_piece(
                 .ok_or(DecodeError::Field("fragment state"))?,
         },
     };
-    Ok(Piece { offset, len, place })
+    Ok(MappedExtent { offset, len, location })
 }

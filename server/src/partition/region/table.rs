@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bb_proto::{Fid, RegionIndex, Tick};
 
-use super::fragment_map::Counts;
-use super::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRefusal, Written};
-use super::{Region, WrittenPiece};
-use crate::partition::pg::{Ledger, PgTable};
+use super::fragment_map::FragmentCounts;
+use super::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRejection, Written};
+use super::{Region, WrittenFragment};
+use crate::partition::pg::{PgTable, RefChanges};
 
 /// Memory of a fragment or placeholder: 16 bytes plus its share of leaf overhead and spare
 /// capacity. `tests/metadata_bytes.rs` measures it.
@@ -24,7 +24,7 @@ pub struct RegionTable {
     /// Tombstones of dropped regions, with the tick of the drop. They stop a delayed commit from
     /// reopening a region, and stay until the horizon rejects every group sealed by then.
     pub(crate) dropped: BTreeMap<RegionId, Tick>,
-    pub(crate) totals: Counts,
+    pub(crate) totals: FragmentCounts,
     /// Regions with a truncate that is not known to be complete.
     pub(crate) truncating: BTreeSet<RegionId>,
 }
@@ -47,7 +47,7 @@ impl RegionTable {
     }
 
     /// Bytes by state, over all regions.
-    pub const fn totals(&self) -> Counts {
+    pub const fn totals(&self) -> FragmentCounts {
         self.totals
     }
 
@@ -100,7 +100,7 @@ impl RegionTable {
     }
 
     /// Expires the tombstones up to `horizon`.
-    pub fn forget_dropped(&mut self, horizon: Tick) {
+    pub fn expire_tombstones(&mut self, horizon: Tick) {
         self.dropped.retain(|_, tick| *tick > horizon);
     }
 
@@ -109,13 +109,13 @@ impl RegionTable {
         &mut self,
         mutation: &RegionMutation,
         pgs: &PgTable,
-        ledger: &mut Ledger,
+        refs: &mut RefChanges,
     ) -> RegionOutcome {
-        let not_open = RegionOutcome::Refused(RegionRefusal::NotOpen);
+        let not_open = RegionOutcome::Rejected(RegionRejection::NotOpen);
         match mutation {
             // The partition state handles this, because it needs the file record.
             RegionMutation::Open { .. } => RegionOutcome::Done,
-            RegionMutation::Truncate { .. } => self.truncate(mutation, ledger),
+            RegionMutation::Truncate { .. } => self.truncate(mutation, refs),
             RegionMutation::TruncateDone { id, epoch } => {
                 self.change(*id, |region| region.truncate_done(*epoch));
                 RegionOutcome::Done
@@ -127,10 +127,10 @@ impl RegionTable {
                 let written = resolve(written, pgs);
                 self.change(*id, |region| region.sync_end(*op, &written)).unwrap_or(not_open)
             }
-            RegionMutation::ProcessGone { process } => {
+            RegionMutation::ProcessFenced { process } => {
                 let ids: Vec<RegionId> = self.regions.keys().copied().collect();
                 let bytes =
-                    ids.iter().filter_map(|id| self.change(*id, |r| r.process_gone(*process)));
+                    ids.iter().filter_map(|id| self.change(*id, |r| r.process_fenced(*process)));
                 RegionOutcome::Bytes(bytes.sum())
             }
             RegionMutation::StageBegin { id, op, process, range, epoch } => self
@@ -138,7 +138,7 @@ impl RegionTable {
                     if region.epoch() == *epoch {
                         region.stage_begin(*op, *process, *range)
                     } else {
-                        RegionOutcome::Refused(RegionRefusal::Epoch(region.epoch()))
+                        RegionOutcome::Rejected(RegionRejection::Epoch(region.epoch()))
                     }
                 })
                 .unwrap_or(not_open),
@@ -146,10 +146,10 @@ impl RegionTable {
                 self.change(*id, |region| region.stage_end(*op)).unwrap_or(not_open)
             }
             RegionMutation::Purge { id, range, mode } => self
-                .change(*id, |region| RegionOutcome::Bytes(region.purge(*range, *mode, ledger)))
+                .change(*id, |region| RegionOutcome::Bytes(region.purge(*range, *mode, refs)))
                 .unwrap_or(RegionOutcome::Bytes(0)),
             RegionMutation::Drop { id, tick } => {
-                let bytes = self.change(*id, |region| region.clear(ledger));
+                let bytes = self.change(*id, |region| region.clear(refs));
                 self.regions.remove(id);
                 self.truncating.remove(id);
                 if *tick > pgs.horizon() {
@@ -161,27 +161,27 @@ impl RegionTable {
         }
     }
 
-    fn truncate(&mut self, mutation: &RegionMutation, ledger: &mut Ledger) -> RegionOutcome {
+    fn truncate(&mut self, mutation: &RegionMutation, refs: &mut RefChanges) -> RegionOutcome {
         let RegionMutation::Truncate { id, region_log2, epoch, size, done } = mutation else {
             unreachable!("called for truncates");
         };
         if self.is_dropped(id.fid) {
-            return RegionOutcome::Refused(RegionRefusal::Dropped);
+            return RegionOutcome::Rejected(RegionRejection::Dropped);
         }
         if self.region_log2(id.fid).is_some_and(|log2| log2 != *region_log2) {
-            return RegionOutcome::Refused(RegionRefusal::Invalid(
+            return RegionOutcome::Rejected(RegionRejection::Invalid(
                 "the region size differs from the file's",
             ));
         }
         self.regions
             .entry(*id)
             .or_insert_with(|| Region::new(*region_log2, bb_proto::TruncateEpoch(0)));
-        self.change(*id, |region| region.truncate(*epoch, *size, *done, ledger));
+        self.change(*id, |region| region.truncate(*epoch, *size, *done, refs));
         RegionOutcome::Done
     }
 }
 
-fn resolve(written: &[Written], pgs: &PgTable) -> Vec<WrittenPiece> {
-    let resolve = |w: &Written| WrittenPiece { pg: pgs.reference(w.pg), fragment: w.fragment };
+fn resolve(written: &[Written], pgs: &PgTable) -> Vec<WrittenFragment> {
+    let resolve = |w: &Written| WrittenFragment { pg: pgs.reference(w.pg), fragment: w.fragment };
     written.iter().map(resolve).collect()
 }

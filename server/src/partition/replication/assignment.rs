@@ -22,17 +22,17 @@ impl PartitionHost {
         let map = self.env.shared.map();
         let restarted = self.restarted(&map);
         for (id, entry) in (0..).map(PartitionId).zip(&map.partitions) {
-            self.forget_fillings(id, entry, &restarted);
+            self.reset_backfills(id, entry, &restarted);
             self.follow_entry(id, entry, authoritative);
             for node in entry.backups.iter().copied().map(NodeId) {
                 if restarted.contains(&node)
                     && let Some(partition) = self.replica(id).filter(|p| p.tenure().is_some())
                 {
-                    self.env.rt.spawn(self.clone().verify(partition, node));
+                    self.env.rt.spawn(self.clone().verify_backup(partition, node));
                 }
             }
         }
-        self.outbox.keep(|node| map.node(node).is_some());
+        self.outbox.retain(|node| map.node(node).is_some());
     }
 
     /// Returns the nodes whose incarnation has changed since the last call.
@@ -46,25 +46,25 @@ impl PartitionHost {
 
     /// Restarts the backfills of restarted nodes, even if no map without them was seen. A new
     /// incarnation does not have what the previous one was sent.
-    fn forget_fillings(
+    fn reset_backfills(
         &self,
         id: PartitionId,
         entry: &PartitionEntry,
         restarted: &BTreeSet<NodeId>,
     ) {
         let Some(partition) = self.replica(id).filter(|_| !restarted.is_empty()) else { return };
-        let begins_anew =
+        let must_restart =
             |node: &NodeId| restarted.contains(node) && entry.filling.contains(&node.0);
         partition.with_primary(|primary| {
-            primary.followers.retain(|node, f| !(f.filling && begins_anew(node)));
+            primary.followers.retain(|node, f| !(f.backfilling && must_restart(node)));
         });
     }
 
     fn follow_entry(self: &Rc<Self>, id: PartitionId, entry: &PartitionEntry, authoritative: bool) {
         let me = self.env.shared.node.0;
         let config = ConfigNumber(entry.config);
-        if entry.primary == me && self.must_be_born(id, entry) {
-            self.begin_anew(id, entry.born);
+        if entry.primary == me && self.must_recreate(id, entry) {
+            self.recreate(id, entry.born);
             return;
         }
         let Some(partition) = self.replica(id) else {
@@ -75,7 +75,8 @@ impl PartitionHost {
                     "the cluster map assigns this node a replica that is missing from its commit \
                      log"
                 );
-                self.council().damaged(self.env.shared.node, "an assigned replica is missing");
+                self.membership()
+                    .report_corrupt_log(self.env.shared.node, "an assigned replica is missing");
             }
             return;
         };
@@ -84,7 +85,7 @@ impl PartitionHost {
         }
         if Mutant::IgnoreConfiguration.is_active()
             && entry.primary != me
-            && !matches!(partition.phase(), None | Some(Phase::Asking | Phase::Spreading))
+            && !matches!(partition.phase(), None | Some(Phase::Querying | Phase::ReplicatingTail))
         {
             partition.set_phase(Phase::Serving);
             return;
@@ -92,11 +93,11 @@ impl PartitionHost {
         let newer = config > partition.config();
         partition.config.set(config);
         if entry.primary == me {
-            self.lead(&partition, entry, newer);
+            self.become_primary(&partition, entry, newer);
         } else if entry.backups.contains(&me) {
-            follow(&partition);
+            become_backup(&partition);
         } else if entry.filling.contains(&me) {
-            await_filling(&partition);
+            await_backfill(&partition);
         } else if authoritative {
             self.remove(&partition);
         } else {
@@ -107,27 +108,27 @@ impl PartitionHost {
     /// Whether an abandoned partition must still be recreated here, because the local replica is
     /// missing or stale. A node that crashed before its first snapshot was durable recreates it
     /// again. That is safe, because there is no other replica that could have more.
-    fn must_be_born(&self, id: PartitionId, entry: &PartitionEntry) -> bool {
+    fn must_recreate(&self, id: PartitionId, entry: &PartitionEntry) -> bool {
         if entry.born == 0 || !entry.backups.is_empty() {
             return false;
         }
         self.replica(id).is_none_or(|partition| partition.newest_config().0 < entry.born)
-            || self.births.borrow().contains(&id)
+            || self.recreating.borrow().contains(&id)
     }
 
     /// Makes the empty partition durable, then processes the map again.
-    fn begin_anew(self: &Rc<Self>, id: PartitionId, born: u64) {
-        if !self.births.borrow_mut().insert(id) {
+    fn recreate(self: &Rc<Self>, id: PartitionId, born: u64) {
+        if !self.recreating.borrow_mut().insert(id) {
             return;
         }
         tracing::warn!(
             partition = id.0,
             "recreating an abandoned partition empty; its previous contents are lost"
         );
-        let replica = Replica::reborn(id, ConfigNumber(born));
+        let replica = Replica::recreated(id, ConfigNumber(born));
         let snapshot = replica.snapshot();
-        if let Some(void) = self.replicas.borrow_mut().remove(&id) {
-            void.discard();
+        if let Some(stale) = self.replicas.borrow_mut().remove(&id) {
+            stale.discard();
         }
         let written = self.journal.checkpoint(id, snapshot);
         let host = self.clone();
@@ -136,7 +137,7 @@ impl PartitionHost {
                 Ok(written) => written.await,
                 Err(failure) => Err(failure),
             };
-            host.births.borrow_mut().remove(&id);
+            host.recreating.borrow_mut().remove(&id);
             match result {
                 Ok(()) => {
                     host.adopt_replica(replica);
@@ -150,7 +151,12 @@ impl PartitionHost {
         });
     }
 
-    fn lead(self: &Rc<Self>, partition: &Rc<Partition>, entry: &PartitionEntry, newer: bool) {
+    fn become_primary(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        entry: &PartitionEntry,
+        newer: bool,
+    ) {
         let same_tenure = partition.tenure() == Some(entry.since);
         match partition.phase() {
             Some(Phase::Serving | Phase::Draining | Phase::HandingOver) if same_tenure => {
@@ -159,10 +165,10 @@ impl PartitionHost {
                     partition.set_phase(Phase::Serving);
                     let nodes = |list: &[u32]| list.iter().copied().map(NodeId).collect();
                     let backups: BTreeSet<NodeId> = nodes(&entry.backups);
-                    let filling: BTreeSet<NodeId> = nodes(&entry.filling);
-                    partition.set_members(&backups, &filling);
+                    let targets: BTreeSet<NodeId> = nodes(&entry.filling);
+                    partition.set_followers(&backups, &targets);
                 }
-                self.fill_new(partition);
+                self.start_backfills(partition);
             }
             _ if same_tenure && !newer => {}
             _ => {
@@ -174,16 +180,16 @@ impl PartitionHost {
     }
 
     /// Starts serving after a successful takeover.
-    pub(crate) fn begin_to_serve(self: &Rc<Self>, partition: &Rc<Partition>, config: ConfigNumber) {
+    pub(crate) fn start_serving(self: &Rc<Self>, partition: &Rc<Partition>, config: ConfigNumber) {
         tracing::debug!(partition = partition.id().0, config = config.0, "takeover complete");
         if let Some(hook) = &*self.on_serve.borrow() {
             hook(partition);
         }
         partition.set_phase(Phase::Serving);
-        partition.send_on(Pace::AtOnce);
+        partition.wake_replicators(Pace::AtOnce);
         // A restarted backup has lost the commit point, and there may be no record to carry it.
-        partition.tell_commit_point();
-        self.fill_new(partition);
+        partition.announce_commit_point();
+        self.start_backfills(partition);
     }
 
     /// Counts this node's replicas by role, for status.
@@ -193,8 +199,8 @@ impl PartitionHost {
             let count = match &*partition.role.borrow() {
                 Role::Primary(primary) if primary.phase == Phase::Serving => &mut counts.serving,
                 Role::Primary(_) => &mut counts.changing,
-                Role::Member(_) => &mut counts.following,
-                Role::Filling(_) => &mut counts.filling,
+                Role::Backup(_) => &mut counts.following,
+                Role::Backfilling(_) => &mut counts.filling,
                 Role::Absent => &mut counts.absent,
             };
             *count += 1;
@@ -206,7 +212,7 @@ impl PartitionHost {
     fn remove(&self, partition: &Rc<Partition>) {
         partition.discard();
         self.replicas.borrow_mut().remove(&partition.id());
-        self.incoming.borrow_mut().forget(partition.id());
+        self.incoming.borrow_mut().discard(partition.id());
         match self.journal.retire(partition.id()) {
             Ok(written) => {
                 self.env.rt.spawn(async move {
@@ -227,26 +233,26 @@ impl PartitionHost {
         if let Some(old) = self.replicas.borrow_mut().remove(&id) {
             old.discard();
         }
-        let partition = self.make(replica);
+        let partition = self.new_partition(replica);
         partition.set_role(Role::Absent);
         self.replicas.borrow_mut().insert(id, partition.clone());
         partition
     }
 }
 
-fn follow(partition: &Rc<Partition>) {
+fn become_backup(partition: &Rc<Partition>) {
     let role = match &*partition.role.borrow() {
-        Role::Member(_) => return,
-        Role::Filling(matched) => Role::Member(*matched),
-        Role::Primary(_) | Role::Absent => Role::member(),
+        Role::Backup(_) => return,
+        Role::Backfilling(matched) => Role::Backup(*matched),
+        Role::Primary(_) | Role::Absent => Role::backup(),
     };
     partition.set_role(role);
 }
 
 /// Distrusts a replica left from an earlier configuration until a backfill replaces it, or the map
 /// turns out to list it as a backup.
-fn await_filling(partition: &Rc<Partition>) {
-    if !matches!(&*partition.role.borrow(), Role::Filling(_) | Role::Absent) {
+fn await_backfill(partition: &Rc<Partition>) {
+    if !matches!(&*partition.role.borrow(), Role::Backfilling(_) | Role::Absent) {
         partition.set_role(Role::Absent);
     }
 }

@@ -15,30 +15,30 @@ use super::role::{Follower, Phase};
 use crate::partition::host::PartitionHost;
 
 /// Size of one snapshot chunk.
-const PIECE_BYTES: usize = 512 << 10;
+const CHUNK_BYTES: usize = 512 << 10;
 /// Maximum bytes of records retained for a backfill target. Beyond this, its backfill restarts.
-const KEPT_BYTES_MAX: usize = 64 << 20;
+const RETAINED_BYTES_MAX: usize = 64 << 20;
 /// Maximum lag, in records, at which commits start to wait for a backfill target. It allows for the
 /// records that arrive during one round trip.
-const ON_ITS_WAY: u64 = 1_000;
+const CATCH_UP_LAG_RECORDS: u64 = 1_000;
 /// Maximum number of snapshots that a node sends, and so holds in memory, at a time.
 pub(crate) const SNAPSHOTS_MAX: u64 = 4;
 /// Delay before a failed chunk or snapshot is retried.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl PartitionHost {
     /// Starts a backfill for each target in the map that has none yet.
-    pub(crate) fn fill_new(self: &Rc<Self>, partition: &Rc<Partition>) {
+    pub(crate) fn start_backfills(self: &Rc<Self>, partition: &Rc<Partition>) {
         if partition.phase() != Some(Phase::Serving) {
             return;
         }
-        for node in self.filling_of(partition.id()) {
+        for node in self.backfill_targets(partition.id()) {
             let known = partition.with_primary(|primary| primary.followers.contains_key(&node));
-            if known == Some(false) && self.fillings.borrow_mut().insert((partition.id(), node)) {
+            if known == Some(false) && self.backfills.borrow_mut().insert((partition.id(), node)) {
                 let (this, partition) = (self.clone(), partition.clone());
                 self.env.rt.spawn(async move {
-                    this.fill(&partition, node).await;
-                    this.fillings.borrow_mut().remove(&(partition.id(), node));
+                    this.backfill(&partition, node).await;
+                    this.backfills.borrow_mut().remove(&(partition.id(), node));
                 });
             }
         }
@@ -46,49 +46,49 @@ impl PartitionHost {
 
     /// Restarts the backfill of a target that has lost its state or needs records that are no
     /// longer retained.
-    pub(crate) fn fill_again(self: &Rc<Self>, partition: &Rc<Partition>, node: NodeId) {
-        let anew = partition.with_primary(|primary| {
+    pub(crate) fn restart_backfill(self: &Rc<Self>, partition: &Rc<Partition>, node: NodeId) {
+        let restart = partition.with_primary(|primary| {
             // A target that commits already wait for may be promoted at any time, so it must stay.
-            let may_go = |follower: &Follower| follower.filling && !follower.counts;
-            let goes = primary.followers.get(&node).is_some_and(may_go);
-            goes.then(|| primary.followers.remove(&node)).is_some()
+            let can_restart = |follower: &Follower| follower.backfilling && !follower.required;
+            let restarts = primary.followers.get(&node).is_some_and(can_restart);
+            restarts.then(|| primary.followers.remove(&node)).is_some()
         });
-        if anew == Some(true) {
-            partition.forget_kept();
-            self.fill_new(partition);
+        if restart == Some(true) {
+            partition.trim_retained();
+            self.start_backfills(partition);
         } else {
             // A backup without a replica reports that itself when it processes the map.
-            partition.send_again(node);
+            partition.resend(node);
         }
     }
 
     /// Sends a snapshot, then registers the node as a follower so that records follow.
-    async fn fill(self: &Rc<Self>, partition: &Rc<Partition>, node: NodeId) {
+    async fn backfill(self: &Rc<Self>, partition: &Rc<Partition>, node: NodeId) {
         let Some(since) = partition.tenure() else { return };
         // Data sent to one incarnation does not count for the next.
         let process = |host: &Self| host.env.shared.map().node(node).map(|entry| entry.incarnation);
-        let filled = process(self);
-        let still = |host: &Self| {
+        let incarnation = process(self);
+        let is_current = |host: &Self| {
             partition.tenure() == Some(since)
-                && process(host) == filled
-                && host.filling_of(partition.id()).contains(&node)
+                && process(host) == incarnation
+                && host.backfill_targets(partition.id()).contains(&node)
         };
-        while still(self) {
+        while is_current(self) {
             // Many backfills may be pending, but only a few hold a snapshot in memory.
-            let _room = self.snapshot_room.acquire(1).await;
-            if !still(self) {
+            let _permit = self.snapshot_permits.acquire(1).await;
+            if !is_current(self) {
                 break;
             }
-            partition.tail.borrow_mut().keep();
+            partition.tail.borrow_mut().start_retaining();
             let (snapshot, end) = (partition.snapshot(), partition.tail.borrow().end());
             partition.with_primary(|primary| primary.snapshots.insert(node, end));
             let number = self.next_snapshot();
-            if self.send_snapshot(partition, node, since, number, &snapshot, &still).await {
-                let joined = still(self)
-                    && partition.tail.borrow().kept_bytes() <= KEPT_BYTES_MAX
+            if self.send_snapshot(partition, node, since, number, &snapshot, &is_current).await {
+                let joined = is_current(self)
+                    && partition.tail.borrow().retained_bytes() <= RETAINED_BYTES_MAX
                     && partition
                         .with_primary(|primary| {
-                            primary.followers.insert(node, Follower::filled(end));
+                            primary.followers.insert(node, Follower::backfill_target(end));
                         })
                         .is_some();
                 partition.with_primary(|primary| primary.snapshots.remove(&node));
@@ -98,10 +98,10 @@ impl PartitionHost {
                     return;
                 }
             }
-            self.env.rt.sleep(AGAIN).await;
+            self.env.rt.sleep(RETRY_DELAY).await;
         }
         partition.with_primary(|primary| primary.snapshots.remove(&node));
-        partition.forget_kept();
+        partition.trim_retained();
     }
 
     async fn send_snapshot(
@@ -111,13 +111,13 @@ impl PartitionHost {
         since: u64,
         number: u64,
         snapshot: &[u8],
-        still: &impl Fn(&Self) -> bool,
+        is_current: &impl Fn(&Self) -> bool,
     ) -> bool {
         let total = snapshot.len() as u64;
         let mut have: usize = 0;
         loop {
-            let end = (have + PIECE_BYTES).min(snapshot.len());
-            let piece = InstallSnapshot {
+            let end = (have + CHUNK_BYTES).min(snapshot.len());
+            let chunk = InstallSnapshot {
                 partition: partition.id().0,
                 config: partition.config().0,
                 since,
@@ -126,11 +126,11 @@ impl PartitionHost {
                 offset: have as u64,
                 bytes: snapshot[have..end].to_vec(),
             };
-            match self.ask_node(node, Kind::InstallSnapshot, &piece).await {
+            match self.call_node(node, Kind::InstallSnapshot, &chunk).await {
                 Ok(body) => {
                     let reply: InstallSnapshotReply = decode(&body).unwrap_or_default();
-                    have = usize::try_from(reply.have).unwrap_or(0).min(snapshot.len());
-                    if reply.have >= total {
+                    have = usize::try_from(reply.received).unwrap_or(0).min(snapshot.len());
+                    if reply.received >= total {
                         return true;
                     }
                 }
@@ -140,28 +140,31 @@ impl PartitionHost {
                         why,
                         "failed to send a snapshot chunk; will retry"
                     );
-                    self.env.rt.sleep(AGAIN).await;
+                    self.env.rt.sleep(RETRY_DELAY).await;
                 }
             }
-            if !still(self) || partition.tail.borrow().kept_bytes() > KEPT_BYTES_MAX {
+            if !is_current(self) || partition.tail.borrow().retained_bytes() > RETAINED_BYTES_MAX {
                 return false;
             }
         }
     }
 
     /// Called after an acknowledgement. Reports a backfill target that has caught up.
-    pub(crate) fn follower_moved(self: &Rc<Self>, partition: &Rc<Partition>, node: NodeId) {
+    pub(crate) fn check_caught_up(self: &Rc<Self>, partition: &Rc<Partition>, node: NodeId) {
         if partition.phase() != Some(Phase::Serving) {
             return;
         }
         let end = partition.tail.borrow().end();
-        let ask = partition.with_primary(|primary| {
-            let follower = primary.followers.get_mut(&node).filter(|f| f.filling && f.answered)?;
+        let caught_up = partition.with_primary(|primary| {
+            let follower =
+                primary.followers.get_mut(&node).filter(|f| f.backfilling && f.acked_in_config)?;
             match follower.target {
                 // Under load the lag never reaches zero, because records are always in flight.
-                None if follower.acked + ON_ITS_WAY >= end || Mutant::FillHalf.is_active() => {
+                None if follower.acked + CATCH_UP_LAG_RECORDS >= end
+                    || Mutant::FillHalf.is_active() =>
+                {
                     // From now on, commits wait for this node.
-                    follower.counts = !Mutant::FillHalf.is_active();
+                    follower.required = !Mutant::FillHalf.is_active();
                     follower.target = Some(end);
                 }
                 _ => {}
@@ -169,7 +172,7 @@ impl PartitionHost {
             let is_full = |target| follower.acked >= target || Mutant::FillHalf.is_active();
             follower.target.is_some_and(is_full).then_some(())
         });
-        if ask.flatten().is_some() {
+        if caught_up.flatten().is_some() {
             let config = partition.config().0;
             tracing::debug!(
                 partition = partition.id().0,
@@ -177,25 +180,25 @@ impl PartitionHost {
                 node = node.0,
                 "backfill complete"
             );
-            self.council().filled(partition.id(), partition.config(), node);
+            self.membership().backfilled(partition.id(), partition.config(), node);
         }
     }
 
     /// Periodic upkeep: starts backfills, restarts those that lag too far, and reports completed
     /// ones again.
-    pub(crate) fn tend_fillings(self: &Rc<Self>) {
+    pub(crate) fn maintain_backfills(self: &Rc<Self>) {
         for partition in self.partitions() {
-            let filling = self.filling_of(partition.id());
-            if filling.is_empty() {
+            let targets = self.backfill_targets(partition.id());
+            if targets.is_empty() {
                 continue;
             }
-            partition.drop_slow_fillings(KEPT_BYTES_MAX);
-            self.fill_new(&partition);
-            filling.iter().for_each(|node| self.follower_moved(&partition, *node));
+            partition.drop_slow_backfills(RETAINED_BYTES_MAX);
+            self.start_backfills(&partition);
+            targets.iter().for_each(|node| self.check_caught_up(&partition, *node));
         }
     }
 
-    pub(crate) fn filling_of(&self, id: bb_proto::PartitionId) -> BTreeSet<NodeId> {
+    pub(crate) fn backfill_targets(&self, id: bb_proto::PartitionId) -> BTreeSet<NodeId> {
         let map = self.env.shared.map();
         map.partition(id)
             .map(|entry| entry.filling.iter().copied().map(NodeId).collect())

@@ -10,24 +10,24 @@ use bb_proto::{Code, ConfigNumber, Failure};
 use super::engine::Partition;
 use super::journal::FrameTicket;
 use super::role::{Matched, Role};
-use super::tail::Logged;
+use super::tail::TailRecord;
 use crate::partition::record::Record;
 
 impl Partition {
     /// The oldest configuration that this replica accepts.
-    pub(crate) fn bound_to(&self) -> ConfigNumber {
+    pub(crate) fn min_config(&self) -> ConfigNumber {
         self.config.get().max(self.promised.get())
     }
 
     /// Handles one entry of a `Replicate` frame, and appends its record if it is new. Use
     /// [`Partition::durable_through`] to wait until it is durable.
-    pub(crate) fn take_entry(
+    pub(crate) fn handle_entry(
         self: &Rc<Self>,
         entry: &ReplicateEntry<'_>,
         record: Option<Record>,
-        room: &mut dyn FrameTicket,
+        reservation: &mut dyn FrameTicket,
     ) -> ReplicateVerdict {
-        if entry.config < self.bound_to() && !Mutant::IgnoreConfiguration.is_active() {
+        if entry.config < self.min_config() && !Mutant::IgnoreConfiguration.is_active() {
             return ReplicateVerdict::Fenced;
         }
         if entry.config > self.config.get() {
@@ -37,11 +37,11 @@ impl Partition {
         let Some(matched) = self.begin_match(entry.config, applied) else {
             return ReplicateVerdict::Absent;
         };
-        let verdict = self.compare(entry, record, applied, room);
+        let verdict = self.compare(entry, record, applied, reservation);
         if let Ok(end) = verdict {
             let end = end.max(matched.end);
             self.set_matched(Matched { config: entry.config, end });
-            self.told.set(self.told.get().max(entry.committed));
+            self.reported_commit.set(self.reported_commit.get().max(entry.committed));
         }
         verdict.err().unwrap_or(ReplicateVerdict::Logged)
     }
@@ -50,7 +50,7 @@ impl Partition {
     /// which is the same on all replicas.
     fn begin_match(&self, config: ConfigNumber, applied: u64) -> Option<Matched> {
         let mut role = self.role.borrow_mut();
-        let (Role::Member(matched) | Role::Filling(matched)) = &mut *role else { return None };
+        let (Role::Backup(matched) | Role::Backfilling(matched)) = &mut *role else { return None };
         if matched.config != config {
             *matched = Matched { config, end: applied };
         }
@@ -59,7 +59,7 @@ impl Partition {
     }
 
     fn set_matched(&self, new: Matched) {
-        if let Role::Member(matched) | Role::Filling(matched) = &mut *self.role.borrow_mut() {
+        if let Role::Backup(matched) | Role::Backfilling(matched) = &mut *self.role.borrow_mut() {
             *matched = new;
         }
     }
@@ -71,7 +71,7 @@ impl Partition {
         entry: &ReplicateEntry<'_>,
         record: Option<Record>,
         applied: u64,
-        room: &mut dyn FrameTicket,
+        reservation: &mut dyn FrameTicket,
     ) -> Result<u64, ReplicateVerdict> {
         let before = entry.sequence.checked_sub(1).ok_or(ReplicateVerdict::Gap)?;
         if before < applied {
@@ -86,10 +86,10 @@ impl Partition {
         match held {
             Some(held) if held == record.config => return Ok(entry.sequence),
             Some(held) if held > record.config => return Err(ReplicateVerdict::Fenced),
-            Some(_) => self.cut(entry.sequence),
+            Some(_) => self.removed(entry.sequence),
             None => {}
         }
-        self.log_record(entry.record, record, room).map_err(|failure| {
+        self.log_record(entry.record, record, reservation).map_err(|failure| {
             tracing::warn!(partition = self.id.0, %failure, "failed to log a replicated record");
             ReplicateVerdict::Busy
         })?;
@@ -97,10 +97,10 @@ impl Partition {
     }
 
     /// Truncates the tail from `sequence` on, because it conflicts with the primary's log.
-    pub(crate) fn cut(&self, sequence: u64) {
-        let cut = self.tail.borrow_mut().cut(sequence);
-        for answer in cut.into_iter().filter_map(|logged| logged.answer) {
-            let _ = answer.send(Err(super::engine::not_primary(self.id)));
+    pub(crate) fn removed(&self, sequence: u64) {
+        let removed = self.tail.borrow_mut().truncate(sequence);
+        for waiter in removed.into_iter().filter_map(|logged| logged.waiter) {
+            let _ = waiter.send(Err(super::engine::not_primary(self.id)));
         }
     }
 
@@ -109,11 +109,11 @@ impl Partition {
         self: &Rc<Self>,
         bytes: &[u8],
         record: Record,
-        room: &mut dyn FrameTicket,
+        reservation: &mut dyn FrameTicket,
     ) -> Result<(), Failure> {
-        let durable = room.append(self.id, bytes)?;
+        let durable = reservation.append(self.id, bytes)?;
         let Record { config, sequence, mutation, .. } = record;
-        let logged = Logged { record: Rc::new(bytes.to_vec()), config, mutation, answer: None };
+        let logged = TailRecord { record: Rc::new(bytes.to_vec()), config, mutation, waiter: None };
         self.appended(sequence, logged, durable);
         Ok(())
     }
@@ -121,11 +121,11 @@ impl Partition {
     /// Returns the durable sequence that matches the sender of `config`, or `None` if a newer
     /// configuration has superseded it.
     pub(crate) fn acknowledgement(&self, config: ConfigNumber) -> Option<u64> {
-        if config < self.bound_to() && !Mutant::IgnoreConfiguration.is_active() {
+        if config < self.min_config() && !Mutant::IgnoreConfiguration.is_active() {
             return None;
         }
         match &*self.role.borrow() {
-            Role::Member(matched) | Role::Filling(matched) if matched.config == config => {
+            Role::Backup(matched) | Role::Backfilling(matched) if matched.config == config => {
                 let early = Mutant::BackupAcksEarly.is_active();
                 let durable = self.tail.borrow().durable();
                 Some(if early { matched.end } else { matched.end.min(durable) })
@@ -143,8 +143,8 @@ impl Partition {
         &self,
         config: ConfigNumber,
     ) -> Result<ReplicaStatusReply, Failure> {
-        if config < self.bound_to() {
-            let text = format!("partition {} is at configuration {}", self.id, self.bound_to());
+        if config < self.min_config() {
+            let text = format!("partition {} is at configuration {}", self.id, self.min_config());
             return Err(Failure::new(Code::Fenced, text));
         }
         self.promised.set(config);
@@ -152,9 +152,9 @@ impl Partition {
         let point = self.commit_point();
         let tail = self.tail.borrow();
         let unusable = match &*self.role.borrow() {
-            Role::Filling(_) => "the replica is being backfilled",
+            Role::Backfilling(_) => "the replica is being backfilled",
             Role::Absent => "there is no replica",
-            Role::Member(_) | Role::Primary(_) => "",
+            Role::Backup(_) | Role::Primary(_) => "",
         };
         Ok(ReplicaStatusReply {
             applied: tail.applied(),

@@ -24,9 +24,9 @@ use crate::partition::file::{FileChange, FileMutation, FileRecord, FileTable};
 
 use super::journal::{Journal, JournalFuture};
 use super::role::{Phase, Role};
-use super::tail::{Logged, Tail};
+use super::tail::{Tail, TailRecord};
 use crate::partition::mutation::{Mutation, Outcome};
-use crate::partition::record::{Numbers, number_record};
+use crate::partition::record::{RecordNumbers, number_record};
 use crate::partition::replay::Replica;
 use crate::partition::snapshot::encode_snapshot;
 use crate::partition::state::PartitionState;
@@ -44,25 +44,25 @@ pub struct Partition {
     /// The highest configuration promised to a primary. Older ones are rejected.
     pub(crate) promised: Cell<ConfigNumber>,
     /// The commit point reported by other replicas.
-    pub(crate) told: Cell<u64>,
+    pub(crate) reported_commit: Cell<u64>,
     /// Notified on every change to the tail.
     pub(crate) progress: Notify,
     changed: Notify,
-    flow: RefCell<Flow>,
+    pending: RefCell<PendingAppends>,
     outbox: Rc<dyn Outbox>,
-    meter: Rc<Meter>,
+    meter: Rc<MemoryMeter>,
     /// Number of operations in flight on the backing file system that have no log record of their
     /// own.
-    pub(crate) works: Cell<usize>,
+    pub(crate) unlogged_ops: Cell<usize>,
 }
 
 /// Marks an unlogged operation on the backing file system as in flight until it is dropped.
-pub struct Work<'a>(&'a Partition);
+pub struct UnloggedOpGuard<'a>(&'a Partition);
 
-impl Drop for Work<'_> {
+impl Drop for UnloggedOpGuard<'_> {
     fn drop(&mut self) {
-        self.0.works.set(self.0.works.get() - 1);
-        if self.0.works.get() == 0 {
+        self.0.unlogged_ops.set(self.0.unlogged_ops.get() - 1);
+        if self.0.unlogged_ops.get() == 0 {
             self.0.progress.notify_all();
         }
     }
@@ -80,22 +80,23 @@ pub trait Outbox {
 
 /// Memory accounting shared by all replicas of a node.
 #[derive(Default)]
-pub struct Meter {
+pub struct MemoryMeter {
     /// Memory of all tables, in bytes. See invariant 16 (metadata budget).
     memory_bytes: Cell<u64>,
     /// The share of that memory used by inline data.
     pub inline: InlineMeter,
     /// Memory reserved by commits in flight.
-    promised: Cell<Weight>,
+    reserved: Cell<MemoryUsage>,
     /// Wakes the task that frees dead groups and reports releases.
     pub work: Notify,
 }
 
-impl Meter {
+impl MemoryMeter {
     /// Creates an empty meter. Inline groups are packed above `pack_above_bytes`, at least
     /// `groups_min` at a time.
     pub fn new(pack_above_bytes: u64, groups_min: usize) -> Self {
-        let inline = InlineMeter { high: pack_above_bytes, groups_min, ..InlineMeter::default() };
+        let inline =
+            InlineMeter { high_watermark: pack_above_bytes, groups_min, ..InlineMeter::default() };
         Self { inline, ..Self::default() }
     }
 
@@ -105,26 +106,26 @@ impl Meter {
     }
 
     /// Memory in use plus all reservations.
-    pub fn claimed(&self) -> Weight {
-        let promised = self.promised.get();
-        Weight {
-            memory_bytes: self.memory_bytes() + promised.memory_bytes,
-            inline_bytes: self.inline.bytes() + promised.inline_bytes,
+    pub fn claimed(&self) -> MemoryUsage {
+        let reserved = self.reserved.get();
+        MemoryUsage {
+            memory_bytes: self.memory_bytes() + reserved.memory_bytes,
+            inline_bytes: self.inline.bytes() + reserved.inline_bytes,
         }
     }
 
     /// Reserves the memory that a commit will add, so that concurrent commits cannot overrun the
     /// budget together. Drop the reservation once the commit is applied or has failed.
-    pub fn promise(&self, weight: Weight) -> Promise<'_> {
-        let all = self.promised.get();
-        self.promised.set(Weight {
-            memory_bytes: all.memory_bytes + weight.memory_bytes,
-            inline_bytes: all.inline_bytes + weight.inline_bytes,
+    pub fn reserve(&self, usage: MemoryUsage) -> MemoryReservation<'_> {
+        let all = self.reserved.get();
+        self.reserved.set(MemoryUsage {
+            memory_bytes: all.memory_bytes + usage.memory_bytes,
+            inline_bytes: all.inline_bytes + usage.inline_bytes,
         });
-        Promise { meter: self, weight }
+        MemoryReservation { meter: self, usage }
     }
 
-    fn replace(&self, before: Weight, after: Weight) {
+    fn replace(&self, before: MemoryUsage, after: MemoryUsage) {
         self.memory_bytes.set(self.memory_bytes.get() - before.memory_bytes + after.memory_bytes);
         self.inline.replace(before.inline_bytes, after.inline_bytes);
     }
@@ -136,11 +137,11 @@ impl Meter {
 pub struct InlineMeter {
     bytes: Cell<u64>,
     /// The high watermark, in bytes.
-    high: u64,
+    high_watermark: u64,
     /// The minimum number of inline groups in a region that is worth packing.
     pub groups_min: usize,
     /// Notified when usage crosses the high watermark.
-    pub crowded: Notify,
+    pub high_watermark_crossed: Notify,
 }
 
 impl InlineMeter {
@@ -150,28 +151,28 @@ impl InlineMeter {
     }
 
     /// Whether usage is above the high watermark.
-    pub fn is_crowded(&self) -> bool {
-        self.bytes.get() > self.high
+    pub fn is_above_high_watermark(&self) -> bool {
+        self.bytes.get() > self.high_watermark
     }
 
     /// Whether usage is above the low watermark (half of the high one), down to which packing
     /// continues.
-    pub fn is_to_shrink(&self) -> bool {
-        self.bytes.get() > self.high / 2
+    pub fn is_above_low_watermark(&self) -> bool {
+        self.bytes.get() > self.high_watermark / 2
     }
 
     fn replace(&self, before: u64, after: u64) {
-        let was_crowded = self.is_crowded();
+        let was_above = self.is_above_high_watermark();
         self.bytes.set(self.bytes.get() - before + after);
-        if self.is_crowded() && !was_crowded {
-            self.crowded.notify_all();
+        if self.is_above_high_watermark() && !was_above {
+            self.high_watermark_crossed.notify_all();
         }
     }
 }
 
 /// An amount of metadata memory.
 #[derive(Clone, Copy, Default)]
-pub struct Weight {
+pub struct MemoryUsage {
     /// Total bytes.
     pub memory_bytes: u64,
     /// The share used by inline data.
@@ -179,22 +180,22 @@ pub struct Weight {
 }
 
 /// See [`MemoryMeter::reserve`].
-pub struct Promise<'a> {
-    meter: &'a Meter,
-    weight: Weight,
+pub struct MemoryReservation<'a> {
+    meter: &'a MemoryMeter,
+    usage: MemoryUsage,
 }
 
-impl Drop for Promise<'_> {
+impl Drop for MemoryReservation<'_> {
     fn drop(&mut self) {
-        let all = self.meter.promised.get();
-        self.meter.promised.set(Weight {
-            memory_bytes: all.memory_bytes - self.weight.memory_bytes,
-            inline_bytes: all.inline_bytes - self.weight.inline_bytes,
+        let all = self.meter.reserved.get();
+        self.meter.reserved.set(MemoryUsage {
+            memory_bytes: all.memory_bytes - self.usage.memory_bytes,
+            inline_bytes: all.inline_bytes - self.usage.inline_bytes,
         });
     }
 }
 
-impl Weight {
+impl MemoryUsage {
     fn of(state: &PartitionState) -> Self {
         Self { memory_bytes: state.memory_bytes(), inline_bytes: state.pgs.totals().inline_bytes }
     }
@@ -202,7 +203,7 @@ impl Weight {
 
 /// Appends that are not yet durable.
 #[derive(Default)]
-struct Flow {
+struct PendingAppends {
     appends: VecDeque<(u64, ConfigNumber, JournalFuture<()>)>,
     waiting: bool,
     failed: Option<Failure>,
@@ -215,27 +216,27 @@ impl Partition {
         config: ConfigNumber,
         rt: Rt,
         journal: Rc<dyn Journal>,
-        meter: Rc<Meter>,
+        meter: Rc<MemoryMeter>,
         outbox: Rc<dyn Outbox>,
     ) -> Rc<Self> {
         let Replica { state, tail } = replica;
-        meter.replace(Weight::default(), Weight::of(&state));
+        meter.replace(MemoryUsage::default(), MemoryUsage::of(&state));
         Rc::new(Self {
             id: state.id(),
             rt,
             journal,
-            told: Cell::new(tail.applied()),
-            role: RefCell::new(Role::member()),
+            reported_commit: Cell::new(tail.applied()),
+            role: RefCell::new(Role::backup()),
             state: RefCell::new(state),
             tail: RefCell::new(tail),
             config: Cell::new(config),
             promised: Cell::new(ConfigNumber(0)),
             progress: Notify::new(),
             changed: Notify::new(),
-            flow: RefCell::default(),
+            pending: RefCell::default(),
             outbox,
             meter,
-            works: Cell::new(0),
+            unlogged_ops: Cell::new(0),
         })
     }
 
@@ -266,19 +267,19 @@ impl Partition {
     }
 
     /// Whether an unapplied mutation may remove the file's record.
-    pub fn forgets(&self, fid: Fid) -> bool {
+    pub fn has_pending_removal(&self, fid: Fid) -> bool {
         self.tail.borrow().records().any(|logged| match &logged.mutation {
             Mutation::File(FileMutation { fid: of, change }) => {
-                *of == fid && matches!(change, FileChange::Forget | FileChange::DropEnd)
+                *of == fid && matches!(change, FileChange::Evict | FileChange::DropEnd)
             }
             _ => false,
         })
     }
 
     /// Blocks a handover until the returned guard is dropped.
-    pub fn begin_work(&self) -> Work<'_> {
-        self.works.set(self.works.get() + 1);
-        Work(self)
+    pub fn begin_unlogged_op(&self) -> UnloggedOpGuard<'_> {
+        self.unlogged_ops.set(self.unlogged_ops.get() + 1);
+        UnloggedOpGuard(self)
     }
 
     /// Notified after each applied mutation.
@@ -337,8 +338,8 @@ impl Partition {
         class: ServiceClass,
         mutation: Mutation,
     ) -> Result<Outcome, Failure> {
-        let (answer, receiver) = oneshot::channel();
-        self.enter(tenure, class, mutation, Some(answer)).await?;
+        let (waiter, receiver) = oneshot::channel();
+        self.append_mutation(tenure, class, mutation, Some(waiter)).await?;
         receiver.await.unwrap_or_else(|_| Err(stopped()))
     }
 
@@ -353,21 +354,21 @@ impl Partition {
         class: ServiceClass,
         mutation: Mutation,
     ) -> Result<(), Failure> {
-        self.enter(self.tenure(), class, mutation, None).await
+        self.append_mutation(self.tenure(), class, mutation, None).await
     }
 
     /// Reserves log space, then numbers and appends the mutation with no await in between.
-    async fn enter(
+    async fn append_mutation(
         self: &Rc<Self>,
         tenure: Option<u64>,
         class: ServiceClass,
         mutation: Mutation,
-        answer: Option<oneshot::Sender<Result<Outcome, Failure>>>,
+        waiter: Option<oneshot::Sender<Result<Outcome, Failure>>>,
     ) -> Result<(), Failure> {
-        let pace = if answer.is_some() { Pace::AtOnce } else { Pace::WithNext };
+        let pace = if waiter.is_some() { Pace::AtOnce } else { Pace::WithNext };
         let mut record = mutation.encode_unnumbered();
         let ticket = self.journal.admit(self.id, class, record.len()).await?;
-        if let Some(failure) = &self.flow.borrow().failed {
+        if let Some(failure) = &self.pending.borrow().failed {
             return Err(failure.clone());
         }
         if !self.serves() || self.tenure() != tenure {
@@ -376,11 +377,11 @@ impl Partition {
         let sequence = self.tail.borrow().end() + 1;
         let committed = self.tail.borrow().applied();
         let config = self.config.get();
-        let numbers = Numbers { config, sequence, committed };
+        let numbers = RecordNumbers { config, sequence, committed };
         number_record(&mut record, numbers, mutation.table());
         let (durable, record) = (ticket.append(&record, pace)?, Rc::new(record));
-        self.appended(sequence, Logged { record, config, mutation, answer }, durable);
-        self.send_on(pace);
+        self.appended(sequence, TailRecord { record, config, mutation, waiter }, durable);
+        self.wake_replicators(pace);
         Ok(())
     }
 
@@ -388,19 +389,19 @@ impl Partition {
     pub(crate) fn appended(
         self: &Rc<Self>,
         sequence: u64,
-        logged: Logged,
+        logged: TailRecord,
         durable: JournalFuture<()>,
     ) {
-        let mut flow = self.flow.borrow_mut();
-        flow.appends.push_back((sequence, logged.config, durable));
+        let mut pending = self.pending.borrow_mut();
+        pending.appends.push_back((sequence, logged.config, durable));
         self.tail.borrow_mut().push(logged);
-        if !std::mem::replace(&mut flow.waiting, true) {
+        if !std::mem::replace(&mut pending.waiting, true) {
             self.rt.spawn_detached(|| self.clone().wait_for_log());
         }
     }
 
     /// Signals the replicator of every follower that there are records to send.
-    pub(crate) fn send_on(&self, pace: Pace) {
+    pub(crate) fn wake_replicators(&self, pace: Pace) {
         if let Role::Primary(primary) = &*self.role.borrow() {
             primary.followers.keys().for_each(|node| self.outbox.ready(self.id, *node, pace));
         }
@@ -409,16 +410,16 @@ impl Partition {
     async fn wait_for_log(self: Rc<Self>) {
         loop {
             let next = {
-                let mut flow = self.flow.borrow_mut();
-                let next = flow.appends.pop_front();
-                flow.waiting = next.is_some();
+                let mut pending = self.pending.borrow_mut();
+                let next = pending.appends.pop_front();
+                pending.waiting = next.is_some();
                 next
             };
             let Some((sequence, config, durable)) = next else { return };
             if let Err(failure) = durable.await {
                 return self.fail(&failure);
             }
-            self.tail.borrow_mut().note_durable(sequence, config);
+            self.tail.borrow_mut().mark_durable(sequence, config);
             self.advance();
         }
     }
@@ -426,7 +427,7 @@ impl Partition {
     /// The highest sequence that this replica knows to be committed.
     pub(crate) fn commit_point(&self) -> u64 {
         let tail = self.tail.borrow();
-        let known = self.role.borrow().commit_point(self.told.get(), tail.durable());
+        let known = self.role.borrow().commit_point(self.reported_commit.get(), tail.durable());
         known.min(tail.durable()).max(tail.applied())
     }
 
@@ -438,13 +439,13 @@ impl Partition {
             self.apply_next();
         }
         if point > before {
-            self.tell_commit_point();
+            self.announce_commit_point();
         }
         self.progress.notify_all();
     }
 
     /// Schedules a commit point notice to every follower.
-    pub(crate) fn tell_commit_point(&self) {
+    pub(crate) fn announce_commit_point(&self) {
         if let Role::Primary(primary) = &*self.role.borrow() {
             primary.followers.keys().for_each(|node| self.outbox.committed(self.id, *node));
         }
@@ -454,17 +455,17 @@ impl Partition {
         let Some(next) = self.tail.borrow_mut().pop() else { return };
         let (outcome, has_work) = {
             let mut state = self.state.borrow_mut();
-            let before = Weight::of(&state);
+            let before = MemoryUsage::of(&state);
             let outcome = state.apply_numbered(next.config, &next.mutation);
-            self.meter.replace(before, Weight::of(&state));
+            self.meter.replace(before, MemoryUsage::of(&state));
             (outcome, state.pgs.has_work())
         };
         if has_work {
             self.meter.work.notify_all();
         }
-        if let Some(answer) = next.answer {
+        if let Some(waiter) = next.waiter {
             // The submitter may have gone away. The mutation is applied regardless.
-            let _ = answer.send(Ok(outcome));
+            let _ = waiter.send(Ok(outcome));
         }
         self.changed.notify_all();
     }
@@ -472,27 +473,27 @@ impl Partition {
     /// Handles a failed log. This process applies no further record.
     fn fail(&self, failure: &Failure) {
         {
-            let mut flow = self.flow.borrow_mut();
-            flow.failed = Some(failure.clone());
-            flow.waiting = false;
-            flow.appends.clear();
+            let mut pending = self.pending.borrow_mut();
+            pending.failed = Some(failure.clone());
+            pending.waiting = false;
+            pending.appends.clear();
         }
         tracing::error!(partition = self.id.0, %failure, "the commit log failed");
-        for answer in self.tail.borrow_mut().take_answers() {
-            let _ = answer.send(Err(failure.clone()));
+        for waiter in self.tail.borrow_mut().take_waiters() {
+            let _ = waiter.send(Err(failure.clone()));
         }
         self.progress.notify_all();
     }
 
     /// The log's failure, if it has failed.
     pub(crate) fn failure(&self) -> Option<Failure> {
-        self.flow.borrow().failed.clone()
+        self.pending.borrow().failed.clone()
     }
 
     /// Fails all waiters on the tail with `Fenced`: the outcome of their mutations is unknown.
-    pub(crate) fn drop_answers(&self) {
-        for answer in self.tail.borrow_mut().take_answers() {
-            let _ = answer.send(Err(not_primary(self.id)));
+    pub(crate) fn fail_waiters(&self) {
+        for waiter in self.tail.borrow_mut().take_waiters() {
+            let _ = waiter.send(Err(not_primary(self.id)));
         }
     }
 
@@ -543,9 +544,9 @@ impl Partition {
 
     /// Discards the replica's state and releases its memory from the meter.
     pub(crate) fn discard(&self) {
-        self.drop_answers();
+        self.fail_waiters();
         *self.role.borrow_mut() = Role::Absent;
-        self.meter.replace(Weight::of(&self.state.borrow()), Weight::default());
+        self.meter.replace(MemoryUsage::of(&self.state.borrow()), MemoryUsage::default());
         *self.state.borrow_mut() = PartitionState::new(self.id);
         self.progress.notify_all();
     }
@@ -565,7 +566,7 @@ impl Partition {
             "config {} promised {} reported {} applied {} durable {} end {} {:?}",
             self.config.get(),
             self.promised.get(),
-            self.told.get(),
+            self.reported_commit.get(),
             tail.applied(),
             tail.durable(),
             tail.end(),

@@ -84,8 +84,8 @@ impl Ticket for LogTicket {
     ) -> Result<JournalFuture<()>, Failure> {
         let stream = Stream::Partition(self.partition).id();
         let append = self.log.append_at(pace, stream, &mut self.reservation, record);
-        let append = append.map_err(|e| refusal(&e))?;
-        Ok(boxed(|| async move { append.durable.await.map_err(|e| refusal(&e)) }))
+        let append = append.map_err(|e| to_failure(&e))?;
+        Ok(boxed(|| async move { append.durable.await.map_err(|e| to_failure(&e)) }))
     }
 }
 
@@ -102,8 +102,8 @@ impl FrameTicket for LogFrame {
     ) -> Result<JournalFuture<()>, Failure> {
         let stream = Stream::Partition(partition).id();
         let append =
-            self.log.append(stream, &mut self.reservation, record).map_err(|e| refusal(&e))?;
-        Ok(boxed(|| async move { append.durable.await.map_err(|e| refusal(&e)) }))
+            self.log.append(stream, &mut self.reservation, record).map_err(|e| to_failure(&e))?;
+        Ok(boxed(|| async move { append.durable.await.map_err(|e| to_failure(&e)) }))
     }
 }
 
@@ -116,7 +116,8 @@ impl Journal for Log {
     ) -> JournalFuture<Box<dyn Ticket>> {
         let log = self.clone();
         boxed(|| async move {
-            let reservation = log.admit(log_class(class), bytes).await.map_err(|e| refusal(&e))?;
+            let reservation =
+                log.admit(log_class(class), bytes).await.map_err(|e| to_failure(&e))?;
             Ok(Box::new(LogTicket { log, partition, reservation }) as Box<dyn Ticket>)
         })
     }
@@ -129,15 +130,15 @@ impl Journal for Log {
         let log = self.clone();
         boxed(|| async move {
             let admitted = log.admit_all(log_class(class), bytes).await;
-            let reservation = admitted.map_err(|e| refusal(&e))?;
+            let reservation = admitted.map_err(|e| to_failure(&e))?;
             Ok(Box::new(LogFrame { log, reservation }) as Box<dyn FrameTicket>)
         })
     }
 
     fn retire(&self, partition: PartitionId) -> Result<JournalFuture<()>, Failure> {
         let append = Self::retire(self, Stream::Partition(partition).id());
-        let append = append.map_err(|e| refusal(&e))?;
-        Ok(boxed(|| async move { append.durable.await.map_err(|e| refusal(&e)) }))
+        let append = append.map_err(|e| to_failure(&e))?;
+        Ok(boxed(|| async move { append.durable.await.map_err(|e| to_failure(&e)) }))
     }
 
     fn checkpoint(
@@ -146,8 +147,8 @@ impl Journal for Log {
         snapshot: Vec<u8>,
     ) -> Result<JournalFuture<()>, Failure> {
         let stream = Stream::Partition(partition).id();
-        let append = Self::checkpoint(self, stream, snapshot).map_err(|e| refusal(&e))?;
-        Ok(boxed(|| async move { append.durable.await.map_err(|e| refusal(&e)) }))
+        let append = Self::checkpoint(self, stream, snapshot).map_err(|e| to_failure(&e))?;
+        Ok(boxed(|| async move { append.durable.await.map_err(|e| to_failure(&e)) }))
     }
 }
 
@@ -161,7 +162,7 @@ const fn log_class(class: ServiceClass) -> Class {
     }
 }
 
-fn refusal(error: &LogError) -> Failure {
+fn to_failure(error: &LogError) -> Failure {
     let code = match error.kind() {
         LogErrorKind::Caller => Code::Invalid,
         _ => Code::Busy,

@@ -16,7 +16,7 @@ use crate::partition::session::{SessionChange, SessionMutation};
 use crate::process_id::ProcessId;
 
 /// An outgoing entry of a `Replicate` frame.
-pub(crate) struct Sending {
+pub(crate) struct OutgoingEntry {
     pub committed: u64,
     pub sequence: u64,
     pub previous: ConfigNumber,
@@ -26,11 +26,11 @@ pub(crate) struct Sending {
 
 /// How a gap reported by a follower is resolved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lack {
+pub(crate) enum GapResolution {
     /// The missing records will be resent.
-    SentAgain,
+    Resend,
     /// The missing records are no longer retained.
-    Forgotten,
+    NotRetained,
 }
 
 impl Partition {
@@ -38,10 +38,10 @@ impl Partition {
     /// the tail fail with an unknown outcome.
     pub(crate) fn set_role(&self, role: Role) {
         let point = self.commit_point();
-        self.told.set(point);
+        self.reported_commit.set(point);
         if role.phase().is_none() {
-            self.drop_answers();
-            self.tail.borrow_mut().keep_nothing();
+            self.fail_waiters();
+            self.tail.borrow_mut().stop_retaining();
         }
         *self.role.borrow_mut() = role;
         self.advance();
@@ -49,10 +49,10 @@ impl Partition {
 
     /// Begins a tenure. Nothing is served or newly committed until the takeover completes.
     pub(crate) fn begin_tenure(&self, since: u64) {
-        self.drop_answers();
-        self.tail.borrow_mut().keep_nothing();
+        self.fail_waiters();
+        self.tail.borrow_mut().stop_retaining();
         let (followers, snapshots) = (BTreeMap::new(), BTreeMap::new());
-        let phase = Phase::Asking;
+        let phase = Phase::Querying;
         self.set_role(Role::Primary(Primary { since, phase, followers, snapshots }));
     }
 
@@ -109,14 +109,14 @@ impl Partition {
                 self.set_phase(Phase::Serving);
                 return true;
             }
-            if all_applied && !self.state().has_intents() && self.works.get() == 0 {
-                if self.state().sessions.makers().all(|maker| maker != process) {
+            if all_applied && !self.state().has_intents() && self.unlogged_ops.get() == 0 {
+                if self.state().sessions.creators().all(|creator| creator != process) {
                     self.set_phase(Phase::HandingOver);
                     return true;
                 }
                 // End the blanket create intent. This process keeps running, so its successor could
                 // never fence it.
-                let change = SessionChange::StandingEnd { process };
+                let change = SessionChange::BlanketCreateEnd { process };
                 let end = SessionMutation { session: SessionId(0), change };
                 if self.submit(ServiceClass::Client, Mutation::Session(end)).await.is_err() {
                     return false;
@@ -129,37 +129,37 @@ impl Partition {
 
     /// Updates the followers for a new configuration. Commits now wait for promoted backfill
     /// targets. New targets are added when their snapshot is installed.
-    pub(crate) fn set_members(&self, members: &BTreeSet<NodeId>, filling: &BTreeSet<NodeId>) {
+    pub(crate) fn set_followers(&self, backups: &BTreeSet<NodeId>, targets: &BTreeSet<NodeId>) {
         let applied = self.tail.borrow().applied();
         self.with_primary(|primary| {
             // A backup that is now a backfill target went down in between, so it starts over.
             primary.followers.retain(|node, follower| {
-                members.contains(node) || follower.filling && filling.contains(node)
+                backups.contains(node) || follower.backfilling && targets.contains(node)
             });
-            for node in members {
+            for node in backups {
                 let known = primary.followers.get(node).map_or(0, |follower| follower.acked);
-                let mut follower = Follower::member(known);
+                let mut follower = Follower::backup(known);
                 follower.next = follower.next.max(applied + 1);
                 primary.followers.insert(*node, follower);
             }
             // A promotion requested under the previous configuration is stale.
-            for follower in primary.followers.values_mut().filter(|f| f.filling) {
-                *follower = Follower::filled(follower.acked);
+            for follower in primary.followers.values_mut().filter(|f| f.backfilling) {
+                *follower = Follower::backfill_target(follower.acked);
             }
         });
-        self.forget_kept();
+        self.trim_retained();
         self.advance();
-        self.send_on(Pace::AtOnce);
-        self.tell_commit_point();
+        self.wake_replicators(Pace::AtOnce);
+        self.announce_commit_point();
     }
 
     /// Returns unsent entries for `node`, up to about `budget` bytes, and marks them as sent.
-    pub(crate) fn take_entries(&self, node: NodeId, budget: &mut usize) -> Vec<Sending> {
+    pub(crate) fn take_entries(&self, node: NodeId, budget: &mut usize) -> Vec<OutgoingEntry> {
         let committed = self.commit_point();
         let tail = self.tail.borrow();
         let taken = self.with_primary(|primary| {
             let mut entries = Vec::new();
-            if primary.phase == Phase::Asking {
+            if primary.phase == Phase::Querying {
                 return entries;
             }
             let Some(follower) = primary.followers.get_mut(&node) else { return entries };
@@ -168,7 +168,7 @@ impl Partition {
                 let Some((record, previous)) = known else { break };
                 *budget = budget.saturating_sub(record.len());
                 let sequence = follower.next;
-                entries.push(Sending { committed, sequence, previous, record: Some(record) });
+                entries.push(OutgoingEntry { committed, sequence, previous, record: Some(record) });
                 follower.next += 1;
             }
             entries
@@ -178,13 +178,13 @@ impl Partition {
 
     /// Returns an entry that carries only the commit point, positioned after the last record sent
     /// to `node`.
-    pub(crate) fn commit_entry(&self, node: NodeId) -> Option<Sending> {
+    pub(crate) fn commit_entry(&self, node: NodeId) -> Option<OutgoingEntry> {
         let committed = self.commit_point();
         let tail = self.tail.borrow();
         self.with_primary(|primary| {
             let follower = primary.followers.get(&node)?;
             let previous = tail.config_at(follower.next - 1)?;
-            Some(Sending { committed, sequence: follower.next, previous, record: None })
+            Some(OutgoingEntry { committed, sequence: follower.next, previous, record: None })
         })?
     }
 
@@ -193,80 +193,89 @@ impl Partition {
         let end = self.tail.borrow().end();
         let ready = self.with_primary(|primary| {
             let follower = primary.followers.get(&node);
-            primary.phase != Phase::Asking && follower.is_some_and(|f| f.next <= end)
+            primary.phase != Phase::Querying && follower.is_some_and(|f| f.next <= end)
         });
         ready.unwrap_or(false)
     }
 
     /// Handles an acknowledgement under `config` that `node` has logged all records up to
     /// `matched`.
-    pub(crate) fn acknowledged(&self, node: NodeId, config: ConfigNumber, matched: u64) {
+    pub(crate) fn handle_ack(&self, node: NodeId, config: ConfigNumber, matched: u64) {
         if config != self.config.get() {
             return;
         }
         self.with_primary(|primary| {
             if let Some(follower) = primary.followers.get_mut(&node) {
-                follower.answered = true;
+                follower.acked_in_config = true;
                 follower.acked = follower.acked.max(matched);
                 follower.next = follower.next.max(follower.acked + 1);
             }
         });
-        self.forget_kept();
+        self.trim_retained();
         self.advance();
     }
 
     /// Handles a report that `node` lacks the records after `matched`.
-    pub(crate) fn lacks(&self, node: NodeId, config: ConfigNumber, matched: u64) -> Lack {
+    pub(crate) fn handle_gap(
+        &self,
+        node: NodeId,
+        config: ConfigNumber,
+        matched: u64,
+    ) -> GapResolution {
         if config != self.config.get() {
-            return Lack::SentAgain;
+            return GapResolution::Resend;
         }
         let known =
             self.tail.borrow().record(matched + 1).is_some() || matched >= self.tail.borrow().end();
         self.with_primary(|primary| {
-            let Some(follower) = primary.followers.get_mut(&node) else { return Lack::SentAgain };
+            let Some(follower) = primary.followers.get_mut(&node) else {
+                return GapResolution::Resend;
+            };
             if matched < follower.acked {
                 // The reply was reordered. Real data loss is detected by `verify_backup`.
                 follower.next = follower.acked + 1;
-                return Lack::SentAgain;
+                return GapResolution::Resend;
             }
             if !known {
-                return Lack::Forgotten;
+                return GapResolution::NotRetained;
             }
             follower.next = matched + 1;
-            Lack::SentAgain
+            GapResolution::Resend
         })
-        .unwrap_or(Lack::SentAgain)
+        .unwrap_or(GapResolution::Resend)
     }
 
     /// Resends the unacknowledged records that are still held. A newly backfilled node may have
     /// acknowledged nothing in this tenure; it reports a gap if it needs older records.
-    pub(crate) fn send_again(&self, node: NodeId) {
+    pub(crate) fn resend(&self, node: NodeId) {
         let first = self.tail.borrow().first();
         self.with_primary(|primary| {
             if let Some(follower) = primary.followers.get_mut(&node) {
                 follower.next = first.max(follower.acked + 1);
             }
         });
-        self.send_on(Pace::AtOnce);
+        self.wake_replicators(Pace::AtOnce);
     }
 
     /// Drops the retained records that every backfill target already has.
-    pub(crate) fn forget_kept(&self) {
+    pub(crate) fn trim_retained(&self) {
         let needed = self.with_primary(|primary| {
-            let joined = primary.followers.values().filter(|f| f.filling).map(|f| f.acked);
+            let joined = primary.followers.values().filter(|f| f.backfilling).map(|f| f.acked);
             joined.chain(primary.snapshots.values().copied()).min()
         });
         match needed.flatten() {
-            Some(end) => self.tail.borrow_mut().forget(end),
-            None => self.tail.borrow_mut().keep_nothing(),
+            Some(end) => self.tail.borrow_mut().trim_retained(end),
+            None => self.tail.borrow_mut().stop_retaining(),
         }
     }
 
     /// Restarts the lagging backfills if the retained records exceed the limit.
-    pub(crate) fn drop_slow_fillings(&self, kept_bytes_max: usize) {
-        if self.tail.borrow().kept_bytes() > kept_bytes_max {
-            self.with_primary(|primary| primary.followers.retain(|_, f| !f.filling || f.counts));
-            self.forget_kept();
+    pub(crate) fn drop_slow_backfills(&self, retained_bytes_max: usize) {
+        if self.tail.borrow().retained_bytes() > retained_bytes_max {
+            self.with_primary(|primary| {
+                primary.followers.retain(|_, f| !f.backfilling || f.required)
+            });
+            self.trim_retained();
         }
     }
 }

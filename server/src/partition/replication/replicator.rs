@@ -15,7 +15,7 @@ use bb_runtime::Rt;
 use bb_runtime::sync::Notify;
 use bb_transport::Outgoing;
 
-use super::primary::{Lack, Sending};
+use super::primary::{GapResolution, OutgoingEntry};
 use crate::partition::host::PartitionHost;
 
 /// Approximate maximum bytes of records per frame.
@@ -25,10 +25,10 @@ const FRAMES_MAX: u32 = 4;
 /// Deadline of one frame.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// Initial and maximum backoff after a failed frame.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// How long a commit point update waits to be piggybacked on a record.
-const NOTICE: Duration = Duration::from_millis(50);
+const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(50);
 /// How long an unawaited record waits to be batched with others.
 const LINGER: Duration = Duration::from_millis(5);
 
@@ -46,15 +46,15 @@ pub(crate) struct Replicator {
     wake: Notify,
     /// Notified when there is a commit point to send.
     noticed: Notify,
-    under_way: Cell<u32>,
-    pause: Cell<Duration>,
-    ended: Cell<bool>,
+    in_flight: Cell<u32>,
+    backoff: Cell<Duration>,
+    stopped: Cell<bool>,
 }
 
 /// An encoded frame and the partitions in it.
 struct Frame {
     body: Vec<u8>,
-    parts: Vec<PartitionId>,
+    partitions: Vec<PartitionId>,
 }
 
 impl Replicator {
@@ -69,9 +69,9 @@ impl Replicator {
             notices: RefCell::default(),
             wake: Notify::new(),
             noticed: Notify::new(),
-            under_way: Cell::new(0),
-            pause: Cell::new(Duration::ZERO),
-            ended: Cell::new(false),
+            in_flight: Cell::new(0),
+            backoff: Cell::new(Duration::ZERO),
+            stopped: Cell::new(false),
         });
         let (this, weak) = (replicator.clone(), Rc::downgrade(host));
         host.env.rt.spawn(async move { this.run(weak).await });
@@ -103,32 +103,32 @@ impl Replicator {
     }
 
     /// Marks a partition's commit point as changed.
-    pub(crate) fn note(&self, partition: PartitionId) {
+    pub(crate) fn mark_committed(&self, partition: PartitionId) {
         if self.notices.borrow_mut().insert(partition) {
             self.noticed.notify_all();
         }
     }
 
     /// Stops the replicator.
-    pub(crate) fn end(&self) {
-        self.ended.set(true);
+    pub(crate) fn stop(&self) {
+        self.stopped.set(true);
         self.wake.notify_all();
         self.noticed.notify_all();
     }
 
     async fn run(self: Rc<Self>, host: Weak<PartitionHost>) {
-        while !self.ended.get() {
+        while !self.stopped.get() {
             let woken = self.wake.notified();
             let Some(strong) = host.upgrade() else { return };
             let rt = strong.env.rt.clone();
-            let may_send = || self.under_way.get() < FRAMES_MAX && self.pause.get().is_zero();
+            let may_send = || self.in_flight.get() < FRAMES_MAX && self.backoff.get().is_zero();
             if may_send() && !self.ready.borrow().is_empty() {
                 // Yield, so that records submitted in the same burst share a frame.
-                rt.pause().await;
+                rt.until_idle().await;
             }
-            let frame = if may_send() { self.fill(&strong) } else { None };
+            let frame = if may_send() { self.build_frame(&strong) } else { None };
             if let Some(frame) = frame {
-                self.under_way.set(self.under_way.get() + 1);
+                self.in_flight.set(self.in_flight.get() + 1);
                 let this = self.clone();
                 rt.spawn_detached(|| async move { this.send(&strong, frame).await });
                 continue;
@@ -140,36 +140,36 @@ impl Replicator {
 
     /// Sends the commit points that no record has carried in time.
     async fn run_notices(self: Rc<Self>, host: Weak<PartitionHost>) {
-        while !self.ended.get() {
+        while !self.stopped.get() {
             let noticed = self.noticed.notified();
             if self.notices.borrow().is_empty() {
                 noticed.await;
                 continue;
             }
             let Some(rt) = host.upgrade().map(|host| host.env.rt.clone()) else { return };
-            rt.sleep(NOTICE).await;
+            rt.sleep(COMMIT_NOTICE_DELAY).await;
             let Some(strong) = host.upgrade() else { return };
             let moved = std::mem::take(&mut *self.notices.borrow_mut());
-            let mut frame = Frame { body: Vec::new(), parts: Vec::new() };
+            let mut frame = Frame { body: Vec::new(), partitions: Vec::new() };
             let mut body = Writer::default();
             for id in moved {
                 let Some(partition) = strong.replica(id) else { continue };
                 if let Some(entry) = partition.commit_entry(self.node) {
                     put(&mut body, id, partition.config(), &entry);
-                    frame.parts.push(id);
+                    frame.partitions.push(id);
                 }
             }
             frame.body = body.finish();
-            if !frame.parts.is_empty() {
-                self.under_way.set(self.under_way.get() + 1);
+            if !frame.partitions.is_empty() {
+                self.in_flight.set(self.in_flight.get() + 1);
                 self.clone().send(&strong, frame).await;
             }
         }
     }
 
-    fn fill(&self, host: &PartitionHost) -> Option<Frame> {
+    fn build_frame(&self, host: &PartitionHost) -> Option<Frame> {
         let mut budget = FRAME_BYTES;
-        let mut parts = Vec::new();
+        let mut partitions = Vec::new();
         if !self.ready.borrow().is_empty() {
             self.ready.borrow_mut().append(&mut self.unawaited.borrow_mut());
         }
@@ -183,14 +183,14 @@ impl Replicator {
             }
             self.notices.borrow_mut().remove(&id);
             budget = budget.saturating_sub(entries.len() * REPLICATE_ENTRY_BYTES);
-            bytes += entries.iter().map(Sending::bytes).sum::<usize>();
+            bytes += entries.iter().map(OutgoingEntry::bytes).sum::<usize>();
             all.push((id, partition.config(), entries));
-            parts.push(id);
+            partitions.push(id);
             if partition.has_entries(self.node) {
                 self.ready.borrow_mut().insert(id);
             }
         }
-        if parts.is_empty() {
+        if partitions.is_empty() {
             return None;
         }
         // Allocate once: a frame is up to 256 KiB, and growing it would copy.
@@ -198,44 +198,44 @@ impl Replicator {
         for (id, config, entries) in all {
             entries.iter().for_each(|entry| put(&mut body, id, config, entry));
         }
-        Some(Frame { body: body.finish(), parts })
+        Some(Frame { body: body.finish(), partitions })
     }
 
     async fn send(self: Rc<Self>, host: &Rc<PartitionHost>, frame: Frame) {
-        let answer = self.call(host, frame.body).await;
-        self.under_way.set(self.under_way.get() - 1);
-        let pause = match answer {
-            Ok(reply) => self.take_acks(host, &reply.acks),
+        let response = self.call(host, frame.body).await;
+        self.in_flight.set(self.in_flight.get() - 1);
+        let backoff = match response {
+            Ok(reply) => self.handle_acks(host, &reply.acks),
             Err(why) => {
                 tracing::debug!(node = self.node.0, why, "replication frame failed; will resend");
-                frame.parts.iter().for_each(|id| self.send_again(host, *id));
+                frame.partitions.iter().for_each(|id| self.resend(host, *id));
                 true
             }
         };
-        if pause {
-            self.rest(host).await;
+        if backoff {
+            self.back_off(host).await;
         } else {
-            self.pause.set(Duration::ZERO);
+            self.backoff.set(Duration::ZERO);
         }
         self.wake.notify_all();
     }
 
     /// Schedules the unacknowledged records and the commit point to be resent.
-    fn send_again(&self, host: &PartitionHost, id: PartitionId) {
+    fn resend(&self, host: &PartitionHost, id: PartitionId) {
         if let Some(partition) = host.replica(id) {
-            partition.send_again(self.node);
+            partition.resend(self.node);
             self.ready.borrow_mut().insert(id);
-            self.note(id);
+            self.mark_committed(id);
         }
     }
 
-    async fn rest(&self, host: &PartitionHost) {
-        let pause = (self.pause.get() * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        self.pause.set(pause);
-        host.env.rt.sleep(pause).await;
+    async fn back_off(&self, host: &PartitionHost) {
+        let backoff = (self.backoff.get() * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        self.backoff.set(backoff);
+        host.env.rt.sleep(backoff).await;
         // Another frame may have set a longer backoff, and will clear it itself.
-        if self.pause.get() == pause {
-            self.pause.set(Duration::ZERO);
+        if self.backoff.get() == backoff {
+            self.backoff.set(Duration::ZERO);
         }
     }
 
@@ -244,14 +244,14 @@ impl Replicator {
             host.env.shared.address_of(self.node).ok_or("the node is not in the cluster map")?;
         let request = Outgoing::new(Kind::Replicate, ServiceClass::Replication, DEADLINE, body);
         match host.env.caller.call(&address, request).await {
-            Ok(answer) => decode(&answer.body).map_err(|failure| failure.to_string()),
+            Ok(response) => decode(&response.body).map_err(|failure| failure.to_string()),
             Err(error) => Err(error.to_string()),
         }
     }
 
     /// Handles a frame's acknowledgements. Returns true if the sender should back off.
-    fn take_acks(&self, host: &Rc<PartitionHost>, acks: &[ReplicateAck]) -> bool {
-        let mut pause = false;
+    fn handle_acks(&self, host: &Rc<PartitionHost>, acks: &[ReplicateAck]) -> bool {
+        let mut backoff = false;
         for ack in acks {
             let id = PartitionId(ack.partition);
             let Some(partition) = host.replica(id) else { continue };
@@ -262,36 +262,37 @@ impl Replicator {
             }
             match ack.verdict() {
                 ReplicateVerdict::Logged => {
-                    partition.acknowledged(self.node, config, ack.matched);
-                    host.follower_moved(&partition, self.node);
+                    partition.handle_ack(self.node, config, ack.matched);
+                    host.check_caught_up(&partition, self.node);
                 }
-                ReplicateVerdict::Gap => match partition.lacks(self.node, config, ack.matched) {
-                    Lack::SentAgain => {
+                ReplicateVerdict::Gap => match partition.handle_gap(self.node, config, ack.matched)
+                {
+                    GapResolution::Resend => {
                         self.mark(id);
-                        self.note(id);
+                        self.mark_committed(id);
                     }
-                    Lack::Forgotten => host.fill_again(&partition, self.node),
+                    GapResolution::NotRetained => host.restart_backfill(&partition, self.node),
                 },
-                ReplicateVerdict::Absent => host.fill_again(&partition, self.node),
-                ReplicateVerdict::Fenced => host.council().refresh_map(None),
+                ReplicateVerdict::Absent => host.restart_backfill(&partition, self.node),
+                ReplicateVerdict::Fenced => host.membership().refresh_map(None),
                 ReplicateVerdict::Behind | ReplicateVerdict::Busy => {
-                    self.send_again(host, id);
-                    pause = true;
+                    self.resend(host, id);
+                    backoff = true;
                 }
             }
         }
-        pause
+        backoff
     }
 }
 
-impl Sending {
+impl OutgoingEntry {
     /// The entry's encoded size.
     fn bytes(&self) -> usize {
         REPLICATE_ENTRY_BYTES + self.record.as_ref().map_or(0, |record| record.len())
     }
 }
 
-fn put(body: &mut Writer, partition: PartitionId, config: ConfigNumber, entry: &Sending) {
+fn put(body: &mut Writer, partition: PartitionId, config: ConfigNumber, entry: &OutgoingEntry) {
     put_replicate(
         body,
         &ReplicateEntry {

@@ -9,9 +9,9 @@ use bb_proto::{ConfigNumber, NodeId};
 #[derive(Debug)]
 pub(crate) enum Role {
     /// A backup, which follows the primary.
-    Member(Matched),
+    Backup(Matched),
     /// A backfill target. It receives all records, but is not yet a replica in the map.
-    Filling(Matched),
+    Backfilling(Matched),
     /// The primary, which numbers mutations.
     Primary(Primary),
     /// The replica is discarded or not trusted.
@@ -31,9 +31,9 @@ pub(crate) struct Matched {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
     /// Querying the replicas' logs. Nothing is served or newly committed.
-    Asking,
+    Querying,
     /// Replicating the chosen tail to all replicas.
-    Spreading,
+    ReplicatingTail,
     /// Serving requests.
     Serving,
     /// Preparing a handover: new requests are rejected while operations in flight finish.
@@ -61,33 +61,40 @@ pub(crate) struct Follower {
     /// The follower has logged all records up to this sequence.
     pub acked: u64,
     /// Commits wait for this follower.
-    pub counts: bool,
+    pub required: bool,
     /// The follower is a backfill target.
-    pub filling: bool,
+    pub backfilling: bool,
     /// The follower has acknowledged under this configuration, so it was not removed and re-added
     /// unnoticed.
-    pub answered: bool,
+    pub acked_in_config: bool,
     /// The sequence that a backfill target must reach before its promotion is requested.
     pub target: Option<u64>,
 }
 
 impl Follower {
     /// A backup that has all records up to `acked`.
-    pub const fn member(acked: u64) -> Self {
+    pub const fn backup(acked: u64) -> Self {
         let next = acked + 1;
-        Self { next, acked, counts: true, filling: false, answered: false, target: None }
+        Self {
+            next,
+            acked,
+            required: true,
+            backfilling: false,
+            acked_in_config: false,
+            target: None,
+        }
     }
 
     /// A backfill target that has all records up to `acked`.
-    pub const fn filled(acked: u64) -> Self {
-        Self { counts: false, filling: true, ..Self::member(acked) }
+    pub const fn backfill_target(acked: u64) -> Self {
+        Self { required: false, backfilling: true, ..Self::backup(acked) }
     }
 }
 
 impl Role {
     /// A backup that has matched no record yet.
-    pub fn member() -> Self {
-        Self::Member(Matched::default())
+    pub fn backup() -> Self {
+        Self::Backup(Matched::default())
     }
 
     /// The phase of a primary.
@@ -100,17 +107,17 @@ impl Role {
 
     /// Returns the commit point, given the locally `durable` sequence and the commit point
     /// `reported` by other replicas.
-    pub fn commit_point(&self, told: u64, durable: u64) -> u64 {
+    pub fn commit_point(&self, reported: u64, durable: u64) -> u64 {
         match self {
-            Self::Member(matched) | Self::Filling(matched) => told.min(matched.end),
-            Self::Primary(primary) if primary.phase == Phase::Asking => told,
+            Self::Backup(matched) | Self::Backfilling(matched) => reported.min(matched.end),
+            Self::Primary(primary) if primary.phase == Phase::Querying => reported,
             Self::Primary(primary) => {
                 if Mutant::AckWithoutBackup.is_active() {
-                    return durable.max(told);
+                    return durable.max(reported);
                 }
-                let needed = primary.followers.values().filter(|follower| follower.counts);
+                let needed = primary.followers.values().filter(|follower| follower.required);
                 let acked = needed.map(|follower| follower.acked).min().unwrap_or(u64::MAX);
-                durable.min(acked).max(told)
+                durable.min(acked).max(reported)
             }
             Self::Absent => 0,
         }

@@ -13,18 +13,18 @@ use crate::partition::host::PartitionHost;
 
 /// All replicators of a node.
 #[derive(Default)]
-pub(crate) struct Senders {
+pub(crate) struct Replicators {
     host: RefCell<Weak<PartitionHost>>,
     replicators: RefCell<BTreeMap<NodeId, Rc<Replicator>>>,
 }
 
-impl Senders {
+impl Replicators {
     /// Sets the host whose records are sent.
-    pub(crate) fn belong_to(&self, host: &Rc<PartitionHost>) {
+    pub(crate) fn set_host(&self, host: &Rc<PartitionHost>) {
         *self.host.borrow_mut() = Rc::downgrade(host);
     }
 
-    fn to(&self, node: NodeId) -> Option<Rc<Replicator>> {
+    fn get_or_start(&self, node: NodeId) -> Option<Rc<Replicator>> {
         if let Some(known) = self.replicators.borrow().get(&node) {
             return Some(known.clone());
         }
@@ -36,26 +36,26 @@ impl Senders {
 
     /// Signals that `partition` has records for `node`.
     pub(crate) fn ready_for(&self, partition: PartitionId, node: NodeId) {
-        if let Some(replicator) = self.to(node) {
+        if let Some(replicator) = self.get_or_start(node) {
             replicator.mark(partition);
         }
     }
 
     /// Stops the replicators of all nodes that `wanted` rejects.
-    pub(crate) fn keep(&self, wanted: impl Fn(NodeId) -> bool) {
+    pub(crate) fn retain(&self, wanted: impl Fn(NodeId) -> bool) {
         self.replicators.borrow_mut().retain(|node, replicator| {
             let wanted = wanted(*node);
             if !wanted {
-                replicator.end();
+                replicator.stop();
             }
             wanted
         });
     }
 }
 
-impl Outbox for Senders {
+impl Outbox for Replicators {
     fn ready(&self, partition: PartitionId, node: NodeId, pace: Pace) {
-        if let Some(replicator) = self.to(node) {
+        if let Some(replicator) = self.get_or_start(node) {
             match pace {
                 Pace::AtOnce => replicator.mark(partition),
                 Pace::WithNext => replicator.mark_unawaited(partition),
@@ -64,30 +64,30 @@ impl Outbox for Senders {
     }
 
     fn committed(&self, partition: PartitionId, node: NodeId) {
-        if let Some(replicator) = self.to(node) {
-            replicator.note(partition);
+        if let Some(replicator) = self.get_or_start(node) {
+            replicator.mark_committed(partition);
         }
     }
 }
 
 /// The calls from replicas to the membership service.
-pub trait Council {
+pub trait MembershipHooks {
     /// Reports that a node's log has lost acknowledged records. See invariant 12 (log corruption).
-    fn damaged(&self, node: NodeId, why: &str);
+    fn report_corrupt_log(&self, node: NodeId, why: &str);
 
     /// Requests the promotion of a backfill target that has caught up, and for which commits
     /// already wait. The caller repeats this until the partition's configuration changes.
-    fn filled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId);
+    fn backfilled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId);
 
     /// Requests a newer map, from `from` or from the leader.
     fn refresh_map(&self, from: Option<NodeId>);
 }
 
 /// Ignores all calls. It is used until a membership service is attached.
-pub struct NoCouncil;
+pub struct NoMembership;
 
-impl Council for NoCouncil {
-    fn damaged(&self, _: NodeId, _: &str) {}
-    fn filled(&self, _: PartitionId, _: ConfigNumber, _: NodeId) {}
+impl MembershipHooks for NoMembership {
+    fn report_corrupt_log(&self, _: NodeId, _: &str) {}
+    fn backfilled(&self, _: PartitionId, _: ConfigNumber, _: NodeId) {}
     fn refresh_map(&self, _: Option<NodeId>) {}
 }

@@ -22,7 +22,7 @@ use crate::partition::record::Record;
 const FETCH_BYTES: usize = 512 << 10;
 
 /// The result of one partition's entries in a frame.
-struct Taken {
+struct EntryResult {
     verdict: ReplicateVerdict,
     config: ConfigNumber,
     end: u64,
@@ -36,11 +36,11 @@ impl PartitionHost {
     pub async fn handle_replica(self: Rc<Self>, request: Incoming) -> Result<Response, Failure> {
         check_server(&request.peer)?;
         let body = request.body.as_slice();
-        let answer = match request.header.kind {
-            Kind::Replicate => encode(&self.take_frame(body).await?),
+        let reply = match request.header.kind {
+            Kind::Replicate => encode(&self.handle_frame(body).await?),
             Kind::ReplicaStatus => encode(&self.replica_status(decode(body)?).await?),
             Kind::FetchTail => encode(&self.fetch_tail(decode(body)?)?),
-            Kind::InstallSnapshot => encode(&self.install_piece(decode(body)?).await?),
+            Kind::InstallSnapshot => encode(&self.handle_snapshot_chunk(decode(body)?).await?),
             kind => {
                 return Err(Failure::new(
                     Code::Unsupported,
@@ -48,10 +48,10 @@ impl PartitionHost {
                 ));
             }
         };
-        Ok(Response::body(answer))
+        Ok(Response::body(reply))
     }
 
-    async fn take_frame(self: &Rc<Self>, body: &[u8]) -> Result<ReplicateReply, Failure> {
+    async fn handle_frame(self: &Rc<Self>, body: &[u8]) -> Result<ReplicateReply, Failure> {
         let invalid =
             |error: &dyn std::fmt::Display| Failure::new(Code::Invalid, error.to_string());
         let entries = take_replicate(body).map_err(|error| invalid(&error))?;
@@ -71,44 +71,45 @@ impl PartitionHost {
         let map = self.env.shared.map();
         if entries.iter().any(|entry| entry.config > map.config(entry.partition)) {
             // The sender has a newer map. It resends the entries that are rejected meanwhile.
-            self.council().refresh_map(None);
+            self.membership().refresh_map(None);
         }
         let sizes = entries.iter().map(|entry| entry.record.len()).filter(|len| *len > 0).collect();
-        let mut room = self.journal.admit_frame(ServiceClass::Replication, sizes).await?;
-        let mut taken: BTreeMap<PartitionId, Taken> = BTreeMap::new();
+        let mut reservation = self.journal.admit_frame(ServiceClass::Replication, sizes).await?;
+        let mut results: BTreeMap<PartitionId, EntryResult> = BTreeMap::new();
         for (entry, record) in entries.iter().zip(records) {
             // After a rejected entry, skip the partition's remaining entries.
-            if taken.get(&entry.partition).is_some_and(|t| t.verdict != ReplicateVerdict::Logged) {
+            if results.get(&entry.partition).is_some_and(|t| t.verdict != ReplicateVerdict::Logged)
+            {
                 continue;
             }
-            taken.insert(entry.partition, self.take_one(entry, record, &mut *room));
+            results.insert(entry.partition, self.dispatch_entry(entry, record, &mut *reservation));
         }
-        drop(room);
-        self.acknowledge(taken).await
+        drop(reservation);
+        self.acknowledge(results).await
     }
 
-    fn take_one(
+    fn dispatch_entry(
         &self,
         entry: &ReplicateEntry<'_>,
         record: Option<Record>,
-        room: &mut dyn super::journal::FrameTicket,
-    ) -> Taken {
+        reservation: &mut dyn super::journal::FrameTicket,
+    ) -> EntryResult {
         let config = entry.config;
         let Some(partition) = self.replica(entry.partition) else {
-            return Taken { verdict: ReplicateVerdict::Absent, config, end: 0 };
+            return EntryResult { verdict: ReplicateVerdict::Absent, config, end: 0 };
         };
-        let verdict = partition.take_entry(entry, record, room);
-        Taken { verdict, config, end: partition.tail.borrow().end() }
+        let verdict = partition.handle_entry(entry, record, reservation);
+        EntryResult { verdict, config, end: partition.tail.borrow().end() }
     }
 
     /// Waits until the records are durable, then builds the acknowledgements. A configuration older
     /// than one promised meanwhile gets none.
     async fn acknowledge(
         &self,
-        taken: BTreeMap<PartitionId, Taken>,
+        results: BTreeMap<PartitionId, EntryResult>,
     ) -> Result<ReplicateReply, Failure> {
-        let mut acks = Vec::with_capacity(taken.len());
-        for (id, taken) in taken {
+        let mut acks = Vec::with_capacity(results.len());
+        for (id, results) in results {
             let ack = |verdict: ReplicateVerdict, matched, config: ConfigNumber| ReplicateAck {
                 partition: id.0,
                 verdict: verdict.into(),
@@ -116,30 +117,30 @@ impl PartitionHost {
                 config: config.0,
             };
             let Some(partition) = self.replica(id) else {
-                acks.push(ack(ReplicateVerdict::Absent, 0, taken.config));
+                acks.push(ack(ReplicateVerdict::Absent, 0, results.config));
                 continue;
             };
-            if taken.verdict == ReplicateVerdict::Logged && !Mutant::BackupAcksEarly.is_active() {
-                partition.durable_through(taken.end).await?;
+            if results.verdict == ReplicateVerdict::Logged && !Mutant::BackupAcksEarly.is_active() {
+                partition.durable_through(results.end).await?;
             }
-            acks.push(match (taken.verdict, partition.acknowledgement(taken.config)) {
+            acks.push(match (results.verdict, partition.acknowledgement(results.config)) {
                 (ReplicateVerdict::Fenced, _) | (ReplicateVerdict::Logged, None) => {
-                    ack(ReplicateVerdict::Fenced, 0, partition.bound_to())
+                    ack(ReplicateVerdict::Fenced, 0, partition.min_config())
                 }
                 (ReplicateVerdict::Gap, None) => {
                     let applied = partition.tail.borrow().applied();
-                    ack(ReplicateVerdict::Gap, applied, taken.config)
+                    ack(ReplicateVerdict::Gap, applied, results.config)
                 }
-                (verdict, matched) => ack(verdict, matched.unwrap_or(0), taken.config),
+                (verdict, matched) => ack(verdict, matched.unwrap_or(0), results.config),
             });
             partition.advance();
         }
         Ok(ReplicateReply { acks })
     }
 
-    async fn replica_status(&self, ask: ReplicaStatus) -> Result<ReplicaStatusReply, Failure> {
-        match self.replica(PartitionId(ask.partition)) {
-            Some(partition) => partition.promise(ConfigNumber(ask.config)).await,
+    async fn replica_status(&self, request: ReplicaStatus) -> Result<ReplicaStatusReply, Failure> {
+        match self.replica(PartitionId(request.partition)) {
+            Some(partition) => partition.promise(ConfigNumber(request.config)).await,
             None => Ok(ReplicaStatusReply {
                 unusable: "there is no replica".to_owned(),
                 ..ReplicaStatusReply::default()
@@ -147,42 +148,43 @@ impl PartitionHost {
         }
     }
 
-    fn fetch_tail(&self, ask: FetchTail) -> Result<FetchTailReply, Failure> {
+    fn fetch_tail(&self, request: FetchTail) -> Result<FetchTailReply, Failure> {
         let partition = self
-            .replica(PartitionId(ask.partition))
+            .replica(PartitionId(request.partition))
             .ok_or_else(|| Failure::new(Code::Fenced, "there is no replica"))?;
-        let records = partition.fetch_tail(ConfigNumber(ask.config), ask.from, FETCH_BYTES)?;
+        let records =
+            partition.fetch_tail(ConfigNumber(request.config), request.from, FETCH_BYTES)?;
         Ok(FetchTailReply { records })
     }
 
-    async fn install_piece(
+    async fn handle_snapshot_chunk(
         self: &Rc<Self>,
-        piece: InstallSnapshot,
+        chunk: InstallSnapshot,
     ) -> Result<InstallSnapshotReply, Failure> {
-        let id = PartitionId(piece.partition);
-        if !self.is_filled_by(id, piece.since) {
-            if self.env.shared.map().config(id).0 < piece.config {
-                self.council().refresh_map(None);
+        let id = PartitionId(chunk.partition);
+        if !self.is_backfill_target(id, chunk.since) {
+            if self.env.shared.map().config(id).0 < chunk.config {
+                self.membership().refresh_map(None);
             }
             return Err(stale(id));
         }
-        let have = self.incoming.borrow_mut().take(&piece)?;
-        if have < piece.total {
-            return Ok(InstallSnapshotReply { have });
+        let have = self.incoming.borrow_mut().add_chunk(&chunk)?;
+        if have < chunk.total {
+            return Ok(InstallSnapshotReply { received: have });
         }
         // A retry of the last chunk gets the same reply, but only once the snapshot is installed.
-        let whole = self.incoming.borrow_mut().finish(&piece)?;
-        let Some(snapshot) = whole else { return Ok(InstallSnapshotReply { have }) };
-        let result = self.install(id, piece.since, &snapshot).await;
+        let whole = self.incoming.borrow_mut().finish(&chunk)?;
+        let Some(snapshot) = whole else { return Ok(InstallSnapshotReply { received: have }) };
+        let result = self.install(id, chunk.since, &snapshot).await;
         match &result {
-            Ok(()) => self.incoming.borrow_mut().installed(&piece),
-            Err(_) => self.incoming.borrow_mut().forget(id),
+            Ok(()) => self.incoming.borrow_mut().installed(&chunk),
+            Err(_) => self.incoming.borrow_mut().discard(id),
         }
-        result.map(|()| InstallSnapshotReply { have })
+        result.map(|()| InstallSnapshotReply { received: have })
     }
 
     /// Whether this node is a backfill target of the primary with tenure `since`.
-    fn is_filled_by(&self, id: PartitionId, since: u64) -> bool {
+    fn is_backfill_target(&self, id: PartitionId, since: u64) -> bool {
         let map = self.env.shared.map();
         map.partition(id).is_some_and(|entry| {
             let same = entry.since == since || Mutant::InstallStaleSnapshot.is_active();
@@ -197,12 +199,12 @@ impl PartitionHost {
         since: u64,
         snapshot: &[u8],
     ) -> Result<(), Failure> {
-        let sizes = snapshot.chunks(ROOM_BYTES).map(<[u8]>::len).collect();
-        let room = self.journal.admit_frame(ServiceClass::Background, sizes).await?;
+        let sizes = snapshot.chunks(RESERVATION_UNIT_BYTES).map(<[u8]>::len).collect();
+        let reservation = self.journal.admit_frame(ServiceClass::Background, sizes).await?;
         let replica = crate::partition::replay::Replica::decode(id, snapshot)
             .map_err(|error| Failure::new(Code::Corrupt, error.to_string()))?;
-        drop(room);
-        if !self.is_filled_by(id, since) {
+        drop(reservation);
+        if !self.is_backfill_target(id, since) {
             return Err(stale(id));
         }
         let written = self.journal.checkpoint(id, snapshot.to_vec())?;
@@ -224,10 +226,10 @@ fn stale(id: PartitionId) -> Failure {
 /// Snapshots being received.
 #[derive(Default)]
 pub(crate) struct IncomingSnapshots {
-    pieces: BTreeMap<PartitionId, Pieces>,
+    snapshots: BTreeMap<PartitionId, PartialSnapshot>,
 }
 
-struct Pieces {
+struct PartialSnapshot {
     since: u64,
     snapshot: u64,
     bytes: Vec<u8>,
@@ -236,85 +238,90 @@ struct Pieces {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    Coming,
+    Receiving,
     /// All bytes have arrived, but are not yet durable.
     Installing,
     Installed,
 }
 
 /// Log space for a snapshot is reserved in units of this size.
-const ROOM_BYTES: usize = 32 << 10;
+const RESERVATION_UNIT_BYTES: usize = 32 << 10;
 /// Maximum size of a snapshot.
 const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
 
 impl IncomingSnapshots {
     /// Adds a chunk, and returns the number of bytes received so far.
-    fn take(&mut self, piece: &InstallSnapshot) -> Result<u64, Failure> {
-        let id = PartitionId(piece.partition);
-        if piece.total > SNAPSHOT_BYTES_MAX {
+    fn add_chunk(&mut self, chunk: &InstallSnapshot) -> Result<u64, Failure> {
+        let id = PartitionId(chunk.partition);
+        if chunk.total > SNAPSHOT_BYTES_MAX {
             return Err(Failure::new(Code::Invalid, "the snapshot is too large"));
         }
-        let named = (piece.since, piece.snapshot);
-        let known = self.pieces.get(&id).map(|pieces| (pieces.since, pieces.snapshot));
+        let named = (chunk.since, chunk.snapshot);
+        let known = self.snapshots.get(&id).map(|partial| (partial.since, partial.snapshot));
         if known.is_some_and(|known| known > named) && !Mutant::InstallStaleSnapshot.is_active() {
             return Err(stale(id));
         }
         if known != Some(named) {
             let (since, snapshot) = named;
-            let empty = Pieces { since, snapshot, bytes: Vec::new(), progress: Progress::Coming };
-            self.pieces.insert(id, empty);
+            let empty = PartialSnapshot {
+                since,
+                snapshot,
+                bytes: Vec::new(),
+                progress: Progress::Receiving,
+            };
+            self.snapshots.insert(id, empty);
         }
-        let pieces = self.pieces.get_mut(&id).expect("inserted above");
-        if pieces.progress != Progress::Coming {
-            return Ok(piece.total);
+        let partial = self.snapshots.get_mut(&id).expect("inserted above");
+        if partial.progress != Progress::Receiving {
+            return Ok(chunk.total);
         }
-        if pieces.bytes.len() as u64 == piece.offset
-            && piece.offset + piece.bytes.len() as u64 <= piece.total
+        if partial.bytes.len() as u64 == chunk.offset
+            && chunk.offset + chunk.bytes.len() as u64 <= chunk.total
         {
-            pieces.bytes.extend_from_slice(&piece.bytes);
+            partial.bytes.extend_from_slice(&chunk.bytes);
         }
-        Ok(pieces.bytes.len() as u64)
+        Ok(partial.bytes.len() as u64)
     }
 
     /// Returns the complete snapshot the first time, and `None` once it is installed.
-    fn finish(&mut self, piece: &InstallSnapshot) -> Result<Option<Vec<u8>>, Failure> {
-        let id = PartitionId(piece.partition);
-        let pieces = self.pieces.get_mut(&id).ok_or_else(|| stale(id))?;
-        let before = std::mem::replace(&mut pieces.progress, Progress::Installing);
+    fn finish(&mut self, chunk: &InstallSnapshot) -> Result<Option<Vec<u8>>, Failure> {
+        let id = PartitionId(chunk.partition);
+        let partial = self.snapshots.get_mut(&id).ok_or_else(|| stale(id))?;
+        let before = std::mem::replace(&mut partial.progress, Progress::Installing);
         if Mutant::InstallStaleSnapshot.is_active() {
-            return Ok(Some(pieces.bytes.clone()));
+            return Ok(Some(partial.bytes.clone()));
         }
         match before {
-            Progress::Coming => Ok(Some(std::mem::take(&mut pieces.bytes))),
+            Progress::Receiving => Ok(Some(std::mem::take(&mut partial.bytes))),
             Progress::Installing => {
                 Err(Failure::new(Code::Busy, "the snapshot is being installed"))
             }
             Progress::Installed => {
-                pieces.progress = before;
+                partial.progress = before;
                 Ok(None)
             }
         }
     }
 
-    fn installed(&mut self, piece: &InstallSnapshot) {
-        let pieces = self.pieces.get_mut(&PartitionId(piece.partition));
-        if let Some(pieces) =
-            pieces.filter(|p| (p.since, p.snapshot) == (piece.since, piece.snapshot))
+    fn installed(&mut self, chunk: &InstallSnapshot) {
+        let partial = self.snapshots.get_mut(&PartitionId(chunk.partition));
+        if let Some(partial) =
+            partial.filter(|p| (p.since, p.snapshot) == (chunk.since, chunk.snapshot))
         {
-            pieces.progress = Progress::Installed;
+            partial.progress = Progress::Installed;
         }
     }
 
     /// Discards the partition's incoming snapshot.
-    pub(crate) fn forget(&mut self, id: PartitionId) {
-        self.pieces.remove(&id);
+    pub(crate) fn discard(&mut self, id: PartitionId) {
+        self.snapshots.remove(&id);
     }
 }
 
 impl Partition {
     /// Starts accepting records, once the backfill snapshot is durable.
     fn installed(&self) {
-        self.set_role(super::role::Role::Filling(super::role::Matched::default()));
+        self.set_role(super::role::Role::Backfilling(super::role::Matched::default()));
     }
 }
 
@@ -323,9 +330,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeated_last_piece_is_not_acknowledged_before_the_snapshot_is_installed() {
+    fn retried_last_chunk_is_acknowledged_only_after_install() {
         let mut incoming = IncomingSnapshots::default();
-        let piece = InstallSnapshot {
+        let chunk = InstallSnapshot {
             partition: 3,
             since: 7,
             snapshot: 1,
@@ -333,16 +340,16 @@ mod tests {
             bytes: vec![1, 2, 3, 4],
             ..InstallSnapshot::default()
         };
-        assert_eq!(incoming.take(&piece).unwrap(), 4);
-        assert_eq!(incoming.finish(&piece).unwrap(), Some(vec![1, 2, 3, 4]));
+        assert_eq!(incoming.add_chunk(&chunk).unwrap(), 4);
+        assert_eq!(incoming.finish(&chunk).unwrap(), Some(vec![1, 2, 3, 4]));
         // A duplicate arrives while the log write is in progress.
-        assert_eq!(incoming.take(&piece).unwrap(), 4);
-        assert_eq!(incoming.finish(&piece).unwrap_err().kind(), Code::Busy);
-        incoming.installed(&piece);
-        assert_eq!(incoming.take(&piece).unwrap(), 4);
-        assert_eq!(incoming.finish(&piece).unwrap(), None);
+        assert_eq!(incoming.add_chunk(&chunk).unwrap(), 4);
+        assert_eq!(incoming.finish(&chunk).unwrap_err().kind(), Code::Busy);
+        incoming.installed(&chunk);
+        assert_eq!(incoming.add_chunk(&chunk).unwrap(), 4);
+        assert_eq!(incoming.finish(&chunk).unwrap(), None);
         // A snapshot that did not become durable must be resent.
-        incoming.forget(PartitionId(3));
-        assert_eq!(incoming.finish(&piece).unwrap_err().kind(), Code::Fenced);
+        incoming.discard(PartitionId(3));
+        assert_eq!(incoming.finish(&chunk).unwrap_err().kind(), Code::Fenced);
     }
 }

@@ -13,7 +13,7 @@ use crate::partition::mutation::{Mutation, Outcome};
 pub type RecordBytes = Rc<Vec<u8>>;
 
 /// A record of the tail.
-pub struct Logged {
+pub struct TailRecord {
     /// The encoded record, for snapshots and for other replicas.
     pub record: RecordBytes,
     /// The configuration under which the record was numbered. Together with the sequence, it
@@ -22,11 +22,11 @@ pub struct Logged {
     /// The decoded mutation.
     pub mutation: Mutation,
     /// The submitter that waits for the outcome, if any.
-    pub answer: Option<oneshot::Sender<Result<Outcome, Failure>>>,
+    pub waiter: Option<oneshot::Sender<Result<Outcome, Failure>>>,
 }
 
 /// An applied record that a backfill target still needs.
-struct Kept {
+struct RetainedRecord {
     record: RecordBytes,
     config: ConfigNumber,
 }
@@ -36,13 +36,13 @@ pub struct Tail {
     applied: u64,
     applied_config: ConfigNumber,
     durable: u64,
-    records: VecDeque<Logged>,
+    records: VecDeque<TailRecord>,
     /// The most recently applied records, ending at `applied`. Empty unless `retaining`.
-    kept: VecDeque<Kept>,
-    kept_bytes: usize,
-    keeping: bool,
+    retained: VecDeque<RetainedRecord>,
+    retained_bytes: usize,
+    retaining: bool,
     /// Configuration of the record before the first retained one.
-    before_kept: ConfigNumber,
+    config_before_retained: ConfigNumber,
 }
 
 impl Tail {
@@ -53,10 +53,10 @@ impl Tail {
             applied_config,
             durable: applied,
             records: VecDeque::new(),
-            kept: VecDeque::new(),
-            kept_bytes: 0,
-            keeping: false,
-            before_kept: applied_config,
+            retained: VecDeque::new(),
+            retained_bytes: 0,
+            retaining: false,
+            config_before_retained: applied_config,
         }
     }
 
@@ -77,7 +77,7 @@ impl Tail {
 
     /// Sequence of the oldest record held, or of the next record if there is none.
     pub fn first(&self) -> u64 {
-        self.applied + 1 - self.kept.len() as u64
+        self.applied + 1 - self.retained.len() as u64
     }
 
     /// Configuration of the last record.
@@ -92,7 +92,7 @@ impl Tail {
 
     /// Marks a record and all before it as durable. This has no effect if the record has been
     /// truncated since.
-    pub fn note_durable(&mut self, sequence: u64, config: ConfigNumber) {
+    pub fn mark_durable(&mut self, sequence: u64, config: ConfigNumber) {
         if sequence > self.durable && self.config_at(sequence) == Some(config) {
             self.durable = sequence;
         }
@@ -107,13 +107,13 @@ impl Tail {
         if back == 0 {
             return Some(self.applied_config);
         }
-        match self.kept.len().checked_sub(back + 1) {
-            Some(at) => self.kept.get(at).map(|kept| kept.config),
-            None => (self.kept.len() == back).then_some(self.before_kept),
+        match self.retained.len().checked_sub(back + 1) {
+            Some(at) => self.retained.get(at).map(|retained| retained.config),
+            None => (self.retained.len() == back).then_some(self.config_before_retained),
         }
     }
 
-    fn logged(&self, sequence: u64) -> Option<&Logged> {
+    fn logged(&self, sequence: u64) -> Option<&TailRecord> {
         let at = usize::try_from(sequence.checked_sub(self.applied + 1)?).ok()?;
         self.records.get(at)
     }
@@ -124,22 +124,22 @@ impl Tail {
             return self.logged(sequence).map(|logged| logged.record.clone());
         }
         let back = usize::try_from(self.applied - sequence).ok()?;
-        let at = self.kept.len().checked_sub(back + 1)?;
-        self.kept.get(at).map(|kept| kept.record.clone())
+        let at = self.retained.len().checked_sub(back + 1)?;
+        self.retained.get(at).map(|retained| retained.record.clone())
     }
 
     /// The unapplied records, oldest first.
-    pub fn records(&self) -> impl ExactSizeIterator<Item = &Logged> + Clone {
+    pub fn records(&self) -> impl ExactSizeIterator<Item = &TailRecord> + Clone {
         self.records.iter()
     }
 
     /// Appends a record.
-    pub fn push(&mut self, logged: Logged) {
+    pub fn push(&mut self, logged: TailRecord) {
         self.records.push_back(logged);
     }
 
     /// Removes and returns the records from sequence `from` on.
-    pub fn cut(&mut self, from: u64) -> Vec<Logged> {
+    pub fn truncate(&mut self, from: u64) -> Vec<TailRecord> {
         let at = usize::try_from(from.saturating_sub(self.applied + 1)).unwrap_or(usize::MAX);
         self.durable = self.durable.min(from.saturating_sub(1)).max(self.applied);
         if at >= self.records.len() {
@@ -149,13 +149,14 @@ impl Tail {
     }
 
     /// Removes the oldest record, which the caller must apply.
-    pub fn pop(&mut self) -> Option<Logged> {
+    pub fn pop(&mut self) -> Option<TailRecord> {
         let front = self.records.pop_front()?;
-        if self.keeping {
-            self.kept_bytes += front.record.len();
-            self.kept.push_back(Kept { record: front.record.clone(), config: front.config });
+        if self.retaining {
+            self.retained_bytes += front.record.len();
+            self.retained
+                .push_back(RetainedRecord { record: front.record.clone(), config: front.config });
         } else {
-            self.before_kept = front.config;
+            self.config_before_retained = front.config;
         }
         self.applied += 1;
         self.applied_config = front.config;
@@ -164,38 +165,38 @@ impl Tail {
     }
 
     /// Starts retaining applied records.
-    pub fn keep(&mut self) {
-        if !self.keeping {
-            self.keeping = true;
-            self.before_kept = self.applied_config;
+    pub fn start_retaining(&mut self) {
+        if !self.retaining {
+            self.retaining = true;
+            self.config_before_retained = self.applied_config;
         }
     }
 
     /// Drops the retained records up to sequence `through`.
-    pub fn forget(&mut self, through: u64) {
+    pub fn trim_retained(&mut self, through: u64) {
         while self.first() <= through.min(self.applied) {
-            let Some(front) = self.kept.pop_front() else { break };
-            self.kept_bytes -= front.record.len();
-            self.before_kept = front.config;
+            let Some(front) = self.retained.pop_front() else { break };
+            self.retained_bytes -= front.record.len();
+            self.config_before_retained = front.config;
         }
     }
 
     /// Stops retaining, and drops all retained records.
-    pub fn keep_nothing(&mut self) {
-        self.keeping = false;
-        self.kept.clear();
-        self.kept_bytes = 0;
-        self.before_kept = self.applied_config;
+    pub fn stop_retaining(&mut self) {
+        self.retaining = false;
+        self.retained.clear();
+        self.retained_bytes = 0;
+        self.config_before_retained = self.applied_config;
     }
 
     /// Total size of the retained records.
-    pub const fn kept_bytes(&self) -> usize {
-        self.kept_bytes
+    pub const fn retained_bytes(&self) -> usize {
+        self.retained_bytes
     }
 
     /// Removes and returns all waiters, so that the caller can fail them.
-    pub fn take_answers(&mut self) -> Vec<oneshot::Sender<Result<Outcome, Failure>>> {
-        self.records.iter_mut().filter_map(|logged| logged.answer.take()).collect()
+    pub fn take_waiters(&mut self) -> Vec<oneshot::Sender<Result<Outcome, Failure>>> {
+        self.records.iter_mut().filter_map(|logged| logged.waiter.take()).collect()
     }
 }
 
@@ -205,17 +206,17 @@ mod tests {
     use crate::partition::pg::mutation::PgMutation;
     use bb_proto::Tick;
 
-    fn logged(config: u64) -> Logged {
-        Logged {
+    fn logged(config: u64) -> TailRecord {
+        TailRecord {
             record: Rc::new(vec![u8::try_from(config).expect("small"); 4]),
             config: ConfigNumber(config),
             mutation: Mutation::Pg(PgMutation::Horizon { slot: Tick(0) }),
-            answer: None,
+            waiter: None,
         }
     }
 
     #[test]
-    fn configurations_are_known_behind_the_state_in_the_tail_and_of_what_is_kept() {
+    fn config_at_covers_applied_retained_and_unapplied_records() {
         let mut tail = Tail::new(10, ConfigNumber(1));
         [2, 3, 3].into_iter().for_each(|config| tail.push(logged(config)));
         assert_eq!((tail.end(), tail.end_config()), (13, ConfigNumber(3)));
@@ -223,29 +224,29 @@ mod tests {
             (9..15).map(|at| tail.config_at(at).map(|config| config.0)).collect()
         };
         assert_eq!(known(&tail), [None, Some(1), Some(2), Some(3), Some(3), None]);
-        tail.keep();
+        tail.start_retaining();
         tail.pop();
         tail.pop();
         assert_eq!(known(&tail), [None, Some(1), Some(2), Some(3), Some(3), None]);
         assert_eq!(tail.record(11).expect("retained")[0], 2);
-        tail.forget(11);
+        tail.trim_retained(11);
         assert_eq!(known(&tail), [None, None, Some(2), Some(3), Some(3), None]);
         assert!(tail.record(11).is_none() && tail.record(12).is_some());
-        tail.keep_nothing();
+        tail.stop_retaining();
         assert_eq!(known(&tail), [None, None, None, Some(3), Some(3), None]);
     }
 
     #[test]
-    fn what_was_cut_is_not_durable_and_a_late_notice_of_it_says_nothing() {
+    fn durability_notice_for_a_truncated_record_is_ignored() {
         let mut tail = Tail::new(0, ConfigNumber(0));
         [1, 1, 1].into_iter().for_each(|config| tail.push(logged(config)));
-        tail.note_durable(2, ConfigNumber(1));
-        assert_eq!(tail.cut(2).len(), 2);
+        tail.mark_durable(2, ConfigNumber(1));
+        assert_eq!(tail.truncate(2).len(), 2);
         assert_eq!((tail.durable(), tail.end()), (1, 1));
         tail.push(logged(2));
-        tail.note_durable(2, ConfigNumber(1));
+        tail.mark_durable(2, ConfigNumber(1));
         assert_eq!(tail.durable(), 1);
-        tail.note_durable(2, ConfigNumber(2));
+        tail.mark_durable(2, ConfigNumber(2));
         assert_eq!(tail.durable(), 2);
     }
 }

@@ -18,9 +18,9 @@ use crate::partition::host::PartitionHost;
 use crate::partition::record::Record;
 
 /// Timeout of one request.
-const ASK: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a retry.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 type Statuses = BTreeMap<NodeId, ReplicaStatusReply>;
 
@@ -39,20 +39,22 @@ impl PartitionHost {
         config: ConfigNumber,
     ) -> Result<(), Failure> {
         let (statuses, committed) = loop {
-            let Some(statuses) = self.ask_members(partition, config).await else { return Ok(()) };
+            let Some(statuses) = self.query_replicas(partition, config).await else {
+                return Ok(());
+            };
             partition.all_durable().await?;
             if !is_current(partition, config) {
                 return Ok(());
             }
             let point = partition.commit_point();
             let committed = statuses.values().map(|s| s.committed).max().unwrap_or(0).max(point);
-            if self.find_damaged(partition, &statuses, committed) {
+            if self.report_short_logs(partition, &statuses, committed) {
                 // Wait for the map to remove the corrupt replica.
                 return Ok(());
             }
-            partition.told.set(committed);
+            partition.reported_commit.set(committed);
             partition.advance();
-            let adopted = self.adopt_best(partition, config, &statuses, committed).await?;
+            let adopted = self.adopt_best_tail(partition, config, &statuses, committed).await?;
             partition.all_durable().await?;
             if !is_current(partition, config) {
                 return Ok(());
@@ -66,41 +68,41 @@ impl PartitionHost {
             partition.drop_horizon();
         }
         partition.with_primary(|primary| {
-            let have = |node: &NodeId| (*node, Follower::member(committed));
+            let have = |node: &NodeId| (*node, Follower::backup(committed));
             primary.followers = statuses.keys().map(have).collect();
         });
-        partition.set_phase(Phase::Spreading);
-        partition.send_on(Pace::AtOnce);
+        partition.set_phase(Phase::ReplicatingTail);
+        partition.wake_replicators(Pace::AtOnce);
         let end = partition.tail.borrow().end();
         while partition.tail.borrow().applied() < end {
             let progress = partition.progress.notified();
             if let Some(failure) = partition.failure() {
                 return Err(failure);
             }
-            if partition.phase() != Some(Phase::Spreading) || partition.config() != config {
+            if partition.phase() != Some(Phase::ReplicatingTail) || partition.config() != config {
                 return Ok(());
             }
             if partition.tail.borrow().applied() < end {
                 progress.await;
             }
         }
-        self.begin_to_serve(partition, config);
+        self.start_serving(partition, config);
         Ok(())
     }
 
     /// Queries the other replicas until all have replied. Returns `None` if the configuration
     /// changes.
-    async fn ask_members(
+    async fn query_replicas(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         config: ConfigNumber,
     ) -> Option<Statuses> {
-        let asked = self.members_of(partition.id()).into_iter().map(|node| async move {
+        let queries = self.peer_replicas(partition.id()).into_iter().map(|node| async move {
             loop {
                 if !is_current(partition, config) {
                     return None;
                 }
-                match self.ask_member(partition, config, node).await {
+                match self.query_replica(partition, config, node).await {
                     Ok(status) if status.unusable.is_empty() => return Some(Some((node, status))),
                     Ok(status) => tracing::debug!(
                         node = node.0,
@@ -116,25 +118,25 @@ impl PartitionHost {
                 if Mutant::TakeOverWithoutAll.is_active() {
                     return Some(None);
                 }
-                self.env.rt.sleep(AGAIN).await;
+                self.env.rt.sleep(RETRY_DELAY).await;
             }
         });
-        let answers: Option<Vec<_>> = join_all(asked).await.into_iter().collect();
-        Some(answers?.into_iter().flatten().collect())
+        let replies: Option<Vec<_>> = join_all(queries).await.into_iter().collect();
+        Some(replies?.into_iter().flatten().collect())
     }
 
-    async fn ask_member(
+    async fn query_replica(
         &self,
         partition: &Partition,
         config: ConfigNumber,
         node: NodeId,
     ) -> Result<ReplicaStatusReply, String> {
-        let ask = ReplicaStatus { partition: partition.id().0, config: config.0 };
-        let body = self.ask_node(node, Kind::ReplicaStatus, &ask).await?;
+        let request = ReplicaStatus { partition: partition.id().0, config: config.0 };
+        let body = self.call_node(node, Kind::ReplicaStatus, &request).await?;
         decode(&body).map_err(|failure| failure.to_string())
     }
 
-    pub(crate) async fn ask_node<M: prost::Message>(
+    pub(crate) async fn call_node<M: prost::Message>(
         &self,
         node: NodeId,
         kind: Kind,
@@ -142,20 +144,20 @@ impl PartitionHost {
     ) -> Result<Vec<u8>, String> {
         let address =
             self.env.shared.address_of(node).ok_or("the node is not in the cluster map")?;
-        let request = Outgoing::new(kind, ServiceClass::Replication, ASK, encode(message));
-        let answer = self.env.caller.call(&address, request).await;
-        answer.map(|answer| answer.body).map_err(|error| error.to_string())
+        let request = Outgoing::new(kind, ServiceClass::Replication, RPC_TIMEOUT, encode(message));
+        let reply = self.env.caller.call(&address, request).await;
+        reply.map(|reply| reply.body).map_err(|error| error.to_string())
     }
 
     /// Checks that a restarted backup's log still has all acknowledged records. See invariant 12
     /// (log corruption).
-    pub(crate) async fn verify(self: Rc<Self>, partition: Rc<Partition>, node: NodeId) {
+    pub(crate) async fn verify_backup(self: Rc<Self>, partition: Rc<Partition>, node: NodeId) {
         loop {
             let config = partition.config();
             let Some(acked) = partition.followers().get(&node).copied() else { return };
             // A node without a replica may have a newer map that this node has yet to see. Retry in
             // that case.
-            if let Ok(status) = self.ask_member(&partition, config, node).await
+            if let Ok(status) = self.query_replica(&partition, config, node).await
                 && partition.config() == config
                 && status.unusable.is_empty()
             {
@@ -165,20 +167,25 @@ impl PartitionHost {
                         "partition {}: the log ends at record {end}, but {acked} was acknowledged",
                         partition.id()
                     );
-                    self.council().damaged(node, &why);
+                    self.membership().report_corrupt_log(node, &why);
                 }
                 // The backup lost the commit point in its restart.
-                partition.send_again(node);
+                partition.resend(node);
                 self.outbox.committed(partition.id(), node);
                 return;
             }
-            self.env.rt.sleep(AGAIN).await;
+            self.env.rt.sleep(RETRY_DELAY).await;
         }
     }
 
     /// Reports each replica whose log ends below the commit point (invariant 12). Returns true if
     /// there is one.
-    fn find_damaged(&self, partition: &Partition, statuses: &Statuses, committed: u64) -> bool {
+    fn report_short_logs(
+        &self,
+        partition: &Partition,
+        statuses: &Statuses,
+        committed: u64,
+    ) -> bool {
         if Mutant::IgnoreShortLog.is_active() {
             return false;
         }
@@ -193,7 +200,7 @@ impl PartitionHost {
                 "partition {}: the log ends at record {end}, but {committed} is committed",
                 partition.id()
             );
-            self.council().damaged(node, &why);
+            self.membership().report_corrupt_log(node, &why);
         }
         any
     }
@@ -201,7 +208,7 @@ impl PartitionHost {
     /// Adopts the tail with the highest (configuration, sequence). Returns false if it cannot be
     /// fetched, for example because its holder restarted and lost its promise. The caller then
     /// queries all replicas again.
-    async fn adopt_best(
+    async fn adopt_best_tail(
         &self,
         partition: &Rc<Partition>,
         config: ConfigNumber,
@@ -219,8 +226,8 @@ impl PartitionHost {
         };
         let mut next = committed + 1;
         while next <= status.logged {
-            let ask = FetchTail { partition: partition.id().0, config: config.0, from: next };
-            let records = match self.ask_node(*node, Kind::FetchTail, &ask).await {
+            let request = FetchTail { partition: partition.id().0, config: config.0, from: next };
+            let records = match self.call_node(*node, Kind::FetchTail, &request).await {
                 Ok(body) => decode::<FetchTailReply>(&body)?.records,
                 Err(why) => {
                     tracing::debug!(
@@ -228,7 +235,7 @@ impl PartitionHost {
                         why,
                         "failed to fetch a replica's tail; will retry"
                     );
-                    self.env.rt.sleep(AGAIN).await;
+                    self.env.rt.sleep(RETRY_DELAY).await;
                     return Ok(false);
                 }
             };
@@ -238,7 +245,7 @@ impl PartitionHost {
             next += self.adopt(partition, config, next, &records).await?;
         }
         if is_current(partition, config) && partition.tail.borrow().end() > status.logged {
-            partition.cut(status.logged + 1);
+            partition.removed(status.logged + 1);
         }
         Ok(true)
     }
@@ -252,7 +259,8 @@ impl PartitionHost {
         records: &[Vec<u8>],
     ) -> Result<u64, Failure> {
         let sizes = records.iter().map(Vec::len).collect();
-        let mut room = partition.journal.admit_frame(ServiceClass::Replication, sizes).await?;
+        let mut reservation =
+            partition.journal.admit_frame(ServiceClass::Replication, sizes).await?;
         if !is_current(partition, config) {
             return Ok(0);
         }
@@ -273,14 +281,14 @@ impl PartitionHost {
                 continue;
             }
             if held.is_some() {
-                partition.cut(sequence);
+                partition.removed(sequence);
             }
-            partition.log_record(bytes, record, &mut *room)?;
+            partition.log_record(bytes, record, &mut *reservation)?;
         }
         Ok(records.len() as u64)
     }
 }
 
 fn is_current(partition: &Partition, config: ConfigNumber) -> bool {
-    partition.config() == config && partition.phase() == Some(Phase::Asking)
+    partition.config() == config && partition.phase() == Some(Phase::Querying)
 }

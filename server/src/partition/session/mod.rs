@@ -6,5 +6,5 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use mutation::{Answer, Intent, SessionChange, SessionMutation, SessionOutcome};
+pub use mutation::{Intent, SessionChange, SessionMutation, SessionOutcome, StoredReply};
 pub use table::{Operation, Session, SessionTable};

@@ -1,6 +1,6 @@
 //! Logged mutations of sessions, and their encoding.
 
-use bb_proto::meta::{Binding, Namespace, NamespaceReply, SessionOpen, decode, encode};
+use bb_proto::meta::{BfsHandle, Namespace, NamespaceReply, SessionOpen, decode, encode};
 use bb_proto::{ClientSequence, DecodeError, Failure, Fid, Reader, SessionId, Tick, Writer};
 
 use crate::partition::table::{
@@ -40,9 +40,9 @@ pub enum SessionChange {
         /// The operation's sequence number.
         sequence: ClientSequence,
         /// The reply, stored for retries.
-        answer: Answer,
+        reply: StoredReply,
         /// Files that may have lost their last link. Their partitions must be notified.
-        gone: Vec<(Fid, Binding)>,
+        removals: Vec<(Fid, BfsHandle)>,
     },
     /// Transfers an intent to another process after its owner was fenced.
     Resume {
@@ -52,25 +52,25 @@ pub enum SessionChange {
         process: ProcessId,
     },
     /// Discards an intent that had no effect and whose client has not retried.
-    Undone {
+    Abort {
         /// The operation's sequence number.
         sequence: ClientSequence,
     },
     /// A blanket create intent. The process may create files without logging each one, for requests
     /// first sent at or before the given tick.
-    Standing {
+    BlanketCreate {
         /// The process.
         process: ProcessId,
         /// The last tick covered.
         upto: Tick,
     },
     /// Ends the blanket create intent of a process that has given it up or was fenced.
-    StandingEnd {
+    BlanketCreateEnd {
         /// The process.
         process: ProcessId,
     },
     /// A file's partition was notified that the file may have lost its last link.
-    GoneTold {
+    RemovalNotified {
         /// The file.
         fid: Fid,
     },
@@ -88,23 +88,23 @@ pub struct Intent {
     /// Wall-clock time of the intent, in nanoseconds since 1970.
     pub at_ns: i64,
     /// Identity of the file or directory whose name is removed or moved away.
-    pub source: Option<Binding>,
+    pub source: Option<BfsHandle>,
     /// Identity of a file that a rename replaces.
-    pub victim: Option<Binding>,
+    pub victim: Option<BfsHandle>,
 }
 
 impl Intent {
     /// True if `later` is the same rename with a victim added, because a file has turned up at a
     /// target that seemed absent.
     pub fn may_become(&self, later: &Self) -> bool {
-        let met = self.victim.is_none() && later.victim.is_some();
-        met && self.source == later.source && self.request == later.request
+        let adds_victim = self.victim.is_none() && later.victim.is_some();
+        adds_victim && self.source == later.source && self.request == later.request
     }
 }
 
 /// The result of an operation, stored for retries.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Answer {
+pub enum StoredReply {
     /// The operation succeeded.
     Done(Box<NamespaceReply>),
     /// The operation failed.
@@ -121,7 +121,7 @@ pub enum SessionOutcome {
     /// The session id is in use with another key or owner.
     OtherKey,
     /// An operation with this sequence number already exists or was acknowledged.
-    Known,
+    Duplicate,
 }
 
 impl Encoded for SessionMutation {
@@ -138,14 +138,14 @@ impl Encoded for SessionMutation {
                 put_u64(out, acknowledged.0);
                 intent.encode(out);
             }
-            SessionChange::End { sequence, answer, gone } => {
+            SessionChange::End { sequence, reply, removals } => {
                 put_u8(out, 3);
                 put_u64(out, sequence.0);
-                answer.encode(out);
-                put_len(out, gone.len());
-                for (fid, binding) in gone {
+                reply.encode(out);
+                put_len(out, removals.len());
+                for (fid, bfs_handle) in removals {
                     fid.encode(out);
-                    put_bytes(out, &encode(binding));
+                    put_bytes(out, &encode(bfs_handle));
                 }
             }
             SessionChange::Resume { sequence, process } => {
@@ -153,21 +153,21 @@ impl Encoded for SessionMutation {
                 put_u64(out, sequence.0);
                 process.encode(out);
             }
-            SessionChange::Undone { sequence } => {
+            SessionChange::Abort { sequence } => {
                 put_u8(out, 7);
                 put_u64(out, sequence.0);
             }
-            SessionChange::GoneTold { fid } => {
+            SessionChange::RemovalNotified { fid } => {
                 put_u8(out, 5);
                 fid.encode(out);
             }
             SessionChange::Close => put_u8(out, 6),
-            SessionChange::Standing { process, upto } => {
+            SessionChange::BlanketCreate { process, upto } => {
                 put_u8(out, 8);
                 process.encode(out);
                 put_u64(out, upto.0);
             }
-            SessionChange::StandingEnd { process } => {
+            SessionChange::BlanketCreateEnd { process } => {
                 put_u8(out, 9);
                 process.encode(out);
             }
@@ -185,25 +185,25 @@ impl Encoded for SessionMutation {
             },
             3 => {
                 let sequence = ClientSequence(take_u64(reader)?);
-                let answer = Answer::decode(reader)?;
-                let mut gone = Vec::new();
+                let reply = StoredReply::decode(reader)?;
+                let mut removals = Vec::new();
                 for _ in 0..take_len(reader)? {
-                    gone.push((Fid::decode(reader)?, take_message(reader)?));
+                    removals.push((Fid::decode(reader)?, take_message(reader)?));
                 }
-                SessionChange::End { sequence, answer, gone }
+                SessionChange::End { sequence, reply, removals }
             }
             4 => SessionChange::Resume {
                 sequence: ClientSequence(take_u64(reader)?),
                 process: ProcessId::decode(reader)?,
             },
-            5 => SessionChange::GoneTold { fid: Fid::decode(reader)? },
+            5 => SessionChange::RemovalNotified { fid: Fid::decode(reader)? },
             6 => SessionChange::Close,
-            7 => SessionChange::Undone { sequence: ClientSequence(take_u64(reader)?) },
-            8 => SessionChange::Standing {
+            7 => SessionChange::Abort { sequence: ClientSequence(take_u64(reader)?) },
+            8 => SessionChange::BlanketCreate {
                 process: ProcessId::decode(reader)?,
                 upto: Tick(take_u64(reader)?),
             },
-            9 => SessionChange::StandingEnd { process: ProcessId::decode(reader)? },
+            9 => SessionChange::BlanketCreateEnd { process: ProcessId::decode(reader)? },
             _ => return Err(DecodeError::Field("session change")),
         };
         Ok(Self { session, change })
@@ -217,14 +217,14 @@ pub(crate) fn take_message<M: prost::Message + Default>(
     decode(take_bytes(reader)?).map_err(|_| DecodeError::Field("message"))
 }
 
-fn put_maybe(out: &mut Writer, binding: Option<&Binding>) {
-    put_u8(out, u8::from(binding.is_some()));
-    if let Some(binding) = binding {
-        put_bytes(out, &encode(binding));
+fn put_optional_handle(out: &mut Writer, bfs_handle: Option<&BfsHandle>) {
+    put_u8(out, u8::from(bfs_handle.is_some()));
+    if let Some(bfs_handle) = bfs_handle {
+        put_bytes(out, &encode(bfs_handle));
     }
 }
 
-fn take_maybe(reader: &mut Reader<'_>) -> Result<Option<Binding>, DecodeError> {
+fn take_optional_handle(reader: &mut Reader<'_>) -> Result<Option<BfsHandle>, DecodeError> {
     Ok(if take_bool(reader)? { Some(take_message(reader)?) } else { None })
 }
 
@@ -233,8 +233,8 @@ impl Encoded for Intent {
         put_bytes(out, &encode(&self.request));
         self.process.encode(out);
         put_u64(out, self.at_ns.cast_unsigned());
-        put_maybe(out, self.source.as_ref());
-        put_maybe(out, self.victim.as_ref());
+        put_optional_handle(out, self.source.as_ref());
+        put_optional_handle(out, self.victim.as_ref());
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -242,13 +242,13 @@ impl Encoded for Intent {
             request: take_message(reader)?,
             process: ProcessId::decode(reader)?,
             at_ns: take_u64(reader)?.cast_signed(),
-            source: take_maybe(reader)?,
-            victim: take_maybe(reader)?,
+            source: take_optional_handle(reader)?,
+            victim: take_optional_handle(reader)?,
         })
     }
 }
 
-impl Encoded for Answer {
+impl Encoded for StoredReply {
     fn encode(&self, out: &mut Writer) {
         match self {
             Self::Done(reply) => {

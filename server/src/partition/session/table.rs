@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use bb_proto::meta::{Binding, SessionOpen, encode};
+use bb_proto::meta::{BfsHandle, SessionOpen, encode};
 use bb_proto::{ClientSequence, DecodeError, Fid, Reader, SessionId, Tick, Writer};
 
 use super::mutation::{
-    Answer, Intent, SessionChange, SessionMutation, SessionOutcome, take_message,
+    Intent, SessionChange, SessionMutation, SessionOutcome, StoredReply, take_message,
 };
 use crate::partition::table::{
     ApplyContext, Encoded, Table, put_bytes, put_len, put_u8, put_u64, take_bool, take_len,
@@ -33,7 +33,7 @@ pub enum Operation {
     /// The operation is running or in doubt.
     Begun(Box<Intent>),
     /// The operation has completed.
-    Ended(Answer),
+    Ended(StoredReply),
 }
 
 impl Session {
@@ -73,9 +73,9 @@ impl Operation {
         use prost::Message;
         // The encoded length approximates the heap memory of the strings.
         let inner = match self {
-            Self::Begun(intent) => intent.request.encoded_len() + 2 * size_of::<Binding>(),
-            Self::Ended(Answer::Done(reply)) => reply.encoded_len(),
-            Self::Ended(Answer::Failed(failure)) => failure.encoded_len(),
+            Self::Begun(intent) => intent.request.encoded_len() + 2 * size_of::<BfsHandle>(),
+            Self::Ended(StoredReply::Done(reply)) => reply.encoded_len(),
+            Self::Ended(StoredReply::Failed(failure)) => failure.encoded_len(),
         };
         (size_of::<Self>() + size_of::<u64>()) * 3 / 2 + inner
     }
@@ -86,16 +86,16 @@ impl Operation {
 pub struct SessionTable {
     sessions: BTreeMap<SessionId, Session>,
     /// Files that may have lost their last link and whose partitions are not yet notified.
-    gone: BTreeMap<Fid, Binding>,
+    pending_removals: BTreeMap<Fid, BfsHandle>,
     /// Blanket create intents: for each process, the last request tick that its intent covers.
-    standing: BTreeMap<ProcessId, Tick>,
+    blanket_creates: BTreeMap<ProcessId, Tick>,
     memory_bytes: u64,
 }
 
 /// Memory per pending removal.
-const GONE_BYTES: u64 = 200;
+const REMOVAL_BYTES: u64 = 200;
 /// Memory per blanket create intent.
-const STANDING_BYTES: u64 = 36;
+const BLANKET_CREATE_BYTES: u64 = 36;
 
 impl SessionTable {
     /// Looks up a session that has not ended.
@@ -109,19 +109,19 @@ impl SessionTable {
     }
 
     /// Files that may have lost their last link.
-    pub fn gone(&self) -> impl Iterator<Item = (Fid, &Binding)> {
-        self.gone.iter().map(|(fid, binding)| (*fid, binding))
+    pub fn pending_removals(&self) -> impl Iterator<Item = (Fid, &BfsHandle)> {
+        self.pending_removals.iter().map(|(fid, bfs_handle)| (*fid, bfs_handle))
     }
 
     /// True if `process` has a blanket create intent that covers a request first sent at tick
     /// `sent`.
-    pub fn may_make(&self, process: ProcessId, sent: Tick) -> bool {
-        self.standing.get(&process).is_some_and(|upto| sent <= *upto)
+    pub fn may_create(&self, process: ProcessId, sent: Tick) -> bool {
+        self.blanket_creates.get(&process).is_some_and(|upto| sent <= *upto)
     }
 
     /// The processes that have a blanket create intent.
-    pub fn makers(&self) -> impl Iterator<Item = ProcessId> {
-        self.standing.keys().copied()
+    pub fn creators(&self) -> impl Iterator<Item = ProcessId> {
+        self.blanket_creates.keys().copied()
     }
 
     fn open(&mut self, id: SessionId, open: &SessionOpen) -> SessionOutcome {
@@ -175,13 +175,13 @@ fn apply_to(session: &mut Session, change: &SessionChange) -> SessionOutcome {
             }
             session.acknowledge(*acknowledged);
             if *sequence <= session.acknowledged || session.operations.contains_key(sequence) {
-                return SessionOutcome::Known;
+                return SessionOutcome::Duplicate;
             }
             session.operations.insert(*sequence, Operation::Begun(intent.clone()));
         }
-        SessionChange::End { sequence, answer, .. } => {
+        SessionChange::End { sequence, reply, .. } => {
             if let Some(operation) = session.operations.get_mut(sequence) {
-                *operation = Operation::Ended(answer.clone());
+                *operation = Operation::Ended(reply.clone());
             }
         }
         SessionChange::Resume { sequence, process } => {
@@ -189,16 +189,16 @@ fn apply_to(session: &mut Session, change: &SessionChange) -> SessionOutcome {
                 intent.process = *process;
             }
         }
-        SessionChange::Undone { sequence } => {
+        SessionChange::Abort { sequence } => {
             if let Some(Operation::Begun(_)) = session.operations.get(sequence) {
                 session.operations.remove(sequence);
             }
         }
         SessionChange::Close => session.closed = true,
         SessionChange::Open(_)
-        | SessionChange::GoneTold { .. }
-        | SessionChange::Standing { .. }
-        | SessionChange::StandingEnd { .. } => {}
+        | SessionChange::RemovalNotified { .. }
+        | SessionChange::BlanketCreate { .. }
+        | SessionChange::BlanketCreateEnd { .. } => {}
     }
     SessionOutcome::Done
 }
@@ -210,30 +210,30 @@ impl Table for SessionTable {
     fn apply(&mut self, _context: &ApplyContext, mutation: &SessionMutation) -> SessionOutcome {
         match &mutation.change {
             SessionChange::Open(open) => return self.open(mutation.session, open),
-            SessionChange::GoneTold { fid } => {
-                if self.gone.remove(fid).is_some() {
-                    self.memory_bytes -= GONE_BYTES;
+            SessionChange::RemovalNotified { fid } => {
+                if self.pending_removals.remove(fid).is_some() {
+                    self.memory_bytes -= REMOVAL_BYTES;
                 }
                 return SessionOutcome::Done;
             }
-            SessionChange::Standing { process, upto } => {
-                let known = self.standing.entry(*process).or_insert_with(|| {
-                    self.memory_bytes += STANDING_BYTES;
+            SessionChange::BlanketCreate { process, upto } => {
+                let known = self.blanket_creates.entry(*process).or_insert_with(|| {
+                    self.memory_bytes += BLANKET_CREATE_BYTES;
                     *upto
                 });
                 *known = (*known).max(*upto);
                 return SessionOutcome::Done;
             }
-            SessionChange::StandingEnd { process } => {
-                if self.standing.remove(process).is_some() {
-                    self.memory_bytes -= STANDING_BYTES;
+            SessionChange::BlanketCreateEnd { process } => {
+                if self.blanket_creates.remove(process).is_some() {
+                    self.memory_bytes -= BLANKET_CREATE_BYTES;
                 }
                 return SessionOutcome::Done;
             }
-            SessionChange::End { gone, .. } => {
-                for (fid, binding) in gone {
-                    if self.gone.insert(*fid, binding.clone()).is_none() {
-                        self.memory_bytes += GONE_BYTES;
+            SessionChange::End { removals, .. } => {
+                for (fid, bfs_handle) in removals {
+                    if self.pending_removals.insert(*fid, bfs_handle.clone()).is_none() {
+                        self.memory_bytes += REMOVAL_BYTES;
                     }
                 }
             }
@@ -254,13 +254,13 @@ impl Encoded for SessionTable {
             put_u64(out, id.0);
             session.encode(out);
         }
-        put_len(out, self.gone.len());
-        for (fid, binding) in &self.gone {
+        put_len(out, self.pending_removals.len());
+        for (fid, bfs_handle) in &self.pending_removals {
             fid.encode(out);
-            put_bytes(out, &encode(binding));
+            put_bytes(out, &encode(bfs_handle));
         }
-        put_len(out, self.standing.len());
-        for (process, upto) in &self.standing {
+        put_len(out, self.blanket_creates.len());
+        for (process, upto) in &self.blanket_creates {
             process.encode(out);
             put_u64(out, upto.0);
         }
@@ -278,17 +278,17 @@ impl Encoded for SessionTable {
         }
         for _ in 0..take_len(reader)? {
             let fid = Fid::decode(reader)?;
-            table.memory_bytes += GONE_BYTES;
-            if table.gone.insert(fid, take_message(reader)?).is_some() {
+            table.memory_bytes += REMOVAL_BYTES;
+            if table.pending_removals.insert(fid, take_message(reader)?).is_some() {
                 return Err(DecodeError::Field("duplicate file"));
             }
         }
         // Older snapshots end here. They have no blanket create intents (decision 22).
-        let standing = if reader.is_empty() { 0 } else { take_len(reader)? };
-        for _ in 0..standing {
+        let blanket_creates = if reader.is_empty() { 0 } else { take_len(reader)? };
+        for _ in 0..blanket_creates {
             let process = ProcessId::decode(reader)?;
-            table.memory_bytes += STANDING_BYTES;
-            if table.standing.insert(process, Tick(take_u64(reader)?)).is_some() {
+            table.memory_bytes += BLANKET_CREATE_BYTES;
+            if table.blanket_creates.insert(process, Tick(take_u64(reader)?)).is_some() {
                 return Err(DecodeError::Field("duplicate process"));
             }
         }
@@ -309,9 +309,9 @@ impl Encoded for Session {
                     put_u8(out, 1);
                     intent.encode(out);
                 }
-                Operation::Ended(answer) => {
+                Operation::Ended(reply) => {
                     put_u8(out, 2);
-                    answer.encode(out);
+                    reply.encode(out);
                 }
             }
         }
@@ -328,7 +328,7 @@ impl Encoded for Session {
             let sequence = ClientSequence(take_u64(reader)?);
             let operation = match take_u8(reader)? {
                 1 => Operation::Begun(Box::new(Intent::decode(reader)?)),
-                2 => Operation::Ended(Answer::decode(reader)?),
+                2 => Operation::Ended(StoredReply::decode(reader)?),
                 _ => return Err(DecodeError::Field("operation")),
             };
             session.operations.insert(sequence, operation);

@@ -1,6 +1,6 @@
 //! Tests of the session table, including replay from the log and from snapshots.
 
-use bb_proto::meta::{Binding, Credentials, Namespace, SessionOpen};
+use bb_proto::meta::{BfsHandle, Credentials, Namespace, SessionOpen};
 use bb_proto::{
     ClientSequence, Code, Failure, Fid, Incarnation, NodeId, PartitionId, Reader, SessionId, Writer,
 };
@@ -24,8 +24,8 @@ fn open(byte: u8) -> SessionChange {
     })
 }
 
-fn binding(byte: u8) -> Binding {
-    Binding { bfs: vec![1; 16], handle_type: 1, handle: vec![byte; 8], birth_ns: 0 }
+fn bfs_handle(byte: u8) -> BfsHandle {
+    BfsHandle { bfs: vec![1; 16], handle_type: 1, handle: vec![byte; 8], birth_ns: 0 }
 }
 
 fn intent() -> Intent {
@@ -33,7 +33,7 @@ fn intent() -> Intent {
     let process = ProcessId { node: NodeId(1), incarnation: Incarnation(2) };
     let request =
         Namespace { session: 1, sequence: 1, acknowledged: 0, credentials, ..Namespace::default() };
-    Intent { request, process, at_ns: 5, source: Some(binding(1)), victim: None }
+    Intent { request, process, at_ns: 5, source: Some(bfs_handle(1)), victim: None }
 }
 
 fn begin(sequence: u64, acknowledged: u64) -> SessionChange {
@@ -44,13 +44,13 @@ fn begin(sequence: u64, acknowledged: u64) -> SessionChange {
     }
 }
 
-fn end(sequence: u64, ok: bool, gone: Vec<(Fid, Binding)>) -> SessionChange {
-    let answer = if ok {
-        Answer::Done(Box::default())
+fn end(sequence: u64, ok: bool, removals: Vec<(Fid, BfsHandle)>) -> SessionChange {
+    let reply = if ok {
+        StoredReply::Done(Box::default())
     } else {
-        Answer::Failed(Failure::new(Code::Denied, "no"))
+        StoredReply::Failed(Failure::new(Code::Denied, "no"))
     };
-    SessionChange::End { sequence: ClientSequence(sequence), answer, gone }
+    SessionChange::End { sequence: ClientSequence(sequence), reply, removals }
 }
 
 fn apply(table: &mut SessionTable, change: SessionChange) -> SessionOutcome {
@@ -58,24 +58,24 @@ fn apply(table: &mut SessionTable, change: SessionChange) -> SessionOutcome {
 }
 
 #[test]
-fn rule_8_an_operation_is_begun_once_and_its_answer_kept_until_it_is_acknowledged() {
+fn invariant_8_reply_is_stored_until_acknowledged() {
     let mut table = SessionTable::default();
     assert_eq!(apply(&mut table, begin(1, 0)), SessionOutcome::NoSession);
     apply(&mut table, open(1));
     assert_eq!(apply(&mut table, begin(1, 0)), SessionOutcome::Done);
-    assert_eq!(apply(&mut table, begin(1, 0)), SessionOutcome::Known);
+    assert_eq!(apply(&mut table, begin(1, 0)), SessionOutcome::Duplicate);
     apply(&mut table, end(1, true, vec![]));
-    assert_eq!(apply(&mut table, begin(1, 0)), SessionOutcome::Known);
+    assert_eq!(apply(&mut table, begin(1, 0)), SessionOutcome::Duplicate);
     let session = table.get(SessionId(1)).expect("open");
-    let kept = session.operation(ClientSequence(1));
-    assert!(matches!(kept, Some(Operation::Ended(Answer::Done(_)))));
+    let stored = session.operation(ClientSequence(1));
+    assert!(matches!(stored, Some(Operation::Ended(StoredReply::Done(_)))));
     assert_eq!(apply(&mut table, begin(2, 1)), SessionOutcome::Done);
     assert!(table.get(SessionId(1)).expect("open").operation(ClientSequence(1)).is_none());
-    assert_eq!(apply(&mut table, begin(1, 1)), SessionOutcome::Known, "not a second time");
+    assert_eq!(apply(&mut table, begin(1, 1)), SessionOutcome::Duplicate, "not a second time");
 }
 
 #[test]
-fn rule_8_a_rename_may_meet_a_file_after_it_was_begun_and_nothing_else_may_change() {
+fn invariant_8_rename_intent_may_only_gain_a_victim() {
     let mut table = SessionTable::default();
     apply(&mut table, open(1));
     let begin_with = |intent: Intent| SessionChange::Begin {
@@ -83,18 +83,18 @@ fn rule_8_a_rename_may_meet_a_file_after_it_was_begun_and_nothing_else_may_chang
         acknowledged: ClientSequence(0),
         intent: Box::new(intent),
     };
-    let met = Intent { victim: Some(binding(2)), ..intent() };
-    let other = Intent { source: Some(binding(3)), ..met.clone() };
+    let with_victim = Intent { victim: Some(bfs_handle(2)), ..intent() };
+    let other = Intent { source: Some(bfs_handle(3)), ..with_victim.clone() };
     assert_eq!(apply(&mut table, begin_with(intent())), SessionOutcome::Done);
-    assert_eq!(apply(&mut table, begin_with(other)), SessionOutcome::Known);
-    assert_eq!(apply(&mut table, begin_with(met.clone())), SessionOutcome::Done);
-    assert_eq!(apply(&mut table, begin_with(met.clone())), SessionOutcome::Known);
-    let kept = table.get(SessionId(1)).and_then(|s| s.operation(ClientSequence(1)).cloned());
-    assert_eq!(kept, Some(Operation::Begun(Box::new(met))));
+    assert_eq!(apply(&mut table, begin_with(other)), SessionOutcome::Duplicate);
+    assert_eq!(apply(&mut table, begin_with(with_victim.clone())), SessionOutcome::Done);
+    assert_eq!(apply(&mut table, begin_with(with_victim.clone())), SessionOutcome::Duplicate);
+    let stored = table.get(SessionId(1)).and_then(|s| s.operation(ClientSequence(1)).cloned());
+    assert_eq!(stored, Some(Operation::Begun(Box::new(with_victim))));
 }
 
 #[test]
-fn rule_8_what_is_in_doubt_outlives_acknowledgement_and_session() {
+fn invariant_8_in_doubt_operation_outlives_ack_and_session() {
     let mut table = SessionTable::default();
     apply(&mut table, open(1));
     apply(&mut table, begin(1, 0));
@@ -102,16 +102,16 @@ fn rule_8_what_is_in_doubt_outlives_acknowledgement_and_session() {
     apply(&mut table, SessionChange::Close);
     assert!(table.get(SessionId(1)).is_none(), "closed for its client");
     assert_eq!(table.iter().next().map(|(_, s)| s.operations().count()), Some(2));
-    apply(&mut table, end(1, true, vec![(Fid(9), binding(9))]));
+    apply(&mut table, end(1, true, vec![(Fid(9), bfs_handle(9))]));
     apply(&mut table, end(2, true, vec![]));
     assert_eq!(table.iter().count(), 0);
-    assert_eq!(table.gone().count(), 1, "kept until the file's partition is notified");
-    apply(&mut table, SessionChange::GoneTold { fid: Fid(9) });
+    assert_eq!(table.pending_removals().count(), 1, "kept until the file's partition is notified");
+    apply(&mut table, SessionChange::RemovalNotified { fid: Fid(9) });
     assert_eq!(table.memory_bytes(), 0);
 }
 
 #[test]
-fn the_same_key_opens_the_same_session_and_another_key_none() {
+fn session_open_is_idempotent_and_rejects_another_key() {
     let mut table = SessionTable::default();
     assert_eq!(apply(&mut table, open(1)), SessionOutcome::Done);
     assert_eq!(apply(&mut table, open(1)), SessionOutcome::Done);
@@ -125,17 +125,18 @@ fn changes() -> impl Strategy<Value = SessionChange> {
         (0..2_u8).prop_map(open),
         (1..8_u64, 0..6_u64).prop_map(|(sequence, acknowledged)| begin(sequence, acknowledged)),
         (1..8_u64, any::<bool>(), prop::collection::vec(0..3_u8, 0..2)).prop_map(
-            |(sequence, ok, gone)| {
-                let gone = gone.iter().map(|b| (Fid(u128::from(*b)), binding(*b))).collect();
-                end(sequence, ok, gone)
+            |(sequence, ok, removals)| {
+                let removals =
+                    removals.iter().map(|b| (Fid(u128::from(*b)), bfs_handle(*b))).collect();
+                end(sequence, ok, removals)
             }
         ),
         (1..8_u64).prop_map(move |sequence| SessionChange::Resume {
             sequence: ClientSequence(sequence),
             process
         }),
-        (0..3_u128).prop_map(|fid| SessionChange::GoneTold { fid: Fid(fid) }),
-        (0..9_u64).prop_map(|n| SessionChange::Undone { sequence: ClientSequence(n) }),
+        (0..3_u128).prop_map(|fid| SessionChange::RemovalNotified { fid: Fid(fid) }),
+        (0..9_u64).prop_map(|n| SessionChange::Abort { sequence: ClientSequence(n) }),
         Just(SessionChange::Close),
     ]
 }
@@ -177,7 +178,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_are_refused_and_never_panic(noise in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn decoding_random_bytes_never_panics(noise in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = SessionMutation::decode(&mut Reader::new(&noise));
         let _ = SessionTable::decode(&mut Reader::new(&noise));
     }

@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_proto::meta::{Attributes, Binding, Credentials, Space};
+use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
 use bb_runtime::sync::Notify;
 use bb_runtime::{Buf, BufMut, Rt};
 use futures_channel::oneshot;
 
-use crate::bfs::{Bfs, BfsError, BfsFuture, DirPage, Found, Times};
+use crate::bfs::{Bfs, BfsError, BfsFuture, DirPage, FoundFile, Times};
 use crate::process_id::ProcessId;
 
 #[derive(Clone, Default)]
@@ -32,11 +32,11 @@ pub struct FakeBfs {
     pub fsync_fails: Cell<bool>,
     /// The next fsync fails with `EIO` and loses the unsynced data, like a kernel after a writeback
     /// error.
-    pub loses: Cell<bool>,
+    pub writeback_fails: Cell<bool>,
     /// Processes that hold their locks.
     pub alive: RefCell<BTreeSet<ProcessId>>,
     /// While this is set, reads, writes and lookups block at the gate.
-    pub shut: Cell<bool>,
+    pub gate_closed: Cell<bool>,
     pub opened: Notify,
     /// The next truncate also blocks until the gate opens.
     pub resize_hangs: Cell<bool>,
@@ -48,7 +48,7 @@ pub struct FakeBfs {
     clock: Cell<i64>,
 }
 
-type Answer<T> = Result<T, BfsError>;
+type BfsResult<T> = Result<T, BfsError>;
 
 impl FakeBfs {
     pub fn new(rt: &Rt) -> Rc<Self> {
@@ -58,9 +58,9 @@ impl FakeBfs {
             unmounted: Cell::new(false),
             no_space: Cell::new(false),
             fsync_fails: Cell::new(false),
-            loses: Cell::new(false),
+            writeback_fails: Cell::new(false),
             alive: RefCell::default(),
-            shut: Cell::new(false),
+            gate_closed: Cell::new(false),
             opened: Notify::new(),
             resize_hangs: Cell::new(false),
             times_fail: Cell::new(false),
@@ -71,14 +71,14 @@ impl FakeBfs {
     }
 
     pub fn open_gate(&self) {
-        self.shut.set(false);
+        self.gate_closed.set(false);
         self.opened.notify_all();
     }
 
-    async fn pass(&self) {
+    async fn wait_at_gate(&self) {
         loop {
             let opened = self.opened.notified();
-            if !self.shut.get() {
+            if !self.gate_closed.get() {
                 return;
             }
             opened.await;
@@ -109,9 +109,13 @@ impl FakeBfs {
         self.files.borrow().get(handle).cloned().unwrap_or_default()
     }
 
-    fn change<T>(&self, binding: &Binding, change: impl FnOnce(&mut Contents) -> T) -> Answer<T> {
+    fn change<T>(
+        &self,
+        bfs_handle: &BfsHandle,
+        change: impl FnOnce(&mut Contents) -> T,
+    ) -> BfsResult<T> {
         let mut files = self.files.borrow_mut();
-        let file = files.get_mut(&binding.handle).ok_or(BfsError::Errno(libc::ESTALE))?;
+        let file = files.get_mut(&bfs_handle.handle).ok_or(BfsError::Errno(libc::ESTALE))?;
         Ok(change(file))
     }
 }
@@ -120,7 +124,10 @@ impl FakeBfs {
 pub struct Mounted(pub Rc<FakeBfs>);
 
 impl Mounted {
-    fn call<T: 'static>(&self, call: impl FnOnce(&FakeBfs) -> Answer<T> + 'static) -> BfsFuture<T> {
+    fn call<T: 'static>(
+        &self,
+        call: impl FnOnce(&FakeBfs) -> BfsResult<T> + 'static,
+    ) -> BfsFuture<T> {
         let (bfs, rt) = (self.0.clone(), self.0.rt.clone());
         Box::pin(async move {
             rt.yield_now().await;
@@ -143,25 +150,25 @@ impl Bfs for Mounted {
     fn uuid(&self) -> [u8; 16] {
         [2; 16]
     }
-    fn hold(&self, process: ProcessId) -> BfsFuture<()> {
+    fn hold_lock(&self, process: ProcessId) -> BfsFuture<()> {
         self.0.alive.borrow_mut().insert(process);
         self.call(|_| Ok(()))
     }
-    fn proven_gone(&self, process: ProcessId) -> BfsFuture<bool> {
+    fn is_fenced(&self, process: ProcessId) -> BfsFuture<bool> {
         self.call(move |bfs| Ok(!bfs.alive.borrow().contains(&process)))
     }
     /// Waits for the gate, then fails with `ENOENT`.
-    fn lookup(&self, _: &Credentials, _: &[u8], _: bool) -> BfsFuture<Found> {
+    fn lookup(&self, _: &Credentials, _: &[u8], _: bool) -> BfsFuture<FoundFile> {
         let bfs = self.0.clone();
         Box::pin(async move {
-            bfs.pass().await;
+            bfs.wait_at_gate().await;
             Err(BfsError::Errno(libc::ENOENT))
         })
     }
-    fn open(&self, _: &Credentials, _: &[u8], _: i32, _: u32) -> BfsFuture<Found> {
+    fn open(&self, _: &Credentials, _: &[u8], _: i32, _: u32) -> BfsFuture<FoundFile> {
         Self::unused()
     }
-    fn mkdir(&self, _: &Credentials, _: &[u8], _: u32) -> BfsFuture<Found> {
+    fn mkdir(&self, _: &Credentials, _: &[u8], _: u32) -> BfsFuture<FoundFile> {
         Self::unused()
     }
     fn rmdir(&self, _: &Credentials, _: &[u8]) -> BfsFuture<()> {
@@ -191,33 +198,38 @@ impl Bfs for Mounted {
     fn statvfs(&self) -> BfsFuture<Space> {
         Self::unused()
     }
-    fn keep(&self, _: &Binding, _: &str) -> BfsFuture<()> {
+    fn link_hidden(&self, _: &BfsHandle, _: &str) -> BfsFuture<()> {
         Self::unused()
     }
     fn remove_hidden(&self, _: &str) -> BfsFuture<()> {
         Self::unused()
     }
-    fn stat(&self, binding: &Binding) -> BfsFuture<Attributes> {
-        let (bfs, binding) = (self.0.clone(), binding.clone());
+    fn stat(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes> {
+        let (bfs, bfs_handle) = (self.0.clone(), bfs_handle.clone());
         Box::pin(async move {
             let opened = bfs.opened.notified();
             bfs.rt.yield_now().await;
             if bfs.stat_hangs.replace(false) {
                 opened.await;
             }
-            bfs.change(&binding, |file| Attributes {
+            bfs.change(&bfs_handle, |file| Attributes {
                 size: file.bytes.len() as u64,
                 mtime_ns: file.mtime_ns,
                 ..Attributes::default()
             })
         })
     }
-    fn read(&self, binding: &Binding, offset: u64, mut buf: BufMut) -> BfsFuture<(BufMut, usize)> {
-        let (bfs, binding) = (self.0.clone(), binding.clone());
+    fn read(
+        &self,
+        bfs_handle: &BfsHandle,
+        offset: u64,
+        mut buf: BufMut,
+    ) -> BfsFuture<(BufMut, usize)> {
+        let (bfs, bfs_handle) = (self.0.clone(), bfs_handle.clone());
         Box::pin(async move {
             bfs.rt.yield_now().await;
-            bfs.pass().await;
-            bfs.change(&binding, |file| {
+            bfs.wait_at_gate().await;
+            bfs.change(&bfs_handle, |file| {
                 let from = usize::try_from(offset).unwrap().min(file.bytes.len());
                 let got = buf.len().min(file.bytes.len() - from);
                 buf[..got].copy_from_slice(&file.bytes[from..from + got]);
@@ -225,19 +237,19 @@ impl Bfs for Mounted {
             })
         })
     }
-    fn write(&self, binding: &Binding, pieces: Vec<(u64, Buf)>) -> BfsFuture<()> {
-        let (bfs, binding) = (self.0.clone(), binding.clone());
+    fn write(&self, bfs_handle: &BfsHandle, writes: Vec<(u64, Buf)>) -> BfsFuture<()> {
+        let (bfs, bfs_handle) = (self.0.clone(), bfs_handle.clone());
         let (sender, receiver) = oneshot::channel();
         drop(self.0.rt.spawn(async move {
             bfs.rt.yield_now().await;
-            bfs.pass().await;
+            bfs.wait_at_gate().await;
             let result = if bfs.no_space.get() {
                 Err(BfsError::Errno(libc::ENOSPC))
             } else {
                 bfs.writes.set(bfs.writes.get() + 1);
                 let now = bfs.now();
-                bfs.change(&binding, |file| {
-                    for (offset, bytes) in &pieces {
+                bfs.change(&bfs_handle, |file| {
+                    for (offset, bytes) in &writes {
                         let from = usize::try_from(*offset).unwrap();
                         let end = from + bytes.len();
                         file.bytes.resize(file.bytes.len().max(end), 0);
@@ -250,23 +262,23 @@ impl Bfs for Mounted {
         }));
         Box::pin(async move { receiver.await.unwrap_or(Err(BfsError::Errno(libc::EIO))) })
     }
-    fn fsync(&self, binding: &Binding) -> BfsFuture<()> {
-        let binding = binding.clone();
+    fn fsync(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
         // Give other tasks time to write meanwhile.
-        let takes = Duration::from_millis(if self.0.loses.get() { 20 } else { 0 });
+        let takes = Duration::from_millis(if self.0.writeback_fails.get() { 20 } else { 0 });
         let done = self.call(move |bfs| {
             if bfs.fsync_fails.get() {
                 return Err(BfsError::Errno(libc::EIO));
             }
-            if bfs.loses.replace(false) {
+            if bfs.writeback_fails.replace(false) {
                 // Unsynced data is lost, and only this caller gets the error.
-                bfs.change(&binding, |file| {
+                bfs.change(&bfs_handle, |file| {
                     file.durable.resize(file.bytes.len(), 0);
                     file.bytes.clone_from(&file.durable);
                 })?;
                 return Err(BfsError::Errno(libc::EIO));
             }
-            bfs.change(&binding, |file| {
+            bfs.change(&bfs_handle, |file| {
                 file.durable.clone_from(&file.bytes);
                 file.durable_mtime_ns = file.mtime_ns;
             })
@@ -277,20 +289,20 @@ impl Bfs for Mounted {
             done.await
         })
     }
-    fn release(&self, _: &Binding) -> BfsFuture<()> {
+    fn release(&self, _: &BfsHandle) -> BfsFuture<()> {
         self.call(|_| Ok(()))
     }
     fn fsync_removals(&self, _: Option<&[u8]>) -> BfsFuture<bool> {
         self.call(|_| Ok(true))
     }
-    fn fsync_name(&self, _: &Binding) -> BfsFuture<()> {
+    fn fsync_name(&self, _: &BfsHandle) -> BfsFuture<()> {
         self.call(|_| Ok(()))
     }
-    fn fsync_names(&self, _: &[u8], _: Vec<(Vec<u8>, Binding)>) -> BfsFuture<Vec<bool>> {
+    fn fsync_names(&self, _: &[u8], _: Vec<(Vec<u8>, BfsHandle)>) -> BfsFuture<Vec<bool>> {
         Self::unused()
     }
-    fn truncate(&self, binding: &Binding, size: u64) -> BfsFuture<()> {
-        let (bfs, binding) = (self.0.clone(), binding.clone());
+    fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> BfsFuture<()> {
+        let (bfs, bfs_handle) = (self.0.clone(), bfs_handle.clone());
         let (sender, receiver) = oneshot::channel();
         let hangs = bfs.resize_hangs.replace(false);
         drop(self.0.rt.spawn(async move {
@@ -299,18 +311,18 @@ impl Bfs for Mounted {
                 opened.await;
             }
             let now = bfs.now();
-            let _ = sender.send(bfs.change(&binding, |file| {
+            let _ = sender.send(bfs.change(&bfs_handle, |file| {
                 file.bytes.resize(usize::try_from(size).unwrap(), 0);
                 file.mtime_ns = now;
             }));
         }));
         Box::pin(async move { receiver.await.unwrap_or(Err(BfsError::Errno(libc::EIO))) })
     }
-    fn set_times(&self, binding: &Binding, times: Times) -> BfsFuture<()> {
-        let binding = binding.clone();
+    fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
         self.call(move |bfs| {
             let mtime_ns = |file: &Contents| times.mtime_ns.unwrap_or(file.mtime_ns);
-            bfs.change(&binding, |file| file.mtime_ns = mtime_ns(file))?;
+            bfs.change(&bfs_handle, |file| file.mtime_ns = mtime_ns(file))?;
             if bfs.times_fail.replace(false) { Err(BfsError::Errno(libc::EIO)) } else { Ok(()) }
         })
     }

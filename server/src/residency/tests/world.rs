@@ -13,9 +13,9 @@ use bb_commitlog::{
     ReplayError, StreamId,
 };
 use bb_nvme::{DeviceRef, SimDisk, SimDiskOptions};
-use bb_pgio::{Limits, PgIo, Sealed, Shape};
+use bb_pgio::{Limits, PgIo, PgLayout, Sealed};
 use bb_proto::meta::{
-    ByteCounts, FileOperation, FileStat, FileState, Guard, OperationState, OperationStatus,
+    BfsStamp, ByteCounts, FileOperation, FileStat, FileState, OperationState, OperationStatus,
     ReadThrough, Residency as Op, decode, encode,
 };
 use bb_proto::{
@@ -25,12 +25,12 @@ use bb_proto::{
 };
 use bb_runtime::{Buf, BufMut, BufPool, Executor, Rt};
 use bb_transport::{
-    Address, Answer, CallError, CallFuture, Caller, Incoming, Outgoing, Peer, Role, Vitals,
+    Address, CallError, CallFuture, CallReply, Caller, Incoming, LoadReport, Outgoing, Peer, Role,
 };
 
 use super::fake_bfs::{FakeBfs, Mounted};
 use crate::context::{Context, Shared, Stream};
-use crate::files::{FileService, Parts};
+use crate::files::{FileContext, FileService};
 use crate::namespace::WriteThrough;
 use crate::partition::file::record::HandleKey;
 use crate::partition::file::{FileChange, FileMutation};
@@ -40,7 +40,7 @@ use crate::partition::replay::PartitionReplay;
 use crate::partition::replication::journal::Journal;
 use crate::partition::{InlineMeter, Mutation, Partition};
 use crate::process_id::ProcessId;
-use crate::residency::{OwnView, Partitions, Residency};
+use crate::residency::{Partitions, Residency, ServerView};
 
 pub const PARTITIONS: u32 = 4;
 pub const REGION_LOG2: u8 = 20;
@@ -58,10 +58,10 @@ type Services = (Rc<PartitionHost>, Rc<FileService>, Rc<Residency>);
 /// The simulated network and the endpoints behind it.
 pub struct Net {
     rt: Rt,
-    life: RefCell<Option<Services>>,
+    services: RefCell<Option<Services>>,
     blocks: RefCell<Blocks>,
     /// How long a block takes to be written.
-    put_takes: Cell<Duration>,
+    put_latency: Cell<Duration>,
 }
 
 struct ToNet(Rc<Net>);
@@ -73,9 +73,9 @@ impl Caller for ToNet {
             net.rt.sleep(Duration::from_micros(net.rt.random_below(500))).await;
             let rt = net.rt.clone();
             // As over a real network, the request continues after its caller stops waiting.
-            let work = rt.spawn(async move { net.answer(request).await });
+            let work = rt.spawn(async move { net.dispatch(request).await });
             match rt.timeout(deadline, work).await {
-                Ok(Ok(answer)) => answer,
+                Ok(Ok(reply)) => reply,
                 Ok(Err(_)) => Err(CallError::Disconnected { maybe_sent: true }),
                 Err(_) => Err(CallError::TimedOut),
             }
@@ -83,27 +83,27 @@ impl Caller for ToNet {
     }
 }
 
-fn good(body: Vec<u8>) -> Result<Answer, CallError> {
-    Ok(Answer { body, payload: None, vitals: Vitals::default() })
+fn ok_reply(body: Vec<u8>) -> Result<CallReply, CallError> {
+    Ok(CallReply { body, payload: None, vitals: LoadReport::default() })
 }
 
 impl Net {
-    async fn answer(self: Rc<Self>, request: Outgoing) -> Result<Answer, CallError> {
-        let refuse = |failure| Err(CallError::Refused(failure, Vitals::default()));
+    async fn dispatch(self: Rc<Self>, request: Outgoing) -> Result<CallReply, CallError> {
+        let reject = |failure| Err(CallError::Refused(failure, LoadReport::default()));
         match request.kind {
             Kind::PutBlock => {
-                self.rt.sleep(self.put_takes.get()).await;
+                self.rt.sleep(self.put_latency.get()).await;
                 let put = PutBlock::decode(&request.body).unwrap();
                 let bytes: Vec<u8> = request.payload.iter().flat_map(|b| b.to_vec()).collect();
                 let name = (request.target, put.pg, put.index);
                 self.blocks.borrow_mut().insert(name, (bytes, put.chunk_crcs));
-                good(Vec::new())
+                ok_reply(Vec::new())
             }
             Kind::GetBlock => {
                 let get = GetBlock::decode(&request.body).unwrap();
                 let blocks = self.blocks.borrow();
                 let Some((bytes, crcs)) = blocks.get(&(request.target, get.pg, get.index)) else {
-                    return refuse(Failure::new(bb_proto::Code::Stale, ""));
+                    return reject(Failure::new(bb_proto::Code::Stale, ""));
                 };
                 let of = |run: std::ops::Range<usize>| {
                     &bytes[run.start << get.chunk_log2..run.end << get.chunk_log2]
@@ -112,12 +112,12 @@ impl Net {
                 sink.copy_from_slice(&get.runs().flat_map(of).copied().collect::<Vec<u8>>());
                 let chunk_crcs = get.runs().flat_map(|run| crcs[run].to_vec()).collect();
                 let body = GetBlockReply { chunk_crcs }.encode();
-                Ok(Answer { body, payload: Some(sink), vitals: Vitals::default() })
+                Ok(CallReply { body, payload: Some(sink), vitals: LoadReport::default() })
             }
-            Kind::FreeBlocks => good(Vec::new()),
+            Kind::FreeBlocks => ok_reply(Vec::new()),
             kind => {
-                let life = self.life.borrow().clone();
-                let Some((host, files, residency)) = life else {
+                let node = self.services.borrow().clone();
+                let Some((host, files, residency)) = node else {
                     return Err(CallError::Disconnected { maybe_sent: false });
                 };
                 let header = Header {
@@ -134,7 +134,7 @@ impl Net {
                 });
                 let payload = request.payload.first().cloned();
                 let incoming = Incoming { header, body: request.body, payload, peer };
-                let answer = match kind {
+                let reply = match kind {
                     Kind::FileOperation
                     | Kind::OperationStatus
                     | Kind::RegionOperation
@@ -145,7 +145,7 @@ impl Net {
                     }
                     _ => host.handle(incoming).await,
                 };
-                match answer {
+                match reply {
                     Ok(response) => {
                         let payload = request.sink.map(|mut sink| {
                             let bytes: Vec<u8> =
@@ -154,9 +154,13 @@ impl Net {
                             sink.copy_from_slice(&bytes);
                             sink
                         });
-                        Ok(Answer { body: response.body, payload, vitals: Vitals::default() })
+                        Ok(CallReply {
+                            body: response.body,
+                            payload,
+                            vitals: LoadReport::default(),
+                        })
                     }
-                    Err(failure) => refuse(failure),
+                    Err(failure) => reject(failure),
                 }
             }
         }
@@ -164,12 +168,12 @@ impl Net {
 }
 
 /// The node's partitions as residency sees them. One of them can be made to appear remote.
-struct Seen {
+struct PartitionView {
     host: Rc<PartitionHost>,
     elsewhere: Rc<Cell<Option<PartitionId>>>,
 }
 
-impl Partitions for Seen {
+impl Partitions for PartitionView {
     fn get(&self, id: PartitionId) -> Option<Rc<Partition>> {
         self.host.get(id).filter(|_| Some(id) != self.elsewhere.get())
     }
@@ -197,10 +201,10 @@ pub struct World {
 }
 
 /// One incarnation of the server.
-pub struct Life {
+pub struct ServerProcess {
     pub host: Rc<PartitionHost>,
     pub files: Rc<FileService>,
-    pub names: Rc<WriteThrough>,
+    pub namespace: Rc<WriteThrough>,
     pub shared: Rc<Shared>,
     pub process: Rt,
     /// A partition that residency reaches only over the network.
@@ -285,9 +289,9 @@ pub fn simulate<F: Future>(seed: u64, test: impl FnOnce(Rc<World>) -> F) -> F::O
         bfs: FakeBfs::new(&rt),
         net: Rc::new(Net {
             rt,
-            life: RefCell::default(),
+            services: RefCell::default(),
             blocks: RefCell::default(),
-            put_takes: Cell::default(),
+            put_latency: Cell::default(),
         }),
         incarnation: Cell::new(0),
         sequence: Cell::new(0),
@@ -306,7 +310,7 @@ pub fn simulate<F: Future>(seed: u64, test: impl FnOnce(Rc<World>) -> F) -> F::O
 }
 
 impl World {
-    pub async fn start(&self) -> Life {
+    pub async fn start(&self) -> ServerProcess {
         let process = self.rt.new_domain();
         self.incarnation.set(self.incarnation.get() + 1);
         let incarnation = Incarnation(self.incarnation.get());
@@ -339,41 +343,41 @@ impl World {
             ..HostConfig::default()
         };
         let host = PartitionHost::new((&ctx).into(), &journal, config, replay.0.finish());
-        let files = FileService::new(Parts::from(&ctx), Duration::from_secs(1));
+        let files = FileService::new(FileContext::from(&ctx), Duration::from_secs(1));
         let names = WriteThrough::new((&ctx).into());
         let elsewhere = Rc::new(Cell::new(None));
-        let seen = Rc::new(Seen { host: host.clone(), elsewhere: elsewhere.clone() });
+        let seen = Rc::new(PartitionView { host: host.clone(), elsewhere: elsewhere.clone() });
         let residency = Residency::new(ctx.clone(), seen, files.clone());
-        *self.net.life.borrow_mut() = Some((host.clone(), files.clone(), residency.clone()));
+        *self.net.services.borrow_mut() = Some((host.clone(), files.clone(), residency.clone()));
         residency.start();
-        let view = Rc::new(OwnView(shared.clone()));
+        let view = Rc::new(ServerView(shared.clone()));
         let caller = ctx.caller.clone();
         let io = PgIo::new(process.clone(), ctx.pool, caller.clone(), view, Limits::default());
-        Life { host, files, names, shared, process, elsewhere, io, caller }
+        ServerProcess { host, files, namespace: names, shared, process, elsewhere, io, caller }
     }
 
     /// Starts a server and opens a new, empty file.
-    pub async fn start_with_an_empty_file(&self) -> Life {
+    pub async fn start_with_an_empty_file(&self) -> ServerProcess {
         self.bfs.put(HANDLE, b"");
-        let life = self.start().await;
-        life.meet(self).await;
-        life
+        let node = self.start().await;
+        node.create_record(self).await;
+        node
     }
 
     /// Kills the process. With `fenced`, its lock on the BFS is released too.
-    pub fn kill(&self, life: Life, gone: bool) {
-        *self.net.life.borrow_mut() = None;
-        self.rt.kill(life.process.domain());
+    pub fn kill(&self, node: ServerProcess, fenced: bool) {
+        *self.net.services.borrow_mut() = None;
+        self.rt.kill(node.process.domain());
         self.disk.power_loss();
-        if gone {
-            self.bfs.alive.borrow_mut().remove(&ProcessId::new(1, life.shared.incarnation.0));
+        if fenced {
+            self.bfs.alive.borrow_mut().remove(&ProcessId::new(1, node.shared.incarnation.0));
         }
-        drop(life);
+        drop(node);
     }
 
     /// Sets the latency of block writes.
-    pub fn slow_puts(&self, takes: Duration) {
-        self.net.put_takes.set(takes);
+    pub fn slow_puts(&self, latency: Duration) {
+        self.net.put_latency.set(latency);
     }
 
     pub async fn wait_ms(&self, ms: u64) {
@@ -391,7 +395,7 @@ pub fn server() -> Capability {
     Capability { session: SessionId(7), fid: FID, rights: Rights::SERVER, signature: [0; 16] }
 }
 
-impl Life {
+impl ServerProcess {
     pub fn partition(&self, region: u32) -> Rc<Partition> {
         self.host.partition(partition_of(FID, RegionIndex(region), PARTITIONS)).unwrap()
     }
@@ -416,15 +420,15 @@ impl Life {
     }
 
     /// Creates the file's record, as its first open does.
-    pub async fn meet(&self, world: &World) {
+    pub async fn create_record(&self, world: &World) {
         let found = world.bfs.get(HANDLE);
-        let guard = Guard { size: found.bytes.len() as u64, mtime_ns: found.mtime_ns };
+        let stamp = BfsStamp { size: found.bytes.len() as u64, mtime_ns: found.mtime_ns };
         let key = HandleKey { handle_type: 1, handle: HANDLE.into(), birth_ns: 0 };
-        self.file(FileChange::Meet {
+        self.file(FileChange::Create {
             key,
             region_log2: REGION_LOG2,
             epoch: TruncateEpoch(5),
-            guard,
+            stamp,
         })
         .await;
         self.file(FileChange::Register { run: 0, regions: 1024 }).await;
@@ -434,7 +438,7 @@ impl Life {
         self.partition(0).state().files.get(FID).unwrap().epoch
     }
 
-    pub async fn call(&self, kind: Kind, region: u32, body: Vec<u8>) -> Result<Answer, Failure> {
+    pub async fn call(&self, kind: Kind, region: u32, body: Vec<u8>) -> Result<CallReply, Failure> {
         self.call_with(kind, region, body, Vec::new(), None).await
     }
 
@@ -445,7 +449,7 @@ impl Life {
         body: Vec<u8>,
         payload: Vec<Buf>,
         sink: Option<BufMut>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<CallReply, Failure> {
         let target = partition_of(FID, RegionIndex(region), PARTITIONS);
         let config = self.shared.map().config(target).0;
         let deadline = Duration::from_secs(100);
@@ -453,7 +457,7 @@ impl Life {
         let mut request = request.to(target.0, config);
         (request.payload, request.sink) = (payload, sink);
         match self.caller.call(&Address::from("n1"), request).await {
-            Ok(answer) => Ok(answer),
+            Ok(reply) => Ok(reply),
             Err(CallError::Refused(failure, _)) => Err(failure),
             Err(error) => panic!("{error}"),
         }
@@ -463,11 +467,11 @@ impl Life {
     pub async fn write(&self, world: &World, offset: u64, bytes: &[u8]) {
         let region = u32::try_from(offset >> REGION_LOG2).unwrap();
         let geometry = bb_erasure::Geometry::new(2, 1).unwrap();
-        let shape = Shape::fit(geometry, bytes.len(), 12);
-        let block = shape.block_bytes();
-        let total = shape.geometry.total();
+        let layout = PgLayout::fit(geometry, bytes.len(), 12);
+        let block = layout.block_bytes();
+        let total = layout.geometry.total();
         let mut data = self.io.take_buffers(&vec![block; total]).await;
-        let parity = data.split_off(shape.geometry.data());
+        let parity = data.split_off(layout.geometry.data());
         let mut blocks = Vec::new();
         for (index, mut buffer) in data.into_iter().enumerate() {
             buffer.set_len(block);
@@ -477,7 +481,7 @@ impl Life {
             buffer[..part.len()].copy_from_slice(part);
             blocks.push(buffer.freeze());
         }
-        let sealed = Sealed::new(shape, blocks, parity).unwrap();
+        let sealed = Sealed::new(layout, blocks, parity).unwrap();
         let home = partition_of(FID, RegionIndex(region), PARTITIONS);
         let (slot, sequence) = (self.shared.tick(), world.next());
         let pg = PgId { slot, session: SessionId(7), sequence, home };
@@ -496,7 +500,7 @@ impl Life {
         world: &World,
         offset: u64,
         bytes: &[u8],
-        piece: usize,
+        fragment_len: usize,
         stride: usize,
     ) {
         let region = u32::try_from(offset >> REGION_LOG2).unwrap();
@@ -509,8 +513,8 @@ impl Life {
         let len = u32::try_from(bytes.len()).unwrap();
         let body = PgBody::Inline { len, crc: bb_erasure::crc32c(bytes) };
         let descriptor = PgDescriptor { pg, body };
-        let at = |n: usize| fragment(offset + (n * stride) as u64, n * piece, piece);
-        let fragments = (0..bytes.len() / piece).map(at).collect();
+        let at = |n: usize| fragment(offset + (n * stride) as u64, n * fragment_len, fragment_len);
+        let fragments = (0..bytes.len() / fragment_len).map(at).collect();
         self.commit(fragments, descriptor, vec![payload.freeze()]).await;
     }
 
@@ -530,13 +534,13 @@ impl Life {
         };
         let region = u32::try_from(offset >> REGION_LOG2).unwrap();
         self.call_with(Kind::Commit, region, commit.encode(), payload, None).await.unwrap();
-        let raise = FileChange::Raise { epoch: self.epoch(), size, mtime_ns: 0 };
+        let raise = FileChange::RaiseSize { epoch: self.epoch(), size, mtime_ns: 0 };
         self.file(raise).await;
     }
 
     /// Starts an operation and returns its id.
     pub async fn begin(&self, residency: Op, force: u32) -> Result<OpId, Failure> {
-        let ask = FileOperation {
+        let message = FileOperation {
             capability: (&server()).into(),
             residency: residency.into(),
             offset: 0,
@@ -545,15 +549,15 @@ impl Life {
             session: 0,
             sequence: 0,
         };
-        let answer = self.call(Kind::FileOperation, 0, encode(&ask)).await?;
-        let state: OperationState = decode(&answer.body).unwrap();
+        let reply = self.call(Kind::FileOperation, 0, encode(&message)).await?;
+        let state: OperationState = decode(&reply.body).unwrap();
         Ok(OpId(state.op))
     }
 
     pub async fn status(&self, op: OpId, wait_ms: u32, cancel: bool) -> OperationState {
-        let ask = OperationStatus { op: op.0, wait_ms, cancel };
-        let answer = self.call(Kind::OperationStatus, 0, encode(&ask)).await.unwrap();
-        decode(&answer.body).unwrap()
+        let message = OperationStatus { op: op.0, wait_ms, cancel };
+        let reply = self.call(Kind::OperationStatus, 0, encode(&message)).await.unwrap();
+        decode(&reply.body).unwrap()
     }
 
     /// Runs an operation to its end.
@@ -571,8 +575,8 @@ impl Life {
     }
 
     pub async fn stat(&self) -> FileState {
-        let ask = FileStat { fid: FID.into(), counts: true, truncates_after: None };
-        decode(&self.call(Kind::FileStat, 0, encode(&ask)).await.unwrap().body).unwrap()
+        let message = FileStat { fid: FID.into(), counts: true, truncates_after: None };
+        decode(&self.call(Kind::FileStat, 0, encode(&message)).await.unwrap().body).unwrap()
     }
 
     pub async fn counts(&self) -> ByteCounts {
@@ -582,11 +586,12 @@ impl Life {
     /// Reads unbuffered data from the BFS.
     pub async fn read_through(&self, world: &World, offset: u64, len: u32) -> Vec<u8> {
         let region = u32::try_from(offset >> REGION_LOG2).unwrap();
-        let ask = ReadThrough { capability: (&server()).into(), offset, len };
+        let message = ReadThrough { capability: (&server()).into(), offset, len };
         let sink = world.pool.alloc(len as usize).await;
-        let answer =
-            self.call_with(Kind::ReadThrough, region, encode(&ask), Vec::new(), Some(sink)).await;
-        answer.unwrap().payload.unwrap().to_vec()
+        let reply = self
+            .call_with(Kind::ReadThrough, region, encode(&message), Vec::new(), Some(sink))
+            .await;
+        reply.unwrap().payload.unwrap().to_vec()
     }
 
     /// The number of inline groups and of block groups in a region's partition.

@@ -23,9 +23,9 @@ fn simulate<F: Future<Output = ()>>(seed: u64, run: impl FnOnce(bb_runtime::Rt) 
 }
 
 /// Waits until every partition is fully replicated and idle.
-async fn settle(world: &Rc<World>, copies: usize) {
+async fn wait_until_healthy(world: &Rc<World>, copies: usize) {
     for _ in 0..2_000 {
-        world.refill(copies);
+        world.assign_backfills(copies);
         world.rt.sleep(Duration::from_millis(100)).await;
         let whole = world
             .map
@@ -35,7 +35,7 @@ async fn settle(world: &Rc<World>, copies: usize) {
             .all(|entry| entry.backups.len() + 1 == copies && entry.filling.is_empty());
         let served = (0..PARTITIONS).map(PartitionId).all(|at| {
             let primary = NodeId(world.map.borrow().partitions[at.0 as usize].primary);
-            world.life(primary).is_some_and(|life| life.host.partition(at).is_some())
+            world.process(primary).is_some_and(|server| server.host.partition(at).is_some())
         });
         if whole && served {
             world.rt.sleep(Duration::from_secs(10)).await;
@@ -50,8 +50,8 @@ fn check(world: &World, seed: u64) {
     assert_eq!(world.lost(), [], "seed {seed}: acknowledged writes were lost");
     for (at, entry) in (0..).map(PartitionId).zip(&world.map.borrow().partitions) {
         let bytes = |node: u32| {
-            let life = world.life(NodeId(node)).expect("all are up");
-            let replica = life.host.replica(at).expect("a listed node has a replica");
+            let server = world.process(NodeId(node)).expect("all are up");
+            let replica = server.host.replica(at).expect("a listed node has a replica");
             let applied = replica.state().applied();
             (applied, replica.state_bytes())
         };
@@ -66,7 +66,7 @@ fn check(world: &World, seed: u64) {
 }
 
 /// Runs writers until `nemesis` completes.
-async fn with_writers<F: Future<Output = ()>>(world: &Rc<World>, chaos: F) {
+async fn with_writers<F: Future<Output = ()>>(world: &Rc<World>, nemesis: F) {
     let stop = Rc::new(std::cell::Cell::new(false));
     let writers: Vec<_> = (0..6)
         .map(|n| {
@@ -74,13 +74,13 @@ async fn with_writers<F: Future<Output = ()>>(world: &Rc<World>, chaos: F) {
             world.rt.clone().spawn(async move {
                 while !stop.get() {
                     world.write(PartitionId(n % PARTITIONS)).await;
-                    let pause = world.rt.random_below(10_000);
-                    world.rt.sleep(Duration::from_micros(pause)).await;
+                    let delay_us = world.rt.random_below(10_000);
+                    world.rt.sleep(Duration::from_micros(delay_us)).await;
                 }
             })
         })
         .collect();
-    chaos.await;
+    nemesis.await;
     stop.set(true);
     for writer in writers {
         let _ = writer.await;
@@ -88,21 +88,21 @@ async fn with_writers<F: Future<Output = ()>>(world: &Rc<World>, chaos: F) {
 }
 
 #[test]
-fn replicas_that_nothing_happens_to_are_equal() {
+fn replicas_are_equal_without_faults() {
     simulate(1, |rt| async move {
         let world = World::new(&rt, 3, 3);
         with_writers(&world, rt.sleep(Duration::from_secs(5))).await;
-        settle(&world, 3).await;
+        wait_until_healthy(&world, 3).await;
         assert!(world.acked.borrow().len() > 500, "{}", world.acked.borrow().len());
         check(&world, 1);
     });
 }
 
 #[test]
-fn a_member_that_starts_again_hears_from_its_new_primary_how_far_all_is_committed() {
+fn restarted_backup_gets_the_commit_point_from_a_new_primary() {
     simulate(3, |rt| async move {
         let world = World::new(&rt, 3, 3);
-        settle(&world, 3).await;
+        wait_until_healthy(&world, 3).await;
         world.write(PartitionId(0)).await;
         rt.sleep(Duration::from_secs(1)).await;
         let entry = world.map.borrow().partitions[0].clone();
@@ -110,16 +110,16 @@ fn a_member_that_starts_again_hears_from_its_new_primary_how_far_all_is_committe
         let ended = [NodeId(entry.primary), NodeId(entry.backups[0])];
         ended.iter().for_each(|node| world.kill(*node));
         ended.iter().rev().for_each(|node| world.start(*node));
-        settle(&world, 3).await;
+        wait_until_healthy(&world, 3).await;
         check(&world, 3);
     });
 }
 
 #[test]
-fn a_member_that_was_replaced_while_it_started_again_is_not_called_damaged() {
+fn backup_removed_during_its_restart_is_not_reported_corrupt() {
     simulate(4, |rt| async move {
         let world = World::new(&rt, 4, 2);
-        settle(&world, 2).await;
+        wait_until_healthy(&world, 2).await;
         world.write(PartitionId(0)).await;
         let entry = world.map.borrow().partitions[0].clone();
         let (primary, backup) = (NodeId(entry.primary), NodeId(entry.backups[0]));
@@ -133,19 +133,19 @@ fn a_member_that_was_replaced_while_it_started_again_is_not_called_damaged() {
         });
         rt.sleep(Duration::from_secs(1)).await;
         // The primary sees the restart, but not yet that the node is no longer a backup.
-        world.show(primary, before);
+        world.install_map(primary, before);
         rt.sleep(Duration::from_secs(1)).await;
         world.unaware.set(None);
-        settle(&world, 2).await;
+        wait_until_healthy(&world, 2).await;
         check(&world, 4);
     });
 }
 
 #[test]
-fn a_backup_is_filled_while_its_partition_is_written_without_a_pause() {
+fn backfill_completes_under_continuous_writes() {
     simulate(5, |rt| async move {
         let world = World::new(&rt, 3, 2);
-        settle(&world, 2).await;
+        wait_until_healthy(&world, 2).await;
         let stop = Rc::new(std::cell::Cell::new(false));
         for _ in 0..30 {
             let (world, stop) = (world.clone(), stop.clone());
@@ -156,55 +156,55 @@ fn a_backup_is_filled_while_its_partition_is_written_without_a_pause() {
             });
         }
         rt.sleep(Duration::from_secs(1)).await;
-        world.refill(3);
+        world.assign_backfills(3);
         rt.sleep(Duration::from_secs(10)).await;
         let entry = world.map.borrow().partitions[0].clone();
         stop.set(true);
         assert_eq!((entry.backups.len(), entry.filling.len()), (2, 0));
-        settle(&world, 3).await;
+        wait_until_healthy(&world, 3).await;
         check(&world, 5);
     });
 }
 
 #[test]
-fn rule_14_a_checkpoint_waits_for_no_room_that_only_checkpoints_make() {
+fn invariant_14_checkpoint_does_not_wait_for_log_space() {
     simulate(6, |rt| async move {
         let world = World::new(&rt, 3, 2);
-        settle(&world, 2).await;
+        wait_until_healthy(&world, 2).await;
         world.fill_logs(true);
         let primary = NodeId(world.map.borrow().partitions[0].primary);
-        let host = world.life(primary).expect("it is up").host.clone();
+        let host = world.process(primary).expect("it is up").host.clone();
         for _ in 0..3 {
             let written = host.checkpoint(PartitionId(0));
             let written = rt.timeout(Duration::from_secs(5), written).await;
             written.expect("the checkpoint must not wait for log space").expect("it is written");
         }
         world.fill_logs(false);
-        settle(&world, 2).await;
+        wait_until_healthy(&world, 2).await;
         check(&world, 6);
     });
 }
 
 #[test]
-fn a_role_is_given_away_after_the_last_file_that_was_being_made_and_without_a_standing_intent() {
+fn handover_waits_for_creates_and_ends_the_blanket_intent() {
     simulate(2, |rt| async move {
         const WAIT: Duration = Duration::from_secs(1);
         let world = World::new(&rt, 3, 3);
-        settle(&world, 3).await;
+        wait_until_healthy(&world, 3).await;
         let at = PartitionId(0);
         let entry = world.map.borrow().partitions[0].clone();
-        let life = world.life(NodeId(entry.primary)).expect("up");
-        let partition = life.host.partition(at).expect("served");
+        let server = world.process(NodeId(entry.primary)).expect("up");
+        let partition = server.host.partition(at).expect("served");
         let (config, process) = (ConfigNumber(entry.config), ProcessId::new(entry.primary, 1));
-        let change = SessionChange::Standing { process, upto: Tick(5) };
-        let standing = SessionMutation { session: SessionId(0), change };
-        partition.submit(ServiceClass::Client, Mutation::Session(standing)).await.expect("logged");
-        let work = partition.begin_work();
+        let change = SessionChange::BlanketCreate { process, upto: Tick(5) };
+        let intent = SessionMutation { session: SessionId(0), change };
+        partition.submit(ServiceClass::Client, Mutation::Session(intent)).await.expect("logged");
+        let work = partition.begin_unlogged_op();
         assert!(partition.begin_hand_over(config));
         assert!(rt.timeout(WAIT, partition.drained(config, process)).await.is_err());
         drop(work);
         assert!(rt.timeout(WAIT, partition.drained(config, process)).await.expect("in time"));
-        assert_eq!(partition.state().sessions.makers().count(), 0);
+        assert_eq!(partition.state().sessions.creators().count(), 0);
     });
 }
 
@@ -222,22 +222,22 @@ async fn one_fault(world: &Rc<World>, copies: usize) {
         1 => {
             world.kill(node);
             rt.sleep(Duration::from_millis(rt.random_below(500))).await;
-            world.take_down(node);
+            world.mark_down(node);
             rt.sleep(Duration::from_millis(rt.random_below(1_000))).await;
             world.start(node);
         }
         2 => {
             // The isolated node keeps running, and later rejoins as a new incarnation.
-            world.cut_off.borrow_mut().insert(node);
+            world.isolated.borrow_mut().insert(node);
             rt.sleep(Duration::from_millis(rt.random_below(500))).await;
-            world.take_down(node);
+            world.mark_down(node);
             rt.sleep(Duration::from_millis(rt.random_below(1_000))).await;
             if rt.random_below(2) == 0 {
-                world.cut_off.borrow_mut().remove(&node);
+                world.isolated.borrow_mut().remove(&node);
                 rt.sleep(Duration::from_millis(rt.random_below(300))).await;
             }
             world.kill(node);
-            world.cut_off.borrow_mut().remove(&node);
+            world.isolated.borrow_mut().remove(&node);
             world.start(node);
         }
         _ => {
@@ -250,60 +250,60 @@ async fn one_fault(world: &Rc<World>, copies: usize) {
             }
         }
     }
-    world.refill(copies);
+    world.assign_backfills(copies);
     if rt.random_below(2) == 0 {
-        settle_roughly(world).await;
+        sleep_randomly(world).await;
     }
 }
 
-async fn settle_roughly(world: &Rc<World>) {
+async fn sleep_randomly(world: &Rc<World>) {
     world.rt.sleep(Duration::from_millis(world.rt.random_below(4_000))).await;
 }
 
-fn storm(seed: u64) -> u64 {
+fn run_nemesis(seed: u64) -> u64 {
     simulate(seed, |rt| async move {
         let nodes = 3 + rt.random_below(3) as u32;
         let copies = 2 + rt.random_below(2) as usize;
         let world = World::new(&rt, nodes, copies as u32);
-        world.rough.set(true);
+        world.faulty.set(true);
         with_writers(&world, async {
             for _ in 0..8 {
                 rt.sleep(Duration::from_millis(rt.random_below(1_500))).await;
                 one_fault(&world, copies).await;
                 // At most one node is down at a time, because K may be 1.
-                settle_members(&world, copies).await;
+                wait_for_backups(&world, copies).await;
             }
         })
         .await;
-        world.rough.set(false);
-        settle(&world, copies).await;
+        world.faulty.set(false);
+        wait_until_healthy(&world, copies).await;
         check(&world, seed);
     })
 }
 
 /// Waits until every partition has a backup, so that the next fault cannot destroy the last copy.
-async fn settle_members(world: &Rc<World>, copies: usize) {
+async fn wait_for_backups(world: &Rc<World>, copies: usize) {
     for _ in 0..3_000 {
         let enough = world.map.borrow().partitions.iter().all(|entry| !entry.backups.is_empty());
         if enough {
             return;
         }
-        world.refill(copies);
+        world.assign_backfills(copies);
         world.rt.sleep(Duration::from_millis(50)).await;
     }
     panic!("no second copies: {}", world.describe());
 }
 
 #[test]
-fn replicas_survive_storms() {
+fn replicas_survive_random_faults() {
     let seeds = std::env::var("BB_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(25);
     let first = std::env::var("BB_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
     (first..first + seeds).for_each(|seed| {
-        storm(seed);
+        run_nemesis(seed);
     });
 }
 
 #[test]
-fn the_same_storm_runs_the_same_way() {
-    assert_eq!(storm(3), storm(3));
+fn random_faults_are_deterministic() {
+    assert_eq!(run_nemesis(3), run_nemesis(3));
 }

@@ -14,7 +14,7 @@ use bb_proto::{
 };
 use bb_runtime::{BufPool, Rt};
 use bb_transport::{
-    Address, Answer, CallError, CallFuture, Caller, Incoming, Outgoing, Peer, Role, Vitals,
+    Address, CallError, CallFuture, CallReply, Caller, Incoming, LoadReport, Outgoing, Peer, Role,
 };
 
 use crate::context::Shared;
@@ -22,13 +22,13 @@ use crate::partition::host::{HostConfig, HostEnv, PartitionHost};
 use crate::partition::pg::mutation::PgMutation;
 use crate::partition::replication::journal::{FrameTicket, Journal, JournalFuture, Ticket};
 use crate::partition::snapshot::encode_snapshot;
-use crate::partition::{Council, Mutation, PartitionReplay, PartitionState};
+use crate::partition::{MembershipHooks, Mutation, PartitionReplay, PartitionState};
 
 pub const PARTITIONS: u32 = 4;
 
 /// An entry of the simulated log.
 #[derive(Clone)]
-enum Kept {
+enum LogEntry {
     Record(Rc<[u8]>),
     Snapshot(Rc<[u8]>),
     Retired,
@@ -37,7 +37,7 @@ enum Kept {
 /// A log that survives a crash of its node.
 #[derive(Default)]
 pub struct Disk {
-    entries: RefCell<Vec<(PartitionId, Kept)>>,
+    entries: RefCell<Vec<(PartitionId, LogEntry)>>,
     durable: Cell<usize>,
     written: bb_runtime::sync::Notify,
     /// The log is full and accepts only snapshots.
@@ -50,9 +50,9 @@ struct MemoryLog {
 }
 
 impl MemoryLog {
-    fn put(&self, partition: PartitionId, kept: Kept) -> JournalFuture<()> {
+    fn put(&self, partition: PartitionId, entry: LogEntry) -> JournalFuture<()> {
         let disk = self.disk.clone();
-        disk.entries.borrow_mut().push((partition, kept));
+        disk.entries.borrow_mut().push((partition, entry));
         let at = disk.entries.borrow().len();
         disk.written.notify_all();
         Box::pin(async move {
@@ -67,20 +67,20 @@ impl MemoryLog {
     }
 }
 
-struct Room {
+struct MemoryTicket {
     log: Rc<MemoryLog>,
     partition: PartitionId,
 }
 
-impl Ticket for Room {
+impl Ticket for MemoryTicket {
     fn append(self: Box<Self>, record: &[u8], _: Pace) -> Result<JournalFuture<()>, Failure> {
-        Ok(self.log.put(self.partition, Kept::Record(record.into())))
+        Ok(self.log.put(self.partition, LogEntry::Record(record.into())))
     }
 }
 
-impl FrameTicket for Room {
+impl FrameTicket for MemoryTicket {
     fn append(&mut self, at: PartitionId, record: &[u8]) -> Result<JournalFuture<()>, Failure> {
-        Ok(self.log.put(at, Kept::Record(record.into())))
+        Ok(self.log.put(at, LogEntry::Record(record.into())))
     }
 }
 
@@ -105,7 +105,7 @@ impl Journal for Log {
         let log = self.0.clone();
         Box::pin(async move {
             Self::wait(&log).await;
-            Ok(Box::new(Room { log, partition }) as _)
+            Ok(Box::new(MemoryTicket { log, partition }) as _)
         })
     }
 
@@ -113,21 +113,21 @@ impl Journal for Log {
         let log = self.0.clone();
         Box::pin(async move {
             Self::wait(&log).await;
-            Ok(Box::new(Room { log, partition: PartitionId(0) }) as _)
+            Ok(Box::new(MemoryTicket { log, partition: PartitionId(0) }) as _)
         })
     }
 
     fn retire(&self, partition: PartitionId) -> Result<JournalFuture<()>, Failure> {
-        Ok(self.0.put(partition, Kept::Retired))
+        Ok(self.0.put(partition, LogEntry::Retired))
     }
 
     fn checkpoint(&self, at: PartitionId, bytes: Vec<u8>) -> Result<JournalFuture<()>, Failure> {
-        Ok(self.0.put(at, Kept::Snapshot(bytes.into())))
+        Ok(self.0.put(at, LogEntry::Snapshot(bytes.into())))
     }
 }
 
 /// A running node.
-pub struct Life {
+pub struct TestProcess {
     pub host: Rc<PartitionHost>,
     shared: Rc<Shared>,
     rt: Rt,
@@ -139,13 +139,13 @@ pub struct Life {
 pub struct World {
     pub rt: Rt,
     pub map: RefCell<ClusterMap>,
-    lives: RefCell<BTreeMap<NodeId, Rc<Life>>>,
+    processes: RefCell<BTreeMap<NodeId, Rc<TestProcess>>>,
     disks: BTreeMap<NodeId, Rc<Disk>>,
     /// Nodes isolated from the network.
-    pub cut_off: RefCell<BTreeSet<NodeId>>,
+    pub isolated: RefCell<BTreeSet<NodeId>>,
     /// A node that receives no map updates.
     pub unaware: Cell<Option<NodeId>>,
-    pub rough: Cell<bool>,
+    pub faulty: Cell<bool>,
     pub problems: RefCell<Vec<String>>,
     pub acked: RefCell<BTreeSet<(PartitionId, PgId)>>,
     next_pg: Cell<u32>,
@@ -164,7 +164,7 @@ impl Caller for Net {
         Box::pin(async move {
             let deadline = request.deadline;
             match world.rt.clone().timeout(deadline, world.deliver(from, to, request)).await {
-                Ok(answer) => answer,
+                Ok(reply) => reply,
                 Err(_) => Err(CallError::TimedOut),
             }
         })
@@ -176,18 +176,18 @@ struct Leader {
     of: NodeId,
 }
 
-impl Council for Leader {
-    fn damaged(&self, node: NodeId, why: &str) {
+impl MembershipHooks for Leader {
+    fn report_corrupt_log(&self, node: NodeId, why: &str) {
         let world = self.world.upgrade().expect("the world outlives its nodes");
         world.problems.borrow_mut().push(format!("node {node} was reported as corrupt: {why}"));
     }
 
-    fn filled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId) {
+    fn backfilled(&self, partition: PartitionId, config: ConfigNumber, node: NodeId) {
         let world = self.world.upgrade().expect("the world outlives its nodes");
         let rt = world.rt.clone();
         rt.clone().spawn(async move {
             // An election can delay a command, and the map may change a lot before it is applied.
-            let longest = if world.rough.get() && rt.random_below(4) == 0 { 2_000 } else { 20 };
+            let longest = if world.faulty.get() && rt.random_below(4) == 0 { 2_000 } else { 20 };
             rt.sleep(Duration::from_millis(rt.random_below(longest))).await;
             world.change(|map| {
                 let active = map.node(node).is_some_and(|n| n.state() == NodeState::Active);
@@ -204,7 +204,7 @@ impl Council for Leader {
 
     fn refresh_map(&self, _: Option<NodeId>) {
         let world = self.world.upgrade().expect("the world outlives its nodes");
-        world.tell(self.of);
+        world.deliver_map(self.of);
     }
 }
 
@@ -241,11 +241,11 @@ impl World {
         let world = Rc::new(Self {
             rt: rt.clone(),
             map: RefCell::new(map),
-            lives: RefCell::default(),
+            processes: RefCell::default(),
             disks: (1..=nodes).map(|id| (NodeId(id), Rc::default())).collect(),
-            cut_off: RefCell::default(),
+            isolated: RefCell::default(),
             unaware: Cell::new(None),
-            rough: Cell::new(false),
+            faulty: Cell::new(false),
             problems: RefCell::default(),
             acked: RefCell::default(),
             next_pg: Cell::new(0),
@@ -274,29 +274,31 @@ impl World {
     pub fn change(self: &Rc<Self>, change: impl FnOnce(&mut ClusterMap)) {
         change(&mut self.map.borrow_mut());
         self.map.borrow_mut().epoch += 1;
-        let all: Vec<NodeId> = self.lives.borrow().keys().copied().collect();
-        all.into_iter().for_each(|node| self.tell(node));
+        let all: Vec<NodeId> = self.processes.borrow().keys().copied().collect();
+        all.into_iter().for_each(|node| self.deliver_map(node));
     }
 
-    fn tell(self: &Rc<Self>, node: NodeId) {
+    fn deliver_map(self: &Rc<Self>, node: NodeId) {
         let world = self.clone();
         self.rt.spawn(async move {
-            let longest = if world.rough.get() { 60 } else { 3 };
+            let longest = if world.faulty.get() { 60 } else { 3 };
             world.rt.sleep(Duration::from_millis(world.rt.random_below(longest))).await;
-            if world.cut_off.borrow().contains(&node) || world.unaware.get() == Some(node) {
+            if world.isolated.borrow().contains(&node) || world.unaware.get() == Some(node) {
                 return;
             }
             let map = world.map.borrow().clone();
-            world.show(node, map);
+            world.install_map(node, map);
         });
     }
 
     /// Installs `map` on a node if it is newer than the node's.
-    pub fn show(&self, node: NodeId, map: ClusterMap) {
-        if let Some(life) = self.life(node).filter(|life| life.shared.map().epoch < map.epoch) {
-            life.shared.set_map(map);
-            let host = life.host.clone();
-            life.rt.spawn(async move { host.follow_map(true) });
+    pub fn install_map(&self, node: NodeId, map: ClusterMap) {
+        if let Some(process) =
+            self.process(node).filter(|process| process.shared.map().epoch < map.epoch)
+        {
+            process.shared.set_map(map);
+            let host = process.host.clone();
+            process.rt.spawn(async move { host.follow_map(true) });
         }
     }
 
@@ -307,7 +309,7 @@ impl World {
 
     /// Starts a node's process.
     pub fn start(self: &Rc<Self>, node: NodeId) {
-        assert!(!self.lives.borrow().contains_key(&node), "the node is already running");
+        assert!(!self.processes.borrow().contains_key(&node), "the node is already running");
         let incarnation = {
             let mut map = self.map.borrow_mut();
             let entry = &mut map.nodes[node.0 as usize - 1];
@@ -331,20 +333,22 @@ impl World {
             // Create the replicas that the first map assigns to this node.
             let mut entries = disk.entries.borrow_mut();
             for (id, entry) in self.map.borrow().numbered() {
-                if entry.members().any(|member| member == node.0) {
+                if entry.replicas().any(|member| member == node.0) {
                     let empty = PartitionState::new(PartitionId(id));
                     let bytes = encode_snapshot(&empty, std::iter::empty());
-                    entries.push((PartitionId(id), Kept::Snapshot(bytes.into())));
+                    entries.push((PartitionId(id), LogEntry::Snapshot(bytes.into())));
                 }
             }
             disk.durable.set(entries.len());
         }
         let mut replay = PartitionReplay::new();
-        for (partition, kept) in &*disk.entries.borrow() {
-            match kept {
-                Kept::Record(bytes) => replay.record(*partition, bytes).expect("a good record"),
-                Kept::Snapshot(bytes) => replay.snapshot(*partition, bytes).expect("a snapshot"),
-                Kept::Retired => replay.retired(*partition),
+        for (partition, entry) in &*disk.entries.borrow() {
+            match entry {
+                LogEntry::Record(bytes) => replay.record(*partition, bytes).expect("a good record"),
+                LogEntry::Snapshot(bytes) => {
+                    replay.snapshot(*partition, bytes).expect("a snapshot")
+                }
+                LogEntry::Retired => replay.retired(*partition),
             }
         }
         let map = self.map.borrow().clone();
@@ -360,29 +364,29 @@ impl World {
         let journal: Rc<dyn Journal> = Rc::new(Log(Rc::new(MemoryLog { rt: rt.clone(), disk })));
         let config = HostConfig { serve_at_once: false, ..HostConfig::default() };
         let host = PartitionHost::new(env, &journal, config, replay.finish());
-        let council = Rc::new(Leader { world: Rc::downgrade(self), of: node });
-        host.join(council, Box::new(|_| {}));
+        let membership = Rc::new(Leader { world: Rc::downgrade(self), of: node });
+        host.attach_membership(membership, Box::new(|_| {}));
         host.follow_map(true);
-        let life = Rc::new(Life { host, shared, rt, fenced: Cell::new(false) });
-        self.lives.borrow_mut().insert(node, life);
+        let process = Rc::new(TestProcess { host, shared, rt, fenced: Cell::new(false) });
+        self.processes.borrow_mut().insert(node, process);
     }
 
     /// Crashes a node. A random suffix of its non-durable entries is lost.
     pub fn kill(&self, node: NodeId) {
-        let Some(life) = self.lives.borrow_mut().remove(&node) else { return };
-        self.rt.kill(life.rt.domain());
+        let Some(process) = self.processes.borrow_mut().remove(&node) else { return };
+        self.rt.kill(process.rt.domain());
         let disk = &self.disks[&node];
         let (durable, end) = (disk.durable.get(), disk.entries.borrow().len());
-        let kept = durable + self.rt.random_below((end - durable) as u64 + 1) as usize;
-        disk.entries.borrow_mut().truncate(kept);
-        disk.durable.set(kept);
+        let surviving = durable + self.rt.random_below((end - durable) as u64 + 1) as usize;
+        disk.entries.borrow_mut().truncate(surviving);
+        disk.durable.set(surviving);
     }
 
     /// Describes every replica, for failure messages.
     pub fn describe(&self) -> String {
         let mut text = format!("{:#?}\n", self.map.borrow().partitions);
-        for (node, life) in &*self.lives.borrow() {
-            for replica in life.host.replicas() {
+        for (node, process) in &*self.processes.borrow() {
+            for replica in process.host.replicas() {
                 text +=
                     &format!("node {node} partition {}: {}\n", replica.id(), replica.describe());
             }
@@ -390,8 +394,8 @@ impl World {
         text
     }
 
-    pub fn life(&self, node: NodeId) -> Option<Rc<Life>> {
-        self.lives.borrow().get(&node).cloned()
+    pub fn process(&self, node: NodeId) -> Option<Rc<TestProcess>> {
+        self.processes.borrow().get(&node).cloned()
     }
 
     pub fn node_count(&self) -> u32 {
@@ -399,9 +403,9 @@ impl World {
     }
 
     /// Marks a node down, as the leader does once its lease has expired.
-    pub fn take_down(self: &Rc<Self>, node: NodeId) {
-        if let Some(life) = self.lives.borrow().get(&node) {
-            life.fenced.set(true);
+    pub fn mark_down(self: &Rc<Self>, node: NodeId) {
+        if let Some(process) = self.processes.borrow().get(&node) {
+            process.fenced.set(true);
         }
         self.change(|map| {
             map.nodes[node.0 as usize - 1].set_state(NodeState::Down);
@@ -425,7 +429,7 @@ impl World {
     }
 
     /// Assigns a backfill target to every partition that lacks a replica.
-    pub fn refill(self: &Rc<Self>, copies: usize) {
+    pub fn assign_backfills(self: &Rc<Self>, copies: usize) {
         self.change(|map| {
             let active: Vec<u32> = map
                 .nodes
@@ -453,22 +457,22 @@ impl World {
         from: NodeId,
         to: NodeId,
         request: Outgoing,
-    ) -> Result<Answer, CallError> {
-        let rough = self.rough.get();
-        let chance = |of: u64| rough && self.rt.random_below(of) == 0;
-        if chance(20) {
+    ) -> Result<CallReply, CallError> {
+        let faulty = self.faulty.get();
+        let one_in = |of: u64| faulty && self.rt.random_below(of) == 0;
+        if one_in(20) {
             std::future::pending::<()>().await;
         }
-        let repeats = if chance(20) { 2 } else { 1 };
-        let mut answer = None;
+        let repeats = if one_in(20) { 2 } else { 1 };
+        let mut reply = None;
         for _ in 0..repeats {
-            let longest = if chance(30) { 400_000 } else { 800 };
+            let longest = if one_in(30) { 400_000 } else { 800 };
             self.rt.sleep(Duration::from_micros(self.rt.random_below(longest))).await;
-            let apart = |node| self.cut_off.borrow().contains(node);
-            if apart(&from) || apart(&to) {
+            let is_isolated = |node| self.isolated.borrow().contains(node);
+            if is_isolated(&from) || is_isolated(&to) {
                 std::future::pending::<()>().await;
             }
-            let life = self.life(to).ok_or(CallError::Disconnected { maybe_sent: false })?;
+            let process = self.process(to).ok_or(CallError::Disconnected { maybe_sent: false })?;
             let header = Header {
                 target: request.target,
                 fence: request.fence,
@@ -481,18 +485,18 @@ impl World {
                 proven: None,
             });
             let incoming = Incoming { header, body: request.body.clone(), payload: None, peer };
-            let host = life.host.clone();
-            let handled = life.rt.spawn(async move { host.handle_replica(incoming).await });
-            answer = Some(handled.await.map_err(|_| CallError::Disconnected { maybe_sent: true })?);
+            let host = process.host.clone();
+            let handled = process.rt.spawn(async move { host.handle_replica(incoming).await });
+            reply = Some(handled.await.map_err(|_| CallError::Disconnected { maybe_sent: true })?);
         }
-        if chance(20) {
+        if one_in(20) {
             std::future::pending::<()>().await;
         }
-        match answer.expect("it was delivered once at least") {
+        match reply.expect("it was delivered once at least") {
             Ok(response) => {
-                Ok(Answer { body: response.body, payload: None, vitals: Vitals::default() })
+                Ok(CallReply { body: response.body, payload: None, vitals: LoadReport::default() })
             }
-            Err(failure) => Err(CallError::Refused(failure, Vitals::default())),
+            Err(failure) => Err(CallError::Refused(failure, LoadReport::default())),
         }
     }
 
@@ -512,8 +516,8 @@ impl World {
                 0 => NodeId(1 + self.rt.random_below(u64::from(self.node_count())) as u32),
                 _ => primary,
             };
-            if let Some(life) = self.life(primary)
-                && self.try_write(&life, partition, pg).await
+            if let Some(process) = self.process(primary)
+                && self.try_write(&process, partition, pg).await
             {
                 self.acked.borrow_mut().insert((partition, pg));
                 return;
@@ -522,15 +526,15 @@ impl World {
         }
     }
 
-    async fn try_write(&self, life: &Rc<Life>, at: PartitionId, pg: PgId) -> bool {
-        let Some(partition) = life.host.partition(at) else { return false };
-        let asked = life.rt.spawn(async move {
+    async fn try_write(&self, process: &Rc<TestProcess>, at: PartitionId, pg: PgId) -> bool {
+        let Some(partition) = process.host.partition(at) else { return false };
+        let submitted = process.rt.spawn(async move {
             let mutation = Mutation::Pg(PgMutation::Cancel { pg });
             partition.submit(ServiceClass::Client, mutation).await
         });
-        let answer = self.rt.timeout(Duration::from_secs(2), asked).await;
-        match answer {
-            Ok(Ok(Ok(_))) => !life.fenced.get(),
+        let reply = self.rt.timeout(Duration::from_secs(2), submitted).await;
+        match reply {
+            Ok(Ok(Ok(_))) => !process.fenced.get(),
             Ok(Ok(Err(failure))) => {
                 assert!(matches!(failure.kind(), Code::Busy | Code::Fenced), "{failure}");
                 false
@@ -544,9 +548,9 @@ impl World {
         let mut lost = Vec::new();
         for (at, pg) in &*self.acked.borrow() {
             let primary = NodeId(self.map.borrow().partitions[at.0 as usize].primary);
-            let life = self.life(primary).expect("all are up");
-            let partition = life.host.partition(*at).expect("it is served");
-            if partition.state().pgs.fate(*pg).is_none() {
+            let process = self.process(primary).expect("all are up");
+            let partition = process.host.partition(*at).expect("it is served");
+            if partition.state().pgs.tombstone(*pg).is_none() {
                 lost.push((*at, *pg));
             }
         }
