@@ -45,7 +45,7 @@ async fn remove_tree(session: &Session, root: &[u8]) {
     let files = entries.iter().filter(|entry| entry.kind != Kind::Directory);
     stream::iter(files)
         .for_each_concurrent(NAMESPACE_REQUESTS_MAX, async |entry| {
-            unlink(session, &full(entry)).await
+            unlink(session, &full(entry)).await;
         })
         .await;
     entries.retain(|entry| entry.kind == Kind::Directory);

@@ -409,7 +409,7 @@ fn client_detects_bit_rot_and_reconstructs() {
 
 #[test]
 fn invariant_3_overlapping_commit_waits_for_the_earlier_outcome() {
-    (0..5).for_each(|seed| run_with_delayed_commit(seed));
+    (0..5).for_each(run_with_delayed_commit);
 }
 
 /// Delays the first of two overlapping commits.

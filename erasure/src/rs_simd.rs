@@ -144,7 +144,7 @@ fn encoder(
     match slot {
         Some(encoder) => encoder.reset(data, parity, len_bytes).map_err(library_error)?,
         None => {
-            *slot = Some(ReedSolomonEncoder::new(data, parity, len_bytes).map_err(library_error)?)
+            *slot = Some(ReedSolomonEncoder::new(data, parity, len_bytes).map_err(library_error)?);
         }
     }
     slot.as_mut().ok_or_else(no_work_buffers)
@@ -159,7 +159,7 @@ fn decoder(
     match slot {
         Some(decoder) => decoder.reset(data, parity, len_bytes).map_err(library_error)?,
         None => {
-            *slot = Some(ReedSolomonDecoder::new(data, parity, len_bytes).map_err(library_error)?)
+            *slot = Some(ReedSolomonDecoder::new(data, parity, len_bytes).map_err(library_error)?);
         }
     }
     slot.as_mut().ok_or_else(no_work_buffers)

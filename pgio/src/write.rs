@@ -207,7 +207,7 @@ impl<'a> GroupWrite<'a> {
             let wait = due.since(self.io.rt.now());
             match self.io.rt.timeout(wait, self.events.next()).await {
                 Ok(Some(Event::Put(index, device, result))) => {
-                    self.put_completed(index, device, result)?
+                    self.put_completed(index, device, result)?;
                 }
                 Ok(Some(Event::MapRefreshed)) => {
                     self.refreshing_map = false;

@@ -294,7 +294,7 @@ fn lease_of_a_node_with_a_corrupt_log_ends_before_failover() {
                 &membership,
                 id,
                 "injected by a test",
-            )
+            );
         };
         assert_stops_before_failover(&world, &victim, report).await;
     });

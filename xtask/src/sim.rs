@@ -7,9 +7,9 @@ use crate::cargo::{cargo, run as start};
 pub fn run(arguments: &[String]) -> Outcome {
     let mut command = cargo();
     command.args(["run", "--locked", "--quiet", "--profile=sim", "--package=bb-sim", "--bin=sim"]);
-    // Deliberate errors are compiled in only when they are asked for.
-    if arguments.iter().any(|word| word == "--planted") {
-        command.arg("--features=planted");
+    // Mutants are compiled in only if an argument needs them.
+    if arguments.iter().any(|word| word.starts_with("--mutant") || word.starts_with("--plant")) {
+        command.arg("--features=mutants");
     }
     start(command.arg("--").args(arguments))
 }

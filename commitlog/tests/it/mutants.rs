@@ -13,7 +13,9 @@ fn crash_model_detects(mutant: Mutant) -> bool {
     (0..50).any(|seed| {
         let options = Options::default;
         let run = || {
-            simulate(seed, |world| run_incarnations(world, options(), 8, 20_000, Shared::default()))
+            simulate(seed, |world| {
+                run_incarnations(world, options(), 8, 20_000, Shared::default())
+            });
         };
         catch_unwind(run).is_err()
     })

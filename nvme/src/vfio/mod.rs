@@ -69,7 +69,7 @@ impl Vfio {
         let function = loop {
             match Function::open(&domain, &directory, group) {
                 Err(AttachError::InUse { .. }) if rt.now() < deadline => {
-                    rt.sleep(BUSY_RETRY_INTERVAL).await
+                    rt.sleep(BUSY_RETRY_INTERVAL).await;
                 }
                 opened => break opened?,
             }

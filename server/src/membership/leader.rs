@@ -251,7 +251,7 @@ impl Membership {
             match rt.timeout(Duration::from_secs(60), change).await {
                 Ok(Ok(())) => tracing::info!(?wanted, "changed the Raft voters"),
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, "failed to change the Raft voters; will retry")
+                    tracing::debug!(%error, "failed to change the Raft voters; will retry");
                 }
                 Err(_) => tracing::warn!(
                     ?wanted,

@@ -253,7 +253,7 @@ impl Membership {
         }
         match entry {
             Some(node) if node.damaged || node.has_left() => {
-                self.exit_permanently(NODE_REMOVED.to_owned())
+                self.exit_permanently(NODE_REMOVED.to_owned());
             }
             Some(node) if node.is_active() && node.incarnation == self.shared.incarnation.0 => {
                 self.update_replicas();

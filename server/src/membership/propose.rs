@@ -177,7 +177,7 @@ impl Membership {
                     }
                 }
                 Err(failure) => {
-                    tracing::debug!(%failure, "failed to report a corrupt commit log; will retry")
+                    tracing::debug!(%failure, "failed to report a corrupt commit log; will retry");
                 }
             }
             self.rt.sleep(RETRY_DELAY).await;

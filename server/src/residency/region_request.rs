@@ -131,7 +131,7 @@ impl RegionJobs {
         let evict = |key| drop(self.jobs.borrow_mut().remove(&key));
         match result {
             Ok(_) => {
-                self.done.borrow_mut().push(rt.now(), job.request.key(), RESULT_RETENTION, evict)
+                self.done.borrow_mut().push(rt.now(), job.request.key(), RESULT_RETENTION, evict);
             }
             Err(_) => evict(job.request.key()),
         }

@@ -92,7 +92,7 @@ async fn inject_fault(ctx: &Rc<RunContext>, hosts: &[Rc<ClientHost>], victims: &
         3 if ctx.has(Feature::KillsClients) => kill_client(ctx, hosts),
         0..=2 if scenario == Scenario::Away => partition_client(ctx, hosts, PARTITION_MAX).await,
         4 if ctx.has(Feature::FaultyNetwork) => {
-            partition_client(ctx, hosts, Duration::from_secs(3)).await
+            partition_client(ctx, hosts, Duration::from_secs(3)).await;
         }
         5 if ctx.has(Feature::CorruptDevices) && !victims.is_empty() => {
             let at = usize::try_from(world.draw(victims.len() as u64)).unwrap_or(0);

@@ -166,7 +166,7 @@ impl Worker {
                 guard.done();
             }
             (Ok(()), None) => {
-                ctx.violation(format!("unlink of nonexistent {} succeeded", known.path))
+                ctx.violation(format!("unlink of nonexistent {} succeeded", known.path));
             }
             (Err(error), None) if error.errno() == libc::ENOENT => {
                 ctx.count("unlink", "ENOENT");

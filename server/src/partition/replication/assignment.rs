@@ -145,7 +145,7 @@ impl PartitionHost {
                 }
                 // This fails only if the log has failed, which stops the node.
                 Err(failure) => {
-                    tracing::error!(partition = id.0, %failure, "failed to recreate the partition")
+                    tracing::error!(partition = id.0, %failure, "failed to recreate the partition");
                 }
             }
         });

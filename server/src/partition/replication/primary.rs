@@ -273,7 +273,7 @@ impl Partition {
     pub(crate) fn drop_slow_backfills(&self, retained_bytes_max: usize) {
         if self.tail.borrow().retained_bytes() > retained_bytes_max {
             self.with_primary(|primary| {
-                primary.followers.retain(|_, f| !f.backfilling || f.required)
+                primary.followers.retain(|_, f| !f.backfilling || f.required);
             });
             self.trim_retained();
         }

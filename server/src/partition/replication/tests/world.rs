@@ -346,7 +346,7 @@ impl World {
             match entry {
                 LogEntry::Record(bytes) => replay.record(*partition, bytes).expect("a good record"),
                 LogEntry::Snapshot(bytes) => {
-                    replay.snapshot(*partition, bytes).expect("a snapshot")
+                    replay.snapshot(*partition, bytes).expect("a snapshot");
                 }
                 LogEntry::Retired => replay.retired(*partition),
             }
