@@ -83,8 +83,8 @@ fn real_log_inspect_and_server_agree_on_corruption_and_torn_tails() {
     log.write_all_at(&[0; 4096], RING_AT + (first + last) / 2 / 4096 * 4096).expect("a hole");
     let (code, text, stderr) = inspect(&cluster, &[]);
     assert_eq!(code, Some(WOULD_FAIL), "{text}{stderr}");
-    assert!(stderr.contains("damaged at LSN"), "{stderr}");
-    assert!(text.contains("damaged: no group header"), "{text}");
+    assert!(stderr.contains("corrupt at LSN"), "{stderr}");
+    assert!(text.contains("corrupt: no group header"), "{text}");
     let Err((status, refusal)) = cluster.try_start() else { panic!("the server started") };
     assert_eq!(status.code(), Some(3), "{refusal}");
 

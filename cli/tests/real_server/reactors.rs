@@ -22,7 +22,7 @@ fn served(log: &str) -> BTreeMap<u32, (u64, u64)> {
         rest.split_whitespace().next().expect("a word").parse().expect("a number")
     };
     log.lines()
-        .filter(|line| line.contains("serves no more"))
+        .filter(|line| line.contains("reactor stopped"))
         .map(|line| {
             let reactor = u32::try_from(number(line, "reactor=")).expect("few");
             (reactor, (number(line, "connections="), number(line, "requests=")))
@@ -88,7 +88,7 @@ fn real_stop_under_load_is_a_pause_with_several_reactors() {
             cluster.stop(0);
             let log = cluster.log(0);
             assert_eq!(served(&log).len(), 2, "{log}");
-            assert!(!log.contains("does not end") && !log.contains("panicked"), "{log}");
+            assert!(!log.contains("did not stop in time") && !log.contains("panicked"), "{log}");
             println!("stopped within {:?}", begin.elapsed());
             cluster.start(0);
             assert!(!worker.is_finished(), "the workload continues");

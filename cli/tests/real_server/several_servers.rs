@@ -213,7 +213,7 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
     });
     cluster.wait_until_full(60);
     let log = cluster.log(victim);
-    assert!(log.contains("starts anew"), "{log}");
+    assert!(log.contains("restarting"), "{log}");
     println!("all files written {:.2} s after the stop", written.as_secs_f64());
     // Another pause, longer than any lease, this time under load.
     let model = under_load(&mut cluster, &mut random, |cluster, random, writes| {

@@ -68,8 +68,7 @@ impl PgTable {
     /// # Errors
     /// [`DecodeError`].
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let mut table = Self::default();
-        table.horizon = Tick(take_u64(reader)?);
+        let mut table = Self { horizon: Tick(take_u64(reader)?), ..Self::default() };
         let mut last = None;
         for _ in 0..take_len(reader)? {
             let fid = Fid::decode(reader)?;
