@@ -38,8 +38,8 @@ pub struct Bbctl {
     /// Options that all commands share.
     #[command(flatten)]
     pub connection: Connection,
-    /// Network interfaces to use, such as ib0-verbs,ib1-verbs or eth0-tcp [default: verbs where both
-    /// ends have it, otherwise TCP]
+    /// Network interfaces to use, such as ib0-verbs,ib1-verbs or eth0-tcp [default: verbs where
+    /// both ends have it, otherwise TCP]
     #[arg(
         long,
         global = true,

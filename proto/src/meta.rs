@@ -98,8 +98,8 @@ pub struct Hello {
     /// Host name, for diagnostics.
     #[prost(string, tag = "5")]
     pub host: String,
-    /// Authentication method that the sender proposes or has chosen: "none" or "munge"; "auto" leaves
-    /// it to the other side.
+    /// Authentication method that the sender proposes or has chosen: "none" or "munge"; "auto"
+    /// leaves it to the other side.
     #[prost(string, tag = "6")]
     pub auth_method: String,
     /// First step of that method.

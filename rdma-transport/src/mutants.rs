@@ -42,7 +42,7 @@ impl RecycledSink {
         let (base, bytes) = pool.region();
         let offset = self.start.addr().wrapping_sub(base.addr());
         if len <= self.len && offset < bytes {
-            // SAFETY: the range lies in the pool's region, which is mapped as long as `pool`
+            // SAFETY: the range is inside the pool's region, which is mapped as long as `pool`
             // lives. It may have a new owner, which is the injected bug.
             unsafe { std::ptr::copy(late.as_ptr(), self.start, len) };
         }

@@ -84,7 +84,8 @@ impl MemoryRegion {
 
 impl Drop for MemoryRegion {
     fn drop(&mut self) {
-        // SAFETY: this mapping was made by `map`, and every buffer in it holds an `Arc` of the pool.
+        // SAFETY: this mapping was made by `map`, and every buffer in it holds an `Arc` of the
+        // pool.
         unsafe { libc::munmap(self.mapping.0.cast(), self.mapping.1) };
     }
 }

@@ -65,9 +65,9 @@ impl DenialTimer {
     }
 }
 
-/// `exit_ms`: a process restarts after it has been denied a lease for this long. It is twice the
-/// time that the leader needs to mark a silent node down. Any pending map change has been applied
-/// by then, so only a new incarnation can make progress.
+/// The *exit timeout*: a process restarts after it has been denied a lease for this long. It is
+/// twice the time that the leader needs to mark a silent node down. Any pending map change has been
+/// applied by then, so only a new incarnation can make progress.
 pub(crate) fn exit_after(map: &ClusterMap) -> Duration {
     let lease = u64::from(map.lease_ms) + u64::from(map.drift_ms);
     Duration::from_millis(2 * (lease + 3 * u64::from(map.suspect_ms)))

@@ -34,8 +34,8 @@ pub struct Arguments {
     /// Copy this directory instead of system directories
     #[arg(long, value_name = "DIRECTORY")]
     source: Option<PathBuf>,
-    /// Run three servers in a QEMU guest, on user-space NVMe and RDMA verbs. The guest ends with the
-    /// demo, so --keep is not available
+    /// Run three servers in a QEMU guest, on user-space NVMe and RDMA verbs. The guest ends with
+    /// the demo, so --keep is not available
     #[arg(long, conflicts_with = "keep")]
     appliance: bool,
     /// The user-space NVMe provider; spdk needs an installed SPDK [default: vfio]

@@ -57,7 +57,8 @@ fn pgo_cargo(flags: &[&str]) -> Command {
     cargo
 }
 
-/// Runs `./x pgo`: builds instrumented programs, runs the benchmarks on them, and merges the counts.
+/// Runs `./x pgo`: builds instrumented programs, runs the benchmarks on them, and merges the
+/// counts.
 pub fn run() -> Outcome {
     let tool = TOOLS.into_iter().find(|tool| output(command(tool).arg("--version")).is_ok());
     let tool = tool.ok_or("llvm-profdata not found; install the Debian package llvm-19")?;

@@ -1,5 +1,5 @@
-//! `./x vm --power-cuts`: records a server's device writes in the guest, replays the recording up to
-//! many cut points, and checks that a server on the result has all acknowledged data.
+//! `./x vm --power-cuts`: records a server's device writes in the guest, replays the recording up
+//! to many cut points, and checks that a server on the result has all acknowledged data.
 
 mod client;
 mod fua;

@@ -62,7 +62,8 @@ impl Drop for Controllers {
     }
 }
 
-/// A cluster in memory. The backing file system needs file handles, which the guest's overlay lacks.
+/// A cluster in memory. The backing file system needs file handles, which the guest's overlay
+/// lacks.
 pub fn guest_spec(servers: Vec<ServerSpec>) -> ClusterSpec {
     ClusterSpec { parent: "/tmp".into(), status_timeout_seconds: 120, ..spec(servers) }
 }

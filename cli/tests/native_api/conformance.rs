@@ -121,7 +121,8 @@ fn real_calls_use_the_credentials_of_their_thread() {
     programs.run_in("credentials", &[&directory, local.to_str().expect("UTF-8")]);
 }
 
-/// Needs 5 GB of disk and of memory, and half a minute: `cargo nextest run --run-ignored only huge`.
+/// Needs 5 GB of disk and of memory, and half a minute:
+/// `cargo nextest run --run-ignored only huge`.
 #[test]
 #[ignore = "moves 10 GB"]
 fn real_huge_calls_of_more_than_two_gib_are_not_cut() {

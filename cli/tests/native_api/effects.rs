@@ -80,7 +80,7 @@ fn real_readahead_can_be_disabled() {
     assert!(gets(&without) > gets(&with), "{with}{without}");
 }
 
-/// Runs `waits` while the server is paused, for `halt_ms` or else until the call returns. Returns
+/// Runs `waits` while the server is paused, for `pause_ms` or else until the call returns. Returns
 /// the program's report of the call, the call's duration, and the monitor file.
 fn run_with_server_paused(
     settings: &[(&str, &str)],

@@ -194,7 +194,8 @@ pub trait Driver {
     /// A fault.
     fn check(&mut self) -> Result<(), Fault>;
 
-    /// Starts a controller reset. Commands in flight are discarded: their tags must not be reported.
+    /// Starts a controller reset. Commands in flight are discarded: their tags must not be
+    /// reported.
     fn start_reset(&mut self);
 
     /// Advances the reset. Called every millisecond until it is ready. After `Ok`, the queues are

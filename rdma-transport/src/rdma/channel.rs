@@ -197,7 +197,8 @@ impl Channel {
         }
     }
 
-    /// Takes the buffers of a request and exposes them. Returns the payload's and the sink's ranges.
+    /// Takes the buffers of a request and exposes them. Returns the payload's and the sink's
+    /// ranges.
     pub(super) fn expose(
         &self,
         request: u64,
@@ -216,7 +217,8 @@ impl Channel {
         }
         let exposed = Exposed { keys: Vec::new(), _payload: payload, sink };
         self.state.borrow_mut().exposed.insert(request, exposed);
-        // SAFETY: `exposed` owns the buffers until their keys are revoked or the queue pair is gone.
+        // SAFETY: `exposed` owns the buffers until their keys are revoked or the queue pair is
+        // gone.
         let expose = |range, access| self.queue(|pair| unsafe { pair.expose(range, access) });
         let sources: Result<Vec<_>, _> = sources.iter().map(|s| expose(s, Access::Read)).collect();
         let sources = sources?;
@@ -273,7 +275,8 @@ impl Channel {
         let mut offset = 0;
         for range in from {
             let part = whole.part(offset, range.bytes);
-            // SAFETY: `transfers` owns the buffer until the read completes or the queue pair is gone.
+            // SAFETY: `transfers` owns the buffer until the read completes or the queue pair is
+            // gone.
             self.queue(|queue_pair| unsafe { queue_pair.read(&part, *range) })?;
             offset += range.bytes;
         }
@@ -293,7 +296,8 @@ impl Channel {
         let mut address = sink.address;
         for source in sources {
             let to = RemoteRange { address, key: sink.key, bytes: source.bytes };
-            // SAFETY: `transfers` holds the parts until the write completes or the queue pair is gone.
+            // SAFETY: `transfers` holds the parts until the write completes or the queue pair is
+            // gone.
             self.queue(|queue_pair| unsafe { queue_pair.write(&source, to) })?;
             address = address.wrapping_add(source.bytes.into());
         }

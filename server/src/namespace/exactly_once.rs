@@ -34,8 +34,8 @@ const CLOCK_SLACK_NS: i64 = 2_000_000_000;
 /// Number of lookups that must all fail before a name counts as absent. A single lookup on the BFS
 /// can lose a race and miss an existing entry.
 const LOOKUP_ATTEMPTS: u32 = 3;
-/// Like [`LOOKUP_ATTEMPTS`], for the check before a create or mkdir. It is lower because every such operation
-/// waits for these lookups.
+/// Like [`LOOKUP_ATTEMPTS`], for the check before a create or mkdir. It is lower because every such
+/// operation waits for these lookups.
 const PRECHECK_ATTEMPTS: u32 = 2;
 
 type OperationId = (SessionId, ClientSequence);

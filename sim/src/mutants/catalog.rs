@@ -15,7 +15,8 @@ pub struct Target {
     pub mutant: Mutant,
     /// The scenario that exposes it.
     pub scenario: Scenario,
-    /// The seed at which the search starts. A change of timing can move the detection to a later one.
+    /// The seed at which the search starts. A change of timing can move the detection to a later
+    /// one.
     pub seed: u64,
 }
 

@@ -686,7 +686,7 @@ impl ClusterNemesis {
             }
         }
         whole.sort_unstable();
-        // Two servers can both believe that they serve a partition if one of them is isolated.
+        // Two servers can both act as the primary of a partition if one of them is isolated.
         whole.dedup();
         let mut corrupted_groups = self.corrupted_groups.borrow_mut();
         whole.retain(|(pg, _)| !corrupted_groups.contains(pg) && world.one_in(3));

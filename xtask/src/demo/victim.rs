@@ -2,8 +2,8 @@
 //!
 //! A read reconstructs only if the dead server holds a data block of a committed parity group.
 //! Early in a small copy, a server may hold only parity or uncommitted blocks, and the status does
-//! not tell them apart. The demo therefore first commits a probe file of one parity group, reads it,
-//! and kills one of the servers whose devices delivered it.
+//! not tell them apart. The demo therefore first commits a probe file of one parity group, reads
+//! it, and kills one of the servers whose devices delivered it.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -2,9 +2,9 @@
 //! a stub for each group in which this partition is a participant, and tombstones.
 //!
 //! ```text
-//!          commit           no fragment is left anywhere         every member has freed
-//! (none) ---------> live -------------------------------> dead -------------------------> tombstone
-//!    \---- cancel ------------------------------------------------------------------------/
+//!          commit          no fragment is left anywhere        every member has freed
+//! (none) ---------> live -------------------------------> dead -----------------------> tombstone
+//!    \---- cancel ----------------------------------------------------------------------/
 //! ```
 //!
 //! A group dies with the mutation that removes its last reference. Applied mutations are committed,

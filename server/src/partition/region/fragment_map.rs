@@ -1,7 +1,7 @@
 //! The extent map of a region: non-overlapping fragments that map file ranges to parity groups.
 //!
 //! Fragments that are contiguous in both the file and the group are merged. Byte counts are
-//! maintained incrementally. [`super::fragment_leaves`] describes the memory layout.
+//! maintained incrementally. [`super::leaves`] describes the memory layout.
 
 use bb_proto::meta::FragmentState;
 
