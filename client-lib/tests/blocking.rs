@@ -212,7 +212,7 @@ fn callbacks_run_when_the_client_shuts_down() {
     client.shut_down().expect("nothing is lost");
     assert_eq!(ended.load(Ordering::SeqCst), 200);
     let late = file.pread(&mut [0; 10], 0);
-    assert_eq!(late.expect_err("it is gone").errno(), libc::ESHUTDOWN);
+    assert_eq!(late.expect_err("the client is shut down").errno(), libc::ESHUTDOWN);
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn the_generated_header_is_current() {
     let kept = std::fs::read(folder.join("include/bb_client.h")).expect("the header");
     assert!(
         kept == output.stdout,
-        "include/bb_client.h is not what ./x headers makes of src/bb_api.rs"
+        "include/bb_client.h does not match src/bb_api.rs; run ./x headers"
     );
 }
 

@@ -73,7 +73,7 @@ fn real_settings_take_effect_in_order_of_precedence() {
     fs::remove_file(&log).expect("removed");
     command.env("IM_LOG_MAX_LINES_PER_FILE", "1");
     output(&mut command);
-    assert!(programs.path("client.log.1").exists(), "a full file was put away");
+    assert!(programs.path("client.log.1").exists(), "the full log file was rotated");
     fs::remove_file(programs.path("client.log.1")).expect("removed");
     command.env("IM_LOG_ROTATION_DISABLE_LEVEL", "2");
     output(&mut command);

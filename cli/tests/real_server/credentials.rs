@@ -76,7 +76,7 @@ fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
     let server = ServerSpec { reactors: Some(2), tables, ..server(4, 256) };
     let mut cluster = TestCluster::formatted(spec(vec![server]));
     let key = munged.path("cluster.key");
-    let mode = fs::metadata(&key).expect("bbd format made it").mode();
+    let mode = fs::metadata(&key).expect("bbd format created the key").mode();
     assert_eq!(mode & 0o777, 0o600);
     cluster.start(0);
     populate(&cluster, munged.authentication());
@@ -299,7 +299,7 @@ async fn mean_connect_time(
         let fresh = bb_transport::Client::new(&executor.rt(), Tcp::network(ring), config);
         let limit = Duration::from_secs(10);
         let ping = Outgoing::new(Kind::Ping, ServiceClass::Control, limit, Vec::new());
-        fresh.call(&Address::from(address), ping).await.expect("answered");
+        fresh.call(&Address::from(address), ping).await.expect("a reply to the ping");
         fresh.close();
     }
     started.elapsed() / rounds

@@ -181,7 +181,7 @@ fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale(
     }
     let victim = random.usize(0..cluster.servers.len());
     let before = cluster.status()["nodes"][victim]["primaries"].as_u64().expect("a number");
-    assert!(before > 0, "it serves something");
+    assert!(before > 0, "the victim is a primary");
     cluster.pause(victim);
     let frozen = now();
     write(2);

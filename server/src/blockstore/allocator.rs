@@ -159,7 +159,7 @@ impl BlockAllocator {
         let slot = self.chunks[at].free.first().expect("a partial chunk has a free slot");
         self.occupy(at, slot);
         Some(BlockAddress {
-            chunk: u32::try_from(at).expect("made from 32 bits"),
+            chunk: u32::try_from(at).expect("indexes fit in 32 bits"),
             slot: u8::try_from(slot).expect("at most 256 slots"),
         })
     }

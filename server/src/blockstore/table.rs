@@ -236,7 +236,7 @@ impl BlockTable {
 
     /// Number of pages.
     pub fn page_count(&self) -> u32 {
-        u32::try_from(self.pages.len()).expect("made from 32 bits")
+        u32::try_from(self.pages.len()).expect("indexes fit in 32 bits")
     }
 
     /// Number of blocks, including pending ones.
