@@ -1,7 +1,7 @@
 //! Detects inodes that were evicted from the client's table while a stat or open was in flight.
 //!
 //! A reply shows the file as the server had it at some time after the request was sent. The client
-//! adds its own buffered writes from the file's [`Inode`](crate::node::Inode). If the file was
+//! adds its own buffered writes from the file's [`Inode`](crate::inode::Inode). If the file was
 //! written back, closed and evicted before the reply arrived, that state is gone, and the reply may
 //! predate the writes. The caller must then query the server again.
 

@@ -3,7 +3,7 @@
 //!
 //! With authentication "none", a client's claimed identity is trusted. The rights in its
 //! capabilities are enforced, but their signatures are not verified. With munge
-//! ([`crate::security`]), each request is authorized as the user that its connection authenticated
+//! ([`crate::auth`]), each request is authorized as the user that its connection authenticated
 //! as.
 
 use bb_mutants::Mutant;
