@@ -1,6 +1,7 @@
 //! One boot of the guest: its directory on the host, the QEMU process, and the command's result.
 
-use std::os::unix::process::CommandExt;
+use std::cell::Cell;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::thread::JoinHandle;
@@ -25,6 +26,7 @@ pub struct Guest {
     directory: PathBuf,
     /// Host directories that the guest must see even if they are below its own `/tmp` or `/run`.
     exposed: Vec<PathBuf>,
+    emulator_crashed: Cell<bool>,
 }
 
 /// QEMU and the thread that copies its output. Dropping it kills QEMU.
@@ -41,7 +43,13 @@ impl Guest {
         let directory = parent.join(std::process::id().to_string());
         let _ = std::fs::remove_dir_all(&directory);
         std::fs::create_dir_all(directory.join("share")).map_err(at(&directory))?;
-        Ok(Self { machine, tools, directory, exposed: vec![root(), target] })
+        Ok(Self {
+            machine,
+            tools,
+            directory,
+            exposed: vec![root(), target],
+            emulator_crashed: Cell::new(false),
+        })
     }
 
     /// Makes sure that the guest sees these host directories.
@@ -52,6 +60,12 @@ impl Guest {
     /// The host's side of the directory that the guest can write.
     pub fn share(&self) -> PathBuf {
         self.directory.join("share")
+    }
+
+    /// True if the last run ended with a segmentation fault of QEMU itself. A crash of the guest's
+    /// kernel or of a program in the guest does not count.
+    pub fn emulator_crashed(&self) -> bool {
+        self.emulator_crashed.get()
     }
 
     /// The emulated machine.
@@ -103,6 +117,7 @@ impl Guest {
             }
             clock::pause(50);
         };
+        self.emulator_crashed.set(exit.signal() == Some(libc::SIGSEGV));
         let status = std::fs::read_to_string(self.share().join("status")).unwrap_or_default();
         status.trim().parse().map_err(|_| {
             let booted = self.share().join("booted").exists();

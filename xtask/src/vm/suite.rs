@@ -16,6 +16,10 @@ pub const PLAN: &str = "tests.json";
 /// File in the shared directory: the verdicts so far, as a JSON array.
 pub const VERDICTS: &str = "verdicts.json";
 
+/// QEMU 7.2 itself occasionally crashes when an NVMe controller is removed under load. That says
+/// nothing about the test, so the test runs again. The limit lets a repeatable crash fail the run.
+const EMULATOR_CRASHES_MAX: u32 = 3;
+
 /// One test function.
 #[derive(Serialize, Deserialize)]
 pub struct Test {
@@ -50,10 +54,7 @@ pub fn run(targets: &[TestTarget], length: Length, filter: &str) -> Outcome {
     if tests.is_empty() {
         return Err("no guest test was selected".to_owned());
     }
-    let mut verdicts = Vec::new();
-    while verdicts.len() < tests.len() {
-        verdicts.extend(boot(&tests[verdicts.len()..])?);
-    }
+    let verdicts = collect(tests.len(), |first| boot(&tests[first..]))?;
     let failures: Vec<String> = std::iter::zip(&tests, verdicts)
         .filter_map(|(test, verdict)| Some(format!("{}: {}", test.title, verdict.failure?)))
         .collect();
@@ -80,32 +81,85 @@ fn select(target: &TestTarget, listing: &str, length: Length) -> Vec<Test> {
     tests.collect()
 }
 
-/// Runs a prefix of `tests` in one guest, and returns at least one verdict.
-fn boot(tests: &[Test]) -> Result<Vec<Verdict>, String> {
+/// The outcome of one boot.
+struct Boot {
+    /// The results of the tests that finished, in order.
+    verdicts: Vec<Verdict>,
+    /// Why the guest stopped early, if it did.
+    problem: Option<String>,
+    emulator_crashed: bool,
+}
+
+/// Boots guests until each of `count` tests has a result. `boot` gets the index of the first test
+/// to run.
+fn collect(
+    count: usize,
+    mut boot: impl FnMut(usize) -> Result<Boot, String>,
+) -> Result<Vec<Verdict>, String> {
+    let mut verdicts = Vec::new();
+    let mut crashes = 0;
+    while verdicts.len() < count {
+        let run = boot(verdicts.len())?;
+        let made_progress = !run.verdicts.is_empty();
+        verdicts.extend(run.verdicts);
+        match run.problem {
+            Some(_) if run.emulator_crashed && crashes < EMULATOR_CRASHES_MAX => {
+                crashes += 1;
+                eprintln!("x: QEMU crashed; the unfinished tests continue in a new guest");
+            }
+            Some(problem) if verdicts.len() == count => return Err(problem),
+            // The guest crashed during the next test.
+            Some(problem) => verdicts.push(Verdict { failure: Some(problem) }),
+            None if made_progress => {}
+            None => return Err("the guest started no test".to_owned()),
+        }
+    }
+    Ok(verdicts)
+}
+
+/// Runs `tests` in one guest until they finish or the guest stops.
+fn boot(tests: &[Test]) -> Result<Boot, String> {
     let guest = Guest::new(Machine::default())?;
     let plan = guest.share().join(PLAN);
     let text = serde_json::to_string(tests).map_err(|error| error.to_string())?;
     std::fs::write(&plan, text).map_err(at(&plan))?;
     let limit = tests.iter().map(|test| test.limit).sum::<Duration>() + Duration::from_secs(60);
-    let outcome = guest.run_task(&["tests"], limit);
+    let problem = guest.run_task(&["tests"], limit).err();
     crate::clock::check().map_err(|how| format!("interrupted {how}"))?;
-    let Ok(text) = std::fs::read_to_string(guest.share().join(VERDICTS)) else {
-        return Err(outcome.err().unwrap_or("the guest started no test".to_owned()));
+    let emulator_crashed = guest.emulator_crashed();
+    let verdicts = match std::fs::read_to_string(guest.share().join(VERDICTS)) {
+        Ok(text) => serde_json::from_str(&text).map_err(|error| format!("{VERDICTS}: {error}"))?,
+        Err(_) if emulator_crashed => Vec::new(),
+        Err(_) => return Err(problem.unwrap_or("the guest started no test".to_owned())),
     };
-    let mut verdicts: Vec<Verdict> =
-        serde_json::from_str(&text).map_err(|error| format!("{VERDICTS}: {error}"))?;
-    match outcome {
-        Ok(()) => {}
-        Err(problem) if verdicts.len() == tests.len() => return Err(problem),
-        // The guest crashed during the next test.
-        Err(problem) => verdicts.push(Verdict { failure: Some(problem) }),
-    }
-    Ok(verdicts)
+    Ok(Boot { verdicts, problem, emulator_crashed })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Runs two tests. The first `stops` boots end during the second test.
+    fn failures(mut stops: u32, emulator_crashed: bool) -> Vec<bool> {
+        let boot = |first| {
+            let stopped = stops > 0;
+            stops = stops.saturating_sub(1);
+            let end = if stopped { 1 } else { 2 };
+            Ok(Boot {
+                verdicts: (first..end).map(|_| Verdict { failure: None }).collect(),
+                problem: stopped.then(|| "stopped".to_owned()),
+                emulator_crashed: stopped && emulator_crashed,
+            })
+        };
+        collect(2, boot).unwrap().iter().map(|verdict| verdict.failure.is_some()).collect()
+    }
+
+    #[test]
+    fn only_occasional_crashes_of_the_emulator_repeat_a_test() {
+        assert_eq!(failures(EMULATOR_CRASHES_MAX, true), [false, false]);
+        assert_eq!(failures(EMULATOR_CRASHES_MAX + 1, true), [false, true]);
+        assert_eq!(failures(1, false), [false, true]);
+    }
 
     #[test]
     fn the_short_run_selects_by_the_function_name() {
