@@ -402,7 +402,7 @@ fn invariant_6_late_rdma_write_never_lands_in_a_released_buffer() {
 
 #[cfg(feature = "mutants")]
 #[test]
-fn the_injected_reuse_of_an_exposed_buffer_is_detected() {
+fn injected_reuse_of_an_exposed_buffer_is_detected() {
     let _injection = bb_mutants::Mutant::ReuseExposedBuffer.inject();
     let hit = late_reply_overwrites_reused_memory(&verbs());
     assert!(hit);

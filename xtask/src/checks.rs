@@ -1,5 +1,6 @@
 //! Repository checks that no standard tool covers.
 
+mod cycles;
 pub mod guarantees;
 pub mod links;
 pub mod tidy;

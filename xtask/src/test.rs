@@ -29,11 +29,10 @@ const STEPS: &[Step] = &[
 ];
 
 /// Steps that only `--long` or `--only` run.
-const LONG_STEPS: &[Step] = &[Step {
-    name: "vm",
-    about: "all tests and the whole demo in QEMU (--long)",
-    run: whole_guest,
-}];
+const LONG_STEPS: &[Step] = &[
+    Step { name: "vm", about: "all tests and the whole demo in QEMU (--long)", run: whole_guest },
+    Step { name: "mutants", about: "every injected bug is detected (--long)", run: mutants },
+];
 
 /// Arguments of `./x test`.
 #[derive(clap::Args)]
@@ -107,6 +106,18 @@ fn guest() -> Outcome {
 
 fn whole_guest() -> Outcome {
     vm::tests_and_demo(Provider::Vfio, Length::Full)
+}
+
+/// Runs the tests that inject a mutant, then the simulator's search for those in its catalog.
+fn mutants() -> Outcome {
+    let packages = ["client", "commitlog", "consensus", "server", "sim", "transport"];
+    let mut test = cargo();
+    test.args(["test", "--locked", "--lib", "--features=mutants"]);
+    test.args(packages.map(|name| format!("--package=bb-{name}")));
+    let targets = ["blockstore", "file_invariants", "files", "it", "nemesis", "node_invariants"];
+    test.args(targets.map(|name| format!("--test={name}")));
+    start(test.args(["--", "mutant", "injected", "invariant_"]))?;
+    sim::run(&["--mutants".to_owned()])
 }
 
 fn build() -> Outcome {

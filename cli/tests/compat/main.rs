@@ -1,5 +1,6 @@
 //! Runs today's code against the state and the programs of an earlier version (compat/README.md).
 
+#[expect(deprecated, reason = "the program uses the names of its release")]
 #[path = "../../../compat/c3f7d93/client.rs"]
 mod client;
 mod state;

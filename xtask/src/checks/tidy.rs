@@ -57,11 +57,14 @@ pub fn check() -> Outcome {
         let bytes = metadata.map_err(|error| format!("{path}: {error}"))?.len();
         complaints.extend(oversized(path, bytes));
     }
+    let mut imports = super::cycles::Imports::default();
     for path in files.iter().filter(|path| path.ends_with(".rs")) {
         let text = std::fs::read_to_string(root().join(path))
             .map_err(|error| format!("{path}: {error}"))?;
         complaints.extend(source(path, &text));
+        imports.add(path, &text);
     }
+    complaints.extend(imports.cycles());
     verdict(&complaints)
 }
 
