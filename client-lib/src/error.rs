@@ -31,7 +31,7 @@ pub enum Error {
     #[error("too few devices are reachable; check `bbadm cluster status` and retry")]
     TooFewDevices,
     /// The protocol version or the cluster does not match, or authentication failed.
-    #[error("the cluster rejected this client: {0}")]
+    #[error("cannot establish a connection to the cluster: {0}")]
     Rejected(String),
     /// The buffer stayed full until the command timeout expired.
     #[error("no space left in the buffer")]

@@ -3,7 +3,7 @@
 use std::fmt;
 
 macro_rules! codes {
-    ($($(#[$doc:meta])* $name:ident = $value:literal,)*) => {
+    ($($(#[$doc:meta])* $name:ident = $value:literal => $text:literal,)*) => {
         /// The reason why a request was rejected. Callers branch on it. The numbers are part of the
         /// protocol.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
@@ -15,61 +15,66 @@ macro_rules! codes {
             pub const fn from_wire(value: u32) -> Self {
                 match value { $($value => Self::$name,)* _ => Self::Unknown }
             }
+
+            /// A short description for error messages.
+            const fn text(self) -> &'static str {
+                match self { $(Self::$name => $text,)* }
+            }
         }
     };
 }
 
 codes! {
     /// A code from a newer version.
-    Unknown = 0,
+    Unknown = 0 => "unknown error from a newer version",
     /// A system call on the backing file system, or an equivalent check, failed with the given
     /// errno. Do not retry.
-    Errno = 1,
+    Errno = 1 => "system call failed",
     /// The server cannot serve the request now (starting, out of buffers, log full, device busy).
     /// Retry later.
-    Busy = 2,
+    Busy = 2 => "server busy",
     /// The addressed partition or device is not on this node, or has a different configuration or
     /// incarnation. Fetch the cluster map and retry.
-    Fenced = 3,
+    Fenced = 3 => "outdated cluster map",
     /// The device holds no such block of that parity group. Fetch the fragment map again.
-    Stale = 4,
+    Stale = 4 => "block not found",
     /// The parity group's slot is at or below the horizon. Rewrite its data under a new id.
-    BehindHorizon = 5,
+    BehindHorizon = 5 => "parity group id expired",
     /// The parity group's slot is ahead of the server's tick. Wait and retry.
-    SlotAhead = 6,
+    SlotAhead = 6 => "parity group id not yet valid",
     /// The commit carries a stale truncate epoch. Resend it with the epoch given in the reply.
-    OldTruncateEpoch = 7,
+    OldTruncateEpoch = 7 => "file was truncated concurrently",
     /// No space for data or metadata on this node. Place the parity group elsewhere, or fail with
     /// ENOSPC if no node has space.
-    NoSpace = 8,
+    NoSpace = 8 => "no space",
     /// The session has expired or was lost. Open a new one and reopen the files.
-    NoSession = 9,
+    NoSession = 9 => "session expired",
     /// The capability does not permit the request.
-    Denied = 10,
+    Denied = 10 => "permission denied",
     /// Payload or block contents do not match their checksum.
-    Corrupt = 11,
+    Corrupt = 11 => "data corrupt",
     /// A device failed for this request.
-    DeviceFailed = 12,
+    DeviceFailed = 12 => "device failed",
     /// The file has dirty data in the buffer and was also changed out of band on the backing file
     /// system.
-    Conflict = 13,
+    Conflict = 13 => "conflict",
     /// The message is malformed or violates the protocol. This indicates a bug in the sender.
-    Invalid = 14,
+    Invalid = 14 => "invalid request",
     /// The server does not support the request.
-    Unsupported = 15,
+    Unsupported = 15 => "not supported",
     /// The operation was cancelled.
-    Cancelled = 16,
+    Cancelled = 16 => "cancelled",
     /// The client cancelled the commit. The data must be written again.
-    CommitCancelled = 17,
+    CommitCancelled = 17 => "commit cancelled",
     /// The region is not registered in the file record: register it and commit again.
-    RegionUnknown = 18,
+    RegionUnknown = 18 => "region not registered",
     /// The backing file system is not mounted, or does not belong to this cluster.
-    BfsUnavailable = 19,
+    BfsUnavailable = 19 => "backing file system unavailable",
     /// The server has no record of the file, or dropped it after it was opened.
-    StaleFile = 20,
+    StaleFile = 20 => "stale file handle",
     /// This node is not the Raft leader. The reply gives the leader's node id, or 0 if it is
     /// unknown.
-    NotLeader = 21,
+    NotLeader = 21 => "not the Raft leader",
 }
 
 /// An error reply: the reason, and any value that the caller needs in order to retry.
@@ -116,9 +121,14 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.kind())?;
-        if self.errno != 0 {
-            write!(f, " ({})", std::io::Error::from_raw_os_error(self.errno))?;
+        if self.errno == 0 {
+            f.write_str(self.kind().text())?;
+        } else {
+            let errno = std::io::Error::from_raw_os_error(self.errno);
+            match self.kind() {
+                Code::Errno => write!(f, "{errno}")?,
+                code => write!(f, "{} ({errno})", code.text())?,
+            }
         }
         if !self.detail.is_empty() {
             write!(f, ": {}", self.detail)?;
@@ -128,3 +138,15 @@ impl fmt::Display for Failure {
 }
 
 impl std::error::Error for Failure {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_are_displayed_without_rust_identifiers() {
+        let failure = Failure::new(Code::BfsUnavailable, "/lustre is not mounted");
+        assert_eq!(failure.to_string(), "backing file system unavailable: /lustre is not mounted");
+        assert_eq!(Failure::errno(2, "a").to_string(), "No such file or directory (os error 2): a");
+    }
+}
