@@ -161,7 +161,7 @@ impl PgIo {
             return Ok(payload);
         }
         let device = member.device.0;
-        tracing::warn!(device, index = want.index, "block does not match its checksum");
+        tracing::warn!(device, index = want.index, "{}", crate::CORRUPT_BLOCK_WARNING);
         Err(Miss::Lost)
     }
 }

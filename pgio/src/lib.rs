@@ -16,3 +16,6 @@ pub use layout::{BlockLayout, COPIES_BYTES_MAX, PgLayout, chunk_log2_for};
 pub use read::PgSlice;
 pub use read::degraded::{BlockChunks, ReadOptions, ReadReport};
 pub use sealed::Sealed;
+
+/// The warning that a reader logs for corrupt data from a member. The simulator watches for it.
+pub const CORRUPT_BLOCK_WARNING: &str = "block does not match its checksum";

@@ -85,7 +85,7 @@ impl PgIo {
         let valid =
             payload.len() == bytes && crc32c_chunks(&payload, 1 << pg_layout.chunk_log2).eq(crcs);
         if !valid {
-            tracing::warn!(device = device.0, index, "chunk checksum mismatch");
+            tracing::warn!(device = device.0, index, "{}", crate::CORRUPT_BLOCK_WARNING);
             return None;
         }
         let cut = |range: &Range<usize>| {

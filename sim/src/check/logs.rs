@@ -18,13 +18,10 @@ thread_local! {
 /// The maximum number of messages of each kind captured per run.
 const ERRORS_MAX: usize = 100;
 
-/// Part of the warning that a reader logs for a corrupt block.
-const CHECKSUM_MISMATCH: &str = "does not match its checksum";
-
 struct LogCapture;
 
 fn is_reader_warning(metadata: &Metadata<'_>) -> bool {
-    *metadata.level() == Level::WARN && metadata.target() == "bb_pgio::get"
+    *metadata.level() == Level::WARN && metadata.target().starts_with("bb_pgio")
 }
 
 struct Text(String);
@@ -55,7 +52,7 @@ impl Subscriber for LogCapture {
         if VERBOSE.get() {
             println!("            {}", text.0);
         }
-        if is_reader_warning(event.metadata()) && text.0.contains(CHECKSUM_MISMATCH) {
+        if is_reader_warning(event.metadata()) && text.0.contains(bb_pgio::CORRUPT_BLOCK_WARNING) {
             CORRUPTION.with_borrow_mut(|damage| {
                 if damage.len() < ERRORS_MAX {
                     damage.push(text.0.clone());
