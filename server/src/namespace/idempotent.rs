@@ -2,15 +2,12 @@
 //! harmless.
 
 use bb_proto::meta::{
-    Attributes, BfsStamp, Done, FileHandle, FileOpen, FileSize, FileStat, FileState, FileTruncate,
-    Namespace as Request, NamespaceOp, NamespaceReply, OpOpen, OpPath, OpTimes, OpTruncate, Reopen,
+    Attributes, Done, FileHandle, FileSize, FileStat, FileState, FileTruncate,
+    Namespace as Request, NamespaceOp, NamespaceReply, OpPath, OpTimes, OpTruncate,
 };
 use bb_proto::{Capability, Code, Failure, Fid, Kind, Rights, SessionId};
 
-use super::create::is_nonexclusive_create;
-use super::exactly_once::is_ambiguous;
 use super::write_through::WriteThrough;
-use crate::authorize::signed;
 use crate::bfs::{BfsError, FoundFile, Times, confirmed};
 use crate::files::context::to_failure;
 use crate::files::fid_of;
@@ -112,109 +109,8 @@ impl WriteThrough {
         self.ctx.call_file(Kind::FileStat, fid, &message).await
     }
 
-    async fn open(&self, request: &Request, op: &OpOpen) -> Result<NamespaceReply, Failure> {
-        let opened = match op.reopen.as_ref().filter(|reopen| self.may_reopen(request, op, reopen))
-        {
-            Some(Reopen { bfs_handle, .. }) => {
-                let found = self.ctx.bfs.stat(bfs_handle).await;
-                found.map(|attributes| FoundFile {
-                    bfs_handle: bfs_handle.clone(),
-                    attributes,
-                    created: false,
-                })
-            }
-            None => {
-                let open =
-                    |flags| self.ctx.bfs.open(&request.credentials, &op.path, flags, op.mode);
-                match open(op.flags).await {
-                    // The file may or may not have been created. If it exists, open it.
-                    Err(error) if is_nonexclusive_create(op) && is_ambiguous(&error) => {
-                        match open(op.flags & !libc::O_CREAT).await {
-                            Err(BfsError::Errno(libc::ENOENT)) => {
-                                let detail = format!(
-                                    "the outcome of the create is unknown after an error on the \
-                                     backing file system: {error}"
-                                );
-                                return Err(Failure::new(Code::Busy, detail));
-                            }
-                            opened => opened,
-                        }
-                    }
-                    opened => opened,
-                }
-            }
-        };
-        let found = self.check_found(opened).await?;
-        self.finish_open(request, op, found).await
-    }
-
-    /// True if the caller proves, with its old capability, that it had the file open with these
-    /// rights. The file is then reopened by handle. As for any open file, its current name and mode
-    /// do not matter.
-    fn may_reopen(&self, request: &Request, op: &OpOpen, reopen: &Reopen) -> bool {
-        let had = Capability::from(&reopen.capability);
-        let given =
-            signed(&self.ctx.shared, Capability { signature: [0; 16], ..had }, request.owner);
-        let mut wanted = rights_of(op.flags);
-        if op.flags & libc::O_TRUNC != 0 {
-            // As in the kernel, `O_TRUNC` requires write permission in any access mode.
-            wanted.0 |= Rights::WRITE.0;
-        }
-        given == had && had.rights.allows(wanted) && fid_of(&reopen.bfs_handle) == had.fid
-    }
-
-    /// Completes an open after the BFS call: registers it with the file's partition, and truncates
-    /// the file if `O_TRUNC` is set.
-    pub(super) async fn finish_open(
-        &self,
-        request: &Request,
-        op: &OpOpen,
-        found: FoundFile,
-    ) -> Result<NamespaceReply, Failure> {
-        let mut attributes = found.attributes;
-        if !is_regular(&attributes) {
-            return Ok(NamespaceReply { attributes: Some(attributes), ..Default::default() });
-        }
-        let rights = rights_of(op.flags);
-        let path = if rights.allows(Rights::WRITE) { &op.path[..] } else { &[] };
-        let mut file = self.open_record(request, &found, rights, path).await?;
-        if found.created {
-            // This reply is stored for retries, and a new file has no data to include.
-            file.start = None;
-        } else if op.flags & libc::O_TRUNC != 0 {
-            let state = self.truncate_file(request, fid_of(&found.bfs_handle), 0).await?;
-            (file.size, file.epoch, file.start) = (state.size, state.epoch, None);
-        }
-        attributes.size = file.size;
-        let (attributes, file) = (Some(attributes), Some(file));
-        Ok(NamespaceReply { attributes, file, ..Default::default() })
-    }
-
-    async fn open_record(
-        &self,
-        request: &Request,
-        found: &FoundFile,
-        rights: Rights,
-        path: &[u8],
-    ) -> Result<FileHandle, Failure> {
-        let fid = fid_of(&found.bfs_handle);
-        let Attributes { size, mtime_ns, .. } = found.attributes;
-        let message = FileOpen {
-            fid: fid.into(),
-            bfs_handle: found.bfs_handle.clone(),
-            session: request.session,
-            rights: rights.0,
-            stamp: BfsStamp { size, mtime_ns },
-            truncate: false,
-            owner: request.owner,
-            open_id: open_id(request.session, request.sequence),
-            path: path.to_vec(),
-        };
-        self.ctx.call_file(Kind::FileOpen, fid, &message).await
-    }
-
     /// Truncates under the request's operation id, so that a delayed duplicate is recognized.
-    async fn truncate_file(
+    pub(super) async fn truncate_file(
         &self,
         request: &Request,
         fid: Fid,
@@ -295,7 +191,7 @@ impl WriteThrough {
     }
 }
 
-const fn is_regular(attributes: &Attributes) -> bool {
+pub(super) const fn is_regular(attributes: &Attributes) -> bool {
     attributes.mode & libc::S_IFMT == libc::S_IFREG
 }
 
@@ -314,51 +210,6 @@ fn handle_without_rights(fid: Fid, state: &FileState) -> FileHandle {
     }
 }
 
-const fn rights_of(flags: i32) -> Rights {
-    match flags & libc::O_ACCMODE {
-        libc::O_RDONLY => Rights::READ,
-        libc::O_WRONLY => Rights::WRITE,
-        _ => Rights(Rights::READ.0 | Rights::WRITE.0),
-    }
-}
-
-/// Derives the open id from the operation id. It differs between requests and is never 0. It is the
-/// same for a retry, whether by the client or towards the file's partition.
-fn open_id(session: u64, sequence: u64) -> u64 {
-    // The factor is odd, so the requests of one session never collide.
-    (session ^ sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15)).max(1)
-}
-
 fn unsupported_operation() -> Failure {
     Failure::new(Code::Unsupported, "this server does not support the namespace operation")
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-    use std::time::Duration;
-
-    use super::*;
-    use crate::files::opens::{Open, Opens};
-
-    #[test]
-    fn invariant_8_retried_open_needs_only_one_close() {
-        let opens = Opens::new(bb_runtime::Instant::default());
-        let (fid, later) = (Fid(7), bb_runtime::Instant::default() + Duration::from_secs(1));
-        for _ in 0..2 {
-            let open = Open { session: SessionId(5), rights: Rights::READ };
-            assert!(opens.add(fid, open_id(5, 1), open));
-        }
-        assert!(opens.is_open(fid, later));
-        opens.remove(fid, open_id(5, 1));
-        assert!(!opens.is_open(fid, later));
-    }
-
-    #[test]
-    fn open_ids_are_unique_per_request() {
-        let requests = (0..30).flat_map(|session| (0..300).map(move |n| (session, n)));
-        let ids: BTreeSet<u64> = requests.map(|(s, n)| open_id(s, n)).collect();
-        assert_eq!(ids.len(), 30 * 300 - 1, "id 0 is reserved and maps to 1");
-        assert!(!ids.contains(&0));
-    }
 }
