@@ -1,4 +1,4 @@
-//! With the feature `spdk`: finds SPDK, checks our declarations against its headers, and links it.
+//! With the feature `spdk`: finds SPDK, checks the bindings against its headers, and links it.
 
 #[path = "src/spdk/build/header_check.rs"]
 mod header_check;

@@ -6,7 +6,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::log::Log;
 
-/// What to do with a message.
+/// The action to take for a message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Disposition {
     Accept,

@@ -701,7 +701,7 @@ pub struct Space {
     pub name_max: u32,
 }
 
-/// What a client needs to read and write an open file.
+/// The state that a client needs to read and write an open file.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FileHandle {
     /// Permission for the data.

@@ -1,4 +1,4 @@
-//! Profile-guided optimisation (PGO) of release builds. See decision 20.
+//! Profile-guided optimization (PGO) of release builds. See decision 20.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -43,7 +43,7 @@ pub fn quick() -> ClientOptions {
     }
 }
 
-/// What happens to a request.
+/// The fault, if any, that is injected into a request.
 #[derive(Clone, Debug)]
 pub enum Fate {
     Served,

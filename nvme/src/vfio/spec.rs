@@ -58,7 +58,7 @@ impl Capabilities {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry(pub(super) [u32; 16]);
 
-/// What an Identify command returns.
+/// Selects the data that an Identify command returns.
 #[derive(Clone, Copy)]
 pub(super) enum Identify {
     Namespace(u32),

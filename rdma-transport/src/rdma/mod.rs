@@ -29,7 +29,7 @@ pub(crate) enum Side {
     Server,
 }
 
-/// What the peer may do with exposed memory.
+/// The peer's access rights to exposed memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
     Read,
@@ -122,7 +122,7 @@ pub(crate) trait QueuePair {
     fn destroy(&self) -> bool;
 }
 
-/// What a [`QueuePair`] reports.
+/// Receives the events that a [`QueuePair`] reports.
 pub(crate) trait Events {
     /// A message arrived. Its receive buffer is reused when this call returns.
     fn received(&self, message: &[u8]);

@@ -16,7 +16,7 @@ pub struct PgRef(pub u32);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct StageRef(pub u32);
 
-/// What a fragment points at.
+/// The data that a fragment refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExtentLocation {
     /// Data stored in a parity group.

@@ -37,7 +37,7 @@ pub struct Written {
     pub fragment: Fragment,
 }
 
-/// What a purge drops.
+/// Selects the data that a purge drops.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum PurgeMode {
