@@ -1,19 +1,13 @@
 //! Child processes, and the kernel's counters for processes and disks.
 
 use std::fs;
-use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 
-use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, kill_process};
 
-/// Makes the child die with this process. The child gets its own process group, so that Ctrl-C
-/// reaches only this process, which then cleans up.
+/// [`bb_testkit::tie_to_parent`] for a command that is passed by value.
 pub fn bound(mut command: Command) -> Command {
-    command.process_group(0);
-    // SAFETY: prctl is async-signal-safe, so it may be called between fork and exec.
-    unsafe {
-        command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?));
-    }
+    bb_testkit::tie_to_parent(&mut command);
     command
 }
 
@@ -47,11 +41,6 @@ impl Guarded {
         let _ = kill_process(Pid::from_child(&self.0), signal);
     }
 
-    /// Returns true if the child has exited.
-    pub fn has_ended(&mut self) -> bool {
-        !matches!(self.0.try_wait(), Ok(None))
-    }
-
     /// Sends SIGKILL and waits for the child.
     pub fn kill(&mut self) {
         let _ = self.0.kill();
@@ -70,7 +59,7 @@ impl Drop for Guarded {
 pub struct Counters {
     /// User and system time of all its threads.
     pub cpu_seconds: f64,
-    /// Peak resident memory since [`reset_peak`] or exec. `ru_maxrss` would include the parent's.
+    /// Peak resident memory since [`forget_peak`] or exec. `ru_maxrss` would include the parent's.
     pub peak_kib: u64,
     /// Peak resident memory at the start of the interval. Set only by [`Counters::since`].
     pub began_kib: u64,

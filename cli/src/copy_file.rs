@@ -1,16 +1,15 @@
 //! Copies one file for `bbctl cp`, reading the next chunk while the previous one is written.
 
-use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::IntoRawFd;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::Path;
 use std::sync::Arc;
 
 use bb_proto::meta::Attributes;
 use futures_util::future::join;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
 use crate::copy::Copy;
 use crate::location::Location;
@@ -385,18 +384,13 @@ fn read_chunk(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
 
 /// Sets the atime and mtime of a local file.
 fn set_times(path: &Path, facts: &SourceAttributes) -> io::Result<()> {
-    let time = |ns: i64| libc::timespec {
+    let time = |ns: i64| Timespec {
         tv_sec: ns.div_euclid(1_000_000_000),
         tv_nsec: ns.rem_euclid(1_000_000_000),
     };
-    let times = [time(facts.atime_ns), time(facts.mtime_ns)];
-    let path = CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: the path is NUL-terminated, and the array has the two entries that the call reads.
-    if unsafe { libc::utimensat(libc::AT_FDCWD, path.as_ptr(), times.as_ptr(), 0) } == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    let times =
+        Timestamps { last_access: time(facts.atime_ns), last_modification: time(facts.mtime_ns) };
+    Ok(utimensat(CWD, path, &times, AtFlags::empty())?)
 }
 
 /// Bytes per second.

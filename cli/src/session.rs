@@ -218,16 +218,11 @@ pub fn host_name() -> String {
 }
 
 fn credentials() -> Credentials {
-    let mut groups = vec![0; 65_536];
-    let capacity = i32::try_from(groups.len()).unwrap_or(i32::MAX);
-    // SAFETY: the array has as many entries as the length passed to the call.
-    let count = unsafe { libc::getgroups(capacity, groups.as_mut_ptr()) };
-    groups.truncate(usize::try_from(count).unwrap_or(0));
-    // SAFETY: these calls have no preconditions. The umask is restored immediately, and no other
-    // thread has been started yet.
-    unsafe {
-        let umask = libc::umask(0o022);
-        libc::umask(umask);
-        Credentials { uid: libc::geteuid(), gid: libc::getegid(), groups, umask }
-    }
+    use rustix::process::{Gid, getegid, geteuid, getgroups, umask};
+
+    let groups = getgroups().unwrap_or_default().into_iter().map(Gid::as_raw).collect();
+    // The umask can be read only by setting it. No other thread has been started yet.
+    let mask = umask(rustix::fs::Mode::from_raw_mode(0o022));
+    umask(mask);
+    Credentials { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups, umask: mask.bits() }
 }

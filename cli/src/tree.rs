@@ -105,8 +105,7 @@ impl SourceAttributes {
     /// Whether a copy should keep the source's owner: if root copies it, or if it is setuid or
     /// setgid.
     pub fn should_preserve_owner(&self) -> bool {
-        // SAFETY: geteuid has no preconditions.
-        self.mode & SET_IDS != 0 || unsafe { libc::geteuid() } == 0
+        self.mode & SET_IDS != 0 || rustix::process::geteuid().is_root()
     }
 
     /// The permissions for a copy. The setuid and setgid bits are dropped if its owner differs from

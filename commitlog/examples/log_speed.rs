@@ -14,9 +14,18 @@ use bb_commitlog::{
 use bb_nvme::{DeviceRef, UringDevice, create_file};
 use bb_runtime::uring::{UringOptions, executor};
 use bb_runtime::{BufPool, Rt, ThreadPool};
+use clap::Parser;
 
 const RUN: Duration = Duration::from_secs(2);
 const RING_BYTES: u64 = 1 << 30;
+
+/// Measure appends to the commit log, and its replay
+#[derive(Parser)]
+struct Arguments {
+    /// Directory for a temporary 1 GiB file
+    #[arg(default_value = ".")]
+    directory: PathBuf,
+}
 
 #[derive(Default)]
 struct Count {
@@ -40,7 +49,7 @@ impl Replay for Count {
 }
 
 fn main() {
-    let directory = PathBuf::from(std::env::args().nth(1).unwrap_or_else(|| ".".to_owned()));
+    let directory = Arguments::parse().directory;
     let path = directory.join("log_speed.tmp");
     create_file(&path, RING_OFFSET + RING_BYTES, true, |_| ()).expect("space for the file");
     measure_all(&path);

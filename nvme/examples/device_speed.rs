@@ -12,9 +12,18 @@ use std::time::Duration;
 use bb_nvme::{DeviceRef, Durability, UringDevice, create_file};
 use bb_runtime::uring::{UringOptions, executor};
 use bb_runtime::{BufPool, Rt, ThreadPool};
+use clap::Parser;
 
 const RUN: Duration = Duration::from_secs(2);
 const FILE_BYTES: u64 = 1 << 30;
+
+/// Measure the throughput of a device
+#[derive(Parser)]
+struct Arguments {
+    /// A file or device to OVERWRITE, or a directory for a temporary 1 GiB file
+    #[arg(default_value = ".", value_name = "FILE_OR_DIRECTORY")]
+    target: PathBuf,
+}
 
 #[derive(Clone, Copy)]
 enum Work {
@@ -24,7 +33,7 @@ enum Work {
 }
 
 fn main() {
-    let target = PathBuf::from(std::env::args().nth(1).unwrap_or_else(|| ".".to_owned()));
+    let target = Arguments::parse().target;
     let is_temporary = target.is_dir();
     let path = if is_temporary { target.join("device_speed.tmp") } else { target };
     if is_temporary {

@@ -1,16 +1,24 @@
-//! Measures the round-trip time between two reactors, over loopback TCP and over a mailbox:
-//! `round_trip [BYTES]`.
+//! Measures the round-trip time between two reactors, over loopback TCP and over a mailbox.
 
 use std::net::TcpListener;
-use std::os::fd::{FromRawFd, OwnedFd};
 use std::time::Duration;
 
 use bb_runtime::mailbox;
 use bb_runtime::reactor::{ReactorOptions, start};
 use bb_runtime::uring::{Part, Receive, RingFd, Uring};
 use bb_runtime::{Instant, Rt};
+use clap::Parser;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 const RUN: Duration = Duration::from_secs(2);
+
+/// Measure the round-trip time between two reactors
+#[derive(Parser)]
+struct Arguments {
+    /// Size of a TCP message
+    #[arg(default_value_t = 64)]
+    bytes: usize,
+}
 
 async fn receive(uring: &Uring, fd: &RingFd, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
     let (mut have, want) = (0, bytes.len());
@@ -35,10 +43,8 @@ async fn echo_server(uring: Uring, listener: TcpListener, len: usize) {
 }
 
 async fn echo_client(rt: Rt, uring: Uring, to: std::net::SocketAddr, len: usize) {
-    // SAFETY: takes no pointers.
-    let raw = unsafe { libc::socket(libc::AF_INET, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
-    // SAFETY: the descriptor is new and has no other owner. `connect` reports an invalid one.
-    let fd = uring.adopt(unsafe { OwnedFd::from_raw_fd(raw) });
+    let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
+    let fd = uring.adopt(socket.expect("a socket"));
     uring.connect(&fd, to).await.expect("connects");
     let (start, mut times, mut bytes) = (rt.now(), Vec::new(), vec![0; len]);
     while rt.now() - start < RUN {
@@ -91,7 +97,7 @@ async fn mail(
 }
 
 fn main() {
-    let len = std::env::args().nth(1).map_or(64, |len| len.parse().expect("bytes"));
+    let len = Arguments::parse().bytes;
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback");
     let address = listener.local_addr().expect("bound");
     let (a, at_a) = mailbox::unbounded();

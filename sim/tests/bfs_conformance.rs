@@ -3,7 +3,6 @@
 
 use std::future::Future;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bb_proto::meta::{BfsHandle, Credentials};
 use bb_runtime::uring::{UringOptions, executor};
@@ -31,27 +30,15 @@ fn on_both<F: Future<Output = ()>>(test: impl Fn(Fixture) -> F) {
     let (bfs, other): (Rc<dyn Bfs>, Rc<dyn Bfs>) = (sim.process(), sim.process());
     simulated.block_on(test(Fixture { bfs, other, pool: pool.clone() }));
 
-    static COUNT: AtomicU64 = AtomicU64::new(0);
-    let number = COUNT.fetch_add(1, Ordering::Relaxed);
-    let path = std::env::temp_dir().join(format!("burstbay-bfs-{}-{number}", std::process::id()));
-    std::fs::create_dir(&path).expect("scratch");
-    let remove = RemoveOnDrop(path.clone());
-    std::os::unix::fs::chown(&path, Some(0), Some(0)).expect("root");
-    std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o777))
+    let scratch = tempfile::tempdir().expect("a temporary directory");
+    let path = scratch.path();
+    std::os::unix::fs::chown(path, Some(0), Some(0)).expect("root");
+    std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o777))
         .expect("chmod");
-    format(&path, [3; 16]).expect("format");
-    let open = || Rc::new(PosixBfs::open(&path, Limits::default()).expect("open"));
+    format(path, [3; 16]).expect("format");
+    let open = || Rc::new(PosixBfs::open(path, Limits::default()).expect("open"));
     let real = executor(&UringOptions::for_reactor()).expect("ring").0;
     real.block_on(test(Fixture { bfs: open(), other: open(), pool }));
-    drop(remove);
-}
-
-struct RemoveOnDrop(std::path::PathBuf);
-
-impl Drop for RemoveOnDrop {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
 }
 
 fn user(uid: u32) -> Credentials {

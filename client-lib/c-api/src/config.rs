@@ -139,21 +139,28 @@ mod tests {
         })
     }
 
-    fn file(text: &str) -> String {
-        static NUMBER: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let name = format!("bb-capi-{}-{number}.conf", std::process::id());
-        let path = std::env::temp_dir().join(name);
+    /// Writes a configuration file in `directory`, and returns its path.
+    fn file(directory: &tempfile::TempDir, name: &str, text: &str) -> String {
+        let path = directory.path().join(name);
         std::fs::write(&path, text).expect("a file");
         path.to_str().expect("UTF-8").to_owned()
     }
 
     #[test]
     fn precedence_is_program_then_environment_then_file() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
         for definition in DEFINITIONS.iter().filter(|d| d.name != "config_file") {
             let (from_file, from_environment, from_call) = definition.examples;
-            let path = file(&format!("[client]\n{} = \"{from_file}\"\n", definition.name));
-            let ime = file(&format!("client {{\n  {}: {from_file};\n}}\n", definition.name));
+            let path = file(
+                &directory,
+                "client.conf",
+                &format!("[client]\n{} = \"{from_file}\"\n", definition.name),
+            );
+            let ime = file(
+                &directory,
+                "ime.conf",
+                &format!("client {{\n  {}: {from_file};\n}}\n", definition.name),
+            );
             for path in [&path, &ime] {
                 let mut environment = vec![("IM_CLIENT_CFG_FILE", path.as_str())];
                 let (values, errors) = gathered(&environment);
@@ -174,9 +181,6 @@ mod tests {
                 assert_eq!(values[definition.name].origin, Origin::Call);
                 set(definition.name, None).expect("unset");
             }
-            for path in [path, ime] {
-                std::fs::remove_file(path).expect("removed");
-            }
         }
     }
 
@@ -192,9 +196,9 @@ mod tests {
 
     #[test]
     fn invalid_value_error_names_its_variable_or_file() {
-        let path = file("[client]\ncommand_timeout = \"soon\"\n");
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = file(&directory, "client.conf", "[client]\ncommand_timeout = \"soon\"\n");
         let (_, errors) = gathered(&[("IM_CLIENT_CFG_FILE", &path), ("IM_CLIENT_PGEOM", "17+9")]);
-        std::fs::remove_file(&path).expect("removed");
         let all = errors.join("\n");
         assert!(all.contains("IM_CLIENT_PGEOM: '17+9'"), "{all}");
         assert!(all.contains(&format!("{path}: command_timeout: 'soon'")), "{all}");

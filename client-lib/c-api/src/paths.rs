@@ -237,7 +237,8 @@ mod tests {
 
     #[test]
     fn symbolic_links_to_the_mount_are_followed() {
-        let directory = std::env::temp_dir().join(format!("bb-paths-{}", std::process::id()));
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let directory = scratch.path();
         std::fs::create_dir_all(directory.join("real/mount")).expect("a directory");
         let link = |target: &str, name: &str| {
             std::os::unix::fs::symlink(target, directory.join(name)).expect("a link");
@@ -245,7 +246,7 @@ mod tests {
         link("real/mount", "near");
         link("near", "chain");
         link("loop", "loop");
-        let root = std::fs::canonicalize(&directory).expect("exists");
+        let root = std::fs::canonicalize(directory).expect("exists");
         let root = root.to_str().expect("UTF-8");
         let mounts = MountPoints::new("/bfs", &format!("{root}/real/mount"));
         let result = [
@@ -256,7 +257,6 @@ mod tests {
         ];
         std::env::set_current_dir(root).expect("there");
         let relative = resolved(&mounts, "near/x");
-        std::fs::remove_dir_all(&directory).expect("removed");
         let some = |path: &str| Ok(Some(path.to_owned()));
         assert_eq!(result, [some("/a/b"), some("/a"), Ok(None), Ok(None)]);
         assert_eq!(relative, some("/x"));

@@ -2,11 +2,12 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use bb_runtime::{BufPool, SLAB_BYTES_MAX};
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::{Errno, retry_on_intr};
 
 /// Creates a file of `bytes` bytes and allocates its blocks.
 ///
@@ -71,20 +72,13 @@ fn fill(file: &File, bytes: u64, zero: bool, progress: &mut dyn FnMut(u64)) -> i
 }
 
 fn allocate(file: &File, bytes: u64) -> io::Result<()> {
-    let len = libc::off_t::try_from(bytes).map_err(io::Error::other)?;
-    loop {
-        // SAFETY: fallocate takes no pointers.
-        if unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, len) } == 0 {
-            return Ok(());
-        }
-        let error = io::Error::last_os_error();
-        match error.raw_os_error() {
-            Some(libc::EINTR) => {}
-            // Without fallocate, only set the size. Writing the zeros, if requested, allocates the
-            // blocks.
-            Some(libc::EOPNOTSUPP) => return file.set_len(bytes),
-            _ => return Err(error),
-        }
+    // The kernel reads the length as a signed number.
+    i64::try_from(bytes).map_err(io::Error::other)?;
+    match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, bytes)) {
+        // Without fallocate, only set the size. Writing the zeros, if requested, allocates the
+        // blocks.
+        Err(Errno::OPNOTSUPP) => file.set_len(bytes),
+        result => Ok(result?),
     }
 }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bb_runtime::Rt;
+use rustix::fs::{AtFlags, StatxFlags, fstat, ioctl_blksszget, statx};
 
 use crate::device::BLOCK_BYTES;
 use crate::opener::AttachError;
@@ -171,13 +172,7 @@ async fn lock(rt: &Rt, file: &File, path: &Path, mut tries: u32) -> Result<(), O
 /// Size of the open file or block device.
 pub(super) fn size_bytes(fd: BorrowedFd<'_>, is_block_device: bool) -> io::Result<u64> {
     if !is_block_device {
-        // SAFETY: all zeros is a valid `stat`.
-        let mut stat: libc::stat = unsafe { std::mem::zeroed() };
-        // SAFETY: `stat` is valid for writing.
-        if unsafe { libc::fstat(fd.as_raw_fd(), &raw mut stat) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
-        return u64::try_from(stat.st_size).map_err(io::Error::other);
+        return u64::try_from(fstat(fd)?.st_size).map_err(io::Error::other);
     }
     /// `_IOR(0x12, 114, size_t)`
     const BLKGETSIZE64: libc::Ioctl = 0x8008_1272;
@@ -192,29 +187,10 @@ pub(super) fn size_bytes(fd: BorrowedFd<'_>, is_block_device: bool) -> io::Resul
 /// The alignment that direct I/O requires, or 0 if it is not supported.
 fn direct_io_alignment(file: &File, is_block_device: bool) -> io::Result<u64> {
     if is_block_device {
-        let mut bytes: libc::c_int = 0;
-        // SAFETY: the request writes one `int`.
-        return match unsafe { libc::ioctl(file.as_raw_fd(), libc::BLKSSZGET, &raw mut bytes) } {
-            0 => u64::try_from(bytes).map_err(io::Error::other),
-            _ => Err(io::Error::last_os_error()),
-        };
+        return Ok(ioctl_blksszget(file)?.into());
     }
-    // SAFETY: all zeros is a valid `statx`.
-    let mut statx: libc::statx = unsafe { std::mem::zeroed() };
-    // SAFETY: the path is an empty C string, and `statx` is valid for writing.
-    let result = unsafe {
-        libc::statx(
-            file.as_raw_fd(),
-            c"".as_ptr(),
-            libc::AT_EMPTY_PATH,
-            libc::STATX_DIOALIGN,
-            &raw mut statx,
-        )
-    };
-    if result != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    if statx.stx_mask & libc::STATX_DIOALIGN == 0 {
+    let statx = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)?;
+    if statx.stx_mask & StatxFlags::DIOALIGN.bits() == 0 {
         // The file system does not report an alignment. It accepted O_DIRECT, and all that do
         // accept 4 KiB.
         return Ok(BLOCK_BYTES);

@@ -12,25 +12,17 @@ use crate::conformance::{self, CAPACITY_BYTES_MIN, POOL_BYTES_MIN, Subject};
 use crate::device::OpStats;
 
 /// A temporary directory that is removed when it is dropped.
-struct Scratch(PathBuf);
+struct Scratch(tempfile::TempDir);
 
 impl Scratch {
-    fn new(name: &str) -> Self {
-        let path = std::env::temp_dir().join(format!("bb-nvme-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&path).expect("a temporary directory");
-        Self(path)
+    fn new() -> Self {
+        Self(tempfile::tempdir().expect("a temporary directory"))
     }
 
     fn file(&self, bytes: u64) -> PathBuf {
-        let path = self.0.join("device");
+        let path = self.0.path().join("device");
         create_file(&path, bytes, false, |_| ()).expect("enough space");
         path
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -89,13 +81,13 @@ impl World {
 
 #[test]
 fn file_conforms() {
-    let scratch = Scratch::new("file");
+    let scratch = Scratch::new();
     World::new().conforms(&scratch.file(CAPACITY_BYTES_MIN + 1000));
 }
 
 #[test]
 fn unmap_keeps_a_files_blocks_allocated() {
-    let scratch = Scratch::new("room");
+    let scratch = Scratch::new();
     let path = scratch.file(1 << 20);
     let world = World::new();
     let device = world.open(&path).expect("opens");
@@ -111,7 +103,7 @@ fn unmap_keeps_a_files_blocks_allocated() {
 
 #[test]
 fn file_conforms_with_registered_buffers() {
-    let scratch = Scratch::new("registered");
+    let scratch = Scratch::new();
     let world = World::new();
     world.uring.register_pool(&world.pool);
     world.conforms(&scratch.file(CAPACITY_BYTES_MIN));
@@ -143,7 +135,7 @@ impl Drop for Loop {
 
 #[test]
 fn block_device_conforms_and_is_opened_exclusively() {
-    let scratch = Scratch::new("loop");
+    let scratch = Scratch::new();
     let Some(device) = Loop::over(&scratch.file(CAPACITY_BYTES_MIN)) else { return };
     let world = World::new();
     world.conforms(Path::new(&device.0));
@@ -159,7 +151,7 @@ fn block_device_conforms_and_is_opened_exclusively() {
 
 #[test]
 fn second_open_fails_until_the_first_is_dropped() {
-    let scratch = Scratch::new("lock");
+    let scratch = Scratch::new();
     let path = scratch.file(1 << 20);
     let world = World::new();
     let first = world.open(&path).expect("opens");
@@ -170,15 +162,15 @@ fn second_open_fails_until_the_first_is_dropped() {
 
 #[test]
 fn unusable_paths_are_rejected_with_a_reason() {
-    let scratch = Scratch::new("kinds");
+    let scratch = Scratch::new();
     let world = World::new();
-    assert!(matches!(world.open(&scratch.0), Err(OpenError::Kind { .. })));
+    assert!(matches!(world.open(scratch.0.path()), Err(OpenError::Kind { .. })));
     assert!(matches!(world.open(Path::new("/dev/null")), Err(OpenError::Kind { .. })));
-    let missing = world.open(&scratch.0.join("missing")).map(drop).expect_err("missing");
+    let missing = world.open(&scratch.0.path().join("missing")).map(drop).expect_err("missing");
     assert!(
         matches!(missing, OpenError::Io { source, .. } if source.kind() == std_io::ErrorKind::NotFound)
     );
-    let path = scratch.0.join("small");
+    let path = scratch.0.path().join("small");
     std::fs::write(&path, [0; 4095]).expect("enough space");
     assert!(matches!(world.open(&path), Err(OpenError::TooSmall { bytes: 4095, .. })));
 }
@@ -186,7 +178,7 @@ fn unusable_paths_are_rejected_with_a_reason() {
 #[test]
 fn truncated_file_fails_the_device_with_a_reason() {
     for by_read in [true, false] {
-        let scratch = Scratch::new("truncated");
+        let scratch = Scratch::new();
         let path = scratch.file(1 << 20);
         let world = World::new();
         let device = world.open(&path).expect("opens");
@@ -232,7 +224,7 @@ fn failed_flush_fails_the_device_permanently() {
 
 #[test]
 fn only_durable_write_errors_fail_the_device() {
-    let scratch = Scratch::new("dsync");
+    let scratch = Scratch::new();
     let world = World::new();
     let read_only = std::fs::File::open(scratch.file(1 << 20)).expect("opens");
     let device = world.device_over(read_only);
@@ -251,7 +243,7 @@ fn only_durable_write_errors_fail_the_device() {
 
 #[test]
 fn abandoned_durable_write_error_still_fails_the_device() {
-    let scratch = Scratch::new("unheard");
+    let scratch = Scratch::new();
     let world = World::new();
     let read_only = std::fs::File::open(scratch.file(1 << 20)).expect("opens");
     let device = world.device_over(read_only);
@@ -269,7 +261,7 @@ fn abandoned_durable_write_error_still_fails_the_device() {
 
 #[test]
 fn invariant_13_flushes_coalesce_but_never_join_a_started_flush() {
-    let scratch = Scratch::new("flush");
+    let scratch = Scratch::new();
     let world = World::new();
     let device = world.open(&scratch.file(1 << 20)).expect("opens");
     world.executor.block_on(async {
@@ -294,7 +286,7 @@ fn invariant_13_flushes_coalesce_but_never_join_a_started_flush() {
 
 #[test]
 fn shared_flush_completes_after_its_first_caller_drops_it() {
-    let scratch = Scratch::new("gone");
+    let scratch = Scratch::new();
     let world = World::new();
     let device = world.open(&scratch.file(1 << 20)).expect("opens");
     world.executor.block_on(async {
@@ -328,9 +320,9 @@ fn short_and_interrupted_transfers_resume() {
 
 #[test]
 fn create_file_allocates_fully_and_never_overwrites() {
-    let scratch = Scratch::new("create");
+    let scratch = Scratch::new();
     for zero in [true, false] {
-        let path = scratch.0.join(format!("zero-{zero}"));
+        let path = scratch.0.path().join(format!("zero-{zero}"));
         let mut reported = Vec::new();
         create_file(&path, (3 << 20) + 4096, zero, |done| reported.push(done))
             .expect("enough space");
@@ -345,7 +337,7 @@ fn create_file_allocates_fully_and_never_overwrites() {
         assert_eq!(error.kind(), std_io::ErrorKind::AlreadyExists);
         assert_eq!(std::fs::read(&path).expect("reads"), b"precious");
     }
-    let path = scratch.0.join("huge");
+    let path = scratch.0.path().join("huge");
     create_file(&path, 1 << 60, false, |_| ()).expect_err("larger than any disk");
     assert!(!path.exists(), "an incomplete file is removed");
 }

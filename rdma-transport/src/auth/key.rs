@@ -5,7 +5,9 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use rustix::rand::{GetRandomFlags, getrandom};
 use siphasher::sip128::SipHasher24;
+use subtle::ConstantTimeEq;
 
 /// Length of a key.
 pub const KEY_BYTES: usize = 32;
@@ -170,28 +172,23 @@ impl SubKey {
 
     /// Checks `signature` against `message` in constant time.
     pub fn verify(&self, message: &[u8], signature: &[u8; 16]) -> bool {
-        let right = self.sign(message);
-        right.iter().zip(signature).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
+        self.sign(message).ct_eq(signature).into()
     }
 }
 
 /// Effective uid of this process.
 pub(super) fn own_uid() -> u32 {
-    // SAFETY: cannot fail.
-    unsafe { libc::geteuid() }
+    rustix::process::geteuid().as_raw()
 }
 
 /// Cryptographically secure random bytes.
 pub(super) fn random() -> io::Result<[u8; 32]> {
     let mut bytes = [0_u8; 32];
-    // SAFETY: the buffer is writable for the given length.
-    let got = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
     // `getrandom` never returns a short read for a request this small.
-    if usize::try_from(got) == Ok(bytes.len()) {
-        Ok(bytes)
-    } else {
-        Err(io::Error::last_os_error())
+    if getrandom(&mut bytes, GetRandomFlags::empty())? != bytes.len() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
     }
+    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -200,16 +197,10 @@ mod tests {
 
     use super::*;
 
-    fn folder(name: &str) -> std::path::PathBuf {
-        let path = std::env::temp_dir().join(format!("bb-key-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        path
-    }
-
     #[test]
     fn key_is_created_once_with_mode_0600() {
-        let folder = folder("made");
-        let path = folder.join("etc/cluster.key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("etc/cluster.key");
         assert!(matches!(ClusterKey::load(&path), Err(KeyError::Missing { .. })));
         assert!(ClusterKey::create(&path).unwrap());
         let made = ClusterKey::load(&path).unwrap();
@@ -217,13 +208,12 @@ mod tests {
         assert_eq!(ClusterKey::load(&path).unwrap().0, made.0);
         assert_ne!(made.0, [0; KEY_BYTES]);
         assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
-        std::fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
     fn key_with_wrong_mode_or_length_is_rejected() {
-        let folder = folder("bad");
-        let path = folder.join("cluster.key");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("cluster.key");
         ClusterKey::create(&path).unwrap();
         for (mode, good) in [(0o640, false), (0o604, false), (0o700, false), (0o400, true)] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
@@ -236,7 +226,6 @@ mod tests {
             let refused = ClusterKey::load(&path).err();
             assert!(matches!(refused, Some(KeyError::Length { .. })), "{len}: {refused:?}");
         }
-        std::fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]

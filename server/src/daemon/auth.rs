@@ -34,8 +34,7 @@ impl Auth {
     pub fn method(&self) -> Rc<dyn Method> {
         let Some(key) = &self.key else { return NoAuth::shared() };
         let munged = LibMunge::in_threads(self.munge_socket.clone());
-        // SAFETY: cannot fail.
-        let uid = unsafe { libc::geteuid() };
+        let uid = rustix::process::geteuid().as_raw();
         Rc::new(Munge::server(Rc::new(munged), uid, key.clone()))
     }
 

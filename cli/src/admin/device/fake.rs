@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
@@ -18,7 +17,7 @@ pub const FIRST: &str = "0000:5e:00.0";
 pub const SECOND: &str = "0000:5f:00.0";
 
 pub struct Machine {
-    root: PathBuf,
+    root: tempfile::TempDir,
     pub is_root: Cell<bool>,
     pub has_modules: Cell<bool>,
     pub huge_pages_max: Cell<u64>,
@@ -33,11 +32,8 @@ pub struct Machine {
 
 impl Machine {
     pub fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name =
-            format!("bb-sysfs-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let machine = Self {
-            root: std::env::temp_dir().join(name),
+            root: tempfile::tempdir().unwrap(),
             is_root: true.into(),
             has_modules: true.into(),
             huge_pages_max: 4096.into(),
@@ -94,7 +90,7 @@ impl Machine {
     }
 
     pub fn host(&self) -> Host<'_> {
-        Host::new(self.root.clone(), self)
+        Host::new(self.root.path().to_owned(), self)
     }
 
     pub fn driver(&self, address: &str) -> Option<String> {
@@ -196,10 +192,4 @@ impl Kernel for Machine {
     }
 
     fn sleep(&self, _: Duration) {}
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.root);
-    }
 }

@@ -28,8 +28,7 @@ pub struct Linux;
 
 impl Kernel for Linux {
     fn is_root(&self) -> bool {
-        // SAFETY: geteuid has no preconditions.
-        unsafe { libc::geteuid() == 0 }
+        rustix::process::geteuid().is_root()
     }
 
     fn write(&self, path: &Path, value: &str) -> io::Result<()> {

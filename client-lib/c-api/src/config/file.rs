@@ -85,14 +85,13 @@ mod tests {
 
     #[test]
     fn ime_fuse_conf_supplies_missing_mount_points() {
-        let directory = std::env::temp_dir().join(format!("bb-fuse-{}", std::process::id()));
-        std::fs::create_dir_all(&directory).expect("a directory");
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let directory = scratch.path();
         let path = directory.join("ime.conf");
         std::fs::write(&path, "ime_bfs { mount_point: /from/conf; }\n").expect("a file");
         std::fs::write(directory.join("ime-fuse.conf"), "BFSDIR=/b\nMNTDIR='/m'\n")
             .expect("a file");
         let (values, _) = read(path.to_str()).expect("good");
-        std::fs::remove_dir_all(&directory).expect("removed");
         assert_eq!(values["mount_point"], "/from/conf");
         assert_eq!(values["fuse_mount_point"], "/m");
     }

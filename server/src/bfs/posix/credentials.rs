@@ -1,8 +1,8 @@
 //! Runs BFS calls with the caller's credentials.
 //!
 //! On Linux, credentials are per thread. The glibc wrappers change all threads, so this module uses
-//! raw system calls. Changing the effective uid from 0 drops the thread's capabilities, and
-//! changing it back restores them.
+//! rustix's per-thread calls. Changing the effective uid from 0 drops the thread's capabilities,
+//! and changing it back restores them.
 //!
 //! Threads share the umask until they call `unshare(CLONE_FS)`. Every thread that acts for a caller
 //! does so. The kernel then applies the caller's umask as POSIX requires, which excludes
@@ -11,12 +11,14 @@
 use std::cell::Cell;
 
 use bb_proto::meta::Credentials;
+use rustix::process::{Gid, Uid, getegid, geteuid, getgroups};
+use rustix::thread::{
+    CapabilitiesSecureBits, UnshareFlags, capabilities_secure_bits, set_thread_groups,
+    set_thread_res_gid, set_thread_res_uid, unshare_unsafe,
+};
 
-use super::sys::check;
+use super::sys;
 use crate::bfs::BfsError;
-
-/// Tells setresuid and setresgid to leave an id unchanged.
-const UNCHANGED: libc::c_long = -1;
 
 /// The server's own credentials.
 #[derive(Clone, Debug)]
@@ -29,24 +31,16 @@ pub(super) struct ServerCredentials {
 impl ServerCredentials {
     /// Reads the credentials of the calling thread.
     pub(super) fn of_this_thread() -> Result<Self, BfsError> {
-        // SAFETY: these two cannot fail.
-        let (uid, gid) = unsafe { (libc::geteuid(), libc::getegid()) };
-        // SAFETY: a size of 0 only queries the number of groups.
-        let count = check(unsafe { libc::getgroups(0, std::ptr::null_mut()) })?;
-        let mut groups = vec![0; usize::try_from(count).unwrap_or(0)];
-        // SAFETY: the buffer holds `count` groups.
-        let count = check(unsafe { libc::getgroups(count, groups.as_mut_ptr()) })?;
-        groups.truncate(usize::try_from(count).unwrap_or(0));
-        Ok(Self { uid, gid, groups })
+        let groups = getgroups()?.into_iter().map(Gid::as_raw).collect();
+        Ok(Self { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups })
     }
 
     /// True if a thread loses its capabilities when it switches to another user and regains them
     /// when it switches back. Otherwise a caller would get more than its own permissions.
     pub(super) fn can_impersonate(&self) -> bool {
-        const NO_SETUID_FIXUP: libc::c_int = 1 << 2;
-        // SAFETY: takes no pointers.
-        let bits = unsafe { libc::prctl(libc::PR_GET_SECUREBITS) };
-        self.uid == 0 && bits >= 0 && bits & NO_SETUID_FIXUP == 0
+        self.uid == 0
+            && capabilities_secure_bits()
+                .is_ok_and(|bits| !bits.contains(CapabilitiesSecureBits::NO_SETUID_FIXUP))
     }
 }
 
@@ -68,11 +62,10 @@ pub(super) fn as_caller<T>(
     let umask = caller.umask & 0o777;
     if UMASK.get() != Some(umask) {
         if UMASK.get().is_none() {
-            // SAFETY: takes no pointers; affects this thread only.
-            check(unsafe { libc::unshare(libc::CLONE_FS) })?;
+            // SAFETY: only unsharing the descriptor table is unsafe, and `FS` does not do that.
+            unsafe { unshare_unsafe(UnshareFlags::FS) }?;
         }
-        // SAFETY: cannot fail; affects this thread only.
-        unsafe { libc::umask(umask) };
+        rustix::process::umask(sys::permissions(umask));
         UMASK.set(Some(umask));
     }
     if (caller.uid, caller.gid) == (own.uid, own.gid) && caller.groups == own.groups {
@@ -83,8 +76,8 @@ pub(super) fn as_caller<T>(
     // panic.
     let restore = Restore { own };
     set_groups(&caller.groups)?;
-    set_id(libc::SYS_setresgid, caller.gid)?;
-    set_id(libc::SYS_setresuid, caller.uid)?;
+    set_effective_gid(caller.gid)?;
+    set_effective_uid(caller.uid)?;
     let result = call();
     drop(restore);
     result
@@ -97,8 +90,8 @@ struct Restore<'a> {
 impl Drop for Restore<'_> {
     fn drop(&mut self) {
         // Restore the uid first. That brings back the capabilities needed to restore the groups.
-        let restored = set_id(libc::SYS_setresuid, self.own.uid)
-            .and_then(|()| set_id(libc::SYS_setresgid, self.own.gid))
+        let restored = set_effective_uid(self.own.uid)
+            .and_then(|()| set_effective_gid(self.own.gid))
             .and_then(|()| set_groups(&self.own.groups));
         if let Err(error) = restored {
             // The next call on this thread would run with another user's permissions.
@@ -111,14 +104,16 @@ impl Drop for Restore<'_> {
     }
 }
 
-fn set_id(call: libc::c_long, id: u32) -> Result<(), BfsError> {
-    // SAFETY: takes no pointers; changes the effective id of this thread only.
-    let result = unsafe { libc::syscall(call, UNCHANGED, libc::c_long::from(id), UNCHANGED) };
-    if result < 0 { Err(super::sys::last_error()) } else { Ok(()) }
+fn set_effective_uid(uid: u32) -> Result<(), BfsError> {
+    Ok(set_thread_res_uid(None, Uid::from_raw(uid), None)?)
+}
+
+fn set_effective_gid(gid: u32) -> Result<(), BfsError> {
+    Ok(set_thread_res_gid(None, Gid::from_raw(gid), None)?)
 }
 
 fn set_groups(groups: &[u32]) -> Result<(), BfsError> {
-    // SAFETY: the pointer is valid for `groups.len()` ids. The call affects this thread only.
-    let result = unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) };
-    if result < 0 { Err(super::sys::last_error()) } else { Ok(()) }
+    // The ids come from a client. The kernel rejects `u32::MAX`, whereas `Gid::from_raw` may panic.
+    let groups: Vec<Gid> = groups.iter().copied().map(Gid::from_raw_unchecked).collect();
+    Ok(set_thread_groups(&groups)?)
 }

@@ -6,8 +6,10 @@ use std::sync::{Arc, Weak};
 
 use bb_proto::meta::{Attributes, BfsHandle};
 use bb_runtime::{Buf, BufMut};
+use rustix::fs::{AtFlags, fsync, ftruncate, linkat, syncfs, unlinkat};
+use rustix::io::Errno;
 
-use super::root::{Root, private_name, raw};
+use super::root::{Root, private_name};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, Times};
 
@@ -109,14 +111,15 @@ impl Inner {
 
     pub(super) fn fsync(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
         let (fd, _) = self.cached_fd(bfs_handle, true)?;
-        fsync(&fd)
+        Ok(fsync(&fd)?)
     }
 
     pub(super) fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> Result<(), BfsError> {
-        let size = i64::try_from(size).map_err(|_| BfsError::Errno(libc::EFBIG))?;
+        if size > sys::OFFSET_MAX {
+            return Err(BfsError::Errno(libc::EFBIG));
+        }
         let (fd, _) = self.cached_fd(bfs_handle, true)?;
-        // SAFETY: takes no pointers.
-        sys::check(unsafe { libc::ftruncate(raw(&fd), size) }).map(drop)
+        Ok(ftruncate(&fd, size)?)
     }
 
     pub(super) fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> Result<(), BfsError> {
@@ -132,8 +135,7 @@ impl Inner {
             Some(parent) => self.fsync_directory(&parent),
             // The kernel no longer knows the file's path. This happens if the file is opened by
             // handle long after its name was last used. Sync the whole file system.
-            // SAFETY: takes no pointers.
-            None => sys::check(unsafe { libc::syncfs(raw(&fd)) }).map(drop),
+            None => Ok(syncfs(&fd)?),
         }
     }
 
@@ -141,15 +143,15 @@ impl Inner {
     fn fsync_directory(&self, directory: &OwnedFd) -> Result<(), BfsError> {
         let status = sys::status(directory.as_fd(), c"")?;
         let id = (status.dev, status.attributes.inode);
-        self.directories.sync(id, || fsync(directory))
+        self.directories.sync(id, || Ok(fsync(directory)?))
     }
 
     /// Makes removals from a directory durable. See `Bfs::fsync_removals`.
     pub(super) fn fsync_removals(&self, directory: Option<&[u8]>) -> Result<bool, BfsError> {
         let root = self.root();
         let Some(path) = directory else {
-            // SAFETY: takes no pointers.
-            return sys::check(unsafe { libc::syncfs(raw(&root.fd)) }).map(|_| true);
+            syncfs(&root.fd)?;
+            return Ok(true);
         };
         match open_directory(&root, path) {
             Ok(there) => self.fsync_directory(&there).map(|()| true),
@@ -187,25 +189,15 @@ impl Inner {
         name: &str,
     ) -> Result<bool, BfsError> {
         let name = private_name(name)?;
-        // SAFETY: both are C strings.
-        let linked = sys::check(unsafe {
-            libc::linkat(
-                raw(file),
-                c"".as_ptr(),
-                raw(&root.private),
-                name.as_ptr(),
-                libc::AT_EMPTY_PATH,
-            )
-        });
-        match linked {
-            Ok(_) => Ok(true),
-            Err(BfsError::Errno(libc::EEXIST)) => {
+        match linkat(file, c"", &root.private, &name, AtFlags::EMPTY_PATH) {
+            Ok(()) => Ok(true),
+            Err(Errno::EXIST) => {
                 // The link may be left over from before a crash, or it may refer to another file.
                 let there = sys::status(root.private.as_fd(), &name)?.attributes.inode;
                 let same = there == sys::status(file.as_fd(), c"")?.attributes.inode;
                 if same { Ok(false) } else { Err(BfsError::Errno(libc::EEXIST)) }
             }
-            Err(error) => Err(error),
+            Err(errno) => Err(errno.into()),
         }
     }
 
@@ -218,11 +210,10 @@ impl Inner {
         let root = self.root();
         let name = private_name(name)?;
         let victim = sys::status(root.private.as_fd(), &name).ok();
-        // SAFETY: name is a C string without a slash.
-        match sys::check(unsafe { libc::unlinkat(raw(&root.private), name.as_ptr(), 0) }) {
-            Ok(_) => {}
-            Err(BfsError::Errno(libc::ENOENT)) => return Ok(()),
-            Err(error) => return Err(error),
+        match unlinkat(&root.private, &name, AtFlags::empty()) {
+            Ok(()) => {}
+            Err(Errno::NOENT) => return Ok(()),
+            Err(errno) => return Err(errno.into()),
         }
         if let Some(victim) = victim {
             root.files().evict_inode(victim.attributes.inode);
@@ -255,9 +246,4 @@ fn parent_of(root: &Root, fd: &OwnedFd, inode: u64) -> Option<OwnedFd> {
     let parent = sys::open_beneath(root.fd.as_fd(), &parent, flags, 0).ok()?;
     let there = sys::status(parent.as_fd(), &name).ok()?.attributes.inode;
     (there == inode).then_some(parent)
-}
-
-fn fsync(fd: &OwnedFd) -> Result<(), BfsError> {
-    // SAFETY: takes no pointers.
-    sys::check(unsafe { libc::fsync(raw(fd)) }).map(drop)
 }

@@ -221,10 +221,7 @@ impl Inner {
     }
 
     fn statvfs(&self) -> Result<Space, BfsError> {
-        // SAFETY: all zeros is a valid statvfs buffer.
-        let mut raw: libc::statvfs = unsafe { std::mem::zeroed() };
-        // SAFETY: the descriptor is open and `raw` a statvfs buffer.
-        sys::check(unsafe { libc::fstatvfs(root::raw(&self.root().fd), &raw mut raw) })?;
+        let raw = rustix::fs::fstatvfs(&self.root().fd)?;
         Ok(Space {
             block_bytes: raw.f_frsize,
             blocks: raw.f_blocks,

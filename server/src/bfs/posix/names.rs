@@ -2,14 +2,22 @@
 
 use std::collections::BinaryHeap;
 use std::ffi::{CStr, CString};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use bb_proto::meta::{BfsHandle, Credentials, DirEntry};
+use rustix::fs::{
+    AtFlags, FileType, Gid, RawDir, RenameFlags, Uid, chmod, chownat, fchmod, mkdirat,
+    renameat_with, unlinkat,
+};
+use rustix::io::Errno;
 
 use super::credentials::as_caller;
-use super::root::{Root, is_private, raw};
+use super::root::{Root, is_private};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, DirPage, FoundFile, PRIVATE_DIRECTORY, Times};
+
+/// Size of the buffer for getdents64(2). glibc's readdir(3) uses this size by default.
+const DIRENT_BUFFER_BYTES: usize = 32 << 10;
 
 /// A path, split before its last component.
 struct SplitPath {
@@ -243,8 +251,7 @@ impl Inner {
         let root = self.root();
         let (dir, name) = self.parent(&root, caller, path, libc::EEXIST)?;
         let fd = as_caller(&self.credentials, caller, || {
-            // SAFETY: name is a C string without a slash.
-            sys::check(unsafe { libc::mkdirat(raw(&dir), name.as_ptr(), mode & 0o7777) })?;
+            mkdirat(&dir, &name, sys::permissions(mode))?;
             let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW;
             sys::open_beneath(dir.as_fd(), &name, flags, 0)
         })?;
@@ -263,8 +270,7 @@ impl Inner {
         let (dir, name) = self.parent(&root, caller, path, root_errno)?;
         let victim = sys::status(dir.as_fd(), &name).ok();
         as_caller(&self.credentials, caller, || {
-            // SAFETY: name is a C string without a slash.
-            sys::check(unsafe { libc::unlinkat(raw(&dir), name.as_ptr(), flags) })
+            Ok(unlinkat(&dir, &name, AtFlags::from_bits_retain(flags.cast_unsigned()))?)
         })?;
         if let Some(victim) = victim {
             root.files().evict_inode(victim.attributes.inode);
@@ -287,18 +293,8 @@ impl Inner {
         let (to_dir, to_name) = self.parent(&root, caller, to, libc::EBUSY)?;
         let victim = sys::status(to_dir.as_fd(), &to_name).ok();
         as_caller(&self.credentials, caller, || {
-            // SAFETY: both names are C strings without a slash.
-            let result = unsafe {
-                libc::syscall(
-                    libc::SYS_renameat2,
-                    raw(&from_dir),
-                    from_name.as_ptr(),
-                    raw(&to_dir),
-                    to_name.as_ptr(),
-                    flags,
-                )
-            };
-            if result < 0 { Err(sys::last_error()) } else { Ok(()) }
+            let flags = RenameFlags::from_bits_retain(flags);
+            Ok(renameat_with(&from_dir, &from_name, &to_dir, &to_name, flags)?)
         })?;
         if let Some(victim) = victim {
             root.files().evict_inode(victim.attributes.inode);
@@ -351,10 +347,7 @@ impl Inner {
         let fd = self.resolve(&self.root(), caller, path, false)?;
         // fchmod rejects an `O_PATH` descriptor. The name under /proc refers to the same file.
         let name = sys::proc_name(fd.as_fd());
-        as_caller(&self.credentials, caller, || {
-            // SAFETY: name is a C string.
-            sys::check(unsafe { libc::chmod(name.as_ptr(), mode & 0o7777) }).map(drop)
-        })
+        as_caller(&self.credentials, caller, || Ok(chmod(&name, sys::permissions(mode))?))
     }
 
     pub(super) fn chown(
@@ -365,13 +358,11 @@ impl Inner {
         gid: Option<u32>,
     ) -> Result<(), BfsError> {
         let fd = self.resolve(&self.root(), caller, path, false)?;
-        let (uid, gid) = (uid.unwrap_or(u32::MAX), gid.unwrap_or(u32::MAX));
+        // An id of `u32::MAX` means "unchanged", like `None`.
+        let uid = uid.filter(|uid| *uid != u32::MAX).map(Uid::from_raw);
+        let gid = gid.filter(|gid| *gid != u32::MAX).map(Gid::from_raw);
         as_caller(&self.credentials, caller, || {
-            // SAFETY: the path is an empty C string. An id of `u32::MAX` means "unchanged".
-            sys::check(unsafe {
-                libc::fchownat(raw(&fd), c"".as_ptr(), uid, gid, libc::AT_EMPTY_PATH)
-            })
-            .map(drop)
+            Ok(chownat(&fd, c"", uid, gid, AtFlags::EMPTY_PATH)?)
         })
     }
 
@@ -392,15 +383,7 @@ impl Inner {
         mode: u32,
     ) -> Result<(), BfsError> {
         let fd = self.resolve(&self.root(), caller, path, false)?;
-        let flags = libc::AT_EMPTY_PATH | libc::AT_EACCESS;
-        as_caller(&self.credentials, caller, || {
-            // SAFETY: the path is an empty C string. The glibc wrapper rejects that, hence the raw
-            // call.
-            let result = unsafe {
-                libc::syscall(libc::SYS_faccessat2, fd.as_raw_fd(), c"".as_ptr(), mode, flags)
-            };
-            if result < 0 { Err(sys::last_error()) } else { Ok(()) }
-        })
+        as_caller(&self.credentials, caller, || sys::access(fd.as_fd(), mode))
     }
 }
 
@@ -416,8 +399,7 @@ fn clear_setid_bits(fd: &OwnedFd, mode: u32) -> Result<u32, BfsError> {
     if mode & libc::S_IFMT != libc::S_IFREG || mode & taken == 0 {
         return Ok(mode);
     }
-    // SAFETY: takes no pointers.
-    sys::check(unsafe { libc::fchmod(raw(fd), mode & 0o7777 & !taken) })?;
+    fchmod(fd, sys::permissions(mode & !taken))?;
     Ok(mode & !taken)
 }
 
@@ -449,39 +431,23 @@ fn has_generation(kind: i32, handle: &[u8]) -> bool {
 
 /// Calls `each` with name, inode number and type of every entry but "." and "..".
 fn for_each_entry(fd: OwnedFd, mut each: impl FnMut(&[u8], u64, u32)) -> Result<(), BfsError> {
-    struct Stream(*mut libc::DIR);
-    impl Drop for Stream {
-        fn drop(&mut self) {
-            // SAFETY: opened below, closed once.
-            unsafe { libc::closedir(self.0) };
-        }
-    }
-    // SAFETY: the descriptor is open; after a success it belongs to the stream.
-    let stream = unsafe { libc::fdopendir(fd.as_raw_fd()) };
-    if stream.is_null() {
-        return Err(sys::last_error());
-    }
-    let _ = fd.into_raw_fd();
-    let stream = Stream(stream);
-    loop {
-        // SAFETY: errno is thread-local. Only errno distinguishes the end of the stream from an
-        // error.
-        unsafe { *libc::__errno_location() = 0 };
-        // SAFETY: the stream is open.
-        let entry = unsafe { libc::readdir64(stream.0) };
-        if entry.is_null() {
-            return match sys::last_error() {
-                BfsError::Errno(0) => Ok(()),
-                error => Err(error),
-            };
-        }
-        // SAFETY: the entry is valid until the next readdir, its name ends with a zero byte.
-        let (name, inode, kind) = unsafe {
-            let name = CStr::from_ptr((&raw const (*entry).d_name).cast());
-            (name.to_bytes(), (*entry).d_ino, u32::from((*entry).d_type))
+    let mut buffer = Vec::with_capacity(DIRENT_BUFFER_BYTES);
+    let mut entries = RawDir::new(fd, buffer.spare_capacity_mut());
+    while let Some(entry) = entries.next() {
+        let entry = match entry {
+            // The directory was removed. POSIX treats that as its end.
+            Err(Errno::NOENT) => break,
+            entry => entry?,
         };
+        // A `DT_` value is the file type of `st_mode`, shifted right.
+        let kind = match entry.file_type() {
+            FileType::Unknown => u32::from(libc::DT_UNKNOWN),
+            known => known.as_raw_mode() >> 12,
+        };
+        let name = entry.file_name().to_bytes();
         if name != b"." && name != b".." {
-            each(name, inode, kind);
+            each(name, entry.ino(), kind);
         }
     }
+    Ok(())
 }

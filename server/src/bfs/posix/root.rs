@@ -2,7 +2,7 @@
 
 use std::ffi::CString;
 use std::io::Write;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -212,9 +212,4 @@ pub(super) fn is_private(root: &Root, fd: &OwnedFd, inode: u64, caller_is_root: 
 /// Formats a path for messages.
 pub(super) fn display_path(path: &Path) -> String {
     String::from_utf8_lossy(path.as_os_str().as_bytes()).into_owned()
-}
-
-/// The raw descriptor number.
-pub(super) fn raw(fd: &OwnedFd) -> libc::c_int {
-    fd.as_raw_fd()
 }

@@ -1,10 +1,19 @@
-//! Safe wrappers for system calls that the standard library does not offer.
+//! The system calls of the BFS that need more than a single rustix call.
+//!
+//! libc is used only for what rustix lacks: file handles, OFD locks, `sync_file_range` and
+//! `faccessat2` with `AT_EMPTY_PATH`.
 
 use std::ffi::{CStr, CString};
+use std::io::IoSlice;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use bb_proto::meta::Attributes;
 use bb_runtime::Buf;
+use rustix::fs::{
+    AtFlags, Mode, OFlags, ResolveFlags, StatxFlags, StatxTimestamp, Timespec, Timestamps,
+    UTIME_OMIT,
+};
+use rustix::io::{Errno, retry_on_intr};
 
 use crate::bfs::{BfsError, Times};
 
@@ -15,21 +24,25 @@ pub(super) const HANDLE_BYTES_MAX: usize = 128;
 /// That is rare. The limit only keeps a hostile process from occupying a thread forever.
 const OPEN_ATTEMPTS_MAX: u32 = 64;
 
-/// Maximum number of iovecs per `pwritev` (`UIO_MAXIOV`).
-const IOVECS_MAX: usize = 1024;
+impl From<Errno> for BfsError {
+    fn from(errno: Errno) -> Self {
+        Self::Errno(errno.raw_os_error())
+    }
+}
 
-/// The errno of the last failed call.
-pub(super) fn last_error() -> BfsError {
+/// The errno of the last failed libc call.
+fn last_error() -> BfsError {
     BfsError::Errno(std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
 }
 
-/// Converts a negative return value to the errno.
-pub(super) fn check(result: libc::c_int) -> Result<libc::c_int, BfsError> {
+/// Converts a negative return value of a libc call to the errno.
+fn check(result: libc::c_int) -> Result<libc::c_int, BfsError> {
     if result < 0 { Err(last_error()) } else { Ok(result) }
 }
 
-fn check_long(result: libc::c_long) -> Result<libc::c_long, BfsError> {
-    if result < 0 { Err(last_error()) } else { Ok(result) }
+/// The permission, setuid, setgid and sticky bits of `mode`.
+pub(super) const fn permissions(mode: u32) -> Mode {
+    Mode::from_bits_retain(mode & 0o7777)
 }
 
 /// Opens `path` beneath `root`. Symbolic links, including absolute ones, resolve within `root`.
@@ -40,7 +53,7 @@ pub(super) fn open_beneath(
     flags: i32,
     mode: u32,
 ) -> Result<OwnedFd, BfsError> {
-    open_with(root, path, flags, mode, 0)
+    open_with(root, path, flags, mode, ResolveFlags::empty())
 }
 
 /// Like [`open_beneath`], but fails with `ELOOP` on any symbolic link.
@@ -50,7 +63,7 @@ pub(super) fn open_without_links(
     flags: i32,
     mode: u32,
 ) -> Result<OwnedFd, BfsError> {
-    open_with(root, path, flags, mode, libc::RESOLVE_NO_SYMLINKS)
+    open_with(root, path, flags, mode, ResolveFlags::NO_SYMLINKS)
 }
 
 fn open_with(
@@ -58,38 +71,19 @@ fn open_with(
     path: &CStr,
     flags: i32,
     mode: u32,
-    resolve: u64,
+    resolve: ResolveFlags,
 ) -> Result<OwnedFd, BfsError> {
-    // SAFETY: all zeros is a valid open_how.
-    let mut how: libc::open_how = unsafe { std::mem::zeroed() };
-    how.flags = u64::from((flags | libc::O_CLOEXEC).cast_unsigned());
-    how.mode = if flags & libc::O_CREAT != 0 { u64::from(mode & 0o7777) } else { 0 };
-    how.resolve = libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS | libc::RESOLVE_NO_XDEV;
-    how.resolve |= resolve;
+    let flags = OFlags::from_bits_retain(flags.cast_unsigned()) | OFlags::CLOEXEC;
+    let mode = if flags.contains(OFlags::CREATE) { permissions(mode) } else { Mode::empty() };
+    let resolve =
+        resolve | ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
     for _ in 0..OPEN_ATTEMPTS_MAX {
-        // SAFETY: path is a C string, `how` has the length given.
-        let fd = unsafe {
-            libc::syscall(
-                libc::SYS_openat2,
-                root.as_raw_fd(),
-                path.as_ptr(),
-                &raw const how,
-                size_of::<libc::open_how>(),
-            )
-        };
-        match check_long(fd) {
-            Ok(fd) => return Ok(owned(fd)),
-            Err(BfsError::Errno(libc::EAGAIN | libc::EINTR)) => {}
-            Err(error) => return Err(error),
+        match rustix::fs::openat2(root, path, flags, mode, resolve) {
+            Err(Errno::AGAIN | Errno::INTR) => {}
+            result => return Ok(result?),
         }
     }
     Err(BfsError::Errno(libc::EAGAIN))
-}
-
-fn owned(fd: libc::c_long) -> OwnedFd {
-    let fd = libc::c_int::try_from(fd).expect("file descriptors are ints");
-    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
-    unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
 /// A file handle as the kernel lays it out.
@@ -147,7 +141,8 @@ pub(super) fn open_handle(
             flags | libc::O_CLOEXEC | libc::O_NONBLOCK | libc::O_NOCTTY,
         )
     })?;
-    Ok(owned(fd.into()))
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// The fields of `statx` that are used here.
@@ -168,13 +163,10 @@ impl FileStatus {
 /// Calls `statx` on `name` in the directory `fd`, or on `fd` itself if `name` is empty. Never
 /// follows a symbolic link.
 pub(super) fn status(fd: BorrowedFd<'_>, name: &CStr) -> Result<FileStatus, BfsError> {
-    // SAFETY: all zeros is a valid statx buffer.
-    let mut raw: libc::statx = unsafe { std::mem::zeroed() };
-    let flags = libc::AT_EMPTY_PATH | libc::AT_SYMLINK_NOFOLLOW;
-    let mask = libc::STATX_BASIC_STATS | libc::STATX_BTIME | libc::STATX_MNT_ID;
-    // SAFETY: name is a C string and `raw` a statx buffer.
-    check(unsafe { libc::statx(fd.as_raw_fd(), name.as_ptr(), flags, mask, &raw mut raw) })?;
-    let ns = |time: libc::statx_timestamp| {
+    let flags = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW;
+    let mask = StatxFlags::BASIC_STATS | StatxFlags::BTIME | StatxFlags::MNT_ID;
+    let raw = rustix::fs::statx(fd, name, flags, mask)?;
+    let ns = |time: StatxTimestamp| {
         time.tv_sec.saturating_mul(1_000_000_000).saturating_add(i64::from(time.tv_nsec))
     };
     Ok(FileStatus {
@@ -189,9 +181,9 @@ pub(super) fn status(fd: BorrowedFd<'_>, name: &CStr) -> Result<FileStatus, BfsE
             mtime_ns: ns(raw.stx_mtime),
             ctime_ns: ns(raw.stx_ctime),
             blocks: raw.stx_blocks,
-            rdev: libc::makedev(raw.stx_rdev_major, raw.stx_rdev_minor),
+            rdev: rustix::fs::makedev(raw.stx_rdev_major, raw.stx_rdev_minor),
         },
-        birth_ns: (raw.stx_mask & libc::STATX_BTIME != 0).then(|| ns(raw.stx_btime)),
+        birth_ns: (raw.stx_mask & StatxFlags::BTIME.bits() != 0).then(|| ns(raw.stx_btime)),
         dev: (raw.stx_dev_major, raw.stx_dev_minor),
         mount: raw.stx_mnt_id,
     })
@@ -213,36 +205,38 @@ pub(super) fn proc_name(fd: BorrowedFd<'_>) -> CString {
 /// Sets the times of an open file. Accepts an `O_PATH` descriptor.
 pub(super) fn set_times(fd: BorrowedFd<'_>, times: Times) -> Result<(), BfsError> {
     let spec = |ns: Option<i64>| match ns {
-        None => libc::timespec { tv_sec: 0, tv_nsec: libc::UTIME_OMIT },
-        Some(ns) => libc::timespec {
-            tv_sec: ns.div_euclid(1_000_000_000),
-            tv_nsec: ns.rem_euclid(1_000_000_000),
-        },
+        None => Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+        Some(ns) => {
+            Timespec { tv_sec: ns.div_euclid(1_000_000_000), tv_nsec: ns.rem_euclid(1_000_000_000) }
+        }
     };
-    let specs = [spec(times.atime_ns), spec(times.mtime_ns)];
-    // SAFETY: an empty C string and two timespecs.
-    check(unsafe {
-        libc::utimensat(fd.as_raw_fd(), c"".as_ptr(), specs.as_ptr(), libc::AT_EMPTY_PATH)
-    })
-    .map(drop)
+    let times =
+        Timestamps { last_access: spec(times.atime_ns), last_modification: spec(times.mtime_ns) };
+    Ok(rustix::fs::utimensat(fd, c"", &times, AtFlags::EMPTY_PATH)?)
 }
+
+/// Checks the thread's effective credentials against an open file, as access(2) does for a path.
+pub(super) fn access(fd: BorrowedFd<'_>, mode: u32) -> Result<(), BfsError> {
+    let flags = libc::AT_EMPTY_PATH | libc::AT_EACCESS;
+    // SAFETY: the path is an empty C string.
+    let result =
+        unsafe { libc::syscall(libc::SYS_faccessat2, fd.as_raw_fd(), c"".as_ptr(), mode, flags) };
+    if result < 0 { Err(last_error()) } else { Ok(()) }
+}
+
+/// The kernel's file offsets are signed.
+pub(super) const OFFSET_MAX: u64 = i64::MAX.cast_unsigned();
 
 /// Reads from `offset` until the buffer is full or the file ends. Returns the number of bytes read.
 pub(super) fn read_all(fd: BorrowedFd<'_>, offset: u64, buf: &mut [u8]) -> Result<usize, BfsError> {
-    let offset = i64::try_from(offset).map_err(|_| BfsError::Errno(libc::EINVAL))?;
+    if offset > OFFSET_MAX {
+        return Err(BfsError::Errno(libc::EINVAL));
+    }
     let mut len = 0;
     while len < buf.len() {
-        let rest = &mut buf[len..];
-        let at = offset.saturating_add(i64::try_from(len).expect("a slice fits in i64"));
-        // SAFETY: the kernel writes at most the rest of the buffer.
-        let more = unsafe { libc::pread(fd.as_raw_fd(), rest.as_mut_ptr().cast(), rest.len(), at) };
-        match usize::try_from(more) {
-            Ok(0) => break,
-            Ok(more) => len += more,
-            Err(_) => match last_error() {
-                BfsError::Errno(libc::EINTR) => {}
-                error => return Err(error),
-            },
+        match retry_on_intr(|| rustix::io::pread(fd, &mut buf[len..], offset + len as u64))? {
+            0 => break,
+            more => len += more,
         }
     }
     Ok(len)
@@ -251,46 +245,25 @@ pub(super) fn read_all(fd: BorrowedFd<'_>, offset: u64, buf: &mut [u8]) -> Resul
 /// Writes all of `bufs` from `offset` on.
 pub(super) fn write_all<'a>(
     fd: BorrowedFd<'_>,
-    offset: u64,
+    mut offset: u64,
     bufs: impl Iterator<Item = &'a Buf>,
 ) -> Result<(), BfsError> {
-    let mut offset = i64::try_from(offset).map_err(|_| BfsError::Errno(libc::EFBIG))?;
-    let mut iovecs: Vec<libc::iovec> = bufs
-        .filter(|buf| !buf.is_empty())
-        .map(|buf| libc::iovec { iov_base: buf.as_ptr().cast_mut().cast(), iov_len: buf.len() })
-        .collect();
-    let mut rest = iovecs.as_mut_slice();
-    while !rest.is_empty() {
-        let count = libc::c_int::try_from(rest.len().min(IOVECS_MAX)).expect("small");
-        // SAFETY: each iovec points into a `Buf` that outlives this call. The kernel only reads
-        // them.
-        let written = unsafe { libc::pwritev(fd.as_raw_fd(), rest.as_ptr(), count, offset) };
-        if written < 0 {
-            match last_error() {
-                BfsError::Errno(libc::EINTR) => continue,
-                error => return Err(error),
-            }
+    let mut slices: Vec<IoSlice<'_>> =
+        bufs.filter(|buf| !buf.is_empty()).map(|buf| IoSlice::new(buf)).collect();
+    let mut rest = slices.as_mut_slice();
+    while offset <= OFFSET_MAX {
+        if rest.is_empty() {
+            return Ok(());
         }
+        // rustix passes at most `UIO_MAXIOV` slices per call.
+        let written = retry_on_intr(|| rustix::io::pwritev(fd, rest, offset))?;
         if written == 0 {
             return Err(BfsError::Errno(libc::EIO));
         }
-        offset = offset
-            .checked_add(i64::try_from(written).expect("isize is i64"))
-            .ok_or(BfsError::Errno(libc::EFBIG))?;
-        let mut left = written.cast_unsigned();
-        while left > 0 {
-            let first = &mut rest[0];
-            if left < first.iov_len {
-                // SAFETY: the pointer stays within the iovec.
-                first.iov_base = unsafe { first.iov_base.byte_add(left) };
-                first.iov_len -= left;
-                break;
-            }
-            left -= first.iov_len;
-            rest = &mut rest[1..];
-        }
+        offset += written as u64;
+        IoSlice::advance_slices(&mut rest, written);
     }
-    Ok(())
+    Err(BfsError::Errno(libc::EFBIG))
 }
 
 /// Starts writeback of a range, if the file system supports that. It does not wait, so a later

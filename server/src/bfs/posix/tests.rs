@@ -2,7 +2,6 @@
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bb_runtime::uring::{UringOptions, executor};
 use bb_runtime::{BufPool, Executor};
@@ -13,33 +12,25 @@ const UUID: [u8; 16] = [5; 16];
 const O_NEW: i32 = libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY;
 
 /// A temporary directory, removed on drop.
-struct Scratch(PathBuf);
+struct Scratch(tempfile::TempDir);
 
 impl Scratch {
     fn new() -> Self {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("burstbay-posix-{}-{number}", std::process::id());
-        let path = std::env::temp_dir().join(name);
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path();
         std::fs::create_dir_all(path.join("bfs")).expect("scratch");
         std::fs::set_permissions(path.join("bfs"), PermissionsExt::from_mode(0o777))
             .expect("chmod");
-        Self(path)
+        Self(directory)
     }
 
     fn bfs_path(&self) -> PathBuf {
-        self.0.join("bfs")
+        self.0.path().join("bfs")
     }
 
     fn bfs(&self) -> PosixBfs {
         format(&self.bfs_path(), UUID).expect("format");
         PosixBfs::open(&self.bfs_path(), Limits::default()).expect("open")
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -98,7 +89,7 @@ fn a_thread_never_keeps_a_callers_credentials_or_umask() {
     format(&scratch.bfs_path(), UUID).expect("format");
     let limits = Limits { name_threads: 1, ..Limits::default() };
     let bfs = PosixBfs::open(&scratch.bfs_path(), limits).expect("open");
-    let before = std::fs::File::create(scratch.0.join("before")).expect("create");
+    let before = std::fs::File::create(scratch.0.path().join("before")).expect("create");
     real().block_on(async {
         let strict = Credentials { umask: 0o077, ..user(4001) };
         let file = bfs.open(&strict, b"/strict", O_NEW, 0o666).await.expect("create");
@@ -128,7 +119,7 @@ fn a_thread_never_keeps_a_callers_credentials_or_umask() {
         assert_eq!(line(&identity.1), line(&ours));
     });
     // The process as a whole kept its umask.
-    let after = std::fs::File::create(scratch.0.join("after")).expect("create");
+    let after = std::fs::File::create(scratch.0.path().join("after")).expect("create");
     let mode = |file: std::fs::File| file.metadata().expect("stat").mode();
     assert_eq!(mode(before), mode(after));
 }
@@ -138,9 +129,9 @@ fn no_path_leads_out_of_the_root() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
     let (top, root) = (scratch.bfs_path(), user(0));
-    std::fs::write(scratch.0.join("secret"), b"outside").expect("write");
+    std::fs::write(scratch.0.path().join("secret"), b"outside").expect("write");
     symlink("../secret", top.join("up")).expect("symlink");
-    symlink(scratch.0.join("secret"), top.join("absolute")).expect("symlink");
+    symlink(scratch.0.path().join("secret"), top.join("absolute")).expect("symlink");
     symlink("../..", top.join("parent")).expect("symlink");
     symlink("/proc/self/root", top.join("magic")).expect("symlink");
     std::fs::create_dir(top.join("d")).expect("mkdir");
@@ -233,7 +224,7 @@ fn recreated_file_gets_a_new_handle_and_the_old_is_stale() {
 fn missing_or_replaced_root_is_detected() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
-    let (path, aside) = (scratch.bfs_path(), scratch.0.join("aside"));
+    let (path, aside) = (scratch.bfs_path(), scratch.0.path().join("aside"));
     real().block_on(async {
         bfs.check().await.expect("the BFS is available");
         std::fs::rename(&path, &aside).expect("rename");
