@@ -14,9 +14,10 @@ use bb_runtime::uring::{self, Uring, UringOptions};
 use bb_runtime::{BufPool, Rt};
 use bb_transport::auth::ClusterKey;
 use bb_transport::{Address, Caller, Client, ClientConfig, Identity, Outgoing, Role, Tcp};
+use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::auth::Auth;
-use super::{DaemonError, check_providers, opener, pool};
+use super::{DaemonError, check_providers, opener, pool, signature};
 use crate::bfs::posix::{self, Limits, PosixBfs, SetupError};
 use crate::blockstore::Uuid;
 use crate::config::{Config, StoreConfig};
@@ -235,9 +236,7 @@ async fn claim_namespaces(
         let capacity = usize::try_from(device.info().capacity_bytes).unwrap_or(usize::MAX);
         let first = device.read(0, pool.alloc(BLANK_BYTES.min(capacity)).await).await;
         let unreadable = |source| DaemonError::Unreadable { device: address.to_string(), source };
-        if first.map_err(unreadable)?.iter().any(|byte| *byte != 0) {
-            return Err(DaemonError::NotBlank { path: address.to_string() });
-        }
+        require_blank(&address.to_string(), &first.map_err(unreadable)?)?;
     }
     Ok(())
 }
@@ -258,8 +257,8 @@ fn prepare(
         Ok(found) if found.is_file() && force && size_bytes.is_some() => {
             std::fs::remove_file(&target).map_err(failed)?;
         }
-        Ok(_) if force || is_blank(file).map_err(failed)? => return Ok(()),
-        Ok(_) => return Err(DaemonError::NotBlank { path }),
+        Ok(_) if force => return Ok(()),
+        Ok(_) => return require_blank(&path, &read_head(file).map_err(failed)?),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed(error)),
     }
@@ -272,27 +271,54 @@ fn prepare(
     create_file(&target, bytes, !sparse, |done| progress(&path, done, bytes)).map_err(failed)
 }
 
-/// Whether the first MiB is all zeros, which rules out a file system and a Burstbay device.
-fn is_blank(path: &Path) -> std::io::Result<bool> {
+/// Refuses a device unless `head`, its first MiB, is all zeros. That rules out a file system and a
+/// Burstbay device.
+fn require_blank(path: &str, head: &[u8]) -> Result<(), DaemonError> {
+    if head.iter().all(|byte| *byte == 0) {
+        return Ok(());
+    }
+    Err(DaemonError::NotBlank { path: path.to_owned(), contents: signature::identify(head) })
+}
+
+fn read_head(path: &Path) -> std::io::Result<Vec<u8>> {
     use std::io::Read;
     let mut first = Vec::new();
     std::fs::File::open(path)?.take(BLANK_BYTES as u64).read_to_end(&mut first)?;
-    Ok(first.iter().all(|byte| *byte == 0))
+    Ok(first)
 }
 
 /// Returns the UUID of the backing file system, and marks it first if necessary.
 fn mark_bfs(config: &Config) -> Result<[u8; 16], DaemonError> {
     let path = &config.bfs.path;
     let mut fresh = [0_u8; 16];
-    // SAFETY: `fresh` is 16 writable bytes.
-    if unsafe { libc::getrandom(fresh.as_mut_ptr().cast(), fresh.len(), 0) } != 16 {
-        let error = std::io::Error::last_os_error();
-        return Err(DaemonError::Os { context: "cannot generate a UUID", error });
-    }
+    // `getrandom` never returns a short read for a request this small.
+    getrandom(&mut fresh, GetRandomFlags::empty()).map_err(|errno| DaemonError::Os {
+        context: "cannot generate a UUID",
+        error: errno.into(),
+    })?;
     match posix::format(path, fresh) {
         Ok(()) | Err(SetupError::AlreadyFormatted { .. }) => {}
         Err(error) => return Err(error.into()),
     }
     let bfs = PosixBfs::open(path, Limits::default())?;
     Ok(crate::bfs::Bfs::uuid(&bfs))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_names_known_contents() {
+        let refusal = |head: &[u8]| require_blank("/dev/loop0", head).unwrap_err().to_string();
+        assert_eq!(
+            refusal(b"XFSB"),
+            "/dev/loop0 contains an XFS file system; use --force to overwrite it"
+        );
+        assert_eq!(
+            refusal(&[0, 0, 1]),
+            "/dev/loop0 already contains data; use --force to overwrite it"
+        );
+        assert!(require_blank("/dev/loop0", &[0; 4096]).is_ok());
+    }
 }

@@ -9,6 +9,7 @@ mod log_inspect;
 mod reactors;
 mod restart;
 mod run;
+mod signature;
 
 use bb_commitlog::LogError;
 use bb_nvme::{AttachError, DeviceRef, HAS_SPDK, Opener, Provider};
@@ -54,10 +55,15 @@ pub enum DaemonError {
         error: std::io::Error,
     },
     /// A device to be formatted already contains data.
-    #[error("{path} already contains data; use --force to overwrite it")]
+    #[error(
+        "{path} {}; use --force to overwrite it",
+        contents.map_or("already contains data".to_owned(), |name| format!("contains {name}"))
+    )]
     NotBlank {
         /// The device's path or address.
         path: String,
+        /// A description such as "an ext4 file system", if the data has a known signature.
+        contents: Option<&'static str>,
     },
     /// A device cannot be read.
     #[error("cannot read {device}: {source}")]
