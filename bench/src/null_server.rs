@@ -8,11 +8,11 @@ use bb_transport::{Address, CallFuture, CallReply, Caller, LoadReport, Outgoing}
 const DEVICES: u32 = 20;
 
 /// A `Caller` that replies to every request with success.
-pub struct Yes {
+pub struct NullServer {
     map: Vec<u8>,
 }
 
-impl Yes {
+impl NullServer {
     /// Creates a server whose cluster map has one node.
     #[expect(clippy::new_without_default, reason = "a default would only duplicate new")]
     pub fn new() -> Self {
@@ -83,10 +83,10 @@ impl Yes {
     }
 }
 
-impl Caller for Yes {
+impl Caller for NullServer {
     fn call(&self, _to: &Address, request: Outgoing) -> CallFuture {
         let vitals = LoadReport { tick: Tick(1), load: 0, free_mib: 1000 };
-        let answer = CallReply { body: self.body(request.kind), payload: request.sink, vitals };
-        Box::pin(std::future::ready(Ok(answer)))
+        let reply = CallReply { body: self.body(request.kind), payload: request.sink, vitals };
+        Box::pin(std::future::ready(Ok(reply)))
     }
 }

@@ -6,7 +6,7 @@ use std::process::{Child, Command};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// [`bb_testkit::tie_to_parent`] for a command that is passed by value.
-pub fn bound(mut command: Command) -> Command {
+pub fn tie_to_parent(mut command: Command) -> Command {
     bb_testkit::tie_to_parent(&mut command);
     command
 }
@@ -19,25 +19,25 @@ pub fn output(mut command: Command) -> Result<String, String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|error| format!("{name}: {error}"))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         let out = String::from_utf8_lossy(&output.stdout);
-        return Err(format!("{name} failed ({}): {} {}", output.status, said.trim(), out.trim()));
+        return Err(format!("{name} failed ({}): {} {}", output.status, stderr.trim(), out.trim()));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// A child that is killed when dropped.
 #[derive(Debug)]
-pub struct Guarded(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Guarded {
+impl ChildGuard {
     /// Returns the process id.
     pub fn pid(&self) -> u32 {
         self.0.id()
     }
 
     /// Sends a signal to the child.
-    pub fn ask_to_end(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let _ = kill_process(Pid::from_child(&self.0), signal);
     }
 
@@ -48,7 +48,7 @@ impl Guarded {
     }
 }
 
-impl Drop for Guarded {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         self.kill();
     }
@@ -59,10 +59,10 @@ impl Drop for Guarded {
 pub struct Counters {
     /// User and system time of all its threads.
     pub cpu_seconds: f64,
-    /// Peak resident memory since [`forget_peak`] or exec. `ru_maxrss` would include the parent's.
+    /// Peak resident memory since [`reset_peak`] or exec. `ru_maxrss` would include the parent's.
     pub peak_kib: u64,
     /// Peak resident memory at the start of the interval. Set only by [`Counters::since`].
-    pub began_kib: u64,
+    pub initial_kib: u64,
     /// Bytes it caused to be written to devices.
     pub write_bytes: u64,
     /// Bytes it caused to be read from devices.
@@ -77,7 +77,7 @@ impl Counters {
         Self {
             cpu_seconds: cpu_seconds(pid),
             peak_kib: field(&status, "VmHWM:"),
-            began_kib: 0,
+            initial_kib: 0,
             write_bytes: field(&io, "write_bytes:"),
             read_bytes: field(&io, "read_bytes:"),
         }
@@ -88,7 +88,7 @@ impl Counters {
         Self {
             cpu_seconds: self.cpu_seconds - before.cpu_seconds,
             peak_kib: self.peak_kib,
-            began_kib: before.peak_kib,
+            initial_kib: before.peak_kib,
             write_bytes: self.write_bytes.saturating_sub(before.write_bytes),
             read_bytes: self.read_bytes.saturating_sub(before.read_bytes),
         }
@@ -96,7 +96,7 @@ impl Counters {
 }
 
 /// Resets a process's peak memory to its current usage.
-pub fn forget_peak(pid: u32) {
+pub fn reset_peak(pid: u32) {
     // This fails if the process has exited or belongs to another user. The peak then covers its
     // whole life.
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
@@ -123,7 +123,7 @@ fn field(text: &str, name: &str) -> u64 {
 
 /// The kernel's counters for a disk, summed over all its users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskCounters {
     /// Bytes read.
     pub read_bytes: u64,
     /// Bytes written.
@@ -132,12 +132,12 @@ pub struct Disk {
     pub flushes: u64,
 }
 
-impl Disk {
+impl DiskCounters {
     /// Parses the contents of /sys/dev/block/MAJOR:MINOR/stat.
     pub fn parse(text: &str) -> Self {
-        let words: Vec<u64> =
+        let fields: Vec<u64> =
             text.split_whitespace().map(|word| word.parse().unwrap_or(0)).collect();
-        let at = |index: usize| words.get(index).copied().unwrap_or(0);
+        let at = |index: usize| fields.get(index).copied().unwrap_or(0);
         Self { read_bytes: at(2) * 512, write_bytes: at(6) * 512, flushes: at(15) }
     }
 
@@ -163,15 +163,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_counts_for_a_disk_is_read_in_bytes() {
+    fn disk_stat_sectors_are_converted_to_bytes() {
         let text = "  10 1 16 5 20 2 48 7 0 9 12 0 0 0 0 33 4\n";
-        let disk = Disk::parse(text);
-        assert_eq!(disk, Disk { read_bytes: 8192, write_bytes: 24576, flushes: 33 });
-        assert_eq!(Disk::parse(""), Disk::default());
+        let disk = DiskCounters::parse(text);
+        assert_eq!(disk, DiskCounters { read_bytes: 8192, write_bytes: 24576, flushes: 33 });
+        assert_eq!(DiskCounters::parse(""), DiskCounters::default());
     }
 
     #[test]
-    fn our_own_counters_are_there() {
+    fn own_process_counters_are_nonzero() {
         let counters = Counters::of(std::process::id());
         assert!(counters.cpu_seconds > 0.0 && counters.peak_kib > 0, "{counters:?}");
     }

@@ -12,18 +12,18 @@ fn a_used_file_is_measured_only_with_force_and_left_blank() {
         let mut device = Command::new(env!("CARGO_BIN_EXE_device"));
         device.arg(file.path()).args(["--rounds=1", "--json"]).args(arguments).output().unwrap()
     };
-    let refusal = |arguments| {
+    let error_of = |arguments| {
         let output = run(arguments);
         assert_eq!(output.status.code(), Some(1));
         String::from_utf8(output.stderr).unwrap()
     };
     file.as_file().set_len(1 << 20).unwrap();
-    assert!(refusal(&[]).contains("smaller than 4 MiB"));
+    assert!(error_of(&[]).contains("smaller than 4 MiB"));
     file.as_file().set_len(8 << 20).unwrap();
     file.as_file().write_all_at(b"data", 70_000).unwrap();
     let before = std::fs::read(file.path()).unwrap();
-    assert!(refusal(&[]).contains("is not blank; use --force"));
-    assert!(refusal(&["--force", "--driver=vfio"]).contains("only to a PCI address"));
+    assert!(error_of(&[]).contains("is not blank; use --force"));
+    assert!(error_of(&["--force", "--driver=vfio"]).contains("only to a PCI address"));
     assert!(std::fs::read(file.path()).unwrap() == before);
 
     let report: Value = serde_json::from_slice(&run(&["--force"]).stdout).unwrap();

@@ -10,17 +10,17 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 /// These constants mirror `reference::frames`.
-const HEAD: usize = 64;
+const HEADER_BYTES: usize = 64;
 const CREATE: u8 = 1;
 const WRITE: u8 = 2;
 const BACKUP: u8 = 3;
 const DONE: u8 = 4;
 const READ: u8 = 5;
-const ASK: u8 = 6;
+const ANNOUNCE: u8 = 6;
 
-fn frame(what: u8, number: u32, payload: &[u8]) -> Vec<u8> {
-    let mut bytes = vec![0; HEAD];
-    bytes[0] = what;
+fn frame(kind: u8, number: u32, payload: &[u8]) -> Vec<u8> {
+    let mut bytes = vec![0; HEADER_BYTES];
+    bytes[0] = kind;
     bytes[4..8].copy_from_slice(&number.to_le_bytes());
     bytes[8..12].copy_from_slice(&u32::try_from(payload.len()).expect("short").to_le_bytes());
     bytes[12..16].copy_from_slice(&bb_erasure::crc32c(payload).to_le_bytes());
@@ -47,7 +47,7 @@ struct Server {
 /// address and the test's. Also returns the test's listener.
 fn start(
     mut command: Command,
-    tell: impl FnOnce(&str, &str) -> String,
+    peers: impl FnOnce(&str, &str) -> String,
 ) -> (Child, String, TcpListener) {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().expect("the server starts");
@@ -55,9 +55,9 @@ fn start(
     let out = child.stdout.take().expect("a pipe");
     BufReader::new(out).read_line(&mut address).expect("an address");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let we = listener.local_addr().expect("an address").to_string();
+    let own_address = listener.local_addr().expect("an address").to_string();
     let mut input = child.stdin.take().expect("a pipe");
-    writeln!(input, "{}", tell(address.trim(), &we)).expect("the server reads its input");
+    writeln!(input, "{}", peers(address.trim(), &own_address)).expect("the server reads its input");
     (child, address.trim().to_owned(), listener)
 }
 
@@ -76,16 +76,16 @@ impl Server {
             .arg(folder.path().join("log"))
             .arg("--names")
             .arg(folder.path().join("names"));
-        let (child, address, listener) =
-            start(
-                command,
-                |address, we| {
-                    if spread { format!("{we} {address} {we}") } else { we.to_owned() }
-                },
-            );
+        let (child, address, listener) = start(command, |address, own_address| {
+            if spread {
+                format!("{own_address} {address} {own_address}")
+            } else {
+                own_address.to_owned()
+            }
+        });
         let (mut backup, _) = listener.accept().expect("a connection");
         let other = spread.then(|| listener.accept().expect("a connection").0);
-        assert_eq!(receive(&mut backup, HEAD)[0], BACKUP);
+        assert_eq!(receive(&mut backup, HEADER_BYTES)[0], BACKUP);
         let client = TcpStream::connect(address).expect("a connection");
         Self { child, client, backup, other, folder }
     }
@@ -106,35 +106,35 @@ fn receive(from: &mut TcpStream, len: usize) -> Vec<u8> {
 
 fn assert_silent(from: &mut TcpStream) {
     from.set_nonblocking(true).expect("a socket");
-    let nothing = from.read(&mut [0; HEAD]).expect_err("no reply yet");
+    let nothing = from.read(&mut [0; HEADER_BYTES]).expect_err("no reply yet");
     assert_eq!(nothing.kind(), ErrorKind::WouldBlock);
     from.set_nonblocking(false).expect("a socket");
 }
 
 #[test]
-fn real_who_is_to_have_the_bytes_is_asked_before_a_name_is_answered() {
+fn real_create_replies_after_the_data_server_acknowledges() {
     let mut server = Server::start(true);
     let (own, others) =
         (server.folder.path().join("names/own"), server.folder.path().join("names/other"));
     server.client.write_all(&frame(CREATE, 3, &name(0, &own))).expect("sent");
-    assert_eq!(receive(&mut server.client, HEAD), frame(DONE, 3, b""));
+    assert_eq!(receive(&mut server.client, HEADER_BYTES), frame(DONE, 3, b""));
     server.client.write_all(&frame(CREATE, 4, &name(1, &others))).expect("sent");
     let other = server.other.as_mut().expect("files are spread");
-    let question = receive(other, HEAD);
-    assert_eq!(question[0], ASK);
+    let announcement = receive(other, HEADER_BYTES);
+    assert_eq!(announcement[0], ANNOUNCE);
     assert!(own.exists() && others.exists());
     assert_silent(&mut server.client);
-    let answer = [&[DONE], &question[1..]].concat();
-    other.write_all(&answer).expect("sent");
-    assert_eq!(receive(&mut server.client, HEAD), frame(DONE, 4, b""));
+    let reply = [&[DONE], &announcement[1..]].concat();
+    other.write_all(&reply).expect("sent");
+    assert_eq!(receive(&mut server.client, HEADER_BYTES), frame(DONE, 4, b""));
 }
 
 #[test]
-fn real_a_small_file_is_answered_when_it_is_on_two_servers() {
+fn real_small_write_replies_after_the_backup_acknowledges() {
     let mut server = Server::start(false);
     let path = server.folder.path().join("names/a");
     server.client.write_all(&frame(CREATE, 7, &name(0, &path))).expect("sent");
-    assert_eq!(receive(&mut server.client, HEAD), frame(DONE, 7, b""));
+    assert_eq!(receive(&mut server.client, HEADER_BYTES), frame(DONE, 7, b""));
     assert!(path.exists());
     let record = frame(WRITE, 9, &[0xa7; 3901]);
     server.client.write_all(&record).expect("sent");
@@ -142,38 +142,38 @@ fn real_a_small_file_is_answered_when_it_is_on_two_servers() {
     // The backup has not acknowledged the record yet.
     assert_silent(&mut server.client);
     server.backup.write_all(&frame(DONE, 1, b"")).expect("sent");
-    assert_eq!(receive(&mut server.client, HEAD), frame(DONE, 9, b""));
+    assert_eq!(receive(&mut server.client, HEADER_BYTES), frame(DONE, 9, b""));
     let log = fs::read(server.folder.path().join("log")).expect("a log");
     assert_eq!(log[..record.len()], record);
 }
 
 #[test]
-fn real_one_operation_at_a_time_is_answered_when_it_is_on_two_servers() {
+fn real_serial_write_replies_after_the_backup_acknowledges() {
     let folder = scratch();
     let file = folder.path().join("file");
     fs::write(&file, vec![0x5c; 1 << 20]).expect("a file");
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
     command.arg("floor-lone-server").arg(&file);
-    let (mut child, address, listener) = start(command, |_, we| we.to_owned());
+    let (mut child, address, listener) = start(command, |_, own_address| own_address.to_owned());
     let mut client = TcpStream::connect(address).expect("a connection");
     let record = frame(WRITE, 0, &[0xa7; 4096]);
     client.write_all(&record).expect("sent");
     let (mut backup, _) = listener.accept().expect("a connection");
-    assert_eq!(receive(&mut backup, HEAD)[0], BACKUP);
+    assert_eq!(receive(&mut backup, HEADER_BYTES)[0], BACKUP);
     assert_eq!(receive(&mut backup, record.len()), record);
     // The backup has not acknowledged the record yet.
     assert_silent(&mut client);
     backup.write_all(&frame(DONE, 0, b"")).expect("sent");
-    assert_eq!(receive(&mut client, HEAD), frame(DONE, 0, b""));
+    assert_eq!(receive(&mut client, HEADER_BYTES), frame(DONE, 0, b""));
     client.write_all(&frame(READ, 0, &(64_u64 << 10).to_le_bytes())).expect("sent");
-    assert_eq!(receive(&mut client, HEAD + 4096), frame(DONE, 0, &[0x5c; 4096]));
+    assert_eq!(receive(&mut client, HEADER_BYTES + 4096), frame(DONE, 0, &[0x5c; 4096]));
     let written = fs::read(&file).expect("a file");
     let _ = (child.kill(), child.wait());
     assert_eq!(written[..record.len()], record);
 }
 
 #[test]
-fn real_a_reader_of_blocks_takes_nothing_but_what_was_written() {
+fn real_block_reader_rejects_wrong_data() {
     let folder = scratch();
     let file = folder.path().join("file");
     fs::write(&file, vec![0; 6 << 20]).expect("a file");
@@ -194,10 +194,10 @@ fn real_a_reader_of_blocks_takes_nothing_but_what_was_written() {
 }
 
 #[test]
-fn real_a_damaged_write_is_refused() {
+fn real_corrupt_write_is_rejected() {
     let mut server = Server::start(false);
     let mut record = frame(WRITE, 9, &[0xa7; 3901]);
-    record[HEAD + 5] ^= 1;
+    record[HEADER_BYTES + 5] ^= 1;
     server.client.write_all(&record).expect("sent");
     assert_eq!(server.child.wait().expect("a child").code(), Some(1));
 }

@@ -17,9 +17,9 @@ fn programs() -> PathBuf {
     BUILT.call_once(|| {
         let built = std::env::var_os("BB_TEST_BUILT").is_some();
         let Some(cargo) = std::env::var_os("CARGO").filter(|_| !built) else { return };
-        let words =
+        let arguments =
             ["build", "--quiet", "--locked", "-p", "bb-server", "-p", "bb-cli", "-p", "bb-capi"];
-        let status = Command::new(cargo).args(words).status().expect("cargo starts");
+        let status = Command::new(cargo).args(arguments).status().expect("cargo starts");
         assert!(status.success(), "the programs under test build");
     });
     let folder = Path::new(env!("CARGO_BIN_EXE_bench")).parent().expect("a folder");
@@ -34,7 +34,7 @@ impl Scratch {
         Self(TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory"))
     }
 
-    fn bench(&self, words: &[&str]) -> Command {
+    fn bench(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
         let programs = programs();
         command.arg("--smoke").arg("--reserve=0").arg("--directory").arg(self.0.path());
@@ -43,12 +43,12 @@ impl Scratch {
             .arg(programs.join("libbb_capi.so"))
             .arg("--programs")
             .arg(programs);
-        command.args(words).stdin(Stdio::null());
+        command.args(arguments).stdin(Stdio::null());
         command
     }
 
     /// Lists the working directories that the benchmark left behind.
-    fn left(&self) -> Vec<String> {
+    fn leftovers(&self) -> Vec<String> {
         let entries = fs::read_dir(self.0.path()).expect("a directory").flatten();
         let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
         names.filter(|name| name.starts_with("burstbay-bench")).collect()
@@ -61,23 +61,23 @@ fn real_every_benchmark_runs_and_reports_its_work() {
     let (file, plot) = (scratch.0.path().join("bench.json"), scratch.0.path().join("bench.svg"));
     let mut command = scratch.bench(&["--json"]);
     let output = command.arg(&file).arg("--svg").arg(&plot).output().expect("bench starts");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}\n{}", String::from_utf8_lossy(&output.stdout));
-    assert_eq!(scratch.left(), Vec::<String>::new());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}\n{}", String::from_utf8_lossy(&output.stdout));
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
     let text = fs::read_to_string(&file).expect("a file");
     let report: Value = serde_json::from_str(&text).expect("JSON");
     assert_eq!(report["version"], 1);
     let samples = report["samples"].as_array().expect("samples");
-    let of = |row: &str, system: &str| {
-        let found = samples.iter().find(|s| s["row"] == row && s["system"] == system);
-        found.unwrap_or_else(|| panic!("no {row} of {system}"))
+    let of = |benchmark: &str, system: &str| {
+        let found = samples.iter().find(|s| s["row"] == benchmark && s["system"] == system);
+        found.unwrap_or_else(|| panic!("no {benchmark} of {system}"))
     };
     for summary in report["summary"].as_array().expect("summaries") {
         assert!(summary["rate"]["median"].as_f64().is_some_and(|rate| rate > 0.0), "{summary}");
     }
-    let rows: std::collections::BTreeSet<&str> =
+    let benchmarks: std::collections::BTreeSet<&str> =
         samples.iter().filter_map(|sample| sample["row"].as_str()).collect();
-    assert_eq!(rows.len(), 27, "{rows:?}");
+    assert_eq!(benchmarks.len(), 27, "{benchmarks:?}");
     // The kernel counted the servers' writes, and the cluster reports the geometry.
     let sample = of("seq-write", "burstbay-2+1");
     let servers = sample["servers"].as_array().expect("servers");
@@ -94,9 +94,9 @@ fn real_every_benchmark_runs_and_reports_its_work() {
     assert!(stores.iter().all(|store| store["flushes"].as_u64().is_some()));
     assert!(of("small-create", "burstbay-2+1")["bfs"]["calls"].as_i64() > Some(0));
     // Read-through does not read from the devices.
-    for row in ["read-through", "read-through-small"] {
-        let stores = of(row, "burstbay-2+1")["stores"].as_array().expect("stores");
-        assert!(stores.iter().all(|store| store["read_bytes"] == 0), "{row}: {stores:?}");
+    for benchmark in ["read-through", "read-through-small"] {
+        let stores = of(benchmark, "burstbay-2+1")["stores"].as_array().expect("stores");
+        assert!(stores.iter().all(|store| store["read_bytes"] == 0), "{benchmark}: {stores:?}");
     }
     // A client's peak memory does not include its parent's.
     for system in ["direct", "floor-2+1"] {
@@ -104,14 +104,17 @@ fn real_every_benchmark_runs_and_reports_its_work() {
         assert!((256..12 << 10).contains(&peak), "{system}: {peak} KiB");
     }
     // Writes with a slow server, under both placement modes.
-    for row in ["seq-write", "seq-write-fixed"] {
-        assert!(of(row, "slow-2+1")["rate"].as_f64().is_some_and(|rate| rate > 0.0), "{row}");
+    for benchmark in ["seq-write", "seq-write-fixed"] {
+        assert!(
+            of(benchmark, "slow-2+1")["rate"].as_f64().is_some_and(|rate| rate > 0.0),
+            "{benchmark}"
+        );
     }
     assert!(of("seq-read", "floor-2+1")["bytes"] == 8 << 20);
     // The reference also writes two copies of small operations to disk.
-    let small = ["small-create", "small-create-spread"].map(|row| (row, 4 * 16));
-    for (row, operations) in small.into_iter().chain([("fsync-1", 1), ("fsync-64", 64)]) {
-        let sample = of(row, "floor-2+1");
+    let small = ["small-create", "small-create-spread"].map(|benchmark| (benchmark, 4 * 16));
+    for (benchmark, operations) in small.into_iter().chain([("fsync-1", 1), ("fsync-64", 64)]) {
+        let sample = of(benchmark, "floor-2+1");
         let servers = sample["servers"].as_array().expect("servers");
         let written: u64 = servers.iter().map(|s| s["write_bytes"].as_u64().unwrap_or(0)).sum();
         assert!(sample["operations"].as_u64() >= Some(operations), "{sample}");
@@ -124,23 +127,24 @@ fn real_every_benchmark_runs_and_reports_its_work() {
 }
 
 #[test]
-fn real_another_build_is_measured_in_turns_with_this_one() {
+fn real_against_reports_ratios_to_another_build() {
     let scratch = Scratch::new();
     let mut command = scratch.bench(&["--systems=burstbay-2+1", "--only=fsync-1", "--against"]);
     let output = command.arg(programs()).output().expect("bench starts");
-    let (told, said) = (
+    let (stdout, stderr) = (
         String::from_utf8_lossy(&output.stdout).into_owned(),
         String::from_utf8_lossy(&output.stderr).into_owned(),
     );
-    assert!(output.status.success(), "{said}\n{told}");
-    let mut lines = told.lines().skip_while(|line| !line.starts_with("burstbay-2+1 to other-2+1"));
+    assert!(output.status.success(), "{stderr}\n{stdout}");
+    let mut lines =
+        stdout.lines().skip_while(|line| !line.starts_with("burstbay-2+1 to other-2+1"));
     let ratios = lines.nth(1).expect("a line for the benchmark");
     // There are three ratios (rate, client CPU, server CPU), each with a range.
     assert!(
         ratios.trim_start().starts_with("fsync-1 ") && ratios.matches("..").count() == 3,
-        "{told}"
+        "{stdout}"
     );
-    assert_eq!(scratch.left(), Vec::<String>::new());
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
 }
 
 fn wait_for(child: &mut Child) -> std::process::ExitStatus {
@@ -156,7 +160,7 @@ fn servers_in(directory: &Path) -> usize {
 }
 
 #[test]
-fn real_an_interrupted_run_leaves_no_process_and_no_file() {
+fn real_interrupted_run_leaves_no_process_or_file() {
     use std::io::{BufRead, BufReader};
     let scratch = Scratch::new();
     let mut command = scratch.bench(&["--rounds=1000000", "--only=seq-write"]);
@@ -171,6 +175,6 @@ fn real_an_interrupted_run_leaves_no_process_and_no_file() {
     let rest: Vec<String> = lines.map_while(Result::ok).collect();
     assert_eq!(wait_for(&mut child).code(), Some(1), "{rest:?}");
     assert!(rest.iter().any(|line| line.contains("interrupted")), "{rest:?}");
-    assert_eq!(scratch.left(), Vec::<String>::new());
+    assert_eq!(scratch.leftovers(), Vec::<String>::new());
     assert_eq!(servers_in(scratch.0.path()), 0);
 }

@@ -5,7 +5,7 @@ use clap::{Args, Parser, Subcommand};
 
 /// Options that all commands share.
 #[derive(Args, Clone, Debug)]
-pub struct Connection {
+pub struct ConnectionArgs {
     /// Servers to contact for the cluster map, separated by commas; one reachable server is enough
     #[arg(
         long = "server",
@@ -37,7 +37,7 @@ pub struct Connection {
 pub struct Bbctl {
     /// Options that all commands share.
     #[command(flatten)]
-    pub connection: Connection,
+    pub connection: ConnectionArgs,
     /// Network interfaces to use, such as ib0-verbs,ib1-verbs or eth0-tcp [default: verbs where
     /// both ends have it, otherwise TCP]
     #[arg(
@@ -250,7 +250,7 @@ pub struct Mv {
 pub struct Bbadm {
     /// Options that all commands share.
     #[command(flatten)]
-    pub connection: Connection,
+    pub connection: ConnectionArgs,
     /// The command to run.
     #[command(subcommand)]
     pub command: AdminCommand,

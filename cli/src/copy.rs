@@ -13,23 +13,23 @@ use crate::arguments::Cp;
 use crate::copy_file;
 use crate::location::{Location, means_directory};
 use crate::output::{bytes, client_error, local_error};
-use crate::progress::Progress;
+use crate::progress::ProgressMeter;
 use crate::session::Session;
 use crate::tree::{self, Entry, Kind, NAMESPACE_REQUESTS_MAX};
 
 /// The validated arguments of `cp`.
-pub struct Plan {
+pub struct CopyPlan {
     sources: Vec<Location>,
     destination: Location,
     /// The destination argument ends with a slash, so it must be a directory.
     to_directory: bool,
     /// The copy options.
-    pub options: Options,
+    pub options: CopyOptions,
 }
 
 /// Options of `cp`.
 #[derive(Clone, Copy)]
-pub struct Options {
+pub struct CopyOptions {
     recursive: bool,
     dereference: bool,
     parents: bool,
@@ -41,13 +41,13 @@ pub struct Options {
 }
 
 /// One source argument, with its entries and its destination.
-struct Tree<'s> {
+struct SourceTree<'s> {
     source: &'s Location,
     destination: Location,
     entries: Vec<Entry>,
 }
 
-impl Tree<'_> {
+impl SourceTree<'_> {
     fn of(&self, kind: Kind) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(move |entry| entry.kind == kind)
     }
@@ -76,9 +76,9 @@ pub struct Copy<'a> {
     /// The connection to the cluster.
     pub session: &'a Session,
     /// The copy options.
-    pub options: Options,
+    pub options: CopyOptions,
     /// The progress bar.
-    pub progress: Progress,
+    pub progress: ProgressMeter,
     /// Limits the total size of the copy buffers, in bytes.
     pub memory: Semaphore,
     /// Directories that `--parents` has created.
@@ -91,7 +91,7 @@ pub struct Copy<'a> {
     errors: RefCell<Vec<String>>,
 }
 
-impl Plan {
+impl CopyPlan {
     /// Validates the arguments without accessing any file system.
     pub fn new(cp: &Cp) -> Result<Self, String> {
         let mut sides =
@@ -105,7 +105,7 @@ impl Plan {
                     .to_owned(),
             );
         }
-        let options = Options {
+        let options = CopyOptions {
             recursive: cp.recursive,
             dereference: cp.dereference,
             parents: cp.parents,
@@ -119,11 +119,11 @@ impl Plan {
 }
 
 /// Runs the copy. Returns the number of failures.
-pub async fn run(session: &Session, plan: &Plan) -> u64 {
+pub async fn run(session: &Session, plan: &CopyPlan) -> u64 {
     let copy = Copy {
         session,
         options: plan.options,
-        progress: Progress::bytes("copy"),
+        progress: ProgressMeter::bytes("copy"),
         memory: Semaphore::new(copy_file::BUFFERS_BYTES_MAX),
         created_parents: RefCell::default(),
         files: Cell::new(0),
@@ -141,7 +141,7 @@ pub async fn run(session: &Session, plan: &Plan) -> u64 {
     for source in &plan.sources {
         if let Some(destination) = copy.destination_of(source, plan, into).await {
             let found = copy.scan_source(source, destination).await;
-            let is_directory = |tree: &Tree<'_>| {
+            let is_directory = |tree: &SourceTree<'_>| {
                 tree.entries.iter().all(|e| !e.relative.is_empty() || e.kind == Kind::Directory)
             };
             if plan.to_directory && !into && !found.as_ref().is_none_or(is_directory) {
@@ -179,7 +179,12 @@ impl Copy<'_> {
     }
 
     /// The destination of `source`. Returns `None` if its parent directories cannot be created.
-    async fn destination_of(&self, source: &Location, plan: &Plan, into: bool) -> Option<Location> {
+    async fn destination_of(
+        &self,
+        source: &Location,
+        plan: &CopyPlan,
+        into: bool,
+    ) -> Option<Location> {
         match (into, source.name()) {
             (true, Some(name)) if plan.options.parents => {
                 let above = source.relative_parent();
@@ -196,7 +201,7 @@ impl Copy<'_> {
         &self,
         source: &'s Location,
         destination: Location,
-    ) -> Option<Tree<'s>> {
+    ) -> Option<SourceTree<'s>> {
         let before = self.session.failures();
         let entries = self.walk(source).await;
         if self.session.failures() == before
@@ -209,7 +214,7 @@ impl Copy<'_> {
             ));
             return None;
         }
-        let tree = Tree { source, destination, entries };
+        let tree = SourceTree { source, destination, entries };
         let sizes = tree.of(Kind::File).filter_map(|entry| entry.attributes);
         self.progress.add_total(sizes.map(|facts| facts.size).sum());
         for link in tree.of(Kind::Link).chain(tree.of(Kind::Other)) {
@@ -222,7 +227,7 @@ impl Copy<'_> {
     }
 
     /// Copies all trees concurrently, so that many small sources are as fast as one large source.
-    async fn trees(&self, trees: &[Tree<'_>]) {
+    async fn trees(&self, trees: &[SourceTree<'_>]) {
         let all = |kind| trees.iter().flat_map(move |tree| tree.of(kind).map(move |e| (tree, e)));
         let mut directories: Vec<(Location, &Entry)> = all(Kind::Directory)
             .map(|(tree, entry)| (tree.destination.join(&entry.relative), entry))
@@ -277,7 +282,8 @@ impl Copy<'_> {
                 tree::walk_buffer(self.session, path, self.options.recursive, true).await
             }
             Location::Local(path) => {
-                let (path, Options { recursive, dereference, .. }) = (path.clone(), self.options);
+                let (path, CopyOptions { recursive, dereference, .. }) =
+                    (path.clone(), self.options);
                 let walk = move || Ok(tree::walk_local(&path, recursive, dereference));
                 match self.session.local(walk).await {
                     Ok((entries, errors)) => {

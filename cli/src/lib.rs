@@ -34,7 +34,7 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
         Command::Man => return documents::man::<Bbctl>(),
         Command::Completions { shell } => return documents::completions::<Bbctl>(*shell, "bbctl"),
         Command::Cp(cp) => {
-            let plan = match copy::Plan::new(cp) {
+            let plan = match copy::CopyPlan::new(cp) {
                 Ok(plan) => plan,
                 Err(text) => {
                     eprintln!("bbctl: {text}");

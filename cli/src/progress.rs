@@ -3,9 +3,9 @@
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// A progress bar on standard error that counts bytes.
-pub struct Progress(ProgressBar);
+pub struct ProgressMeter(ProgressBar);
 
-impl Progress {
+impl ProgressMeter {
     /// Creates a bar labelled `what`. It is hidden unless standard error is a terminal.
     pub fn bytes(what: &'static str) -> Self {
         let bar = ProgressBar::new(0);
@@ -39,7 +39,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressMeter {
     fn drop(&mut self) {
         self.0.finish_and_clear();
     }

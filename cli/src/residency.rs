@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::arguments::{Command, ResidencyArgs, Winner};
 use crate::location::join;
 use crate::output;
-use crate::progress::Progress;
+use crate::progress::ProgressMeter;
 use crate::session::Session;
 use crate::tree::{self, Kind};
 
@@ -32,12 +32,12 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
         Command::Sync(settled) | Command::Prestage(settled) => settled.force,
         _ => None,
     };
-    let job = Job {
+    let job = ResidencyJob {
         session,
         arguments,
         force,
         residency,
-        progress: Progress::bytes(what),
+        progress: ProgressMeter::bytes(what),
         bytes: Cell::new(0),
         files: Cell::new(0),
     };
@@ -74,17 +74,17 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
     session.failures()
 }
 
-struct Job<'a> {
+struct ResidencyJob<'a> {
     session: &'a Session,
     arguments: &'a ResidencyArgs,
     force: Option<Winner>,
     residency: Residency,
-    progress: Progress,
+    progress: ProgressMeter,
     bytes: Cell<u64>,
     files: Cell<u64>,
 }
 
-impl Job<'_> {
+impl ResidencyJob<'_> {
     async fn one(&self, path: &[u8]) -> Result<(), Error> {
         // Discarding dirty data and resolving a conflict both modify the file, so they need write
         // access.

@@ -12,7 +12,7 @@ use bb_runtime::sync::Notify;
 use bb_runtime::{Instant, Rt, ThreadPool};
 use futures_util::future::{Either, select};
 
-use crate::arguments::{Connection, Interfaces};
+use crate::arguments::{ConnectionArgs, Interfaces};
 use crate::output::{client_error, connect_hint};
 use crate::stalls::StallTimer;
 
@@ -49,7 +49,7 @@ impl Session {
     /// reported.
     pub fn run(
         program: &'static str,
-        connection: &Connection,
+        connection: &ConnectionArgs,
         interfaces: Interfaces,
         run: impl AsyncFnOnce(&Session) -> u64,
     ) -> u64 {
@@ -185,7 +185,7 @@ impl Session {
 /// Awaits `connect`, and prints a notice if that is slow.
 async fn connect_with_notice<T>(
     program: &str,
-    connection: &Connection,
+    connection: &ConnectionArgs,
     rt: &Rt,
     connect: impl Future<Output = T>,
 ) -> T {
@@ -200,7 +200,7 @@ async fn connect_with_notice<T>(
     connect.await
 }
 
-fn options(connection: &Connection) -> ClientOptions {
+fn options(connection: &ConnectionArgs) -> ClientOptions {
     ClientOptions {
         host: host_name(),
         pid: std::process::id(),

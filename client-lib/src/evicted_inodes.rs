@@ -13,10 +13,10 @@ use bb_runtime::Instant;
 
 /// Inodes evicted since the oldest request in flight was sent.
 #[derive(Default)]
-pub(crate) struct EvictedInodes(RefCell<Table>);
+pub(crate) struct EvictedInodes(RefCell<EvictionTable>);
 
 #[derive(Default)]
-struct Table {
+struct EvictionTable {
     /// Number of requests in flight, by send time.
     in_flight: BTreeMap<Instant, u32>,
     at: BTreeMap<Fid, Instant>,
@@ -45,7 +45,7 @@ impl EvictedInodes {
 
 /// A request in flight.
 pub(crate) struct RequestGuard<'a> {
-    table: &'a RefCell<Table>,
+    table: &'a RefCell<EvictionTable>,
     sent_at: Instant,
 }
 

@@ -15,7 +15,7 @@ use bb_proto::{Code, Kind, Rights};
 use crate::client::{Client, Inner};
 use crate::copy::copy;
 use crate::error::{Error, Result};
-use crate::inode::{Inode, Opened};
+use crate::inode::{Inode, InodeOpen};
 use crate::namespace::validate_path;
 use crate::open_reclaim::open_request;
 use crate::read::readahead::ReadAhead;
@@ -34,7 +34,7 @@ const SIZE_ATTEMPTS: u32 = 4;
 pub struct File {
     pub(crate) client: Client,
     pub(crate) inode: Rc<Inode>,
-    pub(crate) opened: Rc<Opened>,
+    pub(crate) opened: Rc<InodeOpen>,
     readahead: Rc<RefCell<ReadAhead>>,
     attributes: Attributes,
     closed: Cell<bool>,
@@ -88,7 +88,7 @@ impl Client {
         let fid = bb_proto::Capability::from(&handle.capability).fid;
         let now = self.inner.rt().now();
         let make = || Inode::new(&handle, &path, now);
-        let was_forgotten = in_flight.was_evicted(fid);
+        let was_evicted_meanwhile = in_flight.was_evicted(fid);
         // Another reply arrived meanwhile, and either one may be the older.
         let reordered = self.inner.inodes.borrow().get(&fid).is_some_and(|inode| {
             sent_at < inode.size_updated_at.get() && handle.size != inode.size_acknowledged.get()
@@ -103,7 +103,7 @@ impl Client {
         drop(in_flight);
         // If the client had an inode for the file meanwhile, the reply may miss its own writes.
         if is_new
-            && !was_forgotten
+            && !was_evicted_meanwhile
             && let Some(start) = &handle.start
         {
             self.inner.cache_file_start(&inode, start, sent_at);
@@ -117,7 +117,7 @@ impl Client {
             closed: Cell::new(false),
             writing: Cell::new(0),
         };
-        if was_forgotten || reordered {
+        if was_evicted_meanwhile || reordered {
             // The reply's size may be stale. Another open of the file may have sent a new size in
             // its close after the server replied to this open. Or the file may have been shortened
             // on the backing file system since the other reply.
@@ -421,7 +421,7 @@ impl Drop for File {
     }
 }
 
-async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<Opened>) -> Result<()> {
+async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
     opened.closing.set(true);
     if opened.flags & libc::O_ACCMODE == libc::O_RDONLY {
         inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
@@ -487,7 +487,7 @@ async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<Opened>) -> Result
 
 /// Closes an open that has no size or mtime to send, without waiting for the reply. If the request
 /// is lost, the open ends with the session.
-pub(crate) async fn close_in_background(inner: Rc<Inner>, inode: &Inode, opened: &Opened) {
+pub(crate) async fn close_in_background(inner: Rc<Inner>, inode: &Inode, opened: &InodeOpen) {
     let (fid, request) = (inode.fid, open_request(inode, opened, Kind::FileClose));
     let in_flight = inner.background_closes.replace(inner.background_closes.get() + 1);
     let rt = inner.rt().clone();

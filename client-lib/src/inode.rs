@@ -24,7 +24,7 @@ pub(crate) struct Inode {
     pub fid: Fid,
     pub region_log2: u32,
     pub path: RefCell<Vec<u8>>,
-    pub opens: RefCell<Vec<Rc<Opened>>>,
+    pub opens: RefCell<Vec<Rc<InodeOpen>>>,
     /// The server process (node and incarnation) at which the opens were last reclaimed.
     pub reclaimed_at: Cell<Option<(NodeId, Incarnation)>>,
     /// The file's BFS handle, which allows a reopen after a rename.
@@ -58,7 +58,7 @@ pub(crate) struct Inode {
 }
 
 /// One open of a file.
-pub(crate) struct Opened {
+pub(crate) struct InodeOpen {
     pub capability: Cell<Capability>,
     pub open_id: Cell<u64>,
     /// True once its close has started.
@@ -82,7 +82,7 @@ pub(crate) struct SealedGroup {
     /// The fragments that are not committed yet.
     pub uncommitted: RefCell<Vec<Fragment>>,
     /// The data. Released once the group is committed or has failed.
-    pub contents: RefCell<Option<Contents>>,
+    pub contents: RefCell<Option<GroupBytes>>,
     /// True if none of its commits is in doubt.
     pub resolved: Cell<bool>,
     /// True if its data was discarded. The inode holds the error.
@@ -94,7 +94,7 @@ pub(crate) struct SealedGroup {
 }
 
 /// Bytes of a sealed group, in slabs of equal size.
-pub(crate) struct Contents {
+pub(crate) struct GroupBytes {
     pub slabs: Vec<Buf>,
     /// Number of leading bytes that are file data or zeros. Bytes beyond are never sent.
     pub initialized_bytes: usize,
@@ -210,9 +210,9 @@ impl Inode {
         credentials: &Rc<Credentials>,
         sent_at: Instant,
         now: Instant,
-    ) -> Rc<Opened> {
+    ) -> Rc<InodeOpen> {
         let capability = Capability::from(&handle.capability);
-        let opened = Rc::new(Opened {
+        let opened = Rc::new(InodeOpen {
             capability: Cell::new(capability),
             open_id: Cell::new(handle.open_id),
             closing: Cell::new(false),
@@ -420,7 +420,7 @@ mod tests {
     #[test]
     fn clean_open_file_uses_less_than_one_kib() {
         // This excludes its path and its cached map pages.
-        let bytes = size_of::<Inode>() + size_of::<Opened>() + size_of::<crate::File>();
+        let bytes = size_of::<Inode>() + size_of::<InodeOpen>() + size_of::<crate::File>();
         assert!(bytes < 1024, "{bytes}");
     }
 

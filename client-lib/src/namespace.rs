@@ -11,7 +11,7 @@ use bb_proto::{Capability, Kind};
 use crate::client::{Client, Inner};
 use crate::error::{Error, Result};
 use crate::file::close_in_background;
-use crate::inode::{Inode, Opened};
+use crate::inode::{Inode, InodeOpen};
 use crate::rpc::Request;
 
 /// The longest path that open(2) accepts. It always fits in a frame body.
@@ -281,8 +281,9 @@ impl Inner {
     /// Repeats all opens of the file in the current session.
     pub async fn reopen(self: &Rc<Self>, inode: &Rc<Inode>) -> Result<()> {
         let opens = inode.opens.borrow().clone();
-        let is_closed =
-            |opened: &Rc<Opened>| !inode.opens.borrow().iter().any(|open| Rc::ptr_eq(open, opened));
+        let is_closed = |opened: &Rc<InodeOpen>| {
+            !inode.opens.borrow().iter().any(|open| Rc::ptr_eq(open, opened))
+        };
         for opened in opens {
             if is_closed(&opened) {
                 continue;

@@ -11,7 +11,7 @@ use bb_transport::CallError;
 
 use crate::client::Inner;
 use crate::file::close_in_background;
-use crate::inode::{Inode, Opened};
+use crate::inode::{Inode, InodeOpen};
 use crate::rpc::Request;
 
 /// Checks three times per lease, for as long as the client exists. A server's grace period is one
@@ -70,7 +70,7 @@ impl Inner {
 }
 
 /// Builds a request that only identifies an open, to reclaim or close it.
-pub(crate) fn open_request(inode: &Inode, opened: &Opened, kind: Kind) -> Request {
+pub(crate) fn open_request(inode: &Inode, opened: &InodeOpen, kind: Kind) -> Request {
     let body = meta::encode(&FileSize {
         capability: (&opened.capability.get()).into(),
         epoch: inode.epoch.get().0,

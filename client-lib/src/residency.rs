@@ -12,7 +12,7 @@ use bb_proto::{Code, Failure, Kind, OpId};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::File;
-use crate::inode::{Inode, Opened};
+use crate::inode::{Inode, InodeOpen};
 use crate::rpc::Request;
 
 /// Maximum time that one request waits at the server for an operation to finish.
@@ -25,7 +25,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 pub struct Operation {
     client: Client,
     inode: Rc<Inode>,
-    opened: Rc<Opened>,
+    opened: Rc<InodeOpen>,
     spec: OperationSpec,
     id: Rc<Cell<OpId>>,
     cancelled: Rc<Cell<bool>>,
@@ -44,7 +44,7 @@ struct OperationSpec {
 async fn start(
     client: &Client,
     inode: &Rc<Inode>,
-    opened: &Opened,
+    opened: &InodeOpen,
     spec: OperationSpec,
 ) -> Result<OpId> {
     let inner = &client.inner;

@@ -91,15 +91,15 @@ impl Rpc {
             counters: Cell::default(),
         }));
         let limit = options.connect_timeout.unwrap_or(options.command_timeout);
-        let give_up = rpc.rt().now() + limit;
+        let retry_deadline = rpc.rt().now() + limit;
         for attempt in 0.. {
             match rpc.fetch_map().await {
                 Ok(()) => break,
                 Err(error @ Error::Rejected(_)) => return Err(error),
-                Err(Error::TimedOut { .. }) if rpc.0.rt.now() >= give_up => {
+                Err(Error::TimedOut { .. }) if rpc.0.rt.now() >= retry_deadline => {
                     return Err(Error::TimedOut { seconds: limit.as_secs() });
                 }
-                Err(error) if rpc.0.rt.now() >= give_up => return Err(error),
+                Err(error) if rpc.0.rt.now() >= retry_deadline => return Err(error),
                 Err(_) => rpc.back_off(attempt).await,
             }
         }
@@ -177,8 +177,12 @@ impl Rpc {
     ///
     /// Every client request is safe to retry. Commits are deduplicated by group id, and namespace
     /// operations by session and sequence number. All other requests are read-only or idempotent.
-    pub async fn call(&self, partition: PartitionId, ask: &Request) -> Result<CallReply> {
-        self.call_with(partition, |_| ask.clone()).await
+    pub async fn call(
+        &self,
+        partition: PartitionId,
+        partition_request: &Request,
+    ) -> Result<CallReply> {
+        self.call_with(partition, |_| partition_request.clone()).await
     }
 
     /// Like [`Self::call`], but builds the request for each attempt. The argument tells whether a
@@ -186,12 +190,12 @@ impl Rpc {
     pub async fn call_with(
         &self,
         partition: PartitionId,
-        mut ask: impl FnMut(bool) -> Request,
+        mut partition_request: impl FnMut(bool) -> Request,
     ) -> Result<CallReply> {
-        let give_up = self.deadline();
+        let retry_deadline = self.deadline();
         let mut is_retry = false;
         for attempt in 0.. {
-            let result = self.call_once(partition, ask(is_retry)).await;
+            let result = self.call_once(partition, partition_request(is_retry)).await;
             is_retry |= !matches!(result, Err(CallError::Disconnected { maybe_sent: false }));
             match result {
                 Ok(reply) => return Ok(reply),
@@ -206,7 +210,7 @@ impl Rpc {
                     self.refresh_map().await;
                 }
             }
-            if self.0.rt.now() >= give_up {
+            if self.0.rt.now() >= retry_deadline {
                 break;
             }
             self.back_off(attempt).await;
@@ -218,9 +222,9 @@ impl Rpc {
     pub async fn call_once(
         &self,
         partition: PartitionId,
-        ask: Request,
+        partition_request: Request,
     ) -> std::result::Result<CallReply, CallError> {
-        let sink = match ask.sink_bytes {
+        let sink = match partition_request.sink_bytes {
             0 => None,
             bytes => Some(match self.try_buffer(bytes) {
                 Some(sink) => sink,
@@ -228,12 +232,12 @@ impl Rpc {
             }),
         };
         let primary = Primary::of(&self.map(), partition);
-        let call = self.begin(&primary, partition, ask, sink)?;
+        let call = self.begin(&primary, partition, partition_request, sink)?;
         let is_current = || primary.is_still(&self.map(), partition);
         let result = while_current(&self.0.rt, self, call, is_current).await;
         match &result {
             Ok(reply) => self.observe_tick(reply.vitals.tick),
-            Err(CallError::Refused(_, vitals)) => self.observe_tick(vitals.tick),
+            Err(CallError::Refused(_, load_report)) => self.observe_tick(load_report.tick),
             Err(_) => {}
         }
         result
@@ -244,7 +248,7 @@ impl Rpc {
         &self,
         primary: &Primary,
         partition: PartitionId,
-        ask: Request,
+        partition_request: Request,
         sink: Option<BufMut>,
     ) -> std::result::Result<CallFuture, CallError> {
         let (address, fence) = match primary {
@@ -255,10 +259,15 @@ impl Rpc {
                 return Err(CallError::Refused(partition_lost(partition), LoadReport::default()));
             }
         };
-        let deadline = self.0.request_timeout + ask.server_wait;
-        let mut request = Outgoing::new(ask.kind, ServiceClass::Client, deadline, ask.body)
-            .to(partition.0, fence)
-            .with_payload(ask.payload);
+        let deadline = self.0.request_timeout + partition_request.server_wait;
+        let mut request = Outgoing::new(
+            partition_request.kind,
+            ServiceClass::Client,
+            deadline,
+            partition_request.body,
+        )
+        .to(partition.0, fence)
+        .with_payload(partition_request.payload);
         request.sink = sink;
         Ok(self.0.caller.call(address, request))
     }
@@ -266,7 +275,7 @@ impl Rpc {
     /// Sends a request that has no specific target to any server. The body is rebuilt for each
     /// attempt.
     pub async fn call_any(&self, kind: Kind, body: impl Fn() -> Vec<u8>) -> Result<CallReply> {
-        let give_up = self.deadline();
+        let retry_deadline = self.deadline();
         for attempt in 0.. {
             let mut last = None;
             for address in self.servers() {
@@ -292,7 +301,7 @@ impl Rpc {
             if let Some(error) = last {
                 return Err(error);
             }
-            if self.0.rt.now() >= give_up {
+            if self.0.rt.now() >= retry_deadline {
                 break;
             }
             self.back_off(attempt).await;
@@ -431,8 +440,8 @@ impl bb_pgio::View for Rpc {
         self.map()
     }
 
-    fn observe_load(&self, vitals: LoadReport) {
-        self.observe_tick(vitals.tick);
+    fn observe_load(&self, load_report: LoadReport) {
+        self.observe_tick(load_report.tick);
     }
 
     fn refresh(&self) -> Pin<Box<dyn Future<Output = ()>>> {

@@ -146,7 +146,7 @@ fn leave_lists_last_replicas_and_drops_them_only_if_forced() {
     assert_eq!(run(&mut state, down).rejection, "");
     assert_eq!(redundancy(&state.map).down, 6);
     let NodeIncarnation { node, incarnation } = name(&state, 1);
-    let leave = |give_up| Change::Leave(Leave { node, incarnation, abandon_partitions: give_up });
+    let leave = |abandon| Change::Leave(Leave { node, incarnation, abandon_partitions: abandon });
     let refused = run(&mut state, leave(false));
     assert!(!refused.rejection.is_empty() && refused.last_replicas == [0, 1, 2, 3, 4, 5]);
     assert_eq!(run(&mut state, leave(true)).last_replicas.len(), 6);

@@ -131,14 +131,14 @@ fn planner_rebalances_after_growth_failure_and_return() {
     let down = Change::Down(name(&state, 4));
     assert_eq!(run(&mut state, down).rejection, "");
     assert_eq!(redundancy(&state.map).down, 0);
-    let refill = converge(&mut state, 1);
+    let backfills = converge(&mut state, 1);
     assert_replicated_and_balanced(&state.map);
     let back = started(&state, 4);
     assert_eq!(run(&mut state, back).rejection, "");
     let balance = converge(&mut state, 1);
     assert_replicated_and_balanced(&state.map);
     assert!(redundancy(&state.map).is_full());
-    println!("rounds: growth {rounds}, refill {refill}, balance after the return {balance}");
+    println!("rounds: growth {rounds}, refill {backfills}, balance after the return {balance}");
 }
 
 #[test]

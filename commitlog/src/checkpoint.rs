@@ -6,7 +6,7 @@ use std::rc::Rc;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U32, U64};
 
-use crate::completion::{Completion, Durable};
+use crate::completion::{DurabilityEvent, Durable};
 use crate::error::LogError;
 use crate::format::{ChunkHeader, RecordType, SnapshotEnd};
 use crate::ids::StreamId;
@@ -43,7 +43,7 @@ impl Log {
         let (at, _) =
             inner.push_and_submit(cost, RecordType::SnapshotBegin, stream, [size.as_bytes(), &[]]);
         inner.state.borrow_mut().streams.begin_snapshot(stream, at);
-        let completion = Completion::default();
+        let completion = DurabilityEvent::default();
         let durable = completion.wait();
         let inner = inner.clone();
         self.inner.rt.spawn(async move {

@@ -10,7 +10,7 @@ use crate::error::LogError;
 
 /// Set once, awaited by any number of [`Durable`]s.
 #[derive(Clone, Default)]
-pub(crate) struct Completion {
+pub(crate) struct DurabilityEvent {
     state: Rc<RefCell<State>>,
 }
 
@@ -20,7 +20,7 @@ struct State {
     wakers: Vec<Option<Waker>>,
 }
 
-impl Completion {
+impl DurabilityEvent {
     pub(crate) fn resolve(&self, result: Result<(), LogError>) {
         let wakers = {
             let mut state = self.state.borrow_mut();
@@ -44,7 +44,7 @@ impl Completion {
 /// write.
 #[must_use = "the record may be lost until this future resolves"]
 pub struct Durable {
-    completion: Completion,
+    completion: DurabilityEvent,
     waker_index: Option<usize>,
 }
 

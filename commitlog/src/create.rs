@@ -7,7 +7,7 @@ use crate::error::LogError;
 use crate::format::{RING_OFFSET, SUPERBLOCK_COPIES, SUPERBLOCK_STRIDE};
 use crate::log::Log;
 use crate::options::FormatOptions;
-use crate::superblock::{Superblock, check_geometry};
+use crate::superblock::{LogSuperblock, check_geometry};
 
 impl Log {
     /// Formats `dev` as an empty log, destroying its contents. Calls `progress` with the bytes
@@ -47,7 +47,7 @@ impl Log {
             progress(at, end);
         }
         dev.flush().await?;
-        let mut superblock = Superblock {
+        let mut superblock = LogSuperblock {
             identity: options.identity,
             generation: 1,
             device_bytes,

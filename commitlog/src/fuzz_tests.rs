@@ -8,7 +8,7 @@ use crate::group::{HeaderFields, Records, header_bytes, parse_header, push_recor
 use crate::ids::{ClusterUuid, LogIdentity, LogUuid, Lsn, Nonce, StreamId};
 use crate::replay::Delivery;
 use crate::streams::Start;
-use crate::superblock::{Superblock, check};
+use crate::superblock::{LogSuperblock, check};
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
@@ -135,7 +135,7 @@ fn fuzz_groups() {
 fn superblock(streams: u64) -> Vec<u8> {
     let start =
         |n: u64| Start { lsn: Lsn(LSN + 40 * n), group: Lsn(LSN), snapshot: n.is_multiple_of(2) };
-    Superblock {
+    LogSuperblock {
         identity: IDENTITY,
         generation: 6,
         device_bytes: 64 << 20,
@@ -151,7 +151,7 @@ fn superblock(streams: u64) -> Vec<u8> {
 }
 
 fn run_superblock(bytes: &[u8]) -> bool {
-    let Some(found) = Superblock::read(bytes) else { return false };
+    let Some(found) = LogSuperblock::read(bytes) else { return false };
     if check(&found, 64 << 20).is_err() {
         return false;
     }

@@ -239,15 +239,15 @@ impl GroupInfo {
     }
 
     /// Whether this group directly follows the group that produced `link`.
-    pub(crate) fn follows(&self, link: &Link) -> bool {
+    pub(crate) fn follows(&self, link: &GroupChain) -> bool {
         self.previous_crc == link.crc
             && self.sequence == link.sequence
             && self.incarnation >= link.incarnation
     }
 
     /// The values that the next group must carry.
-    pub(crate) fn link(&self) -> Link {
-        Link {
+    pub(crate) fn link(&self) -> GroupChain {
+        GroupChain {
             crc: self.header_crc,
             sequence: self.sequence.saturating_add(1),
             incarnation: self.incarnation,
@@ -257,7 +257,7 @@ impl GroupInfo {
 
 /// The values that a group must carry to follow its predecessor.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Link {
+pub(crate) struct GroupChain {
     pub(crate) crc: u32,
     pub(crate) sequence: u64,
     /// The minimum incarnation.

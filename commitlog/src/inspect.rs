@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::error::LogError;
 use crate::format::RecordType;
-use crate::group::{GroupInfo, Link, NotAGroup, Records};
+use crate::group::{GroupChain, GroupInfo, NotAGroup, Records};
 use crate::ids::{LogIdentity, Lsn, StreamId};
 use crate::open::{load_superblock, source};
 use crate::reader::{GroupRead, RingReader};
@@ -102,7 +102,7 @@ pub struct StrayReport {
 
 /// The reason why the log ends.
 #[derive(Clone, Debug, Serialize)]
-pub enum Ending {
+pub enum EndReason {
     /// No durable record is missing.
     TornTail {
         /// What was found at the end.
@@ -132,7 +132,7 @@ pub enum Finding {
         /// Its position.
         lsn: Lsn,
         /// The reason.
-        ending: Ending,
+        ending: EndReason,
     },
     /// A group beyond the end: a leftover of a crash or an earlier lap, or evidence of corruption.
     Stray(StrayReport),
@@ -152,7 +152,7 @@ pub async fn inspect(
     let superblock = load_superblock(dev, pool).await?;
     let copies_whole = superblock::find(&**dev, pool).await?.valid;
     let mut reader = RingReader::new(source(rt, pool, dev, &superblock, 4), superblock.trim);
-    let mut link: Option<Link> = None;
+    let mut link: Option<GroupChain> = None;
     let mut lsn = superblock.trim;
     let (why, readable) = loop {
         let (info, group) = match reader.group_at(lsn).await {
@@ -188,9 +188,9 @@ pub async fn inspect(
         at += bb_nvme::BLOCK_BYTES;
     }
     let ending = match (proof, readable) {
-        (Some(proof), _) => Ending::Damaged { why, proof },
-        (None, true) => Ending::TornTail { why },
-        (None, false) => Ending::Unreadable { why },
+        (Some(proof), _) => EndReason::Damaged { why, proof },
+        (None, true) => EndReason::TornTail { why },
+        (None, false) => EndReason::Unreadable { why },
     };
     visit(Finding::End { lsn: Lsn(lsn), ending });
     Ok(SuperblockReport {

@@ -38,6 +38,6 @@ pub use error::{LogError, LogErrorKind, ReplayError};
 pub use ids::{Class, ClusterUuid, LogIdentity, LogUuid, Lsn, Nonce, StreamId};
 pub use log::{Append, Log, LogStats, Pace, Reservation, Usage};
 pub use open::dry_replay;
-pub use options::{Expect, FormatOptions, Options};
+pub use options::{ExpectedIdentity, FormatOptions, Options};
 pub use replay::Replay;
 pub use space::Reserves;

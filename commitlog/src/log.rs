@@ -10,7 +10,7 @@ use bb_nvme::{DeviceRef, DeviceStats};
 use bb_runtime::sync::{Notify, Semaphore};
 use bb_runtime::{BufMut, BufPool, Rt};
 
-use crate::completion::{Completion, Durable};
+use crate::completion::{DurabilityEvent, Durable};
 use crate::error::LogError;
 use crate::format::{BLOCK, RecordType, STREAMS_MAX, framed_bytes};
 use crate::group::{header_bytes, push_record};
@@ -18,7 +18,7 @@ use crate::ids::{Class, LogIdentity, Lsn, StreamId};
 use crate::options::Options;
 use crate::space::{CHECKPOINT_RANK, RingSpace, rank};
 use crate::streams::{Start, Streams};
-use crate::superblock::Superblock;
+use crate::superblock::LogSuperblock;
 
 /// Maximum time that a [`Pace::WithNext`] record waits to share a write with another record.
 const LINGER: Duration = Duration::from_millis(5);
@@ -53,19 +53,19 @@ pub(crate) struct Inner {
 
 pub(crate) struct State {
     /// The superblock as last written.
-    pub(crate) superblock: Superblock,
+    pub(crate) superblock: LogSuperblock,
     pub(crate) superblock_busy: bool,
     /// LSN of the next group that is opened.
     pub(crate) next_lsn: u64,
     pub(crate) next_sequence: u64,
-    pub(crate) forming: Option<Forming>,
+    pub(crate) forming: Option<FormingGroup>,
     /// A caller is waiting for a record in the forming group.
     pub(crate) submit_requested: bool,
     /// A timer is running that will submit the deferred records.
     pub(crate) is_lingering: bool,
     /// Full groups that wait for a write buffer.
-    pub(crate) closed: VecDeque<Forming>,
-    pub(crate) in_flight: VecDeque<InFlight>,
+    pub(crate) closed: VecDeque<FormingGroup>,
+    pub(crate) in_flight: VecDeque<SubmittedGroup>,
     pub(crate) idle_buffers: Vec<BufMut>,
     /// Buffers of written groups. Reusing them avoids growing a new vector for each group.
     pub(crate) idle_bytes: Vec<Vec<u8>>,
@@ -79,7 +79,7 @@ pub(crate) struct State {
 }
 
 /// A group that is being filled.
-pub(crate) struct Forming {
+pub(crate) struct FormingGroup {
     pub(crate) lsn: u64,
     pub(crate) bytes: Vec<u8>,
     /// Maximum size of the group, bounded by `group_bytes_max` and by the end of the lap.
@@ -88,14 +88,14 @@ pub(crate) struct Forming {
     pub(crate) span: usize,
     pub(crate) external_slots: usize,
     pub(crate) records: u32,
-    pub(crate) completion: Completion,
+    pub(crate) completion: DurabilityEvent,
 }
 
 /// A group that was submitted.
-pub(crate) struct InFlight {
+pub(crate) struct SubmittedGroup {
     pub(crate) end: u64,
     pub(crate) done: bool,
-    pub(crate) completion: Completion,
+    pub(crate) completion: DurabilityEvent,
 }
 
 /// When a record is written.
@@ -577,7 +577,7 @@ impl Inner {
             }
             tracing::error!(device = %self.dev.info().name, why, "the commit log has failed");
             state.failed = Some(why.to_owned());
-            let mut completions: Vec<Completion> =
+            let mut completions: Vec<DurabilityEvent> =
                 state.in_flight.drain(..).map(|group| group.completion).collect();
             completions.extend(state.closed.drain(..).map(|group| group.completion));
             completions.extend(state.forming.take().map(|group| group.completion));
@@ -649,7 +649,7 @@ impl State {
         parts: [&[u8]; 2],
     ) -> (Start, Durable) {
         let framed = framed_bytes(parts[0].len() + parts[1].len());
-        let full = |group: &Forming| group.bytes.len() + framed > group.limit;
+        let full = |group: &FormingGroup| group.bytes.len() + framed > group.limit;
         if self.forming.as_ref().is_some_and(full) {
             self.close_forming(inner, true);
         }
@@ -673,20 +673,20 @@ impl State {
         (Start { lsn, group: Lsn(group.lsn), snapshot: false }, group.completion.wait())
     }
 
-    fn open_group(&mut self, inner: &Inner) -> Forming {
+    fn open_group(&mut self, inner: &Inner) -> FormingGroup {
         let to_lap_end = inner.ring_bytes - self.next_lsn % inner.ring_bytes;
         let limit = usize::try_from(to_lap_end).unwrap_or(usize::MAX).min(inner.group_bytes_max);
         let external_slots = self.externals.len();
         let mut bytes = self.idle_bytes.pop().unwrap_or_default();
         bytes.resize(header_bytes(external_slots), 0);
-        Forming {
+        FormingGroup {
             lsn: self.next_lsn,
             bytes,
             limit,
             span: 0,
             external_slots,
             records: 0,
-            completion: Completion::default(),
+            completion: DurabilityEvent::default(),
         }
     }
 

@@ -11,7 +11,7 @@ use bb_runtime::{BufPool, Rt};
 
 use crate::error::LogError;
 use crate::format::{BLOCK, RING_OFFSET};
-use crate::group::{GroupInfo, Link, Records};
+use crate::group::{GroupChain, GroupInfo, Records};
 use crate::ids::{LogIdentity, Lsn};
 use crate::log::{Inner, Log, LogStats, State};
 use crate::options::Options;
@@ -19,7 +19,7 @@ use crate::reader::{GroupRead, RingReader, RingSource};
 use crate::replay::{Delivery, Replay};
 use crate::space::RingSpace;
 use crate::streams::Streams;
-use crate::superblock::{self, Superblock, SuperblockScan};
+use crate::superblock::{self, LogSuperblock, SuperblockScan};
 use crate::writer;
 
 /// Ring space, in addition to one group, that is never reserved. Each restart uses one block of it
@@ -27,12 +27,12 @@ use crate::writer;
 const RESTART_RESERVE_BYTES: u64 = 32 * BLOCK as u64;
 
 /// The result of the recovery pass.
-struct Recovered {
+struct RecoveredLog {
     streams: Streams,
     externals: BTreeMap<u64, u64>,
     /// Where the log ends.
     end: u64,
-    link: Link,
+    link: GroupChain,
 }
 
 impl Log {
@@ -90,7 +90,7 @@ async fn read_back(
     dev: &DeviceRef,
     options: &Options,
     replay: &mut dyn Replay,
-) -> Result<(Superblock, Recovered), LogError> {
+) -> Result<(LogSuperblock, RecoveredLog), LogError> {
     let superblock = load_superblock(dev, pool).await?;
     check_identity(&superblock.identity, options)?;
     let source = source(rt, pool, dev, &superblock, options.reads_in_flight);
@@ -103,7 +103,7 @@ async fn read_back(
 pub(crate) async fn load_superblock(
     dev: &DeviceRef,
     pool: &BufPool,
-) -> Result<Superblock, LogError> {
+) -> Result<LogSuperblock, LogError> {
     let device = dev.info().name.clone();
     let SuperblockScan { newest, corrupt: damaged, newer_version, .. } =
         superblock::find(&**dev, pool).await?;
@@ -124,7 +124,7 @@ pub(crate) fn source(
     rt: &Rt,
     pool: &BufPool,
     dev: &DeviceRef,
-    superblock: &Superblock,
+    superblock: &LogSuperblock,
     reads_in_flight: usize,
 ) -> RingSource {
     RingSource {
@@ -155,12 +155,12 @@ fn check_identity(found: &LogIdentity, options: &Options) -> Result<(), LogError
 /// One pass from the tail to the end of the log.
 async fn recover(
     mut reader: RingReader,
-    superblock: &Superblock,
+    superblock: &LogSuperblock,
     replay: &mut dyn Replay,
-) -> Result<Recovered, LogError> {
+) -> Result<RecoveredLog, LogError> {
     let mut delivery = Delivery::new(replay, &superblock.table, Lsn(superblock.durable_through));
     let mut externals = BTreeMap::new();
-    let mut link: Option<Link> = None;
+    let mut link: Option<GroupChain> = None;
     let mut lsn = superblock.trim;
     let gap = loop {
         let (info, group) = match reader.group_at(lsn).await {
@@ -219,13 +219,13 @@ async fn recover(
     check_tail(&mut reader, superblock, lsn, &gap).await?;
     // LSNs past the end will be reused for other records.
     cap(&mut externals, lsn);
-    let link = link.unwrap_or(Link {
+    let link = link.unwrap_or(GroupChain {
         crc: 0,
         // No group was found. Start at a sequence number that no earlier group can have reached.
         sequence: superblock.generation << 32,
         incarnation: superblock.incarnation,
     });
-    Ok(Recovered { streams: delivery.finish()?, externals, end: lsn, link })
+    Ok(RecoveredLog { streams: delivery.finish()?, externals, end: lsn, link })
 }
 
 /// Clamps all external durability marks to `end`.
@@ -253,7 +253,7 @@ fn check_count(info: &GroupInfo, count: u32) -> Result<(), LogError> {
 /// records the gap as durable. See invariant 12 (log corruption).
 async fn check_tail(
     reader: &mut RingReader,
-    superblock: &Superblock,
+    superblock: &LogSuperblock,
     gap: u64,
     why: &str,
 ) -> Result<(), LogError> {
@@ -286,7 +286,7 @@ async fn check_tail(
 
 /// A group whose trim point is ahead of the superblock's proves that the newest superblock is
 /// missing.
-fn check_trim(group: &GroupInfo, superblock: &Superblock) -> Result<(), LogError> {
+fn check_trim(group: &GroupInfo, superblock: &LogSuperblock) -> Result<(), LogError> {
     if group.trim <= superblock.trim {
         return Ok(());
     }
@@ -302,11 +302,11 @@ async fn start(
     pool: &BufPool,
     dev: &DeviceRef,
     options: Options,
-    old: Superblock,
-    recovered: Recovered,
+    old: LogSuperblock,
+    recovered: RecoveredLog,
 ) -> Result<Log, LogError> {
     let end = Lsn(recovered.end);
-    let superblock = Superblock {
+    let superblock = LogSuperblock {
         generation: old.generation + 1,
         incarnation: old.incarnation + 1,
         trim: recovered.streams.trim_target(end).0,

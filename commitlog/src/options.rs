@@ -28,7 +28,7 @@ impl FormatOptions {
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The expected identity.
-    pub expect: Expect,
+    pub expect: ExpectedIdentity,
     /// Maximum number of group writes in flight. Each takes a pool buffer of the maximum group size
     /// for as long as the log is open.
     pub groups_in_flight: usize,
@@ -40,7 +40,12 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { expect: Expect::default(), groups_in_flight: 4, reads_in_flight: 4, reserves: None }
+        Self {
+            expect: ExpectedIdentity::default(),
+            groups_in_flight: 4,
+            reads_in_flight: 4,
+            reserves: None,
+        }
     }
 }
 
@@ -52,7 +57,7 @@ impl Options {
 
 /// The identity that a log must have to be opened. Fields that are `None` are not checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Expect {
+pub struct ExpectedIdentity {
     /// The log's UUID.
     pub log: Option<LogUuid>,
     /// The cluster's UUID.

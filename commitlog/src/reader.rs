@@ -23,7 +23,7 @@ pub(crate) struct RingReader {
     /// Reading stops at this LSN.
     end: u64,
     reads: VecDeque<Read>,
-    chunks: VecDeque<Chunk>,
+    chunks: VecDeque<ReadChunk>,
     /// Scratch space for a group that straddles two chunks.
     joined: Vec<u8>,
     pub(crate) bytes_read: u64,
@@ -35,7 +35,7 @@ struct Read {
     task: JoinHandle<Result<BufMut, DeviceError>>,
 }
 
-struct Chunk {
+struct ReadChunk {
     lsn: u64,
     data: BufMut,
     /// Blocks that could not be read, by LSN.
@@ -140,7 +140,7 @@ impl RingReader {
         while self.chunks.front().is_some_and(|chunk| chunk.end() <= from) {
             self.chunks.pop_front();
         }
-        while self.chunks.back().map_or(from, Chunk::end).max(from) < to {
+        while self.chunks.back().map_or(from, ReadChunk::end).max(from) < to {
             self.read_ahead();
             let Some(read) = self.reads.pop_front() else { return };
             let chunk = self.finish(read).await;
@@ -169,16 +169,16 @@ impl RingReader {
         }
     }
 
-    async fn finish(&mut self, read: Read) -> Chunk {
+    async fn finish(&mut self, read: Read) -> ReadChunk {
         self.bytes_read += read.len as u64;
         match read.task.await {
-            Ok(Ok(data)) => Chunk { lsn: read.lsn, data, bad: Vec::new() },
+            Ok(Ok(data)) => ReadChunk { lsn: read.lsn, data, bad: Vec::new() },
             // A large read fails as a whole. Retry block by block to find the bad blocks.
             _ => self.salvage(read.lsn, read.len).await,
         }
     }
 
-    async fn salvage(&self, lsn: u64, len: usize) -> Chunk {
+    async fn salvage(&self, lsn: u64, len: usize) -> ReadChunk {
         let mut data = self.pool.alloc(len).await;
         data.fill(0);
         let mut bad = Vec::new();
@@ -190,7 +190,7 @@ impl RingReader {
                 Err(error) => bad.push((block_lsn, error)),
             }
         }
-        Chunk { lsn, data, bad }
+        ReadChunk { lsn, data, bad }
     }
 
     fn bad_within(&self, lsn: u64, len: usize) -> Option<DeviceError> {
@@ -221,7 +221,7 @@ impl RingReader {
     }
 }
 
-impl Chunk {
+impl ReadChunk {
     fn end(&self) -> u64 {
         self.lsn + self.data.len() as u64
     }

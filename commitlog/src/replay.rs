@@ -49,7 +49,7 @@ impl Replay for () {
 }
 
 /// A snapshot whose end has not been seen yet, with the records that come after it.
-struct Pending {
+struct OpenSnapshot {
     at: Start,
     total_bytes: u64,
     bytes: Vec<u8>,
@@ -62,7 +62,7 @@ pub(crate) struct Delivery<'a> {
     /// Stream starts as of `table_lsn`. Records before a stream's start are obsolete.
     table: BTreeMap<StreamId, Start>,
     table_lsn: Lsn,
-    pending: BTreeMap<StreamId, Pending>,
+    pending: BTreeMap<StreamId, OpenSnapshot>,
     incarnation: u64,
     pub(crate) streams: Streams,
 }
@@ -117,8 +117,12 @@ impl<'a> Delivery<'a> {
                 if !self.streams.begin_snapshot(stream, at) {
                     return Err(corrupt(lsn, "a snapshot begins inside another"));
                 }
-                let pending =
-                    Pending { at, total_bytes: total.get(), bytes: Vec::new(), held: Vec::new() };
+                let pending = OpenSnapshot {
+                    at,
+                    total_bytes: total.get(),
+                    bytes: Vec::new(),
+                    held: Vec::new(),
+                };
                 self.pending.insert(stream, pending);
             }
             RecordType::SnapshotChunk => self.chunk(record)?,
@@ -151,7 +155,7 @@ impl<'a> Delivery<'a> {
         let (end, _) = SnapshotEnd::read_from_prefix(record.body)
             .map_err(|_| corrupt(record.lsn, "truncated snapshot end record"))?;
         let stream = record.stream;
-        let ours = |pending: &mut Pending| pending.at.lsn.0 == end.begin.get();
+        let ours = |pending: &mut OpenSnapshot| pending.at.lsn.0 == end.begin.get();
         if !self.pending.get_mut(&stream).is_some_and(ours) {
             return Ok(());
         }

@@ -18,7 +18,7 @@ const LSN_MAX: u64 = 1 << 62;
 
 /// A superblock in memory.
 #[derive(Clone, Debug)]
-pub(crate) struct Superblock {
+pub(crate) struct LogSuperblock {
     pub(crate) identity: LogIdentity,
     pub(crate) generation: u64,
     pub(crate) device_bytes: u64,
@@ -33,7 +33,7 @@ pub(crate) struct Superblock {
 
 /// The result of reading the four superblock copies.
 pub(crate) struct SuperblockScan {
-    pub(crate) newest: Option<Superblock>,
+    pub(crate) newest: Option<LogSuperblock>,
     /// Number of valid copies.
     pub(crate) valid: usize,
     /// Number of copies that were unreadable, or had the magic number but were invalid.
@@ -41,13 +41,13 @@ pub(crate) struct SuperblockScan {
     pub(crate) newer_version: Option<u32>,
 }
 
-impl Superblock {
+impl LogSuperblock {
     /// The bytes of one copy, a multiple of 4 KiB.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let table_bytes = self.table.len() * size_of::<StreamEntry>();
         let mut bytes = vec![0; (BLOCK + table_bytes).next_multiple_of(BLOCK)];
-        let places = bytes[BLOCK..].chunks_exact_mut(size_of::<StreamEntry>());
-        for (place, (stream, start)) in places.zip(&self.table) {
+        let slots = bytes[BLOCK..].chunks_exact_mut(size_of::<StreamEntry>());
+        for (place, (stream, start)) in slots.zip(&self.table) {
             let within = u32::try_from(start.lsn.0 - start.group.0).expect("groups are small");
             let entry = StreamEntry {
                 stream: U64::new(stream.0),
@@ -136,7 +136,7 @@ impl Superblock {
 }
 
 #[cfg(test)]
-impl Superblock {
+impl LogSuperblock {
     /// Decodes one copy the way [`find`] does.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         bytes.starts_with(&SUPERBLOCK_MAGIC).then(|| Self::decode(bytes))?
@@ -180,7 +180,7 @@ pub(crate) async fn find(dev: &dyn Device, pool: &BufPool) -> Result<SuperblockS
                 continue;
             }
         };
-        match Superblock::decode(&bytes) {
+        match LogSuperblock::decode(&bytes) {
             Some(superblock) => {
                 found.valid += 1;
                 let newest = found.newest.as_ref().map(|newest| newest.generation);
@@ -227,7 +227,7 @@ async fn read_copy(
 }
 
 /// Checks that the superblock is consistent and that the log fits on the device.
-pub(crate) fn check(superblock: &Superblock, capacity_bytes: u64) -> Result<(), LogError> {
+pub(crate) fn check(superblock: &LogSuperblock, capacity_bytes: u64) -> Result<(), LogError> {
     let needed_bytes = RING_OFFSET.saturating_add(superblock.ring_bytes);
     if needed_bytes > capacity_bytes {
         return Err(LogError::DeviceTooSmall { needed_bytes, capacity_bytes });

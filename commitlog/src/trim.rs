@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use crate::ids::Lsn;
 use crate::log::Inner;
-use crate::superblock::Superblock;
+use crate::superblock::LogSuperblock;
 
 /// Each trim costs two superblock writes. The tail therefore advances only when it gains the ring
 /// size divided by this number, or when a reservation is waiting.
@@ -31,7 +31,7 @@ impl Inner {
                 return;
             }
             state.superblock_busy = true;
-            Superblock {
+            LogSuperblock {
                 generation: state.superblock.generation + 1,
                 trim: target,
                 durable_through: durable.0,
@@ -43,7 +43,7 @@ impl Inner {
         self.rt.spawn(async move { inner.move_tail(superblock).await });
     }
 
-    async fn move_tail(self: Rc<Self>, superblock: Superblock) {
+    async fn move_tail(self: Rc<Self>, superblock: LogSuperblock) {
         if let Err(error) = superblock.write(&*self.dev, &self.pool).await {
             self.fail(&format!("writing superblock {}: {error}", superblock.generation));
             return;

@@ -8,7 +8,7 @@ use bb_runtime::{Buf, BufMut};
 
 use crate::group::{HeaderFields, seal};
 use crate::ids::Lsn;
-use crate::log::{Forming, InFlight, Inner};
+use crate::log::{FormingGroup, Inner, SubmittedGroup};
 
 /// Submits groups until the log is dropped or fails. There is no timer: a group is submitted when a
 /// write buffer is free and the executor has no other ready task.
@@ -58,7 +58,7 @@ impl Inner {
             let mut buf = state.idle_buffers.pop().expect("checked by can_submit");
             self.seal_into(&mut state, &group, &mut buf);
             let end = group.lsn + group.span as u64;
-            state.in_flight.push_back(InFlight {
+            state.in_flight.push_back(SubmittedGroup {
                 end,
                 done: false,
                 completion: group.completion.clone(),
@@ -72,7 +72,7 @@ impl Inner {
         self.rt.spawn_detached(|| self.clone().write_group(lsn, buf));
     }
 
-    fn seal_into(&self, state: &mut crate::log::State, group: &Forming, buf: &mut BufMut) {
+    fn seal_into(&self, state: &mut crate::log::State, group: &FormingGroup, buf: &mut BufMut) {
         let written = group.bytes.len().next_multiple_of(crate::format::BLOCK);
         buf.set_len(written);
         buf[..group.bytes.len()].copy_from_slice(&group.bytes);

@@ -21,7 +21,7 @@ const TIMEOUT_TICKS: u32 = 30;
 /// Maximum number of senders with an incomplete message. There is only one leader at a time.
 const SENDERS_MAX: usize = 4;
 
-struct Sending {
+struct OutgoingChunks {
     transfer: u64,
     bytes: Rc<[u8]>,
     acked: usize,
@@ -29,7 +29,7 @@ struct Sending {
     quiet_ticks: u32,
 }
 
-struct Receiving {
+struct IncomingChunks {
     transfer: u64,
     total: usize,
     bytes: Vec<u8>,
@@ -41,8 +41,8 @@ pub(crate) struct Transfers {
     chunk_bytes: usize,
     total_bytes_max: u64,
     next_transfer: u64,
-    sending: BTreeMap<VoterNumber, Sending>,
-    receiving: BTreeMap<VoterNumber, Receiving>,
+    sending: BTreeMap<VoterNumber, OutgoingChunks>,
+    receiving: BTreeMap<VoterNumber, IncomingChunks>,
 }
 
 impl Transfers {
@@ -61,7 +61,8 @@ impl Transfers {
     pub(crate) fn begin(&mut self, to: VoterNumber, bytes: Vec<u8>) -> Vec<Chunk> {
         let transfer = self.next_transfer;
         self.next_transfer = transfer.wrapping_add(1);
-        let sending = Sending { transfer, bytes: bytes.into(), acked: 0, sent: 0, quiet_ticks: 0 };
+        let sending =
+            OutgoingChunks { transfer, bytes: bytes.into(), acked: 0, sent: 0, quiet_ticks: 0 };
         self.sending.insert(to, sending);
         self.next_chunks(to)
     }
@@ -152,7 +153,7 @@ impl Transfers {
                 self.receiving.pop_first();
             }
             let fresh =
-                Receiving { transfer: chunk.transfer, total, bytes: Vec::new(), done: false };
+                IncomingChunks { transfer: chunk.transfer, total, bytes: Vec::new(), done: false };
             self.receiving.insert(from, fresh);
         }
         let receiving =

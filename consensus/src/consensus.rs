@@ -11,15 +11,15 @@ use futures_channel::oneshot;
 use raft::eraftpb::{ConfState, HardState, Snapshot};
 use raft::{Config, RawNode, ReadOnlyOption};
 
-use crate::core::Core;
+use crate::core::RaftCore;
 use crate::encoding::VOTERS_MAX;
 use crate::errors::{
     ChangeError, CreateError, NotLeader, ProposeError, StartError, StepError, StopReason,
 };
-use crate::log::Log;
+use crate::log::RaftLog;
 use crate::records::encode_checkpoint;
-use crate::wire::{self, Incoming};
-use crate::{Machine, Net, RecoverError, Recovered, Settings, Store, VoterNumber};
+use crate::wire::{self, DecodedMessage};
+use crate::{Net, RecoverError, RecoveredVoter, Settings, StateMachine, Store, VoterNumber};
 
 /// A voter's current Raft role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,7 +68,7 @@ pub struct Status {
 
 /// State that callers can read without borrowing the core.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct View {
+pub(crate) struct RaftView {
     pub(crate) role: Role,
     pub(crate) term: u64,
     pub(crate) leader: Option<VoterNumber>,
@@ -81,15 +81,15 @@ pub(crate) struct Inner {
     pub(crate) settings: Settings,
     pub(crate) store: Rc<dyn Store>,
     pub(crate) net: Rc<dyn Net>,
-    pub(crate) core: RefCell<Core>,
-    pub(crate) inbox: RefCell<VecDeque<(VoterNumber, Incoming)>>,
+    pub(crate) core: RefCell<RaftCore>,
+    pub(crate) inbox: RefCell<VecDeque<(VoterNumber, DecodedMessage)>>,
     /// Wakes the voter's task when there is work.
     pub(crate) wake: Notify,
     /// Notified when the role, term or leader changes.
     pub(crate) changed: Notify,
     /// Notified when a Raft round or a checkpoint completes.
     pub(crate) progress: Notify,
-    pub(crate) view: Cell<View>,
+    pub(crate) view: Cell<RaftView>,
     pub(crate) next_tick: Cell<Instant>,
     pub(crate) checkpointing: Cell<bool>,
     stopped: RefCell<Option<StopReason>>,
@@ -105,7 +105,8 @@ impl Inner {
             tracing::error!(voter = %self.number, %reason, "Raft voter stopped");
         }
         *self.stopped.borrow_mut() = Some(reason);
-        let no_leader = View { role: Role::Follower, leader: None, since: None, ..self.view.get() };
+        let no_leader =
+            RaftView { role: Role::Follower, leader: None, since: None, ..self.view.get() };
         self.view.set(no_leader);
         self.inbox.borrow_mut().clear();
         let mut core = self.core.borrow_mut();
@@ -124,12 +125,16 @@ impl Inner {
     }
 
     /// Decodes a message and runs the checks that need no Raft state.
-    pub(crate) fn check(&self, from: VoterNumber, bytes: &[u8]) -> Result<Incoming, StepError> {
+    pub(crate) fn check(
+        &self,
+        from: VoterNumber,
+        bytes: &[u8],
+    ) -> Result<DecodedMessage, StepError> {
         let (claimed, incoming) = wire::decode(bytes)?;
         if claimed != from || from == self.number {
             return Err(StepError::WrongSender { from, claimed });
         }
-        if let Incoming::Raft(message) = &incoming
+        if let DecodedMessage::Raft(message) = &incoming
             && message.to != self.number.0
         {
             return Err(StepError::WrongRecipient { to: VoterNumber(message.to), me: self.number });
@@ -155,9 +160,9 @@ impl Consensus {
     pub async fn create(
         number: VoterNumber,
         voters: &BTreeSet<VoterNumber>,
-        machine: &dyn Machine,
+        machine: &dyn StateMachine,
         store: &dyn Store,
-    ) -> Result<Recovered, CreateError> {
+    ) -> Result<RecoveredVoter, CreateError> {
         if !is_valid_voter_set(voters) || !voters.contains(&number) {
             return Err(CreateError::InvalidVoters { count: voters.len() });
         }
@@ -174,7 +179,7 @@ impl Consensus {
         let bytes = encode_checkpoint(number, &hard, &snapshot, &[]);
         let durable = store.checkpoint(bytes.clone());
         durable.await?;
-        let mut recovered = Recovered::new();
+        let mut recovered = RecoveredVoter::new();
         recovered.snapshot(&bytes).expect("the checkpoint was just encoded");
         Ok(recovered)
     }
@@ -187,8 +192,8 @@ impl Consensus {
         number: VoterNumber,
         store: Rc<dyn Store>,
         net: Rc<dyn Net>,
-        mut machine: Box<dyn Machine>,
-        recovered: Recovered,
+        mut machine: Box<dyn StateMachine>,
+        recovered: RecoveredVoter,
         settings: Settings,
     ) -> Result<Self, StartError> {
         settings.check().map_err(StartError::Settings)?;
@@ -203,10 +208,10 @@ impl Consensus {
             machine.restore(snapshot)?;
         }
         let applied = recovered.snapshot.get_metadata().index;
-        let log = Log::new(recovered.hard, recovered.snapshot, recovered.entries);
+        let log = RaftLog::new(recovered.hard, recovered.snapshot, recovered.entries);
         let node = RawNode::new(&config(number, applied, &settings), log, &crate::logger::logger());
         let node = node.map_err(|error| StartError::Library(error.to_string()))?;
-        let mut core = Core::new(number, node, machine, &settings, rt);
+        let mut core = RaftCore::new(number, node, machine, &settings, rt);
         if core.conf.voters == [number.0] && core.conf.voters_outgoing.is_empty() {
             // A sole voter need not wait for an election timeout. The campaign fails only if a
             // configuration change must be applied first; the timeout then starts the election.
@@ -223,7 +228,7 @@ impl Consensus {
             wake: Notify::new(),
             changed: Notify::new(),
             progress: Notify::new(),
-            view: Cell::new(View { role: Role::Follower, term: 0, leader: None, since: None }),
+            view: Cell::new(RaftView { role: Role::Follower, term: 0, leader: None, since: None }),
             next_tick: Cell::new(rt.now()),
             checkpointing: Cell::new(false),
             stopped: RefCell::default(),
@@ -287,7 +292,7 @@ impl Consensus {
     ///
     /// New voters are learners until they have caught up. All additions and removals then happen in
     /// one joint change. Concurrent calls are serialized. A new voter must be running (started with
-    /// [`Recovered::new`]), because nothing else changes until it has caught up.
+    /// [`RecoveredVoter::new`]), because nothing else changes until it has caught up.
     ///
     /// The call fails when leadership is lost, or after [`Settings::change_timeout_ms`]. Dropping
     /// the future prevents further steps from starting.

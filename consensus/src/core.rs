@@ -14,9 +14,9 @@ use raft::{RawNode, ReadState, StateRole};
 use crate::chunking::Transfers;
 use crate::encoding::VoterChange;
 use crate::errors::{NotLeader, ProposeError, StopReason};
-use crate::log::Log;
+use crate::log::RaftLog;
 use crate::records::encode_checkpoint;
-use crate::{Machine, Position, Settings, VoterNumber};
+use crate::{Position, Settings, StateMachine, VoterNumber};
 
 /// A learner within this many entries of the log's end counts as caught up: the rest is in flight.
 const LEARNER_LAG_MAX: u64 = 64;
@@ -32,10 +32,10 @@ pub(crate) struct ReadBarrier {
     callers: Vec<BarrierReply>,
 }
 
-pub(crate) struct Core {
+pub(crate) struct RaftCore {
     pub(crate) number: VoterNumber,
-    pub(crate) node: RawNode<Log>,
-    pub(crate) machine: Box<dyn Machine>,
+    pub(crate) node: RawNode<RaftLog>,
+    pub(crate) machine: Box<dyn StateMachine>,
     pub(crate) transfers: Transfers,
     /// The configuration as of the last applied entry.
     pub(crate) conf: ConfState,
@@ -57,11 +57,11 @@ pub(crate) struct Core {
     election_ticks: usize,
 }
 
-impl Core {
+impl RaftCore {
     pub(crate) fn new(
         number: VoterNumber,
-        node: RawNode<Log>,
-        machine: Box<dyn Machine>,
+        node: RawNode<RaftLog>,
+        machine: Box<dyn StateMachine>,
         settings: &Settings,
         rt: &Rt,
     ) -> Self {
@@ -249,7 +249,11 @@ impl Core {
         let learn: Vec<u64> = new.iter().copied().filter(|v| !learners.contains(v)).collect();
         let stray = learners.iter().copied().filter(|v| !wanted.contains(v));
         if !learn.is_empty() {
-            return Some(VoterChange { add: Vec::new(), learn, remove: stray.collect() });
+            return Some(VoterChange {
+                add: Vec::new(),
+                add_learners: learn,
+                remove: stray.collect(),
+            });
         }
         let last = raft.raft_log.last_index();
         let caught_up = |id: &u64| {
@@ -263,7 +267,7 @@ impl Core {
         }
         let gone = voters.iter().copied().filter(|v| !wanted.contains(v));
         let remove: Vec<u64> = gone.chain(stray).collect();
-        let step = VoterChange { add: new, learn: Vec::new(), remove };
+        let step = VoterChange { add: new, add_learners: Vec::new(), remove };
         (!step.add.is_empty() || !step.remove.is_empty()).then_some(step)
     }
 
@@ -349,8 +353,8 @@ impl Core {
     /// The most up-to-date other voter.
     fn successor(&self) -> Option<u64> {
         let matched = |id: u64| self.node.raft.prs().get(id).map_or(0, |p| p.matched);
-        let knowing = |id: &u64| self.commit_known_by(*id) >= self.conf_index;
-        let rank = |id: &&u64| (knowing(id), matched(**id), **id);
+        let knows_configuration = |id: &u64| self.commit_known_by(*id) >= self.conf_index;
+        let rank = |id: &&u64| (knows_configuration(id), matched(**id), **id);
         let others = self.conf.voters.iter().filter(|id| **id != self.node.raft.id);
         others.max_by_key(rank).copied()
     }
@@ -441,7 +445,8 @@ fn joint(change: &VoterChange) -> ConfChangeV2 {
         single
     };
     let adds = change.add.iter().map(|&voter| single(voter, ConfChangeType::AddNode));
-    let learns = change.learn.iter().map(|&voter| single(voter, ConfChangeType::AddLearnerNode));
+    let learns =
+        change.add_learners.iter().map(|&voter| single(voter, ConfChangeType::AddLearnerNode));
     let removes = change.remove.iter().map(|&voter| single(voter, ConfChangeType::RemoveNode));
     let mut joint = ConfChangeV2::default();
     joint.set_transition(ConfChangeTransition::Explicit);

@@ -11,11 +11,11 @@ use raft::{Ready, SnapshotStatus, StateRole};
 use bb_mutants::Mutant;
 
 use crate::VoterNumber;
-use crate::consensus::{Inner, Role, View};
+use crate::consensus::{Inner, RaftView, Role};
 use crate::errors::StopReason;
 use crate::records::{encode_append, encode_checkpoint};
 use crate::validate::{Disposition, classify};
-use crate::wire::{self, Chunk, Incoming};
+use crate::wire::{self, Chunk, DecodedMessage};
 
 type Outgoing = BTreeMap<VoterNumber, Vec<Vec<u8>>>;
 
@@ -124,7 +124,7 @@ impl Inner {
                 return Ok(());
             };
             match incoming {
-                Incoming::Raft(message) => match classify(&core.node, &message) {
+                DecodedMessage::Raft(message) => match classify(&core.node, &message) {
                     Disposition::Accept if core.is_leaving() && core.is_append_reply(&message) => {
                         core.note_commit(&message);
                     }
@@ -140,11 +140,11 @@ impl Inner {
                         return Err(StopReason::LogLost { commit, last });
                     }
                     Disposition::Defer => {
-                        self.inbox.borrow_mut().push_front((from, Incoming::Raft(message)));
+                        self.inbox.borrow_mut().push_front((from, DecodedMessage::Raft(message)));
                         return Ok(());
                     }
                 },
-                Incoming::Chunk(chunk) => {
+                DecodedMessage::Chunk(chunk) => {
                     let Some((ack, whole)) = core.transfers.on_chunk(from, &chunk) else {
                         tracing::warn!(
                             %from,
@@ -160,7 +160,7 @@ impl Inner {
                         self.queue_reassembled(from, &whole);
                     }
                 }
-                Incoming::ChunkAck(taken) => {
+                DecodedMessage::ChunkAck(taken) => {
                     let (chunks, ended) = core.transfers.on_ack(from, taken);
                     queue_chunks(self.number, out, from, &chunks);
                     if ended {
@@ -174,8 +174,8 @@ impl Inner {
     /// Queues a message that was reassembled from chunks.
     fn queue_reassembled(&self, from: VoterNumber, bytes: &[u8]) {
         match self.check(from, bytes) {
-            Ok(Incoming::Raft(message)) => {
-                self.inbox.borrow_mut().push_front((from, Incoming::Raft(message)));
+            Ok(DecodedMessage::Raft(message)) => {
+                self.inbox.borrow_mut().push_front((from, DecodedMessage::Raft(message)));
             }
             Ok(_) => {
                 tracing::warn!(
@@ -369,7 +369,7 @@ impl Inner {
             } else {
                 Some(self.rt.now())
             };
-            View { role, term: raft.term, leader: core.leader(), since }
+            RaftView { role, term: raft.term, leader: core.leader(), since }
         };
         if view == seen {
             return;

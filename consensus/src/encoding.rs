@@ -4,7 +4,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use crate::envelope::{DecodeError, Reader, Writer};
+use crate::envelope::{BodyReader, BodyWriter, DecodeError};
 
 /// Upper bound on terms and indexes. Counting never reaches it, so a larger value is an error, and
 /// adding to a value within the bound cannot overflow.
@@ -39,7 +39,7 @@ fn length(bytes: &[u8]) -> U32 {
     u32::try_from(bytes.len()).expect("proposal size is limited to far less than 4 GiB").into()
 }
 
-pub(crate) fn put_entries(out: &mut Writer, entries: &[Entry]) {
+pub(crate) fn put_entries(out: &mut BodyWriter, entries: &[Entry]) {
     out.count(entries.len());
     for entry in entries {
         let kind = match entry.get_entry_type() {
@@ -61,7 +61,7 @@ pub(crate) fn put_entries(out: &mut Writer, entries: &[Entry]) {
 }
 
 /// Decodes entries. As in any Raft log, indexes must be consecutive and terms must not decrease.
-pub(crate) fn take_entries(from: &mut Reader<'_>) -> Result<Vec<Entry>, DecodeError> {
+pub(crate) fn take_entries(from: &mut BodyReader<'_>) -> Result<Vec<Entry>, DecodeError> {
     let count = from.count(ENTRY_HEAD_BYTES, "entries")?;
     let mut entries: Vec<Entry> = Vec::with_capacity(count);
     for _ in 0..count {
@@ -79,7 +79,7 @@ pub(crate) fn take_entries(from: &mut Reader<'_>) -> Result<Vec<Entry>, DecodeEr
                 return Err(DecodeError::Invalid { what: "entry kind", value: kind.into() });
             }
         });
-        let bytes = |from: &mut Reader<'_>, len: U32| {
+        let bytes = |from: &mut BodyReader<'_>, len: U32| {
             let len = usize::try_from(len.get()).expect("a u32 fits");
             Ok(from.raw(len, "entry data")?.to_vec())
         };
@@ -106,7 +106,7 @@ struct HardStateBytes {
     commit: U64,
 }
 
-pub(crate) fn put_hard_state(out: &mut Writer, hard: &HardState) {
+pub(crate) fn put_hard_state(out: &mut BodyWriter, hard: &HardState) {
     out.put(&HardStateBytes {
         term: hard.term.into(),
         vote: hard.vote.into(),
@@ -114,14 +114,14 @@ pub(crate) fn put_hard_state(out: &mut Writer, hard: &HardState) {
     });
 }
 
-pub(crate) fn take_hard_state(from: &mut Reader<'_>) -> Result<HardState, DecodeError> {
+pub(crate) fn take_hard_state(from: &mut BodyReader<'_>) -> Result<HardState, DecodeError> {
     let bytes: &HardStateBytes = from.take("hard state")?;
     let (term, commit) =
         (bounded_counter(bytes.term, "term")?, bounded_counter(bytes.commit, "commit")?);
     Ok(HardState { term, vote: bytes.vote.get(), commit, ..HardState::default() })
 }
 
-fn put_set(out: &mut Writer, voters: &[u64]) {
+fn put_set(out: &mut BodyWriter, voters: &[u64]) {
     out.count(voters.len());
     for &voter in voters {
         out.put(&U64::new(voter));
@@ -129,7 +129,7 @@ fn put_set(out: &mut Writer, voters: &[u64]) {
 }
 
 /// Decodes a voter set. Rejects duplicates, number 0 and more than `VOTERS_MAX` voters.
-fn take_set(from: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
+fn take_set(from: &mut BodyReader<'_>) -> Result<Vec<u64>, DecodeError> {
     let count = from.count(size_of::<U64>(), "voters")?;
     if count > VOTERS_MAX {
         return Err(DecodeError::Invalid { what: "number of voters", value: count as u64 });
@@ -145,7 +145,7 @@ fn take_set(from: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
     Ok(voters)
 }
 
-pub(crate) fn put_conf_state(out: &mut Writer, conf: &ConfState) {
+pub(crate) fn put_conf_state(out: &mut BodyWriter, conf: &ConfState) {
     // This crate never demotes a voter, and always leaves a joint configuration explicitly.
     debug_assert!(conf.learners_next.is_empty() && !conf.auto_leave);
     put_set(out, &conf.voters);
@@ -153,7 +153,7 @@ pub(crate) fn put_conf_state(out: &mut Writer, conf: &ConfState) {
     put_set(out, &conf.learners);
 }
 
-pub(crate) fn take_conf_state(from: &mut Reader<'_>) -> Result<ConfState, DecodeError> {
+pub(crate) fn take_conf_state(from: &mut BodyReader<'_>) -> Result<ConfState, DecodeError> {
     let (voters, voters_outgoing) = (take_set(from)?, take_set(from)?);
     let learners = take_set(from)?;
     if let Some(both) = learners.iter().find(|l| voters.contains(l) || voters_outgoing.contains(l))
@@ -167,14 +167,14 @@ pub(crate) fn take_conf_state(from: &mut Reader<'_>) -> Result<ConfState, Decode
     Ok(conf)
 }
 
-pub(crate) fn put_snapshot(out: &mut Writer, snapshot: &Snapshot) {
+pub(crate) fn put_snapshot(out: &mut BodyWriter, snapshot: &Snapshot) {
     let meta = snapshot.get_metadata();
     out.put(&[U64::new(meta.index), U64::new(meta.term)]);
     put_conf_state(out, meta.get_conf_state());
     out.blob(&snapshot.data);
 }
 
-pub(crate) fn take_snapshot(from: &mut Reader<'_>) -> Result<Snapshot, DecodeError> {
+pub(crate) fn take_snapshot(from: &mut BodyReader<'_>) -> Result<Snapshot, DecodeError> {
     let &[index, term] = from.take::<[U64; 2]>("snapshot")?;
     let mut snapshot = Snapshot::default();
     let meta = snapshot.mut_metadata();
@@ -195,7 +195,7 @@ pub(crate) fn take_snapshot(from: &mut Reader<'_>) -> Result<Snapshot, DecodeErr
 pub(crate) struct VoterChange {
     pub(crate) add: Vec<u64>,
     /// Nodes to add as learners: they receive the log but do not vote yet.
-    pub(crate) learn: Vec<u64>,
+    pub(crate) add_learners: Vec<u64>,
     pub(crate) remove: Vec<u64>,
 }
 
@@ -203,25 +203,25 @@ const VOTER_CHANGE_VERSION: u32 = 1;
 
 impl VoterChange {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Writer::default();
+        let mut out = BodyWriter::default();
         out.put(&U32::new(VOTER_CHANGE_VERSION));
         put_set(&mut out, &self.add);
-        put_set(&mut out, &self.learn);
+        put_set(&mut out, &self.add_learners);
         put_set(&mut out, &self.remove);
         out.into_bytes()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut from = Reader::new(bytes);
+        let mut from = BodyReader::new(bytes);
         let version = from.take::<U32>("voter change")?.get();
         if version != VOTER_CHANGE_VERSION {
             let value = u64::from(version);
             return Err(DecodeError::Invalid { what: "voter change version", value });
         }
         let (add, learn) = (take_set(&mut from)?, take_set(&mut from)?);
-        let change = Self { add, learn, remove: take_set(&mut from)? };
+        let change = Self { add, add_learners: learn, remove: take_set(&mut from)? };
         from.end("voter change")?;
-        if change.add.is_empty() && change.learn.is_empty() && change.remove.is_empty() {
+        if change.add.is_empty() && change.add_learners.is_empty() && change.remove.is_empty() {
             return Err(DecodeError::Invalid { what: "voter change size", value: 0 });
         }
         Ok(change)

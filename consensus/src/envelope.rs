@@ -81,7 +81,7 @@ pub enum DecodeError {
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned, Clone, Copy)]
 #[repr(C)]
-struct Header {
+struct EnvelopeHeader {
     magic: U32,
     version: U16,
     kind: U16,
@@ -91,9 +91,9 @@ struct Header {
 }
 
 pub(crate) const HEADER_BYTES: usize = 24;
-const _: () = assert!(size_of::<Header>() == HEADER_BYTES);
+const _: () = assert!(size_of::<EnvelopeHeader>() == HEADER_BYTES);
 
-impl Header {
+impl EnvelopeHeader {
     fn checksum(&self, body: &[u8]) -> u32 {
         let blank = Self { crc: U32::ZERO, ..*self };
         crc32c::crc32c_append(crc32c::crc32c(blank.as_bytes()), body)
@@ -105,9 +105,9 @@ pub(crate) fn seal(
     envelope_type: EnvelopeType,
     kind: u16,
     voter: VoterNumber,
-    body: &Writer,
+    body: &BodyWriter,
 ) -> Vec<u8> {
-    let mut header = Header {
+    let mut header = EnvelopeHeader {
         magic: envelope_type.magic().into(),
         version: VERSION.into(),
         kind: kind.into(),
@@ -128,9 +128,9 @@ pub(crate) fn seal(
 pub(crate) fn open(
     envelope_type: EnvelopeType,
     bytes: &[u8],
-) -> Result<(u16, VoterNumber, Reader<'_>), DecodeError> {
-    let (header, body) =
-        Header::ref_from_prefix(bytes).map_err(|_| DecodeError::Truncated { what: "header" })?;
+) -> Result<(u16, VoterNumber, BodyReader<'_>), DecodeError> {
+    let (header, body) = EnvelopeHeader::ref_from_prefix(bytes)
+        .map_err(|_| DecodeError::Truncated { what: "header" })?;
     if header.magic.get() != envelope_type.magic() {
         return Err(DecodeError::Magic { found: header.magic.get() });
     }
@@ -153,16 +153,16 @@ pub(crate) fn open(
     if voter == 0 {
         return Err(DecodeError::Invalid { what: "voter number", value: 0 });
     }
-    Ok((header.kind.get(), VoterNumber(voter), Reader { rest: body }))
+    Ok((header.kind.get(), VoterNumber(voter), BodyReader { rest: body }))
 }
 
 /// Encodes a body.
 #[derive(Default)]
-pub(crate) struct Writer {
+pub(crate) struct BodyWriter {
     bytes: Vec<u8>,
 }
 
-impl Writer {
+impl BodyWriter {
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }
@@ -189,11 +189,11 @@ impl Writer {
 
 /// Decodes a body.
 #[derive(Clone, Copy)]
-pub(crate) struct Reader<'a> {
+pub(crate) struct BodyReader<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
+impl<'a> BodyReader<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }

@@ -9,13 +9,13 @@ use crate::encoding::VoterChange;
 use crate::envelope::HEADER_BYTES;
 use crate::records::{encode_append, encode_checkpoint};
 use crate::wire::{self, Chunk, ChunkAck};
-use crate::{Recovered, VoterNumber};
+use crate::{RecoveredVoter, VoterNumber};
 
 const V1: &str = include_str!("../tests/fixtures/v1.txt");
 const VOTER: VoterNumber = VoterNumber(3);
 
 fn entries() -> Vec<Entry> {
-    let change = VoterChange { add: vec![4], learn: vec![5, 6], remove: vec![1, 2] };
+    let change = VoterChange { add: vec![4], add_learners: vec![5, 6], remove: vec![1, 2] };
     let parts: [(EntryType, &[u8], Vec<u8>); 4] = [
         (EntryType::EntryNormal, b"command", Vec::new()),
         // The data is the raft-rs encoding, which this crate never parses.
@@ -106,7 +106,7 @@ fn read(name: &str, bytes: &[u8]) -> Result<String, String> {
             .map(|decoded| format!("{decoded:?}"))
             .map_err(|e| e.to_string());
     }
-    let mut recovered = Recovered::new();
+    let mut recovered = RecoveredVoter::new();
     let taken = if name == "checkpoint" {
         recovered.snapshot(bytes)
     } else {
@@ -143,7 +143,7 @@ fn version_1_fixture_decodes() {
                 format!("(v3, Raft({:?}))", message(kind.expect("a wire message type")))
             }
             None => {
-                let mut recovered = Recovered { voter: Some(VOTER), ..Recovered::new() };
+                let mut recovered = RecoveredVoter { voter: Some(VOTER), ..RecoveredVoter::new() };
                 recovered.hard = hard_state();
                 recovered.snapshot.mut_metadata().index = before(&name);
                 if name == "checkpoint" {
@@ -204,7 +204,7 @@ fn mutations_with_valid_checksum_decode_or_fail_cleanly() {
             Ok(decoded) => {
                 taken += 1;
                 // An accepted message must survive re-encoding unchanged.
-                if let Ok((from, wire::Incoming::Raft(message))) = wire::decode(&mutated) {
+                if let Ok((from, wire::DecodedMessage::Raft(message))) = wire::decode(&mutated) {
                     assert_eq!(message.from, from.0, "seed {seed}");
                     let again = wire::encode(&message).expect("a decoded message can be encoded");
                     assert_eq!(read(name, &again), Ok(decoded), "seed {seed}");

@@ -1,7 +1,7 @@
 //! Raft for the cluster map: a log of commands that a quorum of voters agrees on.
 //!
 //! The protocol implementation is TiKV's raft-rs (crate `raft`). It reaches its environment through
-//! four interfaces: [`Store`] persists records, [`Net`] carries messages, [`Machine`] is the state
+//! four interfaces: [`Store`] persists records, [`Net`] carries messages, [`StateMachine`] is the state
 //! machine that the log drives, and [`bb_runtime::Rt`] is the only source of time and randomness.
 //! Whole groups can therefore run in simulation, where the same seed gives the same run.
 //! [`Consensus`] is the public API.
@@ -22,7 +22,7 @@
 //!   records, or a leader that knows of entries missing here) returns an error or stops the voter,
 //!   but a lost log tail is not always detectable.
 //! - The initial voters call [`Consensus::create`] once in the life of a group, with the same voter
-//!   set and identical state machines. All other voters start with [`Recovered::new`].
+//!   set and identical state machines. All other voters start with [`RecoveredVoter::new`].
 //! - Pass only messages from authenticated peers to [`Consensus::step`].
 
 mod chunking;
@@ -48,8 +48,8 @@ pub use envelope::DecodeError;
 pub use errors::{
     ChangeError, CreateError, NotLeader, ProposeError, StartError, StepError, StopReason,
 };
-pub use records::{RecoverError, Recovered};
+pub use records::{RecoverError, RecoveredVoter};
 pub use settings::Settings;
 pub use traits::{
-    Durable, Machine, Net, Position, SnapshotRejected, Store, StoreFailed, VoterNumber,
+    Durable, Net, Position, SnapshotRejected, StateMachine, Store, StoreFailed, VoterNumber,
 };

@@ -10,7 +10,7 @@ use crate::encoding::ENTRY_HEAD_BYTES;
 
 /// Entries, hard state and the last snapshot. Some entries from before the snapshot are retained
 /// for followers that lag slightly.
-pub(crate) struct Log {
+pub(crate) struct RaftLog {
     pub(crate) hard: HardState,
     pub(crate) snapshot: Snapshot,
     entries: VecDeque<Entry>,
@@ -27,7 +27,7 @@ fn entry_bytes(entry: &Entry) -> u64 {
     (ENTRY_HEAD_BYTES + entry.data.len() + entry.context.len()) as u64
 }
 
-impl Log {
+impl RaftLog {
     pub(crate) fn new(hard: HardState, snapshot: Snapshot, entries: VecDeque<Entry>) -> Self {
         let meta = snapshot.get_metadata();
         let mut entries = entries;
@@ -126,7 +126,7 @@ impl Log {
     }
 }
 
-impl Storage for Log {
+impl Storage for RaftLog {
     fn initial_state(&self) -> Result<RaftState> {
         let conf = self.snapshot.get_metadata().get_conf_state().clone();
         Ok(RaftState::new(self.hard.clone(), conf))
@@ -210,7 +210,7 @@ mod tests {
             learners: vec![3],
             ..ConfState::default()
         };
-        let log = Log::new(HardState::default(), snapshot, VecDeque::new());
+        let log = RaftLog::new(HardState::default(), snapshot, VecDeque::new());
         for named in 1..=3 {
             assert!(log.snapshot(9, named).is_ok(), "{named}");
         }
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn unpersisted_conf_change_commit_is_detected() {
         let kinds = [EntryType::EntryNormal, EntryType::EntryConfChangeV2, EntryType::EntryNormal];
-        let mut log = Log::new(HardState::default(), Snapshot::default(), VecDeque::new());
+        let mut log = RaftLog::new(HardState::default(), Snapshot::default(), VecDeque::new());
         for (index, kind) in (1..).zip(kinds) {
             let mut entry = Entry { index, term: 1, ..Entry::default() };
             entry.set_entry_type(kind);

@@ -14,7 +14,7 @@ use crate::encoding::{
     ENTRY_HEAD_BYTES, put_entries, put_hard_state, put_snapshot, take_entries, take_hard_state,
     take_snapshot,
 };
-use crate::envelope::{DecodeError, EnvelopeType, Writer, open, seal};
+use crate::envelope::{BodyWriter, DecodeError, EnvelopeType, open, seal};
 
 const KIND_APPEND: u16 = 1;
 const KIND_CHECKPOINT: u16 = 1;
@@ -35,7 +35,7 @@ pub(crate) fn encode_append(
         if let Some(last) = entries.last() {
             hard.commit = hard.commit.min(last.index);
         }
-        let mut body = Writer::default();
+        let mut body = BodyWriter::default();
         put_hard_state(&mut body, &hard);
         put_entries(&mut body, entries);
         seal(EnvelopeType::Record, KIND_APPEND, voter, &body)
@@ -59,7 +59,7 @@ pub(crate) fn encode_checkpoint(
     snapshot: &Snapshot,
     entries: &[Entry],
 ) -> Vec<u8> {
-    let mut body = Writer::default();
+    let mut body = BodyWriter::default();
     put_hard_state(&mut body, hard);
     put_snapshot(&mut body, snapshot);
     put_entries(&mut body, entries);
@@ -93,7 +93,7 @@ pub enum RecoverError {
 
 /// A voter's state, rebuilt from its checkpoint and records in replay order.
 #[derive(Debug, Default)]
-pub struct Recovered {
+pub struct RecoveredVoter {
     pub(crate) voter: Option<VoterNumber>,
     pub(crate) hard: HardState,
     pub(crate) snapshot: Snapshot,
@@ -101,7 +101,7 @@ pub struct Recovered {
     pub(crate) used: bool,
 }
 
-impl Recovered {
+impl RecoveredVoter {
     /// An empty state. A voter that starts with it waits until a group adds and contacts it.
     pub fn new() -> Self {
         Self::default()

@@ -74,7 +74,7 @@ pub struct Position {
 /// The replicated state machine. Calls are serialized, and each index is applied once, except that
 /// a restart replays from a snapshot. A read is up to date right after `Consensus::read_barrier`.
 /// No method may call back into `Consensus`.
-pub trait Machine {
+pub trait StateMachine {
     /// Applies a command. The result must depend only on the state, the command and its position.
     fn apply(&mut self, position: Position, data: &[u8]) -> Vec<u8>;
 

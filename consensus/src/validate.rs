@@ -4,7 +4,7 @@
 use raft::RawNode;
 use raft::eraftpb::{Message, MessageType};
 
-use crate::log::Log;
+use crate::log::RaftLog;
 
 /// The action to take for a message.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) enum Disposition {
     Defer,
 }
 
-pub(crate) fn classify(node: &RawNode<Log>, message: &Message) -> Disposition {
+pub(crate) fn classify(node: &RawNode<RaftLog>, message: &Message) -> Disposition {
     let raft = &node.raft;
     let last = raft.raft_log.last_index();
     match message.get_msg_type() {

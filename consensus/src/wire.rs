@@ -7,7 +7,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::VoterNumber;
 use crate::encoding::{bounded_counter, put_entries, put_snapshot, take_entries, take_snapshot};
-use crate::envelope::{DecodeError, EnvelopeType, HEADER_BYTES, Writer, open, seal};
+use crate::envelope::{BodyWriter, DecodeError, EnvelopeType, HEADER_BYTES, open, seal};
 
 const KIND_RAFT: u16 = 1;
 const KIND_CHUNK: u16 = 2;
@@ -15,7 +15,7 @@ const KIND_CHUNK_ACK: u16 = 3;
 
 /// A decoded message.
 #[derive(Debug)]
-pub(crate) enum Incoming {
+pub(crate) enum DecodedMessage {
     Raft(Box<Message>),
     Chunk(Chunk),
     ChunkAck(ChunkAck),
@@ -79,7 +79,7 @@ pub(crate) const KINDS: [(u16, MessageType); 10] = [
 pub(crate) fn encode(message: &Message) -> Option<Vec<u8>> {
     let (kind, _) = KINDS.iter().find(|(_, kind)| *kind == message.get_msg_type())?;
     let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
-    let mut out = Writer::default();
+    let mut out = BodyWriter::default();
     out.put(&Body {
         to: message.to.into(),
         term: message.term.into(),
@@ -101,24 +101,24 @@ pub(crate) fn encode(message: &Message) -> Option<Vec<u8>> {
 }
 
 pub(crate) fn encode_chunk(from: VoterNumber, chunk: &Chunk) -> Vec<u8> {
-    let mut out = Writer::default();
+    let mut out = BodyWriter::default();
     out.put(&[chunk.transfer, chunk.total_bytes, chunk.offset].map(U64::new));
     out.raw(&chunk.data);
     seal(EnvelopeType::Message, KIND_CHUNK, from, &out)
 }
 
 pub(crate) fn encode_chunk_ack(from: VoterNumber, taken: ChunkAck) -> Vec<u8> {
-    let mut out = Writer::default();
+    let mut out = BodyWriter::default();
     out.put(&[taken.transfer, taken.offset].map(U64::new));
     seal(EnvelopeType::Message, KIND_CHUNK_ACK, from, &out)
 }
 
 /// Decodes a message and its sender. Runs all checks that need no voter state; `validate.rs` has
 /// the others.
-pub(crate) fn decode(bytes: &[u8]) -> Result<(VoterNumber, Incoming), DecodeError> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<(VoterNumber, DecodedMessage), DecodeError> {
     let (kind, from, mut body) = open(EnvelopeType::Message, bytes)?;
     let incoming = match kind {
-        KIND_RAFT => Incoming::Raft(Box::new(decode_raft(from, body)?)),
+        KIND_RAFT => DecodedMessage::Raft(Box::new(decode_raft(from, body)?)),
         KIND_CHUNK => {
             let &[transfer, total_bytes, offset] = body.take::<[U64; 3]>("chunk")?;
             let chunk = Chunk {
@@ -131,12 +131,12 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(VoterNumber, Incoming), DecodeErro
             if chunk.data.is_empty() || end.is_none_or(|end| end > chunk.total_bytes) {
                 return Err(DecodeError::Invalid { what: "chunk", value: chunk.offset });
             }
-            Incoming::Chunk(chunk)
+            DecodedMessage::Chunk(chunk)
         }
         KIND_CHUNK_ACK => {
             let &[transfer, offset] = body.take::<[U64; 2]>("chunk acknowledgement")?;
             body.end("chunk acknowledgement")?;
-            Incoming::ChunkAck(ChunkAck { transfer: transfer.get(), offset: offset.get() })
+            DecodedMessage::ChunkAck(ChunkAck { transfer: transfer.get(), offset: offset.get() })
         }
         kind => return Err(DecodeError::Invalid { what: "message", value: kind.into() }),
     };
@@ -145,7 +145,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(VoterNumber, Incoming), DecodeErro
 
 fn decode_raft(
     from: VoterNumber,
-    mut bytes: crate::envelope::Reader<'_>,
+    mut bytes: crate::envelope::BodyReader<'_>,
 ) -> Result<Message, DecodeError> {
     let body: &Body = bytes.take("message")?;
     let kind = KINDS.iter().find(|(number, _)| *number == body.kind.get());

@@ -166,20 +166,20 @@ mod tests {
     }
 
     /// Decodes a length byte followed by that many bytes.
-    fn decode(bytes: &[u8], careful: bool) -> bool {
+    fn decode(bytes: &[u8], checked: bool) -> bool {
         let Some((len, rest)) = bytes.split_first() else { return false };
         let len = usize::from(*len);
-        if careful { rest.len() == len } else { rest[..len].len() == rest.len() }
+        if checked { rest.len() == len } else { rest[..len].len() == rest.len() }
     }
 
     #[test]
     fn panicking_decoder_fails_and_correct_one_passes() {
         let dir = env!("CARGO_MANIFEST_DIR");
         target(&|bytes| decode(bytes, true), dir).check();
-        let careless = std::panic::catch_unwind(|| {
+        let unchecked = std::panic::catch_unwind(|| {
             target(&|bytes| decode(bytes, false), env!("CARGO_MANIFEST_DIR")).check();
         });
-        assert!(careless.is_err(), "the slice is out of range");
+        assert!(unchecked.is_err(), "the slice is out of range");
     }
 
     #[test]

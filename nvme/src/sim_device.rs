@@ -25,14 +25,14 @@ pub struct SimDevice {
     stats: Rc<RefCell<DeviceStats>>,
 }
 
-type Pick = fn(&mut DeviceStats) -> &mut OpStats;
+type StatsSelector = fn(&mut DeviceStats) -> &mut OpStats;
 
 /// An operation in flight.
 struct Op {
     disk: Rc<Disk>,
     incarnation: u64,
     stats: Rc<RefCell<DeviceStats>>,
-    pick: Pick,
+    pick: StatsSelector,
     started: Instant,
     offset: u64,
     len: u64,
@@ -43,7 +43,7 @@ impl SimDevice {
         Self { disk, incarnation, stats: Rc::default() }
     }
 
-    fn op(&self, pick: Pick, offset: u64, len: u64) -> Op {
+    fn op(&self, pick: StatsSelector, offset: u64, len: u64) -> Op {
         Op {
             disk: self.disk.clone(),
             incarnation: self.incarnation,

@@ -14,9 +14,9 @@ use crate::device::{
 };
 use crate::health::Health;
 
-type Started = Pin<Box<dyn Future<Output = Box<dyn FnOnce()>>>>;
+type StartedOp = Pin<Box<dyn Future<Output = Box<dyn FnOnce()>>>>;
 /// Starts a queued operation. The resulting future yields a closure that delivers the result.
-type Waiting = Box<dyn FnOnce() -> Started>;
+type QueuedOp = Box<dyn FnOnce() -> StartedOp>;
 
 /// A device that is `factor` times slower than the one it wraps, at any queue depth.
 ///
@@ -32,7 +32,7 @@ pub struct SlowDevice {
 struct Queue {
     rt: Rt,
     factor: u32,
-    waiting: RefCell<Vec<Waiting>>,
+    waiting: RefCell<Vec<QueuedOp>>,
     running: Cell<bool>,
 }
 

@@ -72,7 +72,7 @@ struct Avoid {
 }
 
 #[derive(Default, Clone)]
-struct DeviceStats {
+struct DeviceLoad {
     node: u32,
     load: u32,
     free_mib: Option<u32>,
@@ -92,7 +92,7 @@ struct DeviceStats {
 /// Load and latency statistics by device.
 #[derive(Default)]
 pub(crate) struct DeviceTracker {
-    stats: RefCell<BTreeMap<DeviceId, DeviceStats>>,
+    stats: RefCell<BTreeMap<DeviceId, DeviceLoad>>,
     /// Mean put latency over all devices.
     put_ns: Cell<u64>,
     /// The time at which the last current avoidance ends.
@@ -141,7 +141,7 @@ fn load_of_put(put_ns: u64) -> u64 {
     (put_ns.saturating_mul(1000) / nanos(PUT_FULL)).min(LOAD_SLOWEST)
 }
 
-impl DeviceStats {
+impl DeviceLoad {
     const fn began(&mut self, kind: IoKind) -> &mut Vec<Instant> {
         match kind {
             IoKind::Read => &mut self.reads,
@@ -187,7 +187,7 @@ fn incarnation(map: &ClusterMap, node: u32) -> u64 {
 }
 
 impl DeviceTracker {
-    fn change(&self, device: DeviceId, with: impl FnOnce(&mut DeviceStats)) {
+    fn change(&self, device: DeviceId, with: impl FnOnce(&mut DeviceLoad)) {
         with(self.stats.borrow_mut().entry(device).or_default());
     }
 
@@ -314,7 +314,7 @@ impl DeviceTracker {
 
     /// How long a read may take before it is hedged.
     pub(crate) fn hedge_delay(&self, device: DeviceId) -> Duration {
-        self.stats.borrow().get(&device).map_or(HEDGE_DELAY_MIN, DeviceStats::hedge_delay)
+        self.stats.borrow().get(&device).map_or(HEDGE_DELAY_MIN, DeviceLoad::hedge_delay)
     }
 
     /// How long a put may take before it is overdue: well above the usual latency of this device
@@ -359,7 +359,7 @@ impl DeviceTracker {
                 .map(|(_, other)| other)
         };
         let waited = now.since(began);
-        let late = |other: &DeviceStats| other.reads.iter().any(|at| now.since(*at) >= waited / 2);
+        let late = |other: &DeviceLoad| other.reads.iter().any(|at| now.since(*at) >= waited / 2);
         others().any(late) && !others().any(|o| o.last_read_reply.is_some_and(|at| at > began))
     }
 }

@@ -56,19 +56,19 @@ impl BlockWrite {
         self.pending.iter().map(|put| put.device).chain(self.done)
     }
 
-    /// True if the block needs a device: it has no put in flight or, with `also_late`, only overdue
+    /// True if the block needs a device: it has no put in flight or, with `include_slow`, only overdue
     /// ones.
-    fn needs_device(&self, also_late: bool) -> bool {
-        self.done.is_none() && self.pending.iter().all(|put| also_late && put.overdue)
+    fn needs_device(&self, include_slow: bool) -> bool {
+        self.done.is_none() && self.pending.iter().all(|put| include_slow && put.overdue)
     }
 }
 
-enum Event {
+enum WriteEvent {
     Put(usize, DeviceId, Result<(), PutError>),
     MapRefreshed,
 }
 
-type Events<'a> = FuturesUnordered<Pin<Box<dyn Future<Output = Event> + 'a>>>;
+type WriteEvents<'a> = FuturesUnordered<Pin<Box<dyn Future<Output = WriteEvent> + 'a>>>;
 
 /// The state of one group's write.
 struct GroupWrite<'a> {
@@ -82,7 +82,7 @@ struct GroupWrite<'a> {
     /// Devices that have failed or were removed from the map.
     failed: BTreeSet<DeviceId>,
     unresponsive: BTreeSet<DeviceId>,
-    events: Events<'a>,
+    events: WriteEvents<'a>,
     refreshing_map: bool,
 }
 
@@ -206,10 +206,10 @@ impl<'a> GroupWrite<'a> {
             let Some(due) = due else { return Ok(()) };
             let wait = due.since(self.io.rt.now());
             match self.io.rt.timeout(wait, self.events.next()).await {
-                Ok(Some(Event::Put(index, device, result))) => {
+                Ok(Some(WriteEvent::Put(index, device, result))) => {
                     self.put_completed(index, device, result)?;
                 }
-                Ok(Some(Event::MapRefreshed)) => {
+                Ok(Some(WriteEvent::MapRefreshed)) => {
                     self.refreshing_map = false;
                     self.drop_offline_devices();
                 }
@@ -248,7 +248,7 @@ impl<'a> GroupWrite<'a> {
             overdue: false,
         });
         self.events.push(Box::pin(async move {
-            Event::Put(index, device, io.put(capability, pg, sealed, index, device).await)
+            WriteEvent::Put(index, device, io.put(capability, pg, sealed, index, device).await)
         }));
     }
 
@@ -306,7 +306,7 @@ impl<'a> GroupWrite<'a> {
     /// device is clearly faster. Both are limited by the budget.
     fn check_overdue(&mut self) {
         let now = self.io.rt.now();
-        let (mut slow, mut overdue, mut any_late) = (Vec::new(), Vec::new(), false);
+        let (mut slow, mut overdue, mut any_slow) = (Vec::new(), Vec::new(), false);
         for (index, slot) in self.blocks.iter_mut().enumerate().filter(|(_, s)| s.done.is_none()) {
             let alone = slot.pending.len() == 1;
             for put in slot.pending.iter_mut().filter(|put| put.due <= now) {
@@ -317,7 +317,7 @@ impl<'a> GroupWrite<'a> {
                     }
                     continue;
                 }
-                any_late = true;
+                any_slow = true;
                 put.due = now + now.since(put.began).max(Duration::from_millis(1));
                 put.overdue = true;
                 self.io.devices.avoid(
@@ -334,7 +334,7 @@ impl<'a> GroupWrite<'a> {
         for (index, waited) in slow {
             self.hedge(index, waited);
         }
-        if !any_late {
+        if !any_slow {
             return;
         }
         for index in overdue {
@@ -346,7 +346,7 @@ impl<'a> GroupWrite<'a> {
             let refresh = self.io.view.refresh();
             self.events.push(Box::pin(async move {
                 refresh.await;
-                Event::MapRefreshed
+                WriteEvent::MapRefreshed
             }));
         }
     }

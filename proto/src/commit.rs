@@ -167,9 +167,13 @@ impl From<&Fragment> for FragmentWire {
 impl FragmentWire {
     /// Validates and returns the fragment. It must fit in the group's data and start at or after
     /// `covered`, the end of the previous fragment.
-    pub(crate) fn validate(&self, room: u64, covered: u64) -> Result<Fragment, DecodeError> {
+    pub(crate) fn validate(
+        &self,
+        capacity_bytes: u64,
+        covered: u64,
+    ) -> Result<Fragment, DecodeError> {
         let (offset, pg_offset, len) = (self.offset.get(), self.pg_offset.get(), self.len.get());
-        let inside = u64::from(pg_offset) + u64::from(len) <= room;
+        let inside = u64::from(pg_offset) + u64::from(len) <= capacity_bytes;
         let bounded = offset.checked_add(u64::from(len)).is_some_and(|end| end <= i64::MAX as u64);
         if len == 0 || !inside || offset < covered || !bounded {
             return Err(DecodeError::Field("fragment"));
@@ -338,13 +342,13 @@ impl Commit {
         if count == 0 || count > FRAGMENTS_MAX {
             return Err(DecodeError::Field("fragment_count"));
         }
-        let room = descriptor.data_bytes();
+        let capacity_bytes = descriptor.data_bytes();
         // The count is untrusted: check it against the body before allocating.
         let wires = reader.take_slice::<FragmentWire>(count)?;
         let mut fragments: Vec<Fragment> = Vec::with_capacity(count);
         for wire in wires {
             let covered = fragments.last().map_or(0, Fragment::end);
-            fragments.push(wire.validate(room, covered)?);
+            fragments.push(wire.validate(capacity_bytes, covered)?);
         }
         let mut packed = Vec::new();
         while !reader.is_empty() {

@@ -58,8 +58,8 @@ impl LookupReply {
 
     /// Encodes the reply body.
     pub fn encode(&self) -> Vec<u8> {
-        let room = Self::FRAGMENT_BYTES * self.fragments.len() + 96 * self.groups.len();
-        let mut out = Writer::with_capacity(size_of::<LookupReplyWire>() + room);
+        let capacity_bytes = Self::FRAGMENT_BYTES * self.fragments.len() + 96 * self.groups.len();
+        let mut out = Writer::with_capacity(size_of::<LookupReplyWire>() + capacity_bytes);
         out.put(&LookupReplyWire {
             end: U64::new(self.end),
             epoch: U64::new(self.epoch),

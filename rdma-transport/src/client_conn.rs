@@ -21,7 +21,7 @@ type Outcome = Result<CallReply, CallError>;
 
 /// A request that has no reply yet. It owns its buffers until the reply arrives or the connection
 /// ends, even if its caller stops waiting.
-struct Pending {
+struct PendingRequest {
     kind: Kind,
     reply: Option<oneshot::Sender<Outcome>>,
     sink: Option<BufMut>,
@@ -40,7 +40,7 @@ struct Pending {
 
 #[derive(Default)]
 struct State {
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingRequest>,
     /// Requests that wait for credit, most urgent first.
     waiting: BTreeMap<(ServiceClass, u64), Frame>,
     window_bytes: u64,
@@ -186,7 +186,7 @@ impl Conn {
         held: Vec<Buf>,
         sink: Option<BufMut>,
         deadline: Instant,
-    ) -> Call {
+    ) -> PendingCall {
         let (reply, receiver) = oneshot::channel();
         let (mut frame, mut sink) = (frame, sink);
         if self.outbox.link().is_one_sided() {
@@ -197,7 +197,7 @@ impl Conn {
             let id = state.next_request;
             state.next_request += 1;
             frame.header_mut().request = id;
-            let entry = Pending {
+            let entry = PendingRequest {
                 kind: frame.header().kind,
                 reply: Some(reply),
                 sink,
@@ -217,7 +217,7 @@ impl Conn {
             }
             (id, frame.header().class)
         };
-        let call = Call { conn: self.clone(), id, class, receiver, finished: false };
+        let call = PendingCall { conn: self.clone(), id, class, receiver, finished: false };
         if self.closed.get() {
             return call;
         }
@@ -410,7 +410,7 @@ fn outcome(header: &Header, body: Vec<u8>, payload: Option<BufMut>) -> Result<Ou
 }
 
 /// A call that is waiting for its reply. Dropping it abandons the reply.
-pub(crate) struct Call {
+pub(crate) struct PendingCall {
     conn: Rc<Conn>,
     id: u64,
     class: ServiceClass,
@@ -418,7 +418,7 @@ pub(crate) struct Call {
     finished: bool,
 }
 
-impl Call {
+impl PendingCall {
     pub(crate) async fn outcome(mut self, left: Duration) -> Outcome {
         let rt = self.conn.rt.clone();
         match rt.timeout(left, &mut self.receiver).await {
@@ -433,7 +433,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for PendingCall {
     fn drop(&mut self) {
         if !self.finished {
             self.conn.abandon(self.id, self.class);

@@ -24,7 +24,7 @@ use crate::server_conn::{expired_reply, is_expired};
 use crate::{HandleFuture, Incoming, LoadReport, Peer, Service, ServiceReply, ServiceReplyFuture};
 
 /// A message to the host. The queue is bounded by the connections' limits on requests in flight.
-enum Message {
+enum RelayMessage {
     Request(Box<Request>),
     Closed(Peer),
 }
@@ -46,13 +46,13 @@ struct Reply {
 
 /// The mailbox ends from which a [`Relay`] is started.
 pub struct RelayEnd {
-    requests: Sender<Message>,
+    requests: Sender<RelayMessage>,
     replies: Receiver<Reply>,
 }
 
 /// The mailbox ends from which a [`RelayHost`] is started, on the service's reactor.
 pub struct HostEnd {
-    requests: Receiver<Message>,
+    requests: Receiver<RelayMessage>,
     replies: Sender<Reply>,
 }
 
@@ -105,7 +105,7 @@ impl<T: Send + 'static> Batch<T> {
 /// A proxy for a service on another reactor.
 pub struct Relay {
     rt: Rt,
-    requests: Rc<Batch<Message>>,
+    requests: Rc<Batch<RelayMessage>>,
     /// The latest tick seen in a reply.
     tick: Cell<Tick>,
 }
@@ -135,7 +135,7 @@ impl Relay {
         let (reply, result) = oneshot::channel();
         let (peer, sent) = (Peer::clone(&peer), self.rt.now());
         let request = Request { header, body, payload, peer, sent, reply };
-        self.requests.push(Message::Request(Box::new(request)));
+        self.requests.push(RelayMessage::Request(Box::new(request)));
         result
     }
 }
@@ -161,7 +161,7 @@ impl Service for Relay {
     }
 
     fn disconnected(&self, peer: &Peer) {
-        self.requests.push(Message::Closed(peer.clone()));
+        self.requests.push(RelayMessage::Closed(peer.clone()));
     }
 }
 
@@ -190,9 +190,9 @@ struct HostInner {
 }
 
 /// Counts a running request.
-struct Running(Rc<HostInner>);
+struct RelayedRequestGuard(Rc<HostInner>);
 
-impl Drop for Running {
+impl Drop for RelayedRequestGuard {
     fn drop(&mut self) {
         let stats = &self.0.stats;
         stats.set(HostStats { running: stats.get().running - 1, ..stats.get() });
@@ -215,8 +215,8 @@ impl RelayHost {
                 }
                 for message in arrived {
                     match message {
-                        Message::Request(request) => host.clone().dispatch(*request),
-                        Message::Closed(peer) => host.service.disconnected(&peer),
+                        RelayMessage::Request(request) => host.clone().dispatch(*request),
+                        RelayMessage::Closed(peer) => host.service.disconnected(&peer),
                     }
                 }
             }
@@ -241,7 +241,7 @@ impl HostInner {
         let rt = self.rt.clone();
         let stats = self.stats.get();
         self.stats.set(HostStats { running: stats.running + 1, ..stats });
-        let running = Running(self.clone());
+        let running = RelayedRequestGuard(self.clone());
         rt.spawn(async move {
             let _running = running;
             let Request { header, body, payload, peer, sent, reply } = request;

@@ -51,9 +51,9 @@ impl Drop for ConnectionCount {
 }
 
 /// Counts a running request.
-struct Running(Rc<ServerInner>);
+struct RunningRequestGuard(Rc<ServerInner>);
 
-impl Running {
+impl RunningRequestGuard {
     fn new(server: Rc<ServerInner>) -> Self {
         {
             let mut stats = server.stats.borrow_mut();
@@ -64,7 +64,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningRequestGuard {
     fn drop(&mut self) {
         self.0.stats.borrow_mut().running -= 1;
         self.0.changed.notify_all();
@@ -201,7 +201,7 @@ impl Connection {
         arrived: Instant,
         slot: Permit,
     ) {
-        let running = Running::new(self.server.clone());
+        let running = RunningRequestGuard::new(self.server.clone());
         let waited = self.server.rt.cached_now().since(arrived);
         let (payload, reservation) = payload.unzip();
         let result = if is_expired(&header, waited) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bb_runtime::mailbox;
 use bb_runtime::reactor::{ReactorOptions, start};
-use bb_runtime::uring::{Part, Receive, RingFd, Uring};
+use bb_runtime::uring::{Receive, RingFd, SendBuffer, Uring};
 use bb_runtime::{Instant, Rt};
 use clap::Parser;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
@@ -37,7 +37,7 @@ async fn echo_server(uring: Uring, listener: TcpListener, len: usize) {
     let fd = uring.accept(&uring.adopt(listener.into())).await.expect("accepts");
     let mut bytes = vec![0; len];
     while let Some(got) = receive(&uring, &fd, bytes).await {
-        uring.send(&fd, vec![Part::Bytes(got.clone())]).await.expect("sends");
+        uring.send(&fd, vec![SendBuffer::Bytes(got.clone())]).await.expect("sends");
         bytes = got;
     }
 }
@@ -49,7 +49,7 @@ async fn echo_client(rt: Rt, uring: Uring, to: std::net::SocketAddr, len: usize)
     let (start, mut times, mut bytes) = (rt.now(), Vec::new(), vec![0; len]);
     while rt.now() - start < RUN {
         let before = rt.now();
-        uring.send(&fd, vec![Part::Bytes(bytes.clone())]).await.expect("sends");
+        uring.send(&fd, vec![SendBuffer::Bytes(bytes.clone())]).await.expect("sends");
         bytes = receive(&uring, &fd, bytes).await.expect("a reply");
         times.push(rt.now() - before);
     }

@@ -37,7 +37,7 @@ pub trait Driver {
     fn poll(&self);
     /// Whether [`Driver::poll`] would find a completion, as far as can be determined without a
     /// system call.
-    fn has_news(&self) -> bool {
+    fn has_completions(&self) -> bool {
         false
     }
     /// Blocks until `deadline` (forever if `None`), a completion, or an unpark.

@@ -331,7 +331,7 @@ impl Inner {
         for ran in 0..TASKS_PER_ITERATION {
             match self.next_ready() {
                 Some(key) => self.poll_task(key),
-                None if self.wake_idle_waiters(!self.driver.has_news()) => {}
+                None if self.wake_idle_waiters(!self.driver.has_completions()) => {}
                 None => return ran > 0,
             }
         }

@@ -17,7 +17,7 @@ use crate::partition::file::{FileChange, FileMutation};
 use crate::partition::pg::mutation::{CommitRecord, FreedMembers, InlineBytes, PgMutation};
 use crate::partition::record::{RECORD_HEADER_BYTES, Record, RecordNumbers, number_record};
 use crate::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation, Written};
-use crate::partition::session::{Intent, SessionChange, SessionMutation, StoredReply};
+use crate::partition::session::{NamespaceIntent, SessionChange, SessionMutation, StoredReply};
 use crate::partition::snapshot::{decode_snapshot, encode_snapshot};
 use crate::partition::table::Encoded;
 use crate::partition::{Mutation, PartitionReplay, PartitionState};
@@ -134,14 +134,14 @@ fn files() -> Vec<FileMutation> {
 fn sessions() -> Vec<SessionMutation> {
     let of = |change| SessionMutation { session: SESSION, change };
     let sequence = ClientSequence(1);
-    let intent = Intent {
+    let intent = NamespaceIntent {
         request: meta::Namespace::default(),
         process: PROCESS,
         at_ns: 5,
         source: Some(meta::BfsHandle::default()),
         victim: None,
     };
-    let answer = StoredReply::Done(Box::default());
+    let stored_reply = StoredReply::Done(Box::default());
     let gone = vec![(FID, meta::BfsHandle::default())];
     vec![
         of(SessionChange::Open(meta::SessionOpen::default())),
@@ -151,7 +151,7 @@ fn sessions() -> Vec<SessionMutation> {
             intent: Box::new(intent),
         }),
         of(SessionChange::Resume { sequence, process: PROCESS }),
-        of(SessionChange::End { sequence, reply: answer, removals: gone }),
+        of(SessionChange::End { sequence, reply: stored_reply, removals: gone }),
         of(SessionChange::RemovalNotified { fid: FID }),
         of(SessionChange::Abort { sequence: ClientSequence(3) }),
         of(SessionChange::Close),

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use crate::run::Outcome;
+use crate::run::RunOutcome;
 use crate::scenario::profile::Scenario;
 
 /// Encodes one run as a line of tab-separated fields.
-pub fn encode(seed: u64, scenario: Scenario, outcome: &Outcome) -> String {
+pub fn encode(seed: u64, scenario: Scenario, outcome: &RunOutcome) -> String {
     let mut line = format!(
         "END\t{seed}\t{scenario}\t{}\t{}\t{}",
         outcome.trace, outcome.operations, outcome.seconds
@@ -31,18 +31,18 @@ pub fn encode(seed: u64, scenario: Scenario, outcome: &Outcome) -> String {
 }
 
 /// Decodes a line from [`encode`] into seed, scenario and outcome.
-pub fn decode(line: &str) -> Option<(u64, Scenario, Outcome)> {
+pub fn decode(line: &str) -> Option<(u64, Scenario, RunOutcome)> {
     let mut fields = line.split('\t');
     if fields.next()? != "END" {
         return None;
     }
     let seed = fields.next()?.parse().ok()?;
     let scenario = fields.next()?.parse().ok()?;
-    let mut outcome = Outcome {
+    let mut outcome = RunOutcome {
         trace: fields.next()?.parse().ok()?,
         operations: fields.next()?.parse().ok()?,
         seconds: fields.next()?.parse().ok()?,
-        ..Outcome::default()
+        ..RunOutcome::default()
     };
     for field in fields {
         let (kind, rest) = field.split_at_checked(1)?;
@@ -79,7 +79,7 @@ pub struct Totals {
 
 impl Totals {
     /// Adds a run.
-    pub fn add(&mut self, scenario: Scenario, outcome: &Outcome) {
+    pub fn add(&mut self, scenario: Scenario, outcome: &RunOutcome) {
         self.runs += 1;
         self.operations += outcome.operations;
         let least = self.operations_min.unwrap_or(u64::MAX).min(outcome.operations);

@@ -39,7 +39,7 @@ pub struct RunSpec {
 
 /// The result of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Outcome {
+pub struct RunOutcome {
     /// A hash of the execution trace. Runs with equal parameters have equal hashes.
     pub trace: u64,
     /// The number of operations that the clients completed.
@@ -67,7 +67,7 @@ pub const LOG_FAILED: &str = "log has failed";
 const LOG_LINES: usize = 60;
 
 /// Executes one run.
-pub fn run(spec: &RunSpec) -> Outcome {
+pub fn run(spec: &RunSpec) -> RunOutcome {
     #[cfg(feature = "mutants")]
     let _injection = spec.mutant.map(Mutant::inject);
     logs::clear();
@@ -85,7 +85,7 @@ pub fn run(spec: &RunSpec) -> Outcome {
             }
         });
     }));
-    let mut outcome = Outcome { trace: executor.trace_hash(), ..Outcome::default() };
+    let mut outcome = RunOutcome { trace: executor.trace_hash(), ..RunOutcome::default() };
     outcome.seconds = rt.now().as_nanos() / 1_000_000_000;
     let mut features = Features::default();
     if let Some(ctx) = &*shared.borrow() {

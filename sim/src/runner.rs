@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use crate::report::{decode, encode};
-use crate::run::{Outcome, RunSpec, run};
+use crate::run::{RunOutcome, RunSpec, run};
 use crate::scenario::profile::Scenario;
 
 /// A run that takes longer than this in real time is hung.
@@ -14,7 +14,7 @@ const RUN_SECONDS_MAX: u32 = 120;
 
 /// The work of one worker process: consecutive seeds, starting at `first`.
 #[derive(Clone, Debug)]
-pub struct Batch {
+pub struct SeedBatch {
     /// First seed.
     pub first: u64,
     /// Number of seeds.
@@ -36,10 +36,10 @@ pub struct CompletedRun {
     /// The run's scenario.
     pub scenario: Scenario,
     /// The run's outcome.
-    pub outcome: Outcome,
+    pub outcome: RunOutcome,
 }
 
-impl Batch {
+impl SeedBatch {
     fn run_spec(&self, seed: u64) -> Result<RunSpec, String> {
         let mutant = self.mutant.as_deref().map(crate::mutants::catalog::find).transpose()?;
         let scenario = self.scenario.unwrap_or_else(|| Scenario::of_seed(seed));
@@ -93,7 +93,7 @@ impl Batch {
 const WORKER_DIED: &str = "the worker process died";
 
 /// For a failed run: false if its process died before it reported a result.
-pub fn has_result(outcome: &Outcome) -> bool {
+pub fn has_result(outcome: &RunOutcome) -> bool {
     outcome.violations.iter().any(|violation| !violation.starts_with(WORKER_DIED))
 }
 
@@ -103,7 +103,7 @@ struct Worker {
     begun: Option<(u64, Scenario)>,
 }
 
-fn start(batch: &Batch) -> Result<Worker, String> {
+fn start(batch: &SeedBatch) -> Result<Worker, String> {
     let own = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut child = Command::new(own)
         .args(batch.arguments())
@@ -142,7 +142,7 @@ impl Worker {
         match self.begun.take() {
             Some((seed, scenario)) => {
                 let text = format!("{WORKER_DIED} ({status}): the run hung or aborted");
-                let outcome = Outcome { violations: vec![text], ..Outcome::default() };
+                let outcome = RunOutcome { violations: vec![text], ..RunOutcome::default() };
                 Ok(Some(CompletedRun { seed, scenario, outcome }))
             }
             None if status.success() => Ok(None),
@@ -157,7 +157,7 @@ impl Worker {
 /// # Errors
 /// A worker process cannot be started, or fails outside a run.
 pub fn run_batches(
-    batches: Vec<Batch>,
+    batches: Vec<SeedBatch>,
     cores: usize,
     mut each: impl FnMut(CompletedRun) -> bool,
 ) -> Result<(), String> {
@@ -197,7 +197,7 @@ pub fn run_batches(
 }
 
 fn drive(
-    batch: &Batch,
+    batch: &SeedBatch,
     sender: &std::sync::mpsc::Sender<Result<CompletedRun, String>>,
 ) -> Result<(), String> {
     let mut batch = batch.clone();

@@ -28,10 +28,10 @@ pub fn cargo() -> Command {
 
 /// Prints and runs the command with inherited output. Fails if it exits with an error.
 pub fn run(command: &mut Command) -> Outcome {
-    let mut words = vec![command.get_program().to_string_lossy().into_owned()];
-    words.extend(command.get_args().map(|word| word.to_string_lossy().into_owned()));
-    let program = Path::new(&words[0]).file_name().unwrap_or_default();
-    let shown = format!("{} {}", program.to_string_lossy(), words[1..].join(" "));
+    let mut arguments = vec![command.get_program().to_string_lossy().into_owned()];
+    arguments.extend(command.get_args().map(|argument| argument.to_string_lossy().into_owned()));
+    let program = Path::new(&arguments[0]).file_name().unwrap_or_default();
+    let shown = format!("{} {}", program.to_string_lossy(), arguments[1..].join(" "));
     println!("$ {shown}");
     let status = command.status().map_err(|error| format!("{shown}: {error}"))?;
     if status.success() { Ok(()) } else { Err(format!("`{shown}` failed ({status})")) }

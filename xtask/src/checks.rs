@@ -10,18 +10,16 @@ use crate::cargo::{command, output};
 
 /// Lists the tracked and new files, relative to the workspace root.
 pub fn files() -> Result<Vec<String>, String> {
-    let words = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
-    let listed = output(command("git").args(words))?;
-    let there = |path: &&str| !path.is_empty() && crate::cargo::root().join(path).exists();
-    Ok(listed.split('\0').filter(there).map(str::to_owned).collect())
+    let arguments = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
+    let listed = output(command("git").args(arguments))?;
+    let exists = |path: &&str| !path.is_empty() && crate::cargo::root().join(path).exists();
+    Ok(listed.split('\0').filter(exists).map(str::to_owned).collect())
 }
 
 /// Succeeds if there are no problems, and otherwise lists them one per line.
-fn verdict(complaints: &[String]) -> Outcome {
-    match complaints {
+fn report(problems: &[String]) -> Outcome {
+    match problems {
         [] => Ok(()),
-        complaints => {
-            Err(format!("{} problem(s):\n  {}", complaints.len(), complaints.join("\n  ")))
-        }
+        problems => Err(format!("{} problem(s):\n  {}", problems.len(), problems.join("\n  "))),
     }
 }

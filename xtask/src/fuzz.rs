@@ -25,17 +25,17 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Outcome {
     let mut test = cargo();
     let packages = PACKAGES.iter().flat_map(|package| ["--package", *package]);
-    let words: Vec<&str> = ["test", "--locked", "--no-fail-fast", "--lib", "--tests"]
+    let cargo_arguments: Vec<&str> = ["test", "--locked", "--no-fail-fast", "--lib", "--tests"]
         .into_iter()
         .chain(packages)
         .chain(["--", "--test-threads=1", &arguments.target])
         .collect();
-    let listed = output(cargo().args(&words).arg("--list"))?;
+    let listed = output(cargo().args(&cargo_arguments).arg("--list"))?;
     let targets = listed.lines().filter(|line| line.ends_with(": test")).count();
     if targets == 0 {
         return Err(format!("no fuzz target has '{}' in its name", arguments.target));
     }
-    test.args(&words).arg("--nocapture");
+    test.args(&cargo_arguments).arg("--nocapture");
     if arguments.write_corpus {
         return start(test.env("BB_FUZZ_WRITE_CORPUS", "1"));
     }

@@ -79,9 +79,9 @@ pub fn run(arguments: &Arguments) -> Outcome {
         let page = output(command(&path.to_string_lossy()).arg("man"))?;
         let file = format!("man{section}/{}.{section}", name.to_string_lossy());
         write(&man.join(file), page.as_bytes(), 0o644)?;
-        for (shell, place) in COMPLETIONS {
+        for (shell, pattern) in COMPLETIONS {
             let text = output(command(&path.to_string_lossy()).args(["completions", shell]))?;
-            let file = place.replace("NAME", &name.to_string_lossy());
+            let file = pattern.replace("NAME", &name.to_string_lossy());
             write(&prefix.join("share").join(file), text.as_bytes(), 0o644)?;
         }
     }

@@ -25,7 +25,7 @@ pub fn run() -> Outcome {
     }
     for program in PROGRAMS {
         let path = target.join("debug").join(program);
-        let print = |words: &[&str]| output(command(&path.to_string_lossy()).args(words));
+        let print = |arguments: &[&str]| output(command(&path.to_string_lossy()).args(arguments));
         let section = if program == "bbctl" { 1 } else { 8 };
         write(&man.join(format!("{program}.{section}")), &print(&["man"])?)?;
         for (shell, prefix) in SHELLS {

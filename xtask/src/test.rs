@@ -81,8 +81,8 @@ fn fmt() -> Outcome {
 }
 
 fn clippy() -> Outcome {
-    let words = ["clippy", "--locked", "--workspace", "--all-targets", "--", "-D", "warnings"];
-    start(cargo().args(words))?;
+    let arguments = ["clippy", "--locked", "--workspace", "--all-targets", "--", "-D", "warnings"];
+    start(cargo().args(arguments))?;
     // The SPDK provider is type-checked here even if SPDK is not installed.
     let spdk = ["clippy", "--locked", "--package=bb-nvme", "--features=spdk", "--all-targets"];
     start(cargo().args(spdk).args(["--", "-D", "warnings"]))
@@ -142,15 +142,15 @@ fn pure_rust() -> Outcome {
 /// machine. Falls back to `cargo test`, which does neither but needs no installation.
 fn test_packages(packages: &[&str]) -> Outcome {
     if has("nextest") {
-        let words = ["nextest", "run", "--locked", "--profile=ci"];
-        return start(cargo().args(words).args(packages).env("BB_TEST_BUILT", "1"));
+        let arguments = ["nextest", "run", "--locked", "--profile=ci"];
+        return start(cargo().args(arguments).args(packages).env("BB_TEST_BUILT", "1"));
     }
     println!("cargo-nextest is not installed; using `cargo test`, which does not stop hung tests.");
     println!("To install it (some minutes): cargo install cargo-nextest --locked");
     // `cargo test` has no test groups, so run the real_ tests separately, one at a time.
     let cargo_test = |filter: &[&str]| {
-        let words = ["test", "--locked", "--lib", "--bins", "--tests"];
-        start(cargo().args(words).args(packages).arg("--").args(filter))
+        let arguments = ["test", "--locked", "--lib", "--bins", "--tests"];
+        start(cargo().args(arguments).args(packages).arg("--").args(filter))
     };
     cargo_test(&["--skip=real_"])?;
     cargo_test(&["real_", "--test-threads=1"])

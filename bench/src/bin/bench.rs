@@ -18,14 +18,14 @@ use clap::{Args, Parser, Subcommand};
 )]
 struct Arguments {
     #[command(subcommand)]
-    part: Option<Part>,
+    part: Option<Role>,
     #[command(flatten)]
     options: Options,
 }
 
 /// The processes of the reference data path. The benchmark starts itself with these subcommands.
 #[derive(Subcommand)]
-enum Part {
+enum Role {
     #[command(hide = true)]
     FloorServer {
         /// File that stores the blocks
@@ -53,11 +53,11 @@ enum Part {
         file: PathBuf,
     },
     #[command(hide = true, name = "floor-lone")]
-    Lone(Lone),
+    Lone(SerialArguments),
 }
 
 #[derive(Args)]
-struct Lone {
+struct SerialArguments {
     /// Read pages from the first BYTES of each server's file
     #[arg(long)]
     read: Option<u64>,
@@ -119,36 +119,36 @@ const BLOCK_BYTES: usize = 1 << 20;
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let outcome = match arguments.part {
-        Some(Part::FloorServer { file }) => {
+        Some(Role::FloorServer { file }) => {
             reference::server(&file, BLOCK_BYTES).map_err(|error| error.to_string())
         }
-        Some(Part::FloorClient(client)) => {
+        Some(Role::FloorClient(client)) => {
             let FloorClient { geometry, rank, ranks, bytes, read, servers } = client;
-            reference::client(reference::Task { geometry, rank, ranks, bytes, servers, read })
+            reference::client(reference::BlockTask { geometry, rank, ranks, bytes, servers, read })
                 .map_err(|error| error.to_string())
         }
-        Some(Part::FloorLog { file, names }) => {
+        Some(Role::FloorLog { file, names }) => {
             reference::log_server(&file, names).map_err(|error| error.to_string())
         }
-        Some(Part::Jobs(jobs)) => {
+        Some(Role::Jobs(jobs)) => {
             let Jobs { rank, depth, len, ops, seconds, names, servers } = jobs;
-            let task = reference::Jobs { servers, rank, depth, len, ops, seconds, names };
+            let task = reference::JobsTask { servers, rank, depth, len, ops, seconds, names };
             reference::jobs(&task).map_err(|error| error.to_string())
         }
-        Some(Part::FloorPageServer { file }) => {
+        Some(Role::FloorPageServer { file }) => {
             reference::page_server(&file).map_err(|error| error.to_string())
         }
-        Some(Part::Pages(pages)) => {
+        Some(Role::Pages(pages)) => {
             let Pages { rank, bytes, depth, seconds, servers } = pages;
-            let task = reference::Pages { servers, bytes, rank, depth, seconds };
+            let task = reference::PagesTask { servers, bytes, rank, depth, seconds };
             reference::pages(&task).map_err(|error| error.to_string())
         }
-        Some(Part::FloorLoneServer { file }) => {
-            reference::lone_server(&file).map_err(|error| error.to_string())
+        Some(Role::FloorLoneServer { file }) => {
+            reference::serial_server(&file).map_err(|error| error.to_string())
         }
-        Some(Part::Lone(Lone { read, ops, seconds, servers })) => {
-            let task = reference::Lone { servers, read, ops, seconds };
-            reference::lone(&task).map_err(|error| error.to_string())
+        Some(Role::Lone(SerialArguments { read, ops, seconds, servers })) => {
+            let task = reference::SerialTask { servers, read, ops, seconds };
+            reference::serial_client(&task).map_err(|error| error.to_string())
         }
         None => suite::run(&arguments.options),
     };

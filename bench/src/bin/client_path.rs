@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_bench::null_server::Yes;
+use bb_bench::null_server::NullServer;
 use bb_client::{Client, ClientOptions};
 use bb_erasure::Geometry;
 use bb_runtime::{BufPool, Executor};
@@ -39,7 +39,7 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
     let Arguments { gib, geometry, write_bytes } = Arguments::parse();
     let executor = Executor::simulated(1);
     let pool = BufPool::new(256 << 20, false)?;
-    let caller = Rc::new(Yes::new());
+    let caller = Rc::new(NullServer::new());
     let options = ClientOptions { geometry: Some(geometry), ..ClientOptions::default() };
     let seeds = vec![Address::from("yes")];
     let rt = executor.rt();

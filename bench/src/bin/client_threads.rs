@@ -13,11 +13,11 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_bench::null_server::Yes;
+use bb_bench::null_server::NullServer;
 use bb_client::ClientOptions;
 use bb_client::blocking::{Client, File, Platform};
 use bb_runtime::sync::Notify;
-use bb_runtime::uring::{self, Part, Receive, RingFd, Uring, UringOptions};
+use bb_runtime::uring::{self, Receive, RingFd, SendBuffer, Uring, UringOptions};
 use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, CallFuture, Caller, Outgoing};
 use clap::Parser;
@@ -38,24 +38,24 @@ struct Arguments {
 }
 
 /// Size of the placeholder that represents a request on the socket.
-const WORD_BYTES: usize = 64;
+const PLACEHOLDER_BYTES: usize = 64;
 
 type Failure = Box<dyn std::error::Error>;
 
 /// Requests that are waiting for their echo, in order.
 struct Echoed {
-    yes: Yes,
+    server: NullServer,
     queued: RefCell<VecDeque<oneshot::Sender<()>>>,
-    flying: RefCell<VecDeque<oneshot::Sender<()>>>,
+    in_flight: RefCell<VecDeque<oneshot::Sender<()>>>,
     more: Notify,
 }
 
 impl Echoed {
     fn start(rt: &Rt, uring: &Uring, socket: OwnedFd) -> Rc<Self> {
         let this = Rc::new(Self {
-            yes: Yes::new(),
+            server: NullServer::new(),
             queued: RefCell::default(),
-            flying: RefCell::default(),
+            in_flight: RefCell::default(),
             more: Notify::new(),
         });
         let fd = uring.adopt(socket);
@@ -71,9 +71,9 @@ impl Echoed {
                 self.more.notified().await;
                 continue;
             }
-            let words = vec![1; queued.len() * WORD_BYTES];
-            self.flying.borrow_mut().extend(queued);
-            if uring.send(&fd, vec![Part::Bytes(words)]).await.is_err() {
+            let placeholders = vec![1; queued.len() * PLACEHOLDER_BYTES];
+            self.in_flight.borrow_mut().extend(queued);
+            if uring.send(&fd, vec![SendBuffer::Bytes(placeholders)]).await.is_err() {
                 return;
             }
         }
@@ -88,12 +88,12 @@ impl Echoed {
                 Ok(count) if count > 0 => count,
                 _ => return,
             };
-            for _ in 0..got / WORD_BYTES {
-                if let Some(answer) = self.flying.borrow_mut().pop_front() {
-                    let _ = answer.send(());
+            for _ in 0..got / PLACEHOLDER_BYTES {
+                if let Some(reply) = self.in_flight.borrow_mut().pop_front() {
+                    let _ = reply.send(());
                 }
             }
-            got %= WORD_BYTES;
+            got %= PLACEHOLDER_BYTES;
         }
     }
 }
@@ -105,10 +105,10 @@ impl Caller for Peer {
         let (echo, echoed) = oneshot::channel();
         self.0.queued.borrow_mut().push_back(echo);
         self.0.more.notify_all();
-        let answer = self.0.yes.call(to, request);
+        let reply = self.0.server.call(to, request);
         Box::pin(async move {
             let _ = echoed.await;
-            answer.await
+            reply.await
         })
     }
 }
@@ -143,12 +143,12 @@ fn connect() -> Result<(Client, Child), Failure> {
 }
 
 /// Resource usage of the process so far.
-struct Used {
+struct Usage {
     cpu: Duration,
     switches: i64,
 }
 
-impl Used {
+impl Usage {
     fn now() -> Self {
         // SAFETY: all zeros is a valid value, and the call fills it.
         let usage = unsafe {
@@ -179,14 +179,14 @@ fn measure(
     files: &[File],
     call: impl Fn(&File, usize) + Sync,
 ) {
-    let (before, begin) = (Used::now(), std::time::Instant::now());
+    let (before, begin) = (Usage::now(), std::time::Instant::now());
     std::thread::scope(|scope| {
         for file in files.iter().take(threads) {
             let call = &call;
             scope.spawn(move || (0..calls / threads).for_each(|number| call(file, number)));
         }
     });
-    let (after, seconds) = (Used::now(), begin.elapsed().as_secs_f64());
+    let (after, seconds) = (Usage::now(), begin.elapsed().as_secs_f64());
     let each = calls as f64;
     println!(
         "{what:24} {threads:3} threads: {:8.2} us each, {:7.2} us of CPU, {:6.3} context switches",

@@ -46,7 +46,7 @@ const COMMIT_BYTES: usize = 281;
 type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum What {
+enum Workload {
     Blocks,
     BlocksAndRecords,
     Records,
@@ -62,12 +62,12 @@ struct Bench {
 
 impl Bench {
     /// Writes one block, its records, or the block and then its records.
-    async fn one(&self, number: u64, what: What) -> Fallible<()> {
-        if what != What::Records {
+    async fn one(&self, number: u64, workload: Workload) -> Fallible<()> {
+        if workload != Workload::Records {
             let offset = self.at.replace((self.at.get() + MIB) % DATA_BYTES);
             self.data.write(offset, self.block.clone(), Durability::Durable).await?;
         }
-        if what != What::Blocks {
+        if workload != Workload::Blocks {
             self.record(1, PUT_BYTES).await?;
             // Two of four servers log the commit of a group of three blocks.
             if number.is_multiple_of(3) {
@@ -79,19 +79,19 @@ impl Bench {
     }
 
     async fn record(&self, stream: u64, bytes: usize) -> Fallible<()> {
-        let mut room = self.log.admit(Class::Client, bytes).await?;
+        let mut reservation = self.log.admit(Class::Client, bytes).await?;
         let record = [0x5A; COMMIT_BYTES];
-        self.log.append(StreamId(stream), &mut room, &record[..bytes])?.durable.await?;
+        self.log.append(StreamId(stream), &mut reservation, &record[..bytes])?.durable.await?;
         Ok(())
     }
 
     /// Runs one round and returns blocks (or record sets) per second.
-    async fn round(self: &Rc<Self>, what: What) -> Fallible<f64> {
-        let count = if what == What::Records { APPENDS } else { BLOCKS };
+    async fn round(self: &Rc<Self>, workload: Workload) -> Fallible<f64> {
+        let count = if workload == Workload::Records { APPENDS } else { BLOCKS };
         let since = self.rt.now();
         let worker = async |first: u64| -> Fallible<()> {
             for number in (first..count).step_by(usize::try_from(DEPTH)?) {
-                self.one(number, what).await?;
+                self.one(number, workload).await?;
             }
             Ok(())
         };
@@ -133,9 +133,9 @@ fn run(directory: &Path) -> Fallible<()> {
         let mut rates = [Vec::new(), Vec::new(), Vec::new()];
         let mut shares = Vec::new();
         for _ in 0..ROUNDS {
-            let blocks = bench.round(What::Blocks).await?;
-            let both = bench.round(What::BlocksAndRecords).await?;
-            let records = bench.round(What::Records).await?;
+            let blocks = bench.round(Workload::Blocks).await?;
+            let both = bench.round(Workload::BlocksAndRecords).await?;
+            let records = bench.round(Workload::Records).await?;
             shares.push(both / blocks);
             for (rates, rate) in rates.iter_mut().zip([blocks, both, records]) {
                 rates.push(rate);

@@ -90,7 +90,7 @@ fn started(state: &ClusterState, id: u32) -> Option<Change> {
 
 /// Backfills and rebalances until the plan is empty. Returns the number of rounds and the longest
 /// round.
-fn settle(state: &mut ClusterState) -> Result<(usize, Duration), String> {
+fn converge(state: &mut ClusterState) -> Result<(usize, Duration), String> {
     let long = state.map.nodes.iter().map(|n| (NodeId(n.id), Duration::from_secs(3_600))).collect();
     let limits = PlanLimits::default();
     let mut longest = Duration::ZERO;
@@ -145,7 +145,7 @@ fn main() -> Result<(), String> {
         run(&mut state, start)?;
     }
     let ((rounds, longest), built) = {
-        let (result, took) = timed(|| settle(&mut state));
+        let (result, took) = timed(|| converge(&mut state));
         (result?, took)
     };
     let whole = redundancy(&state.map);

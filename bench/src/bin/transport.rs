@@ -23,7 +23,7 @@ use futures_channel::oneshot;
 const ROUNDS: usize = 7;
 const ROUND_TRIPS: u32 = 5_000;
 const PUTS: u32 = 1_000;
-const UNDER_WAY: u32 = 8;
+const QUEUE_DEPTH: u32 = 8;
 const MIB: usize = 1 << 20;
 const DEADLINE: Duration = Duration::from_secs(60);
 const HEADER: usize = 64;
@@ -53,14 +53,14 @@ fn identity(role: Role) -> Identity {
     }
 }
 
-fn serve(tell: &mpsc::Sender<String>, end: oneshot::Receiver<()>) -> Fallible<()> {
+fn serve(address_sender: &mpsc::Sender<String>, end: oneshot::Receiver<()>) -> Fallible<()> {
     let (executor, uring) = executor(&UringOptions::for_reactor())?;
     let rt = executor.rt();
     executor.block_on(async {
         let listener = Tcp::network(&uring).listen(&"127.0.0.1:0".into()).await?;
         let config = ServerConfig::new(identity(Role::Server), BufPool::new(64 * MIB, false)?);
         let server = Server::start(&rt, listener, Rc::new(Echo), config);
-        tell.send(server.address().0.to_string())?;
+        address_sender.send(server.address().0.to_string())?;
         // A dropped sender also means stop.
         let _ = end.await;
         server.stop(Duration::from_secs(1)).await;
@@ -101,11 +101,11 @@ async fn round_trip(rt: &Rt, client: &Client, to: &Address, bytes: usize) -> Fal
 /// Returns the throughput of 1 MiB payloads in GB/s.
 async fn puts(rt: &Rt, client: &Client, to: &Address, payload: &Buf) -> Fallible<f64> {
     let start = rt.now();
-    let workers: Vec<_> = (0..UNDER_WAY)
+    let workers: Vec<_> = (0..QUEUE_DEPTH)
         .map(|_| {
             let (client, to, payload) = (client.clone(), to.clone(), payload.clone());
             rt.spawn(async move {
-                for _ in 0..PUTS / UNDER_WAY {
+                for _ in 0..PUTS / QUEUE_DEPTH {
                     client.call(&to, request(0).with_payload(vec![payload.clone()])).await?;
                 }
                 Ok::<(), bb_transport::CallError>(())
@@ -129,10 +129,10 @@ fn raw_server(listener: &TcpListener) -> Fallible<()> {
         let word = |at: usize| -> Fallible<usize> {
             Ok(usize::try_from(u64::from_le_bytes(plan[at..at + 8].try_into()?))?)
         };
-        let (count, size, answer) = (word(0)?, word(8)?, word(16)?);
+        let (count, size, reply_bytes) = (word(0)?, word(8)?, word(16)?);
         for _ in 0..count {
             stream.read_exact(&mut buffer[..size])?;
-            stream.write_all(&buffer[..answer])?;
+            stream.write_all(&buffer[..reply_bytes])?;
         }
     }
     Ok(())
@@ -142,23 +142,23 @@ fn raw_server(listener: &TcpListener) -> Fallible<()> {
 fn raw_run(
     rt: &Rt,
     stream: &mut TcpStream,
-    (count, size, answer): (u32, usize, usize),
-    under_way: u32,
+    (count, size, reply_bytes): (u32, usize, usize),
+    depth: u32,
 ) -> Fallible<f64> {
     let mut plan = u64::from(count).to_le_bytes().to_vec();
     plan.extend((size as u64).to_le_bytes());
-    plan.extend((answer as u64).to_le_bytes());
+    plan.extend((reply_bytes as u64).to_le_bytes());
     stream.write_all(&plan)?;
     let out = vec![7; size];
-    let mut back = vec![0; answer];
+    let mut back = vec![0; reply_bytes];
     let start = rt.now();
     for sent in 0..count {
-        if sent >= under_way {
+        if sent >= depth {
             stream.read_exact(&mut back)?;
         }
         stream.write_all(&out)?;
     }
-    for _ in 0..under_way.min(count) {
+    for _ in 0..depth.min(count) {
         stream.read_exact(&mut back)?;
     }
     Ok(rt.now().since(start).as_secs_f64())
@@ -183,7 +183,7 @@ fn measure(address: &str, mut raw: TcpStream) -> Fallible<()> {
             figures[at].raw.push(seconds * 1e6 / f64::from(ROUND_TRIPS));
         }
         figures[2].ours.push(executor.block_on(puts(&rt, &client, &to, &payload))?);
-        let seconds = raw_run(&rt, &mut raw, (PUTS, MIB + HEADER, HEADER), UNDER_WAY)?;
+        let seconds = raw_run(&rt, &mut raw, (PUTS, MIB + HEADER, HEADER), QUEUE_DEPTH)?;
         figures[2].raw.push(f64::from(PUTS) * MIB as f64 / seconds / 1e9);
     }
     println!("{:<34} {:>9} {:>9} {:<6} {:>6}", "TCP loopback", "transport", "sockets", "", "ratio");
@@ -195,10 +195,10 @@ fn measure(address: &str, mut raw: TcpStream) -> Fallible<()> {
 }
 
 fn main() -> Fallible<()> {
-    let (tell, told) = mpsc::channel();
+    let (address_sender, address_receiver) = mpsc::channel();
     let (finish, finished) = oneshot::channel();
     let server = std::thread::Builder::new().spawn(move || {
-        if let Err(error) = serve(&tell, finished) {
+        if let Err(error) = serve(&address_sender, finished) {
             eprintln!("server: {error}");
         }
     })?;
@@ -209,7 +209,7 @@ fn main() -> Fallible<()> {
             eprintln!("plain server: {error}");
         }
     })?;
-    measure(&told.recv()?, TcpStream::connect(raw_address)?)?;
+    measure(&address_receiver.recv()?, TcpStream::connect(raw_address)?)?;
     drop(finish);
     for thread in [server, raw] {
         thread.join().map_err(|_| "a thread panicked")?;

@@ -11,7 +11,7 @@ const ROUND_TRIPS: usize = 2_000;
 
 /// Connects to a new thread on `core` that sends `reply` bytes for every `request` bytes until the
 /// connection closes.
-fn answer(core: usize, request: usize, answer: usize) -> Fallible<TcpStream> {
+fn reply(core: usize, request: usize, reply: usize) -> Fallible<TcpStream> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     std::thread::Builder::new().spawn(move || {
@@ -22,7 +22,7 @@ fn answer(core: usize, request: usize, answer: usize) -> Fallible<TcpStream> {
         }
         let mut memory = Aligned::new(request);
         let buffer = memory.bytes_mut();
-        while stream.read_exact(buffer).is_ok() && stream.write_all(&buffer[..answer]).is_ok() {}
+        while stream.read_exact(buffer).is_ok() && stream.write_all(&buffer[..reply]).is_ok() {}
     })?;
     let stream = TcpStream::connect(address)?;
     tune(&stream)?;
@@ -38,7 +38,7 @@ fn pin(core: usize) {
 
 /// Returns the throughput of 1 MiB requests with small replies at queue depth 2, in GB/s.
 pub fn stream(bytes: usize) -> Fallible<f64> {
-    let mut stream = answer(1, MIB, 64)?;
+    let mut stream = reply(1, MIB, 64)?;
     let requests = bytes / MIB;
     let mut block = Aligned::new(MIB);
     block.bytes_mut().fill(7);
@@ -59,10 +59,10 @@ pub fn stream(bytes: usize) -> Fallible<f64> {
 /// Returns the median round trip between cores 0 and 1, in microseconds. Both threads block while
 /// they wait.
 pub fn round_trip_us() -> Fallible<f64> {
-    let asking = std::thread::Builder::new().spawn(|| -> Result<f64, String> {
+    let requester = std::thread::Builder::new().spawn(|| -> Result<f64, String> {
         let failed = |error: &dyn std::fmt::Display| error.to_string();
         pin(0);
-        let mut stream = answer(1, 64, 64).map_err(|error| failed(&error))?;
+        let mut stream = reply(1, 64, 64).map_err(|error| failed(&error))?;
         let mut all = Vec::with_capacity(ROUND_TRIPS);
         let mut message = [0; 64];
         for _ in 0..ROUND_TRIPS {
@@ -74,5 +74,5 @@ pub fn round_trip_us() -> Fallible<f64> {
         all.sort_by(f64::total_cmp);
         Ok(all[ROUND_TRIPS / 2])
     })?;
-    Ok(asking.join().map_err(|_| "a thread panicked")??)
+    Ok(requester.join().map_err(|_| "a thread panicked")??)
 }

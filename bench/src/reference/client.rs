@@ -11,20 +11,20 @@ use bb_erasure::{
     Codec, Geometry, Shift, crc32c, crc32c_append, crc32c_combined, default_codec, seal,
 };
 
-use super::wire::{ANSWER, Aligned, GET, PUT, Request, tune};
-use super::{Fallible, GROUP_BYTES, Layout, PIECE, or_exit};
+use super::wire::{Aligned, GET, PUT, REPLY_BYTES, Request, tune};
+use super::{Fallible, GROUP_BYTES, Layout, SEGMENT_BYTES, or_exit};
 use crate::process::Counters;
 
 /// The client library's checksum chunk size.
 const CHUNK_BYTES: usize = 16 << 10;
 /// Groups in flight. This equals what one file gets with the library's default buffers.
-const UNDER_WAY: usize = 11;
+const GROUPS_IN_FLIGHT: usize = 11;
 /// The byte that fills a data block after its group number.
-const FILLING: u8 = 7;
+const FILL_BYTE: u8 = 7;
 
 /// Parameters of one client process.
 #[derive(Clone, Debug)]
-pub struct Task {
+pub struct BlockTask {
     /// N+K.
     pub geometry: Geometry,
     /// This client's number.
@@ -40,10 +40,10 @@ pub struct Task {
 }
 
 struct Client {
-    task: Task,
+    task: BlockTask,
     streams: Vec<TcpStream>,
     groups: u64,
-    places: Vec<(usize, u64)>,
+    locations: Vec<(usize, u64)>,
     block_bytes: usize,
 }
 
@@ -52,27 +52,27 @@ struct Client {
 ///
 /// # Errors
 /// Fails on a network error or a checksum mismatch.
-pub fn client(task: Task) -> Fallible<()> {
+pub fn client(task: BlockTask) -> Fallible<()> {
     let mut streams = Vec::new();
     for address in &task.servers {
         let stream = TcpStream::connect(address)?;
         tune(&stream)?;
         streams.push(stream);
     }
-    let Task { geometry, ranks, bytes, .. } = task;
+    let BlockTask { geometry, ranks, bytes, .. } = task;
     let layout = Layout { geometry, servers: streams.len(), ranks, bytes };
-    let (groups, places) = (layout.groups(), layout.places(task.rank));
+    let (groups, locations) = (layout.groups(), layout.locations(task.rank));
     let block_bytes = GROUP_BYTES / task.geometry.data();
-    let mut client = Client { task, streams, groups, places, block_bytes };
+    let mut client = Client { task, streams, groups, locations, block_bytes };
     run(|| {
         let bytes = if client.task.read { client.read()? } else { client.write()? };
-        Ok(Done { bytes, ops: bytes >> 20, latencies_ns: Vec::new() })
+        Ok(Completed { bytes, ops: bytes >> 20, latencies_ns: Vec::new() })
     })
 }
 
 /// The work that a client process completed.
 #[derive(Default)]
-pub struct Done {
+pub struct Completed {
     /// Application bytes.
     pub bytes: u64,
     /// Operations.
@@ -83,11 +83,11 @@ pub struct Done {
 
 /// Prints "ready", waits for a line of input, runs `work`, and prints the same JSON as
 /// bench/c/load.
-pub fn run(work: impl FnOnce() -> Fallible<Done>) -> Fallible<()> {
+pub fn run(work: impl FnOnce() -> Fallible<Completed>) -> Fallible<()> {
     println!("ready");
     std::io::stdin().lock().read_line(&mut String::new())?;
     let (before, start) = (Counters::of(std::process::id()), monotonic()?);
-    let Done { bytes, ops, latencies_ns } = work()?;
+    let Completed { bytes, ops, latencies_ns } = work()?;
     let end = monotonic()?;
     let Counters { cpu_seconds, peak_kib, .. } = Counters::of(std::process::id()).since(&before);
     let mut buckets = std::collections::BTreeMap::new();
@@ -106,33 +106,34 @@ pub fn run(work: impl FnOnce() -> Fallible<Done>) -> Fallible<()> {
 
 impl Client {
     /// Returns the server and slot of block `index` of a group. Readers and writers agree on them.
-    fn place(&self, group: u64, index: usize) -> Fallible<(usize, u64)> {
-        Ok(self.places[usize::try_from(group)? * self.task.geometry.total() + index])
+    fn location(&self, group: u64, index: usize) -> Fallible<(usize, u64)> {
+        Ok(self.locations[usize::try_from(group)? * self.task.geometry.total() + index])
     }
 
     fn write(&mut self) -> Fallible<u64> {
         let (codec, total) = (default_codec(self.task.geometry), self.task.geometry.total());
         let mut blocks: Vec<_> = (0..total).map(|_| Aligned::new(self.block_bytes)).collect();
         let mut user = Aligned::new(1 << 20);
-        user.bytes_mut().fill(FILLING);
-        let mut under_way: VecDeque<usize> = VecDeque::new();
+        user.bytes_mut().fill(FILL_BYTE);
+        let mut in_flight: VecDeque<usize> = VecDeque::new();
         for group in 0..self.groups {
             let crcs = self.fill(codec, &mut blocks, user.bytes(), group)?;
             // Make room for this group. Replies are identical, so each one counts for the server's
             // oldest block.
-            for server in under_way.drain(..under_way.len().saturating_sub((UNDER_WAY - 1) * total))
+            for server in
+                in_flight.drain(..in_flight.len().saturating_sub((GROUPS_IN_FLIGHT - 1) * total))
             {
-                self.streams[server].read_exact(&mut [0; ANSWER])?;
+                self.streams[server].read_exact(&mut [0; REPLY_BYTES])?;
             }
             for index in 0..total {
-                let (server, slot) = self.place(group, index)?;
-                let request = Request { what: PUT, slot, crc: crcs[index] };
+                let (server, slot) = self.location(group, index)?;
+                let request = Request { kind: PUT, slot, crc: crcs[index] };
                 request.send(&mut self.streams[server], blocks[index].bytes())?;
-                under_way.push_back(server);
+                in_flight.push_back(server);
             }
         }
-        for server in under_way {
-            self.streams[server].read_exact(&mut [0; ANSWER])?;
+        for server in in_flight {
+            self.streams[server].read_exact(&mut [0; REPLY_BYTES])?;
         }
         Ok(self.groups * GROUP_BYTES as u64)
     }
@@ -162,14 +163,14 @@ impl Client {
         // Burstbay's servers store the checksums that arrive with a block, and compute none when
         // they send it. The reference servers store none, so the reader derives them from the known
         // content.
-        let rest = vec![FILLING; self.block_bytes - size_of::<u64>()];
+        let rest = vec![FILL_BYTE; self.block_bytes - size_of::<u64>()];
         let (crc_of_rest, shift) = (crc32c(&rest), Shift::of_bytes(rest.len()));
         let mut wanted = vec![Vec::new(); self.streams.len()];
         for group in 0..self.groups {
             let crc = crc32c_combined(crc32c(&group.to_le_bytes()), crc_of_rest, shift);
             for index in 0..self.task.geometry.data() {
-                let (server, slot) = self.place(group, index)?;
-                wanted[server].push(Request { what: GET, slot, crc });
+                let (server, slot) = self.location(group, index)?;
+                wanted[server].push(Request { kind: GET, slot, crc });
             }
         }
         let block_bytes = self.block_bytes;
@@ -184,15 +185,16 @@ impl Client {
 
 /// Receives blocks one at a time, verifying and copying each in segments.
 fn fetch(stream: &mut TcpStream, wanted: &[Request], block_bytes: usize) -> Fallible<()> {
-    let (mut piece, mut user) = (Aligned::new(PIECE.min(block_bytes)), Aligned::new(block_bytes));
-    let (piece, user) = (piece.bytes_mut(), user.bytes_mut());
+    let (mut segment, mut user) =
+        (Aligned::new(SEGMENT_BYTES.min(block_bytes)), Aligned::new(block_bytes));
+    let (segment, user) = (segment.bytes_mut(), user.bytes_mut());
     for request in wanted {
         request.send(stream, &[])?;
         let mut crc = 0;
-        for part in user.chunks_mut(piece.len()) {
-            stream.read_exact(piece)?;
-            crc = crc32c_append(crc, piece);
-            part.copy_from_slice(piece);
+        for part in user.chunks_mut(segment.len()) {
+            stream.read_exact(segment)?;
+            crc = crc32c_append(crc, segment);
+            part.copy_from_slice(segment);
         }
         if crc != request.crc {
             return Err(format!("block in slot {}: CRC32C mismatch", request.slot).into());

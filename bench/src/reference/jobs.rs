@@ -9,13 +9,13 @@ use std::sync::{Mutex, OnceLock};
 use std::thread::Thread;
 
 use super::Fallible;
-use super::client::{Done, monotonic, run};
+use super::client::{Completed, monotonic, run};
 use super::frames::{CREATE, Incoming, WRITE, put};
 use super::wire::tune;
 
 /// Parameters of one client process.
 #[derive(Clone, Debug)]
-pub struct Jobs {
+pub struct JobsTask {
     /// Server addresses. Writes go to them round-robin. All creates go to the server that the rank
     /// selects.
     pub servers: Vec<String>,
@@ -38,21 +38,21 @@ struct Job {
     waits: AtomicBool,
 }
 
-struct Line {
+struct Connection {
     stream: TcpStream,
     incoming: Mutex<Incoming>,
-    out: Mutex<Out>,
+    out: Mutex<SendQueue>,
     jobs: Vec<Job>,
 }
 
 #[derive(Default)]
-struct Out {
+struct SendQueue {
     frames: Vec<u8>,
     spare: Vec<u8>,
     sending: bool,
 }
 
-impl Line {
+impl Connection {
     fn new(server: &str, jobs: u64) -> Fallible<Self> {
         let stream = TcpStream::connect(server)?;
         tune(&stream)?;
@@ -66,13 +66,13 @@ impl Line {
     }
 
     /// Sends a request and waits for its reply.
-    fn call(&self, job: usize, what: u8, payload: &[u8]) -> Fallible<()> {
+    fn call(&self, job: usize, kind: u8, payload: &[u8]) -> Fallible<()> {
         self.jobs[job].waits.store(true, Ordering::Release);
-        self.send(job, what, payload)?;
+        self.send(job, kind, payload)?;
         while self.jobs[job].waits.load(Ordering::Acquire) {
             // One thread receives on behalf of all waiters.
             match self.incoming.try_lock() {
-                Ok(mut incoming) => self.hear(job, &mut incoming)?,
+                Ok(mut incoming) => self.receive_replies(job, &mut incoming)?,
                 Err(_) => {
                     std::thread::park();
                     continue;
@@ -87,10 +87,10 @@ impl Line {
         Ok(())
     }
 
-    fn send(&self, job: usize, what: u8, payload: &[u8]) -> Fallible<()> {
+    fn send(&self, job: usize, kind: u8, payload: &[u8]) -> Fallible<()> {
         let lock = || self.out.lock().map_err(|_| "a job panicked");
         let mut out = lock()?;
-        put(&mut out.frames, what, u32::try_from(job)?, payload)?;
+        put(&mut out.frames, kind, u32::try_from(job)?, payload)?;
         if out.sending {
             return Ok(());
         }
@@ -114,7 +114,7 @@ impl Line {
     }
 
     /// Receives replies until this job's has arrived.
-    fn hear(&self, job: usize, incoming: &mut Incoming) -> Fallible<()> {
+    fn receive_replies(&self, job: usize, incoming: &mut Incoming) -> Fallible<()> {
         while self.jobs[job].waits.load(Ordering::Acquire) {
             if !incoming.receive()? {
                 return Err("the server closed the connection".into());
@@ -138,16 +138,16 @@ impl Line {
 ///
 /// # Errors
 /// Fails on a network error.
-pub fn jobs(task: &Jobs) -> Fallible<()> {
-    let lines = task.servers.iter().map(|server| Line::new(server, task.depth));
-    let lines = lines.collect::<Fallible<Vec<_>>>()?;
+pub fn jobs(task: &JobsTask) -> Fallible<()> {
+    let connections = task.servers.iter().map(|server| Connection::new(server, task.depth));
+    let connections = connections.collect::<Fallible<Vec<_>>>()?;
     run(|| {
         let (start, next) = (monotonic()?, AtomicU64::new(0));
         std::thread::scope(|scope| {
-            let (lines, next) = (&lines[..], &next);
-            let begin = |job| scope.spawn(move || work(task, lines, job, next, start));
-            let threads: Vec<_> = (0..lines[0].jobs.len()).map(begin).collect();
-            let mut done = Done::default();
+            let (connections, next) = (&connections[..], &next);
+            let begin = |job| scope.spawn(move || work(task, connections, job, next, start));
+            let threads: Vec<_> = (0..connections[0].jobs.len()).map(begin).collect();
+            let mut done = Completed::default();
             for thread in threads {
                 let one = thread.join().map_err(|_| "a job panicked")??;
                 done.bytes += one.bytes;
@@ -160,22 +160,22 @@ pub fn jobs(task: &Jobs) -> Fallible<()> {
 }
 
 fn work(
-    task: &Jobs,
-    lines: &[Line],
+    task: &JobsTask,
+    connections: &[Connection],
     job: usize,
     next: &AtomicU64,
     start: f64,
-) -> Result<Done, String> {
+) -> Result<Completed, String> {
     let failed = |error: Box<dyn std::error::Error>| error.to_string();
-    for line in lines {
-        let _ = line.jobs[job].thread.set(std::thread::current());
+    for connection in connections {
+        let _ = connection.jobs[job].thread.set(std::thread::current());
     }
-    let turn = |number: u64| {
-        usize::try_from(number).map(|at| at % lines.len()).map_err(|error| error.to_string())
+    let server_index = |number: u64| {
+        usize::try_from(number).map(|at| at % connections.len()).map_err(|error| error.to_string())
     };
-    let own = turn(task.rank)?;
+    let own = server_index(task.rank)?;
     let mut data = vec![7; task.len];
-    let mut done = Done::default();
+    let mut done = Completed::default();
     loop {
         let began = monotonic().map_err(failed)?;
         if done.ops > 0 && began - start > task.seconds {
@@ -187,14 +187,14 @@ fn work(
             break;
         }
         data[..8].copy_from_slice(&number.to_le_bytes());
-        let server = turn(number)?;
+        let server = server_index(number)?;
         if let Some(names) = &task.names {
             let path = format!("{}/small.{}.{number}", names.display(), task.rank);
             let mut payload = vec![u8::try_from(server).map_err(|error| error.to_string())?];
             payload.extend_from_slice(path.as_bytes());
-            lines[own].call(job, CREATE, &payload).map_err(failed)?;
+            connections[own].call(job, CREATE, &payload).map_err(failed)?;
         }
-        lines[server].call(job, WRITE, &data).map_err(failed)?;
+        connections[server].call(job, WRITE, &data).map_err(failed)?;
         done.latencies_ns.push((monotonic().map_err(failed)? - began) * 1e9);
         done.ops += 1;
         done.bytes += task.len as u64;

@@ -45,21 +45,21 @@ impl Layout {
     }
 
     /// Returns the server and slot of each of a client's blocks, group by group.
-    pub(super) fn places(self, rank: u64) -> Vec<(usize, u64)> {
+    pub(super) fn locations(self, rank: u64) -> Vec<(usize, u64)> {
         let mut data = self.count(|block| block.is_data && block.rank < rank);
         let mut parity = self.count(|block| block.is_data || block.rank < rank);
-        let place = |Block { server, is_data, .. }| {
+        let locate = |Block { server, is_data, .. }| {
             let next = if is_data { &mut data[server] } else { &mut parity[server] };
             *next += 1;
             (server, *next - 1)
         };
-        self.blocks_of(rank).map(place).collect()
+        self.blocks_of(rank).map(locate).collect()
     }
 
     /// Counts the matching blocks on each server.
-    fn count(self, is_such: impl Fn(&Block) -> bool) -> Vec<u64> {
+    fn count(self, matches: impl Fn(&Block) -> bool) -> Vec<u64> {
         let mut counts = vec![0; self.servers];
-        for block in (0..self.ranks).flat_map(|rank| self.blocks_of(rank)).filter(is_such) {
+        for block in (0..self.ranks).flat_map(|rank| self.blocks_of(rank)).filter(matches) {
             counts[block.server] += 1;
         }
         counts
@@ -67,8 +67,8 @@ impl Layout {
 
     /// Lists a client's blocks. The first server advances by one for each group and each client.
     fn blocks_of(self, rank: u64) -> impl Iterator<Item = Block> {
-        (rank..rank + self.groups()).flat_map(move |turn| {
-            let first = usize::try_from(turn % self.servers as u64).expect("less than a usize");
+        (rank..rank + self.groups()).flat_map(move |rotation| {
+            let first = usize::try_from(rotation % self.servers as u64).expect("less than a usize");
             (0..self.geometry.total()).map(move |index| Block {
                 rank,
                 server: (first + index) % self.servers,
@@ -85,13 +85,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_block_has_its_own_slot_and_the_first_ones_hold_nothing_but_data() {
+    fn slots_are_unique_and_leading_slots_hold_only_data() {
         let geometry = Geometry::new(2, 1).expect("a geometry");
         for (ranks, groups, data_slots) in [(1, 1, 0), (4, 1, 2), (4, 128, 256), (5, 7, 17)] {
             let layout = Layout { geometry, servers: 4, ranks, bytes: groups * GROUP_BYTES as u64 };
-            let places = (0..ranks).flat_map(|rank| layout.places(rank));
+            let locations = (0..ranks).flat_map(|rank| layout.locations(rank));
             let is_data: BTreeMap<_, _> =
-                places.zip([true, true, false].into_iter().cycle()).collect();
+                locations.zip([true, true, false].into_iter().cycle()).collect();
             assert_eq!(is_data.len() as u64, 3 * ranks * groups);
             assert_eq!(is_data.keys().map(|(_, slot)| slot + 1).max(), Some(layout.slots()));
             assert_eq!(layout.data_slots(), data_slots);

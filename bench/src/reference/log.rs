@@ -14,7 +14,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use super::frames::{ASK, BACKUP, CREATE, DONE, Head, Incoming};
+use super::frames::{ANNOUNCE, BACKUP, CREATE, DONE, Header, Incoming};
 use super::wire::{Aligned, tune};
 use super::{Fallible, PAGE, or_exit};
 
@@ -37,9 +37,9 @@ impl Group {
 
     fn add(&mut self, records: &[u8]) -> Fallible<()> {
         let end = self.len + records.len();
-        let room =
+        let destination =
             self.memory.bytes_mut().get_mut(self.len..end).ok_or("too many records in flight")?;
-        room.copy_from_slice(records);
+        destination.copy_from_slice(records);
         self.len = end;
         Ok(())
     }
@@ -52,28 +52,28 @@ struct State {
     /// Log offset of the next batch.
     at: u64,
     /// Client and job of each unacknowledged record.
-    asked: VecDeque<(usize, u32)>,
+    unacknowledged: VecDeque<(usize, u32)>,
     /// Client records received. The next two fields count those that are durable here and on the
     /// backup.
-    came: u64,
-    here: u64,
-    there: u64,
+    received: u64,
+    durable_locally: u64,
+    durable_on_backup: u64,
     /// Created files whose data goes to this server, whether or not the data has arrived.
-    made: u64,
+    created: u64,
     /// Received records whose directory entry is durable.
-    named: u64,
-    answered: u64,
+    dir_synced: u64,
+    acknowledged: u64,
     clients: Vec<Arc<TcpStream>>,
     primary: Option<Arc<TcpStream>>,
 }
 
 /// Replies, batched into one message per client.
 #[derive(Default)]
-struct Answers(Vec<(Arc<TcpStream>, Vec<u8>)>);
+struct Replies(Vec<(Arc<TcpStream>, Vec<u8>)>);
 
-impl Answers {
+impl Replies {
     fn add(&mut self, stream: &Arc<TcpStream>, job: u32) {
-        let frame = Head::bare(DONE, job).bytes();
+        let frame = Header::bare(DONE, job).bytes();
         match self.0.iter_mut().find(|(other, _)| Arc::ptr_eq(other, stream)) {
             Some((_, frames)) => frames.extend_from_slice(&frame),
             None => self.0.push((Arc::clone(stream), frame.to_vec())),
@@ -98,10 +98,10 @@ struct Server {
     backup: Mutex<TcpStream>,
     /// Connections for announcing new files, indexed by server. The entry for this server is
     /// `None`.
-    asked: Vec<Option<Mutex<TcpStream>>>,
+    peers: Vec<Option<Mutex<TcpStream>>>,
     state: Mutex<State>,
     to_write: Condvar,
-    to_name: Condvar,
+    to_sync: Condvar,
 }
 
 /// Runs a server until the process is killed. It prints its address, then reads one line: the
@@ -128,20 +128,20 @@ pub fn log_server(log: &Path, names: Option<PathBuf>) -> Fallible<()> {
     let others = addresses.map(|address| (address != own).then(|| connect(address)).transpose());
     let others = others.collect::<Fallible<Vec<_>>>()?;
     let clones = others.iter().flatten().map(TcpStream::try_clone);
-    let answering = clones.collect::<Result<Vec<_>, _>>()?;
-    backup.write_all(&Head::bare(BACKUP, 0).bytes())?;
+    let peer_streams = clones.collect::<Result<Vec<_>, _>>()?;
+    backup.write_all(&Header::bare(BACKUP, 0).bytes())?;
     let acknowledged = Incoming::new(backup.try_clone()?);
     let state = State {
         waiting: Group::new(),
         spare: None,
         at: 0,
-        asked: VecDeque::new(),
-        came: 0,
-        here: 0,
-        there: 0,
-        made: 0,
-        named: if names.is_some() { 0 } else { u64::MAX },
-        answered: 0,
+        unacknowledged: VecDeque::new(),
+        received: 0,
+        durable_locally: 0,
+        durable_on_backup: 0,
+        created: 0,
+        dir_synced: if names.is_some() { 0 } else { u64::MAX },
+        acknowledged: 0,
         clients: Vec::new(),
         primary: None,
     };
@@ -150,18 +150,18 @@ pub fn log_server(log: &Path, names: Option<PathBuf>) -> Fallible<()> {
         bytes,
         names,
         backup: Mutex::new(backup),
-        asked: others.into_iter().map(|stream| stream.map(Mutex::new)).collect(),
+        peers: others.into_iter().map(|stream| stream.map(Mutex::new)).collect(),
         state: Mutex::new(state),
         to_write: Condvar::new(),
-        to_name: Condvar::new(),
+        to_sync: Condvar::new(),
     });
-    server.spawn("floor-backup", |server| server.backup_answers(acknowledged))?;
-    for stream in answering {
-        server.spawn("floor-peers", |server| server.asked_answers(Incoming::new(stream)))?;
+    server.spawn("floor-backup", |server| server.receive_backup_replies(acknowledged))?;
+    for stream in peer_streams {
+        server.spawn("floor-peers", |server| server.receive_peer_replies(Incoming::new(stream)))?;
     }
     server.spawn("floor-log", |server| server.writer())?;
     if server.names.is_some() {
-        server.spawn("floor-names", |server| server.namer())?;
+        server.spawn("floor-names", |server| server.sync_directory())?;
     }
     loop {
         let (stream, _) = listener.accept()?;
@@ -193,11 +193,11 @@ impl Server {
         state.clients.push(Arc::clone(&stream));
         drop(state);
         let (mut records, mut jobs, mut expected) = (Vec::new(), Vec::new(), Vec::new());
-        let mut questions = vec![Vec::new(); self.asked.len()];
+        let mut announcements = vec![Vec::new(); self.peers.len()];
         let mut copies = false;
         while incoming.receive()? {
             while let Some((head, payload)) = incoming.next()? {
-                match head.what {
+                match head.kind {
                     BACKUP => {
                         copies = true;
                         self.state()?.primary = Some(Arc::clone(&stream));
@@ -208,14 +208,15 @@ impl Server {
                         let path = std::str::from_utf8(path)?;
                         OpenOptions::new().write(true).create_new(true).open(path)?;
                         let at = usize::from(*at);
-                        if let Some(Some(_)) = self.asked.get(at) {
+                        if let Some(Some(_)) = self.peers.get(at) {
                             let number = u32::try_from(client << 16)? | head.number;
-                            questions[at].extend_from_slice(&Head::bare(ASK, number).bytes());
+                            announcements[at]
+                                .extend_from_slice(&Header::bare(ANNOUNCE, number).bytes());
                         } else {
                             expected.push(head.number);
                         }
                     }
-                    ASK => expected.push(head.number),
+                    ANNOUNCE => expected.push(head.number),
                     _ => {
                         records.extend_from_slice(&head.bytes());
                         records.extend_from_slice(payload);
@@ -223,17 +224,17 @@ impl Server {
                     }
                 }
             }
-            for (stream, questions) in self.asked.iter().zip(&mut questions) {
-                if let (Some(stream), false) = (stream, questions.is_empty()) {
-                    stream.lock().map_err(|_| "a thread panicked")?.write_all(questions)?;
-                    questions.clear();
+            for (stream, announcements) in self.peers.iter().zip(&mut announcements) {
+                if let (Some(stream), false) = (stream, announcements.is_empty()) {
+                    stream.lock().map_err(|_| "a thread panicked")?.write_all(announcements)?;
+                    announcements.clear();
                 }
             }
             if !expected.is_empty() {
-                self.state()?.made += expected.len() as u64;
-                let answer = |number| Head::bare(DONE, number).bytes();
-                let answers: Vec<u8> = expected.drain(..).flat_map(answer).collect();
-                (&*stream).write_all(&answers)?;
+                self.state()?.created += expected.len() as u64;
+                let reply = |number| Header::bare(DONE, number).bytes();
+                let replies: Vec<u8> = expected.drain(..).flat_map(reply).collect();
+                (&*stream).write_all(&replies)?;
             }
             if !jobs.is_empty() {
                 self.store(&records, &mut jobs, copies)?;
@@ -257,11 +258,11 @@ impl Server {
             let mut state = self.state()?;
             state.waiting.add(records)?;
             state.waiting.own += count;
-            state.came += count;
-            state.asked.extend(jobs.drain(..));
+            state.received += count;
+            state.unacknowledged.extend(jobs.drain(..));
             drop(state);
             backup.write_all(records)?;
-            self.to_name.notify_one();
+            self.to_sync.notify_one();
         }
         self.to_write.notify_one();
         Ok(())
@@ -284,44 +285,44 @@ impl Server {
             drop(state);
             self.log.write_all_at(&group.memory.bytes()[..len], at)?;
             let mut state = self.state()?;
-            state.here += group.own;
+            state.durable_locally += group.own;
             if group.copies > 0
                 && let Some(primary) = state.primary.clone()
             {
                 drop(state);
                 let count = u32::try_from(group.copies)?;
-                (&*primary).write_all(&Head::bare(DONE, count).bytes())?;
+                (&*primary).write_all(&Header::bare(DONE, count).bytes())?;
                 state = self.state()?;
             }
             (group.len, group.own, group.copies) = (0, 0, 0);
             state.spare = Some(group);
-            self.answer(state);
+            self.acknowledge(state);
         }
     }
 
-    fn backup_answers(&self, mut incoming: Incoming) -> Fallible<()> {
+    fn receive_backup_replies(&self, mut incoming: Incoming) -> Fallible<()> {
         while incoming.receive()? {
             let mut more = 0;
             while let Some((head, _)) = incoming.next()? {
                 more += u64::from(head.number);
             }
             let mut state = self.state()?;
-            state.there += more;
-            self.answer(state);
+            state.durable_on_backup += more;
+            self.acknowledge(state);
         }
         Ok(())
     }
 
     /// Replies to a client's create once the server that will store the data has acknowledged the
     /// announcement.
-    fn asked_answers(&self, mut incoming: Incoming) -> Fallible<()> {
+    fn receive_peer_replies(&self, mut incoming: Incoming) -> Fallible<()> {
         while incoming.receive()? {
-            let mut answers = Answers::default();
+            let mut replies = Replies::default();
             while let Some((head, _)) = incoming.next()? {
                 let client = (head.number >> 16) as usize;
-                answers.add(&self.state()?.clients[client], head.number & 0xffff);
+                replies.add(&self.state()?.clients[client], head.number & 0xffff);
             }
-            answers.send();
+            replies.send();
         }
         Ok(())
     }
@@ -330,32 +331,34 @@ impl Server {
     /// data of files that are already created, because those would otherwise wait for a second
     /// fsync. Without that wait the rate is a quarter lower. Concurrent fsyncs were no faster than
     /// one.
-    fn namer(&self) -> Fallible<()> {
+    fn sync_directory(&self) -> Fallible<()> {
         let Some(names) = &self.names else { return Ok(()) };
         let directory = File::open(names)?;
         loop {
-            let idle = |state: &mut State| state.came == state.named || state.made > state.came;
+            let idle = |state: &mut State| {
+                state.received == state.dir_synced || state.created > state.received
+            };
             let state =
-                self.to_name.wait_while(self.state()?, idle).map_err(|_| "a thread panicked")?;
-            let came = state.came;
+                self.to_sync.wait_while(self.state()?, idle).map_err(|_| "a thread panicked")?;
+            let received = state.received;
             drop(state);
             directory.sync_all()?;
             let mut state = self.state()?;
-            state.named = came;
-            self.answer(state);
+            state.dir_synced = received;
+            self.acknowledge(state);
         }
     }
 
     /// Acknowledges the records that are durable here, on the backup and in the directory.
-    fn answer(&self, mut state: MutexGuard<'_, State>) {
-        let durable = state.here.min(state.there).min(state.named);
-        let mut answers = Answers::default();
-        while state.answered < durable {
-            let Some((client, job)) = state.asked.pop_front() else { break };
-            state.answered += 1;
-            answers.add(&state.clients[client], job);
+    fn acknowledge(&self, mut state: MutexGuard<'_, State>) {
+        let durable = state.durable_locally.min(state.durable_on_backup).min(state.dir_synced);
+        let mut replies = Replies::default();
+        while state.acknowledged < durable {
+            let Some((client, job)) = state.unacknowledged.pop_front() else { break };
+            state.acknowledged += 1;
+            replies.add(&state.clients[client], job);
         }
         drop(state);
-        answers.send();
+        replies.send();
     }
 }

@@ -18,19 +18,19 @@ mod serial;
 mod server;
 mod wire;
 
-pub use client::{Task, client};
-pub use jobs::{Jobs, jobs};
+pub use client::{BlockTask, client};
+pub use jobs::{JobsTask, jobs};
 pub use layout::Layout;
 pub use log::log_server;
-pub use pages::{Pages, page_server, pages};
-pub use serial::{Lone, lone, lone_server};
+pub use pages::{PagesTask, page_server, pages};
+pub use serial::{SerialTask, serial_client, serial_server};
 pub use server::server;
 pub use wire::{Aligned, tune};
 
 /// Data bytes per parity group.
 const GROUP_BYTES: usize = 2 << 20;
 /// Bytes received before each checksum step, so that they are still in the CPU cache.
-const PIECE: usize = 256 << 10;
+const SEGMENT_BYTES: usize = 256 << 10;
 const PAGE: usize = 4096;
 
 /// The result type of the reference processes.

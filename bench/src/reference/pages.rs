@@ -12,8 +12,8 @@ use io_uring::squeue::Entry;
 use io_uring::types::Fd;
 use io_uring::{IoUring, opcode};
 
-use super::client::{Done, monotonic, run};
-use super::frames::{DONE, READ, Received, put};
+use super::client::{Completed, monotonic, run};
+use super::frames::{DONE, READ, ReceiveBuffer, put};
 use super::wire::{Aligned, tune};
 use super::{Fallible, PAGE};
 
@@ -35,7 +35,7 @@ impl Event {
             Self::Accepted => (0, 0),
             Self::Received(link) => (1, link),
             Self::Sent(link) => (2, link),
-            Self::Read(place) => (3, place),
+            Self::Read(buffer) => (3, buffer),
         };
         kind << 32 | number as u64
     }
@@ -53,7 +53,7 @@ impl Event {
 
 struct Link {
     stream: TcpStream,
-    received: Received,
+    received: ReceiveBuffer,
     /// Bytes queued for the next send.
     out: Vec<u8>,
     /// Bytes being sent. The unsent part starts at `from`.
@@ -84,7 +84,7 @@ impl Links {
         tune(&stream)?;
         let new = Link {
             stream,
-            received: Received::new(),
+            received: ReceiveBuffer::new(),
             out: Vec::new(),
             sending: Vec::new(),
             from: 0,
@@ -95,8 +95,10 @@ impl Links {
 
     fn receive(&mut self, link: usize) -> Fallible<()> {
         let fd = Fd(self.all[link].stream.as_raw_fd());
-        let room = self.all[link].received.room();
-        let entry = opcode::Recv::new(fd, room.as_mut_ptr(), u32::try_from(room.len())?).build();
+        let free_space = self.all[link].received.free_space();
+        let entry =
+            opcode::Recv::new(fd, free_space.as_mut_ptr(), u32::try_from(free_space.len())?)
+                .build();
         self.push(entry, Event::Received(link))
     }
 
@@ -109,7 +111,7 @@ impl Links {
     }
 
     /// Sends all queued bytes, then waits for at least one completion.
-    fn turn(&mut self, events: &mut Vec<(Event, i32)>) -> Fallible<()> {
+    fn poll(&mut self, events: &mut Vec<(Event, i32)>) -> Fallible<()> {
         for index in 0..self.all.len() {
             let link = &mut self.all[index];
             if link.sending.is_empty() && !link.out.is_empty() {
@@ -135,7 +137,7 @@ impl Links {
 }
 
 /// The buffer for one page read, and the job that requested it.
-struct Place {
+struct PageBuffer {
     memory: Aligned,
     link: usize,
     job: u32,
@@ -144,7 +146,7 @@ struct Place {
 struct Server {
     links: Links,
     file: File,
-    places: Vec<Place>,
+    buffers: Vec<PageBuffer>,
     free: Vec<usize>,
 }
 
@@ -156,11 +158,11 @@ pub fn page_server(file: &Path) -> Fallible<()> {
     let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(file)?;
     let listener = TcpListener::bind("127.0.0.1:0")?;
     println!("{}", listener.local_addr()?);
-    let mut server = Server { links: Links::new()?, file, places: Vec::new(), free: Vec::new() };
+    let mut server = Server { links: Links::new()?, file, buffers: Vec::new(), free: Vec::new() };
     server.accept(listener.as_raw_fd())?;
     let mut events = Vec::new();
     loop {
-        server.links.turn(&mut events)?;
+        server.links.poll(&mut events)?;
         for (event, result) in events.drain(..) {
             match event {
                 Event::Accepted => {
@@ -172,7 +174,9 @@ pub fn page_server(file: &Path) -> Fallible<()> {
                 Event::Received(_) if result <= 0 => {}
                 Event::Received(link) => server.received(link, usize::try_from(result)?)?,
                 Event::Sent(link) => server.links.sent(link, result)?,
-                Event::Read(place) if usize::try_from(result) == Ok(PAGE) => server.read(place)?,
+                Event::Read(buffer) if usize::try_from(result) == Ok(PAGE) => {
+                    server.read(buffer)?
+                }
                 Event::Read(_) => return Err("a page read failed or was short".into()),
             }
         }
@@ -187,36 +191,36 @@ impl Server {
     }
 
     fn received(&mut self, link: usize, count: usize) -> Fallible<()> {
-        self.links.all[link].received.came(count);
+        self.links.all[link].received.advance(count);
         while let Some((head, payload)) = self.links.all[link].received.next()? {
             let at = u64::from_le_bytes(payload.try_into()?);
-            let place = self.free.pop().unwrap_or_else(|| {
-                self.places.push(Place { memory: Aligned::new(PAGE), link, job: 0 });
-                self.places.len() - 1
+            let buffer = self.free.pop().unwrap_or_else(|| {
+                self.buffers.push(PageBuffer { memory: Aligned::new(PAGE), link, job: 0 });
+                self.buffers.len() - 1
             });
-            let to = &mut self.places[place];
+            let to = &mut self.buffers[buffer];
             (to.link, to.job) = (link, head.number);
             let memory = to.memory.bytes_mut();
             let len = u32::try_from(memory.len())?;
             let entry = opcode::Read::new(Fd(self.file.as_raw_fd()), memory.as_mut_ptr(), len)
                 .offset(at)
                 .build();
-            self.links.push(entry, Event::Read(place))?;
+            self.links.push(entry, Event::Read(buffer))?;
         }
         self.links.receive(link)
     }
 
-    fn read(&mut self, place: usize) -> Fallible<()> {
-        let Place { memory, link, job } = &self.places[place];
+    fn read(&mut self, buffer: usize) -> Fallible<()> {
+        let PageBuffer { memory, link, job } = &self.buffers[buffer];
         put(&mut self.links.all[*link].out, DONE, *job, memory.bytes())?;
-        self.free.push(place);
+        self.free.push(buffer);
         Ok(())
     }
 }
 
 /// Parameters of one client process.
 #[derive(Clone, Debug)]
-pub struct Pages {
+pub struct PagesTask {
     /// Server addresses.
     pub servers: Vec<String>,
     /// Pages are read from the first `bytes` of each server's file.
@@ -233,7 +237,7 @@ pub struct Pages {
 ///
 /// # Errors
 /// Fails on a network error.
-pub fn pages(task: &Pages) -> Fallible<()> {
+pub fn pages(task: &PagesTask) -> Fallible<()> {
     let mut links = Links::new()?;
     for server in &task.servers {
         links.add(TcpStream::connect(server)?)?;
@@ -242,17 +246,17 @@ pub fn pages(task: &Pages) -> Fallible<()> {
         let mut client = Client {
             links,
             pages: task.bytes / PAGE as u64,
-            chance: fastrand::Rng::with_seed(task.rank),
+            rng: fastrand::Rng::with_seed(task.rank),
             began: vec![0.0; task.depth],
         };
         for job in 0..task.depth {
-            client.ask(job)?;
+            client.request_page(job)?;
         }
-        let (mut done, mut user) = (Done::default(), vec![0; PAGE]);
-        let (mut under_way, mut events) = (task.depth, Vec::new());
+        let (mut done, mut user) = (Completed::default(), vec![0; PAGE]);
+        let (mut in_flight, mut events) = (task.depth, Vec::new());
         let start = monotonic()?;
-        while under_way > 0 {
-            client.links.turn(&mut events)?;
+        while in_flight > 0 {
+            client.links.poll(&mut events)?;
             for (event, result) in events.drain(..) {
                 let link = match event {
                     Event::Received(link) if result > 0 => link,
@@ -262,7 +266,7 @@ pub fn pages(task: &Pages) -> Fallible<()> {
                     }
                     _ => return Err("a server closed the connection".into()),
                 };
-                client.links.all[link].received.came(usize::try_from(result)?);
+                client.links.all[link].received.advance(usize::try_from(result)?);
                 let now = monotonic()?;
                 while let Some((head, page)) = client.links.all[link].received.next()? {
                     user.copy_from_slice(page);
@@ -272,9 +276,9 @@ pub fn pages(task: &Pages) -> Fallible<()> {
                     done.ops += 1;
                     done.bytes += PAGE as u64;
                     if now - start < task.seconds {
-                        client.ask(job)?;
+                        client.request_page(job)?;
                     } else {
-                        under_way -= 1;
+                        in_flight -= 1;
                     }
                 }
                 client.links.receive(link)?;
@@ -287,15 +291,15 @@ pub fn pages(task: &Pages) -> Fallible<()> {
 struct Client {
     links: Links,
     pages: u64,
-    chance: fastrand::Rng,
+    rng: fastrand::Rng,
     began: Vec<f64>,
 }
 
 impl Client {
     /// Requests a random page.
-    fn ask(&mut self, job: usize) -> Fallible<()> {
-        let at = self.chance.u64(..self.pages) * PAGE as u64;
-        let link = self.chance.usize(..self.links.all.len());
+    fn request_page(&mut self, job: usize) -> Fallible<()> {
+        let at = self.rng.u64(..self.pages) * PAGE as u64;
+        let link = self.rng.usize(..self.links.all.len());
         self.began[job] = monotonic()?;
         put(&mut self.links.all[link].out, READ, u32::try_from(job)?, &at.to_le_bytes())
     }

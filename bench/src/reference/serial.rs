@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::client::{Done, monotonic, run};
-use super::frames::{BACKUP, DONE, HEAD, Incoming, READ, WRITE, put};
+use super::client::{Completed, monotonic, run};
+use super::frames::{BACKUP, DONE, HEADER_BYTES, Incoming, READ, WRITE, put};
 use super::wire::{Aligned, tune};
 use super::{Fallible, PAGE, or_exit};
 
@@ -45,14 +45,14 @@ impl Peer {
         Self::new(TcpStream::connect(address)?)
     }
 
-    fn send(&mut self, what: u8, payload: &[u8]) -> Fallible<()> {
+    fn send(&mut self, kind: u8, payload: &[u8]) -> Fallible<()> {
         self.frame.clear();
-        put(&mut self.frame, what, 0, payload)?;
+        put(&mut self.frame, kind, 0, payload)?;
         Ok(self.stream.write_all(&self.frame)?)
     }
 
     /// Waits for the reply and copies out its payload.
-    fn answer(&mut self, user: &mut [u8]) -> Fallible<()> {
+    fn receive_reply(&mut self, user: &mut [u8]) -> Fallible<()> {
         loop {
             if let Some((_, payload)) = self.incoming.next()? {
                 user.get_mut(..payload.len())
@@ -72,7 +72,7 @@ impl Peer {
 ///
 /// # Errors
 /// Fails on a file or network error.
-pub fn lone_server(file: &Path) -> Fallible<()> {
+pub fn serial_server(file: &Path) -> Fallible<()> {
     let mut options = OpenOptions::new();
     let options = options.read(true).write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
     let file = options.open(file)?;
@@ -99,7 +99,7 @@ impl Server {
         let mut is_backup = false;
         while client.incoming.receive()? {
             while let Some((head, payload)) = client.incoming.next()? {
-                match head.what {
+                match head.kind {
                     BACKUP => is_backup = true,
                     READ => {
                         let at = u64::from_le_bytes(payload.try_into()?);
@@ -107,18 +107,18 @@ impl Server {
                         client.send(DONE, page.bytes())?;
                     }
                     _ => {
-                        let len = HEAD + payload.len();
-                        let room =
+                        let len = HEADER_BYTES + payload.len();
+                        let destination =
                             record.bytes_mut().get_mut(..len).ok_or("the record is too large")?;
-                        room[..HEAD].copy_from_slice(&head.bytes());
-                        room[HEAD..].copy_from_slice(payload);
+                        destination[..HEADER_BYTES].copy_from_slice(&head.bytes());
+                        destination[HEADER_BYTES..].copy_from_slice(payload);
                         if !is_backup {
                             self.copy(&mut backup, &record.bytes()[..len])?;
                         }
                         let at = self.end.fetch_add(RECORD_BYTES as u64, Ordering::Relaxed);
                         self.file.write_all_at(record.bytes(), at % self.bytes)?;
                         if let Some(backup) = &mut backup {
-                            backup.answer(&mut [])?;
+                            backup.receive_reply(&mut [])?;
                         }
                         client.send(DONE, b"")?;
                     }
@@ -142,7 +142,7 @@ impl Server {
 
 /// Parameters of the single client.
 #[derive(Clone, Debug)]
-pub struct Lone {
+pub struct SerialTask {
     /// Server addresses.
     pub servers: Vec<String>,
     /// If set, read pages from this many leading bytes of the servers' files. Otherwise write.
@@ -157,29 +157,29 @@ pub struct Lone {
 ///
 /// # Errors
 /// Fails on a network error.
-pub fn lone(task: &Lone) -> Fallible<()> {
+pub fn serial_client(task: &SerialTask) -> Fallible<()> {
     let servers = task.servers.iter().map(|server| Peer::connect(server));
     let mut servers = servers.collect::<Fallible<Vec<_>>>()?;
-    let mut chance = fastrand::Rng::with_seed(0);
+    let mut rng = fastrand::Rng::with_seed(0);
     let mut user = vec![7; PAGE];
     run(|| {
-        let mut done = Done::default();
+        let mut done = Completed::default();
         let start = monotonic()?;
         while done.ops < task.ops {
             let began = monotonic()?;
             if done.ops > 0 && began - start > task.seconds {
                 break;
             }
-            let server = chance.usize(..servers.len());
+            let server = rng.usize(..servers.len());
             if let Some(bytes) = task.read {
-                let at = chance.u64(..bytes / PAGE as u64) * PAGE as u64;
+                let at = rng.u64(..bytes / PAGE as u64) * PAGE as u64;
                 servers[server].send(READ, &at.to_le_bytes())?;
-                servers[server].answer(&mut user)?;
+                servers[server].receive_reply(&mut user)?;
                 std::hint::black_box(&user);
             } else {
                 user[..8].copy_from_slice(&done.ops.to_le_bytes());
                 servers[server].send(WRITE, &user)?;
-                servers[server].answer(&mut [])?;
+                servers[server].receive_reply(&mut [])?;
             }
             done.latencies_ns.push((monotonic()? - began) * 1e9);
             done.ops += 1;

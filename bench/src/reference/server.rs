@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use bb_erasure::{crc32c, crc32c_append};
 use bb_runtime::BufPool;
 
-use super::wire::{ANSWER, GET, PUT, Request, tune};
-use super::{Fallible, PIECE, or_exit};
+use super::wire::{GET, PUT, REPLY_BYTES, Request, tune};
+use super::{Fallible, SEGMENT_BYTES, or_exit};
 
 /// Concurrent disk writes per connection: about one server's share of a client's groups in flight.
 const WRITES: usize = 8;
@@ -54,45 +54,45 @@ fn connection(
     let pool = BufPool::for_devices(WRITES * block_bytes)?;
     let mut blocks: Vec<_> = (0..WRITES).map_while(|_| pool.try_alloc(block_bytes)).collect();
     blocks.iter_mut().for_each(|block| block.fill(0));
-    let threads = if Request::comes(&stream, PUT)? { WRITES } else { 1 };
-    let answers = &Arc::new(Mutex::new(stream.try_clone()?));
-    let turn = &Mutex::new(stream);
+    let threads = if Request::next_is(&stream, PUT)? { WRITES } else { 1 };
+    let replies = &Arc::new(Mutex::new(stream.try_clone()?));
+    let receiver = &Mutex::new(stream);
     std::thread::scope(|scope| {
         for _ in 0..threads {
             let mut block = blocks.pop().ok_or("no memory for a block")?;
-            scope.spawn(move || or_exit(serve(turn, &mut block, file, written, answers)));
+            scope.spawn(move || or_exit(serve(receiver, &mut block, file, written, replies)));
         }
         Ok(())
     })
 }
 
 fn serve(
-    turn: &Mutex<TcpStream>,
+    receiver: &Mutex<TcpStream>,
     block: &mut [u8],
     file: &File,
     written: &Sender<Written>,
-    answers: &Written,
+    replies: &Written,
 ) -> Fallible<()> {
     loop {
-        let mut stream = turn.lock().map_err(|_| "another thread has panicked")?;
+        let mut stream = receiver.lock().map_err(|_| "another thread has panicked")?;
         let Some(request) = Request::receive(&mut stream)? else { return Ok(()) };
         let at = request.slot * block.len() as u64;
-        if request.what == GET {
+        if request.kind == GET {
             file.read_exact_at(block, at)?;
             stream.write_all(block)?;
             continue;
         }
         let mut crc = 0;
-        for (i, piece) in block.chunks_mut(PIECE).enumerate() {
-            stream.read_exact(piece)?;
-            crc = if i == 0 { crc32c(piece) } else { crc32c_append(crc, piece) };
+        for (i, segment) in block.chunks_mut(SEGMENT_BYTES).enumerate() {
+            stream.read_exact(segment)?;
+            crc = if i == 0 { crc32c(segment) } else { crc32c_append(crc, segment) };
         }
         if crc != request.crc {
             return Err(format!("block for slot {}: CRC32C mismatch", request.slot).into());
         }
         drop(stream);
         file.write_all_at(block, at)?;
-        written.send(Arc::clone(answers))?;
+        written.send(Arc::clone(replies))?;
     }
 }
 
@@ -102,10 +102,10 @@ fn flusher(file: &File, waiting: &Receiver<Written>) {
         let mut group = vec![first];
         group.extend(waiting.try_iter());
         or_exit(file.sync_data().map_err(Into::into));
-        for answers in group {
+        for replies in group {
             // Errors from disconnected clients are ignored.
-            if let Ok(mut stream) = answers.lock() {
-                let _ = stream.write_all(&[0; ANSWER]);
+            if let Ok(mut stream) = replies.lock() {
+                let _ = stream.write_all(&[0; REPLY_BYTES]);
             }
         }
     }

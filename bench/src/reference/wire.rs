@@ -12,13 +12,13 @@ pub const GET: u8 = 2;
 /// Header size, the same as in Burstbay's frames.
 const HEADER: usize = 64;
 /// Size of the reply to a [`PUT`]. The reply to a [`GET`] is the bare block.
-pub const ANSWER: usize = 64;
+pub const REPLY_BYTES: usize = 64;
 
 /// A block request.
 #[derive(Clone, Copy)]
 pub struct Request {
     /// [`PUT`] or [`GET`].
-    pub what: u8,
+    pub kind: u8,
     /// Offset in the server's file, in blocks.
     pub slot: u64,
     /// CRC32C of the block.
@@ -29,7 +29,7 @@ impl Request {
     /// Sends the request and its payload.
     pub fn send(&self, to: &mut TcpStream, payload: &[u8]) -> Fallible<()> {
         let mut header = [0; HEADER];
-        header[0] = self.what;
+        header[0] = self.kind;
         header[8..16].copy_from_slice(&self.slot.to_le_bytes());
         header[16..20].copy_from_slice(&self.crc.to_le_bytes());
         to.write_all(&header)?;
@@ -38,9 +38,9 @@ impl Request {
 
     /// Waits for the next request and returns whether it has this kind. The request is not
     /// consumed.
-    pub fn comes(from: &TcpStream, what: u8) -> Fallible<bool> {
+    pub fn next_is(from: &TcpStream, kind: u8) -> Fallible<bool> {
         let mut first = [0];
-        Ok(from.peek(&mut first)? == 1 && first == [what])
+        Ok(from.peek(&mut first)? == 1 && first == [kind])
     }
 
     /// Receives the next request. Returns `None` when the connection has closed.
@@ -52,7 +52,7 @@ impl Request {
         }
         let slot = u64::from_le_bytes(header[8..16].try_into()?);
         let crc = u32::from_le_bytes(header[16..20].try_into()?);
-        Ok(Some(Self { what: header[0], slot, crc }))
+        Ok(Some(Self { kind: header[0], slot, crc }))
     }
 }
 

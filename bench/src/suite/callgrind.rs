@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::process::{bound, output};
+use crate::process::{output, tie_to_parent};
 
 /// The error message if valgrind is not installed.
 const MISSING: &str =
@@ -17,12 +17,12 @@ const MISSING: &str =
 pub fn version() -> Result<String, String> {
     let mut command = Command::new("valgrind");
     command.arg("--version").stdin(Stdio::null());
-    output(command).map(|said| said.trim().to_owned()).map_err(|_| MISSING.to_owned())
+    output(command).map(|text| text.trim().to_owned()).map_err(|_| MISSING.to_owned())
 }
 
 /// Returns the command prefix that runs a program under callgrind. Counts go to `file` at exit, or
 /// to `file.1`, `file.2` and so on at each [`dump`]. `shim` comes from [`compile_shim`].
-pub fn words(file: &Path, shim: &Path) -> Vec<String> {
+pub fn command_prefix(file: &Path, shim: &Path) -> Vec<String> {
     let preload = format!("LD_PRELOAD={}", shim.display());
     let out = format!("--callgrind-out-file={}", file.display());
     let fixed = [
@@ -47,12 +47,12 @@ pub fn words(file: &Path, shim: &Path) -> Vec<String> {
 /// # Errors
 /// Fails if the compiler fails.
 pub fn compile_shim(folder: &Path) -> Result<PathBuf, String> {
-    let made = folder.join("syscall.so");
+    let library = folder.join("syscall.so");
     let mut command = Command::new("cc");
     command.args(["-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O2", "-shared", "-fPIC", "-o"]);
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    command.arg(&made).arg(here.join("c/valgrind/syscall.c"));
-    output(command).map(|_| made)
+    command.arg(&library).arg(here.join("c/valgrind/syscall.c"));
+    output(command).map(|_| library)
 }
 
 /// Makes a process under callgrind write its counts and reset them.
@@ -62,14 +62,14 @@ pub fn compile_shim(folder: &Path) -> Result<PathBuf, String> {
 pub fn dump(pid: u32) -> Result<(), String> {
     let mut command = Command::new("vgdb");
     command.arg(format!("--pid={pid}")).arg("dump").stdin(Stdio::null());
-    output(bound(command)).map(|_| ())
+    output(tie_to_parent(command)).map(|_| ())
 }
 
 /// Instruction counts by function, excluding callees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Profile(BTreeMap<String, u64>);
+pub struct InstructionCounts(BTreeMap<String, u64>);
 
-impl Profile {
+impl InstructionCounts {
     /// Reads a callgrind file.
     ///
     /// # Errors
@@ -164,20 +164,22 @@ mod tests {
                         fn=outer\n7 5\ncfn=inner\ncalls=2 3\n8 40\nfi=b.h\n9 6\n\ntotals: 51\n";
 
     #[test]
-    fn a_call_counts_where_it_was_done() {
+    fn call_cost_is_attributed_to_the_callee() {
         let text = TEXT.replace("+\n", "");
-        let profile = Profile::parse(&text).unwrap();
+        let profile = InstructionCounts::parse(&text).unwrap();
         let expected = [("inner".to_owned(), 40), ("outer".to_owned(), 11)];
-        assert_eq!(profile, Profile(expected.into()));
+        assert_eq!(profile, InstructionCounts(expected.into()));
         // A line that the parser skips shows up as a wrong total.
-        assert!(Profile::parse(&text.replace("totals: 51", "totals: 52")).is_err());
-        assert!(Profile::parse("").is_err());
+        assert!(InstructionCounts::parse(&text.replace("totals: 51", "totals: 52")).is_err());
+        assert!(InstructionCounts::parse("").is_err());
     }
 
     #[test]
-    fn work_that_takes_longer_counts_the_same_without_what_is_done_meanwhile() {
+    fn subtracting_idle_cost_equalises_fast_and_slow_runs() {
         let of = |named: &[(&str, u64)]| {
-            Profile(named.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect())
+            InstructionCounts(
+                named.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
+            )
         };
         let idle = of(&[("turn", 100), ("tick", 40), ("rare", 8)]);
         let fast = of(&[("copy", 500), ("turn", 350), ("tick", 10)]).without(&idle, 0.5);
@@ -187,10 +189,10 @@ mod tests {
     }
 
     #[test]
-    fn start_up_is_in_both_runs_and_counts_in_neither() {
+    fn startup_cost_cancels_between_runs() {
         let of = |copy, start, wait| {
             let named = [("copy", copy), ("main", start), ("sched_yield", wait)];
-            Profile(named.map(|(name, count)| (name.to_owned(), count)).into())
+            InstructionCounts(named.map(|(name, count)| (name.to_owned(), count)).into())
         };
         assert_eq!(of(3000, 700, 5).total(), 3700);
         let found = of(3000, 700, 5).beyond(&of(1000, 700, 90), 2.0);

@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use bb_testkit::{ClusterSpec, LocalCluster, Server, ServerSpec, Store};
 use serde_json::Value;
 
-use super::workdir::Place;
-use crate::process::{bound, output};
+use super::workdir::Workdir;
+use crate::process::{output, tie_to_parent};
 
 /// Data devices per server.
 const DEVICES: u64 = 2;
@@ -46,7 +46,7 @@ impl std::fmt::Display for Geometry {
 
 /// The dimensions of a cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct Dimensions {
     /// Number of servers.
     pub servers: u64,
     /// The geometry of its parity groups.
@@ -56,12 +56,12 @@ pub struct Shape {
     /// The size of each commit log.
     pub log_bytes: u64,
     /// The artificial slowdown of the last server.
-    pub slower: Slower,
+    pub slower: Slowdown,
 }
 
 /// Factors by which the last server's I/O takes longer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Slower {
+pub struct Slowdown {
     /// The factor for data devices.
     pub devices: u64,
     /// The factor for the commit log.
@@ -69,9 +69,9 @@ pub struct Slower {
 }
 
 /// No server is slowed down.
-pub const ALIKE: Slower = Slower { devices: 1, log: 1 };
+pub const NO_SLOWDOWN: Slowdown = Slowdown { devices: 1, log: 1 };
 
-impl Shape {
+impl Dimensions {
     /// The size of each data device. The devices hold three times the user data, to allow for small
     /// blocks and for writes that arrive before deleted data has been freed.
     pub fn device_bytes(&self) -> u64 {
@@ -95,7 +95,7 @@ impl Shape {
 /// A running cluster under measurement. It is shut down on drop.
 pub struct Cluster {
     /// Its dimensions.
-    pub shape: Shape,
+    pub shape: Dimensions,
     /// The configuration file for its clients.
     pub configuration: PathBuf,
     /// The clients' working directory, as an `ime://` path.
@@ -108,7 +108,12 @@ impl Cluster {
     ///
     /// # Errors
     /// A server cannot be formatted or started, or the cluster does not become healthy.
-    pub fn start(place: &Place, programs: &Path, name: &str, shape: Shape) -> Result<Self, String> {
+    pub fn start(
+        place: &Workdir,
+        programs: &Path,
+        name: &str,
+        shape: Dimensions,
+    ) -> Result<Self, String> {
         Self::start_under(&[], place, programs, name, shape)
     }
 
@@ -118,10 +123,10 @@ impl Cluster {
     /// As for [`Self::start`].
     pub fn start_under(
         tool: &[String],
-        place: &Place,
+        place: &Workdir,
         programs: &Path,
         name: &str,
-        shape: Shape,
+        shape: Dimensions,
     ) -> Result<Self, String> {
         let server = ServerSpec {
             buffer_bytes: Some(128 << 20),
@@ -132,7 +137,7 @@ impl Cluster {
             )
         };
         let mut servers: Vec<ServerSpec> = (0..shape.servers).map(|_| server.clone()).collect();
-        if let Some(last) = servers.last_mut().filter(|_| shape.slower != ALIKE) {
+        if let Some(last) = servers.last_mut().filter(|_| shape.slower != NO_SLOWDOWN) {
             last.run_arguments = vec![
                 format!("--testing-slow-devices={}", shape.slower.devices),
                 format!("--testing-slow-log={}", shape.slower.log),
@@ -197,7 +202,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The server does not start, or the cluster does not become healthy.
-    pub fn start_again(&mut self) -> Result<(), String> {
+    pub fn restart_killed(&mut self) -> Result<(), String> {
         self.local.servers.last_mut().ok_or("the cluster has no servers")?.start()?;
         self.local.wait_until_balanced(SETTLE_SECONDS).map(drop)
     }
@@ -215,10 +220,10 @@ fn process_name(server: &Server) -> String {
 }
 
 /// Runs a command that must succeed, and returns its output.
-pub(super) fn must(program: &str, words: &[&str]) -> Result<String, String> {
+pub(super) fn run_checked(program: &str, arguments: &[&str]) -> Result<String, String> {
     let mut command = Command::new(program);
-    command.args(words).stdin(Stdio::null());
-    output(bound(command))
+    command.args(arguments).stdin(Stdio::null());
+    output(tie_to_parent(command))
 }
 
 #[cfg(test)]
@@ -238,12 +243,12 @@ mod tests {
     #[test]
     fn devices_hold_three_times_what_is_written() {
         let geometry = Geometry { data: 2, parity: 1 };
-        let shape = Shape {
+        let shape = Dimensions {
             servers: 4,
             geometry,
             user_bytes: 1 << 30,
             log_bytes: 256 << 20,
-            slower: ALIKE,
+            slower: NO_SLOWDOWN,
         };
         assert_eq!(shape.device_bytes(), 576 << 20);
         assert_eq!(shape.disk_bytes(), 4 * (2 * 576 + 256) * (1 << 20) + (1 << 30));

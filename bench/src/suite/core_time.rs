@@ -51,12 +51,12 @@ mod tests {
     use super::CoreTime;
 
     #[test]
-    fn stolen_time_is_told_as_part_of_what_cores_had_to_do() {
+    fn steal_time_is_reported_as_a_share_of_runnable_time() {
         let before = CoreTime::of("cpu  100 0 100 5000 900 0 0 50 0 0\ncpu0 1 1 1 1");
         let after = CoreTime::of("cpu  200 10 150 9000 990 10 30 150 0 0\n");
-        let came = after.since(&before);
-        assert_eq!(came, CoreTime { worked: 200, stolen: 100 });
-        assert!(came.note().expect("a third").contains(" 33 % "));
+        let delta = after.since(&before);
+        assert_eq!(delta, CoreTime { worked: 200, stolen: 100 });
+        assert!(delta.note().expect("a third").contains(" 33 % "));
         assert_eq!(before.since(&before).note(), None);
         assert_eq!(CoreTime::of("").note(), None);
     }

@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::clock;
-use super::cluster::must;
-use super::workdir::Place;
-use crate::process::{Guarded, bound, output};
+use super::cluster::run_checked;
+use super::workdir::Workdir;
+use crate::process::{ChildGuard, output, tie_to_parent};
 
 const VOLUME: &str = "bench";
 const BRICKS: usize = 3;
@@ -25,7 +25,7 @@ pub struct Gluster {
     pub mount: PathBuf,
     folder: PathBuf,
     namespace: String,
-    daemon: Option<Guarded>,
+    daemon: Option<ChildGuard>,
 }
 
 /// Why GlusterFS is unavailable.
@@ -42,13 +42,13 @@ impl Gluster {
     ///
     /// # Errors
     /// Fails if GlusterFS is not installed or does not start. It needs root.
-    pub fn start(place: &Place) -> Result<Self, Missing> {
+    pub fn start(workdir: &Workdir) -> Result<Self, Missing> {
         let installed = ["/usr/sbin/glusterd", "/usr/sbin/gluster", "/usr/sbin/glusterfs"];
         if !installed.iter().all(|path| Path::new(path).exists()) {
             return Err(Missing::NotInstalled);
         }
         let namespace = format!("bbbench{}", std::process::id());
-        let folder = place.folder("gluster").map_err(Missing::Failed)?;
+        let folder = workdir.folder("gluster").map_err(Missing::Failed)?;
         let mount = folder.join("mount");
         let mut gluster = Self { mount, folder, namespace, daemon: None };
         gluster.bring_up().map_err(Missing::Failed)?;
@@ -56,7 +56,7 @@ impl Gluster {
     }
 
     fn bring_up(&mut self) -> Result<(), String> {
-        must("ip", &["netns", "add", &self.namespace])?;
+        run_checked("ip", &["netns", "add", &self.namespace])?;
         self.inside("ip", &["link", "set", "lo", "up"])?;
         self.inside("ip", &["addr", "add", &format!("{HOST}/32"), "dev", "lo"])?;
         // Set the congestion control per route. A namespace can change its default only to an
@@ -85,13 +85,13 @@ impl Gluster {
         command.arg("-N").arg("-f").arg(&volfile).arg("-p").arg(self.folder.join("run/g.pid"));
         command.arg("-l").arg(self.folder.join("log/glusterd.log"));
         let child = command.spawn().map_err(|error| format!("glusterd: {error}"))?;
-        self.daemon = Some(Guarded(child));
+        self.daemon = Some(ChildGuard(child));
         clock::wait("glusterd to start", 30, || Ok(self.gluster(&["pool", "list"]).is_ok()))?;
-        let mut words = vec!["volume", "create", VOLUME, "disperse", "3", "redundancy", "1"];
+        let mut arguments = vec!["volume", "create", VOLUME, "disperse", "3", "redundancy", "1"];
         let bricks: Vec<String> = (0..BRICKS).map(|i| format!("{HOST}:{here}/brick{i}")).collect();
-        words.extend(bricks.iter().map(String::as_str));
-        words.push("force");
-        self.gluster(&words)?;
+        arguments.extend(bricks.iter().map(String::as_str));
+        arguments.push("force");
+        self.gluster(&arguments)?;
         self.gluster(&["volume", "start", VOLUME])?;
         let mut command = self.command("/usr/sbin/glusterfs");
         command.args([&format!("--volfile-server={HOST}"), "--volfile-id=/bench", "-p"]);
@@ -107,20 +107,20 @@ impl Gluster {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.namespace)).arg(program);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        bound(command)
+        tie_to_parent(command)
     }
 
-    fn inside(&self, program: &str, words: &[&str]) -> Result<String, String> {
+    fn inside(&self, program: &str, arguments: &[&str]) -> Result<String, String> {
         let mut command = self.command(program);
-        command.args(words);
+        command.args(arguments);
         output(command)
     }
 
-    fn gluster(&self, words: &[&str]) -> Result<String, String> {
+    fn gluster(&self, arguments: &[&str]) -> Result<String, String> {
         let mut command = self.command("/usr/sbin/gluster");
         command.arg(format!("--glusterd-sock={}", self.folder.join("run/g.sock").display()));
         command.arg(format!("--log-file={}", self.folder.join("log/cli.log").display()));
-        command.arg("--mode=script").args(words);
+        command.arg("--mode=script").args(arguments);
         output(command)
     }
 
@@ -131,7 +131,9 @@ impl Gluster {
 
     /// Returns the name and pid of each process in the namespace.
     pub fn pids(&self) -> Vec<(String, u32)> {
-        let Ok(text) = must("ip", &["netns", "pids", &self.namespace]) else { return Vec::new() };
+        let Ok(text) = run_checked("ip", &["netns", "pids", &self.namespace]) else {
+            return Vec::new();
+        };
         let pids = text.lines().filter_map(|line| line.trim().parse::<u32>().ok());
         pids.filter_map(|pid| {
             let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
@@ -150,8 +152,8 @@ impl Drop for Gluster {
     fn drop(&mut self) {
         if is_mounted(&self.mount) {
             let path = self.mount.display().to_string();
-            if must("umount", &[&path]).is_err() {
-                let _ = must("umount", &["-l", &path]);
+            if run_checked("umount", &[&path]).is_err() {
+                let _ = run_checked("umount", &["-l", &path]);
             }
         }
         // Some daemons leave the process group. They all stay in the namespace, which holds no
@@ -164,6 +166,6 @@ impl Drop for Gluster {
         self.daemon = None;
         let gone = || Ok(self.pids().is_empty());
         let _ = clock::wait("glusterd to stop", 10, gone);
-        let _ = must("ip", &["netns", "del", &self.namespace]);
+        let _ = run_checked("ip", &["netns", "del", &self.namespace]);
     }
 }

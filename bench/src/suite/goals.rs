@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::sample::Sample;
 use super::shares::Machine;
 use super::statistic::{Samples, Spread, spread};
-use super::systems::{DIRECT, EXT4, FLOOR, GLUSTER, SLOW, THREE};
+use super::systems::{DIRECT, EXT4, GLUSTER, REFERENCE, SLOW, THREE};
 use super::workloads;
 use crate::process::Counters;
 
@@ -76,7 +76,7 @@ impl Goal {
 }
 
 fn rate(sample: &Sample) -> Option<f64> {
-    Some(sample.rate(workloads::find(sample.row)?.unit))
+    Some(sample.rate(workloads::find(sample.benchmark)?.unit))
 }
 
 fn cpu(sample: &Sample) -> Option<f64> {
@@ -86,32 +86,34 @@ fn cpu(sample: &Sample) -> Option<f64> {
 /// Evaluates all goals.
 pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
     let all = &machine.samples;
-    let rates_of = |ours: &str, a: &str, row: &'static str, system: &'static str| {
-        let by = |round| all.find(round, row, system).and_then(rate);
+    let rates_of = |ours: &str, a: &str, benchmark: &'static str, system: &'static str| {
+        let by = |round| all.find(round, benchmark, system).and_then(rate);
         all.ratio((a, ours), rate, by)
     };
-    let rates = |a: &str, row, system| rates_of(OURS, a, row, system);
-    let cpu_to_floor = |row: &str| {
-        let by = |round| all.find(round, "seq-write", FLOOR).and_then(cpu);
-        all.ratio((row, OURS), cpu, by)
+    let rates = |a: &str, benchmark, system| rates_of(OURS, a, benchmark, system);
+    let cpu_to_reference = |benchmark: &str| {
+        let by = |round| all.find(round, "seq-write", REFERENCE).and_then(cpu);
+        all.ratio((benchmark, OURS), cpu, by)
     };
     // The ratio if only the disk took time. With 2+1 it writes three bytes for every two.
-    let disk_to_gluster = |row: &'static str| {
+    let disk_to_gluster = |benchmark: &'static str| {
         let two_thirds = |sample: &Sample| Some(rate(sample)? * 2.0 / 3.0);
-        let by = |round| all.find(round, row, GLUSTER).and_then(rate);
+        let by = |round| all.find(round, benchmark, GLUSTER).and_then(rate);
         all.ratio(("seq-write", DIRECT), two_thirds, by)
     };
     // The reference's p50, divided by the device's p50 plus `trips` round trips.
-    let reference_latency = |row: &'static str, trips: f64| {
+    let reference_latency = |benchmark: &'static str, trips: f64| {
         let by = |round| {
-            let device = all.find(round, row, DIRECT)?.p50_us()?;
+            let device = all.find(round, benchmark, DIRECT)?.p50_us()?;
             Some(device + trips * machine.limits(round)?.round_trip_us)
         };
-        all.ratio((row, FLOOR), Sample::p50_us, by)
+        all.ratio((benchmark, REFERENCE), Sample::p50_us, by)
     };
     // Speed is the inverse of latency, so the reference's p50 is the numerator.
-    let speed_to_reference = |row: &'static str| {
-        all.ratio((row, FLOOR), Sample::p50_us, |round| all.find(round, row, OURS)?.p50_us())
+    let speed_to_reference = |benchmark: &'static str| {
+        all.ratio((benchmark, REFERENCE), Sample::p50_us, |round| {
+            all.find(round, benchmark, OURS)?.p50_us()
+        })
     };
     let goal = |number, text, bound, measured| Goal { number, text, bound, measured };
     let (least, most) = (Bound::AtLeast, Bound::AtMost);
@@ -150,19 +152,19 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             "2a",
             "sequential writes / reference",
             least(0.6),
-            rates("seq-write", "seq-write", FLOOR),
+            rates("seq-write", "seq-write", REFERENCE),
         ),
         goal(
             "2b",
             "sequential reads / reference",
             least(REFERENCE_SHARE),
-            rates("seq-read", "seq-read", FLOOR),
+            rates("seq-read", "seq-read", REFERENCE),
         ),
         goal(
             "2bf",
             "reference: sequential reads / direct reads",
             Bound::None,
-            rates_of(FLOOR, "seq-read", "seq-read", DIRECT),
+            rates_of(REFERENCE, "seq-read", "seq-read", DIRECT),
         ),
         goal(
             "2c",
@@ -174,7 +176,7 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             "2cf",
             "reference: sequential writes / GlusterFS",
             Bound::None,
-            rates_of(FLOOR, "seq-write", "seq-write", GLUSTER),
+            rates_of(REFERENCE, "seq-write", "seq-write", GLUSTER),
         ),
         goal(
             "2cd",
@@ -194,12 +196,12 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             Bound::None,
             disk_to_gluster("shared-write"),
         ),
-        goal("3a", "CPU per GB written / reference", most(1.5), cpu_to_floor("seq-write")),
+        goal("3a", "CPU per GB written / reference", most(1.5), cpu_to_reference("seq-write")),
         goal(
             "3b",
             "CPU per GB of shared writes / reference",
             most(1.7),
-            cpu_to_floor("shared-write"),
+            cpu_to_reference("shared-write"),
         ),
         goal(
             "4a",
@@ -223,7 +225,7 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             "4bf",
             "reference: 4 KiB reads, queue depth 64 / direct",
             Bound::None,
-            rates_of(FLOOR, "rand-read-64", "rand-read-64", DIRECT),
+            rates_of(REFERENCE, "rand-read-64", "rand-read-64", DIRECT),
         ),
         goal(
             "4c",
@@ -247,7 +249,7 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             "4df",
             "reference: 64 fsync jobs / O_DIRECT and fdatasync",
             Bound::None,
-            rates_of(FLOOR, "fsync-64", "fsync-64", DIRECT),
+            rates_of(REFERENCE, "fsync-64", "fsync-64", DIRECT),
         ),
         goal(
             "4e",
@@ -279,13 +281,13 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
             "7f",
             "reference: small files per second / BFS with fsync",
             Bound::None,
-            rates_of(FLOOR, "small-create", "small-create", EXT4),
+            rates_of(REFERENCE, "small-create", "small-create", EXT4),
         ),
         goal(
             "7fs",
             "reference, files spread over servers / BFS with fsync",
             Bound::None,
-            rates_of(FLOOR, "small-create-spread", "small-create", EXT4),
+            rates_of(REFERENCE, "small-create-spread", "small-create", EXT4),
         ),
         goal(
             "8a",
@@ -301,8 +303,8 @@ pub fn goals(machine: &Machine<'_>) -> Vec<Goal> {
 /// a sequential write of the same size, which has the same parity groups.
 fn bytes_per_fragment(machine: &Machine<'_>) -> Option<Spread> {
     machine.samples.spread("shared-write", OURS, |sample| {
-        let shared = sample.placed?;
-        let sequential = machine.samples.find(sample.round, "seq-write", OURS)?.placed?;
+        let shared = sample.usage?;
+        let sequential = machine.samples.find(sample.round, "seq-write", OURS)?.usage?;
         let more = shared.since(&sequential);
         let copies = 1.0 + shared.parity as f64;
         // A negative difference means that metadata of earlier benchmarks expired during this one.
@@ -315,22 +317,22 @@ fn bytes_per_fragment(machine: &Machine<'_>) -> Option<Spread> {
 /// all caches have filled) to the last. It uses the rounds, or the repetitions if there are too few
 /// rounds. Memory that was in use when a benchmark began does not count as growth.
 fn growth(machine: &Machine<'_>) -> Option<Spread> {
-    spread(&[grown(machine.samples).or_else(|| grown(machine.repeats))?])
+    spread(&[peak_growth(machine.samples).or_else(|| peak_growth(machine.repeats))?])
 }
 
-fn grown(samples: Samples<'_>) -> Option<f64> {
+fn peak_growth(samples: Samples<'_>) -> Option<f64> {
     let last = samples.0.iter().map(|sample| sample.round).max().filter(|last| *last >= 2)?;
-    let most = |round, row: &str, kib: fn(&Counters) -> u64| {
-        let sample = samples.find(round, row, OURS)?;
+    let most = |round, benchmark: &str, kib: fn(&Counters) -> u64| {
+        let sample = samples.find(round, benchmark, OURS)?;
         let most = sample.servers.iter().map(|(_, counters)| kib(counters)).max()?;
         (most > 0).then_some(most as f64)
     };
-    let of = |row: &workloads::Row| {
-        let before = most(1, row.name, |counters| counters.peak_kib)?;
-        let began = most(last, row.name, |counters| counters.began_kib)?;
-        Some(most(last, row.name, |counters| counters.peak_kib)? / before.max(began))
+    let of = |benchmark: &workloads::Benchmark| {
+        let before = most(1, benchmark.name, |counters| counters.peak_kib)?;
+        let began = most(last, benchmark.name, |counters| counters.initial_kib)?;
+        Some(most(last, benchmark.name, |counters| counters.peak_kib)? / before.max(began))
     };
-    workloads::ROWS.iter().filter_map(of).reduce(f64::max)
+    workloads::BENCHMARKS.iter().filter_map(of).reduce(f64::max)
 }
 
 #[cfg(test)]
@@ -338,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_goal_without_a_figure_is_not_met_and_not_missed() {
+    fn unmeasured_goal_is_neither_met_nor_missed() {
         let spread = |median| Some(Spread { median, min: 0.0, max: 9.0 });
         let goal = |bound, measured| Goal { number: "0", text: "", bound, measured };
         assert_eq!(goal(Bound::AtLeast(0.9), None).met(), None);
@@ -354,13 +356,14 @@ mod tests {
     #[test]
     fn goals_2b_4a_and_4c_are_shares_of_the_reference() {
         // A histogram bucket is 1/32 of an octave, so 32 buckets double the latency.
-        let sample = |row, system, seconds, bucket: u64| {
-            let mut sample = Sample::of(0, row, system);
+        let sample = |benchmark, system, seconds, bucket: u64| {
+            let mut sample = Sample::of(0, benchmark, system);
             (sample.work.bytes, sample.work.seconds) = (1 << 20, seconds);
             sample.work.latencies.add(&json!([[bucket, 1]])).unwrap();
             sample
         };
-        let pair = |row| [sample(row, FLOOR, 1.0, 320), sample(row, OURS, 2.0, 352)];
+        let pair =
+            |benchmark| [sample(benchmark, REFERENCE, 1.0, 320), sample(benchmark, OURS, 2.0, 352)];
         let samples = ["seq-read", "rand-read-1", "fsync-1"].map(pair).concat();
         let machine =
             Machine { samples: Samples(&samples), repeats: Samples(&[]), limits: &[], cores: 2.0 };
@@ -373,16 +376,17 @@ mod tests {
     }
 
     #[test]
-    fn what_other_rows_have_left_is_no_growth() {
+    fn memory_left_by_other_benchmarks_is_not_growth() {
         let grown_with = |began_kib, peak_kib| {
             let samples: Vec<Sample> = [(1, 100, 50), (2, peak_kib, began_kib)]
                 .map(|(round, peak_kib, began_kib)| {
-                    let counters = Counters { peak_kib, began_kib, ..Counters::default() };
+                    let counters =
+                        Counters { peak_kib, initial_kib: began_kib, ..Counters::default() };
                     let servers = vec![("server1".to_owned(), counters)];
                     Sample { servers, ..Sample::of(round, "seq-write", OURS) }
                 })
                 .into();
-            grown(Samples(&samples))
+            peak_growth(Samples(&samples))
         };
         assert_eq!(grown_with(60, 130), Some(1.3));
         assert_eq!(grown_with(120, 126), Some(1.05));

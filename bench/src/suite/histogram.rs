@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_those_of_all_ranks_together() {
+    fn percentiles_cover_all_ranks() {
         let mut all = Histogram::default();
         assert_eq!(all.percentile_us(0.5), None);
         // 2^(320/32) = 1024 ns, 2^(640/32) = 1,048,576 ns.

@@ -5,14 +5,14 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::callgrind::{self, Profile};
+use super::callgrind::{self, InstructionCounts};
 use super::clock;
-use super::cluster::{ALIKE, Cluster, Geometry, Shape};
+use super::cluster::{Cluster, Dimensions, Geometry, NO_SLOWDOWN};
 use super::load::{Loader, Work, run_ranks};
 use super::options::Options;
 use super::output;
 use super::regression::{self, Figure};
-use super::workdir::Place;
+use super::workdir::Workdir;
 
 /// Timeout. Programs run about fifty times slower under valgrind.
 const SECONDS_MAX: u64 = 600;
@@ -28,7 +28,7 @@ const FILE_BYTES: u64 = 64 * MIB;
 
 /// The process whose instructions are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Of {
+enum Side {
     Client,
     Server,
 }
@@ -36,7 +36,7 @@ enum Of {
 /// One figure. The work runs at two sizes, and the difference cancels start-up costs.
 struct Count {
     name: &'static str,
-    of: Of,
+    side: Side,
     phase: &'static str,
     len: u64,
     /// Operations in the short and in the long run.
@@ -46,28 +46,28 @@ struct Count {
 const COUNTS: [Count; 8] = [
     Count {
         name: "client, 1 MiB write",
-        of: Of::Client,
+        side: Side::Client,
         phase: "stream-write",
         len: MIB,
         units: [16, 64],
     },
     Count {
         name: "client, 4 KiB read",
-        of: Of::Client,
+        side: Side::Client,
         phase: "random-read",
         len: 4096,
         units: [256, 2304],
     },
     Count {
         name: "server, 1 MiB write",
-        of: Of::Server,
+        side: Side::Server,
         phase: "stream-write",
         len: MIB,
         units: [16, 80],
     },
     Count {
         name: "server, 4 KiB read",
-        of: Of::Server,
+        side: Side::Server,
         phase: "random-read",
         len: 4096,
         units: [256, 2304],
@@ -75,14 +75,14 @@ const COUNTS: [Count; 8] = [
     // Each fsync commits one inline group. The server runs alone, so replication is not counted.
     Count {
         name: "client, 4 KiB write and fsync",
-        of: Of::Client,
+        side: Side::Client,
         phase: "fsync",
         len: 4096,
         units: [32, 288],
     },
     Count {
         name: "server, 4 KiB write and fsync",
-        of: Of::Server,
+        side: Side::Server,
         phase: "fsync",
         len: 4096,
         units: [32, 288],
@@ -90,14 +90,14 @@ const COUNTS: [Count; 8] = [
     // Create, write and close.
     Count {
         name: "client, small file",
-        of: Of::Client,
+        side: Side::Client,
         phase: "small-create",
         len: 3901,
         units: [32, 288],
     },
     Count {
         name: "server, small file",
-        of: Of::Server,
+        side: Side::Server,
         phase: "small-create",
         len: 3901,
         units: [32, 288],
@@ -115,16 +115,16 @@ fn file() -> PathBuf {
 /// Fails if a tool is missing, a run fails, or a count exceeds the baseline's tolerance.
 pub fn run(
     options: &Options,
-    place: &Place,
+    workdir: &Workdir,
     programs: &Path,
     library: &Path,
 ) -> Result<(), String> {
     let valgrind = callgrind::version()?;
-    let loader = Loader::compile(&place.folder("client")?, library)?;
+    let loader = Loader::compile(&workdir.folder("client")?, library)?;
     let mut figures = Vec::new();
-    for of in [Of::Server, Of::Client] {
-        let mut counter = Counter::start(of, place, programs, &loader)?;
-        for count in COUNTS.iter().filter(|count| count.of == of) {
+    for side in [Side::Server, Side::Client] {
+        let mut counter = Counter::start(side, workdir, programs, &loader)?;
+        for count in COUNTS.iter().filter(|count| count.side == side) {
             let functions = counter.count(count)?;
             let instructions = functions.iter().map(|(_, count)| count).sum();
             output::out(&format!("{}: {instructions:.0} instructions", count.name));
@@ -141,14 +141,14 @@ pub fn run(
         return Ok(());
     }
     let text = std::fs::read_to_string(file()).map_err(|e| format!("{}: {e}", file().display()))?;
-    let (said, outcome) = regression::compare(&figures, &text, &valgrind)?;
-    output::out(&said);
+    let (table, outcome) = regression::compare(&figures, &text, &valgrind)?;
+    output::out(&table);
     outcome
 }
 
 /// A cluster in which either the client or the server runs under callgrind.
 struct Counter<'a> {
-    of: Of,
+    side: Side,
     cluster: Cluster,
     loader: &'a Loader,
     counts: PathBuf,
@@ -157,39 +157,44 @@ struct Counter<'a> {
     /// Number of dump files that the server has written.
     dumps: u64,
     /// The server's counts for [`IDLE_MS`] without work: heartbeats, ticks and other timers.
-    idle: Profile,
+    idle: InstructionCounts,
 }
 
 impl<'a> Counter<'a> {
-    fn start(of: Of, place: &Place, programs: &Path, loader: &'a Loader) -> Result<Self, String> {
-        let counts = place.folder("counts")?;
+    fn start(
+        side: Side,
+        workdir: &Workdir,
+        programs: &Path,
+        loader: &'a Loader,
+    ) -> Result<Self, String> {
+        let counts = workdir.folder("counts")?;
         // Count a single server, because traffic between servers depends on time rather than on
         // work.
-        let (name, servers, data, parity) = match of {
-            Of::Client => ("clients", 4, 2, 1),
-            Of::Server => ("server", 1, 1, 0),
+        let (name, servers, data, parity) = match side {
+            Side::Client => ("clients", 4, 2, 1),
+            Side::Server => ("server", 1, 1, 0),
         };
         let geometry = Geometry { data, parity };
         let shim = callgrind::compile_shim(&counts)?;
-        let tool = match of {
-            Of::Client => Vec::new(),
-            Of::Server => callgrind::words(&counts.join("server"), &shim),
+        let tool = match side {
+            Side::Client => Vec::new(),
+            Side::Server => callgrind::command_prefix(&counts.join("server"), &shim),
         };
-        let shape = Shape {
+        let shape = Dimensions {
             servers,
             geometry,
             user_bytes: 6 * FILE_BYTES,
             // Large enough to hold all inline groups without a checkpoint, which would distort one
             // count.
             log_bytes: 512 * MIB,
-            slower: ALIKE,
+            slower: NO_SLOWDOWN,
         };
         output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
-        let cluster = Cluster::start_under(&tool, place, programs, name, shape)?;
-        let idle = Profile::default();
-        let mut counter = Self { of, cluster, loader, counts, shim, runs: 0, dumps: 0, idle };
-        if of == Of::Server {
-            counter.idle = least(|| {
+        let cluster = Cluster::start_under(&tool, workdir, programs, name, shape)?;
+        let idle = InstructionCounts::default();
+        let mut counter = Self { side, cluster, loader, counts, shim, runs: 0, dumps: 0, idle };
+        if side == Side::Server {
+            counter.idle = lowest(|| {
                 let pid = counter.server()?;
                 callgrind::dump(pid)?;
                 clock::pause(IDLE_MS);
@@ -203,37 +208,37 @@ impl<'a> Counter<'a> {
     /// Returns the instructions per operation, by function.
     fn count(&mut self, count: &Count) -> Result<Vec<(String, f64)>, String> {
         let [short, long] = count.units;
-        let shorter = least(|| self.profile(count, short))?;
-        let longer = least(|| self.profile(count, long))?;
+        let shorter = lowest(|| self.profile(count, short))?;
+        let longer = lowest(|| self.profile(count, long))?;
         Ok(longer.beyond(&shorter, (long - short) as f64))
     }
 
-    fn profile(&mut self, count: &Count, units: u64) -> Result<Profile, String> {
+    fn profile(&mut self, count: &Count, units: u64) -> Result<InstructionCounts, String> {
         // Each run gets its own file, so that no run pays for removing another's data.
         let rank = self.runs;
         self.runs += 1;
         output::progress(&format!("bench: {}: {units} operations", count.name));
-        let words = |phase: &str, bytes: u64, len: u64| {
+        let arguments = |phase: &str, bytes: u64, len: u64| {
             let path = format!("path={}", self.cluster.work);
             let numbers = [("rank", rank), ("bytes", bytes), ("len", len), ("ops", units)];
             let numbers = numbers.map(|(name, value)| format!("{name}={value}"));
             [vec![phase.to_owned(), path], numbers.to_vec()].concat()
         };
         let work = if count.phase == "random-read" {
-            let file = words("stream-write", FILE_BYTES, MIB);
+            let file = arguments("stream-write", FILE_BYTES, MIB);
             self.run(self.loader.command(&file, self.configuration()), || ())?;
-            words(count.phase, FILE_BYTES, count.len)
+            arguments(count.phase, FILE_BYTES, count.len)
         } else {
-            words(count.phase, units * count.len, count.len)
+            arguments(count.phase, units * count.len, count.len)
         };
-        match self.of {
-            Of::Client => {
+        match self.side {
+            Side::Client => {
                 let file = self.counts.join(format!("client.{rank}"));
-                let tool = callgrind::words(&file, &self.shim);
+                let tool = callgrind::command_prefix(&file, &self.shim);
                 self.run(self.loader.command_under(&tool, &work, self.configuration()), || ())?;
-                Profile::read(&file)
+                InstructionCounts::read(&file)
             }
-            Of::Server => {
+            Side::Server => {
                 let mut dumped = Vec::new();
                 let pid = self.server()?;
                 let client = self.loader.command(&work, self.configuration());
@@ -250,9 +255,9 @@ impl<'a> Counter<'a> {
     }
 
     /// Reads the second of the last two dumps, which covers the interval between them.
-    fn between_dumps(&mut self) -> Result<Profile, String> {
+    fn between_dumps(&mut self) -> Result<InstructionCounts, String> {
         self.dumps += 2;
-        Profile::read(&self.counts.join(format!("server.{}", self.dumps)))
+        InstructionCounts::read(&self.counts.join(format!("server.{}", self.dumps)))
     }
 
     fn configuration(&self) -> Option<&Path> {
@@ -266,13 +271,15 @@ impl<'a> Counter<'a> {
 
 /// Returns the lowest of several counts. Load only adds instructions: replies arrive in more
 /// segments, and each causes a wake-up.
-fn least(mut count: impl FnMut() -> Result<Profile, String>) -> Result<Profile, String> {
-    let mut least = count()?;
+fn lowest(
+    mut count: impl FnMut() -> Result<InstructionCounts, String>,
+) -> Result<InstructionCounts, String> {
+    let mut lowest = count()?;
     for _ in 1..REPETITIONS {
         let other = count()?;
-        if other.total() < least.total() {
-            least = other;
+        if other.total() < lowest.total() {
+            lowest = other;
         }
     }
-    Ok(least)
+    Ok(lowest)
 }

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::clock;
 use super::histogram::Histogram;
-use crate::process::{Guarded, bound, output};
+use crate::process::{ChildGuard, output, tie_to_parent};
 
 /// Timeout for a process to report that it is ready.
 const READY_SECONDS: u64 = 60;
@@ -80,24 +80,25 @@ impl Loader {
         seconds_max: u64,
         measure: impl FnMut(),
     ) -> Result<Work, String> {
-        let commands = ranks.iter().map(|words| self.command(words, configuration)).collect();
+        let commands =
+            ranks.iter().map(|arguments| self.command(arguments, configuration)).collect();
         run_ranks(commands, seconds_max, measure)
     }
 
     /// Returns the command for one process.
-    pub fn command(&self, words: &[String], configuration: Option<&Path>) -> Command {
-        self.command_under(&[], words, configuration)
+    pub fn command(&self, arguments: &[String], configuration: Option<&Path>) -> Command {
+        self.command_under(&[], arguments, configuration)
     }
 
     /// Returns the command for one process, prefixed with `tool`.
     pub fn command_under(
         &self,
         tool: &[String],
-        words: &[String],
+        arguments: &[String],
         configuration: Option<&Path>,
     ) -> Command {
         let program = self.folder.join("load").display().to_string();
-        let line = [tool, &[program], words].concat();
+        let line = [tool, &[program], arguments].concat();
         let mut command = Command::new(&line[0]);
         command.args(&line[1..]).env("LD_LIBRARY_PATH", &self.folder);
         // The user's own settings must not affect the measurement.
@@ -110,7 +111,7 @@ impl Loader {
         if let Some(path) = configuration {
             command.env("IM_CLIENT_CFG_FILE", path);
         }
-        bound(command)
+        tie_to_parent(command)
     }
 }
 
@@ -143,13 +144,13 @@ pub fn run_ranks(
     }
     measure();
     for rank in &mut all {
-        rank.end()?;
+        rank.wait()?;
     }
     sum(&lines)
 }
 
 struct Rank {
-    child: Guarded,
+    child: ChildGuard,
     input: ChildStdin,
     lines: Receiver<String>,
     errors: Receiver<String>,
@@ -165,7 +166,7 @@ impl Rank {
         else {
             return Err("no pipes".to_owned());
         };
-        let child = Guarded(child);
+        let child = ChildGuard(child);
         Ok(Self { child, input, lines: lines_of(out)?, errors: lines_of(err)? })
     }
 
@@ -174,33 +175,40 @@ impl Rank {
         loop {
             match self.lines.recv_timeout(Duration::from_millis(50)) {
                 Ok(line) => return Ok(line),
-                Err(RecvTimeoutError::Disconnected) => return Err(self.complaint()),
+                Err(RecvTimeoutError::Disconnected) => return Err(self.failure_message()),
                 Err(RecvTimeoutError::Timeout) => clock::check()?,
             }
             if start.elapsed().as_secs() >= seconds {
-                return Err(format!("a client timed out after {seconds} s; {}", self.said()));
+                return Err(format!(
+                    "a client timed out after {seconds} s; {}",
+                    self.stderr_tail()
+                ));
             }
         }
     }
 
     /// Waits for the process to exit. Its status matters, because it writes back buffered data at
     /// exit.
-    fn end(&mut self) -> Result<(), String> {
+    fn wait(&mut self) -> Result<(), String> {
         let mut status = None;
         let child = &mut self.child.0;
         clock::wait("a client to exit", READY_SECONDS, || {
             status = child.try_wait().map_err(|error| error.to_string())?;
             Ok(status.is_some())
         })?;
-        if status.is_some_and(|status| status.success()) { Ok(()) } else { Err(self.complaint()) }
+        if status.is_some_and(|status| status.success()) {
+            Ok(())
+        } else {
+            Err(self.failure_message())
+        }
     }
 
-    fn complaint(&mut self) -> String {
+    fn failure_message(&mut self) -> String {
         let status = self.child.0.wait().map_or_else(|e| e.to_string(), |s| s.to_string());
-        format!("a client failed ({status}): {}", self.said())
+        format!("a client failed ({status}): {}", self.stderr_tail())
     }
 
-    fn said(&self) -> String {
+    fn stderr_tail(&self) -> String {
         let lines: Vec<String> = self.errors.try_iter().collect();
         lines[lines.len().saturating_sub(4)..].join("; ")
     }
@@ -223,12 +231,12 @@ fn sum(lines: &[String]) -> Result<Work, String> {
     let mut work = Work::default();
     let (mut start, mut end) = (f64::INFINITY, 0.0_f64);
     for line in lines {
-        let said: Value = serde_json::from_str(line).map_err(|e| format!("'{line}': {e}"))?;
+        let result: Value = serde_json::from_str(line).map_err(|e| format!("'{line}': {e}"))?;
         let real = |name: &str| {
-            said[name].as_f64().ok_or_else(|| format!("client result lacks {name}: {line}"))
+            result[name].as_f64().ok_or_else(|| format!("client result lacks {name}: {line}"))
         };
         let whole = |name: &str| {
-            said[name].as_u64().ok_or_else(|| format!("client result lacks {name}: {line}"))
+            result[name].as_u64().ok_or_else(|| format!("client result lacks {name}: {line}"))
         };
         start = start.min(real("start")?);
         end = end.max(real("end")?);
@@ -237,7 +245,7 @@ fn sum(lines: &[String]) -> Result<Work, String> {
         work.ops_of_ranks.push(whole("ops")?);
         work.cpu_seconds.push(real("user")? + real("system")?);
         work.peak_kib.push(whole("peak_kib")?);
-        work.latencies.add(&said["histogram"])?;
+        work.latencies.add(&result["histogram"])?;
     }
     work.seconds = end - start;
     Ok(work)
@@ -255,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_runs_from_the_first_start_to_the_last_end() {
+    fn duration_spans_first_start_to_last_end() {
         let work = sum(&[line(1.0, 3.0), line(1.5, 4.5)]).unwrap();
         assert_eq!((work.seconds, work.bytes, work.ops), (3.5, 20, 4));
         assert_eq!(work.cpu_seconds, [0.75, 0.75]);

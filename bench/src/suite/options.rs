@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::goals::OURS;
 use super::systems::OTHER;
-use super::workloads::{READ_CACHE_BYTES, Row};
+use super::workloads::{Benchmark, READ_CACHE_BYTES};
 
 /// Arguments of `bench`.
 #[derive(clap::Args, Clone, Debug)]
@@ -74,9 +74,9 @@ impl Options {
     /// With `--profile`, narrows the run to that benchmark on `burstbay-2+1`, by default for one
     /// round.
     pub fn narrowed(&self) -> Self {
-        let Some(row) = self.profile.clone() else { return self.clone() };
+        let Some(benchmark) = self.profile.clone() else { return self.clone() };
         let systems = vec![OURS.to_owned()];
-        Self { only: vec![row], systems, rounds: self.rounds.or(Some(1)), ..self.clone() }
+        Self { only: vec![benchmark], systems, rounds: self.rounds.or(Some(1)), ..self.clone() }
     }
 
     /// Returns the number of rounds. It is even when two builds are compared: the build that goes
@@ -127,8 +127,8 @@ impl Options {
     }
 
     /// Returns the operation limit per rank for one benchmark.
-    pub fn ops_of(&self, row: &Row) -> u64 {
-        self.ops().min(row.ops_max)
+    pub fn ops_of(&self, benchmark: &Benchmark) -> u64 {
+        self.ops().min(benchmark.ops_max)
     }
 
     /// Returns the size of each commit log. A twelfth of a log holds inline data. The data of
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn two_builds_begin_equally_many_rounds() {
+    fn round_count_is_even_when_comparing_builds() {
         assert_eq!(rounds("bench --rounds 9"), 9);
         assert_eq!(rounds("bench --rounds 9 --against before"), 10);
         assert_eq!(rounds("bench --rounds 8 --against before"), 8);

@@ -29,9 +29,9 @@ const STYLE: &str = "text{font:12px sans-serif;fill:#24292f}.t{font-weight:bold}
 pub fn svg(title: &str, summaries: &[Summary]) -> String {
     let mut panels: Vec<(&str, Vec<&Summary>)> = Vec::new();
     for summary in summaries.iter().filter(|summary| summary.rate.is_some()) {
-        match panels.last_mut().filter(|(name, _)| *name == summary.row.name) {
+        match panels.last_mut().filter(|(name, _)| *name == summary.benchmark.name) {
             Some((_, group)) => group.push(summary),
-            None => panels.push((summary.row.name, vec![summary])),
+            None => panels.push((summary.benchmark.name, vec![summary])),
         }
     }
     let mut body = String::new();
@@ -55,21 +55,21 @@ pub fn svg(title: &str, summaries: &[Summary]) -> String {
 }
 
 fn panel(out: &mut String, x: usize, y: usize, group: &[&Summary]) {
-    let row = group[0].row;
+    let benchmark = group[0].benchmark;
     let _ = writeln!(
         out,
         "<text x=\"{x}\" y=\"{}\"><tspan class=\"t\">{}</tspan> <tspan class=\"s\">{}</tspan></text>",
         y + 14,
-        escaped(row.name),
-        escaped(row.about)
+        escaped(benchmark.name),
+        escaped(benchmark.about)
     );
     let limit =
         group.iter().find(|s| s.system == super::goals::OURS).and_then(|s| s.share.as_ref());
     let largest = group.iter().filter_map(|summary| summary.rate.map(|rate| rate.median));
     let most = largest.chain(limit.map(|limit| limit.value)).fold(f64::MIN_POSITIVE, f64::max);
-    let room = (PANEL - NAME - VALUE) as f64;
+    let bar_width = (PANEL - NAME - VALUE) as f64;
     // Clip ranges that extend beyond the panel.
-    let at = |value: f64| (x + NAME) as f64 + (value / most).min(BEYOND) * room;
+    let at = |value: f64| (x + NAME) as f64 + (value / most).min(BEYOND) * bar_width;
     for (i, summary) in group.iter().enumerate() {
         let Some(rate) = summary.rate else { continue };
         let top = y + HEAD - 10 + i * (BAR + 3);
@@ -89,7 +89,7 @@ fn panel(out: &mut String, x: usize, y: usize, group: &[&Summary]) {
             at(rate.max),
             x + PANEL,
             top + BAR - 3,
-            value(rate.median, row.unit)
+            value(rate.median, benchmark.unit)
         );
     }
     if let Some(limit) = limit {
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_short() {
+    fn values_are_abbreviated_and_text_is_escaped() {
         assert_eq!(value(1234.0, Unit::Bytes), "1.23 GB/s");
         assert_eq!(value(12_345.0, Unit::Operations), "12 k/s");
         assert_eq!(escaped("a < b & c"), "a &lt; b &amp; c");

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::clock;
-use crate::process::{Guarded, bound, output};
+use crate::process::{ChildGuard, output, tie_to_parent};
 
 /// Samples per second and core. A higher rate would itself be a significant load.
 const PER_SECOND: u32 = 799;
 /// Name prefixes of the threads of servers and clients, and of the kernel workers that serve them.
-const OURS: [&str; 6] = ["bbd", "load", "burstbay", "bfs-", "device-", "iou-wrk-"];
+const THREAD_PREFIXES: [&str; 6] = ["bbd", "load", "burstbay", "bfs-", "device-", "iou-wrk-"];
 /// inferno's programs. They are under the CDDL, so they are run and never linked.
 const COLLAPSE: &str = "inferno-collapse-perf";
 const FLAMEGRAPH: &str = "inferno-flamegraph";
@@ -18,9 +18,9 @@ const BEGIN_MS: u64 = 700;
 
 /// A perf recording of one benchmark.
 pub struct Profile {
-    row: String,
+    benchmark: String,
     data: PathBuf,
-    running: Option<Guarded>,
+    running: Option<ChildGuard>,
 }
 
 impl Profile {
@@ -28,7 +28,7 @@ impl Profile {
     ///
     /// # Errors
     /// Fails if perf or inferno is not installed.
-    pub fn new(row: &str, folder: &Path) -> Result<Self, String> {
+    pub fn new(benchmark: &str, folder: &Path) -> Result<Self, String> {
         let mut command = Command::new("perf");
         command.arg("--version").stdin(Stdio::null());
         output(command).map_err(|_| "perf not found; install the Debian package linux-perf")?;
@@ -37,16 +37,16 @@ impl Profile {
         output(command).map_err(|_| {
             format!("{FLAMEGRAPH} not found; run this through ./x bench, which installs inferno")
         })?;
-        Ok(Self { row: row.to_owned(), data: folder.join("perf.data"), running: None })
+        Ok(Self { benchmark: benchmark.to_owned(), data: folder.join("perf.data"), running: None })
     }
 
     /// Starts or stops the recording, if this is the profiled benchmark.
-    pub fn turn(&mut self, row: &str) {
-        if row != self.row {
+    pub fn toggle(&mut self, benchmark: &str) {
+        if benchmark != self.benchmark {
             return;
         }
         if let Some(mut perf) = self.running.take() {
-            perf.ask_to_end(rustix::process::Signal::INT);
+            perf.signal(rustix::process::Signal::INT);
             let _ = perf.0.wait();
             return;
         }
@@ -54,7 +54,7 @@ impl Profile {
         command.args(["record", "-q", "-a", "-e", "cpu-clock", "--call-graph", "dwarf,16384"]);
         command.arg("-F").arg(PER_SECOND.to_string()).arg("-o").arg(&self.data);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        self.running = bound(command).spawn().ok().map(Guarded);
+        self.running = tie_to_parent(command).spawn().ok().map(ChildGuard);
         clock::pause(BEGIN_MS);
     }
 
@@ -74,18 +74,19 @@ impl Profile {
         let run = |program: &str, arguments: &[&str], input: &Path| {
             let mut command = Command::new(program);
             command.args(arguments).arg(input).stdin(Stdio::null());
-            output(bound(command))
+            output(tie_to_parent(command))
         };
         write(&samples, run("perf", &["script", "--no-inline", "-i"], &self.data)?)?;
         write(&stacks, own_stacks(&run(COLLAPSE, &["--kernel"], &samples)?))?;
-        let title = format!("{}: clients and four servers, 2+1", self.row);
+        let title = format!("{}: clients and four servers, 2+1", self.benchmark);
         run(FLAMEGRAPH, &["--deterministic", "--countname=ns", "--title", &title], &stacks)
     }
 }
 
 /// Keeps the folded stacks of Burstbay's threads, and merges threads that differ only in a number.
 fn own_stacks(folded: &str) -> String {
-    let own = folded.lines().filter(|line| OURS.iter().any(|name| line.starts_with(name)));
+    let own =
+        folded.lines().filter(|line| THREAD_PREFIXES.iter().any(|name| line.starts_with(name)));
     let merge = |(thread, stack): (&str, &str)| {
         format!("{};{stack}\n", thread.trim_end_matches(|c: char| c.is_ascii_digit()))
     };

@@ -7,16 +7,16 @@ use std::process::{Command, Stdio};
 use super::cluster::Geometry;
 use super::load::{Work, run_ranks};
 use super::options::Options;
-use super::workdir::Place;
-use super::workloads::Row;
-use crate::process::{Counters, Guarded, bound};
+use super::workdir::Workdir;
+use super::workloads::Benchmark;
+use crate::process::{ChildGuard, Counters, tie_to_parent};
 use crate::reference::Layout;
 
 /// The same number of servers as `burstbay-2+1`.
 const SERVERS: usize = 4;
 
 /// The reference data path, with its preallocated files.
-pub struct Floor {
+pub struct Reference {
     files: Vec<PathBuf>,
     clients: u64,
     bytes: u64,
@@ -27,14 +27,14 @@ pub struct Floor {
     names: PathBuf,
 }
 
-impl Floor {
+impl Reference {
     /// Creates the servers' files, with space for `bytes` bytes of data and its parity.
     ///
     /// # Errors
     /// Fails on a file system error or an interrupt.
-    pub fn prepare(place: &Place, clients: u64, bytes: u64) -> Result<Self, String> {
+    pub fn prepare(workdir: &Workdir, clients: u64, bytes: u64) -> Result<Self, String> {
         let geometry = Geometry { data: 2, parity: 1 };
-        let folder = place.folder("floor")?;
+        let folder = workdir.folder("floor")?;
         let each = bytes / clients / (2 << 20) * (2 << 20);
         let coded = geometry.to_string().parse().map_err(|error| format!("reference: {error}"))?;
         let layout = Layout { geometry: coded, servers: SERVERS, ranks: clients, bytes: each };
@@ -57,13 +57,13 @@ impl Floor {
     ///
     /// # Errors
     /// Fails if a process fails.
-    pub fn run(&self, row: &Row, options: &Options) -> Option<Result<Outcome, String>> {
-        match row.name {
-            "seq-write" | "seq-read" => Some(self.large(row.name == "seq-read")),
-            "small-create" | "small-create-spread" => Some(self.files(row, options)),
-            "fsync-64" => Some(self.small(row, options)),
-            "rand-read-64" => Some(self.pages(row, options)),
-            "fsync-1" | "rand-read-1" => Some(self.lone(row, options)),
+    pub fn run(&self, benchmark: &Benchmark, options: &Options) -> Option<Result<Outcome, String>> {
+        match benchmark.name {
+            "seq-write" | "seq-read" => Some(self.large(benchmark.name == "seq-read")),
+            "small-create" | "small-create-spread" => Some(self.files(benchmark, options)),
+            "fsync-64" => Some(self.small(benchmark, options)),
+            "rand-read-64" => Some(self.pages(benchmark, options)),
+            "fsync-1" | "rand-read-1" => Some(self.serial(benchmark, options)),
             _ => None,
         }
     }
@@ -88,17 +88,17 @@ impl Floor {
     }
 
     /// Runs one operation at a time, each on a random server.
-    fn lone(&self, row: &Row, options: &Options) -> Result<Outcome, String> {
+    fn serial(&self, benchmark: &Benchmark, options: &Options) -> Result<Outcome, String> {
         let start = |file| Server::start(|command| command.arg("floor-lone-server").arg(file));
         let mut servers = self.files.iter().map(start).collect::<Result<Vec<_>, _>>()?;
         let addresses: Vec<String> = servers.iter().map(|server| server.address.clone()).collect();
         for (server, backup) in servers.iter_mut().zip(addresses.iter().cycle().skip(1)) {
-            server.tell(backup)?;
+            server.send_line(backup)?;
         }
         let mut command = this_program()?;
-        command.args(["floor-lone", "--ops", &options.ops_of(row).to_string()]);
+        command.args(["floor-lone", "--ops", &options.ops_of(benchmark).to_string()]);
         command.args(["--seconds", &options.seconds().to_string()]);
-        if !row.durable {
+        if !benchmark.durable {
             command.args(["--read", &self.data_bytes.to_string()]);
         }
         command.args(&addresses);
@@ -106,7 +106,7 @@ impl Floor {
     }
 
     /// Reads random pages from all servers.
-    fn pages(&self, row: &Row, options: &Options) -> Result<Outcome, String> {
+    fn pages(&self, benchmark: &Benchmark, options: &Options) -> Result<Outcome, String> {
         let start = |file| Server::start(|command| command.arg("floor-page-server").arg(file));
         let servers = self.files.iter().map(start).collect::<Result<Vec<_>, _>>()?;
         let ranks = self.clients;
@@ -115,7 +115,7 @@ impl Floor {
             let mut command = this_program()?;
             command.args(["floor-pages", "--bytes", &self.data_bytes.to_string()]);
             command.args(["--rank", &rank.to_string()]);
-            command.args(["--depth", &(row.depth / ranks).max(1).to_string()]);
+            command.args(["--depth", &(benchmark.depth / ranks).max(1).to_string()]);
             command.args(["--seconds", &options.seconds().to_string()]);
             command.args(servers.iter().map(|server| &server.address));
             clients.push(command);
@@ -124,15 +124,15 @@ impl Floor {
     }
 
     /// Creates small files and checks that they exist afterwards.
-    fn files(&self, row: &Row, options: &Options) -> Result<Outcome, String> {
+    fn files(&self, benchmark: &Benchmark, options: &Options) -> Result<Outcome, String> {
         let failed = |error: std::io::Error| format!("{}: {error}", self.names.display());
         std::fs::create_dir(&self.names).map_err(failed)?;
-        let outcome = self.small(row, options);
-        let made = std::fs::read_dir(&self.names).map_err(failed)?.count();
+        let outcome = self.small(benchmark, options);
+        let created = std::fs::read_dir(&self.names).map_err(failed)?.count();
         std::fs::remove_dir_all(&self.names).map_err(failed)?;
         let outcome = outcome?;
-        if made as u64 != outcome.0.ops {
-            return Err(format!("found {made} files, expected {}", outcome.0.ops));
+        if created as u64 != outcome.0.ops {
+            return Err(format!("found {created} files, expected {}", outcome.0.ops));
         }
         Ok(outcome)
     }
@@ -143,37 +143,37 @@ impl Floor {
     /// In `small-create` one server handles all files, so that they share its directory fsync. In
     /// `small-create-spread` the files are spread as in Burstbay: server i mod 4 creates client i's
     /// files and announces each to the server that will store its data.
-    fn small(&self, row: &Row, options: &Options) -> Result<Outcome, String> {
-        let makes_files = row.phase == "small-create";
+    fn small(&self, benchmark: &Benchmark, options: &Options) -> Result<Outcome, String> {
+        let creates_files = benchmark.phase == "small-create";
         let mut servers = Vec::new();
         for file in &self.files {
             servers.push(Server::start(|command| {
                 command.arg("floor-log").arg(file);
-                if makes_files {
+                if creates_files {
                     command.arg("--names").arg(&self.names);
                 }
                 command
             })?);
         }
         let addresses: Vec<String> = servers.iter().map(|server| server.address.clone()).collect();
-        let spread = row.name == "small-create-spread";
+        let spread = benchmark.name == "small-create-spread";
         for (at, server) in servers.iter_mut().enumerate() {
             let backup = &addresses[(at + 1) % addresses.len()];
             let all = if spread { addresses.join(" ") } else { String::new() };
-            server.tell(&format!("{backup} {all}"))?;
+            server.send_line(&format!("{backup} {all}"))?;
         }
         let ranks = self.clients;
         let mut clients = Vec::new();
-        let used = if makes_files { &addresses[..1] } else { &addresses[..] };
+        let used = if creates_files { &addresses[..1] } else { &addresses[..] };
         for (rank, server) in (0..ranks).zip(used.chunks(1).cycle()) {
             let mut command = this_program()?;
             command.args(["floor-jobs", "--rank", &rank.to_string()]);
             command.args(if spread { &addresses } else { server });
-            command.args(["--depth", &(row.depth / ranks).max(1).to_string()]);
-            command.args(["--len", &row.len.to_string()]);
-            command.args(["--ops", &options.ops_of(row).to_string()]);
+            command.args(["--depth", &(benchmark.depth / ranks).max(1).to_string()]);
+            command.args(["--len", &benchmark.len.to_string()]);
+            command.args(["--ops", &options.ops_of(benchmark).to_string()]);
             command.args(["--seconds", &options.seconds().to_string()]);
-            if makes_files {
+            if creates_files {
                 command.arg("--names").arg(&self.names);
             }
             clients.push(command);
@@ -199,24 +199,24 @@ fn measure(servers: &[Server], clients: Vec<Command>) -> Result<Outcome, String>
 
 /// A running reference server that has printed its address.
 struct Server {
-    process: Guarded,
+    process: ChildGuard,
     address: String,
 }
 
 impl Server {
-    fn start(words: impl FnOnce(&mut Command) -> &mut Command) -> Result<Self, String> {
+    fn start(configure: impl FnOnce(&mut Command) -> &mut Command) -> Result<Self, String> {
         let failed = |error: std::io::Error| format!("reference: {error}");
         let mut command = this_program()?;
-        words(&mut command).stdin(Stdio::piped()).stdout(Stdio::piped());
+        configure(&mut command).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(failed)?;
         let out = child.stdout.take().ok_or("no pipe")?;
-        let process = Guarded(child);
+        let process = ChildGuard(child);
         let mut line = String::new();
         BufReader::new(out).read_line(&mut line).map_err(failed)?;
         Ok(Self { process, address: line.trim().to_owned() })
     }
 
-    fn tell(&mut self, line: &str) -> Result<(), String> {
+    fn send_line(&mut self, line: &str) -> Result<(), String> {
         let mut input = self.process.0.stdin.take().ok_or("no pipe")?;
         writeln!(input, "{line}").map_err(|error| format!("reference: {error}"))
     }
@@ -224,5 +224,5 @@ impl Server {
 
 fn this_program() -> Result<Command, String> {
     let path = std::env::current_exe().map_err(|error| error.to_string())?;
-    Ok(bound(Command::new(path)))
+    Ok(tie_to_parent(Command::new(path)))
 }

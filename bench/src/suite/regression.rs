@@ -18,11 +18,11 @@ pub struct Figure {
 
 /// Returns the contents of the baseline file.
 pub fn json(figures: &[Figure], valgrind: &str) -> String {
-    let kept: Map<String, Value> = figures
+    let baseline: Map<String, Value> = figures
         .iter()
         .map(|figure| (figure.name.clone(), json!(figure.instructions.round())))
         .collect();
-    format!("{:#}\n", json!({ "instructions": kept, "valgrind": valgrind }))
+    format!("{:#}\n", json!({ "instructions": baseline, "valgrind": valgrind }))
 }
 
 /// Compares the figures with the baseline. Returns a table, and an error if a figure is too high or
@@ -32,22 +32,22 @@ pub fn json(figures: &[Figure], valgrind: &str) -> String {
 /// Fails if the baseline is not valid JSON.
 pub fn compare(
     figures: &[Figure],
-    kept: &str,
+    baseline: &str,
     valgrind: &str,
 ) -> Result<(String, Result<(), String>), String> {
-    let kept: Value = serde_json::from_str(kept)
+    let baseline: Value = serde_json::from_str(baseline)
         .map_err(|error| format!("cannot parse the baseline: {error}"))?;
     let mut text = format!("{:<30} {:>12} {:>12} {:>8}\n", "instructions", "now", "baseline", "");
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for Figure { name, instructions } in figures {
-        let Some(before) = kept["instructions"][name].as_f64().filter(|before| *before > 0.0)
+        let Some(before) = baseline["instructions"][name].as_f64().filter(|before| *before > 0.0)
         else {
-            wrong.push(format!("{name}: not in the baseline"));
+            failures.push(format!("{name}: not in the baseline"));
             continue;
         };
         let change = instructions / before - 1.0;
         let verdict = if change > TOLERANCE {
-            wrong.push(format!(
+            failures.push(format!(
                 "{name}: {:.1} % more instructions than the baseline",
                 change * 100.0
             ));
@@ -63,15 +63,15 @@ pub fn compare(
             change * 100.0
         );
     }
-    if kept["valgrind"] != valgrind {
+    if baseline["valgrind"] != valgrind {
         let _ = writeln!(
             text,
             "note: the baseline is from {}, but this is {valgrind}; other emulated CPU features \
              can make programs take other code paths",
-            kept["valgrind"]
+            baseline["valgrind"]
         );
     }
-    let outcome = if wrong.is_empty() { Ok(()) } else { Err(wrong.join("; ")) };
+    let outcome = if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) };
     Ok((text, outcome))
 }
 
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn five_percent_more_is_an_error_and_five_less_are_said() {
+    fn rise_over_five_percent_fails_and_drop_is_reported() {
         assert!(now(1049.0).1.is_ok());
         let (text, outcome) = now(1051.0);
         assert!(text.contains("TOO MANY"), "{text}");
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_kept_cannot_be_compared() {
+    fn missing_or_invalid_baseline_is_an_error() {
         let figure = Figure { name: "a read".to_owned(), instructions: 1.0 };
         assert!(compare(std::slice::from_ref(&figure), "{}", "v").unwrap().1.is_err());
         assert!(compare(&[figure], "nothing", "v").is_err());

@@ -7,8 +7,8 @@ use super::sample::Sample;
 use super::shares::{Machine, Share};
 use super::statistic::Spread;
 use super::stores::Store;
-use super::systems::{EXT4, FLOOR};
-use super::workloads::{Row, Unit, find};
+use super::systems::{EXT4, REFERENCE};
+use super::workloads::{Benchmark, Unit, find};
 use crate::limits::Limits;
 
 /// Version of the JSON format.
@@ -18,7 +18,7 @@ const VERSION: u32 = 1;
 #[derive(Clone, Debug)]
 pub struct Summary {
     /// The benchmark.
-    pub row: &'static Row,
+    pub benchmark: &'static Benchmark,
     /// The system.
     pub system: String,
     /// MB/s or operations per second.
@@ -28,7 +28,7 @@ pub struct Summary {
     /// CPU time of the clients and of the servers: seconds per GB, or microseconds per operation.
     pub cpu: Option<(f64, f64)>,
     /// CPU time per GB or operation, as a multiple of the reference's.
-    pub cpu_to_floor: Option<Spread>,
+    pub cpu_to_reference: Option<Spread>,
     /// Peak memory of any client and of any server, in KiB.
     pub peak_kib: (u64, u64),
     /// The rate as a share of the lowest limit.
@@ -39,71 +39,72 @@ pub struct Summary {
 
 /// Returns all summaries, in benchmark order.
 pub fn summaries(
-    rows: &[&'static Row],
+    benchmarks: &[&'static Benchmark],
     systems: &[(String, Option<super::cluster::Geometry>)],
     machine: &Machine<'_>,
 ) -> Vec<Summary> {
     let mut all = Vec::new();
-    for row in rows {
+    for benchmark in benchmarks {
         for (system, geometry) in systems {
-            let tried = |s: &&Sample| s.row == row.name && s.system == *system;
+            let tried = |s: &&Sample| s.benchmark == benchmark.name && s.system == *system;
             let samples: Vec<&Sample> = machine.samples.0.iter().filter(tried).collect();
             if samples.is_empty() {
                 continue;
             }
-            all.push(summary(row, system, *geometry, &samples, machine));
+            all.push(summary(benchmark, system, *geometry, &samples, machine));
         }
     }
     all
 }
 
 fn summary(
-    row: &'static Row,
+    benchmark: &'static Benchmark,
     system: &str,
     geometry: Option<super::cluster::Geometry>,
     samples: &[&Sample],
     machine: &Machine<'_>,
 ) -> Summary {
-    let (name, good) = (row.name, machine.samples);
+    let (name, good) = (benchmark.name, machine.samples);
     let median = |of: &dyn Fn(&Sample) -> Option<f64>| {
         good.spread(name, system, of).map(|spread| spread.median)
     };
-    let per = |sample: &Sample, seconds: f64| match row.unit {
+    let per = |sample: &Sample, seconds: f64| match benchmark.unit {
         Unit::Bytes => seconds / (sample.work.bytes as f64 / 1e9),
         Unit::Operations => seconds * 1e6 / sample.work.ops as f64,
     };
     let client = median(&|sample| Some(per(sample, sample.client_cpu())));
     let server = median(&|sample| Some(per(sample, sample.server_cpu())));
-    let floor = match row.unit {
+    let reference_benchmark = match benchmark.unit {
         Unit::Operations => name,
         Unit::Bytes if name.ends_with("write") => "seq-write",
         Unit::Bytes => "seq-read",
     };
     let cpu = |sample: &Sample| per(sample, sample.client_cpu() + sample.server_cpu());
-    let by = |round| good.find(round, floor, FLOOR).map(cpu);
-    let comparable = (row.unit == Unit::Operations || row.phase.contains("-")) && system != FLOOR;
+    let by = |round| good.find(round, reference_benchmark, REFERENCE).map(cpu);
+    let comparable = (benchmark.unit == Unit::Operations || benchmark.phase.contains("-"))
+        && system != REFERENCE;
     let peak = |of: &dyn Fn(&Sample) -> Option<u64>| {
         samples.iter().filter_map(|sample| of(sample)).max().unwrap_or(0)
     };
     let problem = samples.iter().find_map(|sample| {
-        let said = sample.error.as_ref().or(sample.dishonest.first())?;
-        Some(format!("round {}: {said}", sample.round + 1))
+        let message = sample.error.as_ref().or(sample.violations.first())?;
+        Some(format!("round {}: {message}", sample.round + 1))
     });
     Summary {
-        row,
+        benchmark,
         system: system.to_owned(),
         rate: good.rate(name, system),
         latency_us: [0.5, 0.99, 0.999]
             .map(|share| median(&|sample| sample.work.latencies.percentile_us(share))),
         cpu: client.zip(server),
-        cpu_to_floor: comparable
+        cpu_to_reference: comparable
             .then(|| good.ratio((name, system), |s| Some(cpu(s)), by))
             .flatten(),
         peak_kib: (
             peak(&|sample| sample.work.peak_kib.iter().copied().max()),
             peak(&|sample| sample.servers.iter().map(|(_, counters)| counters.peak_kib).max()),
         ),
-        share: geometry.and_then(|geometry| machine.share(row, system, geometry)),
+        share: geometry.and_then(|geometry| machine.share(benchmark, system, geometry)),
         problem,
     }
 }
@@ -126,7 +127,7 @@ pub struct Run<'a> {
 
 /// Returns the JSON report.
 pub fn json(run: &Run<'_>, machine: &Machine<'_>, summaries: &[Summary], goals: &[Goal]) -> Value {
-    let sample = |sample: &Sample| find(sample.row).map(|row| sample.json(row));
+    let sample = |sample: &Sample| find(sample.benchmark).map(|benchmark| sample.json(benchmark));
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
     json!({
         "version": VERSION,
@@ -161,12 +162,12 @@ fn spread_json(spread: Option<Spread>) -> Value {
 }
 
 fn summary_json(summary: &Summary) -> Value {
-    let unit = match summary.row.unit {
+    let unit = match summary.benchmark.unit {
         Unit::Bytes => ("MB/s", "s/GB"),
         Unit::Operations => ("operations/s", "us/operation"),
     };
     json!({
-        "row": summary.row.name, "about": summary.row.about, "system": summary.system,
+        "row": summary.benchmark.name, "about": summary.benchmark.about, "system": summary.system,
         "unit": unit.0, "rate": spread_json(summary.rate),
         "latency_us": {
             "p50": summary.latency_us[0], "p99": summary.latency_us[1],
@@ -174,11 +175,11 @@ fn summary_json(summary: &Summary) -> Value {
         },
         "cpu_unit": unit.1,
         "client_cpu": summary.cpu.map(|cpu| cpu.0), "server_cpu": summary.cpu.map(|cpu| cpu.1),
-        "cpu_to_floor": spread_json(summary.cpu_to_floor),
+        "cpu_to_floor": spread_json(summary.cpu_to_reference),
         "client_peak_kib": summary.peak_kib.0, "server_peak_kib": summary.peak_kib.1,
         "limit": summary.share.as_ref().map(|share| json!({
             "name": share.limit, "value": share.value, "share": spread_json(Some(share.share)),
-            "share_of_floor": spread_json(share.of_floor),
+            "share_of_floor": spread_json(share.of_reference),
         })),
         "problem": summary.problem,
     })
@@ -192,25 +193,28 @@ pub fn small_files(machine: &Machine<'_>, system: &str) -> String {
         "{system}, small files: us per file at the benchmark's depth; BFS calls per file and \
          their us; us per file on the BFS alone\n"
     );
-    for row in super::workloads::ROWS.iter().filter(|row| row.phase.starts_with("small-")) {
+    for benchmark in super::workloads::BENCHMARKS
+        .iter()
+        .filter(|benchmark| benchmark.phase.starts_with("small-"))
+    {
         let each = |sample: &Sample| {
-            Some(sample.work.seconds * 1e6 * row.depth as f64 / sample.work.ops as f64)
+            Some(sample.work.seconds * 1e6 * benchmark.depth as f64 / sample.work.ops as f64)
         };
         let bfs = |of: fn((i64, i64)) -> i64| {
             let part = |sample: &Sample| Some(of(sample.bfs?) as f64 / sample.work.ops as f64);
-            machine.samples.spread(row.name, system, part)
+            machine.samples.spread(benchmark.name, system, part)
         };
         let (Some(ours), Some(calls), Some(us)) =
-            (machine.samples.spread(row.name, system, each), bfs(|b| b.0), bfs(|b| b.1))
+            (machine.samples.spread(benchmark.name, system, each), bfs(|b| b.0), bfs(|b| b.1))
         else {
             continue;
         };
-        let alone = machine.samples.spread(row.name, EXT4, each);
+        let alone = machine.samples.spread(benchmark.name, EXT4, each);
         let alone = alone.map_or_else(|| "-".to_owned(), |alone| format!("{:.0}", alone.median));
         let _ = writeln!(
             text,
             "  {:<20} {:>8.0}   {:>4.1} calls {:>8.0}   {alone:>8}",
-            row.name, ours.median, calls.median, us.median
+            benchmark.name, ours.median, calls.median, us.median
         );
     }
     text
@@ -218,26 +222,31 @@ pub fn small_files(machine: &Machine<'_>, system: &str) -> String {
 
 /// Formats one line per benchmark with this build's ratios to another build, taken within each
 /// round.
-pub fn builds(machine: &Machine<'_>, (this, other): (&str, &str), rows: &[&'static Row]) -> String {
+pub fn builds(
+    machine: &Machine<'_>,
+    (this, other): (&str, &str),
+    benchmarks: &[&'static Benchmark],
+) -> String {
     use std::fmt::Write;
     let mut text = format!(
         "{this} to {other}, median (min .. max): rate; CPU of clients and of servers for the same work\n"
     );
-    for row in rows {
+    for benchmark in benchmarks {
         let part = |of: &dyn Fn(&Sample) -> f64| {
-            let by = |round| machine.samples.find(round, row.name, other).map(of);
-            let ratio = machine.samples.ratio((row.name, this), |sample| Some(of(sample)), by);
+            let by = |round| machine.samples.find(round, benchmark.name, other).map(of);
+            let ratio =
+                machine.samples.ratio((benchmark.name, this), |sample| Some(of(sample)), by);
             ratio.map_or_else(|| "-".to_owned(), |ratio| super::table::spread_text(ratio, 2))
         };
-        let work = |sample: &Sample| match row.unit {
+        let work = |sample: &Sample| match benchmark.unit {
             Unit::Bytes => sample.work.bytes as f64,
             Unit::Operations => sample.work.ops as f64,
         };
         let _ = writeln!(
             text,
             "  {:<20} {:>20} {:>20} {:>20}",
-            row.name,
-            part(&|sample| sample.rate(row.unit)),
+            benchmark.name,
+            part(&|sample| sample.rate(benchmark.unit)),
             part(&|sample| sample.client_cpu() / work(sample)),
             part(&|sample| sample.server_cpu() / work(sample)),
         );
@@ -246,7 +255,7 @@ pub fn builds(machine: &Machine<'_>, (this, other): (&str, &str), rows: &[&'stat
 }
 
 /// Formats one line per write benchmark with the servers' and the disk's bytes and flushes.
-pub fn devices(machine: &Machine<'_>, system: &str, rows: &[&'static Row]) -> String {
+pub fn devices(machine: &Machine<'_>, system: &str, benchmarks: &[&'static Benchmark]) -> String {
     use std::fmt::Write;
     let mut text = format!(
         "{system}: bytes written per user byte (server processes, devices, logs, disk); flushes \
@@ -262,15 +271,15 @@ pub fn devices(machine: &Machine<'_>, system: &str, rows: &[&'static Row]) -> St
         |s| of_stores(s, true, |store| store.flushes),
         |s| s.disk.flushes,
     ];
-    for row in rows.iter().filter(|row| row.durable) {
+    for benchmark in benchmarks.iter().filter(|benchmark| benchmark.durable) {
         let medians = columns.map(|of| {
             let per_byte = |sample: &Sample| Some(of(sample) as f64 / sample.work.bytes as f64);
-            machine.samples.spread(row.name, system, per_byte).map(|spread| spread.median)
+            machine.samples.spread(benchmark.name, system, per_byte).map(|spread| spread.median)
         });
         if medians.iter().any(Option::is_none) {
             continue;
         }
-        let _ = write!(text, "  {:<20}", row.name);
+        let _ = write!(text, "  {:<20}", benchmark.name);
         for (at, median) in medians.into_iter().flatten().enumerate() {
             let _ = match at {
                 0..4 => write!(text, " {median:>6.2}"),

@@ -12,27 +12,27 @@ use super::goals::OURS;
 use super::load::{Loader, Work};
 use super::options::Options;
 use super::profile::Profile;
-use super::reference_run::Floor;
-use super::sample::{Placed, Sample};
+use super::reference_run::Reference;
+use super::sample::{ClusterUsage, Sample};
 use super::stores::{self, Store};
 use super::system::{Kind, System};
-use super::systems::{FLOOR, Systems};
-use super::validation::{Claim, complaints, disagreements};
-use super::workloads::{RECORD, Ranks, Row, Unit, Who};
+use super::systems::{REFERENCE, Systems};
+use super::validation::{Claim, disagreements, violations};
+use super::workloads::{Benchmark, RECORD, Ranks, Scope, Unit};
 use crate::limits::{self, Limits};
-use crate::process::{Counters, Disk, forget_peak};
+use crate::process::{Counters, DiskCounters, reset_peak};
 
 /// Timeout of one benchmark.
-const ROW_SECONDS: u64 = 240;
+const BENCHMARK_SECONDS: u64 = 240;
 /// Time to wait for the space of removed files, if the next benchmark fits without it.
 const SPACE_SECONDS: u64 = 4;
 /// Time to wait for that space if the next benchmark needs it.
 const SPACE_SECONDS_MAX: u64 = 120;
 /// Leftover space below 1/16 of a large transfer is ignored.
-const SETTLED_PART: u64 = 16;
+const LEFTOVER_DIVISOR: u64 = 16;
 /// Number of times that disagreeing counters are read again, and the interval.
-const LOOKS_AGAIN: u32 = 3;
-const LOOK_AGAIN_MS: u64 = 1000;
+const RECHECKS: u32 = 3;
+const RECHECK_INTERVAL_MS: u64 = 1000;
 /// Size of an fsync job's file.
 const JOB_BYTES: u64 = 1 << 20;
 
@@ -47,7 +47,7 @@ pub struct Runner<'a> {
     /// The load generator.
     pub loader: &'a Loader,
     /// The reference data path, if it is selected.
-    pub floor: Option<Floor>,
+    pub reference: Option<Reference>,
     /// The running systems.
     pub systems: Systems,
     /// All measurements.
@@ -65,8 +65,8 @@ pub struct Runner<'a> {
     started: Instant,
     broken: BTreeMap<String, String>,
     /// Systems that may still be reclaiming the space of removed files.
-    unsettled: BTreeSet<String>,
-    made: BTreeMap<(String, &'static str), Vec<u64>>,
+    reclaiming: BTreeSet<String>,
+    created: BTreeMap<(String, &'static str), Vec<u64>>,
 }
 
 impl<'a> Runner<'a> {
@@ -77,17 +77,17 @@ impl<'a> Runner<'a> {
         disk: u64,
         loader: &'a Loader,
         systems: Systems,
-        floor: Option<Floor>,
+        reference: Option<Reference>,
     ) -> Self {
-        let floor_name = floor.iter().map(|_| (FLOOR.to_owned(), None));
+        let reference_name = reference.iter().map(|_| (REFERENCE.to_owned(), None));
         let of_systems = systems.all.iter().map(|s| (s.name.clone(), s.geometry()));
         Self {
             options,
             size,
             disk,
             loader,
-            names: floor_name.chain(of_systems).collect(),
-            floor,
+            names: reference_name.chain(of_systems).collect(),
+            reference,
             systems,
             samples: Vec::new(),
             repeats: Vec::new(),
@@ -96,8 +96,8 @@ impl<'a> Runner<'a> {
             profile: RefCell::new(None),
             started: now(),
             broken: BTreeMap::new(),
-            unsettled: BTreeSet::new(),
-            made: BTreeMap::new(),
+            reclaiming: BTreeSet::new(),
+            created: BTreeMap::new(),
         }
     }
 
@@ -106,16 +106,19 @@ impl<'a> Runner<'a> {
     ///
     /// # Errors
     /// Fails if the files cannot be written.
-    pub fn prepare(&mut self, rows: &[&'static Row]) -> Result<(), String> {
+    pub fn prepare(&mut self, benchmarks: &[&'static Benchmark]) -> Result<(), String> {
         let direct = self.systems.all.iter().position(|s| matches!(s.kind, Kind::Direct));
         let Some(index) = direct else { return Ok(()) };
-        for row in rows.iter().filter(|row| matches!(row.phase, "stream-write" | "fsync")) {
-            let mut words = self.words(row, &self.systems.all[index], 0);
-            for rank in &mut words {
+        for benchmark in benchmarks
+            .iter()
+            .filter(|benchmark| matches!(benchmark.phase, "stream-write" | "fsync"))
+        {
+            let mut arguments = self.arguments(benchmark, &self.systems.all[index], 0);
+            for rank in &mut arguments {
                 rank.push("seconds=1e9".to_owned());
                 rank.push(format!("ops={}", JOB_BYTES / 4096));
             }
-            self.loader.run(&words, None, ROW_SECONDS, || ())?;
+            self.loader.run(&arguments, None, BENCHMARK_SECONDS, || ())?;
         }
         Ok(())
     }
@@ -125,29 +128,29 @@ impl<'a> Runner<'a> {
     /// # Errors
     /// Fails on an interrupt, or if the machine's limits cannot be measured. A failed benchmark is
     /// recorded in its sample instead.
-    pub fn round(&mut self, round: u64, rows: &[&'static Row]) -> Result<(), String> {
-        self.say(round, "limits", "", "copy, CRC32C, codec, TCP");
+    pub fn round(&mut self, round: u64, benchmarks: &[&'static Benchmark]) -> Result<(), String> {
+        self.report_progress(round, "limits", "", "copy, CRC32C, codec, TCP");
         self.limits.push(limits::measure(self.options.smoke).map_err(|error| error.to_string())?);
-        let mut groups: Vec<(&str, Vec<&'static Row>)> = Vec::new();
-        for row in rows {
-            match groups.last_mut().filter(|(root, _)| *root == root_of(row)) {
-                Some((_, group)) => group.push(row),
-                None => groups.push((root_of(row), vec![row])),
+        let mut groups: Vec<(&str, Vec<&'static Benchmark>)> = Vec::new();
+        for benchmark in benchmarks {
+            match groups.last_mut().filter(|(root, _)| *root == root_of(benchmark)) {
+                Some((_, group)) => group.push(benchmark),
+                None => groups.push((root_of(benchmark), vec![benchmark])),
             }
         }
         for (root, group) in groups {
-            for row in &group {
-                self.floor_row(round, row)?;
+            for benchmark in &group {
+                self.run_reference(round, benchmark)?;
                 let count = self.systems.all.len();
                 for i in 0..count {
                     // A different system goes first in each round.
                     let index = (i + usize::try_from(round).unwrap_or(0)) % count;
-                    self.row(round, row, index)?;
+                    self.run_benchmark(round, benchmark, index)?;
                 }
             }
             // Clean up in the last round too. Otherwise its later benchmarks would run with more
             // leftovers.
-            let left_files = group.iter().any(|row| row.who != Who::Floor);
+            let left_files = group.iter().any(|benchmark| benchmark.scope != Scope::Reference);
             if self.options.rounds() > 1 && left_files {
                 self.remove(round, root)?;
             }
@@ -159,14 +162,20 @@ impl<'a> Runner<'a> {
     ///
     /// # Errors
     /// Fails on an interrupt.
-    pub fn slow_round(&mut self, round: u64, rows: &[&'static Row]) -> Result<(), String> {
-        for row in rows.iter().copied().filter(|row| row.phase == "stream-write") {
+    pub fn slow_round(
+        &mut self,
+        round: u64,
+        benchmarks: &[&'static Benchmark],
+    ) -> Result<(), String> {
+        for benchmark in
+            benchmarks.iter().copied().filter(|benchmark| benchmark.phase == "stream-write")
+        {
             let count = self.systems.all.len();
             for i in 0..count {
                 let index = (i + usize::try_from(round).unwrap_or(0)) % count;
-                self.row(round, row, index)?;
+                self.run_benchmark(round, benchmark, index)?;
             }
-            self.remove(round, row.name)?;
+            self.remove(round, benchmark.name)?;
         }
         Ok(())
     }
@@ -178,13 +187,15 @@ impl<'a> Runner<'a> {
     pub fn repeat(&mut self, times: u64) -> Result<(), String> {
         let index = self.systems.all.iter().position(|system| system.name == OURS);
         let Some(index) = index else { return Ok(()) };
-        for row in ["shared-write", "seq-write"].into_iter().filter_map(super::workloads::find) {
+        for benchmark in
+            ["shared-write", "seq-write"].into_iter().filter_map(super::workloads::find)
+        {
             let kept = self.samples.len();
             // A run with a single round has not removed its files.
-            self.remove(0, row.name)?;
+            self.remove(0, benchmark.name)?;
             for round in 0..times {
-                self.row(round, row, index)?;
-                self.remove(round, row.name)?;
+                self.run_benchmark(round, benchmark, index)?;
+                self.remove(round, benchmark.name)?;
             }
             self.repeats.extend(self.samples.drain(kept..));
         }
@@ -195,35 +206,36 @@ impl<'a> Runner<'a> {
     ///
     /// # Errors
     /// Fails if the new systems do not start.
-    pub fn exchange(
+    pub fn replace_systems(
         &mut self,
         systems: impl FnOnce() -> Result<Systems, String>,
     ) -> Result<(), String> {
         let missing = std::mem::take(&mut self.systems.missing);
         self.systems.all.clear();
-        self.unsettled.clear();
+        self.reclaiming.clear();
         self.systems = systems()?;
         self.systems.missing.extend(missing);
         self.names.extend(self.systems.all.iter().map(|s| (s.name.clone(), s.geometry())));
         Ok(())
     }
 
-    fn say(&self, round: u64, row: &str, system: &str, what: &str) {
+    fn report_progress(&self, round: u64, benchmark: &str, system: &str, what: &str) {
         let seconds = self.started.elapsed().as_secs();
         let of = self.options.rounds();
         super::output::progress(&format!(
-            "[{seconds:>4} s] round {}/{of}  {row:<20} {system:<14} {what}",
+            "[{seconds:>4} s] round {}/{of}  {benchmark:<20} {system:<14} {what}",
             round + 1
         ));
     }
 
-    fn floor_row(&mut self, round: u64, row: &'static Row) -> Result<(), String> {
-        let before = Disk::of(self.disk);
-        let Some(outcome) = self.floor.as_ref().and_then(|floor| floor.run(row, self.options))
+    fn run_reference(&mut self, round: u64, benchmark: &'static Benchmark) -> Result<(), String> {
+        let before = DiskCounters::of(self.disk);
+        let Some(outcome) =
+            self.reference.as_ref().and_then(|reference| reference.run(benchmark, self.options))
         else {
             return Ok(());
         };
-        let disk = Disk::of(self.disk).since(&before);
+        let disk = DiskCounters::of(self.disk).since(&before);
         clock::check()?;
         let (work, servers, error) = match outcome {
             Ok((work, servers)) => (work, servers, None),
@@ -232,66 +244,75 @@ impl<'a> Runner<'a> {
         // The reference must store large writes as 2+1 and small writes as two copies.
         let copies = Geometry { data: 1, parity: 1 };
         let geometry =
-            if row.unit == Unit::Bytes { Geometry { data: 2, parity: 1 } } else { copies };
+            if benchmark.unit == Unit::Bytes { Geometry { data: 2, parity: 1 } } else { copies };
         let claim = Claim {
             geometry,
             user_bytes: work.bytes,
             written_bytes: servers.iter().map(|(_, counters)| counters.write_bytes).sum(),
-            placed: None,
+            usage: None,
             left_bytes: 0,
             left_blocks: 0,
             full_groups: false,
         };
-        let dishonest = if row.durable { complaints(&claim) } else { Vec::new() };
-        let known = Sample::of(round, row.name, FLOOR);
-        let sample = Sample { work, servers, disk, error, dishonest, ..known };
-        self.keep(row, sample);
+        let violations = if benchmark.durable { violations(&claim) } else { Vec::new() };
+        let known = Sample::of(round, benchmark.name, REFERENCE);
+        let sample = Sample { work, servers, disk, error, violations, ..known };
+        self.record(benchmark, sample);
         Ok(())
     }
 
-    fn keep(&mut self, row: &Row, sample: Sample) {
+    fn record(&mut self, benchmark: &Benchmark, sample: Sample) {
         let what = match &sample.error {
             Some(error) => format!("FAILED: {error}"),
             None => {
-                let rate = sample.rate(row.unit);
-                let unit = if row.unit == Unit::Bytes { "MB/s" } else { "op/s" };
+                let rate = sample.rate(benchmark.unit);
+                let unit = if benchmark.unit == Unit::Bytes { "MB/s" } else { "op/s" };
                 let p50 =
                     sample.p50_us().map_or_else(String::new, |us| format!(", p50 {us:.0} us"));
-                let lies = sample.dishonest.join("; ");
-                let lies = if lies.is_empty() { lies } else { format!("  INVALID: {lies}") };
-                format!("{rate:>9.0} {unit}{p50}{lies}")
+                let violations = sample.violations.join("; ");
+                let violations = if violations.is_empty() {
+                    violations
+                } else {
+                    format!("  INVALID: {violations}")
+                };
+                format!("{rate:>9.0} {unit}{p50}{violations}")
             }
         };
-        self.say(sample.round, row.name, &sample.system, &what);
+        self.report_progress(sample.round, benchmark.name, &sample.system, &what);
         self.samples.push(sample);
     }
 
-    fn row(&mut self, round: u64, row: &'static Row, index: usize) -> Result<(), String> {
+    fn run_benchmark(
+        &mut self,
+        round: u64,
+        benchmark: &'static Benchmark,
+        index: usize,
+    ) -> Result<(), String> {
         // Killing a server and waiting for the cluster to recover takes half a minute.
-        let skip = row.degraded && self.options.quick && round > 0;
-        if skip || !self.systems.all[index].does(row) {
+        let skip = benchmark.degraded && self.options.quick && round > 0;
+        if skip || !self.systems.all[index].supports(benchmark) {
             return Ok(());
         }
         let name = self.systems.all[index].name.clone();
-        let mut sample = Sample::of(round, row.name, &name);
-        let needed = row.needs.is_none_or(|needs| {
+        let mut sample = Sample::of(round, benchmark.name, &name);
+        let needed = benchmark.needs.is_none_or(|needs| {
             self.samples.iter().any(|s| {
-                s.round == round && s.row == needs && s.system == name && s.error.is_none()
+                s.round == round && s.benchmark == needs && s.system == name && s.error.is_none()
             })
         });
         let outcome = if let Some(why) = self.broken.get(&name) {
             Err(why.clone())
         } else if !needed {
-            Err(format!("{} failed", row.needs.unwrap_or_default()))
-        } else if row.degraded {
-            self.degraded(row, index, &mut sample)
+            Err(format!("{} failed", benchmark.needs.unwrap_or_default()))
+        } else if benchmark.degraded {
+            self.degraded(benchmark, index, &mut sample)
         } else {
-            self.measure(row, index, &mut sample)
+            self.measure(benchmark, index, &mut sample)
         };
         clock::check()?;
         sample.error = outcome.err();
-        self.made.insert((name, row.name), sample.work.ops_of_ranks.clone());
-        self.keep(row, sample);
+        self.created.insert((name, benchmark.name), sample.work.ops_of_ranks.clone());
+        self.record(benchmark, sample);
         Ok(())
     }
 
@@ -299,7 +320,7 @@ impl<'a> Runner<'a> {
     /// then on.
     fn degraded(
         &mut self,
-        row: &'static Row,
+        benchmark: &'static Benchmark,
         index: usize,
         sample: &mut Sample,
     ) -> Result<(), String> {
@@ -315,83 +336,92 @@ impl<'a> Runner<'a> {
             };
         let killed = now();
         change(self, super::cluster::Cluster::kill_one)?;
-        self.say(
+        self.report_progress(
             sample.round,
-            row.name,
+            benchmark.name,
             &sample.system,
             &took("killed a server; failure detected", killed),
         );
-        let outcome = self.measure(row, index, sample);
+        let outcome = self.measure(benchmark, index, sample);
         let started = now();
-        change(self, super::cluster::Cluster::start_again)?;
-        self.say(
+        change(self, super::cluster::Cluster::restart_killed)?;
+        self.report_progress(
             sample.round,
-            row.name,
+            benchmark.name,
             &sample.system,
             &took("restarted the server; cluster healthy", started),
         );
         outcome
     }
 
-    fn measure(&self, row: &'static Row, index: usize, sample: &mut Sample) -> Result<(), String> {
+    fn measure(
+        &self,
+        benchmark: &'static Benchmark,
+        index: usize,
+        sample: &mut Sample,
+    ) -> Result<(), String> {
         let system = &self.systems.all[index];
-        if !row.durable {
-            forget(system);
+        if !benchmark.durable {
+            drop_page_cache(system);
         }
         let pids = system.pids();
-        let mut seen: Vec<Result<Seen, String>> = Vec::new();
-        pids.iter().for_each(|(_, pid)| forget_peak(*pid));
-        let words = self.words(row, system, sample.round);
-        let work =
-            self.loader_of(system).run(&words, system.configuration(), ROW_SECONDS, || {
-                seen.push(Seen::of(system, &pids, self.disk));
+        let mut snapshots: Vec<Result<Snapshot, String>> = Vec::new();
+        pids.iter().for_each(|(_, pid)| reset_peak(*pid));
+        let arguments = self.arguments(benchmark, system, sample.round);
+        let work = self.loader_of(system).run(
+            &arguments,
+            system.configuration(),
+            BENCHMARK_SECONDS,
+            || {
+                snapshots.push(Snapshot::of(system, &pids, self.disk));
                 if let Some(profile) = &mut *self.profile.borrow_mut() {
-                    profile.turn(row.name);
+                    profile.toggle(benchmark.name);
                 }
-            })?;
-        let mut seen = seen.into_iter();
-        let (Some(before), Some(after)) = (seen.next(), seen.next()) else {
+            },
+        )?;
+        let mut snapshots = snapshots.into_iter();
+        let (Some(before), Some(after)) = (snapshots.next(), snapshots.next()) else {
             return Err("the counters were not read".to_owned());
         };
         let (before, after) = (before?, after?);
         (sample.servers, sample.stores) = after.written_since(&before, &pids);
         sample.disk = after.disk.since(&before.disk);
         sample.work = work;
-        let settled = !self.unsettled.contains(&system.name);
-        let left = |of: fn(&Placed) -> i64| {
+        let reclaimed = !self.reclaiming.contains(&system.name);
+        let left = |of: fn(&ClusterUsage) -> i64| {
             u64::try_from(before.placed.as_ref().map_or(0, of)).unwrap_or(0)
         };
         let change = after.placed.zip(before.placed).map(|(after, before)| after.since(&before));
-        sample.placed = change.filter(|_| settled);
+        sample.usage = change.filter(|_| reclaimed);
         sample.bfs = change.map(|change| (change.bfs_calls, change.bfs_us));
-        if row.durable
+        if benchmark.durable
             && let Some(geometry) = system.geometry()
         {
             let written = sample.servers.iter().map(|(_, counters)| counters.write_bytes).sum();
-            sample.dishonest = complaints(&Claim {
+            sample.violations = violations(&Claim {
                 geometry,
                 user_bytes: sample.work.bytes,
                 written_bytes: written,
-                placed: sample.placed,
-                left_bytes: left(|placed| placed.used_bytes).min(self.size / SETTLED_PART),
+                usage: sample.usage,
+                left_bytes: left(|placed| placed.used_bytes).min(self.size / LEFTOVER_DIVISOR),
                 left_blocks: left(|placed| placed.blocks),
-                full_groups: matches!(row.phase, "stream-write" | "shared-write")
+                full_groups: matches!(benchmark.phase, "stream-write" | "shared-write")
                     && !self.options.smoke,
             });
-            let made = if row.phase == "small-create" { sample.work.ops } else { 0 };
-            let mut differ = disagreements(&sample.servers, &sample.stores, made);
-            for _ in 0..LOOKS_AGAIN {
+            let created = if benchmark.phase == "small-create" { sample.work.ops } else { 0 };
+            let mut differ = disagreements(&sample.servers, &sample.stores, created);
+            for _ in 0..RECHECKS {
                 if differ.is_empty() {
                     break;
                 }
                 // The kernel counts submitted writes and servers count completed ones. A slow
                 // device may still have many in flight that the benchmark did not wait for.
-                clock::pause(LOOK_AGAIN_MS);
-                let later = Seen::of(system, &pids, self.disk)?;
+                clock::pause(RECHECK_INTERVAL_MS);
+                let later = Snapshot::of(system, &pids, self.disk)?;
                 let (servers, stores) = later.written_since(&before, &pids);
-                differ = disagreements(&servers, &stores, made);
+                differ = disagreements(&servers, &stores, created);
             }
-            sample.dishonest.extend(differ);
+            sample.violations.extend(differ);
         }
         Ok(())
     }
@@ -401,51 +431,52 @@ impl<'a> Runner<'a> {
     }
 
     /// Returns the arguments of each process of a benchmark.
-    fn words(&self, row: &Row, system: &System, round: u64) -> Vec<Vec<String>> {
+    fn arguments(&self, benchmark: &Benchmark, system: &System, round: u64) -> Vec<Vec<String>> {
         let clients = self.options.clients;
-        let ranks = match row.ranks {
+        let ranks = match benchmark.ranks {
             Ranks::One => 1,
             Ranks::All => clients,
             Ranks::Double => 2 * clients,
         };
         let each = self.size / clients;
-        let bytes = match row.phase {
+        let bytes = match benchmark.phase {
             "shared-write" | "shared-read" => each / RECORD * RECORD,
             "fsync" => JOB_BYTES,
             _ => each >> 20 << 20,
         };
         let ours = system.geometry().is_some();
         let of_rank = |rank: u64| {
-            let made = row.needs.and_then(|needs| {
-                let made = self.made.get(&(system.name.clone(), needs))?;
-                made.get(usize::try_from(rank).ok()?).copied()
+            let created = benchmark.needs.and_then(|needs| {
+                let created = self.created.get(&(system.name.clone(), needs))?;
+                created.get(usize::try_from(rank).ok()?).copied()
             });
             // Use exactly the files that were created.
-            let ops = match row.phase {
-                "small-stat" | "small-read" | "small-unlink" => made.unwrap_or(0),
-                _ => self.options.ops_of(row),
+            let ops = match benchmark.phase {
+                "small-stat" | "small-read" | "small-unlink" => created.unwrap_or(0),
+                _ => self.options.ops_of(benchmark),
             };
-            let seconds = if row.phase == "small-unlink" { 1e9 } else { self.options.seconds() };
+            let seconds =
+                if benchmark.phase == "small-unlink" { 1e9 } else { self.options.seconds() };
             vec![
-                row.phase.to_owned(),
+                benchmark.phase.to_owned(),
                 format!("path={}", system.path),
                 format!("rank={rank}"),
                 format!("ranks={ranks}"),
                 format!("bytes={bytes}"),
-                format!("len={}", row.len),
+                format!("len={}", benchmark.len),
                 format!("ops={ops}"),
                 format!("seconds={seconds}"),
-                format!("depth={}", (row.depth / ranks).max(1)),
-                format!("shift={}", row.shift),
+                format!("depth={}", (benchmark.depth / ranks).max(1)),
+                format!("shift={}", benchmark.shift),
                 format!("writers={clients}"),
                 format!("seed={}", round + 1),
                 format!("direct={}", u8::from(matches!(system.kind, Kind::Direct))),
-                format!("malloc={}", u8::from(row.malloc)),
+                format!("malloc={}", u8::from(benchmark.malloc)),
                 // Burstbay's close makes written data durable. Other systems need an fsync.
                 format!("durable={}", u8::from(!ours)),
             ]
             .into_iter()
-            .chain(row.deterministic.then(|| "placement=DETERMINISTIC".to_owned()))
+            .chain(benchmark.deterministic.then(|| "placement=DETERMINISTIC".to_owned()))
             .collect()
         };
         (0..ranks).map(of_rank).collect()
@@ -453,16 +484,20 @@ impl<'a> Runner<'a> {
 
     /// Removes the files of a group of benchmarks, and waits until their space is free.
     fn remove(&mut self, round: u64, root: &'static str) -> Result<(), String> {
-        let row =
-            Row { phase: "remove", depth: 64, ranks: Ranks::All, ..super::workloads::ROWS[0] };
+        let benchmark = Benchmark {
+            phase: "remove",
+            depth: 64,
+            ranks: Ranks::All,
+            ..super::workloads::BENCHMARKS[0]
+        };
         for index in 0..self.systems.all.len() {
             let system = &self.systems.all[index];
             if matches!(system.kind, Kind::Direct) || self.broken.contains_key(&system.name) {
                 continue;
             }
-            let words = self.words(&row, system, round);
+            let arguments = self.arguments(&benchmark, system, round);
             let loader = self.loader_of(system);
-            let outcome = loader.run(&words, system.configuration(), ROW_SECONDS, || ());
+            let outcome = loader.run(&arguments, system.configuration(), BENCHMARK_SECONDS, || ());
             clock::check()?;
             if let Err(error) = outcome {
                 let note = format!("{}: cannot remove the files of {root}: {error}", system.name);
@@ -482,11 +517,11 @@ impl<'a> Runner<'a> {
         let Kind::Burstbay(cluster) = &system.kind else { return Ok(()) };
         let start = now();
         let limit = if self.options.smoke { 0 } else { SPACE_SECONDS };
-        let small = self.size / SETTLED_PART;
+        let small = self.size / LEFTOVER_DIVISOR;
         let half = cluster.shape.capacity_bytes() / 2;
         let mut left = 0;
         let waited = clock::wait("space reclamation", SPACE_SECONDS_MAX, || {
-            left = u64::try_from(Placed::of(&cluster.status()?).used_bytes).unwrap_or(0);
+            left = u64::try_from(ClusterUsage::of(&cluster.status()?).used_bytes).unwrap_or(0);
             Ok(left < small || left < half && start.elapsed().as_secs() >= limit)
         });
         clock::check()?;
@@ -502,9 +537,9 @@ impl<'a> Runner<'a> {
         }
         let name = system.name.clone();
         if left < small {
-            self.unsettled.remove(&name)
+            self.reclaiming.remove(&name)
         } else {
-            self.unsettled.insert(name)
+            self.reclaiming.insert(name)
         };
         Ok(())
     }
@@ -514,36 +549,39 @@ fn took(what: &str, since: Instant) -> String {
     format!("{what} after {:.1} s", since.elapsed().as_secs_f64())
 }
 
-fn root_of(row: &'static Row) -> &'static str {
-    let mut row = row;
+fn root_of(benchmark: &'static Benchmark) -> &'static str {
+    let mut benchmark = benchmark;
     let mut seen = BTreeSet::new();
     while let Some(needs) =
-        row.needs.and_then(super::workloads::find).filter(|n| seen.insert(n.name))
+        benchmark.needs.and_then(super::workloads::find).filter(|n| seen.insert(n.name))
     {
-        row = needs;
+        benchmark = needs;
     }
-    row.name
+    benchmark.name
 }
 
 /// A snapshot of all counters.
-struct Seen {
+struct Snapshot {
     servers: Vec<Counters>,
-    disk: Disk,
+    disk: DiskCounters,
     stores: Vec<Store>,
-    placed: Option<Placed>,
+    placed: Option<ClusterUsage>,
 }
 
-impl Seen {
+impl Snapshot {
     fn of(system: &System, pids: &[(String, u32)], disk: u64) -> Result<Self, String> {
         let (stores, placed) = match &system.kind {
             Kind::Burstbay(cluster) => {
                 let status = cluster.status()?;
-                (stores::stores(&status, |at| cluster.process_at(at)), Some(Placed::of(&status)))
+                (
+                    stores::stores(&status, |at| cluster.process_at(at)),
+                    Some(ClusterUsage::of(&status)),
+                )
             }
             _ => (Vec::new(), None),
         };
         let servers = pids.iter().map(|(_, pid)| Counters::of(*pid)).collect();
-        Ok(Self { servers, disk: Disk::of(disk), stores, placed })
+        Ok(Self { servers, disk: DiskCounters::of(disk), stores, placed })
     }
 
     /// Returns the change since `before` in each process's kernel counters and in the servers'
@@ -561,22 +599,22 @@ impl Seen {
 
 /// Drops a system's files from the page cache, so that its reads come from the device as Burstbay's
 /// do.
-fn forget(system: &System) {
+fn drop_page_cache(system: &System) {
     match &system.kind {
-        Kind::Plain | Kind::Direct => forget_below(Path::new(&system.path)),
+        Kind::Plain | Kind::Direct => drop_cached_files(Path::new(&system.path)),
         Kind::Burstbay(cluster) => {
-            forget_below(Path::new(cluster.work.trim_start_matches("ime://")));
+            drop_cached_files(Path::new(cluster.work.trim_start_matches("ime://")));
         }
         Kind::Gluster(gluster) => {
-            forget_below(&gluster.mount);
+            drop_cached_files(&gluster.mount);
             for path in gluster.bricks() {
-                forget_below(&path);
+                drop_cached_files(&path);
             }
         }
     }
 }
 
-fn forget_below(path: &Path) {
+fn drop_cached_files(path: &Path) {
     let Ok(entries) = fs::read_dir(path) else { return };
     let files = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|t| t.is_file()));
     for path in files.map(|entry| entry.path()) {
@@ -591,9 +629,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_that_need_the_same_files_follow_each_other() {
+    fn benchmarks_that_share_files_are_adjacent() {
         // A group's files are removed when the group ends.
-        let mut roots: Vec<&str> = super::super::workloads::ROWS.iter().map(root_of).collect();
+        let mut roots: Vec<&str> =
+            super::super::workloads::BENCHMARKS.iter().map(root_of).collect();
         roots.dedup();
         let each: BTreeSet<&str> = roots.iter().copied().collect();
         assert_eq!(roots.len(), each.len(), "{roots:?}");

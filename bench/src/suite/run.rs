@@ -8,13 +8,13 @@ use super::goals::{self, OURS};
 use super::load::Loader;
 use super::options::Options;
 use super::profile::Profile;
-use super::reference_run::Floor;
+use super::reference_run::Reference;
 use super::report::{Run, builds, devices, json, small_files, summaries};
 use super::rounds::Runner;
 use super::shares::Machine;
 use super::statistic::Samples;
-use super::systems::{self, FLOOR, LIBRARY, OTHER};
-use super::workdir::{Place, has_no_journal};
+use super::systems::{self, LIBRARY, OTHER, REFERENCE};
+use super::workdir::{Workdir, has_no_journal};
 use super::{clock, instructions, output, plot, table, workloads};
 
 /// Time budget for the rounds of `--quick`.
@@ -33,28 +33,28 @@ pub fn run(options: &Options) -> Result<(), String> {
     let options = &options.narrowed();
     let chosen = workloads::chosen(&options.only)?;
     let programs = programs(options)?;
-    let directory = options.directory.clone().unwrap_or_else(|| beside(&programs));
+    let directory = options.directory.clone().unwrap_or_else(|| parent_of(&programs));
     if options.instructions {
-        let place = Place::make(&directory)?;
-        return instructions::run(options, &place, &programs, &library(options, &programs)?);
+        let workdir = Workdir::create(&directory)?;
+        return instructions::run(options, &workdir, &programs, &library(options, &programs)?);
     }
     let size = systems::size(options, &directory)?;
-    let place = Place::make(&directory)?;
+    let workdir = Workdir::create(&directory)?;
     output::progress(&format!(
         "bench: in {}; large transfers of {} MiB, {} clients, {} rounds",
-        place.path.display(),
+        workdir.path.display(),
         size >> 20,
         options.clients,
         options.rounds()
     ));
-    let (busy, cores_before) = (load_of_others(), CoreTime::now());
-    let loader = Loader::compile(&place.folder("client")?, &library(options, &programs)?)?;
-    let floor = match options.wants(FLOOR) {
-        true => Some(Floor::prepare(&place, options.clients, size)?),
+    let (busy, cores_before) = (load_average(), CoreTime::now());
+    let loader = Loader::compile(&workdir.folder("client")?, &library(options, &programs)?)?;
+    let reference = match options.wants(REFERENCE) {
+        true => Some(Reference::prepare(&workdir, options.clients, size)?),
         false => None,
     };
-    let started = systems::start(options, &place, &programs, size)?;
-    let mut runner = Runner::new(options, size, place.device, &loader, started, floor);
+    let started = systems::start(options, &workdir, &programs, size)?;
+    let mut runner = Runner::new(options, size, workdir.device, &loader, started, reference);
     if busy > cores() / 4.0 {
         let note = format!(
             "the machine was busy at the start (load {busy:.1} on {} cores); the results are \
@@ -64,13 +64,13 @@ pub fn run(options: &Options) -> Result<(), String> {
         output::progress(&format!("bench: {note}"));
         runner.notes.push(note);
     }
-    if has_no_journal(place.device) {
+    if has_no_journal(workdir.device) {
         let note = "the backing file system is ext4 without a journal: creates slow down after recent \
              removals, and a directory fsync does not make new files durable; choose another with \
              --directory";
         runner.notes.push(note.to_owned());
     }
-    if bb_nvme::has_volatile_cache(place.device) == Some(true) {
+    if bb_nvme::has_volatile_cache(workdir.device) == Some(true) {
         let note = "the disk has a volatile write cache, so every acknowledgement waits for a flush; \
              large writes can take twice as long as on drives with power-loss protection (see \
              docs/performance.md)";
@@ -85,20 +85,20 @@ pub fn run(options: &Options) -> Result<(), String> {
         );
         runner.notes.push(note);
     }
-    if let Some(row) = &options.profile {
-        runner.profile = Some(Profile::new(row, &place.path)?).into();
+    if let Some(benchmark) = &options.profile {
+        runner.profile = Some(Profile::new(benchmark, &workdir.path)?).into();
     }
     runner.prepare(&chosen)?;
     let measured = rounds(options, &mut runner, &chosen)
         .and_then(|()| memory(options, &mut runner, &chosen))
-        .and_then(|()| slow(options, &mut runner, &chosen, (&place, &programs)));
+        .and_then(|()| slow(options, &mut runner, &chosen, (&workdir, &programs)));
     if let Err(error) = &measured {
         runner.notes.push(format!("the run is incomplete: {error}"));
     }
     runner.notes.extend(CoreTime::now().since(&cores_before).note());
     // Report partial results even after an error.
-    let told = tell(options, &runner, &chosen);
-    measured.and(told)
+    let reported = print_results(options, &runner, &chosen);
+    measured.and(reported)
 }
 
 /// Runs all rounds. Without `--rounds`, `--quick` stops when another round would exceed its time
@@ -106,7 +106,7 @@ pub fn run(options: &Options) -> Result<(), String> {
 fn rounds(
     options: &Options,
     runner: &mut Runner<'_>,
-    chosen: &[&'static workloads::Row],
+    chosen: &[&'static workloads::Benchmark],
 ) -> Result<(), String> {
     let start = clock::now();
     for round in 0..options.rounds() {
@@ -126,7 +126,7 @@ fn rounds(
 fn memory(
     options: &Options,
     runner: &mut Runner<'_>,
-    chosen: &[&'static workloads::Row],
+    chosen: &[&'static workloads::Benchmark],
 ) -> Result<(), String> {
     let wanted = options.quick && options.only.is_empty() && !chosen.is_empty();
     if wanted { runner.repeat(REPEATS) } else { Ok(()) }
@@ -136,22 +136,22 @@ fn memory(
 fn slow(
     options: &Options,
     runner: &mut Runner<'_>,
-    chosen: &[&'static workloads::Row],
-    (place, programs): (&Place, &Path),
+    chosen: &[&'static workloads::Benchmark],
+    (workdir, programs): (&Workdir, &Path),
 ) -> Result<(), String> {
     let wanted = systems::SLOW_SYSTEMS.iter().any(|name| options.wants(name));
-    if !wanted || !chosen.iter().any(|row| row.phase == "stream-write") {
+    if !wanted || !chosen.iter().any(|benchmark| benchmark.phase == "stream-write") {
         return Ok(());
     }
     let size = runner.size;
-    runner.exchange(|| systems::start_slow(options, place, programs, size))?;
+    runner.replace_systems(|| systems::start_slow(options, workdir, programs, size))?;
     (0..options.rounds()).try_for_each(|round| runner.slow_round(round, chosen))
 }
 
-fn tell(
+fn print_results(
     options: &Options,
     runner: &Runner<'_>,
-    chosen: &[&'static workloads::Row],
+    chosen: &[&'static workloads::Benchmark],
 ) -> Result<(), String> {
     let machine = Machine {
         samples: Samples(&runner.samples),
@@ -161,7 +161,7 @@ fn tell(
     };
     let summaries = summaries(chosen, &runner.names, &machine);
     let goals = goals::goals(&machine);
-    output::out(&format!("{}\n{}", table::rows(&summaries), table::limits(&runner.limits)));
+    output::out(&format!("{}\n{}", table::benchmarks(&summaries), table::limits(&runner.limits)));
     output::out(&devices(&machine, OURS, chosen));
     output::out(&format!("{}\n{}", small_files(&machine, OURS), table::goals(&goals)));
     if options.against.is_some() {
@@ -206,7 +206,7 @@ fn write(path: &Path, text: &str) -> Result<(), String> {
 
 /// Returns an error for failed or invalid measurements, and under `--strict` for missed goals.
 fn verdict(options: &Options, runner: &Runner<'_>, goals: &[goals::Goal]) -> Result<(), String> {
-    let failed = runner.samples.iter().filter(|sample| !sample.good()).count();
+    let failed = runner.samples.iter().filter(|sample| !sample.is_valid()).count();
     if failed > 0 {
         return Err(format!("{failed} of {} measurements failed", runner.samples.len()));
     }
@@ -218,7 +218,7 @@ fn verdict(options: &Options, runner: &Runner<'_>, goals: &[goals::Goal]) -> Res
 }
 
 /// Returns the one-minute load average.
-fn load_of_others() -> f64 {
+fn load_average() -> f64 {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or(0.0)
 }
@@ -240,7 +240,7 @@ fn programs(options: &Options) -> Result<PathBuf, String> {
     Ok(folder)
 }
 
-fn beside(programs: &Path) -> PathBuf {
+fn parent_of(programs: &Path) -> PathBuf {
     programs.parent().unwrap_or(programs).to_path_buf()
 }
 
@@ -249,7 +249,7 @@ fn library(options: &Options, programs: &Path) -> Result<PathBuf, String> {
     if let Some(path) = &options.library {
         return Ok(path.clone());
     }
-    let places = [beside(programs).join("library").join(LIBRARY), programs.join(LIBRARY)];
-    let found = places.iter().find(|path| path.exists());
+    let candidates = [parent_of(programs).join("library").join(LIBRARY), programs.join(LIBRARY)];
+    let found = candidates.iter().find(|path| path.exists());
     found.cloned().ok_or_else(|| format!("{LIBRARY} not found next to the programs; use --library"))
 }

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::load::Work;
 use super::stores::{self, Store};
-use super::workloads::{Row, Unit};
-use crate::process::{Counters, Disk};
+use super::workloads::{Benchmark, Unit};
+use crate::process::{Counters, DiskCounters};
 
 /// A measurement, or the reason why it failed.
 #[derive(Clone, Debug)]
@@ -13,7 +13,7 @@ pub struct Sample {
     /// Round, from 0.
     pub round: u64,
     /// Name of the benchmark.
-    pub row: &'static str,
+    pub benchmark: &'static str,
     /// Name of the system.
     pub system: String,
     /// The clients' results.
@@ -21,22 +21,22 @@ pub struct Sample {
     /// The kernel's counters for the system's processes.
     pub servers: Vec<(String, Counters)>,
     /// The kernel's counters for the disk.
-    pub disk: Disk,
+    pub disk: DiskCounters,
     /// The servers' own counters for each device and log.
     pub stores: Vec<Store>,
     /// The change in the cluster's reported usage.
-    pub placed: Option<Placed>,
+    pub usage: Option<ClusterUsage>,
     /// The number of BFS calls by the servers, and the sum of their durations in microseconds.
     pub bfs: Option<(i64, i64)>,
     /// The error, if the benchmark failed.
     pub error: Option<String>,
     /// Validation failures. Any of them invalidates the result.
-    pub dishonest: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 /// A cluster's usage, as its status reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Placed {
+pub struct ClusterUsage {
     /// N of new parity groups.
     pub data: u64,
     /// K of new parity groups.
@@ -57,7 +57,7 @@ pub struct Placed {
     pub bfs_us: i64,
 }
 
-impl Placed {
+impl ClusterUsage {
     /// Sums the output of `bbadm cluster status --json`.
     pub fn of(status: &Value) -> Self {
         let mut sum = Self {
@@ -99,19 +99,19 @@ impl Placed {
 
 impl Sample {
     /// Creates an empty sample.
-    pub fn of(round: u64, row: &'static str, system: &str) -> Self {
+    pub fn of(round: u64, benchmark: &'static str, system: &str) -> Self {
         Self {
             round,
-            row,
+            benchmark,
             system: system.to_owned(),
             work: Work::default(),
             servers: Vec::new(),
-            disk: Disk::default(),
+            disk: DiskCounters::default(),
             stores: Vec::new(),
-            placed: None,
+            usage: None,
             bfs: None,
             error: None,
-            dishonest: Vec::new(),
+            violations: Vec::new(),
         }
     }
 
@@ -124,8 +124,8 @@ impl Sample {
     }
 
     /// Returns true if the benchmark succeeded and passed validation.
-    pub fn good(&self) -> bool {
-        self.error.is_none() && self.dishonest.is_empty()
+    pub fn is_valid(&self) -> bool {
+        self.error.is_none() && self.violations.is_empty()
     }
 
     /// Returns the median latency in microseconds, if calls are timed.
@@ -149,25 +149,25 @@ impl Sample {
     }
 
     /// Returns the sample's entry in the JSON report.
-    pub fn json(&self, row: &Row) -> Value {
+    pub fn json(&self, benchmark: &Benchmark) -> Value {
         let servers: Vec<Value> = self
             .servers
             .iter()
             .map(|(name, c)| {
                 json!({
                     "process": name, "cpu_seconds": c.cpu_seconds, "peak_kib": c.peak_kib,
-                    "began_kib": c.began_kib,
+                    "began_kib": c.initial_kib,
                     "write_bytes": c.write_bytes, "read_bytes": c.read_bytes,
                 })
             })
             .collect();
         let percentile = |share| self.work.latencies.percentile_us(share);
-        let rate = self.rate(row.unit);
+        let rate = self.rate(benchmark.unit);
         json!({
-            "round": self.round, "row": self.row, "system": self.system,
+            "round": self.round, "row": self.benchmark, "system": self.system,
             "seconds": self.work.seconds, "bytes": self.work.bytes, "operations": self.work.ops,
             "rate": if rate.is_finite() { json!(rate) } else { Value::Null },
-            "unit": match row.unit { Unit::Bytes => "MB/s", Unit::Operations => "operations/s" },
+            "unit": match benchmark.unit { Unit::Bytes => "MB/s", Unit::Operations => "operations/s" },
             "latency_us": {
                 "p50": percentile(0.5), "p99": percentile(0.99), "p99.9": percentile(0.999),
             },
@@ -178,13 +178,13 @@ impl Sample {
                 "write_bytes": self.disk.write_bytes, "read_bytes": self.disk.read_bytes,
                 "flushes": self.disk.flushes,
             },
-            "placed": self.placed.map(|p| json!({
+            "placed": self.usage.map(|p| json!({
                 "data": p.data, "parity": p.parity, "used_bytes": p.used_bytes, "blocks": p.blocks,
                 "metadata_bytes": p.metadata_bytes, "log_used_bytes": p.log_used_bytes,
                 "fragments": p.fragments,
             })),
             "bfs": self.bfs.map(|(calls, us)| json!({ "calls": calls, "us": us })),
-            "error": self.error, "dishonest": self.dishonest,
+            "error": self.error, "dishonest": self.violations,
         })
     }
 }

@@ -3,8 +3,8 @@
 use super::cluster::Geometry;
 use super::sample::Sample;
 use super::statistic::{Samples, Spread, spread};
-use super::systems::{DIRECT, EXT4, FLOOR};
-use super::workloads::Row;
+use super::systems::{DIRECT, EXT4, REFERENCE};
+use super::workloads::Benchmark;
 use crate::limits::Limits;
 
 /// A rate as a share of its limit.
@@ -17,7 +17,7 @@ pub struct Share {
     /// The rate divided by the limit.
     pub share: Spread,
     /// The rate divided by the reference's, if the reference implements this benchmark.
-    pub of_floor: Option<Spread>,
+    pub of_reference: Option<Spread>,
 }
 
 /// All measurements of a run.
@@ -39,25 +39,30 @@ impl Machine<'_> {
         self.limits.get(usize::try_from(round).ok()?)
     }
 
-    fn rate(&self, round: u64, row: &str, system: &str) -> Option<f64> {
-        let unit = super::workloads::find(row)?.unit;
-        Some(self.samples.find(round, row, system)?.rate(unit))
+    fn rate(&self, round: u64, benchmark: &str, system: &str) -> Option<f64> {
+        let unit = super::workloads::find(benchmark)?.unit;
+        Some(self.samples.find(round, benchmark, system)?.rate(unit))
     }
 
-    fn p50(&self, round: u64, row: &str, system: &str) -> Option<f64> {
-        self.samples.find(round, row, system)?.p50_us()
+    fn p50(&self, round: u64, benchmark: &str, system: &str) -> Option<f64> {
+        self.samples.find(round, benchmark, system)?.p50_us()
     }
 
     /// Returns all limits of a benchmark in one round, in the benchmark's unit.
-    pub fn of(&self, row: &Row, geometry: Geometry, round: u64) -> Vec<(&'static str, f64)> {
+    pub fn of(
+        &self,
+        benchmark: &Benchmark,
+        geometry: Geometry,
+        round: u64,
+    ) -> Vec<(&'static str, f64)> {
         let mut all = Vec::new();
         let mut add = |name, value: Option<f64>| all.extend(value.map(|value| (name, value)));
         let more = geometry.expansion();
-        let direct = |row| self.rate(round, row, DIRECT);
+        let direct = |benchmark| self.rate(round, benchmark, DIRECT);
         // The reference implements only 2+1.
-        let floor = |row| {
+        let reference = |benchmark| {
             let same = geometry == Geometry { data: 2, parity: 1 };
-            self.rate(round, row, FLOOR).filter(|_| same)
+            self.rate(round, benchmark, REFERENCE).filter(|_| same)
         };
         let limits = self.limits(round);
         let of_all_cores = |gbps: fn(&Limits) -> f64| limits.map(|l| gbps(l) * 1e3 * self.cores);
@@ -66,49 +71,49 @@ impl Machine<'_> {
         let seal: fn(&Limits) -> f64 =
             if geometry.data == 4 { |l| l.seal_4_2_gbps } else { |l| l.seal_2_1_gbps };
         let per_second = |us: Option<f64>| us.map(|us| 1e6 / us);
-        match row.phase {
+        match benchmark.phase {
             "stream-write" | "shared-write" => {
                 add("device", direct("seq-write").map(|mb| mb / more));
                 add("tcp", tcp.map(|mb| mb / more));
                 add("codec", of_all_cores(seal));
                 add("copy", of_all_cores(|limits| limits.copy_gbps));
-                add("floor", floor("seq-write"));
+                add("floor", reference("seq-write"));
             }
             "stream-read" | "shared-read" | "read-through" => {
                 add("device", direct("seq-read"));
                 add("tcp", tcp);
                 add("crc32c", of_all_cores(|limits| limits.crc_gbps));
                 add("copy", of_all_cores(|limits| limits.copy_gbps));
-                add("floor", floor("seq-read"));
+                add("floor", reference("seq-read"));
             }
-            "random-read" if row.depth == 1 => {
-                let us = self.p50(round, row.name, DIRECT).zip(round_trip);
+            "random-read" if benchmark.depth == 1 => {
+                let us = self.p50(round, benchmark.name, DIRECT).zip(round_trip);
                 add("device and round trip", per_second(us.map(|(d, r)| d + r)));
-                add("floor", floor(row.name));
+                add("floor", reference(benchmark.name));
             }
             "random-read" => {
-                add("device", direct(row.name));
-                add("floor", floor(row.name));
+                add("device", direct(benchmark.name));
+                add("floor", reference(benchmark.name));
             }
             "random-write" => {
                 let pages = |mb: f64| mb * 1e6 / 4096.0;
                 add("device, packed", direct("seq-write").map(|mb| pages(mb / more)));
-                add("floor, packed", floor("seq-write").map(pages));
+                add("floor, packed", reference("seq-write").map(pages));
             }
-            "fsync" if row.depth == 1 => {
-                let us = self.p50(round, row.name, DIRECT).zip(round_trip);
+            "fsync" if benchmark.depth == 1 => {
+                let us = self.p50(round, benchmark.name, DIRECT).zip(round_trip);
                 add("device and round trip", per_second(us.map(|(d, r)| d + r)));
-                add("floor", floor(row.name));
+                add("floor", reference(benchmark.name));
             }
             "fsync" => {
-                add("device", direct(row.name));
-                add("floor", floor(row.name));
+                add("device", direct(benchmark.name));
+                add("floor", reference(benchmark.name));
             }
             "small-create" => {
-                add("ext4", self.rate(round, row.name, EXT4));
-                add("floor", floor(row.name));
+                add("ext4", self.rate(round, benchmark.name, EXT4));
+                add("floor", reference(benchmark.name));
             }
-            "small-unlink" => add("ext4", self.rate(round, row.name, EXT4)),
+            "small-unlink" => add("ext4", self.rate(round, benchmark.name, EXT4)),
             "sync" => add(
                 "device",
                 direct("seq-write").zip(direct("seq-read")).map(|(w, r)| {
@@ -129,29 +134,29 @@ impl Machine<'_> {
 
     /// Returns the benchmark's share of the lowest limit in each round. The result is named after
     /// the limit that was lowest most often.
-    pub fn share(&self, row: &Row, system: &str, geometry: Geometry) -> Option<Share> {
+    pub fn share(&self, benchmark: &Benchmark, system: &str, geometry: Geometry) -> Option<Share> {
         let smallest = |sample: &Sample| {
-            let all = self.of(row, geometry, sample.round);
+            let all = self.of(benchmark, geometry, sample.round);
             all.into_iter().min_by(|a, b| a.1.total_cmp(&b.1))
         };
         let of_rounds: Vec<(&'static str, f64, f64)> = self
             .samples
-            .of(row.name, system)
+            .of(benchmark.name, system)
             .filter_map(|sample| {
                 let (name, value) = smallest(sample)?;
-                Some((name, value, sample.rate(row.unit) / value))
+                Some((name, value, sample.rate(benchmark.unit) / value))
             })
             .collect();
         let often = |name| of_rounds.iter().filter(|(other, ..)| *other == name).count();
         let limit = of_rounds.iter().map(|(name, ..)| *name).max_by_key(|name| often(*name))?;
         let values: Vec<f64> = of_rounds.iter().map(|(_, value, _)| *value).collect();
         let shares: Vec<f64> = of_rounds.iter().map(|(.., share)| *share).collect();
-        let of_floor = |sample: &Sample| {
-            let all = self.of(row, geometry, sample.round);
+        let of_reference = |sample: &Sample| {
+            let all = self.of(benchmark, geometry, sample.round);
             let (_, value) = all.into_iter().find(|(name, _)| *name == "floor")?;
-            Some(sample.rate(row.unit) / value)
+            Some(sample.rate(benchmark.unit) / value)
         };
-        let of_floor = self.samples.spread(row.name, system, of_floor);
-        Some(Share { limit, value: spread(&values)?.median, share: spread(&shares)?, of_floor })
+        let of_reference = self.samples.spread(benchmark.name, system, of_reference);
+        Some(Share { limit, value: spread(&values)?.median, share: spread(&shares)?, of_reference })
     }
 }

@@ -31,43 +31,43 @@ pub struct Samples<'a>(pub &'a [Sample]);
 
 impl<'a> Samples<'a> {
     /// Finds the valid sample of a benchmark and system in one round.
-    pub fn find(&self, round: u64, row: &str, system: &str) -> Option<&'a Sample> {
-        self.of(row, system).find(|sample| sample.round == round)
+    pub fn find(&self, round: u64, benchmark: &str, system: &str) -> Option<&'a Sample> {
+        self.of(benchmark, system).find(|sample| sample.round == round)
     }
 
     /// Lists the valid samples of a benchmark and system.
-    pub fn of(&self, row: &str, system: &str) -> impl Iterator<Item = &'a Sample> {
-        let (row, system) = (row.to_owned(), system.to_owned());
-        self.0
-            .iter()
-            .filter(move |sample| sample.good() && sample.row == row && sample.system == system)
+    pub fn of(&self, benchmark: &str, system: &str) -> impl Iterator<Item = &'a Sample> {
+        let (benchmark, system) = (benchmark.to_owned(), system.to_owned());
+        self.0.iter().filter(move |sample| {
+            sample.is_valid() && sample.benchmark == benchmark && sample.system == system
+        })
     }
 
     /// Returns the spread of `of` over the rounds.
     pub fn spread(
         &self,
-        row: &str,
+        benchmark: &str,
         system: &str,
         of: impl Fn(&Sample) -> Option<f64>,
     ) -> Option<Spread> {
-        spread(&self.of(row, system).filter_map(of).collect::<Vec<_>>())
+        spread(&self.of(benchmark, system).filter_map(of).collect::<Vec<_>>())
     }
 
     /// Returns the spread of the rate, in MB/s or operations per second.
-    pub fn rate(&self, row: &str, system: &str) -> Option<Spread> {
-        let unit = workloads::find(row)?.unit;
-        self.spread(row, system, |sample| Some(sample.rate(unit)))
+    pub fn rate(&self, benchmark: &str, system: &str) -> Option<Spread> {
+        let unit = workloads::find(benchmark)?.unit;
+        self.spread(benchmark, system, |sample| Some(sample.rate(unit)))
     }
 
     /// Returns the spread of `of(sample)` divided by `by(round)` for the sample's round.
     pub fn ratio(
         &self,
-        (row, system): (&str, &str),
+        (benchmark, system): (&str, &str),
         of: impl Fn(&Sample) -> Option<f64>,
         by: impl Fn(u64) -> Option<f64>,
     ) -> Option<Spread> {
         let ratios =
-            self.of(row, system).filter_map(|sample| Some(of(sample)? / by(sample.round)?));
+            self.of(benchmark, system).filter_map(|sample| Some(of(sample)? / by(sample.round)?));
         spread(&ratios.collect::<Vec<_>>())
     }
 }
@@ -77,13 +77,13 @@ mod tests {
     use super::*;
     use crate::suite::load::Work;
 
-    fn sample(round: u64, row: &'static str, mb: u64) -> Sample {
+    fn sample(round: u64, benchmark: &'static str, mb: u64) -> Sample {
         let work = Work { seconds: 1.0, bytes: mb * 1_000_000, ..Work::default() };
-        Sample { work, ..Sample::of(round, row, "s") }
+        Sample { work, ..Sample::of(round, benchmark, "s") }
     }
 
     #[test]
-    fn medians_are_in_the_middle() {
+    fn spread_has_median_min_and_max() {
         assert_eq!(spread(&[]), None);
         assert_eq!(spread(&[f64::NAN]), None);
         let three = spread(&[5.0, 1.0, 3.0]).unwrap();
@@ -109,7 +109,7 @@ mod tests {
         let found = ratio(&all).unwrap();
         assert!((found.min - 0.8).abs() < 1e-9 && (found.max - 0.9).abs() < 1e-9, "{found:?}");
         // An invalid sample is left out.
-        all[0].dishonest.push("no".to_owned());
+        all[0].violations.push("no".to_owned());
         assert!((ratio(&all).unwrap().median - 0.8).abs() < 1e-9);
     }
 }

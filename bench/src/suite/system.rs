@@ -6,7 +6,7 @@ use super::cluster::{Cluster, Geometry};
 use super::gluster::Gluster;
 use super::load::Loader;
 use super::systems::SLOW_SYSTEMS;
-use super::workloads::{Row, Who};
+use super::workloads::{Benchmark, Scope};
 
 /// The type of a system.
 pub enum Kind {
@@ -34,14 +34,14 @@ pub struct System {
 
 impl System {
     /// Returns whether the benchmark applies to this system.
-    pub fn does(&self, row: &Row) -> bool {
-        match row.who {
-            Who::All => true,
-            Who::Files => !matches!(self.kind, Kind::Direct),
-            Who::Burstbay => self.geometry().is_some(),
-            Who::Floor => false,
-            Who::Slow => SLOW_SYSTEMS.contains(&self.name.as_str()),
-            Who::Parity => self.geometry().is_some_and(|geometry| geometry.parity > 0),
+    pub fn supports(&self, benchmark: &Benchmark) -> bool {
+        match benchmark.scope {
+            Scope::All => true,
+            Scope::Files => !matches!(self.kind, Kind::Direct),
+            Scope::Burstbay => self.geometry().is_some(),
+            Scope::Reference => false,
+            Scope::Slow => SLOW_SYSTEMS.contains(&self.name.as_str()),
+            Scope::Parity => self.geometry().is_some_and(|geometry| geometry.parity > 0),
         }
     }
 

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use super::cluster::{ALIKE, Cluster, Geometry, Shape, Slower};
+use super::cluster::{Cluster, Dimensions, Geometry, NO_SLOWDOWN, Slowdown};
 use super::gluster::{Gluster, Missing};
 use super::load::Loader;
 use super::options::Options;
 use super::system::{Kind, System};
-use super::workdir::{Place, free_bytes};
+use super::workdir::{Workdir, free_bytes};
 
 /// The Burstbay systems: name, number of servers, geometry.
 const CLUSTERS: [(&str, u64, Geometry); 4] = [
@@ -21,7 +21,7 @@ pub const OTHER: &str = "other-2+1";
 /// The client library's file name in the build directory.
 pub const LIBRARY: &str = "libbb_capi.so";
 /// The reference data path.
-pub const FLOOR: &str = "floor-2+1";
+pub const REFERENCE: &str = "floor-2+1";
 /// The disk itself, with O_DIRECT.
 pub const DIRECT: &str = "direct";
 /// The disk's own file system.
@@ -38,7 +38,7 @@ pub const THREE: &str = "three-2+1";
 /// The systems that are measured after all others have stopped.
 pub const SLOW_SYSTEMS: [&str; 3] = [THREE, SLOW, SLOW_LOG];
 /// The slowdown factor.
-const TIMES: u64 = 10;
+const SLOWDOWN: u64 = 10;
 
 /// Space needed besides large transfers: random writes, small files, and minimum cluster sizes.
 const EXTRA_BYTES: u64 = 128 << 20;
@@ -51,20 +51,20 @@ pub struct Systems {
     pub missing: Vec<(String, String)>,
 }
 
-fn shape(options: &Options, servers: u64, geometry: Geometry, size: u64) -> Shape {
+fn shape(options: &Options, servers: u64, geometry: Geometry, size: u64) -> Dimensions {
     let (user_bytes, log_bytes) = (size + EXTRA_BYTES, options.log_bytes());
-    Shape { servers, geometry, user_bytes, log_bytes, slower: ALIKE }
+    Dimensions { servers, geometry, user_bytes, log_bytes, slower: NO_SLOWDOWN }
 }
 
-fn slow_shape(options: &Options, name: &str, size: u64) -> Shape {
+fn slow_shape(options: &Options, name: &str, size: u64) -> Dimensions {
     let geometry = Geometry { data: 2, parity: 1 };
     let servers = if name == THREE { 3 } else { 4 };
     let slower = match name {
-        THREE => ALIKE,
-        SLOW => Slower { devices: TIMES, log: 1 },
-        _ => Slower { devices: TIMES, log: TIMES },
+        THREE => NO_SLOWDOWN,
+        SLOW => Slowdown { devices: SLOWDOWN, log: 1 },
+        _ => Slowdown { devices: SLOWDOWN, log: SLOWDOWN },
     };
-    Shape { slower, ..shape(options, servers, geometry, size) }
+    Dimensions { slower, ..shape(options, servers, geometry, size) }
 }
 
 /// Returns the disk space that a run needs for large transfers of `size` bytes.
@@ -75,7 +75,7 @@ fn disk_bytes(options: &Options, size: u64) -> u64 {
             sum += shape(options, servers, geometry, size).disk_bytes();
         }
     }
-    for (name, halves) in [(DIRECT, 2), (EXT4, 2), (FLOOR, 3), (GLUSTER, 3)] {
+    for (name, halves) in [(DIRECT, 2), (EXT4, 2), (REFERENCE, 3), (GLUSTER, 3)] {
         sum += u64::from(options.wants(name)) * (halves * size / 2 + EXTRA_BYTES);
     }
     // The slow-server systems start after the other clusters are removed.
@@ -111,14 +111,14 @@ pub fn size(options: &Options, directory: &Path) -> Result<u64, String> {
 /// Fails if a Burstbay cluster does not start.
 pub fn start(
     options: &Options,
-    place: &Place,
+    workdir: &Workdir,
     programs: &Path,
     size: u64,
 ) -> Result<Systems, String> {
     let mut systems = Systems { all: Vec::new(), missing: Vec::new() };
     for (name, kind) in [(DIRECT, Kind::Direct), (EXT4, Kind::Plain)] {
         if options.wants(name) {
-            let path = place.folder(name)?.display().to_string();
+            let path = workdir.folder(name)?.display().to_string();
             systems.all.push(System { name: name.to_owned(), path, kind, loader: None });
         }
     }
@@ -126,16 +126,16 @@ pub fn start(
         if options.wants(name) {
             let shape = shape(options, servers, geometry, size);
             let other = options.against.as_deref().filter(|_| name == OTHER);
-            let mut system = start_cluster(place, other.unwrap_or(programs), name, shape)?;
+            let mut system = start_cluster(workdir, other.unwrap_or(programs), name, shape)?;
             if let Some(other) = other {
-                let folder = place.folder("client-other")?;
+                let folder = workdir.folder("client-other")?;
                 system.loader = Some(Loader::compile(&folder, &other.join(LIBRARY))?);
             }
             systems.all.push(system);
         }
     }
     if options.wants(GLUSTER) {
-        match Gluster::start(place) {
+        match Gluster::start(workdir) {
             Ok(gluster) => {
                 let path = gluster.mount.display().to_string();
                 let kind = Kind::Gluster(Box::new(gluster));
@@ -155,15 +155,15 @@ pub fn start(
 }
 
 fn start_cluster(
-    place: &Place,
+    workdir: &Workdir,
     programs: &Path,
     name: &str,
-    shape: Shape,
+    shape: Dimensions,
 ) -> Result<System, String> {
     let servers = shape.servers;
     super::output::progress(&format!("bench: {name}: formatting and starting {servers} servers"));
-    let cluster =
-        Cluster::start(place, programs, name, shape).map_err(|error| format!("{name}: {error}"))?;
+    let cluster = Cluster::start(workdir, programs, name, shape)
+        .map_err(|error| format!("{name}: {error}"))?;
     let path = cluster.work.clone();
     let kind = Kind::Burstbay(Box::new(cluster));
     Ok(System { name: name.to_owned(), path, kind, loader: None })
@@ -175,11 +175,11 @@ fn start_cluster(
 /// Fails if a cluster does not start.
 pub fn start_slow(
     options: &Options,
-    place: &Place,
+    workdir: &Workdir,
     programs: &Path,
     size: u64,
 ) -> Result<Systems, String> {
     let wanted = SLOW_SYSTEMS.into_iter().filter(|name| options.wants(name));
-    let start = |name| start_cluster(place, programs, name, slow_shape(options, name, size));
+    let start = |name| start_cluster(workdir, programs, name, slow_shape(options, name, size));
     Ok(Systems { all: wanted.map(start).collect::<Result<_, _>>()?, missing: Vec::new() })
 }

@@ -9,7 +9,7 @@ use super::workloads::Unit;
 use crate::limits::Limits;
 
 /// Formats one line per benchmark and system.
-pub fn rows(summaries: &[Summary]) -> String {
+pub fn benchmarks(summaries: &[Summary]) -> String {
     let mut text = format!(
         "{:<20} {:<13} {:>28} {:>22} {:>17} {:>7}  {}\n",
         "benchmark",
@@ -22,25 +22,26 @@ pub fn rows(summaries: &[Summary]) -> String {
     );
     let mut last = "";
     for summary in summaries {
-        if summary.row.name != last {
-            last = summary.row.name;
-            let _ = writeln!(text, "\n{}: {}", last, summary.row.about);
+        if summary.benchmark.name != last {
+            last = summary.benchmark.name;
+            let _ = writeln!(text, "\n{}: {}", last, summary.benchmark.about);
         }
         let Some(rate) = summary.rate else {
             let why = summary.problem.as_deref().unwrap_or("not measured");
             let _ = writeln!(text, "{:<20} {:<13} {why}", "", summary.system);
             continue;
         };
-        let unit = if summary.row.unit == Unit::Bytes { "MB/s" } else { "op/s" };
+        let unit = if summary.benchmark.unit == Unit::Bytes { "MB/s" } else { "op/s" };
         let figure = format!("{} {unit}", spread_text(rate, 0));
         let share = summary.share.as_ref().map_or_else(String::new, |share| {
-            let floor = share.of_floor.filter(|_| share.limit != "floor");
-            let floor =
-                floor.map_or_else(String::new, |of| format!(", {:.2} of reference", of.median));
+            let reference = share.of_reference.filter(|_| share.limit != "floor");
+            let reference =
+                reference.map_or_else(String::new, |of| format!(", {:.2} of reference", of.median));
             let limit = share.limit.replace("floor", "reference");
-            format!("{:.2} of {limit} ({:.0}){floor}", share.share.median, share.value)
+            format!("{:.2} of {limit} ({:.0}){reference}", share.share.median, share.value)
         });
-        let ratio = summary.cpu_to_floor.map_or_else(String::new, |r| format!("{:.2} x", r.median));
+        let ratio =
+            summary.cpu_to_reference.map_or_else(String::new, |r| format!("{:.2} x", r.median));
         let _ = writeln!(
             text,
             "{:<20} {:<13} {figure:>28} {:>22} {:>17} {ratio:>7}  {share}{}",
@@ -64,7 +65,7 @@ fn latencies(summary: &Summary) -> String {
 /// Formats the CPU time as clients + servers.
 fn cpu(summary: &Summary) -> String {
     let Some((client, server)) = summary.cpu else { return String::new() };
-    match summary.row.unit {
+    match summary.benchmark.unit {
         Unit::Bytes => format!("{client:.2} + {server:.2}"),
         Unit::Operations => format!("{client:.0} + {server:.0}"),
     }

@@ -2,7 +2,7 @@
 //! cluster's status shows in which blocks.
 
 use super::cluster::Geometry;
-use super::sample::Placed;
+use super::sample::ClusterUsage;
 use super::stores::{Store, written};
 use crate::process::Counters;
 
@@ -16,7 +16,7 @@ pub struct Claim {
     /// Bytes that the kernel counted for the servers, on devices and logs together.
     pub written_bytes: u64,
     /// The change in the cluster's reported usage.
-    pub placed: Option<Placed>,
+    pub usage: Option<ClusterUsage>,
     /// Space of removed files that may have been freed during the benchmark, capped at the leftover
     /// that a run tolerates.
     pub left_bytes: u64,
@@ -37,7 +37,7 @@ const STORE_SLACK_BYTES: u64 = 2 << 20;
 const NAME_BYTES: u64 = 512;
 
 /// Returns every way in which the measurements contradict the claim.
-pub fn complaints(claim: &Claim) -> Vec<String> {
+pub fn violations(claim: &Claim) -> Vec<String> {
     let mut all = Vec::new();
     let needed = claim.user_bytes as f64 * claim.geometry.expansion();
     if (claim.written_bytes as f64) < needed {
@@ -49,15 +49,15 @@ pub fn complaints(claim: &Claim) -> Vec<String> {
             claim.user_bytes
         ));
     }
-    let Some(placed) = claim.placed else { return all };
-    if (placed.data, placed.parity) != (claim.geometry.data, claim.geometry.parity) {
+    let Some(usage) = claim.usage else { return all };
+    if (usage.data, usage.parity) != (claim.geometry.data, claim.geometry.parity) {
         all.push(format!(
             "the cluster writes {}+{}, but the benchmark claims {}",
-            placed.data, placed.parity, claim.geometry
+            usage.data, usage.parity, claim.geometry
         ));
     }
     if claim.full_groups {
-        all.extend(blocks(claim, &placed, needed));
+        all.extend(blocks(claim, &usage, needed));
     }
     all
 }
@@ -85,8 +85,8 @@ pub fn disagreements(servers: &[(String, Counters)], stores: &[Store], names: u6
 
 /// Checks the geometry against the allocated blocks. N+K blocks hold N blocks of data, so the
 /// allocated space gives (N+K)/N. A full group holds 2 MiB of data, so the block size gives N.
-fn blocks(claim: &Claim, placed: &Placed, needed: f64) -> Option<String> {
-    let (used, count) = (placed.used_bytes as f64, placed.blocks as f64);
+fn blocks(claim: &Claim, usage: &ClusterUsage, needed: f64) -> Option<String> {
+    let (used, count) = (usage.used_bytes as f64, usage.blocks as f64);
     if used + (claim.left_bytes as f64) < needed {
         return Some(format!(
             "{used} bytes were allocated to blocks, but the data needs {needed:.0}"
@@ -114,13 +114,18 @@ mod tests {
     const GEOMETRY: Geometry = Geometry { data: 2, parity: 1 };
 
     fn claim() -> Claim {
-        let placed =
-            Placed { data: 2, parity: 1, used_bytes: 150 << 20, blocks: 150, ..Placed::default() };
+        let usage = ClusterUsage {
+            data: 2,
+            parity: 1,
+            used_bytes: 150 << 20,
+            blocks: 150,
+            ..ClusterUsage::default()
+        };
         Claim {
             geometry: GEOMETRY,
             user_bytes: 100 << 20,
             written_bytes: 151 << 20,
-            placed: Some(placed),
+            usage: Some(usage),
             left_bytes: 0,
             left_blocks: 0,
             full_groups: true,
@@ -128,32 +133,32 @@ mod tests {
     }
 
     #[test]
-    fn space_that_comes_back_meanwhile_is_not_taken_for_missing_blocks() {
-        let placed = Placed { used_bytes: 147 << 20, blocks: 147, ..claim().placed.unwrap() };
-        let with = |left_bytes| Claim { placed: Some(placed), left_bytes, ..claim() };
-        assert_eq!(complaints(&with(3 << 20)).len(), 0);
-        assert_eq!(complaints(&with(2 << 20)).len(), 1);
+    fn concurrent_reclamation_is_not_reported_as_missing_blocks() {
+        let usage = ClusterUsage { used_bytes: 147 << 20, blocks: 147, ..claim().usage.unwrap() };
+        let with = |left_bytes| Claim { usage: Some(usage), left_bytes, ..claim() };
+        assert_eq!(violations(&with(3 << 20)).len(), 0);
+        assert_eq!(violations(&with(2 << 20)).len(), 1);
         // Freed small blocks change the block count but hardly the space.
-        let placed = Placed { blocks: 120, ..claim().placed.unwrap() };
-        let with = |left_blocks| Claim { placed: Some(placed), left_blocks, ..claim() };
-        assert_eq!(complaints(&with(30)).len(), 0);
-        assert_eq!(complaints(&with(10)).len(), 1);
+        let usage = ClusterUsage { blocks: 120, ..claim().usage.unwrap() };
+        let with = |left_blocks| Claim { usage: Some(usage), left_blocks, ..claim() };
+        assert_eq!(violations(&with(30)).len(), 0);
+        assert_eq!(violations(&with(10)).len(), 1);
     }
 
     #[test]
-    fn an_honest_row_passes() {
-        assert_eq!(complaints(&claim()), Vec::<String>::new());
+    fn consistent_claim_passes() {
+        assert_eq!(violations(&claim()), Vec::<String>::new());
     }
 
     #[test]
-    fn a_row_whose_bytes_did_not_reach_the_devices_fails() {
-        assert_eq!(complaints(&Claim { written_bytes: 149 << 20, ..claim() }).len(), 1);
-        assert_eq!(complaints(&Claim { written_bytes: 0, placed: None, ..claim() }).len(), 1);
+    fn claim_fails_if_bytes_did_not_reach_the_devices() {
+        assert_eq!(violations(&Claim { written_bytes: 149 << 20, ..claim() }).len(), 1);
+        assert_eq!(violations(&Claim { written_bytes: 0, usage: None, ..claim() }).len(), 1);
     }
 
     #[test]
-    fn what_a_server_says_of_its_devices_must_be_what_the_kernel_counted() {
-        let judged = |bytes: u64, names: u64| {
+    fn server_counters_must_match_kernel_counters() {
+        let mismatches = |bytes: u64, names: u64| {
             let half = |name: &str| Store {
                 process: "bbd1".to_owned(),
                 name: name.to_owned(),
@@ -164,7 +169,7 @@ mod tests {
             let stores = [half("log"), half("device 1")];
             disagreements(&[("bbd1".to_owned(), kernel)], &stores, names).len()
         };
-        let own = |bytes| judged(bytes, 0);
+        let own = |bytes| mismatches(bytes, 0);
         assert_eq!(own(1 << 30), 0);
         assert_eq!(own((1 << 30) / 100 * 98), 0);
         assert_eq!(own((1 << 30) / 100 * 96), 1);
@@ -172,24 +177,24 @@ mod tests {
         assert_eq!(own(0), 1);
         // Files created on the BFS appear only in the kernel's count.
         let names = (1 << 30) / 100 * 4 / NAME_BYTES;
-        assert_eq!(judged((1 << 30) / 100 * 96, names), 0);
-        assert_eq!(judged((1 << 30) / 100 * 92, names), 1);
-        assert_eq!(judged((1 << 30) / 100 * 104, names), 1);
+        assert_eq!(mismatches((1 << 30) / 100 * 96, names), 0);
+        assert_eq!(mismatches((1 << 30) / 100 * 92, names), 1);
+        assert_eq!(mismatches((1 << 30) / 100 * 104, names), 1);
     }
 
     #[test]
-    fn a_row_with_another_geometry_fails() {
-        let placed = claim().placed.unwrap();
-        let with = |placed| complaints(&Claim { placed: Some(placed), ..claim() });
+    fn claim_fails_with_another_geometry() {
+        let usage = claim().usage.unwrap();
+        let with = |usage| violations(&Claim { usage: Some(usage), ..claim() });
         // The map reports 1+1 mirroring.
-        assert_eq!(with(Placed { data: 1, ..placed }).len(), 1);
+        assert_eq!(with(ClusterUsage { data: 1, ..usage }).len(), 1);
         // 512 KiB blocks indicate 4+2.
-        assert_eq!(with(Placed { blocks: 300, ..placed }).len(), 1);
+        assert_eq!(with(ClusterUsage { blocks: 300, ..usage }).len(), 1);
         // No parity at all.
-        assert_eq!(with(Placed { used_bytes: 100 << 20, blocks: 100, ..placed }).len(), 1);
+        assert_eq!(with(ClusterUsage { used_bytes: 100 << 20, blocks: 100, ..usage }).len(), 1);
         // Small blocks are fine if full groups are not expected.
-        let small = Placed { blocks: 3000, ..placed };
-        let claim = Claim { placed: Some(small), full_groups: false, ..claim() };
-        assert!(complaints(&claim).is_empty());
+        let small = ClusterUsage { blocks: 3000, ..usage };
+        let claim = Claim { usage: Some(small), full_groups: false, ..claim() };
+        assert!(violations(&claim).is_empty());
     }
 }

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 /// The directory that holds all files of a run. It is removed on drop.
 #[derive(Debug)]
-pub struct Place {
+pub struct Workdir {
     /// The directory.
     pub path: PathBuf,
     /// Device number of its file system.
@@ -17,12 +17,12 @@ pub struct Place {
     _remove_on_drop: TempDir,
 }
 
-impl Place {
+impl Workdir {
     /// Creates a working directory in `parent`.
     ///
     /// # Errors
     /// Fails if the directory cannot be created, or if its file system lacks O_DIRECT.
-    pub fn make(parent: &Path) -> Result<Self, String> {
+    pub fn create(parent: &Path) -> Result<Self, String> {
         let parent = parent.canonicalize().map_err(|e| format!("{}: {e}", parent.display()))?;
         let directory = TempDir::with_prefix_in("burstbay-bench-", &parent).map_err(|error| {
             format!("cannot create a directory in {}: {error}", parent.display())

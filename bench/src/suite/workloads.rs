@@ -35,7 +35,7 @@ pub enum Unit {
 
 /// The systems that a benchmark applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Who {
+pub enum Scope {
     /// Every system.
     All,
     /// Systems that create their own files. This excludes `direct`, whose files are preallocated.
@@ -47,12 +47,12 @@ pub enum Who {
     /// The slow-server systems.
     Slow,
     /// Only the reference data path.
-    Floor,
+    Reference,
 }
 
 /// The definition of a benchmark.
 #[derive(Clone, Copy, Debug)]
-pub struct Row {
+pub struct Benchmark {
     /// The name used in `--only` and in reports.
     pub name: &'static str,
     /// A short description.
@@ -74,7 +74,7 @@ pub struct Row {
     /// Unit of the rate.
     pub unit: Unit,
     /// The systems that it applies to.
-    pub who: Who,
+    pub scope: Scope,
     /// Whether (N+K)/N of the bytes must have reached the devices at the end.
     pub durable: bool,
     /// Whether one server is killed for the duration.
@@ -85,7 +85,7 @@ pub struct Row {
     pub malloc: bool,
 }
 
-const BASE: Row = Row {
+const BASE: Benchmark = Benchmark {
     name: "",
     about: "",
     phase: "",
@@ -96,7 +96,7 @@ const BASE: Row = Row {
     depth: 0,
     shift: 0,
     unit: Unit::Bytes,
-    who: Who::All,
+    scope: Scope::All,
     durable: false,
     degraded: false,
     deterministic: false,
@@ -109,8 +109,8 @@ const BASE: Row = Row {
 /// that time keep their space. The benchmark that kills a server therefore comes late, and a round
 /// begins with the small ones. It also follows the benchmark that it is compared with, because the
 /// disk is slower for a while after writes.
-pub const ROWS: &[Row] = &[
-    Row {
+pub const BENCHMARKS: &[Benchmark] = &[
+    Benchmark {
         name: "small-create-spread",
         about: "small-create on the reference, with as many messages as Burstbay",
         phase: "small-create",
@@ -118,11 +118,11 @@ pub const ROWS: &[Row] = &[
         ops_max: SMALL_FILES,
         depth: 16,
         unit: Unit::Operations,
-        who: Who::Floor,
+        scope: Scope::Reference,
         durable: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "small-create",
         about: "create, write 3,901 bytes, close; 16 in flight",
         phase: "small-create",
@@ -130,11 +130,11 @@ pub const ROWS: &[Row] = &[
         ops_max: SMALL_FILES,
         depth: 16,
         unit: Unit::Operations,
-        who: Who::Files,
+        scope: Scope::Files,
         durable: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "small-stat",
         about: "stat; 16 in flight",
         phase: "small-stat",
@@ -142,10 +142,10 @@ pub const ROWS: &[Row] = &[
         len: SMALL,
         depth: 16,
         unit: Unit::Operations,
-        who: Who::Files,
+        scope: Scope::Files,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "small-read",
         about: "open, read, close; 16 in flight",
         phase: "small-read",
@@ -153,10 +153,10 @@ pub const ROWS: &[Row] = &[
         len: SMALL,
         depth: 16,
         unit: Unit::Operations,
-        who: Who::Files,
+        scope: Scope::Files,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "small-unlink",
         about: "unlink; 16 in flight",
         phase: "small-unlink",
@@ -164,10 +164,10 @@ pub const ROWS: &[Row] = &[
         len: SMALL,
         depth: 16,
         unit: Unit::Operations,
-        who: Who::Files,
+        scope: Scope::Files,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "fsync-1",
         about: "4 KiB write and fsync, one job",
         phase: "fsync",
@@ -178,7 +178,7 @@ pub const ROWS: &[Row] = &[
         durable: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "fsync-64",
         about: "4 KiB write and fsync, 64 jobs",
         phase: "fsync",
@@ -188,52 +188,52 @@ pub const ROWS: &[Row] = &[
         durable: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "shared-write",
         about: "47,008-byte records of one file, interleaved, fsync",
         phase: "shared-write",
         len: RECORD,
-        who: Who::Files,
+        scope: Scope::Files,
         durable: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "shared-read",
         about: "shared-file records, read by new processes",
         phase: "shared-read",
         needs: Some("shared-write"),
         len: RECORD,
-        who: Who::Files,
+        scope: Scope::Files,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "shared-read-shifted",
         about: "each process reads the next one's records",
         phase: "shared-read",
         needs: Some("shared-write"),
         len: RECORD,
         shift: 1,
-        who: Who::Files,
+        scope: Scope::Files,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "shared-read-double",
         about: "shared-read with twice the processes",
         phase: "shared-read",
         needs: Some("shared-write"),
         len: RECORD,
         ranks: Ranks::Double,
-        who: Who::Files,
+        scope: Scope::Files,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "seq-write",
         about: "1 MiB calls, a file per process, fsync",
         phase: "stream-write",
         durable: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "seq-read",
         about: "1 MiB calls, by new processes",
         phase: "stream-read",
@@ -241,37 +241,37 @@ pub const ROWS: &[Row] = &[
         shift: 1,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "seq-read-malloc",
         about: "seq-read into an unaligned malloc buffer",
         phase: "stream-read",
         needs: Some("seq-write"),
         shift: 1,
-        who: Who::Burstbay,
+        scope: Scope::Burstbay,
         malloc: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "seq-read-double",
         about: "seq-read with twice the processes, half a file each",
         phase: "stream-read",
         needs: Some("seq-write"),
         ranks: Ranks::Double,
         shift: 1,
-        who: Who::Parity,
+        scope: Scope::Parity,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "seq-read-degraded",
         about: "seq-read with one server down",
         phase: "stream-read",
         needs: Some("seq-write"),
         shift: 1,
-        who: Who::Parity,
+        scope: Scope::Parity,
         degraded: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "rand-read-1",
         about: "4 KiB at random, one at a time",
         phase: "random-read",
@@ -282,7 +282,7 @@ pub const ROWS: &[Row] = &[
         unit: Unit::Operations,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "rand-read-64",
         about: "4 KiB at random, 64 in flight",
         phase: "random-read",
@@ -292,40 +292,40 @@ pub const ROWS: &[Row] = &[
         unit: Unit::Operations,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "sync",
         about: "to the backing file system",
         phase: "sync",
         needs: Some("seq-write"),
-        who: Who::Burstbay,
+        scope: Scope::Burstbay,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "read-through",
         about: "1 MiB calls, on data that is only on the backing file system",
         phase: "read-through",
         needs: Some("sync"),
-        who: Who::Burstbay,
+        scope: Scope::Burstbay,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "read-through-small",
         about: "read-through in 16 KiB calls",
         phase: "read-through",
         needs: Some("sync"),
         len: 4 * PAGE,
-        who: Who::Burstbay,
+        scope: Scope::Burstbay,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "prestage",
         about: "from the backing file system",
         phase: "prestage",
         needs: Some("sync"),
-        who: Who::Burstbay,
+        scope: Scope::Burstbay,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "rand-write-1",
         about: "4 KiB at random, one at a time, one fsync",
         phase: "random-write",
@@ -338,7 +338,7 @@ pub const ROWS: &[Row] = &[
         durable: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "rand-write-64",
         about: "4 KiB at random, 64 in flight, one fsync",
         phase: "random-write",
@@ -350,7 +350,7 @@ pub const ROWS: &[Row] = &[
         durable: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "rand-write-long",
         about: "rand-write-64 over twice the size of the read cache",
         phase: "random-write",
@@ -359,24 +359,24 @@ pub const ROWS: &[Row] = &[
         ops_max: 2 * READ_CACHE_BYTES / PAGE,
         depth: 64,
         unit: Unit::Operations,
-        who: Who::Burstbay,
+        scope: Scope::Burstbay,
         durable: true,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "seq-read-scattered",
         about: "1 MiB calls, on files that were overwritten at random",
         phase: "stream-read",
         needs: Some("rand-write-long"),
         shift: 1,
-        who: Who::Burstbay,
+        scope: Scope::Burstbay,
         ..BASE
     },
-    Row {
+    Benchmark {
         name: "seq-write-fixed",
         about: "seq-write with deterministic placement",
         phase: "stream-write",
-        who: Who::Slow,
+        scope: Scope::Slow,
         durable: true,
         deterministic: true,
         ..BASE
@@ -384,17 +384,17 @@ pub const ROWS: &[Row] = &[
 ];
 
 /// Finds a benchmark by name.
-pub fn find(name: &str) -> Option<&'static Row> {
-    ROWS.iter().find(|row| row.name == name)
+pub fn find(name: &str) -> Option<&'static Benchmark> {
+    BENCHMARKS.iter().find(|benchmark| benchmark.name == name)
 }
 
 /// Returns the selected benchmarks and their prerequisites, in the order of a round.
 ///
 /// # Errors
 /// Fails on an unknown name.
-pub fn chosen(only: &[String]) -> Result<Vec<&'static Row>, String> {
+pub fn chosen(only: &[String]) -> Result<Vec<&'static Benchmark>, String> {
     if only.is_empty() {
-        return Ok(ROWS.iter().collect());
+        return Ok(BENCHMARKS.iter().collect());
     }
     let mut names: Vec<&str> = only.iter().map(String::as_str).collect();
     let mut at = 0;
@@ -404,16 +404,16 @@ pub fn chosen(only: &[String]) -> Result<Vec<&'static Row>, String> {
             at += 1;
             continue;
         }
-        let row = find(name).ok_or_else(|| {
-            let all: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
+        let benchmark = find(name).ok_or_else(|| {
+            let all: Vec<&str> = BENCHMARKS.iter().map(|benchmark| benchmark.name).collect();
             format!("unknown benchmark '{name}'; choose from {}", all.join(", "))
         })?;
-        names.extend(row.needs);
+        names.extend(benchmark.needs);
         // The next round creates the same files, so this one must remove them.
-        names.extend((row.name == "small-create").then_some("small-unlink"));
+        names.extend((benchmark.name == "small-create").then_some("small-unlink"));
         at += 1;
     }
-    Ok(ROWS.iter().filter(|row| names.contains(&row.name)).collect())
+    Ok(BENCHMARKS.iter().filter(|benchmark| names.contains(&benchmark.name)).collect())
 }
 
 #[cfg(test)]
@@ -421,18 +421,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_comes_with_what_it_needs_and_after_it() {
-        let names: Vec<&str> =
-            chosen(&["prestage".to_owned()]).unwrap().iter().map(|row| row.name).collect();
+    fn selection_includes_prerequisites_in_order() {
+        let names: Vec<&str> = chosen(&["prestage".to_owned()])
+            .unwrap()
+            .iter()
+            .map(|benchmark| benchmark.name)
+            .collect();
         assert_eq!(names, ["seq-write", "sync", "prestage"]);
-        let names: Vec<&str> =
-            chosen(&["small-stat".to_owned()]).unwrap().iter().map(|row| row.name).collect();
+        let names: Vec<&str> = chosen(&["small-stat".to_owned()])
+            .unwrap()
+            .iter()
+            .map(|benchmark| benchmark.name)
+            .collect();
         assert_eq!(names, ["small-create", "small-stat", "small-unlink"]);
         assert!(chosen(&["nothing".to_owned()]).is_err());
-        for (i, row) in ROWS.iter().enumerate() {
-            let before = |name| ROWS[..i].iter().any(|earlier| earlier.name == name);
-            assert!(row.needs.is_none_or(before), "{}", row.name);
-            assert!(!ROWS[..i].iter().any(|earlier| earlier.name == row.name), "{}", row.name);
+        for (i, benchmark) in BENCHMARKS.iter().enumerate() {
+            let before = |name| BENCHMARKS[..i].iter().any(|earlier| earlier.name == name);
+            assert!(benchmark.needs.is_none_or(before), "{}", benchmark.name);
+            assert!(
+                !BENCHMARKS[..i].iter().any(|earlier| earlier.name == benchmark.name),
+                "{}",
+                benchmark.name
+            );
         }
     }
 }

@@ -44,7 +44,7 @@ impl HealthState {
 }
 
 /// A node in the cluster map, with its status reply.
-pub struct Node<'a> {
+pub struct NodeHealth<'a> {
     /// The node's entry in the map.
     pub entry: &'a NodeEntry,
     /// The node's reply, if it sent one.
@@ -59,7 +59,7 @@ pub struct Node<'a> {
     pub backfilling: u32,
 }
 
-impl Node<'_> {
+impl NodeHealth<'_> {
     /// The node's state, in both text and JSON output.
     pub fn state(&self) -> &'static str {
         let state = NodeState::try_from(self.entry.state).unwrap_or(NodeState::Down);
@@ -133,7 +133,7 @@ pub struct Health<'a> {
     /// The cluster map.
     pub map: &'a ClusterMap,
     /// The nodes, in map order.
-    pub nodes: Vec<Node<'a>>,
+    pub nodes: Vec<NodeHealth<'a>>,
     /// Replica counts of the partitions.
     pub redundancy: Redundancy,
     /// The distribution of new parity groups.
@@ -164,7 +164,7 @@ impl Health<'_> {
 /// Evaluates one poll of the cluster.
 pub fn health(view: &ClusterView) -> Health<'_> {
     let map = &view.map;
-    let nodes: Vec<Node<'_>> = map.nodes.iter().map(|entry| node(view, entry)).collect();
+    let nodes: Vec<NodeHealth<'_>> = map.nodes.iter().map(|entry| node(view, entry)).collect();
     let (leader, term) = leader(&nodes);
     let replies = || nodes.iter().filter_map(|node| node.status);
     let mut health = Health {
@@ -190,13 +190,13 @@ pub fn health(view: &ClusterView) -> Health<'_> {
     health
 }
 
-fn node<'a>(view: &'a ClusterView, entry: &'a NodeEntry) -> Node<'a> {
+fn node<'a>(view: &'a ClusterView, entry: &'a NodeEntry) -> NodeHealth<'a> {
     let report: Option<&NodeReport> = view.reports.iter().find(|report| report.node == entry.id);
     let count = |has: &dyn Fn(&bb_client::PartitionEntry) -> bool| {
         let all = view.map.partitions.iter().filter(|partition| has(partition)).count();
         u32::try_from(all).unwrap_or(u32::MAX)
     };
-    Node {
+    NodeHealth {
         entry,
         status: report.and_then(|report| report.status.as_ref().ok()),
         error: match report.map(|report| &report.status) {
@@ -212,7 +212,7 @@ fn node<'a>(view: &'a ClusterView, entry: &'a NodeEntry) -> Node<'a> {
 }
 
 /// Returns the leader and its term. Voters can disagree briefly; the highest term wins.
-fn leader(nodes: &[Node<'_>]) -> (Option<u32>, u64) {
+fn leader(nodes: &[NodeHealth<'_>]) -> (Option<u32>, u64) {
     let reports = nodes.iter().filter_map(|node| node.status).filter(|status| status.leader != 0);
     let newest = reports.max_by_key(|status| (status.term, status.leader == status.node));
     newest.map_or((None, 0), |status| (Some(status.leader), status.term))

@@ -109,7 +109,7 @@ fn complete_cluster_is_healthy() {
     let health = health(&view);
     assert_eq!((health.leader, health.term, health.spread), (Some(2), 4, Spread::OverNodes));
     assert_eq!(health.nodes[1].role(health.leader), "leader");
-    let states: Vec<&str> = health.nodes.iter().map(Node::state).collect();
+    let states: Vec<&str> = health.nodes.iter().map(NodeHealth::state).collect();
     assert_eq!(states, ["active"; 3]);
 }
 

@@ -7,17 +7,17 @@ use bb_client::{ClusterView, Observer};
 use bb_runtime::Rt;
 use serde_json::json;
 
-use super::health::{Health, HealthState, Node, health};
+use super::health::{Health, HealthState, NodeHealth, health};
 use super::{POLL_TIMEOUT, report_unreachable};
 use crate::FAILED;
-use crate::arguments::{Connection, Join};
+use crate::arguments::{ConnectionArgs, Join};
 
 /// Time between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How far the node has come.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Progress {
+enum JoinProgress {
     /// No server replied.
     Unreachable,
     /// The cluster map has no node with this address.
@@ -39,7 +39,7 @@ enum Progress {
     },
 }
 
-impl Progress {
+impl JoinProgress {
     const fn is_done(&self) -> bool {
         matches!(self, Self::Witness { votes: true, .. } | Self::Active { done: true, .. })
     }
@@ -82,14 +82,14 @@ impl Progress {
 }
 
 /// Polls until the node holds its share or the timeout expires. Returns the exit status.
-pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &Join) -> u8 {
+pub async fn run(rt: &Rt, observer: &Observer, connection: &ConnectionArgs, what: &Join) -> u8 {
     let deadline = rt.now() + Duration::from_secs(connection.timeout);
     let terminal = std::io::stderr().is_terminal();
     let mut shown = None;
     loop {
         let (progress, error) = match observer.poll(POLL_TIMEOUT).await {
             Ok(view) => (progress(&view, &what.address), None),
-            Err(error) => (Progress::Unreachable, Some(error)),
+            Err(error) => (JoinProgress::Unreachable, Some(error)),
         };
         if shown.as_ref() != Some(&progress) {
             print(&progress, connection.json, terminal);
@@ -114,7 +114,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &J
     }
 }
 
-fn print(progress: &Progress, as_json: bool, terminal: bool) {
+fn print(progress: &JoinProgress, as_json: bool, terminal: bool) {
     let (text, done) = (progress.text(), progress.is_done());
     let mut out = std::io::stdout();
     // A closed output is no reason to stop waiting.
@@ -128,19 +128,19 @@ fn print(progress: &Progress, as_json: bool, terminal: bool) {
     let _ = out.flush();
 }
 
-fn progress(view: &ClusterView, address: &str) -> Progress {
+fn progress(view: &ClusterView, address: &str) -> JoinProgress {
     let health = health(view);
     // A node that was formatted twice has old entries with the same address.
     let node = health.nodes.iter().rfind(|node| node.entry.address == address);
-    let Some(node) = node else { return Progress::Unknown(address.to_owned()) };
+    let Some(node) = node else { return JoinProgress::Unknown(address.to_owned()) };
     let id = node.entry.id;
     if node.state() != "active" {
-        return Progress::Inactive { id, state: node.state() };
+        return JoinProgress::Inactive { id, state: node.state() };
     }
     if node.entry.witness {
-        return Progress::Witness { id, votes: node.entry.voter != 0 };
+        return JoinProgress::Witness { id, votes: node.entry.voter != 0 };
     }
-    Progress::Active {
+    JoinProgress::Active {
         id,
         replicas: node.replicas,
         share: fair_share(&health),
@@ -156,7 +156,7 @@ fn fair_share(health: &Health<'_>) -> u32 {
     u32::try_from(copies / holding.max(1)).unwrap_or(u32::MAX)
 }
 
-fn holds_its_share(health: &Health<'_>, node: &Node<'_>) -> bool {
+fn holds_its_share(health: &Health<'_>, node: &NodeHealth<'_>) -> bool {
     // In the final distribution, two nodes can differ by one replica.
     node.backfilling == 0 && node.replicas + 1 >= fair_share(health)
 }
@@ -168,17 +168,17 @@ mod tests {
     #[test]
     fn progress_keeps_its_json_values() {
         let active =
-            |done| Progress::Active { id: 4, replicas: 9, share: 10, backfilling: 0, done };
+            |done| JoinProgress::Active { id: 4, replicas: 9, share: 10, backfilling: 0, done };
         for (progress, json, done) in [
-            (Progress::Unreachable, "no server answers", false),
+            (JoinProgress::Unreachable, "no server answers", false),
             (
-                Progress::Unknown("n:1".into()),
+                JoinProgress::Unknown("n:1".into()),
                 "the cluster has no node at n:1 yet: `bbd format` asks for one",
                 false,
             ),
-            (Progress::Inactive { id: 4, state: "joining" }, "node 4 is joining", false),
-            (Progress::Witness { id: 4, votes: false }, "witness 4 does not vote yet", false),
-            (Progress::Witness { id: 4, votes: true }, "witness 4 votes", true),
+            (JoinProgress::Inactive { id: 4, state: "joining" }, "node 4 is joining", false),
+            (JoinProgress::Witness { id: 4, votes: false }, "witness 4 does not vote yet", false),
+            (JoinProgress::Witness { id: 4, votes: true }, "witness 4 votes", true),
             (active(false), "node 4 is active: 9 of about 10 copies, 0 being filled", false),
             (active(true), "node 4 is active: 9 of about 10 copies, 0 being filled; done", true),
         ] {

@@ -4,7 +4,7 @@
 use bb_client::DeviceState;
 use serde_json::{Value, json};
 
-use super::health::{Health, HealthState, Node, Spread};
+use super::health::{Health, HealthState, NodeHealth, Spread};
 use super::problem::Problem;
 use super::smart;
 use crate::output::uuid;
@@ -68,7 +68,7 @@ fn rail_object(rail: &bb_proto::Rail) -> Value {
     json!({ "address": rail.address, "protocol": protocol, "traffic": traffic })
 }
 
-fn node_object(health: &Health<'_>, node: &Node<'_>) -> Value {
+fn node_object(health: &Health<'_>, node: &NodeHealth<'_>) -> Value {
     let entry = node.entry;
     let mut object = json!({
         "node": entry.id,
@@ -123,7 +123,7 @@ fn node_object(health: &Health<'_>, node: &Node<'_>) -> Value {
 }
 
 /// The node's devices according to the map, with their statistics if the node replied.
-fn devices(health: &Health<'_>, node: &Node<'_>) -> Vec<Value> {
+fn devices(health: &Health<'_>, node: &NodeHealth<'_>) -> Vec<Value> {
     let own = health.map.devices.iter().filter(|device| device.node == node.entry.id);
     own.map(|entry| {
         let failed = entry.state == DeviceState::Failed as i32;

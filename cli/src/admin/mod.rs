@@ -16,7 +16,7 @@ use std::time::Duration;
 use bb_client::Observer;
 use bb_runtime::Rt;
 
-use crate::arguments::{AdminCommand, Bbadm, ClusterCommand, Connection};
+use crate::arguments::{AdminCommand, Bbadm, ClusterCommand, ConnectionArgs};
 use crate::output::{client_error, connect_hint};
 use crate::{FAILED, documents};
 
@@ -44,7 +44,7 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
 }
 
 /// Calls `run` with an observer, which connects on first use. `run` returns the exit status.
-fn observe(connection: &Connection, run: impl AsyncFnOnce(&Rt, &Observer) -> u8) -> ExitCode {
+fn observe(connection: &ConnectionArgs, run: impl AsyncFnOnce(&Rt, &Observer) -> u8) -> ExitCode {
     let prepared = bb_client::executor().and_then(|(executor, ring)| {
         let host = crate::session::host_name();
         let observer = Observer::over_tcp(&executor, &ring, &connection.servers, &host)?;
@@ -63,7 +63,7 @@ fn observe(connection: &Connection, run: impl AsyncFnOnce(&Rt, &Observer) -> u8)
 }
 
 /// Reports that no server replied.
-fn report_unreachable(connection: &Connection, error: &bb_client::Error) {
+fn report_unreachable(connection: &ConnectionArgs, error: &bb_client::Error) {
     let servers = connection.servers.join(", ");
     eprintln!("bbadm: cannot connect to {servers}: {}{}", client_error(error), connect_hint(error));
 }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use bb_client::DeviceState;
 use bb_proto::meta::DeviceStatus;
 
-use super::health::{Health, Node, spread_text};
+use super::health::{Health, NodeHealth, spread_text};
 use super::smart::{self, HEADINGS};
 use crate::output::uuid;
 
@@ -71,7 +71,7 @@ fn heading(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
 }
 
 fn nodes(out: &mut String, health: &Health<'_>) -> std::fmt::Result {
-    let width = |text: &dyn Fn(&Node<'_>) -> usize, least: usize| {
+    let width = |text: &dyn Fn(&NodeHealth<'_>) -> usize, least: usize| {
         health.nodes.iter().map(text).max().unwrap_or(0).max(least)
     };
     let address = width(&|node| node.entry.address.len(), 7);

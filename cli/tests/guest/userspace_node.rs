@@ -168,7 +168,7 @@ fn commands_protect_used_controllers_and_a_killed_server_reopens_them() {
 
 #[test]
 #[ignore = "needs the QEMU guest: ./x vm"]
-fn a_removed_device_shows_as_failed_and_the_server_keeps_serving() {
+fn removed_device_shows_as_failed_and_server_keeps_serving() {
     let controllers = Controllers::new(3);
     // The first controller has one data device. The others have the log and three more.
     let mut stores = controllers.through_vfio();

@@ -143,7 +143,7 @@ fn short_munge_authenticates_verbs_connections_on_a_second_reactor() {
 
 #[test]
 #[ignore = "needs the QEMU guest: ./x vm"]
-fn a_cluster_keeps_its_nodes_and_its_writer_when_a_rail_goes_down() {
+fn rail_failure_costs_no_lease_and_no_data() {
     let rails = |port| rail(1, port, "all") + &rail(2, port, "all");
     let servers =
         [7400, 7401, 7402].map(|port| ServerSpec { tables: rails(port), ..server(1, 256) });

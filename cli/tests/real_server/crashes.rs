@@ -60,7 +60,7 @@ pub fn work(
 }
 
 #[test]
-fn real_kill_9_at_random_times_loses_nothing_that_was_acknowledged() {
+fn real_kill_9_loses_no_acknowledged_data() {
     survives_kills(single(256));
 }
 

@@ -66,7 +66,7 @@ fn populate(cluster: &TestCluster, auth: Authentication) {
 }
 
 #[test]
-fn real_users_are_proven_by_munge_and_read_only_what_is_theirs() {
+fn real_munge_authenticates_users_and_enforces_permissions() {
     let munged = match Munged::start("munge") {
         Ok(munged) => munged,
         Err(missing) => return not_run(&missing),

@@ -33,7 +33,7 @@ fn assert_start_refused(cluster: &mut TestCluster, what: &str, name: &str) {
 }
 
 #[test]
-fn real_devices_that_were_truncated_or_overwritten_are_refused() {
+fn real_server_rejects_truncated_or_overwritten_devices() {
     let (mut cluster, data) = with_data();
     let device = cluster.server_file("device1");
     let whole = fs::read(&device).expect("the device");
@@ -74,7 +74,7 @@ fn real_devices_that_were_truncated_or_overwritten_are_refused() {
 }
 
 #[test]
-fn real_devices_of_another_cluster_or_used_twice_are_refused() {
+fn real_server_rejects_foreign_or_duplicate_devices() {
     let (mut cluster, data) = with_data();
     let (other, _) = with_data();
     let (ours, aside) = (cluster.server_file("device1"), cluster.path("aside"));

@@ -63,7 +63,7 @@ fn real_full_devices_give_enospc_and_break_nothing_else() {
 }
 
 #[test]
-fn real_small_files_beyond_what_the_log_can_keep_go_to_devices() {
+fn real_small_files_beyond_inline_budget_go_to_devices() {
     const FILES: u64 = 3_000;
     const LEN: usize = 16_000;
     let mut spec = single(256);
@@ -101,7 +101,7 @@ impl Drop for Tmpfs {
 }
 
 #[test]
-fn real_backing_file_system_that_fills_up_during_a_sync_leaves_data_dirty() {
+fn real_sync_to_full_bfs_leaves_data_dirty() {
     let mut cluster = TestCluster::formatted(single(256));
     let bfs = cluster.path("bfs");
     if let Err(error) = mount("tmpfs", &bfs, "tmpfs", MountFlags::empty(), c"size=8m") {

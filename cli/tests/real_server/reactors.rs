@@ -63,7 +63,7 @@ fn real_kill_9_loses_nothing_with_two_reactors_and_both_serve() {
 }
 
 #[test]
-fn real_stop_under_load_is_a_pause_with_several_reactors() {
+fn real_restart_under_load_fails_no_call_with_two_reactors() {
     let mut cluster = TestCluster::started(with_reactors(2, 256));
     let mut random = random();
     let stop = AtomicBool::new(false);
@@ -104,7 +104,7 @@ fn real_stop_under_load_is_a_pause_with_several_reactors() {
 }
 
 #[test]
-fn real_idle_reactors_cost_next_to_nothing() {
+fn real_idle_reactors_use_little_cpu() {
     for reactors in [1, 2] {
         let cluster = TestCluster::started(with_reactors(reactors, 64));
         let client = cluster.client(60);

@@ -69,7 +69,7 @@ fn real_cluster_loses_a_server_to_kill_9_and_no_call_fails() {
 
 /// A rolling restart, as for an upgrade. Each server hands over its roles before it exits.
 #[test]
-fn real_servers_that_are_stopped_and_started_in_turn_keep_nobody_waiting() {
+fn real_rolling_restart_does_not_stall_writers() {
     let mut random = random();
     let mut cluster = TestCluster::balanced(4, "2+1", None);
     let model = under_load(&mut cluster, &mut random, |cluster, _, writes| {
@@ -103,7 +103,7 @@ fn real_servers_that_are_stopped_and_started_in_turn_keep_nobody_waiting() {
 /// An operation dies with the server that runs it. The client restarts it on the file's new
 /// primary.
 #[test]
-fn real_sync_survives_the_death_of_a_server_in_the_middle() {
+fn real_sync_survives_a_server_crash() {
     const FILES: u64 = 1_500;
     let mut random = random();
     let mut cluster = TestCluster::balanced(3, "2+1", None);
@@ -153,7 +153,7 @@ fn real_server_with_no_restart_exits_with_status_75() {
 /// A server that resumes after its lease has expired does not know that yet. It must not serve
 /// queued requests from its stale state.
 #[test]
-fn real_server_that_was_stopped_for_longer_than_its_lease_answers_nothing_stale() {
+fn real_server_paused_past_its_lease_serves_no_stale_data() {
     const FILES: u64 = 12;
     let mut random = random();
     let mut cluster = TestCluster::balanced(3, "2+1", None);

@@ -249,7 +249,7 @@ fn violations(events: &[Event], inodes: &BTreeMap<u64, String>) -> Vec<String> {
 }
 
 #[test]
-fn real_server_acknowledges_only_after_the_flush_of_every_device_concerned() {
+fn real_server_acknowledges_only_after_device_flushes() {
     for (geometry, devices) in [("1+0", 1), ("2+1", 4)] {
         let cluster = TestCluster::started(ClusterSpec {
             geometry: geometry.to_owned(),

@@ -21,7 +21,7 @@ const SEALS: i32 = libc::F_SEAL_WRITE | libc::F_SEAL_FUTURE_WRITE;
 /// Seals that this library's memfds never have. (The kernel may add one against execution.)
 const OTHER_SEALS: i32 = libc::F_SEAL_SEAL | libc::F_SEAL_SHRINK | libc::F_SEAL_GROW;
 
-static TABLE: RwLock<Table> = RwLock::new(Table::new());
+static TABLE: RwLock<FdTable> = RwLock::new(FdTable::new());
 /// The device number of memfds. It is 0 until the first buffer file is opened.
 static DEVICE: AtomicU64 = AtomicU64::new(0);
 /// Increases whenever a descriptor is added or removed.
@@ -32,17 +32,17 @@ static SIZE_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 static CLOSED: Condvar = Condvar::new();
 
 /// All open files.
-pub struct Table {
-    files: BTreeMap<u64, Entry>,
+pub struct FdTable {
+    files: BTreeMap<u64, FdEntry>,
     inodes: BTreeMap<i32, u64>,
 }
 
-struct Entry {
+struct FdEntry {
     file: Arc<OpenFile>,
     fds: BTreeSet<i32>,
 }
 
-impl Table {
+impl FdTable {
     const fn new() -> Self {
         Self { files: BTreeMap::new(), inodes: BTreeMap::new() }
     }
@@ -88,11 +88,11 @@ impl Table {
 }
 
 /// Locks the table. Hold the lock only briefly.
-pub fn lock() -> RwLockWriteGuard<'static, Table> {
+pub fn lock() -> RwLockWriteGuard<'static, FdTable> {
     TABLE.write().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn read() -> RwLockReadGuard<'static, Table> {
+fn read() -> RwLockReadGuard<'static, FdTable> {
     TABLE.read().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -202,7 +202,7 @@ impl Descriptor {
         let fd = ManuallyDrop::new(self).fd;
         let orphan = {
             let mut table = lock();
-            let entry = Entry { file: Arc::new(file), fds: BTreeSet::new() };
+            let entry = FdEntry { file: Arc::new(file), fds: BTreeSet::new() };
             table.files.insert(stat.st_ino, entry);
             table.add_fd(fd, stat.st_ino)
         };

@@ -7,14 +7,14 @@
 use std::cell::UnsafeCell;
 use std::sync::{MutexGuard, Once, RwLockWriteGuard};
 
-use crate::fd_table::{self, Table};
+use crate::fd_table::{self, FdTable};
 use crate::library::{self, State};
 
-type Held = (RwLockWriteGuard<'static, Table>, MutexGuard<'static, State>);
+type HeldLocks = (RwLockWriteGuard<'static, FdTable>, MutexGuard<'static, State>);
 
 /// Holds the lock guards between the handlers of one fork. Only the thread that holds the locks
 /// accesses it.
-struct ForkGuards(UnsafeCell<Option<Held>>);
+struct ForkGuards(UnsafeCell<Option<HeldLocks>>);
 
 // SAFETY: only the thread that holds the table lock accesses the cell, after taking the lock and
 // before releasing it.

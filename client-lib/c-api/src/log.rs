@@ -40,9 +40,9 @@ fn number(level: Level) -> u8 {
 struct Lines;
 
 /// Collects an event's message and fields, in the order in which they are recorded.
-struct Text(String);
+struct EventText(String);
 
-impl Visit for Text {
+impl Visit for EventText {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         let _ = match field.name() {
             "message" => write!(self.0, " {value:?}"),
@@ -70,7 +70,7 @@ impl Subscriber for Lines {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut text = Text(String::new());
+        let mut text = EventText(String::new());
         event.record(&mut text);
         line(event.metadata().level().as_str(), &text.0);
     }

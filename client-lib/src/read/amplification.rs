@@ -13,9 +13,9 @@ use futures_util::future::join;
 use futures_util::{StreamExt, stream};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::cache::{Key, SEGMENT_BYTES};
+use super::cache::{CacheKey, SEGMENT_BYTES};
 use super::map_cache::GrantedGroup;
-use super::{ReadExtent, Source, WHOLE_BYTES_MAX, index, segments};
+use super::{ExtentSource, ReadExtent, WHOLE_BYTES_MAX, index, segments};
 use crate::client::Inner;
 
 /// The smallest unit that a device reads.
@@ -31,8 +31,8 @@ const BLOCKS_PARALLEL: usize = 64;
 #[derive(Default)]
 pub(crate) struct Amplification {
     /// The simulated cache: its keys, the same keys oldest first, and its size.
-    cached: FxHashSet<Key>,
-    order: VecDeque<Key>,
+    cached: FxHashSet<CacheKey>,
+    order: VecDeque<CacheKey>,
     cached_bytes: u64,
     /// Bytes that would have been fetched since the last estimate, and bytes that were wanted.
     segment_bytes: u64,
@@ -55,7 +55,7 @@ impl Amplification {
     pub fn add(&mut self, plans: &[ReadExtent], cache_bytes: u64) -> bool {
         let cache_bytes = cache_bytes.max((SEGMENTS_MIN * SEGMENT_BYTES) as u64);
         for plan in plans {
-            let Source::Group { descriptor, pg_offset } = &plan.source else { continue };
+            let ExtentSource::Group { descriptor, pg_offset } = &plan.source else { continue };
             if descriptor.data_bytes() <= WHOLE_BYTES_MAX {
                 continue;
             }
@@ -72,7 +72,7 @@ impl Amplification {
         self.is_high
     }
 
-    fn fetch(&mut self, segment: Key, cache_bytes: u64) {
+    fn fetch(&mut self, segment: CacheKey, cache_bytes: u64) {
         if !self.cached.insert(segment) {
             return;
         }
@@ -93,14 +93,14 @@ pub(crate) fn pages(
     descriptor: &PgDescriptor,
     pg_offset: usize,
     len: usize,
-) -> impl Iterator<Item = Key> + Clone + use<> {
+) -> impl Iterator<Item = CacheKey> + Clone + use<> {
     let pg = descriptor.pg;
     (pg_offset / PAGE_BYTES..(pg_offset + len).div_ceil(PAGE_BYTES))
-        .map(move |page| Key::new(pg, page * PAGE_BYTES, PAGE_BYTES))
+        .map(move |page| CacheKey::new(pg, page * PAGE_BYTES, PAGE_BYTES))
 }
 
 /// The data block that contains the whole range, if there is one.
-fn block_of(descriptor: &GrantedGroup, key: Key) -> Option<usize> {
+fn block_of(descriptor: &GrantedGroup, key: CacheKey) -> Option<usize> {
     let PgBody::Blocks { block_log2, .. } = &descriptor.body else { return None };
     let range = key.range();
     let block = range.start.checked_shr(u32::from(*block_log2))?;
@@ -114,14 +114,14 @@ impl Inner {
         let pages_max = index(self.options.read_cache_bytes / 4) / PAGE_BYTES;
         let (mut wanted, mut small, mut new) = (Vec::new(), Vec::new(), FxHashSet::default());
         for plan in plans {
-            let Source::Group { descriptor, pg_offset } = &plan.source else { continue };
+            let ExtentSource::Group { descriptor, pg_offset } = &plan.source else { continue };
             let len = index(plan.range.end - plan.range.start);
             let of_group = |key| (descriptor.clone(), key);
             let mut segments = segments(descriptor, *pg_offset, len);
             if descriptor.data_bytes() <= WHOLE_BYTES_MAX {
                 small.extend(segments.map(of_group));
             } else if !segments.all(|key| self.cache.contains(key)) {
-                let is_new = |key: &Key| self.cache.peek(*key).is_none() && new.insert(*key);
+                let is_new = |key: &CacheKey| self.cache.peek(*key).is_none() && new.insert(*key);
                 let pages = pages(descriptor, *pg_offset, len).filter(is_new);
                 wanted.extend(pages.take(pages_max - wanted.len()).map(of_group));
             }
@@ -136,7 +136,7 @@ impl Inner {
     pub async fn prefetch_vectored(
         self: &Rc<Self>,
         capability: &Capability,
-        wanted: Vec<(Rc<GrantedGroup>, Key)>,
+        wanted: Vec<(Rc<GrantedGroup>, CacheKey)>,
         parallel: usize,
     ) {
         // Blocks, in the order in which they are needed.
@@ -175,7 +175,7 @@ impl Inner {
     /// for another (invariant 14, no deadlock when full).
     pub async fn prefetched_pages(
         &self,
-        pages: impl Iterator<Item = Key> + Clone,
+        pages: impl Iterator<Item = CacheKey> + Clone,
     ) -> Option<Vec<PgSlice>> {
         for key in pages.clone() {
             if let Some(in_flight) = self.cache.in_flight(key) {

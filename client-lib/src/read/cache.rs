@@ -17,14 +17,14 @@ use rustc_hash::FxHashMap;
 pub(crate) const SEGMENT_BYTES: usize = 256 << 10;
 
 /// Maximum number of consumed segments to remember. It exceeds what one round of readahead fetches.
-const CONSUMED_REMEMBERED: u64 = 128;
+const CONSUMED_HISTORY_MAX: u64 = 128;
 
 /// The LRU queue is not compacted while it has at most this many stamps.
 const STAMPS_MIN: usize = 256;
 
 /// The object that an entry is a part of.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-enum Source {
+enum CachedObject {
     Group(PgId),
     /// A backing file from `offset` on, as read for the map page with this number.
     Backing {
@@ -35,23 +35,23 @@ enum Source {
 
 /// Identifies a cached range.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct Key {
-    of: Source,
+pub(crate) struct CacheKey {
+    of: CachedObject,
     from: u32,
     len: u32,
 }
 
-impl Key {
+impl CacheKey {
     /// `len` bytes at offset `from` of the group's data. Group sizes fit in a `u32`.
     pub fn new(pg: PgId, from: usize, len: usize) -> Self {
         let small = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        Self { of: Source::Group(pg), from: small(from), len: small(len) }
+        Self { of: CachedObject::Group(pg), from: small(from), len: small(len) }
     }
 
     /// A range of a file on the backing file system, for a page of its map.
     pub fn backing(page: u64, range: &Range<u64>) -> Self {
         let len = u32::try_from(range.end - range.start).unwrap_or(u32::MAX);
-        Self { of: Source::Backing { page, offset: range.start }, from: 0, len }
+        Self { of: CachedObject::Backing { page, offset: range.start }, from: 0, len }
     }
 
     /// The segment that contains offset `at` of a group with `data_bytes` of data.
@@ -81,9 +81,9 @@ impl Key {
     }
 }
 
-enum Entry {
+enum CacheEntry {
     Cached {
-        pieces: Rc<Vec<PgSlice>>,
+        slices: Rc<Vec<PgSlice>>,
         bytes: u64,
         stamp: u64,
         taken: usize,
@@ -102,19 +102,19 @@ pub(crate) struct PgCache {
     used_bytes_max: Cell<u64>,
     stamp: Cell<u64>,
     page: Cell<u64>,
-    entries: RefCell<FxHashMap<Key, Entry>>,
+    entries: RefCell<FxHashMap<CacheKey, CacheEntry>>,
     /// The LRU queue, by stamp. It includes stale stamps of entries that were used again or
     /// dropped.
-    order: RefCell<VecDeque<(u64, Key)>>,
+    order: RefCell<VecDeque<(u64, CacheKey)>>,
     /// Keys of the consumed segments that are remembered, newest last.
-    read: RefCell<VecDeque<Key>>,
+    read: RefCell<VecDeque<CacheKey>>,
 }
 
 /// Marks an entry as being fetched. If it is dropped without [`FetchGuard::done`], the waiters
 /// fetch the entry themselves.
 pub(crate) struct FetchGuard {
     cache: Rc<PgCache>,
-    key: Key,
+    key: CacheKey,
 }
 
 impl PgCache {
@@ -139,14 +139,14 @@ impl PgCache {
     }
 
     /// Marks the entry as most recently used and returns its new stamp.
-    fn stamp(&self, key: Key) -> u64 {
+    fn stamp(&self, key: CacheKey) -> u64 {
         self.stamp.set(self.stamp.get() + 1);
         self.order.borrow_mut().push_back((self.stamp.get(), key));
         self.stamp.get()
     }
 
     /// Drops stale stamps once they make up most of the LRU queue.
-    fn compact_lru(&self, entries: &FxHashMap<Key, Entry>) {
+    fn compact_lru(&self, entries: &FxHashMap<CacheKey, CacheEntry>) {
         let mut order = self.order.borrow_mut();
         if order.len() > STAMPS_MIN.max(2 * entries.len()) {
             order.retain(|(stamp, key)| has_stamp(entries, *key, *stamp));
@@ -154,44 +154,52 @@ impl PgCache {
     }
 
     /// Returns the entry if it is cached.
-    pub fn peek(&self, key: Key) -> Option<Rc<Vec<PgSlice>>> {
+    pub fn peek(&self, key: CacheKey) -> Option<Rc<Vec<PgSlice>>> {
         let mut entries = self.entries.borrow_mut();
-        let Some(Entry::Cached { pieces, stamp, .. }) = entries.get_mut(&key) else { return None };
+        let Some(CacheEntry::Cached { slices, stamp, .. }) = entries.get_mut(&key) else {
+            return None;
+        };
         *stamp = self.stamp(key);
-        let pieces = pieces.clone();
+        let slices = slices.clone();
         self.compact_lru(&entries);
-        Some(pieces)
+        Some(slices)
     }
 
     /// True if the entry is cached or being fetched.
-    pub fn contains(&self, key: Key) -> bool {
-        matches!(self.entries.borrow().get(&key), Some(Entry::Cached { .. } | Entry::InFlight(_)))
+    pub fn contains(&self, key: CacheKey) -> bool {
+        matches!(
+            self.entries.borrow().get(&key),
+            Some(CacheEntry::Cached { .. } | CacheEntry::InFlight(_))
+        )
     }
 
     /// If the entry is being fetched, returns the notifier that signals completion.
-    pub fn in_flight(&self, key: Key) -> Option<Notify> {
+    pub fn in_flight(&self, key: CacheKey) -> Option<Notify> {
         match self.entries.borrow().get(&key)? {
-            Entry::InFlight(notify) => Some(notify.clone()),
-            Entry::Cached { .. } | Entry::Consumed => None,
+            CacheEntry::InFlight(notify) => Some(notify.clone()),
+            CacheEntry::Cached { .. } | CacheEntry::Consumed => None,
         }
     }
 
     /// Makes the caller responsible for fetching the entry, unless it is cached or being fetched.
-    pub fn claim(self: &Rc<Self>, key: Key) -> Option<FetchGuard> {
+    pub fn claim(self: &Rc<Self>, key: CacheKey) -> Option<FetchGuard> {
         (self.peek(key).is_none() && !self.contains(key)).then(|| self.begin(key))
     }
 
     /// Waits for any fetch in flight and returns the entry. If it is not cached then, the caller
     /// must fetch it.
-    pub async fn get_or_claim(self: &Rc<Self>, key: Key) -> Result<Rc<Vec<PgSlice>>, FetchGuard> {
+    pub async fn get_or_claim(
+        self: &Rc<Self>,
+        key: CacheKey,
+    ) -> Result<Rc<Vec<PgSlice>>, FetchGuard> {
         while let Some(coming) = self.in_flight(key) {
             coming.notified().await;
         }
         self.peek(key).ok_or_else(|| self.begin(key))
     }
 
-    fn begin(self: &Rc<Self>, key: Key) -> FetchGuard {
-        self.entries.borrow_mut().insert(key, Entry::InFlight(Notify::new()));
+    fn begin(self: &Rc<Self>, key: CacheKey) -> FetchGuard {
+        self.entries.borrow_mut().insert(key, CacheEntry::InFlight(Notify::new()));
         FetchGuard { cache: self.clone(), key }
     }
 
@@ -203,31 +211,31 @@ impl PgCache {
 
     /// Records that `len` bytes of a stream's segment were read. The segment is dropped after its
     /// last byte, so that the next fetch reuses memory that is still in the CPU cache.
-    pub fn consume(&self, key: Key, len: usize) {
+    pub fn consume(&self, key: CacheKey, len: usize) {
         let mut entries = self.entries.borrow_mut();
         let Some(entry) = entries.get_mut(&key) else { return };
-        let Entry::Cached { taken, bytes, .. } = entry else { return };
+        let CacheEntry::Cached { taken, bytes, .. } = entry else { return };
         *taken += len;
         if *taken < key.len() {
             return;
         }
         self.used_bytes.set(self.used_bytes.get() - *bytes);
-        *entry = Entry::Consumed;
+        *entry = CacheEntry::Consumed;
         let mut read = self.read.borrow_mut();
         read.push_back(key);
         // Remember no more segments than the shortest stream has, so that a second pass gets
         // readahead.
-        if read.len() as u64 > CONSUMED_REMEMBERED.min(self.limit_bytes / SEGMENT_BYTES as u64)
+        if read.len() as u64 > CONSUMED_HISTORY_MAX.min(self.limit_bytes / SEGMENT_BYTES as u64)
             && let Some(old) = read.pop_front()
-            && matches!(entries.get(&old), Some(Entry::Consumed))
+            && matches!(entries.get(&old), Some(CacheEntry::Consumed))
         {
             entries.remove(&old);
         }
     }
 
     /// True if the segment was consumed recently. Readahead for it would come too late.
-    pub fn was_consumed(&self, key: Key) -> bool {
-        matches!(self.entries.borrow().get(&key), Some(Entry::Consumed))
+    pub fn was_consumed(&self, key: CacheKey) -> bool {
+        matches!(self.entries.borrow().get(&key), Some(CacheEntry::Consumed))
     }
 
     /// Peak memory use, in bytes.
@@ -240,7 +248,7 @@ impl PgCache {
         let (mut entries, mut order) = (self.entries.borrow_mut(), self.order.borrow_mut());
         while let Some((stamp, key)) = order.pop_front() {
             if has_stamp(&entries, key, stamp)
-                && let Some(Entry::Cached { bytes, .. }) = entries.remove(&key)
+                && let Some(CacheEntry::Cached { bytes, .. }) = entries.remove(&key)
             {
                 self.used_bytes.set(self.used_bytes.get() - bytes);
                 return true;
@@ -251,21 +259,21 @@ impl PgCache {
 }
 
 /// True if the entry is cached and has not been used since it got this stamp.
-fn has_stamp(entries: &FxHashMap<Key, Entry>, key: Key, wanted: u64) -> bool {
-    matches!(entries.get(&key), Some(Entry::Cached { stamp, .. }) if *stamp == wanted)
+fn has_stamp(entries: &FxHashMap<CacheKey, CacheEntry>, key: CacheKey, wanted: u64) -> bool {
+    matches!(entries.get(&key), Some(CacheEntry::Cached { stamp, .. }) if *stamp == wanted)
 }
 
 impl FetchGuard {
     /// Completes the fetch. The data is not cached while a task waits for pool memory. That task
     /// has already evicted everything, and nothing would evict this entry for it.
-    pub fn done(self, pieces: &Rc<Vec<PgSlice>>) {
-        let bytes = pieces.iter().map(|p| p.bytes.slab_bytes() as u64).sum();
-        self.done_with_share(pieces, bytes);
+    pub fn done(self, slices: &Rc<Vec<PgSlice>>) {
+        let bytes = slices.iter().map(|p| p.bytes.slab_bytes() as u64).sum();
+        self.done_with_share(slices, bytes);
     }
 
     /// Like [`Self::done`], for data that shares its buffers with other entries. `bytes` is its
     /// share.
-    pub fn done_with_share(self, pieces: &Rc<Vec<PgSlice>>, bytes: u64) {
+    pub fn done_with_share(self, slices: &Rc<Vec<PgSlice>>, bytes: u64) {
         let cache = self.cache.clone();
         if cache.pool.is_waited_for() {
             return;
@@ -275,11 +283,11 @@ impl FetchGuard {
             return;
         }
         let stamp = cache.stamp(self.key);
-        let entry = Entry::Cached { pieces: pieces.clone(), bytes, stamp, taken: 0 };
+        let entry = CacheEntry::Cached { slices: slices.clone(), bytes, stamp, taken: 0 };
         let before = cache.entries.borrow_mut().insert(self.key, entry);
         cache.used_bytes.set(cache.used_bytes.get() + bytes);
         cache.used_bytes_max.set(cache.used_bytes_max.get().max(cache.used_bytes.get()));
-        if let Some(Entry::InFlight(notify)) = before {
+        if let Some(CacheEntry::InFlight(notify)) = before {
             notify.notify_all();
         }
     }
@@ -288,8 +296,8 @@ impl FetchGuard {
 impl Drop for FetchGuard {
     fn drop(&mut self) {
         let mut entries = self.cache.entries.borrow_mut();
-        if matches!(entries.get(&self.key), Some(Entry::InFlight(_)))
-            && let Some(Entry::InFlight(notify)) = entries.remove(&self.key)
+        if matches!(entries.get(&self.key), Some(CacheEntry::InFlight(_)))
+            && let Some(CacheEntry::InFlight(notify)) = entries.remove(&self.key)
         {
             drop(entries);
             notify.notify_all();
@@ -301,13 +309,13 @@ impl Drop for FetchGuard {
 mod tests {
     use super::*;
 
-    fn put(cache: &Rc<PgCache>, key: Key, bytes: u64) {
+    fn put(cache: &Rc<PgCache>, key: CacheKey, bytes: u64) {
         let fetching = cache.claim(key).expect("not known");
         fetching.done_with_share(&Rc::default(), bytes);
     }
 
-    fn key(number: usize) -> Key {
-        Key::new(PgId::default(), number * 10, 10)
+    fn key(number: usize) -> CacheKey {
+        CacheKey::new(PgId::default(), number * 10, 10)
     }
 
     #[test]

@@ -34,7 +34,7 @@ use crate::file::File;
 use crate::inode::Inode;
 use crate::rpc::Request;
 use amplification::{Amplification, pages};
-use cache::{FetchGuard, Key, SEGMENT_BYTES};
+use cache::{CacheKey, FetchGuard, SEGMENT_BYTES};
 use map_cache::{GrantedGroup, LookupGuard, MapPage};
 use read_through::fill_gaps;
 use readahead::{AccessPattern, LookupScope};
@@ -48,7 +48,7 @@ const NARROW_LOOKUP_DIVISOR: u64 = 4;
 
 /// Where the data of an extent comes from.
 #[derive(Clone)]
-pub(crate) enum Source {
+pub(crate) enum ExtentSource {
     Group {
         descriptor: Rc<GrantedGroup>,
         pg_offset: usize,
@@ -62,13 +62,13 @@ pub(crate) enum Source {
 #[derive(Clone)]
 pub(crate) struct ReadExtent {
     pub range: Range<u64>,
-    pub source: Source,
+    pub source: ExtentSource,
 }
 
 impl ReadExtent {
     /// True if the extent is read through from the backing file system.
     pub const fn is_gap(&self) -> bool {
-        matches!(self.source, Source::Backing(_))
+        matches!(self.source, ExtentSource::Backing(_))
     }
 }
 
@@ -128,7 +128,7 @@ impl Inner {
         if group.data_bytes() <= WHOLE_BYTES_MAX || segments.any(|key| self.cache.contains(key)) {
             return None;
         }
-        let source = Source::Group { descriptor: group.clone(), pg_offset };
+        let source = ExtentSource::Group { descriptor: group.clone(), pg_offset };
         let plan = ReadExtent { range: range.clone(), source };
         let permit = self.reading.try_acquire(self.share_of(&plan, AccessPattern::Random))?;
         Some((plan, permit))
@@ -136,7 +136,7 @@ impl Inner {
 
     /// Runs a fast-path read. Returns false if the general path is needed.
     async fn read_fast(self: &Rc<Self>, file: &File, plan: &ReadExtent, out: &mut [u8]) -> bool {
-        let Source::Group { descriptor, pg_offset } = &plan.source else { return false };
+        let ExtentSource::Group { descriptor, pg_offset } = &plan.source else { return false };
         let capability = self.capability_of(&file.inode, &file.opened.capability.get());
         let capability = descriptor.capability(&capability);
         // Pin in place: a future that is moved before it is awaited takes its space twice.
@@ -222,7 +222,7 @@ impl Inner {
                     let descriptor = descriptor.clone();
                     plans.push(ReadExtent {
                         range: both,
-                        source: Source::Group { descriptor, pg_offset },
+                        source: ExtentSource::Group { descriptor, pg_offset },
                     });
                 }
             }
@@ -315,7 +315,8 @@ impl Inner {
         if contents.len() != len as usize || crc32c(contents) != crc {
             return;
         }
-        let Some(fetching) = self.cache.claim(Key::segment(group.pg, 0, contents.len())) else {
+        let Some(fetching) = self.cache.claim(CacheKey::segment(group.pg, 0, contents.len()))
+        else {
             return;
         };
         let Some(mut bytes) = self.rpc.try_buffer(contents.len()) else { return };
@@ -391,7 +392,7 @@ impl Inner {
         // Fetch several extents of one group, as in a file of small writes, once in whole segments.
         let mut extents_per_group: BTreeMap<PgId, u32> = BTreeMap::new();
         let group = |plan: &ReadExtent| match &plan.source {
-            Source::Group { descriptor, .. } if plans.len() > 1 => Some(descriptor.pg),
+            ExtentSource::Group { descriptor, .. } if plans.len() > 1 => Some(descriptor.pg),
             _ => None,
         };
         for pg in plans.iter().filter_map(group) {
@@ -412,12 +413,12 @@ impl Inner {
 
     /// Marks an extent of a stream as consumed in the read cache.
     fn mark_consumed(&self, plan: &ReadExtent, order: AccessPattern) {
-        let Source::Group { descriptor, pg_offset } = &plan.source else { return };
+        let ExtentSource::Group { descriptor, pg_offset } = &plan.source else { return };
         let len = index(plan.range.end - plan.range.start);
         if order == AccessPattern::Strided {
-            self.cache.consume(Key::new(descriptor.pg, *pg_offset, len), len);
+            self.cache.consume(CacheKey::new(descriptor.pg, *pg_offset, len), len);
         }
-        let consume = |key: Key| {
+        let consume = |key: CacheKey| {
             let (from, end) = (key.from().max(*pg_offset), key.range().end.min(pg_offset + len));
             self.cache.consume(key, end - from);
         };
@@ -449,8 +450,8 @@ impl Inner {
     ) -> std::result::Result<Fetched, FetchError> {
         let len = index(plan.range.end - plan.range.start);
         match &plan.source {
-            Source::Zeros => Ok(Fetched::Zeros),
-            Source::Backing(page) => {
+            ExtentSource::Zeros => Ok(Fetched::Zeros),
+            ExtentSource::Backing(page) => {
                 let capability = self.capability_of(&file.inode, &file.opened.capability.get());
                 let got = self.fetch_through(&file.inode, &capability, page, &plan.range, order);
                 got.await.map(Fetched::Gaps).map_err(|error| {
@@ -461,7 +462,7 @@ impl Inner {
                     }
                 })
             }
-            Source::Group { descriptor, pg_offset } => {
+            ExtentSource::Group { descriptor, pg_offset } => {
                 let trusted = confirmed.filter(|c| c.pg == descriptor.pg);
                 let options = ReadOptions { stale_is_missing: trusted.is_some() };
                 let capability = self.capability_of(&file.inode, &file.opened.capability.get());
@@ -507,7 +508,7 @@ impl Inner {
             return Ok(slices);
         }
         let mut keep =
-            (order == AccessPattern::Strided).then(|| Key::new(descriptor.pg, pg_offset, len));
+            (order == AccessPattern::Strided).then(|| CacheKey::new(descriptor.pg, pg_offset, len));
         if order == AccessPattern::Scattered {
             let mut pages = pages(descriptor, pg_offset, len);
             if let Some(slices) = self.prefetched_pages(pages.clone()).await {
@@ -529,7 +530,7 @@ impl Inner {
         self: &Rc<Self>,
         capability: &Capability,
         descriptor: &PgDescriptor,
-        key: Key,
+        key: CacheKey,
         options: ReadOptions,
     ) -> std::result::Result<Rc<Vec<PgSlice>>, ReadError> {
         let fetching = match self.cache.get_or_claim(key).await {
@@ -567,7 +568,7 @@ impl Inner {
         self: &Rc<Self>,
         capability: &Capability,
         descriptor: &PgDescriptor,
-        key: Key,
+        key: CacheKey,
         fetching: FetchGuard,
         options: ReadOptions,
     ) -> std::result::Result<Rc<Vec<PgSlice>>, ReadError> {
@@ -576,9 +577,9 @@ impl Inner {
         };
         let inside = key.from() % (1 << block_log2);
         let others = (0..usize::from(data))
-            .map(|index| Key::new(descriptor.pg, (index << block_log2) + inside, key.len()))
+            .map(|index| CacheKey::new(descriptor.pg, (index << block_log2) + inside, key.len()))
             .filter(|other| *other != key && !self.cache.was_consumed(*other));
-        let mut claimed: Vec<(Key, FetchGuard)> =
+        let mut claimed: Vec<(CacheKey, FetchGuard)> =
             others.filter_map(|other| Some((other, self.cache.claim(other)?))).collect();
         claimed.push((key, fetching));
         let stripe = self.io.fetch_stripe(capability, descriptor, key.from(), key.len(), options);
@@ -615,10 +616,13 @@ impl Inner {
 fn plan_gap(page: &Rc<MapPage>, gap: Range<u64>, plans: &mut Vec<ReadExtent>) {
     let zeros = page.zeros_from.clamp(gap.start, gap.end);
     if gap.start < zeros {
-        plans.push(ReadExtent { range: gap.start..zeros, source: Source::Backing(page.clone()) });
+        plans.push(ReadExtent {
+            range: gap.start..zeros,
+            source: ExtentSource::Backing(page.clone()),
+        });
     }
     if zeros < gap.end {
-        plans.push(ReadExtent { range: zeros..gap.end, source: Source::Zeros });
+        plans.push(ReadExtent { range: zeros..gap.end, source: ExtentSource::Zeros });
     }
 }
 
@@ -631,7 +635,7 @@ fn continue_with(
     pg_offset: usize,
 ) -> bool {
     let ReadExtent { range: before, source } = last;
-    let Source::Group { descriptor, pg_offset: from } = source else { return false };
+    let ExtentSource::Group { descriptor, pg_offset: from } = source else { return false };
     let end = *from + index(before.end - before.start);
     let contiguous = before.end == range.start && descriptor.pg == group.pg && end == pg_offset;
     if contiguous {
@@ -645,10 +649,10 @@ pub(crate) fn segments(
     descriptor: &PgDescriptor,
     pg_offset: usize,
     len: usize,
-) -> impl Iterator<Item = Key> + Clone + use<> {
+) -> impl Iterator<Item = CacheKey> + Clone + use<> {
     let (pg, data_bytes) = (descriptor.pg, index(descriptor.data_bytes()));
     (pg_offset / SEGMENT_BYTES..(pg_offset + len).div_ceil(SEGMENT_BYTES))
-        .map(move |segment| Key::segment(pg, segment * SEGMENT_BYTES, data_bytes))
+        .map(move |segment| CacheKey::segment(pg, segment * SEGMENT_BYTES, data_bytes))
 }
 
 /// Adds an extent to `parts`. An extent that is read in whole segments is split per segment, so
@@ -656,12 +660,12 @@ pub(crate) fn segments(
 fn split(plan: &ReadExtent, order: AccessPattern, parts: &mut Vec<(ReadExtent, AccessPattern)>) {
     let (mut at, end) = (plan.range.start, plan.range.end);
     match &plan.source {
-        Source::Group { descriptor, pg_offset } if order == AccessPattern::Sequential => {
+        ExtentSource::Group { descriptor, pg_offset } if order == AccessPattern::Sequential => {
             let mut pg_offset = *pg_offset;
             while at < end {
                 let left = (SEGMENT_BYTES - pg_offset % SEGMENT_BYTES) as u64;
                 let next = end.min(at + left);
-                let source = Source::Group { descriptor: descriptor.clone(), pg_offset };
+                let source = ExtentSource::Group { descriptor: descriptor.clone(), pg_offset };
                 parts.push((ReadExtent { range: at..next, source }, order));
                 pg_offset += index(next - at);
                 at = next;

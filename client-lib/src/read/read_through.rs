@@ -14,10 +14,10 @@ use bb_proto::{Capability, Kind, PAYLOAD_BYTES_MAX, partition_of};
 use bb_runtime::Buf;
 use futures_util::{StreamExt, stream};
 
-use super::cache::{Key, SEGMENT_BYTES};
+use super::cache::{CacheKey, SEGMENT_BYTES};
 use super::map_cache::MapPage;
 use super::readahead::{AHEAD_PARALLEL, AccessPattern};
-use super::{ReadExtent, Source, index};
+use super::{ExtentSource, ReadExtent, index};
 use crate::client::Inner;
 use crate::copy::copy;
 use crate::error::{Error, Result};
@@ -94,13 +94,13 @@ impl Inner {
         reached: &dyn Fn() -> u64,
     ) {
         let with_key = |(part, _): (ReadExtent, AccessPattern)| {
-            let Source::Backing(page) = &part.source else { return None };
+            let ExtentSource::Backing(page) = &part.source else { return None };
             let range = cache_range(inode, &part.range, order);
             Some((self.key_of(page, &range), range))
         };
         let wanted: Vec<_> =
             join_gaps(plans, |_, _| order).into_iter().filter_map(with_key).collect();
-        let fetch = |(key, range): (Key, Range<u64>)| async move {
+        let fetch = |(key, range): (CacheKey, Range<u64>)| async move {
             if range.end <= reached() || self.cache.contains(key) {
                 return;
             }
@@ -117,8 +117,8 @@ impl Inner {
         stream::iter(wanted).for_each_concurrent(AHEAD_PARALLEL, fetch).await;
     }
 
-    fn key_of(&self, page: &MapPage, range: &Range<u64>) -> Key {
-        Key::backing(*page.number.get_or_init(|| self.cache.next_page()), range)
+    fn key_of(&self, page: &MapPage, range: &Range<u64>) -> CacheKey {
+        CacheKey::backing(*page.number.get_or_init(|| self.cache.next_page()), range)
     }
 
     /// Returns a range through the cache: a hit, a fetch in flight, or a new fetch.
@@ -126,7 +126,7 @@ impl Inner {
         &self,
         inode: &Inode,
         capability: &Capability,
-        key: Key,
+        key: CacheKey,
         range: &Range<u64>,
     ) -> Result<Buf> {
         let fetching = match self.cache.get_or_claim(key).await {
@@ -201,8 +201,8 @@ fn join_gaps(
     let mut parts: Vec<(ReadExtent, AccessPattern)> = Vec::new();
     for run in plans.chunk_by(|one, next| one.range.end == next.range.start) {
         for gap in run {
-            let Source::Backing(page) = &gap.source else { continue };
-            let is_of_page = |part: &ReadExtent| matches!(&part.source, Source::Backing(of) if Rc::ptr_eq(of, page));
+            let ExtentSource::Backing(page) = &gap.source else { continue };
+            let is_of_page = |part: &ReadExtent| matches!(&part.source, ExtentSource::Backing(of) if Rc::ptr_eq(of, page));
             let order = match parts.last() {
                 Some((last, order)) if is_of_page(last) => *order,
                 _ => order_of(page, &gap.range),

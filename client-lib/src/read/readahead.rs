@@ -13,11 +13,11 @@ use futures_util::future::join;
 use futures_util::{StreamExt, stream};
 
 use super::amplification::Amplification;
-use super::cache::{Key, SEGMENT_BYTES};
+use super::cache::{CacheKey, SEGMENT_BYTES};
 use super::cache_share::CacheShare;
 use super::map_cache::{GrantedGroup, is_later};
 use super::read_through::is_large;
-use super::{ReadExtent, Source, index, segments};
+use super::{ExtentSource, ReadExtent, index, segments};
 use crate::client::Inner;
 use crate::file::File;
 
@@ -325,7 +325,7 @@ impl Inner {
         let mut keys = BTreeSet::new();
         let mut wanted = Vec::new();
         for plan in plans {
-            let Source::Group { descriptor, pg_offset } = &plan.source else { continue };
+            let ExtentSource::Group { descriptor, pg_offset } = &plan.source else { continue };
             let len = index(plan.range.end - plan.range.start);
             let mut want = |key| {
                 if keys.insert(key) {
@@ -335,7 +335,7 @@ impl Inner {
             if packed {
                 segments(descriptor, *pg_offset, len).for_each(want);
             } else {
-                want(Key::new(descriptor.pg, *pg_offset, len));
+                want(CacheKey::new(descriptor.pg, *pg_offset, len));
             }
         }
         if packed {
@@ -350,7 +350,7 @@ impl Inner {
     pub async fn prefetch_ranges(
         self: &Rc<Self>,
         capability: &Capability,
-        ranges: Vec<(Rc<GrantedGroup>, Key)>,
+        ranges: Vec<(Rc<GrantedGroup>, CacheKey)>,
     ) {
         self.rpc.count(|counters| counters.read_ahead += ranges.len() as u64);
         stream::iter(ranges)
@@ -376,7 +376,9 @@ struct GroupRange<'a> {
 
 impl<'a> GroupRange<'a> {
     fn of(plan: &'a ReadExtent) -> Option<Self> {
-        let Source::Group { descriptor: group, pg_offset } = &plan.source else { return None };
+        let ExtentSource::Group { descriptor: group, pg_offset } = &plan.source else {
+            return None;
+        };
         let from = *pg_offset as u64;
         Some(Self { group, from, end: from + (plan.range.end - plan.range.start) })
     }

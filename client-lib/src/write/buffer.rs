@@ -13,7 +13,7 @@ use futures_util::future::{Either, select};
 use super::packer::Packer;
 use crate::client::Inner;
 use crate::error::{Error, Result};
-use crate::inode::{Contents, Inode, OpenGroup, Opened, SealedGroup, ranges_of};
+use crate::inode::{GroupBytes, Inode, InodeOpen, OpenGroup, SealedGroup, ranges_of};
 
 /// Initial buffer size of an open group, enough for a small file. The data is copied once more when
 /// the group outgrows it.
@@ -202,7 +202,7 @@ impl Inner {
             initialized_bytes = open.slabs.len() * slab_bytes;
         }
         let fragments = open.packer.fragments();
-        let contents = Contents {
+        let contents = GroupBytes {
             initialized_bytes,
             slabs: open.slabs.into_iter().map(BufMut::freeze).collect(),
             fragments: fragments.clone(),
@@ -227,7 +227,7 @@ impl Inner {
     pub async fn flush_for_close(
         self: &Rc<Self>,
         inode: &Rc<Inode>,
-        opened: &Opened,
+        opened: &InodeOpen,
     ) -> Result<bool> {
         self.seal(inode);
         let last = match &inode.groups.borrow()[..] {

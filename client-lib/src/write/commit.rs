@@ -34,7 +34,7 @@ pub(crate) enum CommitOutcome {
 }
 
 /// The action to take after one reply.
-enum Step {
+enum CommitAction {
     Retry,
     Finish(CommitOutcome),
 }
@@ -115,7 +115,7 @@ impl Inner {
                     Box::pin(step).await
                 }
             };
-            if let Step::Finish(end) = step {
+            if let CommitAction::Finish(end) = step {
                 break end;
             }
             if self.rt().now() >= deadline {
@@ -178,7 +178,7 @@ impl Inner {
         error: CallError,
         maybe_applied: &mut bool,
         deadline: bb_runtime::Instant,
-    ) -> Step {
+    ) -> CommitAction {
         if matches!(error, CallError::TimedOut | CallError::Disconnected { .. }) {
             self.rpc.count(|counters| counters.repeated += 1);
         }
@@ -187,72 +187,72 @@ impl Inner {
             CallError::TimedOut | CallError::Disconnected { maybe_sent: true } => {
                 *maybe_applied = true;
                 self.rpc.refresh_map().await;
-                return Step::Retry;
+                return CommitAction::Retry;
             }
             CallError::Disconnected { maybe_sent: false } => {
                 self.rpc.refresh_map().await;
-                return Step::Retry;
+                return CommitAction::Retry;
             }
             CallError::Rejected(text) => {
-                return Step::Finish(CommitOutcome::Rejected(Error::Rejected(text)));
+                return CommitAction::Finish(CommitOutcome::Rejected(Error::Rejected(text)));
             }
         };
         tracing::debug!(partition = %part.partition, %failure, "commit rejected");
         match failure.kind() {
             // Corrupt: an inline group's data was corrupted in transit. The local copy is intact.
-            Code::SlotAhead | Code::Corrupt => Step::Retry,
+            Code::SlotAhead | Code::Corrupt => CommitAction::Retry,
             // A server whose log fails or that loses its role may have logged the commit. The next
             // primary then finds it.
             Code::Busy => {
                 *maybe_applied = true;
-                Step::Retry
+                CommitAction::Retry
             }
             Code::Fenced => {
                 *maybe_applied = true;
                 self.rpc.refresh_map().await;
-                Step::Retry
+                CommitAction::Retry
             }
             Code::OldTruncateEpoch => {
                 let epoch = TruncateEpoch(failure.value);
                 // The file was truncated, so the acknowledged size no longer covers this data.
                 // Without the new size, fsync would not raise it.
                 if let Err(error) = self.query_size(inode).await {
-                    return Step::Finish(CommitOutcome::Rejected(error));
+                    return CommitAction::Finish(CommitOutcome::Rejected(error));
                 }
                 inode.epoch.set(inode.epoch.get().max(epoch));
                 inode.maps.borrow_mut().invalidate();
-                Step::Retry
+                CommitAction::Retry
             }
             Code::RegionUnknown => {
                 let region = inode.region_of(part.fragments[0].offset);
                 inode.runs.borrow_mut().remove(&(region.0 / RUN_REGIONS));
                 match self.register(inode, region).await {
-                    Ok(()) => Step::Retry,
-                    Err(error) => Step::Finish(CommitOutcome::Rejected(error)),
+                    Ok(()) => CommitAction::Retry,
+                    Err(error) => CommitAction::Finish(CommitOutcome::Rejected(error)),
                 }
             }
             // These two errors apply to every earlier attempt as well.
             Code::BehindHorizon => {
                 self.rpc.observe_tick(Tick(failure.value));
                 *maybe_applied = false;
-                Step::Finish(CommitOutcome::Rewrite)
+                CommitAction::Finish(CommitOutcome::Rewrite)
             }
             Code::CommitCancelled => {
                 *maybe_applied = false;
-                Step::Finish(CommitOutcome::Rewrite)
+                CommitAction::Finish(CommitOutcome::Rewrite)
             }
             // Metadata space may be freed, so retry. An inline group can fall back to blocks
             // immediately instead.
-            Code::NoSpace if blocks && self.rt().now() < deadline => Step::Retry,
+            Code::NoSpace if blocks && self.rt().now() < deadline => CommitAction::Retry,
             Code::NoSession => {
                 let error = Error::from(failure);
                 if self.recover_session(&error, session).await {
-                    return Step::Finish(CommitOutcome::Rewrite);
+                    return CommitAction::Finish(CommitOutcome::Rewrite);
                 }
-                Step::Finish(CommitOutcome::Rejected(error))
+                CommitAction::Finish(CommitOutcome::Rejected(error))
             }
-            Code::StaleFile if self.reopen_after_restart(inode).await => Step::Retry,
-            _ => Step::Finish(CommitOutcome::Rejected(failure.into())),
+            Code::StaleFile if self.reopen_after_restart(inode).await => CommitAction::Retry,
+            _ => CommitAction::Finish(CommitOutcome::Rejected(failure.into())),
         }
     }
 }

@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use super::commit::{CommitOutcome, CommitPart};
 use crate::client::Inner;
 use crate::error::{Error, Result};
-use crate::inode::{Contents, Inode, RUN_REGIONS, SealedGroup, for_slabs};
+use crate::inode::{GroupBytes, Inode, RUN_REGIONS, SealedGroup, for_slabs};
 use crate::ranges::overlap;
 use crate::rpc::Request;
 
@@ -317,7 +317,7 @@ impl Inner {
         let (layout, block_bytes) = (share.layout, share.layout.block_bytes());
         let view = |index: usize| -> Option<Buf> {
             let contents = group.contents.borrow();
-            let Contents { slabs, initialized_bytes, .. } = contents.as_ref()?;
+            let GroupBytes { slabs, initialized_bytes, .. } = contents.as_ref()?;
             let (from, slab_bytes) = (share.base + index * block_bytes, slabs[0].len());
             let inside = from % slab_bytes + block_bytes <= slab_bytes
                 && from + block_bytes <= *initialized_bytes;
@@ -330,7 +330,7 @@ impl Inner {
         let mut buffers = self.io.take_buffers(&sizes).await;
         let parity = buffers.split_off(copies);
         let contents = group.contents.borrow();
-        let Contents { slabs, initialized_bytes, .. } =
+        let GroupBytes { slabs, initialized_bytes, .. } =
             contents.as_ref().ok_or(StoreError::Rewrite)?;
         let slab_bytes = slabs[0].len();
         let copy = |(index, view): (usize, Option<Buf>)| {

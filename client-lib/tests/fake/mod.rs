@@ -678,10 +678,10 @@ fn lookup(state: &mut State, request: &Outgoing) -> Served {
     let file = state.file_by(capability.fid)?.clone();
     let region_end = (query.offset | ((1 << REGION_LOG2) - 1)) + 1;
     let end = (query.offset + query.len).saturating_add(query.readahead).min(region_end);
-    no_payload(look_up(state, &file, query.offset..end).encode())
+    no_payload(lookup_range(state, &file, query.offset..end).encode())
 }
 
-fn look_up(state: &State, file: &FakeFile, range: Range<u64>) -> LookupReply {
+fn lookup_range(state: &State, file: &FakeFile, range: Range<u64>) -> LookupReply {
     let Range { start, end } = range;
     let mut reply = LookupReply { epoch: file.epoch, ..LookupReply::empty(end) };
     let mut numbers: BTreeMap<PgId, u32> = BTreeMap::new();
@@ -715,7 +715,7 @@ fn start_of(state: &State, file: &FakeFile) -> Option<meta::FileStart> {
     if !(1..=1 << 20).contains(&file.size) {
         return None;
     }
-    let found = look_up(state, file, 0..file.size);
+    let found = lookup_range(state, file, 0..file.size);
     let contents = match &found.groups[..] {
         [(group, _)] => state.inline.get(&group.pg).cloned(),
         _ => None,

@@ -1,7 +1,7 @@
 //! A torn tail is the end of the log. Any other gap is corruption. See invariant 12 (log
 //! corruption).
 
-use bb_commitlog::{Expect, Log, LogError, LogErrorKind, Lsn, Nonce, Options};
+use bb_commitlog::{ExpectedIdentity, Log, LogError, LogErrorKind, Lsn, Nonce, Options};
 use bb_nvme::{DeviceRef, FaultKind, SimImage};
 
 use crate::common::{
@@ -36,11 +36,11 @@ fn bit_rot_after_clean_close_is_detected_or_harmless() {
             // A dry replay gives the same result and changes nothing.
             let ring = || world.disk.peek(RING_AT, usize::try_from(RING).unwrap());
             let rotten = ring();
-            let looked = world.dry_replay().await;
+            let dry_run = world.dry_replay().await;
             assert!(rotten == ring(), "rot in block {block}");
             let opened = world.open().await;
-            assert_eq!(looked.as_ref().err(), opened.as_ref().err());
-            if let (Ok((_, before)), Ok((_, received, _))) = (&looked, &opened) {
+            assert_eq!(dry_run.as_ref().err(), opened.as_ref().err());
+            if let (Ok((_, before)), Ok((_, received, _))) = (&dry_run, &opened) {
                 assert_eq!(before, received);
             }
             match opened {
@@ -211,17 +211,21 @@ fn open_rejects_wrong_identity_and_newer_version() {
         let formatted = Log::format(&world.rt, &world.pool, &dev, &large, &mut |_, _| ()).await;
         assert!(matches!(formatted.err(), Some(LogError::DeviceTooSmall { .. })));
         world.format().await;
-        let expect = |expect: Expect| Options { expect, ..Options::default() };
-        let nonce = expect(Expect { nonce: Some(Nonce(1)), ..Expect::default() });
+        let expect = |expect: ExpectedIdentity| Options { expect, ..Options::default() };
+        let nonce =
+            expect(ExpectedIdentity { nonce: Some(Nonce(1)), ..ExpectedIdentity::default() });
         assert!(matches!(open(nonce).await.err(), Some(LogError::WrongNonce { .. })));
-        let log = expect(Expect { log: Some(bb_commitlog::LogUuid([1; 16])), ..Expect::default() });
+        let log = expect(ExpectedIdentity {
+            log: Some(bb_commitlog::LogUuid([1; 16])),
+            ..ExpectedIdentity::default()
+        });
         assert!(matches!(open(log).await.err(), Some(LogError::WrongLog { .. })));
-        let cluster = expect(Expect {
+        let cluster = expect(ExpectedIdentity {
             cluster: Some(bb_commitlog::ClusterUuid([1; 16])),
-            ..Expect::default()
+            ..ExpectedIdentity::default()
         });
         assert!(matches!(open(cluster).await.err(), Some(LogError::WrongCluster { .. })));
-        let right = expect(Expect {
+        let right = expect(ExpectedIdentity {
             log: Some(IDENTITY.log),
             cluster: Some(IDENTITY.cluster),
             nonce: Some(IDENTITY.nonce),

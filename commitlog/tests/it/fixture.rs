@@ -5,7 +5,7 @@
 
 use std::fmt::Write;
 
-use bb_commitlog::inspect::{Ending, Finding, inspect};
+use bb_commitlog::inspect::{EndReason, Finding, inspect};
 use bb_commitlog::{Log, Lsn, StreamId};
 use bb_nvme::{DeviceRef, SimDisk};
 
@@ -145,7 +145,10 @@ fn inspect_reads_the_image_and_changes_nothing() {
             .sum();
         assert!(records > 12, "{records}");
         let last = findings.last().unwrap();
-        assert!(matches!(last, Finding::End { ending: Ending::TornTail { .. }, .. }), "{last:?}");
+        assert!(
+            matches!(last, Finding::End { ending: EndReason::TornTail { .. }, .. }),
+            "{last:?}"
+        );
         let json = serde_json::to_value(&findings[0]).unwrap();
         assert_eq!(json["Group"]["lsn"], serde_json::json!(superblock.trim));
         assert_eq!(dump(&world.disk), before);

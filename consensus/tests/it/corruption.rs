@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use crate::world::{World, seeds, simulate, small_limits};
 use bb_consensus::{
-    Consensus, DecodeError, Durable, Machine, Net, Position, RecoverError, Recovered, Role,
-    Settings, SnapshotRejected, StartError, StepError, StopReason, Store, StoreFailed, VoterNumber,
+    Consensus, DecodeError, Durable, Net, Position, RecoverError, RecoveredVoter, Role, Settings,
+    SnapshotRejected, StartError, StateMachine, StepError, StopReason, Store, StoreFailed,
+    VoterNumber,
 };
 use bb_runtime::Rt;
 use proptest::prelude::*;
@@ -37,8 +38,8 @@ fn written() -> Vec<(bool, Vec<u8>)> {
     .0
 }
 
-fn replay(items: &[(bool, Vec<u8>)]) -> Result<Recovered, RecoverError> {
-    let mut recovered = Recovered::new();
+fn replay(items: &[(bool, Vec<u8>)]) -> Result<RecoveredVoter, RecoverError> {
+    let mut recovered = RecoveredVoter::new();
     for (is_checkpoint, bytes) in items {
         if *is_checkpoint {
             recovered.snapshot(bytes)?;
@@ -272,7 +273,7 @@ impl Store for FailingStore {
 /// A state machine that rejects every non-empty snapshot.
 struct RejectingMachine;
 
-impl Machine for RejectingMachine {
+impl StateMachine for RejectingMachine {
     fn apply(&mut self, _: Position, data: &[u8]) -> Vec<u8> {
         data.to_vec()
     }
@@ -289,7 +290,7 @@ impl Machine for RejectingMachine {
 
 struct Echo;
 
-impl Machine for Echo {
+impl StateMachine for Echo {
     fn apply(&mut self, _: Position, data: &[u8]) -> Vec<u8> {
         data.to_vec()
     }
@@ -338,7 +339,7 @@ fn start_failures_report_their_cause() {
         let (number, store) = (VoterNumber(1), Rc::new(FailingStore::default()));
         let alone = BTreeSet::from([number]);
         let start = |number, recovered, settings| {
-            let machine: Box<dyn Machine> = Box::new(RejectingMachine);
+            let machine: Box<dyn StateMachine> = Box::new(RejectingMachine);
             let (store, net) = (store.clone(), Rc::new(NullNet));
             Consensus::start(&rt, number, store, net, machine, recovered, settings).err().unwrap()
         };
@@ -348,10 +349,10 @@ fn start_failures_report_their_cause() {
         let created = Consensus::create(number, &alone, &RejectingMachine, &*store).await.unwrap();
         let error = start(VoterNumber(2), created, Settings::default());
         assert!(matches!(error, StartError::Recover(RecoverError::OtherVoter { .. })), "{error}");
-        let error = start(VoterNumber(0), Recovered::new(), Settings::default());
+        let error = start(VoterNumber(0), RecoveredVoter::new(), Settings::default());
         assert_eq!(error, StartError::Number);
         let invalid = Settings { message_bytes_max: 1000, ..Settings::default() };
-        let error = start(number, Recovered::new(), invalid);
+        let error = start(number, RecoveredVoter::new(), invalid);
         assert!(matches!(error, StartError::Settings(_)), "{error}");
         assert!(
             Consensus::create(VoterNumber(2), &alone, &RejectingMachine, &*store).await.is_err()

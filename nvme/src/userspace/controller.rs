@@ -9,7 +9,7 @@ use bb_runtime::sync::Notify;
 use bb_runtime::{BufPool, Demand, PollSource, Rt, SourceId};
 
 use super::device::UserspaceDevice;
-use super::driver::{Driver, Identity};
+use super::driver::{ControllerIdentity, Driver};
 use super::operation::Namespace;
 use super::queue::Queue;
 use crate::device::{BLOCK_BYTES, DeviceError, DeviceInfo};
@@ -69,7 +69,7 @@ struct Handle(Rc<Shared>);
 
 pub(super) struct Shared {
     pub(super) rt: Rt,
-    pub(super) identity: Identity,
+    pub(super) identity: ControllerIdentity,
     pub(super) queue: RefCell<Queue>,
     pub(super) pool: BufPool,
     source: Cell<Option<SourceId>>,
@@ -107,7 +107,7 @@ impl Controller {
     }
 
     /// The controller's Identify data.
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &ControllerIdentity {
         &self.shared().identity
     }
 

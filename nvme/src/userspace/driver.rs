@@ -5,12 +5,12 @@ use std::task::Poll;
 
 use crate::device::Provider;
 
-/// Identifies a command in flight. Always below [`Identity::queue_depth`].
+/// Identifies a command in flight. Always below [`ControllerIdentity::queue_depth`].
 pub type Tag = u16;
 
 /// A controller's Identify data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct ControllerIdentity {
     /// The PCI or NVMe-oF address, for messages.
     pub name: String,
     /// The driver's provider.
@@ -51,7 +51,7 @@ pub struct Transfer {
     pub blocks: u32,
     /// Virtual address in the controller's pool, aligned to 4 KiB.
     pub buffer: *mut u8,
-    /// A multiple of 4 KiB, at most [`Identity::transfer_bytes_max`] and at most 1 MiB.
+    /// A multiple of 4 KiB, at most [`ControllerIdentity::transfer_bytes_max`] and at most 1 MiB.
     pub bytes: usize,
 }
 
@@ -150,7 +150,7 @@ pub struct QueueFull;
 
 /// A problem with the whole controller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum ControllerFault {
     /// The controller is gone, or the kernel wants it back.
     #[error("the controller was removed")]
     Removed,
@@ -167,7 +167,7 @@ pub enum Fault {
 /// in flight the drop must not block either, because the server continues.
 pub trait Driver {
     /// The Identify data, read when the controller was attached.
-    fn identity(&self) -> Identity;
+    fn identity(&self) -> ControllerIdentity;
 
     /// Queues a command. The driver may delay the doorbell until the next [`Driver::poll`]. A
     /// driver whose controller is broken returns [`QueueFull`] here and the fault from `poll`.
@@ -185,14 +185,14 @@ pub trait Driver {
     ///
     /// # Errors
     /// A fault. Completions that were appended before it still count.
-    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), Fault>;
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), ControllerFault>;
 
     /// Checks for removal and fatal status, and sends keep-alives. Called at least once per second,
     /// except during a reset. Completions found here are reported by the next `poll`.
     ///
     /// # Errors
     /// A fault.
-    fn check(&mut self) -> Result<(), Fault>;
+    fn check(&mut self) -> Result<(), ControllerFault>;
 
     /// Starts a controller reset. Commands in flight are discarded: their tags must not be
     /// reported.
@@ -200,5 +200,5 @@ pub trait Driver {
 
     /// Advances the reset. Called every millisecond until it is ready. After `Ok`, the queues are
     /// empty and usable. After an error, or if it takes too long, the driver is dropped.
-    fn poll_reset(&mut self) -> Poll<Result<(), Fault>>;
+    fn poll_reset(&mut self) -> Poll<Result<(), ControllerFault>>;
 }

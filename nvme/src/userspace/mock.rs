@@ -14,14 +14,14 @@ use crate::{HEALTH_LOG_BYTES, Provider};
 const LATENCY: Duration = Duration::from_micros(100);
 
 /// Namespaces 1 and 2 are usable. 3 has metadata, and 4 has an unsupported block size.
-pub(super) fn identity() -> Identity {
+pub(super) fn identity() -> ControllerIdentity {
     let namespace = |id, blocks, block_bytes, metadata_bytes| NamespaceInfo {
         id,
         blocks,
         block_bytes,
         metadata_bytes,
     };
-    Identity {
+    ControllerIdentity {
         name: "mock".to_owned(),
         provider: Provider::Simulated,
         volatile_cache: true,
@@ -45,7 +45,7 @@ pub(super) struct State {
     /// Submissions are refused while this many commands are in flight.
     pub(super) accepts_max: Option<usize>,
     /// Reported until the next reset; a removal stays.
-    pub(super) fault: Option<Fault>,
+    pub(super) fault: Option<ControllerFault>,
     /// Statuses of the next completions, last first.
     pub(super) statuses: Vec<Status>,
     pub(super) reset_duration: Duration,
@@ -60,7 +60,7 @@ pub(super) struct State {
 
 pub(super) struct MockDriver {
     pub(super) rt: Rt,
-    pub(super) identity: Identity,
+    pub(super) identity: ControllerIdentity,
     pub(super) state: Rc<RefCell<State>>,
 }
 
@@ -95,7 +95,7 @@ impl State {
 }
 
 impl Driver for MockDriver {
-    fn identity(&self) -> Identity {
+    fn identity(&self) -> ControllerIdentity {
         self.identity.clone()
     }
 
@@ -114,7 +114,7 @@ impl Driver for MockDriver {
         Ok(())
     }
 
-    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), Fault> {
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), ControllerFault> {
         self.check()?;
         let mut state = self.state.borrow_mut();
         state.polls += 1;
@@ -130,17 +130,17 @@ impl Driver for MockDriver {
         Ok(())
     }
 
-    fn check(&mut self) -> Result<(), Fault> {
+    fn check(&mut self) -> Result<(), ControllerFault> {
         self.state.borrow().fault.clone().map_or(Ok(()), Err)
     }
 
     fn start_reset(&mut self) {
         let mut state = self.state.borrow_mut();
         state.reset_ends = self.rt.now() + state.reset_duration;
-        state.fault.take_if(|fault| *fault != Fault::Removed);
+        state.fault.take_if(|fault| *fault != ControllerFault::Removed);
     }
 
-    fn poll_reset(&mut self) -> Poll<Result<(), Fault>> {
+    fn poll_reset(&mut self) -> Poll<Result<(), ControllerFault>> {
         self.check()?;
         let mut state = self.state.borrow_mut();
         if self.rt.now() < state.reset_ends {

@@ -30,6 +30,7 @@ pub(crate) use controller::RESET_POLL_INTERVAL;
 pub use controller::{COMMAND_TIMEOUT_DEFAULT, Controller, NamespaceError};
 pub use device::UserspaceDevice;
 pub use driver::{
-    Command, Completion, Driver, Fault, Identity, NamespaceInfo, QueueFull, Status, Tag, Transfer,
+    Command, Completion, ControllerFault, ControllerIdentity, Driver, NamespaceInfo, QueueFull,
+    Status, Tag, Transfer,
 };
 pub(crate) use queue::RESET_TIMEOUT;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bb_runtime::{BufMut, Instant};
 
-use super::driver::{Command, Completion, Driver, Fault, Identity, Status, Tag};
+use super::driver::{
+    Command, Completion, ControllerFault, ControllerIdentity, Driver, Status, Tag,
+};
 use super::operation::{Namespace, Operation};
 use crate::health::Health;
 
@@ -16,7 +18,7 @@ pub(super) const RETRIES_MAX: u8 = 3;
 /// How long a reset may take. Large SSDs need tens of seconds to become ready.
 pub(crate) const RESET_TIMEOUT: Duration = Duration::from_secs(60);
 
-enum Owner {
+enum QueueOwner {
     /// Part of an operation, starting at byte `offset` of the namespace.
     Operation {
         operation: Rc<Operation>,
@@ -27,7 +29,7 @@ enum Owner {
 
 struct Request {
     command: Command,
-    owner: Owner,
+    owner: QueueOwner,
     /// When the request was last queued or submitted.
     since: Instant,
     retries: u8,
@@ -35,13 +37,13 @@ struct Request {
 
 impl Request {
     fn end(self, now: Instant) {
-        if let Owner::Operation { operation, .. } = self.owner {
+        if let QueueOwner::Operation { operation, .. } = self.owner {
             operation.end_command(now);
         }
     }
 
     fn has_failed_namespace(&self) -> bool {
-        matches!(&self.owner, Owner::Operation { operation, .. }
+        matches!(&self.owner, QueueOwner::Operation { operation, .. }
             if operation.namespace.failure.borrow().is_some())
     }
 }
@@ -66,7 +68,11 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub(super) fn new(driver: Box<dyn Driver>, identity: &Identity, timeout: Duration) -> Self {
+    pub(super) fn new(
+        driver: Box<dyn Driver>,
+        identity: &ControllerIdentity,
+        timeout: Duration,
+    ) -> Self {
         Self {
             driver: Some(driver),
             name: identity.name.clone(),
@@ -105,7 +111,7 @@ impl Queue {
     /// Queues one of an operation's commands for the next poll.
     pub(super) fn push(&mut self, command: Command, operation: Rc<Operation>, offset: u64) {
         let since = operation.started;
-        let owner = Owner::Operation { operation, offset };
+        let owner = QueueOwner::Operation { operation, offset };
         self.waiting.push_back(Request { command, owner, since, retries: 0 });
     }
 
@@ -113,7 +119,7 @@ impl Queue {
     pub(super) fn request_health(&mut self, mut buffer: BufMut, now: Instant) {
         if self.driver.is_some() && !std::mem::replace(&mut self.health_requested, true) {
             let command = Command::HealthLog { buffer: buffer.as_mut_ptr() };
-            let owner = Owner::Health(buffer);
+            let owner = QueueOwner::Health(buffer);
             self.waiting.push_back(Request { command, owner, since: now, retries: 0 });
         }
     }
@@ -133,7 +139,7 @@ impl Queue {
                 }
                 None => {
                     let why = format!("completion for command {tag}, which is not in flight");
-                    result = result.and(Err(Fault::NeedsReset(why)));
+                    result = result.and(Err(ControllerFault::NeedsReset(why)));
                 }
             }
         }
@@ -160,7 +166,7 @@ impl Queue {
                 self.waiting.push_front(request);
                 break;
             }
-            if let Owner::Operation { operation, .. } = &request.owner {
+            if let QueueOwner::Operation { operation, .. } = &request.owner {
                 operation.trace_submission();
             }
             request.since = now;
@@ -178,8 +184,8 @@ impl Queue {
             return;
         }
         match &request.owner {
-            Owner::Operation { operation, offset } => operation.apply(status, *offset),
-            Owner::Health(page) => {
+            QueueOwner::Operation { operation, offset } => operation.apply(status, *offset),
+            QueueOwner::Health(page) => {
                 self.health_requested = false;
                 let page = page.first_chunk().filter(|_| status.is_success());
                 self.update_health(page.map(Health::from_log_page));
@@ -221,10 +227,10 @@ impl Queue {
         }
     }
 
-    fn handle(&mut self, fault: Fault, now: Instant) {
+    fn handle(&mut self, fault: ControllerFault, now: Instant) {
         match fault {
-            Fault::Removed => self.fail(&fault.to_string(), now),
-            Fault::NeedsReset(why) => self.reset(&why, now),
+            ControllerFault::Removed => self.fail(&fault.to_string(), now),
+            ControllerFault::NeedsReset(why) => self.reset(&why, now),
         }
     }
 
@@ -260,7 +266,9 @@ impl Queue {
             Poll::Pending => {
                 self.fail(&format!("the controller reset took over {RESET_TIMEOUT:?}"), now);
             }
-            Poll::Ready(Err(Fault::Removed)) => self.handle(Fault::Removed, now),
+            Poll::Ready(Err(ControllerFault::Removed)) => {
+                self.handle(ControllerFault::Removed, now)
+            }
             Poll::Ready(Err(why)) => self.fail(&format!("the controller reset failed: {why}"), now),
             Poll::Ready(Ok(())) => {
                 self.reset_started = None;

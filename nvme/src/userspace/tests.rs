@@ -44,7 +44,7 @@ impl Rig {
     }
 }
 
-fn run_with(identity: Identity, test: impl AsyncFnOnce(Rig)) {
+fn run_with(identity: ControllerIdentity, test: impl AsyncFnOnce(Rig)) {
     let executor = Executor::simulated(1);
     let (rt, state) = (executor.rt(), Rc::<RefCell<State>>::default());
     let pool = BufPool::new(conformance::POOL_BYTES_MIN, false).expect("memory");
@@ -73,8 +73,11 @@ fn assert_failed<T: std::fmt::Debug>(result: Result<T, DeviceError>, reason: &st
 #[test]
 fn both_block_sizes_conform_with_and_without_optional_features() {
     for (namespace, features) in [(1, true), (2, true), (1, false), (2, false)] {
-        let identity =
-            Identity { volatile_cache: features, deallocate: features, ..mock::identity() };
+        let identity = ControllerIdentity {
+            volatile_cache: features,
+            deallocate: features,
+            ..mock::identity()
+        };
         run_with(identity, async |rig| {
             let device = Rc::new(rig.open(namespace));
             conformance::run_all(&Subject { rt: rig.rt.clone(), pool: rig.pool.clone(), device })
@@ -164,7 +167,7 @@ fn a_reset_fails_only_namespaces_with_unflushed_writes() {
         clean.flush().await.expect("flushes");
         clean.write(0, rig.filled(4096, 2), Durable).await.expect("writes");
         let flush = dirty.flush();
-        rig.state().fault = Some(Fault::NeedsReset("fatal status".to_owned()));
+        rig.state().fault = Some(ControllerFault::NeedsReset("fatal status".to_owned()));
         assert_failed(flush.await, "lost cached writes (fatal status)");
         assert_failed(rig.first_byte(&dirty, 0).await, "lost cached writes");
         assert_eq!(rig.first_byte(&clean, 0).await, Ok(2));
@@ -184,7 +187,7 @@ fn a_flush_does_not_cover_a_write_that_completes_after_it_began() {
 
 #[test]
 fn a_reset_loses_nothing_without_a_volatile_cache() {
-    run_with(Identity { volatile_cache: false, ..mock::identity() }, async |rig| {
+    run_with(ControllerIdentity { volatile_cache: false, ..mock::identity() }, async |rig| {
         let device = rig.open(1);
         device.write(0, rig.filled(4096, 1), Cached).await.expect("writes");
         rig.controller.reset().await.expect("resets");
@@ -221,7 +224,7 @@ fn removal_fails_all_operations_and_frees_their_buffers() {
         let writes: Vec<_> =
             (0..40).map(|i| device.write(i * 4096, rig.filled(4096, 1), Cached)).collect();
         rig.rt.sleep(Duration::from_micros(50)).await;
-        rig.state().fault = Some(Fault::Removed);
+        rig.state().fault = Some(ControllerFault::Removed);
         join_all(writes).await.into_iter().for_each(|result| assert_failed(result, "removed"));
         assert!(rig.state().dropped);
         assert_eq!((rig.pool.stats().used_bytes, device.stats().write.errors), (0, 40));
@@ -237,7 +240,7 @@ fn an_idle_controller_is_not_polled_but_its_removal_is_noticed() {
         let polls = rig.state().polls;
         rig.rt.sleep(5 * SECOND).await;
         assert_eq!((rig.state().polls, device.failure()), (polls, None));
-        rig.state().fault = Some(Fault::Removed);
+        rig.state().fault = Some(ControllerFault::Removed);
         rig.rt.sleep(SECOND).await;
         assert_eq!(device.failure().as_deref(), Some("the controller was removed"));
     });

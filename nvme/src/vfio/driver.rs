@@ -8,21 +8,21 @@ use bb_runtime::Rt;
 
 use super::function::Function;
 use super::hardware::Hardware;
-use super::spec::{self, ControllerData, Entry, Identify, PAGE_BYTES};
+use super::spec::{self, ControllerData, Identify, PAGE_BYTES, SubmissionEntry};
 use crate::address::PciAddress;
 use crate::device::Provider;
 use crate::opener::AttachError;
 use crate::userspace::{
-    Command, Completion, Driver, Fault, Identity, QueueFull, RESET_POLL_INTERVAL, RESET_TIMEOUT,
-    Tag, Transfer,
+    Command, Completion, ControllerFault, ControllerIdentity, Driver, QueueFull,
+    RESET_POLL_INTERVAL, RESET_TIMEOUT, Tag, Transfer,
 };
 
-type Reset = Pin<Box<dyn Future<Output = Result<(), Fault>>>>;
+type Reset = Pin<Box<dyn Future<Output = Result<(), ControllerFault>>>>;
 
 pub(crate) struct VfioDriver {
     /// `None` only in the destructor.
     hardware: Option<Rc<Hardware>>,
-    identity: Identity,
+    identity: ControllerIdentity,
     reset: Option<Reset>,
     admin_in_flight: bool,
     io_in_flight: usize,
@@ -34,7 +34,10 @@ fn poll_once<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
     future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
-async fn initialize(hardware: &Hardware, address: PciAddress) -> Result<Identity, Fault> {
+async fn initialize(
+    hardware: &Hardware,
+    address: PciAddress,
+) -> Result<ControllerIdentity, ControllerFault> {
     hardware.enable().await?;
     let data = ControllerData::parse(&*hardware.identify(Identify::Controller).await?);
     let mut namespaces = Vec::new();
@@ -42,7 +45,7 @@ async fn initialize(hardware: &Hardware, address: PciAddress) -> Result<Identity
         let page = hardware.identify(Identify::Namespace(id)).await?;
         namespaces.push(spec::parse_namespace(id, &page));
     }
-    Ok(Identity {
+    Ok(ControllerIdentity {
         name: address.to_string(),
         provider: Provider::Vfio,
         volatile_cache: data.volatile_cache,
@@ -85,7 +88,12 @@ impl VfioDriver {
     }
 
     /// Adds the PRP entries for `transfer`. The pool is contiguous in the I/O address space.
-    fn with_buffer(&self, entry: Entry, tag: Tag, transfer: &Transfer) -> Entry {
+    fn with_buffer(
+        &self,
+        entry: SubmissionEntry,
+        tag: Tag,
+        transfer: &Transfer,
+    ) -> SubmissionEntry {
         let first = self.hardware().pool.iova(transfer.buffer);
         let mut rest = (PAGE_BYTES..transfer.bytes).step_by(PAGE_BYTES).map(|at| first + at as u64);
         let second = match rest.len() {
@@ -97,24 +105,31 @@ impl VfioDriver {
 }
 
 impl Driver for VfioDriver {
-    fn identity(&self) -> Identity {
+    fn identity(&self) -> ControllerIdentity {
         self.identity.clone()
     }
 
     unsafe fn submit(&mut self, tag: Tag, command: &Command) -> Result<(), QueueFull> {
         let hardware = self.hardware();
         let entry = match *command {
-            Command::Read(transfer) => self.with_buffer(Entry::read(&transfer), tag, &transfer),
-            Command::Write { transfer, fua } => {
-                self.with_buffer(Entry::write(&transfer, fua), tag, &transfer)
+            Command::Read(transfer) => {
+                self.with_buffer(SubmissionEntry::read(&transfer), tag, &transfer)
             }
-            Command::Flush { namespace } => Entry::flush(namespace),
+            Command::Write { transfer, fua } => {
+                self.with_buffer(SubmissionEntry::write(&transfer, fua), tag, &transfer)
+            }
+            Command::Flush { namespace } => SubmissionEntry::flush(namespace),
             Command::Deallocate { namespace, lba, blocks } => {
                 let range = spec::deallocate_range(lba, blocks);
-                Entry::deallocate(namespace, hardware.write_scratch(tag, range.into_iter()))
+                SubmissionEntry::deallocate(
+                    namespace,
+                    hardware.write_scratch(tag, range.into_iter()),
+                )
             }
             Command::HealthLog { buffer } => {
-                hardware.admin.push(Entry::health_log(hardware.pool.iova(buffer)).with_id(tag));
+                hardware
+                    .admin
+                    .push(SubmissionEntry::health_log(hardware.pool.iova(buffer)).with_id(tag));
                 self.admin_in_flight = true;
                 return Ok(());
             }
@@ -125,7 +140,7 @@ impl Driver for VfioDriver {
     }
 
     /// Faults are left to `check`: a register read takes longer than the rest of a poll.
-    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), Fault> {
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), ControllerFault> {
         let (hardware, before) = (self.hardware(), completions.len());
         hardware.io.poll(&hardware.function.registers, |done| completions.push(done));
         let after_io = completions.len();
@@ -137,7 +152,7 @@ impl Driver for VfioDriver {
         Ok(())
     }
 
-    fn check(&mut self) -> Result<(), Fault> {
+    fn check(&mut self) -> Result<(), ControllerFault> {
         self.hardware().check().inspect_err(|_| self.faulted = true)
     }
 
@@ -147,7 +162,7 @@ impl Driver for VfioDriver {
         self.faulted = true;
     }
 
-    fn poll_reset(&mut self) -> Poll<Result<(), Fault>> {
+    fn poll_reset(&mut self) -> Poll<Result<(), ControllerFault>> {
         let reset = self.reset.as_mut().expect("a reset was started");
         std::task::ready!(poll_once(reset.as_mut()))?;
         (self.reset, self.faulted) = (None, false);

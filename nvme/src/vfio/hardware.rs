@@ -15,9 +15,9 @@ use super::spec::register::{
     ACQ, AQA, ASQ, CAP, CC, CC_ENABLE, CC_ENTRY_SIZES, CC_SHUTDOWN, CSTS, CSTS_FATAL, CSTS_READY,
     CSTS_SHUTDOWN_COMPLETE, CSTS_SHUTDOWN_MASK,
 };
-use super::spec::{Capabilities, Entry, IO_QUEUE, Identify, PAGE_BYTES, Page};
+use super::spec::{Capabilities, IO_QUEUE, Identify, PAGE_BYTES, Page, SubmissionEntry};
 use crate::opener::AttachError;
-use crate::userspace::{Fault, Tag};
+use crate::userspace::{ControllerFault, Tag};
 
 const ADMIN_ENTRIES: u16 = 32;
 /// Deeper queues add latency but no throughput on current SSDs.
@@ -101,53 +101,57 @@ impl Hardware {
     }
 
     /// Reads CSTS. A function that is gone reads as all ones.
-    fn status(&self) -> Result<u32, Fault> {
+    fn status(&self) -> Result<u32, ControllerFault> {
         let status = self.function.registers.read(CSTS);
         if status == u32::MAX || self.function.take_release_request() {
-            return Err(Fault::Removed);
+            return Err(ControllerFault::Removed);
         }
         Ok(status)
     }
 
-    fn status_unless_fatal(&self) -> Result<u32, Fault> {
+    fn status_unless_fatal(&self) -> Result<u32, ControllerFault> {
         let status = self.status()?;
         if status & CSTS_FATAL != 0 {
-            return Err(Fault::NeedsReset("the controller reports a fatal status".to_owned()));
+            return Err(ControllerFault::NeedsReset(
+                "the controller reports a fatal status".to_owned(),
+            ));
         }
         Ok(status)
     }
 
     /// Checks a controller that should be running.
-    pub(super) fn check(&self) -> Result<(), Fault> {
+    pub(super) fn check(&self) -> Result<(), ControllerFault> {
         if self.status_unless_fatal()? & CSTS_READY == 0 {
-            return Err(Fault::NeedsReset("the controller is no longer ready".to_owned()));
+            return Err(ControllerFault::NeedsReset(
+                "the controller is no longer ready".to_owned(),
+            ));
         }
         Ok(())
     }
 
     /// Resets the controller and creates its queues.
-    pub(super) async fn enable(&self) -> Result<(), Fault> {
+    pub(super) async fn enable(&self) -> Result<(), ControllerFault> {
         let registers = &self.function.registers;
         registers.write(CC, CC_ENTRY_SIZES);
         until(|| Ok((self.status()? & CSTS_READY == 0).then_some(()))).await?;
         self.admin.clear();
         self.io.clear();
-        let failed = |error| Fault::NeedsReset(format!("cannot enable DMA: {error}"));
+        let failed = |error| ControllerFault::NeedsReset(format!("cannot enable DMA: {error}"));
         self.function.set_bus_master(true).map_err(failed)?;
         registers.write(AQA, u32::from(ADMIN_ENTRIES - 1) * 0x1_0001);
         registers.write_u64(ASQ, self.iova(ADMIN_SQ));
         registers.write_u64(ACQ, self.iova(ADMIN_CQ));
         registers.write(CC, CC_ENTRY_SIZES | CC_ENABLE);
         until(|| Ok((self.status_unless_fatal()? & CSTS_READY != 0).then_some(()))).await?;
-        self.execute("Set Features", Entry::request_one_queue_pair()).await?;
-        let entry = Entry::create_completion_queue(self.iova(IO_CQ), self.io.entries);
+        self.execute("Set Features", SubmissionEntry::request_one_queue_pair()).await?;
+        let entry = SubmissionEntry::create_completion_queue(self.iova(IO_CQ), self.io.entries);
         self.execute("Create I/O Completion Queue", entry).await?;
-        let entry = Entry::create_submission_queue(self.iova(IO_SQ), self.io.entries);
+        let entry = SubmissionEntry::create_submission_queue(self.iova(IO_SQ), self.io.entries);
         self.execute("Create I/O Submission Queue", entry).await
     }
 
     /// Runs an admin command while no other is in flight.
-    async fn execute(&self, name: &str, entry: Entry) -> Result<(), Fault> {
+    async fn execute(&self, name: &str, entry: SubmissionEntry) -> Result<(), ControllerFault> {
         self.admin.push(entry);
         let status = until(|| {
             self.check()?;
@@ -159,12 +163,12 @@ impl Hardware {
         if status.is_success() {
             Ok(())
         } else {
-            Err(Fault::NeedsReset(format!("{name}: {status}")))
+            Err(ControllerFault::NeedsReset(format!("{name}: {status}")))
         }
     }
 
-    pub(super) async fn identify(&self, what: Identify) -> Result<Box<Page>, Fault> {
-        self.execute("Identify", Entry::identify(what, self.iova(IDENTIFY_PAGE))).await?;
+    pub(super) async fn identify(&self, what: Identify) -> Result<Box<Page>, ControllerFault> {
+        self.execute("Identify", SubmissionEntry::identify(what, self.iova(IDENTIFY_PAGE))).await?;
         // SAFETY: the page is inside the queue memory, and the controller has finished writing it.
         Ok(Box::new(unsafe { self.at(IDENTIFY_PAGE).cast::<Page>().read() }))
     }
@@ -193,6 +197,8 @@ impl Hardware {
     }
 }
 
-async fn until<T>(mut probe: impl FnMut() -> Result<Option<T>, Fault>) -> Result<T, Fault> {
+async fn until<T>(
+    mut probe: impl FnMut() -> Result<Option<T>, ControllerFault>,
+) -> Result<T, ControllerFault> {
     poll_fn(|_| probe().transpose().map_or(Poll::Pending, Poll::Ready)).await
 }

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use super::function::Registers;
-use super::spec::Entry;
+use super::spec::SubmissionEntry;
 use crate::userspace::{Completion, Status};
 
 /// Orders accesses to DMA memory and to registers, as the controller observes them.
@@ -71,7 +71,7 @@ impl QueuePair {
     }
 
     /// Appends a command. The controller sees it after the next [`QueuePair::poll`].
-    pub(super) fn push(&self, entry: Entry) {
+    pub(super) fn push(&self, entry: SubmissionEntry) {
         let tail = self.tail.replace(self.next(self.tail.get()));
         // SAFETY: `tail` is inside the ring, and the controller has consumed that entry.
         unsafe { self.submissions.add(tail.into()).write(entry.0.map(u32::to_le)) };

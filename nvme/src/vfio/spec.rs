@@ -56,7 +56,7 @@ impl Capabilities {
 
 /// A submission queue entry, as 16 dwords in host byte order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Entry(pub(super) [u32; 16]);
+pub(super) struct SubmissionEntry(pub(super) [u32; 16]);
 
 /// Selects the data that an Identify command returns.
 #[derive(Clone, Copy)]
@@ -67,7 +67,7 @@ pub(super) enum Identify {
     ActiveNamespaces,
 }
 
-impl Entry {
+impl SubmissionEntry {
     fn new(opcode: u8, namespace: u32) -> Self {
         Self([0; 16]).dword(0, opcode.into()).dword(1, namespace)
     }
@@ -197,9 +197,9 @@ mod tests {
     fn a_durable_write_sets_fua() {
         let buffer = std::ptr::null_mut();
         let transfer = Transfer { namespace: 2, lba: 5 << 32 | 6, blocks: 8, buffer, bytes: 4096 };
-        let entry = Entry::write(&transfer, true).with_id(9).0;
+        let entry = SubmissionEntry::write(&transfer, true).with_id(9).0;
         assert_eq!((&entry[..2], &entry[10..13]), (&[0x9_0001, 2][..], &[6, 5, 0x4000_0007][..]));
-        assert_eq!(Entry::write(&transfer, false).0[12], 7);
+        assert_eq!(SubmissionEntry::write(&transfer, false).0[12], 7);
     }
 
     #[test]

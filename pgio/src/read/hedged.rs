@@ -27,12 +27,12 @@ use crate::io::DeviceRoute;
 const MAP_REFRESH_AFTER: Duration = Duration::from_secs(1);
 
 /// A completed request or map refresh.
-enum Event {
+enum ReadEvent {
     Reply(usize, BlockChunks, Result<Buf, Miss>),
     MapRefreshed,
 }
 
-type Events<'a> = FuturesUnordered<Pin<Box<dyn Future<Output = Event> + 'a>>>;
+type ReadEvents<'a> = FuturesUnordered<Pin<Box<dyn Future<Output = ReadEvent> + 'a>>>;
 
 /// A request in flight.
 struct PendingGet {
@@ -48,7 +48,7 @@ pub(crate) struct HedgedRead<'a> {
     wants: &'a [BlockChunks],
     pending: BTreeMap<usize, PendingGet>,
     next: usize,
-    events: Events<'a>,
+    events: ReadEvents<'a>,
     refreshing_map: bool,
     /// A required reconstruction could not get its buffers.
     out_of_buffers: bool,
@@ -105,7 +105,7 @@ impl<'a> ReadAttempt<'a> {
             .insert(number, PendingGet { want: want.clone(), began: now, due, overdue: false });
         read.events.push(Box::pin(async move {
             let result = io.get(capability, pg, layout, &want, sink).await;
-            Event::Reply(number, want, result)
+            ReadEvent::Reply(number, want, result)
         }));
     }
 
@@ -145,11 +145,11 @@ impl<'a> ReadAttempt<'a> {
             let due = read.pending.values().map(|get| get.due).min();
             let wait = due.map_or(Duration::ZERO, |due| due.since(self.io.rt.now()));
             match self.io.rt.timeout(wait, read.events.next()).await {
-                Ok(Some(Event::Reply(number, want, result))) => {
+                Ok(Some(ReadEvent::Reply(number, want, result))) => {
                     read.pending.remove(&number);
                     self.record_reply(want, result)?;
                 }
-                Ok(Some(Event::MapRefreshed)) => {
+                Ok(Some(ReadEvent::MapRefreshed)) => {
                     read.refreshing_map = false;
                     self.drop_offline_members(read);
                 }
@@ -280,7 +280,7 @@ impl<'a> ReadAttempt<'a> {
             let refresh = io.view.refresh();
             read.events.push(Box::pin(async move {
                 refresh.await;
-                Event::MapRefreshed
+                ReadEvent::MapRefreshed
             }));
         }
     }

@@ -12,7 +12,7 @@ use crate::layout::BlockLayout;
 use crate::read::PgSlice;
 
 /// A range of chunks in a block.
-type Run = Range<usize>;
+type ChunkRun = Range<usize>;
 
 impl PgIo {
     /// Reads `ranges` of a group's data and returns one slice for each. The ranges must be sorted,
@@ -61,7 +61,7 @@ impl PgIo {
             pages: 0..0,
         }
         .encode();
-        let bytes = runs.iter().map(Run::len).sum::<usize>() << pg_layout.chunk_log2;
+        let bytes = runs.iter().map(ChunkRun::len).sum::<usize>() << pg_layout.chunk_log2;
         let (mut sink, _permit) = self.take_one_for_read(bytes).await;
         sink.set_len(bytes);
         self.count(|stats| stats.gets += 1);
@@ -98,8 +98,8 @@ impl PgIo {
 
 /// The runs of chunks that cover these ranges of a block that starts at `base`. Adjacent runs are
 /// merged.
-fn runs_of(ranges: &[Range<usize>], base: usize, chunk_log2: u8) -> Vec<Run> {
-    let mut runs: Vec<Run> = Vec::with_capacity(ranges.len());
+fn runs_of(ranges: &[Range<usize>], base: usize, chunk_log2: u8) -> Vec<ChunkRun> {
+    let mut runs: Vec<ChunkRun> = Vec::with_capacity(ranges.len());
     for range in ranges {
         let first = (range.start - base) >> chunk_log2;
         let end = (range.end - base).div_ceil(1 << chunk_log2);
@@ -112,9 +112,9 @@ fn runs_of(ranges: &[Range<usize>], base: usize, chunk_log2: u8) -> Vec<Run> {
 }
 
 /// Maps offset `within` in the block to its offset in the payload of these runs.
-fn payload_offset(runs: &[Run], within: usize, chunk_log2: u8) -> usize {
+fn payload_offset(runs: &[ChunkRun], within: usize, chunk_log2: u8) -> usize {
     let chunk = within >> chunk_log2;
-    let before: usize = runs.iter().take_while(|run| run.end <= chunk).map(Run::len).sum();
+    let before: usize = runs.iter().take_while(|run| run.end <= chunk).map(ChunkRun::len).sum();
     let start = runs.iter().find(|run| run.contains(&chunk)).map_or(0, |run| run.start);
     within - (start << chunk_log2) + (before << chunk_log2)
 }
@@ -141,7 +141,7 @@ mod tests {
             let runs = runs_of(&ranges, base, LOG2);
             prop_assert!(runs.windows(2).all(|pair| pair[0].end < pair[1].start));
             // The payload, as offsets in the block.
-            let offsets = |run: &Run| run.start << LOG2..run.end << LOG2;
+            let offsets = |run: &ChunkRun| run.start << LOG2..run.end << LOG2;
             let payload: Vec<usize> = runs.iter().flat_map(offsets).collect();
             for range in &ranges {
                 let from = payload_offset(&runs, range.start - base, LOG2);

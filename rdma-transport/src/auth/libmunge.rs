@@ -101,19 +101,19 @@ fn load() -> Result<Library, String> {
 }
 
 /// A libmunge context for one call.
-struct Call {
+struct MungeCall {
     library: &'static Library,
     context: Context,
 }
 
-impl Drop for Call {
+impl Drop for MungeCall {
     fn drop(&mut self) {
         // SAFETY: the library created the context, and it is not used afterwards.
         unsafe { (self.library.destroy)(self.context) };
     }
 }
 
-impl Call {
+impl MungeCall {
     fn begin(socket: Option<&Path>) -> Result<Self, MungeError> {
         let library = library()?;
         // SAFETY: the function takes no arguments.
@@ -162,7 +162,7 @@ impl Call {
 }
 
 fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> {
-    let call = Call::begin(socket)?;
+    let call = MungeCall::begin(socket)?;
     let too_long = |_| MungeError::Unavailable("munge: the payload exceeds 2 GiB".to_owned());
     let len = c_int::try_from(payload.len()).map_err(too_long)?;
     let mut credential = std::ptr::null_mut();
@@ -186,7 +186,7 @@ fn encode(socket: Option<&Path>, payload: &[u8]) -> Result<Vec<u8>, MungeError> 
 }
 
 fn decode(socket: Option<&Path>, credential: &[u8]) -> Result<Decoded, MungeError> {
-    let call = Call::begin(socket)?;
+    let call = MungeCall::begin(socket)?;
     let refused = |_| MungeError::Rejected("munge: malformed credential".to_owned());
     let credential = CString::new(credential).map_err(refused)?;
     let (mut payload, mut len) = (std::ptr::null_mut(), 0);

@@ -18,7 +18,7 @@ use crate::latch::Latch;
 use crate::link::{Frame, Lane, Network};
 use crate::local::LocalService;
 use crate::log_limiter::LogLimiter;
-use crate::rails::{Interface, Policy, Route};
+use crate::rails::{Interface, Route, RoutePolicy};
 use crate::{Address, CallError, CallFuture, Caller, LoadReport, Outgoing, Service};
 use routes::Routes;
 
@@ -218,8 +218,9 @@ impl Inner {
     fn set_rails(&self, servers: &[(&str, &[Rail])]) {
         let role = self.config.identity.role;
         let mut rails = servers.iter().flat_map(|(_, rails)| *rails);
-        let has_verbs = self.uses_verbs(rails.any(|rail| Policy::is_verbs_rail_for(role, rail)));
-        let policy = Policy { role, interfaces: &self.config.interfaces, has_verbs };
+        let has_verbs =
+            self.uses_verbs(rails.any(|rail| RoutePolicy::is_verbs_rail_for(role, rail)));
+        let policy = RoutePolicy { role, interfaces: &self.config.interfaces, has_verbs };
         // An address may belong to a node that left and to its successor, which comes later.
         let servers: BTreeMap<&str, &[Rail]> = servers.iter().copied().collect();
         for (address, rails) in servers {

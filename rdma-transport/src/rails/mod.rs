@@ -39,14 +39,14 @@ impl std::fmt::Display for Route {
 }
 
 /// The inputs that determine a process's routes.
-pub(crate) struct Policy<'a> {
+pub(crate) struct RoutePolicy<'a> {
     pub(crate) role: Role,
     /// The interfaces that the user named; empty for automatic selection.
     pub(crate) interfaces: &'a [Interface],
     pub(crate) has_verbs: bool,
 }
 
-impl Policy<'_> {
+impl RoutePolicy<'_> {
     /// True if a process in `role` would use this rail if it has verbs.
     pub(crate) fn is_verbs_rail_for(role: Role, rail: &Rail) -> bool {
         let own = if role == Role::Server { RailTraffic::Servers } else { RailTraffic::Clients };
@@ -127,7 +127,7 @@ mod tests {
             Rail::new("10.4.0.1:1", Tcp, All),
             Rail { protocol: 9, ..Rail::new("10.5.0.1:1", Tcp, All) },
         ];
-        let tiers = Policy { role, interfaces, has_verbs }.tiers(&"10.0.0.1:1".into(), &rails);
+        let tiers = RoutePolicy { role, interfaces, has_verbs }.tiers(&"10.0.0.1:1".into(), &rails);
         let text = |tier: &Vec<Route>| tier.iter().map(Route::to_string).collect::<Vec<_>>();
         tiers.iter().map(|tier| text(tier).join(", ")).collect()
     }

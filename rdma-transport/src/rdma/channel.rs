@@ -31,7 +31,7 @@ enum Transfer {
 
 /// The buffers of a request that the peer may access.
 #[derive(Default)]
-struct Exposed {
+struct ExposedBuffers {
     keys: Vec<u32>,
     _payload: Vec<Buf>,
     sink: Option<BufMut>,
@@ -60,7 +60,7 @@ struct State {
     transfers: VecDeque<(u64, Transfer)>,
     write_bytes: u64,
     /// By request id.
-    exposed: BTreeMap<u64, Exposed>,
+    exposed: BTreeMap<u64, ExposedBuffers>,
     /// This side closed the connection.
     closed: bool,
     adapter: Adapter,
@@ -215,7 +215,7 @@ impl Channel {
         {
             return Err(LinkError::Protocol("a request cannot be sent over RDMA"));
         }
-        let exposed = Exposed { keys: Vec::new(), _payload: payload, sink };
+        let exposed = ExposedBuffers { keys: Vec::new(), _payload: payload, sink };
         self.state.borrow_mut().exposed.insert(request, exposed);
         // SAFETY: `exposed` owns the buffers until their keys are revoked or the queue pair is
         // gone.

@@ -9,7 +9,7 @@ use bb_proto::Header;
 use bb_runtime::{BufMut, Rt};
 
 use super::channel::Channel;
-use super::wire::{self, Record, RecordDecoder};
+use super::wire::{self, RecordDecoder, RingRecord};
 use super::{QueuePair, RemoteRange, Side};
 use crate::link::{Frame, Limits, Link, LinkError, LinkRecv, LinkSend, LocalFuture, RemotePayload};
 
@@ -96,7 +96,7 @@ struct RdmaRecv {
     sinks: Sinks,
     decoder: RecordDecoder,
     /// Replies that wait for the revocation of their request's keys, with its operation number.
-    replies: VecDeque<(u64, Record)>,
+    replies: VecDeque<(u64, RingRecord)>,
     /// Server: where the payload of the last request is.
     payload: Vec<RemoteRange>,
     /// Caller: the sink of the last reply.
@@ -106,7 +106,7 @@ struct RdmaRecv {
 type Head = (Header, Vec<u8>);
 
 impl RdmaRecv {
-    fn next_record(&mut self, limits: Limits) -> Result<Option<Record>, LinkError> {
+    fn next_record(&mut self, limits: Limits) -> Result<Option<RingRecord>, LinkError> {
         loop {
             if let Some(record) = self.decoder.next(limits)? {
                 return Ok(Some(record));

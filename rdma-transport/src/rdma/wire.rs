@@ -1,7 +1,7 @@
 //! Layouts of the RDMA protocol. All numbers are little-endian.
 //!
 //! A SEND message is a [`MessageHeader`] and the next bytes of the stream. The stream is a sequence
-//! of records: a [`RecordHeader`], the ranges of the payload, the range of the sink, and the
+//! of records: a [`RingRecordHeader`], the ranges of the payload, the range of the sink, and the
 //! frame's header and body.
 
 use bb_proto::{FrameError, HEADER_BYTES, Header};
@@ -43,7 +43,7 @@ struct MessageHeader {
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
-struct RecordHeader {
+struct RingRecordHeader {
     /// Length of the frame's header and body.
     frame_bytes: U32,
     payload_ranges: U16,
@@ -79,7 +79,7 @@ pub(super) fn encode_record(
     head: &[u8; HEADER_BYTES],
     body: &[u8],
 ) {
-    let header = RecordHeader {
+    let header = RingRecordHeader {
         frame_bytes: u32::try_from(head.len() + body.len()).expect("a frame's limit").into(),
         payload_ranges: u16::try_from(payload.len()).expect("checked by the caller").into(),
         sink_ranges: u16::from(sink.is_some()).into(),
@@ -94,7 +94,7 @@ pub(super) fn encode_record(
 }
 
 /// A frame, and the memory that it names.
-pub(super) struct Record {
+pub(super) struct RingRecord {
     pub(super) header: Header,
     pub(super) body: Vec<u8>,
     /// Together as long as the payload of a request; empty in a reply.
@@ -122,9 +122,11 @@ impl RecordDecoder {
     }
 
     /// Returns the next record once it is fully buffered.
-    pub(super) fn next(&mut self, limits: Limits) -> Result<Option<Record>, LinkError> {
+    pub(super) fn next(&mut self, limits: Limits) -> Result<Option<RingRecord>, LinkError> {
         let buffered = &self.bytes[self.start..];
-        let Ok((record, rest)) = RecordHeader::ref_from_prefix(buffered) else { return Ok(None) };
+        let Ok((record, rest)) = RingRecordHeader::ref_from_prefix(buffered) else {
+            return Ok(None);
+        };
         let frame_bytes = record.frame_bytes.get() as usize;
         let payload_ranges = usize::from(record.payload_ranges.get());
         let count = payload_ranges + usize::from(record.sink_ranges.get());
@@ -157,7 +159,7 @@ impl RecordDecoder {
         if named != expected || payload.iter().any(|range| range.bytes == 0) {
             return Err(LinkError::Protocol("RDMA ranges do not match the payload length"));
         }
-        let record = Record { header, body: body.to_vec(), payload, sink: ranges.next() };
+        let record = RingRecord { header, body: body.to_vec(), payload, sink: ranges.next() };
         self.start = self.bytes.len() - rest.len();
         Ok(Some(record))
     }

@@ -4,7 +4,7 @@ use std::net::Shutdown;
 
 use bb_proto::Header;
 use bb_runtime::BufMut;
-use bb_runtime::uring::{Part, Receive, RingFd, Uring};
+use bb_runtime::uring::{Receive, RingFd, SendBuffer, Uring};
 
 use crate::codec::Decoder;
 use crate::handover::ConnectionCount;
@@ -152,7 +152,7 @@ impl LinkSend for TcpSend {
 
 /// Builds the gather list. Consecutive headers and short bodies are copied into one buffer. Long
 /// bodies and payloads are sent in place.
-fn gather(frames: Vec<Frame>) -> Vec<Part> {
+fn gather(frames: Vec<Frame>) -> Vec<SendBuffer> {
     let mut parts = Vec::with_capacity(2 * frames.len());
     let mut short = Vec::new();
     for frame in frames {
@@ -163,12 +163,12 @@ fn gather(frames: Vec<Frame>) -> Vec<Part> {
         short.extend_from_slice(copied);
         let is_long = body.len() > COPIED_BYTES_MAX;
         if is_long || !payload.is_empty() {
-            parts.push(Part::Bytes(std::mem::take(&mut short)));
+            parts.push(SendBuffer::Bytes(std::mem::take(&mut short)));
         }
-        parts.extend(is_long.then_some(Part::Bytes(body)));
-        parts.extend(payload.into_iter().map(Part::Buf));
+        parts.extend(is_long.then_some(SendBuffer::Bytes(body)));
+        parts.extend(payload.into_iter().map(SendBuffer::Buf));
     }
-    parts.extend((!short.is_empty()).then_some(Part::Bytes(short)));
+    parts.extend((!short.is_empty()).then_some(SendBuffer::Bytes(short)));
     parts
 }
 
@@ -205,8 +205,8 @@ mod tests {
         let found: Vec<&[u8]> = parts
             .iter()
             .map(|part| match part {
-                Part::Bytes(bytes) => bytes.as_slice(),
-                Part::Buf(buf) => buf,
+                SendBuffer::Bytes(bytes) => bytes.as_slice(),
+                SendBuffer::Buf(buf) => buf,
             })
             .collect();
         assert!(found.concat() == expected && found.iter().all(|part| !part.is_empty()));

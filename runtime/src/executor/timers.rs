@@ -15,7 +15,7 @@ const CANCELLED_MIN: usize = 64;
 
 /// A heap entry. Entries are ordered by deadline, then by insertion order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Due {
+struct TimerEntry {
     at: Instant,
     number: u64,
     slot: usize,
@@ -35,9 +35,9 @@ struct TimerSlot {
 
 #[derive(Default)]
 pub(super) struct Timers {
-    due: BinaryHeap<Reverse<Due>>,
+    due: BinaryHeap<Reverse<TimerEntry>>,
     /// The most recently added timer, while it is pending. It is not in the heap.
-    newest: Option<Due>,
+    newest: Option<TimerEntry>,
     slots: Vec<TimerSlot>,
     free: Vec<usize>,
     next: u64,
@@ -61,7 +61,7 @@ impl Timers {
                 self.slots.len() - 1
             }
         };
-        if let Some(older) = self.newest.replace(Due { at, number, slot }) {
+        if let Some(older) = self.newest.replace(TimerEntry { at, number, slot }) {
             self.due.push(Reverse(older));
         }
         Timer { number, slot }
@@ -93,7 +93,7 @@ impl Timers {
         self.first().map(|first| first.at)
     }
 
-    fn first(&mut self) -> Option<Due> {
+    fn first(&mut self) -> Option<TimerEntry> {
         while let Some(&Reverse(top)) = self.due.peek() {
             if is_pending(&self.slots, &top) {
                 return Some(self.newest.map_or(top, |newest| newest.min(top)));
@@ -131,7 +131,7 @@ impl Timers {
     }
 }
 
-fn is_pending(slots: &[TimerSlot], due: &Due) -> bool {
+fn is_pending(slots: &[TimerSlot], due: &TimerEntry) -> bool {
     let slot = &slots[due.slot];
     slot.number == due.number && slot.waker.is_some()
 }

@@ -150,7 +150,7 @@ impl Driver for UringDriver {
         self.submit_and_reap();
     }
 
-    fn has_news(&self) -> bool {
+    fn has_completions(&self) -> bool {
         self.ring.has_completions()
     }
 

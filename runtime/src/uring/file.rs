@@ -9,7 +9,7 @@ use io_uring::{opcode, types};
 
 use super::Uring;
 use super::fd::RingFd;
-use super::op::{Payload, Policy, count};
+use super::op::{CancelPolicy, Payload, count};
 use crate::buf::{Buf, BufMut};
 
 /// Builds a request for a descriptor by its number or by its index in the ring's table.
@@ -59,7 +59,8 @@ impl Uring {
                 on_fd!(fd, |file| opcode::Read::new(file, start, len).offset(offset).build())
             }
         };
-        let op = self.ring.start(entry, Some(fd.clone()), Payload::BufMut(buf), Policy::STORAGE);
+        let op =
+            self.ring.start(entry, Some(fd.clone()), Payload::BufMut(buf), CancelPolicy::STORAGE);
         async move {
             match op.await {
                 (result, Payload::BufMut(buf)) => (count(result), buf),
@@ -91,7 +92,7 @@ impl Uring {
                 .rw_flags(flags)
                 .build()),
         };
-        self.counted(entry, fd, Payload::Buf(buf), Policy::STORAGE)
+        self.counted(entry, fd, Payload::Buf(buf), CancelPolicy::STORAGE)
     }
 
     /// Flushes earlier writes to stable storage (`fdatasync`).
@@ -112,14 +113,14 @@ impl Uring {
         entry: Entry,
         fd: &RingFd,
         payload: Payload,
-        policy: Policy,
+        policy: CancelPolicy,
     ) -> impl Future<Output = io::Result<usize>> + use<> {
         let op = self.ring.start(entry, Some(fd.clone()), payload, policy);
         async move { count(op.await.0) }
     }
 
     fn plain(&self, entry: Entry, fd: &RingFd) -> impl Future<Output = io::Result<()>> + use<> {
-        let op = self.counted(entry, fd, Payload::None, Policy::STORAGE);
+        let op = self.counted(entry, fd, Payload::None, CancelPolicy::STORAGE);
         async move { op.await.map(|_| ()) }
     }
 }

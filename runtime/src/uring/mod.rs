@@ -42,7 +42,7 @@ use crate::executor::{Executor, Order};
 
 pub use driver::UringDriver;
 pub use fd::RingFd;
-pub use net::{Part, Receive};
+pub use net::{Receive, SendBuffer};
 
 /// Which threads may drive a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

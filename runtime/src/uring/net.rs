@@ -10,7 +10,7 @@ use io_uring::opcode;
 
 use super::fd::RingFd;
 use super::file::{length, on_fd};
-use super::op::{Payload, Policy, count};
+use super::op::{CancelPolicy, Payload, count};
 use super::{RingOwner, Uring};
 use crate::buf::{Buf, BufMut};
 
@@ -21,7 +21,7 @@ const INLINE_IOVECS: usize = 8;
 
 /// One element of a gather list to send.
 #[derive(Debug)]
-pub enum Part {
+pub enum SendBuffer {
     /// Owned bytes, for headers and bodies.
     Bytes(Vec<u8>),
     /// A view of a pool buffer, for payload.
@@ -39,24 +39,24 @@ pub enum Receive {
     WhenReady = 1,
 }
 
-impl Part {
+impl SendBuffer {
     fn bytes(&self) -> &[u8] {
         match self {
-            Part::Bytes(bytes) => bytes,
-            Part::Buf(buf) => buf,
+            SendBuffer::Bytes(bytes) => bytes,
+            SendBuffer::Buf(buf) => buf,
         }
     }
 }
 
 /// A socket address in the kernel's form.
-pub(super) struct Address {
+pub(super) struct KernelAddress {
     storage: libc::sockaddr_storage,
     len: libc::socklen_t,
 }
 
 /// The arguments of one `sendmsg`. Boxed, so that the pointers in `header` stay valid.
 pub(super) struct Message {
-    parts: Vec<Part>,
+    parts: Vec<SendBuffer>,
     #[expect(dead_code, reason = "the kernel reads it through `header`")]
     iovecs: Vec<libc::iovec>,
     header: libc::msghdr,
@@ -72,7 +72,7 @@ impl Uring {
         )
         .flags(libc::SOCK_CLOEXEC)
         .build());
-        let op = self.ring.start(entry, Some(fd.clone()), Payload::None, Policy::ACCEPT);
+        let op = self.ring.start(entry, Some(fd.clone()), Payload::None, CancelPolicy::ACCEPT);
         async move {
             let (result, _) = op.await;
             count(result)?;
@@ -84,10 +84,10 @@ impl Uring {
 
     /// Connects a socket.
     pub async fn connect(&self, fd: &RingFd, to: SocketAddr) -> io::Result<()> {
-        let address = Box::new(Address::from(to));
+        let address = Box::new(KernelAddress::from(to));
         let (start, len) = ((&raw const address.storage).cast(), address.len);
         let entry = on_fd!(fd, |socket| opcode::Connect::new(socket, start, len).build());
-        match self.counted(entry, fd, Payload::Address(address), Policy::CONNECT).await {
+        match self.counted(entry, fd, Payload::Address(address), CancelPolicy::CONNECT).await {
             // The submitting thread exited, but the connection attempt continues. A non-blocking
             // socket also returns EINPROGRESS.
             Err(error)
@@ -119,7 +119,8 @@ impl Uring {
         let entry = on_fd!(fd, |socket| opcode::Recv::new(socket, start, len)
             .flags(libc::MSG_WAITALL)
             .build());
-        let op = self.ring.start(entry, Some(fd.clone()), Payload::BufMut(buf), Policy::WAITING);
+        let op =
+            self.ring.start(entry, Some(fd.clone()), Payload::BufMut(buf), CancelPolicy::WAITING);
         async move {
             match op.await {
                 (result, Payload::BufMut(buf)) => (count(result), buf),
@@ -144,7 +145,8 @@ impl Uring {
         let (start, len) = (target.as_mut_ptr(), length(target.len()));
         let entry =
             on_fd!(fd, |socket| opcode::Recv::new(socket, start, len).ioprio(when as u16).build());
-        let op = self.ring.start(entry, Some(fd.clone()), Payload::Bytes(bytes), Policy::WAITING);
+        let op =
+            self.ring.start(entry, Some(fd.clone()), Payload::Bytes(bytes), CancelPolicy::WAITING);
         async move {
             match op.await {
                 (result, Payload::Bytes(bytes)) => (count(result), bytes),
@@ -157,7 +159,7 @@ impl Uring {
     ///
     /// On a process-owned ring, data that the socket accepts immediately bypasses the ring, because
     /// its completion would needlessly wake the sleeping thread.
-    pub async fn send(&self, fd: &RingFd, parts: Vec<Part>) -> io::Result<()> {
+    pub async fn send(&self, fd: &RingFd, parts: Vec<SendBuffer>) -> io::Result<()> {
         let total: usize = parts.iter().map(|part| part.bytes().len()).sum();
         let mut parts = parts;
         let mut sent = 0;
@@ -171,7 +173,7 @@ impl Uring {
                     .flags(libc::MSG_NOSIGNAL.unsigned_abs())
                     .build());
             let payload = Payload::Message(message);
-            let op = self.ring.start(entry, Some(fd.clone()), payload, Policy::WAITING);
+            let op = self.ring.start(entry, Some(fd.clone()), payload, CancelPolicy::WAITING);
             let (result, payload) = op.await;
             let Payload::Message(message) = payload else {
                 unreachable!("an operation keeps its payload")
@@ -196,14 +198,14 @@ impl Uring {
     ) -> impl Future<Output = io::Result<i16>> + use<> {
         let mask = u32::from(events.cast_unsigned());
         let entry = on_fd!(fd, |file| opcode::PollAdd::new(file, mask).build());
-        let op = self.counted(entry, fd, Payload::None, Policy::WAITING);
+        let op = self.counted(entry, fd, Payload::None, CancelPolicy::WAITING);
         async move { op.await.map(|mask| i16::try_from(mask).unwrap_or(i16::MAX)) }
     }
 }
 
 impl Message {
     /// Builds a message from `parts`, skipping the first `skip` bytes.
-    fn new(parts: Vec<Part>, skip: usize) -> Box<Self> {
+    fn new(parts: Vec<SendBuffer>, skip: usize) -> Box<Self> {
         let mut iovecs = Vec::with_capacity(parts.len().min(IOVECS_MAX));
         iovecs.extend(iovecs_of(&parts, skip).take(IOVECS_MAX));
         let header = header_of(&mut iovecs);
@@ -212,7 +214,7 @@ impl Message {
 }
 
 /// The iovecs of `parts`, skipping the first `skip` bytes.
-fn iovecs_of(parts: &[Part], mut skip: usize) -> impl Iterator<Item = libc::iovec> {
+fn iovecs_of(parts: &[SendBuffer], mut skip: usize) -> impl Iterator<Item = libc::iovec> {
     parts.iter().filter_map(move |part| {
         let bytes = part.bytes();
         let from = skip.min(bytes.len());
@@ -233,7 +235,7 @@ fn header_of(iovecs: &mut [libc::iovec]) -> libc::msghdr {
 
 /// Sends as much as the socket accepts without blocking. Returns the number of bytes, which may be
 /// 0.
-fn send_now(fd: &RingFd, parts: &[Part]) -> io::Result<usize> {
+fn send_now(fd: &RingFd, parts: &[SendBuffer]) -> io::Result<usize> {
     if parts.len() > INLINE_IOVECS {
         let mut iovecs: Vec<libc::iovec> = iovecs_of(parts, 0).take(IOVECS_MAX).collect();
         // SAFETY: `parts` outlives the call.
@@ -269,7 +271,7 @@ unsafe fn send_iovecs(fd: &RingFd, iovecs: &mut [libc::iovec]) -> io::Result<usi
     Ok(sent)
 }
 
-impl From<SocketAddr> for Address {
+impl From<SocketAddr> for KernelAddress {
     fn from(address: SocketAddr) -> Self {
         // SAFETY: all zeros is a valid `sockaddr_storage`.
         let mut storage: libc::sockaddr_storage = unsafe { std::mem::zeroed() };

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use io_uring::squeue::Entry;
 
 use super::fd::RingFd;
-use super::net::{Address, Message};
+use super::net::{KernelAddress, Message};
 use super::ring::Ring;
 use crate::buf::{Buf, BufMut};
 
@@ -21,7 +21,7 @@ pub(super) enum Payload {
     Buf(Buf),
     BufMut(BufMut),
     Bytes(Vec<u8>),
-    Address(Box<Address>),
+    Address(Box<KernelAddress>),
     Message(Box<Message>),
     Wakeup(Box<[u8; 8]>),
 }
@@ -39,7 +39,7 @@ pub(super) enum Rearm {
 
 /// How an operation handles cancellation and drop.
 #[derive(Clone, Copy)]
-pub(super) struct Policy {
+pub(super) struct CancelPolicy {
     pub(super) rearm: Rearm,
     /// The operation may wait forever, so cancel it when its future is dropped.
     pub(super) cancel_on_drop: bool,
@@ -47,7 +47,7 @@ pub(super) struct Policy {
     pub(super) opens_fd: bool,
 }
 
-impl Policy {
+impl CancelPolicy {
     /// Reads, writes, flushes.
     pub(super) const STORAGE: Self =
         Self { rearm: Rearm::Times(16), cancel_on_drop: false, opens_fd: false };
@@ -70,7 +70,7 @@ pub(super) struct Running {
     pub(super) entry: Entry,
     pub(super) payload: Payload,
     pub(super) fd: Option<RingFd>,
-    pub(super) policy: Policy,
+    pub(super) policy: CancelPolicy,
     pub(super) waker: Option<Waker>,
     pub(super) abandoned: bool,
     pub(super) cancelled: bool,

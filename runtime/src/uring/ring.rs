@@ -13,7 +13,7 @@ use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, opcode};
 
 use super::fd::RingFd;
-use super::op::{Op, OpSlot, Payload, Policy, Rearm, Running};
+use super::op::{CancelPolicy, Op, OpSlot, Payload, Rearm, Running};
 use super::register::Registered;
 use super::sleeper::RingSleeper;
 use super::wakeup::Wakeup;
@@ -81,12 +81,18 @@ impl Ring {
         entry: Entry,
         fd: Option<RingFd>,
         payload: Payload,
-        policy: Policy,
+        policy: CancelPolicy,
     ) -> Op {
         Op::new(self.clone(), self.insert(entry, fd, payload, policy))
     }
 
-    fn insert(&self, entry: Entry, fd: Option<RingFd>, payload: Payload, policy: Policy) -> usize {
+    fn insert(
+        &self,
+        entry: Entry,
+        fd: Option<RingFd>,
+        payload: Payload,
+        policy: CancelPolicy,
+    ) -> usize {
         let (index, entry) = {
             let mut slots = self.slots();
             let index = self.free.borrow_mut().pop().unwrap_or_else(|| {
@@ -304,7 +310,7 @@ impl Ring {
         }
         let mut counter = Box::new([0_u8; 8]);
         let entry = opcode::Read::new(Fd(self.wakeup.raw_fd()), counter.as_mut_ptr(), 8).build();
-        let index = self.insert(entry, None, Payload::Wakeup(counter), Policy::WAKEUP);
+        let index = self.insert(entry, None, Payload::Wakeup(counter), CancelPolicy::WAKEUP);
         if let OpSlot::Running(running) = &mut self.slots()[index] {
             running.abandoned = true;
         }

@@ -129,9 +129,9 @@ fn parts_arrive_in_order_through_a_full_socket() {
             let (head, payload) = (i.to_le_bytes().to_vec(), buf.freeze());
             expected.extend_from_slice(&head);
             expected.extend_from_slice(&payload);
-            parts.extend([Part::Bytes(head), Part::Buf(payload)]);
+            parts.extend([SendBuffer::Bytes(head), SendBuffer::Buf(payload)]);
         }
-        parts.push(Part::Bytes(Vec::new()));
+        parts.push(SendBuffer::Bytes(Vec::new()));
         let u = uring.clone();
         let sending = rt.spawn(async move {
             u.send(&near, parts).await?;
@@ -174,7 +174,7 @@ fn a_refused_connection_and_a_closed_peer_are_errors() {
         let near = uring.adopt(near.into());
         let mut failed = false;
         for _ in 0..50 {
-            failed |= uring.send(&near, vec![Part::Bytes(vec![1; 1000])]).await.is_err();
+            failed |= uring.send(&near, vec![SendBuffer::Bytes(vec![1; 1000])]).await.is_err();
         }
         assert!(failed, "EPIPE without a signal");
     });
@@ -454,7 +454,8 @@ fn operations_dropped_at_any_moment_leak_nothing() {
                 tasks.push(match rt.random_below(6) {
                     0 => rt.spawn(async move { drop(uring.recv(&socket, buf, 0..4096).await) }),
                     1 => rt.spawn(async move {
-                        let parts = vec![Part::Bytes(vec![1; 100]), Part::Buf(buf.freeze())];
+                        let parts =
+                            vec![SendBuffer::Bytes(vec![1; 100]), SendBuffer::Buf(buf.freeze())];
                         drop(uring.send(&socket, parts).await);
                     }),
                     2 => rt.spawn(async move { drop(uring.accept(&listener).await) }),

@@ -32,7 +32,7 @@ struct FileFsyncState {
 }
 
 /// One task's registration as a writer of a file.
-pub struct Writer {
+pub struct WriterRegistration {
     file: Rc<FileFsyncState>,
     /// The failure count at registration. Earlier failures do not affect this writer.
     failures_before: u64,
@@ -40,7 +40,7 @@ pub struct Writer {
 
 impl Writers {
     /// Registers a writer. Call it before writing.
-    pub fn begin(&self, fid: Fid) -> Writer {
+    pub fn begin(&self, fid: Fid) -> WriterRegistration {
         let mut files = self.files.borrow_mut();
         let file = files.get(&fid).and_then(Weak::upgrade).unwrap_or_else(|| {
             files.retain(|_, file| file.strong_count() > 0);
@@ -51,11 +51,11 @@ impl Writers {
             file
         });
         let failures_before = file.failed.get();
-        Writer { file, failures_before }
+        WriterRegistration { file, failures_before }
     }
 }
 
-impl Writer {
+impl WriterRegistration {
     /// Makes this writer's data durable. One fsync serves all callers that arrived before it
     /// started.
     ///

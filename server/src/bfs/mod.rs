@@ -14,7 +14,7 @@ use crate::process_id::ProcessId;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry, Space};
 use bb_runtime::{Buf, BufMut};
 
-pub use fsync_errors::{Writer, Writers};
+pub use fsync_errors::{WriterRegistration, Writers};
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -196,10 +196,10 @@ pub trait Bfs {
 
     /// Writes each buffer completely at its offset. The buffers are sorted by offset. The caller
     /// must follow up with an fsync.
-    fn write(&self, bfs_handle: &BfsHandle, pieces: Vec<(u64, Buf)>) -> BfsFuture<()>;
+    fn write(&self, bfs_handle: &BfsHandle, extents: Vec<(u64, Buf)>) -> BfsFuture<()>;
 
     /// Makes written data durable. A writeback error is reported only once, to one caller. See
-    /// [`Writer::fsync`].
+    /// [`WriterRegistration::fsync`].
     fn fsync(&self, bfs_handle: &BfsHandle) -> BfsFuture<()>;
 
     /// Closes the cached writable descriptor of a file. While it is open, the file cannot be

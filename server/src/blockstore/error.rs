@@ -5,7 +5,7 @@ use bb_nvme::DeviceError;
 use bb_proto::Failure;
 
 use super::allocator::{BlockAddress, ClaimError};
-use super::record::RecordError;
+use super::record::BlockRecordError;
 use super::superblock::Uuid;
 use super::table::BlockKey;
 
@@ -121,7 +121,7 @@ pub enum OpenError {
 pub enum ReplayFault {
     /// The record cannot be decoded.
     #[error(transparent)]
-    Record(#[from] RecordError),
+    Record(#[from] BlockRecordError),
     /// The record refers to a page that the device does not have, or to a block of another page.
     #[error("a record refers to page {0}, which does not exist or does not contain its block")]
     Page(u32),

@@ -83,7 +83,7 @@ impl BlockStore {
     fn free_by_address(&self, keys: &[BlockKey]) {
         let state = &mut *self.state.borrow_mut();
         for key in keys.iter().filter(|_| Mutant::FreeByAddress.is_active()) {
-            let Some(address) = state.ghosts.remove(key) else { continue };
+            let Some(address) = state.freed_addresses.remove(key) else { continue };
             let page = state.table.page_of(address.chunk);
             let there = |id: &&EntryId| {
                 let entry = state.table.get(**id);
@@ -167,7 +167,7 @@ fn release(state: &mut StoreState, key: BlockKey) {
     state.table.unlink(id);
     state.clear_unreadable(key);
     #[cfg(feature = "mutants")]
-    state.ghosts.insert(key, address);
+    state.freed_addresses.insert(key, address);
     if !has_readers {
         state.table.remove(id);
     }

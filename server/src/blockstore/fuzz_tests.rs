@@ -9,16 +9,16 @@ use super::record::{
     encode_page, encode_put, kind_name,
 };
 use super::superblock::for_fuzz;
-use super::table::{BlockKey, BlockState, CommitStatus, Entry, SizesLog2};
+use super::table::{BlockEntry, BlockKey, BlockState, CommitStatus, SizesLog2};
 
 const DIR: &str = env!("CARGO_MANIFEST_DIR");
 
-fn entry(sequence: u32, logs: SizesLog2) -> Entry {
+fn entry(sequence: u32, logs: SizesLog2) -> BlockEntry {
     let (slot, session, home) = (Tick(3), SessionId(9), PartitionId(2));
     let key = BlockKey { pg: PgId { slot, session, sequence, home }, index: 1 };
     let crcs: Vec<u32> = (0..1 << (logs.block - logs.chunk)).collect();
     let address = BlockAddress { chunk: 7, slot: 1 };
-    let mut entry = Entry::new(key, address, logs, crcs.as_slice().into());
+    let mut entry = BlockEntry::new(key, address, logs, crcs.as_slice().into());
     entry.commit_status = CommitStatus::Confirmed;
     entry.state = BlockState::Live;
     entry

@@ -18,7 +18,7 @@ use bb_transport::Response;
 use futures_util::future::join_all;
 
 use super::page_crcs::check_chunks;
-use super::table::{BlockKey, BlockState, Entry, EntryId};
+use super::table::{BlockEntry, BlockKey, BlockState, EntryId};
 use super::{BlockStore, State as StoreState};
 
 /// A read request, resolved to device offsets.
@@ -220,7 +220,7 @@ impl BlockStore {
     }
 }
 
-fn is_live(entry: &Entry) -> bool {
+fn is_live(entry: &BlockEntry) -> bool {
     entry.state == BlockState::Live
 }
 
@@ -229,7 +229,7 @@ fn find_live(state: &StoreState, key: BlockKey) -> Option<EntryId> {
     #[cfg(feature = "mutants")]
     if found.is_none() && Mutant::WrongPgServed.is_active() {
         // Look the block up by its old address, and serve whichever block is there now.
-        let address = state.ghosts.get(&key)?;
+        let address = state.freed_addresses.get(&key)?;
         let page = state.table.page_of(address.chunk);
         let mut ids = state.table.page_ids(page).iter().copied();
         return ids.find(|id| {

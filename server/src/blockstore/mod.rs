@@ -62,7 +62,8 @@ pub use record::{DEVICE_PAGE, kind_name};
 pub use recovery::{Recovery, RecoveryProgress, RecoveryReport};
 pub(crate) use status::device_health;
 pub use superblock::{
-    Expected, Identity, Superblock, Uuid, VERSION, format_device, peek_superblock, read_superblock,
+    DeviceIdentity, Expected, Superblock, Uuid, VERSION, format_device, peek_superblock,
+    read_superblock,
 };
 pub use table::BlockKey;
 
@@ -100,7 +101,7 @@ impl From<&Context> for Env {
 
 /// Block store settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
+pub struct BlockStoreConfig {
     /// The share of the device, in thousandths, that only [`ServiceClass::Reclaim`] and higher
     /// classes may use. Without it a full device could not be repacked. See invariant 15 (space
     /// reclamation).
@@ -118,7 +119,7 @@ pub struct Config {
     pub recovery_reads: usize,
 }
 
-impl Default for Config {
+impl Default for BlockStoreConfig {
     fn default() -> Self {
         Self {
             reserve_permille: 20,
@@ -134,7 +135,7 @@ impl Default for Config {
 /// The blocks of one device.
 pub struct BlockStore {
     env: Env,
-    config: Config,
+    config: BlockStoreConfig,
     dev: DeviceRef,
     superblock: Superblock,
     state: RefCell<State>,
@@ -166,7 +167,7 @@ struct State {
     unreadable: BTreeMap<BlockKey, Lsn>,
     /// The former addresses of freed blocks.
     #[cfg(feature = "mutants")]
-    ghosts: BTreeMap<BlockKey, allocator::BlockAddress>,
+    freed_addresses: BTreeMap<BlockKey, allocator::BlockAddress>,
 }
 
 impl State {
@@ -182,7 +183,7 @@ impl State {
 impl BlockStore {
     fn new(
         env: Env,
-        config: Config,
+        config: BlockStoreConfig,
         dev: DeviceRef,
         superblock: Superblock,
         state: State,

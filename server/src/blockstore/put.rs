@@ -18,7 +18,7 @@ use futures_util::future::join;
 use super::allocator::BlockAddress;
 use super::page_crcs::{PrefixCrcs, check_chunks};
 use super::record::{encode_free, encode_put, free_bytes, put_bytes};
-use super::table::{BlockKey, BlockState, ChunkCrcs, CommitStatus, Entry, EntryId, SizesLog2};
+use super::table::{BlockEntry, BlockKey, BlockState, ChunkCrcs, CommitStatus, EntryId, SizesLog2};
 use super::{BlockStore, external_tag, log_class};
 
 /// The result of looking up a put's block key.
@@ -199,7 +199,7 @@ impl BlockStore {
         };
         let key = BlockKey { pg: put.pg, index: put.index };
         let sizes = SizesLog2 { block: put.block_log2, chunk: put.chunk_log2 };
-        let mut entry = Entry::new(key, address, sizes, crcs);
+        let mut entry = BlockEntry::new(key, address, sizes, crcs);
         if put.pg.slot <= state.confirmed_through {
             entry.commit_status = CommitStatus::UnconfirmedLate;
         }

@@ -18,7 +18,7 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::allocator::{BLOCK_LOG2_MIN, BlockAddress, CHUNK_LOG2};
-use super::table::{BlockKey, BlockState, ChunkCrcs, CommitStatus, Entry, SizesLog2};
+use super::table::{BlockEntry, BlockKey, BlockState, ChunkCrcs, CommitStatus, SizesLog2};
 
 const VERSION: u8 = 1;
 
@@ -76,7 +76,7 @@ const _: () = assert!(size_of::<PutWire>() == 36);
 
 /// A record that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RecordError {
+pub enum BlockRecordError {
     /// Written by a newer version.
     #[error(
         "a block store record has version {0}, but this release supports up to version {VERSION}"
@@ -120,7 +120,7 @@ fn head(kind: u8, count: usize) -> Head {
     Head { version: VERSION, kind, reserved: [0; 2], count }
 }
 
-fn put_wire(entry: &Entry) -> PutWire {
+fn put_wire(entry: &BlockEntry) -> PutWire {
     let flags = match entry.commit_status {
         CommitStatus::Unconfirmed => 0,
         CommitStatus::UnconfirmedLate => FLAG_LATE,
@@ -153,7 +153,7 @@ pub const fn free_bytes(keys: usize) -> usize {
 }
 
 /// Encodes a put record.
-pub fn encode_put(entry: &Entry) -> Vec<u8> {
+pub fn encode_put(entry: &BlockEntry) -> Vec<u8> {
     let mut out = Writer::with_capacity(put_bytes(entry.crcs.as_slice().len()));
     out.put(&head(KIND_PUT, 1)).put(&put_wire(entry));
     write_crcs(&mut out, &entry.crcs);
@@ -180,7 +180,7 @@ pub fn encode_confirmed(through: Tick) -> Vec<u8> {
 
 /// Encodes the snapshot of a page. Blocks with a put in flight are included, because their record
 /// is already in the log. Blocks with a free in flight are excluded.
-pub fn encode_page<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<u8> {
+pub fn encode_page<'a>(entries: impl Iterator<Item = &'a BlockEntry>) -> Vec<u8> {
     let mut out = Writer::default();
     let mut count = 0;
     for entry in
@@ -199,20 +199,20 @@ pub fn encode_page<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<u8> {
 #[derive(Debug)]
 pub enum PageRecord {
     /// A block was put.
-    Put(Entry),
+    Put(BlockEntry),
     /// Blocks were freed.
     Free(Vec<BlockKey>),
 }
 
-fn read_head<'a>(reader: &mut Reader<'a>) -> Result<&'a Head, RecordError> {
+fn read_head<'a>(reader: &mut Reader<'a>) -> Result<&'a Head, BlockRecordError> {
     let head: &Head = reader.take()?;
     if head.version == 0 || head.version > VERSION {
-        return Err(RecordError::Newer(head.version));
+        return Err(BlockRecordError::Newer(head.version));
     }
     Ok(head)
 }
 
-fn read_put(reader: &mut Reader<'_>, with_lsn: bool) -> Result<Entry, RecordError> {
+fn read_put(reader: &mut Reader<'_>, with_lsn: bool) -> Result<BlockEntry, BlockRecordError> {
     let wire: &PutWire = reader.take()?;
     let sizes = SizesLog2 { block: wire.block_log2, chunk: wire.chunk_log2 };
     if !(BLOCK_LOG2_MIN..=CHUNK_LOG2).contains(&sizes.block) {
@@ -225,7 +225,7 @@ fn read_put(reader: &mut Reader<'_>, with_lsn: bool) -> Result<Entry, RecordErro
     let crcs = reader.take_slice::<U32>(1 << (sizes.block - sizes.chunk))?;
     let crcs: Vec<u32> = crcs.iter().map(|crc| crc.get()).collect();
     let address = BlockAddress { chunk: wire.chunk.get(), slot: wire.slot };
-    let mut entry = Entry::new((&wire.name).into(), address, sizes, crcs.as_slice().into());
+    let mut entry = BlockEntry::new((&wire.name).into(), address, sizes, crcs.as_slice().into());
     entry.lsn = lsn;
     entry.state = BlockState::Live;
     entry.commit_status = match wire.flags {
@@ -240,8 +240,8 @@ fn read_put(reader: &mut Reader<'_>, with_lsn: bool) -> Result<Entry, RecordErro
 /// Reads a record of a page's stream.
 ///
 /// # Errors
-/// [`RecordError`].
-pub fn decode_record(bytes: &[u8]) -> Result<PageRecord, RecordError> {
+/// [`BlockRecordError`].
+pub fn decode_record(bytes: &[u8]) -> Result<PageRecord, BlockRecordError> {
     let mut reader = Reader::new(bytes);
     let head = read_head(&mut reader)?;
     let record = match head.kind {
@@ -250,7 +250,7 @@ pub fn decode_record(bytes: &[u8]) -> Result<PageRecord, RecordError> {
             let keys = reader.take_slice::<KeyWire>(head.count.get() as usize)?;
             PageRecord::Free(keys.iter().map(BlockKey::from).collect())
         }
-        kind => return Err(RecordError::Kind(kind)),
+        kind => return Err(BlockRecordError::Kind(kind)),
     };
     reader.finish()?;
     Ok(record)
@@ -270,16 +270,16 @@ pub fn kind_name(bytes: &[u8]) -> Option<&'static str> {
 /// Reads the snapshot of a page.
 ///
 /// # Errors
-/// [`RecordError`].
-pub fn decode_page(bytes: &[u8]) -> Result<Vec<Entry>, RecordError> {
+/// [`BlockRecordError`].
+pub fn decode_page(bytes: &[u8]) -> Result<Vec<BlockEntry>, BlockRecordError> {
     let mut reader = Reader::new(bytes);
     let head = read_head(&mut reader)?;
     if head.kind != KIND_PAGE {
-        return Err(RecordError::Kind(head.kind));
+        return Err(BlockRecordError::Kind(head.kind));
     }
     let entries = (0..head.count.get())
         .map(|_| read_put(&mut reader, true))
-        .collect::<Result<Vec<_>, RecordError>>()?;
+        .collect::<Result<Vec<_>, BlockRecordError>>()?;
     reader.finish()?;
     Ok(entries)
 }
@@ -287,12 +287,12 @@ pub fn decode_page(bytes: &[u8]) -> Result<Vec<Entry>, RecordError> {
 /// Reads a record or the snapshot of the device's own stream.
 ///
 /// # Errors
-/// [`RecordError`].
-pub fn decode_confirmed(bytes: &[u8]) -> Result<Tick, RecordError> {
+/// [`BlockRecordError`].
+pub fn decode_confirmed(bytes: &[u8]) -> Result<Tick, BlockRecordError> {
     let mut reader = Reader::new(bytes);
     let head = read_head(&mut reader)?;
     if head.kind != KIND_CONFIRMED {
-        return Err(RecordError::Kind(head.kind));
+        return Err(BlockRecordError::Kind(head.kind));
     }
     let through = reader.take::<U64>()?.get();
     reader.finish()?;
@@ -305,7 +305,7 @@ mod tests {
 
     use super::*;
 
-    fn entry(sequence: u32, sizes: SizesLog2, commit_status: CommitStatus) -> Entry {
+    fn entry(sequence: u32, sizes: SizesLog2, commit_status: CommitStatus) -> BlockEntry {
         let pg = PgId {
             slot: Tick(0x0102_0304),
             session: SessionId(0x1112_1314_1516_1718),
@@ -315,13 +315,13 @@ mod tests {
         let crcs: Vec<u32> = (0..1 << (sizes.block - sizes.chunk)).map(|n| 0xC0C0 + n).collect();
         let address = BlockAddress { chunk: 0x31, slot: 5 };
         let key = BlockKey { pg, index: 7 };
-        let mut entry = Entry::new(key, address, sizes, crcs.as_slice().into());
+        let mut entry = BlockEntry::new(key, address, sizes, crcs.as_slice().into());
         entry.commit_status = commit_status;
         entry.lsn = Lsn(0x4142);
         entry
     }
 
-    fn same(a: &Entry, b: &Entry) -> bool {
+    fn same(a: &BlockEntry, b: &BlockEntry) -> bool {
         (a.key(), a.address(), a.block_log2, a.chunk_log2, &a.crcs, a.commit_status)
             == (b.key(), b.address(), b.block_log2, b.chunk_log2, &b.crcs, b.commit_status)
     }
@@ -346,7 +346,7 @@ mod tests {
         let mut put =
             encode_put(&entry(1, SizesLog2 { block: 12, chunk: 12 }, CommitStatus::Confirmed));
         put[0] = VERSION + 1;
-        assert_eq!(decode_record(&put).err(), Some(RecordError::Newer(VERSION + 1)));
+        assert_eq!(decode_record(&put).err(), Some(BlockRecordError::Newer(VERSION + 1)));
     }
 
     proptest! {
@@ -354,7 +354,7 @@ mod tests {
         fn records_and_snapshots_round_trip(
             blocks in prop::collection::vec((12_u8..=20, 0_u8..9, 0_u8..3), 0..20)
         ) {
-            let entries: Vec<Entry> = (0..).zip(&blocks).map(|(n, (block, less, commit_status))| {
+            let entries: Vec<BlockEntry> = (0..).zip(&blocks).map(|(n, (block, less, commit_status))| {
                 let chunk = block.saturating_sub(*less).max(12);
                 let commit_status = match commit_status {
                     0 => CommitStatus::Unconfirmed,

@@ -24,8 +24,8 @@ use super::allocator::{BlockAllocator, CHUNK_BYTES};
 use super::error::{OpenError, ReplayFault};
 use super::record::{DEVICE_PAGE, PageRecord, decode_confirmed, decode_page, decode_record};
 use super::superblock::Superblock;
-use super::table::{BlockKey, BlockTable, CommitStatus, Entry};
-use super::{BlockStore, Config, Env, State, external_tag};
+use super::table::{BlockEntry, BlockKey, BlockTable, CommitStatus};
+use super::{BlockStore, BlockStoreConfig, Env, State, external_tag};
 use bb_proto::Tick;
 
 /// Number of torn blocks freed per batch. Each may take one block of the log, which may be almost
@@ -37,7 +37,7 @@ pub struct Recovery {
     superblock: Superblock,
     /// Blocks by page. Replay may delay one page's records until the end of a snapshot, so a block
     /// can appear in two pages until replay is complete.
-    pages: Vec<FxHashMap<BlockKey, Entry>>,
+    pages: Vec<FxHashMap<BlockKey, BlockEntry>>,
     confirmed_through: Tick,
 }
 
@@ -65,7 +65,7 @@ pub struct RecoveryReport {
     pub unreadable: usize,
 }
 
-struct Suspect {
+struct SuspectBlock {
     key: BlockKey,
     offset: u64,
     len: usize,
@@ -93,7 +93,7 @@ impl Recovery {
         Self { superblock, pages, confirmed_through: Tick(0) }
     }
 
-    fn page(&mut self, page: u32) -> Result<&mut FxHashMap<BlockKey, Entry>, ReplayFault> {
+    fn page(&mut self, page: u32) -> Result<&mut FxHashMap<BlockKey, BlockEntry>, ReplayFault> {
         self.pages.get_mut(page as usize).ok_or(ReplayFault::Page(page))
     }
 
@@ -150,7 +150,7 @@ impl Recovery {
         Ok(())
     }
 
-    fn add(&mut self, page: u32, entry: Entry) -> Result<(), ReplayFault> {
+    fn add(&mut self, page: u32, entry: BlockEntry) -> Result<(), ReplayFault> {
         let in_page = entry.chunk >> self.superblock.page_log2 == page;
         if !in_page || entry.chunk >= self.superblock.chunks() {
             return Err(ReplayFault::Page(page));
@@ -171,7 +171,7 @@ impl Recovery {
         self,
         env: Env,
         dev: DeviceRef,
-        config: Config,
+        config: BlockStoreConfig,
         progress: impl Fn(RecoveryProgress),
     ) -> Result<(Rc<BlockStore>, RecoveryReport), OpenError> {
         let superblock = self.superblock;
@@ -216,12 +216,12 @@ impl Recovery {
             data_in_flight_max: Lsn(0),
             unreadable: BTreeMap::new(),
             #[cfg(feature = "mutants")]
-            ghosts: BTreeMap::new(),
+            freed_addresses: BTreeMap::new(),
         };
         for blocks in self.pages {
-            let mut entries: Vec<Entry> = blocks.into_values().collect();
+            let mut entries: Vec<BlockEntry> = blocks.into_values().collect();
             // Sort for a deterministic order.
-            entries.sort_unstable_by_key(Entry::address);
+            entries.sort_unstable_by_key(BlockEntry::address);
             for entry in entries {
                 insert_recovered(&mut state, entry)?;
             }
@@ -230,7 +230,7 @@ impl Recovery {
     }
 }
 
-fn insert_recovered(state: &mut State, mut entry: Entry) -> Result<(), ReplayFault> {
+fn insert_recovered(state: &mut State, mut entry: BlockEntry) -> Result<(), ReplayFault> {
     let (key, lsn, address) = (entry.key(), entry.lsn, entry.address());
     if state.table.find(key).is_some() {
         return Err(ReplayFault::DuplicatePut { key, lsn });
@@ -254,14 +254,14 @@ fn insert_recovered(state: &mut State, mut entry: Entry) -> Result<(), ReplayFau
 }
 
 /// The blocks whose data may be torn, in device order.
-fn suspects(state: &State, superblock: &Superblock, through: Option<Lsn>) -> Vec<Suspect> {
+fn suspects(state: &State, superblock: &Superblock, through: Option<Lsn>) -> Vec<SuspectBlock> {
     if Mutant::SkipTornCheck.is_active() {
         return Vec::new();
     }
-    let mut suspects: Vec<Suspect> = (0..state.table.page_count())
+    let mut suspects: Vec<SuspectBlock> = (0..state.table.page_count())
         .flat_map(|page| state.table.page(page))
         .filter(|entry| through.is_none_or(|through| entry.lsn > through))
-        .map(|entry| Suspect {
+        .map(|entry| SuspectBlock {
             key: entry.key(),
             offset: superblock.data_offset() + entry.address().offset(entry.block_log2),
             len: entry.bytes(),
@@ -293,8 +293,8 @@ impl State {
 async fn verify_all(
     pool: &BufPool,
     dev: &DeviceRef,
-    config: &Config,
-    suspects: Vec<Suspect>,
+    config: &BlockStoreConfig,
+    suspects: Vec<SuspectBlock>,
     report: &mut RecoveryReport,
     progress: impl Fn(RecoveryProgress),
 ) -> Result<BadBlocks, DeviceError> {
@@ -333,8 +333,8 @@ async fn verify_all(
 async fn verify_block(
     pool: &BufPool,
     dev: &DeviceRef,
-    suspect: Suspect,
-) -> (Suspect, VerifyResult) {
+    suspect: SuspectBlock,
+) -> (SuspectBlock, VerifyResult) {
     let buf = pool.alloc(suspect.len).await;
     let finding = match dev.read(suspect.offset, buf).await {
         Err(error) => VerifyResult::Unreadable(error),

@@ -108,7 +108,7 @@ pub struct Superblock {
 
 /// The identity to give a device at format time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Identity {
+pub struct DeviceIdentity {
     /// Number in the cluster map.
     pub device: DeviceId,
     /// UUID of the device.
@@ -257,7 +257,7 @@ fn page_log2_for(chunks: u64) -> u8 {
 pub async fn format_device(
     dev: &DeviceRef,
     pool: &BufPool,
-    identity: Identity,
+    identity: DeviceIdentity,
     zero_fill: bool,
     mut progress: impl FnMut(u64),
 ) -> Result<Superblock, OpenError> {

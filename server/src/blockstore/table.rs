@@ -83,7 +83,7 @@ pub enum BlockState {
 
 /// A block.
 #[derive(Debug)]
-pub struct Entry {
+pub struct BlockEntry {
     /// The group.
     pub pg: PgId,
     /// LSN of the put record. Recovery skips verification if it is at or below the device's
@@ -111,7 +111,7 @@ pub struct Entry {
     pub commit_status: CommitStatus,
 }
 
-const _: () = assert!(size_of::<Option<Entry>>() == 64, "one cache line");
+const _: () = assert!(size_of::<Option<BlockEntry>>() == 64, "one cache line");
 
 /// Whether a block is known to be committed. See invariant 1 (orphan blocks).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -125,7 +125,7 @@ pub enum CommitStatus {
     Confirmed,
 }
 
-impl Entry {
+impl BlockEntry {
     /// Creates the entry of a newly allocated block.
     pub fn new(key: BlockKey, address: BlockAddress, sizes: SizesLog2, crcs: ChunkCrcs) -> Self {
         Self {
@@ -192,7 +192,7 @@ const SHARDS: usize = 64;
 
 /// All blocks of a device.
 pub struct BlockTable {
-    slabs: Vec<Vec<Option<Entry>>>,
+    slabs: Vec<Vec<Option<BlockEntry>>>,
     vacant: Vec<EntryId>,
     index: Vec<HashTable<EntryId>>,
     pages: Vec<Vec<EntryId>>,
@@ -211,7 +211,7 @@ fn shard_of(hash: u64) -> usize {
     usize::try_from(hash >> 40).unwrap_or(0) % SHARDS
 }
 
-fn entry_at(slabs: &[Vec<Option<Entry>>], id: EntryId) -> &Entry {
+fn entry_at(slabs: &[Vec<Option<BlockEntry>>], id: EntryId) -> &BlockEntry {
     slabs[id.0 as usize / SLAB][id.0 as usize % SLAB].as_ref().expect("the id of an entry")
 }
 
@@ -254,7 +254,7 @@ impl BlockTable {
     ///
     /// # Panics
     /// If the id is not in use.
-    pub fn get(&self, id: EntryId) -> &Entry {
+    pub fn get(&self, id: EntryId) -> &BlockEntry {
         entry_at(&self.slabs, id)
     }
 
@@ -262,12 +262,12 @@ impl BlockTable {
     ///
     /// # Panics
     /// If the id is not in use.
-    pub fn get_mut(&mut self, id: EntryId) -> &mut Entry {
+    pub fn get_mut(&mut self, id: EntryId) -> &mut BlockEntry {
         self.slabs[id.0 as usize / SLAB][id.0 as usize % SLAB].as_mut().expect("the id of an entry")
     }
 
     /// Adds a block. Its key must not be in the table.
-    pub fn insert(&mut self, mut entry: Entry) -> EntryId {
+    pub fn insert(&mut self, mut entry: BlockEntry) -> EntryId {
         let key = entry.key();
         assert!(self.find(key).is_none(), "block {key} is already in the table");
         let page = self.page_of(entry.chunk) as usize;
@@ -308,7 +308,7 @@ impl BlockTable {
     }
 
     /// Drops an entry that was unlinked.
-    pub fn remove(&mut self, id: EntryId) -> Entry {
+    pub fn remove(&mut self, id: EntryId) -> BlockEntry {
         let cell = &mut self.slabs[id.0 as usize / SLAB][id.0 as usize % SLAB];
         let entry = cell.take().expect("the id of an entry");
         self.crc_bytes -= entry.crcs.heap_bytes();
@@ -328,7 +328,7 @@ impl BlockTable {
     }
 
     /// The blocks of a page.
-    pub fn page(&self, page: u32) -> impl ExactSizeIterator<Item = &Entry> {
+    pub fn page(&self, page: u32) -> impl ExactSizeIterator<Item = &BlockEntry> {
         self.pages[page as usize].iter().map(|id| self.get(*id))
     }
 
@@ -345,7 +345,7 @@ impl BlockTable {
             self.index.iter().map(buckets).sum::<usize>() * (size_of::<EntryId>() + 1);
         let ids: usize =
             self.pages.iter().map(Vec::capacity).sum::<usize>() + self.vacant.capacity();
-        self.slabs.len() * SLAB * size_of::<Option<Entry>>()
+        self.slabs.len() * SLAB * size_of::<Option<BlockEntry>>()
             + index
             + ids * size_of::<EntryId>()
             + self.pages.len() * size_of::<Vec<EntryId>>()

@@ -3,7 +3,7 @@
 
 use std::io::{self, Write};
 
-use bb_commitlog::inspect::Ending;
+use bb_commitlog::inspect::EndReason;
 use bb_runtime::BufPool;
 use bb_runtime::uring::{self, UringOptions};
 use serde::Serialize;
@@ -149,11 +149,11 @@ fn print_report(out: &mut dyn Write, report: &LogInspection) -> io::Result<()> {
 
 fn why(report: &LogInspection) -> String {
     match &report.ending {
-        Some(Ending::TornTail { why }) => {
+        Some(EndReason::TornTail { why }) => {
             format!("{why}; no record known to be durable is missing")
         }
-        Some(Ending::Damaged { why, proof }) => format!("corrupt: {why}; {proof}"),
-        Some(Ending::Unreadable { why }) => format!("unreadable: {why}"),
+        Some(EndReason::Damaged { why, proof }) => format!("corrupt: {why}; {proof}"),
+        Some(EndReason::Unreadable { why }) => format!("unreadable: {why}"),
         None => "not reached".to_owned(),
     }
 }

@@ -40,14 +40,14 @@ pub struct Slowdown {
 }
 
 /// Runs the node that `config` describes until SIGTERM or SIGINT, on this thread and any secondary
-/// reactors. `ready` is called once the node has joined the cluster. The devices in `give_up` are
+/// reactors. `ready` is called once the node has joined the cluster. The devices in `failed_devices` are
 /// marked as permanently failed, and reads reconstruct their blocks from then on.
 ///
 /// # Errors
 /// [`DaemonError`].
 pub fn run(
     config: &Config,
-    give_up: &[DeviceId],
+    failed_devices: &[DeviceId],
     slowdown: Slowdown,
     ready: impl FnOnce() + 'static,
 ) -> Result<(), DaemonError> {
@@ -68,7 +68,7 @@ pub fn run(
     let mut opener = opener(config, &rt, &uring, &pool);
     executor.block_on(serve(
         config,
-        give_up,
+        failed_devices,
         slowdown,
         &rt,
         &uring,
@@ -97,7 +97,7 @@ fn bfs_limits(config: &Config) -> Limits {
 #[expect(clippy::too_many_arguments, reason = "assembles the whole process, once")]
 async fn serve(
     config: &Config,
-    give_up: &[DeviceId],
+    failed_devices: &[DeviceId],
     slowdown: Slowdown,
     rt: &Rt,
     uring: &Uring,
@@ -132,10 +132,10 @@ async fn serve(
         log_options: Options::default(),
         devices,
         unusable,
-        give_up: give_up.to_vec(),
+        failed_devices: failed_devices.to_vec(),
         bfs: Rc::new(bfs),
         caller: Rc::new(caller.clone()),
-        blocks: blockstore::Config::default(),
+        blocks: blockstore::BlockStoreConfig::default(),
         host: HostConfig::default(),
         session_lease: SESSION_LEASE,
         metadata_bytes_max: config.node.metadata_bytes_max,

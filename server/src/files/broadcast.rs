@@ -24,7 +24,7 @@ const NODES_IN_FLIGHT: usize = 64;
 pub const WHOLE_NODE: u32 = u32::MAX;
 
 /// A server process that is a primary, and its address.
-struct Process {
+struct PrimaryProcess {
     node: u32,
     incarnation: u64,
     address: Address,
@@ -83,12 +83,12 @@ pub async fn broadcast(
     }
 }
 
-fn primaries(shared: &Shared) -> Vec<Process> {
+fn primaries(shared: &Shared) -> Vec<PrimaryProcess> {
     let map = shared.map();
     let named: BTreeSet<u32> = map.partitions.iter().map(|entry| entry.primary).collect();
     let nodes = map.nodes.iter().filter(|node| node.is_active() && named.contains(&node.id));
     nodes
-        .map(|node| Process {
+        .map(|node| PrimaryProcess {
             node: node.id,
             incarnation: node.incarnation,
             address: Address::from(node.address.as_str()),

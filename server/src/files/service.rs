@@ -430,8 +430,8 @@ impl FileService {
         };
         let mut state = self.state(fid, &record);
         if let Some(after) = request.truncates_after {
-            let terms = partition.state().files.truncate_state(fid, TruncateEpoch(after));
-            state.size = terms.map_or(u64::MAX, |terms| terms.size);
+            let truncates = partition.state().files.truncate_state(fid, TruncateEpoch(after));
+            state.size = truncates.map_or(u64::MAX, |truncates| truncates.size);
         }
         if request.counts {
             state.bytes = Some(self.count(fid, &record).await?);

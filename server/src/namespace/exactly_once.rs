@@ -18,9 +18,9 @@ use super::write_through::{WriteThrough, final_reply, no_session};
 use crate::bfs::{BfsError, FoundFile, confirmed};
 use crate::files::context::{hidden_name, to_failure};
 use crate::files::fid_of;
-use crate::partition::session::Operation;
+use crate::partition::session::OperationRecord;
 use crate::partition::session::{
-    Intent, SessionChange, SessionMutation, SessionOutcome, StoredReply,
+    NamespaceIntent, SessionChange, SessionMutation, SessionOutcome, StoredReply,
 };
 use crate::partition::{Mutation, Partition};
 use crate::process_id::ProcessId;
@@ -58,7 +58,7 @@ impl WriteThrough {
                 return Err(failure);
             }
         };
-        let intent = Intent {
+        let intent = NamespaceIntent {
             process: self.ctx.process(),
             at_ns: self.ctx.rt.wall().0,
             source,
@@ -112,7 +112,7 @@ impl WriteThrough {
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         op_id: OperationId,
-        intent: Intent,
+        intent: NamespaceIntent,
     ) -> Result<(), Failure> {
         self.take_over(partition, op_id, intent.process).await?;
         let path = match &intent.request.op {
@@ -161,7 +161,7 @@ impl WriteThrough {
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         op_id: OperationId,
-        intent: Intent,
+        intent: NamespaceIntent,
     ) -> Result<NamespaceReply, Failure> {
         self.take_over(partition, op_id, intent.process).await?;
         let result = match self.check_outcome(&intent).await {
@@ -189,7 +189,7 @@ impl WriteThrough {
             let state = partition.state();
             let session = state.sessions.iter().find(|(id, _)| *id == op_id.0);
             match session.and_then(|(_, session)| session.operation(op_id.1)) {
-                Some(Operation::Begun(intent)) => removal_of(intent),
+                Some(OperationRecord::Begun(intent)) => removal_of(intent),
                 _ => None,
             }
         };
@@ -247,7 +247,10 @@ impl WriteThrough {
 
     /// Checks on the BFS whether an in-doubt operation took effect. Returns its reply if it did, or
     /// `None` if it must be executed.
-    async fn check_outcome(&self, intent: &Intent) -> Result<Option<NamespaceReply>, Failure> {
+    async fn check_outcome(
+        &self,
+        intent: &NamespaceIntent,
+    ) -> Result<Option<NamespaceReply>, Failure> {
         let (path, created) = match &intent.request.op {
             Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)) => (&op.path, None),
             Some(NamespaceOp::Rename(op)) => (&op.from, None),
@@ -305,7 +308,7 @@ impl WriteThrough {
     /// belongs to the caller and is not older than the intent.
     async fn was_created_by(
         &self,
-        intent: &Intent,
+        intent: &NamespaceIntent,
         path: &[u8],
         found: &FoundFile,
     ) -> Result<bool, Failure> {
@@ -332,7 +335,7 @@ impl WriteThrough {
         &self,
         partition: &Rc<Partition>,
         op_id: OperationId,
-        intent: &Intent,
+        intent: &NamespaceIntent,
     ) -> Result<NamespaceReply, Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &intent.request.credentials);
         match &intent.request.op {
@@ -357,7 +360,11 @@ impl WriteThrough {
         }
     }
 
-    async fn unlink(&self, intent: &Intent, path: &[u8]) -> Result<NamespaceReply, Failure> {
+    async fn unlink(
+        &self,
+        intent: &NamespaceIntent,
+        path: &[u8],
+    ) -> Result<NamespaceReply, Failure> {
         let unlink = async || self.ctx.bfs.unlink(&intent.request.credentials, path).await;
         self.remove(intent, intent.source.as_ref(), unlink).await?;
         Ok(NamespaceReply::default())
@@ -369,7 +376,7 @@ impl WriteThrough {
         &self,
         partition: &Rc<Partition>,
         op_id: OperationId,
-        intent: &Intent,
+        intent: &NamespaceIntent,
         op: &OpRename,
     ) -> Result<NamespaceReply, Failure> {
         if op.flags != 0 || intent.victim.is_some() {
@@ -390,7 +397,8 @@ impl WriteThrough {
                 Err(failure) if failure.errno == libc::ENOENT => {}
                 Err(failure) => return Err(failure),
                 Ok(found) => {
-                    let intent = Intent { victim: Some(found.bfs_handle), ..intent.clone() };
+                    let intent =
+                        NamespaceIntent { victim: Some(found.bfs_handle), ..intent.clone() };
                     let begin = SessionChange::Begin {
                         sequence: op_id.1,
                         acknowledged: ClientSequence(intent.request.acknowledged),
@@ -411,7 +419,7 @@ impl WriteThrough {
 
     async fn rename_over(
         &self,
-        intent: &Intent,
+        intent: &NamespaceIntent,
         op: &OpRename,
         flags: u32,
     ) -> Result<NamespaceReply, Failure> {
@@ -451,7 +459,7 @@ impl WriteThrough {
     /// Runs `call`, which removes a link to `victim` if there is one.
     async fn remove(
         &self,
-        intent: &Intent,
+        intent: &NamespaceIntent,
         victim: Option<&BfsHandle>,
         call: impl AsyncFnOnce() -> Result<(), BfsError>,
     ) -> Result<(), Failure> {
@@ -465,7 +473,7 @@ impl WriteThrough {
     /// the BFS decide.
     async fn check_removed(
         &self,
-        intent: &Intent,
+        intent: &NamespaceIntent,
         result: Result<(), BfsError>,
     ) -> Result<(), Failure> {
         match result {
@@ -485,7 +493,7 @@ impl WriteThrough {
     /// Checks the result of a create or mkdir.
     async fn check_created(
         &self,
-        intent: &Intent,
+        intent: &NamespaceIntent,
         result: Result<FoundFile, BfsError>,
     ) -> Result<FoundFile, Failure> {
         match result {
@@ -521,7 +529,7 @@ const fn undone(sequence: ClientSequence) -> SessionChange {
 }
 
 /// True for an exclusive create.
-pub(super) fn is_exclusive_create(intent: &Intent) -> bool {
+pub(super) fn is_exclusive_create(intent: &NamespaceIntent) -> bool {
     matches!(&intent.request.op, Some(NamespaceOp::Open(_)))
 }
 

@@ -72,7 +72,7 @@ pub type NamespaceFuture<T> = Pin<Box<dyn Future<Output = Result<T, Failure>>>>;
 
 /// Creates, changes and looks up names. Code outside this trait must not assume that a file's name
 /// or inode already exists on the BFS.
-pub trait Namespace {
+pub trait NamespaceService {
     /// Performs an operation once per operation id. A retry gets the same reply. `partition` is the
     /// session's partition.
     fn perform(

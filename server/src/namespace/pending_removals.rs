@@ -16,7 +16,7 @@ use bb_runtime::sync::Semaphore;
 use super::write_through::WriteThrough;
 use crate::files::fid_of;
 use crate::partition::Partition;
-use crate::partition::session::{Intent, SessionChange};
+use crate::partition::session::{NamespaceIntent, SessionChange};
 
 /// Maximum number of directory fsyncs in flight. Each occupies a BFS thread that clients also need.
 const FSYNCS_IN_FLIGHT: u64 = 2;
@@ -49,7 +49,7 @@ struct PendingRemoval {
 }
 
 /// The file whose last link an operation may remove, and the directory of that link.
-pub(super) fn removal_of(intent: &Intent) -> Option<(Fid, BfsHandle, Vec<u8>)> {
+pub(super) fn removal_of(intent: &NamespaceIntent) -> Option<(Fid, BfsHandle, Vec<u8>)> {
     let (bfs_handle, path) = match &intent.request.op {
         Some(NamespaceOp::Unlink(op)) => (intent.source.as_ref()?, &op.path),
         Some(NamespaceOp::Rename(op)) if replaces(intent) => (intent.victim.as_ref()?, &op.to),
@@ -60,7 +60,7 @@ pub(super) fn removal_of(intent: &Intent) -> Option<(Fid, BfsHandle, Vec<u8>)> {
 }
 
 /// True if the operation is a rename that replaces its target.
-pub(super) fn replaces(intent: &Intent) -> bool {
+pub(super) fn replaces(intent: &NamespaceIntent) -> bool {
     match &intent.request.op {
         Some(NamespaceOp::Rename(op)) => op.flags == 0 && intent.victim != intent.source,
         _ => false,

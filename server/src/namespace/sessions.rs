@@ -12,7 +12,7 @@ use bb_proto::{Code, Failure, Kind, PartitionId, ServiceClass, SessionId, partit
 use bb_runtime::Instant;
 use bb_transport::{Incoming, Peer, Response, Role};
 
-use super::Namespace;
+use super::NamespaceService;
 use super::write_through::no_session;
 use crate::authorize;
 use crate::files::{FileContext, FileService};
@@ -29,7 +29,7 @@ pub type FindPartition = Rc<dyn Fn(PartitionId) -> Option<Rc<Partition>>>;
 pub struct SessionService {
     ctx: FileContext,
     find: FindPartition,
-    namespace: Rc<dyn Namespace>,
+    namespace: Rc<dyn NamespaceService>,
     files: Rc<FileService>,
     lease: Duration,
     last_seen: RefCell<BTreeMap<SessionId, Instant>>,
@@ -49,7 +49,7 @@ impl SessionService {
     pub fn new(
         ctx: FileContext,
         find: FindPartition,
-        namespace: Rc<dyn Namespace>,
+        namespace: Rc<dyn NamespaceService>,
         files: Rc<FileService>,
         lease: Duration,
     ) -> Rc<Self> {

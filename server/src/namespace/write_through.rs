@@ -26,9 +26,9 @@ use super::create::needs_blanket_intent;
 use super::exactly_once::is_exclusive_create;
 use super::listings::ListingCache;
 use super::pending_removals::PendingRemovals;
-use super::{Namespace, NamespaceFuture};
+use super::{NamespaceFuture, NamespaceService};
 use crate::files::FileContext;
-use crate::partition::session::Operation;
+use crate::partition::session::OperationRecord;
 use crate::partition::session::{SessionChange, SessionMutation, SessionOutcome, StoredReply};
 use crate::partition::{Mutation, Partition};
 
@@ -145,13 +145,13 @@ impl WriteThrough {
             }
         }
         match known {
-            Some(Operation::Ended(stored_reply)) if !Mutant::RetryTwice.is_active() => {
+            Some(OperationRecord::Ended(stored_reply)) if !Mutant::RetryTwice.is_active() => {
                 return match reopen_request(&request, &stored_reply) {
                     Some(existing) => self.run_idempotent(&existing).await,
                     None => stored_reply.into(),
                 };
             }
-            Some(Operation::Begun(intent)) => {
+            Some(OperationRecord::Begun(intent)) => {
                 return self.resolve_in_doubt(partition, op_id, *intent).await;
             }
             _ => {}
@@ -202,7 +202,7 @@ impl WriteThrough {
     }
 }
 
-impl Namespace for WriteThrough {
+impl NamespaceService for WriteThrough {
     fn perform(
         self: Rc<Self>,
         partition: Rc<Partition>,
@@ -224,7 +224,7 @@ impl Namespace for WriteThrough {
                 .flat_map(|(id, session)| {
                     let begun = session.operations();
                     begun
-                        .filter(|(_, operation)| matches!(operation, Operation::Begun(_)))
+                        .filter(|(_, operation)| matches!(operation, OperationRecord::Begun(_)))
                         .map(move |(sequence, _)| (id, sequence))
                 })
                 .collect();
@@ -265,7 +265,7 @@ impl WriteThrough {
                     let session = state.sessions.iter().find(|(id, _)| *id == op_id.0);
                     session.and_then(|(_, session)| session.operation(op_id.1).cloned())
                 };
-                let Some(Operation::Begun(intent)) = operation else { return };
+                let Some(OperationRecord::Begun(intent)) = operation else { return };
                 let resolved = if is_exclusive_create(&intent) {
                     this.resolve_abandoned_create(&partition, op_id, *intent).await
                 } else {

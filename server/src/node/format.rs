@@ -234,7 +234,7 @@ async fn format_devices(
 ) -> Result<Vec<u64>, StartError> {
     let mut capacities = Vec::new();
     for (device, (id, uuid)) in devices.iter().zip(named) {
-        let id = blockstore::Identity {
+        let id = blockstore::DeviceIdentity {
             device: DeviceId(*id),
             uuid: Uuid(*uuid),
             incarnation: Incarnation(1),

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bb_commitlog::format::RecordType;
-use bb_commitlog::inspect::{Ending, Finding, GroupReport, StrayReport, SuperblockReport, inspect};
+use bb_commitlog::inspect::{
+    EndReason, Finding, GroupReport, StrayReport, SuperblockReport, inspect,
+};
 use bb_commitlog::{LogError, Lsn, Options, StreamId, dry_replay};
 use bb_nvme::DeviceRef;
 use bb_runtime::{BufPool, Rt};
@@ -19,7 +21,7 @@ use crate::context::Stream;
 /// The owner of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "owner", content = "number")]
-pub enum Owner {
+pub enum StreamOwner {
     /// The Raft log of the cluster map.
     Map,
     /// The node's local state.
@@ -32,7 +34,7 @@ pub enum Owner {
     Unknown(u64),
 }
 
-impl Owner {
+impl StreamOwner {
     fn of(stream: StreamId) -> Self {
         match Stream::from_id(stream) {
             Some(Stream::Map) => Self::Map,
@@ -44,7 +46,7 @@ impl Owner {
     }
 }
 
-impl fmt::Display for Owner {
+impl fmt::Display for StreamOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Map => f.write_str("cluster map (Raft)"),
@@ -63,7 +65,7 @@ pub struct RecordLine {
     pub lsn: Lsn,
     /// The owner of the record's stream.
     #[serde(flatten)]
-    pub owner: Owner,
+    pub owner: StreamOwner,
     /// The block table page, for a device's record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub page: Option<u32>,
@@ -144,13 +146,13 @@ pub struct LogInspection {
     pub externals: Vec<(u64, Lsn)>,
     /// Totals by owner.
     #[serde(serialize_with = "as_list")]
-    pub streams: BTreeMap<Owner, StreamTotals>,
+    pub streams: BTreeMap<StreamOwner, StreamTotals>,
     /// Totals by record type.
     pub kinds: BTreeMap<&'static str, RecordTotals>,
     /// The position at which the scan stopped.
     pub end: Lsn,
     /// Why the scan stopped there.
-    pub ending: Option<Ending>,
+    pub ending: Option<EndReason>,
     /// Number of groups found beyond the end.
     pub strays: u64,
     /// The first of them.
@@ -171,13 +173,13 @@ impl LogInspection {
 }
 
 fn as_list<S: serde::Serializer>(
-    streams: &BTreeMap<Owner, StreamTotals>,
+    streams: &BTreeMap<StreamOwner, StreamTotals>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
     struct Line<'a> {
         #[serde(flatten)]
-        owner: &'a Owner,
+        owner: &'a StreamOwner,
         #[serde(flatten)]
         sum: &'a StreamTotals,
     }
@@ -190,10 +192,10 @@ struct ScanTotals {
     groups: u64,
     last_incarnation: Option<u64>,
     externals: Vec<(u64, Lsn)>,
-    streams: BTreeMap<Owner, StreamTotals>,
+    streams: BTreeMap<StreamOwner, StreamTotals>,
     kinds: BTreeMap<&'static str, RecordTotals>,
     end: Lsn,
-    ending: Option<Ending>,
+    ending: Option<EndReason>,
     strays: u64,
     first_stray: Option<StrayReport>,
 }
@@ -220,7 +222,7 @@ impl ScanTotals {
             self.externals = group.externals;
         }
         for record in &group.records {
-            let owner = Owner::of(record.stream);
+            let owner = StreamOwner::of(record.stream);
             let kind = match record.record_type {
                 RecordType::Data => record_names::name(record.stream, &record.body),
                 RecordType::SnapshotBegin => "snapshot begin",
@@ -259,7 +261,7 @@ pub async fn inspect_log(
     let mut totals = ScanTotals::default();
     let superblock = inspect(rt, pool, log, &mut |finding| totals.add(finding, visit)).await?;
     for stream in &superblock.streams {
-        let sum = totals.streams.entry(Owner::of(stream.stream)).or_default();
+        let sum = totals.streams.entry(StreamOwner::of(stream.stream)).or_default();
         sum.streams += 1;
         sum.snapshots += u64::from(stream.snapshot);
         let oldest = sum.oldest_start.get_or_insert(stream.start);

@@ -35,10 +35,12 @@ use crate::files::FileService;
 use crate::membership::{Membership, VoterError};
 use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
-use crate::residency::Residency;
+use crate::residency::ResidencyService;
 
 pub use format::{FormatPlan, JoinPlan, PARTITIONS_MAX, Progress, format, join};
-pub use inspect::{LogInspection, Owner, RecordLine, RecordTotals, ReplayVerdict, inspect_log};
+pub use inspect::{
+    LogInspection, RecordLine, RecordTotals, ReplayVerdict, StreamOwner, inspect_log,
+};
 pub use start::{NodeResources, RecoveryCallback, SESSION_LEASE, check_bfs};
 
 /// An error from starting or formatting a node.
@@ -86,7 +88,7 @@ pub struct Node {
     partitions: Rc<PartitionHost>,
     files: Rc<FileService>,
     sessions: Rc<SessionService>,
-    residency: Rc<Residency>,
+    residency: Rc<ResidencyService>,
     metadata_bytes_max: u64,
     bfs_probe: Rc<bfs_probe::BfsProbe>,
     stopping: Cell<bool>,

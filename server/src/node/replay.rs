@@ -26,27 +26,34 @@ impl Replayed {
     }
 }
 
-enum Event<'a> {
+enum ReplayEvent<'a> {
     Snapshot(&'a [u8]),
     Record(&'a [u8]),
     Retired,
 }
 
 impl Replayed {
-    fn dispatch(&mut self, stream: StreamId, lsn: Lsn, event: &Event<'_>) -> Result<(), String> {
+    fn dispatch(
+        &mut self,
+        stream: StreamId,
+        lsn: Lsn,
+        event: &ReplayEvent<'_>,
+    ) -> Result<(), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         match Stream::from_id(stream) {
             Some(Stream::Map) => match event {
-                Event::Snapshot(bytes) => self.raft_log.snapshot(bytes),
-                Event::Record(bytes) => self.raft_log.record(bytes),
-                Event::Retired => {
+                ReplayEvent::Snapshot(bytes) => self.raft_log.snapshot(bytes),
+                ReplayEvent::Record(bytes) => self.raft_log.record(bytes),
+                ReplayEvent::Retired => {
                     self.raft_log = RaftReplay::default();
                     Ok(())
                 }
             },
             Some(Stream::Node) => match event {
-                Event::Snapshot(bytes) | Event::Record(bytes) => self.local.replay(bytes),
-                Event::Retired => Err("the node's own stream cannot be retired".to_owned()),
+                ReplayEvent::Snapshot(bytes) | ReplayEvent::Record(bytes) => {
+                    self.local.replay(bytes)
+                }
+                ReplayEvent::Retired => Err("the node's own stream cannot be retired".to_owned()),
             },
             Some(Stream::Blocks { device, page }) => {
                 let Some(store) = self.stores.get_mut(&device) else {
@@ -55,16 +62,16 @@ impl Replayed {
                     return Ok(());
                 };
                 match event {
-                    Event::Snapshot(bytes) => store.snapshot(page, bytes),
-                    Event::Record(bytes) => store.record(page, lsn, bytes),
-                    Event::Retired => store.retired(page),
+                    ReplayEvent::Snapshot(bytes) => store.snapshot(page, bytes),
+                    ReplayEvent::Record(bytes) => store.record(page, lsn, bytes),
+                    ReplayEvent::Retired => store.retired(page),
                 }
                 .map_err(|error| text(&error))
             }
             Some(Stream::Partition(id)) => match event {
-                Event::Snapshot(bytes) => self.partitions.snapshot(id, bytes),
-                Event::Record(bytes) => self.partitions.record(id, bytes),
-                Event::Retired => {
+                ReplayEvent::Snapshot(bytes) => self.partitions.snapshot(id, bytes),
+                ReplayEvent::Record(bytes) => self.partitions.record(id, bytes),
+                ReplayEvent::Retired => {
                     self.partitions.retired(id);
                     Ok(())
                 }
@@ -77,7 +84,7 @@ impl Replayed {
 
 impl Replay for Replayed {
     fn snapshot(&mut self, stream: StreamId, lsn: Lsn, bytes: &[u8]) -> Result<(), ReplayError> {
-        self.dispatch(stream, lsn, &Event::Snapshot(bytes)).map_err(|why| ReplayError {
+        self.dispatch(stream, lsn, &ReplayEvent::Snapshot(bytes)).map_err(|why| ReplayError {
             stream,
             lsn,
             why,
@@ -85,7 +92,7 @@ impl Replay for Replayed {
     }
 
     fn record(&mut self, stream: StreamId, lsn: Lsn, bytes: &[u8]) -> Result<(), ReplayError> {
-        self.dispatch(stream, lsn, &Event::Record(bytes)).map_err(|why| ReplayError {
+        self.dispatch(stream, lsn, &ReplayEvent::Record(bytes)).map_err(|why| ReplayError {
             stream,
             lsn,
             why,
@@ -93,6 +100,10 @@ impl Replay for Replayed {
     }
 
     fn retired(&mut self, stream: StreamId, lsn: Lsn) -> Result<(), ReplayError> {
-        self.dispatch(stream, lsn, &Event::Retired).map_err(|why| ReplayError { stream, lsn, why })
+        self.dispatch(stream, lsn, &ReplayEvent::Retired).map_err(|why| ReplayError {
+            stream,
+            lsn,
+            why,
+        })
     }
 }

@@ -27,11 +27,11 @@ use crate::blockstore::{self, BlockStore, Env, Expected, RecoveryProgress, Super
 use crate::context::{Context, Shared};
 use crate::files::FileService;
 use crate::membership::{LocalStore, Membership, MembershipInit};
-use crate::namespace::{FindPartition, Namespace, SessionService, WriteThrough};
+use crate::namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
 use crate::partition::replication::journal::Journal;
 use crate::partition::{HostConfig, OnServe, PartitionHost, background};
 use crate::process_id::ProcessId;
-use crate::residency::Residency;
+use crate::residency::ResidencyService;
 
 /// The default session lease. It outlasts several lost renewals and a server restart.
 pub const SESSION_LEASE: Duration = Duration::from_secs(60);
@@ -54,13 +54,13 @@ pub struct NodeResources {
     /// them only if they are marked as failed.
     pub unusable: Vec<(String, String)>,
     /// Devices that the operator marks as failed. Reads reconstruct their blocks.
-    pub give_up: Vec<DeviceId>,
+    pub failed_devices: Vec<DeviceId>,
     /// The backing file system.
     pub bfs: Rc<dyn Bfs>,
     /// Sends requests to any node, including this one.
     pub caller: Rc<dyn Caller>,
     /// Settings of the block stores.
-    pub blocks: blockstore::Config,
+    pub blocks: blockstore::BlockStoreConfig,
     /// A session expires after this long without a renewal. It is also the grace period in which
     /// clients reclaim their open files after a restart.
     pub session_lease: Duration,
@@ -90,7 +90,7 @@ impl Node {
         let (superblocks, devices) = identify(&mut resources).await?;
         let mut replayed = Replayed::new(&superblocks);
         let log = open_log(rt, &resources, &superblocks, &mut replayed).await?;
-        let map = with_failed_devices(newest_map(&replayed)?, &resources.give_up);
+        let map = with_failed_devices(newest_map(&replayed)?, &resources.failed_devices);
         check_devices(&map, replayed.local.node(), &superblocks, &log, &resources.unusable)?;
         check_bfs(&map, &*resources.bfs)?;
         resources.bfs.check().await?;
@@ -113,14 +113,14 @@ impl Node {
         let states = replayed.partitions.finish();
         let partitions = PartitionHost::new((&ctx).into(), &journal, host_config, states);
         let files = FileService::new((&ctx).into(), resources.session_lease);
-        let namespace: Rc<dyn Namespace> = WriteThrough::new((&ctx).into());
+        let namespace: Rc<dyn NamespaceService> = WriteThrough::new((&ctx).into());
         let sessions = {
             let host = partitions.clone();
             let find: FindPartition = Rc::new(move |id| host.partition(id));
             let lease = resources.session_lease;
             SessionService::new((&ctx).into(), find, namespace.clone(), files.clone(), lease)
         };
-        let residency = Residency::new(ctx.clone(), partitions.clone(), files.clone());
+        let residency = ResidencyService::new(ctx.clone(), partitions.clone(), files.clone());
         let raft_log = std::mem::take(&mut replayed.raft_log);
         let membership =
             Membership::new(&ctx, MembershipInit { local, raft_log, limits: resources.plan })?;
@@ -139,7 +139,7 @@ impl Node {
             stopping: false.into(),
         });
         node.start_background();
-        node.mark_devices_failed(resources.give_up);
+        node.mark_devices_failed(resources.failed_devices);
         Ok(node)
     }
 
@@ -172,10 +172,10 @@ impl Node {
 /// Returns the hook that runs when this node becomes a partition's primary. It recovers the
 /// partition's services as after a restart.
 fn on_serve(
-    namespace: &Rc<dyn Namespace>,
+    namespace: &Rc<dyn NamespaceService>,
     files: &Rc<FileService>,
     sessions: &Rc<SessionService>,
-    residency: &Rc<Residency>,
+    residency: &Rc<ResidencyService>,
 ) -> OnServe {
     let (namespace, files) = (namespace.clone(), files.clone());
     let (sessions, residency) = (Rc::downgrade(sessions), Rc::downgrade(residency));
@@ -243,9 +243,9 @@ fn warn_if_codec_missing(map: &ClusterMap) {
 /// Marks devices as failed in the local copy of the map. The epoch is unchanged: only the cluster
 /// assigns epochs, and a node that claimed the next one would never fetch the real map of that
 /// epoch.
-fn with_failed_devices(mut map: ClusterMap, give_up: &[DeviceId]) -> ClusterMap {
+fn with_failed_devices(mut map: ClusterMap, failed_devices: &[DeviceId]) -> ClusterMap {
     for entry in &mut map.devices {
-        if give_up.contains(&DeviceId(entry.id)) && entry.state() != DeviceState::Failed {
+        if failed_devices.contains(&DeviceId(entry.id)) && entry.state() != DeviceState::Failed {
             entry.set_state(DeviceState::Failed);
         }
     }

@@ -11,7 +11,7 @@ use super::pg::Pg;
 
 /// Counts of degraded groups whose home this node serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Degraded {
+pub struct DegradedCounts {
     /// Groups with a missing member: its device has failed or its node is down.
     pub groups: u64,
     /// The subset of `groups` that miss more members than they have parity blocks.
@@ -47,7 +47,7 @@ impl DeviceNodes {
     }
 }
 
-impl Degraded {
+impl DegradedCounts {
     fn add(&mut self, pg: &Pg, nodes: &DeviceNodes) {
         let PgBody::Blocks { members, parity, .. } = &pg.descriptor.body else { return };
         if pg.home.as_ref().is_none_or(|home| home.dead) {
@@ -66,14 +66,14 @@ impl Degraded {
 
 impl PartitionHost {
     /// The latest counts, at most a few seconds old.
-    pub fn degraded(&self) -> Degraded {
+    pub fn degraded(&self) -> DegradedCounts {
         self.degraded.get()
     }
 
     /// Recomputes the counts.
     pub async fn count_degraded(&self) {
         let nodes = DeviceNodes::of(&self.env.shared.map());
-        let mut sum = Degraded::default();
+        let mut sum = DegradedCounts::default();
         for partition in self.partitions() {
             for (_, pg) in partition.state().pgs.iter() {
                 sum.add(pg, &nodes);

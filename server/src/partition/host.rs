@@ -18,14 +18,14 @@ use bb_runtime::{BufPool, Rt};
 use bb_transport::{Address, CallError, CallReply, Caller, Incoming, Outgoing, Response, Role};
 use futures_util::future::join_all;
 
-use super::degraded::Degraded;
+use super::degraded::DegradedCounts;
 use super::handlers::single_flight::SingleFlight;
 use super::mutation::Mutation;
 use super::pg::mutation::PgMutation;
 use super::region::fragment_map::FragmentCounts;
 use super::replay::Replica;
 use super::replication::backfill::SNAPSHOTS_MAX;
-use super::replication::engine::{MemoryMeter, Outbox, Partition, not_primary};
+use super::replication::engine::{MemoryMeter, Partition, ReplicationOutbox, not_primary};
 use super::replication::journal::Journal;
 use super::replication::role::Phase;
 use super::replication::senders::{MembershipHooks, NoMembership, Replicators};
@@ -127,7 +127,7 @@ pub struct PartitionHost {
     snapshots: Cell<u64>,
     /// The map epoch under which dead groups were parked.
     pub(super) parked_at: Cell<u64>,
-    pub(super) degraded: Cell<Degraded>,
+    pub(super) degraded: Cell<DegradedCounts>,
     /// Partitions being recreated here, whose first snapshot is not yet durable.
     pub(super) recreating: RefCell<BTreeSet<PartitionId>>,
     /// Participants that confirmed holding fragments of a group, and so will report their release
@@ -205,7 +205,7 @@ impl PartitionHost {
     pub(super) fn new_partition(&self, replica: Replica) -> Rc<Partition> {
         let config = self.env.shared.map().config(replica.state.id());
         let (rt, journal) = (self.env.rt.clone(), self.journal.clone());
-        let outbox: Rc<dyn Outbox> = self.outbox.clone();
+        let outbox: Rc<dyn ReplicationOutbox> = self.outbox.clone();
         Partition::new(replica, config, rt, journal, self.meter.clone(), outbox)
     }
 

@@ -128,7 +128,7 @@ fn prestage_overwrites_loses_a_newer_write() {
 }
 
 #[test]
-fn skip_horizon_lets_a_commit_follow_the_answer_unknown() {
+fn skip_horizon_lets_a_commit_follow_an_unknown_reply() {
     let run = || {
         simulate(1, |world| async move {
             let (fid, _, at) = far_region(1);

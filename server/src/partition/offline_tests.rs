@@ -5,7 +5,7 @@ use bb_proto::meta::{PgHoldsReply, PgList, PgStatus, PgStatusReply, decode, enco
 use bb_proto::{Code, ConfigNumber, DeviceId, Failure, Kind, PartitionId, PgId, Tick};
 use bb_transport::{Response, Role};
 
-use super::degraded::Degraded;
+use super::degraded::DegradedCounts;
 use super::test_world::{EPOCH, TestNode, WINDOW, World, commit_of, far_region, pg_at, simulate};
 
 /// Moves device 2, and so the third member of each group, to a second node.
@@ -139,7 +139,7 @@ fn degraded_counts_follow_the_current_map() {
         world.wait_s(12).await;
         let counts = |groups, unreadable| (groups, unreadable);
         let counted = || {
-            let Degraded { groups, unreadable, .. } = node.host.degraded();
+            let DegradedCounts { groups, unreadable, .. } = node.host.degraded();
             (groups, unreadable)
         };
         assert_eq!(counted(), counts(0, 0));

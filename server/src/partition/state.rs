@@ -9,7 +9,7 @@ use super::pg::{PgTable, RefChanges};
 use super::region::mutation::{RegionId, RegionMutation, RegionOutcome, RegionRejection};
 use super::region::table::RegionTable;
 use super::session::SessionTable;
-use super::table::{ApplyContext, Encoded, FileRecords, Table, TruncateState};
+use super::table::{ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState};
 use super::table::{put_u32, put_u64, take_bytes, take_u32, take_u64};
 
 /// All tables of a partition.

@@ -43,7 +43,7 @@ pub trait Encoded: Sized {
 }
 
 /// A table of a partition. Its encoding is its snapshot, and must be canonical.
-pub trait Table: Default + Encoded {
+pub trait PartitionTable: Default + Encoded {
     /// The table's mutations. Their encoding is what gets logged.
     type Mutation: Encoded;
     /// The result of a mutation.

@@ -48,7 +48,7 @@ pub(super) struct PgRead {
 
 /// Extents that are read, buffered and written together.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Batch {
+pub(super) struct ExtentBatch {
     pub spans: Vec<Span>,
     /// Sorted by file offset. Each is within one span.
     pub extents: Vec<SyncExtent>,
@@ -56,7 +56,7 @@ pub(super) struct Batch {
 
 /// The data that one round of a sync writes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Round {
+pub(super) struct SyncRound {
     pub groups: Vec<PgDescriptor>,
     /// Sorted by file offset, without overlap.
     pub extents: Vec<SyncExtent>,
@@ -78,7 +78,7 @@ impl Span {
     }
 }
 
-impl Batch {
+impl ExtentBatch {
     /// Splits extents, sorted by file offset, into batches.
     pub(super) fn split(extents: &[SyncExtent]) -> Vec<Self> {
         let mut batches: Vec<Self> = Vec::new();

@@ -41,7 +41,7 @@ fn joined(extents: &[SyncExtent]) -> Vec<SyncExtent> {
 proptest! {
     #[test]
     fn batches_cover_every_byte_once_within_the_memory_limit(extents in extents()) {
-        let batches = Batch::split(&extents);
+        let batches = ExtentBatch::split(&extents);
         let all: Vec<SyncExtent> = batches.iter().flat_map(|b| b.extents.clone()).collect();
         prop_assert_eq!(joined(&all), joined(&extents));
         for batch in &batches {
@@ -57,7 +57,7 @@ proptest! {
 
     #[test]
     fn reads_cover_every_extent_once(extents in extents()) {
-        for batch in Batch::split(&extents) {
+        for batch in ExtentBatch::split(&extents) {
             let mut read: Vec<SyncExtent> = Vec::new();
             for one in batch.reads() {
                 prop_assert!(one.to - one.from <= READ_BYTES_MAX);

@@ -8,11 +8,11 @@ use bb_proto::{Code, Failure, RegionIndex};
 
 use super::file_jobs::{FileJob, Force};
 use super::file_run::stamp_of;
-use super::{Residency, error};
+use super::{ResidencyService, error};
 use crate::partition::file::FileChange;
 use crate::partition::file::record::FileRecord;
 
-impl Residency {
+impl ResidencyService {
     /// Compares the file on the BFS with its BFS stamp. If it changed, its clean data is purged. If
     /// it also has dirty data, that is a conflict, which `job.force` can resolve either way.
     /// Returns false if nothing is left to sync.

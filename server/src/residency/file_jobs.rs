@@ -17,7 +17,7 @@ use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
 use bb_transport::{Incoming, Response};
 
-use super::Residency;
+use super::ResidencyService;
 use crate::context::Shared;
 use crate::expiry_queue::{ExpiryQueue, Retention};
 use crate::partition::Partition;
@@ -183,7 +183,7 @@ impl FileJobs {
     }
 }
 
-impl Residency {
+impl ResidencyService {
     pub(super) fn serve_file_operation(
         self: &Rc<Self>,
         partition: Rc<Partition>,

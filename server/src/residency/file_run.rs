@@ -16,7 +16,7 @@ use futures_util::stream::{self, StreamExt};
 
 use super::file_jobs::FileJob;
 use super::region::STILL_RUNNING;
-use super::{Residency, error};
+use super::{ResidencyService, error};
 use crate::bfs::{BfsError, confirmed};
 use crate::partition::Mutation;
 use crate::partition::file::record::{FileRecord, RUN_REGIONS};
@@ -43,7 +43,7 @@ pub(super) struct UnsyncedData {
     pub bytes: u64,
 }
 
-impl Residency {
+impl ResidencyService {
     pub(super) async fn run_file(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         // Run one operation per file at a time: a purge must not overlap with a sync.
         let _job_lock = self.job_locks.lock(job.fid).await;

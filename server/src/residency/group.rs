@@ -13,7 +13,7 @@ use bb_runtime::{BufMut, Instant};
 use bb_transport::{CallError, Outgoing};
 
 use super::region::BUSY_TIMEOUT;
-use super::{Residency, error};
+use super::{ResidencyService, error};
 use crate::partition::Partition;
 
 /// Timeout of one commit request.
@@ -35,7 +35,7 @@ pub(super) struct GroupContents {
     pub fragments: Vec<Fragment>,
 }
 
-impl Residency {
+impl ResidencyService {
     /// Acquires the budget and all data and parity buffers of a group before its first request. See
     /// invariant 14 (no deadlock when full).
     pub(super) async fn group_buffers(

@@ -15,7 +15,7 @@ use bb_proto::{Code, Failure};
 use super::file_jobs::FileJob;
 use super::region::BUSY_TIMEOUT;
 use super::region_request::RegionJob;
-use super::{Residency, error};
+use super::{ResidencyService, error};
 use crate::partition::Partition;
 use crate::partition::region::fragment_map::ExtentLocation;
 use crate::partition::region::mutation::{Range, RegionMutation, RegionRejection};
@@ -24,7 +24,7 @@ use crate::process_id::ProcessId;
 /// Interval between checks of whether a process is fenced.
 const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Residency {
+impl ResidencyService {
     /// Resumes the sync sessions of previous primaries. A file's BFS stamp cannot be compared until
     /// its session ends. The jobs keep their ids, so that waiting clients get the result.
     pub(super) fn resume_sessions(self: &Rc<Self>) {

@@ -70,7 +70,7 @@ const INTENT_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const DELETED_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The residency operations of a node.
-pub struct Residency {
+pub struct ResidencyService {
     ctx: Context,
     file_ctx: FileContext,
     partitions: Rc<dyn Partitions>,
@@ -109,7 +109,7 @@ impl View for ServerView {
     }
 }
 
-impl Residency {
+impl ResidencyService {
     /// Creates the service with no jobs.
     pub fn new(ctx: Context, partitions: Rc<dyn Partitions>, files: Rc<FileService>) -> Rc<Self> {
         let io = |class| {

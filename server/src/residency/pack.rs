@@ -15,7 +15,7 @@ use bb_runtime::{Buf, BufMut};
 use futures_util::stream::{self, StreamExt};
 
 use super::group::GroupContents;
-use super::{Residency, error};
+use super::{ResidencyService, error};
 use crate::partition::Partition;
 use crate::partition::pg::mutation::InlineBytes;
 use crate::partition::region::fragment_map::ExtentLocation;
@@ -47,7 +47,7 @@ struct Packing {
     parts: Vec<InlineFragment>,
 }
 
-impl Residency {
+impl ResidencyService {
     /// Packs whenever inline groups exceed their high watermark. Never returns.
     pub(super) async fn pack_loop(&self) {
         let mut backoff = BACKOFF_MIN;

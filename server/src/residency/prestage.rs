@@ -20,7 +20,7 @@ use futures_util::stream::{self, StreamExt};
 
 use super::group::GroupContents;
 use super::region_request::RegionJob;
-use super::{Residency, error};
+use super::{ResidencyService, error};
 use crate::partition::Partition;
 use crate::partition::region::fragment_map::ExtentLocation;
 use crate::partition::region::mutation::{Range, RegionMutation, RegionOutcome, RegionRejection};
@@ -34,7 +34,7 @@ const GROUP_BYTES_MIN: u64 = 4096;
 const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Residency {
+impl ResidencyService {
     pub(super) async fn prestage(
         &self,
         job: &RegionJob,

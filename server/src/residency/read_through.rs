@@ -14,7 +14,7 @@ use bb_proto::{
 };
 use bb_transport::{Incoming, Response};
 
-use super::{Residency, error};
+use super::{ResidencyService, error};
 use crate::partition::Partition;
 use crate::partition::region::mutation::RegionId;
 use crate::partition::table::FileRecords;
@@ -30,7 +30,7 @@ struct ReadThroughState {
     zeros_from: u64,
 }
 
-impl Residency {
+impl ResidencyService {
     pub(super) async fn serve_read_through(
         &self,
         partition: &Rc<Partition>,

@@ -11,7 +11,7 @@ use bb_proto::{Code, Failure, partition_of};
 use bb_transport::{Incoming, Response};
 
 use super::region_request::{RegionJob, RegionRequest};
-use super::{Residency, error};
+use super::{ResidencyService, error};
 use crate::partition::Partition;
 use crate::partition::region::Region;
 use crate::partition::region::mutation::{PurgeMode, RegionMutation, RegionOutcome};
@@ -24,7 +24,7 @@ pub(super) const STILL_RUNNING: u64 = 1;
 /// How long a request waits for the result if the caller gives no deadline.
 const REPLY_WAIT_MAX: Duration = Duration::from_secs(60);
 
-impl Residency {
+impl ResidencyService {
     pub(super) async fn serve_region(
         self: &Rc<Self>,
         partition: Rc<Partition>,

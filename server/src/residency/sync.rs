@@ -25,10 +25,10 @@ use bb_runtime::{Buf, BufMut};
 use bb_transport::Outgoing;
 use futures_util::stream::{self, StreamExt};
 
-use super::batch::{BATCH_BYTES, Batch, PgRead, Round, SyncExtent, runs, written};
+use super::batch::{BATCH_BYTES, ExtentBatch, PgRead, SyncExtent, SyncRound, runs, written};
 use super::region_request::RegionJob;
-use super::{Residency, error};
-use crate::bfs::Writer;
+use super::{ResidencyService, error};
+use crate::bfs::WriterRegistration;
 use crate::partition::Partition;
 use crate::partition::region::Region;
 use crate::partition::region::fragment_map::{ExtentLocation, MappedExtent, PgRef};
@@ -62,7 +62,7 @@ struct RoundProgress {
     written: RefCell<Vec<SyncExtent>>,
 }
 
-impl Residency {
+impl ResidencyService {
     pub(super) async fn sync(
         &self,
         job: &RegionJob,
@@ -156,7 +156,7 @@ impl Residency {
             // The file was truncated between planning and the intent, so the request's size is
             // stale.
             let progress = RoundProgress::failed(failure);
-            return self.end_round(job, partition, &writer, &Round::default(), progress).await;
+            return self.end_round(job, partition, &writer, &SyncRound::default(), progress).await;
         }
         let round = collect_round(&partition.state(), job, range, FragmentState::Pending);
         let progress = self.write_round(job, partition, &round, FragmentState::Pending).await;
@@ -168,8 +168,8 @@ impl Residency {
         &self,
         job: &RegionJob,
         partition: &Rc<Partition>,
-        writer: &Writer,
-        round: &Round,
+        writer: &WriterRegistration,
+        round: &SyncRound,
         progress: RoundProgress,
     ) -> Result<RoundResult, Failure> {
         let (id, op) = (job.request.id, job.request.op);
@@ -204,7 +204,7 @@ impl Residency {
         }
     }
 
-    async fn fsync(&self, job: &RegionJob, writer: &Writer) -> Result<(), Failure> {
+    async fn fsync(&self, job: &RegionJob, writer: &WriterRegistration) -> Result<(), Failure> {
         let done = writer.fsync(&*self.ctx.bfs, &job.request.bfs_handle).await;
         error::confirm(&*self.ctx.bfs, done, "fsync").await
     }
@@ -213,12 +213,12 @@ impl Residency {
         &self,
         job: &RegionJob,
         partition: &Rc<Partition>,
-        round: &Round,
+        round: &SyncRound,
         expected: FragmentState,
     ) -> RoundProgress {
         let progress = RoundProgress::default();
-        let batches = Batch::split(&round.extents);
-        let run = |batch: Batch| {
+        let batches = ExtentBatch::split(&round.extents);
+        let run = |batch: ExtentBatch| {
             let progress = &progress;
             async move {
                 if progress.stop.get() {
@@ -240,8 +240,8 @@ impl Residency {
         &self,
         job: &RegionJob,
         partition: &Rc<Partition>,
-        round: &Round,
-        batch: &Batch,
+        round: &SyncRound,
+        batch: &ExtentBatch,
         expected: FragmentState,
         progress: &RoundProgress,
     ) -> Result<(), Failure> {
@@ -296,8 +296,8 @@ impl Residency {
         &self,
         job: &RegionJob,
         partition: &Rc<Partition>,
-        round: &Round,
-        batch: &Batch,
+        round: &SyncRound,
+        batch: &ExtentBatch,
         read: &PgRead,
         expected: FragmentState,
         buffers: &RefCell<Vec<BufMut>>,
@@ -441,8 +441,8 @@ fn collect_round(
     job: &RegionJob,
     range: Range,
     expected: FragmentState,
-) -> Round {
-    let mut round = Round::default();
+) -> SyncRound {
+    let mut round = SyncRound::default();
     let Some(region) = state.regions.get(job.request.id) else { return round };
     let mut known: BTreeMap<PgRef, usize> = BTreeMap::new();
     for entry in region.fragments().extents(range.start, range.end) {
@@ -482,7 +482,7 @@ fn is_current(
 }
 
 /// Returns the buffer slices, with their file offsets, for a contiguous range of a batch.
-fn slice_buffers(batch: &Batch, buffers: &[Buf], start: u64, end: u64) -> Vec<(u64, Buf)> {
+fn slice_buffers(batch: &ExtentBatch, buffers: &[Buf], start: u64, end: u64) -> Vec<(u64, Buf)> {
     let mut bytes = Vec::new();
     let mut at = start;
     while at < end {

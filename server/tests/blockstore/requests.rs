@@ -49,9 +49,9 @@ fn put_is_idempotent() {
         process.put(block, 14).await.unwrap();
         assert_eq!(process.store.status().used_bytes, 1 << 14);
         let other = put_of(key(9, 9), 14, 12);
-        let lying = bb_proto::PutBlock { pg: block.pg, index: block.index, ..other };
+        let mismatched = bb_proto::PutBlock { pg: block.pg, index: block.index, ..other };
         let payload = process.payload(&content(key(9, 9), 14)).await;
-        let reply = process.store.handle_put(lying, payload, ServiceClass::Client).await;
+        let reply = process.store.handle_put(mismatched, payload, ServiceClass::Client).await;
         assert_eq!(reply.unwrap_err().kind(), Code::Invalid);
         assert_eq!(process.get(block, 14).await, Ok(content(block, 14)));
     });

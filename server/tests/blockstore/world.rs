@@ -20,8 +20,8 @@ use bb_proto::{
 };
 use bb_runtime::{Buf, BufPool, Executor, Rt};
 use bb_server::blockstore::{
-    BlockKey, BlockStore, Config, Env, Expected, Identity, OpenError, Recovery, RecoveryReport,
-    Uuid, format_device, read_superblock,
+    BlockKey, BlockStore, BlockStoreConfig, DeviceIdentity, Env, Expected, OpenError, Recovery,
+    RecoveryReport, Uuid, format_device, read_superblock,
 };
 use bb_server::context::{Shared, Stream};
 use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
@@ -32,9 +32,15 @@ pub const NONCE: Nonce = Nonce(4711);
 pub const SESSION: SessionId = SessionId(77);
 pub const WINDOW: u32 = 60;
 
-pub fn identity() -> Identity {
+pub fn identity() -> DeviceIdentity {
     let uuid = Uuid([5; 16]);
-    Identity { device: DEVICE, uuid, incarnation: Incarnation(1), cluster: CLUSTER, nonce: NONCE }
+    DeviceIdentity {
+        device: DEVICE,
+        uuid,
+        incarnation: Incarnation(1),
+        cluster: CLUSTER,
+        nonce: NONCE,
+    }
 }
 
 fn map() -> ClusterMap {
@@ -162,8 +168,8 @@ pub fn formatted<F: Future>(seed: u64, chunks: u64, test: impl FnOnce(World) -> 
     })
 }
 
-pub fn config() -> Config {
-    Config { unmap_interval: Duration::from_millis(3), ..Config::default() }
+pub fn config() -> BlockStoreConfig {
+    BlockStoreConfig { unmap_interval: Duration::from_millis(3), ..BlockStoreConfig::default() }
 }
 
 impl World {

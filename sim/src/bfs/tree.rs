@@ -32,7 +32,7 @@ enum Kind {
 }
 
 #[derive(Clone, Debug)]
-struct Inode {
+struct SimInode {
     generation: u32,
     mode: u32,
     uid: u32,
@@ -48,7 +48,7 @@ struct Inode {
 #[derive(Debug)]
 pub(super) struct Tree {
     uuid: [u8; 16],
-    inodes: BTreeMap<u64, Inode>,
+    inodes: BTreeMap<u64, SimInode>,
     generation: u32,
     /// Entries of the servers' private directory, which no path can reach.
     hidden: BTreeMap<String, u64>,
@@ -67,7 +67,7 @@ struct ResolvedPath {
 
 impl Tree {
     pub(super) fn new(uuid: [u8; 16]) -> Self {
-        let root = Inode {
+        let root = SimInode {
             generation: 1,
             mode: libc::S_IFDIR | 0o777,
             uid: 0,
@@ -89,11 +89,11 @@ impl Tree {
         }
     }
 
-    fn inode(&self, inode: u64) -> &Inode {
+    fn inode(&self, inode: u64) -> &SimInode {
         &self.inodes[&inode]
     }
 
-    fn inode_mut(&mut self, inode: u64) -> &mut Inode {
+    fn inode_mut(&mut self, inode: u64) -> &mut SimInode {
         self.inodes.get_mut(&inode).expect("directory entries refer to existing inodes")
     }
 
@@ -263,7 +263,7 @@ impl Tree {
         self.generation += 1;
         let now = self.now_ns;
         let dir = matches!(kind, Kind::Dir(_));
-        let node = Inode {
+        let node = SimInode {
             generation: self.generation,
             mode,
             uid: caller.uid,
@@ -692,7 +692,8 @@ impl Tree {
 
     /// Whether any file has data, a size or an mtime that is not durable.
     pub(super) fn has_unflushed_data(&self) -> bool {
-        let is_unflushed = |node: &Inode| matches!(node.kind, Kind::File { durable: Some(_), .. });
+        let is_unflushed =
+            |node: &SimInode| matches!(node.kind, Kind::File { durable: Some(_), .. });
         self.inodes.values().any(is_unflushed)
     }
 

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use bb_sim::report::Totals;
-use bb_sim::run::{Outcome, RunSpec, run};
-use bb_sim::runner::{Batch, CompletedRun, run_batches};
+use bb_sim::run::{RunOutcome, RunSpec, run};
+use bb_sim::runner::{CompletedRun, SeedBatch, run_batches};
 use bb_sim::scenario::profile::Scenario;
 use clap::Parser;
 
@@ -92,8 +92,8 @@ fn main() -> ExitCode {
     }
 }
 
-fn batch(arguments: &Arguments, first: u64, count: u64) -> Batch {
-    Batch {
+fn batch(arguments: &Arguments, first: u64, count: u64) -> SeedBatch {
+    SeedBatch {
         first,
         count,
         scenario: arguments.scenario,
@@ -108,7 +108,7 @@ fn cores(arguments: &Arguments) -> usize {
     arguments.cores.unwrap_or_else(all)
 }
 
-fn print_failure(seed: u64, scenario: Scenario, outcome: &Outcome, mutant: Option<&str>) {
+fn print_failure(seed: u64, scenario: Scenario, outcome: &RunOutcome, mutant: Option<&str>) {
     println!("\nseed {seed}, scenario {scenario}, {} virtual seconds:", outcome.seconds);
     for line in &outcome.log {
         println!("  {line}");
@@ -140,7 +140,7 @@ fn run_one(arguments: &Arguments, seed: u64) -> Result<(), String> {
 
 fn run_many(arguments: &Arguments) -> Result<(), String> {
     let (first, count) = (arguments.seed.unwrap_or(0), arguments.seeds.unwrap_or(SEEDS));
-    let mut batches: Vec<Batch> = (0..count.div_ceil(BATCH))
+    let mut batches: Vec<SeedBatch> = (0..count.div_ceil(BATCH))
         .map(|n| batch(arguments, first + n * BATCH, BATCH.min(count - n * BATCH)))
         .collect();
     let again = (0..count.div_ceil(RERUN_INTERVAL))

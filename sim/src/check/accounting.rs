@@ -211,12 +211,12 @@ fn check_devices(ctx: &RunContext, nodes: &[Rc<Node>], status: &[NodeStatus]) {
         // A block that was written shortly before a power cut and is corrupt afterwards is
         // indistinguishable from a torn put, so it is discarded. Parity covers it like any other
         // corrupt block.
-        let excused = if ctx.world.has_corrupt_blocks() { (less, less_bytes) } else { (0, 0) };
+        let tolerated = if ctx.world.has_corrupt_blocks() { (less, less_bytes) } else { (0, 0) };
         // Skip failed devices, which free nothing, and devices whose log lost its tail, which hold
         // too few blocks.
         if device.problem.is_empty()
             && !ctx.world.has_lost_blocks(device.device)
-            && (device.blocks + excused.0, device.used_bytes + excused.1) != (blocks, bytes)
+            && (device.blocks + tolerated.0, device.used_bytes + tolerated.1) != (blocks, bytes)
         {
             ctx.violation(format!(
                 "device {} holds {} blocks, {} bytes; recorded parity groups have {blocks} \

@@ -219,8 +219,8 @@ impl Model {
             for at in pair[0]..pair[1] {
                 let byte = bytes[usize::try_from(at - offset).unwrap_or(usize::MAX)];
                 let explained = candidates.iter().any(|c| match c {
-                    Candidate::Zero => byte == 0,
-                    Candidate::Write(id) => byte == pattern(*id, at),
+                    CandidateValue::Zero => byte == 0,
+                    CandidateValue::Write(id) => byte == pattern(*id, at),
                 });
                 if !explained {
                     let text = format!(
@@ -287,12 +287,12 @@ fn index(offset: u64) -> usize {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Candidate {
+enum CandidateValue {
     Zero,
     Write(WriteId),
 }
 
-impl Candidate {
+impl CandidateValue {
     fn explains(self, offset: u64, bytes: &[u8]) -> bool {
         match self {
             Self::Zero => bytes.iter().all(|byte| *byte == 0),
@@ -320,7 +320,7 @@ impl FileModel {
         fresh_since: Moment,
         read_begun: Moment,
         offset: u64,
-    ) -> Vec<Candidate> {
+    ) -> Vec<CandidateValue> {
         let here: Vec<&Write> = self.writes.iter().filter(|w| w.covers(offset)).collect();
         let over: Vec<&&Write> =
             here.iter().filter(|w| w.is_visible_to(reader, fresh_since, read_begun)).collect();
@@ -332,13 +332,13 @@ impl FileModel {
                         || a.actor == b.actor && a.returned.is_some_and(|end| end < b.begun))
             })
         };
-        let mut candidates: Vec<Candidate> = here
+        let mut candidates: Vec<CandidateValue> = here
             .iter()
             .filter(|w| !hidden(w))
-            .map(|w| if w.truncate { Candidate::Zero } else { Candidate::Write(w.id) })
+            .map(|w| if w.truncate { CandidateValue::Zero } else { CandidateValue::Write(w.id) })
             .collect();
         if over.is_empty() {
-            candidates.push(Candidate::Zero);
+            candidates.push(CandidateValue::Zero);
         }
         candidates
     }

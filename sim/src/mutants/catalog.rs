@@ -6,7 +6,7 @@ use crate::scenario::profile::Scenario;
 
 /// One mutant and where to search for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Target {
+pub struct MutantTarget {
     /// The number of the invariant that the mutant breaks, or the name of the mechanism.
     pub breaks: &'static str,
     /// The mutant's name on the command line.
@@ -26,12 +26,12 @@ const fn target(
     mutant: Mutant,
     scenario: Scenario,
     seed: u64,
-) -> Target {
-    Target { breaks, name, mutant, scenario, seed }
+) -> MutantTarget {
+    MutantTarget { breaks, name, mutant, scenario, seed }
 }
 
 /// The catalog.
-pub const ALL: &[Target] = &[
+pub const ALL: &[MutantTarget] = &[
     target("1", "skip-horizon", Mutant::SkipHorizon, Scenario::Away, 111),
     target("1", "drop-sealed-before-commit", Mutant::DropSealedBeforeCommit, Scenario::Away, 0),
     target("2", "free-at-first-release", Mutant::FreeAtFirstRelease, Scenario::Hot, 37),

@@ -6,9 +6,9 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use super::catalog::{self, ALL, Target};
-use crate::run::Outcome;
-use crate::runner::{Batch, CompletedRun, has_result, run_batches};
+use super::catalog::{self, ALL, MutantTarget};
+use crate::run::RunOutcome;
+use crate::runner::{CompletedRun, SeedBatch, has_result, run_batches};
 use crate::scenario::profile::Scenario;
 
 /// The parameters of a search.
@@ -101,7 +101,7 @@ impl Search {
 
     fn find(
         &self,
-        target: &Target,
+        target: &MutantTarget,
         scenario: Scenario,
         tried: &mut SearchStats,
         signatures: &mut Signatures,
@@ -165,8 +165,8 @@ impl Search {
         scenario: Scenario,
         mutant: Option<&str>,
         stop: bool,
-    ) -> Result<BTreeMap<u64, Outcome>, String> {
-        let batches = seeds.map(|seed| Batch {
+    ) -> Result<BTreeMap<u64, RunOutcome>, String> {
+        let batches = seeds.map(|seed| SeedBatch {
             first: seed,
             count: 1,
             scenario: Some(scenario),

@@ -257,8 +257,8 @@ async fn stall(ctx: &RunContext) {
 /// Removes all faults and restarts the server if needed.
 pub async fn heal(ctx: &Rc<RunContext>) {
     let world = &ctx.world;
-    let calm = bb_transport::sim::SimNetConfig::fault_free();
-    world.net.set_config(calm);
+    let fault_free_net = bb_transport::sim::SimNetConfig::fault_free();
+    world.net.set_config(fault_free_net);
     world.net.heal_all();
     world.bfs.set_faults(BfsFaults::default());
     world.bfs.set_capacity(1 << 40);

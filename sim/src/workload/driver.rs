@@ -9,7 +9,7 @@ use bb_client::{Error, File};
 use bb_runtime::Instant;
 
 use super::context::RunContext;
-use super::names::Owner;
+use super::names::NameOwner;
 use crate::check::model::Moment;
 use crate::scenario::profile::Feature;
 use crate::world::{ClientProcess, client_options, pool_bytes};
@@ -31,7 +31,7 @@ pub struct ClientHost {
 }
 
 /// An open file.
-pub(super) struct Handle {
+pub(super) struct OpenHandle {
     pub(super) id: u64,
     pub(super) file: File,
     pub(super) flags: i32,
@@ -47,7 +47,7 @@ pub(super) struct Worker {
     pub(super) ctx: Rc<RunContext>,
     pub(super) process: Rc<ClientProcess>,
     pub(super) host: usize,
-    pub(super) handles: Rc<RefCell<Vec<Rc<Handle>>>>,
+    pub(super) handles: Rc<RefCell<Vec<Rc<OpenHandle>>>>,
     pub(super) appender: Rc<RefCell<Option<Rc<File>>>>,
     /// When this task's current operation started.
     begun: Cell<Instant>,
@@ -57,15 +57,15 @@ pub(super) struct Worker {
 pub fn register_names(ctx: &RunContext, hosts: usize) {
     let files = if ctx.has(Feature::Hot) { 1 } else { 3 };
     for n in 0..files {
-        ctx.names.add(&format!("/shared{n}"), Owner::Shared);
+        ctx.names.add(&format!("/shared{n}"), NameOwner::Shared);
     }
     for host in 0..hosts {
         for n in 0..files {
-            ctx.names.add(&format!("/own{host}.{n}"), Owner::Host(host));
+            ctx.names.add(&format!("/own{host}.{n}"), NameOwner::Host(host));
         }
     }
     for n in 0..4 {
-        ctx.dirs.add(&format!("/dir{n}"), Owner::Shared);
+        ctx.dirs.add(&format!("/dir{n}"), NameOwner::Shared);
     }
 }
 
@@ -212,14 +212,14 @@ impl Worker {
         tally.borrow_mut().reconstructed += self.process.client.reconstructed_blocks();
     }
 
-    fn random_handle(&self) -> Option<Rc<Handle>> {
+    fn random_handle(&self) -> Option<Rc<OpenHandle>> {
         let handles = self.handles.borrow();
         let at = self.draw(handles.len().max(1) as u64);
         handles.get(usize::try_from(at).unwrap_or(0)).cloned()
     }
 
     /// Closes the handle, unless the process's other task is using it.
-    async fn close_if_unused(&self, handle: Rc<Handle>) {
+    async fn close_if_unused(&self, handle: Rc<OpenHandle>) {
         self.handles.borrow_mut().retain(|other| !Rc::ptr_eq(other, &handle));
         self.close(handle).await;
     }

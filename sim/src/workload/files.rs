@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use bb_proto::Fid;
 
-use super::driver::{Handle, Worker};
+use super::driver::{OpenHandle, Worker};
 use crate::check::model::fill_pattern;
 use crate::scenario::profile::Feature;
 
@@ -16,7 +16,7 @@ const TRANSFER_BYTES: u64 = 300 << 10;
 const RECORD_MAGIC: &[u8; 8] = b"\xF1record\xF2";
 
 impl Worker {
-    fn may_write(handle: &Handle) -> bool {
+    fn may_write(handle: &OpenHandle) -> bool {
         handle.flags & libc::O_ACCMODE != libc::O_RDONLY
     }
 
@@ -47,7 +47,7 @@ impl Worker {
         (offset, usize::try_from(len).unwrap_or(1))
     }
 
-    pub(super) async fn write(&self, handle: &Handle) {
+    pub(super) async fn write(&self, handle: &OpenHandle) {
         if !Self::may_write(handle) {
             return;
         }
@@ -70,7 +70,7 @@ impl Worker {
         }
     }
 
-    pub(super) async fn read(&self, handle: &Handle) {
+    pub(super) async fn read(&self, handle: &OpenHandle) {
         if handle.flags & libc::O_ACCMODE == libc::O_WRONLY {
             return;
         }
@@ -83,7 +83,7 @@ impl Worker {
         }
     }
 
-    async fn read_at(&self, handle: &Handle, offset: u64, len: usize) {
+    async fn read_at(&self, handle: &OpenHandle, offset: u64, len: usize) {
         let (ctx, actor) = (&self.ctx, self.process.actor);
         let fresh_size = handle.fresh_size;
         let fresh = handle.fresh.get().max(ctx.cache_expiry_moment());
@@ -113,7 +113,7 @@ impl Worker {
         }
     }
 
-    pub(super) async fn fsync(&self, handle: &Handle) {
+    pub(super) async fn fsync(&self, handle: &OpenHandle) {
         let (ctx, actor) = (&self.ctx, self.process.actor);
         let before = ctx.next_moment();
         ctx.log_event(|| format!("c{} fsync f{}", actor.0, handle.id));
@@ -142,7 +142,7 @@ impl Worker {
         }
     }
 
-    pub(super) async fn close(&self, handle: Rc<Handle>) {
+    pub(super) async fn close(&self, handle: Rc<OpenHandle>) {
         let (ctx, actor) = (&self.ctx, self.process.actor);
         let handle = match Rc::try_unwrap(handle) {
             Ok(handle) => handle,
@@ -172,7 +172,7 @@ impl Worker {
         }
     }
 
-    pub(super) async fn truncate(&self, handle: &Handle) {
+    pub(super) async fn truncate(&self, handle: &OpenHandle) {
         if !Self::may_write(handle) {
             return;
         }
@@ -191,7 +191,7 @@ impl Worker {
         }
     }
 
-    pub(super) async fn fstat(&self, handle: &Handle) {
+    pub(super) async fn fstat(&self, handle: &OpenHandle) {
         let (ctx, actor) = (&self.ctx, self.process.actor);
         let requested = ctx.next_moment();
         match handle.file.fstat().await {

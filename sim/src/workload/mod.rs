@@ -12,5 +12,5 @@ pub use context::{RunContext, errno_name};
 pub use driver::{ClientHost, register_names, run_client_host};
 pub use external::{change_out_of_band, external_bytes};
 pub use files::appended_records;
-pub use names::{NameEntry, NameGuard, Names, Owner};
+pub use names::{NameEntry, NameGuard, NameOwner, Names};
 pub use residency::OBSERVER;

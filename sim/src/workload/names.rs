@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 /// The clients that may use a name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Owner {
+pub enum NameOwner {
     /// All clients.
     Shared,
     /// The successive client processes of this host.
@@ -24,7 +24,7 @@ pub struct NameEntry {
     /// The path.
     pub path: String,
     /// The clients that may use it.
-    pub owner: Owner,
+    pub owner: NameOwner,
     /// The file that it refers to.
     pub file: Option<u64>,
     /// Incremented on each change.
@@ -51,7 +51,7 @@ pub struct Names {
 
 impl Names {
     /// Adds a name and returns its index.
-    pub fn add(&self, path: &str, owner: Owner) -> usize {
+    pub fn add(&self, path: &str, owner: NameOwner) -> usize {
         let mut entries = self.entries.borrow_mut();
         entries.push(NameEntry {
             path: path.to_owned(),
@@ -83,8 +83,9 @@ impl Names {
     /// The indices of the names that a host may use.
     pub fn usable_by(&self, host: usize) -> Vec<usize> {
         let entries = self.entries.borrow();
-        let mine =
-            |entry: &NameEntry| entry.owner == Owner::Shared || entry.owner == Owner::Host(host);
+        let mine = |entry: &NameEntry| {
+            entry.owner == NameOwner::Shared || entry.owner == NameOwner::Host(host)
+        };
         (0..entries.len()).filter(|at| mine(&entries[*at])).collect()
     }
 

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use super::driver::{Handle, Worker};
+use super::driver::{OpenHandle, Worker};
 use super::names::NameGuard;
 use crate::bfs::BfsFault;
 
@@ -83,7 +83,7 @@ impl Worker {
         flags: i32,
         fresh: crate::check::model::Moment,
     ) {
-        let handle = Handle { id, file, flags, fresh: Cell::new(fresh), fresh_size: fresh };
+        let handle = OpenHandle { id, file, flags, fresh: Cell::new(fresh), fresh_size: fresh };
         self.handles.borrow_mut().push(Rc::new(handle));
     }
 

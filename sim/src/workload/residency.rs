@@ -3,14 +3,14 @@
 use bb_client::{Error, File};
 use bb_proto::meta::Residency;
 
-use super::driver::{Handle, Worker};
+use super::driver::{OpenHandle, Worker};
 use crate::check::model::Actor;
 
 /// A client that has written nothing.
 pub const OBSERVER: Actor = Actor(0);
 
 impl Worker {
-    pub(super) async fn residency(&self, handle: &Handle) {
+    pub(super) async fn residency(&self, handle: &OpenHandle) {
         let kind = match self.draw(8) {
             0..=2 => Residency::Sync,
             3..=4 => Residency::Prestage,
@@ -74,7 +74,7 @@ impl Worker {
         result.is_ok()
     }
 
-    async fn statistics(&self, handle: &Handle) {
+    async fn statistics(&self, handle: &OpenHandle) {
         let ctx = &self.ctx;
         match handle.file.fragment_statistics().await {
             Ok(_) => ctx.count("frag-stat", "ok"),

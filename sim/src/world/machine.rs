@@ -182,12 +182,12 @@ impl Machine {
             log_options: Options::default(),
             devices: self.disks.iter().map(|disk| -> DeviceRef { disk.attach() }).collect(),
             unusable: Vec::new(),
-            give_up: self.devices_to_mark_failed(),
+            failed_devices: self.devices_to_mark_failed(),
             bfs,
             caller: Rc::new(caller.clone()),
-            blocks: blockstore::Config {
+            blocks: blockstore::BlockStoreConfig {
                 orphan_interval: Duration::from_secs(2),
-                ..blockstore::Config::default()
+                ..blockstore::BlockStoreConfig::default()
             },
             session_lease: SESSION_LEASE,
             host: HostConfig {

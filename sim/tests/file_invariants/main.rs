@@ -177,8 +177,8 @@ fn file_unknown_after_a_restart_is_reopened_by_handle() {
         client.op(rename("/f", "/g")).await.expect("rename");
         let reopen = |rights: Rights| {
             let had = Capability { rights, ..Capability::from(&handle.capability) };
-            let binding = handle.bfs_handle.clone().expect("of an open");
-            let again = Some(Reopen { capability: (&had).into(), bfs_handle: binding });
+            let opened_handle = handle.bfs_handle.clone().expect("of an open");
+            let again = Some(Reopen { capability: (&had).into(), bfs_handle: opened_handle });
             let op = OpOpen { path: "/f".into(), flags: libc::O_RDWR, mode: 0, reopen: again };
             client.op(NamespaceOp::Open(op))
         };
@@ -522,7 +522,7 @@ fn invariant_11_unmounted_bfs_fails_requests_and_drops_no_data() {
         let (fid, handle) = client.open("/f", NEW).await.expect("create");
         client.write(fid, &handle, 100).await.expect("write");
         client.update_size(fid, &handle, 0, Kind::FileClose).await.expect("close");
-        let binding = world.file(fid).await.binding.expect("known");
+        let opened_handle = world.file(fid).await.binding.expect("known");
         // The new process does not know that the name is durable.
         world.kill();
         world.start().await;
@@ -542,7 +542,7 @@ fn invariant_11_unmounted_bfs_fails_requests_and_drops_no_data() {
         });
         let refused = world.call_once(Kind::FileSize, home(fid), fsync).await;
         assert_eq!(refused.expect_err("unmounted").kind(), Code::BfsUnavailable);
-        let drop_it = encode(&FileDrop { fid: fid.into(), bfs_handle: binding });
+        let drop_it = encode(&FileDrop { fid: fid.into(), bfs_handle: opened_handle });
         let refused = world.call_as_server(Kind::FileDrop, home(fid), drop_it).await;
         assert_eq!(refused.expect_err("unmounted").kind(), Code::BfsUnavailable);
         world.bfs.set_mounted(true);

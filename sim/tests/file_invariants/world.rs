@@ -22,7 +22,7 @@ use bb_proto::{
 use bb_runtime::{BufPool, Executor, Rt};
 use bb_server::context::Shared;
 use bb_server::files::{FileContext, FileService};
-use bb_server::namespace::{Namespace as _, SessionService, WriteThrough};
+use bb_server::namespace::{NamespaceService as _, SessionService, WriteThrough};
 use bb_server::partition::host::{HostConfig, HostEnv, PartitionHost};
 use bb_server::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation};
 use bb_server::partition::replication::journal::{FrameTicket, Journal, JournalFuture, Ticket};

@@ -1,7 +1,7 @@
 //! Checks that every test named in docs/failure-model.md exists. A simulator scenario counts as a
 //! test, and is named by the command that runs it.
 
-use super::{files, verdict};
+use super::{files, report};
 use crate::Outcome;
 use crate::cargo::root;
 
@@ -9,7 +9,7 @@ const PAGE: &str = "docs/failure-model.md";
 /// The prefixes of a command that runs a scenario.
 const COMMANDS: [&str; 2] = ["./x sim --scenario ", "./x sim --family "];
 /// Where the families are.
-const FAMILIES: &str = "sim/src/scenario/profile.rs";
+const SCENARIOS: &str = "sim/src/scenario/profile.rs";
 
 /// Looks up every named test, scenario and file.
 pub fn check() -> Outcome {
@@ -23,14 +23,14 @@ pub fn check() -> Outcome {
     let page = read(PAGE)?;
     let named = named(&page);
     println!("checked {} named tests and files", named.len());
-    let families = read(FAMILIES)?;
-    let there = |name: &str| match scenario_name(name) {
-        Some(family) => is_family(&families, family),
+    let scenarios = read(SCENARIOS)?;
+    let exists = |name: &str| match scenario_name(name) {
+        Some(scenario) => is_scenario(&scenarios, scenario),
         None if name.contains('/') => root().join(name).exists(),
         None => sources.contains(&format!("fn {name}(")),
     };
-    let missing = named.into_iter().filter(|name| !there(name));
-    verdict(&missing.map(|name| format!("{PAGE}: `{name}` does not exist")).collect::<Vec<_>>())
+    let missing = named.into_iter().filter(|name| !exists(name));
+    report(&missing.map(|name| format!("{PAGE}: `{name}` does not exist")).collect::<Vec<_>>())
 }
 
 /// Returns the scenario that `command` runs, if it is a simulator command.
@@ -39,7 +39,7 @@ fn scenario_name(command: &str) -> Option<&str> {
 }
 
 /// Returns true if the scenario source defines this name.
-fn is_family(source: &str, name: &str) -> bool {
+fn is_scenario(source: &str, name: &str) -> bool {
     source.contains(&format!("=> \"{name}\","))
 }
 
@@ -67,9 +67,9 @@ mod tests {
     }
 
     #[test]
-    fn a_family_is_named_by_its_command() {
+    fn scenario_names_match_exactly() {
         let source = "match self {\n    Self::Power => \"power\",\n}";
-        assert!(is_family(source, "power"));
-        assert!(!is_family(source, "pow") && !is_family(source, "Power"));
+        assert!(is_scenario(source, "power"));
+        assert!(!is_scenario(source, "pow") && !is_scenario(source, "Power"));
     }
 }

@@ -1,13 +1,13 @@
 //! Checks that relative links in Markdown files point to existing files.
 
-use super::{files, verdict};
+use super::{files, report};
 use crate::Outcome;
 use crate::cargo::root;
 
 /// Checks all Markdown files of the project.
 pub fn check() -> Outcome {
     let root = root();
-    let mut complaints = Vec::new();
+    let mut problems = Vec::new();
     let mut count = 0;
     for path in files()?.iter().filter(|path| path.ends_with(".md")) {
         let file = root.join(path);
@@ -16,12 +16,12 @@ pub fn check() -> Outcome {
         for target in relative_links(&text) {
             count += 1;
             if !folder.join(target).exists() {
-                complaints.push(format!("{path}: link target {target} does not exist"));
+                problems.push(format!("{path}: link target {target} does not exist"));
             }
         }
     }
     println!("checked {count} relative links");
-    verdict(&complaints)
+    report(&problems)
 }
 
 /// Returns the relative targets of `[text](target)` outside code, without their fragments.

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::{files, verdict};
+use super::{files, report};
 use crate::Outcome;
 use crate::cargo::{Package, packages, root};
 
 /// The crate layering, lowest layer first. Each entry names a crate's directory and those that it
 /// may import, which must come earlier in the table. Tests may import more. Code that runs in
 /// simulation needs `runtime`, and code that communicates needs `proto`.
-const MAY_KNOW: &[(&str, &str)] = &[
+const ALLOWED_IMPORTS: &[(&str, &str)] = &[
     ("mutants", ""),
     ("proto", ""),
     ("runtime", ""),
@@ -50,44 +50,46 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 /// Runs all tidy checks.
 pub fn check() -> Outcome {
     let files = files()?;
-    let mut complaints = arrows(&packages()?);
-    complaints.extend(missing_readmes(&files));
+    let mut problems = layering_violations(&packages()?);
+    problems.extend(missing_readmes(&files));
     for path in &files {
         let metadata = root().join(path).symlink_metadata();
         let bytes = metadata.map_err(|error| format!("{path}: {error}"))?.len();
-        complaints.extend(oversized(path, bytes));
+        problems.extend(oversized(path, bytes));
     }
     let mut imports = super::cycles::Imports::default();
     for path in files.iter().filter(|path| path.ends_with(".rs")) {
         let text = std::fs::read_to_string(root().join(path))
             .map_err(|error| format!("{path}: {error}"))?;
-        complaints.extend(source(path, &text));
+        problems.extend(source(path, &text));
         imports.add(path, &text);
     }
-    complaints.extend(imports.cycles());
-    verdict(&complaints)
+    problems.extend(imports.cycles());
+    report(&problems)
 }
 
-fn arrows(packages: &[Package]) -> Vec<String> {
-    let mut complaints = Vec::new();
+fn layering_violations(packages: &[Package]) -> Vec<String> {
+    let mut problems = Vec::new();
     for package in packages {
         let folder = package.folder.as_str();
-        let Some((_, may)) = MAY_KNOW.iter().find(|(name, _)| *name == folder) else {
-            complaints.push(format!(
+        let Some((_, allowed)) = ALLOWED_IMPORTS.iter().find(|(name, _)| *name == folder) else {
+            problems.push(format!(
                 "{folder}/ is missing from the layering table (xtask/src/checks/tidy.rs)"
             ));
             continue;
         };
-        for known in
-            package.links.iter().filter(|known| !may.split(' ').any(|name| name == **known))
+        for imported in package
+            .links
+            .iter()
+            .filter(|imported| !allowed.split(' ').any(|name| name == **imported))
         {
-            complaints.push(format!(
-                "{folder}/ must not import {known}/ (see the layering table in \
+            problems.push(format!(
+                "{folder}/ must not import {imported}/ (see the layering table in \
                  xtask/src/checks/tidy.rs)"
             ));
         }
     }
-    complaints
+    problems
 }
 
 fn missing_readmes(files: &[String]) -> Vec<String> {
@@ -104,9 +106,9 @@ fn oversized(path: &str, bytes: u64) -> Option<String> {
 }
 
 fn source(path: &str, text: &str) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut problems = Vec::new();
     if text.len() as u64 > SOURCE_BYTES_MAX {
-        complaints.push(format!(
+        problems.push(format!(
             "{path} has {} bytes, over the limit of 40 KiB; split it by responsibility",
             text.len()
         ));
@@ -114,10 +116,10 @@ fn source(path: &str, text: &str) -> Vec<String> {
     // Assemble the patterns at run time, so that this file passes its own check.
     for stub in ["todo", "unimplemented"].map(|name| format!("{name}!(")) {
         if text.contains(&stub) {
-            complaints.push(format!("{path}: {stub}) is not allowed; return an error instead"));
+            problems.push(format!("{path}: {stub}) is not allowed; return an error instead"));
         }
     }
-    complaints
+    problems
 }
 
 #[cfg(test)]
@@ -132,24 +134,28 @@ mod tests {
     }
 
     #[test]
-    fn an_arrow_that_points_up_is_found() {
-        let house = [package("nvme", &["runtime"]), package("runtime", &[])];
-        assert!(arrows(&house).is_empty());
-        let house = [package("nvme", &[]), package("runtime", &["nvme"])];
-        assert_eq!(arrows(&house).len(), 1);
-        let house = [package("client-lib", &["server"]), package("server", &[])];
-        assert_eq!(arrows(&house).len(), 1);
-        assert_eq!(arrows(&[package("attic", &[])]).len(), 1, "a crate that is not in the table");
+    fn import_of_a_higher_layer_is_rejected() {
+        let workspace = [package("nvme", &["runtime"]), package("runtime", &[])];
+        assert!(layering_violations(&workspace).is_empty());
+        let workspace = [package("nvme", &[]), package("runtime", &["nvme"])];
+        assert_eq!(layering_violations(&workspace).len(), 1);
+        let workspace = [package("client-lib", &["server"]), package("server", &[])];
+        assert_eq!(layering_violations(&workspace).len(), 1);
+        assert_eq!(
+            layering_violations(&[package("attic", &[])]).len(),
+            1,
+            "a crate that is not in the table"
+        );
     }
 
     #[test]
-    fn the_house_has_no_cycle() {
-        for (i, (folder, may)) in MAY_KNOW.iter().enumerate() {
-            for known in may.split_whitespace() {
-                let below = MAY_KNOW[..i].iter().any(|(name, _)| *name == known);
+    fn layering_table_has_no_cycle() {
+        for (i, (folder, allowed)) in ALLOWED_IMPORTS.iter().enumerate() {
+            for imported in allowed.split_whitespace() {
+                let below = ALLOWED_IMPORTS[..i].iter().any(|(name, _)| *name == imported);
                 assert!(
                     below,
-                    "{folder} may import {known}, which does not come earlier in the table"
+                    "{folder} may import {imported}, which does not come earlier in the table"
                 );
             }
         }

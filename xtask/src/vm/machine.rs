@@ -78,8 +78,8 @@ impl Machine {
                 ));
             }
         }
-        let words = options.iter().flat_map(|option| option.split(' '));
-        Ok(words.chain(["-append", KERNEL_ARGUMENTS]).map(str::to_owned).collect())
+        let arguments = options.iter().flat_map(|option| option.split(' '));
+        Ok(arguments.chain(["-append", KERNEL_ARGUMENTS]).map(str::to_owned).collect())
     }
 }
 

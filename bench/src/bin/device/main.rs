@@ -177,8 +177,8 @@ fn run(arguments: &Arguments) -> Fallible<()> {
         }
         for (workload, series) in &mut results {
             // The order rotates, so that no contender always follows the same one.
-            for turn in (0..names.len()).map(|turn| (turn + round) % names.len()) {
-                series[turn].iops.push(match (addresses.get(turn), &target) {
+            for index in (0..names.len()).map(|index| (index + round) % names.len()) {
+                series[index].iops.push(match (addresses.get(index), &target) {
                     (Some(address), _) => reactor.measure(address, *workload, arguments.seconds)?,
                     (None, Some(target)) => {
                         spdk_perf::run(target, *workload, arguments.seconds, cpu)?

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use bb_bench::process::{bound, output};
+use bb_bench::process::{output, tie_to_parent};
 use bb_nvme::{ControllerAddress, DeviceAddress, FabricsAddress, FabricsTransport};
 
 use crate::workload::{DEPTH, Workload};
@@ -40,7 +40,7 @@ pub fn target(address: &DeviceAddress) -> Option<Vec<String>> {
 
 /// Returns operations per second.
 pub fn run(target: &[String], workload: Workload, seconds: u32, cpu: usize) -> Result<f64, String> {
-    let mut command = bound(Command::new(PROGRAM));
+    let mut command = tie_to_parent(Command::new(PROGRAM));
     command.args(target).args(["-w", workload.pattern_name(), "-g", "--env-context=--in-memory"]);
     command.args(["-q", &DEPTH.to_string(), "-o", &workload.bytes.to_string()]);
     command.args(["-t", &seconds.to_string(), "-c", &format!("[{cpu}]")]);

@@ -49,7 +49,7 @@ impl Workload {
         duration: Duration,
     ) -> Result<f64, DeviceError> {
         let bytes = self.bytes as u64;
-        let places = device.info().capacity_bytes / bytes;
+        let block_count = device.info().capacity_bytes / bytes;
         let (issued, stop) = (Rc::new(Cell::new(0_u64)), Rc::new(Cell::new(false)));
         let mut tasks = Vec::new();
         for _ in 0..DEPTH {
@@ -62,13 +62,13 @@ impl Workload {
                 match self.pattern {
                     Pattern::RandomRead => {
                         while next().is_some() {
-                            buf = device.read(random.u64(..places) * bytes, buf).await?;
+                            buf = device.read(random.u64(..block_count) * bytes, buf).await?;
                         }
                     }
                     Pattern::Write => {
                         let data = buf.freeze();
                         while let Some(number) = next() {
-                            let offset = number % places * bytes;
+                            let offset = number % block_count * bytes;
                             device.write(offset, data.clone(), Durability::Cached).await?;
                         }
                     }

@@ -23,15 +23,15 @@ pub struct Selection {
 }
 
 #[derive(Deserialize)]
-struct File {
-    node: Node,
-    log: Store,
+struct ConfigDocument {
+    node: NodeSection,
+    log: StoreSection,
     #[serde(default)]
-    device: Vec<Store>,
+    device: Vec<StoreSection>,
 }
 
 #[derive(Deserialize)]
-struct Node {
+struct NodeSection {
     buffers: Option<Size>,
 }
 
@@ -43,7 +43,7 @@ enum Size {
 }
 
 #[derive(Deserialize)]
-struct Store {
+struct StoreSection {
     pci: Option<String>,
 }
 
@@ -67,7 +67,7 @@ impl Selection {
 
     fn add(&mut self, path: &Path) -> Result<(), String> {
         let text = std::fs::read_to_string(path).map_err(|error| local_error(&error))?;
-        let file: File = toml::from_str(&text).map_err(|error| error.to_string())?;
+        let file: ConfigDocument = toml::from_str(&text).map_err(|error| error.to_string())?;
         for address in file.device.iter().chain([&file.log]).filter_map(|store| store.pci.as_ref())
         {
             self.addresses.insert(address.parse()?);

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bb_consensus::{Durable, RecoverError, Recovered, Store};
+use bb_consensus::{Durable, RecoverError, RecoveredVoter, Store};
 use bb_runtime::{Instant, Rt};
 
 #[derive(Clone)]
@@ -79,9 +79,9 @@ impl Disk {
         });
     }
 
-    pub fn replay(&self) -> Result<Recovered, RecoverError> {
+    pub fn replay(&self) -> Result<RecoveredVoter, RecoverError> {
         let items = self.items.borrow();
-        let mut recovered = Recovered::new();
+        let mut recovered = RecoveredVoter::new();
         let last = items.iter().rposition(|(_, item, _)| matches!(item, Item::Checkpoint(_)));
         for (_, item, _) in &items[last.unwrap_or(0)..] {
             match item {

@@ -9,7 +9,8 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bb_consensus::{
-    Consensus, Machine, Net, Position, Recovered, Role, Settings, SnapshotRejected, VoterNumber,
+    Consensus, Net, Position, RecoveredVoter, Role, Settings, SnapshotRejected, StateMachine,
+    VoterNumber,
 };
 use bb_runtime::{Executor, Rt};
 
@@ -57,7 +58,7 @@ pub struct ListMachine {
     padding: usize,
 }
 
-impl Machine for ListMachine {
+impl StateMachine for ListMachine {
     fn apply(&mut self, Position { index, .. }: Position, data: &[u8]) -> Vec<u8> {
         if index <= self.last_index {
             self.oracle
@@ -207,7 +208,7 @@ impl World {
         self.start_from(number, disk, recovered);
     }
 
-    fn start_from(self: &Rc<Self>, number: VoterNumber, disk: Rc<Disk>, recovered: Recovered) {
+    fn start_from(self: &Rc<Self>, number: VoterNumber, disk: Rc<Disk>, recovered: RecoveredVoter) {
         let rt = self.rt.new_domain();
         let (machine, list) = self.machine();
         let net = Rc::new(Wire { world: Rc::downgrade(self), from: number });

@@ -85,10 +85,10 @@ impl Inner {
     pub(super) fn write(
         &self,
         bfs_handle: &BfsHandle,
-        pieces: &[(u64, Buf)],
+        extents: &[(u64, Buf)],
     ) -> Result<(), BfsError> {
         let (fd, _) = self.cached_fd(bfs_handle, true)?;
-        for run in pieces.chunk_by(|(at, bytes), (next, _)| at + bytes.len() as u64 == *next) {
+        for run in extents.chunk_by(|(at, bytes), (next, _)| at + bytes.len() as u64 == *next) {
             let (offset, bufs) = (run[0].0, run.iter().map(|(_, bytes)| bytes));
             let len = bufs.clone().map(|bytes| bytes.len()).sum();
             sys::write_all(fd.as_fd(), offset, bufs)?;

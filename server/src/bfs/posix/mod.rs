@@ -366,9 +366,9 @@ impl Bfs for PosixBfs {
         self.run(&self.data, move |inner| inner.read(&bfs_handle, offset, buf))
     }
 
-    fn write(&self, bfs_handle: &BfsHandle, pieces: Vec<(u64, Buf)>) -> BfsFuture<()> {
+    fn write(&self, bfs_handle: &BfsHandle, extents: Vec<(u64, Buf)>) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| inner.write(&bfs_handle, &pieces))
+        self.run(&self.data, move |inner| inner.write(&bfs_handle, &extents))
     }
 
     fn fsync(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bb_cluster::{ClusterState, Command, CommandResult};
-use bb_consensus::{Machine, Position, SnapshotRejected};
+use bb_consensus::{Position, SnapshotRejected, StateMachine};
 use bb_runtime::sync::Notify;
 use prost::Message;
 
@@ -31,7 +31,7 @@ impl ReplicatedState {
 /// Applies Raft log entries to the shared state.
 pub(crate) struct MapStateMachine(pub(crate) Rc<ReplicatedState>);
 
-impl Machine for MapStateMachine {
+impl StateMachine for MapStateMachine {
     fn apply(&mut self, position: Position, data: &[u8]) -> Vec<u8> {
         let executed = match Command::decode_command(data) {
             Ok(command) => self.0.state.borrow_mut().execute(position.term, &command),

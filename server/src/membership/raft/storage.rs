@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use bb_commitlog::{Class, Log, LogError};
-use bb_consensus::{Durable, RecoverError, Recovered, Store, StoreFailed};
+use bb_consensus::{Durable, RecoverError, RecoveredVoter, Store, StoreFailed};
 use bb_proto::{Reader, Writer};
 use bb_runtime::Rt;
 use bb_runtime::sync::Semaphore;
@@ -24,7 +24,7 @@ const VERSION: u32 = 1;
 /// A voter's stream as recovered by replay.
 #[derive(Default)]
 pub struct RaftReplay {
-    recovered: Recovered,
+    recovered: RecoveredVoter,
     checkpoint: Vec<u8>,
     records: Vec<Vec<u8>>,
 }
@@ -69,11 +69,11 @@ impl RaftReplay {
     }
 
     /// The recovered Raft state.
-    pub const fn recovered(&self) -> &Recovered {
+    pub const fn recovered(&self) -> &RecoveredVoter {
         &self.recovered
     }
 
-    pub(crate) fn take(self) -> (Recovered, Mirror) {
+    pub(crate) fn take(self) -> (RecoveredVoter, Mirror) {
         (self.recovered, Mirror { checkpoint: self.checkpoint, records: self.records })
     }
 }

@@ -155,7 +155,7 @@ impl FileRecord {
     }
 
     /// The file state needed by a region that has applied truncates up to epoch `after`.
-    pub fn terms(&self, after: TruncateEpoch) -> TruncateState {
+    pub fn truncate_state(&self, after: TruncateEpoch) -> TruncateState {
         let missed = self.rare().truncates.iter().filter(|t| t.epoch > after).map(|t| t.size);
         TruncateState {
             region_log2: self.region_log2,

@@ -8,7 +8,8 @@ use bb_proto::{DecodeError, Fid, Reader, RegionIndex, Tick, TruncateEpoch, Write
 use super::mutation::{FileChange, FileMutation, FileOutcome, FileRejection};
 use super::record::{FileRecord, RUN_REGIONS, SyncSession, Truncate};
 use crate::partition::table::{
-    ApplyContext, Encoded, FileRecords, Table, TruncateState, put_len, put_u64, take_len, take_u64,
+    ApplyContext, Encoded, FileRecords, PartitionTable, TruncateState, put_len, put_u64, take_len,
+    take_u64,
 };
 
 /// Largest offset in a file.
@@ -233,7 +234,7 @@ fn sync(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
     FileOutcome::Done
 }
 
-impl Table for FileTable {
+impl PartitionTable for FileTable {
     type Mutation = FileMutation;
     type Outcome = FileOutcome;
 
@@ -295,7 +296,7 @@ impl Encoded for FileTable {
 impl FileRecords for FileTable {
     fn truncate_state(&self, fid: Fid, after: TruncateEpoch) -> Option<TruncateState> {
         let record = self.records.get(&fid).filter(|record| !record.rare().dropping);
-        record.map(|record| record.terms(after))
+        record.map(|record| record.truncate_state(after))
     }
 
     fn open_region(&mut self, fid: Fid, region: RegionIndex) -> Option<TruncateState> {

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::record::HandleKey;
 use super::*;
-use crate::partition::table::{ApplyContext, Encoded, FileRecords, Table};
+use crate::partition::table::{ApplyContext, Encoded, FileRecords, PartitionTable};
 use crate::process_id::ProcessId;
 
 const PROCESS: ProcessId = ProcessId { node: NodeId(1), incarnation: Incarnation(3) };

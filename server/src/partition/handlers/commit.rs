@@ -221,15 +221,15 @@ impl PartitionHost {
         let fid = commit.capability.fid;
         let state = partition.state();
         let record = partition.file(fid).filter(|record| !record.rare().dropping);
-        let known = record.ok_or_else(stale)?.terms(TruncateEpoch(0));
+        let known = record.ok_or_else(stale)?.truncate_state(TruncateEpoch(0));
         let mut catch_up = Vec::new();
         for id in self.regions_of(partition, commit, known.region_log2)? {
             let at = state.regions.get(id).map(crate::partition::region::Region::epoch);
             catch_up.extend(match at {
                 Some(epoch) if epoch >= commit.epoch => None,
                 Some(epoch) => {
-                    let terms = state.files.truncate_state(fid, epoch).ok_or_else(stale)?;
-                    Some(truncate(id, commit.epoch, &terms)?)
+                    let truncates = state.files.truncate_state(fid, epoch).ok_or_else(stale)?;
+                    Some(truncate(id, commit.epoch, &truncates)?)
                 }
                 None if !has_run(id.region.0 / REGIONS_PER_RUN, known.region_log2) => {
                     return Err(Failure::new(
@@ -297,9 +297,9 @@ impl PartitionHost {
         // A new region holds no data for older truncates to remove. It needs only the size of the
         // latest truncate, and whether that is still in progress.
         let before = TruncateEpoch(wanted.0.saturating_sub(1));
-        let terms =
+        let truncates =
             self.fetch_truncate_state(id.fid, at.unwrap_or(before), Some(id.region), class).await?;
-        truncate(id, wanted, &terms).map(Some)
+        truncate(id, wanted, &truncates).map(Some)
     }
 
     /// Fetches the file's truncate state from its partition, for a region at epoch `after`.
@@ -366,9 +366,9 @@ fn not_reached() -> Failure {
 fn truncate(
     id: RegionId,
     wanted: TruncateEpoch,
-    terms: &TruncateState,
+    truncates: &TruncateState,
 ) -> Result<RegionMutation, Failure> {
-    let TruncateState { region_log2, epoch, size, truncating } = *terms;
+    let TruncateState { region_log2, epoch, size, truncating } = *truncates;
     if epoch < wanted {
         return Err(not_reached());
     }

@@ -16,12 +16,12 @@ const SLOT_BYTES: u64 = 240;
 /// The tombstones of a partition.
 #[derive(Default, Debug)]
 pub(crate) struct Tombstones {
-    slots: BTreeMap<Tick, Slot>,
+    slots: BTreeMap<Tick, SlotTombstones>,
     len: usize,
 }
 
 #[derive(Default, Debug)]
-struct Slot {
+struct SlotTombstones {
     removed: FxHashSet<IdInSlot>,
     cancelled: FxHashSet<IdInSlot>,
 }

@@ -19,7 +19,7 @@ use mutation::{PurgeMode, Range, RegionOutcome, RegionRejection};
 
 /// A sync that may be writing to the backing file system. See invariant 10 (fencing).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Intent {
+pub struct SyncIntent {
     /// The writing process.
     pub process: ProcessId,
     /// The range being written. Intents of a region never overlap.
@@ -52,7 +52,7 @@ pub struct Region {
     /// The new size, while a truncate is applied here but not yet on the backing file system.
     pub(super) truncating: Option<u64>,
     pub(super) fragments: FragmentMap,
-    pub(super) intents: BTreeMap<OpId, Intent>,
+    pub(super) intents: BTreeMap<OpId, SyncIntent>,
     pub(super) stages: BTreeMap<OpId, Prestage>,
 }
 
@@ -90,7 +90,7 @@ impl Region {
     }
 
     /// Syncs in flight, by operation.
-    pub const fn intents(&self) -> &BTreeMap<OpId, Intent> {
+    pub const fn intents(&self) -> &BTreeMap<OpId, SyncIntent> {
         &self.intents
     }
 
@@ -231,7 +231,7 @@ impl Region {
                 _ => None,
             });
         if bytes > 0 {
-            self.intents.insert(op, Intent { process, range });
+            self.intents.insert(op, SyncIntent { process, range });
         }
         RegionOutcome::Bytes(bytes)
     }

@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::fragment_map::{ExtentLocation, MappedExtent, PgRef, StageRef};
 use super::mutation::{Range, RegionId, take_region_log2};
 use super::table::RegionTable;
-use super::{Intent, Prestage, Region};
+use super::{Prestage, Region, SyncIntent};
 use crate::partition::pg::RefChanges;
 use crate::partition::table::{Encoded, put_len, put_u8, put_u64, take_bool, take_len, take_u64};
 use crate::process_id::ProcessId;
@@ -124,7 +124,8 @@ fn decode_region(
     region.truncating = Some(take_u64(reader)?).filter(|_| truncating);
     for _ in 0..take_len(reader)? {
         let op = OpId(take_u64(reader)?);
-        let intent = Intent { process: ProcessId::decode(reader)?, range: Range::decode(reader)? };
+        let intent =
+            SyncIntent { process: ProcessId::decode(reader)?, range: Range::decode(reader)? };
         region.intents.insert(op, intent);
     }
     for number in 0..take_len(reader)? {

@@ -10,7 +10,7 @@ use bb_proto::meta::ReplicaCounts;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
 
 use super::engine::Partition;
-use super::role::{Phase, Role};
+use super::role::{Phase, ReplicaRole};
 use crate::partition::host::PartitionHost;
 use crate::partition::replay::Replica;
 
@@ -101,7 +101,7 @@ impl PartitionHost {
         } else if authoritative {
             self.remove(&partition);
         } else {
-            partition.set_role(Role::Absent);
+            partition.set_role(ReplicaRole::Absent);
         }
     }
 
@@ -197,11 +197,13 @@ impl PartitionHost {
         let mut counts = ReplicaCounts::default();
         for partition in self.replicas() {
             let count = match &*partition.role.borrow() {
-                Role::Primary(primary) if primary.phase == Phase::Serving => &mut counts.serving,
-                Role::Primary(_) => &mut counts.changing,
-                Role::Backup(_) => &mut counts.following,
-                Role::Backfilling(_) => &mut counts.filling,
-                Role::Absent => &mut counts.absent,
+                ReplicaRole::Primary(primary) if primary.phase == Phase::Serving => {
+                    &mut counts.serving
+                }
+                ReplicaRole::Primary(_) => &mut counts.changing,
+                ReplicaRole::Backup(_) => &mut counts.following,
+                ReplicaRole::Backfilling(_) => &mut counts.filling,
+                ReplicaRole::Absent => &mut counts.absent,
             };
             *count += 1;
         }
@@ -234,7 +236,7 @@ impl PartitionHost {
             old.discard();
         }
         let partition = self.new_partition(replica);
-        partition.set_role(Role::Absent);
+        partition.set_role(ReplicaRole::Absent);
         self.replicas.borrow_mut().insert(id, partition.clone());
         partition
     }
@@ -242,9 +244,9 @@ impl PartitionHost {
 
 fn become_backup(partition: &Rc<Partition>) {
     let role = match &*partition.role.borrow() {
-        Role::Backup(_) => return,
-        Role::Backfilling(matched) => Role::Backup(*matched),
-        Role::Primary(_) | Role::Absent => Role::backup(),
+        ReplicaRole::Backup(_) => return,
+        ReplicaRole::Backfilling(matched) => ReplicaRole::Backup(*matched),
+        ReplicaRole::Primary(_) | ReplicaRole::Absent => ReplicaRole::backup(),
     };
     partition.set_role(role);
 }
@@ -252,7 +254,7 @@ fn become_backup(partition: &Rc<Partition>) {
 /// Distrusts a replica left from an earlier configuration until a backfill replaces it, or the map
 /// turns out to list it as a backup.
 fn await_backfill(partition: &Rc<Partition>) {
-    if !matches!(&*partition.role.borrow(), Role::Backfilling(_) | Role::Absent) {
-        partition.set_role(Role::Absent);
+    if !matches!(&*partition.role.borrow(), ReplicaRole::Backfilling(_) | ReplicaRole::Absent) {
+        partition.set_role(ReplicaRole::Absent);
     }
 }

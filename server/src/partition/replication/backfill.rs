@@ -10,7 +10,7 @@ use bb_proto::cluster::{InstallSnapshot, InstallSnapshotReply};
 use bb_proto::meta::decode;
 use bb_proto::{Kind, NodeId};
 
-use super::engine::{Outbox, Partition};
+use super::engine::{Partition, ReplicationOutbox};
 use super::role::{Follower, Phase};
 use crate::partition::host::PartitionHost;
 

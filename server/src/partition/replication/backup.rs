@@ -9,7 +9,7 @@ use bb_proto::{Code, ConfigNumber, Failure};
 
 use super::engine::Partition;
 use super::journal::FrameTicket;
-use super::role::{Matched, Role};
+use super::role::{MatchedPosition, ReplicaRole};
 use super::tail::TailRecord;
 use crate::partition::record::Record;
 
@@ -40,7 +40,7 @@ impl Partition {
         let verdict = self.compare(entry, record, applied, reservation);
         if let Ok(end) = verdict {
             let end = end.max(matched.end);
-            self.set_matched(Matched { config: entry.config, end });
+            self.set_matched(MatchedPosition { config: entry.config, end });
             self.reported_commit.set(self.reported_commit.get().max(entry.committed));
         }
         verdict.err().unwrap_or(ReplicateVerdict::Logged)
@@ -48,18 +48,22 @@ impl Partition {
 
     /// Returns how far the log is known to match this sender's. That is at least the applied state,
     /// which is the same on all replicas.
-    fn begin_match(&self, config: ConfigNumber, applied: u64) -> Option<Matched> {
+    fn begin_match(&self, config: ConfigNumber, applied: u64) -> Option<MatchedPosition> {
         let mut role = self.role.borrow_mut();
-        let (Role::Backup(matched) | Role::Backfilling(matched)) = &mut *role else { return None };
+        let (ReplicaRole::Backup(matched) | ReplicaRole::Backfilling(matched)) = &mut *role else {
+            return None;
+        };
         if matched.config != config {
-            *matched = Matched { config, end: applied };
+            *matched = MatchedPosition { config, end: applied };
         }
         matched.end = matched.end.max(applied);
         Some(*matched)
     }
 
-    fn set_matched(&self, new: Matched) {
-        if let Role::Backup(matched) | Role::Backfilling(matched) = &mut *self.role.borrow_mut() {
+    fn set_matched(&self, new: MatchedPosition) {
+        if let ReplicaRole::Backup(matched) | ReplicaRole::Backfilling(matched) =
+            &mut *self.role.borrow_mut()
+        {
             *matched = new;
         }
     }
@@ -125,7 +129,9 @@ impl Partition {
             return None;
         }
         match &*self.role.borrow() {
-            Role::Backup(matched) | Role::Backfilling(matched) if matched.config == config => {
+            ReplicaRole::Backup(matched) | ReplicaRole::Backfilling(matched)
+                if matched.config == config =>
+            {
                 let early = Mutant::BackupAcksEarly.is_active();
                 let durable = self.tail.borrow().durable();
                 Some(if early { matched.end } else { matched.end.min(durable) })
@@ -152,9 +158,9 @@ impl Partition {
         let point = self.commit_point();
         let tail = self.tail.borrow();
         let unusable = match &*self.role.borrow() {
-            Role::Backfilling(_) => "the replica is being backfilled",
-            Role::Absent => "there is no replica",
-            Role::Backup(_) | Role::Primary(_) => "",
+            ReplicaRole::Backfilling(_) => "the replica is being backfilled",
+            ReplicaRole::Absent => "there is no replica",
+            ReplicaRole::Backup(_) | ReplicaRole::Primary(_) => "",
         };
         Ok(ReplicaStatusReply {
             applied: tail.applied(),

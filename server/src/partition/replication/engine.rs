@@ -23,7 +23,7 @@ use futures_channel::oneshot;
 use crate::partition::file::{FileChange, FileMutation, FileRecord, FileTable};
 
 use super::journal::{Journal, JournalFuture};
-use super::role::{Phase, Role};
+use super::role::{Phase, ReplicaRole};
 use super::tail::{Tail, TailRecord};
 use crate::partition::mutation::{Mutation, Outcome};
 use crate::partition::record::{RecordNumbers, number_record};
@@ -38,7 +38,7 @@ pub struct Partition {
     pub(crate) journal: Rc<dyn Journal>,
     pub(crate) state: RefCell<PartitionState>,
     pub(crate) tail: RefCell<Tail>,
-    pub(crate) role: RefCell<Role>,
+    pub(crate) role: RefCell<ReplicaRole>,
     /// The map's configuration number.
     pub(crate) config: Cell<ConfigNumber>,
     /// The highest configuration promised to a primary. Older ones are rejected.
@@ -49,7 +49,7 @@ pub struct Partition {
     pub(crate) progress: Notify,
     changed: Notify,
     pending: RefCell<PendingAppends>,
-    outbox: Rc<dyn Outbox>,
+    outbox: Rc<dyn ReplicationOutbox>,
     meter: Rc<MemoryMeter>,
     /// Number of operations in flight on the backing file system that have no log record of their
     /// own.
@@ -69,7 +69,7 @@ impl Drop for UnloggedOpGuard<'_> {
 }
 
 /// Sends a primary's records to the other replicas.
-pub trait Outbox {
+pub trait ReplicationOutbox {
     /// Signals that the partition has unsent records for `node`. `pace` says whether to send them
     /// at once or with the next awaited record.
     fn ready(&self, partition: PartitionId, node: NodeId, pace: Pace);
@@ -217,7 +217,7 @@ impl Partition {
         rt: Rt,
         journal: Rc<dyn Journal>,
         meter: Rc<MemoryMeter>,
-        outbox: Rc<dyn Outbox>,
+        outbox: Rc<dyn ReplicationOutbox>,
     ) -> Rc<Self> {
         let Replica { state, tail } = replica;
         meter.replace(MemoryUsage::default(), MemoryUsage::of(&state));
@@ -226,7 +226,7 @@ impl Partition {
             rt,
             journal,
             reported_commit: Cell::new(tail.applied()),
-            role: RefCell::new(Role::backup()),
+            role: RefCell::new(ReplicaRole::backup()),
             state: RefCell::new(state),
             tail: RefCell::new(tail),
             config: Cell::new(config),
@@ -402,7 +402,7 @@ impl Partition {
 
     /// Signals the replicator of every follower that there are records to send.
     pub(crate) fn wake_replicators(&self, pace: Pace) {
-        if let Role::Primary(primary) = &*self.role.borrow() {
+        if let ReplicaRole::Primary(primary) = &*self.role.borrow() {
             primary.followers.keys().for_each(|node| self.outbox.ready(self.id, *node, pace));
         }
     }
@@ -446,7 +446,7 @@ impl Partition {
 
     /// Schedules a commit point notice to every follower.
     pub(crate) fn announce_commit_point(&self) {
-        if let Role::Primary(primary) = &*self.role.borrow() {
+        if let ReplicaRole::Primary(primary) = &*self.role.borrow() {
             primary.followers.keys().for_each(|node| self.outbox.committed(self.id, *node));
         }
     }
@@ -545,7 +545,7 @@ impl Partition {
     /// Discards the replica's state and releases its memory from the meter.
     pub(crate) fn discard(&self) {
         self.fail_waiters();
-        *self.role.borrow_mut() = Role::Absent;
+        *self.role.borrow_mut() = ReplicaRole::Absent;
         self.meter.replace(MemoryUsage::of(&self.state.borrow()), MemoryUsage::default());
         *self.state.borrow_mut() = PartitionState::new(self.id);
         self.progress.notify_all();
@@ -583,7 +583,7 @@ impl Partition {
     /// The sequence that each follower has acknowledged, for status.
     pub fn followers(&self) -> BTreeMap<NodeId, u64> {
         match &*self.role.borrow() {
-            Role::Primary(primary) => {
+            ReplicaRole::Primary(primary) => {
                 primary.followers.iter().map(|(node, f)| (*node, f.acked)).collect()
             }
             _ => BTreeMap::new(),

@@ -9,7 +9,7 @@ use bb_mutants::Mutant;
 use bb_proto::{ConfigNumber, NodeId, ServiceClass, SessionId};
 
 use super::engine::Partition;
-use super::role::{Follower, Phase, Primary, Role};
+use super::role::{Follower, Phase, Primary, ReplicaRole};
 use super::tail::RecordBytes;
 use crate::partition::mutation::Mutation;
 use crate::partition::session::{SessionChange, SessionMutation};
@@ -36,7 +36,7 @@ pub(crate) enum GapResolution {
 impl Partition {
     /// Changes the role and preserves the commit point. Unless the new role is primary, waiters on
     /// the tail fail with an unknown outcome.
-    pub(crate) fn set_role(&self, role: Role) {
+    pub(crate) fn set_role(&self, role: ReplicaRole) {
         let point = self.commit_point();
         self.reported_commit.set(point);
         if role.phase().is_none() {
@@ -53,13 +53,13 @@ impl Partition {
         self.tail.borrow_mut().stop_retaining();
         let (followers, snapshots) = (BTreeMap::new(), BTreeMap::new());
         let phase = Phase::Querying;
-        self.set_role(Role::Primary(Primary { since, phase, followers, snapshots }));
+        self.set_role(ReplicaRole::Primary(Primary { since, phase, followers, snapshots }));
     }
 
     /// Runs `change` on the primary's state. Returns `None` if this node is not the primary.
     pub(crate) fn with_primary<T>(&self, change: impl FnOnce(&mut Primary) -> T) -> Option<T> {
         match &mut *self.role.borrow_mut() {
-            Role::Primary(primary) => Some(change(primary)),
+            ReplicaRole::Primary(primary) => Some(change(primary)),
             _ => None,
         }
     }

@@ -52,7 +52,7 @@ pub(crate) struct Replicator {
 }
 
 /// An encoded frame and the partitions in it.
-struct Frame {
+struct ReplicateFrame {
     body: Vec<u8>,
     partitions: Vec<PartitionId>,
 }
@@ -150,7 +150,7 @@ impl Replicator {
             rt.sleep(COMMIT_NOTICE_DELAY).await;
             let Some(strong) = host.upgrade() else { return };
             let moved = std::mem::take(&mut *self.notices.borrow_mut());
-            let mut frame = Frame { body: Vec::new(), partitions: Vec::new() };
+            let mut frame = ReplicateFrame { body: Vec::new(), partitions: Vec::new() };
             let mut body = Writer::default();
             for id in moved {
                 let Some(partition) = strong.replica(id) else { continue };
@@ -167,7 +167,7 @@ impl Replicator {
         }
     }
 
-    fn build_frame(&self, host: &PartitionHost) -> Option<Frame> {
+    fn build_frame(&self, host: &PartitionHost) -> Option<ReplicateFrame> {
         let mut budget = FRAME_BYTES;
         let mut partitions = Vec::new();
         if !self.ready.borrow().is_empty() {
@@ -198,10 +198,10 @@ impl Replicator {
         for (id, config, entries) in all {
             entries.iter().for_each(|entry| put(&mut body, id, config, entry));
         }
-        Some(Frame { body: body.finish(), partitions })
+        Some(ReplicateFrame { body: body.finish(), partitions })
     }
 
-    async fn send(self: Rc<Self>, host: &Rc<PartitionHost>, frame: Frame) {
+    async fn send(self: Rc<Self>, host: &Rc<PartitionHost>, frame: ReplicateFrame) {
         let response = self.call(host, frame.body).await;
         self.in_flight.set(self.in_flight.get() - 1);
         let backoff = match response {

@@ -7,11 +7,11 @@ use bb_proto::{ConfigNumber, NodeId};
 
 /// The role of this node's replica.
 #[derive(Debug)]
-pub(crate) enum Role {
+pub(crate) enum ReplicaRole {
     /// A backup, which follows the primary.
-    Backup(Matched),
+    Backup(MatchedPosition),
     /// A backfill target. It receives all records, but is not yet a replica in the map.
-    Backfilling(Matched),
+    Backfilling(MatchedPosition),
     /// The primary, which numbers mutations.
     Primary(Primary),
     /// The replica is discarded or not trusted.
@@ -20,7 +20,7 @@ pub(crate) enum Role {
 
 /// How far a follower's log is known to match the sender's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Matched {
+pub(crate) struct MatchedPosition {
     /// The sender's configuration.
     pub config: ConfigNumber,
     /// Sequence of the last matching record.
@@ -91,10 +91,10 @@ impl Follower {
     }
 }
 
-impl Role {
+impl ReplicaRole {
     /// A backup that has matched no record yet.
     pub fn backup() -> Self {
-        Self::Backup(Matched::default())
+        Self::Backup(MatchedPosition::default())
     }
 
     /// The phase of a primary.

@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 use bb_commitlog::Pace;
 use bb_proto::{ConfigNumber, NodeId, PartitionId};
 
-use super::engine::Outbox;
+use super::engine::ReplicationOutbox;
 use super::replicator::Replicator;
 use crate::partition::host::PartitionHost;
 
@@ -53,7 +53,7 @@ impl Replicators {
     }
 }
 
-impl Outbox for Replicators {
+impl ReplicationOutbox for Replicators {
     fn ready(&self, partition: PartitionId, node: NodeId, pace: Pace) {
         if let Some(replicator) = self.get_or_start(node) {
             match pace {

@@ -321,7 +321,9 @@ impl IncomingSnapshots {
 impl Partition {
     /// Starts accepting records, once the backfill snapshot is durable.
     fn installed(&self) {
-        self.set_role(super::role::Role::Backfilling(super::role::Matched::default()));
+        self.set_role(super::role::ReplicaRole::Backfilling(
+            super::role::MatchedPosition::default(),
+        ));
     }
 }
 

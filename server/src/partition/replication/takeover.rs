@@ -12,7 +12,7 @@ use bb_proto::{ConfigNumber, Failure, Kind, NodeId, ServiceClass};
 use bb_transport::Outgoing;
 use futures_util::future::join_all;
 
-use super::engine::{Outbox, Partition};
+use super::engine::{Partition, ReplicationOutbox};
 use super::role::{Follower, Phase};
 use crate::partition::host::PartitionHost;
 use crate::partition::record::Record;

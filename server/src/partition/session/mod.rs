@@ -6,5 +6,5 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use mutation::{Intent, SessionChange, SessionMutation, SessionOutcome, StoredReply};
-pub use table::{Operation, Session, SessionTable};
+pub use mutation::{NamespaceIntent, SessionChange, SessionMutation, SessionOutcome, StoredReply};
+pub use table::{OperationRecord, SessionRecord, SessionTable};

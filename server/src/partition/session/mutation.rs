@@ -33,7 +33,7 @@ pub enum SessionChange {
         /// The client has received all replies up to this sequence number.
         acknowledged: ClientSequence,
         /// The information needed to resolve the operation after a crash.
-        intent: Box<Intent>,
+        intent: Box<NamespaceIntent>,
     },
     /// The result of an operation.
     End {
@@ -80,7 +80,7 @@ pub enum SessionChange {
 
 /// The record of an operation that is logged before the operation runs on the BFS.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Intent {
+pub struct NamespaceIntent {
     /// The original request, with the caller's credentials.
     pub request: Namespace,
     /// The process that executes it. See invariant 10 (fencing).
@@ -93,7 +93,7 @@ pub struct Intent {
     pub victim: Option<BfsHandle>,
 }
 
-impl Intent {
+impl NamespaceIntent {
     /// True if `later` is the same rename with a victim added, because a file has turned up at a
     /// target that seemed absent.
     pub fn may_become(&self, later: &Self) -> bool {
@@ -181,7 +181,7 @@ impl Encoded for SessionMutation {
             2 => SessionChange::Begin {
                 sequence: ClientSequence(take_u64(reader)?),
                 acknowledged: ClientSequence(take_u64(reader)?),
-                intent: Box::new(Intent::decode(reader)?),
+                intent: Box::new(NamespaceIntent::decode(reader)?),
             },
             3 => {
                 let sequence = ClientSequence(take_u64(reader)?);
@@ -228,7 +228,7 @@ fn take_optional_handle(reader: &mut Reader<'_>) -> Result<Option<BfsHandle>, De
     Ok(if take_bool(reader)? { Some(take_message(reader)?) } else { None })
 }
 
-impl Encoded for Intent {
+impl Encoded for NamespaceIntent {
     fn encode(&self, out: &mut Writer) {
         put_bytes(out, &encode(&self.request));
         self.process.encode(out);

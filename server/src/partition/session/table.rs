@@ -7,49 +7,49 @@ use bb_proto::meta::{BfsHandle, SessionOpen, encode};
 use bb_proto::{ClientSequence, DecodeError, Fid, Reader, SessionId, Tick, Writer};
 
 use super::mutation::{
-    Intent, SessionChange, SessionMutation, SessionOutcome, StoredReply, take_message,
+    NamespaceIntent, SessionChange, SessionMutation, SessionOutcome, StoredReply, take_message,
 };
 use crate::partition::table::{
-    ApplyContext, Encoded, Table, put_bytes, put_len, put_u8, put_u64, take_bool, take_len,
-    take_u8, take_u64,
+    ApplyContext, Encoded, PartitionTable, put_bytes, put_len, put_u8, put_u64, take_bool,
+    take_len, take_u8, take_u64,
 };
 use crate::process_id::ProcessId;
 
 /// A session. It takes about 200 bytes, plus its unacknowledged operations.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Session {
+pub struct SessionRecord {
     /// The client's identity.
     pub open: SessionOpen,
     /// The client has received all replies up to this sequence number, so they are discarded.
     pub acknowledged: ClientSequence,
     /// True once the session has ended. It is then kept only for its in-doubt operations.
     pub closed: bool,
-    operations: BTreeMap<ClientSequence, Operation>,
+    operations: BTreeMap<ClientSequence, OperationRecord>,
 }
 
 /// An operation whose reply the client has not acknowledged.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Operation {
+pub enum OperationRecord {
     /// The operation is running or in doubt.
-    Begun(Box<Intent>),
+    Begun(Box<NamespaceIntent>),
     /// The operation has completed.
     Ended(StoredReply),
 }
 
-impl Session {
+impl SessionRecord {
     /// Looks up an operation.
-    pub fn operation(&self, sequence: ClientSequence) -> Option<&Operation> {
+    pub fn operation(&self, sequence: ClientSequence) -> Option<&OperationRecord> {
         self.operations.get(&sequence)
     }
 
     /// All operations that are not acknowledged.
-    pub fn operations(&self) -> impl Iterator<Item = (ClientSequence, &Operation)> {
+    pub fn operations(&self) -> impl Iterator<Item = (ClientSequence, &OperationRecord)> {
         self.operations.iter().map(|(sequence, operation)| (*sequence, operation))
     }
 
     /// True if any operation has an intent but no result.
     pub fn is_in_doubt(&self) -> bool {
-        self.operations.values().any(|operation| matches!(operation, Operation::Begun(_)))
+        self.operations.values().any(|operation| matches!(operation, OperationRecord::Begun(_)))
     }
 
     fn acknowledge(&mut self, upto: ClientSequence) {
@@ -57,18 +57,18 @@ impl Session {
         let acknowledged = self.acknowledged;
         // An in-doubt operation is kept even if the client acknowledges it.
         self.operations.retain(|sequence, operation| {
-            *sequence > acknowledged || matches!(operation, Operation::Begun(_))
+            *sequence > acknowledged || matches!(operation, OperationRecord::Begun(_))
         });
     }
 
     fn memory_bytes(&self) -> u64 {
         let names = self.open.key.len() + self.open.host.len();
-        let operations: usize = self.operations.values().map(Operation::memory_bytes).sum();
+        let operations: usize = self.operations.values().map(OperationRecord::memory_bytes).sum();
         ((size_of::<Self>() + size_of::<u64>()) * 3 / 2 + names + operations) as u64
     }
 }
 
-impl Operation {
+impl OperationRecord {
     fn memory_bytes(&self) -> usize {
         use prost::Message;
         // The encoded length approximates the heap memory of the strings.
@@ -84,7 +84,7 @@ impl Operation {
 /// The sessions of a partition.
 #[derive(Default, Debug, PartialEq)]
 pub struct SessionTable {
-    sessions: BTreeMap<SessionId, Session>,
+    sessions: BTreeMap<SessionId, SessionRecord>,
     /// Files that may have lost their last link and whose partitions are not yet notified.
     pending_removals: BTreeMap<Fid, BfsHandle>,
     /// Blanket create intents: for each process, the last request tick that its intent covers.
@@ -99,12 +99,12 @@ const BLANKET_CREATE_BYTES: u64 = 36;
 
 impl SessionTable {
     /// Looks up a session that has not ended.
-    pub fn get(&self, session: SessionId) -> Option<&Session> {
+    pub fn get(&self, session: SessionId) -> Option<&SessionRecord> {
         self.sessions.get(&session).filter(|session| !session.closed)
     }
 
     /// All sessions, including ended ones that still have in-doubt operations.
-    pub fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
+    pub fn iter(&self) -> impl Iterator<Item = (SessionId, &SessionRecord)> {
         self.sessions.iter().map(|(id, session)| (*id, session))
     }
 
@@ -133,7 +133,7 @@ impl SessionTable {
             Some(session) if session.closed => SessionOutcome::NoSession,
             Some(_) => SessionOutcome::Done,
             None => {
-                let session = Session {
+                let session = SessionRecord {
                     open: open.clone(),
                     acknowledged: ClientSequence(0),
                     closed: false,
@@ -151,7 +151,7 @@ impl SessionTable {
         self.memory_bytes -= session.memory_bytes();
         let outcome = apply_to(session, change);
         let over = session.closed
-            && !session.operations.values().any(|op| matches!(op, Operation::Begun(_)));
+            && !session.operations.values().any(|op| matches!(op, OperationRecord::Begun(_)));
         if over {
             self.sessions.remove(&id);
         } else {
@@ -161,10 +161,10 @@ impl SessionTable {
     }
 }
 
-fn apply_to(session: &mut Session, change: &SessionChange) -> SessionOutcome {
+fn apply_to(session: &mut SessionRecord, change: &SessionChange) -> SessionOutcome {
     match change {
         SessionChange::Begin { sequence, acknowledged, intent } => {
-            if let Some(Operation::Begun(begun)) = session.operations.get_mut(sequence)
+            if let Some(OperationRecord::Begun(begun)) = session.operations.get_mut(sequence)
                 && begun.may_become(intent)
             {
                 begun.victim.clone_from(&intent.victim);
@@ -177,20 +177,20 @@ fn apply_to(session: &mut Session, change: &SessionChange) -> SessionOutcome {
             if *sequence <= session.acknowledged || session.operations.contains_key(sequence) {
                 return SessionOutcome::Duplicate;
             }
-            session.operations.insert(*sequence, Operation::Begun(intent.clone()));
+            session.operations.insert(*sequence, OperationRecord::Begun(intent.clone()));
         }
         SessionChange::End { sequence, reply, .. } => {
             if let Some(operation) = session.operations.get_mut(sequence) {
-                *operation = Operation::Ended(reply.clone());
+                *operation = OperationRecord::Ended(reply.clone());
             }
         }
         SessionChange::Resume { sequence, process } => {
-            if let Some(Operation::Begun(intent)) = session.operations.get_mut(sequence) {
+            if let Some(OperationRecord::Begun(intent)) = session.operations.get_mut(sequence) {
                 intent.process = *process;
             }
         }
         SessionChange::Abort { sequence } => {
-            if let Some(Operation::Begun(_)) = session.operations.get(sequence) {
+            if let Some(OperationRecord::Begun(_)) = session.operations.get(sequence) {
                 session.operations.remove(sequence);
             }
         }
@@ -203,7 +203,7 @@ fn apply_to(session: &mut Session, change: &SessionChange) -> SessionOutcome {
     SessionOutcome::Done
 }
 
-impl Table for SessionTable {
+impl PartitionTable for SessionTable {
     type Mutation = SessionMutation;
     type Outcome = SessionOutcome;
 
@@ -270,7 +270,7 @@ impl Encoded for SessionTable {
         let mut table = Self::default();
         for _ in 0..take_len(reader)? {
             let id = SessionId(take_u64(reader)?);
-            let session = Session::decode(reader)?;
+            let session = SessionRecord::decode(reader)?;
             table.memory_bytes += session.memory_bytes();
             if table.sessions.insert(id, session).is_some() {
                 return Err(DecodeError::Field("duplicate session"));
@@ -296,7 +296,7 @@ impl Encoded for SessionTable {
     }
 }
 
-impl Encoded for Session {
+impl Encoded for SessionRecord {
     fn encode(&self, out: &mut Writer) {
         put_bytes(out, &encode(&self.open));
         put_u64(out, self.acknowledged.0);
@@ -305,11 +305,11 @@ impl Encoded for Session {
         for (sequence, operation) in &self.operations {
             put_u64(out, sequence.0);
             match operation {
-                Operation::Begun(intent) => {
+                OperationRecord::Begun(intent) => {
                     put_u8(out, 1);
                     intent.encode(out);
                 }
-                Operation::Ended(reply) => {
+                OperationRecord::Ended(reply) => {
                     put_u8(out, 2);
                     reply.encode(out);
                 }
@@ -327,8 +327,8 @@ impl Encoded for Session {
         for _ in 0..take_len(reader)? {
             let sequence = ClientSequence(take_u64(reader)?);
             let operation = match take_u8(reader)? {
-                1 => Operation::Begun(Box::new(Intent::decode(reader)?)),
-                2 => Operation::Ended(StoredReply::decode(reader)?),
+                1 => OperationRecord::Begun(Box::new(NamespaceIntent::decode(reader)?)),
+                2 => OperationRecord::Ended(StoredReply::decode(reader)?),
                 _ => return Err(DecodeError::Field("operation")),
             };
             session.operations.insert(sequence, operation);

@@ -7,7 +7,7 @@ use bb_proto::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::partition::table::{ApplyContext, Encoded, Table};
+use crate::partition::table::{ApplyContext, Encoded, PartitionTable};
 use crate::process_id::ProcessId;
 
 fn context() -> ApplyContext {
@@ -28,12 +28,12 @@ fn bfs_handle(byte: u8) -> BfsHandle {
     BfsHandle { bfs: vec![1; 16], handle_type: 1, handle: vec![byte; 8], birth_ns: 0 }
 }
 
-fn intent() -> Intent {
+fn intent() -> NamespaceIntent {
     let credentials = Credentials { uid: 1, gid: 2, groups: vec![3], umask: 0 };
     let process = ProcessId { node: NodeId(1), incarnation: Incarnation(2) };
     let request =
         Namespace { session: 1, sequence: 1, acknowledged: 0, credentials, ..Namespace::default() };
-    Intent { request, process, at_ns: 5, source: Some(bfs_handle(1)), victim: None }
+    NamespaceIntent { request, process, at_ns: 5, source: Some(bfs_handle(1)), victim: None }
 }
 
 fn begin(sequence: u64, acknowledged: u64) -> SessionChange {
@@ -68,7 +68,7 @@ fn invariant_8_reply_is_stored_until_acknowledged() {
     assert_eq!(apply(&mut table, begin(1, 0)), SessionOutcome::Duplicate);
     let session = table.get(SessionId(1)).expect("open");
     let stored = session.operation(ClientSequence(1));
-    assert!(matches!(stored, Some(Operation::Ended(StoredReply::Done(_)))));
+    assert!(matches!(stored, Some(OperationRecord::Ended(StoredReply::Done(_)))));
     assert_eq!(apply(&mut table, begin(2, 1)), SessionOutcome::Done);
     assert!(table.get(SessionId(1)).expect("open").operation(ClientSequence(1)).is_none());
     assert_eq!(apply(&mut table, begin(1, 1)), SessionOutcome::Duplicate, "not a second time");
@@ -78,19 +78,19 @@ fn invariant_8_reply_is_stored_until_acknowledged() {
 fn invariant_8_rename_intent_may_only_gain_a_victim() {
     let mut table = SessionTable::default();
     apply(&mut table, open(1));
-    let begin_with = |intent: Intent| SessionChange::Begin {
+    let begin_with = |intent: NamespaceIntent| SessionChange::Begin {
         sequence: ClientSequence(1),
         acknowledged: ClientSequence(0),
         intent: Box::new(intent),
     };
-    let with_victim = Intent { victim: Some(bfs_handle(2)), ..intent() };
-    let other = Intent { source: Some(bfs_handle(3)), ..with_victim.clone() };
+    let with_victim = NamespaceIntent { victim: Some(bfs_handle(2)), ..intent() };
+    let other = NamespaceIntent { source: Some(bfs_handle(3)), ..with_victim.clone() };
     assert_eq!(apply(&mut table, begin_with(intent())), SessionOutcome::Done);
     assert_eq!(apply(&mut table, begin_with(other)), SessionOutcome::Duplicate);
     assert_eq!(apply(&mut table, begin_with(with_victim.clone())), SessionOutcome::Done);
     assert_eq!(apply(&mut table, begin_with(with_victim.clone())), SessionOutcome::Duplicate);
     let stored = table.get(SessionId(1)).and_then(|s| s.operation(ClientSequence(1)).cloned());
-    assert_eq!(stored, Some(Operation::Begun(Box::new(with_victim))));
+    assert_eq!(stored, Some(OperationRecord::Begun(Box::new(with_victim))));
 }
 
 #[test]

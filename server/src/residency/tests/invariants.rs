@@ -15,7 +15,7 @@ use futures_util::future::join;
 
 use super::world::{FID, HANDLE, PACK_ABOVE_BYTES, REGION_LOG2, server, simulate};
 use crate::files::fid_of;
-use crate::namespace::Namespace;
+use crate::namespace::NamespaceService;
 use crate::partition::Mutation;
 use crate::partition::file::FileChange;
 use crate::partition::region::mutation::{Range, RegionId, RegionMutation};
@@ -741,7 +741,7 @@ fn a_cancelled_sync_leaves_nothing_pending() {
 }
 
 #[test]
-fn a_sync_session_is_resumed_after_a_crash_and_its_writes_are_nobody_elses() {
+fn resumed_sync_session_does_not_see_its_own_writes_as_external() {
     simulate(11, |world| async move {
         let node = world.start_with_an_empty_file().await;
         node.write(&world, 0, &[1; 1000]).await;

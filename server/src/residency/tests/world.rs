@@ -40,7 +40,7 @@ use crate::partition::replay::PartitionReplay;
 use crate::partition::replication::journal::Journal;
 use crate::partition::{InlineMeter, Mutation, Partition};
 use crate::process_id::ProcessId;
-use crate::residency::{Partitions, Residency, ServerView};
+use crate::residency::{Partitions, ResidencyService, ServerView};
 
 pub const PARTITIONS: u32 = 4;
 pub const REGION_LOG2: u8 = 20;
@@ -53,7 +53,7 @@ const RING_BYTES: u64 = 32 << 20;
 type Blocks = BTreeMap<(u32, PgId, u8), (Vec<u8>, Vec<u32>)>;
 
 /// The services of one incarnation.
-type Services = (Rc<PartitionHost>, Rc<FileService>, Rc<Residency>);
+type Services = (Rc<PartitionHost>, Rc<FileService>, Rc<ResidencyService>);
 
 /// The simulated network and the endpoints behind it.
 pub struct Net {
@@ -347,7 +347,7 @@ impl World {
         let names = WriteThrough::new((&ctx).into());
         let elsewhere = Rc::new(Cell::new(None));
         let seen = Rc::new(PartitionView { host: host.clone(), elsewhere: elsewhere.clone() });
-        let residency = Residency::new(ctx.clone(), seen, files.clone());
+        let residency = ResidencyService::new(ctx.clone(), seen, files.clone());
         *self.net.services.borrow_mut() = Some((host.clone(), files.clone(), residency.clone()));
         residency.start();
         let view = Rc::new(ServerView(shared.clone()));
