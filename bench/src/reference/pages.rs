@@ -175,7 +175,7 @@ pub fn page_server(file: &Path) -> Fallible<()> {
                 Event::Received(link) => server.received(link, usize::try_from(result)?)?,
                 Event::Sent(link) => server.links.sent(link, result)?,
                 Event::Read(buffer) if usize::try_from(result) == Ok(PAGE) => {
-                    server.read(buffer)?
+                    server.read(buffer)?;
                 }
                 Event::Read(_) => return Err("a page read failed or was short".into()),
             }

@@ -18,15 +18,15 @@
 struct bb_ring;
 
 /*
- How a request of a ring ended.
+ The result of a ring request.
  */
 struct bb_ring_completion {
   /*
-   What the request was given.
+   The value that was passed with the request.
    */
   uint64_t user_data;
   /*
-   Bytes transferred, or an error number with a minus before it.
+   The number of bytes transferred, or a negated errno.
    */
   int64_t result;
 };
@@ -36,29 +36,31 @@ extern "C" {
 #endif // __cplusplus
 
 /*
- Version of the library: a static string.
+ Returns the library's version as a static string.
  */
 const char *bb_version(void);
 
 /*
- A sentence about the last error of a call of this thread; valid until the thread's next call.
+ Returns a description of the calling thread's last error. It is valid until the thread's next
+ call.
  */
 const char *bb_error_text(void);
 
 /*
- Sets a setting, by its name or that of its environment variable, before the environment and the
- configuration file: for tools with a command line. A null value takes it back. To be called
- before `ime_native_init`, or after `ime_native_finalize`. Returns 0, or -1 with `errno`.
+ Overrides a setting, given its name or that of its environment variable. The value takes
+ precedence over the environment and the configuration file, as a command line option should. A
+ null value removes the override. Call this before `ime_native_init` or after
+ `ime_native_finalize`. Returns 0, or -1 with `errno`.
 
  # Safety
- `name` is a string, `value` a string or null.
+ `name` is a string, and `value` is a string or null.
  */
 int bb_set(const char *name, const char *value);
 
 /*
- Writes all settings with their values and origins, a line each, and what is wrong with them, into
- a buffer of `len` bytes, and a NUL. Returns the length of the whole text without the NUL, which
- may be more than there was room for, or -1 with `errno`.
+ Writes all settings into a buffer of `len` bytes, as NUL-terminated text. Each line has a
+ setting's value and source, and any errors follow. Returns the length of the full text without
+ the NUL, which may exceed the buffer, or -1 with `errno`.
 
  # Safety
  `buffer` has `len` writable bytes.
@@ -66,35 +68,36 @@ int bb_set(const char *name, const char *value);
 ssize_t bb_settings(char *buffer, size_t len);
 
 /*
- Makes a ring with room for `depth` requests that were made and whose ends were not picked up.
- Connects to the cluster where that is not done. Returns null with `errno` on failure.
+ Creates a ring for up to `depth` outstanding requests. A request is outstanding until its
+ completion is reaped. Connects to the cluster if necessary. Returns null with `errno` on
+ failure.
  */
 struct bb_ring *bb_ring_create(unsigned int depth);
 
 /*
- Waits for everything under way and frees the ring.
+ Waits for all requests in flight and frees the ring. A null ring is ignored.
 
  # Safety
- From `bb_ring_create`, and not destroyed; null does nothing.
+ The ring comes from `bb_ring_create` and has not been destroyed.
  */
 void bb_ring_destroy(struct bb_ring *ring);
 
 /*
- Registers buffers, which must stay where they are as long as the ring is. Returns the number of
- the first; the others follow. -1 with `errno` on failure.
+ Registers buffers, which must stay valid for the lifetime of the ring. Returns the index of the
+ first buffer, or -1 with `errno`. The others have consecutive indexes.
 
  # Safety
- `buffers` has `count` elements, each valid memory.
+ `buffers` has `count` elements, each describing valid memory.
  */
 int bb_ring_register(struct bb_ring *ring, const struct iovec *buffers, unsigned int count);
 
 /*
- Makes a read of `len` bytes from `offset`. It begins with the next submit or wait. Returns 0, or
- -1 with `errno`: `EAGAIN` where the ring is full, `EBADF` for a descriptor that is not a file of
- the buffer. What a descriptor leads to is looked up once between two calls of submit or wait.
+ Queues a read of `len` bytes at `offset`. It starts with the next submit or wait. Returns 0, or
+ -1 with `errno`: `EAGAIN` if the ring is full, or `EBADF` if the descriptor is not a buffer
+ file. A descriptor is resolved once between two calls of submit or wait.
 
  # Safety
- Until the request has ended, the memory stays writable and nobody else touches it.
+ Until the request completes, the memory must stay writable and nothing else may access it.
  */
 int bb_ring_read(struct bb_ring *ring,
                  int fd,
@@ -104,10 +107,10 @@ int bb_ring_read(struct bb_ring *ring,
                  uint64_t user_data);
 
 /*
- Makes a write. As `bb_ring_read`.
+ Queues a write. Otherwise like `bb_ring_read`.
 
  # Safety
- Until the request has ended, nobody changes the memory.
+ Until the request completes, the memory must not be modified.
  */
 int bb_ring_write(struct bb_ring *ring,
                   int fd,
@@ -117,11 +120,11 @@ int bb_ring_write(struct bb_ring *ring,
                   uint64_t user_data);
 
 /*
- Makes a read into a part of a registered buffer. As `bb_ring_read`; `EINVAL` for a part that the
- buffer does not have.
+ Queues a read into a part of a registered buffer. Fails with `EINVAL` if the range exceeds the
+ buffer. Otherwise like `bb_ring_read`.
 
  # Safety
- Until the request has ended, nobody else touches that part.
+ Until the request completes, nothing else may access that part.
  */
 int bb_ring_read_registered(struct bb_ring *ring,
                             int fd,
@@ -132,10 +135,10 @@ int bb_ring_read_registered(struct bb_ring *ring,
                             uint64_t user_data);
 
 /*
- Makes a write from a part of a registered buffer. As `bb_ring_read_registered`.
+ Queues a write from a part of a registered buffer. Otherwise like `bb_ring_read_registered`.
 
  # Safety
- Until the request has ended, nobody changes that part.
+ Until the request completes, that part must not be modified.
  */
 int bb_ring_write_registered(struct bb_ring *ring,
                              int fd,
@@ -146,28 +149,29 @@ int bb_ring_write_registered(struct bb_ring *ring,
                              uint64_t user_data);
 
 /*
- Makes an fsync, which covers the writes that had ended before. As `bb_ring_read`.
+ Queues an fsync, which covers the writes that have already completed. Otherwise like
+ `bb_ring_read`.
 
  # Safety
- The ring is from `bb_ring_create`, and not destroyed.
+ The ring comes from `bb_ring_create` and has not been destroyed.
  */
 int bb_ring_fsync(struct bb_ring *ring, int fd, uint64_t user_data);
 
 /*
- Hands over the requests that were made since, and does not wait. Returns how many.
+ Submits the queued requests without waiting. Returns their number.
 
  # Safety
- The ring is from `bb_ring_create`, and not destroyed.
+ The ring comes from `bb_ring_create` and has not been destroyed.
  */
 int bb_ring_submit(struct bb_ring *ring);
 
 /*
- Hands over the requests that were made since, waits until `min` have ended (or all that there
- are), and gives up to `max` ends. With a `min` of 0 it does not wait. Returns how many, or -1
- with `errno`.
+ Submits the queued requests, waits until `min` requests or all outstanding ones have completed,
+ and stores up to `max` completions. With a `min` of 0 it does not wait. Returns the number of
+ completions, or -1 with `errno`.
 
  # Safety
- `completions` has room for `max` elements.
+ `completions` has space for `max` elements.
  */
 int bb_ring_wait(struct bb_ring *ring,
                  struct bb_ring_completion *completions,

@@ -7,7 +7,7 @@ use bb_runtime::Instant;
 
 use super::connect::Claim;
 use super::{ffi, log};
-use crate::userspace::{Fault, NamespaceInfo};
+use crate::userspace::{ControllerFault, NamespaceInfo};
 
 /// The delay between attempts to reach a fabrics target.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -146,7 +146,7 @@ impl Controller {
     }
 
     /// Reports a PCIe controller's removal or fatal status. Fabrics faults show in the queues.
-    pub(super) fn check_status(&self) -> Result<(), Fault> {
+    pub(super) fn check_status(&self) -> Result<(), ControllerFault> {
         if self.pci.is_null() {
             return Ok(());
         }
@@ -158,9 +158,9 @@ impl Controller {
             )
         };
         if removed || status.raw == u32::MAX {
-            Err(Fault::Removed)
+            Err(ControllerFault::Removed)
         } else if status.raw & CSTS_FATAL != 0 {
-            Err(Fault::NeedsReset("the controller reports a fatal status".to_owned()))
+            Err(ControllerFault::NeedsReset("the controller reports a fatal status".to_owned()))
         } else {
             Ok(())
         }
@@ -172,9 +172,9 @@ impl Controller {
     }
 
     /// Advances a reset. A fabrics target is retried until the caller times out.
-    pub(super) fn poll_reset(&mut self, now: Instant) -> Poll<Result<(), Fault>> {
-        if self.check_status() == Err(Fault::Removed) {
-            return Poll::Ready(Err(Fault::Removed));
+    pub(super) fn poll_reset(&mut self, now: Instant) -> Poll<Result<(), ControllerFault>> {
+        if self.check_status() == Err(ControllerFault::Removed) {
+            return Poll::Ready(Err(ControllerFault::Removed));
         }
         match self.poll_connect(now) {
             Poll::Ready(Err(_)) if self.pci.is_null() => {
@@ -182,9 +182,11 @@ impl Controller {
                 Poll::Pending
             }
             Poll::Ready(Ok(())) if self.reports_volatile_cache() && !self.volatile_cache => {
-                Poll::Ready(Err(Fault::NeedsReset("it now has a volatile cache".to_owned())))
+                Poll::Ready(Err(ControllerFault::NeedsReset(
+                    "it now has a volatile cache".to_owned(),
+                )))
             }
-            other => other.map_err(Fault::NeedsReset),
+            other => other.map_err(ControllerFault::NeedsReset),
         }
     }
 

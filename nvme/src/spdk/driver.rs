@@ -15,8 +15,8 @@ use crate::device::Provider;
 use crate::health::HEALTH_LOG_BYTES;
 use crate::opener::AttachError;
 use crate::userspace::{
-    Command, Completion, Driver, Fault, Identity, QueueFull, RESET_POLL_INTERVAL, RESET_TIMEOUT,
-    Status, Tag,
+    Command, Completion, ControllerFault, ControllerIdentity, Driver, QueueFull,
+    RESET_POLL_INTERVAL, RESET_TIMEOUT, Status, Tag,
 };
 
 /// Commands in flight per controller. SPDK holds back what a smaller hardware queue cannot take.
@@ -187,7 +187,7 @@ impl SpdkDriver {
     }
 
     /// Sends delayed commands and runs the callbacks of completed ones.
-    fn process(&mut self, with_admin: bool) -> Result<(), Fault> {
+    fn process(&mut self, with_admin: bool) -> Result<(), ControllerFault> {
         // SAFETY: the controller and its queue pair are valid, and used by this thread only.
         let failed = self.controller.qpair().is_none_or(|qpair| unsafe {
             ffi::spdk_nvme_qpair_process_completions(qpair, 0) < 0
@@ -197,7 +197,9 @@ impl SpdkDriver {
         if failed || self.inbox.broken.get() {
             self.inbox.broken.set(true);
             self.controller.check_status()?;
-            return Err(Fault::NeedsReset("the connection to the controller was lost".to_owned()));
+            return Err(ControllerFault::NeedsReset(
+                "the connection to the controller was lost".to_owned(),
+            ));
         }
         Ok(())
     }
@@ -226,8 +228,8 @@ unsafe extern "C" fn done(slot: *mut c_void, completion: *const ffi::spdk_nvme_c
 }
 
 impl Driver for SpdkDriver {
-    fn identity(&self) -> Identity {
-        Identity {
+    fn identity(&self) -> ControllerIdentity {
+        ControllerIdentity {
             name: self.name.clone(),
             provider: Provider::Spdk,
             volatile_cache: self.controller.volatile_cache,
@@ -260,13 +262,13 @@ impl Driver for SpdkDriver {
         Ok(())
     }
 
-    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), Fault> {
+    fn poll(&mut self, completions: &mut Vec<Completion>) -> Result<(), ControllerFault> {
         let result = self.process(self.inbox.admin_tag.get().is_some());
         completions.append(&mut self.inbox.completions.borrow_mut());
         result
     }
 
-    fn check(&mut self) -> Result<(), Fault> {
+    fn check(&mut self) -> Result<(), ControllerFault> {
         let result = self.controller.check_status().and_then(|()| self.process(true));
         self.inbox.broken.set(result.is_err());
         result
@@ -277,7 +279,7 @@ impl Driver for SpdkDriver {
         self.controller.start_reset(self.rt.now());
     }
 
-    fn poll_reset(&mut self) -> Poll<Result<(), Fault>> {
+    fn poll_reset(&mut self) -> Poll<Result<(), ControllerFault>> {
         std::task::ready!(self.controller.poll_reset(self.rt.now()))?;
         self.inbox.completions.borrow_mut().clear();
         self.inbox.in_flight.set(0);

@@ -267,7 +267,7 @@ impl Queue {
                 self.fail(&format!("the controller reset took over {RESET_TIMEOUT:?}"), now);
             }
             Poll::Ready(Err(ControllerFault::Removed)) => {
-                self.handle(ControllerFault::Removed, now)
+                self.handle(ControllerFault::Removed, now);
             }
             Poll::Ready(Err(why)) => self.fail(&format!("the controller reset failed: {why}"), now),
             Poll::Ready(Ok(())) => {
