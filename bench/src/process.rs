@@ -102,8 +102,8 @@ pub fn reset_peak(pid: u32) {
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
 
-/// Reads the CPU clock of another process, which rustix does not wrap. It counts nanoseconds, whereas
-/// /proc/PID/stat counts hundredths of a second.
+/// Reads the CPU clock of another process, which rustix does not wrap. It counts nanoseconds,
+/// whereas /proc/PID/stat counts hundredths of a second.
 fn cpu_seconds(pid: u32) -> f64 {
     let Ok(pid) = libc::pid_t::try_from(pid) else { return 0.0 };
     let mut clock = 0;

@@ -16,7 +16,8 @@ pub fn client_error(error: &bb_client::Error) -> String {
     }
 }
 
-/// The remedy to append to a connection error. Empty if a server was reached and refused the client.
+/// The remedy to append to a connection error. Empty if a server was reached and refused the
+/// client.
 pub fn connect_hint(error: &bb_client::Error) -> &'static str {
     match error.errno() {
         libc::ETIMEDOUT | libc::ENOTCONN | libc::ECONNREFUSED | libc::EHOSTUNREACH => {

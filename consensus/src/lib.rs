@@ -1,10 +1,10 @@
 //! Raft for the cluster map: a log of commands that a quorum of voters agrees on.
 //!
 //! The protocol implementation is TiKV's raft-rs (crate `raft`). It reaches its environment through
-//! four interfaces: [`Store`] persists records, [`Net`] carries messages, [`StateMachine`] is the state
-//! machine that the log drives, and [`bb_runtime::Rt`] is the only source of time and randomness.
-//! Whole groups can therefore run in simulation, where the same seed gives the same run.
-//! [`Consensus`] is the public API.
+//! four interfaces: [`Store`] persists records, [`Net`] carries messages, [`StateMachine`] is the
+//! state machine that the log drives, and [`bb_runtime::Rt`] is the only source of time and
+//! randomness. Whole groups can therefore run in simulation, where the same seed gives the same
+//! run. [`Consensus`] is the public API.
 //!
 //! # Guarantees
 //!

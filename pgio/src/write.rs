@@ -56,8 +56,8 @@ impl BlockWrite {
         self.pending.iter().map(|put| put.device).chain(self.done)
     }
 
-    /// True if the block needs a device: it has no put in flight or, with `include_slow`, only overdue
-    /// ones.
+    /// True if the block needs a device: it has no put in flight or, with `include_slow`, only
+    /// overdue ones.
     fn needs_device(&self, include_slow: bool) -> bool {
         self.done.is_none() && self.pending.iter().all(|put| include_slow && put.overdue)
     }

@@ -102,7 +102,8 @@ fn signalled_within(backoff: Duration) -> io::Result<bool> {
     limit.tv_sec = libc::time_t::try_from(backoff.as_secs()).unwrap_or(libc::time_t::MAX);
     limit.tv_nsec = backoff.subsec_nanos().into();
     loop {
-        // SAFETY: `set` is initialised by sigemptyset before it is used; both live through the call.
+        // SAFETY: `set` is initialised by sigemptyset before it is used; both live through the
+        // call.
         let signal = unsafe {
             let mut set = std::mem::zeroed();
             libc::sigemptyset(&raw mut set);

@@ -40,8 +40,9 @@ pub struct Slowdown {
 }
 
 /// Runs the node that `config` describes until SIGTERM or SIGINT, on this thread and any secondary
-/// reactors. `ready` is called once the node has joined the cluster. The devices in `failed_devices` are
-/// marked as permanently failed, and reads reconstruct their blocks from then on.
+/// reactors. `ready` is called once the node has joined the cluster. The devices in
+/// `failed_devices` are marked as permanently failed, and reads reconstruct their blocks from then
+/// on.
 ///
 /// # Errors
 /// [`DaemonError`].
@@ -250,9 +251,9 @@ async fn until_stopped(
 
 /// Blocks SIGTERM and SIGINT, and returns a signalfd that is readable while either is pending.
 ///
-/// The server polls the descriptor and never reads it. A blocked signal stays pending across `exec`,
-/// so a signal that arrives during a restart stops the next process image. A handler, such as
-/// signal-hook's, would consume the signal in the old image and would interrupt system calls.
+/// The server polls the descriptor and never reads it. A blocked signal stays pending across
+/// `exec`, so a signal that arrives during a restart stops the next process image. A handler, such
+/// as signal-hook's, would consume the signal in the old image and would interrupt system calls.
 fn block_signals() -> Result<OwnedFd, DaemonError> {
     let failed = |context| {
         let error = std::io::Error::last_os_error();

@@ -19,8 +19,8 @@ impl WriteThrough {
         confirmed(&*self.ctx.bfs, result).await.map_err(|error| to_failure(&error))
     }
 
-    /// Like [`Self::check_result`], but also checks that the file found is on the BFS and not in the
-    /// directory beneath its mount point.
+    /// Like [`Self::check_result`], but also checks that the file found is on the BFS and not in
+    /// the directory beneath its mount point.
     pub(super) async fn check_found(
         &self,
         result: Result<FoundFile, BfsError>,

@@ -65,7 +65,8 @@ fn run_one(test: &Test) -> Outcome {
     command.args(["--pid", "--mount-proc", "--kill-child", "sh", "-c", r#""$@"; exit $?"#, "sh"]);
     command.arg(&test.executable).args(["--ignored", "--nocapture", "--exact", &test.name]);
     command.current_dir(&test.directory).env("CARGO_MANIFEST_DIR", &test.directory);
-    // With CI set, a test fails instead of skipping itself. BB_TEST_BUILT keeps it from running cargo.
+    // With CI set, a test fails instead of skipping itself. BB_TEST_BUILT keeps it from running
+    // cargo.
     command.env("CI", "1").env("BB_TEST_BUILT", "1");
     command.stdin(Stdio::null()).stdout(log).stderr(errors);
     let mut child = command.spawn().map_err(|error| format!("unshare: {error}"))?;

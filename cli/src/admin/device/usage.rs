@@ -8,7 +8,8 @@ use super::inventory::{Controller, Namespace};
 /// udev opens every new block device for a moment, which is no reason to refuse it.
 const UDEV: [&str; 2] = ["systemd-udevd", "(udev-worker)"];
 
-/// A snapshot of what uses devices on a machine. Without root it covers only the caller's processes.
+/// A snapshot of what uses devices on a machine. Without root it covers only the caller's
+/// processes.
 pub struct Usage<'a> {
     host: &'a Host<'a>,
     mounts: String,
