@@ -18,7 +18,7 @@ pub const VERDICTS: &str = "verdicts.json";
 
 /// QEMU 7.2 itself occasionally crashes when an NVMe controller is removed under load. That says
 /// nothing about the test, so the test runs again. The limit lets a repeatable crash fail the run.
-const EMULATOR_CRASHES_MAX: u32 = 3;
+const EMULATOR_CRASHES_MAX: u32 = 5;
 
 /// One test function.
 #[derive(Serialize, Deserialize)]
