@@ -1,7 +1,8 @@
 //! The system calls of the BFS that need more than a single rustix call.
 //!
 //! libc is used only for what rustix lacks: file handles, OFD locks, `sync_file_range` and
-//! `faccessat2` with `AT_EMPTY_PATH`.
+//! `faccessat2` with `AT_EMPTY_PATH`. `openat2` also goes through libc: valgrind lacks that call, so
+//! `./x bench --instructions` replaces it with a preloaded library, which rustix would bypass.
 
 use std::ffi::{CStr, CString};
 use std::io::IoSlice;
@@ -77,10 +78,19 @@ fn open_with(
     let mode = if flags.contains(OFlags::CREATE) { permissions(mode) } else { Mode::empty() };
     let resolve =
         resolve | ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
+    // The layout of `struct open_how`.
+    let how: [u64; 3] = [flags.bits().into(), mode.bits().into(), resolve.bits()];
+    let (root, path) = (root.as_raw_fd(), path.as_ptr());
     for _ in 0..OPEN_ATTEMPTS_MAX {
-        match rustix::fs::openat2(root, path, flags, mode, resolve) {
-            Err(Errno::AGAIN | Errno::INTR) => {}
-            result => return Ok(result?),
+        // SAFETY: `path` is a C string, and `how` has the given length.
+        let fd = unsafe {
+            libc::syscall(libc::SYS_openat2, root, path, how.as_ptr(), size_of_val(&how))
+        };
+        match check(libc::c_int::try_from(fd).expect("a descriptor or -1")) {
+            // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
+            Ok(fd) => return Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
+            Err(BfsError::Errno(libc::EAGAIN | libc::EINTR)) => {}
+            Err(error) => return Err(error),
         }
     }
     Err(BfsError::Errno(libc::EAGAIN))
