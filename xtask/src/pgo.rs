@@ -69,7 +69,7 @@ pub fn run() -> Outcome {
         cargo.env("CARGO_TARGET_DIR", &instrumented);
         cargo
     })?;
-    // Discard the counts of build scripts, procedural macros and earlier runs.
+    // Empty the directory: build scripts and procedural macros also write counts to it.
     fs::create_dir_all(&raw).and_then(|()| fs::remove_dir_all(&raw)).map_err(at(&raw))?;
     let program = instrumented.join("release/bench");
     let arguments = ["--quick", "--rounds", "1", "--systems", "burstbay-1+0", "burstbay-2+1"];
