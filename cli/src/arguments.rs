@@ -72,7 +72,7 @@ pub enum Command {
     /// Write dirty data to the backing file system
     Sync(TransferArgs),
     /// Load data from the backing file system into the buffer
-    Prestage(TransferArgs),
+    Prestage(Prestage),
     /// Evict clean data from the buffer; it remains on the backing file system
     Purge(Purge),
     /// Exempt files from automatic sync and purge
@@ -185,6 +185,17 @@ pub struct TransferArgs {
     /// Arguments that all residency commands share.
     #[command(flatten)]
     pub residence: ResidencyArgs,
+}
+
+/// Arguments of `prestage`.
+#[derive(Args, Debug)]
+pub struct Prestage {
+    /// The arguments shared with `sync`.
+    #[command(flatten)]
+    pub transfer: TransferArgs,
+    /// Keep the clean data that is already buffered, instead of reading it afresh
+    #[arg(short = 'K', long)]
+    pub keep: bool,
 }
 
 /// The version of a file to keep after a conflict.

@@ -7,7 +7,7 @@ use bb_proto::meta::Residency;
 use futures_util::stream::{self, StreamExt};
 use serde_json::json;
 
-use crate::arguments::{Command, ResidencyArgs, Winner};
+use crate::arguments::{Command, Prestage, ResidencyArgs, Winner};
 use crate::location::join;
 use crate::output;
 use crate::progress::ProgressMeter;
@@ -21,7 +21,7 @@ const OPERATIONS_IN_FLIGHT: usize = 64;
 pub async fn run(session: &Session, command: &Command) -> u64 {
     let (what, residency, arguments) = match command {
         Command::Sync(s) => ("sync", Residency::Sync, &s.residence),
-        Command::Prestage(s) => ("prestage", Residency::Prestage, &s.residence),
+        Command::Prestage(s) => ("prestage", Residency::Prestage, &s.transfer.residence),
         Command::Purge(p) if p.dirty => ("purge", Residency::PurgeDirty, &p.residence),
         Command::Purge(p) => ("purge", Residency::Purge, &p.residence),
         Command::Pin(r) => ("pin", Residency::Pin, r),
@@ -29,13 +29,14 @@ pub async fn run(session: &Session, command: &Command) -> u64 {
         _ => return 0,
     };
     let force = match command {
-        Command::Sync(settled) | Command::Prestage(settled) => settled.force,
+        Command::Sync(transfer) | Command::Prestage(Prestage { transfer, .. }) => transfer.force,
         _ => None,
     };
     let job = ResidencyJob {
         session,
         arguments,
         force,
+        keep: matches!(command, Command::Prestage(Prestage { keep: true, .. })),
         residency,
         progress: ProgressMeter::bytes(what),
         bytes: Cell::new(0),
@@ -78,6 +79,8 @@ struct ResidencyJob<'a> {
     session: &'a Session,
     arguments: &'a ResidencyArgs,
     force: Option<Winner>,
+    /// Whether a prestage keeps the clean data that is already buffered.
+    keep: bool,
     residency: Residency,
     progress: ProgressMeter,
     bytes: Cell<u64>,
@@ -102,7 +105,11 @@ impl ResidencyJob<'_> {
             Some(Winner::Buffer) => 1,
             Some(Winner::Backing) => 2,
         };
-        let operation = file.start(self.residency, 0, 0, force).await?;
+        let operation = if self.keep {
+            file.start_prestage_keeping(0, 0, force).await?
+        } else {
+            file.start(self.residency, 0, 0, force).await?
+        };
         if self.arguments.no_wait {
             return Ok(());
         }

@@ -38,6 +38,8 @@ struct OperationSpec {
     offset: u64,
     len: u64,
     force: u32,
+    /// Whether a prestage first drops the clean data in its range.
+    refresh: bool,
 }
 
 /// Starts an operation and returns its id.
@@ -59,6 +61,7 @@ async fn start(
             force: spec.force,
             session: number.id.0,
             sequence: number.sequence,
+            refresh: spec.refresh,
         });
         let partition = inner.record_partition(inode.fid);
         match inner.rpc.call(partition, &Request::new(Kind::FileOperation, body)).await {
@@ -90,6 +93,8 @@ impl File {
     /// `force` resolves a conflict with an out-of-band change: 0 fails, 1 keeps the buffer's data,
     /// and 2 keeps the backing file system's data.
     ///
+    /// A prestage reads the whole range afresh, except for dirty data.
+    ///
     /// # Errors
     /// [`Error`].
     pub async fn start(
@@ -99,10 +104,28 @@ impl File {
         len: u64,
         force: u32,
     ) -> Result<Operation> {
+        let refresh = residency == Residency::Prestage;
+        self.start_spec(OperationSpec { residency, offset, len, force, refresh }).await
+    }
+
+    /// Like [`File::start`] for a prestage, but keeps the clean data that is already buffered.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn start_prestage_keeping(
+        &self,
+        offset: u64,
+        len: u64,
+        force: u32,
+    ) -> Result<Operation> {
+        let residency = Residency::Prestage;
+        self.start_spec(OperationSpec { residency, offset, len, force, refresh: false }).await
+    }
+
+    async fn start_spec(&self, spec: OperationSpec) -> Result<Operation> {
         self.fsync_if_dirty().await?;
         let (client, inode, opened) =
             (self.client.clone(), self.inode.clone(), self.opened.clone());
-        let spec = OperationSpec { residency, offset, len, force };
         let id = Rc::new(Cell::new(start(&client, &inode, &opened, spec).await?));
         Ok(Operation { client, inode, opened, spec, id, cancelled: Rc::default() })
     }

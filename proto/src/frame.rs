@@ -118,6 +118,10 @@ kinds! {
     FileOperation = 72,
     /// Queries, waits for or cancels an operation. Target: as above.
     OperationStatus = 73,
+    /// Like `FileStat`, after a check for an out-of-band change.
+    FileCheck = 74,
+    /// Reports a file's new name.
+    FileRenamed = 75,
 
     /// Applies a truncate to a region. Target: partition of the region.
     RegionTruncate = 80,
@@ -130,6 +134,8 @@ kinds! {
     /// Reads a range that no fragment covers from the backing file system. Target: as above.
     /// Payload of the reply: the data.
     ReadThrough = 84,
+    /// Removes a region if it is empty.
+    RegionEvict = 85,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

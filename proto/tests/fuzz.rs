@@ -205,6 +205,8 @@ const MESSAGES: &[fn(&[u8]) -> bool] = &[
     round_trips::<meta::FileRegions>,
     round_trips::<meta::FileTruncate>,
     round_trips::<meta::FileDrop>,
+    round_trips::<meta::FileCheck>,
+    round_trips::<meta::FileRenamed>,
     round_trips::<meta::FileOperation>,
     round_trips::<meta::OperationStatus>,
     round_trips::<meta::OperationState>,

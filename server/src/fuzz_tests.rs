@@ -17,7 +17,9 @@ use crate::partition::file::{FileChange, FileMutation};
 use crate::partition::pg::mutation::{CommitRecord, FreedMembers, InlineBytes, PgMutation};
 use crate::partition::record::{RECORD_HEADER_BYTES, Record, RecordNumbers, number_record};
 use crate::partition::region::mutation::{PurgeMode, Range, RegionId, RegionMutation, Written};
-use crate::partition::session::{NamespaceIntent, SessionChange, SessionMutation, StoredReply};
+use crate::partition::session::{
+    LinkCount, NamespaceIntent, Removal, SessionChange, SessionMutation, StoredReply,
+};
 use crate::partition::snapshot::{decode_snapshot, encode_snapshot};
 use crate::partition::table::Encoded;
 use crate::partition::{Mutation, PartitionReplay, PartitionState};
@@ -111,6 +113,7 @@ fn files() -> Vec<FileMutation> {
             region_log2: 26,
             epoch: TruncateEpoch(5),
             stamp: GUARD,
+            path: None,
         }),
         of(FileChange::Register { run: 0, regions: 64 }),
         of(FileChange::Append { len: 1000 }),
@@ -125,6 +128,17 @@ fn files() -> Vec<FileMutation> {
         of(FileChange::SetConflict { conflict: true }),
         of(FileChange::SetPinned { pinned: true }),
         of(FileChange::SetHidden { hidden: true }),
+        of(FileChange::Create {
+            key: key(),
+            region_log2: 26,
+            epoch: TruncateEpoch(5),
+            stamp: GUARD,
+            path: Some(b"/a".as_slice().into()),
+        }),
+        of(FileChange::SetCleanCtime { ctime_ns: 7 }),
+        of(FileChange::SetPath { path: b"/run/out".as_slice().into() }),
+        of(FileChange::SetDeleted),
+        of(FileChange::EvictWithRegions),
         of(FileChange::DropBegin),
         of(FileChange::DropEnd),
         of(FileChange::Evict),
@@ -140,9 +154,13 @@ fn sessions() -> Vec<SessionMutation> {
         at_ns: 5,
         source: Some(meta::BfsHandle::default()),
         victim: None,
+        links: Some(LinkCount { inode: 9, links: 1 }),
     };
     let stored_reply = StoredReply::Done(Box::default());
-    let gone = vec![(FID, meta::BfsHandle::default())];
+    let gone = vec![(
+        FID,
+        Removal { bfs_handle: meta::BfsHandle::default(), last_link: Some(b"/a".to_vec()) },
+    )];
     vec![
         of(SessionChange::Open(meta::SessionOpen::default())),
         of(SessionChange::Begin {
@@ -152,7 +170,8 @@ fn sessions() -> Vec<SessionMutation> {
         }),
         of(SessionChange::Resume { sequence, process: PROCESS }),
         of(SessionChange::End { sequence, reply: stored_reply, removals: gone }),
-        of(SessionChange::RemovalNotified { fid: FID }),
+        of(SessionChange::RemovalNotified { fid: FID, had_evidence: false }),
+        of(SessionChange::RemovalNotified { fid: FID, had_evidence: true }),
         of(SessionChange::Abort { sequence: ClientSequence(3) }),
         of(SessionChange::Close),
         of(SessionChange::BlanketCreate { process: PROCESS, upto: Tick(9) }),
@@ -174,6 +193,9 @@ pub(crate) fn sample_history() -> Vec<Mutation> {
     sample_history.extend(regions().into_iter().skip(1).take(3).map(Mutation::Region));
     sample_history.extend(sessions().into_iter().take(4).map(Mutation::Session));
     sample_history.extend(regions().into_iter().skip(4).map(Mutation::Region));
+    sample_history.push(Mutation::Region(RegionMutation::Evict {
+        id: RegionId { fid: FID, region: bb_proto::RegionIndex(0) },
+    }));
     sample_history.extend(files().into_iter().skip(3).map(Mutation::File));
     sample_history.extend([
         Mutation::Pg(PgMutation::Freed { groups: freed }),
@@ -329,6 +351,8 @@ fn fuzz_file_records() {
         mtime_ns: 5,
         epoch: EPOCH,
         stamp: GUARD,
+        clean_ctime_ns: 0,
+        path: None,
         region_log2: 26,
         runs: vec![Run { run: 0, regions: 1024 }, Run { run: 3, regions: 5 }],
         rare: None,
@@ -339,6 +363,7 @@ fn fuzz_file_records() {
         out.finish()
     };
     let plain = encode(&record);
+    (record.clean_ctime_ns, record.path) = (7, Some(b"/run/out".as_slice().into()));
     let sequence = ClientSequence(2);
     record.push_truncate(Truncate { epoch: EPOCH, size: 100, session: SESSION, sequence });
     record.change_rare(|rare| (rare.truncating, rare.pinned) = (Some(PROCESS), true));

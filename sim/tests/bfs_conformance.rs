@@ -239,18 +239,18 @@ fn hidden_link_keeps_an_unlinked_file_alive() {
         let root = user(0);
         let file = fixture.create(&root, "/f").await;
         fixture.write(&file, 0, b"abc").await.expect("write");
-        fixture.bfs.link_hidden(&file, "open.1").await.expect("keep");
-        fixture.bfs.link_hidden(&file, "open.1").await.expect("again");
+        fixture.bfs.link_hidden(&file, "open.1", b"/f").await.expect("keep");
+        fixture.bfs.link_hidden(&file, "open.1", b"/f").await.expect("again");
         fixture.bfs.unlink(&root, b"/f").await.expect("unlink");
         assert_eq!(fixture.names("/").await, Vec::<String>::new());
         assert_eq!(fixture.read(&file, 0, 3).await, b"abc");
         assert_eq!(fixture.bfs.stat(&file).await.expect("stat").links, 1);
         let other = fixture.create(&root, "/g").await;
-        assert_eq!(errno(fixture.bfs.link_hidden(&other, "open.1").await), libc::EEXIST);
+        assert_eq!(errno(fixture.bfs.link_hidden(&other, "open.1", b"/f").await), libc::EEXIST);
         fixture.bfs.remove_hidden("open.1").await.expect("remove");
         fixture.bfs.remove_hidden("open.1").await.expect("again");
         assert_eq!(errno(fixture.bfs.stat(&file).await), libc::ESTALE);
-        assert_eq!(errno(fixture.bfs.link_hidden(&file, "open.2").await), libc::ESTALE);
+        assert_eq!(errno(fixture.bfs.link_hidden(&file, "open.2", b"/f").await), libc::ESTALE);
     });
 }
 

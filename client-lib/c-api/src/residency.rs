@@ -49,13 +49,13 @@ pub fn bfs_sync(fd: c_int, blocking: bool) -> Result<c_int> {
 /// Unless `keep_clean` is set, first purges the clean data in the buffer, which may be stale.
 pub fn prestage(fd: c_int, keep_clean: bool, blocking: bool) -> Result<c_int> {
     let file = buffer_descriptor(fd)?.file.file()?;
-    if !keep_clean {
-        run(&file, Residency::Purge)?;
-    }
-    if blocking {
-        run(&file, Residency::Prestage)?;
+    let operation = if keep_clean {
+        file.start_prestage_keeping(0, 0, 0)?
     } else {
-        drop(start(&file, Residency::Prestage)?);
+        start(&file, Residency::Prestage)?
+    };
+    if blocking {
+        operation.wait(|_| ())?;
     }
     Ok(0)
 }

@@ -439,6 +439,19 @@ impl File {
         Ok(Operation { shared: self.shared.clone(), id: operation })
     }
 
+    /// Starts a prestage that keeps the clean data that is already buffered.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub fn start_prestage_keeping(&self, offset: u64, len: u64, force: u32) -> Result<Operation> {
+        let id = self.id;
+        let operation = self.shared.shared.call(move |state| async move {
+            let operation = state.file(id)?.start_prestage_keeping(offset, len, force).await?;
+            Ok(state.insert_operation(operation))
+        })?;
+        Ok(Operation { shared: self.shared.clone(), id: operation })
+    }
+
     /// Writes back and closes.
     ///
     /// # Errors

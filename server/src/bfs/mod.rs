@@ -19,13 +19,44 @@ pub use fsync_errors::{WriterRegistration, Writers};
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BfsError {
-    /// An errno from the file system.
+    /// An errno from the file system. From a call by handle, `ESTALE` means only that the file
+    /// cannot be reached now: Linux reports most failures to decode a handle that way, including
+    /// failed requests to the file system's servers.
     #[error("{}", std::io::Error::from_raw_os_error(*.0))]
     Errno(i32),
     /// The file system is not mounted or does not belong to this cluster. See invariant 11 (BFS
     /// identity). This error implies nothing about any file.
     #[error("backing file system unavailable: {0}")]
     Unavailable(String),
+    /// The directory has this cluster's marker, but its files have new identities, because it was
+    /// restored or copied. Unlike an outage, this lasts until an administrator acts.
+    #[error("backing file system replaced: {0}")]
+    Replaced(String),
+}
+
+/// The properties of a BFS to which the server adapts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BfsProperties {
+    /// Two changes that are at least this far apart get different timestamps, in nanoseconds.
+    pub timestamp_granularity_ns: i64,
+    /// The largest size that a file can have, in bytes.
+    pub file_size_max: u64,
+    /// True if an fsync of a directory makes its entries durable.
+    pub fsyncs_directories: bool,
+    /// False if file locks are known to be local to each host.
+    pub locks_are_shared: bool,
+}
+
+impl Default for BfsProperties {
+    /// The properties of an ideal POSIX file system.
+    fn default() -> Self {
+        Self {
+            timestamp_granularity_ns: 1,
+            file_size_max: i64::MAX as u64,
+            fsyncs_directories: true,
+            locks_are_shared: true,
+        }
+    }
 }
 
 /// The future that a BFS call returns.
@@ -111,6 +142,11 @@ pub trait Bfs {
     /// UUID from the marker, 16 bytes.
     fn uuid(&self) -> [u8; 16];
 
+    /// The properties to which the server adapts.
+    fn properties(&self) -> BfsProperties {
+        BfsProperties::default()
+    }
+
     /// Call statistics. Zero if the implementation keeps none.
     fn calls(&self) -> BfsCalls {
         BfsCalls::default()
@@ -143,11 +179,18 @@ pub trait Bfs {
     /// Removes an empty directory.
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()>;
 
-    /// Removes a name.
-    fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()>;
+    /// Removes a name. Returns the file's inode number if that was its last link.
+    fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Option<u64>>;
 
-    /// Renames; `flags` of renameat2(2).
-    fn rename(&self, caller: &Credentials, from: &[u8], to: &[u8], flags: u32) -> BfsFuture<()>;
+    /// Renames; `flags` of renameat2(2). Returns the inode number of the replaced file if the
+    /// target was its last link.
+    fn rename(
+        &self,
+        caller: &Credentials,
+        from: &[u8],
+        to: &[u8],
+        flags: u32,
+    ) -> BfsFuture<Option<u64>>;
 
     /// Lists names after `after`, at most `limit`.
     fn readdir(
@@ -181,13 +224,17 @@ pub trait Bfs {
 
     /// Creates a hidden hard link to a file in the private directory, so that the file survives the
     /// removal of its last visible link. Used for files that are unlinked or renamed over while
-    /// open. Succeeds if the link already exists.
-    fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str) -> BfsFuture<()>;
+    /// open. `path` is the link that is about to be removed. Succeeds if the hidden link exists.
+    fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str, path: &[u8]) -> BfsFuture<()>;
+
+    /// Looks up a hidden link by its name. Returns the file's link count, including the hidden
+    /// link, or `None` if the hidden link does not exist.
+    fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>>;
 
     /// Removes a hidden link. Succeeds if it does not exist.
     fn remove_hidden(&self, name: &str) -> BfsFuture<()>;
 
-    /// Returns a file's attributes, or `ESTALE` if the file no longer exists.
+    /// Returns a file's attributes, or `ESTALE` if the file cannot be reached.
     fn stat(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes>;
 
     /// Reads up to `buf.len()` bytes. Returns the buffer and the byte count, which is short only at
@@ -205,6 +252,12 @@ pub trait Bfs {
     /// Closes the cached writable descriptor of a file. While it is open, the file cannot be
     /// executed.
     fn release(&self, bfs_handle: &BfsHandle) -> BfsFuture<()>;
+
+    /// Releases whatever the implementation keeps in order to find a file by its handle. Called
+    /// when the buffer no longer has a record of the file. The handle stays valid.
+    fn forget(&self, _bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Closes the cached descriptors of files that were deleted out of band, so that their space is
     /// freed.

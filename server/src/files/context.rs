@@ -11,7 +11,7 @@ use bb_transport::{CallError, Caller, Outgoing};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::broadcast::broadcast;
-use crate::bfs::{Bfs, BfsError};
+use crate::bfs::{Bfs, BfsError, confirmed};
 use crate::context::{Context, Shared};
 use crate::process_id::ProcessId;
 
@@ -21,6 +21,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The delays before each retry of a BFS call that failed with `ESTALE`.
+const STALE_RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(200)];
 /// Maximum number of region requests in flight. A file has up to 1,024 regions per registered run.
 const REGIONS_IN_FLIGHT: usize = 64;
 
@@ -57,6 +59,24 @@ impl FileContext {
     /// The partition of a region.
     pub fn partition_of(&self, fid: Fid, region: RegionIndex) -> PartitionId {
         partition_of(fid, region, self.shared.map().partition_count())
+    }
+
+    /// Runs an idempotent BFS call by handle, and repeats it a few times if it fails with `ESTALE`,
+    /// which may be transient.
+    ///
+    /// # Errors
+    /// As [`confirmed`], for the last attempt.
+    pub async fn retry_if_stale<T, F: Future<Output = Result<T, BfsError>>>(
+        &self,
+        call: impl Fn() -> F,
+    ) -> Result<T, BfsError> {
+        let mut delays = STALE_RETRY_DELAYS.into_iter();
+        loop {
+            match (confirmed(&*self.bfs, call().await).await, delays.next()) {
+                (Err(BfsError::Errno(libc::ESTALE)), Some(delay)) => self.rt.sleep(delay).await,
+                (result, _) => return result,
+            }
+        }
     }
 
     /// Sends a request to the partition that holds a file's record.
@@ -186,9 +206,10 @@ pub fn hidden_name(fid: Fid) -> String {
 pub fn to_failure(error: &BfsError) -> Failure {
     match error {
         BfsError::Errno(libc::ESTALE) => {
-            Failure::new(Code::StaleFile, "the file no longer exists on the backing file system")
+            Failure::new(Code::StaleFile, "the file cannot be reached on the backing file system")
         }
         BfsError::Errno(errno) => Failure::errno(*errno, ""),
         BfsError::Unavailable(why) => Failure::new(Code::BfsUnavailable, why.clone()),
+        BfsError::Replaced(_) => Failure::errno(libc::EIO, error.to_string()),
     }
 }

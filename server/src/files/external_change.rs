@@ -1,43 +1,89 @@
-//! Detects out-of-band changes at open, by comparing a file's size and mtime on the BFS with the
-//! BFS stamp in its record.
+//! Handles out-of-band changes that an open or a stat reveals. See [`super::stamp`].
 
 use std::rc::Rc;
 
 use bb_mutants::Mutant;
-use bb_proto::meta::{BfsStamp, RegionOperation, RegionOperationReply, Residency};
-use bb_proto::{Failure, Fid, Kind, RegionIndex};
+use bb_proto::meta::{
+    BfsStamp, FileCheck, FileState, RegionOperation, RegionOperationReply, Residency,
+};
+use bb_proto::{Code, Failure, Fid, Kind, RegionIndex, Tick};
 
 use super::context::to_failure;
 use super::service::FileService;
-use crate::bfs::confirmed;
+use super::stamp::{Comparison, compare, stamp_of};
 use crate::partition::Partition;
 use crate::partition::file::FileChange;
 use crate::partition::file::record::FileRecord;
 
 impl FileService {
-    /// Runs at open, before clean data is served. If the file changed out of band, its clean data
-    /// is purged. If it also has dirty data, it is marked as in conflict, which the user must
-    /// resolve. The caller holds the file lock.
+    /// Serves a stat. The record's size and mtime replace those on the BFS, so they must first be
+    /// brought up to date.
+    pub(super) async fn check(
+        &self,
+        partition: &Rc<Partition>,
+        request: &FileCheck,
+    ) -> Result<FileState, Failure> {
+        let fid = Fid::from(request.fid);
+        let live = || self.record(partition, fid).filter(|record| !record.rare().dropping);
+        let Some(record) = live() else {
+            return match self.stamp_if_evicted(fid, &request.bfs_handle, Tick(request.tick)).await {
+                Ok(Some(BfsStamp { size, mtime_ns })) => {
+                    Ok(FileState { known: true, size, mtime_ns, ..FileState::default() })
+                }
+                Err(failure) if failure.kind() != Code::StaleFile => Err(failure),
+                _ => Ok(FileState::default()),
+            };
+        };
+        if record.stamp == request.stamp || is_mismatch_expected(&record) {
+            return Ok(self.state(fid, &record));
+        }
+        let _lock = self.locks.lock(fid).await;
+        match self.check_external_change(partition, fid, request.stamp, 0).await {
+            // The file may have been unlinked since the lookup. That is no reason to fail a stat.
+            Err(failure) if failure.kind() == Code::StaleFile => {}
+            result => result?,
+        }
+        Ok(live().map(|record| self.state(fid, &record)).unwrap_or_default())
+    }
+
+    /// Runs before clean data is served. If the file may have changed out of band, its clean data
+    /// is purged. If it has changed and also has dirty data, it is marked as in conflict, which the
+    /// user must resolve. The caller holds the file lock.
     pub(super) async fn check_external_change(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
         seen: BfsStamp,
+        seen_ctime_ns: i64,
     ) -> Result<(), Failure> {
         let tenure = partition.tenure();
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
-        if record.stamp == seen || is_mismatch_expected(&record) || Mutant::IgnoreGuard.is_active()
+        if compare(&record, seen, seen_ctime_ns) == Comparison::Same
+            || is_mismatch_expected(&record)
+            || Mutant::IgnoreGuard.is_active()
         {
             return Ok(());
         }
         // The opener's stamp may predate one of Burstbay's own changes, so stat the file again.
         let bfs_handle = self.bfs_handle(&record.key);
-        let found = confirmed(&*self.ctx.bfs, self.ctx.bfs.stat(&bfs_handle).await).await;
+        let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
         let found = found.map_err(|error| to_failure(&error))?;
-        let stamp = BfsStamp { size: found.size, mtime_ns: found.mtime_ns };
+        let stamp = stamp_of(&found);
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
-        if record.stamp == stamp || is_mismatch_expected(&record) {
+        let comparison = compare(&record, stamp, found.ctime_ns);
+        if comparison == Comparison::Same || is_mismatch_expected(&record) {
             return Ok(());
+        }
+        let revalidation = self.ctx.revalidation(&record, &found);
+        let purge = async || {
+            self.purge(&record, fid).await?;
+            for change in revalidation {
+                self.change_within(partition, tenure, fid, change).await?;
+            }
+            Ok::<(), Failure>(())
+        };
+        if comparison == Comparison::Suspect {
+            return purge().await;
         }
         let counts = self.count(fid, &record).await?;
         let size_is_dirty = record.size != record.stamp.size && counts.fragments == 0;
@@ -45,7 +91,7 @@ impl FileService {
             let conflict = FileChange::SetConflict { conflict: true };
             return self.change_within(partition, tenure, fid, conflict).await.map(drop);
         }
-        self.purge(&record, fid).await?;
+        purge().await?;
         // A client may have written meanwhile, which makes this a conflict after all.
         let counts = self.count(fid, &record).await?;
         let change = if counts.dirty > 0 || counts.pending > 0 {

@@ -1,7 +1,7 @@
 //! Drops a file's buffered data after its last link is removed.
 //!
-//! The data is dropped only when no client has the file open and the BFS confirms that the file is
-//! gone. See invariants 8 (namespace operations) and 11 (BFS identity). This module also resumes
+//! The data is dropped only when no client has the file open and there is positive evidence that
+//! the file has no other name. `ESTALE` alone is none. See invariants 8 (namespace operations) and 11 (BFS identity). This module also resumes
 //! unfinished drops and truncates after a restart or failover.
 
 use std::rc::Rc;
@@ -19,6 +19,21 @@ use crate::partition::file::{FileChange, FileRecord};
 
 /// Interval between background retries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// For a file that cannot be reached on the BFS, the interval doubles up to this limit. The file may
+/// have been deleted out of band, and then no retry ever succeeds.
+const UNREACHABLE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(32);
+
+/// The links that a file has on the BFS.
+enum Links {
+    /// The file was deleted.
+    None,
+    /// The hidden link is the only one.
+    OnlyHidden,
+    /// The file has a hidden link and a name.
+    HiddenAndOther,
+    /// The file has no hidden link. It has a name, or at least there is no evidence against that.
+    Other,
+}
 
 impl FileService {
     pub(super) async fn handle_last_unlink(
@@ -38,14 +53,16 @@ impl FileService {
             return Ok(());
         }
         if self.opens.is_open(fid, self.ctx.rt.now()) && !record.rare().dropping {
-            if !record.rare().hidden {
+            if request.last_link && !record.rare().deleted {
+                self.change(partition, fid, FileChange::SetDeleted).await?;
+            } else if !record.rare().hidden {
                 self.change(partition, fid, FileChange::SetHidden { hidden: true }).await?;
             }
             // Drop the file after the grace period or at the last close.
             self.finish_later(partition, fid);
             return Ok(());
         }
-        self.drop_file(partition, fid).await
+        self.drop_file(partition, fid, request.last_link).await
     }
 
     async fn remove_hidden(&self, fid: Fid) -> Result<(), Failure> {
@@ -53,38 +70,60 @@ impl FileService {
         removed.map_err(|error| to_failure(&error))
     }
 
-    /// Whether a file has any link on the BFS, including a hidden one.
-    async fn has_link(&self, bfs_handle: &BfsHandle) -> Result<bool, Failure> {
-        let mut found = self.ctx.bfs.stat(bfs_handle).await;
-        if !Mutant::TrustUnmounted.is_active() {
-            // An unmounted BFS reports every file as gone.
-            found = confirmed(&*self.ctx.bfs, found).await;
+    /// Determines which links a file has. `last_link` is the evidence that Burstbay removed its
+    /// last one.
+    async fn links(
+        &self,
+        fid: Fid,
+        bfs_handle: &BfsHandle,
+        last_link: bool,
+    ) -> Result<Links, Failure> {
+        let bfs = &*self.ctx.bfs;
+        if Mutant::DropBeforeBfsAgreed.is_active() {
+            return Ok(Links::OnlyHidden);
         }
-        match found {
-            // Only `ESTALE` proves that the file is gone.
-            Err(BfsError::Errno(libc::ESTALE)) => Ok(false),
-            _ if Mutant::DropBeforeBfsAgreed.is_active() => Ok(false),
-            Err(error) => Err(to_failure(&error)),
-            Ok(_) => Ok(true),
+        if Mutant::TrustUnmounted.is_active()
+            && bfs.stat(bfs_handle).await == Err(BfsError::Errno(libc::ESTALE))
+        {
+            return Ok(Links::None);
+        }
+        if last_link {
+            // A link may have been created out of band at the moment of the removal.
+            match confirmed(bfs, bfs.stat(bfs_handle).await).await {
+                Err(BfsError::Errno(libc::ESTALE)) => return Ok(Links::None),
+                Err(error) => return Err(to_failure(&error)),
+                Ok(_) => {}
+            }
+        }
+        let links = confirmed(bfs, bfs.hidden_links(&hidden_name(fid)).await).await;
+        match links.map_err(|error| to_failure(&error))? {
+            Some(1) => Ok(Links::OnlyHidden),
+            Some(_) => Ok(Links::HiddenAndOther),
+            // Another file system would lack the hidden link too.
+            None => bfs.check().await.map(|()| Links::Other).map_err(|error| to_failure(&error)),
         }
     }
 
-    /// Drops a file that is not open, provided that it has no link on the BFS. The caller holds the
+    /// Drops a file that is not open, provided that it has no name on the BFS. The caller holds the
     /// file lock.
-    pub(super) async fn drop_file(
+    async fn drop_file(
         &self,
         partition: &Rc<Partition>,
         fid: Fid,
+        last_link: bool,
     ) -> Result<(), Failure> {
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
-        if !record.rare().dropping {
-            let bfs_handle = self.bfs_handle(&record.key);
-            if self.has_link(&bfs_handle).await? {
-                // The hidden link may be the only one.
-                self.remove_hidden(fid).await?;
-                if self.has_link(&bfs_handle).await? {
-                    // The file has another hard link, possibly one created out of band.
-                    if record.rare().hidden {
+        let (bfs_handle, rare) = (self.bfs_handle(&record.key), record.rare());
+        let mut may_be_hidden = true;
+        if !rare.dropping {
+            match self.links(fid, &bfs_handle, last_link || rare.deleted).await? {
+                Links::None => may_be_hidden = false,
+                Links::OnlyHidden => {}
+                links @ (Links::HiddenAndOther | Links::Other) => {
+                    if matches!(links, Links::HiddenAndOther) {
+                        self.remove_hidden(fid).await?;
+                    }
+                    if rare.hidden {
                         self.change(partition, fid, FileChange::SetHidden { hidden: false })
                             .await?;
                     }
@@ -93,12 +132,18 @@ impl FileService {
             }
             self.change(partition, fid, FileChange::DropBegin).await?;
         }
+        // The hidden link is the evidence, so it is removed only after the decision is logged.
+        if may_be_hidden {
+            self.remove_hidden(fid).await?;
+        }
         // Read the record again: a region may have been registered during the BFS calls.
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
         let name = |region: RegionIndex| RegionName { fid: fid.into(), region: region.0 };
         self.ctx.notify_regions(Kind::RegionDrop, fid, record.regions(), name).await?;
         // If this record is lost, the next primary drops the regions again and logs it.
-        self.change_no_wait(partition, fid, FileChange::DropEnd).await
+        self.change_no_wait(partition, fid, FileChange::DropEnd).await?;
+        self.forget(fid, &bfs_handle).await;
+        Ok(())
     }
 
     /// Completes a file's unfinished truncate or drop in the background. If this node's tenure
@@ -110,6 +155,7 @@ impl FileService {
         }
         let (this, partition) = (self.clone(), partition.clone());
         self.ctx.rt.spawn(async move {
+            let mut interval = RETRY_INTERVAL;
             loop {
                 // The grace period restarts whenever this node takes over a partition. A truncate
                 // may need finishing meanwhile, so poll.
@@ -126,7 +172,11 @@ impl FileService {
                 if failure.kind() != Code::Busy {
                     tracing::warn!(%fid, %failure, "cannot finish a truncate or drop; will retry");
                 }
-                this.ctx.rt.sleep(RETRY_INTERVAL).await;
+                this.ctx.rt.sleep(interval).await;
+                interval = match failure.kind() {
+                    Code::StaleFile => (interval * 2).min(UNREACHABLE_RETRY_INTERVAL_MAX),
+                    _ => RETRY_INTERVAL,
+                };
             }
             this.background_tasks.borrow_mut().remove(&(fid, tenure));
         });
@@ -161,7 +211,7 @@ impl FileService {
         }
         let rare = record.rare();
         if rare.dropping {
-            return self.drop_file(partition, fid).await;
+            return self.drop_file(partition, fid, false).await;
         }
         if !rare.hidden || self.opens.is_known(fid) {
             return Ok(());
@@ -174,11 +224,13 @@ impl FileService {
                 "clients may still reclaim their opens of the file",
             ));
         }
-        self.drop_file(partition, fid).await
+        self.drop_file(partition, fid, false).await
     }
 
-    /// Resumes the truncates and drops that the previous primary left unfinished in `partition`.
+    /// Resumes the truncates, drops and evictions that the previous primary left unfinished in
+    /// `partition`.
     pub fn resume(self: &Rc<Self>, partition: &Rc<Partition>) {
+        self.start_sweep(partition);
         let unfinished: Vec<Fid> = {
             let state = partition.state();
             let files = state.files.iter().filter(|(_, record)| {

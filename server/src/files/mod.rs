@@ -9,7 +9,9 @@
 //! | `service` | open, close, stat, size updates, region registration |
 //! | `truncate` | the truncate protocol, invariant 7 (truncate) |
 //! | `last_unlink` | dropping deleted files; resuming work after a restart |
-//! | `external_change` | detecting out-of-band changes at open |
+//! | `external_change` | detecting out-of-band changes at open and stat |
+//! | `stamp` | comparing a file on the BFS with its record |
+//! | `eviction` | removing the metadata of files that have no buffered data |
 //! | `opens` | the table of open files, and per-file locks |
 //! | `dir_sync` | making new directory entries durable |
 //! | `context`, `broadcast` | requests to other partitions and to all nodes |
@@ -17,12 +19,15 @@
 mod broadcast;
 pub mod context;
 mod dir_sync;
+mod eviction;
 mod external_change;
 mod last_unlink;
 pub mod opens;
 mod service;
+pub mod stamp;
 mod truncate;
 
 pub use broadcast::WHOLE_NODE;
 pub use context::{FileContext, fid_of};
+pub use eviction::FileHold;
 pub use service::FileService;

@@ -7,12 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::meta::{
-    BfsHandle, BfsStamp, ByteCounts, Done, FileDrop, FileHandle, FileOpen, FileRegions, FileSize,
-    FileStart, FileStat, FileState, FileTruncate, RegionName, SessionRenew, decode, encode,
+    BfsHandle, BfsStamp, ByteCounts, Done, FileDrop, FileHandle, FileOpen, FileRegions,
+    FileRenamed, FileSize, FileStart, FileStat, FileState, FileTruncate, RegionName, SessionRenew,
+    decode, encode,
 };
 use bb_proto::{
     Capability, Code, Commit, Failure, Fid, Kind, PartitionId, RegionIndex, Rights, ServiceClass,
-    SessionId, TruncateEpoch,
+    SessionId, Tick, TruncateEpoch,
 };
 use bb_runtime::sync::Semaphore;
 use bb_transport::{Incoming, Peer, Response};
@@ -20,10 +21,10 @@ use futures_util::future::join;
 
 use super::context::{FileContext, fid_of, to_failure};
 use super::dir_sync::DirSync;
+use super::eviction::Evictions;
 use super::opens::{FileLocks, Open, Opens};
 use crate::authorize::{check_capability, check_server, group_permission, signed};
-use crate::bfs::confirmed;
-use crate::partition::file::record::{FileRecord, HandleKey, RUN_REGIONS};
+use crate::partition::file::record::{FileRecord, HandleKey, PATH_BYTES_MAX, RUN_REGIONS};
 use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRejection, has_run};
 use crate::partition::handlers::region::lookup_fragments;
 use crate::partition::table::FileRecords;
@@ -35,6 +36,7 @@ pub struct FileService {
     pub(super) opens: Opens,
     pub(super) dir_sync: Rc<DirSync>,
     pub(super) locks: FileLocks,
+    pub(super) evictions: Evictions,
     /// Files that have a background task, with the tenure of their partition.
     pub(super) background_tasks: RefCell<BTreeSet<(Fid, u64)>>,
     /// Limits concurrent background tasks. When a grace period ends, thousands of deleted files may
@@ -63,6 +65,7 @@ impl FileService {
             opens,
             dir_sync: names,
             locks,
+            evictions: Evictions::default(),
             background_tasks,
             background_permits: finishing,
             grace,
@@ -72,7 +75,9 @@ impl FileService {
     /// Starts the grace period for a newly served partition. Opens recorded in an earlier tenure
     /// are discarded, because they may have been closed on another node.
     pub fn begin_grace(&self, partition: PartitionId) {
-        self.opens.remove_files(|fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition);
+        let is_here = |fid| self.ctx.partition_of(fid, RegionIndex(0)) == partition;
+        self.opens.remove_files(is_here);
+        self.evictions.begin_grace(is_here, self.ctx.shared.tick());
         self.opens.begin_grace(self.ctx.rt.now() + self.grace);
     }
 
@@ -104,6 +109,16 @@ impl FileService {
                 encode(&self.update_size(&partition, peer, decode(body)?, false).await?)
             }
             Kind::FileStat => encode(&self.stat(&partition, &decode(body)?).await?),
+            Kind::FileCheck => {
+                check_server(peer)?;
+                encode(&self.check(&partition, &decode(body)?).await?)
+            }
+            Kind::FileRenamed => {
+                check_server(peer)?;
+                let message: FileRenamed = decode(body)?;
+                self.set_path(&partition, message.fid.into(), &message.path).await?;
+                encode(&Done {})
+            }
             Kind::FileRegions => {
                 encode(&self.register_regions(&partition, peer, decode(body)?).await?)
             }
@@ -247,6 +262,7 @@ impl FileService {
             ));
         }
         let _lock = self.locks.lock(fid).await;
+        self.evictions.cancel(fid);
         let key = HandleKey {
             handle_type: request.bfs_handle.handle_type,
             handle: request.bfs_handle.handle.as_slice().into(),
@@ -255,6 +271,8 @@ impl FileService {
         let known = self.record(partition, fid);
         let stays = |record: &FileRecord| record.key == key && !record.rare().dropping;
         if !known.as_ref().is_some_and(stays) || partition.has_pending_removal(fid) {
+            let (handle, tick) = (&request.bfs_handle, Tick(request.tick));
+            let stamp = self.stamp_if_evicted(fid, handle, tick).await?.unwrap_or(request.stamp);
             let epoch = partition.state().files.first_epoch(self.ctx.shared.tick());
             let seen = known.as_ref().map_or(0, |record| record.epoch.0);
             let region_log2 = self.ctx.shared.map().region_log2;
@@ -262,9 +280,13 @@ impl FileService {
                 key,
                 region_log2: u8::try_from(region_log2).unwrap_or(u8::MAX),
                 epoch: epoch.max(TruncateEpoch(seen + 1)),
-                stamp: request.stamp,
+                stamp,
+                path: is_storable(&request.path).then(|| request.path.as_slice().into()),
             };
             if known.is_none() {
+                if self.ctx.rt.now() < self.opens.grace_until() {
+                    self.evictions.note_created_in_grace(fid);
+                }
                 // Do not wait for the log. Later changes to the file are logged after this one, and
                 // if the record is lost, the client opens the file again.
                 self.change_no_wait(partition, fid, create).await?;
@@ -272,7 +294,10 @@ impl FileService {
                 self.change(partition, fid, create).await?;
             }
         }
-        self.check_external_change(partition, fid, request.stamp).await?;
+        if known.is_some() {
+            self.check_external_change(partition, fid, request.stamp, request.ctime_ns).await?;
+            self.set_path(partition, fid, &request.path).await?;
+        }
         let record = self.record(partition, fid).ok_or_else(stale)?;
         let session = SessionId(request.session);
         let rights = Rights(request.rights);
@@ -299,6 +324,20 @@ impl FileService {
                 None
             },
         })
+    }
+
+    /// Records a file's name if it has a record and the name is new.
+    async fn set_path(
+        &self,
+        partition: &Rc<Partition>,
+        fid: Fid,
+        path: &[u8],
+    ) -> Result<(), Failure> {
+        let is_new = |record: FileRecord| record.path.as_deref() != Some(path);
+        if !is_storable(path) || !self.record(partition, fid).is_some_and(is_new) {
+            return Ok(());
+        }
+        self.change_no_wait(partition, fid, FileChange::SetPath { path: path.into() }).await
     }
 
     /// Returns the fragment map and inline data of a small file, for the open reply. Region 0 is in
@@ -381,7 +420,7 @@ impl FileService {
         Ok(FileState { append_at, ..self.state(fid, &record) })
     }
 
-    /// Cleans up after a close: drops an unlinked file, or evicts a redundant record.
+    /// Cleans up after a close: drops an unlinked file, or evicts one without buffered data.
     pub(super) fn after_close(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -391,15 +430,8 @@ impl FileService {
         if record.rare().hidden && !self.opens.is_known(fid) {
             // This also waits out a grace period that another partition has started meanwhile.
             self.finish_later(partition, fid);
-        } else if record.is_redundant() && !self.opens.is_open(fid, self.ctx.rt.now()) {
-            let (this, partition) = (self.clone(), partition.clone());
-            self.ctx.rt.spawn(async move {
-                let _lock = this.locks.lock(fid).await;
-                if !this.opens.is_open(fid, this.ctx.rt.now()) {
-                    // Best effort: a leftover record is harmless.
-                    let _ = this.change_no_wait(&partition, fid, FileChange::Evict).await;
-                }
-            });
+        } else {
+            self.evict_if_unused(partition, fid, record);
         }
     }
 
@@ -430,6 +462,7 @@ impl FileService {
         };
         let mut state = self.state(fid, &record);
         if let Some(after) = request.truncates_after {
+            self.keep_for_region(partition, fid)?;
             let truncates = partition.state().files.truncate_state(fid, TruncateEpoch(after));
             state.size = truncates.map_or(u64::MAX, |truncates| truncates.size);
         }
@@ -561,14 +594,21 @@ impl FileService {
     async fn refresh_stamp(&self, partition: &Rc<Partition>, fid: Fid) -> Result<(), Failure> {
         let tenure = partition.tenure();
         let Some(record) = self.record(partition, fid) else { return Ok(()) };
-        let found = self.ctx.bfs.stat(&self.bfs_handle(&record.key)).await;
-        let found = confirmed(&*self.ctx.bfs, found).await;
+        let bfs_handle = self.bfs_handle(&record.key);
+        let found = self.ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
         let found = found.map_err(|error| to_failure(&error))?;
+        if record.stamp.mtime_ns == super::stamp::UNKNOWN_NS {
+            return Ok(());
+        }
         // Keep the old size, so that an out-of-band size change is still detected.
         let stamp = BfsStamp { size: record.stamp.size, mtime_ns: found.mtime_ns };
         let change = FileChange::SetStamp { stamp };
         self.change_within(partition, tenure, fid, change).await.map(drop)
     }
+}
+
+fn is_storable(path: &[u8]) -> bool {
+    (1..=PATH_BYTES_MAX).contains(&path.len())
 }
 
 /// The error for a file that has no record.

@@ -10,8 +10,9 @@ use bb_transport::Peer;
 
 use super::context::{fid_of, to_failure};
 use super::service::{FileService, stale};
+use super::stamp::stamp_of;
 use crate::authorize::check_capability;
-use crate::bfs::{BfsError, confirmed};
+use crate::bfs::BfsError;
 use crate::partition::Partition;
 use crate::partition::file::record::FileRecord;
 use crate::partition::file::{FileChange, FileOutcome};
@@ -113,7 +114,8 @@ impl FileService {
         self.ctx.notify_regions(Kind::RegionTruncate, fid, record.regions(), message).await
     }
 
-    /// Truncates the file on the BFS and returns its new stamp, or `None` if the file is gone.
+    /// Truncates the file on the BFS and returns its new stamp, or `None` if the file was deleted.
+    /// If the file merely cannot be reached, this fails, and the truncate stays pending.
     ///
     /// The truncate is made durable before the log records it. Otherwise a power cut could undo it,
     /// which would look like an out-of-band change.
@@ -125,14 +127,16 @@ impl FileService {
         let bfs = &self.ctx.bfs;
         bfs.check().await.map_err(|error| to_failure(&error))?;
         let bfs_handle = self.bfs_handle(&record.key);
-        let mut result = bfs.truncate(&bfs_handle, size).await;
-        if result.is_ok() && !Mutant::TrustLooseChange.is_active() {
-            let writer = self.ctx.shared.writers.begin(fid_of(&bfs_handle));
-            result = writer.fsync(&**bfs, &bfs_handle).await;
-        }
-        match confirmed(&**bfs, result).await {
+        let truncate = async || {
+            bfs.truncate(&bfs_handle, size).await?;
+            if Mutant::TrustLooseChange.is_active() {
+                return Ok(());
+            }
+            self.ctx.shared.writers.begin(fid_of(&bfs_handle)).fsync(&**bfs, &bfs_handle).await
+        };
+        match self.ctx.retry_if_stale(truncate).await {
             Ok(()) => {}
-            Err(BfsError::Errno(libc::ESTALE)) => return Ok(None),
+            Err(BfsError::Errno(libc::ESTALE)) if record.rare().deleted => return Ok(None),
             Err(BfsError::Errno(
                 libc::EFBIG | libc::EINVAL | libc::ENOSPC | libc::EDQUOT | libc::EPERM,
             )) if size >= record.stamp.size => {
@@ -141,10 +145,9 @@ impl FileService {
             }
             Err(error) => return Err(to_failure(&error)),
         }
-        let found = bfs.stat(&bfs_handle).await;
-        match confirmed(&**bfs, found).await {
-            Ok(found) => Ok(Some(BfsStamp { size: found.size, mtime_ns: found.mtime_ns })),
-            Err(BfsError::Errno(libc::ESTALE)) => Ok(None),
+        match self.ctx.retry_if_stale(|| bfs.stat(&bfs_handle)).await {
+            Ok(found) => Ok(Some(stamp_of(&found))),
+            Err(BfsError::Errno(libc::ESTALE)) if record.rare().deleted => Ok(None),
             Err(error) => Err(to_failure(&error)),
         }
     }

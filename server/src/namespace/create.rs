@@ -185,7 +185,7 @@ impl WriteThrough {
         path: &[u8],
     ) -> Result<FileHandle, Failure> {
         let fid = fid_of(&found.bfs_handle);
-        let Attributes { size, mtime_ns, .. } = found.attributes;
+        let Attributes { size, mtime_ns, ctime_ns, .. } = found.attributes;
         let message = FileOpen {
             fid: fid.into(),
             bfs_handle: found.bfs_handle.clone(),
@@ -196,6 +196,8 @@ impl WriteThrough {
             owner: request.owner,
             open_id: open_id(request.session, request.sequence),
             path: path.to_vec(),
+            ctime_ns,
+            tick: request.sent_tick,
         };
         self.ctx.call_file(Kind::FileOpen, fid, &message).await
     }

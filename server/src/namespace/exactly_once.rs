@@ -8,19 +8,20 @@ use std::rc::Rc;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{
-    Attributes, BfsHandle, Credentials, Namespace as Request, NamespaceOp, NamespaceReply, OpMode,
-    OpOpen, OpRename,
+    Attributes, Credentials, Done, FileRenamed, Namespace as Request, NamespaceOp, NamespaceReply,
+    OpMode, OpOpen, OpRename,
 };
-use bb_proto::{ClientSequence, Code, Failure, ServiceClass, SessionId};
+use bb_proto::{ClientSequence, Code, Failure, Kind, ServiceClass, SessionId};
 
-use super::pending_removals::{removal_of, replaces};
+use super::last_link::{Removed, link_count};
+use super::pending_removals::removal_of;
 use super::write_through::{WriteThrough, final_reply, no_session};
-use crate::bfs::{BfsError, FoundFile, confirmed};
-use crate::files::context::{hidden_name, to_failure};
+use crate::bfs::{BfsError, FoundFile};
+use crate::files::context::to_failure;
 use crate::files::fid_of;
 use crate::partition::session::OperationRecord;
 use crate::partition::session::{
-    NamespaceIntent, SessionChange, SessionMutation, SessionOutcome, StoredReply,
+    NamespaceIntent, Removal, SessionChange, SessionMutation, SessionOutcome, StoredReply,
 };
 use crate::partition::{Mutation, Partition};
 use crate::process_id::ProcessId;
@@ -50,7 +51,7 @@ impl WriteThrough {
         request: Request,
     ) -> Result<NamespaceReply, Failure> {
         let (source, victim) = match self.precheck(&request).await {
-            Ok(victims) => victims,
+            Ok(found) => found,
             Err(failure) => {
                 // Nothing was started, so nothing is logged. Cache the error, so that a delayed
                 // duplicate of the request gets the same reply and is not executed.
@@ -61,8 +62,12 @@ impl WriteThrough {
         let intent = NamespaceIntent {
             process: self.ctx.process(),
             at_ns: self.ctx.rt.wall().0,
-            source,
-            victim,
+            links: match request.op {
+                Some(NamespaceOp::Unlink(_)) => source.as_ref().map(link_count),
+                _ => victim.as_ref().map(link_count),
+            },
+            source: source.map(|found| found.bfs_handle),
+            victim: victim.map(|found| found.bfs_handle),
             request,
         };
         let begin = SessionChange::Begin {
@@ -80,7 +85,7 @@ impl WriteThrough {
             _ => return Err(no_session()),
         }
         let result = match self.execute(partition, op_id, &intent).await {
-            Ok(reply) if is_exclusive_create(&intent) => {
+            Ok((reply, _)) if is_exclusive_create(&intent) => {
                 // Reply without waiting for the log. If the result record is lost, the client
                 // either does not retry or finds its file (see `resolve_abandoned_create`).
                 let stored_reply = StoredReply::Done(Box::new(reply.clone()));
@@ -165,7 +170,7 @@ impl WriteThrough {
     ) -> Result<NamespaceReply, Failure> {
         self.take_over(partition, op_id, intent.process).await?;
         let result = match self.check_outcome(&intent).await {
-            Ok(Some(done)) => Ok(done),
+            Ok(Some(done)) => Ok((done, Removed::Unknown)),
             Ok(None) => self.execute(partition, op_id, &intent).await,
             Err(failure) => Err(failure),
         };
@@ -179,49 +184,72 @@ impl WriteThrough {
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         op_id: OperationId,
-        result: Result<NamespaceReply, Failure>,
+        executed: Result<(NamespaceReply, Removed), Failure>,
     ) -> Result<NamespaceReply, Failure> {
+        let removed = executed.as_ref().map_or(Removed::Nothing, |(_, removed)| *removed);
+        let result = executed.map(|(reply, _)| reply);
         let Some(stored_reply) = final_reply(&result) else { return result };
-        // Notify the file's partition even if nothing was removed, because the attempt may have
-        // created a hidden link. Only that partition knows whether another client's unlink still
-        // needs the link.
-        let removal = {
+        let intent = {
             let state = partition.state();
             let session = state.sessions.iter().find(|(id, _)| *id == op_id.0);
             match session.and_then(|(_, session)| session.operation(op_id.1)) {
-                Some(OperationRecord::Begun(intent)) => removal_of(intent),
+                Some(OperationRecord::Begun(intent)) => Some(intent.clone()),
                 _ => None,
             }
         };
-        let files = removal.iter().map(|(fid, bfs_handle, _)| (*fid, bfs_handle.clone())).collect();
-        let end = SessionChange::End { sequence: op_id.1, reply: stored_reply, removals: files };
+        // Notify the file's partition even if nothing was removed, because the attempt may have
+        // created a hidden link. Only that partition knows whether another client's unlink still
+        // needs the link.
+        let removal = match &intent {
+            Some(intent) => self.removal_after(intent, removed).await?,
+            None => None,
+        };
+        let with_fid = |removal: &Removal| (fid_of(&removal.bfs_handle), removal.clone());
+        let removals = removal.iter().map(|(removal, _)| with_fid(removal)).collect();
+        let end = SessionChange::End { sequence: op_id.1, reply: stored_reply, removals };
         self.log(partition, op_id.0, end).await?;
-        if let Some((fid, bfs_handle, directory)) = removal {
-            self.queue_removal(partition, op_id.0, (fid, bfs_handle), Some(directory));
+        if let Some((removal, directory)) = removal {
+            self.queue_removal(partition, op_id.0, with_fid(&removal), Some(directory));
+        }
+        if let Some(intent) = intent.filter(|_| result.is_ok()) {
+            self.report_new_name(&intent);
         }
         result
     }
 
-    /// Looks up the operation's names before the intent is logged. Returns the BFS handles of the
-    /// object to be removed or moved (the source) and of the object that a rename replaces (the
-    /// victim).
+    /// After a rename, sends the new name to the file's partition. The name only labels recovered
+    /// data, so the reply to the client does not wait, and a failure is ignored.
+    fn report_new_name(&self, intent: &NamespaceIntent) {
+        let (Some(NamespaceOp::Rename(op)), Some(source)) = (&intent.request.op, &intent.source)
+        else {
+            return;
+        };
+        let (ctx, fid) = (self.ctx.clone(), fid_of(source));
+        let message = FileRenamed { fid: fid.into(), path: op.to.clone() };
+        self.ctx.rt.spawn(async move {
+            let _ = ctx.call_file::<_, Done>(Kind::FileRenamed, fid, &message).await;
+        });
+    }
+
+    /// Looks up the operation's names before the intent is logged. Returns the object to be
+    /// removed or moved (the source) and the object that a rename replaces (the victim).
     ///
     /// A create or mkdir starts only if the name does not exist. Otherwise, after an I/O error, an
     /// existing object could be mistaken for the operation's result. This costs two lookups.
     async fn precheck(
         &self,
         request: &Request,
-    ) -> Result<(Option<BfsHandle>, Option<BfsHandle>), Failure> {
+    ) -> Result<(Option<FoundFile>, Option<FoundFile>), Failure> {
         let lookup = |path: &[u8]| self.ctx.bfs.lookup(&request.credentials, path, true);
         Ok(match &request.op {
             Some(NamespaceOp::Unlink(op) | NamespaceOp::Rmdir(op)) => {
-                (Some(self.check_found(lookup(&op.path).await).await?.bfs_handle), None)
+                (Some(self.check_found(lookup(&op.path).await).await?), None)
             }
             Some(NamespaceOp::Rename(op)) => {
-                let source = self.check_found(lookup(&op.from).await).await?.bfs_handle;
+                let source = self.check_found(lookup(&op.from).await).await?;
                 let victim = match self.check_found(lookup(&op.to).await).await {
                     Err(failure) if failure.errno == libc::ENOENT => None,
-                    other => Some(other?.bfs_handle),
+                    other => Some(other?),
                 };
                 (Some(source), victim)
             }
@@ -291,7 +319,7 @@ impl WriteThrough {
     ///
     /// The name counts as absent only if every lookup fails. One lookup may lose a race, and a
     /// wrong conclusion (such as "the rename happened") cannot be undone.
-    async fn lookup_as_server(&self, path: &[u8]) -> Result<Option<FoundFile>, Failure> {
+    pub(super) async fn lookup_as_server(&self, path: &[u8]) -> Result<Option<FoundFile>, Failure> {
         for _ in 0..LOOKUP_ATTEMPTS {
             match self.ctx.bfs.lookup(&Credentials::default(), path, true).await {
                 Ok(found) => return Ok(Some(found)),
@@ -336,38 +364,35 @@ impl WriteThrough {
         partition: &Rc<Partition>,
         op_id: OperationId,
         intent: &NamespaceIntent,
-    ) -> Result<NamespaceReply, Failure> {
+    ) -> Result<(NamespaceReply, Removed), Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &intent.request.credentials);
-        match &intent.request.op {
+        let removed = match &intent.request.op {
             Some(NamespaceOp::Mkdir(op)) => {
                 let created = bfs.mkdir(caller, &op.path, op.mode).await;
                 let found = self.check_created(intent, created).await?;
-                Ok(created_reply(found.attributes))
+                return Ok((created_reply(found.attributes), Removed::Nothing));
             }
             Some(NamespaceOp::Open(op)) => {
                 let opened = bfs.open(caller, &op.path, op.flags, op.mode).await;
                 let found = self.check_created(intent, opened).await?;
-                self.finish_open(&intent.request, op, found).await
+                return Ok((self.finish_open(&intent.request, op, found).await?, Removed::Nothing));
             }
             Some(NamespaceOp::Rmdir(op)) => {
-                let removed = bfs.rmdir(caller, &op.path).await;
-                self.check_removed(intent, removed).await?;
-                Ok(NamespaceReply::default())
+                self.remove(intent, async || bfs.rmdir(caller, &op.path).await.map(|()| None))
+                    .await?
             }
-            Some(NamespaceOp::Unlink(op)) => self.unlink(intent, &op.path).await,
-            Some(NamespaceOp::Rename(op)) => self.rename(partition, op_id, intent, op).await,
-            _ => Err(Failure::new(Code::Unsupported, "the operation type does not use an intent")),
-        }
-    }
-
-    async fn unlink(
-        &self,
-        intent: &NamespaceIntent,
-        path: &[u8],
-    ) -> Result<NamespaceReply, Failure> {
-        let unlink = async || self.ctx.bfs.unlink(&intent.request.credentials, path).await;
-        self.remove(intent, intent.source.as_ref(), unlink).await?;
-        Ok(NamespaceReply::default())
+            Some(NamespaceOp::Unlink(op)) => {
+                self.remove(intent, async || bfs.unlink(caller, &op.path).await).await?
+            }
+            Some(NamespaceOp::Rename(op)) => self.rename(partition, op_id, intent, op).await?,
+            _ => {
+                return Err(Failure::new(
+                    Code::Unsupported,
+                    "the operation type does not use an intent",
+                ));
+            }
+        };
+        Ok((NamespaceReply::default(), removed))
     }
 
     /// Renames a file. If the lookup found no target, the rename must not replace one. The lookup
@@ -378,7 +403,7 @@ impl WriteThrough {
         op_id: OperationId,
         intent: &NamespaceIntent,
         op: &OpRename,
-    ) -> Result<NamespaceReply, Failure> {
+    ) -> Result<Removed, Failure> {
         if op.flags != 0 || intent.victim.is_some() {
             return self.rename_over(intent, op, op.flags).await;
         }
@@ -397,8 +422,11 @@ impl WriteThrough {
                 Err(failure) if failure.errno == libc::ENOENT => {}
                 Err(failure) => return Err(failure),
                 Ok(found) => {
-                    let intent =
-                        NamespaceIntent { victim: Some(found.bfs_handle), ..intent.clone() };
+                    let intent = NamespaceIntent {
+                        links: Some(link_count(&found)),
+                        victim: Some(found.bfs_handle),
+                        ..intent.clone()
+                    };
                     let begin = SessionChange::Begin {
                         sequence: op_id.1,
                         acknowledged: ClientSequence(intent.request.acknowledged),
@@ -422,63 +450,25 @@ impl WriteThrough {
         intent: &NamespaceIntent,
         op: &OpRename,
         flags: u32,
-    ) -> Result<NamespaceReply, Failure> {
+    ) -> Result<Removed, Failure> {
         let caller = &intent.request.credentials;
-        let victim = intent.victim.as_ref().filter(|_| replaces(intent));
-        let rename = async || self.ctx.bfs.rename(caller, &op.from, &op.to, flags).await;
-        self.remove(intent, victim, rename).await?;
-        Ok(NamespaceReply::default())
+        self.remove(intent, async || self.ctx.bfs.rename(caller, &op.from, &op.to, flags).await)
+            .await
     }
 
-    /// Silly-rename: creates a hidden link to a file that is about to lose its last link, if a
-    /// client has it open.
-    async fn hide_if_open(&self, bfs_handle: &BfsHandle) -> Result<(), Failure> {
-        let fid = fid_of(bfs_handle);
-        if Mutant::DropBeforeBfsAgreed.is_active() {
-            self.notify_drop(fid, bfs_handle).await?;
-        }
-        let state = self.file_state(fid).await?;
-        if !state.known || !state.open {
-            return Ok(());
-        }
-        let found = self.ctx.bfs.stat(bfs_handle).await;
-        let attributes = match confirmed(&*self.ctx.bfs, found).await {
-            Ok(attributes) => attributes,
-            // The file is gone. The removal itself will report the error.
-            Err(BfsError::Errno(libc::ESTALE)) => return Ok(()),
-            Err(error) => return Err(to_failure(&error)),
-        };
-        // With two links, the second may be the hidden link of an earlier attempt. If it is not,
-        // the unneeded hidden link is removed at the last close.
-        if attributes.links > 2 {
-            return Ok(());
-        }
-        self.check_result(self.ctx.bfs.link_hidden(bfs_handle, &hidden_name(fid)).await).await
-    }
-
-    /// Runs `call`, which removes a link to `victim` if there is one.
+    /// Runs `call`, which may remove a link. After an I/O error its effect is unknown, so the names
+    /// on the BFS decide.
     async fn remove(
         &self,
         intent: &NamespaceIntent,
-        victim: Option<&BfsHandle>,
-        call: impl AsyncFnOnce() -> Result<(), BfsError>,
-    ) -> Result<(), Failure> {
-        if let Some(victim) = victim {
-            self.hide_if_open(victim).await?;
+        call: impl AsyncFnOnce() -> Result<Option<u64>, BfsError>,
+    ) -> Result<Removed, Failure> {
+        if let Some((bfs_handle, path)) = removal_of(intent) {
+            self.hide_if_open(bfs_handle, path).await?;
         }
-        self.check_removed(intent, call().await).await
-    }
-
-    /// Checks the result of a removal. After an I/O error the effect is unknown, so the names on
-    /// the BFS decide.
-    async fn check_removed(
-        &self,
-        intent: &NamespaceIntent,
-        result: Result<(), BfsError>,
-    ) -> Result<(), Failure> {
-        match result {
+        match call().await {
             Err(error) if is_ambiguous(&error) => match self.check_outcome(intent).await {
-                Ok(Some(_)) => Ok(()),
+                Ok(Some(_)) => Ok(Removed::Unknown),
                 Ok(None) => Err(to_failure(&error)),
                 Err(_) => Err(Failure::new(
                     Code::Busy,
@@ -486,7 +476,9 @@ impl WriteThrough {
                      file system",
                 )),
             },
-            result => self.check_result(result).await,
+            result => {
+                Ok(self.check_result(result).await?.map_or(Removed::Nothing, Removed::LastLinkOf))
+            }
         }
     }
 
@@ -512,9 +504,9 @@ impl WriteThrough {
 }
 
 /// Converts a BFS error during resolution to a retryable failure. The operation stays in doubt.
-fn still_in_doubt(error: &BfsError) -> Failure {
+pub(super) fn still_in_doubt(error: &BfsError) -> Failure {
     match error {
-        BfsError::Errno(_) => Failure::new(
+        BfsError::Errno(_) | BfsError::Replaced(_) => Failure::new(
             Code::Busy,
             format!(
                 "cannot check the outcome of the operation on the backing file system: {error}"

@@ -2,7 +2,7 @@
 //! harmless.
 
 use bb_proto::meta::{
-    Attributes, Done, FileHandle, FileSize, FileStat, FileState, FileTruncate,
+    Attributes, BfsStamp, FileCheck, FileHandle, FileSize, FileStat, FileState, FileTruncate,
     Namespace as Request, NamespaceOp, NamespaceReply, OpPath, OpTimes, OpTruncate,
 };
 use bb_proto::{Capability, Code, Failure, Fid, Kind, Rights, SessionId};
@@ -92,7 +92,14 @@ impl WriteThrough {
         let mut file = None;
         if is_regular(&attributes) {
             let fid = fid_of(&found.bfs_handle);
-            let state = self.file_state(fid).await?;
+            let stamp = BfsStamp { size: attributes.size, mtime_ns: attributes.mtime_ns };
+            let check = FileCheck {
+                fid: fid.into(),
+                stamp,
+                tick: request.sent_tick,
+                bfs_handle: found.bfs_handle,
+            };
+            let state: FileState = self.ctx.call_file(Kind::FileCheck, fid, &check).await?;
             file = Some(handle_without_rights(fid, &state));
             if state.known {
                 attributes.size = state.size;
@@ -179,15 +186,6 @@ impl WriteThrough {
             }
         }
         Ok(NamespaceReply::default())
-    }
-
-    pub(super) async fn notify_drop(
-        &self,
-        fid: Fid,
-        bfs_handle: &bb_proto::meta::BfsHandle,
-    ) -> Result<(), Failure> {
-        let drop = bb_proto::meta::FileDrop { fid: fid.into(), bfs_handle: bfs_handle.clone() };
-        self.ctx.call_file::<_, Done>(Kind::FileDrop, fid, &drop).await.map(|_| ())
     }
 }
 

@@ -40,12 +40,14 @@
 //! | `exactly_once` | logged operations: unlink, rename, mkdir, rmdir, exclusive create |
 //! | `create` | opens, and the blanket create intent |
 //! | `idempotent` | read-only and other idempotent operations |
+//! | `last_link` | evidence that a removal took a file's last link, and hidden links |
 //! | `pending_removals` | files that may have lost their last link |
 //! | `listings` | paginated listings of large directories |
 
 mod create;
 mod exactly_once;
 mod idempotent;
+mod last_link;
 mod listings;
 mod pending_removals;
 mod sessions;

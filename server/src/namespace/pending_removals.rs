@@ -14,9 +14,8 @@ use bb_proto::{Fid, SessionId};
 use bb_runtime::sync::Semaphore;
 
 use super::write_through::WriteThrough;
-use crate::files::fid_of;
 use crate::partition::Partition;
-use crate::partition::session::{NamespaceIntent, SessionChange};
+use crate::partition::session::{NamespaceIntent, Removal, SessionChange};
 
 /// Maximum number of directory fsyncs in flight. Each occupies a BFS thread that clients also need.
 const FSYNCS_IN_FLIGHT: u64 = 2;
@@ -43,24 +42,26 @@ impl Default for PendingRemovals {
 /// the pending removal until then.
 struct PendingRemoval {
     fid: Fid,
-    bfs_handle: BfsHandle,
+    removal: Removal,
+    /// True if an earlier primary logged the removal. A power cut may have undone it since.
+    is_resumed: bool,
     partition: Rc<Partition>,
     session: SessionId,
 }
 
-/// The file whose last link an operation may remove, and the directory of that link.
-pub(super) fn removal_of(intent: &NamespaceIntent) -> Option<(Fid, BfsHandle, Vec<u8>)> {
-    let (bfs_handle, path) = match &intent.request.op {
-        Some(NamespaceOp::Unlink(op)) => (intent.source.as_ref()?, &op.path),
-        Some(NamespaceOp::Rename(op)) if replaces(intent) => (intent.victim.as_ref()?, &op.to),
-        _ => return None,
-    };
-    let cut = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
-    Some((fid_of(bfs_handle), bfs_handle.clone(), path[..cut].to_vec()))
+/// The file that an operation may remove a link to, and the path of that link.
+pub(super) fn removal_of(intent: &NamespaceIntent) -> Option<(&BfsHandle, &[u8])> {
+    match &intent.request.op {
+        Some(NamespaceOp::Unlink(op)) => Some((intent.source.as_ref()?, &op.path)),
+        Some(NamespaceOp::Rename(op)) if replaces(intent) => {
+            Some((intent.victim.as_ref()?, &op.to))
+        }
+        _ => None,
+    }
 }
 
 /// True if the operation is a rename that replaces its target.
-pub(super) fn replaces(intent: &NamespaceIntent) -> bool {
+fn replaces(intent: &NamespaceIntent) -> bool {
     match &intent.request.op {
         Some(NamespaceOp::Rename(op)) => op.flags == 0 && intent.victim != intent.source,
         _ => false,
@@ -69,16 +70,18 @@ pub(super) fn replaces(intent: &NamespaceIntent) -> bool {
 
 impl WriteThrough {
     /// Queues a notification to a file's partition that the file may have lost its last link. The
-    /// session table holds the removal until the notification is delivered.
+    /// session table holds the removal until the notification is delivered. `directory` is `None`
+    /// for a removal that an earlier primary logged.
     pub(super) fn queue_removal(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         session: SessionId,
-        (fid, bfs_handle): (Fid, BfsHandle),
+        (fid, removal): (Fid, Removal),
         directory: Option<Vec<u8>>,
     ) {
+        let (is_resumed, partition) = (directory.is_none(), partition.clone());
         self.enqueue_removal(
-            PendingRemoval { fid, bfs_handle, partition: partition.clone(), session },
+            PendingRemoval { fid, removal, is_resumed, partition, session },
             directory,
         );
     }
@@ -135,16 +138,17 @@ impl WriteThrough {
     }
 
     async fn notify_removal(&self, removed: PendingRemoval) {
-        let PendingRemoval { fid, bfs_handle, partition, session } = removed;
+        let PendingRemoval { fid, removal, is_resumed, partition, session } = removed;
         loop {
             let permit = self.removals.notifications.acquire(1).await;
-            let Err(failure) = self.notify_drop(fid, &bfs_handle).await else { break };
+            let Err(failure) = self.report_removal(fid, &removal, is_resumed).await else { break };
             drop(permit);
             tracing::warn!(%fid, %failure, "cannot drop the data of a deleted file; will retry");
             self.ctx.rt.sleep(super::RETRY_INTERVAL).await;
         }
         // If this record is lost, the notification is repeated after a restart.
-        let change = SessionChange::RemovalNotified { fid };
+        let change =
+            SessionChange::RemovalNotified { fid, had_evidence: removal.last_link.is_some() };
         let _ = self.log_no_wait(&partition, session, change).await;
     }
 }

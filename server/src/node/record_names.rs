@@ -47,6 +47,7 @@ const fn mutation(mutation: &Mutation) -> &'static str {
             RegionMutation::StageEnd { .. } => "region stage end",
             RegionMutation::Purge { .. } => "region purge",
             RegionMutation::Drop { .. } => "region drop",
+            RegionMutation::Evict { .. } => "region evict",
             RegionMutation::Open { .. } => "region open",
         },
         Mutation::File(file) => file_change(&file.change),
@@ -83,6 +84,10 @@ const fn file_change(change: &FileChange) -> &'static str {
         FileChange::DropBegin => "file drop begin",
         FileChange::DropEnd => "file drop end",
         FileChange::Evict => "file forget",
+        FileChange::SetCleanCtime { .. } => "file set clean ctime",
+        FileChange::SetPath { .. } => "file set path",
+        FileChange::SetDeleted => "file set deleted",
+        FileChange::EvictWithRegions => "file evict with regions",
     }
 }
 

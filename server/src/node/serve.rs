@@ -62,6 +62,7 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::Lookup
             | Kind::GetInline
             | Kind::RegionTruncate
+            | Kind::RegionEvict
             | Kind::RegionDrop
             | Kind::RegionStat
             | Kind::SessionOpen
@@ -74,6 +75,8 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::FileRegions
             | Kind::FileSize
             | Kind::FileTruncate
+            | Kind::FileCheck
+            | Kind::FileRenamed
             | Kind::FileDrop
             | Kind::FileOperation
             | Kind::OperationStatus
@@ -114,6 +117,7 @@ impl Node {
             | Kind::Lookup
             | Kind::GetInline
             | Kind::RegionTruncate
+            | Kind::RegionEvict
             | Kind::RegionDrop
             | Kind::RegionStat => boxed(|| self.partitions.clone().handle(request)).await,
             Kind::Replicate | Kind::ReplicaStatus | Kind::FetchTail | Kind::InstallSnapshot => {
@@ -144,6 +148,8 @@ impl Node {
             | Kind::FileRegions
             | Kind::FileSize
             | Kind::FileTruncate
+            | Kind::FileCheck
+            | Kind::FileRenamed
             | Kind::FileDrop => {
                 let partition = self.partitions.addressed(&request.header)?;
                 boxed(|| self.files.clone().handle(partition, request)).await

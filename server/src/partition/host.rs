@@ -309,6 +309,7 @@ impl PartitionHost {
             Kind::Lookup => self.serve_lookup(&partition, &request),
             Kind::GetInline => self.serve_inline(&partition, &request),
             Kind::RegionTruncate => self.serve_truncate(&partition, &request).await,
+            Kind::RegionEvict => self.serve_evict(&partition, &request).await,
             Kind::RegionDrop => self.serve_drop(&partition, &request).await,
             Kind::RegionStat => self.serve_region_stat(&partition, &request),
             kind => {

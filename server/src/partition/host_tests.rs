@@ -132,6 +132,7 @@ fn small_file_commit_uses_one_partition() {
             region_log2: REGION_LOG2,
             epoch: EPOCH,
             stamp: BfsStamp { size: 0, mtime_ns: 0 },
+            path: None,
         };
         let change = async |change: FileChange| {
             let mutation = Mutation::File(FileMutation { fid, change });

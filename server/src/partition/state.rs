@@ -2,7 +2,7 @@
 
 use bb_proto::{ConfigNumber, DecodeError, PartitionId, Reader, Tick, Writer};
 
-use super::file::FileTable;
+use super::file::{FileChange, FileMutation, FileOutcome, FileRejection, FileTable};
 use super::mutation::{Mutation, Outcome};
 use super::pg::mutation::{PgMutation, PgOutcome};
 use super::pg::{PgTable, RefChanges};
@@ -113,7 +113,7 @@ impl PartitionState {
         match mutation {
             Mutation::Pg(mutation) => Outcome::Pg(self.apply_pg(mutation)),
             Mutation::Region(mutation) => Outcome::Region(self.apply_region(mutation)),
-            Mutation::File(mutation) => Outcome::File(self.files.apply(&context, mutation)),
+            Mutation::File(mutation) => Outcome::File(self.apply_file(&context, mutation)),
             Mutation::Session(mutation) => {
                 Outcome::Session(self.sessions.apply(&context, mutation))
             }
@@ -141,6 +141,23 @@ impl PartitionState {
             }
         }
         PgOutcome::Done
+    }
+
+    fn apply_file(&mut self, context: &ApplyContext, mutation: &FileMutation) -> FileOutcome {
+        if mutation.change != FileChange::EvictWithRegions {
+            return self.files.apply(context, mutation);
+        }
+        if !self.regions.are_unused(mutation.fid) {
+            return FileOutcome::Rejected(FileRejection::Needed);
+        }
+        let outcome = self.files.apply(context, mutation);
+        if outcome == FileOutcome::Done {
+            let regions: Vec<RegionId> = self.regions.of_file(mutation.fid).collect();
+            for id in regions {
+                self.regions.evict(id);
+            }
+        }
+        outcome
     }
 
     /// Registers and opens a region atomically. With two steps, the region could miss a drop or

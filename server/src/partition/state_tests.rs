@@ -605,6 +605,7 @@ fn create_record(state: &mut PartitionState) {
             region_log2: 20,
             epoch: EPOCH,
             stamp: BfsStamp { size: 0, mtime_ns: 0 },
+            path: None,
         },
     );
 }

@@ -21,7 +21,7 @@ pub(super) fn from_bfs(error: &BfsError, what: &str) -> Failure {
     match error {
         BfsError::Errno(libc::ESTALE) => Failure::new(
             Code::StaleFile,
-            format!("{what} failed: the file no longer exists on the backing file system"),
+            format!("{what} failed: the file cannot be reached on the backing file system"),
         ),
         BfsError::Errno(libc::ENOSPC) => Failure::errno(
             libc::ENOSPC,
@@ -31,6 +31,7 @@ pub(super) fn from_bfs(error: &BfsError, what: &str) -> Failure {
             Failure::errno(*errno, format!("{what} failed on the backing file system"))
         }
         BfsError::Unavailable(why) => Failure::new(Code::BfsUnavailable, why.clone()),
+        BfsError::Replaced(_) => Failure::errno(libc::EIO, error.to_string()),
     }
 }
 

@@ -7,23 +7,34 @@ use bb_proto::meta::Residency as Kind;
 use bb_proto::{Code, Failure, RegionIndex};
 
 use super::file_jobs::{FileJob, Force};
-use super::file_run::stamp_of;
 use super::{ResidencyService, error};
+use crate::files::stamp::{Comparison, compare, stamp_of};
 use crate::partition::file::FileChange;
 use crate::partition::file::record::FileRecord;
+use crate::partition::region::mutation::Range;
 
 impl ResidencyService {
-    /// Compares the file on the BFS with its BFS stamp. If it changed, its clean data is purged. If
-    /// it also has dirty data, that is a conflict, which `job.force` can resolve either way.
+    /// Compares the file on the BFS with its BFS stamp. If it may have changed, its clean data is
+    /// purged. If it has changed and also has dirty data, that is a conflict, which `job.force` can resolve either way.
     /// Returns false if nothing is left to sync.
     pub(super) async fn resolve_external_change(&self, job: &Rc<FileJob>) -> Result<bool, Failure> {
         let record = self.quiescent_record(job)?;
-        let found = self.ctx.bfs.stat(&self.bfs_handle(&record)).await;
-        let mut stamp = stamp_of(&error::confirm(&*self.ctx.bfs, found, "stat").await?);
+        let found = self.stat(&record).await?;
+        let mut stamp = stamp_of(&found);
         // Another node may have served the partition and synced the file during the stat.
         let record = self.quiescent_record(job)?;
-        let same = record.stamp == stamp && !record.rare().conflict;
-        if same || Mutant::IgnoreGuard.is_active() {
+        let comparison = compare(&record, stamp, found.ctime_ns);
+        if comparison == Comparison::Same && !record.rare().conflict
+            || Mutant::IgnoreGuard.is_active()
+        {
+            return Ok(true);
+        }
+        if comparison != Comparison::Changed && !record.rare().conflict {
+            let revalidation = self.file_ctx.revalidation(&record, &found);
+            self.purge_all(job, &record, Kind::Purge).await?;
+            for change in revalidation {
+                self.change_file(job, change).await?;
+            }
             return Ok(true);
         }
         let has_unsynced = self.unsynced(job, &record).await?.bytes > 0;
@@ -50,8 +61,7 @@ impl ResidencyService {
                     let (bfs, bfs_handle) = (&*self.ctx.bfs, self.bfs_handle(&record));
                     let truncated = bfs.truncate(&bfs_handle, record.size).await;
                     error::confirm(bfs, truncated, "truncate").await?;
-                    let found = bfs.stat(&bfs_handle).await;
-                    stamp = stamp_of(&error::confirm(bfs, found, "stat").await?);
+                    stamp = stamp_of(&self.stat(&record).await?);
                 }
                 self.change_file(job, FileChange::SetStamp { stamp }).await?;
                 self.change_file(job, FileChange::SetConflict { conflict: false }).await?;
@@ -73,12 +83,24 @@ impl ResidencyService {
         record: &FileRecord,
         residency: Kind,
     ) -> Result<(), Failure> {
-        let last = record.size.max(record.stamp.size).saturating_sub(1) >> record.region_log2;
-        let held = record.regions().take_while(|region| u64::from(region.0) <= last);
-        let whole = crate::partition::region::mutation::Range { start: 0, end: u64::MAX };
+        self.purge_range(job, record, residency, Range { start: 0, end: u64::MAX }).await
+    }
+
+    /// Purges a range on behalf of `job`, without counting the bytes as its progress.
+    pub(super) async fn purge_range(
+        &self,
+        job: &FileJob,
+        record: &FileRecord,
+        residency: Kind,
+        range: Range,
+    ) -> Result<(), Failure> {
+        let end = record.size.max(record.stamp.size).min(range.end);
+        let wanted =
+            range.start >> record.region_log2..=end.saturating_sub(1) >> record.region_log2;
+        let regions: Vec<RegionIndex> =
+            record.regions().filter(|region| wanted.contains(&u64::from(region.0))).collect();
         let op = self.file_jobs.new_op(&self.ctx.shared);
-        let purge = FileJob::new(op, job.fid, job.partition.clone(), residency, whole);
-        let regions: Vec<RegionIndex> = held.collect();
+        let purge = FileJob::new(op, job.fid, job.partition.clone(), residency, range);
         self.run_regions(&purge, &regions).await
     }
 }

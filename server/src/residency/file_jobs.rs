@@ -51,6 +51,8 @@ pub(super) struct FileJob {
     pub residency: Kind,
     pub range: Range,
     pub force: Force,
+    /// Whether a prestage first drops the clean data in its range.
+    pub refresh: bool,
     /// The user who started the job, if authentication is enabled.
     pub owner: Option<u32>,
     /// Whether the job resumes the sync session of a previous primary.
@@ -80,6 +82,7 @@ impl FileJob {
             residency,
             range,
             force: Force::Stop,
+            refresh: false,
             owner: None,
             resumed: false,
             bytes_total: Cell::new(0),
@@ -231,6 +234,7 @@ impl ResidencyService {
         let range = Range { start: message.offset, end };
         let mut job = FileJob::new(op, capability.fid, partition, residency, range);
         job.force = force;
+        job.refresh = message.refresh;
         job.owner = owner(&self.ctx.shared, &request.peer)?;
         job.client_op = client_op;
         Ok(Response::body(encode(&self.spawn_job(job).state())))
@@ -241,6 +245,7 @@ impl ResidencyService {
         let job = Rc::new(job);
         self.file_jobs.add(job.clone());
         let (this, running) = (self.clone(), job.clone());
+        let hold = self.files.hold(&job.partition, job.fid);
         self.ctx.rt.spawn(async move {
             let result = this.run_file(&running).await;
             if let Err(failure) = &result {
@@ -249,6 +254,7 @@ impl ResidencyService {
             }
             running.end(result);
             this.file_jobs.finished(running.op, this.ctx.rt.now());
+            hold.release();
         });
         job
     }

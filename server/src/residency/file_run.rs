@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use bb_mutants::Mutant;
 use bb_proto::meta::{
-    BfsHandle, ByteCounts, RegionName, RegionOperation, RegionOperationReply, Residency as Kind,
-    decode, encode,
+    Attributes, BfsHandle, BfsStamp, ByteCounts, RegionName, RegionOperation, RegionOperationReply,
+    Residency as Kind, decode, encode,
 };
 use bb_proto::{Code, Failure, Fid, RegionIndex, ServiceClass};
 use bb_transport::{CallError, Outgoing};
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 use futures_util::stream::{self, StreamExt};
 
 use super::file_jobs::FileJob;
 use super::region::STILL_RUNNING;
 use super::{ResidencyService, error};
-use crate::bfs::{BfsError, confirmed};
+use crate::files::stamp::{UNKNOWN_NS, stamp_of};
 use crate::partition::Mutation;
 use crate::partition::file::record::{FileRecord, RUN_REGIONS};
 use crate::partition::file::{FileChange, FileMutation, FileOutcome, FileRejection};
@@ -121,6 +121,9 @@ impl ResidencyService {
         job: &Rc<FileJob>,
         mut result: Result<(), Failure>,
     ) -> Result<(), Failure> {
+        // A direct rewrite after the sync must not get the mtime that the sync is about to set.
+        let mtime_ns = self.record(job).map_or(0, |record| record.mtime_ns);
+        self.file_ctx.settle(if mtime_ns == 0 { self.ctx.rt.wall().0 } else { mtime_ns }).await;
         loop {
             let whole = job.is_whole() && result.is_ok();
             let ended = {
@@ -165,16 +168,22 @@ impl ResidencyService {
         // Close the file before the stat, because a close may change its attributes. If this fails,
         // no descriptor is open.
         let _ = bfs.release(&bfs_handle).await;
-        let found = bfs.stat(&bfs_handle).await;
-        let stamp = match confirmed(&**bfs, found).await {
-            Ok(found) => Some(stamp_of(&found)),
-            Err(BfsError::Errno(libc::ESTALE)) => {
-                tracing::debug!(fid = %job.fid, "the file was deleted during its sync");
-                None
+        let (stamp, ctime_ns) = match self.stat(&record).await {
+            Ok(found) => (stamp_of(&found), found.ctime_ns),
+            // The file may have been deleted, so the session cannot wait for it. With the old
+            // stamp, this sync's writes would look like an out-of-band change.
+            Err(failure) if failure.kind() == Code::StaleFile => {
+                (BfsStamp { mtime_ns: UNKNOWN_NS, ..record.stamp }, UNKNOWN_NS)
             }
-            Err(error) => return Err(error::from_bfs(&error, "stat")),
+            Err(failure) => return Err(failure),
         };
-        self.change_file(job, FileChange::SyncEnd { op: job.op, stamp }).await?;
+        // The two mutations are logged in this order, and share one write.
+        let (ctime_set, ended) = join(
+            self.change_file(job, FileChange::SetCleanCtime { ctime_ns }),
+            self.change_file(job, FileChange::SyncEnd { op: job.op, stamp: Some(stamp) }),
+        )
+        .await;
+        ctime_set.and(ended)?;
         Ok(attributes_set)
     }
 
@@ -186,8 +195,7 @@ impl ResidencyService {
         whole: bool,
     ) -> Result<(), Failure> {
         let bfs = &self.ctx.bfs;
-        let found = bfs.stat(bfs_handle).await;
-        let found = error::confirm(&*self.ctx.bfs, found, "stat").await?;
+        let found = self.stat(record).await?;
         let grows = whole && found.size < record.size;
         if !grows && record.mtime_ns == 0 {
             return Ok(());
@@ -230,21 +238,31 @@ impl ResidencyService {
 
     async fn run_prestage(&self, job: &Rc<FileJob>) -> Result<(), Failure> {
         self.check_bfs_for(job).await?;
-        let (first, end, log2) = self
+        let (record, found) = self
             .retry_while_busy(job, async || {
                 let _lock = self.files.lock(job.fid).await;
+                // This stat precedes the check. A change in between then shows as a newer ctime.
+                let ctime_ns = self.stat(&self.quiescent_record(job)?).await?.ctime_ns;
                 self.resolve_external_change(job).await?;
                 let record = self.record(job)?;
-                let found = self.ctx.bfs.stat(&self.bfs_handle(&record)).await;
-                let found = error::confirm(&*self.ctx.bfs, found, "stat").await?;
-                let end = job.range.end.min(found.size).min(record.size);
-                Ok((job.range.start, end, record.region_log2))
+                if record.clean_ctime_ns != ctime_ns {
+                    self.change_file(job, FileChange::SetCleanCtime { ctime_ns }).await?;
+                }
+                let found = self.stat(&record).await?;
+                Ok((record, found))
             })
             .await?;
+        if job.refresh {
+            self.purge_range(job, &record, Kind::Purge, job.range).await?;
+        }
+        let (first, log2) = (job.range.start, record.region_log2);
+        let end = job.range.end.min(found.size).min(record.size);
         if first >= end {
             return Ok(());
         }
         job.bytes_total.set(end - first);
+        // A rewrite after the data is read must change the ctime.
+        self.file_ctx.settle(found.ctime_ns).await;
         let index = |offset: u64| {
             u32::try_from(offset >> log2)
                 .map_err(|_| Failure::errno(libc::EFBIG, "the file has too many regions"))
@@ -272,8 +290,7 @@ impl ResidencyService {
             self.retry_while_busy(job, async || {
                 let _lock = self.files.lock(job.fid).await;
                 let record = self.quiescent_record(job)?;
-                let found = self.ctx.bfs.stat(&self.bfs_handle(&record)).await;
-                let found = error::confirm(&*self.ctx.bfs, found, "stat").await?;
+                let found = self.stat(&record).await?;
                 self.change_file(job, FileChange::Rebase { stamp: stamp_of(&found) }).await
             })
             .await?;
@@ -496,6 +513,13 @@ impl ResidencyService {
         Ok(record)
     }
 
+    /// Returns the file's attributes on the BFS.
+    pub(super) async fn stat(&self, record: &FileRecord) -> Result<Attributes, Failure> {
+        let bfs_handle = self.bfs_handle(record);
+        let found = self.file_ctx.retry_if_stale(|| self.ctx.bfs.stat(&bfs_handle)).await;
+        found.map_err(|error| error::from_bfs(&error, "stat"))
+    }
+
     pub(super) fn bfs_handle(&self, record: &FileRecord) -> BfsHandle {
         BfsHandle {
             bfs: self.ctx.bfs.uuid().to_vec(),
@@ -541,10 +565,6 @@ fn regions_of(job: &FileJob, record: &FileRecord) -> Vec<RegionIndex> {
         start < end && start.saturating_add(bytes) > job.range.start
     };
     record.regions().filter(in_range).collect()
-}
-
-pub(super) const fn stamp_of(found: &bb_proto::meta::Attributes) -> bb_proto::meta::BfsStamp {
-    bb_proto::meta::BfsStamp { size: found.size, mtime_ns: found.mtime_ns }
 }
 
 fn cancelled() -> Failure {

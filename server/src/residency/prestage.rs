@@ -14,7 +14,7 @@ use std::time::Duration;
 use bb_erasure::Geometry;
 use bb_pgio::{PgLayout, Sealed, chunk_log2_for};
 use bb_proto::meta::{FileStat, FileState, RegionOperationReply};
-use bb_proto::{Code, Failure, Fragment, Kind, PG_DATA_BYTES_MAX};
+use bb_proto::{Code, Failure, Fragment, Kind, PG_DATA_BYTES_MAX, TruncateEpoch};
 use bb_runtime::{Buf, BufMut};
 use futures_util::stream::{self, StreamExt};
 
@@ -80,12 +80,16 @@ impl ResidencyService {
         if let Some(check) = known {
             return check;
         }
-        // A delayed request may refer to a file that was dropped long ago. Reopening its region
-        // would leak it.
-        let query = FileStat { fid: id.fid.into(), counts: false, truncates_after: None };
+        // A delayed request may refer to a file that was dropped or evicted long ago. Reopening its
+        // region would leak it.
+        let truncates_after = Some(job.request.epoch.0);
+        let query = FileStat { fid: id.fid.into(), counts: false, truncates_after };
         let file: FileState = self.file_ctx.call_file(Kind::FileStat, id.fid, &query).await?;
         if !file.known {
             return Err(error::from_region(RegionRejection::Dropped));
+        }
+        if file.epoch != job.request.epoch.0 {
+            return Err(error::from_region(RegionRejection::Epoch(TruncateEpoch(file.epoch))));
         }
         let (region_log2, epoch) = (job.request.region_log2, job.request.epoch);
         let open = RegionMutation::Truncate { id, region_log2, epoch, size: u64::MAX, done: true };

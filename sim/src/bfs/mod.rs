@@ -432,15 +432,21 @@ impl Bfs for SimProcess {
 
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(false, move |tree| tree.remove(&caller, &path, true))
+        self.call(false, move |tree| tree.remove(&caller, &path, true).map(drop))
     }
 
-    fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
+    fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Option<u64>> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.call(false, move |tree| tree.remove(&caller, &path, false))
     }
 
-    fn rename(&self, caller: &Credentials, from: &[u8], to: &[u8], flags: u32) -> BfsFuture<()> {
+    fn rename(
+        &self,
+        caller: &Credentials,
+        from: &[u8],
+        to: &[u8],
+        flags: u32,
+    ) -> BfsFuture<Option<u64>> {
         let (caller, from, to) = (caller.clone(), from.to_vec(), to.to_vec());
         self.call(false, move |tree| tree.rename(&caller, &from, &to, flags))
     }
@@ -492,9 +498,14 @@ impl Bfs for SimProcess {
         })
     }
 
-    fn link_hidden(&self, handle: &BfsHandle, name: &str) -> BfsFuture<()> {
+    fn link_hidden(&self, handle: &BfsHandle, name: &str, _path: &[u8]) -> BfsFuture<()> {
         let (handle, name) = (handle.clone(), name.to_owned());
         self.call(false, move |tree| tree.link_hidden(&handle, &name))
+    }
+
+    fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>> {
+        let name = name.to_owned();
+        self.call(false, move |tree| Ok(tree.hidden_links(&name)))
     }
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {

@@ -377,7 +377,12 @@ impl Tree {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, caller: &Credentials, path: &[u8], dir: bool) -> FsResult<()> {
+    pub(super) fn remove(
+        &mut self,
+        caller: &Credentials,
+        path: &[u8],
+        dir: bool,
+    ) -> FsResult<Option<u64>> {
         let of_root = if dir { libc::EBUSY } else { libc::EISDIR };
         let resolved = self.walk_to_change(caller, path, of_root)?;
         let inode = resolved.inode.ok_or(BfsError::Errno(libc::ENOENT))?;
@@ -390,8 +395,9 @@ impl Tree {
         }
         self.entries_mut(resolved.dir).remove(&resolved.name);
         self.removed.push((self.found(inode, false).bfs_handle, resolved.dir));
+        let was_last = self.inode(inode).links == 1;
         self.unlinked(inode);
-        Ok(())
+        Ok(was_last.then_some(inode))
     }
 
     pub(super) fn rename(
@@ -400,7 +406,7 @@ impl Tree {
         from: &[u8],
         to: &[u8],
         flags: u32,
-    ) -> FsResult<()> {
+    ) -> FsResult<Option<u64>> {
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE) != 0 {
             return err(libc::EINVAL);
         }
@@ -418,7 +424,7 @@ impl Tree {
             }
             self.entries_mut(source.dir).remove(&source.name);
             self.entries_mut(target.dir).insert(target.name, inode);
-            return Ok(());
+            return Ok(None);
         };
         self.check_removable(caller, &target, victim)?;
         if flags & libc::RENAME_NOREPLACE != 0 {
@@ -427,10 +433,10 @@ impl Tree {
         if flags & libc::RENAME_EXCHANGE != 0 {
             self.entries_mut(source.dir).insert(source.name, victim);
             self.entries_mut(target.dir).insert(target.name, inode);
-            return Ok(());
+            return Ok(None);
         }
         if victim == inode {
-            return Ok(());
+            return Ok(None);
         }
         match (&self.inode(inode).kind, &self.inode(victim).kind) {
             (Kind::Dir(_), Kind::Dir(entries)) if !entries.is_empty() => {
@@ -444,8 +450,9 @@ impl Tree {
         self.entries_mut(source.dir).remove(&source.name);
         self.entries_mut(target.dir).insert(target.name, inode);
         self.removed.push((self.found(victim, false).bfs_handle, target.dir));
+        let was_last = self.inode(victim).links == 1;
         self.unlinked(victim);
-        Ok(())
+        Ok(was_last.then_some(victim))
     }
 
     /// Whether `dir` is `above` or one of its descendants.
@@ -546,6 +553,10 @@ impl Tree {
         self.hidden.insert(name.to_owned(), inode);
         self.inode_mut(inode).links += 1;
         Ok(())
+    }
+
+    pub(super) fn hidden_links(&self, name: &str) -> Option<u32> {
+        self.hidden.get(name).map(|inode| self.inode(*inode).links)
     }
 
     pub(super) fn remove_hidden(&mut self, name: &str) {

@@ -542,7 +542,8 @@ fn invariant_11_unmounted_bfs_fails_requests_and_drops_no_data() {
         });
         let refused = world.call_once(Kind::FileSize, home(fid), fsync).await;
         assert_eq!(refused.expect_err("unmounted").kind(), Code::BfsUnavailable);
-        let drop_it = encode(&FileDrop { fid: fid.into(), bfs_handle: opened_handle });
+        let drop_it =
+            encode(&FileDrop { fid: fid.into(), bfs_handle: opened_handle, last_link: true });
         let refused = world.call_as_server(Kind::FileDrop, home(fid), drop_it).await;
         assert_eq!(refused.expect_err("unmounted").kind(), Code::BfsUnavailable);
         world.bfs.set_mounted(true);

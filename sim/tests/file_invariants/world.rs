@@ -167,6 +167,8 @@ impl ServerProcess {
             | Kind::FileRegions
             | Kind::FileSize
             | Kind::FileTruncate
+            | Kind::FileCheck
+            | Kind::FileRenamed
             | Kind::FileDrop => self.files.clone().handle(partition, request).await,
             Kind::RegionOperation => {
                 let operation: RegionOperation = decode(&request.body)?;

@@ -206,6 +206,14 @@ impl Inner {
         self.link_hidden_fd(&self.root(), &fd, name).map(drop)
     }
 
+    pub(super) fn hidden_links(&self, name: &str) -> Result<Option<u32>, BfsError> {
+        match sys::status(self.root().private.as_fd(), &private_name(name)?) {
+            Ok(status) => Ok(Some(status.attributes.links)),
+            Err(BfsError::Errno(libc::ENOENT)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     pub(super) fn remove_hidden(&self, name: &str) -> Result<(), BfsError> {
         let root = self.root();
         let name = private_name(name)?;

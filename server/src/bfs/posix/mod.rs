@@ -292,15 +292,23 @@ impl Bfs for PosixBfs {
 
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| inner.remove(&caller, &path, libc::AT_REMOVEDIR))
+        self.run(&self.names, move |inner| {
+            inner.remove(&caller, &path, libc::AT_REMOVEDIR).map(drop)
+        })
     }
 
-    fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
+    fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Option<u64>> {
         let (caller, path) = (caller.clone(), path.to_vec());
         self.run(&self.names, move |inner| inner.remove(&caller, &path, 0))
     }
 
-    fn rename(&self, caller: &Credentials, from: &[u8], to: &[u8], flags: u32) -> BfsFuture<()> {
+    fn rename(
+        &self,
+        caller: &Credentials,
+        from: &[u8],
+        to: &[u8],
+        flags: u32,
+    ) -> BfsFuture<Option<u64>> {
         let (caller, from, to) = (caller.clone(), from.to_vec(), to.to_vec());
         self.run(&self.names, move |inner| inner.rename(&caller, &from, &to, flags))
     }
@@ -346,9 +354,14 @@ impl Bfs for PosixBfs {
         self.run(&self.names, Inner::statvfs)
     }
 
-    fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str) -> BfsFuture<()> {
+    fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str, _path: &[u8]) -> BfsFuture<()> {
         let (bfs_handle, name) = (bfs_handle.clone(), name.to_owned());
         self.run(&self.names, move |inner| inner.link_hidden(&bfs_handle, &name))
+    }
+
+    fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>> {
+        let name = name.to_owned();
+        self.run(&self.names, move |inner| inner.hidden_links(&name))
     }
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {

@@ -4,7 +4,7 @@ use std::collections::BinaryHeap;
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use bb_proto::meta::{BfsHandle, Credentials, DirEntry};
+use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry};
 use rustix::fs::{
     AtFlags, FileType, Gid, RawDir, RenameFlags, Uid, chmod, chownat, fchmod, mkdirat,
     renameat_with, unlinkat,
@@ -264,7 +264,7 @@ impl Inner {
         caller: &Credentials,
         path: &[u8],
         flags: i32,
-    ) -> Result<(), BfsError> {
+    ) -> Result<Option<u64>, BfsError> {
         let root = self.root();
         let root_errno = if flags & libc::AT_REMOVEDIR != 0 { libc::EBUSY } else { libc::EISDIR };
         let (dir, name) = self.parent(&root, caller, path, root_errno)?;
@@ -272,10 +272,7 @@ impl Inner {
         as_caller(&self.credentials, caller, || {
             Ok(unlinkat(&dir, &name, AtFlags::from_bits_retain(flags.cast_unsigned()))?)
         })?;
-        if let Some(victim) = victim {
-            root.files().evict_inode(victim.attributes.inode);
-        }
-        Ok(())
+        Ok(victim.and_then(|victim| after_removal(&root, &victim.attributes)))
     }
 
     pub(super) fn rename(
@@ -284,7 +281,7 @@ impl Inner {
         from: &[u8],
         to: &[u8],
         flags: u32,
-    ) -> Result<(), BfsError> {
+    ) -> Result<Option<u64>, BfsError> {
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE) != 0 {
             return Err(BfsError::Errno(libc::EINVAL));
         }
@@ -296,10 +293,7 @@ impl Inner {
             let flags = RenameFlags::from_bits_retain(flags);
             Ok(renameat_with(&from_dir, &from_name, &to_dir, &to_name, flags)?)
         })?;
-        if let Some(victim) = victim {
-            root.files().evict_inode(victim.attributes.inode);
-        }
-        Ok(())
+        Ok(victim.and_then(|victim| after_removal(&root, &victim.attributes)))
     }
 
     pub(super) fn readdir(
@@ -385,6 +379,13 @@ impl Inner {
         let fd = self.resolve(&self.root(), caller, path, false)?;
         as_caller(&self.credentials, caller, || sys::access(fd.as_fd(), mode))
     }
+}
+
+/// Closes the cached descriptors of a file that has lost a link. Returns its inode number if the
+/// attributes, which were read immediately before the removal, show no other link.
+fn after_removal(root: &Root, victim: &Attributes) -> Option<u64> {
+    root.files().evict_inode(victim.inode);
+    (victim.links == 1).then_some(victim.inode)
 }
 
 /// Clears the setuid and setgid bits, as the kernel does when an unprivileged user writes to a

@@ -1,12 +1,14 @@
 //! Logged mutations of file records, and their encoding.
 
+use std::sync::Arc;
+
 use bb_proto::Writer;
 use bb_proto::meta::BfsStamp;
 use bb_proto::{ClientSequence, DecodeError, Fid, OpId, Reader, SessionId, TruncateEpoch};
 
-use super::record::{HandleKey, RUN_REGIONS, put_i64, put_stamp, take_i64, take_stamp};
+use super::record::{HandleKey, RUN_REGIONS, put_i64, put_stamp, take_i64, take_path, take_stamp};
 use crate::partition::table::{
-    Encoded, put_u8, put_u32, put_u64, take_bool, take_u8, take_u32, take_u64,
+    Encoded, put_bytes, put_u8, put_u32, put_u64, take_bool, take_u8, take_u32, take_u64,
 };
 use crate::process_id::ProcessId;
 
@@ -32,6 +34,8 @@ pub enum FileChange {
         epoch: TruncateEpoch,
         /// The file's size and mtime on the BFS.
         stamp: BfsStamp,
+        /// The file's name, if it is opened for writing.
+        path: Option<Arc<[u8]>>,
     },
     /// Registers the first regions of a run. Only registered regions can hold data.
     Register {
@@ -124,6 +128,21 @@ pub enum FileChange {
     DropEnd,
     /// Removes a record that holds no information beyond what the BFS has.
     Evict,
+    /// Records the file's ctime on the BFS, for which its clean data is current.
+    SetCleanCtime {
+        /// The ctime in nanoseconds since 1970.
+        ctime_ns: i64,
+    },
+    /// Records the file's name.
+    SetPath {
+        /// The path.
+        path: Arc<[u8]>,
+    },
+    /// The last link of an open file was removed, and it has no hidden link.
+    SetDeleted,
+    /// Removes an idle record and its regions in this partition, if they are empty. The primary has
+    /// already evicted the regions in other partitions.
+    EvictWithRegions,
 }
 
 /// The reason why a change was rejected. The record is unchanged.
@@ -170,12 +189,15 @@ impl Encoded for FileMutation {
     fn encode(&self, out: &mut Writer) {
         self.fid.encode(out);
         match &self.change {
-            FileChange::Create { key, region_log2, epoch, stamp } => {
-                put_u8(out, 1);
+            FileChange::Create { key, region_log2, epoch, stamp, path } => {
+                put_u8(out, if path.is_some() { 18 } else { 1 });
                 key.encode(out);
                 put_u8(out, *region_log2);
                 put_u64(out, epoch.0);
                 put_stamp(out, stamp);
+                if let Some(path) = path {
+                    put_bytes(out, path);
+                }
             }
             FileChange::Register { run, regions } => {
                 put_u8(out, 2);
@@ -232,17 +254,28 @@ impl Encoded for FileMutation {
             FileChange::DropBegin => put_u8(out, 15),
             FileChange::DropEnd => put_u8(out, 16),
             FileChange::Evict => put_u8(out, 17),
+            FileChange::SetCleanCtime { ctime_ns } => {
+                put_u8(out, 19);
+                put_i64(out, *ctime_ns);
+            }
+            FileChange::SetPath { path } => {
+                put_u8(out, 20);
+                put_bytes(out, path);
+            }
+            FileChange::SetDeleted => put_u8(out, 21),
+            FileChange::EvictWithRegions => put_u8(out, 22),
         }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let fid = Fid::decode(reader)?;
         let change = match take_u8(reader)? {
-            1 => FileChange::Create {
+            kind @ (1 | 18) => FileChange::Create {
                 key: HandleKey::decode(reader)?,
                 region_log2: take_region_log2(reader)?,
                 epoch: TruncateEpoch(take_u64(reader)?),
                 stamp: take_stamp(reader)?,
+                path: if kind == 18 { Some(take_path(reader)?) } else { None },
             },
             2 => take_register(reader)?,
             3 => FileChange::RaiseSize {
@@ -278,6 +311,10 @@ impl Encoded for FileMutation {
             15 => FileChange::DropBegin,
             16 => FileChange::DropEnd,
             17 => FileChange::Evict,
+            19 => FileChange::SetCleanCtime { ctime_ns: take_i64(reader)? },
+            20 => FileChange::SetPath { path: take_path(reader)? },
+            21 => FileChange::SetDeleted,
+            22 => FileChange::EvictWithRegions,
             _ => return Err(DecodeError::Field("file change")),
         };
         Ok(Self { fid, change })

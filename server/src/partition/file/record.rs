@@ -1,5 +1,7 @@
 //! The file record: per-file state, held by the partition of the file's region 0.
 
+use std::sync::Arc;
+
 use bb_proto::meta::BfsStamp;
 use bb_proto::{ClientSequence, DecodeError, OpId, Reader, RegionIndex, SessionId};
 use bb_proto::{TruncateEpoch, Writer};
@@ -75,14 +77,16 @@ pub struct RareFields {
     pub conflict: bool,
     /// The last link was removed while the file was open.
     pub hidden: bool,
+    /// The last link was removed while the file was open, and no hidden link replaced it.
+    pub deleted: bool,
     /// The file's data is being dropped. The record is removed when all regions are done.
     pub dropping: bool,
 }
 
 /// A file record.
 ///
-/// It takes 112 bytes, plus 16 for the id and about 30 in the map. With an 8-byte handle and one
-/// run, the total is 170. If any field of [`RareFields`] is set, add 56 bytes, and 40 per recorded
+/// It takes 136 bytes, plus 16 for the id, about 30 in the map, the handle, the runs and the
+/// path. If any field of [`RareFields`] is set, add 56 bytes, and 40 per recorded
 /// truncate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileRecord {
@@ -96,6 +100,12 @@ pub struct FileRecord {
     pub epoch: TruncateEpoch,
     /// The file's size and mtime on the BFS when they were last checked.
     pub stamp: BfsStamp,
+    /// The file's ctime on the BFS when its clean data was known to be current. It is 0 if no sync
+    /// or prestage has recorded one.
+    pub clean_ctime_ns: i64,
+    /// The name under which the file was last opened for writing or to which it was renamed. It
+    /// only labels recovered data, and may be out of date.
+    pub path: Option<Arc<[u8]>>,
     /// log2 of the region size in bytes.
     pub region_log2: u8,
     /// Registered runs, sorted.
@@ -104,7 +114,7 @@ pub struct FileRecord {
     pub rare: Option<Box<RareFields>>,
 }
 
-const _: () = assert!(size_of::<FileRecord>() <= 112);
+const _: () = assert!(size_of::<FileRecord>() <= 136);
 
 impl FileRecord {
     /// The rarely used fields, or their defaults.
@@ -116,6 +126,7 @@ impl FileRecord {
             pinned: false,
             conflict: false,
             hidden: false,
+            deleted: false,
             dropping: false,
         };
         self.rare.as_deref().unwrap_or(&NONE)
@@ -133,13 +144,17 @@ impl FileRecord {
 
     /// True if the record holds no information beyond what the BFS has.
     pub fn is_redundant(&self) -> bool {
-        self.runs.is_empty()
-            && self.size == self.stamp.size
-            && self.mtime_ns == 0
-            && self.rare().truncating.is_none()
-            && self.rare().sync.is_none()
-            && !(self.rare().pinned || self.rare().conflict)
-            && !(self.rare().hidden || self.rare().dropping)
+        self.runs.is_empty() && self.mtime_ns == 0 && self.is_idle()
+    }
+
+    /// True if only data in its regions can still require the record. The mtime does not count,
+    /// because the sync that cleans the last dirty data also sets it on the BFS.
+    pub fn is_idle(&self) -> bool {
+        let rare = self.rare();
+        self.size == self.stamp.size
+            && rare.truncating.is_none()
+            && rare.sync.is_none()
+            && !(rare.pinned || rare.conflict || rare.hidden || rare.dropping)
     }
 
     /// Adds a truncate to the history.
@@ -213,7 +228,8 @@ impl FileRecord {
         let runs = self.runs.capacity() * size_of::<Run>();
         // A B-tree is two thirds full on average.
         let node = (size_of::<Self>() + size_of::<u128>()) * 3 / 2;
-        (node + self.key.handle.len() + runs + rare) as u64
+        let path = self.path.as_ref().map_or(0, |path| 2 * size_of::<usize>() + path.len());
+        (node + self.key.handle.len() + path + runs + rare) as u64
     }
 }
 
@@ -308,6 +324,19 @@ const PINNED: u8 = 1;
 const CONFLICT: u8 = 2;
 const HIDDEN: u8 = 4;
 const DROPPING: u8 = 8;
+const DELETED: u8 = 16;
+/// The clean ctime follows the flags.
+const HAS_CLEAN_CTIME: u8 = 32;
+/// The path follows the flags and the clean ctime.
+const HAS_PATH: u8 = 64;
+
+/// The longest path in a record, in bytes.
+pub const PATH_BYTES_MAX: usize = 4096;
+
+pub(crate) fn take_path(reader: &mut Reader<'_>) -> Result<Arc<[u8]>, DecodeError> {
+    let path = take_bytes(reader)?;
+    if path.len() > PATH_BYTES_MAX { Err(DecodeError::Field("path")) } else { Ok(path.into()) }
+}
 
 impl Encoded for FileRecord {
     fn encode(&self, out: &mut Writer) {
@@ -328,8 +357,17 @@ impl Encoded for FileRecord {
             bit(rare.pinned, PINNED)
                 | bit(rare.conflict, CONFLICT)
                 | bit(rare.hidden, HIDDEN)
-                | bit(rare.dropping, DROPPING),
+                | bit(rare.dropping, DROPPING)
+                | bit(rare.deleted, DELETED)
+                | bit(self.clean_ctime_ns != 0, HAS_CLEAN_CTIME)
+                | bit(self.path.is_some(), HAS_PATH),
         );
+        if self.clean_ctime_ns != 0 {
+            put_i64(out, self.clean_ctime_ns);
+        }
+        if let Some(path) = &self.path {
+            put_bytes(out, path);
+        }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -339,6 +377,8 @@ impl Encoded for FileRecord {
             mtime_ns: take_i64(reader)?,
             epoch: TruncateEpoch(take_u64(reader)?),
             stamp: take_stamp(reader)?,
+            clean_ctime_ns: 0,
+            path: None,
             region_log2: take_u8(reader)?,
             runs: take_list(reader)?,
             rare: None,
@@ -354,14 +394,23 @@ impl Encoded for FileRecord {
             ..RareFields::default()
         };
         let bits = take_u8(reader)?;
-        if bits & !(PINNED | CONFLICT | HIDDEN | DROPPING) != 0 {
+        if bits & !(PINNED | CONFLICT | HIDDEN | DROPPING | DELETED | HAS_CLEAN_CTIME | HAS_PATH)
+            != 0
+        {
             return Err(DecodeError::Field("file flags"));
+        }
+        if bits & HAS_CLEAN_CTIME != 0 {
+            record.clean_ctime_ns = take_i64(reader)?;
+        }
+        if bits & HAS_PATH != 0 {
+            record.path = Some(take_path(reader)?);
         }
         record.change_rare(|all| {
             *all = RareFields {
                 pinned: bits & PINNED != 0,
                 conflict: bits & CONFLICT != 0,
                 hidden: bits & HIDDEN != 0,
+                deleted: bits & DELETED != 0,
                 dropping: bits & DROPPING != 0,
                 ..rare
             };

@@ -1,6 +1,7 @@
 //! A partition's table of file records, and how mutations are applied to it.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bb_mutants::Mutant;
 use bb_proto::{DecodeError, Fid, Reader, RegionIndex, Tick, TruncateEpoch, Writer};
@@ -44,6 +45,12 @@ impl FileTable {
         self.records.iter().map(|(fid, record)| (*fid, record))
     }
 
+    /// The records with an id above `after`, or all if it is `None`, in order of their ids.
+    pub fn iter_after(&self, after: Option<Fid>) -> impl Iterator<Item = (Fid, &FileRecord)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.records.range((from, Bound::Unbounded)).map(|(fid, record)| (*fid, record))
+    }
+
     /// Number of records.
     pub fn len(&self) -> usize {
         self.records.len()
@@ -54,11 +61,16 @@ impl FileTable {
         self.records.is_empty()
     }
 
-    fn remove(&mut self, fid: Fid) {
+    /// Removes a record, unless it exists and fails `condition`.
+    fn remove_if(&mut self, fid: Fid, condition: impl Fn(&FileRecord) -> bool) -> FileOutcome {
+        if self.records.get(&fid).is_some_and(|record| !condition(record)) {
+            return FileOutcome::Rejected(FileRejection::Needed);
+        }
         if let Some(record) = self.records.remove(&fid) {
             self.memory_bytes -= record.memory_bytes();
             self.epoch_floor = self.epoch_floor.max(record.epoch);
         }
+        FileOutcome::Done
     }
 
     /// Modifies a record and updates the memory accounting.
@@ -84,13 +96,17 @@ impl FileTable {
 
     /// The record that a `Create` change would create, or `None` for any other change.
     pub fn new_record(change: &FileChange) -> Option<FileRecord> {
-        let FileChange::Create { key, region_log2, epoch, stamp } = change else { return None };
+        let FileChange::Create { key, region_log2, epoch, stamp, path } = change else {
+            return None;
+        };
         Some(FileRecord {
             key: key.clone(),
             size: stamp.size,
             mtime_ns: 0,
             epoch: *epoch,
             stamp: *stamp,
+            clean_ctime_ns: 0,
+            path: path.clone(),
             region_log2: *region_log2,
             runs: Vec::new(),
             rare: None,
@@ -146,13 +162,24 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
             record.change_rare(|rare| rare.conflict = *conflict);
         }
         FileChange::SetPinned { pinned } => record.change_rare(|rare| rare.pinned = *pinned),
-        FileChange::SetHidden { hidden } => record.change_rare(|rare| rare.hidden = *hidden),
+        FileChange::SetHidden { hidden } => record.change_rare(|rare| {
+            rare.hidden = *hidden;
+            rare.deleted &= *hidden;
+        }),
+        FileChange::SetDeleted => {
+            record.change_rare(|rare| (rare.hidden, rare.deleted) = (true, true));
+        }
+        FileChange::SetCleanCtime { ctime_ns } => record.clean_ctime_ns = *ctime_ns,
+        FileChange::SetPath { path } => record.path = Some(path.clone()),
         FileChange::DropBegin => record.change_rare(|rare| rare.dropping = true),
         FileChange::TruncateBegin { .. }
         | FileChange::TruncateResume { .. }
         | FileChange::TruncateDone { .. } => return truncate(record, change),
         FileChange::SyncBegin { .. } | FileChange::SyncEnd { .. } => return sync(record, change),
-        FileChange::Create { .. } | FileChange::DropEnd | FileChange::Evict => {}
+        FileChange::Create { .. }
+        | FileChange::DropEnd
+        | FileChange::Evict
+        | FileChange::EvictWithRegions => {}
     }
     FileOutcome::Done
 }
@@ -242,24 +269,9 @@ impl PartitionTable for FileTable {
         let FileMutation { fid, change } = mutation;
         match change {
             FileChange::Create { .. } => self.create(*fid, change),
-            FileChange::DropEnd => match self.records.get(fid) {
-                Some(record) if !record.rare().dropping => {
-                    FileOutcome::Rejected(FileRejection::Needed)
-                }
-                _ => {
-                    self.remove(*fid);
-                    FileOutcome::Done
-                }
-            },
-            FileChange::Evict => match self.records.get(fid) {
-                Some(record) if !record.is_redundant() => {
-                    FileOutcome::Rejected(FileRejection::Needed)
-                }
-                _ => {
-                    self.remove(*fid);
-                    FileOutcome::Done
-                }
-            },
+            FileChange::DropEnd => self.remove_if(*fid, |record| record.rare().dropping),
+            FileChange::Evict => self.remove_if(*fid, FileRecord::is_redundant),
+            FileChange::EvictWithRegions => self.remove_if(*fid, FileRecord::is_idle),
             change => self.change(*fid, |record| apply_to(record, change)),
         }
     }

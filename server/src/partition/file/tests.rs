@@ -24,7 +24,13 @@ fn key(byte: u8) -> HandleKey {
 
 fn create(byte: u8, tick: u64) -> FileChange {
     let stamp = BfsStamp { size: 100, mtime_ns: 5 };
-    FileChange::Create { key: key(byte), region_log2: 26, epoch: TruncateEpoch(tick), stamp }
+    FileChange::Create {
+        key: key(byte),
+        region_log2: 26,
+        epoch: TruncateEpoch(tick),
+        stamp,
+        path: None,
+    }
 }
 
 fn apply(table: &mut FileTable, change: FileChange) -> FileOutcome {

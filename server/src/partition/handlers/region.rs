@@ -1,4 +1,4 @@
-//! Handlers for region requests: lookup, truncate, drop and byte counts.
+//! Handlers for region requests: lookup, truncate, evict, drop and byte counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -82,6 +82,17 @@ impl PartitionHost {
                 None => wanted.done,
             }
         };
+        let mut fetch = None;
+        if !known && partition.state().regions.get(id).is_none() {
+            // The region may have been evicted since this request was sent. A delayed duplicate
+            // would open it with a truncate that never completes.
+            fetch = Some(self.truncate_fetches.start((partition.id(), id.fid)));
+            let owner = self.partition_of(id.fid, RegionIndex(0));
+            let file = self.file_state(owner, id.fid, epoch, class_of(request)).await?;
+            if !(file.known && file.truncating && file.epoch == epoch.0) {
+                return Ok(Response::body(encode(&Done {})));
+            }
+        }
         if !known {
             let (size, done) = (wanted.size, wanted.done);
             let mutation = RegionMutation::Truncate { id, region_log2, epoch, size, done };
@@ -96,6 +107,7 @@ impl PartitionHost {
                 _ => {}
             }
         }
+        drop(fetch);
         if !wanted.done {
             self.drain_syncs(partition, id, request.header.deadline_ms).await?;
         }
@@ -124,6 +136,30 @@ impl PartitionHost {
         };
         let elapsed = |_| Failure::new(Code::Busy, "a sync of the region has not ended yet");
         self.env.rt.timeout(limit, drained).await.map_err(elapsed)
+    }
+
+    /// Removes an unused region. See `crate::files::eviction`.
+    pub(crate) async fn serve_evict(
+        &self,
+        partition: &Rc<Partition>,
+        request: &Incoming,
+    ) -> Result<Response, Failure> {
+        check_server(&request.peer)?;
+        let name: RegionName = decode(&request.body)?;
+        let id = self.region_here(partition, name.fid.into(), name.region)?;
+        let in_use = || Failure::errno(libc::EBUSY, "the region is in use");
+        let is_used = partition.state().regions.get(id).is_some_and(|region| !region.is_unused());
+        // A commit that has fetched the file's state may be about to open the region.
+        if is_used || self.truncate_fetches.is_in_flight((partition.id(), id.fid)) {
+            return Err(in_use());
+        }
+        // Log the eviction even if the region is not open, because the log may already hold a
+        // commit that opens it.
+        let evict = Mutation::Region(RegionMutation::Evict { id });
+        match partition.submit(class_of(request), evict).await?.region()? {
+            RegionOutcome::Rejected(_) => Err(in_use()),
+            _ => Ok(Response::body(encode(&Done {}))),
+        }
     }
 
     pub(crate) async fn serve_drop(

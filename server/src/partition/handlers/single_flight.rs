@@ -12,7 +12,7 @@ type Key = (PartitionId, Fid);
 
 /// The fetches in flight.
 #[derive(Default)]
-pub(crate) struct SingleFlight(RefCell<BTreeMap<Key, Rc<Notify>>>);
+pub(crate) struct SingleFlight(RefCell<BTreeMap<Key, Vec<Rc<Notify>>>>);
 
 /// Marks a fetch as in flight until it is dropped.
 pub(crate) struct FetchGuard<'a> {
@@ -24,17 +24,22 @@ pub(crate) struct FetchGuard<'a> {
 impl SingleFlight {
     /// Waits for the fetch in flight for `key`. Returns false at once if there is none.
     pub(crate) async fn wait(&self, key: Key) -> bool {
-        let in_flight = self.0.borrow().get(&key).cloned();
+        let in_flight = self.0.borrow().get(&key).and_then(|fetches| fetches.last().cloned());
         let Some(in_flight) = in_flight else { return false };
         in_flight.notified().await;
         true
+    }
+
+    /// True if any fetch for `key` is in flight.
+    pub(crate) fn is_in_flight(&self, key: Key) -> bool {
+        self.0.borrow().contains_key(&key)
     }
 
     /// Registers the caller's fetch. A caller that has waited too often may start one alongside
     /// another.
     pub(crate) fn start(&self, key: Key) -> FetchGuard<'_> {
         let ended = Rc::new(Notify::new());
-        self.0.borrow_mut().insert(key, ended.clone());
+        self.0.borrow_mut().entry(key).or_default().push(ended.clone());
         FetchGuard { flights: self, key, ended }
     }
 }
@@ -42,8 +47,11 @@ impl SingleFlight {
 impl Drop for FetchGuard<'_> {
     fn drop(&mut self) {
         let mut in_flight = self.flights.0.borrow_mut();
-        if in_flight.get(&self.key).is_some_and(|ended| Rc::ptr_eq(ended, &self.ended)) {
-            in_flight.remove(&self.key);
+        if let Some(fetches) = in_flight.get_mut(&self.key) {
+            fetches.retain(|ended| !Rc::ptr_eq(ended, &self.ended));
+            if fetches.is_empty() {
+                in_flight.remove(&self.key);
+            }
         }
         drop(in_flight);
         self.ended.notify_all();

@@ -99,6 +99,14 @@ impl Region {
         &self.stages
     }
 
+    /// True if the region has no fragments and no truncate, sync or prestage in flight.
+    pub fn is_unused(&self) -> bool {
+        self.fragments.is_empty()
+            && self.truncating.is_none()
+            && self.intents.is_empty()
+            && self.stages.is_empty()
+    }
+
     /// Maps data written by an application as dirty, replacing whatever the range held.
     pub fn write(&mut self, pg: PgRef, fragment: &Fragment, refs: &mut RefChanges) {
         self.unmap(fragment.offset, fragment.end(), refs);

@@ -137,6 +137,11 @@ pub enum RegionMutation {
         /// The states to purge.
         mode: PurgeMode,
     },
+    /// Removes the region if it is unused. A later commit can open it again.
+    Evict {
+        /// The region.
+        id: RegionId,
+    },
     /// Drops the region permanently, because its file was removed.
     Drop {
         /// The region.
@@ -155,7 +160,7 @@ pub enum RegionRejection {
     Dropped,
     /// A truncate is not done on the backing file system yet.
     Truncating,
-    /// Another operation of this process has an intent in the range.
+    /// Another operation of this process has an intent in the range, or the region is in use.
     Overlap,
     /// An earlier process that is not yet fenced has an intent in the range.
     PredecessorNotFenced,
@@ -298,6 +303,10 @@ impl Encoded for RegionMutation {
                 put_u8(out, 10);
                 id.encode(out);
             }
+            Self::Evict { id } => {
+                put_u8(out, 11);
+                id.encode(out);
+            }
         }
     }
 
@@ -334,6 +343,7 @@ impl Encoded for RegionMutation {
             8 => Self::Purge { id, range: Range::decode(reader)?, mode: take_mode(reader)? },
             9 => Self::Drop { id, tick: Tick(take_u64(reader)?) },
             10 => Self::Open { id },
+            11 => Self::Evict { id },
             _ => return Err(DecodeError::Field("region mutation")),
         })
     }

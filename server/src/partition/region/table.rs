@@ -46,6 +46,23 @@ impl RegionTable {
         self.regions.range(first..).map(|(id, _)| *id).take_while(move |id| id.fid == fid)
     }
 
+    /// True if all regions of a file that are open here are unused.
+    pub fn are_unused(&self, fid: Fid) -> bool {
+        let first = RegionId { fid, region: RegionIndex(0) };
+        let mut regions = self.regions.range(first..).take_while(|(id, _)| id.fid == fid);
+        regions.all(|(_, region)| region.is_unused())
+    }
+
+    /// Removes a region if it is unused. It leaves no tombstone, because the file still exists: the
+    /// next commit opens the region again from the file's record.
+    pub(crate) fn evict(&mut self, id: RegionId) -> RegionOutcome {
+        if self.regions.get(&id).is_some_and(|region| !region.is_unused()) {
+            return RegionOutcome::Rejected(RegionRejection::Overlap);
+        }
+        self.regions.remove(&id);
+        RegionOutcome::Done
+    }
+
     /// Bytes by state, over all regions.
     pub const fn totals(&self) -> FragmentCounts {
         self.totals
@@ -148,6 +165,7 @@ impl RegionTable {
             RegionMutation::Purge { id, range, mode } => self
                 .change(*id, |region| RegionOutcome::Bytes(region.purge(*range, *mode, refs)))
                 .unwrap_or(RegionOutcome::Bytes(0)),
+            RegionMutation::Evict { id } => self.evict(*id),
             RegionMutation::Drop { id, tick } => {
                 let bytes = self.change(*id, |region| region.clear(refs));
                 self.regions.remove(id);

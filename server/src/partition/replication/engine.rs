@@ -270,7 +270,11 @@ impl Partition {
     pub fn has_pending_removal(&self, fid: Fid) -> bool {
         self.tail.borrow().records().any(|logged| match &logged.mutation {
             Mutation::File(FileMutation { fid: of, change }) => {
-                *of == fid && matches!(change, FileChange::Evict | FileChange::DropEnd)
+                *of == fid
+                    && matches!(
+                        change,
+                        FileChange::Evict | FileChange::EvictWithRegions | FileChange::DropEnd
+                    )
             }
             _ => false,
         })

@@ -6,5 +6,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use mutation::{NamespaceIntent, SessionChange, SessionMutation, SessionOutcome, StoredReply};
+pub use mutation::{
+    LinkCount, NamespaceIntent, Removal, SessionChange, SessionMutation, SessionOutcome,
+    StoredReply,
+};
 pub use table::{OperationRecord, SessionRecord, SessionTable};

@@ -4,8 +4,8 @@ use bb_proto::meta::{BfsHandle, Namespace, NamespaceReply, SessionOpen, decode, 
 use bb_proto::{ClientSequence, DecodeError, Failure, Fid, Reader, SessionId, Tick, Writer};
 
 use crate::partition::table::{
-    Encoded, put_bytes, put_len, put_u8, put_u64, take_bool, take_bytes, take_len, take_u8,
-    take_u64,
+    Encoded, put_bytes, put_len, put_u8, put_u32, put_u64, take_bool, take_bytes, take_len,
+    take_u8, take_u32, take_u64,
 };
 use crate::process_id::ProcessId;
 
@@ -42,7 +42,7 @@ pub enum SessionChange {
         /// The reply, stored for retries.
         reply: StoredReply,
         /// Files that may have lost their last link. Their partitions must be notified.
-        removals: Vec<(Fid, BfsHandle)>,
+        removals: Vec<(Fid, Removal)>,
     },
     /// Transfers an intent to another process after its owner was fenced.
     Resume {
@@ -73,6 +73,8 @@ pub enum SessionChange {
     RemovalNotified {
         /// The file.
         fid: Fid,
+        /// True if the notification was for a removal of the last link.
+        had_evidence: bool,
     },
     /// Closes the session. In-doubt operations stay until they are resolved.
     Close,
@@ -91,6 +93,48 @@ pub struct NamespaceIntent {
     pub source: Option<BfsHandle>,
     /// Identity of a file that a rename replaces.
     pub victim: Option<BfsHandle>,
+    /// The file that loses a link, as seen before the operation. Version 1 intents have none.
+    pub links: Option<LinkCount>,
+}
+
+/// A file's inode number and link count.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LinkCount {
+    /// The inode number.
+    pub inode: u64,
+    /// The number of hard links.
+    pub links: u32,
+}
+
+/// A file that may have lost a link.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Removal {
+    /// The file's identity.
+    pub bfs_handle: BfsHandle,
+    /// The path that was removed, if there is evidence that it was the file's last link.
+    pub last_link: Option<Vec<u8>>,
+}
+
+/// The field that a stored removal adds to the fields of its `BfsHandle`. Version 1 stored only the
+/// handle.
+#[derive(Clone, PartialEq, prost::Message)]
+struct RemovalEvidence {
+    #[prost(bytes = "vec", optional, tag = "15")]
+    last_link: Option<Vec<u8>>,
+}
+
+impl Encoded for Removal {
+    fn encode(&self, out: &mut Writer) {
+        let evidence = RemovalEvidence { last_link: self.last_link.clone() };
+        put_bytes(out, &[encode(&self.bfs_handle), encode(&evidence)].concat());
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let bytes = take_bytes(reader)?;
+        let invalid = |_| DecodeError::Field("removal");
+        let evidence: RemovalEvidence = decode(bytes).map_err(invalid)?;
+        Ok(Self { bfs_handle: decode(bytes).map_err(invalid)?, last_link: evidence.last_link })
+    }
 }
 
 impl NamespaceIntent {
@@ -143,9 +187,9 @@ impl Encoded for SessionMutation {
                 put_u64(out, sequence.0);
                 reply.encode(out);
                 put_len(out, removals.len());
-                for (fid, bfs_handle) in removals {
+                for (fid, removal) in removals {
                     fid.encode(out);
-                    put_bytes(out, &encode(bfs_handle));
+                    removal.encode(out);
                 }
             }
             SessionChange::Resume { sequence, process } => {
@@ -157,8 +201,8 @@ impl Encoded for SessionMutation {
                 put_u8(out, 7);
                 put_u64(out, sequence.0);
             }
-            SessionChange::RemovalNotified { fid } => {
-                put_u8(out, 5);
+            SessionChange::RemovalNotified { fid, had_evidence } => {
+                put_u8(out, if *had_evidence { 10 } else { 5 });
                 fid.encode(out);
             }
             SessionChange::Close => put_u8(out, 6),
@@ -188,7 +232,7 @@ impl Encoded for SessionMutation {
                 let reply = StoredReply::decode(reader)?;
                 let mut removals = Vec::new();
                 for _ in 0..take_len(reader)? {
-                    removals.push((Fid::decode(reader)?, take_message(reader)?));
+                    removals.push((Fid::decode(reader)?, Removal::decode(reader)?));
                 }
                 SessionChange::End { sequence, reply, removals }
             }
@@ -196,7 +240,10 @@ impl Encoded for SessionMutation {
                 sequence: ClientSequence(take_u64(reader)?),
                 process: ProcessId::decode(reader)?,
             },
-            5 => SessionChange::RemovalNotified { fid: Fid::decode(reader)? },
+            kind @ (5 | 10) => SessionChange::RemovalNotified {
+                fid: Fid::decode(reader)?,
+                had_evidence: kind == 10,
+            },
             6 => SessionChange::Close,
             7 => SessionChange::Abort { sequence: ClientSequence(take_u64(reader)?) },
             8 => SessionChange::BlanketCreate {
@@ -228,23 +275,49 @@ fn take_optional_handle(reader: &mut Reader<'_>) -> Result<Option<BfsHandle>, De
     Ok(if take_bool(reader)? { Some(take_message(reader)?) } else { None })
 }
 
+const HAS_VICTIM: u8 = 1;
+const HAS_LINKS: u8 = 2;
+
 impl Encoded for NamespaceIntent {
     fn encode(&self, out: &mut Writer) {
         put_bytes(out, &encode(&self.request));
         self.process.encode(out);
         put_u64(out, self.at_ns.cast_unsigned());
         put_optional_handle(out, self.source.as_ref());
-        put_optional_handle(out, self.victim.as_ref());
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        put_u8(
+            out,
+            flag(self.victim.is_some(), HAS_VICTIM) | flag(self.links.is_some(), HAS_LINKS),
+        );
+        if let Some(victim) = &self.victim {
+            put_bytes(out, &encode(victim));
+        }
+        if let Some(LinkCount { inode, links }) = self.links {
+            put_u64(out, inode);
+            put_u32(out, links);
+        }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self {
+        let mut intent = Self {
             request: take_message(reader)?,
             process: ProcessId::decode(reader)?,
             at_ns: take_u64(reader)?.cast_signed(),
             source: take_optional_handle(reader)?,
-            victim: take_optional_handle(reader)?,
-        })
+            victim: None,
+            links: None,
+        };
+        let flags = take_u8(reader)?;
+        if flags & !(HAS_VICTIM | HAS_LINKS) != 0 {
+            return Err(DecodeError::Field("intent flags"));
+        }
+        if flags & HAS_VICTIM != 0 {
+            intent.victim = Some(take_message(reader)?);
+        }
+        if flags & HAS_LINKS != 0 {
+            intent.links = Some(LinkCount { inode: take_u64(reader)?, links: take_u32(reader)? });
+        }
+        Ok(intent)
     }
 }
 

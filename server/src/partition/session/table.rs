@@ -2,12 +2,14 @@
 //! removals and blanket create intents.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use bb_proto::meta::{BfsHandle, SessionOpen, encode};
 use bb_proto::{ClientSequence, DecodeError, Fid, Reader, SessionId, Tick, Writer};
 
 use super::mutation::{
-    NamespaceIntent, SessionChange, SessionMutation, SessionOutcome, StoredReply, take_message,
+    NamespaceIntent, Removal, SessionChange, SessionMutation, SessionOutcome, StoredReply,
+    take_message,
 };
 use crate::partition::table::{
     ApplyContext, Encoded, PartitionTable, put_bytes, put_len, put_u8, put_u64, take_bool,
@@ -86,14 +88,17 @@ impl OperationRecord {
 pub struct SessionTable {
     sessions: BTreeMap<SessionId, SessionRecord>,
     /// Files that may have lost their last link and whose partitions are not yet notified.
-    pending_removals: BTreeMap<Fid, BfsHandle>,
+    pending_removals: BTreeMap<Fid, Removal>,
     /// Blanket create intents: for each process, the last request tick that its intent covers.
     blanket_creates: BTreeMap<ProcessId, Tick>,
     memory_bytes: u64,
 }
 
-/// Memory per pending removal.
-const REMOVAL_BYTES: u64 = 200;
+/// Memory of a pending removal.
+fn removal_bytes(removal: &Removal) -> u64 {
+    200 + removal.last_link.as_ref().map_or(0, |path| path.len() as u64)
+}
+
 /// Memory per blanket create intent.
 const BLANKET_CREATE_BYTES: u64 = 36;
 
@@ -109,8 +114,8 @@ impl SessionTable {
     }
 
     /// Files that may have lost their last link.
-    pub fn pending_removals(&self) -> impl Iterator<Item = (Fid, &BfsHandle)> {
-        self.pending_removals.iter().map(|(fid, bfs_handle)| (*fid, bfs_handle))
+    pub fn pending_removals(&self) -> impl Iterator<Item = (Fid, &Removal)> {
+        self.pending_removals.iter().map(|(fid, removal)| (*fid, removal))
     }
 
     /// True if `process` has a blanket create intent that covers a request first sent at tick
@@ -210,9 +215,12 @@ impl PartitionTable for SessionTable {
     fn apply(&mut self, _context: &ApplyContext, mutation: &SessionMutation) -> SessionOutcome {
         match &mutation.change {
             SessionChange::Open(open) => return self.open(mutation.session, open),
-            SessionChange::RemovalNotified { fid } => {
-                if self.pending_removals.remove(fid).is_some() {
-                    self.memory_bytes -= REMOVAL_BYTES;
+            SessionChange::RemovalNotified { fid, had_evidence } => {
+                // Keep a later removal whose evidence the file's partition has not received.
+                if let Entry::Occupied(pending) = self.pending_removals.entry(*fid)
+                    && (*had_evidence || pending.get().last_link.is_none())
+                {
+                    self.memory_bytes -= removal_bytes(&pending.remove());
                 }
                 return SessionOutcome::Done;
             }
@@ -231,9 +239,12 @@ impl PartitionTable for SessionTable {
                 return SessionOutcome::Done;
             }
             SessionChange::End { removals, .. } => {
-                for (fid, bfs_handle) in removals {
-                    if self.pending_removals.insert(*fid, bfs_handle.clone()).is_none() {
-                        self.memory_bytes += REMOVAL_BYTES;
+                for (fid, removal) in removals {
+                    let before = self.pending_removals.get(fid);
+                    if before.is_none_or(|before| before.last_link.is_none()) {
+                        self.memory_bytes -= before.map_or(0, removal_bytes);
+                        self.memory_bytes += removal_bytes(removal);
+                        self.pending_removals.insert(*fid, removal.clone());
                     }
                 }
             }
@@ -255,9 +266,9 @@ impl Encoded for SessionTable {
             session.encode(out);
         }
         put_len(out, self.pending_removals.len());
-        for (fid, bfs_handle) in &self.pending_removals {
+        for (fid, removal) in &self.pending_removals {
             fid.encode(out);
-            put_bytes(out, &encode(bfs_handle));
+            removal.encode(out);
         }
         put_len(out, self.blanket_creates.len());
         for (process, upto) in &self.blanket_creates {
@@ -278,8 +289,9 @@ impl Encoded for SessionTable {
         }
         for _ in 0..take_len(reader)? {
             let fid = Fid::decode(reader)?;
-            table.memory_bytes += REMOVAL_BYTES;
-            if table.pending_removals.insert(fid, take_message(reader)?).is_some() {
+            let removal = Removal::decode(reader)?;
+            table.memory_bytes += removal_bytes(&removal);
+            if table.pending_removals.insert(fid, removal).is_some() {
                 return Err(DecodeError::Field("duplicate file"));
             }
         }

@@ -33,7 +33,14 @@ fn intent() -> NamespaceIntent {
     let process = ProcessId { node: NodeId(1), incarnation: Incarnation(2) };
     let request =
         Namespace { session: 1, sequence: 1, acknowledged: 0, credentials, ..Namespace::default() };
-    NamespaceIntent { request, process, at_ns: 5, source: Some(bfs_handle(1)), victim: None }
+    NamespaceIntent {
+        request,
+        process,
+        at_ns: 5,
+        source: Some(bfs_handle(1)),
+        victim: None,
+        links: Some(LinkCount { inode: 7, links: 1 }),
+    }
 }
 
 fn begin(sequence: u64, acknowledged: u64) -> SessionChange {
@@ -50,6 +57,10 @@ fn end(sequence: u64, ok: bool, removals: Vec<(Fid, BfsHandle)>) -> SessionChang
     } else {
         StoredReply::Failed(Failure::new(Code::Denied, "no"))
     };
+    // Removals by operations with an even number have evidence.
+    let last_link = sequence.is_multiple_of(2).then(|| b"/a".to_vec());
+    let removal = |(fid, bfs_handle)| (fid, Removal { bfs_handle, last_link: last_link.clone() });
+    let removals = removals.into_iter().map(removal).collect();
     SessionChange::End { sequence: ClientSequence(sequence), reply, removals }
 }
 
@@ -106,7 +117,20 @@ fn invariant_8_in_doubt_operation_outlives_ack_and_session() {
     apply(&mut table, end(2, true, vec![]));
     assert_eq!(table.iter().count(), 0);
     assert_eq!(table.pending_removals().count(), 1, "kept until the file's partition is notified");
-    apply(&mut table, SessionChange::RemovalNotified { fid: Fid(9) });
+    apply(&mut table, SessionChange::RemovalNotified { fid: Fid(9), had_evidence: false });
+    assert_eq!(table.memory_bytes(), 0);
+}
+
+#[test]
+fn removal_of_the_last_link_outlasts_other_removals_of_the_file() {
+    let mut table = SessionTable::default();
+    for sequence in 1..=3 {
+        apply(&mut table, end(sequence, true, vec![(Fid(9), bfs_handle(9))]));
+    }
+    apply(&mut table, SessionChange::RemovalNotified { fid: Fid(9), had_evidence: false });
+    let evidence: Vec<_> = table.pending_removals().map(|(_, r)| r.last_link.is_some()).collect();
+    assert_eq!(evidence, [true]);
+    apply(&mut table, SessionChange::RemovalNotified { fid: Fid(9), had_evidence: true });
     assert_eq!(table.memory_bytes(), 0);
 }
 
@@ -135,7 +159,10 @@ fn changes() -> impl Strategy<Value = SessionChange> {
             sequence: ClientSequence(sequence),
             process
         }),
-        (0..3_u128).prop_map(|fid| SessionChange::RemovalNotified { fid: Fid(fid) }),
+        (0..3_u128, any::<bool>()).prop_map(|(fid, had_evidence)| SessionChange::RemovalNotified {
+            fid: Fid(fid),
+            had_evidence
+        }),
         (0..9_u64).prop_map(|n| SessionChange::Abort { sequence: ClientSequence(n) }),
         Just(SessionChange::Close),
     ]

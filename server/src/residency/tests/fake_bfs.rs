@@ -174,10 +174,10 @@ impl Bfs for Mounted {
     fn rmdir(&self, _: &Credentials, _: &[u8]) -> BfsFuture<()> {
         Self::unused()
     }
-    fn unlink(&self, _: &Credentials, _: &[u8]) -> BfsFuture<()> {
+    fn unlink(&self, _: &Credentials, _: &[u8]) -> BfsFuture<Option<u64>> {
         Self::unused()
     }
-    fn rename(&self, _: &Credentials, _: &[u8], _: &[u8], _: u32) -> BfsFuture<()> {
+    fn rename(&self, _: &Credentials, _: &[u8], _: &[u8], _: u32) -> BfsFuture<Option<u64>> {
         Self::unused()
     }
     fn readdir(&self, _: &Credentials, _: &[u8], _: &[u8], _: usize) -> BfsFuture<DirPage> {
@@ -198,7 +198,10 @@ impl Bfs for Mounted {
     fn statvfs(&self) -> BfsFuture<Space> {
         Self::unused()
     }
-    fn link_hidden(&self, _: &BfsHandle, _: &str) -> BfsFuture<()> {
+    fn hidden_links(&self, _: &str) -> BfsFuture<Option<u32>> {
+        Self::unused()
+    }
+    fn link_hidden(&self, _: &BfsHandle, _: &str, _: &[u8]) -> BfsFuture<()> {
         Self::unused()
     }
     fn remove_hidden(&self, _: &str) -> BfsFuture<()> {

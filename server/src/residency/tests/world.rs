@@ -429,6 +429,7 @@ impl ServerProcess {
             region_log2: REGION_LOG2,
             epoch: TruncateEpoch(5),
             stamp,
+            path: None,
         })
         .await;
         self.file(FileChange::Register { run: 0, regions: 1024 }).await;
@@ -541,6 +542,7 @@ impl ServerProcess {
     /// Starts an operation and returns its id.
     pub async fn begin(&self, residency: Op, force: u32) -> Result<OpId, Failure> {
         let message = FileOperation {
+            refresh: false,
             capability: (&server()).into(),
             residency: residency.into(),
             offset: 0,

@@ -1,0 +1,277 @@
+//! Requests to the partition that holds a file's record.
+
+use prost::Message;
+
+use super::{BfsHandle, BfsStamp, PCapability, PFid};
+
+/// The state that a client needs to read and write an open file.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileHandle {
+    /// Permission for the data.
+    #[prost(message, required, tag = "1")]
+    pub capability: PCapability,
+    /// log2 of the region size in bytes.
+    #[prost(uint32, tag = "2")]
+    pub region_log2: u32,
+    /// Truncate epoch.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// Size in bytes, including dirty data.
+    #[prost(uint64, tag = "4")]
+    pub size: u64,
+    /// Id of this open in the file record. The client passes it to close.
+    #[prost(uint64, tag = "5")]
+    pub open_id: u64,
+    /// Runs of 1,024 regions that are registered already: number = region / 1024.
+    #[prost(uint32, repeated, tag = "6")]
+    pub runs: Vec<u32>,
+    /// The file's BFS handle, if the file was opened.
+    #[prost(message, optional, tag = "7")]
+    pub bfs_handle: Option<BfsHandle>,
+    /// The fragment map and data of a small file that was opened for reading.
+    #[prost(message, optional, tag = "8")]
+    pub start: Option<FileStart>,
+}
+
+/// Sent with the open of a small file, so that reading it takes fewer requests or none.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileStart {
+    /// Fragments up to the file's size: the body of a [`LookupReply`](crate::LookupReply).
+    #[prost(bytes = "vec", tag = "1")]
+    pub fragments: Vec<u8>,
+    /// The data of the fragments' parity group, if there is only one and it is inline. Otherwise
+    /// empty.
+    #[prost(bytes = "vec", tag = "2")]
+    pub contents: Vec<u8>,
+}
+
+/// Opens a file. Sent by the session's partition to the file's partition.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileOpen {
+    /// The file.
+    #[prost(message, required, tag = "1")]
+    pub fid: PFid,
+    /// The file's BFS handle. All of its fields must match.
+    #[prost(message, required, tag = "2")]
+    pub bfs_handle: BfsHandle,
+    /// The session it is opened for.
+    #[prost(fixed64, tag = "3")]
+    pub session: u64,
+    /// The requested rights, already checked against the backing file system.
+    #[prost(uint32, tag = "4")]
+    pub rights: u32,
+    /// The file's current size and mtime on the backing file system.
+    #[prost(message, required, tag = "5")]
+    pub stamp: BfsStamp,
+    /// O_TRUNC.
+    #[prost(bool, tag = "6")]
+    pub truncate: bool,
+    /// The user who owns the session. The capability is valid only on that user's connections.
+    #[prost(uint32, optional, tag = "7")]
+    pub owner: Option<u32>,
+    /// Nonzero id of this open. A retry carries the same id, so that it counts as one open.
+    #[prost(fixed64, tag = "8")]
+    pub open_id: u64,
+    /// The path, if the file is opened for writing, because its name will have to be made durable.
+    /// Otherwise empty.
+    #[prost(bytes = "vec", tag = "9")]
+    pub path: Vec<u8>,
+    /// The file's current ctime on the backing file system, in nanoseconds since 1970.
+    #[prost(int64, tag = "10")]
+    pub ctime_ns: i64,
+    /// A tick from before `stamp` was read.
+    #[prost(uint64, tag = "11")]
+    pub tick: u64,
+}
+
+/// Requests the state of a file after checking it for an out-of-band change. Sent by the session's
+/// partition for a stat.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileCheck {
+    /// The file.
+    #[prost(message, required, tag = "1")]
+    pub fid: PFid,
+    /// The file's current size and mtime on the backing file system.
+    #[prost(message, required, tag = "2")]
+    pub stamp: BfsStamp,
+    /// A tick from before `stamp` was read.
+    #[prost(uint64, tag = "3")]
+    pub tick: u64,
+    /// The file's BFS handle.
+    #[prost(message, required, tag = "4")]
+    pub bfs_handle: BfsHandle,
+}
+
+/// Reports a file's new name, which helps an administrator to recognize recovered data.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileRenamed {
+    /// The file.
+    #[prost(message, required, tag = "1")]
+    pub fid: PFid,
+    /// The new path.
+    #[prost(bytes = "vec", tag = "2")]
+    pub path: Vec<u8>,
+}
+
+/// Closes a file, raises its size, or makes its name durable.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileSize {
+    /// Permission.
+    #[prost(message, required, tag = "1")]
+    pub capability: PCapability,
+    /// Truncate epoch under which the size was reached. With a stale epoch, the size is ignored.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// Size reached, in bytes; 0 for none.
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    /// Number of bytes to reserve at the end of the file for an append. The reply gives the offset.
+    #[prost(uint64, tag = "4")]
+    pub append: u64,
+    /// Make inode and name durable on the backing file system (first fsync of a file).
+    #[prost(bool, tag = "5")]
+    pub durable_name: bool,
+    /// For a close: the id of the open.
+    #[prost(uint64, tag = "6")]
+    pub open_id: u64,
+    /// Modification time of the application's last write, in ns since 1970; 0 for none.
+    #[prost(int64, tag = "7")]
+    pub mtime_ns: i64,
+}
+
+/// State of a file.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileState {
+    /// Size in bytes, including dirty data.
+    #[prost(uint64, tag = "1")]
+    pub size: u64,
+    /// Truncate epoch.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// Modification time in nanoseconds since 1970, or 0 if the buffer has none on record.
+    #[prost(int64, tag = "3")]
+    pub mtime_ns: i64,
+    /// Offset of the range reserved for an append.
+    #[prost(uint64, tag = "4")]
+    pub append_at: u64,
+    /// True if the buffer has a record of the file.
+    #[prost(bool, tag = "5")]
+    pub known: bool,
+    /// Bytes by state, if requested.
+    #[prost(message, optional, tag = "6")]
+    pub bytes: Option<ByteCounts>,
+    /// Pinned.
+    #[prost(bool, tag = "7")]
+    pub pinned: bool,
+    /// True if the file has dirty data in the buffer and was also changed on the backing file
+    /// system.
+    #[prost(bool, tag = "8")]
+    pub conflict: bool,
+    /// log2 of the region size in bytes.
+    #[prost(uint32, tag = "9")]
+    pub region_log2: u32,
+    /// Runs of 1,024 regions that are registered as a whole.
+    #[prost(uint32, repeated, tag = "10")]
+    pub runs: Vec<u32>,
+    /// The file's BFS handle, for other servers.
+    #[prost(message, optional, tag = "11")]
+    pub binding: Option<BfsHandle>,
+    /// True if the latest truncate has not been applied to the backing file system yet.
+    #[prost(bool, tag = "12")]
+    pub truncating: bool,
+    /// True if a client has the file open, or might have because the grace period after a restart
+    /// is still running.
+    #[prost(bool, tag = "13")]
+    pub open: bool,
+    /// For each partly registered run, the first region that is not registered.
+    #[prost(uint32, repeated, tag = "14")]
+    pub run_ends: Vec<u32>,
+}
+
+/// Bytes of a file, region or cluster by state.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct ByteCounts {
+    /// Stored only in the buffer.
+    #[prost(uint64, tag = "1")]
+    pub dirty: u64,
+    /// Being synchronized.
+    #[prost(uint64, tag = "2")]
+    pub pending: u64,
+    /// Identical on the backing file system.
+    #[prost(uint64, tag = "3")]
+    pub clean: u64,
+    /// Clean and released. The space can be reclaimed at any time.
+    #[prost(uint64, tag = "4")]
+    pub deletable: u64,
+    /// The offset just past the highest buffered byte.
+    #[prost(uint64, tag = "5")]
+    pub end: u64,
+    /// Number of fragments.
+    #[prost(uint64, tag = "6")]
+    pub fragments: u64,
+    /// Number of parity groups.
+    #[prost(uint64, tag = "7")]
+    pub groups: u64,
+}
+
+/// Requests the state of a file.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileStat {
+    /// The file.
+    #[prost(message, required, tag = "1")]
+    pub fid: PFid,
+    /// Also count bytes by state. This queries every region.
+    #[prost(bool, tag = "2")]
+    pub counts: bool,
+    /// Also summarize the truncates after this epoch, for a region that missed some. The reply's
+    /// `epoch` is the latest one, and its `size` is the smallest size among them (`u64::MAX` if
+    /// there is none).
+    #[prost(uint64, optional, tag = "3")]
+    pub truncates_after: Option<u64>,
+}
+
+/// Registers the first regions of a run of 1,024.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileRegions {
+    /// Permission.
+    #[prost(message, required, tag = "1")]
+    pub capability: PCapability,
+    /// Number of the run: region / 1024.
+    #[prost(uint32, tag = "2")]
+    pub run: u32,
+    /// Number of regions to register from the start of the run, 1 to 1,024. Truncate, unlink and
+    /// sync contact every registered region, so a small file should not register them all.
+    #[prost(uint32, tag = "3")]
+    pub regions: u32,
+}
+
+/// Truncates a file.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileTruncate {
+    /// Permission.
+    #[prost(message, required, tag = "1")]
+    pub capability: PCapability,
+    /// New size in bytes.
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+    /// The session. With `sequence`, it identifies a retry, so that the truncate is applied once.
+    #[prost(fixed64, tag = "3")]
+    pub session: u64,
+    /// Sequence number within the session.
+    #[prost(uint64, tag = "4")]
+    pub sequence: u64,
+}
+
+/// Reports that a file may have lost a link.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FileDrop {
+    /// The file.
+    #[prost(message, required, tag = "1")]
+    pub fid: PFid,
+    /// The file's BFS handle.
+    #[prost(message, required, tag = "2")]
+    pub bfs_handle: BfsHandle,
+    /// True if the sender has evidence that it removed the file's last link.
+    #[prost(bool, tag = "3")]
+    pub last_link: bool,
+}

@@ -1,0 +1,258 @@
+//! Namespace operations and their replies.
+
+use prost::Message;
+
+use super::{Attributes, BfsHandle, Credentials, FileHandle, PCapability};
+
+/// A namespace operation, to the partition of the session.
+#[derive(Clone, PartialEq, Message)]
+pub struct Namespace {
+    /// The session.
+    #[prost(fixed64, tag = "1")]
+    pub session: u64,
+    /// Sequence number within the session. A retry carries the same number.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+    /// The client has received all replies up to this sequence number. The server may discard their
+    /// results.
+    #[prost(uint64, tag = "3")]
+    pub acknowledged: u64,
+    /// The caller's identity.
+    #[prost(message, required, tag = "4")]
+    pub credentials: Credentials,
+    /// The user who owns the session. Set by servers; a value from a client is ignored.
+    #[prost(uint32, optional, tag = "5")]
+    pub owner: Option<u32>,
+    /// The latest tick that the client knew when it first sent this request.
+    #[prost(uint64, tag = "6")]
+    pub sent_tick: u64,
+    /// True for a retry of a request that a server may already have started.
+    #[prost(bool, tag = "7")]
+    pub is_retry: bool,
+    /// The operation.
+    #[prost(oneof = "NamespaceOp", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22")]
+    pub op: Option<NamespaceOp>,
+}
+
+/// The operations. Paths are absolute within the backing file system ("/" is its root), as raw
+/// bytes; no component is "..".
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub enum NamespaceOp {
+    /// Opens a file, and possibly creates it.
+    #[prost(message, tag = "10")]
+    Open(OpOpen),
+    /// Attributes.
+    #[prost(message, tag = "11")]
+    Stat(OpPath),
+    /// Creates a directory.
+    #[prost(message, tag = "12")]
+    Mkdir(OpMode),
+    /// Removes an empty directory.
+    #[prost(message, tag = "13")]
+    Rmdir(OpPath),
+    /// Removes a name.
+    #[prost(message, tag = "14")]
+    Unlink(OpPath),
+    /// Renames, possibly replacing the target.
+    #[prost(message, tag = "15")]
+    Rename(OpRename),
+    /// Lists a directory.
+    #[prost(message, tag = "16")]
+    Readdir(OpReaddir),
+    /// Changes permissions.
+    #[prost(message, tag = "17")]
+    Chmod(OpMode),
+    /// Truncates by path.
+    #[prost(message, tag = "18")]
+    Truncate(OpTruncate),
+    /// Sets times.
+    #[prost(message, tag = "19")]
+    Utimens(OpTimes),
+    /// Checks permissions as access(2) does; `mode` holds R_OK, W_OK, X_OK bits.
+    #[prost(message, tag = "20")]
+    Access(OpMode),
+    /// Space usage of the backing file system and of the buffer.
+    #[prost(message, tag = "21")]
+    Statvfs(OpPath),
+    /// Changes owner and group.
+    #[prost(message, tag = "22")]
+    Chown(OpChown),
+}
+
+/// Opens a file.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpOpen {
+    /// The path.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: Vec<u8>,
+    /// Flags of open(2), Linux x86-64 numbers.
+    #[prost(int32, tag = "2")]
+    pub flags: i32,
+    /// Permissions of a new file.
+    #[prost(uint32, tag = "3")]
+    pub mode: u32,
+    /// Set when the client reopens a file that it has open, because the server lost the open or the
+    /// session expired.
+    #[prost(message, optional, tag = "4")]
+    pub reopen: Option<Reopen>,
+}
+
+/// Identifies a file to reopen, regardless of its current name.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Reopen {
+    /// The capability from the previous open.
+    #[prost(message, required, tag = "1")]
+    pub capability: PCapability,
+    /// The file's BFS handle.
+    #[prost(message, required, tag = "2")]
+    pub bfs_handle: BfsHandle,
+}
+
+/// A path.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpPath {
+    /// The path.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: Vec<u8>,
+    /// Do not follow a symbolic link at the end.
+    #[prost(bool, tag = "2")]
+    pub no_follow: bool,
+}
+
+/// A path and a mode.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpMode {
+    /// The path.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: Vec<u8>,
+    /// The mode.
+    #[prost(uint32, tag = "2")]
+    pub mode: u32,
+}
+
+/// The arguments of a rename.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpRename {
+    /// Source path.
+    #[prost(bytes = "vec", tag = "1")]
+    pub from: Vec<u8>,
+    /// Target path.
+    #[prost(bytes = "vec", tag = "2")]
+    pub to: Vec<u8>,
+    /// Flags of renameat2(2): RENAME_NOREPLACE, RENAME_EXCHANGE.
+    #[prost(uint32, tag = "3")]
+    pub flags: u32,
+}
+
+/// Lists a directory, a page at a time.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpReaddir {
+    /// The path.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: Vec<u8>,
+    /// Names after this one, in byte order; empty = from the start.
+    #[prost(bytes = "vec", tag = "2")]
+    pub after: Vec<u8>,
+    /// A random id shared by all pages of one listing. Later pages may be as old as the first. With
+    /// 0, every page is read afresh.
+    #[prost(fixed64, tag = "3")]
+    pub listing: u64,
+}
+
+/// Truncates by path.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpTruncate {
+    /// The path.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: Vec<u8>,
+    /// New size in bytes.
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+}
+
+/// Sets times by path.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpTimes {
+    /// The path.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: Vec<u8>,
+    /// Access time in nanoseconds since 1970. `None` leaves it unchanged.
+    #[prost(int64, optional, tag = "2")]
+    pub atime_ns: Option<i64>,
+    /// Modification time in nanoseconds since 1970. `None` leaves it unchanged.
+    #[prost(int64, optional, tag = "3")]
+    pub mtime_ns: Option<i64>,
+}
+
+/// Changes owner and group by path.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpChown {
+    /// The path.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: Vec<u8>,
+    /// New owner. `None` leaves it unchanged.
+    #[prost(uint32, optional, tag = "2")]
+    pub uid: Option<u32>,
+    /// New group. `None` leaves it unchanged.
+    #[prost(uint32, optional, tag = "3")]
+    pub gid: Option<u32>,
+}
+
+/// The reply to a namespace operation. The operation determines which fields are set.
+#[derive(Clone, PartialEq, Message)]
+pub struct NamespaceReply {
+    /// Attributes (open, stat, mkdir).
+    #[prost(message, optional, tag = "1")]
+    pub attributes: Option<Attributes>,
+    /// For an open of a regular file: the handle for I/O. For stat: the file's identity, with a
+    /// capability that grants no rights. The inode number is not enough, because inode numbers are
+    /// reused.
+    #[prost(message, optional, tag = "2")]
+    pub file: Option<FileHandle>,
+    /// A page of a directory, in byte order of the names.
+    #[prost(message, repeated, tag = "3")]
+    pub entries: Vec<DirEntry>,
+    /// True if the page is the last.
+    #[prost(bool, tag = "4")]
+    pub last: bool,
+    /// Space (statvfs).
+    #[prost(message, optional, tag = "5")]
+    pub space: Option<Space>,
+}
+
+/// An entry of a directory.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DirEntry {
+    /// The name.
+    #[prost(bytes = "vec", tag = "1")]
+    pub name: Vec<u8>,
+    /// Inode number.
+    #[prost(uint64, tag = "2")]
+    pub inode: u64,
+    /// Type, as in `d_type` of readdir(3).
+    #[prost(uint32, tag = "3")]
+    pub kind: u32,
+}
+
+/// Space of a file system.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Space {
+    /// Block size in bytes.
+    #[prost(uint64, tag = "1")]
+    pub block_bytes: u64,
+    /// Total blocks.
+    #[prost(uint64, tag = "2")]
+    pub blocks: u64,
+    /// Free blocks.
+    #[prost(uint64, tag = "3")]
+    pub free: u64,
+    /// Total inodes.
+    #[prost(uint64, tag = "4")]
+    pub files: u64,
+    /// Free inodes.
+    #[prost(uint64, tag = "5")]
+    pub files_free: u64,
+    /// Longest name in bytes.
+    #[prost(uint32, tag = "6")]
+    pub name_max: u32,
+}

@@ -1,0 +1,120 @@
+//! The status that a node reports.
+
+use prost::Message;
+
+use super::{ByteCounts, DeviceHealth, DeviceStatus};
+
+/// State of a node.
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeStatus {
+    /// Node.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// Epoch of its map.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// Tick.
+    #[prost(uint64, tag = "3")]
+    pub tick: u64,
+    /// Its devices.
+    #[prost(message, repeated, tag = "4")]
+    pub devices: Vec<DeviceStatus>,
+    /// Bytes by state, summed over the partitions for which the node is primary.
+    #[prost(message, required, tag = "5")]
+    pub bytes: ByteCounts,
+    /// Size of the commit log's ring in bytes.
+    #[prost(uint64, tag = "6")]
+    pub log_bytes: u64,
+    /// Bytes of it in use.
+    #[prost(uint64, tag = "7")]
+    pub log_used_bytes: u64,
+    /// Memory accounted to metadata, in bytes.
+    #[prost(uint64, tag = "8")]
+    pub metadata_bytes: u64,
+    /// Limit of metadata memory, in bytes.
+    #[prost(uint64, tag = "9")]
+    pub metadata_bytes_max: u64,
+    /// Process incarnation.
+    #[prost(uint64, tag = "10")]
+    pub incarnation: u64,
+    /// Empty if the backing file system is healthy, otherwise a description of the problem.
+    #[prost(string, tag = "11")]
+    pub bfs_problem: String,
+    /// Blocks that this server reconstructed in order to sync them. Clients count their own
+    /// degraded reads.
+    #[prost(uint64, tag = "12")]
+    pub reconstructed_blocks: u64,
+    /// Open sessions.
+    #[prost(uint64, tag = "13")]
+    pub sessions: u64,
+    /// The Raft leader as known to this node, or 0 if unknown.
+    #[prost(uint32, tag = "14")]
+    pub leader: u32,
+    /// The Raft term if this node is a voter, otherwise 0.
+    #[prost(uint64, tag = "15")]
+    pub term: u64,
+    /// The Raft group's voter numbers as known to this node, if it is a voter.
+    #[prost(uint64, repeated, tag = "16")]
+    pub voters: Vec<u64>,
+    /// True if the node holds a lease and may serve as a primary.
+    #[prost(bool, tag = "17")]
+    pub has_lease: bool,
+    /// True if this server process is registered in the cluster map.
+    #[prost(bool, tag = "18")]
+    pub has_joined: bool,
+    /// The node's replicas by role.
+    #[prost(message, required, tag = "19")]
+    pub replicas: ReplicaCounts,
+    /// Parity groups with a member on a failed device or on a node that is down. Covers the
+    /// partitions for which this node is primary, and may be a few seconds old.
+    #[prost(uint64, tag = "20")]
+    pub degraded_groups: u64,
+    /// Degraded groups that have lost more members than they have parity blocks.
+    #[prost(uint64, tag = "21")]
+    pub unreadable_groups: u64,
+    /// Parity groups with two blocks co-located on one node. Counted together with
+    /// `degraded_groups`.
+    #[prost(uint64, tag = "22")]
+    pub crowded_groups: u64,
+    /// Bytes written to the commit log device since the server started.
+    #[prost(uint64, tag = "23")]
+    pub log_written_bytes: u64,
+    /// Flushes of the commit log device, including durable writes.
+    #[prost(uint64, tag = "24")]
+    pub log_flushes: u64,
+    /// Bytes read from the commit log device.
+    #[prost(uint64, tag = "25")]
+    pub log_read_bytes: u64,
+    /// The provider of the commit log's device.
+    #[prost(string, tag = "30")]
+    pub log_provider: String,
+    /// SMART data of the commit log's device, if it reports any.
+    #[prost(message, optional, tag = "31")]
+    pub log_health: Option<DeviceHealth>,
+    /// Calls on the backing file system completed since the server started.
+    #[prost(uint64, tag = "26")]
+    pub bfs_calls: u64,
+    /// Sum of the durations of those calls, in microseconds.
+    #[prost(uint64, tag = "27")]
+    pub bfs_us: u64,
+}
+
+/// A node's replicas by role.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct ReplicaCounts {
+    /// Primaries that are serving requests.
+    #[prost(uint32, tag = "1")]
+    pub serving: u32,
+    /// Primaries that are taking over or handing over.
+    #[prost(uint32, tag = "2")]
+    pub changing: u32,
+    /// Backups.
+    #[prost(uint32, tag = "3")]
+    pub following: u32,
+    /// Replicas in backfill: they have a snapshot, but are not backups yet.
+    #[prost(uint32, tag = "4")]
+    pub filling: u32,
+    /// Replicas that are not trusted. They are waiting for a snapshot or for removal.
+    #[prost(uint32, tag = "5")]
+    pub absent: u32,
+}
