@@ -1,5 +1,5 @@
 //! The final checks, after all faults are removed: all data is readable, it reaches the backing
-//! file system, the counters add up, and space is reclaimed.
+//! file system, the counters add up, and space and metadata are reclaimed.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use bb_client::{ClientOptions, Error};
 use bb_proto::meta::Residency;
 
 use super::accounting;
+use super::metadata;
 use super::replicas;
 use crate::nemesis::cluster::heal_cluster;
 use crate::nemesis::node::heal;
@@ -62,17 +63,32 @@ async fn check(ctx: &Rc<RunContext>, process: &Rc<ClientProcess>) -> Result<(), 
             return Ok(());
         }
     }
+    // Every other file leaves the buffer by a purge, and the rest by an unlink.
+    let purged: Vec<&(String, u64)> = files.iter().step_by(2).collect();
+    for (path, _) in &purged {
+        let file = process.client.open(path.as_bytes(), libc::O_RDONLY, 0).await?;
+        file.start(Residency::Purge, 0, 0, 0).await?.wait(|_| {}).await?;
+        file.close().await?;
+    }
     check_appended(ctx, process).await?;
     quiesce(ctx).await;
     check_counts(ctx, process).await?;
     if ctx.scenario.is_multi_node() {
         replicas::check_replicas(ctx).await;
     }
-    remove_all(ctx, process).await?;
+    let kept: Vec<&[u8]> = purged.iter().map(|(path, _)| path.as_bytes()).collect();
+    remove_all_but(ctx, process, &kept).await?;
     quiesce(ctx).await;
     let tally = &ctx.world.tally;
     tally.borrow_mut().reconstructed += process.client.reconstructed_blocks();
-    check_space(ctx, process).await
+    check_space(ctx, process).await?;
+    if let Err(why) = metadata::check_baseline(&ctx.world.nodes()) {
+        ctx.violation(format!("metadata remains in an empty buffer: {why}"));
+    }
+    for (path, id) in purged {
+        read_whole(ctx, process, path, *id).await?;
+    }
+    remove_all_but(ctx, process, &[]).await
 }
 
 async fn quiesce(ctx: &RunContext) {
@@ -156,9 +172,16 @@ async fn check_counts(ctx: &RunContext, process: &ClientProcess) -> Result<(), E
     Ok(())
 }
 
-async fn remove_all(ctx: &RunContext, process: &ClientProcess) -> Result<(), Error> {
+async fn remove_all_but(
+    ctx: &RunContext,
+    process: &ClientProcess,
+    kept: &[&[u8]],
+) -> Result<(), Error> {
     for entry in process.client.readdir(b"/").await? {
         let path = [b"/", &entry.name[..]].concat();
+        if kept.contains(&path.as_slice()) {
+            continue;
+        }
         let attributes = process.client.lstat(&path).await?;
         if attributes.mode & libc::S_IFMT == libc::S_IFDIR {
             process.client.rmdir(&path).await?;
@@ -166,7 +189,8 @@ async fn remove_all(ctx: &RunContext, process: &ClientProcess) -> Result<(), Err
             process.client.unlink(&path).await?;
         }
     }
-    let left = ctx.world.bfs.files();
+    let mut left = ctx.world.bfs.files();
+    left.retain(|path, _| !kept.contains(&path.as_slice()));
     if !left.is_empty() {
         let names: Vec<_> = left.keys().map(|name| String::from_utf8_lossy(name)).collect();
         ctx.violation(format!("still on the backing file system: {names:?}"));
@@ -174,7 +198,8 @@ async fn remove_all(ctx: &RunContext, process: &ClientProcess) -> Result<(), Err
     Ok(())
 }
 
-/// Checks that no space is in use and no silly-rename entry remains after all files were removed.
+/// Checks that no space is in use and no silly-rename entry remains after all files were purged or
+/// removed.
 async fn check_space(ctx: &RunContext, process: &ClientProcess) -> Result<(), Error> {
     accounting::check_idle(ctx, process).await?;
     let status = accounting::status(ctx, process).await?;
@@ -185,7 +210,7 @@ async fn check_space(ctx: &RunContext, process: &ClientProcess) -> Result<(), Er
         let healthy = device.problem.is_empty();
         if healthy && (device.used_bytes != 0 || device.blocks != 0) {
             ctx.violation(format!(
-                "device {} holds {} blocks, {} bytes, but no file exists: {}",
+                "device {} holds {} blocks, {} bytes, but no file is buffered: {}",
                 device.device,
                 device.blocks,
                 device.used_bytes,
@@ -196,7 +221,7 @@ async fn check_space(ctx: &RunContext, process: &ClientProcess) -> Result<(), Er
     let bytes = accounting::total_bytes(&status);
     if bytes.fragments != 0 {
         let leftovers = leftovers();
-        ctx.violation(format!("fragments remain, but no file exists: {bytes:?}: {leftovers}"));
+        ctx.violation(format!("fragments remain, but no file is buffered: {bytes:?}: {leftovers}"));
     }
     let hidden = ctx.world.bfs.hidden_names();
     if !hidden.is_empty() {

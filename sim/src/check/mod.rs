@@ -3,5 +3,6 @@
 pub(crate) mod accounting;
 pub(crate) mod final_state;
 pub mod logs;
+pub mod metadata;
 pub mod model;
 pub(crate) mod replicas;

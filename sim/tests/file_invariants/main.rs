@@ -2,6 +2,7 @@
 //! operations), 10 (fencing) and 11 (BFS identity).
 
 mod delayed;
+mod eviction;
 mod world;
 
 use std::rc::Rc;

@@ -411,7 +411,18 @@ impl Client<'_> {
     }
 
     pub async fn commit(&self, fid: Fid, handle: &FileHandle, len: u32) -> Result<(), Failure> {
-        self.commit_with(fid, handle, len, 0, 0).await
+        self.commit_with(fid, handle, (RegionIndex(0), len), 0, 0).await
+    }
+
+    /// Commits `len` bytes at the start of a region.
+    pub async fn commit_in(
+        &self,
+        fid: Fid,
+        handle: &FileHandle,
+        region: RegionIndex,
+        len: u32,
+    ) -> Result<(), Failure> {
+        self.commit_with(fid, handle, (region, len), 0, 0).await
     }
 
     /// Commits the last data of an open, and closes it in the same request.
@@ -421,19 +432,20 @@ impl Client<'_> {
         handle: &FileHandle,
         len: u32,
     ) -> Result<(), Failure> {
-        self.commit_with(fid, handle, len, u64::from(len), handle.open_id).await
+        self.commit_with(fid, handle, (RegionIndex(0), len), u64::from(len), handle.open_id).await
     }
 
     async fn commit_with(
         &self,
         fid: Fid,
         handle: &FileHandle,
-        len: u32,
+        (region, len): (RegionIndex, u32),
         size_raise: u64,
         closes: u64,
     ) -> Result<(), Failure> {
         let sequence = u32::try_from(self.next_sequence()).expect("few");
-        let pg = PgId { slot: Tick(1000), session: self.session, sequence, home: home(fid) };
+        let home = partition_of(fid, region, PARTITIONS);
+        let pg = PgId { slot: Tick(1000), session: self.session, sequence, home };
         let members = (0..3).map(|d| Member { device: DeviceId(d), crc: 0 }).collect();
         let body = PgBody::Blocks {
             data: 2,
@@ -453,9 +465,9 @@ impl Client<'_> {
             packed: Vec::new(),
             descriptor: PgDescriptor { pg, body },
             participants: Vec::new(),
-            fragments: vec![Fragment { offset: 0, pg_offset: 0, len }],
+            fragments: vec![Fragment { offset: u64::from(region.0) << 20, pg_offset: 0, len }],
         };
-        self.world.call(Kind::Commit, home(fid), commit.encode()).await.map(drop)
+        self.world.call(Kind::Commit, home, commit.encode()).await.map(drop)
     }
 
     pub async fn update_size(

@@ -2,6 +2,8 @@
 //! node. In a build with mutants, they also check that the test detects the mutant that breaks its
 //! invariant.
 
+mod eviction;
+
 use bb_runtime::Executor;
 use bb_sim::scenario::directed::DirectedTest;
 use bb_sim::scenario::profile::Scenario;
