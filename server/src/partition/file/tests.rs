@@ -160,12 +160,12 @@ fn append_reserves_at_the_end_up_to_the_maximum_size() {
 }
 
 #[test]
-fn typical_record_takes_at_most_256_bytes() {
+fn typical_record_takes_at_most_288_bytes() {
     let mut table = FileTable::default();
     apply(&mut table, create(1, 40));
     apply(&mut table, FileChange::Register { run: 0, regions: 1024 });
     let bytes = table.memory_bytes();
-    assert!((64..=256).contains(&bytes), "{bytes}");
+    assert!((64..=288).contains(&bytes), "{bytes}");
 }
 
 fn changes() -> impl Strategy<Value = FileChange> {

@@ -245,7 +245,7 @@ fn invariant_8_unlinked_file_is_dropped_after_a_renewed_grace() {
     simulate(1, |world| async move {
         let node = world.start_with_an_empty_file().await;
         let partition = node.partition(0);
-        node.file(FileChange::SetHidden { hidden: true }).await;
+        node.file(FileChange::SetDeleted).await;
         world.bfs.files.borrow_mut().clear();
         let lock = node.files.lock(FID).await;
         node.files.resume(&partition);
