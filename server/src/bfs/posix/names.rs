@@ -2,9 +2,9 @@
 
 use std::collections::BinaryHeap;
 use std::ffi::{CStr, CString};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
-use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry};
+use bb_proto::meta::{Attributes, Credentials, DirEntry};
 use rustix::fs::{
     AtFlags, FileType, Gid, RawDir, RenameFlags, Uid, chmod, chownat, fchmod, mkdirat,
     renameat_with, unlinkat,
@@ -118,30 +118,6 @@ impl Inner {
             return Err(BfsError::Errno(libc::EACCES));
         }
         Ok((fd, last))
-    }
-
-    /// Returns the BFS handle of an open file.
-    pub(super) fn bfs_handle(&self, fd: &OwnedFd) -> Result<BfsHandle, BfsError> {
-        self.bfs_handle_at(fd.as_fd(), c"")
-    }
-
-    /// Returns the BFS handle of `name` in the directory `fd`, or of `fd` itself if `name` is
-    /// empty.
-    pub(super) fn bfs_handle_at(
-        &self,
-        fd: BorrowedFd<'_>,
-        name: &CStr,
-    ) -> Result<BfsHandle, BfsError> {
-        let (handle_type, handle) = sys::handle_of(fd, name)?;
-        let birth_ns = if has_generation(handle_type, &handle) {
-            0
-        } else {
-            // 0 means "not needed", so a birth time of exactly 0 is stored as 1.
-            let birth = sys::status(fd, name)?.birth_ns;
-            let birth = birth.ok_or(BfsError::Errno(libc::EOPNOTSUPP))?;
-            if birth == 0 { 1 } else { birth }
-        };
-        Ok(BfsHandle { bfs: self.uuid.to_vec(), handle_type, handle, birth_ns })
     }
 
     fn found(&self, fd: &OwnedFd, created: bool) -> Result<FoundFile, BfsError> {
@@ -408,26 +384,6 @@ fn clear_setid_bits(fd: &OwnedFd, mode: u32) -> Result<u32, BfsError> {
 fn may_be_private(path: &CStr) -> bool {
     let own = PRIVATE_DIRECTORY.as_bytes();
     path.to_bytes().get(..own.len()).is_some_and(|first| first.eq_ignore_ascii_case(own))
-}
-
-/// True if the handle contains the inode generation, or a number that the file system never reuses.
-/// Other handles are supplemented with the birth time.
-fn has_generation(kind: i32, handle: &[u8]) -> bool {
-    const INO32_GEN: i32 = 0x01;
-    const BTRFS: i32 = 0x4d;
-    const INO64_GEN: i32 = 0x81;
-    const LUSTRE: i32 = 0x97;
-    match kind {
-        // Two words are inode and generation (ext4, XFS and many others). Three words are
-        // generation and inode (tmpfs). A file system without generations reports 0.
-        INO32_GEN => match handle.len() {
-            8 => handle[4..8] != [0; 4],
-            12 => handle[..4] != [0; 4],
-            _ => false,
-        },
-        BTRFS | INO64_GEN | LUSTRE => true,
-        _ => false,
-    }
 }
 
 /// Calls `each` with name, inode number and type of every entry but "." and "..".

@@ -171,9 +171,19 @@ impl FileStatus {
 }
 
 /// Calls `statx` on `name` in the directory `fd`, or on `fd` itself if `name` is empty. Never
-/// follows a symbolic link.
+/// follows a symbolic link. Bypasses the attribute cache of NFS and FUSE, which misses changes made
+/// on other nodes.
 pub(super) fn status(fd: BorrowedFd<'_>, name: &CStr) -> Result<FileStatus, BfsError> {
-    let flags = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW;
+    status_with(fd, name, AtFlags::STATX_FORCE_SYNC)
+}
+
+/// Like [`status`], for callers that need only the fields that never change.
+pub(super) fn cached_status(fd: BorrowedFd<'_>, name: &CStr) -> Result<FileStatus, BfsError> {
+    status_with(fd, name, AtFlags::empty())
+}
+
+fn status_with(fd: BorrowedFd<'_>, name: &CStr, sync: AtFlags) -> Result<FileStatus, BfsError> {
+    let flags = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW | sync;
     let mask = StatxFlags::BASIC_STATS | StatxFlags::BTIME | StatxFlags::MNT_ID;
     let raw = rustix::fs::statx(fd, name, flags, mask)?;
     let ns = |time: StatxTimestamp| {
