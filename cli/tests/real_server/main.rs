@@ -11,6 +11,7 @@ mod estale;
 mod eviction;
 mod faults;
 mod full;
+mod identity;
 mod inspect;
 mod load;
 mod rails;

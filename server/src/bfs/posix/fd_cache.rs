@@ -6,35 +6,43 @@ use std::sync::{Arc, Weak};
 
 use bb_proto::meta::BfsHandle;
 
-/// Handle type, handle bytes, and whether the descriptor is writable.
-type Key = (i32, Vec<u8>, bool);
+/// Handle type, handle bytes, birth time, and whether the descriptor is writable.
+type Key = (i32, Vec<u8>, i64, bool);
+
+fn key(bfs_handle: &BfsHandle, writable: bool) -> Key {
+    (bfs_handle.handle_type, bfs_handle.handle.clone(), bfs_handle.birth_ns, writable)
+}
 
 struct Entry {
     fd: Arc<OwnedFd>,
     inode: u64,
     used: u64,
+    /// The file's ctime and size at the last read.
+    read_version: Option<(i64, u64)>,
 }
 
 /// The descriptor cache.
 pub(super) struct FdCache {
     max: usize,
     clock: u64,
+    /// The clock at the last [`Self::evict_idle`].
+    scanned: u64,
     entries: BTreeMap<Key, Entry>,
 }
 
 impl FdCache {
     /// Creates an empty cache for at most `max` descriptors.
     pub(super) const fn new(max: usize) -> Self {
-        Self { max, clock: 0, entries: BTreeMap::new() }
+        Self { max, clock: 0, scanned: 0, entries: BTreeMap::new() }
     }
 
     /// Returns a cached descriptor for a file. If `writable` is set, only a writable one is
     /// returned.
     pub(super) fn get(&mut self, bfs_handle: &BfsHandle, writable: bool) -> Option<Arc<OwnedFd>> {
         self.clock += 1;
-        let mut key = (bfs_handle.handle_type, bfs_handle.handle.clone(), true);
+        let mut key = key(bfs_handle, true);
         if !self.entries.contains_key(&key) && !writable {
-            key.2 = false;
+            key.3 = false;
         }
         let entry = self.entries.get_mut(&key)?;
         entry.used = self.clock;
@@ -56,8 +64,23 @@ impl FdCache {
                 self.entries.remove(&key);
             }
         }
-        let key = (bfs_handle.handle_type, bfs_handle.handle.clone(), writable);
-        self.entries.insert(key, Entry { fd, inode, used: self.clock });
+        let entry = Entry { fd, inode, used: self.clock, read_version: None };
+        self.entries.insert(key(bfs_handle, writable), entry);
+    }
+
+    /// Notes a read from a file with the given ctime and size. Returns true unless the previous read
+    /// through `fd` saw the same.
+    pub(super) fn note_read(&mut self, fd: &Arc<OwnedFd>, version: (i64, u64)) -> bool {
+        let entry = self.entries.values_mut().find(|entry| Arc::ptr_eq(&entry.fd, fd));
+        entry.is_none_or(|entry| entry.read_version.replace(version) != Some(version))
+    }
+
+    /// Evicts the read-only descriptors that were not used since the previous call. On NFS and FUSE,
+    /// an open descriptor turns a direct unlink into a rename, so that the directory cannot be
+    /// removed. A writable one stays, because it may have a writeback error to report.
+    pub(super) fn evict_idle(&mut self) {
+        let scanned = std::mem::replace(&mut self.scanned, self.clock);
+        self.entries.retain(|key, entry| key.3 || entry.used > scanned);
     }
 
     /// Evicts a file after an unlink. An open descriptor would keep its space allocated.
@@ -68,13 +91,13 @@ impl FdCache {
     /// Evicts all descriptors of a file.
     pub(super) fn evict(&mut self, bfs_handle: &BfsHandle) {
         for writable in [false, true] {
-            self.entries.remove(&(bfs_handle.handle_type, bfs_handle.handle.clone(), writable));
+            self.entries.remove(&key(bfs_handle, writable));
         }
     }
 
     /// Evicts the writable descriptor of a file.
     pub(super) fn evict_writable(&mut self, bfs_handle: &BfsHandle) {
-        self.entries.remove(&(bfs_handle.handle_type, bfs_handle.handle.clone(), true));
+        self.entries.remove(&key(bfs_handle, true));
     }
 
     /// Returns weak references to all descriptors, so that the caller can scan them without holding

@@ -6,9 +6,13 @@ use std::sync::{Arc, Weak};
 
 use bb_proto::meta::{Attributes, BfsHandle};
 use bb_runtime::{Buf, BufMut};
-use rustix::fs::{AtFlags, fsync, ftruncate, linkat, syncfs, unlinkat};
+use rustix::fs::{
+    Advice, AtFlags, Mode, OFlags, fadvise, fsync, ftruncate, linkat, syncfs, unlinkat,
+};
 use rustix::io::Errno;
 
+use super::identity::method::Method;
+use super::identity::{UNREACHABLE, search};
 use super::root::{Root, private_name};
 use super::{Inner, sys};
 use crate::bfs::{BfsError, Times};
@@ -19,56 +23,74 @@ const WRITEBACK_BYTES_MIN: usize = 1 << 20;
 
 impl Inner {
     /// Returns an open descriptor for a file, and its attributes. Fails with `ESTALE` if the file
-    /// has no links left.
+    /// has no links left or cannot be reached.
     fn cached_fd(
         &self,
         bfs_handle: &BfsHandle,
         writable: bool,
     ) -> Result<(Arc<OwnedFd>, Attributes), BfsError> {
-        if bfs_handle.bfs != self.uuid {
-            return Err(BfsError::Errno(libc::ESTALE));
-        }
         let root = self.root();
-        let cached = root.files().get(bfs_handle, writable);
-        let is_cached = cached.is_some();
-        let fd = match cached {
-            Some(fd) => fd,
-            None => Arc::new(open(&root, bfs_handle, writable)?),
+        if let Some(cached) = self.still_cached(&root, bfs_handle, writable) {
+            return Ok(cached);
+        }
+        let flags = if writable { libc::O_RDWR } else { libc::O_RDONLY };
+        let (fd, attributes) = self.open_by_handle(&root, bfs_handle, flags)?;
+        let fd = Arc::new(fd);
+        root.files().put(bfs_handle, writable, fd.clone(), attributes.inode);
+        Ok((fd, attributes))
+    }
+
+    /// Returns a cached descriptor, unless it no longer shows the file. A network file system can
+    /// invalidate a descriptor for good, and a FUSE server may resolve it by an outdated path.
+    fn still_cached(
+        &self,
+        root: &Root,
+        bfs_handle: &BfsHandle,
+        writable: bool,
+    ) -> Option<(Arc<OwnedFd>, Attributes)> {
+        let fd = root.files().get(bfs_handle, writable).filter(|_| bfs_handle.bfs == self.uuid)?;
+        let inode = root.identity.verdict.scheme().ok()?.inode_of(bfs_handle);
+        match sys::status(fd.as_fd(), c"").map(|status| status.attributes) {
+            Ok(found) if found.links > 0 && inode.is_none_or(|inode| inode == found.inode) => {
+                Some((fd, found))
+            }
+            _ => {
+                root.files().evict_descriptor(&fd);
+                None
+            }
+        }
+    }
+
+    /// Opens the file that `bfs_handle` names, and verifies that it is that file.
+    pub(super) fn open_by_handle(
+        &self,
+        root: &Root,
+        bfs_handle: &BfsHandle,
+        flags: i32,
+    ) -> Result<(OwnedFd, Attributes), BfsError> {
+        let scheme = root.identity.verdict.scheme()?;
+        if bfs_handle.bfs != self.uuid || !scheme.may_have_issued(bfs_handle) {
+            return Err(UNREACHABLE);
+        }
+        let fd = if scheme.method.uses_kernel_handles() {
+            sys::open_handle(root.fd.as_fd(), bfs_handle.handle_type, &bfs_handle.handle, flags)?
+        } else {
+            reopen(root.identity.locator.open(root, scheme, bfs_handle)?, flags)?
         };
         let status = sys::status(fd.as_fd(), c"")?;
-        if status.attributes.links == 0 {
-            root.files().evict(bfs_handle);
-            return Err(BfsError::Errno(libc::ESTALE));
-        }
-        if !is_cached {
-            let born = status.birth_ns.map(|ns| if ns == 0 { 1 } else { ns });
-            if bfs_handle.birth_ns != 0 && born != Some(bfs_handle.birth_ns) {
-                return Err(BfsError::Errno(libc::ESTALE));
-            }
-            root.files().put(bfs_handle, writable, fd.clone(), status.attributes.inode);
+        if status.attributes.links == 0 || !scheme.matches(fd.as_fd(), &status, bfs_handle)? {
+            return Err(UNREACHABLE);
         }
         Ok((fd, status.attributes))
     }
 
     pub(super) fn stat(&self, bfs_handle: &BfsHandle) -> Result<Attributes, BfsError> {
-        if self.root().files().get(bfs_handle, false).is_some() {
-            return Ok(self.cached_fd(bfs_handle, false)?.1);
+        let root = self.root();
+        if let Some((_, attributes)) = self.still_cached(&root, bfs_handle, false) {
+            return Ok(attributes);
         }
         // Use `O_PATH`, because the handle may refer to a symbolic link or a device.
-        if bfs_handle.bfs != self.uuid {
-            return Err(BfsError::Errno(libc::ESTALE));
-        }
-        let flags = libc::O_PATH | libc::O_NOFOLLOW;
-        let (kind, handle) = (bfs_handle.handle_type, &bfs_handle.handle);
-        let fd = sys::open_handle(self.root().fd.as_fd(), kind, handle, flags)?;
-        let status = sys::status(fd.as_fd(), c"")?;
-        let born = status.birth_ns.map(|ns| if ns == 0 { 1 } else { ns });
-        if status.attributes.links == 0
-            || (bfs_handle.birth_ns != 0 && born != Some(bfs_handle.birth_ns))
-        {
-            return Err(BfsError::Errno(libc::ESTALE));
-        }
-        Ok(status.attributes)
+        Ok(self.open_by_handle(&root, bfs_handle, libc::O_PATH | libc::O_NOFOLLOW)?.1)
     }
 
     pub(super) fn read(
@@ -77,7 +99,12 @@ impl Inner {
         offset: u64,
         mut buf: BufMut,
     ) -> Result<(BufMut, usize), BfsError> {
-        let (fd, _) = self.cached_fd(bfs_handle, false)?;
+        let (fd, attributes) = self.cached_fd(bfs_handle, false)?;
+        let (root, version) = (self.root(), (attributes.ctime_ns, attributes.size));
+        // FUSE may drop cached pages only at an open, even if another node has changed the file.
+        if root.identity.mount.is_fuse() && root.files().note_read(&fd, version) {
+            fadvise(&fd, 0, None, Advice::DontNeed)?;
+        }
         let len = sys::read_all(fd.as_fd(), offset, &mut buf)?;
         Ok((buf, len))
     }
@@ -101,6 +128,7 @@ impl Inner {
 
     pub(super) fn release_deleted(&self) {
         let root = self.root();
+        root.files().evict_idle();
         let cached = root.files().all();
         for fd in cached.iter().filter_map(Weak::upgrade) {
             if !sys::status(fd.as_fd(), c"").is_ok_and(|status| status.attributes.links > 0) {
@@ -129,9 +157,9 @@ impl Inner {
     /// A directory entry and its inode become durable atomically (decision 12), so all new files in
     /// a directory can share one fsync of that directory.
     pub(super) fn fsync_name(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
-        let (fd, attributes) = self.cached_fd(bfs_handle, true)?;
-        let root = self.root();
-        match parent_of(&root, &fd, attributes.inode) {
+        self.fsync_tag(bfs_handle)?;
+        let (fd, _) = self.cached_fd(bfs_handle, false)?;
+        match parent_of(&self.root(), &fd) {
             Some(parent) => self.fsync_directory(&parent),
             // The kernel no longer knows the file's path. This happens if the file is opened by
             // handle long after its name was last used. Sync the whole file system.
@@ -139,9 +167,18 @@ impl Inner {
         }
     }
 
+    /// A tag is part of a file's identity, so it must be as durable as the name.
+    fn fsync_tag(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
+        let root = self.root();
+        if root.identity.verdict.scheme()?.method == Method::InodeAndTag {
+            fsync(self.open_by_handle(&root, bfs_handle, libc::O_RDONLY)?.0)?;
+        }
+        Ok(())
+    }
+
     /// Fsyncs a directory. Concurrent callers for the same directory share one fsync.
     fn fsync_directory(&self, directory: &OwnedFd) -> Result<(), BfsError> {
-        let status = sys::status(directory.as_fd(), c"")?;
+        let status = sys::cached_status(directory.as_fd(), c"")?;
         let id = (status.dev, status.attributes.inode);
         self.directories.sync(id, || Ok(fsync(directory)?))
     }
@@ -155,7 +192,10 @@ impl Inner {
         };
         match open_directory(&root, path) {
             Ok(there) => self.fsync_directory(&there).map(|()| true),
-            Err(_) => Ok(false),
+            Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR | libc::ELOOP | libc::EXDEV)) => {
+                Ok(false)
+            }
+            Err(error) => Err(error),
         }
     }
 
@@ -172,6 +212,7 @@ impl Inner {
         let is_there = |(name, bfs_handle): &(Vec<u8>, BfsHandle)| {
             let Ok(name) = CString::new(name.as_slice()) else { return false };
             self.bfs_handle_at(parent.as_fd(), &name).is_ok_and(|there| there == *bfs_handle)
+                && self.fsync_tag(bfs_handle).is_ok()
         };
         // Check before the fsync: only entries that exist when it starts are durable when it ends.
         let found: Vec<bool> = files.iter().map(is_there).collect();
@@ -230,9 +271,18 @@ impl Inner {
     }
 }
 
-fn open(root: &Root, bfs_handle: &BfsHandle, writable: bool) -> Result<OwnedFd, BfsError> {
-    let flags = if writable { libc::O_RDWR } else { libc::O_RDONLY };
-    sys::open_handle(root.fd.as_fd(), bfs_handle.handle_type, &bfs_handle.handle, flags)
+/// Turns an `O_PATH` descriptor into one with `flags`. Opening the path with those flags at once
+/// could open a device or a FIFO that has taken the file's place.
+fn reopen(fd: OwnedFd, flags: i32) -> Result<OwnedFd, BfsError> {
+    if flags & libc::O_PATH != 0 {
+        return Ok(fd);
+    }
+    let flags = flags | libc::O_CLOEXEC | libc::O_NONBLOCK | libc::O_NOCTTY;
+    let flags = OFlags::from_bits_retain(flags.cast_unsigned());
+    match rustix::fs::open(sys::proc_name(fd.as_fd()), flags, Mode::empty()) {
+        Err(Errno::NOENT) => Err(UNREACHABLE),
+        opened => Ok(opened?),
+    }
 }
 
 /// Opens a directory for fsync.
@@ -243,15 +293,11 @@ fn open_directory(root: &Root, path: &[u8]) -> Result<OwnedFd, BfsError> {
 }
 
 /// Opens the parent directory that the kernel reports for an open file, if the file is still in it.
-fn parent_of(root: &Root, fd: &OwnedFd, inode: u64) -> Option<OwnedFd> {
-    let path = sys::path_of(fd.as_fd()).ok()?;
-    let top = sys::path_of(root.fd.as_fd()).ok()?;
-    let inner = path.strip_prefix(top.as_slice())?;
-    let cut = inner.iter().rposition(|byte| *byte == b'/')?;
-    let parent = CString::new([b"./", &inner[..cut]].concat()).ok()?;
-    let name = CString::new(&inner[cut + 1..]).ok()?;
-    let flags = libc::O_RDONLY | libc::O_DIRECTORY;
-    let parent = sys::open_beneath(root.fd.as_fd(), &parent, flags, 0).ok()?;
-    let there = sys::status(parent.as_fd(), &name).ok()?.attributes.inode;
-    (there == inode).then_some(parent)
+fn parent_of(root: &Root, fd: &OwnedFd) -> Option<OwnedFd> {
+    let path = root.relative_path(fd.as_fd())?;
+    let (parent, name) = search::split(&path);
+    let parent = search::open_directory(root.fd.as_fd(), parent).ok()?;
+    let there = sys::cached_status(parent.as_fd(), &CString::new(name).ok()?).ok()?;
+    let own = sys::cached_status(fd.as_fd(), c"").ok()?;
+    ((there.dev, there.attributes.inode) == (own.dev, own.attributes.inode)).then_some(parent)
 }

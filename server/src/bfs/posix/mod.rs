@@ -1,7 +1,7 @@
 //! A POSIX directory as the backing file system.
 //!
-//! Paths are resolved beneath a held root descriptor with the caller's credentials. Files are
-//! identified by their kernel file handles. Blocking calls run on two thread pools, one for
+//! Paths are resolved beneath a held root descriptor with the caller's credentials. A probe of the
+//! file system decides how files are identified. Blocking calls run on two thread pools, one for
 //! namespace operations and one for data, so that a long writeback does not delay a create. This
 //! module makes no decisions about Burstbay's own state.
 
@@ -9,8 +9,11 @@ mod credentials;
 mod dir_fsync_batch;
 mod fd_cache;
 mod files;
+mod identity;
 mod marker;
+mod mount;
 mod names;
+mod probe;
 mod root;
 mod sys;
 #[cfg(test)]
@@ -24,10 +27,14 @@ use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
 use bb_runtime::{Buf, BufMut, ThreadPool};
 
 use self::credentials::ServerCredentials;
+pub use self::identity::adopt::{Adoption, adopt, create_identity, remove_identity};
+pub use self::identity::method::Method;
+use self::identity::verify::RootIdentity;
 pub use self::marker::MarkerError;
+pub use self::probe::{Findings, Refusal, check_before_format, probe};
 use self::root::{Root, display_path};
 pub use self::root::{SetupError, format};
-use super::{Bfs, BfsCalls, BfsError, BfsFuture, DirPage, FoundFile, Times};
+use super::{Bfs, BfsCalls, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, Times};
 use crate::process_id::ProcessId;
 
 /// Resource limits.
@@ -70,31 +77,17 @@ struct Inner {
 }
 
 impl PosixBfs {
-    /// Opens the formatted directory `path` and checks that it supports all required operations.
+    /// Opens the formatted directory `path` and checks that this process can open its files.
+    ///
+    /// This succeeds even if the files have new identities, so that a server can start and its
+    /// dirty data can be recovered. Calls then fail with [`BfsError::Replaced`].
     ///
     /// # Errors
     /// [`SetupError`].
     pub fn open(path: &Path, limits: Limits) -> Result<Self, SetupError> {
-        let own = ServerCredentials::of_this_thread().map_err(|error| SetupError::Os {
-            doing: "read the server's credentials".into(),
-            error,
-        })?;
-        if !own.can_impersonate() {
-            let missing = "the effective user is not root, or SECBIT_NO_SETUID_FIXUP is set";
-            return Err(SetupError::Privileges { missing: missing.into() });
-        }
-        let root = Root::open(path, limits.files_max).map_err(|error| match error {
-            BfsError::Errno(libc::ENOENT) if path.is_dir() => {
-                SetupError::NoMarker { path: display_path(path) }
-            }
-            error => SetupError::Open { path: display_path(path), error },
-        })?;
-        let bytes = root.marker().map_err(|error| match error {
-            BfsError::Errno(libc::ENOENT) => SetupError::NoMarker { path: display_path(path) },
-            error => SetupError::Open { path: display_path(path), error },
-        })?;
-        let uuid = marker::decode(&bytes)
-            .map_err(|error| SetupError::Marker { path: display_path(path), error })?;
+        let own = probe::require_root()?;
+        let (mut root, uuid) = root::open_formatted(path, limits.files_max)?;
+        identity::adopt::upgrade(path, &mut root)?;
         let inner = Inner {
             path: path.to_owned(),
             uuid,
@@ -104,11 +97,34 @@ impl PosixBfs {
             locks: Mutex::new(Vec::new()),
             directories: dir_fsync_batch::DirFsyncBatcher::default(),
         };
-        inner.probe()?;
+        inner.test_handles()?;
         Ok(Self {
             inner: Arc::new(inner),
             names: ThreadPool::new("bfs-name", limits.name_threads, limits.waiting_max),
             data: ThreadPool::new("bfs-data", limits.data_threads, limits.waiting_max),
+        })
+    }
+
+    /// Like [`Self::submit`], but fails with [`BfsError::Replaced`] while files do not have their
+    /// recorded identities.
+    fn run<T: Send + 'static>(
+        &self,
+        pool: &ThreadPool,
+        call: impl FnOnce(&Inner) -> Result<T, BfsError> + Send + 'static,
+    ) -> BfsFuture<T> {
+        self.submit(pool, move |inner| inner.identified_root().and_then(|_| call(inner)))
+    }
+
+    /// Like [`Self::run`], for a call on `path`.
+    fn run_on_path<T: Send + 'static>(
+        &self,
+        path: &[u8],
+        call: impl FnOnce(&Inner, &[u8]) -> Result<T, BfsError> + Send + 'static,
+    ) -> BfsFuture<T> {
+        let path = path.to_vec();
+        self.run(&self.names, move |inner| {
+            inner.refresh_names(&path);
+            call(inner, &path)
         })
     }
 
@@ -117,7 +133,7 @@ impl PosixBfs {
     /// An errno is trusted only if the file system is still the BFS. See invariant 11 (BFS
     /// identity). The same thread runs that check, because every create begins with a failed lookup
     /// and a second round trip to the pool would cost more than the check.
-    fn run<T: Send + 'static>(
+    fn submit<T: Send + 'static>(
         &self,
         pool: &ThreadPool,
         call: impl FnOnce(&Inner) -> Result<T, BfsError> + Send + 'static,
@@ -128,10 +144,7 @@ impl PosixBfs {
             let result = call(&inner);
             if matches!(result, Err(BfsError::Errno(_))) {
                 inner.check()?;
-                if !Arc::ptr_eq(&root_before, &inner.root()) {
-                    let why = "it was remounted during the operation";
-                    return Err(BfsError::Unavailable(why.into()));
-                }
+                inner.require_unchanged(&root_before)?;
             }
             result
         });
@@ -146,39 +159,67 @@ impl Inner {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Uses the marker to test that files have a stable identity and can be opened by handle.
-    fn probe(&self) -> Result<(), SetupError> {
+    /// Returns the root if its files have their recorded identities.
+    fn identified_root(&self) -> Result<Arc<Root>, BfsError> {
         let root = self.root();
-        let open = |error| SetupError::Open { path: display_path(&self.path), error };
-        let fd = root.open_private(marker::NAME, libc::O_RDONLY).map_err(open)?;
-        if let Err(error) = sys::handle_of(fd.as_fd(), c"") {
-            return Err(SetupError::NoHandles { path: display_path(&self.path), error });
+        if root.identity.verdict.scheme().is_ok() {
+            return Ok(root);
         }
-        let bfs_handle = self
-            .bfs_handle(&fd)
-            .map_err(|_| SetupError::NoIdentity { path: display_path(&self.path) })?;
-        match sys::open_handle(
-            root.fd.as_fd(),
-            bfs_handle.handle_type,
-            &bfs_handle.handle,
-            libc::O_RDONLY,
-        ) {
-            Ok(_) => Ok(()),
-            Err(BfsError::Errno(libc::EPERM)) => {
-                Err(SetupError::Privileges { missing: "open_by_handle_at is not permitted".into() })
+        // An administrator may have adopted the files, or mounted the original ones.
+        self.check()?;
+        let root = self.root();
+        root.identity.verdict.scheme().map(|_| root)
+    }
+
+    /// Fails if `before` is no longer the root.
+    fn require_unchanged(&self, before: &Arc<Root>) -> Result<(), BfsError> {
+        let root = self.root();
+        if Arc::ptr_eq(before, &root) {
+            return Ok(());
+        }
+        root.identity.verdict.scheme()?;
+        Err(BfsError::Unavailable("it was remounted during the operation".into()))
+    }
+
+    /// Runs a call whose success also leads to a conclusion about a file. After a restore in place,
+    /// a lookup succeeds with a new handle, and the file would be served without its dirty data.
+    fn verified<T>(&self, call: impl FnOnce() -> Result<T, BfsError>) -> Result<T, BfsError> {
+        let root = self.root();
+        let result = call()?;
+        if !root.identity.is_current(&root) {
+            self.check()?;
+        }
+        self.require_unchanged(&root).map(|()| result)
+    }
+
+    /// Tests that this process can open a file by its handle.
+    fn test_handles(&self) -> Result<(), SetupError> {
+        let root = self.root();
+        if root.identity.verdict.scheme().is_err() {
+            return Ok(());
+        }
+        let opened = root
+            .open_private(identity::record::NAME, libc::O_PATH)
+            .and_then(|fd| self.bfs_handle(&fd))
+            .and_then(|bfs_handle| self.open_by_handle(&root, &bfs_handle, libc::O_RDONLY));
+        opened.map(drop).map_err(|error| match error {
+            BfsError::Errno(libc::EPERM) => {
+                SetupError::Privileges { missing: "open_by_handle_at is not permitted".into() }
             }
-            Err(error) => Err(SetupError::NoHandles { path: display_path(&self.path), error }),
-        }
+            error => SetupError::Open { path: display_path(&self.path), error },
+        })
     }
 
     /// Checks invariant 11: the path must lead to the held root, and the root must have this
-    /// cluster's marker. If the file system was remounted, the new root replaces the old one.
+    /// cluster's marker. If the file system was remounted or the verdict on its identities has
+    /// changed, a new root replaces the old one. A negative verdict is not an error here, because
+    /// lock files must work regardless.
     fn check(&self) -> Result<(), BfsError> {
         let lost =
             |why: String| BfsError::Unavailable(format!("{}: {why}", display_path(&self.path)));
         let held = self.root();
         let there = Root::open(&self.path, self.files_max);
-        let there = there.map_err(|error| {
+        let mut there = there.map_err(|error| {
             lost(format!("cannot open .burstbay there: {error}; check the mount"))
         })?;
         let use_other = !held.same_as(&there);
@@ -191,8 +232,26 @@ impl Inner {
         if uuid != self.uuid {
             return Err(lost("another cluster's file system is mounted here".into()));
         }
-        if use_other {
-            *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(there);
+        let unreadable = |error| match error {
+            BfsError::Unavailable(why) => lost(why),
+            error => lost(format!("cannot read the identity file: {error}")),
+        };
+        if !use_other
+            && (held.identity.is_current(&held)
+                || held.identity.still_holds(&held).map_err(unreadable)?)
+        {
+            return Ok(());
+        }
+        there.identity = RootIdentity::of(&there).map_err(unreadable)?;
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        // Another thread may have installed a root meanwhile.
+        if Arc::ptr_eq(&current, &held) {
+            match (held.identity.verdict.scheme(), there.identity.verdict.scheme()) {
+                (Ok(_), Err(error)) => tracing::error!(%error, "refusing to serve files"),
+                (Err(_), Ok(_)) => tracing::info!("file identities are valid again"),
+                _ => {}
+            }
+            *current = Arc::new(there);
         }
         Ok(())
     }
@@ -241,7 +300,10 @@ fn lock_name(process: ProcessId) -> String {
 
 impl Bfs for PosixBfs {
     fn check(&self) -> BfsFuture<()> {
-        self.run(&self.data, Inner::check)
+        self.submit(&self.data, |inner| {
+            inner.check()?;
+            inner.root().identity.verdict.scheme().map(drop)
+        })
     }
 
     fn checks_errors(&self) -> bool {
@@ -250,6 +312,10 @@ impl Bfs for PosixBfs {
 
     fn uuid(&self) -> [u8; 16] {
         self.inner.uuid
+    }
+
+    fn properties(&self) -> BfsProperties {
+        self.inner.root().identity.properties
     }
 
     fn calls(&self) -> BfsCalls {
@@ -262,16 +328,18 @@ impl Bfs for PosixBfs {
     }
 
     fn hold_lock(&self, process: ProcessId) -> BfsFuture<()> {
-        self.run(&self.data, move |inner| inner.hold_lock(process))
+        self.submit(&self.data, move |inner| inner.hold_lock(process))
     }
 
     fn is_fenced(&self, process: ProcessId) -> BfsFuture<bool> {
-        self.run(&self.data, move |inner| inner.is_fenced(process))
+        self.submit(&self.data, move |inner| inner.is_fenced(process))
     }
 
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
-        let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| inner.lookup(&caller, &path, no_follow))
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| {
+            inner.verified(|| inner.lookup(&caller, path, no_follow))
+        })
     }
 
     fn open(
@@ -281,25 +349,31 @@ impl Bfs for PosixBfs {
         flags: i32,
         mode: u32,
     ) -> BfsFuture<FoundFile> {
-        let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| inner.open(&caller, &path, flags, mode))
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| {
+            let found = inner.verified(|| inner.open(&caller, path, flags, mode))?;
+            inner.publish(&found);
+            Ok(found)
+        })
     }
 
     fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile> {
-        let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| inner.mkdir(&caller, &path, mode))
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| inner.mkdir(&caller, path, mode))
     }
 
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
-        let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| {
-            inner.remove(&caller, &path, libc::AT_REMOVEDIR).map(drop)
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| {
+            inner.remove(&caller, path, libc::AT_REMOVEDIR).map(drop)
         })
     }
 
     fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Option<u64>> {
-        let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| inner.remove(&caller, &path, 0))
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| {
+            inner.track_removal(&caller, path, || inner.remove(&caller, path, 0))
+        })
     }
 
     fn rename(
@@ -309,8 +383,13 @@ impl Bfs for PosixBfs {
         to: &[u8],
         flags: u32,
     ) -> BfsFuture<Option<u64>> {
-        let (caller, from, to) = (caller.clone(), from.to_vec(), to.to_vec());
-        self.run(&self.names, move |inner| inner.rename(&caller, &from, &to, flags))
+        let (caller, to) = (caller.clone(), to.to_vec());
+        self.run_on_path(from, move |inner, from| {
+            inner.refresh_names(&to);
+            inner.track_rename(&caller, [from, &to], flags, || {
+                inner.rename(&caller, from, &to, flags)
+            })
+        })
     }
 
     fn readdir(
@@ -320,13 +399,13 @@ impl Bfs for PosixBfs {
         after: &[u8],
         limit: usize,
     ) -> BfsFuture<DirPage> {
-        let (caller, path, after) = (caller.clone(), path.to_vec(), after.to_vec());
-        self.run(&self.names, move |inner| inner.readdir(&caller, &path, &after, limit))
+        let (caller, after) = (caller.clone(), after.to_vec());
+        self.run_on_path(path, move |inner, path| inner.readdir(&caller, path, &after, limit))
     }
 
     fn chmod(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
-        let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| inner.chmod(&caller, &path, mode))
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| inner.chmod(&caller, path, mode))
     }
 
     fn chown(
@@ -336,18 +415,18 @@ impl Bfs for PosixBfs {
         uid: Option<u32>,
         gid: Option<u32>,
     ) -> BfsFuture<()> {
-        let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| inner.chown(&caller, &path, uid, gid))
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| inner.chown(&caller, path, uid, gid))
     }
 
     fn utimens(&self, caller: &Credentials, path: &[u8], times: Times) -> BfsFuture<()> {
-        let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| inner.utimens(&caller, &path, times))
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| inner.utimens(&caller, path, times))
     }
 
     fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
-        let (caller, path) = (caller.clone(), path.to_vec());
-        self.run(&self.names, move |inner| inner.access(&caller, &path, mode))
+        let caller = caller.clone();
+        self.run_on_path(path, move |inner, path| inner.access(&caller, path, mode))
     }
 
     fn statvfs(&self) -> BfsFuture<Space> {
@@ -361,12 +440,18 @@ impl Bfs for PosixBfs {
 
     fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>> {
         let name = name.to_owned();
-        self.run(&self.names, move |inner| inner.hidden_links(&name))
+        self.run(&self.names, move |inner| {
+            inner.refresh_hidden_names();
+            inner.verified(|| inner.hidden_links(&name))
+        })
     }
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {
         let name = name.to_owned();
-        self.run(&self.names, move |inner| inner.remove_hidden(&name))
+        self.run(&self.names, move |inner| {
+            inner.refresh_hidden_names();
+            inner.track_hidden_removal(&name, || inner.remove_hidden(&name))
+        })
     }
 
     fn stat(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes> {
@@ -391,15 +476,23 @@ impl Bfs for PosixBfs {
 
     fn release(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
-        self.run(&self.data, move |inner| {
+        self.submit(&self.data, move |inner| {
             inner.root().files().evict_writable(&bfs_handle);
             Ok(())
         })
     }
 
+    fn forget(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
+        self.submit(&self.data, move |inner| inner.forget(&bfs_handle))
+    }
+
     fn release_deleted(&self) -> BfsFuture<()> {
-        self.run(&self.data, |inner| {
+        self.submit(&self.data, |inner| {
             inner.release_deleted();
+            // Calls on a detached mount keep succeeding, so only this check notices a new one.
+            inner.check()?;
+            inner.maintain_locator();
             Ok(())
         })
     }
@@ -420,7 +513,9 @@ impl Bfs for PosixBfs {
 
     fn fsync_removals(&self, directory: Option<&[u8]>) -> BfsFuture<bool> {
         let directory = directory.map(<[u8]>::to_vec);
-        self.run(&self.data, move |inner| inner.fsync_removals(directory.as_deref()))
+        self.run(&self.data, move |inner| {
+            inner.verified(|| inner.fsync_removals(directory.as_deref()))
+        })
     }
 
     fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> BfsFuture<()> {

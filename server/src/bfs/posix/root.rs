@@ -1,15 +1,18 @@
 //! The held root descriptor, beneath which all paths are resolved, and formatting of a BFS.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsStr};
 use std::io::Write;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use super::fd_cache::FdCache;
+use super::identity::adopt::create_identity;
+use super::identity::verify::RootIdentity;
 use super::marker::{self, MarkerError};
+use super::probe::Refusal;
 use super::sys;
 use crate::bfs::{BfsError, PRIVATE_DIRECTORY};
 
@@ -50,22 +53,21 @@ pub enum SetupError {
         /// The directory.
         path: String,
     },
-    /// A file cannot be distinguished from a later file with the same inode number.
-    #[error(
-        "files on {path} have neither a handle with a generation nor a birth time: a recreated \
-         file could not be distinguished from the deleted one; use another file system"
-    )]
-    NoIdentity {
+    /// The file system lacks something that Burstbay relies on.
+    #[error("cannot use {path}: {refusal}")]
+    Unsuitable {
         /// The directory.
         path: String,
+        /// What it lacks, and the remedy.
+        refusal: Refusal,
     },
-    /// The file system does not support file handles.
-    #[error("{path} is on a file system that does not support file handles: {error}")]
-    NoHandles {
+    /// The files do not have the identities that the cluster knows.
+    #[error("{path}: {why}")]
+    Replaced {
         /// The directory.
         path: String,
-        /// The error from `name_to_handle_at` or `open_by_handle_at`.
-        error: BfsError,
+        /// The cause and the remedy.
+        why: String,
     },
     /// The process lacks required privileges.
     #[error(
@@ -86,11 +88,12 @@ pub enum SetupError {
     },
 }
 
-fn io_error(error: &std::io::Error) -> BfsError {
+pub(super) fn io_error(error: &std::io::Error) -> BfsError {
     BfsError::Errno(error.raw_os_error().unwrap_or(libc::EIO))
 }
 
-/// An open BFS root. It is replaced when the file system is remounted.
+/// An open BFS root. It is replaced when the file system is remounted, or when the identities of
+/// its files change.
 pub(super) struct Root {
     /// Open for reading, since open_by_handle_at takes no O_PATH descriptor.
     pub fd: OwnedFd,
@@ -98,10 +101,12 @@ pub(super) struct Root {
     pub private: OwnedFd,
     pub inode: u64,
     pub private_inode: u64,
-    dev: (u32, u32),
+    pub dev: (u32, u32),
     mount: u64,
     /// Cached descriptors of files on this mount.
     pub files: Mutex<FdCache>,
+    /// Identifies no file until it is set to [`RootIdentity::of`] this root.
+    pub identity: RootIdentity,
 }
 
 impl Root {
@@ -113,7 +118,8 @@ impl Root {
         let private_name = CString::new(PRIVATE_DIRECTORY).expect("no zero byte");
         let own_flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW;
         let own = sys::open_beneath(fd.as_fd(), &private_name, own_flags, 0)?;
-        let status = sys::status(fd.as_fd(), c"")?;
+        let status = sys::cached_status(fd.as_fd(), c"")?;
+        // On NFS, this also drops cached names in the private directory if it has changed.
         let own_inode = sys::status(own.as_fd(), c"")?.attributes.inode;
         Ok(Self {
             fd,
@@ -123,6 +129,7 @@ impl Root {
             dev: status.dev,
             mount: status.mount,
             files: Mutex::new(FdCache::new(files_max)),
+            identity: RootIdentity::default(),
         })
     }
 
@@ -151,10 +158,37 @@ impl Root {
         )
     }
 
+    /// The path of an open file relative to the root, as the kernel last saw it.
+    pub(super) fn relative_path(&self, fd: BorrowedFd<'_>) -> Option<Vec<u8>> {
+        let (path, top) = (sys::path_of(fd).ok()?, sys::path_of(self.fd.as_fd()).ok()?);
+        let inner = Path::new(OsStr::from_bytes(&path)).strip_prefix(OsStr::from_bytes(&top));
+        Some(inner.ok()?.as_os_str().as_bytes().to_vec())
+    }
+
     /// Locks the descriptor cache.
     pub(super) fn files(&self) -> std::sync::MutexGuard<'_, FdCache> {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Opens a directory that has a marker, and examines the identity of its files. Also returns the
+/// marker's UUID.
+pub(super) fn open_formatted(
+    path: &Path,
+    files_max: usize,
+) -> Result<(Root, [u8; 16]), SetupError> {
+    let cannot_open = |error| SetupError::Open { path: display_path(path), error };
+    let no_marker = |error| match error {
+        BfsError::Errno(libc::ENOENT) if path.is_dir() => {
+            SetupError::NoMarker { path: display_path(path) }
+        }
+        error => cannot_open(error),
+    };
+    let mut root = Root::open(path, files_max).map_err(no_marker)?;
+    let uuid = marker::decode(&root.marker().map_err(no_marker)?)
+        .map_err(|error| SetupError::Marker { path: display_path(path), error })?;
+    root.identity = RootIdentity::of(&root).map_err(cannot_open)?;
+    Ok((root, uuid))
 }
 
 /// Validates a name in the private directory: a single component other than "." and "..".
@@ -163,10 +197,10 @@ pub(super) fn private_name(name: &str) -> Result<CString, BfsError> {
     CString::new(name).ok().filter(|_| plain).ok_or(BfsError::Errno(libc::EINVAL))
 }
 
-/// Formats `path` as a backing file system by writing the marker durably.
+/// Formats `path` as a backing file system by writing the identity file and the marker durably.
 ///
 /// # Errors
-/// [`SetupError::AlreadyFormatted`] or [`SetupError::Os`].
+/// [`SetupError::AlreadyFormatted`], [`SetupError::Unsuitable`] or [`SetupError::Os`].
 pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
     let os = |doing: String| {
         move |error: std::io::Error| SetupError::Os { doing, error: io_error(&error) }
@@ -184,6 +218,7 @@ pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
     if std::fs::symlink_metadata(&name).is_ok() {
         return Err(SetupError::AlreadyFormatted { path: path.display().to_string() });
     }
+    create_identity(path)?;
     let mut file =
         std::fs::File::create(&draft).map_err(os(format!("create {}", draft.display())))?;
     file.write_all(&marker::encode(uuid))
@@ -197,7 +232,10 @@ pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
 /// True if `fd` is the private directory or a file in it. The directory has mode 0700, so only root
 /// can reach its contents, through a symbolic link.
 pub(super) fn is_private(root: &Root, fd: &OwnedFd, inode: u64, caller_is_root: bool) -> bool {
-    if inode == root.private_inode {
+    // Each btrfs subvolume has its own device number and its own inode numbers.
+    let is_on_root_device =
+        || sys::cached_status(fd.as_fd(), c"").ok().is_none_or(|s| s.dev == root.dev);
+    if inode == root.private_inode && is_on_root_device() {
         return true;
     }
     if !caller_is_root {

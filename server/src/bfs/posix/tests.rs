@@ -1,5 +1,6 @@
 //! Tests that need a real file system and kernel. They run as root, as in CI.
 
+use std::cell::Cell;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::PathBuf;
 
@@ -8,14 +9,19 @@ use bb_runtime::{BufPool, Executor};
 
 use super::*;
 
-const UUID: [u8; 16] = [5; 16];
-const O_NEW: i32 = libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY;
+pub(super) const UUID: [u8; 16] = [5; 16];
+pub(super) const O_NEW: i32 = libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY;
+
+thread_local! {
+    /// The method that [`Scratch::bfs`] uses instead of the one that the probe chooses.
+    static FORCED_METHOD: Cell<Option<Method>> = const { Cell::new(None) };
+}
 
 /// A temporary directory, removed on drop.
-struct Scratch(tempfile::TempDir);
+pub(super) struct Scratch(tempfile::TempDir);
 
 impl Scratch {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path();
         std::fs::create_dir_all(path.join("bfs")).expect("scratch");
@@ -24,29 +30,55 @@ impl Scratch {
         Self(directory)
     }
 
-    fn bfs_path(&self) -> PathBuf {
+    pub(super) fn bfs_path(&self) -> PathBuf {
         self.0.path().join("bfs")
     }
 
-    fn bfs(&self) -> PosixBfs {
+    pub(super) fn bfs(&self) -> PosixBfs {
+        self.format_and_open(FORCED_METHOD.get())
+    }
+
+    pub(super) fn bfs_with(&self, method: Method) -> PosixBfs {
+        self.format_and_open(Some(method))
+    }
+
+    fn format_and_open(&self, method: Option<Method>) -> PosixBfs {
         format(&self.bfs_path(), UUID).expect("format");
+        if let Some(method) = method {
+            identity::adopt::force_method(&self.bfs_path(), method);
+        }
         PosixBfs::open(&self.bfs_path(), Limits::default()).expect("open")
     }
 }
 
-fn real() -> Executor {
+pub(super) fn real() -> Executor {
     executor(&UringOptions::for_reactor()).expect("ring").0
 }
 
-fn user(uid: u32) -> Credentials {
+pub(super) fn user(uid: u32) -> Credentials {
     Credentials { uid, gid: uid, groups: vec![], umask: 0o022 }
 }
 
-fn errno<T: std::fmt::Debug>(result: Result<T, BfsError>) -> i32 {
+pub(super) fn errno<T: std::fmt::Debug>(result: Result<T, BfsError>) -> i32 {
     match result {
         Err(BfsError::Errno(errno)) => errno,
         other => panic!("an errno was expected, not {other:?}"),
     }
+}
+
+#[test]
+fn calls_by_handle_behave_the_same_with_inode_numbers() {
+    FORCED_METHOD.set(Some(Method::InodeAndTag));
+    recreated_file_gets_a_new_handle_and_the_old_is_stale();
+    special_files_cannot_be_opened_and_do_not_block_a_thread();
+    scattered_write_leaves_the_gaps_unchanged();
+    release_deleted_closes_only_deleted_files();
+    private_directory_is_hidden_from_callers();
+    FORCED_METHOD.set(Some(Method::InodeAndBirth));
+    scattered_write_leaves_the_gaps_unchanged();
+    FORCED_METHOD.set(Some(Method::UniqueInode));
+    scattered_write_leaves_the_gaps_unchanged();
+    FORCED_METHOD.set(None);
 }
 
 #[test]
@@ -211,7 +243,7 @@ fn recreated_file_gets_a_new_handle_and_the_old_is_stale() {
         for _ in 0..20 {
             let found = bfs.open(&root, b"/g", O_NEW, 0o600).await.expect("create");
             let inode = found.attributes.inode;
-            let before = seen.insert(found.bfs_handle.handle.clone(), inode);
+            let before = seen.insert((found.bfs_handle.handle, found.bfs_handle.birth_ns), inode);
             assert_eq!(before, None, "inode {inode} has had this handle before");
             bfs.unlink(&root, b"/g").await.expect("unlink");
         }
@@ -244,24 +276,6 @@ fn missing_or_replaced_root_is_detected() {
         std::fs::remove_dir_all(&path).expect("remove");
         std::fs::rename(&aside, &path).expect("rename");
         bfs.check().await.expect("the original BFS is back");
-        // Simulate a remount: the same marker under a new root.
-        let mount_again = || {
-            let copy = std::process::Command::new("cp").arg("-a").args([&path, &aside]).status();
-            assert!(copy.expect("cp").success());
-            std::fs::remove_dir_all(&path).expect("remove");
-            std::fs::rename(&aside, &path).expect("rename");
-        };
-        mount_again();
-        bfs.check().await.expect("taken over");
-        bfs.mkdir(&user(0), b"/d", 0o700).await.expect("mkdir");
-        assert!(path.join("d").is_dir(), "the new root is used");
-        mount_again();
-        let stale = bfs.lookup(&user(0), b"/d", false).await;
-        assert!(
-            matches!(stale, Err(BfsError::Unavailable(_))),
-            "an errno from the old root is not trusted"
-        );
-        bfs.lookup(&user(0), b"/d", false).await.expect("it is there");
     });
 }
 
