@@ -22,7 +22,7 @@ use bb_transport::{Address, Caller};
 use super::replay::Replayed;
 use super::{Node, StartError};
 use crate::auth::signer::SecurityConfig;
-use crate::bfs::Bfs;
+use crate::bfs::{Bfs, BfsError};
 use crate::blockstore::{self, BlockStore, Env, Expected, RecoveryProgress, Superblock, Uuid};
 use crate::context::{Context, Shared};
 use crate::files::FileService;
@@ -93,7 +93,13 @@ impl Node {
         let map = with_failed_devices(newest_map(&replayed)?, &resources.failed_devices);
         check_devices(&map, replayed.local.node(), &superblocks, &log, &resources.unusable)?;
         check_bfs(&map, &*resources.bfs)?;
-        resources.bfs.check().await?;
+        match resources.bfs.check().await {
+            // Start anyway, so that dirty data can be recovered.
+            Err(error @ BfsError::Replaced(_)) => {
+                tracing::error!(%error, "refusing to serve files");
+            }
+            checked => checked?,
+        }
         warn_if_codec_missing(&map);
         let metadata_bytes_max = metadata_budget(resources.metadata_bytes_max, &log);
         let ctx = context(rt, &resources, log, &replayed, map);
