@@ -61,6 +61,7 @@ pub fn format(
 ) -> Result<FormatReport, DaemonError> {
     check_providers(config)?;
     let creates_cluster = config.cluster.join.is_empty();
+    posix::check_before_format(&config.bfs.path, !creates_cluster)?;
     let key_created = config.auth.munge && creates_cluster && ClusterKey::create(&config.auth.key)?;
     // Report authentication errors before the slow zero-fill.
     let auth = Auth::new(&config.auth)?;
@@ -297,7 +298,8 @@ fn mark_bfs(config: &Config) -> Result<[u8; 16], DaemonError> {
         error: errno.into(),
     })?;
     match posix::format(path, fresh) {
-        Ok(()) | Err(SetupError::AlreadyFormatted { .. }) => {}
+        Ok(()) => {}
+        Err(SetupError::AlreadyFormatted { .. }) => posix::create_identity(path)?,
         Err(error) => return Err(error.into()),
     }
     let bfs = PosixBfs::open(path, Limits::default())?;

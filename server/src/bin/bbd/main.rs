@@ -2,6 +2,7 @@
 
 #[cfg(feature = "mimalloc")]
 mod allocator;
+mod backing;
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -65,8 +66,24 @@ enum Command {
         #[arg(long)]
         sparse: bool,
     },
-    /// Validate the configuration and print a summary.
-    Check,
+    /// Validate the configuration, probe the backing file system, and print a summary.
+    ///
+    /// The probe works in a temporary directory on the backing file system. It is skipped without
+    /// root, or if the configured directory does not exist.
+    ///
+    /// Exit status: 0 = no problem found; 1 = the backing file system cannot be used; 2 = invalid
+    /// configuration.
+    Check {
+        /// Print the findings about the backing file system as JSON, instead of the summary.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Accept a backing file system whose files were restored or copied.
+    ///
+    /// Servers refuse such a file system, because the buffer's data belongs to the original files.
+    /// Save dirty data with `bbadm data recover`, then run this command on one server once the
+    /// restore is complete. Running servers resume without a restart.
+    Adopt,
     /// Summarize the commit log and check whether `bbd run` could replay it.
     ///
     /// This command only reads. The server must be stopped.
@@ -119,7 +136,8 @@ fn execute(arguments: &Arguments) -> Result<(), DaemonError> {
             run(&arguments.config, give_up, slowdown, *no_restart)
         }
         Command::Format { force, sparse } => format(&arguments.config, *force, *sparse),
-        Command::Check => check(&arguments.config),
+        Command::Check { json } => check(&arguments.config, *json),
+        Command::Adopt => backing::adopt(&Config::load(&arguments.config)?.bfs.path),
         Command::LogInspect { json, records } => {
             let config = Config::load(&arguments.config)?;
             let show = InspectOptions { json: *json, records: *records };
@@ -203,9 +221,21 @@ fn format(path: &Path, force: bool, sparse: bool) -> Result<(), DaemonError> {
     Ok(())
 }
 
-fn check(path: &Path) -> Result<(), DaemonError> {
+fn check(path: &Path, json: bool) -> Result<(), DaemonError> {
     let config = Config::load(path)?;
     daemon::check_providers(&config)?;
+    if !json {
+        summarize(path, &config)?;
+    } else if config.auth.munge {
+        match ClusterKey::load(&config.auth.key) {
+            Ok(_) | Err(KeyError::Missing { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    backing::check(&config.bfs.path, json)
+}
+
+fn summarize(path: &Path, config: &Config) -> Result<(), DaemonError> {
     println!("{}: configuration is valid", path.display());
     let reactors = match config.node.reactors {
         1 => "1 reactor".to_owned(),
@@ -236,7 +266,7 @@ fn check(path: &Path) -> Result<(), DaemonError> {
     } else {
         println!("note: {}", AuthConfig::NO_AUTH_WARNING);
     }
-    if let Some(note) = too_few_devices(&config) {
+    if let Some(note) = too_few_devices(config) {
         println!("{note}");
     }
     Ok(())
