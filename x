@@ -10,6 +10,8 @@ BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
 TEST_PACKAGES="strace iproute2 munge libmunge2 g++ mpich libmpich-dev"
 # The layouts of the verbs declarations are checked against rdma-core's headers.
 TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev shellcheck jq"
+# The tests of file identity mount a directory through FUSE.
+TEST_PACKAGES="$TEST_PACKAGES bindfs fuse3"
 # The QEMU guest runs the host's programs. QEMU and the kernel are unpacked, not installed: see
 # docs/guest.md.
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
