@@ -18,6 +18,9 @@ pub const RUN_REGIONS: u32 = 1024;
 /// Number of truncates kept in a record, for recognizing retries. A region that holds data is at
 /// most one truncate behind, because a truncate completes only after every region has applied it.
 const TRUNCATES_MAX: usize = 16;
+/// Number of older truncates that are kept because each is smaller than all later ones. A client
+/// with a commit in flight can be any number of truncates behind, and needs the smallest size.
+const OLDER_TRUNCATES_MAX: usize = 8;
 
 /// A BFS handle without the BFS UUID, which is the same for the whole cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -157,15 +160,23 @@ impl FileRecord {
             && !(rare.pinned || rare.conflict || rare.hidden || rare.dropping)
     }
 
-    /// Adds a truncate to the history.
+    /// Adds a truncate to the history. Sizes are never merged: clients discard data beyond the
+    /// size in [`Self::truncate_state`], so it must not be too small.
     pub fn push_truncate(&mut self, truncate: Truncate) {
         self.change_rare(|rare| {
-            if rare.truncates.len() == TRUNCATES_MAX {
-                let oldest = rare.truncates.remove(0);
-                let next = &mut rare.truncates[0];
-                next.size = next.size.min(oldest.size);
+            let history = &mut rare.truncates;
+            if let Some(older) = history.len().checked_sub(TRUNCATES_MAX) {
+                let recent = history[older + 1..].iter().map(|recent| recent.size);
+                let smallest = recent.fold(truncate.size, u64::min);
+                let is_needed = |at: usize| {
+                    let size = history[at].size;
+                    size < smallest && history[at + 1..=older].iter().all(|later| size < later.size)
+                };
+                let needed = (0..=older).filter(|at| is_needed(*at)).take(OLDER_TRUNCATES_MAX);
+                let needed: Vec<Truncate> = needed.map(|at| history[at]).collect();
+                history.splice(..=older, needed);
             }
-            rare.truncates.push(truncate);
+            history.push(truncate);
         });
     }
 

@@ -100,6 +100,22 @@ fn invariant_7_lagging_region_gets_the_smallest_missed_size() {
 }
 
 #[test]
+fn invariant_7_smallest_missed_size_is_exact_after_many_truncates() {
+    let mut table = FileTable::default();
+    apply(&mut table, create(1, 40));
+    let sizes: Vec<u64> = [0, 700, 50].into_iter().chain([900; 100]).collect();
+    for (sequence, size) in (1..).zip(&sizes) {
+        apply(&mut table, truncate(*size, sequence));
+        apply(&mut table, done(TruncateEpoch(40 + sequence)));
+    }
+    for applied in 0..sizes.len() {
+        let state = table.truncate_state(Fid(7), TruncateEpoch(40 + applied as u64));
+        assert_eq!(state.map(|state| state.size), sizes[applied..].iter().copied().min());
+    }
+    assert_eq!(table.get(Fid(7)).map(|record| record.rare().truncates.len()), Some(18));
+}
+
+#[test]
 fn invariant_7_recreated_record_starts_above_all_earlier_epochs() {
     let mut table = FileTable::default();
     apply(&mut table, create(1, 40));
