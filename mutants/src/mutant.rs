@@ -52,6 +52,8 @@ pub enum Mutant {
     DropLooseRemoval,
     /// Invariant 7: a size update from before a truncate is applied after it.
     OldSizeRaise,
+    /// Invariant 7: a client commits a write after a truncate that removed one of its later writes.
+    ResendAfterTruncate,
     /// An out-of-band change on the BFS is ignored, and the old contents are served.
     IgnoreGuard,
     /// The log records a change on the BFS that a power cut can still undo.
