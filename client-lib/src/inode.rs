@@ -18,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::ranges::subtract;
 use crate::read::map_cache::MapCache;
 use crate::write::packer::{Packer, Placed, cut};
+use crate::write::truncate_order::TruncateOrder;
 
 /// The client's state of one file.
 pub(crate) struct Inode {
@@ -38,6 +39,8 @@ pub(crate) struct Inode {
     pub size_acknowledged: Cell<u64>,
     /// End of the furthest write beyond the acknowledged size, or 0.
     pub unacked_end: Cell<u64>,
+    /// The latest epoch in which this client committed data, and the end of that epoch's data.
+    pub committed_end: Cell<(TruncateEpoch, u64)>,
     /// When the size was last requested.
     pub size_requested_at: Cell<Instant>,
     /// When a reply last updated the size.
@@ -91,6 +94,7 @@ pub(crate) struct SealedGroup {
     pub closes: Cell<u64>,
     /// The open that its commit closed, or 0.
     pub closed: Cell<u64>,
+    pub order: TruncateOrder,
 }
 
 /// Bytes of a sealed group, in slabs of equal size.
@@ -189,6 +193,7 @@ impl Inode {
             epoch: Cell::new(TruncateEpoch(handle.epoch)),
             size_acknowledged: Cell::new(handle.size),
             unacked_end: Cell::new(0),
+            committed_end: Cell::default(),
             size_requested_at: Cell::new(now),
             size_updated_at: Cell::new(now),
             mtime_ns: Cell::new(0),
@@ -311,7 +316,7 @@ impl Inode {
             .borrow()
             .iter()
             .filter(|g| !g.failed.get())
-            .filter_map(|g| g.ranges.last().map(|r| r.end))
+            .filter_map(|g| g.ranges.last().map(|r| g.order.clamp(r.end)))
             .max()
             .unwrap_or(0);
         let open = self

@@ -3,6 +3,8 @@
 
 #[expect(dead_code, reason = "each test uses a part of it")]
 mod fake;
+#[path = "ordering/truncates.rs"]
+mod truncates;
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -76,6 +76,14 @@ impl Fragment {
     pub const fn end(&self) -> u64 {
         self.offset + self.len as u64
     }
+
+    /// Removes the bytes from the file offset `size` on. Returns false if none are left, in which
+    /// case the fragment must be discarded.
+    pub fn truncate(&mut self, size: u64) -> bool {
+        let left = u32::try_from(size.saturating_sub(self.offset)).unwrap_or(u32::MAX);
+        self.len = self.len.min(left);
+        self.len > 0
+    }
 }
 
 /// Records a parity group and inserts its fragments into one partition's fragment map.

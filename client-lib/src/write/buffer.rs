@@ -11,6 +11,7 @@ use bb_runtime::sync::Permit;
 use futures_util::future::{Either, select};
 
 use super::packer::Packer;
+use super::truncate_order::TruncateOrder;
 use crate::client::Inner;
 use crate::error::{Error, Result};
 use crate::inode::{GroupBytes, Inode, InodeOpen, OpenGroup, SealedGroup, ranges_of};
@@ -216,6 +217,7 @@ impl Inner {
             failed: Cell::new(false),
             closes: Cell::new(0),
             closed: Cell::new(0),
+            order: TruncateOrder::default(),
         });
         inode.groups.borrow_mut().push(group.clone());
         let (inner, inode) = (self.clone(), inode.clone());

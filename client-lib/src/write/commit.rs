@@ -10,9 +10,10 @@ use bb_proto::{
 use bb_runtime::Buf;
 use bb_transport::CallError;
 
+use super::truncate_order::InFlightCommit;
 use crate::client::Inner;
 use crate::error::{Error, Result};
-use crate::inode::{Inode, RUN_REGIONS};
+use crate::inode::{Inode, RUN_REGIONS, SealedGroup};
 use crate::rpc::Request;
 
 /// The fragments for one partition.
@@ -50,6 +51,7 @@ impl Inner {
     pub async fn commit(
         self: &Rc<Self>,
         inode: &Rc<Inode>,
+        group: &SealedGroup,
         descriptor: &PgDescriptor,
         part: &CommitPart,
         others: &[PartitionId],
@@ -62,15 +64,23 @@ impl Inner {
         let end = part.fragments.last().map_or(0, Fragment::end);
         let is_record = part.partition == self.record_partition(inode.fid);
         let blocks = matches!(descriptor.body, PgBody::Blocks { .. });
-        let first_epoch = inode.epoch.get();
+        let mut in_flight = None;
         let mut maybe_applied = false;
         let mut attempt = 0;
         let ended = loop {
-            if inode.write_capability.get().session != session {
+            let begun = match in_flight.take().or_else(|| InFlightCommit::try_begin(inode, group)) {
+                Some(begun) => Ok(begun),
+                None => Box::pin(self.begin_commit_after_truncate(inode, group, deadline)).await,
+            };
+            let epoch = match begun {
+                Ok(begun) => in_flight.insert(begun).epoch,
+                Err(error) => break CommitOutcome::Rejected(error),
+            };
+            // If a truncate has removed some of these fragments, the rest needs a new group.
+            if inode.write_capability.get().session != session || group.order.clamp(end) < end {
                 break CommitOutcome::Rewrite;
             }
             let raise = is_record && end > inode.size_acknowledged.get();
-            let epoch = inode.epoch.get();
             let mtime_ns = if is_record { inode.mtime_ns.get() } else { 0 };
             // Build the request at the call: a suspended future reserves space for all its live
             // values.
@@ -94,13 +104,12 @@ impl Inner {
             };
             let step = match self.rpc.call_once(part.partition, request()).await {
                 Ok(reply) => {
-                    // A commit that was already recorded does not raise the size. If the file was
-                    // truncated since, the earlier size is gone, and fsync must send this one.
-                    if raise && (!maybe_applied || epoch == first_epoch) {
+                    if raise {
                         inode.size_raised(epoch, end, self.rt().now());
                     }
                     inode.mtime_sent(mtime_ns);
-                    return CommitOutcome::Done { ended: reply.body == Commit::OPEN_ENDED };
+                    maybe_applied = false;
+                    break CommitOutcome::Done { ended: reply.body == Commit::OPEN_ENDED };
                 }
                 Err(error) => {
                     let step = self.handle_commit_error(
@@ -121,14 +130,23 @@ impl Inner {
             if self.rt().now() >= deadline {
                 break CommitOutcome::Rejected(self.rpc.timed_out());
             }
+            if !maybe_applied {
+                // No attempt was recorded, so the next one may use a newer epoch.
+                in_flight = None;
+            }
             self.rpc.back_off(attempt).await;
             attempt += 1;
         };
-        if !maybe_applied {
-            return ended;
+        let outcome = if maybe_applied {
+            let pg = descriptor.pg;
+            Box::pin(self.resolve_in_doubt(part.partition, pg, capability, ended, deadline)).await
+        } else {
+            ended
+        };
+        if let (CommitOutcome::Done { .. }, Some(commit)) = (&outcome, in_flight) {
+            commit.recorded(end);
         }
-        let pg = descriptor.pg;
-        Box::pin(self.resolve_in_doubt(part.partition, pg, capability, ended, deadline)).await
+        outcome
     }
 
     /// Resolves an in-doubt commit, for invariant 3 (idempotent commits). A server may process an
@@ -213,6 +231,9 @@ impl Inner {
                 CommitAction::Retry
             }
             Code::OldTruncateEpoch => {
+                // Earlier attempts that are in doubt had this epoch too, and a region's epoch never
+                // falls.
+                *maybe_applied = false;
                 let epoch = TruncateEpoch(failure.value);
                 // The file was truncated, so the acknowledged size no longer covers this data.
                 // Without the new size, fsync would not raise it.

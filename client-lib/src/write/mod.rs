@@ -5,3 +5,4 @@ pub(crate) mod buffer;
 pub(crate) mod commit;
 pub mod packer;
 pub(crate) mod store;
+pub(crate) mod truncate_order;

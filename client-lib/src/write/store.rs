@@ -62,6 +62,8 @@ impl Inner {
         while !group.uncommitted.borrow().is_empty() {
             match self.store_share(inode, group, deadline).await {
                 Ok(()) | Err(StoreError::UseBlocks) => {}
+                // A truncate has removed the rest of the group.
+                Err(StoreError::Rewrite) if group.uncommitted.borrow().is_empty() => {}
                 Err(StoreError::Rewrite | StoreError::Smaller(_)) if self.rt().now() < deadline => {
                     self.rpc.back_off(0).await;
                 }
@@ -76,7 +78,7 @@ impl Inner {
                 Err(StoreError::Failed(error, unresolved)) => {
                     fail_group(inode, group, error);
                     self.sealable.notify_all();
-                    Box::pin(self.resolve(inode, unresolved)).await;
+                    Box::pin(self.resolve(inode, group, unresolved)).await;
                     break;
                 }
             }
@@ -86,6 +88,7 @@ impl Inner {
         group.resolved.set(true);
         *group.contents.borrow_mut() = None;
         inode.groups.borrow_mut().retain(|other| !Rc::ptr_eq(other, group));
+        inode.group_resolved(group);
         inode.progress.notify_all();
         self.sealable.notify_all();
         self.evict_if_unused(inode);
@@ -134,7 +137,17 @@ impl Inner {
         let is_all = parts.is_empty() && home.fragments == *group.uncommitted.borrow();
         let closes = if is_all && home.partition == record_at { group.closes.get() } else { 0 };
         let commit = || {
-            self.commit(inode, &descriptor, &home, &others, payload, closes, &capability, deadline)
+            self.commit(
+                inode,
+                group,
+                &descriptor,
+                &home,
+                &others,
+                payload,
+                closes,
+                &capability,
+                deadline,
+            )
         };
         match bb_runtime::boxed(commit).await {
             CommitOutcome::Done { ended } => {
@@ -184,7 +197,7 @@ impl Inner {
         deadline: bb_runtime::Instant,
     ) -> std::result::Result<(), StoreError> {
         let ends = join_all(parts.iter().map(|part| {
-            self.commit(inode, descriptor, part, &[], Vec::new(), 0, &capability, deadline)
+            self.commit(inode, group, descriptor, part, &[], Vec::new(), 0, &capability, deadline)
         }))
         .await;
         let (mut failure, mut unknown) = (None, Vec::new());
@@ -380,7 +393,12 @@ impl Inner {
     }
 
     /// Resolves in-doubt commits after their error was reported, without a time limit.
-    async fn resolve(self: &Rc<Self>, inode: &Rc<Inode>, unresolved: Vec<InDoubt>) {
+    async fn resolve(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        group: &SealedGroup,
+        unresolved: Vec<InDoubt>,
+    ) {
         for commit in unresolved {
             match commit {
                 InDoubt::Home(pg, capability) => {
@@ -388,7 +406,8 @@ impl Inner {
                 }
                 InDoubt::Participants(descriptor, parts, capability) => {
                     for part in parts {
-                        self.commit_until_resolved(inode, &descriptor, &part, capability).await;
+                        self.commit_until_resolved(inode, group, &descriptor, &part, capability)
+                            .await;
                     }
                 }
             }
@@ -416,6 +435,7 @@ impl Inner {
     async fn commit_until_resolved(
         self: &Rc<Self>,
         inode: &Rc<Inode>,
+        group: &SealedGroup,
         descriptor: &PgDescriptor,
         part: &CommitPart,
         capability: Capability,
@@ -423,7 +443,7 @@ impl Inner {
         loop {
             let deadline = self.rpc.deadline();
             let end = self
-                .commit(inode, descriptor, part, &[], Vec::new(), 0, &capability, deadline)
+                .commit(inode, group, descriptor, part, &[], Vec::new(), 0, &capability, deadline)
                 .await;
             match end {
                 CommitOutcome::Done { .. } => return,

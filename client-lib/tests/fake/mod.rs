@@ -69,6 +69,8 @@ pub struct FakeFile {
     pub fid: u128,
     pub size: u64,
     pub epoch: u64,
+    /// The size of each truncate, by epoch.
+    pub truncates: BTreeMap<u64, u64>,
     pub runs: BTreeSet<u32>,
     pub mtime_ns: i64,
     /// Bytes on the backing file system.
@@ -484,7 +486,11 @@ impl Fake {
             Kind::FileStat => {
                 let body: meta::FileStat = meta::decode(&request.body)?;
                 let file = state.file_by(body.fid.into())?;
-                let reply = file_state(file, 0);
+                let mut reply = file_state(file, 0);
+                if let Some(after) = body.truncates_after {
+                    let sizes = file.truncates.range(after + 1..).map(|(_, size)| *size);
+                    reply.size = sizes.min().unwrap_or(u64::MAX);
+                }
                 no_payload(meta::encode(&reply))
             }
             Kind::FileTruncate => {
@@ -779,6 +785,7 @@ pub fn truncate_file(file: &mut FakeFile, size: u64) {
     file.backing.truncate(usize::try_from(size).expect("small"));
     file.size = size;
     file.epoch += 1;
+    file.truncates.insert(file.epoch, size);
 }
 
 fn operation(
