@@ -143,6 +143,25 @@ fn invariant_3_commit_retried_after_failover_is_applied_once() {
 }
 
 #[test]
+fn invariant_7_concurrent_truncates_keep_each_client_in_program_order() {
+    let outcome = || {
+        in_cluster(4, |world| async move {
+            for _ in 0..6 {
+                bb_sim::scenario::truncate_race::run(&world).await?;
+            }
+            Ok::<_, String>(())
+        })
+    };
+    assert_eq!(outcome(), Ok(()));
+    #[cfg(feature = "mutants")]
+    {
+        let _injection = bb_mutants::Mutant::ResendAfterTruncate.inject();
+        let violation = outcome().expect_err("the mutant is detected");
+        assert!(violation.contains("an earlier write survived"), "{violation}");
+    }
+}
+
+#[test]
 fn invariant_1_horizon_survives_failover() {
     in_cluster(4, |world| async move {
         let writer = client(&world).await;
