@@ -19,6 +19,7 @@ use crate::nemesis::rails::fail_rails;
 use crate::scenario::directed::run_directed_test;
 use crate::scenario::partition_loss;
 use crate::scenario::profile::{Feature, Features, Scenario};
+use crate::scenario::truncate_race;
 use crate::workload::{ClientHost, RunContext, register_names, run_client_host};
 use crate::world::{Setup, World};
 
@@ -182,6 +183,12 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
     }
     if !ctx.has_failed() {
         check_all(&ctx).await;
+    }
+    if !ctx.has_failed() && spec.scenario == Scenario::NodesNet {
+        ctx.log_event(|| "directed test: clients truncate and write one file at once".to_owned());
+        if let Err(why) = truncate_race::run(&world).await {
+            ctx.violation(format!("after concurrent truncates: {why}"));
+        }
     }
     if !ctx.has_failed() && !spec.scenario.is_multi_node() {
         run_directed_test(&ctx).await;

@@ -46,6 +46,7 @@ pub const ALL: &[MutantTarget] = &[
     target("6", "reuse-exposed-buffer", Mutant::ReuseExposedBuffer, Scenario::NodesRdma, 3),
     target("7", "forget-truncate-epoch", Mutant::ForgetTruncateEpoch, Scenario::Calm, 0),
     target("7", "old-size-raise", Mutant::OldSizeRaise, Scenario::Hot, 6),
+    target("7", "resend-after-truncate", Mutant::ResendAfterTruncate, Scenario::NodesNet, 0),
     target("8", "retry-twice", Mutant::RetryTwice, Scenario::Net, 1),
     target("8", "forget-name", Mutant::ForgetName, Scenario::Calm, 0),
     target("8", "drop-before-bfs-agreed", Mutant::DropBeforeBfsAgreed, Scenario::Calm, 0),

@@ -3,3 +3,4 @@
 pub mod directed;
 pub mod partition_loss;
 pub mod profile;
+pub mod truncate_race;
