@@ -21,3 +21,4 @@ mod several_servers;
 #[path = "../support/mod.rs"]
 mod support;
 mod trace;
+mod truncate_race;
