@@ -74,6 +74,7 @@ impl NullServer {
                         runs: Vec::new(),
                         bfs_handle: None,
                         start: None,
+                        size_max: None,
                     }),
                     ..NamespaceReply::default()
                 })

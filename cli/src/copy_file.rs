@@ -268,8 +268,14 @@ impl OpenFile {
     async fn write(&self, session: &Session, offset: u64, chunk: Vec<u8>) -> Result<(), String> {
         match self {
             Self::Buffer(file) => {
-                let written = session.stalls.timed(file.pwrite(&chunk, offset)).await;
-                written.map(drop).map_err(|error| client_error(&error))
+                // After a short write, the next one reports the reason.
+                let mut done = 0;
+                while done < chunk.len() {
+                    let write = file.pwrite(&chunk[done..], offset + done as u64);
+                    done +=
+                        session.stalls.timed(write).await.map_err(|error| client_error(&error))?;
+                }
+                Ok(())
             }
             Self::Local(file) => {
                 let file = file.clone();

@@ -222,10 +222,11 @@ impl File {
         Ok(len)
     }
 
-    /// Writes all of `data` at `offset`, or at the end of the file with `O_APPEND`.
+    /// Writes `data` at `offset`, or at the end of the file with `O_APPEND`, and returns the number
+    /// of bytes written. A write is short only if it reaches the maximum file size.
     ///
     /// # Errors
-    /// [`Error`]. Write-back errors are reported by fsync and close.
+    /// [`Error`], with `EFBIG` if no byte is below the maximum file size. Write-back errors are reported by fsync and close.
     pub async fn pwrite(&self, data: &[u8], offset: u64) -> Result<usize> {
         self.writev_at(&[data], offset).await
     }
@@ -274,7 +275,6 @@ impl File {
     async fn writev_at(&self, datas: &[&[u8]], offset: u64) -> Result<usize> {
         self.check_access(Rights::WRITE)?;
         let len: usize = datas.iter().map(|d| d.len()).sum();
-        checked(offset, len)?;
         if len == 0 {
             return Ok(0);
         }
@@ -284,11 +284,14 @@ impl File {
         if self.opened.flags & libc::O_APPEND != 0 {
             // Boxed to keep this future small, here and in `fsync`: few calls need it.
             at = Box::pin(self.inner().reserve_append(&self.inode, len as u64)).await?;
-            checked(at, len)?;
         }
+        let len = self.inode.writable_len(at, len)?;
+        let mut left = len;
         for data in datas {
+            let data = &data[..data.len().min(left)];
             self.inner().write(&self.inode, at, data).await?;
             at += data.len() as u64;
+            left -= data.len();
         }
         if self.opened.flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
             self.fsync().await?;
@@ -340,7 +343,7 @@ impl File {
     /// Truncates or extends to `size` bytes.
     ///
     /// # Errors
-    /// [`Error`].
+    /// [`Error`], with `EFBIG` beyond the maximum file size.
     pub async fn truncate(&self, size: u64) -> Result<()> {
         self.check_access(Rights::WRITE)?;
         checked(size, 0)?;
@@ -578,7 +581,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Reserves `len` bytes at the end of the file and returns their offset.
+    /// Reserves `len` bytes at the end of the file, or as many as the maximum file size allows, and
+    /// returns their offset.
     ///
     /// The server reserves at the size that it knows. This client's buffered writes may extend
     /// beyond that and must not be overwritten, so the request includes their end.

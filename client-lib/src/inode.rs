@@ -24,6 +24,8 @@ use crate::write::truncate_order::TruncateOrder;
 pub(crate) struct Inode {
     pub fid: Fid,
     pub region_log2: u32,
+    /// The maximum file size in bytes, as of the latest open.
+    pub size_max: Cell<u64>,
     pub path: RefCell<Vec<u8>>,
     pub opens: RefCell<Vec<Rc<InodeOpen>>>,
     /// The server process (node and incarnation) at which the opens were last reclaimed.
@@ -164,6 +166,11 @@ fn whole_runs(handle: &FileHandle) -> impl Iterator<Item = (u32, u32)> + '_ {
     handle.runs.iter().map(|run| (*run, RUN_REGIONS))
 }
 
+/// The maximum file size. Older servers do not send it.
+fn size_max(handle: &FileHandle) -> u64 {
+    handle.size_max.unwrap_or(u64::MAX).min(i64::MAX.cast_unsigned())
+}
+
 impl Inode {
     /// Describes the state of the file's writes, for debugging.
     #[cfg(feature = "mutants")]
@@ -184,6 +191,7 @@ impl Inode {
         Rc::new(Self {
             fid: capability.fid,
             region_log2: handle.region_log2,
+            size_max: Cell::new(size_max(handle)),
             path: RefCell::new(path.to_vec()),
             opens: RefCell::default(),
             reclaimed_at: Cell::new(None),
@@ -240,6 +248,7 @@ impl Inode {
         if capability.rights.allows(Rights::WRITE) {
             self.write_capability.set(*capability);
         }
+        self.size_max.set(size_max(handle));
         self.runs.borrow_mut().extend(whole_runs(handle));
         self.apply_epoch(TruncateEpoch(handle.epoch), handle.size, sent_at, now);
     }
@@ -247,6 +256,17 @@ impl Inode {
     /// Size as this client sees it.
     pub fn size(&self) -> u64 {
         self.size_acknowledged.get().max(self.unacked_end.get())
+    }
+
+    /// How many of `len` bytes at `offset` are below the maximum file size. Fails with `EFBIG` if
+    /// the offset is not.
+    pub fn writable_len(&self, offset: u64, len: usize) -> Result<usize> {
+        let size_max = self.size_max.get();
+        if offset >= size_max {
+            let detail = format!("the maximum file size is {size_max} bytes");
+            return Err(Error::errno_of(libc::EFBIG, detail));
+        }
+        Ok(len.min(index(size_max - offset)))
     }
 
     /// Records a write that ends at `end`.
@@ -446,6 +466,7 @@ mod tests {
             runs: Vec::new(),
             bfs_handle: None,
             start: None,
+            size_max: None,
         };
         let at = |ns| Instant::ZERO + std::time::Duration::from_nanos(ns);
         let inode = Inode::new(&handle, b"/f", at(0));

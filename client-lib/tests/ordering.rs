@@ -201,3 +201,22 @@ fn invariant_3_rejected_commit_that_may_be_logged_is_cancelled() {
         });
     }
 }
+
+#[test]
+fn write_at_the_maximum_file_size_is_short_and_spares_earlier_writes() {
+    run(8, |_rt, fake| async move {
+        fake.state.borrow_mut().file_size_max = Some(1_000);
+        let client = fake.client(quick()).await;
+        let file = open(&client, RDWR_CREATE).await;
+        file.pwrite(&[1; 900], 0).await.expect("writes");
+        for offset in [1_000, u64::MAX] {
+            let error = file.pwrite(&[9], offset).await.expect_err("is beyond the limit");
+            assert_eq!(error.errno(), libc::EFBIG);
+            assert_eq!(file.pwrite(&[], offset).await.expect("writes nothing"), 0);
+        }
+        let written = file.pwritev(&[&[2; 60], &[3; 60], &[9; 60]], 900).await;
+        assert_eq!(written.expect("writes a part"), 100);
+        file.close().await.expect("closes");
+        assert!(fake.contents(b"/f") == [&[1; 900][..], &[2; 60], &[3; 40]].concat());
+    });
+}

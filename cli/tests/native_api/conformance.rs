@@ -55,6 +55,12 @@ fn real_aio_callback_runs_once_per_request() {
 }
 
 #[test]
+fn real_writes_are_shortened_to_the_maximum_file_size() {
+    let (_cluster, programs) = one_server();
+    programs.run("size_limit", &[]);
+}
+
+#[test]
 fn real_ring_completes_reads_writes_and_fsyncs() {
     let (_cluster, programs) = one_server();
     programs.run("ring", &[]);

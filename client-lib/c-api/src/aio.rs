@@ -93,9 +93,9 @@ pub unsafe fn submit(block: *mut ControlBlock, write: bool) -> Result<c_int> {
     if write {
         let range = from..from.saturating_add(len);
         let done = move |result: bb_client::Result<usize>| {
-            let result = open.wrote(range.clone(), result.map_err(Errno::from));
-            if result.is_ok() && len > 0 {
-                fd_table::resize(fd, &open, range.end, true);
+            let result = open.wrote(range, result.map_err(Errno::from));
+            if let Ok(written @ 1..) = result {
+                fd_table::resize(fd, &open, from + written as u64, true);
             }
             callback.run(result);
         };

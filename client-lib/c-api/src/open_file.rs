@@ -222,7 +222,7 @@ impl OpenFile {
         Ok(done)
     }
 
-    /// Writes all of `data`.
+    /// Writes `data`, up to the maximum file size.
     ///
     /// # Errors
     /// As pwrite(2).
@@ -242,7 +242,7 @@ impl OpenFile {
         result
     }
 
-    /// Writes all buffers.
+    /// Writes the buffers, up to the maximum file size.
     ///
     /// # Errors
     /// As pwritev(2).

@@ -228,8 +228,8 @@ impl CRing {
             }
             Kind::Write(range) => {
                 let result = slot.file.wrote(range.clone(), result);
-                if result.is_ok() && !range.is_empty() {
-                    fd_table::resize(slot.fd, &slot.file, range.end, true);
+                if let Ok(written @ 1..) = result {
+                    fd_table::resize(slot.fd, &slot.file, range.start + written as u64, true);
                 }
                 result
             }

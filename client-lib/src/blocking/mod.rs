@@ -302,7 +302,7 @@ impl File {
         as_file!(self, file, file.pread(out, offset))
     }
 
-    /// Writes all of `data` at `offset`.
+    /// Writes `data` at `offset`. The write is short only if it reaches the maximum file size.
     ///
     /// # Errors
     /// [`Error`].

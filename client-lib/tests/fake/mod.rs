@@ -99,6 +99,7 @@ pub struct State {
     pub horizon: u64,
     pub failed_devices: BTreeSet<u32>,
     pub full: bool,
+    pub file_size_max: Option<u64>,
     /// Makes every attempt to make a name durable fail.
     pub names_fail: bool,
     pub served: BTreeMap<Kind, u32>,
@@ -843,6 +844,7 @@ fn operation(
                 runs: file.runs.iter().copied().collect(),
                 bfs_handle: None,
                 start: start_of(state, &file).filter(|_| open.flags & libc::O_WRONLY == 0),
+                size_max: state.file_size_max,
             });
         }
         NamespaceOp::Stat(stat) if state.directories.contains(&stat.path) => {
@@ -903,6 +905,7 @@ fn identity_handle(file: &FakeFile) -> meta::FileHandle {
         runs: Vec::new(),
         bfs_handle: None,
         start: None,
+        size_max: None,
     }
 }
 

@@ -40,6 +40,8 @@ const HORIZON_WAIT: Duration = Duration::from_millis(100);
 pub struct HostConfig {
     /// Memory budget for metadata. See invariant 16 (metadata budget).
     pub metadata_bytes_max: u64,
+    /// The largest file that the backing file system accepts, in bytes.
+    pub bfs_file_size_max: u64,
     /// Inline bytes above which inline groups are packed into blocks. It is capped at half of the
     /// inline budget.
     pub pack_above_bytes: u64,
@@ -68,6 +70,7 @@ impl Default for HostConfig {
     fn default() -> Self {
         Self {
             metadata_bytes_max: 1 << 30,
+            bfs_file_size_max: u64::MAX,
             pack_above_bytes: u64::MAX,
             pack_groups_min: 32,
             call_deadline: Duration::from_secs(10),

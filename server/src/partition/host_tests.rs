@@ -151,11 +151,28 @@ fn small_file_commit_uses_one_partition() {
         let mut commit = commit_of(fid, pg_at(at, 990, 2), 0, 10);
         commit.fragments[0].offset = u64::from(region.0) << REGION_LOG2;
         let before = partition.state().applied();
-        assert_eq!(code(node.commit(at, &commit).await).0, Code::Invalid);
+        assert_eq!(node.commit(at, &commit).await.err().unwrap().errno, libc::EFBIG);
         assert_eq!(partition.state().applied(), before);
         let state = partition.state();
         assert_eq!(state.files.get(fid).unwrap().size, 10);
         assert_eq!(state.regions.totals().dirty, 10);
+    });
+}
+
+#[test]
+fn commit_beyond_the_maximum_file_size_fails_but_keeps_its_valid_part() {
+    simulate(1, |world| async move {
+        let (fid, _, at) = far_region(1);
+        world.add_file(fid, EPOCH);
+        let mut world = Rc::into_inner(world).unwrap();
+        world.config.bfs_file_size_max = REGION_START + 100;
+        let node = world.start().await;
+        let commit = commit_of(fid, pg_at(at, 990, 1), 40, 200);
+        // A retry gets the error too.
+        for _ in 0..2 {
+            assert_eq!(node.commit(at, &commit).await.err().unwrap().errno, libc::EFBIG);
+            assert_eq!(node.host.partition(at).unwrap().state().regions.totals().dirty, 60);
+        }
     });
 }
 

@@ -8,6 +8,7 @@
 //! | `pg` | parity groups: records, stubs and tombstones |
 //! | `region` | regions and their fragment maps |
 //! | `file`, `session` | file records and client sessions |
+//! | `size_limit` | the maximum file size |
 //! | `record`, `snapshot`, `replay` | log formats and recovery |
 //! | `replication` | numbering, logging and replicating mutations; takeover and backfill |
 //! | `host` | this node's replicas, and request dispatch |
@@ -38,6 +39,7 @@ pub mod region;
 pub mod replay;
 pub mod replication;
 pub mod session;
+pub mod size_limit;
 pub mod snapshot;
 pub mod state;
 pub mod table;

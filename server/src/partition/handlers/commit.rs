@@ -25,6 +25,7 @@ use crate::partition::pg::mutation::{
 };
 use crate::partition::region::mutation::{RegionId, RegionMutation};
 use crate::partition::replication::engine::{MemoryReservation, MemoryUsage, Partition};
+use crate::partition::size_limit::SizeLimit;
 use crate::partition::table::{FileRecords, TruncateState};
 
 /// Maximum attempts to catch a region up. If truncates arrive faster than that, the caller must
@@ -39,7 +40,7 @@ impl PartitionHost {
         partition: &Rc<Partition>,
         request: &Incoming,
     ) -> Result<Response, Failure> {
-        let commit = Commit::decode(&request.body)
+        let mut commit = Commit::decode(&request.body)
             .map_err(|e| Failure::new(Code::Invalid, e.to_string()))?;
         check_capability(&self.env.shared, &commit.capability, Rights::WRITE, &request.peer)?;
         let id = commit.descriptor.pg;
@@ -59,6 +60,14 @@ impl PartitionHost {
         if id.slot > tick {
             return Err(Failure::new(Code::SlotAhead, "").with_value(tick.0));
         }
+        let limit =
+            SizeLimit::new(self.config.bfs_file_size_max, self.env.shared.map().region_log2);
+        // Servers only move data that the file already has.
+        let is_write = commit.stage == OpId(0) && commit.packed.is_empty();
+        let fits = if is_write { limit.truncate_commit(&mut commit) } else { Ok(()) };
+        if commit.fragments.is_empty() {
+            return fits.map(|()| Response::default());
+        }
         let inline = inline_bytes(&commit, partition, request)?;
         let class = class_of(request);
         let (mut attempts, mut waits) = (0, 0);
@@ -66,7 +75,7 @@ impl PartitionHost {
             let check = partition.state().check_commit(&commit);
             let mut fetch = None;
             let catch_up = match check {
-                CommitCheck::Duplicate => return Ok(Response::default()),
+                CommitCheck::Duplicate => return fits.map(|()| Response::default()),
                 CommitCheck::Reject(CommitRejection::RegionBehind(_)) => {
                     let fid = commit.capability.fid;
                     if self.partition_of(fid, RegionIndex(0)) == partition.id() {
@@ -87,7 +96,7 @@ impl PartitionHost {
             if let Some(response) =
                 self.log_commit(partition, &commit, &inline, catch_up, class).await?
             {
-                return Ok(response);
+                return fits.map(|()| response);
             }
             drop(fetch);
             attempts += 1;
@@ -232,8 +241,8 @@ impl PartitionHost {
                     Some(truncate(id, commit.epoch, &truncates)?)
                 }
                 None if !has_run(id.region.0 / REGIONS_PER_RUN, known.region_log2) => {
-                    return Err(Failure::new(
-                        Code::Invalid,
+                    return Err(Failure::errno(
+                        libc::EFBIG,
                         "the offset exceeds the maximum file size",
                     ));
                 }
