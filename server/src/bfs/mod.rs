@@ -281,6 +281,12 @@ pub trait Bfs {
     /// very long. Returns false, and syncs nothing, if the directory does not exist.
     fn fsync_removals(&self, directory: Option<&[u8]>) -> BfsFuture<bool>;
 
+    /// Checks that a file can still be opened for writing. It may have become immutable or
+    /// append-only, or its file system read-only, since it was last opened.
+    fn check_writable(&self, _bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Sets the size.
     fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> BfsFuture<()>;
 

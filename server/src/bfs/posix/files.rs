@@ -142,6 +142,11 @@ impl Inner {
         Ok(fsync(&fd)?)
     }
 
+    /// Opens the file anew, because the kernel does not check a cached descriptor again.
+    pub(super) fn check_writable(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
+        self.open_by_handle(&self.root(), bfs_handle, libc::O_RDWR).map(drop)
+    }
+
     pub(super) fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> Result<(), BfsError> {
         if size > sys::OFFSET_MAX {
             return Err(BfsError::Errno(libc::EFBIG));

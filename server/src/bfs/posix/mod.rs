@@ -518,6 +518,11 @@ impl Bfs for PosixBfs {
         })
     }
 
+    fn check_writable(&self, bfs_handle: &BfsHandle) -> BfsFuture<()> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.data, move |inner| inner.check_writable(&bfs_handle))
+    }
+
     fn truncate(&self, bfs_handle: &BfsHandle, size: u64) -> BfsFuture<()> {
         let bfs_handle = bfs_handle.clone();
         self.run(&self.data, move |inner| inner.truncate(&bfs_handle, size))
