@@ -112,6 +112,7 @@ impl Node {
         let journal: Rc<dyn Journal> = ctx.log.clone();
         let host_config = HostConfig {
             metadata_bytes_max,
+            bfs_file_size_max: ctx.bfs.properties().file_size_max,
             // Serve a partition only once the map names this incarnation as its primary.
             serve_at_once: false,
             ..resources.host
