@@ -205,6 +205,7 @@ fn handle_without_rights(fid: Fid, state: &FileState) -> FileHandle {
         runs: Vec::new(),
         bfs_handle: None,
         start: None,
+        size_max: None,
     }
 }
 
