@@ -17,6 +17,7 @@ mod load;
 mod rails;
 mod reactors;
 mod several_servers;
+mod size_limit;
 #[expect(dead_code, reason = "shared with the other test targets")]
 #[path = "../support/mod.rs"]
 mod support;
