@@ -31,6 +31,9 @@ pub struct FileHandle {
     /// The fragment map and data of a small file that was opened for reading.
     #[prost(message, optional, tag = "8")]
     pub start: Option<FileStart>,
+    /// The maximum file size in bytes, if the file was opened. Older servers omit it.
+    #[prost(uint64, optional, tag = "12")]
+    pub size_max: Option<u64>,
 }
 
 /// Sent with the open of a small file, so that reading it takes fewer requests or none.

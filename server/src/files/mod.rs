@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `service` | open, close, stat, size updates, region registration |
 //! | `truncate` | the truncate protocol, invariant 7 (truncate) |
+//! | `limits` | refusing sizes and truncates that the backing file system would not accept |
 //! | `last_unlink` | dropping deleted files; resuming work after a restart |
 //! | `external_change` | detecting out-of-band changes at open and stat |
 //! | `stamp` | comparing a file on the BFS with its record |
@@ -22,6 +23,7 @@ mod dir_sync;
 mod eviction;
 mod external_change;
 mod last_unlink;
+mod limits;
 pub mod opens;
 mod service;
 pub mod stamp;

@@ -317,6 +317,7 @@ impl FileService {
             size: record.size,
             open_id: request.open_id,
             runs: record.whole_runs(),
+            size_max: Some(self.size_limit(&record).bytes()),
             bfs_handle: Some(request.bfs_handle),
             start: if rights.allows(Rights::READ) {
                 self.small_file_data(partition, fid, record.size, request.owner)
@@ -389,6 +390,8 @@ impl FileService {
                 return Err(session_ended());
             }
         }
+        let limit = self.size_limit(&record);
+        limit.check(request.size)?;
         if request.size > record.size
             || (request.mtime_ns != 0 && request.mtime_ns != record.mtime_ns)
         {
@@ -402,7 +405,7 @@ impl FileService {
         }
         let mut append_at = 0;
         if request.append > 0 {
-            let append = FileChange::Append { len: request.append };
+            let append = FileChange::AppendUpTo { len: request.append, size_max: limit.bytes() };
             if let FileOutcome::Reserved { at } = self.change(partition, fid, append).await? {
                 append_at = at;
             }
@@ -500,7 +503,9 @@ impl FileService {
         let fid = capability.fid;
         let record = self.record(partition, fid).ok_or_else(stale)?;
         if !has_run(request.run, record.region_log2) {
-            return Err(Failure::new(Code::Invalid, "the maximum file size would be exceeded"));
+            // The commit to such a region fails with `EFBIG`. An error here would make a client that
+            // does not know the limit discard the valid writes in the same group.
+            return Ok(self.state(fid, &record));
         }
         if !(1..=RUN_REGIONS).contains(&request.regions) {
             return Err(Failure::new(

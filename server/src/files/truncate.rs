@@ -41,6 +41,7 @@ impl FileService {
             self.finish_truncate(partition, fid).await?;
         }
         if retried_epoch.is_none() {
+            self.check_truncate(&capability, &known, request.size).await?;
             let begin = FileChange::TruncateBegin {
                 size: request.size,
                 session,

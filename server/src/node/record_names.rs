@@ -71,6 +71,7 @@ const fn file_change(change: &FileChange) -> &'static str {
         FileChange::Register { .. } => "file register",
         FileChange::RaiseSize { .. } => "file raise",
         FileChange::Append { .. } => "file append",
+        FileChange::AppendUpTo { .. } => "file append up to",
         FileChange::TruncateBegin { .. } => "file truncate begin",
         FileChange::TruncateResume { .. } => "file truncate resume",
         FileChange::TruncateDone { .. } => "file truncate done",

@@ -91,7 +91,10 @@ impl ResidencyService {
                     self.ctx.rt.sleep(OUTAGE_RETRY_INTERVAL).await;
                     regions = self.unsynced(job, &self.record(job)?).await?.regions;
                 }
-                result => return self.end_session(job, result).await,
+                result => {
+                    let result = result.and_then(|()| self.check_size_limit(job));
+                    return self.end_session(job, result).await;
+                }
             }
         }
     }
@@ -417,7 +420,7 @@ impl ResidencyService {
             end: job.range.end,
             bfs_handle: self.bfs_handle(record),
             epoch: record.epoch.0,
-            size: record.size,
+            size: record.size.min(self.syncable_bytes(record)),
             region_log2: u32::from(record.region_log2),
             cancel: false,
         }

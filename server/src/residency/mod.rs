@@ -33,6 +33,7 @@ mod prestage;
 mod read_through;
 mod region;
 mod region_request;
+mod size_limit;
 mod sync;
 #[cfg(test)]
 mod tests;

@@ -53,10 +53,17 @@ pub enum FileChange {
         /// The new modification time, or 0 to leave it unchanged.
         mtime_ns: i64,
     },
-    /// Reserves a range at the end of the file for an append.
+    /// Reserves a range at the end of the file for an append. Only older servers log this.
     Append {
         /// Length in bytes.
         len: u64,
+    },
+    /// Reserves a range at the end of the file for an append, shortened to the maximum file size.
+    AppendUpTo {
+        /// Length in bytes.
+        len: u64,
+        /// The maximum file size in bytes.
+        size_max: u64,
     },
     /// The intent to truncate. See invariant 7 (truncate).
     TruncateBegin {
@@ -214,6 +221,11 @@ impl Encoded for FileMutation {
                 put_u8(out, 4);
                 put_u64(out, *len);
             }
+            FileChange::AppendUpTo { len, size_max } => {
+                put_u8(out, 26);
+                put_u64(out, *len);
+                put_u64(out, *size_max);
+            }
             FileChange::TruncateBegin { size, session, sequence, process } => {
                 put_u8(out, 5);
                 put_u64(out, *size);
@@ -315,6 +327,7 @@ impl Encoded for FileMutation {
             20 => FileChange::SetPath { path: take_path(reader)? },
             21 => FileChange::SetDeleted,
             22 => FileChange::EvictWithRegions,
+            26 => FileChange::AppendUpTo { len: take_u64(reader)?, size_max: take_u64(reader)? },
             _ => return Err(DecodeError::Field("file change")),
         };
         Ok(Self { fid, change })

@@ -151,6 +151,14 @@ fn apply_to(record: &mut FileRecord, change: &FileChange) -> FileOutcome {
                 None => FileOutcome::Rejected(FileRejection::TooLarge),
             };
         }
+        FileChange::AppendUpTo { len, size_max } => {
+            let at = record.size;
+            if at >= *size_max {
+                return FileOutcome::Rejected(FileRejection::TooLarge);
+            }
+            record.size = at.saturating_add(*len).min(*size_max);
+            return FileOutcome::Reserved { at };
+        }
         FileChange::SetStamp { stamp } => record.stamp = *stamp,
         FileChange::Rebase { stamp } => {
             record.stamp = *stamp;

@@ -28,6 +28,7 @@ pub struct FakeBfs {
     pub files: RefCell<BTreeMap<Vec<u8>, Contents>>,
     pub unmounted: Cell<bool>,
     pub no_space: Cell<bool>,
+    pub file_size_max: Cell<u64>,
     /// Every fsync fails with `EIO`.
     pub fsync_fails: Cell<bool>,
     /// The next fsync fails with `EIO` and loses the unsynced data, like a kernel after a writeback
@@ -57,6 +58,7 @@ impl FakeBfs {
             files: RefCell::default(),
             unmounted: Cell::new(false),
             no_space: Cell::new(false),
+            file_size_max: Cell::new(u64::MAX),
             fsync_fails: Cell::new(false),
             writeback_fails: Cell::new(false),
             alive: RefCell::default(),
@@ -146,6 +148,12 @@ impl Bfs for Mounted {
             true => Err(BfsError::Unavailable("not mounted".into())),
             false => Ok(()),
         })
+    }
+    fn properties(&self) -> crate::bfs::BfsProperties {
+        crate::bfs::BfsProperties {
+            file_size_max: self.0.file_size_max.get(),
+            ..Default::default()
+        }
     }
     fn uuid(&self) -> [u8; 16] {
         [2; 16]

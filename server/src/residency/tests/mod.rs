@@ -2,4 +2,5 @@
 
 mod fake_bfs;
 mod invariants;
+mod size_limit;
 mod world;

@@ -139,7 +139,7 @@ impl Net {
                     | Kind::OperationStatus
                     | Kind::RegionOperation
                     | Kind::ReadThrough => residency.serve(incoming).await,
-                    Kind::FileStat | Kind::FileTruncate => {
+                    Kind::FileStat | Kind::FileSize | Kind::FileTruncate => {
                         let partition = host.addressed(&incoming.header).unwrap();
                         files.handle(partition, incoming).await
                     }
