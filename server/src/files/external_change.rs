@@ -103,7 +103,7 @@ impl FileService {
     }
 
     /// Purges all clean data of a file.
-    async fn purge(&self, record: &FileRecord, fid: Fid) -> Result<(), Failure> {
+    pub(super) async fn purge(&self, record: &FileRecord, fid: Fid) -> Result<(), Failure> {
         let op = self.ctx.rt.random_u64();
         let bfs_handle = self.bfs_handle(&record.key);
         let request = |region: RegionIndex| RegionOperation {
