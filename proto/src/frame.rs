@@ -136,6 +136,13 @@ kinds! {
     ReadThrough = 84,
     /// Removes a region if it is empty.
     RegionEvict = 85,
+
+    /// Lists stranded files, for root. Target: partition of (file, region 0).
+    StrandedList = 91,
+    /// Drops a stranded file, for root. Target: as above.
+    StrandedDiscard = 92,
+    /// Asks a node which files its sessions are deleting. Target: none.
+    RemovalQuery = 93,
 }
 
 /// The priority of a request, most urgent first. Resources are reserved in the same order.

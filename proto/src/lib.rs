@@ -12,6 +12,7 @@ mod ids;
 mod lookup;
 pub mod meta;
 mod rail;
+pub mod stranded;
 mod wire;
 
 pub use block::{

@@ -13,6 +13,7 @@
 //! | `external_change` | detecting out-of-band changes at open and stat |
 //! | `stamp` | comparing a file on the BFS with its record |
 //! | `eviction` | removing the metadata of files that have no buffered data |
+//! | `stranded` | files whose dirty data no name reaches |
 //! | `opens` | the table of open files, and per-file locks |
 //! | `dir_sync` | making new directory entries durable |
 //! | `context`, `broadcast` | requests to other partitions and to all nodes |
@@ -27,9 +28,11 @@ mod limits;
 pub mod opens;
 mod service;
 pub mod stamp;
+mod stranded;
 mod truncate;
 
 pub use broadcast::WHOLE_NODE;
 pub use context::{FileContext, fid_of};
 pub use eviction::FileHold;
 pub use service::FileService;
+pub use stranded::StrandedService;

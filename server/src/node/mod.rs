@@ -31,7 +31,7 @@ use bb_proto::{DeviceId, PgId};
 use crate::bfs::BfsError;
 use crate::blockstore::{BlockStore, OpenError};
 use crate::context::Context;
-use crate::files::FileService;
+use crate::files::{FileService, StrandedService};
 use crate::membership::{Membership, VoterError};
 use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
@@ -89,6 +89,7 @@ pub struct Node {
     files: Rc<FileService>,
     sessions: Rc<SessionService>,
     residency: Rc<ResidencyService>,
+    stranded: Rc<StrandedService>,
     metadata_bytes_max: u64,
     bfs_probe: Rc<bfs_probe::BfsProbe>,
     stopping: Cell<bool>,

@@ -7,6 +7,7 @@ use bb_proto::meta::{self, ByteCounts, DeviceStatus, NodeStatus};
 use bb_proto::{Code, DeviceId, Failure, Kind, PartitionId};
 use bb_runtime::boxed;
 use bb_transport::{HandleFuture, Incoming, LoadReport, Peer, Response, Service};
+use futures_util::future::join;
 
 use super::Node;
 use crate::files::WHOLE_NODE;
@@ -82,6 +83,9 @@ const fn needs_lease(kind: Kind) -> bool {
             | Kind::OperationStatus
             | Kind::RegionOperation
             | Kind::ReadThrough
+            | Kind::StrandedList
+            | Kind::StrandedDiscard
+            | Kind::RemovalQuery
     )
 }
 
@@ -158,6 +162,9 @@ impl Node {
             | Kind::OperationStatus
             | Kind::RegionOperation
             | Kind::ReadThrough => boxed(|| self.residency.serve(request)).await,
+            Kind::StrandedList | Kind::StrandedDiscard | Kind::RemovalQuery => {
+                boxed(|| self.stranded.handle(request)).await
+            }
             Kind::Hello | Kind::Auth => {
                 Err(Failure::new(Code::Invalid, "handshake frame on an established connection"))
             }
@@ -165,7 +172,8 @@ impl Node {
     }
 
     async fn node_status(&self) -> Result<Response, Failure> {
-        let bfs_problem = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check()).await;
+        let probe = self.bfs_probe.problem(&self.ctx.rt, || self.ctx.bfs.check());
+        let (bfs_problem, stranded) = join(probe, self.stranded.totals()).await;
         let shared = &self.ctx.shared;
         let usage = self.ctx.log.usage();
         let bfs_calls = self.ctx.bfs.calls();
@@ -212,6 +220,7 @@ impl Node {
             log_health: crate::blockstore::device_health(self.ctx.log.device()),
             bfs_calls: bfs_calls.count,
             bfs_us: bfs_calls.took_us,
+            stranded,
         };
         Ok(Response::body(meta::encode(&status)))
     }

@@ -21,7 +21,10 @@ pub(super) fn from_bfs(error: &BfsError, what: &str) -> Failure {
     match error {
         BfsError::Errno(libc::ESTALE) => Failure::new(
             Code::StaleFile,
-            format!("{what} failed: the file cannot be reached on the backing file system"),
+            format!(
+                "{what} failed: the file cannot be reached on the backing file system; any unsynced \
+                 data stays in the buffer, and an administrator can save it with `bbadm data recover`"
+            ),
         ),
         BfsError::Errno(libc::ENOSPC) => Failure::errno(
             libc::ENOSPC,

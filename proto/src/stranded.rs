@@ -1,0 +1,148 @@
+//! Messages about stranded files: files that have unsynced changes in the buffer, but cannot be
+//! reached on the backing file system.
+
+use prost::Message;
+
+use crate::meta::{BfsStamp, ByteCounts, Credentials, PCapability, PFid};
+
+/// The stranded files that a node knows of, in the partitions that it serves.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct StrandedTotals {
+    /// Number of files.
+    #[prost(uint64, tag = "1")]
+    pub files: u64,
+    /// Their dirty and pending bytes.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+
+/// Checks a page of a partition's files on the backing file system, and lists the stranded ones.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct StrandedList {
+    /// The caller, who must be root.
+    #[prost(message, required, tag = "1")]
+    pub credentials: Credentials,
+    /// The session for which the capabilities are issued.
+    #[prost(fixed64, tag = "2")]
+    pub session: u64,
+    /// The page starts after this file.
+    #[prost(message, optional, tag = "3")]
+    pub after: Option<PFid>,
+    /// Checks only this file, and fails unless it is stranded.
+    #[prost(message, optional, tag = "4")]
+    pub only: Option<PFid>,
+}
+
+/// The reply to [`StrandedList`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct StrandedListReply {
+    /// The stranded files of the page, in order of their ids.
+    #[prost(message, repeated, tag = "1")]
+    pub files: Vec<StrandedFile>,
+    /// The `after` of the next page, unless this page is the last.
+    #[prost(message, optional, tag = "2")]
+    pub next: Option<PFid>,
+    /// Number of files in the page that could not be checked.
+    #[prost(uint64, tag = "3")]
+    pub unchecked: u64,
+    /// The reason for one of them.
+    #[prost(string, tag = "4")]
+    pub problem: String,
+}
+
+/// A stranded file.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct StrandedFile {
+    /// Names the file, and permits the caller to read its buffered data.
+    #[prost(message, required, tag = "1")]
+    pub capability: PCapability,
+    /// The last name under which Burstbay saw the file, or empty. A user chose it.
+    #[prost(bytes = "vec", tag = "2")]
+    pub path: Vec<u8>,
+    /// Size in bytes.
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    /// Modification time, in nanoseconds since 1970.
+    #[prost(int64, tag = "4")]
+    pub mtime_ns: i64,
+    /// Buffered bytes by state.
+    #[prost(message, required, tag = "5")]
+    pub bytes: ByteCounts,
+    /// Below this offset, bytes that are not buffered were on the backing file system. From this
+    /// offset on, they are zeros.
+    #[prost(uint64, tag = "6")]
+    pub backing_end: u64,
+    /// The file as Burstbay last saw it on the backing file system. Absent after a conflict.
+    #[prost(message, optional, tag = "7")]
+    pub stamp: Option<BfsStamp>,
+    /// True if a client has the file open, and may still write to it.
+    #[prost(bool, tag = "8")]
+    pub open: bool,
+    /// log2 of the region size in bytes.
+    #[prost(uint32, tag = "9")]
+    pub region_log2: u32,
+    /// The regions that can hold data, in ascending order.
+    #[prost(message, repeated, tag = "10")]
+    pub regions: Vec<RegionSpan>,
+    /// Truncate epoch.
+    #[prost(uint64, tag = "11")]
+    pub epoch: u64,
+    /// The size of an unfinished truncate. A region with an older epoch has not applied it.
+    #[prost(uint64, optional, tag = "12")]
+    pub truncating: Option<u64>,
+}
+
+impl StrandedFile {
+    /// The file's id.
+    pub fn fid(&self) -> crate::Fid {
+        self.capability.fid.into()
+    }
+
+    /// The bytes that exist only in the buffer.
+    pub const fn dirty_bytes(&self) -> u64 {
+        self.bytes.dirty.saturating_add(self.bytes.pending)
+    }
+
+    /// All buffered bytes.
+    pub const fn buffered_bytes(&self) -> u64 {
+        self.dirty_bytes().saturating_add(self.bytes.clean).saturating_add(self.bytes.deletable)
+    }
+}
+
+/// Consecutive regions of a file.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct RegionSpan {
+    /// The first region.
+    #[prost(uint32, tag = "1")]
+    pub first: u32,
+    /// Number of regions.
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+}
+
+/// Drops a stranded file from the buffer.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct StrandedDiscard {
+    /// The caller, who must be root.
+    #[prost(message, required, tag = "1")]
+    pub credentials: Credentials,
+    /// The file.
+    #[prost(message, required, tag = "2")]
+    pub fid: PFid,
+    /// An earlier attempt may have taken effect, so an unknown file is not an error.
+    #[prost(bool, tag = "3")]
+    pub is_retry: bool,
+}
+
+/// Asks a node which of these files are being unlinked or replaced by one of its sessions. The
+/// reply is the same message with only those files.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RemovalQuery {
+    /// The epoch of the sender's cluster map. If all replies are for one epoch, they cover every
+    /// partition.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// The files.
+    #[prost(message, repeated, tag = "2")]
+    pub files: Vec<PFid>,
+}
