@@ -97,6 +97,9 @@ pub struct NodeStatus {
     /// Sum of the durations of those calls, in microseconds.
     #[prost(uint64, tag = "27")]
     pub bfs_us: u64,
+    /// The stranded files in the partitions that this node serves.
+    #[prost(message, required, tag = "37")]
+    pub stranded: crate::stranded::StrandedTotals,
 }
 
 /// A node's replicas by role.
