@@ -25,7 +25,7 @@ use crate::auth::signer::SecurityConfig;
 use crate::bfs::{Bfs, BfsError};
 use crate::blockstore::{self, BlockStore, Env, Expected, RecoveryProgress, Superblock, Uuid};
 use crate::context::{Context, Shared};
-use crate::files::FileService;
+use crate::files::{FileService, StrandedService};
 use crate::membership::{LocalStore, Membership, MembershipInit};
 use crate::namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
 use crate::partition::replication::journal::Journal;
@@ -136,6 +136,7 @@ impl Node {
         let node = Rc::new(Self {
             ctx,
             membership,
+            stranded: StrandedService::new(files.clone(), partitions.clone()),
             stores,
             partitions,
             files,
@@ -172,6 +173,7 @@ impl Node {
         let served = self.partitions.clone();
         rt.spawn(self.sessions.clone().expire(move || served.partitions().collect()));
         self.residency.start();
+        rt.spawn(self.stranded.clone().run());
         self.membership.start(&self.partitions);
     }
 }
