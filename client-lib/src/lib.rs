@@ -26,6 +26,7 @@ mod residency;
 mod rpc;
 mod session;
 mod status;
+mod stranded;
 mod write;
 
 pub use bb_cluster::{
@@ -44,6 +45,8 @@ pub use file::File;
 pub use network::executor;
 pub use observe::{ClusterView, Observer};
 pub use options::ClientOptions;
+pub use read::stranded::{StrandedExtent, StrandedReader};
 pub use residency::Operation;
 pub use status::NodeReport;
+pub use stranded::StrandedListing;
 pub use write::packer;

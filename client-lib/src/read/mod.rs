@@ -8,6 +8,7 @@ pub(crate) mod cache_share;
 pub(crate) mod map_cache;
 pub(crate) mod read_through;
 pub(crate) mod readahead;
+pub(crate) mod stranded;
 
 use std::collections::BTreeMap;
 use std::future::Future;
