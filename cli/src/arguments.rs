@@ -255,7 +255,7 @@ pub struct Mv {
     pub to: String,
 }
 
-/// Monitor a Burstbay cluster and prepare its NVMe devices.
+/// Monitor a Burstbay cluster, recover stranded data and prepare NVMe devices.
 #[derive(Parser, Debug)]
 #[command(name = "bbadm", version)]
 pub struct Bbadm {
@@ -275,6 +275,16 @@ pub enum AdminCommand {
         /// The operation
         #[command(subcommand)]
         command: ClusterCommand,
+    },
+    /// List, recover or discard stranded files; needs root.
+    ///
+    /// A file is stranded if it has unsynced changes in the buffer, but cannot be reached on the
+    /// backing file system. That happens if it is deleted or replaced there directly, or restored
+    /// from an archive. Its data stays in the buffer until you discard it.
+    Data {
+        /// The operation
+        #[command(subcommand)]
+        command: crate::admin::data::arguments::DataCommand,
     },
     /// Manage this machine's NVMe controllers and huge pages; needs no running cluster
     Device {
@@ -298,8 +308,9 @@ const STATUS_REFERENCE: &str = "\
 Exit status:
   0  healthy: everything is fully redundant, and every node is active and reachable
   3  degraded: everything is served, but a node is missing, a replica is being
-     backfilled, a parity group is missing a block or has two on one node, or the
-     cluster is too small for its configured redundancy
+     backfilled, a parity group is missing a block or has two on one node, the
+     cluster is too small for its configured redundancy, or files are stranded
+     (see `bbadm data`)
   4  unavailable: some metadata is not served, too few devices are active for writes,
      or a parity group is missing more blocks than parity can reconstruct
   1  no server replied within 5 s, or within --timeout if that is shorter

@@ -7,6 +7,7 @@ use bb_client::{
     Redundancy, candidates, layout_over, redundancy,
 };
 use bb_proto::meta::{ByteCounts, NodeStatus};
+use bb_proto::stranded::StrandedTotals;
 
 use super::problem::Problem;
 use crate::output::client_error;
@@ -17,7 +18,7 @@ use crate::statistics::sum;
 pub enum HealthState {
     /// All data and metadata are fully redundant, and every node is active and reachable.
     Healthy,
-    /// Everything is served, but redundancy is reduced or a node is missing.
+    /// Everything is served, but redundancy is reduced, a node is missing or files are stranded.
     Degraded,
     /// Some data or metadata cannot be served.
     Unavailable,
@@ -150,6 +151,8 @@ pub struct Health<'a> {
     pub bytes: ByteCounts,
     /// Parity group counts, summed over the partitions that are served.
     pub groups: Groups,
+    /// Stranded files, summed over the partitions that are served.
+    pub stranded: StrandedTotals,
     /// The problems found, most severe first.
     pub problems: Vec<Problem>,
 }
@@ -177,12 +180,19 @@ pub fn health(view: &ClusterView) -> Health<'_> {
         tick: replies().map(|status| status.tick).max().unwrap_or(0),
         bytes: replies().fold(ByteCounts::default(), |all, status| sum(&all, &status.bytes)),
         groups: replies().fold(Groups::default(), Groups::with),
+        stranded: replies().fold(StrandedTotals::default(), |all, status| StrandedTotals {
+            files: all.files + status.stranded.files,
+            bytes: all.bytes + status.stranded.bytes,
+        }),
         problems: Vec::new(),
         nodes,
     };
     let mut problems = Vec::new();
     check_partitions(&health, &mut problems);
     check_nodes(&health, &mut problems);
+    if let StrandedTotals { files: files @ 1.., bytes } = health.stranded {
+        problems.push(Problem::FilesStranded { files, bytes });
+    }
     check_groups(&health, &mut problems);
     check_spread(&health, &mut problems);
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));

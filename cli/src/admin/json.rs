@@ -39,6 +39,7 @@ pub fn object(health: &Health<'_>) -> Value {
             "crowded": health.groups.colocated,
         },
         "bytes": counts(&health.bytes),
+        "stranded": { "files": health.stranded.files, "bytes": health.stranded.bytes },
         "nodes": nodes,
     })
 }
@@ -201,6 +202,7 @@ mod tests {
             Problem::GroupsColocated(7),
             Problem::TooFewNodesForParity { data: 4, parity: 2 },
             Problem::TooFewDevices { needed: 3 },
+            Problem::FilesStranded { files: 2, bytes: 7 },
         ];
         let expected = [
             "4 7 partitions are lost: their last log is damaged",
@@ -222,6 +224,7 @@ mod tests {
              one of them",
             "3 4+2 groups need 3 nodes at least: they protect against the loss of devices only",
             "4 nothing can be written: fewer than 3 devices",
+            "3 2 files with 7 dirty bytes are stranded: run bbadm data list",
         ];
         let line = |problem: Problem| {
             format!("{} {}", problem.severity().exit_code(), problem.json_value())

@@ -1,6 +1,7 @@
-//! `bbadm`: the administrator's commands. They observe the cluster without a session, so they also
-//! work while it is unavailable.
+//! `bbadm`: the administrator's commands. The `cluster` commands observe the cluster without a
+//! session, so they also work while it is unavailable.
 
+pub mod data;
 pub mod device;
 mod health;
 mod join;
@@ -29,6 +30,7 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
     match &arguments.command {
         AdminCommand::Man => documents::man::<Bbadm>(),
         AdminCommand::Completions { shell } => documents::completions::<Bbadm>(*shell, "bbadm"),
+        AdminCommand::Data { command } => data::run(command, connection),
         AdminCommand::Device { command } => device::run(command, connection.json),
         AdminCommand::Cluster { command: ClusterCommand::Status(what) } => {
             observe(connection, async |rt, observer| {

@@ -31,6 +31,8 @@ pub enum Problem {
     DevicesFailed(String),
     /// The list of nodes that have permanently left the cluster.
     NodesRemoved(String),
+    /// Files with unsynced changes that cannot be reached on the backing file system.
+    FilesStranded { files: u64, bytes: u64 },
     /// Parity groups that are missing more blocks than they have parity blocks.
     GroupsUnreadable(u64),
     /// Parity groups that are missing blocks but are still readable.
@@ -56,6 +58,7 @@ impl Problem {
             | Self::Bfs { .. }
             | Self::DevicesFailed(_)
             | Self::NodesRemoved(_)
+            | Self::FilesStranded { .. }
             | Self::GroupsDegraded(_)
             | Self::GroupsColocated(_)
             | Self::TooFewNodesForParity { .. } => HealthState::Degraded,
@@ -99,6 +102,9 @@ impl Problem {
             }
             Self::DevicesFailed(list) => format!("devices given up, not rebuilt elsewhere: {list}"),
             Self::NodesRemoved(list) => format!("nodes given up, not rebuilt elsewhere: {list}"),
+            Self::FilesStranded { files, bytes } => {
+                format!("{files} files with {bytes} dirty bytes are stranded: run bbadm data list")
+            }
             Self::GroupsUnreadable(count) => format!(
                 "{count} parity groups cannot be read: they miss more blocks than they have parity"
             ),
@@ -163,6 +169,12 @@ impl fmt::Display for Problem {
             Self::NodesRemoved(list) => {
                 write!(f, "removed nodes, whose blocks are not rebuilt elsewhere: {list}")
             }
+            Self::FilesStranded { files, bytes } => write!(
+                f,
+                "stranded files: {files}, with {} of dirty data; they cannot be reached on the \
+                 backing file system; run `bbadm data list`, then `bbadm data recover DIRECTORY`",
+                crate::output::bytes(*bytes)
+            ),
             Self::GroupsUnreadable(count) => write!(
                 f,
                 "unreadable parity groups: {count}; more blocks are missing than parity can \

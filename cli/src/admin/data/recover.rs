@@ -1,0 +1,246 @@
+//! `bbadm data recover`: copies the buffered data of stranded files into a local directory.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::sync::Arc;
+
+use bb_proto::stranded::StrandedFile;
+use futures_util::stream::{self, StreamExt};
+use rustix::fs::{Timespec, Timestamps, UTIME_OMIT, futimens};
+use serde_json::json;
+
+use super::arguments::Recover;
+use super::confined::{ConfinedDirectory, NewFile};
+use super::manifest::Origins;
+use super::{counted, explain, find, name};
+use crate::output::{self, local_error};
+use crate::progress::ProgressMeter;
+use crate::session::Session;
+
+/// Maximum number of files that are copied concurrently.
+const FILES_IN_FLIGHT: usize = 8;
+/// The unit in which `--fill-from` copies.
+const FILL_BYTES: u64 = 1 << 20;
+const NS_PER_SECOND: i64 = 1_000_000_000;
+
+struct Recovery<'a> {
+    session: &'a Session,
+    directory: Arc<ConfinedDirectory>,
+    fill_from: Option<Arc<ConfinedDirectory>>,
+    manifest: Arc<NewFile>,
+    progress: ProgressMeter,
+}
+
+/// Runs the command, and reports its failures.
+pub async fn run(session: &Session, what: &Recover) {
+    let Some(files) = find(session, &what.ids).await else { return };
+    if files.is_empty() {
+        return print_summary(session, &Totals::default(), None);
+    }
+    let recovery = match Recovery::new(session, what) {
+        Ok(recovery) => recovery,
+        Err(why) => return session.report_error(&why),
+    };
+    let totals = recovery.copy_all(&files).await;
+    let manifest = recovery.manifest.clone();
+    drop(recovery);
+    let path = what.directory.join(output::json_path(&manifest.path));
+    if let Err(error) = session.local(move || manifest.sync()).await {
+        session.report_error(&cannot("write", &path, &error));
+    }
+    print_summary(session, &totals, Some(&path));
+}
+
+#[derive(Default)]
+struct Totals {
+    files: u64,
+    incomplete: u64,
+    /// Bytes copied from the buffer.
+    bytes: u64,
+}
+
+fn print_summary(session: &Session, totals: &Totals, manifest: Option<&Path>) {
+    let Totals { files, incomplete, bytes } = *totals;
+    let manifest = manifest.map(|path| path.display().to_string());
+    if session.json {
+        return session.print(json!({
+            "files": files, "incomplete": incomplete, "bytes": bytes,
+            "failed": session.failures(), "manifest": manifest,
+        }));
+    }
+    let (files, bytes) = (counted(files, "file"), output::bytes(bytes));
+    session
+        .print(format!("recovered {files} with {bytes} from the buffer; {incomplete} incomplete"));
+    if let Some(manifest) = manifest {
+        session.print(format!("the manifest is {manifest}"));
+        session.print("the data stays in the buffer until you run `bbadm data discard`");
+    }
+}
+
+fn cannot(doing: &str, path: &Path, error: &io::Error) -> String {
+    format!("cannot {doing} '{}': {}", path.display(), local_error(error))
+}
+
+impl<'a> Recovery<'a> {
+    fn new(session: &'a Session, what: &Recover) -> Result<Self, String> {
+        let open = |root| ConfinedDirectory::open(root).map_err(|e| cannot("open", root, &e));
+        let fill_from = what.fill_from.as_deref().map(open).transpose()?.map(Arc::new);
+        let failed = |error| cannot("write to", &what.directory, &error);
+        let directory = ConfinedDirectory::open_or_create(&what.directory).map_err(failed)?;
+        // Create the manifest first, so that no recovered file can take its name.
+        let manifest = directory.create_numbered("burstbay-manifest", ".jsonl").map_err(failed)?;
+        let (directory, manifest) = (Arc::new(directory), Arc::new(manifest));
+        let progress = ProgressMeter::bytes("recover");
+        Ok(Self { session, directory, fill_from, manifest, progress })
+    }
+
+    async fn copy_all(&self, files: &[StrandedFile]) -> Totals {
+        self.progress.add_total(files.iter().map(StrandedFile::buffered_bytes).sum());
+        // Create the files in order, so that the newest of several with one path gets that path.
+        let created =
+            stream::iter(files).then(|file| async move { (file, self.create(file).await) });
+        let copies = created.map(|(file, target)| async move {
+            (file, async { self.copy_or_remove(file, target?).await }.await)
+        });
+        let mut copies = std::pin::pin!(copies.buffer_unordered(FILES_IN_FLIGHT));
+        let mut totals = Totals::default();
+        while let Some((file, copied)) = copies.next().await {
+            let recorded = async {
+                let (path, origins) = copied?;
+                let (manifest, line) = (self.manifest.clone(), origins.line(file, &path));
+                let written = self.local(move || (&manifest.file).write_all(line.as_bytes())).await;
+                written.map(|()| origins).map_err(|why| format!("cannot write the manifest: {why}"))
+            };
+            let recorded = recorded.await;
+            self.progress.above(|| self.report(file, recorded, &mut totals));
+            self.progress.set_message(format!("{} files", totals.files));
+        }
+        totals
+    }
+
+    fn report(&self, file: &StrandedFile, result: Result<Origins, String>, totals: &mut Totals) {
+        let (session, name) = (self.session, name(file));
+        let origins = match result {
+            Ok(origins) => origins,
+            Err(why) => return session.report_error(&format!("cannot recover '{name}': {why}")),
+        };
+        totals.files += 1;
+        totals.bytes += origins.buffer.bytes();
+        if file.open {
+            eprintln!("bbadm: a client has '{name}' open; its later writes are not in the copy");
+        }
+        let Some(defect) = origins.defect() else { return };
+        totals.incomplete += 1;
+        let text = format!("'{name}' is incomplete: {defect}");
+        if origins.unreadable.bytes() > 0 {
+            session.report_error(&text);
+        } else {
+            eprintln!("bbadm: {text}");
+        }
+    }
+
+    async fn local<T: Send + 'static>(
+        &self,
+        call: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, String> {
+        self.session.local(call).await.map_err(|error| local_error(&error))
+    }
+
+    async fn create(&self, file: &StrandedFile) -> Result<Arc<NewFile>, String> {
+        let (directory, path, id) = (self.directory.clone(), file.path.clone(), file.fid());
+        let create = move || {
+            directory.create(&path).or_else(|_| directory.create_numbered(&id.to_string(), ""))
+        };
+        self.local(create).await.map(Arc::new)
+    }
+
+    /// Returns the path of the copy and the origin of its ranges. A failed copy is removed, because
+    /// it would look like a recovered file.
+    async fn copy_or_remove(
+        &self,
+        file: &StrandedFile,
+        target: Arc<NewFile>,
+    ) -> Result<(Vec<u8>, Origins), String> {
+        match self.copy(file, &target).await {
+            Ok(origins) => Ok((target.path.clone(), origins)),
+            Err(why) => {
+                let _ = self.local(move || target.remove()).await;
+                Err(why)
+            }
+        }
+    }
+
+    async fn copy(&self, file: &StrandedFile, target: &Arc<NewFile>) -> Result<Origins, String> {
+        let mut origins = Origins::default();
+        let mut reader = self.session.client.read_stranded(file);
+        while let Some(extents) = reader.next_batch().await.map_err(|error| explain(&error))? {
+            for extent in &extents {
+                origins.add(extent.range.clone(), extent.data.is_some(), file.backing_end);
+                self.progress.advance(extent.range.end - extent.range.start);
+            }
+            let target = target.clone();
+            let write = move || {
+                let mut readable =
+                    extents.iter().filter_map(|e| Some((e.data.as_ref()?, &e.range)));
+                readable.try_for_each(|(data, range)| target.file.write_all_at(data, range.start))
+            };
+            self.local(write).await?;
+        }
+        origins.finish(file.backing_end);
+        let (fill_from, file, target) = (self.fill_from.clone(), file.clone(), target.clone());
+        self.local(move || {
+            // If no file is at the path, the ranges stay missing and the copy counts as incomplete.
+            let root = fill_from.filter(|_| origins.missing.bytes() > 0);
+            if let Some(source) = root.and_then(|root| root.open_file(&file.path).ok()) {
+                fill(&source, &target.file, &file, &mut origins)?;
+            }
+            target.file.set_len(file.size)?;
+            set_mtime(&target.file, file.mtime_ns)?;
+            target.sync().map(|()| origins)
+        })
+        .await
+    }
+}
+
+/// Copies the missing ranges from `source`, as far as it reaches.
+fn fill(
+    source: &File,
+    target: &File,
+    file: &StrandedFile,
+    origins: &mut Origins,
+) -> io::Result<()> {
+    let found = source.metadata()?;
+    // Archives often keep only whole seconds.
+    origins.fill_matches = file.stamp.is_some_and(|stamp| {
+        (stamp.size, stamp.mtime_ns.div_euclid(NS_PER_SECOND)) == (found.len(), found.mtime())
+    });
+    let mut buffer = Vec::new();
+    for gap in std::mem::take(&mut origins.missing).iter() {
+        let end = found.len().clamp(gap.start, gap.end);
+        let mut at = gap.start;
+        while at < end {
+            let len = FILL_BYTES.min(end - at);
+            buffer.resize(usize::try_from(len).map_err(io::Error::other)?, 0);
+            source.read_exact_at(&mut buffer, at)?;
+            // Keep the copy sparse.
+            if buffer.iter().any(|byte| *byte != 0) {
+                target.write_all_at(&buffer, at)?;
+            }
+            at += len;
+        }
+        origins.filled.push(gap.start..end);
+        origins.missing.push(end..gap.end);
+    }
+    Ok(())
+}
+
+fn set_mtime(file: &File, ns: i64) -> io::Result<()> {
+    let (tv_sec, tv_nsec) = (ns.div_euclid(NS_PER_SECOND), ns.rem_euclid(NS_PER_SECOND));
+    let last_access = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
+    Ok(futimens(
+        file,
+        &Timestamps { last_access, last_modification: Timespec { tv_sec, tv_nsec } },
+    )?)
+}
