@@ -18,6 +18,7 @@ mod rails;
 mod reactors;
 mod several_servers;
 mod size_limit;
+mod stranded;
 #[expect(dead_code, reason = "shared with the other test targets")]
 #[path = "../support/mod.rs"]
 mod support;
