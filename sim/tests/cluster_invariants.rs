@@ -1,6 +1,9 @@
 //! Directed tests of the invariants (docs/invariants.md) that need several nodes. They run the
 //! production clients and servers in the simulated world.
 
+#[path = "cluster_invariants/stranded.rs"]
+mod stranded;
+
 use std::rc::Rc;
 use std::time::Duration;
 
