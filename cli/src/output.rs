@@ -8,9 +8,13 @@ pub fn errno_text(errno: i32) -> String {
     text.split(" (os error").next().unwrap_or_default().to_owned()
 }
 
-/// A short message for a client error: the strerror(3) text if the error is an errno.
+/// A short message for a client error: the strerror(3) text if the error is an errno. `EIO` does not
+/// name its cause, so the server's explanation follows it.
 pub fn client_error(error: &bb_client::Error) -> String {
     match error {
+        bb_client::Error::Errno { errno: libc::EIO, detail } if !detail.is_empty() => {
+            format!("{}: {detail}", errno_text(libc::EIO))
+        }
         bb_client::Error::Errno { errno, .. } => errno_text(*errno),
         other => other.to_string(),
     }
