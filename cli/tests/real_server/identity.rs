@@ -127,7 +127,7 @@ fn real_fuse_files_keep_their_own_data_across_remounts() {
             cluster.start(0);
         }
         // Status makes the server look at the mount.
-        cluster.wait_until_full(30);
+        cluster.wait("a usable mount", 30, |status| status["nodes"][0]["bfs_problem"] == "");
         // These lookups take the node numbers that other files had on the previous mount.
         let client = cluster.client(60);
         for name in (1..=8).map(|n| format!("other{n}")) {

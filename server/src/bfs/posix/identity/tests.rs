@@ -130,8 +130,9 @@ fn hints_are_removed_after_every_way_a_file_can_leave() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs_with(Method::InodeAndTag);
     let sweep = || {
-        // The first round retires a dangling hint, and the second removes it.
-        for bucket in 0..2 * hints::BUCKETS {
+        // One round retires a dangling hint, and the next removes it. A directory's hint can take
+        // one more, because testing its file revives it.
+        for bucket in 0..3 * hints::BUCKETS {
             locator::sweep(&bfs.inner.root(), bucket, Duration::ZERO).expect("sweep");
         }
     };
