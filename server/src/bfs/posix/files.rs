@@ -156,7 +156,10 @@ impl Inner {
     }
 
     pub(super) fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> Result<(), BfsError> {
-        sys::set_times(self.cached_fd(bfs_handle, false)?.0.as_fd(), times)
+        let (fd, attributes) = self.cached_fd(bfs_handle, false)?;
+        // A server built on libfuse 2 may silently ignore an mtime that comes without an atime.
+        let current_ns = self.root().identity.mount.is_fuse().then_some(attributes.atime_ns);
+        sys::set_times(fd.as_fd(), Times { atime_ns: times.atime_ns.or(current_ns), ..times })
     }
 
     /// A directory entry and its inode become durable atomically (decision 12), so all new files in

@@ -42,7 +42,7 @@ pub(super) fn measure(scratch: &Scratch<'_>, mount: &Mount) -> Result<Measured, 
 fn timestamp_granularity_ns(fd: BorrowedFd<'_>) -> Result<u64, BfsError> {
     // One nanosecond before an even second loses the most to any rounding of up to two seconds.
     const SET_NS: i64 = 1_700_000_001_999_999_999;
-    sys::set_times(fd, Times { atime_ns: None, mtime_ns: Some(SET_NS) })?;
+    sys::set_times(fd, Times { atime_ns: Some(SET_NS), mtime_ns: Some(SET_NS) })?;
     let stored_ns = sys::status(fd, c"")?.attributes.mtime_ns.abs_diff(SET_NS) + 1;
     if stored_ns >= SECOND_NS {
         return Ok(stored_ns.min(2 * SECOND_NS));
