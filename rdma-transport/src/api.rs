@@ -136,6 +136,10 @@ pub trait Caller {
     /// Takes the rails of all servers, by main address, from a new cluster map. Calls still name
     /// the main address. A caller that has no network ignores this.
     fn set_rails(&self, _servers: &[(&str, &[Rail])]) {}
+
+    /// Pins the cluster UUID. From then on, calls to a server of another cluster fail with
+    /// [`CallError::Rejected`]. A caller that has no network ignores this.
+    fn set_cluster(&self, _cluster: Vec<u8>) {}
 }
 
 /// The peer of a connection. It accompanies the connection's requests between reactors.

@@ -38,11 +38,16 @@ pub struct Identity {
     pub auth: Rc<dyn Method>,
 }
 
+/// The reason for rejecting a peer of another cluster. [`crate::server_list`] recognizes it.
+pub(crate) const OTHER_CLUSTER: &str = "the server belongs to another cluster; check its address";
+
 /// The result of a successful handshake.
 #[derive(Debug)]
 pub(crate) struct Negotiated {
     pub(crate) role: Role,
     pub(crate) host: Rc<str>,
+    /// UUID of the peer's cluster; empty for a client that has not learned it yet.
+    pub(crate) cluster: Vec<u8>,
     pub(crate) lane: Lane,
     /// The peer's identity, if the authentication method establishes one.
     pub(crate) proven: Option<Proven>,
@@ -154,6 +159,7 @@ pub(crate) async fn initiate(
                 negotiated = Some(Negotiated {
                     role,
                     host: reply.host.into(),
+                    cluster: cluster.clone(),
                     lane,
                     proven: None,
                     credit_bytes: reply.credit_bytes,
@@ -189,7 +195,7 @@ fn check_reply(reply: &Hello, identity: &Identity) -> Result<(), HandshakeError>
         )));
     }
     if !identity.cluster.is_empty() && identity.cluster != reply.cluster {
-        return Err(rejected("the server belongs to another cluster; check its address"));
+        return Err(rejected(OTHER_CLUSTER));
     }
     if !identity.auth.accepts(&reply.auth_method) {
         let (theirs, ours) = (&reply.auth_method, identity.auth.name());
@@ -219,8 +225,14 @@ pub(crate) async fn respond(
     };
     let mut exchange = identity.auth.respond();
     let credit_bytes = window(lane);
-    let negotiated =
-        Negotiated { role, host: request.host.into(), lane, proven: None, credit_bytes };
+    let negotiated = Negotiated {
+        role,
+        host: request.host.into(),
+        cluster: request.cluster,
+        lane,
+        proven: None,
+        credit_bytes,
+    };
     let mut bytes = request.auth;
     let mut kind = Kind::Hello;
     for _ in 0..AUTH_STEPS_MAX {
@@ -262,7 +274,7 @@ fn check_request(request: &Hello, role: Role, identity: &Identity) -> Result<u32
     }
     let other_cluster = request.cluster != identity.cluster;
     if other_cluster && (role == Role::Server || !request.cluster.is_empty()) {
-        return Err("the server belongs to another cluster; check its address".into());
+        return Err(OTHER_CLUSTER.into());
     }
     let server_chooses = role == Role::Client && request.auth_method == auth::AUTO;
     if request.auth_method != identity.auth.name() && !server_chooses {

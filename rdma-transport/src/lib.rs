@@ -27,6 +27,7 @@ mod rdma;
 pub mod relay;
 mod server;
 mod server_conn;
+pub mod server_list;
 pub mod sim;
 mod socket_address;
 mod system;

@@ -118,11 +118,17 @@ impl Inner {
         let mut state = slot.state.borrow_mut();
         state.attempt = None;
         match result {
-            Ok(conn) if state.is_retired => {
+            Ok((conn, _)) if state.is_retired => {
                 conn.close(&LinkError::Closed);
                 Err(NOT_CONNECTED)
             }
-            Ok(conn) => {
+            // The cluster was pinned during the handshake.
+            Ok((conn, cluster)) if !self.accepts_cluster(&cluster) => {
+                conn.close(&LinkError::Closed);
+                Err(CallError::Rejected(handshake::OTHER_CLUSTER.to_owned()))
+            }
+            Ok((conn, cluster)) => {
+                state.cluster = cluster;
                 self.outages.ended(&slot.route);
                 (state.conn, state.is_monitored) = (Some(conn.clone()), false);
                 Ok(conn)
@@ -152,8 +158,13 @@ impl Inner {
         state.retry_at = self.rt.now() + delay * STANDBY_BACKOFF_FACTOR;
     }
 
-    /// Connects and runs the handshake. An error includes its cause for the log.
-    async fn dial(&self, route: &Route, lane: Lane) -> Result<Rc<Conn>, (CallError, String)> {
+    /// Connects and runs the handshake. Returns the connection and the peer's cluster. An error
+    /// includes its cause for the log.
+    async fn dial(
+        &self,
+        route: &Route,
+        lane: Lane,
+    ) -> Result<(Rc<Conn>, Vec<u8>), (CallError, String)> {
         let mut link = self.network.connect_route(route, lane).await.map_err(|error| {
             tracing::debug!(%route, %error, "cannot connect");
             (NOT_CONNECTED, error.to_string())
@@ -164,7 +175,8 @@ impl Inner {
             Ok(agreed) => {
                 tracing::debug!(%route, host = %agreed.host, ?lane, "connected");
                 self.is_accepted.set(true);
-                return Ok(Conn::start(&self.rt, link, agreed.credit_bytes, self.config.clone()));
+                let conn = Conn::start(&self.rt, link, agreed.credit_bytes, self.config.clone());
+                return Ok((conn, agreed.cluster));
             }
             Err(error) => error,
         };

@@ -15,7 +15,7 @@ use bb_runtime::{BufPool, Rt};
 
 use crate::handshake::Identity;
 use crate::latch::Latch;
-use crate::link::{Frame, Lane, Network};
+use crate::link::{Frame, Lane, LinkError, Network};
 use crate::local::LocalService;
 use crate::log_limiter::LogLimiter;
 use crate::rails::{Interface, Route, RoutePolicy};
@@ -142,9 +142,17 @@ impl Client {
         }
     }
 
-    /// Sets the cluster UUID once it is known. New connections require the server to match it.
+    /// Sets the cluster UUID once it is known. Connections to servers of other clusters are
+    /// closed, and new connections require the server to match it.
     pub fn set_cluster(&self, cluster: Vec<u8>) {
         *self.inner.cluster.borrow_mut() = cluster;
+        let routes = self.inner.routes.borrow();
+        let slots = routes.values().flat_map(|routes| routes.slots());
+        let foreign =
+            slots.filter(|slot| !self.inner.accepts_cluster(&slot.state.borrow().cluster));
+        for conn in foreign.filter_map(|slot| slot.live()) {
+            conn.close(&LinkError::Closed);
+        }
     }
 
     /// Routes calls to `address` directly to `service` in this process. The simulator never sets
@@ -197,6 +205,10 @@ impl Caller for Client {
     fn set_rails(&self, servers: &[(&str, &[Rail])]) {
         self.inner.set_rails(servers);
     }
+
+    fn set_cluster(&self, cluster: Vec<u8>) {
+        Self::set_cluster(self, cluster);
+    }
 }
 
 impl Drop for Inner {
@@ -206,6 +218,11 @@ impl Drop for Inner {
 }
 
 impl Inner {
+    fn accepts_cluster(&self, cluster: &[u8]) -> bool {
+        let pinned = self.cluster.borrow();
+        pinned.is_empty() || *pinned == cluster
+    }
+
     fn close(&self) {
         self.closed.set();
         let local = self.local.borrow_mut().take();

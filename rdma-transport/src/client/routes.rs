@@ -26,6 +26,8 @@ pub(super) struct RouteSlot {
 #[derive(Default)]
 pub(super) struct SlotState {
     pub(super) conn: Option<Rc<Conn>>,
+    /// UUID of the cluster that the peer of `conn` belongs to.
+    pub(super) cluster: Vec<u8>,
     pub(super) attempt: Option<Attempt>,
     /// Consecutive failed attempts.
     pub(super) failures: u32,
