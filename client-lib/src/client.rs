@@ -82,7 +82,8 @@ pub(crate) struct Inner {
 
 impl Client {
     /// Connects to a cluster and opens a session. `addresses` must name at least one of its
-    /// servers. Retries until a server replies or the command timeout expires.
+    /// servers, and no server of another cluster. Retries until a server replies or the command
+    /// timeout expires.
     ///
     /// # Errors
     /// [`Error`].

@@ -61,8 +61,6 @@ impl Client {
         let pool = BufPool::new(pool_bytes, true).map_err(failed)?;
         let (rt, caller) = (executor.rt(), transport(executor, ring, &pool, &options)?);
         let addresses = addresses.iter().map(|a| Address::from(a.as_str())).collect();
-        let client = Self::connect(rt, pool, Rc::new(caller.clone()), addresses, options).await?;
-        caller.set_cluster(client.map().cluster.clone());
-        Ok(client)
+        Self::connect(rt, pool, Rc::new(caller), addresses, options).await
     }
 }

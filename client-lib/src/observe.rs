@@ -1,5 +1,6 @@
 //! Queries a cluster's state without a session, so that it works even if no partition is available.
 
+use std::cell::OnceCell;
 use std::time::Duration;
 
 use bb_cluster::ClusterMap;
@@ -7,6 +8,7 @@ use bb_proto::meta::{self, GetMap, GetMapReply};
 use bb_proto::{Kind, ServiceClass};
 use bb_runtime::uring::Uring;
 use bb_runtime::{BufPool, Executor};
+use bb_transport::server_list::{self, MixedClusters};
 use bb_transport::{
     Address, CallError, CallReply, Caller, ClientConfig, Identity, Outgoing, Role, Tcp, auth,
 };
@@ -19,10 +21,15 @@ use crate::status::NodeReport;
 /// A small pool is enough, because the replies are small.
 const POOL_BYTES: usize = 4 << 20;
 
+/// How long to wait for a seed that the map does not list.
+const UNLISTED_WAIT: Duration = Duration::from_millis(500);
+
 /// Queries servers for the cluster map and their status.
 pub struct Observer {
     caller: bb_transport::Client,
     seeds: Vec<Address>,
+    /// Kept once it is found, because a later poll could miss a seed that is in its backoff.
+    mixed: OnceCell<MixedClusters>,
 }
 
 /// A snapshot of a cluster's state.
@@ -56,16 +63,17 @@ impl Observer {
         let config = ClientConfig::new(identity, pool);
         let caller = bb_transport::Client::new(&executor.rt(), Tcp::network(ring), config);
         let seeds = addresses.iter().map(|a| Address::from(a.as_str())).collect();
-        Ok(Self { caller, seeds })
+        Ok(Self { caller, seeds, mixed: OnceCell::new() })
     }
 
     /// Polls the cluster once. A server that does not reply within `timeout` counts as unreachable.
     /// One reply is enough.
     ///
     /// # Errors
-    /// The last error, if no server returned a map.
+    /// The last error, if no server returned a map. [`Error::Rejected`] if the addresses belong to
+    /// more than one cluster.
     pub async fn poll(&self, timeout: Duration) -> Result<ClusterView> {
-        let first = self.first_map(timeout).await?;
+        let (source, first) = self.first_map(timeout).await?;
         self.caller.set_cluster(first.cluster.clone());
         let present = first.nodes.iter().filter(|node| !node.has_left());
         let replies = present.map(async |node| {
@@ -75,7 +83,9 @@ impl Observer {
             let status = status.and_then(|reply| Ok(meta::decode(&reply.body)?));
             (NodeReport { node: node.id, address: node.address.clone(), status }, map.ok())
         });
-        let replies = join_all(replies).await;
+        let (replies, checked) =
+            join(join_all(replies), self.check_seeds(source, &first, timeout)).await;
+        checked?;
         let mut view = ClusterView { map: first, reports: Vec::new() };
         for (report, map) in replies {
             view.reports.push(report);
@@ -87,6 +97,12 @@ impl Observer {
         Ok(view)
     }
 
+    /// True if a poll has found that the addresses belong to more than one cluster. All later polls
+    /// then fail.
+    pub fn spans_clusters(&self) -> bool {
+        self.mixed.get().is_some()
+    }
+
     /// Former name of [`Self::poll`].
     ///
     /// # Errors
@@ -96,14 +112,35 @@ impl Observer {
         self.poll(timeout).await
     }
 
-    /// Queries all seeds in parallel, so that a dead one adds no delay.
-    async fn first_map(&self, timeout: Duration) -> Result<ClusterMap> {
+    /// Checks that no seed belongs to another cluster than `source`, which supplied `map`.
+    async fn check_seeds(
+        &self,
+        source: &Address,
+        map: &ClusterMap,
+        timeout: Duration,
+    ) -> Result<()> {
+        let results = self.seeds.iter().map(async |seed| {
+            // The poll waits for the nodes of the map anyway.
+            let is_polled = map.nodes.iter().any(|n| *n.address == *seed.0 && !n.has_left());
+            let wait = if is_polled { timeout } else { timeout.min(UNLISTED_WAIT) };
+            server_list::is_foreign(&self.caller, seed, wait).await.then(|| seed.0.to_string())
+        });
+        let others: Vec<String> = join_all(results).await.into_iter().flatten().collect();
+        if !others.is_empty() {
+            self.mixed.get_or_init(|| MixedClusters { member: source.0.to_string(), others });
+        }
+        self.mixed.get().map_or(Ok(()), |mixed| Err(Error::Rejected(mixed.to_string())))
+    }
+
+    /// Queries all seeds in parallel, so that a dead one adds no delay. Returns the first that
+    /// replies, and its map.
+    async fn first_map(&self, timeout: Duration) -> Result<(&Address, ClusterMap)> {
         let mut replies: FuturesUnordered<_> =
-            self.seeds.iter().map(|seed| self.map_of(seed, timeout)).collect();
+            self.seeds.iter().map(async |seed| (seed, self.map_of(seed, timeout).await)).collect();
         let mut last = Error::Rejected("no server address was given".to_owned());
-        while let Some(reply) = replies.next().await {
+        while let Some((seed, reply)) = replies.next().await {
             match reply {
-                Ok(map) => return Ok(map),
+                Ok(map) => return Ok((seed, map)),
                 Err(error) => last = error,
             }
         }

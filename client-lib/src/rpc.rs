@@ -11,6 +11,7 @@ use bb_pgio::{Primary, partition_lost, while_current};
 use bb_proto::meta::{self, GetMap, GetMapReply};
 use bb_proto::{Code, Incarnation, Kind, NodeId, PartitionId, ServiceClass, Tick};
 use bb_runtime::{Buf, BufMut, BufPool, Rt, sync::Notify};
+use bb_transport::server_list::{self, FirstMap};
 use bb_transport::{Address, CallError, CallFuture, CallReply, Caller, LoadReport, Outgoing};
 
 use crate::counters::Counters;
@@ -66,7 +67,8 @@ impl Request {
 }
 
 impl Rpc {
-    /// Requests the cluster map from the servers at `seeds` until one replies.
+    /// Requests the cluster map from the servers at `seeds` until one replies, and binds the
+    /// client to that server's cluster. Fails if another seed belongs to another cluster.
     pub async fn connect(
         rt: Rt,
         pool: BufPool,
@@ -94,7 +96,10 @@ impl Rpc {
         let retry_deadline = rpc.rt().now() + limit;
         for attempt in 0.. {
             match rpc.fetch_map().await {
-                Ok(()) => break,
+                Ok((source, latency)) => {
+                    rpc.pin_cluster(&source, latency).await?;
+                    break;
+                }
                 Err(error @ Error::Rejected(_)) => return Err(error),
                 Err(Error::TimedOut { .. }) if rpc.0.rt.now() >= retry_deadline => {
                     return Err(Error::TimedOut { seconds: limit.as_secs() });
@@ -104,6 +109,16 @@ impl Rpc {
             }
         }
         Ok(rpc)
+    }
+
+    /// Binds the client to the cluster of its first map, which `source` supplied within `latency`.
+    async fn pin_cluster(&self, source: &Address, latency: Duration) -> Result<()> {
+        let map = self.map();
+        self.0.caller.set_cluster(map.cluster.clone());
+        let nodes = map.nodes.iter().map(|node| (node.address.as_str(), node.is_active()));
+        let first = FirstMap { source, latency, nodes: nodes.collect() };
+        let checked = server_list::check(self.rt(), &*self.0.caller, &self.0.seeds, first).await;
+        checked.map_err(|mixed| Error::Rejected(mixed.to_string()))
     }
 
     pub fn rt(&self) -> &Rt {
@@ -375,11 +390,13 @@ impl Rpc {
         refreshed.await;
     }
 
-    async fn fetch_map(&self) -> Result<()> {
+    /// Returns the server that replied, and how long it took.
+    async fn fetch_map(&self) -> Result<(Address, Duration)> {
         let mut rejected = None;
         for address in self.servers() {
             let body = meta::encode(&GetMap { epoch: self.map().epoch, deltas: true });
             let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, MAP_TIMEOUT, body);
+            let sent_at = self.rt().now();
             let reply = match self.0.caller.call(&address, request).await {
                 Ok(reply) => reply,
                 Err(CallError::Rejected(text)) => {
@@ -397,8 +414,8 @@ impl Rpc {
             // Prefer a server that had a newer map. One that did not may be partitioned from the
             // rest, so the next request goes to a random server.
             let knows_more = self.map().epoch > before;
-            *self.0.preferred_server.borrow_mut() = knows_more.then_some(address);
-            return taken;
+            *self.0.preferred_server.borrow_mut() = knows_more.then(|| address.clone());
+            return taken.map(|()| (address, self.rt().now().since(sent_at)));
         }
         Err(rejected.unwrap_or_else(|| self.timed_out()))
     }

@@ -20,8 +20,6 @@ pub struct Platform {
     pool: BufPool,
     caller: Rc<dyn Caller>,
     addresses: Vec<Address>,
-    /// The transport, which is given the cluster's UUID after connecting.
-    transport: Option<bb_transport::Client>,
 }
 
 impl Platform {
@@ -39,9 +37,8 @@ impl Platform {
         Ok(Self {
             executor,
             pool,
-            caller: Rc::new(transport.clone()),
+            caller: Rc::new(transport),
             addresses: addresses.iter().map(|a| Address::from(*a)).collect(),
-            transport: Some(transport),
         })
     }
 
@@ -56,7 +53,7 @@ impl Platform {
         caller: Rc<dyn Caller>,
         addresses: Vec<Address>,
     ) -> Self {
-        Self { executor, pool, caller, addresses, transport: None }
+        Self { executor, pool, caller, addresses }
     }
 }
 
@@ -102,13 +99,10 @@ pub(crate) struct ClientState {
 
 impl Core {
     pub fn connect(platform: Platform, options: ClientOptions) -> Result<Self> {
-        let Platform { executor, pool, caller, addresses, transport } = platform;
+        let Platform { executor, pool, caller, addresses } = platform;
         let rt = executor.rt();
         let connect = crate::Client::connect(rt, pool, caller, addresses, options);
         let client = executor.block_on(connect)?;
-        if let Some(transport) = transport {
-            transport.set_cluster(client.map().cluster.clone());
-        }
         let state = Rc::new(ClientState {
             client,
             files: RefCell::default(),
