@@ -314,8 +314,10 @@ fn check_nodes(health: &Health<'_>, problems: &mut Vec<Problem>) {
     if !failed.is_empty() {
         problems.push(Problem::DevicesFailed(failed.join(", ")));
     }
-    if !left.is_empty() {
-        let all: Vec<String> = left.iter().map(u32::to_string).collect();
+    // A node that was withdrawn before its first start never held anything.
+    let removed = health.map.nodes.iter().filter(|node| node.has_left() && node.incarnation > 0);
+    let all: Vec<String> = removed.map(|node| node.id.to_string()).collect();
+    if !all.is_empty() {
         problems.push(Problem::NodesRemoved(all.join(", ")));
     }
 }
