@@ -3,6 +3,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `format` | formats a new node |
+//! | `logged` | reads what a stopped node's log says about it |
 //! | `start` | recovers a node from its log and devices, in a safe order |
 //! | `replay` | dispatches log records to the owners of their streams |
 //! | `serve` | routes requests |
@@ -14,6 +15,7 @@ mod bfs_probe;
 mod checkpoint;
 mod format;
 mod inspect;
+mod logged;
 mod record_names;
 mod replay;
 mod serve;
@@ -37,11 +39,14 @@ use crate::namespace::SessionService;
 use crate::partition::{Partition, PartitionHost};
 use crate::residency::ResidencyService;
 
-pub use format::{FormatPlan, JoinPlan, PARTITIONS_MAX, Progress, format, join};
+pub use format::{
+    FormatPlan, JoinPlan, PARTITIONS_MAX, Progress, check_capacity, format, join, withdraw,
+};
 pub use inspect::{
     LogInspection, RecordLine, RecordTotals, ReplayVerdict, StreamOwner, inspect_log,
 };
-pub use start::{NodeResources, RecoveryCallback, SESSION_LEASE, check_bfs};
+pub use logged::{LoggedNode, read_logged_node};
+pub use start::{Admission, NodeResources, RecoveryCallback, SESSION_LEASE, check_bfs};
 
 /// An error from starting or formatting a node.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +77,15 @@ pub enum StartError {
         /// UUID in the cluster map.
         expected: crate::blockstore::Uuid,
     },
+    /// The node may not use the backing file system.
+    #[error(transparent)]
+    Ownership(#[from] crate::bfs::ownership::OwnershipError),
+    /// Burstbay's files on the backing file system cannot be used.
+    #[error("backing file system: {0}")]
+    Setup(#[from] crate::bfs::posix::SetupError),
+    /// The log's format was interrupted.
+    #[error("commit log: its format did not finish; run `bbd format` again")]
+    Unfinished,
     /// The node cannot join the cluster.
     #[error("cannot join the cluster: {0}")]
     Join(String),
