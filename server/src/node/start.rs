@@ -77,6 +77,9 @@ pub struct NodeResources {
 /// A callback that reports the recovery progress of a device.
 pub type RecoveryCallback<'a> = &'a dyn Fn(&str, RecoveryProgress);
 
+/// A callback that decides whether a process may start, before it changes any state.
+pub type Admission<'a> = &'a dyn Fn(&ClusterMap, ProcessId) -> Result<(), StartError>;
+
 impl Node {
     /// Starts a node. It can handle requests when this returns.
     ///
@@ -84,7 +87,20 @@ impl Node {
     /// [`StartError`]. Nothing was served and nothing was lost.
     pub async fn start(
         rt: &Rt,
+        resources: NodeResources,
+        on_progress: RecoveryCallback<'_>,
+    ) -> Result<Rc<Self>, StartError> {
+        Self::start_if(rt, resources, &|_, _| Ok(()), on_progress).await
+    }
+
+    /// Like [`Self::start`], if `admit` agrees.
+    ///
+    /// # Errors
+    /// As for [`Self::start`], or the error of `admit`.
+    pub async fn start_if(
+        rt: &Rt,
         mut resources: NodeResources,
+        admit: Admission<'_>,
         on_progress: RecoveryCallback<'_>,
     ) -> Result<Rc<Self>, StartError> {
         let (superblocks, devices) = identify(&mut resources).await?;
@@ -104,6 +120,7 @@ impl Node {
         let metadata_bytes_max = metadata_budget(resources.metadata_bytes_max, &log);
         let ctx = context(rt, &resources, log, &replayed, map);
         let process = ProcessId { node: ctx.shared.node, incarnation: ctx.shared.incarnation };
+        admit(&ctx.shared.map(), process)?;
         resources.bfs.hold_lock(process).await?;
         let local = std::mem::take(&mut replayed.local);
         let local = LocalStore::new(rt.clone(), ctx.log.clone(), local);
@@ -202,7 +219,7 @@ fn on_serve(
 }
 
 /// Returns the newer of the maps in the Raft stream and in the node's local stream.
-fn newest_map(replayed: &Replayed) -> Result<ClusterMap, StartError> {
+pub(super) fn newest_map(replayed: &Replayed) -> Result<ClusterMap, StartError> {
     let noted = replayed.local.map()?;
     let voted = replayed.raft_log.recovered().machine();
     let voted = voted.and_then(|(_, bytes)| ClusterState::decode_snapshot(bytes).ok());
