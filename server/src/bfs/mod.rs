@@ -5,6 +5,7 @@
 //! the process was killed. This module does not fence such calls. See invariant 10 (fencing).
 
 mod fsync_errors;
+pub mod ownership;
 pub mod posix;
 
 use std::future::Future;

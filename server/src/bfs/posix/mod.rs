@@ -13,6 +13,8 @@ mod identity;
 mod marker;
 mod mount;
 mod names;
+mod node_record;
+mod ownership_files;
 mod probe;
 mod root;
 mod sys;
@@ -21,8 +23,9 @@ mod tests;
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use bb_commitlog::ClusterUuid;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
 use bb_runtime::{Buf, BufMut, ThreadPool};
 
@@ -31,6 +34,7 @@ pub use self::identity::adopt::{Adoption, adopt, create_identity, remove_identit
 pub use self::identity::method::Method;
 use self::identity::verify::RootIdentity;
 pub use self::marker::MarkerError;
+pub use self::ownership_files::{LockedMarker, OwnershipFiles};
 pub use self::probe::{Findings, Refusal, check_before_format, probe};
 use self::root::{Root, display_path};
 pub use self::root::{SetupError, format};
@@ -67,6 +71,8 @@ pub struct PosixBfs {
 struct Inner {
     path: PathBuf,
     uuid: [u8; 16],
+    /// The cluster that the marker must name, once the server has read its log.
+    cluster: OnceLock<ClusterUuid>,
     credentials: ServerCredentials,
     files_max: usize,
     current: Mutex<Arc<Root>>,
@@ -91,6 +97,7 @@ impl PosixBfs {
         let inner = Inner {
             path: path.to_owned(),
             uuid,
+            cluster: OnceLock::new(),
             credentials: own,
             files_max: limits.files_max,
             current: Mutex::new(Arc::new(root)),
@@ -103,6 +110,11 @@ impl PosixBfs {
             names: ThreadPool::new("bfs-name", limits.name_threads, limits.waiting_max),
             data: ThreadPool::new("bfs-data", limits.data_threads, limits.waiting_max),
         })
+    }
+
+    /// Makes all later checks fail if the marker names another cluster than `cluster`.
+    pub fn bind(&self, cluster: ClusterUuid) {
+        self.inner.cluster.get_or_init(|| cluster);
     }
 
     /// Like [`Self::submit`], but fails with [`BfsError::Replaced`] while files do not have their
@@ -231,6 +243,11 @@ impl Inner {
             .map_err(|error| lost(format!("invalid marker file: {error}")))?;
         if uuid != self.uuid {
             return Err(lost("another cluster's file system is mounted here".into()));
+        }
+        if let (Some(ours), Ok(marker)) = (self.cluster.get(), marker::decode_marker(&bytes))
+            && marker.owner.admit(*ours).is_err()
+        {
+            return Err(lost("another cluster has taken it over".into()));
         }
         let unreadable = |error| match error {
             BfsError::Unavailable(why) => lost(why),
