@@ -77,8 +77,22 @@ fn real_cluster_state_of_c3f7d93_is_read_written_and_synced() {
     };
     let mut cluster = TestCluster::unformatted(ClusterSpec { bfs: Some(bfs.0.clone()), ..spec });
     unpack("servers.tar.xz", cluster.directory());
-    (0..3).for_each(|index| cluster.spawn(index));
+    let marker = || fs::read(bfs.0.join(".burstbay/marker")).expect("the marker");
+    let old_marker = marker();
+    let format = cluster.bbd(&["format", "--sparse", "--force"]).output().expect("bbd starts");
+    assert_eq!(format.status.code(), Some(3), "{format:?}");
+    assert_eq!(marker(), old_marker);
+
+    // The marker names the cluster at once, but keeps version 1 while a server may be old.
+    (0..2).for_each(|index| cluster.spawn(index));
+    let is_reachable = |status: &Value, index: usize| status["nodes"][index]["reachable"] == true;
+    cluster.wait("two servers", 60, |status| is_reachable(status, 0) && is_reachable(status, 1));
+    let uuid: String = marker()[32..48].iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(cluster.status()["cluster"].as_str().expect("a UUID").replace('-', ""), uuid);
+    assert_eq!(marker()[8], 1);
+    cluster.spawn(2);
     cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
+    assert_eq!((marker()[8], &marker()[16..32]), (2, &old_marker[16..32]));
 
     // Every file has the residency that the old version reported, and its contents.
     let client = cluster.client(60);

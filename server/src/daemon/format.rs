@@ -1,37 +1,54 @@
 //! `bbd format`: creates device files, formats the devices and marks the backing file system.
+//!
+//! All checks come before the first change. The marker, or a joining node's record, is written
+//! last. A failure or a signal before that point removes what the run has made, and the next run
+//! recognizes the leftovers of a run that was killed.
 
-use std::fs::{File, TryLockError};
-use std::path::Path;
-use std::rc::Rc;
-use std::time::Duration;
+mod interrupt;
+mod join;
+mod location;
+mod stores;
+mod warnings;
+
+use std::path::PathBuf;
 
 use bb_cluster::ClusterMap;
 use bb_erasure::CodecId;
-use bb_nvme::{DeviceAddress, OpenError, Opener, create_file};
-use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
-use bb_proto::{Kind, ServiceClass};
+use bb_nvme::{DeviceRef, Opener};
 use bb_runtime::uring::{self, Uring, UringOptions};
 use bb_runtime::{BufPool, Rt};
-use bb_transport::auth::ClusterKey;
-use bb_transport::{Address, Caller, Client, ClientConfig, Identity, Outgoing, Role, Tcp};
+use bb_transport::auth::{ClusterKey, LibMunge};
 use rustix::rand::{GetRandomFlags, getrandom};
+use serde::Serialize;
 
+use self::interrupt::Interrupt;
+use self::stores::Stores;
+pub use self::warnings::FormatWarning;
 use super::auth::Auth;
-use super::{DaemonError, check_providers, opener, pool, signature};
-use crate::bfs::posix::{self, Limits, PosixBfs, SetupError};
-use crate::blockstore::Uuid;
-use crate::config::{Config, StoreConfig};
-use crate::node::{self, FormatPlan, JoinPlan, StartError};
+use super::{DaemonError, check_providers, opener, ownership, pool};
+use crate::bfs::ownership::{Marker, Owner, Past, cluster_of};
+use crate::bfs::posix::{self, OwnershipFiles};
+use crate::config::Config;
+use crate::node::{self, FormatPlan, JoinPlan, LoggedNode, Progress};
 
 /// The window W of invariant 1 (orphan blocks). It exceeds the time for which a client may hold a
 /// sealed group, plus a failover.
 const WINDOW_TICKS: u32 = 60;
 
-/// A device is blank if it starts with this many zero bytes.
-const BLANK_BYTES: usize = 1 << 20;
+/// The flags of a format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FormatOptions {
+    /// Overwrite existing data, unless a server has the device open.
+    pub force: bool,
+    /// Do not zero-fill files, which makes each first write much slower. See invariant 13 (volatile
+    /// caches).
+    pub sparse: bool,
+    /// Replace the cluster that uses the backing file system, even if it has other servers.
+    pub take_over: bool,
+}
 
 /// The result of a format.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FormatReport {
     /// UUID of the cluster.
     pub cluster: String,
@@ -45,123 +62,335 @@ pub struct FormatReport {
     pub devices: usize,
 }
 
+/// An error that only a format has.
+#[derive(Debug, thiserror::Error)]
+pub enum FormatError {
+    /// `--take-over` was given to a node that joins.
+    #[error("--take-over creates a new cluster, but `join` is set in [cluster]; drop one of them")]
+    TakeOverWithJoin,
+    /// The backing file system is not mounted.
+    #[error("{path} is a mount point in /etc/fstab, but nothing is mounted there; mount it first")]
+    NotMounted {
+        /// The configured directory.
+        path: PathBuf,
+    },
+    /// Two clusters would buffer the same files.
+    #[error(
+        "{path} overlaps {other}, the backing file system of another cluster; correct `path` in \
+         [bfs], or remove {other}/.burstbay if that cluster no longer exists"
+    )]
+    Overlap {
+        /// The configured directory.
+        path: PathBuf,
+        /// The other cluster's directory, above or below it.
+        other: PathBuf,
+    },
+    /// Another format finished first.
+    #[error(
+        "another `bbd format` has just created a cluster on the backing file system; set `join` \
+         in [cluster] on all servers but one"
+    )]
+    Concurrent,
+    /// A signal arrived.
+    #[error("interrupted")]
+    Interrupted,
+}
+
 /// Formats the node that `config` describes, and creates or joins a cluster.
 ///
-/// With `force`, existing data is overwritten unless a server has the device open. With `sparse`,
-/// files are not zero-filled, which makes each first write much slower: see invariant 13 (volatile
-/// caches). `progress` receives a label, the bytes done and the total bytes.
+/// `warn` receives the warnings about data loss before anything is changed, also if the format is
+/// then refused. `progress` receives a label, the bytes done and the total bytes. After SIGHUP,
+/// SIGINT or SIGTERM, the changes are undone and the signal ends the process.
 ///
 /// # Errors
 /// [`DaemonError`].
 pub fn format(
     config: &Config,
-    force: bool,
-    sparse: bool,
-    progress: &mut dyn FnMut(&str, u64, u64),
+    options: FormatOptions,
+    warn: &mut dyn FnMut(&FormatWarning),
+    progress: Progress<'_>,
 ) -> Result<FormatReport, DaemonError> {
     check_providers(config)?;
-    let creates_cluster = config.cluster.join.is_empty();
-    posix::check_before_format(&config.bfs.path, !creates_cluster)?;
-    let key_created = config.auth.munge && creates_cluster && ClusterKey::create(&config.auth.key)?;
-    // Report authentication errors before the slow zero-fill.
-    let auth = Auth::new(&config.auth)?;
-    let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
-    let rt = executor.rt();
-    let pool = pool(config)?;
-    let mut opener = opener(config, &rt, &uring, &pool);
-    let stores = || config.devices.iter().chain([&config.log]);
-    // This must happen before any file is created or removed.
-    executor.block_on(claim_namespaces(&mut opener, &pool, stores(), force))?;
-    // Lock all files before removing the first, so that a running server loses none.
-    let held = if force { executor.block_on(lock_files(&rt, stores()))? } else { Vec::new() };
-    for store in stores() {
-        if let DeviceAddress::Path(path) = &store.address {
-            prepare(path, store.size_bytes, force, sparse, progress)?;
-        }
+    if options.take_over && !config.cluster.join.is_empty() {
+        return Err(FormatError::TakeOverWithJoin.into());
     }
-    // The remaining files are locked again when they are opened as devices.
-    drop(held);
-    let mut device_bytes = 0;
-    let (cluster, node) = executor.block_on(async {
-        let log = opener.open(&config.log.address).await?;
-        let mut devices = Vec::new();
-        for store in &config.devices {
-            devices.push(opener.open(&store.address).await?);
+    let (executor, uring) = uring::executor(&UringOptions::for_reactor())?;
+    let (rt, pool) = (executor.rt(), pool(config)?);
+    let mut opener = opener(config, &rt, &uring, &pool);
+    executor.block_on(async {
+        let mut run =
+            Format::check(config, options, (&rt, &uring, &pool), &mut opener, warn).await?;
+        let interrupt = Interrupt::defer();
+        let result = run.apply(&mut opener, &interrupt, warn, progress).await;
+        if result.is_err() {
+            run.roll_back().await;
+            interrupt.deliver();
         }
-        device_bytes = devices.iter().map(|device| device.info().capacity_bytes).sum();
-        if creates_cluster {
-            let plan = plan(config, mark_bfs(config)?);
-            let map = node::format(&rt, &pool, &log, &devices, &plan, progress).await?;
-            return Ok::<_, DaemonError>((map.cluster, config.node.id));
-        }
-        let plan = join_plan(config, &auth, &rt, &uring, &pool).await?;
-        let node = node::join(&rt, &pool, &log, &devices, &plan, progress).await?;
-        Ok((plan.map.cluster, node.0))
-    })?;
-    let cluster: [u8; 16] = cluster.as_slice().try_into().unwrap_or_default();
-    Ok(FormatReport {
-        cluster: Uuid(cluster).to_string(),
-        key_created,
-        node,
-        device_bytes,
-        devices: config.devices.len(),
+        result
     })
 }
 
-/// How long to retry joining a cluster.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Fetches the map of the cluster to join.
-async fn join_plan(
-    config: &Config,
-    auth: &Auth,
-    rt: &Rt,
-    uring: &Uring,
-    pool: &BufPool,
-) -> Result<JoinPlan, DaemonError> {
-    let identity = |role, cluster| Identity {
-        role,
-        host: "bbd format".into(),
-        cluster,
-        incarnation: 0,
-        auth: auth.method(),
-    };
-    let caller = |role, cluster| {
-        let settings = ClientConfig::new(identity(role, cluster), pool.clone());
-        Client::new(rt, Tcp::network(uring), settings)
-    };
-    // Any client may fetch the map. Joining needs a server connection with the cluster's UUID.
-    let client = caller(Role::Client, Vec::new());
-    let mut why = String::new();
-    for peer in &config.cluster.join {
-        let body = encode(&GetMap { epoch: 0, deltas: false });
-        let request = Outgoing::new(Kind::GetMap, ServiceClass::Control, JOIN_TIMEOUT / 10, body);
-        let result = client.call(&Address::from(peer.as_str()), request).await;
-        let map = result.map_err(|error| error.to_string()).and_then(|result| {
-            let reply: GetMapReply = decode(&result.body).map_err(|f| f.to_string())?;
-            ClusterMap::decode_map(&reply.map).map_err(|error| error.to_string())
-        });
-        let map = match map {
-            Ok(map) => map,
-            Err(error) => {
-                why = format!("{peer}: {error}");
-                continue;
-            }
-        };
-        client.close();
-        let bfs = PosixBfs::open(&config.bfs.path, Limits::default())?;
-        node::check_bfs(&map, &bfs)?;
-        let known = caller(Role::Server, map.cluster.clone());
-        return Ok(JoinPlan {
-            address: config.node.listen.clone(),
-            witness: config.node.witness,
-            zero_fill: false,
-            caller: Rc::new(known),
-            timeout: JOIN_TIMEOUT,
-            map,
-        });
+/// Runs the checks of a format that need neither the devices nor the cluster. Changes nothing.
+///
+/// # Errors
+/// The error with which a format would be refused.
+pub fn check_format(config: &Config) -> Result<(), DaemonError> {
+    if !config.cluster.join.is_empty() {
+        return Ok(());
     }
-    Err(StartError::Join(why).into())
+    let files = OwnershipFiles::new(&config.bfs.path);
+    let Some(marker) = files.marker()? else { return Ok(location::check(&config.bfs.path)?) };
+    let evidence = files.evidence(marker)?;
+    // Only the log can show whether this is the one server of a cluster that is being upgraded.
+    if !matches!(marker.owner, Owner::Named(_)) && evidence.nodes.len() <= 1 {
+        return Ok(());
+    }
+    let past = Past { map: None, device_clusters: &[], location: ownership::location(config) };
+    Ok(evidence.check_fresh_start(past)?)
+}
+
+/// A format that has passed its checks.
+struct Format<'a> {
+    config: &'a Config,
+    options: FormatOptions,
+    rt: &'a Rt,
+    pool: &'a BufPool,
+    files: OwnershipFiles,
+    stores: Stores,
+    /// The marker and the node from before the format.
+    marker: Option<Marker>,
+    logged: Option<LoggedNode>,
+    /// `None` if the format creates a cluster.
+    join: Option<JoinPlan>,
+    /// The cluster key and its new directories, if this format created them, innermost first.
+    key_paths: Vec<PathBuf>,
+}
+
+impl<'a> Format<'a> {
+    async fn check(
+        config: &'a Config,
+        options: FormatOptions,
+        (rt, uring, pool): (&'a Rt, &Uring, &'a BufPool),
+        opener: &mut Opener,
+        warn: &mut dyn FnMut(&FormatWarning),
+    ) -> Result<Self, DaemonError> {
+        let creates_cluster = config.cluster.join.is_empty();
+        let auth = if creates_cluster && config.auth.munge && !config.auth.key.exists() {
+            LibMunge::inline(config.auth.munge_socket.clone()).check()?;
+            None
+        } else {
+            Some(Auth::new(&config.auth)?)
+        };
+        posix::check_before_format(&config.bfs.path, !creates_cluster)?;
+        let mut stores = Stores::open(opener, pool, config, options.force).await?;
+        let logged = stores.logged_node(rt).await;
+        let files = OwnershipFiles::new(&config.bfs.path);
+        let marker = files.marker()?;
+        let is_complete =
+            marker.zip(logged.as_ref()).is_some_and(|(m, node)| m.belongs_to(&node.map));
+        stores.adopt_leftovers(rt, logged.as_ref(), is_complete).await;
+        let mut run = Self {
+            config,
+            options,
+            rt,
+            pool,
+            files,
+            stores,
+            marker,
+            logged,
+            join: None,
+            key_paths: Vec::new(),
+        };
+        if let Some(auth) = auth.filter(|_| !creates_cluster) {
+            let plan = join::plan(config, &auth, rt, uring, pool).await?;
+            ownership::marker_for(config, &plan.map)?.owner.admit(cluster_of(&plan.map))?;
+            run.join = Some(plan);
+        } else if let Some(marker) = marker {
+            run.check_owner(marker)?;
+        } else {
+            location::check(&config.bfs.path)?;
+        }
+        run.warnings().iter().for_each(warn);
+        if !options.force {
+            run.stores.require_blank()?;
+        }
+        run.stores.require_space()?;
+        Ok(run)
+    }
+
+    fn check_owner(&self, marker: Marker) -> Result<(), DaemonError> {
+        if self.options.take_over {
+            return Ok(());
+        }
+        Ok(self.files.evidence(marker)?.check_fresh_start(Past {
+            map: self.logged.as_ref().map(|node| &node.map),
+            device_clusters: &self.stores.clusters(),
+            location: ownership::location(self.config),
+        })?)
+    }
+
+    fn warnings(&self) -> Vec<FormatWarning> {
+        let joined = self.join.as_ref().map(|plan| cluster_of(&plan.map));
+        let logged = self.logged.as_ref();
+        let mut all = warnings::about_stores(logged, &self.stores.clusters(), joined);
+        if joined.is_none() {
+            all.extend(warnings::about_marker(self.marker, logged));
+        }
+        all
+    }
+
+    async fn apply(
+        &mut self,
+        opener: &mut Opener,
+        interrupt: &Interrupt,
+        warn: &mut dyn FnMut(&FormatWarning),
+        progress: Progress<'_>,
+    ) -> Result<FormatReport, DaemonError> {
+        self.record_old_node()?;
+        let sparse = self.options.sparse;
+        let (log, devices) =
+            self.stores.prepare(self.rt, opener, sparse, interrupt, progress).await?;
+        let (cluster, node) = if let Some(plan) = &self.join {
+            (cluster_of(&plan.map), self.join(plan, &log, &devices, interrupt, progress).await?)
+        } else {
+            let bfs = self.marker.map_or_else(new_uuid, |marker| Ok(marker.bfs))?;
+            let plan = plan(self.config, bfs);
+            let map = node::format(self.rt, self.pool, &log, &devices, &plan, progress).await?;
+            self.create_key()?;
+            if interrupt.is_pending() {
+                return Err(FormatError::Interrupted.into());
+            }
+            self.write_marker(Marker { bfs, owner: Owner::Named(cluster_of(&map)) })?;
+            // The cluster exists now, so nothing may fail any more.
+            if let Err(error) = self.replace_traces(&map, warn).await {
+                warn(&error.to_string().into());
+            }
+            (cluster_of(&map), plan.node)
+        };
+        Ok(FormatReport {
+            cluster: cluster.to_string(),
+            key_created: !self.key_paths.is_empty(),
+            node,
+            device_bytes: devices.iter().map(|device| device.info().capacity_bytes).sum(),
+            devices: devices.len(),
+        })
+    }
+
+    /// Records the only server of the old cluster before its log is destroyed. If the format then
+    /// fails, the record is the retry's proof that it may replace that cluster.
+    fn record_old_node(&mut self) -> Result<(), DaemonError> {
+        let (Some(marker), Some(old)) = (self.marker, &self.logged) else { return Ok(()) };
+        let is_recorded = matches!(marker.owner, Owner::Named(_));
+        if self.join.is_some() || self.options.take_over || is_recorded {
+            return Ok(());
+        }
+        let record =
+            ownership::record(self.config, cluster_of(&old.map), old.node, old.incarnation);
+        ownership::name_cluster(&self.files, record.cluster)?;
+        ownership::register(&self.files, &old.map, &record)?;
+        self.marker = self.files.marker()?;
+        Ok(())
+    }
+
+    /// Joins the cluster and returns the node id.
+    async fn join(
+        &self,
+        plan: &JoinPlan,
+        log: &DeviceRef,
+        devices: &[DeviceRef],
+        interrupt: &Interrupt,
+        progress: Progress<'_>,
+    ) -> Result<u32, DaemonError> {
+        let node = node::join(self.rt, self.pool, log, devices, plan, progress).await?.0;
+        let record = ownership::record(self.config, cluster_of(&plan.map), node, 0);
+        let recorded = if interrupt.is_pending() {
+            Err(FormatError::Interrupted.into())
+        } else {
+            self.files.write_record(&record).map_err(DaemonError::from)
+        };
+        // Earlier formats of this server, which were killed or never followed by a start.
+        let earlier = plan.map.nodes.iter().filter(|other| {
+            other.address == plan.address && other.incarnation == 0 && !other.has_left()
+        });
+        let unused =
+            if recorded.is_ok() { earlier.map(|other| other.id).collect() } else { vec![node] };
+        for node in unused {
+            if node::withdraw(self.rt, plan, node).await {
+                // The map overrides a record that stays behind.
+                let _ = self.files.remove_record(node);
+            }
+        }
+        recorded.map(|()| node)
+    }
+
+    fn create_key(&mut self) -> Result<(), DaemonError> {
+        let path = &self.config.auth.key;
+        if self.config.auth.munge {
+            let missing = path.ancestors().take_while(|path| !path.exists());
+            self.key_paths = missing.map(PathBuf::from).collect();
+            if !ClusterKey::create(path)? {
+                self.key_paths.clear();
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the backing file system to the new cluster. The old state is checked again, because
+    /// zero-filling may have taken hours.
+    fn write_marker(&self, new: Marker) -> Result<(), DaemonError> {
+        let Some(old) = self.marker else {
+            return self.create_marker(new);
+        };
+        let locked = self.files.lock_marker()?;
+        let is_replaced =
+            old.owner.cluster().is_some_and(|id| locked.marker.owner.admit(id).is_err());
+        if locked.marker.bfs != old.bfs || is_replaced {
+            return Err(FormatError::Concurrent.into());
+        }
+        self.check_owner(locked.marker)?;
+        posix::create_identity(&self.config.bfs.path)?;
+        Ok(locked.set_owner(new.owner)?)
+    }
+
+    fn create_marker(&self, marker: Marker) -> Result<(), DaemonError> {
+        self.files.create_directory()?;
+        let path = &self.config.bfs.path;
+        match posix::create_identity(path).and_then(|()| self.files.create_marker(marker)) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(FormatError::Concurrent.into()),
+            Err(error) => {
+                // A concurrent format may have succeeded, and needs the identity file.
+                if matches!(self.files.marker(), Ok(None)) {
+                    posix::remove_identity(path);
+                    self.files.remove_directory();
+                }
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Waits for the old cluster's servers to stop, and replaces their files with this node's.
+    async fn replace_traces(
+        &self,
+        map: &ClusterMap,
+        warn: &mut dyn FnMut(&FormatWarning),
+    ) -> Result<(), DaemonError> {
+        if let Some(old) = self.marker
+            && let Some(warning) = ownership::wait_for_exits(self.rt, &self.files, old).await?
+        {
+            warn(&warning.into());
+        }
+        self.files.remove_traces()?;
+        let record = ownership::record(self.config, cluster_of(map), self.config.node.id, 0);
+        Ok(self.files.write_record(&record)?)
+    }
+
+    async fn roll_back(&self) {
+        self.stores.roll_back().await;
+        for path in &self.key_paths {
+            let _ = std::fs::remove_file(path).or_else(|_| std::fs::remove_dir(path));
+        }
+    }
 }
 
 fn plan(config: &Config, bfs: [u8; 16]) -> FormatPlan {
@@ -183,136 +412,27 @@ fn plan(config: &Config, bfs: [u8; 16]) -> FormatPlan {
     }
 }
 
-/// Delay between attempts to lock a file, and the number of attempts. The `io_uring` of a killed
-/// server keeps its files open for a while.
-const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
-const LOCK_TRIES: u32 = 60;
-
-/// Locks the existing device files, as a running server does.
-async fn lock_files(
-    rt: &Rt,
-    stores: impl Iterator<Item = &StoreConfig>,
-) -> Result<Vec<File>, DaemonError> {
-    let mut held = Vec::new();
-    for store in stores {
-        let DeviceAddress::Path(path) = &store.address else { continue };
-        // Block devices are never removed. One that is in use is refused when it is opened.
-        if !path.is_file() {
-            continue;
-        }
-        let failed = |source| OpenError::Io { path: path.clone(), source };
-        let file = File::options().read(true).write(true).open(path).map_err(failed)?;
-        let mut tries = LOCK_TRIES;
-        while let Err(error) = file.try_lock() {
-            tries -= 1;
-            match error {
-                TryLockError::WouldBlock if tries > 0 => rt.sleep(LOCK_RETRY_DELAY).await,
-                TryLockError::WouldBlock => {
-                    return Err(OpenError::InUse { path: path.clone() }.into());
-                }
-                TryLockError::Error(source) => return Err(failed(source).into()),
-            }
-        }
-        held.push(file);
-    }
-    Ok(held)
-}
-
-/// Attaches the controllers of all user-space devices, which keeps other processes away from them.
-/// Without `force`, refuses a namespace that is not blank.
-async fn claim_namespaces(
-    opener: &mut Opener,
-    pool: &BufPool,
-    stores: impl Iterator<Item = &StoreConfig>,
-    force: bool,
-) -> Result<(), DaemonError> {
-    for StoreConfig { address, .. } in stores {
-        if matches!(address, DeviceAddress::Path(_)) {
-            continue;
-        }
-        let device = opener.open(address).await?;
-        if force {
-            continue;
-        }
-        let capacity = usize::try_from(device.info().capacity_bytes).unwrap_or(usize::MAX);
-        let first = device.read(0, pool.alloc(BLANK_BYTES.min(capacity)).await).await;
-        let unreadable = |source| DaemonError::Unreadable { device: address.to_string(), source };
-        require_blank(&address.to_string(), &first.map_err(unreadable)?)?;
-    }
-    Ok(())
-}
-
-/// Creates a device file if it is missing. Without `force`, refuses one that is not blank.
-fn prepare(
-    file: &Path,
-    size_bytes: Option<u64>,
-    force: bool,
-    sparse: bool,
-    progress: &mut dyn FnMut(&str, u64, u64),
-) -> Result<(), DaemonError> {
-    let path = file.display().to_string();
-    let failed = |error| DaemonError::Create { path: path.clone(), error };
-    // Replace the target of a symbolic link, so that the new file is on the same file system.
-    let target = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    match std::fs::metadata(&target) {
-        Ok(found) if found.is_file() && force && size_bytes.is_some() => {
-            std::fs::remove_file(&target).map_err(failed)?;
-        }
-        Ok(_) if force => return Ok(()),
-        Ok(_) => return require_blank(&path, &read_head(file).map_err(failed)?),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(error) => return Err(failed(error)),
-    }
-    let Some(bytes) = size_bytes else {
-        let error = std::io::Error::other(
-            "the file does not exist; set `size` in the configuration to create it",
-        );
-        return Err(failed(error));
-    };
-    create_file(&target, bytes, !sparse, |done| progress(&path, done, bytes)).map_err(failed)
-}
-
-/// Refuses a device unless `head`, its first MiB, is all zeros. That rules out a file system and a
-/// Burstbay device.
-fn require_blank(path: &str, head: &[u8]) -> Result<(), DaemonError> {
-    if head.iter().all(|byte| *byte == 0) {
-        return Ok(());
-    }
-    Err(DaemonError::NotBlank { path: path.to_owned(), contents: signature::identify(head) })
-}
-
-fn read_head(path: &Path) -> std::io::Result<Vec<u8>> {
-    use std::io::Read;
-    let mut first = Vec::new();
-    std::fs::File::open(path)?.take(BLANK_BYTES as u64).read_to_end(&mut first)?;
-    Ok(first)
-}
-
-/// Returns the UUID of the backing file system, and marks it first if necessary.
-fn mark_bfs(config: &Config) -> Result<[u8; 16], DaemonError> {
-    let path = &config.bfs.path;
-    let mut fresh = [0_u8; 16];
+fn new_uuid() -> Result<[u8; 16], DaemonError> {
+    let mut uuid = [0_u8; 16];
     // `getrandom` never returns a short read for a request this small.
-    getrandom(&mut fresh, GetRandomFlags::empty()).map_err(|errno| DaemonError::Os {
+    getrandom(&mut uuid, GetRandomFlags::empty()).map_err(|errno| DaemonError::Os {
         context: "cannot generate a UUID",
         error: errno.into(),
     })?;
-    match posix::format(path, fresh) {
-        Ok(()) => {}
-        Err(SetupError::AlreadyFormatted { .. }) => posix::create_identity(path)?,
-        Err(error) => return Err(error.into()),
-    }
-    let bfs = PosixBfs::open(path, Limits::default())?;
-    Ok(crate::bfs::Bfs::uuid(&bfs))
+    Ok(uuid)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::daemon::signature;
 
     #[test]
     fn refusal_names_known_contents() {
-        let refusal = |head: &[u8]| require_blank("/dev/loop0", head).unwrap_err().to_string();
+        let refusal = |head: &[u8]| {
+            let contents = signature::identify(head);
+            DaemonError::NotBlank { path: "/dev/loop0".to_owned(), contents }.to_string()
+        };
         assert_eq!(
             refusal(b"XFSB"),
             "/dev/loop0 contains an XFS file system; use --force to overwrite it"
@@ -321,6 +441,5 @@ mod tests {
             refusal(&[0, 0, 1]),
             "/dev/loop0 already contains data; use --force to overwrite it"
         );
-        assert!(require_blank("/dev/loop0", &[0; 4096]).is_ok());
     }
 }

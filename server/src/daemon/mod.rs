@@ -6,6 +6,7 @@ mod auth;
 mod format;
 mod listen;
 mod log_inspect;
+mod ownership;
 mod reactors;
 mod restart;
 mod run;
@@ -17,12 +18,14 @@ use bb_runtime::uring::{Uring, UringError};
 use bb_runtime::{BufPool, Rt, ThreadPool};
 use bb_transport::auth::{KeyError, MungeError};
 
+use crate::bfs::ownership::OwnershipError;
 use crate::bfs::posix::SetupError;
 use crate::config::{Config, ConfigErrors};
 use crate::node::StartError;
 
-pub use format::{FormatReport, format};
+pub use format::{FormatError, FormatOptions, FormatReport, FormatWarning, check_format, format};
 pub use log_inspect::{InspectOptions, log_inspect};
+pub use ownership::take_over;
 pub use restart::Restart;
 pub use run::{Slowdown, run};
 
@@ -76,6 +79,12 @@ pub enum DaemonError {
     /// The backing file system cannot be used.
     #[error("backing file system: {0}")]
     Bfs(#[from] SetupError),
+    /// The backing file system belongs to another cluster.
+    #[error(transparent)]
+    Ownership(#[from] OwnershipError),
+    /// A format was refused or interrupted.
+    #[error(transparent)]
+    Format(#[from] FormatError),
     /// The node cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -130,15 +139,21 @@ impl DaemonError {
     /// | status | meaning |
     /// |---|---|
     /// | 2 | invalid configuration, including the key and munge setup of `[auth]` |
-    /// | 3 | a device or the log is unusable, or the node was removed from the cluster |
+    /// | 3 | a device or the log is unusable, the node was removed from the cluster, or the backing file system is another cluster's |
     /// | 4 | `log-inspect` found that replay would fail |
     /// | 75 | the server must be restarted |
     /// | 1 | any other error |
     pub const fn exit_code(&self) -> u8 {
         match self {
-            Self::Config(_) | Self::Unsupported { .. } | Self::Key(_) | Self::Munge(_) => 2,
+            Self::Config(_)
+            | Self::Unsupported { .. }
+            | Self::Key(_)
+            | Self::Munge(_)
+            | Self::Format(FormatError::TakeOverWithJoin) => 2,
             Self::Open(_)
             | Self::Start(_)
+            | Self::Ownership(_)
+            | Self::Format(FormatError::Overlap { .. } | FormatError::Concurrent)
             | Self::NotBlank { .. }
             | Self::Unreadable { .. }
             | Self::LogFailed(_)

@@ -4,6 +4,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bb_cluster::ClusterMap;
 use bb_commitlog::Options;
 use bb_nvme::{DeviceRef, Opener, SlowDevice};
 use bb_proto::DeviceId;
@@ -16,7 +17,8 @@ use bb_transport::{Address, Client, ClientConfig, Identity, LogLimiter, Role, Sy
 use super::auth::Auth;
 use super::listen::Listeners;
 use super::reactors::{ReactorSettings, SecondaryReactors, log_stopped};
-use super::{DaemonError, check_providers, open_devices, opener, pool};
+use super::{DaemonError, check_providers, open_devices, opener, ownership, pool};
+use crate::bfs::ownership::cluster_of;
 use crate::bfs::posix::{Limits, PosixBfs};
 use crate::blockstore;
 use crate::config::{AuthConfig, Config};
@@ -125,6 +127,11 @@ async fn serve(
     };
     let caller = Client::new(rt, network.clone(), ClientConfig::new(identity, pool.clone()));
     let address = Address::from(config.node.listen.as_str());
+    let bfs = Rc::new(bfs);
+    let admit = |map: &ClusterMap, process| {
+        bfs.bind(cluster_of(map));
+        ownership::admit(config, map, process)
+    };
     let parts = NodeResources {
         address: address.clone(),
         rails: config.rails.clone(),
@@ -134,7 +141,7 @@ async fn serve(
         devices,
         unusable,
         failed_devices: failed_devices.to_vec(),
-        bfs: Rc::new(bfs),
+        bfs: bfs.clone(),
         caller: Rc::new(caller.clone()),
         blocks: blockstore::BlockStoreConfig::default(),
         host: HostConfig::default(),
@@ -143,7 +150,7 @@ async fn serve(
         plan: bb_cluster::PlanLimits::default(),
         security: auth.secured(rt),
     };
-    let node = Node::start(rt, parts, &|device, progress| {
+    let node = Node::start_if(rt, parts, &admit, &|device, progress| {
         if progress.blocks_done.is_multiple_of(1000) {
             tracing::info!(
                 device,
@@ -157,6 +164,7 @@ async fn serve(
     caller.set_local(address, node.clone());
     let shared = node.context().shared.clone();
     caller.set_cluster(shared.map().cluster.clone());
+    ownership::register_start(config, &shared);
     let settings = ReactorSettings {
         reactors: config.node.reactors,
         address: config.node.listen.clone(),
@@ -183,7 +191,7 @@ async fn serve(
         tracing::info!("serving");
         ready();
     });
-    let outcome = until_stopped(uring, &node, others.as_ref(), signals).await;
+    let outcome = until_stopped(config, uring, &node, others.as_ref(), signals).await;
     if outcome.is_ok() {
         node.membership().shut_down_gracefully().await;
     }
@@ -209,6 +217,7 @@ async fn serve(
 
 /// Waits for a termination signal or a fatal error.
 async fn until_stopped(
+    config: &Config,
     uring: &Uring,
     node: &Node,
     others: Option<&SecondaryReactors>,
@@ -237,6 +246,14 @@ async fn until_stopped(
     let failed = async {
         let ended = std::pin::pin!(reactor_ended);
         future::select(std::pin::pin!(failed), ended).await.factor_first().0
+    };
+    let taken_over = async {
+        let context = node.context();
+        ownership::taken_over(&context.rt, config, &context.shared.map()).await.into()
+    };
+    let failed = async {
+        let taken_over = std::pin::pin!(taken_over);
+        future::select(std::pin::pin!(failed), taken_over).await.factor_first().0
     };
     match future::select(signal, std::pin::pin!(failed)).await {
         future::Either::Left((signal, _)) => {

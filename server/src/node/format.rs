@@ -4,11 +4,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bb_cluster::{
-    Change, ClusterMap, ClusterState, Command, CommandResult, DeviceEntry, Join, NewDevice,
+    Change, ClusterMap, ClusterState, Command, CommandResult, DeviceEntry, Join, Leave, NewDevice,
     NodeEntry, PartitionEntry,
 };
+use bb_commitlog::format::RING_OFFSET;
 use bb_commitlog::{
-    ClusterUuid, FormatOptions as LogFormat, Log, LogIdentity, LogUuid, Nonce, Options,
+    ClusterUuid, FormatOptions as LogFormat, Log, LogError, LogIdentity, LogUuid, Nonce, Options,
 };
 use bb_nvme::DeviceRef;
 use bb_proto::cluster::{Propose, ProposeReply};
@@ -65,8 +66,37 @@ fn uuid(rt: &Rt) -> [u8; 16] {
     bits.to_be_bytes()
 }
 
+/// Checks that `device` is large enough for a commit log, or else for data.
+///
+/// # Errors
+/// [`StartError`].
+pub fn check_capacity(device: &DeviceRef, is_log: bool) -> Result<(), StartError> {
+    /// The superblocks, and a ring of 16 groups of the largest size.
+    const LOG_BYTES_MIN: u64 = RING_OFFSET + 16 * bb_runtime::SLAB_BYTES_MAX as u64;
+    /// The superblocks, and one chunk.
+    const DATA_BYTES_MIN: u64 = 2 * blockstore::CHUNK_BYTES;
+    let found = device.info().capacity_bytes;
+    if is_log && found < LOG_BYTES_MIN {
+        return Err(LogError::DeviceTooSmall {
+            needed_bytes: LOG_BYTES_MIN,
+            capacity_bytes: found,
+        }
+        .into());
+    }
+    if found < DATA_BYTES_MIN {
+        let device = device.info().name.clone();
+        return Err(
+            blockstore::OpenError::TooSmall { device, found, needed: DATA_BYTES_MIN }.into()
+        );
+    }
+    Ok(())
+}
+
 /// Creates a single-node cluster: formats the log and the data devices, and logs the first map.
 /// Existing data is lost.
+///
+/// The log is formatted first and gets the node id last. A log without an id thus identifies the
+/// devices of a format that did not finish.
 ///
 /// # Errors
 /// [`StartError`]. The node cannot be started after a failed format.
@@ -84,6 +114,7 @@ pub async fn format(
         nonce: Nonce(rt.random_u64()),
     };
     let named: Vec<(u32, [u8; 16])> = (1..).zip(devices.iter().map(|_| uuid(rt))).collect();
+    let log = format_log(rt, pool, log_device, identity, plan.zero_fill, progress).await?;
     let capacities =
         format_devices(pool, devices, &named, identity, plan.zero_fill, progress).await?;
     let entries = named
@@ -100,7 +131,6 @@ pub async fn format(
         .collect();
     let state = ClusterState::new(first_map(plan, identity, entries), Tick(1))?;
     let map = state.map.clone();
-    let log = format_log(rt, pool, log_device, identity, plan.zero_fill, progress).await?;
     create_raft_group(rt, &log, 1, state).await?;
     create_partitions(&log, plan.partitions).await?;
     write_local_state(&log, NodeId(plan.node), &map).await?;
@@ -108,8 +138,8 @@ pub async fn format(
     Ok(map)
 }
 
-/// Formats a node for an existing cluster, which assigns the node and device ids. A retry after a
-/// failure gets new ids, and the old ones stay unused.
+/// Formats a node for an existing cluster, which assigns the node and device ids. After a failure
+/// the node is withdrawn from the map, and a retry gets new ids.
 ///
 /// # Errors
 /// [`StartError`].
@@ -142,13 +172,31 @@ pub async fn join(
         witness: plan.witness,
         ..Join::default()
     };
-    let (node, ids, map) = request_join(rt, plan, join).await?;
-    let named: Vec<(u32, [u8; 16])> = ids.into_iter().zip(uuids).collect();
-    format_devices(pool, devices, &named, identity, plan.zero_fill, progress).await?;
     let log = format_log(rt, pool, log_device, identity, plan.zero_fill, progress).await?;
-    write_local_state(&log, node, &map).await?;
-    log.close().await?;
-    Ok(node)
+    let (joined, map) = propose(rt, plan, Change::Join(join)).await?;
+    let node = NodeId(joined.node);
+    let named: Vec<(u32, [u8; 16])> = joined.devices.into_iter().zip(uuids).collect();
+    let finish = async {
+        format_devices(pool, devices, &named, identity, plan.zero_fill, progress).await?;
+        write_local_state(&log, node, &map).await?;
+        Ok(log.close().await?)
+    };
+    let finished = finish.await;
+    if finished.is_err() {
+        withdraw(rt, plan, node.0).await;
+    }
+    finished.map(|()| node)
+}
+
+/// Removes a node that has never started from the cluster. Returns false if that failed.
+pub async fn withdraw(rt: &Rt, plan: &JoinPlan, node: u32) -> bool {
+    let leave = Leave { node, incarnation: 0, abandon_partitions: false };
+    let result = propose(rt, plan, Change::Leave(leave)).await;
+    result
+        .inspect_err(
+            |error| tracing::warn!(node, %error, "an unused node stays in the cluster map"),
+        )
+        .is_ok()
 }
 
 /// The parameters for joining a cluster.
@@ -167,14 +215,14 @@ pub struct JoinPlan {
     pub timeout: Duration,
 }
 
-/// Proposes `Join` to each node until the leader accepts it. Returns the node id, the device ids
-/// and a map that contains them.
-async fn request_join(
+/// Proposes `change` to each node until the leader accepts it. Returns the result, and a map that
+/// contains the change.
+async fn propose(
     rt: &Rt,
     plan: &JoinPlan,
-    join: Join,
-) -> Result<(NodeId, Vec<u32>, ClusterMap), StartError> {
-    let command = Command::new(Change::Join(join)).encode_command();
+    change: Change,
+) -> Result<(CommandResult, ClusterMap), StartError> {
+    let command = Command::new(change).encode_command();
     let body = encode(&Propose { command });
     let refused = |why: String| StartError::Join(why);
     let deadline = rt.now() + plan.timeout;
@@ -187,7 +235,7 @@ async fn request_join(
                 let wait = Duration::from_secs(2);
                 plan.caller.call(&address, Outgoing::new(kind, ServiceClass::Control, wait, body))
             };
-            // `Join` is idempotent: a retry returns the same ids.
+            // `Join` and `Leave` are idempotent: a retry returns the same result.
             let both = async {
                 let proposed = call(Kind::Propose, body.clone()).await?;
                 let get_map = GetMap { epoch: 0, deltas: false };
@@ -211,7 +259,7 @@ async fn request_join(
             let reply: GetMapReply =
                 decode(&map_reply.body).map_err(|failure| refused(failure.to_string()))?;
             let map = ClusterMap::decode_map(&reply.map)?;
-            return Ok((NodeId(executed.node), executed.devices, map));
+            return Ok((executed, map));
         }
         // Every node rejected the handshake, so the authentication method or the cluster key
         // differs. A retry cannot help.
@@ -419,9 +467,35 @@ mod tests {
             timeout: Duration::from_secs(10),
         };
         let join = Join { log: vec![4; 16], address: "n2".into(), ..Join::default() };
-        let (node, _, map) = executor.block_on(request_join(&rt, &plan, join)).expect("it joins");
-        assert_eq!((node, map.nodes.len()), (NodeId(2), 2));
+        let (joined, map) =
+            executor.block_on(propose(&rt, &plan, Change::Join(join))).expect("it joins");
+        assert_eq!((joined.node, map.nodes.len()), (2, 2));
         let requests = [Kind::Propose, Kind::Propose, Kind::GetMap, Kind::Propose, Kind::GetMap];
         assert_eq!(*leader.requests.borrow(), requests);
+    }
+
+    #[test]
+    fn join_that_fails_on_a_device_withdraws_the_node_and_leaves_an_unfinished_log() {
+        let executor = Executor::simulated(3);
+        let rt = executor.rt();
+        let identity =
+            LogIdentity { log: LogUuid([1; 16]), cluster: ClusterUuid([2; 16]), nonce: Nonce(3) };
+        let map = first_map(&plan(1), identity, Vec::new());
+        let state = ClusterState::new(map.clone(), Tick(1)).expect("a good map");
+        let leader = Rc::new(Leader { state: RefCell::new(state), requests: RefCell::default() });
+        let (address, timeout) = ("n2".into(), Duration::from_secs(10));
+        let caller = leader.clone();
+        let plan = JoinPlan { map, address, witness: false, zero_fill: false, caller, timeout };
+        let disk = |name, bytes| SimDisk::new(&rt, &SimDiskOptions::new(name, bytes));
+        let (log, too_small) = (disk("log", 64 << 20), disk("data", 1 << 20));
+        let pool = BufPool::new(64 << 20, false).expect("memory");
+        executor.block_on(async {
+            let [log, data]: [DeviceRef; 2] = [log.attach(), too_small.attach()];
+            let joined = join(&rt, &pool, &log, &[data], &plan, &mut |_, _, _| ()).await;
+            assert!(matches!(joined, Err(StartError::Device(_))), "{joined:?}");
+            let read = crate::node::read_logged_node(&rt, &pool, &log, &[]).await;
+            assert!(matches!(read, Err(StartError::Unfinished)), "{read:?}");
+        });
+        assert!(leader.state.borrow().map.node(NodeId(2)).is_some_and(NodeEntry::has_left));
     }
 }

@@ -4,13 +4,13 @@
 mod allocator;
 mod backing;
 
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use bb_proto::DeviceId;
 use bb_server::config::{AuthConfig, Config};
-use bb_server::daemon::{self, DaemonError, InspectOptions, Restart, Slowdown};
+use bb_server::daemon::{self, DaemonError, FormatOptions, InspectOptions, Restart, Slowdown};
 use bb_transport::auth::{ClusterKey, KeyError};
 use clap::{CommandFactory, Parser, Subcommand};
 use sd_notify::NotifyState;
@@ -35,7 +35,8 @@ enum Command {
     /// restarts itself under the same process ID.
     ///
     /// Exit status: 0 = clean shutdown; 2 = invalid configuration; 3 = a device or the commit log
-    /// is unusable, or the node was removed from the cluster; 75 = the supervisor must restart the
+    /// is unusable, the node was removed from the cluster, or another cluster has taken over the
+    /// backing file system; 75 = the supervisor must restart the
     /// server; 1 = any other error.
     Run {
         /// Mark this device as failed permanently and start without it. DEVICE is its id in the
@@ -55,7 +56,15 @@ enum Command {
     /// Format this node's devices and commit log, and create or join a cluster.
     ///
     /// The node joins an existing cluster if the configuration sets `join`. Otherwise this command
-    /// creates a new cluster and marks the backing file system as belonging to it.
+    /// creates a new cluster and marks the backing file system as belonging to it. That is
+    /// refused while other servers of the file system's current cluster may exist.
+    ///
+    /// All checks and the warnings about dirty data come before the first change. A failed or
+    /// interrupted format removes what it has made, and can be repeated.
+    ///
+    /// Exit status: 0 = formatted; 2 = invalid configuration; 3 = a device is not blank or unusable,
+    /// the cluster cannot be joined, or the backing file system is another cluster's; 1 = any other
+    /// error.
     Format {
         /// Overwrite devices that contain data, which is then lost. Devices in use by a running
         /// server are still refused.
@@ -65,11 +74,24 @@ enum Command {
         /// is slower.
         #[arg(long)]
         sparse: bool,
+        /// Create a new cluster although other servers may use the backing file system. They stop,
+        /// and the data that they have not synced is lost. This does not imply --force.
+        #[arg(long)]
+        take_over: bool,
+        /// Print JSON: one line per warning, then the result.
+        #[arg(long)]
+        json: bool,
     },
+    /// Return the backing file system to this node's cluster after a takeover.
+    ///
+    /// The servers of the cluster that has it now stop, and their dirty data becomes unreachable.
+    /// No device is changed. Run this on one stopped server, and then start all servers.
+    TakeOver,
     /// Validate the configuration, probe the backing file system, and print a summary.
     ///
     /// The probe works in a temporary directory on the backing file system. It is skipped without
-    /// root, or if the configured directory does not exist.
+    /// root, or if the configured directory does not exist. A note says if another cluster
+    /// would make `bbd format` refuse.
     ///
     /// Exit status: 0 = no problem found; 1 = the backing file system cannot be used; 2 = invalid
     /// configuration.
@@ -135,7 +157,15 @@ fn execute(arguments: &Arguments) -> Result<(), DaemonError> {
             let slowdown = Slowdown { devices: *testing_slow_devices, log: *testing_slow_log };
             run(&arguments.config, give_up, slowdown, *no_restart)
         }
-        Command::Format { force, sparse } => format(&arguments.config, *force, *sparse),
+        &Command::Format { force, sparse, take_over, json } => {
+            format(&arguments.config, FormatOptions { force, sparse, take_over }, json)
+        }
+        Command::TakeOver => {
+            let config = Config::load(&arguments.config)?;
+            let cluster = daemon::take_over(&config, &mut print_warning)?;
+            println!("{} belongs to cluster {cluster}", config.bfs.path.display());
+            Ok(())
+        }
         Command::Check { json } => check(&arguments.config, *json),
         Command::Adopt => backing::adopt(&Config::load(&arguments.config)?.bfs.path),
         Command::LogInspect { json, records } => {
@@ -187,11 +217,26 @@ fn notify(states: &[NotifyState<'_>]) {
     }
 }
 
-fn format(path: &Path, force: bool, sparse: bool) -> Result<(), DaemonError> {
+fn print_warning(text: &str) {
+    eprintln!("bbd: warning: {text}");
+}
+
+fn print_json(value: &impl serde::Serialize) {
+    // A closed output must not end a format halfway.
+    let _ = serde_json::to_string(value).map(|line| writeln!(std::io::stdout(), "{line}"));
+}
+
+fn format(path: &Path, options: FormatOptions, json: bool) -> Result<(), DaemonError> {
     let config = Config::load(path)?;
     let mut shown = u64::MAX;
     let terminal = std::io::stderr().is_terminal();
-    let report = daemon::format(&config, force, sparse, &mut |what, done, all| {
+    let mut warn = |warning: &daemon::FormatWarning| {
+        print_warning(&warning.warning);
+        if json {
+            print_json(warning);
+        }
+    };
+    let report = daemon::format(&config, options, &mut warn, &mut |what, done, all| {
         let percent = done.saturating_mul(100) / all.max(1);
         if terminal && percent != shown {
             shown = percent;
@@ -200,6 +245,10 @@ fn format(path: &Path, force: bool, sparse: bool) -> Result<(), DaemonError> {
     })?;
     if terminal {
         eprint!("\r\x1b[K");
+    }
+    if json {
+        print_json(&report);
+        return Ok(());
     }
     println!(
         "cluster {}: node {} formatted: {} devices, {} MiB",
@@ -268,6 +317,9 @@ fn summarize(path: &Path, config: &Config) -> Result<(), DaemonError> {
     }
     if let Some(note) = too_few_devices(config) {
         println!("{note}");
+    }
+    if let Err(error) = daemon::check_format(config) {
+        println!("note: `bbd format` would refuse: {}", error.to_string().replace('\n', "\n  "));
     }
     Ok(())
 }

@@ -1,0 +1,53 @@
+//! Reads what a stopped node's commit log says about the node, without changing the log.
+
+use bb_cluster::ClusterMap;
+use bb_commitlog::{Options, dry_replay};
+use bb_nvme::DeviceRef;
+use bb_runtime::{BufPool, Rt};
+
+use super::StartError;
+use super::replay::Replayed;
+use super::start::{newest_map, with_expected_identity};
+use crate::blockstore::Superblock;
+
+/// A node, as its commit log describes it.
+#[derive(Clone, Debug)]
+pub struct LoggedNode {
+    /// The node id.
+    pub node: u32,
+    /// The last incarnation, or 0 if the node never started.
+    pub incarnation: u64,
+    /// The last cluster map that it knew.
+    pub map: ClusterMap,
+    /// Bytes that are not on the backing file system, in the partitions that it has a replica of.
+    pub dirty_bytes: u64,
+}
+
+/// Replays `log` in memory. If `devices` is not empty, the log must belong to the first of them.
+///
+/// # Errors
+/// [`StartError::Unfinished`] if the log's format did not finish, or any error of a replay.
+pub async fn read_logged_node(
+    rt: &Rt,
+    pool: &BufPool,
+    log: &DeviceRef,
+    devices: &[Superblock],
+) -> Result<LoggedNode, StartError> {
+    let mut replayed = Replayed::default();
+    let options = with_expected_identity(Options::default(), devices);
+    dry_replay(rt, pool, log, &options, &mut replayed).await?;
+    // A format writes the node id last.
+    if replayed.local.node().0 == 0 {
+        return Err(StartError::Unfinished);
+    }
+    let map = newest_map(&replayed)?;
+    let mut dirty_bytes = 0;
+    for mut replica in replayed.partitions.finish().into_values() {
+        // The last records may have been acknowledged, although the log does not say so.
+        replica.commit_all();
+        let counts = replica.state.regions.totals();
+        dirty_bytes += counts.dirty + counts.pending;
+    }
+    let (node, incarnation) = (replayed.local.node().0, replayed.local.incarnation().0);
+    Ok(LoggedNode { node, incarnation, map, dirty_bytes })
+}
