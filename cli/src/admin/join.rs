@@ -98,7 +98,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &ConnectionArgs, what
         if progress.is_done() {
             return HealthState::Healthy.exit_code();
         }
-        if rt.now() >= deadline {
+        if rt.now() >= deadline || observer.spans_clusters() {
             if terminal && !connection.json {
                 eprintln!();
             }

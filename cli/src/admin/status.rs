@@ -21,7 +21,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &ConnectionArgs, what
         loop {
             match observer.poll(POLL_TIMEOUT).await {
                 Ok(view) => return show(&view, connection, what.devices, ""),
-                Err(error) if rt.now() >= deadline => {
+                Err(error) if rt.now() >= deadline || observer.spans_clusters() => {
                     report_unreachable(connection, &error);
                     return FAILED;
                 }
