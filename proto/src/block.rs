@@ -17,12 +17,28 @@ impl Rights {
     pub const READ: Self = Self(1);
     /// Writing the file's data.
     pub const WRITE: Self = Self(2);
+    /// Obtaining [`Self::WRITE`] for a setuid or setgid file, which clears those bits.
+    pub const DEFERRED_WRITE: Self = Self(4);
+    /// Pinning and unpinning a file that is open only for reading.
+    pub const PIN: Self = Self(8);
     /// All rights. Used between servers.
     pub const SERVER: Self = Self(1 << 31);
 
     /// True if every right in `wanted` is granted.
     pub const fn allows(self, wanted: Self) -> bool {
         self.0 & Self::SERVER.0 != 0 || self.0 & wanted.0 == wanted.0
+    }
+
+    /// These rights and `more`.
+    #[must_use]
+    pub const fn with(self, more: Self) -> Self {
+        Self(self.0 | more.0)
+    }
+
+    /// These rights, with [`Self::WRITE`] if they include [`Self::DEFERRED_WRITE`].
+    #[must_use]
+    pub const fn after_exchange(self) -> Self {
+        if self.allows(Self::DEFERRED_WRITE) { self.with(Self::WRITE) } else { self }
     }
 }
 

@@ -29,8 +29,15 @@ pub struct Namespace {
     /// True for a retry of a request that a server may already have started.
     #[prost(bool, tag = "7")]
     pub is_retry: bool,
+    /// True if the client can use [`NamespaceOp::BeginWrite`]. Otherwise an open for writing clears
+    /// the setuid and setgid bits.
+    #[prost(bool, tag = "8")]
+    pub defers_write: bool,
     /// The operation.
-    #[prost(oneof = "NamespaceOp", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22")]
+    #[prost(
+        oneof = "NamespaceOp",
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24"
+    )]
     pub op: Option<NamespaceOp>,
 }
 
@@ -77,6 +84,14 @@ pub enum NamespaceOp {
     /// Changes owner and group.
     #[prost(message, tag = "22")]
     Chown(OpChown),
+    /// Attributes of an open file on the backing file system. The reply has none if the file cannot
+    /// be reached there.
+    #[prost(message, tag = "23")]
+    Fstat(Reopen),
+    /// Clears the setuid and setgid bits of an open file, and grants the write right that its open
+    /// deferred.
+    #[prost(message, tag = "24")]
+    BeginWrite(Reopen),
 }
 
 /// Opens a file.
@@ -97,7 +112,7 @@ pub struct OpOpen {
     pub reopen: Option<Reopen>,
 }
 
-/// Identifies a file to reopen, regardless of its current name.
+/// Identifies a file that the client has open, regardless of its current name.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Reopen {
     /// The capability from the previous open.
@@ -218,6 +233,9 @@ pub struct NamespaceReply {
     /// Space (statvfs).
     #[prost(message, optional, tag = "5")]
     pub space: Option<Space>,
+    /// The new capability (begin write).
+    #[prost(message, optional, tag = "6")]
+    pub capability: Option<PCapability>,
 }
 
 /// An entry of a directory.
@@ -243,7 +261,7 @@ pub struct Space {
     /// Total blocks.
     #[prost(uint64, tag = "2")]
     pub blocks: u64,
-    /// Free blocks.
+    /// Free blocks that any user may allocate.
     #[prost(uint64, tag = "3")]
     pub free: u64,
     /// Total inodes.
@@ -255,4 +273,7 @@ pub struct Space {
     /// Longest name in bytes.
     #[prost(uint32, tag = "6")]
     pub name_max: u32,
+    /// Further free blocks, which are reserved for root.
+    #[prost(uint64, tag = "7")]
+    pub reserved: u64,
 }
