@@ -1,7 +1,9 @@
 //! The interface to the backing file system (BFS), implemented by [`posix`] and by the simulator.
 //!
-//! Calls by path run with the caller's credentials. Calls by [`BfsHandle`] run with the server's. A
-//! call can hang in the kernel for minutes and complete late, even after its future was dropped or
+//! Calls by path run with the caller's credentials. Calls by [`BfsHandle`] run with the server's,
+//! except that changes of data obey the limits of the file's owner.
+//!
+//! A call can hang in the kernel for minutes and complete late, even after its future was dropped or
 //! the process was killed. This module does not fence such calls. See invariant 10 (fencing).
 
 mod fsync_errors;
@@ -120,6 +122,13 @@ pub struct Times {
 /// lock files and the hidden links of files that were unlinked while open.
 pub const PRIVATE_DIRECTORY: &str = ".burstbay";
 
+/// The bits of `mode` that an unprivileged user's write clears. Without group execute permission,
+/// the setgid bit has another meaning and stays.
+pub const fn set_id_bits(mode: u32) -> u32 {
+    let set_gid = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
+    if mode & libc::S_IFMT == libc::S_IFREG { mode & (libc::S_ISUID | set_gid) } else { 0 }
+}
+
 /// A backing file system.
 ///
 /// Paths are raw bytes, absolute within the file system, and have no ".." components. All changes
@@ -219,6 +228,10 @@ pub trait Bfs {
 
     /// Checks permissions as access(2).
     fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()>;
+
+    /// Durably clears the [`set_id_bits`] of a file, and returns its new attributes. No other call
+    /// clears them on behalf of a write.
+    fn clear_set_id(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes>;
 
     /// Reports file system usage, as statvfs(3).
     fn statvfs(&self) -> BfsFuture<Space>;

@@ -203,6 +203,9 @@ impl Bfs for Mounted {
     fn access(&self, _: &Credentials, _: &[u8], _: u32) -> BfsFuture<()> {
         Self::unused()
     }
+    fn clear_set_id(&self, _: &BfsHandle) -> BfsFuture<Attributes> {
+        Self::unused()
+    }
     fn statvfs(&self) -> BfsFuture<Space> {
         Self::unused()
     }
