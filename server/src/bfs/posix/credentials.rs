@@ -1,4 +1,4 @@
-//! Runs BFS calls with the caller's credentials.
+//! Runs BFS calls with the credentials of the caller, or of a file's owner.
 //!
 //! On Linux, credentials are per thread. The glibc wrappers change all threads, so this module uses
 //! rustix's per-thread calls. Changing the effective uid from 0 drops the thread's capabilities,
@@ -13,8 +13,9 @@ use std::cell::Cell;
 use bb_proto::meta::Credentials;
 use rustix::process::{Gid, Uid, getegid, geteuid, getgroups};
 use rustix::thread::{
-    CapabilitiesSecureBits, UnshareFlags, capabilities_secure_bits, set_thread_groups,
-    set_thread_res_gid, set_thread_res_uid, unshare_unsafe,
+    CapabilitiesSecureBits, CapabilitySet, CapabilitySets, UnshareFlags, capabilities,
+    capabilities_secure_bits, set_capabilities, set_thread_groups, set_thread_res_gid,
+    set_thread_res_uid, unshare_unsafe,
 };
 
 use super::sys;
@@ -55,10 +56,6 @@ pub(super) fn as_caller<T>(
     caller: &Credentials,
     call: impl FnOnce() -> Result<T, BfsError>,
 ) -> Result<T, BfsError> {
-    // The kernel reads these ids as "unchanged", so the call would run as the server.
-    if caller.uid == u32::MAX || caller.gid == u32::MAX {
-        return Err(BfsError::Errno(libc::EINVAL));
-    }
     let umask = caller.umask & 0o777;
     if UMASK.get() != Some(umask) {
         if UMASK.get().is_none() {
@@ -68,19 +65,62 @@ pub(super) fn as_caller<T>(
         rustix::process::umask(sys::permissions(umask));
         UMASK.set(Some(umask));
     }
-    if (caller.uid, caller.gid) == (own.uid, own.gid) && caller.groups == own.groups {
+    as_user(own, caller.uid, caller.gid, &caller.groups, call)
+}
+
+/// Runs `call` as the owner of a file, to change its data.
+///
+/// The thread lacks `CAP_SYS_RESOURCE`, which overrides quotas and reserved blocks. It keeps
+/// `CAP_FSETID`, so that the kernel does not clear setuid bits that were set after the application's
+/// write. It also keeps its access to the file, whose mode may have changed since that write.
+pub(super) fn as_owner<T>(
+    own: &ServerCredentials,
+    uid: u32,
+    gid: u32,
+    call: impl FnOnce() -> Result<T, BfsError>,
+) -> Result<T, BfsError> {
+    let before = capabilities(None)?;
+    let kept = CapabilitySet::FSETID | CapabilitySet::DAC_OVERRIDE | CapabilitySet::FOWNER;
+    as_user(own, uid, gid, &[], || {
+        // This guard is dropped first, which gives `as_user` the capabilities to switch back.
+        let _restore = RestoreCapabilities(before);
+        set_capabilities(None, CapabilitySets { effective: before.effective & kept, ..before })?;
+        call()
+    })
+}
+
+fn as_user<T>(
+    own: &ServerCredentials,
+    uid: u32,
+    gid: u32,
+    groups: &[u32],
+    call: impl FnOnce() -> Result<T, BfsError>,
+) -> Result<T, BfsError> {
+    // The kernel reads these ids as "unchanged", so the call would run as the server.
+    if uid == u32::MAX || gid == u32::MAX {
+        return Err(BfsError::Errno(libc::EINVAL));
+    }
+    if (uid, gid) == (own.uid, own.gid) && groups == own.groups {
         // Skip six system calls that would change nothing.
         return call();
     }
     // Create the guard before the first change, so that it also undoes a partial failure or a
     // panic.
     let restore = Restore { own };
-    set_groups(&caller.groups)?;
-    set_effective_gid(caller.gid)?;
-    set_effective_uid(caller.uid)?;
+    set_groups(groups)?;
+    set_effective_gid(gid)?;
+    set_effective_uid(uid)?;
     let result = call();
     drop(restore);
     result
+}
+
+struct RestoreCapabilities(CapabilitySets);
+
+impl Drop for RestoreCapabilities {
+    fn drop(&mut self) {
+        abort_unless_restored(set_capabilities(None, self.0).map_err(BfsError::from));
+    }
 }
 
 struct Restore<'a> {
@@ -93,14 +133,15 @@ impl Drop for Restore<'_> {
         let restored = set_effective_uid(self.own.uid)
             .and_then(|()| set_effective_gid(self.own.gid))
             .and_then(|()| set_groups(&self.own.groups));
-        if let Err(error) = restored {
-            // The next call on this thread would run with another user's permissions.
-            tracing::error!(
-                %error,
-                "cannot restore the server's credentials on a BFS thread; aborting"
-            );
-            std::process::abort();
-        }
+        abort_unless_restored(restored);
+    }
+}
+
+fn abort_unless_restored(restored: Result<(), BfsError>) {
+    if let Err(error) = restored {
+        // The next call on this thread would run with another user's permissions.
+        tracing::error!(%error, "cannot restore the server's credentials on a BFS thread; aborting");
+        std::process::abort();
     }
 }
 

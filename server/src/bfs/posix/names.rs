@@ -2,19 +2,22 @@
 
 use std::collections::BinaryHeap;
 use std::ffi::{CStr, CString};
+use std::ops::ControlFlow;
 use std::os::fd::{AsFd, OwnedFd};
 
-use bb_proto::meta::{Attributes, Credentials, DirEntry};
+use bb_proto::meta::{Credentials, DirEntry};
 use rustix::fs::{
-    AtFlags, FileType, Gid, RawDir, RenameFlags, Uid, chmod, chownat, fchmod, mkdirat,
+    AtFlags, FileType, Gid, RawDir, RenameFlags, Uid, chmod, chownat, mkdirat, renameat,
     renameat_with, unlinkat,
 };
 use rustix::io::Errno;
 
 use super::credentials::as_caller;
-use super::root::{Root, is_private};
+use super::hidden::move_local_names_out;
+use super::resolve::{c_path, is_internal};
+use super::root::Root;
 use super::{Inner, sys};
-use crate::bfs::{BfsError, DirPage, FoundFile, PRIVATE_DIRECTORY, Times};
+use crate::bfs::{BfsError, DirPage, FoundFile, Times};
 
 /// Size of the buffer for getdents64(2). glibc's readdir(3) uses this size by default.
 const DIRENT_BUFFER_BYTES: usize = 32 << 10;
@@ -23,6 +26,7 @@ const DIRENT_BUFFER_BYTES: usize = 32 << 10;
 struct SplitPath {
     /// Relative to the root; "." for the root itself.
     whole: CString,
+    /// Ends in ".", so that a link before it does not count as the last component.
     parent: CString,
     /// `None` for the root itself.
     last: Option<CString>,
@@ -36,14 +40,14 @@ impl SplitPath {
             return Err(BfsError::Errno(libc::EINVAL));
         }
         let text = |parts: &[&[u8]]| {
-            let joined = if parts.is_empty() { b".".to_vec() } else { parts.join(&b'/') };
-            CString::new(joined).map_err(|_| BfsError::Errno(libc::EINVAL))
+            if parts.is_empty() { c_path(b".") } else { c_path(&parts.join(&b'/')) }
         };
         let (last, parents) = match parts.split_last() {
             Some((last, parents)) => (Some(text(&[last])?), parents),
             None => (None, parts.as_slice()),
         };
-        Ok(Self { whole: text(&parts)?, parent: text(parents)?, last })
+        let parent = text(&[parents, &[b"."]].concat())?;
+        Ok(Self { whole: text(&parts)?, parent, last })
     }
 }
 
@@ -59,69 +63,34 @@ impl Inner {
         no_follow: bool,
     ) -> Result<OwnedFd, BfsError> {
         let flags = libc::O_PATH | if no_follow { libc::O_NOFOLLOW } else { 0 };
-        self.open_existing(root, caller, &SplitPath::parse(path)?.whole, flags)
+        self.open_path(root, Some(caller), &SplitPath::parse(path)?.whole, flags, 0)
     }
 
-    /// Opens an existing file. Only a symbolic link can reach the private directory under another
-    /// name, so a path without links needs no further check.
-    fn open_existing(
+    /// Opens the parent directory of `path`, as `caller` or else as the server, and returns it with
+    /// the last component. For the root itself, fails with the errno `root_errno`.
+    pub(super) fn parent(
         &self,
         root: &Root,
-        caller: &Credentials,
-        path: &CStr,
-        flags: i32,
-    ) -> Result<OwnedFd, BfsError> {
-        if !may_be_private(path) {
-            let plain = as_caller(&self.credentials, caller, || {
-                sys::open_without_links(root.fd.as_fd(), path, flags, 0)
-            });
-            if !matches!(plain, Err(BfsError::Errno(libc::ELOOP))) {
-                return plain;
-            }
-        }
-        let fd = as_caller(&self.credentials, caller, || {
-            sys::open_beneath(root.fd.as_fd(), path, flags, 0)
-        })?;
-        self.reject_private(root, caller, &fd)?;
-        Ok(fd)
-    }
-
-    /// Fails with `ENOENT` for the private directory and its contents, which are hidden from
-    /// callers.
-    fn reject_private(
-        &self,
-        root: &Root,
-        caller: &Credentials,
-        fd: &OwnedFd,
-    ) -> Result<(), BfsError> {
-        let inode = sys::status(fd.as_fd(), c"")?.attributes.inode;
-        if is_private(root, fd, inode, caller.uid == 0) { Err(NO_SUCH_FILE) } else { Ok(()) }
-    }
-
-    /// Opens the parent directory of `path` and returns it with the last component. For the root
-    /// itself, fails with the errno `root_errno`.
-    fn parent(
-        &self,
-        root: &Root,
-        caller: &Credentials,
+        caller: Option<&Credentials>,
         path: &[u8],
         root_errno: i32,
     ) -> Result<(OwnedFd, CString), BfsError> {
         let name = SplitPath::parse(path)?;
         let Some(last) = name.last else { return Err(BfsError::Errno(root_errno)) };
-        let flags = libc::O_PATH | libc::O_DIRECTORY;
-        let fd = self.open_existing(root, caller, &name.parent, flags)?;
-        if last.as_bytes() == PRIVATE_DIRECTORY.as_bytes()
-            && sys::status(fd.as_fd(), c"")?.attributes.inode == root.inode
-        {
-            // Only an attempt to create or replace the private directory reveals that it exists.
+        let fd = self.open_path(root, caller, &name.parent, libc::O_PATH | libc::O_DIRECTORY, 0)?;
+        if is_internal(last.as_bytes(), true) && is_internal(last.as_bytes(), is_root(root, &fd)?) {
+            // Only an attempt to create or replace an internal name reveals that it is reserved.
             return Err(BfsError::Errno(libc::EACCES));
         }
         Ok((fd, last))
     }
 
     fn found(&self, fd: &OwnedFd, created: bool) -> Result<FoundFile, BfsError> {
-        let attributes = sys::status(fd.as_fd(), c"")?.attributes;
+        let mut attributes = sys::status(fd.as_fd(), c"")?.attributes;
+        // The private directory's ".." is a link to the root. Some file systems always report 1.
+        if attributes.links > 2 && attributes.inode == self.root().inode {
+            attributes.links -= 1;
+        }
         Ok(FoundFile { attributes, bfs_handle: self.bfs_handle(fd)?, created })
     }
 
@@ -134,30 +103,6 @@ impl Inner {
         let root = self.root();
         let fd = self.resolve(&root, caller, path, no_follow)?;
         self.found(&fd, false)
-    }
-
-    /// Creates a file exclusively.
-    fn create(
-        &self,
-        root: &Root,
-        caller: &Credentials,
-        path: &[u8],
-        flags: i32,
-        mode: u32,
-    ) -> Result<OwnedFd, BfsError> {
-        let flags = flags | libc::O_EXCL | libc::O_NOFOLLOW;
-        let name = SplitPath::parse(path)?;
-        if name.last.is_some() && !may_be_private(&name.whole) {
-            let result = as_caller(&self.credentials, caller, || {
-                sys::open_without_links(root.fd.as_fd(), &name.whole, flags, mode)
-            });
-            if !matches!(result, Err(BfsError::Errno(libc::ELOOP))) {
-                return result;
-            }
-        }
-        // This rejects the private directory before anything is created in it.
-        let (dir, last) = self.parent(root, caller, path, libc::EISDIR)?;
-        as_caller(&self.credentials, caller, || sys::open_beneath(dir.as_fd(), &last, flags, mode))
     }
 
     pub(super) fn open(
@@ -187,35 +132,27 @@ impl Inner {
         // terminal.
         let open_flags = passed | libc::O_NONBLOCK | libc::O_NOCTTY;
         let root = self.root();
+        let name = SplitPath::parse(path)?;
+        let open = |flags| self.open_path(&root, Some(caller), &name.whole, flags, mode);
         if passed & libc::O_CREAT != 0 {
-            match self.create(&root, caller, path, open_flags, mode) {
+            if name.last.is_none() {
+                return Err(BfsError::Errno(libc::EISDIR));
+            }
+            match open(open_flags | libc::O_EXCL | libc::O_NOFOLLOW) {
                 Err(BfsError::Errno(libc::EEXIST)) if passed & libc::O_EXCL == 0 => {}
                 result => return self.found(&result?, true),
             }
         }
-        let name = SplitPath::parse(path)?;
-        let existing = open_flags & !(libc::O_CREAT | libc::O_EXCL);
-        let (fd, created) = match self.open_existing(&root, caller, &name.whole, existing) {
-            Err(NO_SUCH_FILE) if passed & libc::O_CREAT != 0 => {
-                // The name is a dangling symbolic link or was just removed. Let the kernel handle
-                // it.
-                let fd = as_caller(&self.credentials, caller, || {
-                    sys::open_beneath(root.fd.as_fd(), &name.whole, open_flags, mode)
-                })?;
-                self.reject_private(&root, caller, &fd)?;
-                (fd, true)
-            }
+        let (fd, created) = match open(open_flags & !(libc::O_CREAT | libc::O_EXCL)) {
+            // The name is a dangling symbolic link or was just removed.
+            Err(NO_SUCH_FILE) if passed & libc::O_CREAT != 0 => (open(open_flags)?, true),
             opened => (opened?, false),
         };
-        let status = sys::status(fd.as_fd(), c"")?;
-        if !status.is(libc::S_IFREG) && !status.is(libc::S_IFDIR) {
-            return Err(BfsError::Errno(libc::ENXIO));
+        let found = self.found(&fd, created)?;
+        match found.attributes.mode & libc::S_IFMT {
+            libc::S_IFREG | libc::S_IFDIR => Ok(found),
+            _ => Err(BfsError::Errno(libc::ENXIO)),
         }
-        let mut attributes = status.attributes;
-        if open_flags & libc::O_ACCMODE != libc::O_RDONLY && caller.uid != 0 {
-            attributes.mode = clear_setid_bits(&fd, attributes.mode)?;
-        }
-        Ok(FoundFile { attributes, bfs_handle: self.bfs_handle(&fd)?, created })
     }
 
     pub(super) fn mkdir(
@@ -225,7 +162,7 @@ impl Inner {
         mode: u32,
     ) -> Result<FoundFile, BfsError> {
         let root = self.root();
-        let (dir, name) = self.parent(&root, caller, path, libc::EEXIST)?;
+        let (dir, name) = self.parent(&root, Some(caller), path, libc::EEXIST)?;
         let fd = as_caller(&self.credentials, caller, || {
             mkdirat(&dir, &name, sys::permissions(mode))?;
             let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW;
@@ -243,12 +180,42 @@ impl Inner {
     ) -> Result<Option<u64>, BfsError> {
         let root = self.root();
         let root_errno = if flags & libc::AT_REMOVEDIR != 0 { libc::EBUSY } else { libc::EISDIR };
-        let (dir, name) = self.parent(&root, caller, path, root_errno)?;
-        let victim = sys::status(dir.as_fd(), &name).ok();
-        as_caller(&self.credentials, caller, || {
-            Ok(unlinkat(&dir, &name, AtFlags::from_bits_retain(flags.cast_unsigned()))?)
-        })?;
-        Ok(victim.and_then(|victim| after_removal(&root, &victim.attributes)))
+        let (dir, name) = self.parent(&root, Some(caller), path, root_errno)?;
+        let flags = AtFlags::from_bits_retain(flags.cast_unsigned());
+        self.remove_entry(&root, &dir, &name, |hidden| {
+            as_caller(&self.credentials, caller, || match hidden.filter(|_| flags.is_empty()) {
+                // A rename within the directory needs the same permissions as an unlink.
+                Some(hidden) => Ok(renameat(&dir, &name, &dir, hidden)?),
+                None => Ok(unlinkat(&dir, &name, flags)?),
+            })
+        })
+    }
+
+    /// Runs `remove`, which removes or replaces the entry `name` of `dir`. If the file must survive
+    /// and could not be linked, `remove` gets the hidden name to rename it to.
+    ///
+    /// Returns the file's inode number if its attributes, read immediately before the removal, show
+    /// no other link.
+    fn remove_entry(
+        &self,
+        root: &Root,
+        dir: &OwnedFd,
+        name: &CStr,
+        remove: impl Fn(Option<&CStr>) -> Result<(), BfsError>,
+    ) -> Result<Option<u64>, BfsError> {
+        let Ok(victim) = sys::status(dir.as_fd(), name).map(|status| status.attributes) else {
+            return remove(None).map(|()| None);
+        };
+        let hidden = self.rename_target(root, dir, victim.inode)?;
+        match remove(hidden.as_deref()) {
+            // The kernel reports this only after it has checked the caller's permissions.
+            Err(BfsError::Errno(libc::ENOTEMPTY)) if move_local_names_out(root, dir, name)? => {
+                remove(None)?;
+            }
+            result => result?,
+        }
+        root.files().evict_inode(victim.inode);
+        Ok((victim.links == 1 && hidden.is_none()).then_some(victim.inode))
     }
 
     pub(super) fn rename(
@@ -262,14 +229,26 @@ impl Inner {
             return Err(BfsError::Errno(libc::EINVAL));
         }
         let root = self.root();
-        let (from_dir, from_name) = self.parent(&root, caller, from, libc::EBUSY)?;
-        let (to_dir, to_name) = self.parent(&root, caller, to, libc::EBUSY)?;
-        let victim = sys::status(to_dir.as_fd(), &to_name).ok();
-        as_caller(&self.credentials, caller, || {
-            let flags = RenameFlags::from_bits_retain(flags);
-            Ok(renameat_with(&from_dir, &from_name, &to_dir, &to_name, flags)?)
-        })?;
-        Ok(victim.and_then(|victim| after_removal(&root, &victim.attributes)))
+        let (from_dir, from_name) = self.parent(&root, Some(caller), from, libc::EBUSY)?;
+        let (to_dir, to_name) = self.parent(&root, Some(caller), to, libc::EBUSY)?;
+        let flags = RenameFlags::from_bits_retain(flags);
+        let rename = || renameat_with(&from_dir, &from_name, &to_dir, &to_name, flags);
+        if !flags.is_empty() {
+            // These flags exclude replacing a file.
+            return as_caller(&self.credentials, caller, || Ok(rename().map(|()| None)?));
+        }
+        self.remove_entry(&root, &to_dir, &to_name, |hidden| {
+            as_caller(&self.credentials, caller, || {
+                let Some(hidden) = hidden else { return Ok(rename()?) };
+                // Without hard links the target's name is absent for a moment, as on NFS.
+                renameat(&to_dir, &to_name, &to_dir, hidden)?;
+                let result = rename();
+                if result.is_err() {
+                    renameat(&to_dir, hidden, &to_dir, &to_name)?;
+                }
+                Ok(result?)
+            })
+        })
     }
 
     pub(super) fn readdir(
@@ -282,23 +261,25 @@ impl Inner {
         let root = self.root();
         let name = SplitPath::parse(path)?;
         let flags = libc::O_RDONLY | libc::O_DIRECTORY;
-        let fd = self.open_existing(&root, caller, &name.whole, flags)?;
-        let is_root = sys::status(fd.as_fd(), c"")?.attributes.inode == root.inode;
+        let fd = self.open_path(&root, Some(caller), &name.whole, flags, 0)?;
+        let in_root = is_root(&root, &fd)?;
         // The kernel returns entries in arbitrary order. Select the `limit` smallest names after
         // `after` in one pass with bounded memory. Each call therefore reads the whole directory.
         let mut smallest: BinaryHeap<(Vec<u8>, u64, u32)> = BinaryHeap::new();
         let mut last = true;
-        for_each_entry(fd, |name, inode, kind| {
-            if name <= after || (is_root && name == PRIVATE_DIRECTORY.as_bytes()) {
-                return;
+        let _complete = for_each_entry(&fd, |name, inode, kind| {
+            if name <= after || is_internal(name, in_root) {
+                return ControlFlow::Continue(());
             }
             if smallest.len() < limit {
-                return smallest.push((name.to_vec(), inode, kind));
+                smallest.push((name.to_vec(), inode, kind));
+                return ControlFlow::Continue(());
             }
             last = false;
             if let Some(mut largest) = smallest.peek_mut().filter(|largest| name < &largest.0[..]) {
                 *largest = (name.to_vec(), inode, kind);
             }
+            ControlFlow::Continue(())
         })?;
         let entries = smallest
             .into_sorted_vec()
@@ -357,37 +338,16 @@ impl Inner {
     }
 }
 
-/// Closes the cached descriptors of a file that has lost a link. Returns its inode number if the
-/// attributes, which were read immediately before the removal, show no other link.
-fn after_removal(root: &Root, victim: &Attributes) -> Option<u64> {
-    root.files().evict_inode(victim.inode);
-    (victim.links == 1).then_some(victim.inode)
+fn is_root(root: &Root, directory: &OwnedFd) -> Result<bool, BfsError> {
+    let status = sys::cached_status(directory.as_fd(), c"")?;
+    Ok((status.dev, status.attributes.inode) == (root.dev, root.inode))
 }
 
-/// Clears the setuid and setgid bits, as the kernel does when an unprivileged user writes to a
-/// file. The kernel cannot do it here: the server writes the data later, during sync, and by then
-/// the owner may have set the bits again. They are therefore cleared when the file is opened for
-/// writing.
-fn clear_setid_bits(fd: &OwnedFd, mode: u32) -> Result<u32, BfsError> {
-    let mut taken = libc::S_ISUID;
-    if mode & libc::S_IXGRP != 0 {
-        taken |= libc::S_ISGID;
-    }
-    if mode & libc::S_IFMT != libc::S_IFREG || mode & taken == 0 {
-        return Ok(mode);
-    }
-    fchmod(fd, sys::permissions(mode & !taken))?;
-    Ok(mode & !taken)
-}
-
-/// True if a path without symbolic links may lead to the private directory.
-fn may_be_private(path: &CStr) -> bool {
-    let own = PRIVATE_DIRECTORY.as_bytes();
-    path.to_bytes().get(..own.len()).is_some_and(|first| first.eq_ignore_ascii_case(own))
-}
-
-/// Calls `each` with name, inode number and type of every entry but "." and "..".
-fn for_each_entry(fd: OwnedFd, mut each: impl FnMut(&[u8], u64, u32)) -> Result<(), BfsError> {
+/// Calls `each` with name, inode number and type of every entry but "." and "..", until it breaks.
+pub(super) fn for_each_entry(
+    fd: &OwnedFd,
+    mut each: impl FnMut(&[u8], u64, u32) -> ControlFlow<()>,
+) -> Result<ControlFlow<()>, BfsError> {
     let mut buffer = Vec::with_capacity(DIRENT_BUFFER_BYTES);
     let mut entries = RawDir::new(fd, buffer.spare_capacity_mut());
     while let Some(entry) = entries.next() {
@@ -402,9 +362,9 @@ fn for_each_entry(fd: OwnedFd, mut each: impl FnMut(&[u8], u64, u32)) -> Result<
             known => known.as_raw_mode() >> 12,
         };
         let name = entry.file_name().to_bytes();
-        if name != b"." && name != b".." {
-            each(name, entry.ino(), kind);
+        if name != b"." && name != b".." && each(name, entry.ino(), kind).is_break() {
+            return Ok(ControlFlow::Break(()));
         }
     }
-    Ok(())
+    Ok(ControlFlow::Continue(()))
 }

@@ -46,8 +46,8 @@ pub(super) const fn permissions(mode: u32) -> Mode {
     Mode::from_bits_retain(mode & 0o7777)
 }
 
-/// Opens `path` beneath `root`. Symbolic links, including absolute ones, resolve within `root`.
-/// Mount points are not crossed, and the magic links of /proc are not followed.
+/// Opens `path` beneath `root`. Fails with `EXDEV` at a mount point, and at a symbolic link that is
+/// absolute or leaves `root`. The magic links of /proc are not followed.
 pub(super) fn open_beneath(
     root: BorrowedFd<'_>,
     path: &CStr,
@@ -77,7 +77,7 @@ fn open_with(
     let flags = OFlags::from_bits_retain(flags.cast_unsigned()) | OFlags::CLOEXEC;
     let mode = if flags.contains(OFlags::CREATE) { permissions(mode) } else { Mode::empty() };
     let resolve =
-        resolve | ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
+        resolve | ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
     // The layout of `struct open_how`.
     let how: [u64; 3] = [flags.bits().into(), mode.bits().into(), resolve.bits()];
     let (root, path) = (root.as_raw_fd(), path.as_ptr());
