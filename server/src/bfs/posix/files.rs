@@ -1,4 +1,4 @@
-//! Operations by BFS handle, run with the server's credentials.
+//! Operations by BFS handle, run with the credentials of the server or of the file's owner.
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, OwnedFd};
@@ -6,14 +6,12 @@ use std::sync::{Arc, Weak};
 
 use bb_proto::meta::{Attributes, BfsHandle};
 use bb_runtime::{Buf, BufMut};
-use rustix::fs::{
-    Advice, AtFlags, Mode, OFlags, fadvise, fsync, ftruncate, linkat, syncfs, unlinkat,
-};
+use rustix::fs::{Advice, Mode, OFlags, fadvise, fsync, ftruncate, syncfs};
 use rustix::io::Errno;
 
 use super::identity::method::Method;
 use super::identity::{UNREACHABLE, search};
-use super::root::{Root, private_name};
+use super::root::Root;
 use super::{Inner, sys};
 use crate::bfs::{BfsError, Times};
 
@@ -24,7 +22,7 @@ const WRITEBACK_BYTES_MIN: usize = 1 << 20;
 impl Inner {
     /// Returns an open descriptor for a file, and its attributes. Fails with `ESTALE` if the file
     /// has no links left or cannot be reached.
-    fn cached_fd(
+    pub(super) fn cached_fd(
         &self,
         bfs_handle: &BfsHandle,
         writable: bool,
@@ -114,16 +112,18 @@ impl Inner {
         bfs_handle: &BfsHandle,
         extents: &[(u64, Buf)],
     ) -> Result<(), BfsError> {
-        let (fd, _) = self.cached_fd(bfs_handle, true)?;
-        for run in extents.chunk_by(|(at, bytes), (next, _)| at + bytes.len() as u64 == *next) {
-            let (offset, bufs) = (run[0].0, run.iter().map(|(_, bytes)| bytes));
-            let len = bufs.clone().map(|bytes| bytes.len()).sum();
-            sys::write_all(fd.as_fd(), offset, bufs)?;
-            if len >= WRITEBACK_BYTES_MIN {
-                sys::start_writeback(fd.as_fd(), offset, len)?;
+        let (fd, file) = self.cached_fd(bfs_handle, true)?;
+        self.change_as_owner(&fd, &file, |fd| {
+            for run in extents.chunk_by(|(at, bytes), (next, _)| at + bytes.len() as u64 == *next) {
+                let (offset, bufs) = (run[0].0, run.iter().map(|(_, bytes)| bytes));
+                let len = bufs.clone().map(|bytes| bytes.len()).sum();
+                sys::write_all(fd, offset, bufs)?;
+                if len >= WRITEBACK_BYTES_MIN {
+                    sys::start_writeback(fd, offset, len)?;
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     pub(super) fn release_deleted(&self) {
@@ -138,8 +138,8 @@ impl Inner {
     }
 
     pub(super) fn fsync(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
-        let (fd, _) = self.cached_fd(bfs_handle, true)?;
-        Ok(fsync(&fd)?)
+        let (fd, file) = self.cached_fd(bfs_handle, true)?;
+        self.fsync_as_owner(&fd, &file)
     }
 
     /// Opens the file anew, because the kernel does not check a cached descriptor again.
@@ -151,8 +151,8 @@ impl Inner {
         if size > sys::OFFSET_MAX {
             return Err(BfsError::Errno(libc::EFBIG));
         }
-        let (fd, _) = self.cached_fd(bfs_handle, true)?;
-        Ok(ftruncate(&fd, size)?)
+        let (fd, file) = self.cached_fd(bfs_handle, true)?;
+        self.change_as_owner(&fd, &file, |fd| Ok(ftruncate(fd, size)?))
     }
 
     pub(super) fn set_times(&self, bfs_handle: &BfsHandle, times: Times) -> Result<(), BfsError> {
@@ -198,7 +198,7 @@ impl Inner {
             syncfs(&root.fd)?;
             return Ok(true);
         };
-        match open_directory(&root, path) {
+        match self.open_directory(&root, path) {
             Ok(there) => self.fsync_directory(&there).map(|()| true),
             Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR | libc::ELOOP | libc::EXDEV)) => {
                 Ok(false)
@@ -214,7 +214,7 @@ impl Inner {
         files: &[(Vec<u8>, BfsHandle)],
     ) -> Result<Vec<bool>, BfsError> {
         // The directory was renamed or removed. The caller must locate each file individually.
-        let Ok(parent) = open_directory(&self.root(), directory) else {
+        let Ok(parent) = self.open_directory(&self.root(), directory) else {
             return Ok(vec![false; files.len()]);
         };
         let is_there = |(name, bfs_handle): &(Vec<u8>, BfsHandle)| {
@@ -228,54 +228,6 @@ impl Inner {
             self.fsync_directory(&parent)?;
         }
         Ok(found)
-    }
-
-    /// Links an open file into the private directory. Returns false if that link already exists.
-    pub(super) fn link_hidden_fd(
-        &self,
-        root: &Root,
-        file: &OwnedFd,
-        name: &str,
-    ) -> Result<bool, BfsError> {
-        let name = private_name(name)?;
-        match linkat(file, c"", &root.private, &name, AtFlags::EMPTY_PATH) {
-            Ok(()) => Ok(true),
-            Err(Errno::EXIST) => {
-                // The link may be left over from before a crash, or it may refer to another file.
-                let there = sys::status(root.private.as_fd(), &name)?.attributes.inode;
-                let same = there == sys::status(file.as_fd(), c"")?.attributes.inode;
-                if same { Ok(false) } else { Err(BfsError::Errno(libc::EEXIST)) }
-            }
-            Err(errno) => Err(errno.into()),
-        }
-    }
-
-    pub(super) fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str) -> Result<(), BfsError> {
-        let (fd, _) = self.cached_fd(bfs_handle, false)?;
-        self.link_hidden_fd(&self.root(), &fd, name).map(drop)
-    }
-
-    pub(super) fn hidden_links(&self, name: &str) -> Result<Option<u32>, BfsError> {
-        match sys::status(self.root().private.as_fd(), &private_name(name)?) {
-            Ok(status) => Ok(Some(status.attributes.links)),
-            Err(BfsError::Errno(libc::ENOENT)) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    pub(super) fn remove_hidden(&self, name: &str) -> Result<(), BfsError> {
-        let root = self.root();
-        let name = private_name(name)?;
-        let victim = sys::status(root.private.as_fd(), &name).ok();
-        match unlinkat(&root.private, &name, AtFlags::empty()) {
-            Ok(()) => {}
-            Err(Errno::NOENT) => return Ok(()),
-            Err(errno) => return Err(errno.into()),
-        }
-        if let Some(victim) = victim {
-            root.files().evict_inode(victim.attributes.inode);
-        }
-        Ok(())
     }
 }
 
@@ -291,13 +243,6 @@ fn reopen(fd: OwnedFd, flags: i32) -> Result<OwnedFd, BfsError> {
         Err(Errno::NOENT) => Err(UNREACHABLE),
         opened => Ok(opened?),
     }
-}
-
-/// Opens a directory for fsync.
-fn open_directory(root: &Root, path: &[u8]) -> Result<OwnedFd, BfsError> {
-    let path = CString::new([b"./", path].concat());
-    let path = path.map_err(|_| BfsError::Errno(libc::EINVAL))?;
-    sys::open_beneath(root.fd.as_fd(), &path, libc::O_RDONLY | libc::O_DIRECTORY, 0)
 }
 
 /// Opens the parent directory that the kernel reports for an open file, if the file is still in it.

@@ -9,17 +9,22 @@ mod credentials;
 mod dir_fsync_batch;
 mod fd_cache;
 mod files;
+mod hidden;
 mod identity;
 mod marker;
 mod mount;
 mod names;
 mod node_record;
 mod ownership_files;
+mod owner;
 mod probe;
+mod resolve;
 mod root;
 mod sys;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod user_tests;
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -80,6 +85,9 @@ struct Inner {
     locks: Mutex<Vec<OwnedFd>>,
     /// Directory fsyncs in flight.
     directories: dir_fsync_batch::DirFsyncBatcher,
+    pending_renames: hidden::PendingRenames,
+    /// Determined at the first write-back.
+    is_nfs: OnceLock<bool>,
 }
 
 impl PosixBfs {
@@ -103,6 +111,8 @@ impl PosixBfs {
             current: Mutex::new(Arc::new(root)),
             locks: Mutex::new(Vec::new()),
             directories: dir_fsync_batch::DirFsyncBatcher::default(),
+            pending_renames: hidden::PendingRenames::default(),
+            is_nfs: OnceLock::new(),
         };
         inner.test_handles()?;
         Ok(Self {
@@ -302,6 +312,7 @@ impl Inner {
             block_bytes: raw.f_frsize,
             blocks: raw.f_blocks,
             free: raw.f_bavail,
+            reserved: raw.f_bfree.saturating_sub(raw.f_bavail),
             files: raw.f_files,
             files_free: raw.f_favail,
             name_max: u32::try_from(raw.f_namemax).unwrap_or(255),
@@ -446,13 +457,18 @@ impl Bfs for PosixBfs {
         self.run_on_path(path, move |inner, path| inner.access(&caller, path, mode))
     }
 
+    fn clear_set_id(&self, bfs_handle: &BfsHandle) -> BfsFuture<Attributes> {
+        let bfs_handle = bfs_handle.clone();
+        self.run(&self.names, move |inner| inner.clear_set_id(&bfs_handle))
+    }
+
     fn statvfs(&self) -> BfsFuture<Space> {
         self.run(&self.names, Inner::statvfs)
     }
 
-    fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str, _path: &[u8]) -> BfsFuture<()> {
-        let (bfs_handle, name) = (bfs_handle.clone(), name.to_owned());
-        self.run(&self.names, move |inner| inner.link_hidden(&bfs_handle, &name))
+    fn link_hidden(&self, bfs_handle: &BfsHandle, name: &str, path: &[u8]) -> BfsFuture<()> {
+        let (bfs_handle, name, path) = (bfs_handle.clone(), name.to_owned(), path.to_vec());
+        self.run(&self.names, move |inner| inner.link_hidden(&bfs_handle, &name, &path))
     }
 
     fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>> {

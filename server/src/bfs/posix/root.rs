@@ -229,24 +229,6 @@ pub fn format(path: &Path, uuid: [u8; 16]) -> Result<(), SetupError> {
         .map_err(os(format!("write {}", name.display())))
 }
 
-/// True if `fd` is the private directory or a file in it. The directory has mode 0700, so only root
-/// can reach its contents, through a symbolic link.
-pub(super) fn is_private(root: &Root, fd: &OwnedFd, inode: u64, caller_is_root: bool) -> bool {
-    // Each btrfs subvolume has its own device number and its own inode numbers.
-    let is_on_root_device =
-        || sys::cached_status(fd.as_fd(), c"").ok().is_none_or(|s| s.dev == root.dev);
-    if inode == root.private_inode && is_on_root_device() {
-        return true;
-    }
-    if !caller_is_root {
-        return false;
-    }
-    let (Ok(path), Ok(own)) = (sys::path_of(fd.as_fd()), sys::path_of(root.private.as_fd())) else {
-        return false;
-    };
-    path.strip_prefix(own.as_slice()).is_some_and(|rest| rest.starts_with(b"/"))
-}
-
 /// Formats a path for messages.
 pub(super) fn display_path(path: &Path) -> String {
     String::from_utf8_lossy(path.as_os_str().as_bytes()).into_owned()

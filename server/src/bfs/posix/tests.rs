@@ -157,35 +157,6 @@ fn a_thread_never_keeps_a_callers_credentials_or_umask() {
 }
 
 #[test]
-fn no_path_leads_out_of_the_root() {
-    let scratch = Scratch::new();
-    let bfs = scratch.bfs();
-    let (top, root) = (scratch.bfs_path(), user(0));
-    std::fs::write(scratch.0.path().join("secret"), b"outside").expect("write");
-    symlink("../secret", top.join("up")).expect("symlink");
-    symlink(scratch.0.path().join("secret"), top.join("absolute")).expect("symlink");
-    symlink("../..", top.join("parent")).expect("symlink");
-    symlink("/proc/self/root", top.join("magic")).expect("symlink");
-    std::fs::create_dir(top.join("d")).expect("mkdir");
-    std::fs::write(top.join("inside"), b"x").expect("write");
-    symlink("/inside", top.join("d/good")).expect("symlink");
-    real().block_on(async {
-        for path in ["/up", "/absolute", "/magic", "/parent/secret"] {
-            let result = bfs.open(&root, path.as_bytes(), libc::O_RDONLY, 0).await;
-            assert_eq!(errno(result), libc::ENOENT, "{path}");
-            assert_eq!(errno(bfs.lookup(&root, path.as_bytes(), false).await), libc::ENOENT);
-        }
-        assert_eq!(errno(bfs.lookup(&root, b"/../secret", false).await), libc::EINVAL);
-        assert_eq!(errno(bfs.rename(&root, b"/inside", b"/d/../x", 0).await), libc::EINVAL);
-        // Absolute links resolve beneath the root, as they do under a client's mount point.
-        bfs.lookup(&root, b"/d/good", false).await.expect("inside");
-        // A link that points above the root resolves to the root.
-        let parent = bfs.lookup(&root, b"/parent", false).await.expect("the root again");
-        assert_eq!(parent.attributes.inode, std::fs::metadata(&top).expect("stat").ino());
-    });
-}
-
-#[test]
 fn private_directory_is_hidden_from_callers() {
     let scratch = Scratch::new();
     let bfs = scratch.bfs();
@@ -350,30 +321,6 @@ fn special_files_cannot_be_opened_and_do_not_block_a_thread() {
             let found = bfs.lookup(&root, path, true).await.expect("found");
             assert_eq!(bfs.stat(&found.bfs_handle).await, Ok(found.attributes));
         }
-    });
-}
-
-#[test]
-fn open_for_writing_clears_setuid_and_setgid() {
-    let scratch = Scratch::new();
-    let bfs = scratch.bfs();
-    real().block_on(async {
-        let file = scratch.bfs_path().join("program");
-        std::fs::write(&file, b"x").expect("write");
-        let set = |mode| {
-            std::fs::set_permissions(&file, PermissionsExt::from_mode(mode)).expect("chmod");
-        };
-        let mode = || std::fs::metadata(&file).expect("stat").mode() & 0o7777;
-        set(0o6777);
-        bfs.open(&user(4001), b"/program", libc::O_RDONLY, 0).await.expect("read");
-        bfs.open(&user(0), b"/program", libc::O_RDWR, 0).await.expect("root keeps the bits");
-        assert_eq!(mode(), 0o6777);
-        let found = bfs.open(&user(4001), b"/program", libc::O_WRONLY, 0).await.expect("write");
-        assert_eq!((mode(), found.attributes.mode & 0o7777), (0o777, 0o777));
-        // Without group execute permission, the setgid bit has another meaning and stays.
-        set(0o2666);
-        bfs.open(&user(4001), b"/program", libc::O_RDWR, 0).await.expect("write");
-        assert_eq!(mode(), 0o2666);
     });
 }
 
