@@ -146,6 +146,25 @@ fn open_reports_whether_it_created_the_file() {
 }
 
 #[test]
+fn setuid_bits_stay_until_they_are_cleared_explicitly() {
+    on_both(async |fixture| {
+        let alice = user(4001);
+        let file = fixture.create(&alice, "/f").await;
+        for (mode, cleared) in [(0o6755, 0o755), (0o6644, 0o2644)] {
+            fixture.bfs.chmod(&alice, b"/f", mode).await.expect("chmod");
+            fixture.bfs.open(&alice, b"/f", libc::O_RDWR | libc::O_TRUNC, 0).await.expect("open");
+            fixture.write(&file, 0, b"abc").await.expect("write");
+            fixture.bfs.truncate(&file, 1).await.expect("truncate");
+            assert_eq!(fixture.bfs.stat(&file).await.expect("stat").mode & 0o7777, mode);
+            assert_eq!(
+                fixture.bfs.clear_set_id(&file).await.expect("clear").mode & 0o7777,
+                cleared
+            );
+        }
+    });
+}
+
+#[test]
 fn caller_permissions_are_checked() {
     on_both(async |fixture| {
         let (alice, bob) = (user(4001), user(4002));

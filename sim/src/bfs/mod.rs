@@ -488,13 +488,26 @@ impl Bfs for SimProcess {
         self.call(true, move |tree| tree.access(&caller, &path, mode))
     }
 
+    fn clear_set_id(&self, handle: &BfsHandle) -> BfsFuture<Attributes> {
+        let handle = handle.clone();
+        self.call(false, move |tree| tree.clear_set_id(&handle))
+    }
+
     fn statvfs(&self) -> BfsFuture<Space> {
         self.call(false, |tree| {
             let block_bytes = 4096;
             let blocks = tree.capacity_bytes / block_bytes;
             let free = tree.capacity_bytes.saturating_sub(tree.used_bytes()) / block_bytes;
             let files = 1 << 32;
-            Ok(Space { block_bytes, blocks, free, files, files_free: files, name_max: 255 })
+            Ok(Space {
+                block_bytes,
+                blocks,
+                free,
+                files,
+                files_free: files,
+                name_max: 255,
+                reserved: 0,
+            })
         })
     }
 

@@ -147,9 +147,10 @@ impl Tree {
             let entries = self.entries(dir)?;
             self.check_access(caller, dir, SEARCH)?;
             if part == b".." {
-                if stack.len() > 1 {
-                    stack.pop();
+                if stack.len() == 1 {
+                    return err(libc::EXDEV);
                 }
+                stack.pop();
                 let here = *stack.last().unwrap_or(&ROOT);
                 resolved = ResolvedPath { dir: here, name: Vec::new(), inode: Some(here) };
                 continue;
@@ -167,8 +168,9 @@ impl Tree {
                     if links > LINKS_MAX {
                         return err(libc::ELOOP);
                     }
+                    // The tree has no mount point, so every absolute link leaves it.
                     if target.starts_with(b"/") {
-                        stack.truncate(1);
+                        return err(libc::EXDEV);
                     }
                     left.extend(split(target).into_iter().rev());
                     let here = *stack.last().unwrap_or(&ROOT);
@@ -494,6 +496,16 @@ impl Tree {
         node.mode = node.mode & libc::S_IFMT | mode & 0o7777;
         node.ctime_ns = now;
         Ok(())
+    }
+
+    pub(super) fn clear_set_id(&mut self, binding: &BfsHandle) -> FsResult<Attributes> {
+        let (inode, now) = (self.inode_of(binding)?, self.now_ns);
+        let node = self.inode_mut(inode);
+        let bits = bb_server::bfs::set_id_bits(node.mode);
+        if bits != 0 {
+            (node.mode, node.ctime_ns) = (node.mode & !bits, now);
+        }
+        Ok(self.attributes(inode))
     }
 
     pub(super) fn chown(
