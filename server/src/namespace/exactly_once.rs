@@ -323,7 +323,7 @@ impl WriteThrough {
         for _ in 0..LOOKUP_ATTEMPTS {
             match self.ctx.bfs.lookup(&Credentials::default(), path, true).await {
                 Ok(found) => return Ok(Some(found)),
-                Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR)) => {
+                Err(BfsError::Errno(libc::ENOENT | libc::ENOTDIR | libc::EXDEV | libc::ELOOP)) => {
                     self.ctx.bfs.check().await.map_err(|error| still_in_doubt(&error))?;
                 }
                 Err(error) => return Err(still_in_doubt(&error)),
