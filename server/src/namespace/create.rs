@@ -13,12 +13,11 @@ use bb_proto::meta::{
     Attributes, BfsStamp, FileHandle, FileOpen, Namespace as Request, NamespaceOp, NamespaceReply,
     OpOpen, Reopen,
 };
-use bb_proto::{Capability, Code, Failure, Kind, Rights, SessionId, Tick};
+use bb_proto::{Code, Failure, Kind, Rights, SessionId, Tick};
 
 use super::exactly_once::is_ambiguous;
 use super::idempotent::is_regular;
 use super::write_through::{WriteThrough, check_tenure};
-use crate::authorize::signed;
 use crate::bfs::{BfsError, FoundFile};
 use crate::files::fid_of;
 use crate::partition::Partition;
@@ -100,9 +99,8 @@ impl WriteThrough {
         request: &Request,
         op: &OpOpen,
     ) -> Result<NamespaceReply, Failure> {
-        let opened = match op.reopen.as_ref().filter(|reopen| self.may_reopen(request, op, reopen))
-        {
-            Some(Reopen { bfs_handle, .. }) => {
+        let opened = match self.valid_reopen(request, op) {
+            Some((Reopen { bfs_handle, .. }, _)) => {
                 let found = self.ctx.bfs.stat(bfs_handle).await;
                 found.map(|attributes| FoundFile {
                     bfs_handle: bfs_handle.clone(),
@@ -135,36 +133,26 @@ impl WriteThrough {
         self.finish_open(request, op, found).await
     }
 
-    /// True if the caller proves, with its old capability, that it had the file open with these
-    /// rights. The file is then reopened by handle. As for any open file, its current name and mode
-    /// do not matter.
-    fn may_reopen(&self, request: &Request, op: &OpOpen, reopen: &Reopen) -> bool {
-        let had = Capability::from(&reopen.capability);
-        let given =
-            signed(&self.ctx.shared, Capability { signature: [0; 16], ..had }, request.owner);
-        let mut wanted = rights_of(op.flags);
-        if op.flags & libc::O_TRUNC != 0 {
-            // As in the kernel, `O_TRUNC` requires write permission in any access mode.
-            wanted.0 |= Rights::WRITE.0;
-        }
-        given == had && had.rights.allows(wanted) && fid_of(&reopen.bfs_handle) == had.fid
-    }
-
     /// Completes an open after the BFS call: registers it with the file's partition, and truncates
     /// the file if `O_TRUNC` is set.
     pub(super) async fn finish_open(
         &self,
         request: &Request,
         op: &OpOpen,
-        found: FoundFile,
+        mut found: FoundFile,
     ) -> Result<NamespaceReply, Failure> {
-        let mut attributes = found.attributes;
-        if !is_regular(&attributes) {
-            return Ok(NamespaceReply { attributes: Some(attributes), ..Default::default() });
+        if !is_regular(&found.attributes) {
+            return Ok(NamespaceReply { attributes: Some(found.attributes), ..Default::default() });
         }
-        let rights = rights_of(op.flags);
+        let granted = self.grant(request, op, &mut found).await?;
+        let mut attributes = self.visible_attributes(&found).await?;
+        // The file's partition is not told of an exchange, so it counts the open as a writer.
+        let rights = granted.after_exchange();
         let path = if rights.allows(Rights::WRITE) { &op.path[..] } else { &[] };
         let mut file = self.open_record(request, &found, rights, path).await?;
+        if granted != rights {
+            file.capability = self.issue(request, fid_of(&found.bfs_handle), granted);
+        }
         if found.created {
             // This reply is stored for retries, and a new file has no data to include.
             file.start = None;
@@ -220,14 +208,6 @@ pub(super) const fn is_nonexclusive_create(open: &OpOpen) -> bool {
 /// True if the operation needs a blanket create intent.
 pub(super) fn needs_blanket_intent(op: Option<&NamespaceOp>) -> bool {
     matches!(op, Some(NamespaceOp::Open(open)) if is_nonexclusive_create(open))
-}
-
-const fn rights_of(flags: i32) -> Rights {
-    match flags & libc::O_ACCMODE {
-        libc::O_RDONLY => Rights::READ,
-        libc::O_WRONLY => Rights::WRITE,
-        _ => Rights(Rights::READ.0 | Rights::WRITE.0),
-    }
 }
 
 /// Derives the open id from the operation id. It differs between requests and is never 0. It is the

@@ -3,13 +3,13 @@
 
 use bb_proto::meta::{
     Attributes, BfsStamp, FileCheck, FileHandle, FileSize, FileStat, FileState, FileTruncate,
-    Namespace as Request, NamespaceOp, NamespaceReply, OpPath, OpTimes, OpTruncate,
+    Namespace as Request, NamespaceOp, NamespaceReply, OpPath, OpTimes, OpTruncate, Reopen,
 };
 use bb_proto::{Capability, Code, Failure, Fid, Kind, Rights, SessionId};
 
 use super::write_through::WriteThrough;
 use crate::bfs::{BfsError, FoundFile, Times, confirmed};
-use crate::files::context::to_failure;
+use crate::files::context::{hidden_name, to_failure};
 use crate::files::fid_of;
 
 impl WriteThrough {
@@ -19,13 +19,24 @@ impl WriteThrough {
         confirmed(&*self.ctx.bfs, result).await.map_err(|error| to_failure(&error))
     }
 
-    /// Like [`Self::check_result`], but also checks that the file found is on the BFS and not in
+    /// Like [`Self::check_result`], for a call on a single path.
+    async fn check_path<T>(&self, result: Result<T, BfsError>) -> Result<T, Failure> {
+        self.check_result(result).await.map_err(|failure| match failure.errno {
+            libc::EXDEV => Failure::errno(
+                libc::EXDEV,
+                "the path leaves the backing file system through a symbolic link or a mount point",
+            ),
+            _ => failure,
+        })
+    }
+
+    /// Like [`Self::check_path`], but also checks that the file found is on the BFS and not in
     /// the directory beneath its mount point.
     pub(super) async fn check_found(
         &self,
         result: Result<FoundFile, BfsError>,
     ) -> Result<FoundFile, Failure> {
-        let found = self.check_result(result).await?;
+        let found = self.check_path(result).await?;
         if found.bfs_handle.bfs == self.ctx.bfs.uuid() {
             Ok(found)
         } else {
@@ -41,10 +52,11 @@ impl WriteThrough {
         let mut reply = NamespaceReply::default();
         match &request.op {
             Some(NamespaceOp::Stat(op)) => reply = self.stat(request, op).await?,
+            Some(NamespaceOp::Fstat(proof)) => reply.attributes = self.fstat(request, proof).await,
             Some(NamespaceOp::Readdir(op)) => {
                 let scan = async |limit| {
                     let page = self
-                        .check_result(bfs.readdir(caller, &op.path, &op.after, limit).await)
+                        .check_path(bfs.readdir(caller, &op.path, &op.after, limit).await)
                         .await?;
                     // A listing carries no BFS handle, so it could come from the directory beneath
                     // the mount point.
@@ -56,7 +68,7 @@ impl WriteThrough {
             }
             Some(NamespaceOp::Access(op)) => {
                 let result = bfs.access(caller, &op.path, op.mode).await;
-                self.check_result(result).await?;
+                self.check_path(result).await?;
             }
             Some(NamespaceOp::Statvfs(_)) => {
                 reply.space = Some(bfs.statvfs().await.map_err(|error| to_failure(&error))?);
@@ -75,11 +87,12 @@ impl WriteThrough {
             Some(NamespaceOp::Open(op)) => return self.open(request, op).await,
             Some(NamespaceOp::Truncate(op)) => return self.truncate(request, op).await,
             Some(NamespaceOp::Utimens(op)) => return self.utimens(request, op).await,
+            Some(NamespaceOp::BeginWrite(proof)) => return self.begin_write(request, proof).await,
             Some(NamespaceOp::Chmod(op)) => bfs.chmod(caller, &op.path, op.mode).await,
             Some(NamespaceOp::Chown(op)) => bfs.chown(caller, &op.path, op.uid, op.gid).await,
             _ => return Err(unsupported_operation()),
         };
-        self.check_result(done).await?;
+        self.check_path(done).await?;
         Ok(NamespaceReply::default())
     }
 
@@ -88,7 +101,7 @@ impl WriteThrough {
     async fn stat(&self, request: &Request, op: &OpPath) -> Result<NamespaceReply, Failure> {
         let found = self.ctx.bfs.lookup(&request.credentials, &op.path, op.no_follow).await;
         let found = self.check_found(found).await?;
-        let mut attributes = found.attributes;
+        let mut attributes = self.visible_attributes(&found).await?;
         let mut file = None;
         if is_regular(&attributes) {
             let fid = fid_of(&found.bfs_handle);
@@ -109,6 +122,33 @@ impl WriteThrough {
             }
         }
         Ok(NamespaceReply { attributes: Some(attributes), file, ..Default::default() })
+    }
+
+    /// Returns the attributes of a file that was found by name, without counting a hidden link.
+    pub(super) async fn visible_attributes(
+        &self,
+        found: &FoundFile,
+    ) -> Result<Attributes, Failure> {
+        let mut attributes = found.attributes;
+        if is_regular(&attributes) && attributes.links > 1 {
+            let hidden = self.ctx.bfs.hidden_links(&hidden_name(fid_of(&found.bfs_handle))).await;
+            if let Some(links) = self.check_result(hidden).await? {
+                // The name may have been removed since the lookup.
+                attributes.links = links.saturating_sub(1).max(1);
+            }
+        }
+        Ok(attributes)
+    }
+
+    /// Returns the BFS attributes of an open file, without counting a hidden link. Returns `None`
+    /// on any error, because an open file stays usable while the BFS is not.
+    async fn fstat(&self, request: &Request, proof: &Reopen) -> Option<Attributes> {
+        self.proven_rights(request, proof)?;
+        let bfs = &self.ctx.bfs;
+        let mut attributes = bfs.stat(&proof.bfs_handle).await.ok()?;
+        let hidden = bfs.hidden_links(&hidden_name(fid_of(&proof.bfs_handle))).await.ok()?;
+        attributes.links = hidden.map_or(attributes.links, |links| links.saturating_sub(1));
+        Some(attributes)
     }
 
     pub(super) async fn file_state(&self, fid: Fid) -> Result<FileState, Failure> {
@@ -139,10 +179,11 @@ impl WriteThrough {
     ) -> Result<NamespaceReply, Failure> {
         // Check permission first, by opening the file for writing as the caller.
         let opened = self.ctx.bfs.open(&request.credentials, &op.path, libc::O_WRONLY, 0).await;
-        let found = self.check_found(opened).await?;
+        let mut found = self.check_found(opened).await?;
         if !is_regular(&found.attributes) {
             return Err(Failure::errno(libc::EINVAL, "not a regular file"));
         }
+        self.clear_set_id(&request.credentials, &mut found).await?;
         let fid = fid_of(&found.bfs_handle);
         let handle = self.open_record(request, &found, Rights::WRITE, &[]).await?;
         let result = self.truncate_file(request, fid, op.size).await;
@@ -165,7 +206,7 @@ impl WriteThrough {
     async fn utimens(&self, request: &Request, op: &OpTimes) -> Result<NamespaceReply, Failure> {
         let (bfs, caller) = (&self.ctx.bfs, &request.credentials);
         let times = Times { atime_ns: op.atime_ns, mtime_ns: op.mtime_ns };
-        self.check_result(bfs.utimens(caller, &op.path, times).await).await?;
+        self.check_path(bfs.utimens(caller, &op.path, times).await).await?;
         let Some(mtime_ns) = op.mtime_ns else { return Ok(NamespaceReply::default()) };
         let found = self.check_found(bfs.lookup(caller, &op.path, false).await).await?;
         if is_regular(&found.attributes) {

@@ -39,6 +39,7 @@
 //! | `write_through` | duplicate detection and dispatch; recovery after a failover |
 //! | `exactly_once` | logged operations: unlink, rename, mkdir, rmdir, exclusive create |
 //! | `create` | opens, and the blanket create intent |
+//! | `rights` | the rights that an open grants; setuid and setgid files |
 //! | `idempotent` | read-only and other idempotent operations |
 //! | `last_link` | evidence that a removal took a file's last link, and hidden links |
 //! | `pending_removals` | files that may have lost their last link |
@@ -50,6 +51,7 @@ mod idempotent;
 mod last_link;
 mod listings;
 mod pending_removals;
+mod rights;
 mod sessions;
 mod write_through;
 

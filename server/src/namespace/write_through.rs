@@ -3,8 +3,8 @@
 //!
 //! | operations | logged | stored reply |
 //! |---|---|---|
-//! | stat, readdir, access, statvfs | nothing | none |
-//! | chmod, chown, utimens, open without `O_CREAT` | nothing | in memory |
+//! | stat, fstat, readdir, access, statvfs | nothing | none |
+//! | chmod, chown, utimens, begin write, open without `O_CREAT` | nothing | in memory |
 //! | truncate | an intent in the file's partition | in memory |
 //! | open with `O_CREAT`, without `O_EXCL` | a blanket create intent (`create`) | in memory |
 //! | unlink, rename, mkdir, rmdir, exclusive create | intent and result (`exactly_once`) | logged |
@@ -328,6 +328,7 @@ fn is_read_only(op: Option<&NamespaceOp>) -> bool {
         op,
         Some(
             NamespaceOp::Stat(_)
+                | NamespaceOp::Fstat(_)
                 | NamespaceOp::Readdir(_)
                 | NamespaceOp::Access(_)
                 | NamespaceOp::Statvfs(_)

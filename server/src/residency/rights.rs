@@ -1,0 +1,38 @@
+//! The rights that residency operations require. See invariant 17 (client trust).
+//!
+//! | operation | requires |
+//! |---|---|
+//! | sync, prestage, purge of clean data | any open, because the file's contents stay the same |
+//! | pin, unpin | write access, or a read-only open by the owner or a user who may write |
+//! | purge of dirty data, either way of resolving a conflict | write access |
+
+use bb_proto::meta::Residency as Kind;
+use bb_proto::{Capability, Code, Failure, Rights};
+use bb_transport::Peer;
+
+use super::file_jobs::Force;
+use crate::authorize::check_capability;
+use crate::context::Shared;
+
+/// Checks that `capability` permits an operation. Returns how the job may resolve a conflict.
+pub(super) fn authorize(
+    shared: &Shared,
+    capability: &Capability,
+    residency: Kind,
+    force: Force,
+    peer: &Peer,
+) -> Result<Force, Failure> {
+    let held = capability.rights;
+    let write = [Rights::WRITE, Rights::DEFERRED_WRITE].into_iter().find(|w| held.allows(*w));
+    let discards_data = residency == Kind::PurgeDirty || force != Force::Stop;
+    let wanted = write.unwrap_or(if discards_data { Rights::WRITE } else { Rights::READ });
+    check_capability(shared, capability, wanted, peer)?;
+    if matches!(residency, Kind::Pin | Kind::Unpin) && write.is_none() && !held.allows(Rights::PIN)
+    {
+        let why = "only the file's owner or a user with write permission may pin or unpin it";
+        return Err(Failure::new(Code::Denied, why));
+    }
+    // Overwriting an out-of-band change is a write, which must first clear the setuid bit.
+    let is_deferred = write == Some(Rights::DEFERRED_WRITE);
+    Ok(if force == Force::Buffer && is_deferred { Force::Stop } else { force })
+}
