@@ -5,19 +5,18 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::authorize::{check_capability, check_operation, owner};
+use crate::authorize::{check_operation, owner};
 use bb_proto::meta::{
     FileOperation, OPERATION_UNKNOWN, OperationState, OperationStatus, Residency as Kind, decode,
     encode,
 };
-use bb_proto::{
-    Capability, ClientSequence, Code, Failure, Fid, OpId, RegionIndex, Rights, SessionId,
-};
+use bb_proto::{Capability, ClientSequence, Code, Failure, Fid, OpId, RegionIndex, SessionId};
 use bb_runtime::Instant;
 use bb_runtime::sync::Notify;
 use bb_transport::{Incoming, Response};
 
 use super::ResidencyService;
+use super::rights::authorize;
 use crate::context::Shared;
 use crate::expiry_queue::{ExpiryQueue, Retention};
 use crate::partition::Partition;
@@ -205,11 +204,8 @@ impl ResidencyService {
             2 => Force::Backing,
             _ => return Err(invalid("the force mode must be 0, 1 or 2")),
         };
-        // Moving data requires read or write access. Discarding data requires write access.
-        let discards_data = residency == Kind::PurgeDirty || force != Force::Stop;
-        let writes = capability.rights.allows(Rights::WRITE);
-        let rights = if discards_data || writes { Rights::WRITE } else { Rights::READ };
-        check_capability(&self.ctx.shared, &capability, rights, &request.peer)?;
+        let force = authorize(&self.ctx.shared, &capability, residency, force, &request.peer)?;
+        let owner = owner(&self.ctx.shared, &request.peer)?;
         if self.file_ctx.partition_of(capability.fid, RegionIndex(0)) != partition.id() {
             return Err(invalid("the file belongs to another partition"));
         }
@@ -217,6 +213,8 @@ impl ResidencyService {
         let client_op = (client_op.0 != SessionId(0)).then_some(client_op);
         if let Some(job) =
             client_op.and_then(|client_op| self.file_jobs.find_by_client_op(client_op))
+            // The session in the message is not verified, so another user may have sent this id.
+            && (job.fid, job.owner) == (capability.fid, owner)
         {
             return Ok(Response::body(encode(&job.state())));
         }
@@ -235,7 +233,7 @@ impl ResidencyService {
         let mut job = FileJob::new(op, capability.fid, partition, residency, range);
         job.force = force;
         job.refresh = message.refresh;
-        job.owner = owner(&self.ctx.shared, &request.peer)?;
+        job.owner = owner;
         job.client_op = client_op;
         Ok(Response::body(encode(&self.spawn_job(job).state())))
     }

@@ -9,6 +9,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `file_jobs`, `file_run` | file-level jobs and their execution |
+//! | `rights` | the rights that each operation requires |
 //! | `external_change` | out-of-band changes found at the start of an operation |
 //! | `region_request` | validation and deduplication of region requests |
 //! | `region` | the region-level half, and purge |
@@ -34,6 +35,7 @@ mod read_through;
 mod region;
 mod region_request;
 mod size_limit;
+mod rights;
 mod sync;
 #[cfg(test)]
 mod tests;
