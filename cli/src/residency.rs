@@ -92,11 +92,20 @@ impl ResidencyJob<'_> {
         // Discarding dirty data and resolving a conflict both modify the file, so they need write
         // access.
         let changes = self.residency == Residency::PurgeDirty || self.force.is_some();
-        let flags = if changes { libc::O_RDWR } else { libc::O_RDONLY };
-        let file = self.session.client.open(path, flags, 0).await?;
-        let done = self.operate(&file).await;
-        let closed = file.close().await;
-        done.and(closed)
+        let attempt = async |flags| {
+            let file = self.session.client.open(path, flags, 0).await?;
+            let done = self.operate(&file).await;
+            let closed = file.close().await;
+            done.and(closed)
+        };
+        match attempt(if changes { libc::O_WRONLY } else { libc::O_RDONLY }).await {
+            // Write access permits every operation. If that is denied too, the first error says
+            // more.
+            Err(first) if !changes && first.errno() == libc::EACCES => attempt(libc::O_WRONLY)
+                .await
+                .map_err(|second| if second.errno() == libc::EACCES { first } else { second }),
+            result => result,
+        }
     }
 
     async fn operate(&self, file: &bb_client::File) -> Result<(), Error> {

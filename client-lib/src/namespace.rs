@@ -268,6 +268,7 @@ impl Inner {
             owner: None,
             sent_tick: self.rpc.tick().0,
             is_retry: false,
+            defers_write: true,
             op: Some(op),
         };
         let build = |is_retry| {

@@ -18,6 +18,9 @@ use crate::rpc::Request;
 /// Maximum time that one request waits at the server for an operation to finish.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// The value of `force` that keeps the buffer's data.
+const FORCE_BUFFER: u32 = 1;
+
 /// An operation that runs on the servers, whether or not the client waits for it. Only the primary
 /// of the file's partition tracks it. After a failover or restart, [`Operation::wait`] starts it
 /// again, which is safe because all operations are idempotent.
@@ -124,6 +127,13 @@ impl File {
 
     async fn start_spec(&self, spec: OperationSpec) -> Result<Operation> {
         self.fsync_if_dirty().await?;
+        // Overwriting an out-of-band change counts as a write.
+        if spec.force == FORCE_BUFFER
+            && self.opened.is_deferred()
+            && self.client.inner.query_size(&self.inode).await?.conflict
+        {
+            self.begin_write().await?;
+        }
         let (client, inode, opened) =
             (self.client.clone(), self.inode.clone(), self.opened.clone());
         let id = Rc::new(Cell::new(start(&client, &inode, &opened, spec).await?));

@@ -208,7 +208,8 @@ pub unsafe fn statvfs(path: *const c_char, out: *mut libc::statvfs) -> Result<c_
         ResolvedPath::Buffer(path) => {
             let here = call_as(credentials::current(), |client| client.statvfs(&path))?;
             (space.f_bsize, space.f_frsize) = (here.block_bytes, here.block_bytes);
-            (space.f_blocks, space.f_bfree, space.f_bavail) = (here.blocks, here.free, here.free);
+            (space.f_blocks, space.f_bfree, space.f_bavail) =
+                (here.blocks, here.free.saturating_add(here.reserved), here.free);
             (space.f_files, space.f_ffree, space.f_favail) =
                 (here.files, here.files_free, here.files_free);
             (space.f_fsid, space.f_namemax) = (0xbb, 255);
