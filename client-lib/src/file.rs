@@ -280,6 +280,9 @@ impl File {
         }
         self.writing.set(self.writing.get() + 1);
         let _writing = WriteGuard(self);
+        if self.opened.is_deferred() {
+            Box::pin(self.begin_write()).await?;
+        }
         let mut at = offset;
         if self.opened.flags & libc::O_APPEND != 0 {
             // Boxed to keep this future small, here and in `fsync`: few calls need it.
@@ -312,7 +315,7 @@ impl File {
         self.inode.size_requested_at.set(bb_runtime::Instant::ZERO);
         let inode = &self.inode;
         let raise = inode.unacked_end.get();
-        let may_write = inode.write_capability.get().rights.allows(Rights::WRITE);
+        let may_write = inode.write_capability.get().rights.after_exchange().allows(Rights::WRITE);
         if (raise > 0 || !inode.name_is_durable.get()) && may_write {
             Box::pin(inner.update_size(inode, raise, 0, !inode.name_is_durable.get())).await?;
             inode.name_is_durable.set(true);
@@ -325,8 +328,8 @@ impl File {
     /// # Errors
     /// [`Error`].
     pub async fn fstat(&self) -> Result<Attributes> {
+        let mut attributes = self.query_attributes().await?.unwrap_or(self.attributes);
         let state = self.inner().query_size(&self.inode).await?;
-        let mut attributes = self.attributes;
         attributes.size = self.inode.size();
         let mtime_ns = self.inode.mtime_ns.get().max(state.mtime_ns);
         if mtime_ns != 0 {
@@ -347,6 +350,7 @@ impl File {
     pub async fn truncate(&self, size: u64) -> Result<()> {
         self.check_access(Rights::WRITE)?;
         checked(size, 0)?;
+        self.begin_write().await?;
         self.truncate_unchecked(size).await
     }
 
@@ -426,7 +430,7 @@ impl Drop for File {
 
 async fn close(inner: Rc<Inner>, inode: Rc<Inode>, opened: Rc<InodeOpen>) -> Result<()> {
     opened.closing.set(true);
-    if opened.flags & libc::O_ACCMODE == libc::O_RDONLY {
+    if opened.flags & libc::O_ACCMODE == libc::O_RDONLY || opened.leaves_writes_to_another(&inode) {
         inode.opens.borrow_mut().retain(|other| !Rc::ptr_eq(other, &opened));
         inner.evict_if_unused(&inode);
         close_in_background(inner, &inode, &opened).await;

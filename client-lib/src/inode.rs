@@ -245,7 +245,11 @@ impl Inode {
         sent_at: Instant,
         now: Instant,
     ) {
-        if capability.rights.allows(Rights::WRITE) {
+        // A deferred right is enough to make the name durable, but must not replace a real one.
+        let has_writer = self.write_capability.get().rights.allows(Rights::WRITE);
+        let rights =
+            if has_writer { capability.rights } else { capability.rights.after_exchange() };
+        if rights.allows(Rights::WRITE) {
             self.write_capability.set(*capability);
         }
         self.size_max.set(size_max(handle));

@@ -7,6 +7,7 @@
 extern crate self as bb_client;
 
 pub mod blocking;
+mod by_handle;
 mod client;
 mod copy;
 mod counters;

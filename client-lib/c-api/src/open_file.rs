@@ -275,7 +275,7 @@ impl OpenFile {
     /// # Errors
     /// As fstat(2).
     pub fn size(&self) -> Result<u64> {
-        Ok(self.file()?.fstat()?.size)
+        Ok(self.file()?.size()?)
     }
 
     /// Writes back and closes.

@@ -388,6 +388,14 @@ impl File {
         as_file!(self, file, async { Ok::<u64, Error>(file.size_hint()) })
     }
 
+    /// See the async [`crate::File::size`].
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub fn size(&self) -> Result<u64> {
+        as_file!(self, file, file.size())
+    }
+
     /// Returns when everything written is durable and visible.
     ///
     /// # Errors

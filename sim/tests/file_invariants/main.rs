@@ -3,6 +3,7 @@
 
 mod delayed;
 mod eviction;
+mod set_id;
 mod world;
 
 use std::rc::Rc;
