@@ -15,6 +15,7 @@ mod full;
 mod identity;
 mod inspect;
 mod load;
+mod permissions;
 mod rails;
 mod reactors;
 mod second_cluster;
