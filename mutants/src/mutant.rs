@@ -50,12 +50,20 @@ pub enum Mutant {
     DropBeforeBfsAgreed,
     /// Invariant 8: fragments are dropped before the removal of the last link is durable.
     DropLooseRemoval,
+    /// Invariant 8: an fsync of a directory is trusted on a BFS where it has no effect.
+    TrustDirectoryFsync,
     /// Invariant 7: a size update from before a truncate is applied after it.
     OldSizeRaise,
     /// Invariant 7: a client commits a write after a truncate that removed one of its later writes.
     ResendAfterTruncate,
     /// An out-of-band change on the BFS is ignored, and the old contents are served.
     IgnoreGuard,
+    /// A change of the ctime alone is ignored, and the old contents are served.
+    IgnoreCtime,
+    /// A timestamp is trusted although a second change could still leave it the same.
+    TrustUnsettledTime,
+    /// Invariant 11: ESTALE is taken as proof that a file is gone.
+    TrustEstale,
     /// The log records a change on the BFS that a power cut can still undo.
     TrustLooseChange,
     /// Invariant 11: ENOENT from an unmounted BFS is trusted.
@@ -76,6 +84,8 @@ pub enum Mutant {
     OwnFsyncOnly,
     /// Invariant 10: a previous primary's write counts as finished before its process is fenced.
     IgnoreHungWrite,
+    /// Invariant 10: a free lock fences a process, although locks may be node-local.
+    TrustLocalLock,
     /// Invariant 11: dirty data is dropped because the BFS is unmounted.
     DropDirtyUnmounted,
 

@@ -14,7 +14,8 @@ use bb_transport::{Address, CallError, CallReply, Caller, LoadReport, Outgoing};
 use futures_util::future::{Either, select};
 
 use crate::auth::signer::{Security, SecurityConfig};
-use crate::bfs::{Bfs, Writers};
+use crate::bfs::{Bfs, BfsError, Writers};
+use crate::fencing::Fencing;
 use crate::lease::Lease;
 use crate::process_id::ProcessId;
 
@@ -101,6 +102,8 @@ pub struct Shared {
     pub lease: Lease,
     /// The files that are being written on the backing file system.
     pub writers: Writers,
+    /// What this server knows about the locks of the others.
+    pub fencing: Fencing,
     security: OnceCell<Security>,
     map: RefCell<Rc<ClusterMap>>,
     /// Cache of node addresses. Replication frames go to the same few nodes.
@@ -130,6 +133,7 @@ impl Shared {
             incarnation,
             lease: Lease::new(rt.clone()),
             writers: Writers::default(),
+            fencing: Fencing::default(),
             security: OnceCell::new(),
             map: RefCell::new(Rc::new(map)),
             addresses: RefCell::default(),
@@ -204,6 +208,20 @@ impl Shared {
             Either::Left((reply, _)) => reply,
             Either::Right(_) => Err(CallError::Disconnected { maybe_sent: true }),
         }
+    }
+
+    /// Returns true if none of the BFS calls of `process` can still complete. See invariant 10
+    /// (fencing).
+    ///
+    /// # Errors
+    /// The lock file cannot be inspected.
+    pub async fn is_fenced(
+        &self,
+        rt: &Rt,
+        bfs: &dyn Bfs,
+        process: ProcessId,
+    ) -> Result<bool, BfsError> {
+        self.fencing.is_fenced(rt, bfs, &self.map(), self.node, process).await
     }
 
     /// Returns the listen address of a node.

@@ -11,6 +11,7 @@ pub mod config;
 pub mod context;
 pub mod daemon;
 mod expiry_queue;
+pub mod fencing;
 pub mod files;
 #[cfg(test)]
 mod fuzz_tests;

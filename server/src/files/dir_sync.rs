@@ -7,6 +7,9 @@
 //! The fsync starts when a file is opened for writing. A close therefore need not wait for it, or
 //! for a BFS that has become unavailable since. Files in one directory share an fsync. The open
 //! supplies the path, so the entry is found with one lookup instead of by handle.
+//!
+//! If an fsync of a directory has no effect on the BFS, a metadata barrier takes its place, and the
+//! files of all directories share it. See decision 12.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +22,7 @@ use futures_channel::oneshot;
 
 use super::context::{FileContext, to_failure};
 use super::service::{FileService, stale};
-use crate::bfs::confirmed;
+use crate::bfs::{Bfs, confirmed};
 use crate::partition::Partition;
 
 /// Minimum number of files cached as durable, at 16 bytes each. An evicted file costs one more
@@ -33,14 +36,20 @@ pub(super) struct DirSync {
     durable: RefCell<[BTreeSet<Fid>; 2]>,
     /// Files whose directory fsync is in flight or queued, with the tasks that wait for it.
     pending: RefCell<BTreeMap<Fid, Vec<oneshot::Sender<bool>>>>,
-    /// For each directory, the files queued for the fsync after the one in flight.
-    queued: RefCell<BTreeMap<Vec<u8>, Vec<QueuedFile>>>,
+    /// For each directory, the files queued for the fsync after the one in flight. `None` stands
+    /// for the barrier.
+    queued: RefCell<BTreeMap<Option<Vec<u8>>, Vec<QueuedFile>>>,
 }
 
 /// A file's name in its directory, and its BFS handle.
 type NamedFile = (Vec<u8>, BfsHandle);
 /// A file queued for a directory fsync.
 type QueuedFile = (Fid, NamedFile);
+
+/// True if names and removals become durable only through [`Bfs::commit_metadata`].
+pub fn needs_barrier(bfs: &dyn Bfs) -> bool {
+    !bfs.properties().fsyncs_directories && !Mutant::TrustDirectoryFsync.is_active()
+}
 
 impl DirSync {
     /// Starts the directory fsync for a file that was opened for writing at `path`. Its close will
@@ -58,14 +67,13 @@ impl DirSync {
             return;
         }
         self.pending.borrow_mut().insert(fid, Vec::new());
-        let directory = &path[..cut];
+        let directory = (!needs_barrier(&*ctx.bfs)).then(|| path[..cut].to_vec());
         let wanted = (fid, (path[cut + 1..].to_vec(), bfs_handle));
         let mut next = self.queued.borrow_mut();
-        if let Some(others) = next.get_mut(directory) {
+        if let Some(others) = next.get_mut(&directory) {
             others.push(wanted);
             return;
         }
-        let directory = directory.to_vec();
         next.insert(directory.clone(), vec![wanted]);
         let (this, task_ctx) = (self.clone(), ctx.clone());
         ctx.rt.spawn(async move { this.sync(&task_ctx, directory).await });
@@ -84,7 +92,7 @@ impl DirSync {
     }
 
     /// Fsyncs `directory` repeatedly until no file is queued for it.
-    async fn sync(&self, ctx: &FileContext, directory: Vec<u8>) {
+    async fn sync(&self, ctx: &FileContext, directory: Option<Vec<u8>>) {
         loop {
             let wanted = self.queued.borrow_mut().get_mut(&directory).map(std::mem::take);
             let wanted = wanted.unwrap_or_default();
@@ -93,7 +101,11 @@ impl DirSync {
                 return;
             }
             let (fids, files): (Vec<Fid>, Vec<NamedFile>) = wanted.into_iter().unzip();
-            let found = ctx.bfs.fsync_names(&directory, files).await;
+            let found = match &directory {
+                Some(directory) => ctx.bfs.fsync_names(directory, files).await,
+                // Each entry existed before its open reached this server.
+                None => ctx.bfs.commit_metadata().await.map(|()| vec![true; fids.len()]),
+            };
             // After an error, close retries by handle. That cannot mask the error, because a file
             // system whose journal write failed accepts no further writes.
             let found = found.unwrap_or_default();
@@ -152,7 +164,11 @@ impl FileService {
         }
         // The file was renamed, was opened on another node or long ago, or the earlier fsync
         // failed.
-        let named = self.ctx.bfs.fsync_name(&self.bfs_handle(&record.key)).await;
+        let named = if needs_barrier(&*self.ctx.bfs) {
+            self.ctx.bfs.commit_metadata().await
+        } else {
+            self.ctx.bfs.fsync_name(&self.bfs_handle(&record.key)).await
+        };
         confirmed(&*self.ctx.bfs, named).await.map_err(|error| to_failure(&error))?;
         self.dir_sync.add(fid);
         Ok(())

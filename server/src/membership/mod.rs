@@ -188,7 +188,8 @@ impl Membership {
         self.request_exit(why);
     }
 
-    fn request_exit(&self, why: String) {
+    /// Ends the lease and makes this process exit, so that it can restart as a new incarnation.
+    pub(crate) fn request_exit(&self, why: String) {
         tracing::warn!(why, "this process must exit");
         self.shared.lease.end();
         self.exit_reason.borrow_mut().get_or_insert(why);

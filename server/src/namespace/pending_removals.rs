@@ -2,7 +2,8 @@
 //!
 //! A file's buffered data is dropped only after the removal is durable on the BFS. Otherwise a
 //! power cut could bring the name back without its data. This takes an fsync of the directory,
-//! which runs in the background. Removals that arrive during one fsync share the next.
+//! which runs in the background. Removals that arrive during one fsync share the next. If an fsync
+//! of a directory has no effect on the BFS, all directories share a metadata barrier instead.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use bb_proto::{Fid, SessionId};
 use bb_runtime::sync::Semaphore;
 
 use super::write_through::WriteThrough;
+use crate::files::needs_barrier;
 use crate::partition::Partition;
 use crate::partition::session::{NamespaceIntent, Removal, SessionChange};
 
@@ -24,7 +26,7 @@ const NOTIFICATIONS_IN_FLIGHT: u64 = 32;
 
 pub(super) struct PendingRemovals {
     /// For each directory, the removals since its last fsync started. `None` stands for directories
-    /// that are gone or no longer known.
+    /// that are gone or no longer known, and for the barrier.
     queued: RefCell<BTreeMap<Option<Vec<u8>>, Vec<PendingRemoval>>>,
     fsyncs: Semaphore,
     notifications: Semaphore,
@@ -80,6 +82,7 @@ impl WriteThrough {
         directory: Option<Vec<u8>>,
     ) {
         let (is_resumed, partition) = (directory.is_none(), partition.clone());
+        let directory = directory.filter(|_| !needs_barrier(&*self.ctx.bfs));
         self.enqueue_removal(
             PendingRemoval { fid, removal, is_resumed, partition, session },
             directory,
@@ -127,7 +130,12 @@ impl WriteThrough {
             return true;
         }
         loop {
-            match self.ctx.bfs.fsync_removals(directory).await {
+            let flushed = if needs_barrier(&*self.ctx.bfs) {
+                self.ctx.bfs.commit_metadata().await.map(|()| true)
+            } else {
+                self.ctx.bfs.fsync_removals(directory).await
+            };
+            match flushed {
                 Ok(is_durable) => return is_durable,
                 Err(error) => {
                     tracing::warn!(%error, "cannot make removals durable on the BFS; will retry");

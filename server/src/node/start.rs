@@ -2,7 +2,8 @@
 //!
 //! 1. Identify the devices by their superblocks, and replay the log into tables.
 //! 2. Check the devices and the backing file system against the map.
-//! 3. Take the new incarnation's lock on the backing file system, and log the incarnation.
+//! 3. Test that the running peers' locks on the backing file system are visible here. Then take the
+//!    new incarnation's lock, and log the incarnation.
 //! 4. Read and verify the blocks that may be torn.
 //! 5. Start serving.
 
@@ -25,12 +26,12 @@ use crate::auth::signer::SecurityConfig;
 use crate::bfs::{Bfs, BfsError};
 use crate::blockstore::{self, BlockStore, Env, Expected, RecoveryProgress, Superblock, Uuid};
 use crate::context::{Context, Shared};
+use crate::fencing::{LockTest, RENEWAL_INTERVAL, take_lock};
 use crate::files::{FileService, StrandedService};
 use crate::membership::{LocalStore, Membership, MembershipInit};
 use crate::namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
 use crate::partition::replication::journal::Journal;
 use crate::partition::{HostConfig, OnServe, PartitionHost, background};
-use crate::process_id::ProcessId;
 use crate::residency::ResidencyService;
 
 /// The default session lease. It outlasts several lost renewals and a server restart.
@@ -119,9 +120,9 @@ impl Node {
         warn_if_codec_missing(&map);
         let metadata_bytes_max = metadata_budget(resources.metadata_bytes_max, &log);
         let ctx = context(rt, &resources, log, &replayed, map);
-        let process = ProcessId { node: ctx.shared.node, incarnation: ctx.shared.incarnation };
-        admit(&ctx.shared.map(), process)?;
-        resources.bfs.hold_lock(process).await?;
+        admit(&ctx.shared.map(), ctx.shared.process())?;
+        lock_test(&ctx, &ctx.shared.map()).at_start().await?;
+        take_lock(rt, &*ctx.bfs, ctx.shared.process()).await?;
         let local = std::mem::take(&mut replayed.local);
         let local = LocalStore::new(rt.clone(), ctx.log.clone(), local);
         local.begin_incarnation(ctx.shared.incarnation).await?;
@@ -192,6 +193,34 @@ impl Node {
         self.residency.start();
         rt.spawn(self.stranded.clone().run());
         self.membership.start(&self.partitions);
+        rt.spawn(self.clone().watch_locks());
+    }
+
+    /// Renews this process's lock, which an eviction or a remount can release, and keeps testing
+    /// the peers' locks. If they are not visible, the server restarts and that start is refused.
+    async fn watch_locks(self: Rc<Self>) {
+        let ctx = &self.ctx;
+        self.membership.joined().await;
+        for round in (0..).take_while(|_| !self.stopping.get()) {
+            if let Err(error) = lock_test(ctx, &ctx.shared.map()).while_running(round).await {
+                return self.membership.request_exit(error.to_string());
+            }
+            ctx.rt.sleep(RENEWAL_INTERVAL).await;
+            if let Err(error) = ctx.bfs.hold_lock(ctx.shared.process()).await {
+                tracing::debug!(%error, "cannot renew this process's lock; will retry");
+            }
+        }
+    }
+}
+
+fn lock_test<'a>(ctx: &'a Context, map: &'a ClusterMap) -> LockTest<'a> {
+    LockTest {
+        rt: &ctx.rt,
+        bfs: &*ctx.bfs,
+        caller: &*ctx.caller,
+        fencing: &ctx.shared.fencing,
+        map,
+        this_node: Some(ctx.shared.node),
     }
 }
 
@@ -414,6 +443,7 @@ fn context(
         entry.address = resources.address.0.to_string();
     }
     let tick = replayed.local.tick();
+    resources.caller.set_cluster(map.cluster.clone());
     resources.caller.set_rails(&map.rails());
     let mut shared = Shared::new(rt, node, resources.address.clone(), incarnation, map, tick);
     shared.rails.clone_from(&resources.rails);

@@ -1,0 +1,187 @@
+//! Decides whether a server process is fenced. See invariant 10 (fencing).
+//!
+//! Each process holds a lock on the backing file system (BFS). A free lock proves that the process
+//! has exited only if this server would have seen the lock while it was held. With node-local
+//! locks it would not. This module therefore collects evidence, in the form of peers' locks that it
+//! has seen held, and discards that evidence at a remount.
+//!
+//! `peer_test` gathers the evidence, and detects locks that are not shared.
+
+mod peer_test;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bb_cluster::ClusterMap;
+use bb_mutants::Mutant;
+use bb_proto::{Incarnation, NodeId};
+use bb_runtime::{Instant, Rt};
+
+pub use self::peer_test::{
+    LockError, LockTest, RENEWAL_INTERVAL, take_lock, test_locks_before_join,
+};
+use crate::bfs::{Bfs, BfsError, LockOrigin, LockStatus, PRIVATE_DIRECTORY};
+use crate::process_id::ProcessId;
+
+/// How long an operation with a deadline waits for a process to be fenced. Lustre keeps the lock of
+/// a node that lost power until it evicts the node, after 150 s by default. This is twice that, and
+/// half of the client's default timeout.
+pub const FENCING_TIMEOUT: Duration = Duration::from_secs(300);
+/// A wait is logged after this time. An ordinary process exit takes less.
+const FIRST_REPORT_DELAY: Duration = Duration::from_secs(5);
+/// Interval between further reports of the same wait.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What one server knows about the locks of the others.
+#[derive(Default)]
+pub struct Fencing {
+    evidence: RefCell<Evidence>,
+    /// Processes whose lock was free while they were running. Their lock proves nothing.
+    unlocked: RefCell<BTreeSet<ProcessId>>,
+    /// For each process that work is waiting for: when the wait began, and when to log it next.
+    waits: RefCell<BTreeMap<ProcessId, (Instant, Instant)>>,
+}
+
+/// The locks that were seen held through one mount.
+#[derive(Default)]
+struct Evidence {
+    mount: u64,
+    /// For each node, the latest incarnation whose lock was seen held.
+    held: BTreeMap<NodeId, Incarnation>,
+    /// One of those locks belonged to another host.
+    crosses_hosts: bool,
+}
+
+/// Why a process is not fenced yet.
+#[derive(Clone, Copy)]
+enum Obstacle {
+    LockHeld,
+    LockUntested,
+}
+
+impl Fencing {
+    /// Returns true if `process` has exited, so that none of its BFS calls can still complete.
+    /// `this_node` is the caller's node.
+    ///
+    /// # Errors
+    /// The lock file cannot be inspected.
+    pub async fn is_fenced(
+        &self,
+        rt: &Rt,
+        bfs: &dyn Bfs,
+        map: &ClusterMap,
+        this_node: NodeId,
+        process: ProcessId,
+    ) -> Result<bool, BfsError> {
+        let is_own = process.node == this_node;
+        // A member may have lost its lock in an eviction or a remount. It takes the lock again, so
+        // it must never count as fenced meanwhile.
+        let is_member = map.node(process.node).is_some_and(|node| {
+            node.incarnation < process.incarnation.0
+                || node.incarnation == process.incarnation.0 && node.is_active()
+        });
+        if is_member && !is_own {
+            return Ok(false);
+        }
+        let status = self.inspect(bfs, process).await?;
+        let obstacle = if status.is_held {
+            Obstacle::LockHeld
+        } else if is_own || self.free_lock_proves_exit(bfs, process, status) {
+            // An earlier process of this node has released the commit log, which this one holds.
+            self.end_wait(rt, process);
+            return Ok(true);
+        } else {
+            Obstacle::LockUntested
+        };
+        self.report_wait(rt, process, obstacle);
+        Ok(false)
+    }
+
+    fn free_lock_proves_exit(&self, bfs: &dyn Bfs, process: ProcessId, status: LockStatus) -> bool {
+        // Every process creates its lock file before it changes the BFS. An administrator removes
+        // the file to declare the process dead.
+        if status.origin == LockOrigin::Missing || Mutant::TrustLocalLock.is_active() {
+            return true;
+        }
+        let evidence = self.evidence.borrow();
+        if status.mount != evidence.mount {
+            return false;
+        }
+        let seen_held = evidence.held.get(&process.node).copied();
+        if seen_held > Some(process.incarnation) {
+            // A successor runs on that node, so this process has released the commit log.
+            return true;
+        }
+        let is_visible = status.origin == LockOrigin::Local
+            || seen_held == Some(process.incarnation)
+            || evidence.crosses_hosts && bfs.properties().locks_are_shared;
+        is_visible && !self.unlocked.borrow().contains(&process)
+    }
+
+    /// Inspects a lock and records the evidence.
+    async fn inspect(&self, bfs: &dyn Bfs, process: ProcessId) -> Result<LockStatus, BfsError> {
+        let status = bfs.inspect_lock(process).await?;
+        let mut evidence = self.evidence.borrow_mut();
+        if status.mount > evidence.mount {
+            *evidence = Evidence { mount: status.mount, ..Evidence::default() };
+        }
+        if status.is_held && status.mount == evidence.mount {
+            let latest = evidence.held.entry(process.node).or_insert(process.incarnation);
+            *latest = process.incarnation.max(*latest);
+            evidence.crosses_hosts |= status.origin == LockOrigin::OtherHost;
+            self.unlocked.borrow_mut().remove(&process);
+        }
+        Ok(status)
+    }
+
+    /// True if the lock of `process` was held when it was last tested through the current mount.
+    fn has_seen_held(&self, process: ProcessId) -> bool {
+        self.evidence.borrow().held.get(&process.node) >= Some(&process.incarnation)
+            && !self.unlocked.borrow().contains(&process)
+    }
+
+    /// True if the current mount has shown a lock that another host holds.
+    fn sees_other_hosts(&self) -> bool {
+        self.evidence.borrow().crosses_hosts
+    }
+
+    fn report_wait(&self, rt: &Rt, process: ProcessId, obstacle: Obstacle) {
+        let now = rt.now();
+        let mut waits = self.waits.borrow_mut();
+        let (since, next_report) = waits.entry(process).or_insert((now, now + FIRST_REPORT_DELAY));
+        if now < *next_report {
+            return;
+        }
+        *next_report = now + REPORT_INTERVAL;
+        let (node, seconds) = (process.node.0, now.since(*since).as_secs());
+        let lock_file = format!("{PRIVATE_DIRECTORY}/lock.{node}.{}", process.incarnation);
+        match obstacle {
+            Obstacle::LockHeld => tracing::warn!(
+                node,
+                lock_file,
+                seconds,
+                "the unfinished syncs, truncates and namespace operations of a failed server wait \
+                 for its lock on the backing file system; after a power loss, the lock lasts until \
+                 the file system evicts the node (150 s by default on Lustre)"
+            ),
+            Obstacle::LockUntested => tracing::warn!(
+                node,
+                lock_file,
+                seconds,
+                "the unfinished syncs, truncates and namespace operations of a failed server wait, \
+                 because its lock is free but has not been shown to be visible on this host; start \
+                 that server, or remove its lock file if its process has certainly exited"
+            ),
+        }
+    }
+
+    fn end_wait(&self, rt: &Rt, process: ProcessId) {
+        let Some((since, _)) = self.waits.borrow_mut().remove(&process) else { return };
+        let waited = rt.now().since(since);
+        if waited >= FIRST_REPORT_DELAY {
+            let (node, seconds) = (process.node.0, waited.as_secs());
+            tracing::info!(node, seconds, "a failed server is fenced; resuming its operations");
+        }
+    }
+}
