@@ -5,12 +5,14 @@
 //! namespace operations and one for data, so that a long writeback does not delay a create. This
 //! module makes no decisions about Burstbay's own state.
 
+mod barrier;
 mod credentials;
 mod dir_fsync_batch;
 mod fd_cache;
 mod files;
 mod hidden;
 mod identity;
+mod lock_files;
 mod marker;
 mod mount;
 mod names;
@@ -26,7 +28,7 @@ mod tests;
 #[cfg(test)]
 mod user_tests;
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -81,8 +83,8 @@ struct Inner {
     credentials: ServerCredentials,
     files_max: usize,
     current: Mutex<Arc<Root>>,
-    /// Lock files of this process. They stay open until it exits.
-    locks: Mutex<Vec<OwnedFd>>,
+    locks: lock_files::LockFiles,
+    barrier: barrier::Barrier,
     /// Directory fsyncs in flight.
     directories: dir_fsync_batch::DirFsyncBatcher,
     pending_renames: hidden::PendingRenames,
@@ -109,7 +111,8 @@ impl PosixBfs {
             credentials: own,
             files_max: limits.files_max,
             current: Mutex::new(Arc::new(root)),
-            locks: Mutex::new(Vec::new()),
+            locks: lock_files::LockFiles::default(),
+            barrier: barrier::Barrier::default(),
             directories: dir_fsync_batch::DirFsyncBatcher::default(),
             pending_renames: hidden::PendingRenames::default(),
             is_nfs: OnceLock::new(),
@@ -283,29 +286,6 @@ impl Inner {
         Ok(())
     }
 
-    fn hold_lock(&self, process: ProcessId) -> Result<(), BfsError> {
-        let flags = libc::O_RDWR | libc::O_CREAT;
-        let fd = self.root().open_private(&lock_name(process), flags)?;
-        if !sys::try_lock(fd.as_fd())? {
-            // Another process has the same incarnation number. Do not continue.
-            return Err(BfsError::Errno(libc::EWOULDBLOCK));
-        }
-        self.locks.lock().unwrap_or_else(PoisonError::into_inner).push(fd);
-        Ok(())
-    }
-
-    fn is_fenced(&self, process: ProcessId) -> Result<bool, BfsError> {
-        // Another file system would lack the lock file too, which would prove nothing.
-        self.check()?;
-        match self.root().open_private(&lock_name(process), libc::O_RDWR) {
-            Ok(fd) => sys::try_lock(fd.as_fd()),
-            // Every process takes its lock before any other BFS operation, so this one never did
-            // any.
-            Err(BfsError::Errno(libc::ENOENT)) => Ok(true),
-            Err(error) => Err(error),
-        }
-    }
-
     fn statvfs(&self) -> Result<Space, BfsError> {
         let raw = rustix::fs::fstatvfs(&self.root().fd)?;
         Ok(Space {
@@ -318,12 +298,6 @@ impl Inner {
             name_max: u32::try_from(raw.f_namemax).unwrap_or(255),
         })
     }
-}
-
-/// The name of a process's lock file. Each start creates an empty one. They are never removed,
-/// because a missing lock file must mean that the process never reached the BFS.
-fn lock_name(process: ProcessId) -> String {
-    format!("lock.{}.{}", process.node, process.incarnation)
 }
 
 impl Bfs for PosixBfs {
@@ -359,8 +333,12 @@ impl Bfs for PosixBfs {
         self.submit(&self.data, move |inner| inner.hold_lock(process))
     }
 
-    fn is_fenced(&self, process: ProcessId) -> BfsFuture<bool> {
-        self.submit(&self.data, move |inner| inner.is_fenced(process))
+    fn inspect_lock(&self, process: ProcessId) -> BfsFuture<super::LockStatus> {
+        self.submit(&self.data, move |inner| inner.inspect_lock(process))
+    }
+
+    fn commit_metadata(&self) -> BfsFuture<()> {
+        self.run(&self.data, Inner::commit_metadata)
     }
 
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {

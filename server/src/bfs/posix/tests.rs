@@ -234,7 +234,7 @@ fn missing_or_replaced_root_is_detected() {
         assert!(matches!(bfs.check().await, Err(BfsError::Unavailable(_))), "gone");
         std::fs::create_dir(&path).expect("mkdir");
         assert!(matches!(bfs.check().await, Err(BfsError::Unavailable(_))), "empty");
-        let gone = bfs.is_fenced(ProcessId::new(1, 1)).await;
+        let gone = bfs.inspect_lock(ProcessId::new(1, 1)).await;
         assert!(
             matches!(gone, Err(BfsError::Unavailable(_))),
             "a missing lock file proves nothing here"
@@ -258,15 +258,12 @@ fn process_is_fenced_only_after_it_releases_its_lock() {
         let successor = PosixBfs::open(&scratch.bfs_path(), Limits::default()).expect("open");
         bfs.hold_lock(ProcessId::new(1, 1)).await.expect("hold");
         assert_eq!(errno(successor.hold_lock(ProcessId::new(1, 1)).await), libc::EWOULDBLOCK);
-        assert_eq!(successor.is_fenced(ProcessId::new(1, 1)).await, Ok(false));
-        assert_eq!(
-            successor.is_fenced(ProcessId::new(1, 1)).await,
-            Ok(false),
-            "the check has no side effect"
-        );
-        // Closing the descriptor releases the lock, as a process exit does.
-        bfs.inner.locks.lock().expect("lock").clear();
-        assert_eq!(successor.is_fenced(ProcessId::new(1, 1)).await, Ok(true));
+        let is_held =
+            async || successor.inspect_lock(ProcessId::new(1, 1)).await.map(|s| s.is_held);
+        assert_eq!(is_held().await, Ok(true));
+        assert_eq!(is_held().await, Ok(true), "the check has no side effect");
+        bfs.inner.locks.release();
+        assert_eq!(is_held().await, Ok(false));
     });
 }
 
