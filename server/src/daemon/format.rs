@@ -29,6 +29,7 @@ use super::{DaemonError, check_providers, opener, ownership, pool};
 use crate::bfs::ownership::{Marker, Owner, Past, cluster_of};
 use crate::bfs::posix::{self, OwnershipFiles};
 use crate::config::Config;
+use crate::fencing::test_locks_before_join;
 use crate::node::{self, FormatPlan, JoinPlan, LoggedNode, Progress};
 
 /// The window W of invariant 1 (orphan blocks). It exceeds the time for which a client may hold a
@@ -204,6 +205,9 @@ impl<'a> Format<'a> {
         if let Some(auth) = auth.filter(|_| !creates_cluster) {
             let plan = join::plan(config, &auth, rt, uring, pool).await?;
             ownership::marker_for(config, &plan.map)?.owner.admit(cluster_of(&plan.map))?;
+            let bfs = posix::PosixBfs::open(&config.bfs.path, posix::Limits::default())?;
+            let tested = test_locks_before_join(rt, &bfs, &*plan.caller, &plan.map).await;
+            tested.map_err(node::StartError::from)?;
             run.join = Some(plan);
         } else if let Some(marker) = marker {
             run.check_owner(marker)?;
