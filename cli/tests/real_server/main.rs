@@ -16,6 +16,7 @@ mod identity;
 mod inspect;
 mod load;
 mod permissions;
+mod lustre;
 mod rails;
 mod reactors;
 mod second_cluster;

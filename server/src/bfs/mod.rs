@@ -8,6 +8,7 @@
 
 mod fsync_errors;
 pub mod ownership;
+mod locks;
 pub mod posix;
 
 use std::future::Future;
@@ -18,6 +19,7 @@ use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry, Space};
 use bb_runtime::{Buf, BufMut};
 
 pub use fsync_errors::{WriterRegistration, Writers};
+pub use locks::{LockOrigin, LockStatus};
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -162,12 +164,14 @@ pub trait Bfs {
         BfsCalls::default()
     }
 
-    /// Takes this incarnation's lock file and holds it until the process exits.
+    /// Takes this incarnation's lock file and holds it until the process exits. Fails with
+    /// `EWOULDBLOCK` if another process holds it. A further call takes the lock again if an
+    /// eviction or a remount has released it.
     fn hold_lock(&self, process: ProcessId) -> BfsFuture<()>;
 
-    /// Returns true if `process` is fenced, which means that its lock file can be locked. False
-    /// means that the process may still be running.
-    fn is_fenced(&self, process: ProcessId) -> BfsFuture<bool>;
+    /// Reports the state of another process's lock file. A free lock alone proves nothing: use
+    /// [`crate::context::Shared::is_fenced`].
+    fn inspect_lock(&self, process: ProcessId) -> BfsFuture<LockStatus>;
 
     /// Looks up a path.
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile>;
@@ -299,6 +303,13 @@ pub trait Bfs {
     /// append-only, or its file system read-only, since it was last opened.
     fn check_writable(&self, _bfs_handle: &BfsHandle) -> BfsFuture<()> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// The metadata barrier: makes all completed namespace changes durable, whichever node made
+    /// them. It replaces the three calls above unless [`BfsProperties::fsyncs_directories`].
+    fn commit_metadata(&self) -> BfsFuture<()> {
+        let synced = self.fsync_removals(None);
+        Box::pin(async move { synced.await.map(drop) })
     }
 
     /// Sets the size.

@@ -56,6 +56,14 @@ impl FileContext {
         self.shared.process()
     }
 
+    /// See [`Shared::is_fenced`].
+    ///
+    /// # Errors
+    /// The lock file cannot be inspected.
+    pub async fn is_fenced(&self, process: ProcessId) -> Result<bool, BfsError> {
+        self.shared.is_fenced(&self.rt, &*self.bfs, process).await
+    }
+
     /// The partition of a region.
     pub fn partition_of(&self, fid: Fid, region: RegionIndex) -> PartitionId {
         partition_of(fid, region, self.shared.map().partition_count())

@@ -82,7 +82,7 @@ impl FileService {
         if Mutant::DropBeforeBfsAgreed.is_active() {
             return Ok(Links::OnlyHidden);
         }
-        if Mutant::TrustUnmounted.is_active()
+        if (Mutant::TrustUnmounted.is_active() || Mutant::TrustEstale.is_active())
             && bfs.stat(bfs_handle).await == Err(BfsError::Errno(libc::ESTALE))
         {
             return Ok(Links::None);

@@ -33,6 +33,7 @@ mod truncate;
 
 pub use broadcast::WHOLE_NODE;
 pub use context::{FileContext, fid_of};
+pub use dir_sync::needs_barrier;
 pub use eviction::FileHold;
 pub use service::FileService;
 pub use stranded::StrandedService;

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use bb_mutants::Mutant;
 use bb_proto::meta::{Attributes, BfsStamp};
 
 use super::FileContext;
@@ -43,7 +44,10 @@ pub fn compare(record: &FileRecord, stamp: BfsStamp, ctime_ns: i64) -> Compariso
         Comparison::Suspect
     } else if record.stamp != stamp {
         Comparison::Changed
-    } else if record.clean_ctime_ns != 0 && record.clean_ctime_ns != ctime_ns {
+    } else if record.clean_ctime_ns != 0
+        && record.clean_ctime_ns != ctime_ns
+        && !Mutant::IgnoreCtime.is_active()
+    {
         Comparison::Suspect
     } else {
         Comparison::Same
@@ -62,6 +66,9 @@ fn time_to_settle(timestamp_ns: i64, now_ns: i64, granularity_ns: i64) -> Durati
 
 impl FileContext {
     fn time_to_settle(&self, timestamp_ns: i64) -> Duration {
+        if Mutant::TrustUnsettledTime.is_active() {
+            return Duration::ZERO;
+        }
         time_to_settle(
             timestamp_ns,
             self.rt.wall().0,

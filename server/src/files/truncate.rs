@@ -74,7 +74,7 @@ impl FileService {
         if process != self.ctx.process() {
             // The previous owner's call may still hang in its kernel, and would truncate later
             // writes.
-            let fenced = self.ctx.bfs.is_fenced(process).await;
+            let fenced = self.ctx.is_fenced(process).await;
             if !fenced.map_err(|error| to_failure(&error))? {
                 return Err(Failure::new(
                     Code::Busy,
@@ -137,6 +137,9 @@ impl FileService {
         };
         match self.ctx.retry_if_stale(truncate).await {
             Ok(()) => {}
+            Err(BfsError::Errno(libc::ESTALE)) if Mutant::TrustEstale.is_active() => {
+                return Ok(None);
+            }
             Err(BfsError::Errno(libc::ESTALE)) if record.rare().deleted => return Ok(None),
             Err(BfsError::Errno(
                 libc::EFBIG | libc::EINVAL | libc::ENOSPC | libc::EDQUOT | libc::EPERM,

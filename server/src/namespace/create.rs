@@ -83,7 +83,7 @@ impl WriteThrough {
         let tenure = partition.tenure();
         self.ctx.rt.spawn(async move {
             while partition.tenure() == tenure {
-                if this.ctx.bfs.is_fenced(previous).await == Ok(true) {
+                if this.ctx.is_fenced(previous).await == Ok(true) {
                     let end = SessionChange::BlanketCreateEnd { process: previous };
                     if this.log(&partition, SessionId(0), end).await.is_ok() {
                         return;

@@ -147,7 +147,7 @@ impl WriteThrough {
     ) -> Result<(), Failure> {
         let process = self.ctx.process();
         if previous != process {
-            let fenced = self.ctx.bfs.is_fenced(previous).await;
+            let fenced = self.ctx.is_fenced(previous).await;
             let fenced = fenced.map_err(|error| still_in_doubt(&error))?;
             if !fenced && !Mutant::SettleUnproven.is_active() {
                 return Err(Failure::new(

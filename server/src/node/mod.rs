@@ -86,6 +86,9 @@ pub enum StartError {
     /// The log's format was interrupted.
     #[error("commit log: its format did not finish; run `bbd format` again")]
     Unfinished,
+    /// The locks of the backing file system cannot fence a failed server.
+    #[error(transparent)]
+    Locks(#[from] crate::fencing::LockError),
     /// The node cannot join the cluster.
     #[error("cannot join the cluster: {0}")]
     Join(String),

@@ -453,14 +453,14 @@ impl ResidencyService {
         Ok(unsynced)
     }
 
-    /// Retries `attempt` while it fails with `Busy`, up to the retry timeout. A resumed job retries
-    /// without limit.
+    /// Retries `attempt` while it fails with `Busy`, for long enough that an interrupted truncate's
+    /// server can be fenced. A resumed job retries without limit.
     async fn retry_while_busy<T>(
         &self,
         job: &FileJob,
         mut attempt: impl AsyncFnMut() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let deadline = self.ctx.rt.now() + RETRY_TIMEOUT;
+        let deadline = self.ctx.rt.now() + crate::fencing::FENCING_TIMEOUT;
         loop {
             match attempt().await {
                 Err(failure)

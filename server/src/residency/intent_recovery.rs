@@ -116,7 +116,7 @@ impl ResidencyService {
         if Mutant::IgnoreHungWrite.is_active() || self.fenced.borrow().contains(&process) {
             return Ok(true);
         }
-        let fenced = self.ctx.bfs.is_fenced(process).await;
+        let fenced = self.file_ctx.is_fenced(process).await;
         let fenced = fenced.map_err(|error| error::from_bfs(&error, "checking a lock file"))?;
         if fenced {
             self.fenced.borrow_mut().insert(process);

@@ -162,8 +162,11 @@ impl Bfs for Mounted {
         self.0.alive.borrow_mut().insert(process);
         self.call(|_| Ok(()))
     }
-    fn is_fenced(&self, process: ProcessId) -> BfsFuture<bool> {
-        self.call(move |bfs| Ok(!bfs.alive.borrow().contains(&process)))
+    fn inspect_lock(&self, process: ProcessId) -> BfsFuture<crate::bfs::LockStatus> {
+        self.call(move |bfs| {
+            let is_held = bfs.alive.borrow().contains(&process);
+            Ok(crate::bfs::LockStatus { is_held, origin: crate::bfs::LockOrigin::Local, mount: 0 })
+        })
     }
     /// Waits for the gate, then fails with `ENOENT`.
     fn lookup(&self, _: &Credentials, _: &[u8], _: bool) -> BfsFuture<FoundFile> {
