@@ -17,9 +17,10 @@ use crate::nemesis::cluster::run_cluster_nemesis;
 use crate::nemesis::node::run_node_nemesis;
 use crate::nemesis::rails::fail_rails;
 use crate::scenario::directed::run_directed_test;
-use crate::scenario::partition_loss;
+use crate::scenario::file_systems::FileSystemTest;
 use crate::scenario::profile::{Feature, Features, Scenario};
 use crate::scenario::truncate_race;
+use crate::scenario::{local_locks, partition_loss};
 use crate::workload::{ClientHost, RunContext, register_names, run_client_host};
 use crate::world::{Setup, World};
 
@@ -108,12 +109,14 @@ pub fn run(spec: &RunSpec) -> RunOutcome {
     let happened = |fault| outcome.faults.get(fault).is_some_and(|count| *count > 0);
     let corrupted = happened("node: commit log corrupted");
     let unwritten = happened("disk: write errors");
+    let replaced = happened("bfs: replaced by a copy");
     let explained = |line: &String| {
         (features.has(Feature::DeviceFails)
             || features.has(Feature::CorruptDevices) && spec.scenario.is_multi_node())
             && line.contains("data device")
             || corrupted && LOG_CORRUPTION_ERRORS.iter().any(|text| line.contains(text))
             || unwritten && line.contains(LOG_FAILED)
+            || replaced && line.contains("backing file system replaced")
     };
     let errors = logs::errors().into_iter().filter(|line| !explained(line));
     outcome.violations.extend(errors.take(3));
@@ -129,9 +132,14 @@ pub fn run(spec: &RunSpec) -> RunOutcome {
 async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext>>>) {
     let setup = Setup::draw(rt, spec.scenario);
     let world = World::new(rt, setup);
+    world.bfs.draw_personality(spec.seed);
+    if world.machines.len() == 1 && world.bfs.draw(4) == 0 {
+        // A single server must work with node-local locks.
+        world.bfs.remount(0, true);
+    }
     let ctx = RunContext::new(&world, spec.operations, spec.verbose);
     *shared.borrow_mut() = Some(ctx.clone());
-    ctx.log_event(|| format!("{:?}", world.setup));
+    ctx.log_event(|| format!("{:?} {:?}", world.setup, world.bfs.personality()));
     let may_join = match spec.scenario {
         Scenario::NodesCalm => true,
         // Devices of K nodes may fail, and new groups need 1+K other nodes.
@@ -190,15 +198,29 @@ async fn simulate(rt: &Rt, spec: &RunSpec, shared: &RefCell<Option<Rc<RunContext
             ctx.violation(format!("after concurrent truncates: {why}"));
         }
     }
-    if !ctx.has_failed() && !spec.scenario.is_multi_node() {
-        run_directed_test(&ctx).await;
+    if !ctx.has_failed() {
+        run_final_test(&ctx, spec).await;
     }
-    if !ctx.has_failed()
-        && spec.scenario == Scenario::NodesCalm
-        && partition_loss::is_applicable(&world)
-    {
+}
+
+/// Runs the directed test that follows a run that has passed.
+async fn run_final_test(ctx: &Rc<RunContext>, spec: &RunSpec) {
+    let world = &ctx.world;
+    if let Some(test) = FileSystemTest::after(spec.scenario, spec.seed) {
+        ctx.log_event(|| format!("directed test: {test:?}"));
+        if let Err(why) = test.run(world).await {
+            ctx.violation(format!("{test:?}: {why}"));
+        }
+    } else if !spec.scenario.is_multi_node() {
+        run_directed_test(ctx).await;
+    } else if spec.scenario == Scenario::NodesCrash {
+        ctx.log_event(|| "directed test: a host loses its locks".to_owned());
+        if let Err(why) = local_locks::lose_locks(world).await {
+            ctx.violation(why);
+        }
+    } else if spec.scenario == Scenario::NodesCalm && partition_loss::is_applicable(world) {
         ctx.log_event(|| "directed test: a partition loses its state".to_owned());
-        if let Err(why) = partition_loss::lose_state(&world).await {
+        if let Err(why) = partition_loss::lose_state(world).await {
             ctx.violation(format!("after a partition lost its state: {why}"));
         }
     }

@@ -8,7 +8,7 @@ use bb_proto::meta::{BfsHandle, Credentials};
 use bb_runtime::uring::{UringOptions, executor};
 use bb_runtime::{BufPool, Executor};
 use bb_server::bfs::posix::{Limits, PosixBfs, format};
-use bb_server::bfs::{Bfs, BfsError, Times};
+use bb_server::bfs::{Bfs, BfsError, LockOrigin, Times};
 use bb_server::process_id::ProcessId;
 use bb_sim::bfs::SimBfs;
 
@@ -89,6 +89,7 @@ fn reads_return_written_data_and_are_short_at_eof() {
         assert_eq!(fixture.read(&file, 0, 100).await, b"\0\0\0a\0\0");
         fixture.bfs.fsync(&file).await.expect("fsync");
         fixture.bfs.fsync_name(&file).await.expect("fsync of the name");
+        fixture.bfs.commit_metadata().await.expect("barrier");
         assert_eq!(fixture.bfs.stat(&file).await.expect("stat").size, 6);
         let times = Times { atime_ns: None, mtime_ns: Some(1_234_567_890_123_456_700) };
         fixture.bfs.set_times(&file, times).await.expect("times");
@@ -277,12 +278,16 @@ fn hidden_link_keeps_an_unlinked_file_alive() {
 fn lock_is_held_until_its_process_exits() {
     on_both(async |fixture| {
         fixture.bfs.hold_lock(ProcessId::new(1, 4)).await.expect("hold");
-        assert_eq!(fixture.other.is_fenced(ProcessId::new(1, 4)).await, Ok(false));
+        fixture.bfs.hold_lock(ProcessId::new(1, 4)).await.expect("renew");
+        let status = fixture.other.inspect_lock(ProcessId::new(1, 4)).await.expect("inspect");
+        assert_eq!((status.is_held, status.origin), (true, LockOrigin::Local));
+        let status = fixture.other.inspect_lock(ProcessId::new(1, 5)).await.expect("inspect");
+        assert_eq!((status.is_held, status.origin), (false, LockOrigin::Missing));
         assert_eq!(errno(fixture.other.hold_lock(ProcessId::new(1, 4)).await), libc::EWOULDBLOCK);
         let other = fixture.other.clone();
         drop(fixture);
         // The real file system's threads close their descriptors asynchronously.
-        while other.is_fenced(ProcessId::new(1, 4)).await == Ok(false) {}
+        while other.inspect_lock(ProcessId::new(1, 4)).await.expect("inspect").is_held {}
         other.check().await.expect("the cluster's file system");
     });
 }

@@ -5,21 +5,28 @@
 //! complete late, after the caller has timed out or was killed; see invariant 10 (fencing). Tests
 //! inject faults and out-of-band changes, and inspect the fault counts and the final contents.
 
+mod external;
+mod locks;
+mod personality;
 mod tree;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bb_proto::Fid;
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, Space};
 use bb_runtime::{Buf, BufMut, Instant, Rt};
-use bb_server::bfs::{Bfs, BfsError, BfsFuture, DirPage, FoundFile, Times};
+use bb_server::bfs::{
+    Bfs, BfsError, BfsFuture, BfsProperties, DirPage, FoundFile, LockStatus, Times,
+};
 use bb_server::files::context::fid_of;
 use bb_server::process_id::ProcessId;
 use futures_channel::oneshot;
 
+use self::locks::Locks;
+pub use self::personality::{EVICTION_TIME, HandleShape, Personality};
 use self::tree::Tree;
 
 /// Fault rates, in parts per million of calls, and latencies.
@@ -29,6 +36,8 @@ pub struct BfsFaults {
     pub io_error_ppm: u64,
     /// ENOENT for an existing entry, as when a lookup loses a race inside the file system.
     pub race_ppm: u64,
+    /// ESTALE from a call by handle for an existing file, as when Linux cannot decode the handle.
+    pub stale_ppm: u64,
     /// The call hangs for up to `hang_max` and then executes.
     pub hang_ppm: u64,
     /// The longest hang.
@@ -58,6 +67,26 @@ pub struct BfsFaultCounts {
     pub unmounted: u64,
     /// Files that lost unflushed data, or their last size or time change, in a power cut.
     pub lost_at_power_cut: u64,
+    /// Changes of directory entries that a power cut undid.
+    pub names_lost_at_power_cut: u64,
+    /// Injected ESTALE errors.
+    pub stale: u64,
+    /// Metadata barriers, which replace the ineffective directory fsyncs.
+    pub barriers: u64,
+    /// Files that a direct rename made unreachable by handle.
+    pub handles_invalidated: u64,
+    /// Replacements of the file system by a copy.
+    pub replaced: u64,
+    /// Mounts with node-local locks.
+    pub local_lock_mounts: u64,
+    /// Evictions of running hosts.
+    pub evictions: u64,
+    /// Locks that outlasted a power loss.
+    pub lingering_locks: u64,
+    /// Direct rewrites that kept the mtime, or fell into the same second as the last change.
+    pub disguised_rewrites: u64,
+    /// Hidden links that could not be made in the private directory.
+    pub cross_project_links: u64,
 }
 
 /// An event that can explain an error seen by a client.
@@ -67,12 +96,26 @@ pub enum BfsFault {
     IoError,
     /// A lookup missed an existing entry.
     Race,
+    /// A call by handle failed with ESTALE, although the file may exist.
+    Stale,
     /// A call failed with ENOSPC.
     NoSpace,
     /// A call reached the bare mount point instead of the file system.
     Unmounted,
     /// The file system was mounted again.
     Remounted,
+}
+
+/// Which faults can affect a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallKind {
+    /// It can miss an existing entry.
+    Lookup,
+    /// It can fail with ESTALE.
+    ByHandle,
+    /// It works on a replaced file system.
+    Lock,
+    Other,
 }
 
 struct Shared {
@@ -84,7 +127,10 @@ struct Shared {
     mounted: Cell<bool>,
     faults: Cell<BfsFaults>,
     counts: Cell<BfsFaultCounts>,
-    locks: RefCell<BTreeMap<ProcessId, Weak<ProcessState>>>,
+    replaced: Cell<bool>,
+    locks: RefCell<Locks>,
+    /// The source of choices that must not disturb the run's main random sequence.
+    random: RefCell<fastrand::Rng>,
     /// When each fault last affected a call.
     last: RefCell<BTreeMap<BfsFault, Instant>>,
 }
@@ -92,6 +138,9 @@ struct Shared {
 /// A server process as the file system sees it. It is alive until it was killed and its last call
 /// has completed.
 struct ProcessState {
+    host: usize,
+    /// If its host has lost power: when the file system releases its lock.
+    evicted_at: Cell<Option<Instant>>,
     killed: Cell<bool>,
     calls: Cell<u64>,
 }
@@ -114,17 +163,59 @@ impl SimBfs {
                 mounted: Cell::new(true),
                 faults: Cell::default(),
                 counts: Cell::default(),
+                replaced: Cell::new(false),
                 locks: RefCell::default(),
+                random: RefCell::new(fastrand::Rng::with_seed(0)),
                 last: RefCell::default(),
             }),
         }
     }
 
-    /// Creates the handle for one server process. Dropping it or calling [`SimProcess::kill`] ends
-    /// that process.
+    /// Creates the handle for one server process on the first host. Dropping it or calling
+    /// [`SimProcess::kill`] ends that process.
     pub fn process(&self) -> Rc<SimProcess> {
-        let process_state = Rc::new(ProcessState { killed: Cell::new(false), calls: Cell::new(0) });
+        self.process_on(0)
+    }
+
+    /// Like [`SimBfs::process`], on any host.
+    pub fn process_on(&self, host: usize) -> Rc<SimProcess> {
+        let (evicted_at, killed, calls) = (Cell::new(None), Cell::new(false), Cell::new(0));
+        let process_state = Rc::new(ProcessState { host, evicted_at, killed, calls });
         Rc::new(SimProcess { shared: self.shared.clone(), process_state })
+    }
+
+    /// Seeds the file system's own random sequence, and draws its personality from it.
+    pub fn draw_personality(&self, seed: u64) {
+        // The executor's generator is of the same kind and has the same seed.
+        let mut random = fastrand::Rng::with_seed(!seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+        self.set_personality(Personality::draw(&mut random));
+        self.shared.random.replace(random);
+    }
+
+    /// Sets the personality. Existing files keep their handles.
+    pub fn set_personality(&self, personality: Personality) {
+        self.shared.tree.borrow_mut().personality = personality;
+    }
+
+    /// The personality.
+    pub fn personality(&self) -> Personality {
+        self.shared.personality()
+    }
+
+    /// A number below `bound` from the file system's own random sequence.
+    pub fn draw(&self, bound: u64) -> u64 {
+        self.shared.random.borrow_mut().u64(..bound)
+    }
+
+    /// Whether a host that has lost power still holds a lock.
+    pub fn has_lingering_lock(&self) -> bool {
+        self.shared.locks.borrow().has_lingering_lock(self.shared.rt.now())
+    }
+
+    /// Releases the locks of hosts that have lost power, now and in future.
+    pub fn evict_dead_hosts(&self) {
+        self.set_personality(Personality { evicts_slowly: false, ..self.personality() });
+        self.shared.locks.borrow().evict_dead_hosts();
     }
 
     /// Sets the fault rates for future calls.
@@ -167,6 +258,14 @@ impl SimBfs {
         self.shared.count(|counts| counts.lost_at_power_cut += affected);
     }
 
+    /// Completes a power cut by undoing the namespace changes that are not durable. A random run
+    /// omits this, because its oracle expects every acknowledged mkdir, rename and unlink to last.
+    /// It checks [`SimBfs::has_unflushed_name`] after each close instead.
+    pub fn lose_unflushed_names(&self) {
+        let lost = self.shared.current_tree().roll_back();
+        self.shared.count(|counts| counts.names_lost_at_power_cut += lost);
+    }
+
     /// Whether any file has unflushed changes that a power cut could lose.
     pub fn has_unflushed_data(&self) -> bool {
         self.shared.tree.borrow().has_unflushed_data()
@@ -205,6 +304,10 @@ impl SimBfs {
         // seen.
         let written = tree.write(&found.bfs_handle, 0, bytes);
         tree.fsync(&found.bfs_handle, true)?;
+        let (before, after) = (found.attributes, tree.stat(&found.bfs_handle)?);
+        if !found.created && (before.size, before.mtime_ns) == (after.size, after.mtime_ns) {
+            self.shared.count(|counts| counts.disguised_rewrites += 1);
+        }
         written
     }
 
@@ -232,8 +335,19 @@ impl Shared {
     fn current_tree(&self) -> std::cell::RefMut<'_, Tree> {
         let tree = if self.mounted.get() { &self.tree } else { &self.mount_point };
         let mut tree = tree.borrow_mut();
-        tree.now_ns = self.rt.wall().0;
+        tree.now_ns = tree.personality.round(self.rt.wall().0);
         tree
+    }
+
+    fn personality(&self) -> Personality {
+        self.tree.borrow().personality
+    }
+
+    fn unavailable(&self) -> Result<(), BfsError> {
+        if self.mounted.get() {
+            return Ok(());
+        }
+        Err(BfsError::Unavailable("not mounted".to_owned()))
     }
 
     fn count(&self, change: impl FnOnce(&mut BfsFaultCounts)) {
@@ -262,7 +376,7 @@ impl Shared {
     async fn execute<T>(
         &self,
         process_state: &ProcessState,
-        is_lookup: bool,
+        kind: CallKind,
         call: impl FnOnce(&mut Tree) -> Result<T, BfsError>,
         lose: impl FnOnce(&mut Tree),
     ) -> Result<T, BfsError> {
@@ -277,7 +391,17 @@ impl Shared {
             self.count(|counts| counts.unmounted += 1);
             self.record_fault(BfsFault::Unmounted);
         }
-        if is_lookup && self.hits(faults.race_ppm) {
+        if self.replaced.get() && kind != CallKind::Lock {
+            return Err(BfsError::Replaced("its files have new identities".to_owned()));
+        }
+        if kind == CallKind::ByHandle
+            && self.random.borrow_mut().u64(..1_000_000) < faults.stale_ppm
+        {
+            self.count(|counts| counts.stale += 1);
+            self.record_fault(BfsFault::Stale);
+            return Err(BfsError::Errno(libc::ESTALE));
+        }
+        if kind == CallKind::Lookup && self.hits(faults.race_ppm) {
             self.count(|counts| counts.races += 1);
             self.record_fault(BfsFault::Race);
             return Err(BfsError::Errno(libc::ENOENT));
@@ -319,18 +443,27 @@ impl SimProcess {
         self.process_state.killed.set(true);
     }
 
+    /// Cuts the power of the process's host. See [`Personality::evicts_slowly`].
+    pub fn lose_power(&self) {
+        let shared = &self.shared;
+        if std::mem::take(&mut shared.tree.borrow_mut().personality.evicts_slowly) {
+            self.process_state.evicted_at.set(Some(shared.rt.now() + EVICTION_TIME));
+            shared.count(|counts| counts.lingering_locks += 1);
+        }
+    }
+
     fn call<T: 'static>(
         &self,
-        is_lookup: bool,
+        kind: CallKind,
         call: impl FnOnce(&mut Tree) -> Result<T, BfsError> + 'static,
     ) -> BfsFuture<T> {
-        self.call_or(is_lookup, call, |_| ())
+        self.call_or(kind, call, |_| ())
     }
 
     /// Like `call`, but runs `lose` if an injected I/O error prevents the call.
     fn call_or<T: 'static>(
         &self,
-        is_lookup: bool,
+        kind: CallKind,
         call: impl FnOnce(&mut Tree) -> Result<T, BfsError> + 'static,
         lose: impl FnOnce(&mut Tree) + 'static,
     ) -> BfsFuture<T> {
@@ -338,17 +471,12 @@ impl SimProcess {
         let (shared, process_state) = (self.shared.clone(), self.process_state.clone());
         process_state.calls.set(process_state.calls.get() + 1);
         drop(self.shared.rt.spawn(async move {
-            let result = shared.execute(&process_state, is_lookup, call, lose).await;
+            let result = shared.execute(&process_state, kind, call, lose).await;
             process_state.calls.set(process_state.calls.get() - 1);
             // The caller may be gone.
             let _ = sender.send(result);
         }));
         Box::pin(async move { receiver.await.unwrap_or(Err(BfsError::Errno(libc::EIO))) })
-    }
-
-    fn unavailable(&self) -> Option<BfsError> {
-        let mounted = self.shared.mounted.get();
-        (!mounted).then(|| BfsError::Unavailable("not mounted".to_owned()))
     }
 }
 
@@ -365,7 +493,7 @@ impl Bfs for SimProcess {
         if !was_there {
             shared.record_fault(BfsFault::Unmounted);
         }
-        let call = self.call(false, move |_| {
+        let call = self.call(CallKind::Other, move |_| {
             if was_there && shared.mounted.get() {
                 Ok(())
             } else {
@@ -379,39 +507,37 @@ impl Bfs for SimProcess {
         self.shared.uuid
     }
 
-    fn hold_lock(&self, process: ProcessId) -> BfsFuture<()> {
-        let result = match self.unavailable() {
-            Some(error) => Err(error),
-            None => {
-                let mut locks = self.shared.locks.borrow_mut();
-                let held = locks.get(&process).and_then(Weak::upgrade);
-                if held.is_some_and(|process_state| {
-                    process_state.is_alive() && !Rc::ptr_eq(&process_state, &self.process_state)
-                }) {
-                    Err(BfsError::Errno(libc::EWOULDBLOCK))
-                } else {
-                    locks.insert(process, Rc::downgrade(&self.process_state));
-                    Ok(())
-                }
-            }
-        };
-        self.call(false, move |_| result)
+    fn properties(&self) -> BfsProperties {
+        let personality = self.shared.personality();
+        let has_local_locks = self.shared.locks.borrow().has_local_locks(self.process_state.host);
+        BfsProperties {
+            timestamp_granularity_ns: personality.granularity_ns(),
+            fsyncs_directories: !personality.ignores_directory_fsync,
+            // Only some mounts reveal it. BeeGFS has the setting in a configuration file.
+            locks_are_shared: !has_local_locks || personality.handles == HandleShape::Opaque,
+            ..BfsProperties::default()
+        }
     }
 
-    fn is_fenced(&self, process: ProcessId) -> BfsFuture<bool> {
-        let shared = self.shared.clone();
-        self.call(false, move |_| {
-            if !shared.mounted.get() {
-                return Err(BfsError::Unavailable("not mounted".to_owned()));
-            }
-            let process_state = shared.locks.borrow().get(&process).and_then(Weak::upgrade);
-            Ok(process_state.is_none_or(|process_state| !process_state.is_alive()))
+    fn hold_lock(&self, process: ProcessId) -> BfsFuture<()> {
+        let (shared, owner) = (self.shared.clone(), self.process_state.clone());
+        self.call(CallKind::Lock, move |_| {
+            shared.unavailable()?;
+            shared.locks.borrow_mut().hold(process, &owner, shared.rt.now())
+        })
+    }
+
+    fn inspect_lock(&self, process: ProcessId) -> BfsFuture<LockStatus> {
+        let (shared, host) = (self.shared.clone(), self.process_state.host);
+        self.call(CallKind::Lock, move |_| {
+            shared.unavailable()?;
+            Ok(shared.locks.borrow().inspect(process, host, shared.rt.now()))
         })
     }
 
     fn lookup(&self, caller: &Credentials, path: &[u8], no_follow: bool) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(true, move |tree| tree.lookup(&caller, &path, !no_follow))
+        self.call(CallKind::Lookup, move |tree| tree.lookup(&caller, &path, !no_follow))
     }
 
     fn open(
@@ -422,22 +548,23 @@ impl Bfs for SimProcess {
         mode: u32,
     ) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(flags & libc::O_CREAT == 0, move |tree| tree.open(&caller, &path, flags, mode))
+        let kind = if flags & libc::O_CREAT == 0 { CallKind::Lookup } else { CallKind::Other };
+        self.call(kind, move |tree| tree.open(&caller, &path, flags, mode))
     }
 
     fn mkdir(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<FoundFile> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(false, move |tree| tree.mkdir(&caller, &path, mode))
+        self.call(CallKind::Other, move |tree| tree.mkdir(&caller, &path, mode))
     }
 
     fn rmdir(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(false, move |tree| tree.remove(&caller, &path, true).map(drop))
+        self.call(CallKind::Other, move |tree| tree.remove(&caller, &path, true).map(drop))
     }
 
     fn unlink(&self, caller: &Credentials, path: &[u8]) -> BfsFuture<Option<u64>> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(false, move |tree| tree.remove(&caller, &path, false))
+        self.call(CallKind::Other, move |tree| tree.remove(&caller, &path, false))
     }
 
     fn rename(
@@ -448,7 +575,7 @@ impl Bfs for SimProcess {
         flags: u32,
     ) -> BfsFuture<Option<u64>> {
         let (caller, from, to) = (caller.clone(), from.to_vec(), to.to_vec());
-        self.call(false, move |tree| tree.rename(&caller, &from, &to, flags))
+        self.call(CallKind::Other, move |tree| tree.rename(&caller, &from, &to, flags))
     }
 
     fn readdir(
@@ -459,12 +586,12 @@ impl Bfs for SimProcess {
         limit: usize,
     ) -> BfsFuture<DirPage> {
         let (caller, path, after) = (caller.clone(), path.to_vec(), after.to_vec());
-        self.call(true, move |tree| tree.readdir(&caller, &path, &after, limit))
+        self.call(CallKind::Lookup, move |tree| tree.readdir(&caller, &path, &after, limit))
     }
 
     fn chmod(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(false, move |tree| tree.chmod(&caller, &path, mode))
+        self.call(CallKind::Other, move |tree| tree.chmod(&caller, &path, mode))
     }
 
     fn chown(
@@ -475,17 +602,17 @@ impl Bfs for SimProcess {
         gid: Option<u32>,
     ) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(false, move |tree| tree.chown(&caller, &path, uid, gid))
+        self.call(CallKind::Other, move |tree| tree.chown(&caller, &path, uid, gid))
     }
 
     fn utimens(&self, caller: &Credentials, path: &[u8], times: Times) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(false, move |tree| tree.utimens(&caller, &path, times))
+        self.call(CallKind::Other, move |tree| tree.utimens(&caller, &path, times))
     }
 
     fn access(&self, caller: &Credentials, path: &[u8], mode: u32) -> BfsFuture<()> {
         let (caller, path) = (caller.clone(), path.to_vec());
-        self.call(true, move |tree| tree.access(&caller, &path, mode))
+        self.call(CallKind::Lookup, move |tree| tree.access(&caller, &path, mode))
     }
 
     fn clear_set_id(&self, handle: &BfsHandle) -> BfsFuture<Attributes> {
@@ -494,7 +621,7 @@ impl Bfs for SimProcess {
     }
 
     fn statvfs(&self) -> BfsFuture<Space> {
-        self.call(false, |tree| {
+        self.call(CallKind::Other, |tree| {
             let block_bytes = 4096;
             let blocks = tree.capacity_bytes / block_bytes;
             let free = tree.capacity_bytes.saturating_sub(tree.used_bytes()) / block_bytes;
@@ -511,19 +638,32 @@ impl Bfs for SimProcess {
         })
     }
 
-    fn link_hidden(&self, handle: &BfsHandle, name: &str, _path: &[u8]) -> BfsFuture<()> {
-        let (handle, name) = (handle.clone(), name.to_owned());
-        self.call(false, move |tree| tree.link_hidden(&handle, &name))
+    fn link_hidden(&self, handle: &BfsHandle, name: &str, path: &[u8]) -> BfsFuture<()> {
+        let (handle, name, path) = (handle.clone(), name.to_owned(), path.to_vec());
+        let shared = self.shared.clone();
+        self.call(CallKind::ByHandle, move |tree| {
+            if tree.personality.has_projects && tree.hidden_links(&name).is_none() {
+                // The link into the private directory fails with EXDEV. The fallback, a hidden name
+                // beside `path`, is made only while `path` still names the file.
+                tree.stat(&handle)?;
+                shared.count(|counts| counts.cross_project_links += 1);
+                let there = tree.lookup(&Credentials::default(), &path, false);
+                if !there.is_ok_and(|there| there.bfs_handle == handle) {
+                    return Ok(());
+                }
+            }
+            tree.link_hidden(&handle, &name)
+        })
     }
 
     fn hidden_links(&self, name: &str) -> BfsFuture<Option<u32>> {
         let name = name.to_owned();
-        self.call(false, move |tree| Ok(tree.hidden_links(&name)))
+        self.call(CallKind::Other, move |tree| Ok(tree.hidden_links(&name)))
     }
 
     fn remove_hidden(&self, name: &str) -> BfsFuture<()> {
         let name = name.to_owned();
-        self.call(false, move |tree| {
+        self.call(CallKind::Other, move |tree| {
             tree.remove_hidden(&name);
             Ok(())
         })
@@ -531,12 +671,12 @@ impl Bfs for SimProcess {
 
     fn stat(&self, handle: &BfsHandle) -> BfsFuture<Attributes> {
         let handle = handle.clone();
-        self.call(false, move |tree| tree.stat(&handle))
+        self.call(CallKind::ByHandle, move |tree| tree.stat(&handle))
     }
 
     fn read(&self, handle: &BfsHandle, offset: u64, mut buf: BufMut) -> BfsFuture<(BufMut, usize)> {
         let handle = handle.clone();
-        self.call(false, move |tree| {
+        self.call(CallKind::ByHandle, move |tree| {
             let len = tree.read(&handle, offset, &mut buf)?;
             Ok((buf, len))
         })
@@ -544,7 +684,7 @@ impl Bfs for SimProcess {
 
     fn write(&self, handle: &BfsHandle, ranges: Vec<(u64, Buf)>) -> BfsFuture<()> {
         let handle = handle.clone();
-        self.call(false, move |tree| {
+        self.call(CallKind::ByHandle, move |tree| {
             ranges.iter().try_for_each(|(at, bytes)| tree.write(&handle, *at, bytes))
         })
     }
@@ -552,24 +692,40 @@ impl Bfs for SimProcess {
     fn fsync(&self, handle: &BfsHandle) -> BfsFuture<()> {
         let (handle, lost) = (handle.clone(), handle.clone());
         self.call_or(
-            false,
+            CallKind::ByHandle,
             move |tree| tree.fsync(&handle, false),
             move |tree| tree.fail_writeback(&lost),
         )
     }
 
     fn release(&self, _: &BfsHandle) -> BfsFuture<()> {
-        self.call(false, |_| Ok(()))
+        self.call(CallKind::Other, |_| Ok(()))
     }
 
     fn fsync_removals(&self, directory: Option<&[u8]>) -> BfsFuture<bool> {
         let directory = directory.map(<[u8]>::to_vec);
-        self.call(false, move |tree| Ok(tree.fsync_removals(directory.as_deref())))
+        self.call(CallKind::Other, move |tree| {
+            let is_ignored = tree.personality.ignores_directory_fsync;
+            Ok(is_ignored || tree.fsync_removals(directory.as_deref()))
+        })
+    }
+
+    fn commit_metadata(&self) -> BfsFuture<()> {
+        let shared = self.shared.clone();
+        self.call(CallKind::Other, move |tree| {
+            shared.unavailable()?;
+            shared.count(|counts| counts.barriers += 1);
+            tree.commit_metadata();
+            Ok(())
+        })
     }
 
     fn fsync_name(&self, handle: &BfsHandle) -> BfsFuture<()> {
         let handle = handle.clone();
-        self.call(false, move |tree| tree.fsync(&handle, true))
+        self.call(CallKind::ByHandle, move |tree| match tree.personality.ignores_directory_fsync {
+            true => tree.stat(&handle).map(drop),
+            false => tree.fsync(&handle, true),
+        })
     }
 
     fn fsync_names(
@@ -578,13 +734,13 @@ impl Bfs for SimProcess {
         files: Vec<(Vec<u8>, BfsHandle)>,
     ) -> BfsFuture<Vec<bool>> {
         let directory = directory.to_vec();
-        self.call(false, move |tree| {
+        self.call(CallKind::Other, move |tree| {
             let mut found = Vec::new();
             for (name, handle) in files {
                 let path = [&directory[..], b"/", &name].concat();
                 let there = tree.lookup(&Credentials::default(), &path, false);
                 let is_there = there.is_ok_and(|there| there.bfs_handle == handle);
-                if is_there {
+                if is_there && !tree.personality.ignores_directory_fsync {
                     tree.fsync(&handle, true)?;
                 }
                 found.push(is_there);
@@ -595,12 +751,12 @@ impl Bfs for SimProcess {
 
     fn truncate(&self, handle: &BfsHandle, size: u64) -> BfsFuture<()> {
         let handle = handle.clone();
-        self.call(false, move |tree| tree.truncate(&handle, size))
+        self.call(CallKind::ByHandle, move |tree| tree.truncate(&handle, size))
     }
 
     fn set_times(&self, handle: &BfsHandle, times: Times) -> BfsFuture<()> {
         let handle = handle.clone();
-        self.call(false, move |tree| tree.set_times(&handle, times))
+        self.call(CallKind::ByHandle, move |tree| tree.set_times(&handle, times))
     }
 }
 

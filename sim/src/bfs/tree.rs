@@ -1,13 +1,21 @@
 //! An in-memory POSIX directory tree with inode generations, permissions and timestamps. It tracks
 //! which changes are durable.
 
+mod journal;
+
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bb_proto::meta::{Attributes, BfsHandle, Credentials, DirEntry};
 use bb_server::bfs::{BfsError, DirPage, FoundFile, PRIVATE_DIRECTORY, Times};
 
+use self::journal::Undo;
+use super::{HandleShape, Personality};
+
 /// The maximum number of symbolic links that one lookup follows.
 const LINKS_MAX: usize = 40;
+/// The length of an opaque handle, which is the longest that Linux allows.
+const OPAQUE_HANDLE_BYTES: usize = 128;
 const ROOT: u64 = 1;
 const READ: u32 = 4;
 const WRITE: u32 = 2;
@@ -34,6 +42,9 @@ enum Kind {
 #[derive(Clone, Debug)]
 struct SimInode {
     generation: u32,
+    shape: HandleShape,
+    /// False while the file can be found only by name.
+    is_reachable: Cell<bool>,
     mode: u32,
     uid: u32,
     gid: u32,
@@ -54,6 +65,8 @@ pub(super) struct Tree {
     hidden: BTreeMap<String, u64>,
     /// Unlinked files with their parent directories. A power cut could undo these unlinks.
     removed: Vec<(BfsHandle, u64)>,
+    journal: Vec<Undo>,
+    pub personality: Personality,
     pub capacity_bytes: u64,
     pub now_ns: i64,
 }
@@ -69,6 +82,8 @@ impl Tree {
     pub(super) fn new(uuid: [u8; 16]) -> Self {
         let root = SimInode {
             generation: 1,
+            shape: HandleShape::Generation,
+            is_reachable: Cell::new(true),
             mode: libc::S_IFDIR | 0o777,
             uid: 0,
             gid: 0,
@@ -84,6 +99,8 @@ impl Tree {
             generation: 1,
             hidden: BTreeMap::new(),
             removed: Vec::new(),
+            journal: Vec::new(),
+            personality: Personality::default(),
             capacity_bytes: u64::MAX,
             now_ns: 0,
         }
@@ -231,24 +248,39 @@ impl Tree {
         }
     }
 
+    /// The result of a lookup by name, which makes the file reachable by handle.
     fn found(&self, inode: u64, created: bool) -> FoundFile {
-        let generation = self.inode(inode).generation.to_le_bytes();
-        let handle = [&inode.to_le_bytes()[..], &generation].concat();
-        let binding = BfsHandle { bfs: self.uuid.to_vec(), handle_type: 1, handle, birth_ns: 0 };
-        FoundFile { attributes: self.attributes(inode), bfs_handle: binding, created }
+        self.inode(inode).is_reachable.set(true);
+        FoundFile { attributes: self.attributes(inode), bfs_handle: self.handle_of(inode), created }
+    }
+
+    fn handle_of(&self, inode: u64) -> BfsHandle {
+        let node = self.inode(inode);
+        let mut handle = [&inode.to_le_bytes()[..], &node.generation.to_le_bytes()].concat();
+        let (handle_type, len, birth_ns) = match node.shape {
+            HandleShape::Generation => (1, handle.len(), 0),
+            HandleShape::BirthTime => (2, size_of::<u64>(), i64::from(node.generation)),
+            HandleShape::Opaque => (3, OPAQUE_HANDLE_BYTES, 0),
+        };
+        handle.resize(len, 0xA5);
+        BfsHandle { bfs: self.uuid.to_vec(), handle_type, handle, birth_ns }
     }
 
     /// The inode number for a BFS handle, or ESTALE.
     fn inode_of(&self, binding: &BfsHandle) -> FsResult<u64> {
-        let parts = binding.handle.split_first_chunk::<8>();
-        let inode = parts.map_or(0, |(inode, _)| u64::from_le_bytes(*inode));
-        let generation =
-            parts.and_then(|(_, rest)| Some(u32::from_le_bytes(rest.try_into().ok()?)));
-        let node = self.inodes.get(&inode).filter(|node| Some(node.generation) == generation);
-        match node {
-            Some(_) if binding.bfs == self.uuid => Ok(inode),
+        let inode = binding.handle.first_chunk().map_or(0, |inode| u64::from_le_bytes(*inode));
+        match self.inodes.get(&inode) {
+            Some(node) if node.is_reachable.get() && self.handle_of(inode) == *binding => Ok(inode),
             _ => err(libc::ESTALE),
         }
+    }
+
+    /// Makes a file with an opaque handle unreachable until its next lookup. Returns false for
+    /// other handles, which stay valid.
+    pub(super) fn invalidate_handle(&self, path: &[u8]) -> FsResult<bool> {
+        let node = self.inode(self.existing(&Credentials::default(), path, false)?);
+        node.is_reachable.set(node.shape != HandleShape::Opaque);
+        Ok(!node.is_reachable.get())
     }
 
     fn create_inode(
@@ -267,6 +299,8 @@ impl Tree {
         let dir = matches!(kind, Kind::Dir(_));
         let node = SimInode {
             generation: self.generation,
+            shape: self.personality.handles,
+            is_reachable: Cell::new(true),
             mode,
             uid: caller.uid,
             gid: caller.gid,
@@ -277,19 +311,21 @@ impl Tree {
             ctime_ns: now,
         };
         self.inodes.insert(inode, node);
-        self.entries_mut(resolved.dir).insert(resolved.name.clone(), inode);
+        self.journal.push(Undo::Allocated(inode));
+        self.set_entry(resolved.dir, &resolved.name, Some(inode));
         Ok(inode)
+    }
+
+    /// Updates the ctime, as every change of an inode's links or names does.
+    fn touch(&mut self, inode: u64) {
+        self.inode_mut(inode).ctime_ns = self.now_ns;
     }
 
     /// Drops one link of an inode.
     fn unlinked(&mut self, inode: u64) {
-        let now = self.now_ns;
-        let node = self.inode_mut(inode);
-        node.ctime_ns = now;
-        node.links = if matches!(node.kind, Kind::Dir(_)) { 0 } else { node.links - 1 };
-        if node.links == 0 {
-            self.inodes.remove(&inode);
-        }
+        let node = self.inode(inode);
+        let links = if matches!(node.kind, Kind::Dir(_)) { 0 } else { node.links - 1 };
+        self.set_links(inode, links);
     }
 
     pub(super) fn lookup(
@@ -364,6 +400,18 @@ impl Tree {
             .map(drop)
     }
 
+    pub(super) fn link(&mut self, existing: &[u8], new: &[u8]) -> FsResult<()> {
+        let root = Credentials::default();
+        let inode = self.existing(&root, existing, false)?;
+        let resolved = self.walk_to_change(&root, new, libc::EEXIST)?;
+        if resolved.inode.is_some() {
+            return err(libc::EEXIST);
+        }
+        self.set_entry(resolved.dir, &resolved.name, Some(inode));
+        self.set_links(inode, self.inode(inode).links + 1);
+        Ok(())
+    }
+
     fn check_removable(
         &self,
         caller: &Credentials,
@@ -395,8 +443,8 @@ impl Tree {
             (Kind::File { .. } | Kind::Link(_), true) => return err(libc::ENOTDIR),
             _ => {}
         }
-        self.entries_mut(resolved.dir).remove(&resolved.name);
-        self.removed.push((self.found(inode, false).bfs_handle, resolved.dir));
+        self.set_entry(resolved.dir, &resolved.name, None);
+        self.removed.push((self.handle_of(inode), resolved.dir));
         let was_last = self.inode(inode).links == 1;
         self.unlinked(inode);
         Ok(was_last.then_some(inode))
@@ -424,8 +472,9 @@ impl Tree {
             if flags & libc::RENAME_EXCHANGE != 0 {
                 return err(libc::ENOENT);
             }
-            self.entries_mut(source.dir).remove(&source.name);
-            self.entries_mut(target.dir).insert(target.name, inode);
+            self.set_entry(source.dir, &source.name, None);
+            self.set_entry(target.dir, &target.name, Some(inode));
+            self.touch(inode);
             return Ok(None);
         };
         self.check_removable(caller, &target, victim)?;
@@ -433,8 +482,10 @@ impl Tree {
             return err(libc::EEXIST);
         }
         if flags & libc::RENAME_EXCHANGE != 0 {
-            self.entries_mut(source.dir).insert(source.name, victim);
-            self.entries_mut(target.dir).insert(target.name, inode);
+            self.set_entry(source.dir, &source.name, Some(victim));
+            self.set_entry(target.dir, &target.name, Some(inode));
+            self.touch(inode);
+            self.touch(victim);
             return Ok(None);
         }
         if victim == inode {
@@ -449,9 +500,10 @@ impl Tree {
             (_, Kind::Dir(_)) => return err(libc::EISDIR),
             _ => {}
         }
-        self.entries_mut(source.dir).remove(&source.name);
-        self.entries_mut(target.dir).insert(target.name, inode);
-        self.removed.push((self.found(victim, false).bfs_handle, target.dir));
+        self.set_entry(source.dir, &source.name, None);
+        self.set_entry(target.dir, &target.name, Some(inode));
+        self.removed.push((self.handle_of(victim), target.dir));
+        self.touch(inode);
         let was_last = self.inode(victim).links == 1;
         self.unlinked(victim);
         Ok(was_last.then_some(victim))
@@ -544,10 +596,10 @@ impl Tree {
     }
 
     fn apply_times(&mut self, inode: u64, times: Times) {
-        let now = self.now_ns;
+        let (now, personality) = (self.now_ns, self.personality);
         let node = self.inode_mut(inode);
-        node.atime_ns = times.atime_ns.unwrap_or(node.atime_ns);
-        node.mtime_ns = times.mtime_ns.unwrap_or(node.mtime_ns);
+        node.atime_ns = times.atime_ns.map_or(node.atime_ns, |ns| personality.round(ns));
+        node.mtime_ns = times.mtime_ns.map_or(node.mtime_ns, |ns| personality.round(ns));
         node.ctime_ns = now;
     }
 
@@ -562,8 +614,8 @@ impl Tree {
             Some(_) => return err(libc::EEXIST),
             None => {}
         }
-        self.hidden.insert(name.to_owned(), inode);
-        self.inode_mut(inode).links += 1;
+        self.set_hidden(name, Some(inode));
+        self.set_links(inode, self.inode(inode).links + 1);
         Ok(())
     }
 
@@ -572,7 +624,7 @@ impl Tree {
     }
 
     pub(super) fn remove_hidden(&mut self, name: &str) {
-        if let Some(inode) = self.hidden.remove(name) {
+        if let Some(inode) = self.set_hidden(name, None) {
             self.unlinked(inode);
         }
     }
@@ -650,6 +702,9 @@ impl Tree {
             *durable = None;
             *name_durable |= name;
         }
+        if name {
+            self.journal.clear();
+        }
         Ok(())
     }
 
@@ -670,12 +725,13 @@ impl Tree {
     /// false if the directory does not exist.
     pub(super) fn fsync_removals(&mut self, directory: Option<&[u8]>) -> bool {
         let Some(path) = directory else {
-            self.removed.clear();
+            self.commit_metadata();
             return true;
         };
         let dir = self.existing(&Credentials::default(), path, true);
         dir.is_ok_and(|dir| {
             self.removed.retain(|(_, from)| dir != *from);
+            self.journal.clear();
             true
         })
     }
@@ -697,8 +753,7 @@ impl Tree {
     }
 
     /// Reverts the unflushed data, size and mtime of each file for which `lose` returns true, and
-    /// returns the number of such files. Directory entries are not reverted; their durability is
-    /// checked through `has_unflushed_name` instead.
+    /// returns the number of such files. `roll_back` reverts directory entries.
     pub(super) fn power_cut(&mut self, mut lose: impl FnMut() -> bool) -> u64 {
         let mut affected = 0;
         for node in self.inodes.values_mut() {
@@ -728,7 +783,7 @@ impl Tree {
         });
         names.flatten().any(|inode| {
             matches!(self.inode(*inode).kind, Kind::File { name_durable: false, .. })
-                && is_match(&self.found(*inode, false).bfs_handle)
+                && is_match(&self.handle_of(*inode))
         })
     }
 

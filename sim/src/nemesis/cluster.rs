@@ -11,7 +11,9 @@ use bb_nvme::{FaultKind, FaultRates, SimDisk};
 use bb_proto::{DeviceId, PgBody, PgId};
 use bb_transport::sim::SimNetConfig;
 
-use super::node::{bfs_outage, corrupt_blocks, fail_device, kill_client, pick_victims};
+use super::node::{
+    bfs_outage, corrupt_blocks, fail_device, kill_client, pause_while_lock_lingers, pick_victims,
+};
 use crate::bfs::BfsFaults;
 use crate::scenario::profile::{Feature, Scenario};
 use crate::workload::{ClientHost, RunContext, change_out_of_band};
@@ -197,6 +199,7 @@ pub async fn run_cluster_nemesis(ctx: Rc<RunContext>, hosts: Vec<Rc<ClientHost>>
         bfs = BfsFaults {
             io_error_ppm: 4_000,
             race_ppm: 2_000,
+            stale_ppm: 10_000,
             hang_ppm: 4_000,
             hang_max: Duration::from_secs(6),
             ..bfs
@@ -240,6 +243,7 @@ impl ClusterNemesis {
             }
             change_out_of_band(&self.ctx);
             self.inject_fault().await;
+            pause_while_lock_lingers(&self.ctx).await;
         }
     }
 
@@ -739,6 +743,7 @@ pub async fn heal_cluster(ctx: &Rc<RunContext>) {
     world.bfs.set_faults(BfsFaults::default());
     world.bfs.set_capacity(1 << 40);
     world.bfs.set_mounted(true);
+    world.bfs.evict_dead_hosts();
     for machine in &world.machines {
         for disk in machine.all_disks() {
             disk.set_rates(FaultRates::default());

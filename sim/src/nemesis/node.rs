@@ -58,6 +58,15 @@ pub async fn run_node_nemesis(ctx: Rc<RunContext>, hosts: Vec<Rc<ClientHost>>) {
             break;
         }
         inject_fault(&ctx, &hosts, &victims).await;
+        pause_while_lock_lingers(&ctx).await;
+    }
+}
+
+/// Injects no faults while the clients may be waiting for a dead host's lock. A hundred restarts of
+/// an idle server would take long and test little.
+pub async fn pause_while_lock_lingers(ctx: &RunContext) {
+    while ctx.world.bfs.has_lingering_lock() && ctx.remaining.get() > 0 {
+        ctx.world.rt.sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -78,6 +87,7 @@ fn bfs_faults(ctx: &RunContext) -> BfsFaults {
     BfsFaults {
         io_error_ppm: 4_000 * often,
         race_ppm: 2_000,
+        stale_ppm: 10_000 * often,
         hang_ppm: 4_000 * often,
         hang_max: Duration::from_secs(6),
         ..slow
@@ -263,6 +273,7 @@ pub async fn heal(ctx: &Rc<RunContext>) {
     world.bfs.set_faults(BfsFaults::default());
     world.bfs.set_capacity(1 << 40);
     world.bfs.set_mounted(true);
+    world.bfs.evict_dead_hosts();
     for disk in world.first().all_disks() {
         disk.set_rates(FaultRates::default());
         disk.release();

@@ -1,6 +1,8 @@
 //! Scenarios: the fault profile of a random run, and directed fault sequences that follow it.
 
 pub mod directed;
+pub mod file_systems;
+pub mod local_locks;
 pub mod partition_loss;
 pub mod profile;
 pub mod truncate_race;

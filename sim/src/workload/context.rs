@@ -206,6 +206,7 @@ impl RunContext {
             error if error.is(Code::BfsUnavailable) => occurred(BfsFault::Unmounted),
             error => match error.errno() {
                 libc::EIO => occurred(BfsFault::IoError),
+                libc::ESTALE => occurred(BfsFault::Stale),
                 libc::ENOENT => occurred(BfsFault::Race),
                 libc::ENOSPC => occurred(BfsFault::NoSpace),
                 _ => false,

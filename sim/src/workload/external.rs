@@ -29,8 +29,18 @@ pub fn change_out_of_band(ctx: &RunContext) {
     let number = usize::try_from(ctx.world.draw(FILES)).unwrap_or(0);
     let len = usize::try_from(ctx.world.draw(200_000)).unwrap_or(0);
     let version = ctx.external_versions.borrow().get(&number).map_or(0, Vec::len) as u64;
-    let bytes = external_bytes(number, version, len);
-    let done = ctx.world.bfs.external_write(path(number).as_bytes(), &bytes);
+    let bfs = &ctx.world.bfs;
+    let old_len =
+        ctx.external_versions.borrow().get(&number).and_then(|all| Some(all.last()?.1.len()));
+    let bytes = |len| external_bytes(number, version, len);
+    let name = path(number).into_bytes();
+    // Half of the rewrites keep the size. With whole-second timestamps, some of those also fall
+    // into the same second as the previous one.
+    let done = match (old_len, bfs.draw(4)) {
+        (Some(len), 0) => bfs.external_write(&name, &bytes(len)),
+        (Some(len), 1) => bfs.external_write_keeping_mtime(&name, &bytes(len)),
+        _ => bfs.external_write(&name, &bytes(len)),
+    };
     let now = ctx.world.bfs.files().remove(path(number).as_bytes()).unwrap_or_default();
     ctx.world.tally.borrow_mut().external_changes += 1;
     let moment = ctx.next_moment();

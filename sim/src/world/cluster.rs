@@ -12,6 +12,7 @@ use bb_proto::cluster::{Propose, ProposeReply};
 use bb_proto::meta::{GetMap, GetMapReply, decode, encode};
 use bb_proto::{Kind, NodeId, ServiceClass};
 use bb_runtime::{BufPool, Rt};
+use bb_server::fencing::test_locks_before_join;
 use bb_server::node::{self, FormatPlan, JoinPlan, Node};
 use bb_transport::auth::NoAuth;
 use bb_transport::{Caller, Client, ClientConfig, Identity, Outgoing, Role};
@@ -140,6 +141,8 @@ impl World {
             timeout: JOIN_TIMEOUT,
             map,
         };
+        let bfs = self.bfs.process_on(machine.number());
+        test_locks_before_join(rt, &*bfs, &*plan.caller, &plan.map).await.map_err(text)?;
         let log: DeviceRef = machine.log_disk.attach();
         let devices: Vec<DeviceRef> =
             machine.disks.iter().map(|disk| -> DeviceRef { disk.attach() }).collect();

@@ -115,6 +115,11 @@ impl Machine {
         self.disks.iter().chain([&self.log_disk])
     }
 
+    /// Its position among the machines, which is also its host number on the backing file system.
+    pub const fn number(&self) -> usize {
+        self.number
+    }
+
     /// The rails that its server offers.
     pub fn rails(&self) -> Vec<Rail> {
         let rail = |(number, traffic): (usize, &_)| {
@@ -171,7 +176,7 @@ impl Machine {
             Client::new(rt, network.clone(), ClientConfig::new(identity.clone(), pool.clone()));
         let is_hot = self.site.setup.has(Feature::Hot);
         let (pack_above_bytes, pack_groups_min) = if is_hot { PACK_ABOVE_HOT } else { PACK_ABOVE };
-        let bfs = self.site.bfs.process();
+        let bfs = self.site.bfs.process_on(self.number);
         *process.bfs.borrow_mut() = Some(bfs.clone());
         let parts = NodeResources {
             security: None,
@@ -337,6 +342,10 @@ impl Machine {
             tally.killed_in_recovery += 1;
         }
         drop(tally);
+        if let Some(bfs) = process.bfs.borrow().as_ref().filter(|_| power && process.serving.get())
+        {
+            bfs.lose_power();
+        }
         self.kill_tasks(&process);
         for disk in self.all_disks() {
             if power {

@@ -3,6 +3,8 @@
 //! invariant.
 
 mod eviction;
+mod fencing;
+mod file_systems;
 
 use bb_runtime::Executor;
 use bb_sim::scenario::directed::DirectedTest;
