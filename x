@@ -12,9 +12,13 @@ TEST_PACKAGES="strace iproute2 munge libmunge2 g++ mpich libmpich-dev"
 TEST_PACKAGES="$TEST_PACKAGES libibverbs-dev librdmacm-dev shellcheck jq"
 # The tests of file identity mount a directory through FUSE.
 TEST_PACKAGES="$TEST_PACKAGES bindfs fuse3"
-# The QEMU guest runs the host's programs. QEMU and the kernel are unpacked, not installed: see
-# docs/guest.md.
+# Backing file systems. The GlusterFS client package brings the brick server too, and no service.
+TEST_PACKAGES="$TEST_PACKAGES mount e2fsprogs xfsprogs glusterfs-client"
+# The QEMU guest runs the host's programs. QEMU, the kernel and the NFS tools are unpacked, not
+# installed: see docs/guest.md.
 GUEST_PACKAGES="kmod xz-utils e2fsprogs iproute2 libibverbs1 ibverbs-providers librdmacm1"
+# The NFS tools read /etc/netconfig, /etc/protocols and /etc/rpc.
+GUEST_PACKAGES="$GUEST_PACKAGES mount libtirpc-common netbase"
 CBINDGEN=0.29.4
 CARGO_DENY=0.19.0
 INFERNO=0.12.8

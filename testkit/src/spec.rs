@@ -44,6 +44,8 @@ pub struct ServerSpec {
     pub log: Store,
     /// The data devices.
     pub devices: Vec<Store>,
+    /// This server's own mount of the backing file system. The default is [`ClusterSpec::bfs`].
+    pub bfs: Option<PathBuf>,
     /// More tables for `bb.conf`, such as `[auth]` or `[[rail]]`.
     pub tables: String,
     /// A command that precedes every `bbd` command, such as `ip netns exec NAME`. It must keep the
@@ -66,6 +68,7 @@ impl ServerSpec {
             reactors: None,
             log,
             devices,
+            bfs: None,
             tables: String::new(),
             wrapper: Vec::new(),
             run_wrapper: Vec::new(),
@@ -148,7 +151,7 @@ impl ClusterSpec {
             let file = directory.join(format!("device{number}"));
             text += &format!("\n[[device]]\n{}\n", device.keys(&file));
         }
-        text += &format!("\n[bfs]\npath = {}\n", quoted(bfs));
+        text += &format!("\n[bfs]\npath = {}\n", quoted(server.bfs.as_deref().unwrap_or(bfs)));
         text += &format!("\n[cluster]\ngeometry = \"{}\"\n", self.geometry);
         text.extend(self.partitions.map(|count| format!("partitions = {count}\n")));
         if index > 0 {

@@ -30,6 +30,7 @@ const STEPS: &[Step] = &[
 
 /// Steps that only `--long` or `--only` run.
 const LONG_STEPS: &[Step] = &[
+    Step { name: "long-tests", about: "the tests named real_long_* (--long)", run: long_tests },
     Step { name: "vm", about: "all tests and the whole demo in QEMU (--long)", run: whole_guest },
     Step { name: "mutants", about: "every injected bug is detected (--long)", run: mutants },
 ];
@@ -129,6 +130,13 @@ fn build() -> Outcome {
 fn tests() -> Outcome {
     build()?;
     test_packages(&["--workspace"])
+}
+
+fn long_tests() -> Outcome {
+    build()?;
+    let mut test = cargo();
+    test.args(["test", "--locked", "--workspace", "--test=real_server"]).env("BB_TEST_BUILT", "1");
+    start(test.args(["--", "--ignored", "--test-threads=1", "real_long_"]))
 }
 
 fn pure_rust() -> Outcome {

@@ -1,6 +1,9 @@
-//! Tests of the commands that need the QEMU guest's hardware (docs/guest.md).
+//! Tests that need the QEMU guest's hardware or kernel (docs/guest.md).
 
 mod device;
+mod nfs;
+#[path = "../scenario/mod.rs"]
+mod scenario;
 #[expect(dead_code, reason = "shared with the other test targets")]
 #[path = "../support/mod.rs"]
 mod support;

@@ -11,6 +11,7 @@ mod estale;
 mod eviction;
 mod faults;
 mod format;
+mod file_systems;
 mod full;
 mod identity;
 mod inspect;

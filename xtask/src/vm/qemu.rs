@@ -153,9 +153,10 @@ impl Guest {
             }
         }
         script += &format!("export BB_GUEST_NVME={}\n", self.machine.pci_addresses().join(","));
+        script += &format!("export BB_GUEST_NFS={}\n", quote_path(self.tools.nfs()));
         script += &format!("cd {} && exec /bin/sh -c {}\n", quote_path(&here), quote(command));
 
-        let visible = self.exposed.iter().cloned().chain([here]);
+        let visible = self.exposed.iter().cloned().chain([here, self.tools.nfs().to_owned()]);
         let covered = |path: &PathBuf| {
             let mounts = ["/tmp", "/run", "/dev/shm"].map(Path::new);
             mounts.iter().any(|mount| path.starts_with(mount) && path != mount)

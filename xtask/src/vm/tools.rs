@@ -1,7 +1,7 @@
-//! QEMU, a kernel and BusyBox, unpacked from Debian packages into a cache directory.
+//! QEMU, a kernel, BusyBox and the NFS tools, unpacked from Debian packages into a cache directory.
 //!
-//! They are not installed: a kernel package would change how the host boots, and installing QEMU
-//! or BusyBox removes conflicting packages that the user may need.
+//! They are not installed. A kernel package would change how the host boots, the NFS packages would
+//! start services, and QEMU and BusyBox conflict with packages that the user may need.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -34,6 +34,7 @@ const BOOT_MODULES: &[&str] = &[
 pub struct Tools {
     qemu: PathBuf,
     kernel: PathBuf,
+    nfs: PathBuf,
     /// Kernel release, as `uname -r` prints it.
     release: String,
 }
@@ -53,7 +54,13 @@ impl Tools {
         let qemu = cached(&cache, "qemu", unpack_qemu)?;
         let kernel = cached(&cache, &package, |directory| unpack_kernel(&package, directory))?;
         let release = release(&kernel)?;
-        Ok(Self { qemu, kernel, release })
+        let nfs = cached(&cache, "nfs", unpack_nfs)?;
+        Ok(Self { qemu, kernel, nfs, release })
+    }
+
+    /// The root directory of the NFS packages.
+    pub fn nfs(&self) -> &Path {
+        &self.nfs
     }
 
     /// QEMU, set up to find its libraries and firmware.
@@ -142,13 +149,22 @@ fn cached(cache: &Path, name: &str, fill: impl Fn(&Path) -> Outcome) -> Result<P
 }
 
 fn unpack_qemu(directory: &Path) -> Outcome {
-    let mut packages = vec!["qemu-system-x86", "qemu-system-common", "qemu-system-data", "seabios"];
+    let packages = ["qemu-system-x86", "qemu-system-common", "qemu-system-data", "seabios"];
+    unpack_with_libraries(&packages, directory)?;
+    unpack(&["busybox-static"], directory)
+}
+
+fn unpack_nfs(directory: &Path) -> Outcome {
+    unpack_with_libraries(&["nfs-common", "nfs-kernel-server", "rpcbind"], directory)
+}
+
+/// Unpacks `packages` and those of their libraries that are not installed.
+fn unpack_with_libraries(packages: &[&str], directory: &Path) -> Outcome {
     let mut simulate = Command::new("apt-get");
-    let plan = output(simulate.args(["-s", "install", "--no-install-recommends"]).args(&packages))?;
+    let plan = output(simulate.args(["-s", "install", "--no-install-recommends"]).args(packages))?;
     let missing = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
-    packages.extend(missing.filter(|name| name.starts_with("lib")));
-    packages.push("busybox-static");
-    unpack(&packages, directory)
+    let libraries = missing.filter(|name| name.starts_with("lib"));
+    unpack(&packages.iter().copied().chain(libraries).collect::<Vec<_>>(), directory)
 }
 
 fn unpack_kernel(metapackage: &str, directory: &Path) -> Outcome {
