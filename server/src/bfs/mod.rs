@@ -7,8 +7,8 @@
 //! the process was killed. This module does not fence such calls. See invariant 10 (fencing).
 
 mod fsync_errors;
-pub mod ownership;
 mod locks;
+pub mod ownership;
 pub mod posix;
 
 use std::future::Future;

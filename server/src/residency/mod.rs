@@ -34,8 +34,8 @@ mod prestage;
 mod read_through;
 mod region;
 mod region_request;
-mod size_limit;
 mod rights;
+mod size_limit;
 mod sync;
 #[cfg(test)]
 mod tests;
