@@ -84,7 +84,9 @@ pub fn run(mounts: Mounts, length: Length) {
         }));
         let verdict = if outcome.is_ok() { "passed" } else { "FAILED" };
         println!("step {name} {verdict} after {:.1} s", start.elapsed().as_secs_f64());
-        failed.extend(outcome.is_err().then_some(name));
+        if outcome.is_err() {
+            failed.push(name);
+        }
     }
     assert!(failed.is_empty(), "failed steps: {failed:?}");
 }
