@@ -2,28 +2,73 @@
 //! network namespace of its own, so the nodes share no cache, lock or delegation.
 
 use std::ffi::CString;
-use std::fs;
+use std::fs::{self, File};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bb_testkit::{Process, clock, tie_to_parent};
 use rustix::mount::{MountFlags, mount};
-use rustix::thread::UnshareFlags;
+use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 use serde_json::{Value, json};
 
 use crate::scenario::mounts::{FileSystem, Mounted, Mounts, execute, unshare};
 use crate::scenario::{self, Length, cluster_on};
 use crate::support::TestCluster;
-use crate::support::namespaces::Namespaces;
 
-/// The address of the hub of [`Namespaces`], in which the NFS server runs.
-const SERVER: &str = "10.77.0.254";
 /// Burstbay's servers mount with the default caches.
 const VERSION_4: &str = "vers=4.2";
 /// Version 3 has locks between nodes only with `rpc.statd` on each node.
 const VERSION_3: &str = "vers=3,proto=tcp,mountproto=tcp,nolock";
 /// The test inspects files through the login node's mount, which must not show old states.
 const UNCACHED: &str = ",actimeo=0,lookupcache=none";
+
+/// A node's network namespace, and its link to the guest's own namespace. The server runs in the
+/// latter, because in any other it would need `nfsdcld` to end its grace period early.
+struct Node {
+    number: usize,
+    namespace: File,
+}
+
+impl Node {
+    fn new(number: usize) -> Self {
+        let outside = std::process::id();
+        let create = || {
+            unshare(UnshareFlags::NEWNET);
+            let link = format!("link add eth0 type veth peer name nfs{number} netns {outside}");
+            ip(&[&link, &format!("address add 10.78.{number}.2/24 dev eth0"), "link set eth0 up"]);
+            File::open("/proc/thread-self/ns/net").expect("opens the namespace")
+        };
+        let node = Self { number, namespace: in_thread(create) };
+        let address = format!("address add {}/24 dev nfs{number}", node.server());
+        ip(&[&address, &format!("link set nfs{number} up")]);
+        node
+    }
+
+    /// The server's address on this node's link.
+    fn server(&self) -> String {
+        format!("10.78.{}.1", self.number)
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        // The kernel would remove the link only some time after the namespace's last use.
+        let _ =
+            Command::new("ip").args(["link", "delete", &format!("nfs{}", self.number)]).status();
+    }
+}
+
+/// Runs several commands in one `ip` process. Starting a process is slow in the guest.
+fn ip(commands: &[&str]) {
+    let script = "printf '%s\\n' \"$@\" | ip -batch -";
+    execute(Command::new("sh").args(["-c", script, "sh"]).args(commands));
+}
+
+/// Runs `work` in a thread of its own, which may change its namespaces.
+fn in_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| scope.spawn(work).join()).expect("the thread succeeds")
+}
 
 /// An NFS server that exports the guest's disk. The fields are dropped in this order.
 struct Nfs {
@@ -32,7 +77,7 @@ struct Nfs {
     _control: Mounted,
     disk: Mounted,
     _state: Mounted,
-    network: Namespaces,
+    nodes: Vec<Node>,
 }
 
 impl Nfs {
@@ -44,8 +89,7 @@ impl Nfs {
     fn new(directory: &Path, nodes: usize, squash: &str, options: &'static str) -> Self {
         let is_version_3 = options == VERSION_3;
         let client = if is_version_3 { "nfsv3" } else { "nfsv4" };
-        execute(Command::new("modprobe").args(["-a", "ext4", "bridge", "veth", "nfsd", client]));
-        let network = Namespaces::new(nodes).expect("creates the network");
+        execute(Command::new("modprobe").args(["-a", "ext4", "veth", "nfsd", client]));
         let disk = std::env::var("BB_GUEST_DISK").expect("runs in the guest");
         execute(Command::new("mkfs.ext4").args(["-q", "-b", "4096", &disk, "512M"]));
         let mut nfs = Self {
@@ -54,24 +98,27 @@ impl Nfs {
             _control: Mounted::new(&["-t", "nfsd", "nfsd"], "/proc/fs/nfsd".into()),
             disk: Mounted::new(&["-o", "noinit_itable", &disk], directory.join("export")),
             _state: Mounted::new(&["-t", "tmpfs", "tmpfs"], "/var/lib/nfs".into()),
-            network,
+            nodes: (0..nodes).map(Node::new).collect(),
         };
         fs::create_dir("/var/lib/nfs/v4recovery").expect("creates a state directory");
         fs::write("/var/lib/nfs/etab", "").expect("creates the export table");
-        let export = format!("10.77.0.0/24:{}", nfs.disk.0.display());
+        let export = format!("10.78.0.0/16:{}", nfs.disk.0.display());
         let flags = format!("rw,fsid=0,no_subtree_check,{squash}");
         execute(tool("usr/sbin/exportfs").args(["-i", "-o", &flags, &export]));
         if is_version_3 {
             nfs.start_rpcbind();
         }
         let versions: &[&str] = if is_version_3 { &[] } else { &["--no-nfs-version=3"] };
-        nfs.spawn(tool("usr/sbin/rpc.mountd").arg("--foreground").args(versions));
+        nfs.spawn(
+            tool("usr/sbin/rpc.mountd").args(["--foreground", "--no-nfs-version=2"]).args(versions),
+        );
         if is_version_3 {
             wait_for_service("100005");
         }
-        execute(tool("usr/sbin/rpc.nfsd").args(versions).arg("4"));
-        // A new server has no clients that could reclaim locks.
-        fs::write("/proc/fs/nfsd/v4_end_grace", "Y").expect("ends the grace period");
+        execute(tool("usr/sbin/rpc.nfsd").args(versions).args(["--grace-time=10", "4"]));
+        // A new server has no clients that could reclaim locks. A kernel that refuses this ends the
+        // grace period by itself.
+        let _ = fs::write("/proc/fs/nfsd/v4_end_grace", "Y");
         nfs
     }
 
@@ -102,20 +149,20 @@ impl FileSystem for Nfs {
     fn mount(&mut self, node: usize, point: &Path) {
         let is_version_3 = self.options == VERSION_3;
         let export = if is_version_3 { self.disk.0.as_path() } else { Path::new("/") };
-        let source = format!("{SERVER}:{}", export.display());
+        let (server, namespace) = (self.nodes[node].server(), self.nodes[node].namespace.as_fd());
+        let source = format!("{server}:{}", export.display());
         let caching = if node == 0 { UNCACHED } else { "" };
         // Without `nosharecache`, a remount would reuse the superblock of a detached mount.
-        let options = CString::new(format!("{}{caching},nosharecache,addr={SERVER}", self.options));
-        let (options, network) = (options.expect("no zero byte"), &self.network);
+        let options = format!("{}{caching},nosharecache,addr={server}", self.options);
+        let options = CString::new(options).expect("no zero byte");
         // A mount keeps the namespaces of the thread that made it.
-        let mount_as_node = || {
-            network.enter(node + 1).expect("enters the node's network");
+        in_thread(|| {
+            move_into_link_name_space(namespace, Some(LinkNameSpaceType::Network)).expect("enters");
             // The server tells version 4 clients apart by their host names.
             unshare(UnshareFlags::NEWUTS);
             fs::write("/proc/sys/kernel/hostname", format!("node{node}")).expect("sets the name");
             mount(&source, point, "nfs", MountFlags::empty(), options.as_c_str()).expect("mounts");
-        };
-        std::thread::scope(|scope| drop(scope.spawn(mount_as_node)));
+        });
     }
 }
 
@@ -138,7 +185,7 @@ fn tool(path: &str) -> Command {
 
 /// Waits until version 3 of an RPC program replies over TCP.
 fn wait_for_service(program: &str) {
-    let replies = || tool("usr/bin/rpcinfo").args(["-t", SERVER, program, "3"]).output();
+    let replies = || tool("usr/bin/rpcinfo").args(["-t", "127.0.0.1", program, "3"]).output();
     clock::wait(program, 60, || Ok(replies().is_ok_and(|output| output.status.success())))
         .expect("the service starts");
 }

@@ -25,12 +25,6 @@ fn ip(arguments: &[&str]) -> Result<(), String> {
     Err(format!("ip {}: {}", arguments.join(" "), stderr.trim()))
 }
 
-fn enter(name: &str) -> Result<(), String> {
-    let file = File::open(format!("{NAMES}/{name}")).map_err(|error| error.to_string())?;
-    move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
-        .map_err(|error| format!("setns: {error}"))
-}
-
 impl Namespaces {
     /// Creates the namespaces, and moves this thread and its future children into the hub.
     pub fn new(nodes: usize) -> Result<Self, String> {
@@ -57,13 +51,10 @@ impl Namespaces {
             ip(&["-n", &name, "addr", "add", &address, "dev", "eth0"])?;
             ip(&["-n", &name, "link", "set", "eth0", "up"])?;
         }
-        enter(&hub)?;
+        let file = File::open(format!("{NAMES}/{hub}")).map_err(|error| error.to_string())?;
+        move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
+            .map_err(|error| format!("setns: {error}"))?;
         Ok(namespaces)
-    }
-
-    /// Moves this thread into a server's namespace.
-    pub fn enter(&self, number: usize) -> Result<(), String> {
-        enter(&self.node(number))
     }
 
     fn hub(&self) -> String {
