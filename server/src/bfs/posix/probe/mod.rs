@@ -53,7 +53,7 @@ pub enum Refusal {
     #[error(
         "a new file could not be distinguished from a deleted one with the same inode number; \
          enable extended attributes, stable handles or 64-bit inode numbers (NFS: export with \
-         no_subtree_check; BeeGFS: sysInodeIDStyle=hash64md4; GlusterFS: mount without \
+         no_subtree_check; BeeGFS: sysInodeIDStyle=md4hash64; GlusterFS: mount without \
          enable-ino32)"
     )]
     ReusedInodes,
