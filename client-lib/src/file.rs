@@ -226,7 +226,8 @@ impl File {
     /// of bytes written. A write is short only if it reaches the maximum file size.
     ///
     /// # Errors
-    /// [`Error`], with `EFBIG` if no byte is below the maximum file size. Write-back errors are reported by fsync and close.
+    /// [`Error`], with `EFBIG` if no byte is below the maximum file size. Write-back errors are
+    /// reported by fsync and close.
     pub async fn pwrite(&self, data: &[u8], offset: u64) -> Result<usize> {
         self.writev_at(&[data], offset).await
     }
@@ -281,6 +282,10 @@ impl File {
         self.writing.set(self.writing.get() + 1);
         let _writing = WriteGuard(self);
         if self.opened.is_deferred() {
+            // A write that is refused must leave the setuid bit alone.
+            if self.opened.flags & libc::O_APPEND == 0 {
+                self.inode.writable_len(offset, len)?;
+            }
             Box::pin(self.begin_write()).await?;
         }
         let mut at = offset;
@@ -350,6 +355,9 @@ impl File {
     pub async fn truncate(&self, size: u64) -> Result<()> {
         self.check_access(Rights::WRITE)?;
         checked(size, 0)?;
+        if self.opened.is_deferred() && size > 0 {
+            self.inode.writable_len(size - 1, 1)?;
+        }
         self.begin_write().await?;
         self.truncate_unchecked(size).await
     }

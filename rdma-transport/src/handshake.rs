@@ -18,7 +18,17 @@ use crate::link::{Frame, Lane, Limits, Link, LinkError};
 /// Oldest protocol version that this build supports.
 pub const VERSION_MIN: u32 = 3;
 /// Newest protocol version that this build supports.
-pub const VERSION_MAX: u32 = 3;
+pub const VERSION_MAX: u32 = 4;
+/// Oldest protocol version between servers. An older server cannot apply this one's records.
+const SERVER_VERSION_MIN: u32 = 4;
+
+/// Oldest protocol version for a connection that a process with this role opens.
+const fn version_min(role: Role) -> u32 {
+    match role {
+        Role::Server => SERVER_VERSION_MIN,
+        Role::Client => VERSION_MIN,
+    }
+}
 
 /// Limit on authentication steps, which stops an exchange that never ends.
 const AUTH_STEPS_MAX: usize = 16;
@@ -138,7 +148,7 @@ pub(crate) async fn initiate(
     let mut cluster = Vec::new();
     let none = Received { bytes: &[], method: &method, cluster: &cluster, role };
     let (Step::Continue(first) | Step::Done(first)) = exchange.step(none).await?;
-    let body = hello(identity, (VERSION_MIN, VERSION_MAX), first, 0);
+    let body = hello(identity, (version_min(identity.role), VERSION_MAX), first, 0);
     link.send.send(vec![frame(Kind::Hello, 0, lane, body)?]).await?;
     let mut negotiated = None;
     for _ in 0..AUTH_STEPS_MAX {
@@ -265,9 +275,10 @@ pub(crate) async fn respond(
 
 fn check_request(request: &Hello, role: Role, identity: &Identity) -> Result<u32, String> {
     let version = request.version_max.min(VERSION_MAX);
-    if version < VERSION_MIN || version < request.version_min {
+    let oldest = version_min(role);
+    if version < oldest || version < request.version_min {
         return Err(format!(
-            "the server supports protocol versions {VERSION_MIN} to {VERSION_MAX}, but the \
+            "the server supports protocol versions {oldest} to {VERSION_MAX}, but the \
              connecting side offers {} to {}; install matching Burstbay releases",
             request.version_min, request.version_max
         ));

@@ -74,9 +74,14 @@ fn handshake_picks_newest_common_version_or_rejects() {
         link.send.send(vec![hello(|h| h.version_max = 9)]).await.unwrap();
         let (_, body) = link.recv.head(Limits::HANDSHAKE).await.unwrap();
         assert_eq!(meta::decode::<Hello>(&body).unwrap().version_max, VERSION_MAX);
-        for (min, max) in [(VERSION_MAX + 1, 9), (0, VERSION_MIN - 1)] {
+        let mut old_client = raw(&rt, &net).await;
+        old_client.send.send(vec![hello(|h| h.version_max = 3)]).await.unwrap();
+        let (_, body) = old_client.recv.head(Limits::HANDSHAKE).await.unwrap();
+        assert_eq!(meta::decode::<Hello>(&body).unwrap().version_max, 3);
+        // Role 1 is a client, and role 2 a server.
+        for (role, min, max) in [(1, VERSION_MAX + 1, 9), (1, 0, VERSION_MIN - 1), (2, 3, 3)] {
             let mut link = raw(&rt, &net).await;
-            let foreign = hello(|h| (h.version_min, h.version_max) = (min, max));
+            let foreign = hello(|h| (h.role, h.version_min, h.version_max) = (role, min, max));
             link.send.send(vec![foreign]).await.unwrap();
             let (header, body) = link.recv.head(Limits::HANDSHAKE).await.unwrap();
             assert_eq!(header.flags, FLAG_REPLY | FLAG_ERROR);
@@ -84,7 +89,7 @@ fn handshake_picks_newest_common_version_or_rejects() {
             assert!(failure.detail.contains("version"), "{failure}");
             assert!(matches!(link.recv.head(Limits::HANDSHAKE).await, Err(LinkError::Closed)));
         }
-        assert_eq!(server.stats().bad_peers, 2);
+        assert_eq!(server.stats().bad_peers, 3);
     });
 }
 

@@ -32,6 +32,7 @@ use crate::membership::{LocalStore, Membership, MembershipInit};
 use crate::namespace::{FindPartition, NamespaceService, SessionService, WriteThrough};
 use crate::partition::replication::journal::Journal;
 use crate::partition::{HostConfig, OnServe, PartitionHost, background};
+use crate::process_id::ProcessId;
 use crate::residency::ResidencyService;
 
 /// The default session lease. It outlasts several lost renewals and a server restart.

@@ -617,7 +617,7 @@ impl Bfs for SimProcess {
 
     fn clear_set_id(&self, handle: &BfsHandle) -> BfsFuture<Attributes> {
         let handle = handle.clone();
-        self.call(false, move |tree| tree.clear_set_id(&handle))
+        self.call(CallKind::ByHandle, move |tree| tree.clear_set_id(&handle))
     }
 
     fn statvfs(&self) -> BfsFuture<Space> {

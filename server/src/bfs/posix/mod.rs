@@ -28,7 +28,6 @@ mod tests;
 #[cfg(test)]
 mod user_tests;
 
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
