@@ -208,8 +208,11 @@ impl Inner {
         };
         let hidden = self.rename_target(root, dir, victim.inode)?;
         match remove(hidden.as_deref()) {
-            // The kernel reports this only after it has checked the caller's permissions.
-            Err(BfsError::Errno(libc::ENOTEMPTY)) if move_local_names_out(root, dir, name)? => {
+            // The kernel reports this only after it has checked the caller's permissions. XFS
+            // reports `EEXIST` for a rename.
+            Err(BfsError::Errno(libc::ENOTEMPTY | libc::EEXIST))
+                if move_local_names_out(root, dir, name)? =>
+            {
                 remove(None)?;
             }
             result => result?,

@@ -219,12 +219,17 @@ impl<'a> Walk<'a> {
         if self.links > LINKS_MAX {
             return Err(HAS_LINK);
         }
-        // Let the kernel apply its own policies: the `nosymfollow` mount option, and
-        // `fs.protected_symlinks`, which covers only the last component.
-        match sys::open_beneath(self.directory().as_fd(), name, libc::O_PATH, 0) {
-            Err(error @ HAS_LINK) => return Err(error),
-            Err(error @ BfsError::Errno(libc::EACCES)) if is_last => return Err(error),
-            _ => {}
+        // Let the kernel apply its own policies. It checks `fs.protected_symlinks`, which covers
+        // only the last component, before it refuses a link.
+        let (directory, denied) = (self.directory().as_fd(), BfsError::Errno(libc::EACCES));
+        if is_last
+            && sys::open_without_links(directory, name, libc::O_PATH, 0).is_err_and(|e| e == denied)
+        {
+            return Err(denied);
+        }
+        // This detects the `nosymfollow` mount option.
+        if matches!(sys::open_beneath(directory, name, libc::O_PATH, 0), Err(HAS_LINK)) {
+            return Err(HAS_LINK);
         }
         let target = readlinkat(link, c"", Vec::new())?;
         self.remaining.extend(components(target.as_bytes()).into_iter().rev());

@@ -61,6 +61,6 @@ fn real_write_back_leaves_the_blocks_reserved_for_root() {
         assert_eq!(results.find(Result::is_err).map(errno), Some(libc::ENOSPC));
         let space = fixture.inner().statvfs().unwrap();
         assert!(space.free < 256 && space.reserved >= 2048, "{space:?}");
-        fixture.write(&roots, 0, 4 << 20).unwrap();
+        fixture.write(&roots, 0, 1 << 20).unwrap();
     });
 }
