@@ -15,6 +15,10 @@ pub fn client_error(error: &bb_client::Error) -> String {
         bb_client::Error::Errno { errno: libc::EIO, detail } if !detail.is_empty() => {
             format!("{}: {detail}", errno_text(libc::EIO))
         }
+        // "Invalid cross-device link" does not explain a path that leaves the backing file system.
+        bb_client::Error::Errno { errno: libc::EXDEV, detail } if !detail.is_empty() => {
+            detail.clone()
+        }
         bb_client::Error::Errno { errno, .. } => errno_text(*errno),
         other => other.to_string(),
     }
