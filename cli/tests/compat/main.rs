@@ -35,9 +35,11 @@ fn run(command: &mut Command) {
 /// A rename across the workspace also edits `client.rs`, which would hide the break.
 #[test]
 fn fixtures_are_unchanged() {
-    run(Command::new("sha256sum")
-        .args(["--check", "--quiet", "SHA256SUMS"])
-        .current_dir(fixture("")));
+    for directory in [fixture(""), fixture("../format-2")] {
+        run(Command::new("sha256sum")
+            .args(["--check", "--quiet", "SHA256SUMS"])
+            .current_dir(directory));
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Opens the cluster that `make-state.sh` wrote with the programs of c3f7d93.
+//! Opens the clusters that `make-state.sh` wrote, one for each format version.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -45,8 +45,8 @@ impl Drop for Mount {
     }
 }
 
-fn unpack(archive: &str, directory: &Path) {
-    run(Command::new("tar").arg("-xJf").arg(fixture(archive)).current_dir(directory));
+fn unpack(archive: &Path, directory: &Path) {
+    run(Command::new("tar").arg("-xJf").arg(archive).current_dir(directory));
 }
 
 /// The bytes that `contents` in `make-state.sh` produces.
@@ -62,22 +62,20 @@ fn frag_stat(cluster: &TestCluster, path: &str) -> Value {
 
 #[test]
 fn real_cluster_state_of_c3f7d93_is_read_written_and_synced() {
-    let servers = [7401, 7402, 7403].map(|port| ServerSpec {
-        address: Some(format!("127.0.0.1:{port}")),
-        log: Store::File { bytes: 64 << 20 },
-        ..server(1, 64)
+    check_state(&fixture(""), start_and_migrate);
+}
+
+#[test]
+fn real_cluster_state_of_format_2_is_read_written_and_synced() {
+    check_state(&fixture("../format-2"), |cluster, _| {
+        (0..3).for_each(|index| cluster.spawn(index));
+        cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
     });
-    let spec = ClusterSpec { status_timeout_seconds: 1, ..spec(servers.to_vec()) };
-    let directory = temporary_directory();
-    unpack("bfs.tar.xz", directory.path());
-    let bfs = match Mount::isolated(&directory.path().join("bfs.img"), directory.path().join("bfs"))
-    {
-        Ok(mount) => mount,
-        Err(why) => return not_run(&format!("needs root and a loop device: {why}")),
-    };
-    let mut cluster = TestCluster::unformatted(ClusterSpec { bfs: Some(bfs.0.clone()), ..spec });
-    unpack("servers.tar.xz", cluster.directory());
-    let marker = || fs::read(bfs.0.join(".burstbay/marker")).expect("the marker");
+}
+
+/// Starts a cluster of format version 1, and checks the migration of its marker.
+fn start_and_migrate(cluster: &mut TestCluster, bfs: &Path) {
+    let marker = || fs::read(bfs.join(".burstbay/marker")).expect("the marker");
     let old_marker = marker();
     let format = cluster.bbd(&["format", "--sparse", "--force"]).output().expect("bbd starts");
     assert_eq!(format.status.code(), Some(3), "{format:?}");
@@ -93,11 +91,31 @@ fn real_cluster_state_of_c3f7d93_is_read_written_and_synced() {
     cluster.spawn(2);
     cluster.wait("a healthy cluster", 60, |status| status["state"] == "full");
     assert_eq!((marker()[8], &marker()[16..32]), (2, &old_marker[16..32]));
+}
+
+/// Unpacks the state in `stored`, starts it with `start`, and uses it.
+fn check_state(stored: &Path, start: fn(&mut TestCluster, &Path)) {
+    let servers = [7401, 7402, 7403].map(|port| ServerSpec {
+        address: Some(format!("127.0.0.1:{port}")),
+        log: Store::File { bytes: 64 << 20 },
+        ..server(1, 64)
+    });
+    let spec = ClusterSpec { status_timeout_seconds: 1, ..spec(servers.to_vec()) };
+    let directory = temporary_directory();
+    unpack(&stored.join("bfs.tar.xz"), directory.path());
+    let bfs = match Mount::isolated(&directory.path().join("bfs.img"), directory.path().join("bfs"))
+    {
+        Ok(mount) => mount,
+        Err(why) => return not_run(&format!("needs root and a loop device: {why}")),
+    };
+    let mut cluster = TestCluster::unformatted(ClusterSpec { bfs: Some(bfs.0.clone()), ..spec });
+    unpack(&stored.join("servers.tar.xz"), cluster.directory());
+    start(&mut cluster, &bfs.0);
 
     // Every file has the residency that the old version reported, and its contents.
     let client = cluster.client(60);
     let mut files = Vec::new();
-    for line in fs::read_to_string(fixture("files.jsonl")).expect("the list of files").lines() {
+    for line in fs::read_to_string(stored.join("files.jsonl")).expect("the list of files").lines() {
         let recorded: Value = serde_json::from_str(line).expect("JSON");
         let path = recorded["path"].as_str().expect("a path").to_owned();
         let found = frag_stat(&cluster, &path);
