@@ -1,13 +1,15 @@
 /* An LD_PRELOAD library that gives a local file system some of Lustre's behaviour.
  *
  * It reports the metadata targets 0 and 2, and creates volatile files on them. With LOCALFLOCK in
- * the environment, every lock request succeeds, as on a node whose locks are not shared. */
+ * the environment, every request for a server's lock succeeds, as on a node whose locks are not
+ * shared. Other locks keep working, as they do within such a node. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <stdarg.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
@@ -57,6 +59,13 @@ long syscall(long number, ...)
     return fd;
 }
 
+static int is_server_lock(int fd)
+{
+    char link[32], path[4096] = "";
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/.burstbay/lock.");
+}
+
 int fcntl(int fd, int command, ...)
 {
     int (*next)(int, int, ...) = dlsym(RTLD_NEXT, "fcntl");
@@ -64,7 +73,7 @@ int fcntl(int fd, int command, ...)
     va_start(list, command);
     void *argument = va_arg(list, void *);
     va_end(list);
-    if (command == F_OFD_SETLK && getenv("LOCALFLOCK"))
+    if (command == F_OFD_SETLK && getenv("LOCALFLOCK") && is_server_lock(fd))
         return 0;
     return next(fd, command, argument);
 }
