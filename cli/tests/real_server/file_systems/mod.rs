@@ -38,7 +38,8 @@ fn real_xfs_serves_data_across_remounts() {
 
 #[test]
 fn real_glusterfs_serves_data_across_remounts() {
-    run(gluster::CLIENT, 3, Length::Quick, |directory| Gluster::new(directory, Caches::Coherent));
+    let create = |directory: &Path| Gluster::new(directory, Caches::Coherent);
+    run(gluster::CLIENT, 3, Length::Essential, create);
 }
 
 #[test]
