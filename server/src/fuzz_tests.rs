@@ -137,6 +137,7 @@ fn files() -> Vec<FileMutation> {
         }),
         of(FileChange::SetCleanCtime { ctime_ns: 7 }),
         of(FileChange::SetPath { path: b"/run/out".as_slice().into() }),
+        of(FileChange::AppendUpTo { len: 1000, size_max: 1 << 40 }),
         of(FileChange::SetDeleted),
         of(FileChange::EvictWithRegions),
         of(FileChange::DropBegin),
