@@ -1,7 +1,9 @@
 //! `./x test`: all checks that must pass before a change lands.
 
+use std::process::Command;
+
 use crate::Outcome;
-use crate::cargo::{cargo, command, has, run as start};
+use crate::cargo::{cargo, command, has, run as start, target_directory};
 use crate::checks::{self, guarantees, links, tidy};
 use crate::sim;
 use crate::step::{self, Step};
@@ -141,7 +143,13 @@ fn long_tests() -> Outcome {
 
 fn pure_rust() -> Outcome {
     let programs = ["--package", "bb-server", "--package", "bb-cli", "--bins"];
-    start(cargo().args(["build", "--locked", "--no-default-features"]).args(programs))?;
+    // The programs only need to link, and the two largest crates compile much faster unoptimised.
+    let unoptimised = ["bb-server", "bb-cli"]
+        .map(|name| format!("--config=profile.dev.package.{name}.opt-level=0"));
+    let mut build = cargo();
+    start(
+        build.args(["build", "--locked", "--no-default-features"]).args(unoptimised).args(programs),
+    )?;
     let packages = ["--package", "bb-erasure", "--package", "bb-pgio"];
     test_packages(&[&packages[..], &["--no-default-features"]].concat())
 }
@@ -167,7 +175,9 @@ fn test_packages(packages: &[&str]) -> Outcome {
 /// Takes about four minutes on two cores. It also fails if a fault never occurred, a seed produced
 /// two different traces, or a run did too little work.
 fn simulated() -> Outcome {
-    sim::run(&["--seeds".to_owned(), "200".to_owned()])
+    // The build of the tests is almost as fast as the profile `sim`, which takes minutes to compile.
+    build()?;
+    start(Command::new(target_directory()?.join("debug/sim")).args(["--seeds", "200"]))
 }
 
 fn doc_tests() -> Outcome {

@@ -62,6 +62,20 @@ fn real_truncate_stays_pending_while_the_handle_is_stale() {
 }
 
 #[test]
+fn real_read_of_an_unreachable_file_reports_estale_and_works_afterwards() {
+    let flaky = Flaky::start();
+    let data = bytes(1, 1_000);
+    fs::write(flaky.cluster.path("bfs/f"), &data).expect("writes");
+    let client = flaky.cluster.client(30);
+    let file = client.open(b"/f", libc::O_RDONLY, 0).expect("opens");
+    let mut got = vec![0; data.len()];
+    let failed = flaky.while_failing(|| file.pread(&mut got, 0)).expect_err("unreachable");
+    assert_eq!(failed.errno(), libc::ESTALE, "{failed}");
+    assert_eq!(file.pread(&mut got, 0).expect("reads"), data.len());
+    assert!(got == data);
+}
+
+#[test]
 fn real_unlink_of_one_link_keeps_the_data_while_the_handle_is_stale() {
     let flaky = Flaky::start();
     let cluster = &flaky.cluster;

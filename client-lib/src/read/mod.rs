@@ -183,7 +183,8 @@ impl Inner {
                     }
                 }
                 Err(FetchError::Session(used, error)) => {
-                    if !self.renew_capability(&error, inode, used).await {
+                    let is_last = attempt + 1 == STALE_TRIES;
+                    if is_last || !self.renew_capability(&error, inode, used).await {
                         return Err(error);
                     }
                 }

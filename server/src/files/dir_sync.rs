@@ -22,7 +22,7 @@ use futures_channel::oneshot;
 
 use super::context::{FileContext, to_failure};
 use super::service::{FileService, stale};
-use crate::bfs::{Bfs, confirmed};
+use crate::bfs::{Bfs, BfsError, confirmed};
 use crate::partition::Partition;
 
 /// Minimum number of files cached as durable, at 16 bytes each. An evicted file costs one more
@@ -167,7 +167,13 @@ impl FileService {
         let named = if needs_barrier(&*self.ctx.bfs) {
             self.ctx.bfs.commit_metadata().await
         } else {
-            self.ctx.bfs.fsync_name(&self.bfs_handle(&record.key)).await
+            let (bfs, bfs_handle) = (&self.ctx.bfs, self.bfs_handle(&record.key));
+            match self.ctx.retry_if_stale(|| bfs.fsync_name(&bfs_handle)).await {
+                // The file may still exist, and a client takes `StaleFile` to mean that it does
+                // not. A sync of the whole file system covers its name wherever it is.
+                Err(BfsError::Errno(libc::ESTALE)) => bfs.fsync_removals(None).await.map(drop),
+                named => named,
+            }
         };
         confirmed(&*self.ctx.bfs, named).await.map_err(|error| to_failure(&error))?;
         self.dir_sync.add(fid);

@@ -277,6 +277,22 @@ fn invariant_8_final_commit_makes_the_name_durable_even_after_rename() {
 }
 
 #[test]
+fn invariant_8_name_becomes_durable_while_the_handle_is_stale() {
+    simulate(4, |world| async move {
+        let client = world.session(1).await;
+        // An open for reading starts no fsync of the directory.
+        let (fid, handle) =
+            client.open("/f", libc::O_CREAT | libc::O_RDONLY).await.expect("create");
+        assert!(world.bfs.has_unflushed_name(fid));
+        world.bfs.set_faults(BfsFaults { stale_ppm: 1_000_000, ..BfsFaults::default() });
+        let (capability, open_id) = (handle.capability, handle.open_id);
+        let close = FileSize { capability, open_id, durable_name: true, ..FileSize::default() };
+        world.call(Kind::FileClose, home(fid), encode(&close)).await.expect("closes");
+        assert!(!world.bfs.has_unflushed_name(fid));
+    });
+}
+
+#[test]
 fn invariant_8_name_is_flushed_early_and_errors_surface_at_close() {
     simulate(4, |world| async move {
         let client = world.session(1).await;
