@@ -263,6 +263,10 @@ async fn replaced(world: &Rc<World>) -> Result<(), String> {
 
 async fn lingering_lock(world: &Rc<World>) -> Result<(), String> {
     const KEPT_BYTES: usize = 3_000;
+    // The run may have used node-local locks, which end with their host's power.
+    world.first().kill();
+    world.bfs.remount(0, false);
+    restart(world, START_TIMEOUT).await?;
     let doomed = connect(world).await?;
     let truncated = write(&doomed.client, "/truncated", &contents(4)).await?;
     let synced = write(&doomed.client, "/synced", &contents(5)).await?;
