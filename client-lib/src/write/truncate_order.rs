@@ -166,7 +166,7 @@ impl Inner {
         let reply = self.rpc.call(self.record_partition(inode.fid), &request).await?;
         let state: FileState = meta::decode(&reply.body)?;
         group.order.applied.set(Some((after, known.max(TruncateEpoch(state.epoch)))));
-        // The epoch also rises when the file record is created anew. The size is then `u64::MAX`.
+        // The epoch also rises when the file record is recreated. The size is then `u64::MAX`.
         if state.known {
             let size = group.order.clamp(state.size);
             group.order.truncated_to.set(Some(size));

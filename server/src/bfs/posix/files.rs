@@ -142,7 +142,7 @@ impl Inner {
         self.fsync_as_owner(&fd, &file)
     }
 
-    /// Opens the file anew, because the kernel does not check a cached descriptor again.
+    /// Opens the file again, because the kernel does not recheck a cached descriptor.
     pub(super) fn check_writable(&self, bfs_handle: &BfsHandle) -> Result<(), BfsError> {
         self.open_by_handle(&self.root(), bfs_handle, libc::O_RDWR).map(drop)
     }
