@@ -5,6 +5,9 @@ cd "$(dirname "$0")"
 
 # Debian packages. README.md lists them too.
 BUILD_PACKAGES="gcc libc6-dev libisal-dev libmimalloc-dev pkg-config"
+# `./x install` builds a static ISA-L. Without micromamba, it needs pip to download glibc 2.28.
+INSTALL_PACKAGES="make nasm binutils"
+command -v micromamba >/dev/null 2>&1 || INSTALL_PACKAGES="$INSTALL_PACKAGES python3-pip ca-certificates"
 # Process-level tests trace the server and create network namespaces. The C API tests compile C and
 # C++ programs, and run one of them with MPI.
 TEST_PACKAGES="strace iproute2 munge libmunge2 g++ mpich libmpich-dev"
@@ -132,7 +135,7 @@ command=${1:-help}
 check_toolchain "$command"
 case $command in
     test)
-        check_packages "$BUILD_PACKAGES" "$TEST_PACKAGES" "$GUEST_PACKAGES"
+        check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" "$TEST_PACKAGES" "$GUEST_PACKAGES"
         check_cbindgen
         check_cargo_deny
         ;;
@@ -142,6 +145,7 @@ case $command in
             *" --profile "* | *" --profile="*) check_inferno ;;
         esac
         ;;
+    install) check_packages "$BUILD_PACKAGES" "$INSTALL_PACKAGES" ;;
     headers) check_packages "$BUILD_PACKAGES" && check_cbindgen ;;
     vm) check_packages "$BUILD_PACKAGES" "$GUEST_PACKAGES" ;;
     demo)

@@ -2,6 +2,7 @@
 
 mod cycles;
 pub mod guarantees;
+pub mod installation;
 pub mod links;
 pub mod tidy;
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::Outcome;
 use crate::cargo::{command, output, root, run as start, target_directory};
 use crate::pgo;
+use crate::portable::{self, Toolkit};
 
 /// Arguments of `./x install`.
 #[derive(clap::Args)]
@@ -21,16 +22,46 @@ pub struct Arguments {
     /// Install only the client library, without the programs
     #[arg(long)]
     library_only: bool,
-    /// Install the debug build that the tests use
+    /// Install only the client library, bbctl and bbadm, without the server
+    #[arg(long, conflicts_with = "library_only")]
+    client_only: bool,
+    /// Install a debug build
     #[arg(long)]
     debug: bool,
+    /// Link this host's glibc, ISA-L and mimalloc. By default the binaries need only glibc 2.28
+    #[arg(long)]
+    host_libraries: bool,
+}
+
+/// The parts to install.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Parts {
+    /// The client library.
+    Library,
+    /// The client library and the tools.
+    Client,
+    /// The client and the server.
+    All,
+}
+
+/// The compiler's settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Build {
+    /// The profiles `release` and `library`, with PGO if there is a profile.
+    Release,
+    /// The profile `dev`.
+    Debug,
+    /// The profile `dev` without optimisation of the large crates, which compiles fastest.
+    Unoptimised,
 }
 
 /// The library's soname, which linked programs record. The other names are symbolic links to it.
 const LIBRARY: &str = "libbb_client.so.1";
 const LIBRARY_NAMES: [&str; 2] = ["libbb_client.so", "libim_client.so"];
 const HEADERS: [&str; 4] = ["ime_native.h", "im_client_native2.h", "bb_ime_types.h", "bb_client.h"];
-const PROGRAMS: [&str; 3] = ["bbd", "bbctl", "bbadm"];
+/// The programs, and the package of each.
+const TOOLS: [(&str, &str); 2] = [("bbctl", "bb-cli"), ("bbadm", "bb-cli")];
+const SERVER: (&str, &str) = ("bbd", "bb-server");
 /// Where each shell looks for completions, relative to `share`.
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "bash-completion/completions/NAME"),
@@ -44,13 +75,44 @@ pub fn run(arguments: &Arguments) -> Outcome {
     if !arguments.prefix.is_absolute() {
         return Err(format!("--prefix {} must be an absolute path", arguments.prefix.display()));
     }
-    let (library, programs) = build(arguments)?;
     let prefix = match &arguments.destdir {
         Some(directory) => {
             directory.join(arguments.prefix.strip_prefix("/").unwrap_or(Path::new("")))
         }
         None => arguments.prefix.clone(),
     };
+    let parts = match (arguments.library_only, arguments.client_only) {
+        (true, _) => Parts::Library,
+        (_, true) => Parts::Client,
+        _ => Parts::All,
+    };
+    let build = if arguments.debug { Build::Debug } else { Build::Release };
+    let toolkit = (!arguments.host_libraries).then(Toolkit::get).transpose()?;
+    install(&arguments.prefix, &prefix, parts, build, toolkit.as_ref())?;
+    println!("installed in {}", prefix.display());
+    println!(
+        "to compile: cc -I {0}/include -L {0}/lib ... -lim_client",
+        arguments.prefix.display()
+    );
+    Ok(())
+}
+
+/// Builds the parts and copies them into `prefix`, for use at `final_prefix`. With a toolkit the
+/// binaries are portable.
+pub fn install(
+    final_prefix: &Path,
+    prefix: &Path,
+    parts: Parts,
+    settings: Build,
+    toolkit: Option<&Toolkit>,
+) -> Outcome {
+    let (library, programs) = build(parts, settings, toolkit)?;
+    if let Some(toolkit) = toolkit {
+        programs.iter().chain([&library]).try_for_each(|binary| portable::verify(binary))?;
+        for (name, licence) in &toolkit.licences {
+            copy(licence, &prefix.join(format!("share/doc/burstbay/LICENSE-{name}")), 0o644)?;
+        }
+    }
     let here = root().join("client-lib/c-api");
     copy(&library, &prefix.join("lib").join(LIBRARY), 0o755)?;
     for name in LIBRARY_NAMES {
@@ -63,12 +125,12 @@ pub fn run(arguments: &Arguments) -> Outcome {
         fill(
             &here.join("install/burstbay.pc.in"),
             &prefix.join("lib/pkgconfig").join(name),
-            arguments,
+            final_prefix,
         )?;
     }
     let cmake = prefix.join("lib/cmake/Burstbay");
     for name in ["BurstbayConfig.cmake", "BurstbayConfigVersion.cmake"] {
-        fill(&here.join("install").join(format!("{name}.in")), &cmake.join(name), arguments)?;
+        fill(&here.join("install").join(format!("{name}.in")), &cmake.join(name), final_prefix)?;
     }
     let man = prefix.join("share/man");
     copy(&here.join("install").join(MAN), &man.join("man3").join(MAN), 0o644)?;
@@ -85,33 +147,41 @@ pub fn run(arguments: &Arguments) -> Outcome {
             write(&prefix.join("share").join(file), text.as_bytes(), 0o644)?;
         }
     }
-    println!("installed in {}", prefix.display());
-    println!(
-        "to compile: cc -I {0}/include -L {0}/lib ... -lim_client",
-        arguments.prefix.display()
-    );
     Ok(())
 }
 
 /// Builds the library and the programs. The library has its own cargo profile, which unwinds so
 /// that a panic becomes an error return. The programs abort on a panic.
-fn build(arguments: &Arguments) -> Result<(PathBuf, Vec<PathBuf>), String> {
+fn build(
+    parts: Parts,
+    settings: Build,
+    toolkit: Option<&Toolkit>,
+) -> Result<(PathBuf, Vec<PathBuf>), String> {
     let target = target_directory()?;
-    let (library, programs) = if arguments.debug { ("dev", "dev") } else { ("library", "release") };
-    let folder = |profile: &str| match profile {
-        "dev" => target.join("debug"),
-        profile => target.join(profile),
+    let is_release = settings == Build::Release;
+    let pgo_profile = if is_release { pgo::find_profile()? } else { None };
+    let link = |package: &str, selection: &str, release_profile: &str, file: &str| {
+        // `cargo rustc` passes its arguments only to the final crate, so other builds can share the
+        // dependencies.
+        let mut cargo = pgo::release_cargo(pgo_profile.as_deref());
+        cargo.args(["rustc", "--locked", "--package", package, selection]);
+        if is_release {
+            cargo.args(["--profile", release_profile]);
+        }
+        if settings == Build::Unoptimised {
+            let crates =
+                ["capi", "cli", "client", "cluster", "pgio", "proto", "runtime", "transport"];
+            cargo.args(crates.map(|c| format!("--config=profile.dev.package.bb-{c}.opt-level=0")));
+        }
+        start(cargo.arg("--").args(toolkit.map(Toolkit::rustc_arguments).unwrap_or_default()))?;
+        Ok::<_, String>(target.join(if is_release { release_profile } else { "debug" }).join(file))
     };
-    let pgo_profile = if arguments.debug { None } else { pgo::find_profile()? };
-    let cargo = || pgo::release_cargo(pgo_profile.as_deref());
-    start(cargo().args(["build", "--locked", "--package=bb-capi", "--profile", library]))?;
-    let mut paths = Vec::new();
-    if !arguments.library_only {
-        let packages = ["--package=bb-server", "--package=bb-cli", "--bins"];
-        start(cargo().args(["build", "--locked", "--profile", programs]).args(packages))?;
-        paths.extend(PROGRAMS.map(|name| folder(programs).join(name)));
-    }
-    Ok((folder(library).join("libbb_capi.so"), paths))
+    let library = link("bb-capi", "--lib", "library", "libbb_capi.so")?;
+    let tools = TOOLS.into_iter().filter(|_| parts != Parts::Library);
+    let programs = tools.chain((parts == Parts::All).then_some(SERVER));
+    let programs =
+        programs.map(|(name, package)| link(package, &format!("--bin={name}"), "release", name));
+    Ok((library, programs.collect::<Result<_, _>>()?))
 }
 
 fn failed(path: &Path) -> impl Fn(std::io::Error) -> String + '_ {
@@ -142,9 +212,9 @@ fn link(target: &str, path: &Path) -> Outcome {
     symlink(target, path).map_err(failed(path))
 }
 
-fn fill(template: &Path, to: &Path, arguments: &Arguments) -> Outcome {
+fn fill(template: &Path, to: &Path, prefix: &Path) -> Outcome {
     let text = fs::read_to_string(template).map_err(failed(template))?;
-    let prefix = arguments.prefix.display().to_string();
+    let prefix = prefix.display().to_string();
     let filled = text.replace("@PREFIX@", &prefix).replace("@VERSION@", env!("CARGO_PKG_VERSION"));
     write(to, filled.as_bytes(), 0o644)
 }

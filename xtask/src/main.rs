@@ -3,12 +3,14 @@
 mod bench;
 mod cargo;
 mod checks;
+mod debian;
 mod demo;
 mod fuzz;
 mod headers;
 mod install;
 mod man;
 mod pgo;
+mod portable;
 mod power_cuts;
 mod scale;
 mod sim;

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::Outcome;
 use crate::cargo::{cargo, command, has, run as start, target_directory};
-use crate::checks::{self, guarantees, links, tidy};
+use crate::checks::{self, guarantees, installation, links, tidy};
 use crate::sim;
 use crate::step::{self, Step};
 use crate::vm::{self, Length, Provider};
@@ -21,9 +21,10 @@ const STEPS: &[Step] = &[
     Step { name: "build", about: "all targets build", run: build },
     Step {
         name: "pure-rust",
-        about: "server, client and codec tests without ISA-L",
+        about: "without ISA-L, the programs compile and the codec tests pass",
         run: pure_rust,
     },
+    Step { name: "portable", about: "the installed client works with glibc 2.28", run: portable },
     Step { name: "doc-tests", about: "examples in the documentation", run: doc_tests },
     Step { name: "tests", about: "unit and integration tests", run: tests },
     Step { name: "guest", about: "short tests and demo on NVMe and verbs in QEMU", run: guest },
@@ -33,6 +34,11 @@ const STEPS: &[Step] = &[
 /// Steps that only `--long` or `--only` run.
 const LONG_STEPS: &[Step] = &[
     Step { name: "long-tests", about: "the tests named real_long_* (--long)", run: long_tests },
+    Step {
+        name: "install",
+        about: "the release build works with glibc 2.28 (--long)",
+        run: installation::release,
+    },
     Step { name: "vm", about: "all tests and the whole demo in QEMU (--long)", run: whole_guest },
     Step { name: "mutants", about: "every injected bug is detected (--long)", run: mutants },
 ];
@@ -127,7 +133,12 @@ fn build() -> Outcome {
     start(cargo().args(["build", "--locked", "--workspace", "--all-targets"]))
 }
 
-/// Runs the build again, which only relinks: the `pure-rust` step replaced the programs in
+fn portable() -> Outcome {
+    build()?;
+    installation::client()
+}
+
+/// Runs the build again, which compiles nothing: the `portable` step replaced the programs in
 /// target/debug.
 fn tests() -> Outcome {
     build()?;
@@ -143,13 +154,7 @@ fn long_tests() -> Outcome {
 
 fn pure_rust() -> Outcome {
     let programs = ["--package", "bb-server", "--package", "bb-cli", "--bins"];
-    // The programs only need to link, and the two largest crates compile much faster unoptimised.
-    let unoptimised = ["bb-server", "bb-cli"]
-        .map(|name| format!("--config=profile.dev.package.{name}.opt-level=0"));
-    let mut build = cargo();
-    start(
-        build.args(["build", "--locked", "--no-default-features"]).args(unoptimised).args(programs),
-    )?;
+    start(cargo().args(["check", "--locked", "--no-default-features"]).args(programs))?;
     let packages = ["--package", "bb-erasure", "--package", "bb-pgio"];
     test_packages(&[&packages[..], &["--no-default-features"]].concat())
 }

@@ -10,6 +10,7 @@ use std::process::Command;
 use super::at;
 use crate::Outcome;
 use crate::cargo::output;
+use crate::debian::{retry_after_update, unpack};
 
 /// Debian 12 has this kernel besides 6.1, whose Soft-RoCE driver is three years of fixes older.
 const KERNEL_PACKAGE: &str = "linux-image-6.12-amd64";
@@ -138,12 +139,7 @@ fn cached(cache: &Path, name: &str, fill: impl Fn(&Path) -> Outcome) -> Result<P
         std::fs::create_dir(&partial).map_err(at(&partial))?;
         fill(&partial)
     };
-    attempt().or_else(|error| {
-        // The usual cause is a missing or outdated package list, which only root can refresh.
-        output(Command::new("apt-get").args(["-q", "update"]))
-            .map_err(|_| format!("{error}\nx: run `sudo apt-get update` and try again"))?;
-        attempt()
-    })?;
+    retry_after_update(attempt)?;
     std::fs::rename(&partial, &entry).map_err(at(&entry))?;
     Ok(entry)
 }
@@ -181,17 +177,6 @@ fn unpack_kernel(metapackage: &str, directory: &Path) -> Outcome {
     }
     output(administration_tool("depmod").arg("-b").arg(directory).arg(release(directory)?))
         .map(drop)
-}
-
-fn unpack(packages: &[&str], directory: &Path) -> Outcome {
-    let archives = directory.join("archives");
-    std::fs::create_dir(&archives).map_err(at(&archives))?;
-    output(Command::new("apt-get").args(["-q", "download"]).args(packages).current_dir(&archives))?;
-    for archive in std::fs::read_dir(&archives).map_err(at(&archives))? {
-        let archive = archive.map_err(at(&archives))?.path();
-        output(Command::new("dpkg-deb").arg("--extract").arg(archive).arg(directory))?;
-    }
-    std::fs::remove_dir_all(&archives).map_err(at(&archives))
 }
 
 fn release(kernel: &Path) -> Result<String, String> {

@@ -1,4 +1,4 @@
-//! The server's global allocator: the distribution's mimalloc (decision 13).
+//! The server's global allocator: mimalloc (decision 13).
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::c_void;

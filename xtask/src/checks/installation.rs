@@ -1,0 +1,108 @@
+//! Installs into a temporary prefix, and uses the result under the loader of glibc 2.28.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use bb_testkit::{ClusterSpec, LocalCluster, ServerSpec};
+
+use crate::Outcome;
+use crate::cargo::{command, output, root, target_directory};
+use crate::install::{self, Build, Parts};
+use crate::portable::Toolkit;
+use crate::vm::at;
+
+/// Installs an unoptimised client, and uses it with the servers of the debug build. These link the
+/// distribution's ISA-L, so the two versions must agree.
+pub fn client() -> Outcome {
+    check(Parts::Client, Build::Unoptimised)
+}
+
+/// Installs the release build, servers included.
+pub fn release() -> Outcome {
+    check(Parts::All, Build::Release)
+}
+
+struct Installation {
+    prefix: PathBuf,
+    toolkit: Toolkit,
+}
+
+impl Installation {
+    /// The arguments that start a program with glibc 2.28 and without the host's libraries.
+    fn loader(&self) -> Vec<String> {
+        let (sysroot, prefix) = (self.toolkit.sysroot.display(), self.prefix.display());
+        let path = format!("{sysroot}/lib64:{prefix}/lib");
+        let loader = format!("{sysroot}/lib64/ld-2.28.so");
+        vec![loader, "--inhibit-cache".to_owned(), "--library-path".to_owned(), path]
+    }
+
+    fn command(&self, program: &str, cluster: &LocalCluster) -> Command {
+        let loader = self.loader();
+        let mut command = command(&loader[0]);
+        command.args(&loader[1..]).arg(self.prefix.join("bin").join(program));
+        command.env("BB_SERVERS", cluster.addresses().join(","));
+        command.env("IM_CLIENT_BFS_PATH", cluster.bfs()).env("IM_CLIENT_COMMAND_TIMEOUT", "60");
+        command
+    }
+
+    /// Compiles a test program of the C API as a user of glibc 2.28 would.
+    fn compile(&self, program: &str) -> Outcome {
+        let source = root().join("client-lib/c-api/tests").join(program).with_extension("c");
+        let mut cc = command("cc");
+        cc.args(self.toolkit.compiler_arguments())
+            .args(["-std=gnu11", "-D_GNU_SOURCE"])
+            .arg(source);
+        cc.arg("-I").arg(self.prefix.join("include")).arg("-L").arg(self.prefix.join("lib"));
+        cc.arg("-o").arg(self.prefix.join("bin").join(program));
+        output(cc.args(["-pthread", "-lim_client"])).map(drop)
+    }
+}
+
+fn check(parts: Parts, build: Build) -> Outcome {
+    let target = target_directory()?;
+    let directory = tempfile::TempDir::with_prefix_in("installation-", &target);
+    let directory = directory.map_err(at(&target))?;
+    let prefix = directory.path().join("prefix");
+    let installation = Installation { prefix: prefix.clone(), toolkit: Toolkit::get()? };
+    install::install(&prefix, &prefix, parts, build, Some(&installation.toolkit))?;
+    let mut server = ServerSpec::on_files(64 << 20, 1, 256 << 20);
+    if parts == Parts::All {
+        server.wrapper = installation.loader();
+    } else {
+        let bbd = target.join("debug/bbd");
+        fs::copy(&bbd, prefix.join("bin/bbd")).map_err(at(&bbd))?;
+    }
+    let mut spec = ClusterSpec::new(&prefix.join("bin"), directory.path(), vec![server; 3]);
+    spec.partitions = Some(8);
+    let mut cluster = LocalCluster::create(spec)?;
+    cluster.bootstrap()?;
+    cluster.wait_until_balanced(120)?;
+    use_cluster(&installation, &mut cluster, directory.path())
+}
+
+fn use_cluster(installed: &Installation, cluster: &mut LocalCluster, scratch: &Path) -> Outcome {
+    output(installed.command("bbadm", cluster).args(["cluster", "status"]))?;
+    installed.compile("write")?;
+    let directory = format!("ime://{}", cluster.bfs().display());
+    output(installed.command("write", cluster).args([&directory, "2"]))?;
+    let (original, copy) = (scratch.join("original"), scratch.join("copy"));
+    let mut data = vec![0; 8 << 20];
+    fastrand::Rng::with_seed(1).fill(&mut data);
+    fs::write(&original, &data).map_err(at(&original))?;
+    output(installed.command("bbctl", cluster).arg("cp").arg(&original).arg("bb:/data"))?;
+    // The client decodes the missing blocks for the copy, and a server does for the sync.
+    cluster.servers[2].kill()?;
+    output(installed.command("bbctl", cluster).args(["cp", "bb:/data"]).arg(&copy))?;
+    output(installed.command("bbctl", cluster).args(["sync", "/data", "/written"]))?;
+    for path in [copy, cluster.bfs().join("data")] {
+        if fs::read(&path).map_err(at(&path))? != data {
+            return Err(format!("{} differs from the file that was written", path.display()));
+        }
+    }
+    let written = cluster.bfs().join("written");
+    match fs::metadata(&written).map_err(at(&written))?.len() {
+        0x20_0000 => Ok(()),
+        bytes => Err(format!("the C program wrote 2 MiB, but its file has {bytes} bytes")),
+    }
+}

@@ -1,0 +1,30 @@
+//! Unpacks Debian packages without installing them.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::Outcome;
+use crate::cargo::output;
+use crate::vm::at;
+
+/// Downloads `packages` and extracts their files into `directory`.
+pub fn unpack(packages: &[&str], directory: &Path) -> Outcome {
+    let archives = directory.join("archives");
+    std::fs::create_dir(&archives).map_err(at(&archives))?;
+    output(Command::new("apt-get").args(["-q", "download"]).args(packages).current_dir(&archives))?;
+    for archive in std::fs::read_dir(&archives).map_err(at(&archives))? {
+        let archive = archive.map_err(at(&archives))?.path();
+        output(Command::new("dpkg-deb").arg("--extract").arg(archive).arg(directory))?;
+    }
+    std::fs::remove_dir_all(&archives).map_err(at(&archives))
+}
+
+/// Runs `attempt`, and once more after updating the package lists if it fails. The usual cause of a
+/// failure is a missing or outdated list, which only root can refresh.
+pub fn retry_after_update(attempt: impl Fn() -> Outcome) -> Outcome {
+    attempt().or_else(|error| {
+        output(Command::new("apt-get").args(["-q", "update"]))
+            .map_err(|_| format!("{error}\nx: run `sudo apt-get update` and try again"))?;
+        attempt()
+    })
+}

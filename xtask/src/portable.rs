@@ -1,0 +1,231 @@
+//! Links installed binaries for old distributions: against glibc 2.28 (RHEL 8), and with ISA-L,
+//! mimalloc and an unwinder built in. See decision 30.
+
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use cargo_metadata::{CargoOpt, MetadataCommand, Package};
+
+use crate::Outcome;
+use crate::cargo::{command, output, root, target_directory};
+use crate::debian;
+use crate::vm::at;
+
+/// The newest glibc version that an installed binary may require.
+const GLIBC: (u32, u32) = (2, 28);
+/// The conda-forge package with that glibc's headers and libraries.
+const SYSROOT_VERSION: &str = "2.28";
+/// The conda client to take from PyPI if micromamba is missing.
+const RATTLER: &str = "py-rattler==0.30.0";
+const RATTLER_PROGRAM: &str = "\
+import asyncio, sys, rattler
+async def main():
+    host = rattler.VirtualPackage.detect()
+    records = await rattler.solve(['conda-forge'], [sys.argv[1]], virtual_packages=host)
+    await rattler.install(records, sys.argv[2])
+asyncio.run(main())";
+/// The Debian package with LLVM's unwinder as an archive.
+const UNWINDER: &str = "libunwind-14-dev";
+/// The shared libraries that an installed binary may need: glibc's.
+const SYSTEM_LIBRARIES: [&str; 7] =
+    ["ld-linux", "libc.so", "libdl.so", "libm.so", "libpthread.so", "librt.so", "libutil.so"];
+
+/// The sysroot and the static libraries.
+pub struct Toolkit {
+    /// The root directory of glibc 2.28.
+    pub sysroot: PathBuf,
+    archives: Vec<PathBuf>,
+    /// The name and the licence file of each static library.
+    pub licences: Vec<(&'static str, PathBuf)>,
+}
+
+impl Toolkit {
+    /// Finds the parts under `target/tools`, and downloads or builds those that are missing.
+    pub fn get() -> Result<Self, String> {
+        let tools = target_directory()?.join("tools");
+        let arch = std::env::consts::ARCH;
+        let sysroot = match std::env::var_os("BB_SYSROOT").filter(|path| !path.is_empty()) {
+            Some(path) => std::path::absolute(&path).map_err(at(Path::new(&path)))?,
+            None => cached(&tools, &format!("sysroot-{SYSROOT_VERSION}"), download_sysroot)?
+                .join(format!("{arch}-conda-linux-gnu/sysroot")),
+        };
+        if !sysroot.join("usr/include/stdio.h").exists() {
+            return Err(format!("{} is not a sysroot: it has no C headers", sysroot.display()));
+        }
+        let packages = source_packages(arch)?;
+        let source = |name: &str, folder: &str| {
+            let package = packages.iter().find(|package| package.name.as_str() == name);
+            let package = package.ok_or(format!("cargo does not know the crate {name}"))?;
+            let folder = package.manifest_path.with_file_name(folder).into_std_path_buf();
+            Ok::<_, String>((format!("{name}-{}", package.version), folder))
+        };
+        let (isal_name, isal) = source("isal-sys", "isa-l")?;
+        let (mimalloc_name, mimalloc) = source("libmimalloc-sys", "c_src/mimalloc/v2")?;
+        let unwinder = cached(&tools, UNWINDER, unpack_unwinder)?;
+        let archives = vec![
+            unwinder.clone(),
+            cached(&tools, &isal_name, |into| build_isal(&isal, &sysroot, into))?,
+            cached(&tools, &mimalloc_name, |into| build_mimalloc(&mimalloc, &sysroot, into))?,
+        ];
+        let licences = vec![
+            ("isa-l", isal.join("LICENSE")),
+            ("mimalloc", mimalloc.join("LICENSE")),
+            ("libunwind", unwinder.join(format!("usr/share/doc/{UNWINDER}/copyright"))),
+        ];
+        Ok(Self { sysroot, archives, licences })
+    }
+
+    /// The C compiler's arguments that select the sysroot. Without `-B`, gcc takes the start files
+    /// of the host's glibc.
+    pub fn compiler_arguments(&self) -> [OsString; 2] {
+        [joined("--sysroot=", &self.sysroot), joined("-B", &self.sysroot.join("usr/lib64"))]
+    }
+
+    /// The arguments for the rustc call that links a binary. The linker searches `-L` directories
+    /// first, and these hold only archives.
+    pub fn rustc_arguments(&self) -> Vec<OsString> {
+        let link =
+            self.compiler_arguments().map(|argument| joined("-Clink-arg=", argument.as_ref()));
+        let search = self.archives.iter().map(|directory| joined("-Lnative=", directory));
+        link.into_iter().chain(search).collect()
+    }
+}
+
+fn joined(option: &str, path: &Path) -> OsString {
+    let mut argument = OsString::from(option);
+    argument.push(path);
+    argument
+}
+
+/// Returns the directory `name`, filling it first unless an earlier call completed it.
+fn cached(tools: &Path, name: &str, fill: impl Fn(&Path) -> Outcome) -> Result<PathBuf, String> {
+    let directory = tools.join(name);
+    let complete = directory.join("complete");
+    if !complete.exists() {
+        eprintln!("x: preparing {name} (up to a minute, once)");
+        let _ = fs::remove_dir_all(&directory);
+        fs::create_dir_all(tools).map_err(at(tools))?;
+        fill(&directory)?;
+        fs::write(&complete, "").map_err(at(&complete))?;
+    }
+    Ok(directory)
+}
+
+fn download_sysroot(into: &Path) -> Outcome {
+    let platform = if cfg!(target_arch = "x86_64") { "64" } else { std::env::consts::ARCH };
+    let package = format!("sysroot_linux-{platform}={SYSROOT_VERSION}");
+    let download = || {
+        if output(command("micromamba").arg("--version")).is_ok() {
+            let mut create = command("micromamba");
+            create.args(["create", "--quiet", "--yes", "--override-channels"]);
+            return output(create.args(["--channel=conda-forge", &package, "--prefix"]).arg(into));
+        }
+        let client = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let mut pip = command("python3");
+        pip.args(["-m", "pip", "install", "--quiet", "--only-binary=:all:", RATTLER, "--target"]);
+        output(pip.arg(client.path()))?;
+        let mut install = command("python3");
+        install.env("PYTHONPATH", client.path());
+        output(install.args(["-c", RATTLER_PROGRAM, &package]).arg(into))
+    };
+    download().map(drop).map_err(|error| {
+        format!(
+            "cannot download {package} from conda-forge: {}\nx: set BB_SYSROOT to a copy of it, or \
+             use `./x install --host-libraries`",
+            error.trim()
+        )
+    })
+}
+
+/// The standard library links `-lgcc_s` for unwinding. The archive takes that name, because the
+/// host's libgcc needs the host's glibc.
+fn unpack_unwinder(into: &Path) -> Outcome {
+    debian::retry_after_update(|| {
+        let _ = fs::remove_dir_all(into);
+        fs::create_dir(into).map_err(at(into))?;
+        debian::unpack(&[UNWINDER], into)
+    })
+    .map_err(|error| format!("{error}\nx: on other distributions, use --host-libraries"))?;
+    let archive = into.join("usr/lib/llvm-14/lib/libunwind.a");
+    fs::copy(&archive, into.join("libgcc_s.a")).map(drop).map_err(at(&archive))
+}
+
+/// Downloads the crates that carry the C sources. Their own build scripts never run.
+fn source_packages(arch: &str) -> Result<Vec<Package>, String> {
+    let options = ["--locked".to_owned(), format!("--filter-platform={arch}-unknown-linux-gnu")];
+    let mut metadata = MetadataCommand::new();
+    metadata.current_dir(root()).other_options(options);
+    metadata.features(CargoOpt::SomeFeatures(vec!["xtask/c-sources".to_owned()]));
+    Ok(metadata.exec().map_err(|error| error.to_string())?.packages)
+}
+
+fn build_isal(source: &Path, sysroot: &Path, into: &Path) -> Outcome {
+    fs::create_dir(into).map_err(at(into))?;
+    // The makefile builds inside the source tree, and cannot handle spaces in paths.
+    let copy = into.join("source");
+    output(command("cp").arg("-R").arg(source).arg(&copy))?;
+    std::os::unix::fs::symlink(sysroot, copy.join("sysroot")).map_err(at(&copy))?;
+    let jobs = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut make = Command::new("make");
+    make.current_dir(&copy).args(["-f", "Makefile.unx", "lib", "units=erasure_code crc"]);
+    make.args(["CC=cc -fPIC --sysroot=sysroot", &format!("-j{jobs}")]);
+    output(&mut make).map_err(|error| format!("cannot build ISA-L, which needs nasm: {error}"))?;
+    fs::rename(copy.join("bin/isa-l.a"), into.join("libisal.a")).map_err(at(&copy))?;
+    fs::remove_dir_all(&copy).map_err(at(&copy))
+}
+
+fn build_mimalloc(source: &Path, sysroot: &Path, into: &Path) -> Outcome {
+    fs::create_dir(into).map_err(at(into))?;
+    let object = into.join("mimalloc.o");
+    let mut compile = command("cc");
+    compile.args(["-c", "-O3", "-fPIC", "-DNDEBUG", "-ftls-model=initial-exec"]);
+    compile.arg(joined("--sysroot=", sysroot)).arg(joined("-I", &source.join("include")));
+    output(compile.arg(source.join("src/static.c")).arg("-o").arg(&object))?;
+    output(command("ar").arg("crs").arg(into.join("libmimalloc.a")).arg(&object))?;
+    fs::remove_file(&object).map_err(at(&object))
+}
+
+/// Fails if the binary needs a newer glibc, or a library that a minimal system lacks.
+pub fn verify(binary: &Path) -> Outcome {
+    let mut readelf = command("readelf");
+    readelf.env("LC_ALL", "C").args(["--wide", "--dynamic", "--version-info"]);
+    match unportable_needs(&output(readelf.arg(binary))?).as_slice() {
+        [] => Ok(()),
+        needs => {
+            Err(format!("{} is not portable: it needs {}", binary.display(), needs.join(", ")))
+        }
+    }
+}
+
+fn unportable_needs(readelf: &str) -> Vec<String> {
+    let need = |line: &str| {
+        if let Some((_, library)) = line.split_once("Shared library: [") {
+            let is_system = SYSTEM_LIBRARIES.iter().any(|name| library.starts_with(name));
+            return (!is_system).then(|| library.trim_end_matches(']').to_owned());
+        }
+        let version = line.split_once("Name: GLIBC_")?.1.split_whitespace().next()?;
+        let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(u32::MAX));
+        let required = (numbers.next()?, numbers.next().unwrap_or(0));
+        (required > GLIBC).then(|| format!("GLIBC_{version}"))
+    };
+    readelf.lines().filter_map(need).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newer_glibc_versions_and_other_libraries_are_reported() {
+        let readelf = " 0x01 (NEEDED)  Shared library: [libisal.so.2]
+ 0x01 (NEEDED)  Shared library: [libc.so.6]
+  0x0010:   Name: GLIBC_2.3.4  Flags: none  Version: 3
+  0x0020:   Name: GLIBC_2.28  Flags: none  Version: 4
+  0x0030:   Name: GLIBC_2.34  Flags: none  Version: 5
+  0x0040:   Name: GLIBC_ABI_DT_RELR  Flags: none  Version: 6
+  0x0050:   Name: GCC_4.2.0  Flags: none  Version: 7";
+        assert_eq!(unportable_needs(readelf), ["libisal.so.2", "GLIBC_2.34", "GLIBC_ABI_DT_RELR"]);
+    }
+}
