@@ -15,6 +15,7 @@ mod codec;
 mod dynamic;
 mod handover;
 mod handshake;
+pub mod host_port;
 mod latch;
 pub mod link;
 mod local;
