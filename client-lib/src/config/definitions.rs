@@ -117,7 +117,7 @@ fn servers(text: &str) -> Result<(), &'static str> {
 
 /// Checks a list of interfaces in IME's syntax, such as `ib0-verbs,ib1-verbs`.
 fn interfaces(text: &str) -> Result<(), &'static str> {
-    let names = bb_client::InterfaceName::parse_list(text);
+    let names = crate::InterfaceName::parse_list(text);
     names.map(drop).map_err(|_| "is not DEVICE-PROTOCOL,... with the protocols verbs and tcp")
 }
 

@@ -3,8 +3,7 @@
 use std::ffi::CString;
 
 use super::syntax::{FileValues, parse};
-use crate::ffi_boundary::Errno;
-use crate::syscalls;
+use crate::process;
 
 /// The default configuration files, in search order.
 const DEFAULT_PATHS: [&str; 2] = ["/etc/ddn/ime/ime.conf", "/etc/burstbay/bb.conf"];
@@ -32,12 +31,14 @@ pub fn read(named: Option<&str>) -> Result<(FileValues, String), String> {
 
 fn contents(path: &str) -> Result<Option<String>, String> {
     let name = CString::new(path).map_err(|_| format!("{path}: path contains a NUL byte"))?;
-    match syscalls::read_file(&name) {
+    match process::read_file(&name, 16 << 20) {
         Ok(bytes) => String::from_utf8(bytes)
             .map(Some)
             .map_err(|_| format!("{path}: file is not valid UTF-8")),
-        Err(Errno(libc::ENOENT | libc::ENOTDIR)) => Ok(None),
-        Err(Errno(errno)) => Err(format!("{path}: {}", std::io::Error::from_raw_os_error(errno))),
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => {
+            Ok(None)
+        }
+        Err(error) => Err(format!("{path}: {error}")),
     }
 }
 

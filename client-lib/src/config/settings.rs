@@ -2,36 +2,47 @@
 
 use std::time::Duration;
 
-use bb_client::{ClientOptions, InterfaceName};
 use bb_erasure::Geometry;
 
 use super::Values;
 use super::definitions::{geometry, server_list};
-use crate::paths::MountPoints;
+use crate::{ClientOptions, InterfaceName, process};
 
 /// The validated settings.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Settings {
     /// The servers to contact for the cluster map.
     pub servers: Vec<String>,
     /// Network interfaces to use; empty for automatic selection.
     pub interfaces: Vec<InterfaceName>,
-    /// The mount points that determine which paths belong to the buffer.
-    pub mounts: MountPoints,
+    /// The mount point of the backing file system. Empty if it is not configured.
+    pub mount_point: String,
+    /// The mount point of the buffer. Empty if it is not configured.
+    pub fuse_mount_point: String,
     /// Timeout of the initial connection.
     pub init_timeout: Duration,
     /// Timeout of a call.
     pub command_timeout: Duration,
     /// How long a request waits for its reply before it is retried.
     pub request_timeout: Option<Duration>,
+    /// Geometry of new parity groups. `None` uses the cluster's default.
     pub geometry: Option<Geometry>,
+    /// Whether blocks are placed by rendezvous hashing. `None` uses the cluster's setting.
     pub deterministic: Option<bool>,
+    /// Whether the client reads ahead.
     pub read_ahead: bool,
+    /// Size of the read cache.
     pub read_bytes: u64,
+    /// Limit of unacknowledged writes.
     pub write_bytes: u64,
+    /// Whether requests carry the Slurm job id.
     pub track_job: bool,
+    /// Whether the C library reports a crash.
     pub catch_sigsegv: bool,
+    /// The C library's log.
     pub log: LogSettings,
+    /// The file to which the C library writes its counters. Empty means none.
     pub monitor_file: String,
 }
 
@@ -66,7 +77,8 @@ impl Settings {
             servers: server_list(text("servers")),
             interfaces: InterfaceName::parse_list(text("net_if"))
                 .map_err(|error| format!("net_if: {error}"))?,
-            mounts: MountPoints::new(text("mount_point"), text("fuse_mount_point")),
+            mount_point: text("mount_point").to_owned(),
+            fuse_mount_point: text("fuse_mount_point").to_owned(),
             init_timeout: seconds("init_timeout")?,
             command_timeout: seconds("command_timeout")?,
             request_timeout: Some(seconds("rpc_client_timeout")?).filter(|time| !time.is_zero()),
@@ -91,7 +103,7 @@ impl Settings {
     }
 
     /// The size of the buffer pool. The write buffer and the read cache may each use a quarter of
-    /// it (see `bb_client::Client`).
+    /// it (see [`crate::Client`]).
     pub fn pool_bytes(&self) -> usize {
         let bytes = 4 * self.read_bytes.max(self.write_bytes).max(8 << 20);
         usize::try_from(bytes).unwrap_or(usize::MAX)
@@ -102,10 +114,10 @@ impl Settings {
         let defaults = ClientOptions::default();
         let job = if self.track_job { std::env::var("SLURM_JOB_ID").ok() } else { None };
         ClientOptions {
-            host: host_name(),
+            host: process::host_name(),
             pid: std::process::id(),
             job: job.and_then(|id| id.trim().parse().ok()).unwrap_or(0),
-            credentials: crate::credentials::current(),
+            credentials: process::credentials(0o022),
             interfaces: self.interfaces.clone(),
             geometry: self.geometry,
             command_timeout: self.command_timeout,
@@ -120,23 +132,15 @@ impl Settings {
     }
 }
 
-fn host_name() -> String {
-    let mut name = [0_u8; 256];
-    // SAFETY: the buffer is writable for the given length.
-    let failed = unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len() - 1) } != 0;
-    let len = name.iter().position(|byte| *byte == 0).unwrap_or(0);
-    if failed { String::new() } else { String::from_utf8_lossy(&name[..len]).into_owned() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::gather;
+    use crate::config::{Overrides, gather};
 
     fn options(environment: &[(&str, &str)]) -> ClientOptions {
         let lookup =
             |name: &str| environment.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
-        let (values, errors) = gather(lookup);
+        let (values, errors) = gather(&Overrides::new(), lookup);
         assert_eq!(errors, Vec::<String>::new());
         Settings::from_values(&values).expect("good").options()
     }
