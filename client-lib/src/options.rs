@@ -16,7 +16,8 @@ pub struct ClientOptions {
     pub pid: u32,
     /// Job id, for accounting.
     pub job: u64,
-    /// The identity to use on the backing file system.
+    /// The identity to use on the backing file system. The default is the process's effective user
+    /// and groups, with the umask 022.
     pub credentials: Credentials,
     /// The authentication method. By default the server chooses.
     pub auth: Choice,
@@ -63,7 +64,7 @@ impl Default for ClientOptions {
             host: String::new(),
             pid: 0,
             job: 0,
-            credentials: Credentials { uid: 0, gid: 0, groups: Vec::new(), umask: 0o022 },
+            credentials: crate::process::credentials(0o022),
             auth: Choice::default(),
             interfaces: Vec::new(),
             geometry: None,

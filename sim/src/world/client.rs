@@ -84,7 +84,10 @@ impl World {
         let (rt2, caller2, addresses) = (rt.clone(), caller.clone(), self.addresses());
         // Connect inside the process's domain, so that every task it spawns is killed with it.
         let connect = rt.spawn(async move {
-            let options = ClientOptions { host: name, ..options };
+            // A run must not depend on the user who starts it.
+            let credentials =
+                bb_proto::meta::Credentials { uid: 0, gid: 0, groups: Vec::new(), umask: 0o022 };
+            let options = ClientOptions { host: name, credentials, ..options };
             Client::connect(rt2, pool, caller2, addresses, options).await
         });
         let client = match connect.await {
