@@ -41,6 +41,16 @@ pub fn host_name() -> String {
     CStr::from_bytes_until_nul(&fields[1]).unwrap_or_default().to_string_lossy().into_owned()
 }
 
+/// The working directory, as an absolute path.
+pub fn working_directory() -> io::Result<String> {
+    let mut path = [0_u8; 4_096];
+    let len = call!(SYS_getcwd, path.as_mut_ptr(), path.len())?;
+    // The kernel marks a directory outside the process's root with a prefix.
+    let path = str::from_utf8(&path[..len.saturating_sub(1)]).ok().filter(|p| p.starts_with('/'));
+    path.map(str::to_owned)
+        .ok_or_else(|| io::Error::other("the working directory has no usable name"))
+}
+
 /// Reads a file, but no more than `bytes_max` bytes of it.
 pub fn read_file(path: &CStr, bytes_max: usize) -> io::Result<Vec<u8>> {
     let flags = libc::O_RDONLY | libc::O_CLOEXEC | libc::O_NOCTTY;

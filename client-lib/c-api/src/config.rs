@@ -1,17 +1,21 @@
 //! The library's settings: those of [`bb_client::config`], with the overrides of `bb_set`.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Deref;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bb_client::ClientOptions;
 use bb_client::config::{self, Overrides};
 
-pub use bb_client::config::{LogSettings, Values, show};
+pub use bb_client::config::{Config, ConfigError, LogSettings};
 
 use crate::paths::MountPoints;
 
 /// The values set with `bb_set`. The lock is held only briefly.
 static OVERRIDES: Mutex<Overrides> = Mutex::new(Overrides::new());
+/// A hash of the warnings that were printed last.
+static WARNED: AtomicU64 = AtomicU64::new(0);
 
 /// The validated settings.
 #[derive(Clone, Debug)]
@@ -22,9 +26,9 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Converts validated values.
-    pub fn from_values(values: &Values) -> Result<Self, String> {
-        let common = config::Settings::from_values(values)?;
+    /// Validates a configuration.
+    pub fn new(config: &Config) -> Result<Self, ConfigError> {
+        let common = config.settings()?;
         let mounts = MountPoints::new(&common.mount_point, &common.fuse_mount_point);
         Ok(Self { common, mounts })
     }
@@ -48,8 +52,19 @@ pub fn set(name: &str, value: Option<&str>) -> Result<(), String> {
     OVERRIDES.lock().unwrap_or_else(PoisonError::into_inner).set(name, value)
 }
 
-/// See [`config::gather`].
-pub fn gather(variable: impl Fn(&str) -> Option<String>) -> (Values, Vec<String>) {
+/// Reads the environment and the configuration file.
+pub fn load() -> Config {
     let overrides = OVERRIDES.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    config::gather(&overrides, variable)
+    Config::load(&overrides)
+}
+
+/// Logs the warnings of `config`, but not again for a program that calls `init` repeatedly.
+pub fn warn(config: &Config) {
+    let mut hasher = DefaultHasher::new();
+    config.warnings().hash(&mut hasher);
+    if WARNED.swap(hasher.finish(), Ordering::Relaxed) != hasher.finish() {
+        for warning in config.warnings() {
+            tracing::warn!(target: "bb_notice", "{warning}");
+        }
+    }
 }

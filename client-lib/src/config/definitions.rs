@@ -1,8 +1,6 @@
 //! The table of settings. docs/c-api.md has a row for each.
 
-use std::str::FromStr;
-
-use bb_erasure::Geometry;
+use super::values::{self, Parsed};
 
 /// Whether a setting has an effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,120 +23,32 @@ pub struct Definition {
     pub keys: &'static [&'static str],
     pub default: &'static str,
     pub effect: Effect,
-    pub check: fn(&str) -> Result<(), &'static str>,
+    parse: fn(&str) -> Parsed,
+    /// Whether a relative value is made absolute.
+    pub is_path: bool,
     /// Three valid values, for the precedence test.
     #[cfg(test)]
     pub examples: (&'static str, &'static str, &'static str),
 }
 
-fn any(_: &str) -> Result<(), &'static str> {
-    Ok(())
-}
-
-fn number<T: FromStr>(text: &str) -> Result<T, &'static str> {
-    text.trim().parse().map_err(|_| "is not a non-negative integer")
-}
-
-fn integer(text: &str) -> Result<(), &'static str> {
-    number::<u64>(text).map(drop)
-}
-
-fn flag(text: &str) -> Result<(), &'static str> {
-    if ["0", "1"].contains(&text.trim()) { Ok(()) } else { Err("is neither 0 nor 1") }
-}
-
-fn seconds(text: &str) -> Result<(), &'static str> {
-    match text.trim().parse::<f64>() {
-        Ok(seconds) if (0.0..1e9).contains(&seconds) => Ok(()),
-        _ => Err("is not a number of seconds"),
+impl Definition {
+    /// Parses a value. An empty one is valid if the default is empty.
+    pub fn canonical(&self, text: &str) -> Parsed {
+        match text.trim() {
+            "" if self.default.is_empty() => Ok(String::new()),
+            text if text.contains(char::REPLACEMENT_CHARACTER) => Err("is not valid UTF-8".into()),
+            text => (self.parse)(text),
+        }
     }
 }
 
-fn percent(text: &str) -> Result<(), &'static str> {
-    match number::<u32>(text) {
-        Ok(0..=100) => Ok(()),
-        _ => Err("is not a percentage from 0 to 100"),
-    }
-}
-
-fn buffers(text: &str) -> Result<(), &'static str> {
-    match number::<u64>(text) {
-        Ok(32..=8_192) => Ok(()),
-        _ => Err("is not a number of MiB from 32 to 8192"),
-    }
-}
-
-fn level(text: &str) -> Result<(), &'static str> {
-    match number::<u8>(text) {
-        Ok(0..=5) => Ok(()),
-        _ => Err("is not a level from 0 (trace) to 5 (fatal)"),
-    }
-}
-
-fn absolute(text: &str) -> Result<(), &'static str> {
-    if text.is_empty() || text.starts_with('/') { Ok(()) } else { Err("is not an absolute path") }
-}
-
-/// Parses a geometry of the form N+K.
-pub fn geometry(text: &str) -> Option<Geometry> {
-    let (data, parity) = text.trim().split_once('+')?;
-    Geometry::new(data.parse().ok()?, parity.parse().ok()?).ok()
-}
-
-fn geometry_or_none(text: &str) -> Result<(), &'static str> {
-    if text.is_empty() || geometry(text).is_some() {
-        Ok(())
-    } else {
-        Err("is not a geometry N+K from 1+0 to 16+4")
-    }
-}
-
-fn placement(text: &str) -> Result<(), &'static str> {
-    match text {
-        "" | "DETERMINISTIC" | "NONDETERMINISTIC" => Ok(()),
-        _ => Err("is neither DETERMINISTIC nor NONDETERMINISTIC"),
-    }
-}
-
-/// Splits a comma-separated list of `host:port`.
-pub fn server_list(text: &str) -> Vec<String> {
-    text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(str::to_owned).collect()
-}
-
-fn servers(text: &str) -> Result<(), &'static str> {
-    let good = |server: &String| {
-        server.rsplit_once(':').is_some_and(|(host, port)| {
-            !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
-        })
-    };
-    let list = server_list(text);
-    if !list.is_empty() && list.iter().all(good) { Ok(()) } else { Err("is not HOST:PORT,...") }
-}
-
-/// Checks a list of interfaces in IME's syntax, such as `ib0-verbs,ib1-verbs`.
-fn interfaces(text: &str) -> Result<(), &'static str> {
-    let names = crate::InterfaceName::parse_list(text);
-    names.map(drop).map_err(|_| "is not DEVICE-PROTOCOL,... with the protocols verbs and tcp")
-}
-
-fn stack(text: &str) -> Result<(), &'static str> {
-    match text {
-        "" | "CCI" | "OFI" => Ok(()),
-        _ => Err("is neither CCI nor OFI"),
-    }
-}
-
-fn minimum_maximum(text: &str) -> Result<(), &'static str> {
-    let numbers = || text.split([',', ':', '-', ' ']).filter(|part| !part.is_empty());
-    if numbers().all(|part| part.parse::<u64>().is_ok()) && numbers().count() <= 2 {
-        Ok(())
-    } else {
-        Err("is not a number or a MIN,MAX pair")
-    }
+/// Finds a setting by its name or that of its environment variable.
+pub fn definition(name: &str) -> Option<&'static Definition> {
+    DEFINITIONS.iter().find(|d| d.name == name || d.variables.contains(&name))
 }
 
 macro_rules! settings {
-    ($($name:literal [$($variable:literal),*] [$($key:literal),*] = $default:literal, $effect:ident, $check:ident,
+    ($($name:literal [$($variable:literal),*] [$($key:literal),*] = $default:literal, $effect:ident, $parse:ident,
        ($file:literal, $environment:literal, $call:literal);)*) => {
         &[$(Definition {
             name: $name,
@@ -146,22 +56,26 @@ macro_rules! settings {
             keys: &[$($key),*],
             default: $default,
             effect: Effect::$effect,
-            check: $check,
+            parse: values::$parse,
+            is_path: matches!(stringify!($parse).as_bytes(), b"path"),
             #[cfg(test)]
             examples: ($file, $environment, $call),
         }),*]
     };
 }
 
-/// All settings: first the file, servers and mount points, then the rest in the order of Appendix C
-/// of IME's Developer Guide.
+/// All settings: first the file, servers, mount points and authentication, then the rest in the
+/// order of Appendix C of IME's Developer Guide.
 pub const DEFINITIONS: &[Definition] = settings! {
-    "config_file" ["IM_CLIENT_CFG_FILE"] [] = "", Works, absolute, ("/a", "/b", "/c");
+    "config_file" ["IM_CLIENT_CFG_FILE"] [] = "", Works, path, ("/a", "/b", "/c");
     "servers" ["BB_SERVERS"] [] = "127.0.0.1:7400", Works, servers, ("a:1", "b:2,c:3", "d:4");
-    "mount_point" ["IM_CLIENT_BFS_PATH"] ["ime_bfs.mount_point"] = "", Works, absolute,
+    "mount_point" ["IM_CLIENT_BFS_PATH"] ["ime_bfs.mount_point"] = "", Works, path,
         ("/p/scratch", "/fsmnt/bfs", "/c");
-    "fuse_mount_point" ["BB_FUSE_MOUNT"] ["ime_fuse.mount_point"] = "", Works, absolute,
+    "fuse_mount_point" ["BB_FUSE_MOUNT"] ["ime_fuse.mount_point"] = "", Works, path,
         ("/p/cscratch", "/imefusemnt", "/c");
+    "auth" ["BB_AUTH"] [] = "auto", Works, authentication, ("munge", "auto", "munge");
+    "munge_socket" ["BB_MUNGE_SOCKET"] [] = "", Works, path, ("/a", "/b", "/c");
+    "server_uid" ["BB_SERVER_UID"] [] = "", Works, uid, ("7", "8", "9");
     "bulkdata_pool_large" ["IM_BULKDATA_POOL_LARGE_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");
     "bulkdata_pool_medium" ["IM_BULKDATA_POOL_MEDIUM_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");
     "bulkdata_pool_small" ["IM_BULKDATA_POOL_SMALL_MIN_MAX"] [] = "", None, minimum_maximum, ("1", "2", "3");
@@ -179,19 +93,19 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "handshake_enabled" ["IM_CLIENT_HANDSHAKE_ENABLED"] [] = "1", None, flag, ("1", "0", "1");
     "init_timeout" ["IM_CLIENT_INIT_TIMEOUT"] [] = "3600", Works, integer, ("7", "8", "9");
     "job_tracking_enabled" ["IM_CLIENT_JOB_TRACKING_ENABLED"] [] = "0", NotYet, flag, ("1", "0", "1");
-    "log_file" ["IM_CLIENT_LOG_FILE"] [] = "", Works, absolute, ("/a", "/b", "/c");
+    "log_file" ["IM_CLIENT_LOG_FILE"] [] = "", Works, path, ("/a", "/b", "/c");
     "net_if" ["IM_CLIENT_NET_IF"] [] = "", Works, interfaces,
         ("ib0-verbs", "ib0-verbs,ib1-verbs", "eth0-tcp");
     "min_connections" ["IM_CLIENT_MIN_CONNECTIONS"] [] = "0", None, flag, ("1", "0", "1");
     "no_bfs_mount" ["IM_CLIENT_NO_BFS_MOUNT"] [] = "0", None, flag, ("1", "0", "1");
-    "pgeom" ["IM_CLIENT_PGEOM"] ["def_pgeom", "ime_bfs.def_pgeom"] = "", Works, geometry_or_none,
+    "pgeom" ["IM_CLIENT_PGEOM"] ["def_pgeom", "ime_bfs.def_pgeom"] = "", Works, geometry,
         ("1+0", "8+2", "2+1");
     "rd_buffers" ["IM_CLIENT_RD_BUFFERS"] [] = "32", Works, buffers, ("33", "64", "8192");
     "wr_buffers" ["IM_CLIENT_WR_BUFFERS"] [] = "32", Works, buffers, ("33", "64", "8192");
     "coredump_dir" ["IM_COREDUMP_DIR"] [] = "", None, any, ("/a", "/b", "/c");
     "log_max_lines_per_file" ["IM_LOG_MAX_LINES_PER_FILE"] [] = "0", Works, integer, ("7", "8", "9");
     "log_rotation_disable_level" ["IM_LOG_ROTATION_DISABLE_LEVEL"] [] = "1", Works, level, ("0", "1", "2");
-    "monitor_file" ["IM_MONITOR_FILE"] [] = "", Works, absolute, ("/a", "/b", "/c");
+    "monitor_file" ["IM_MONITOR_FILE"] [] = "", Works, path, ("/a", "/b", "/c");
     "network_stack" ["IM_NETWORK_STACK"] ["network_stack"] = "", None, stack, ("CCI", "OFI", "CCI");
     "rpc_client_timeout" ["IM_RPC_CLIENT_TIMEOUT_SECONDS"] [] = "0", Works, integer, ("7", "8", "9");
     "rpc_cm_min_retry" ["IM_RPC_CM_MIN_RETRY_SECONDS"] [] = "5", None, integer, ("7", "8", "9");
@@ -204,10 +118,6 @@ pub const DEFINITIONS: &[Definition] = settings! {
     "eject_node_on_net_dev_failure" ["IM_SERVER_EJECT_NODE_ON_NET_DEV_FAILURE"] [] = "1", None, flag, ("1", "0", "1");
     "spatial_read_obj_pool_size" ["IM_SPATIAL_READ_OBJ_POOL_SIZE"] [] = "0", None, integer, ("7", "8", "9");
     "stop_on_ejected" ["IM_STOP_ON_EJECTED"] [] = "", None, any, ("yes", "NO", "no");
-    "sync_threshold" [] ["sync_threshold", "flush_threshold_ratio"] = "", NotYet, percent_or_none, ("10", "20", "30");
-    "min_free_space_ratio" [] ["min_free_space_ratio"] = "", NotYet, percent_or_none, ("10", "20", "30");
+    "sync_threshold" [] ["sync_threshold", "flush_threshold_ratio"] = "", NotYet, percent, ("10", "20", "30");
+    "min_free_space_ratio" [] ["min_free_space_ratio"] = "", NotYet, percent, ("10", "20", "30");
 };
-
-fn percent_or_none(text: &str) -> Result<(), &'static str> {
-    if text.is_empty() { Ok(()) } else { percent(text) }
-}

@@ -1,51 +1,81 @@
-//! Settings. In order of precedence they come from `bb_set`, the environment, the configuration
-//! file, and the defaults.
+//! The settings of the C library and the tools. In order of precedence they come from the program,
+//! the environment, the configuration file, and the defaults.
 
 mod definitions;
 mod file;
+mod keys;
+mod servers;
 mod settings;
 mod syntax;
+#[cfg(test)]
+mod tests;
+mod values;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::io;
 
-use definitions::{DEFINITIONS, Definition};
+use definitions::{DEFINITIONS, Definition, Effect, definition};
 
-pub use definitions::Effect;
+pub use bb_transport::host_port::{
+    AddressError, parse as parse_address, parse_list as parse_addresses,
+};
+pub use servers::usable_servers;
 pub use settings::{LogSettings, Settings};
+
+/// Why a configuration cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+#[non_exhaustive]
+pub struct ConfigError {
+    /// Names the file or variable, and the cause.
+    pub message: String,
+    /// The setting whose value is invalid. `None` if the file as a whole is unusable.
+    pub setting: Option<&'static str>,
+    /// The errno of the system call that failed, if one did.
+    pub cause: Option<i32>,
+}
+
+impl ConfigError {
+    const fn invalid(message: String) -> Self {
+        Self { message, setting: None, cause: None }
+    }
+
+    fn system(object: &str, error: &io::Error) -> Self {
+        Self { message: format!("{object}: {error}"), setting: None, cause: error.raw_os_error() }
+    }
+
+    /// True if the process lacked descriptors or memory. A later attempt may succeed.
+    pub fn is_shortage(&self) -> bool {
+        matches!(self.cause, Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
+    }
+
+    /// The errno of a shortage, and `EINVAL` for any other error.
+    pub fn errno(&self) -> i32 {
+        self.cause.filter(|_| self.is_shortage()).unwrap_or(libc::EINVAL)
+    }
+}
 
 /// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// `bb_set`, typically from a tool's command line.
-    Call,
-    /// The named environment variable.
+enum Origin {
+    Program,
     Environment(&'static str),
-    /// The named configuration file.
-    File(String),
-    /// The built-in default.
+    File { path: String, line: usize },
     Default,
 }
 
-/// The value of a setting.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
-    /// The unparsed text.
-    pub text: String,
-    /// Its source.
-    pub origin: Origin,
+#[derive(Clone, Debug)]
+struct Value {
+    /// The canonical text, or the text as written if it is invalid.
+    text: String,
+    origin: Origin,
+    is_valid: bool,
 }
-
-/// All settings, by name.
-pub type Values = BTreeMap<&'static str, Value>;
 
 /// Values that a program sets, typically from its command line.
 #[derive(Clone, Debug, Default)]
 pub struct Overrides(BTreeMap<&'static str, String>);
-
-fn definition(name: &str) -> Option<&'static Definition> {
-    DEFINITIONS.iter().find(|d| d.name == name || d.variables.contains(&name))
-}
 
 impl Overrides {
     /// No overrides.
@@ -59,166 +89,177 @@ impl Overrides {
     /// # Errors
     /// A message if the name is unknown or the value is invalid.
     pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), String> {
-        let definition = definition(name).ok_or_else(|| format!("unknown setting '{name}'"))?;
+        let unknown = || format!("unknown setting '{name}'{}", keys::client_hint(name));
+        let definition = definition(name).ok_or_else(unknown)?;
         match value {
             Some(value) => {
-                (definition.check)(value)
-                    .map_err(|reason| format!("{name}: '{value}' {reason}"))?;
-                self.0.insert(definition.name, value.to_owned());
+                let parsed = definition.canonical(value);
+                let text = parsed.map_err(|reason| format!("{name}: '{value}' {reason}"))?;
+                self.0.insert(definition.name, text);
             }
-            None => {
-                self.0.remove(definition.name);
-            }
+            None => drop(self.0.remove(definition.name)),
         }
         Ok(())
     }
 }
 
-/// Collects the current value of every setting, and an error message for each invalid one.
-pub fn gather(
-    overrides: &Overrides,
-    variable: impl Fn(&str) -> Option<String>,
-) -> (Values, Vec<String>) {
-    let calls = &overrides.0;
-    let mut errors = Vec::new();
-    let chosen = calls.get("config_file").cloned().or_else(|| variable("IM_CLIENT_CFG_FILE"));
-    let (file_values, path) = match file::read(chosen.as_deref()) {
-        Ok(read) => read,
-        Err(error) => {
-            errors.push(error);
-            Default::default()
-        }
-    };
-    let mut values = Values::new();
-    for definition in DEFINITIONS {
-        let from_environment_variable = |name: &&'static str| Some((*name, variable(name)?));
-        let (text, origin) = if let Some(text) = calls.get(definition.name) {
-            (text.clone(), Origin::Call)
-        } else if let Some((name, text)) =
-            definition.variables.iter().find_map(from_environment_variable)
-        {
-            (text, Origin::Environment(name))
-        } else if let Some(text) = file_values.get(definition.name) {
-            (text.clone(), Origin::File(path.clone()))
-        } else {
-            (definition.default.to_owned(), Origin::Default)
-        };
-        if origin != Origin::Default
-            && let Err(reason) = (definition.check)(&text)
-        {
-            let source = match &origin {
-                Origin::Environment(name) => (*name).to_owned(),
-                Origin::File(path) => format!("{path}: {}", definition.name),
-                _ => definition.name.to_owned(),
+/// The value and source of every setting, and the mistakes that were found.
+#[derive(Clone, Debug, Default)]
+pub struct Config {
+    values: BTreeMap<&'static str, Value>,
+    errors: Vec<ConfigError>,
+    warnings: Vec<String>,
+}
+
+type Environment = BTreeMap<String, String>;
+
+impl Config {
+    /// Reads this process's environment and the configuration file. It calls no function of the C
+    /// library that a preloaded shim may replace.
+    pub fn load(overrides: &Overrides) -> Self {
+        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        let environment = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+        Self::gather(overrides, &environment.collect(), &file::DEFAULT_PATHS)
+    }
+
+    fn gather(overrides: &Overrides, environment: &Environment, default_files: &[&str]) -> Self {
+        let mut config = Self::default();
+        let mut contents = file::Contents::default();
+        for definition in DEFINITIONS {
+            let variable = |name: &&'static str| {
+                let text = environment.get(*name)?;
+                // `BB_SERVERS= program` is the usual way to unset a variable for one command.
+                let is_unset = text.trim().is_empty() && !definition.default.is_empty();
+                (!is_unset).then(|| (text.clone(), Origin::Environment(name)))
             };
-            errors.push(format!("{source}: '{text}' {reason}"));
-        }
-        values.insert(definition.name, Value { text, origin });
-    }
-    (values, errors)
-}
-
-/// Formats one line per setting: `name = value (source; effect)`.
-pub fn show(values: &Values) -> String {
-    let mut out = String::new();
-    for definition in DEFINITIONS {
-        let Some(value) = values.get(definition.name) else { continue };
-        let origin = match &value.origin {
-            Origin::Call => "set by the program".to_owned(),
-            Origin::Environment(name) => format!("environment {name}"),
-            Origin::File(path) => format!("file {path}"),
-            Origin::Default => "default".to_owned(),
-        };
-        let effect = match definition.effect {
-            Effect::Works => "",
-            Effect::NotYet => "; not yet in use",
-            Effect::None => "; has no effect",
-        };
-        let _ = writeln!(out, "{} = {} ({origin}{effect})", definition.name, value.text);
-    }
-    out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn gathered(environment: &[(&str, &str)]) -> (Values, Vec<String>) {
-        gather(&Overrides::new(), |name| {
-            environment.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned())
-        })
-    }
-
-    /// Writes a configuration file in `directory`, and returns its path.
-    fn file(directory: &tempfile::TempDir, name: &str, text: &str) -> String {
-        let path = directory.path().join(name);
-        std::fs::write(&path, text).expect("a file");
-        path.to_str().expect("UTF-8").to_owned()
-    }
-
-    #[test]
-    fn precedence_is_program_then_environment_then_file() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
-        for definition in DEFINITIONS.iter().filter(|d| d.name != "config_file") {
-            let (from_file, from_environment, from_call) = definition.examples;
-            let path = file(
-                &directory,
-                "client.conf",
-                &format!("[client]\n{} = \"{from_file}\"\n", definition.name),
-            );
-            let ime = file(
-                &directory,
-                "ime.conf",
-                &format!("client {{\n  {}: {from_file};\n}}\n", definition.name),
-            );
-            for path in [&path, &ime] {
-                let mut environment = vec![("IM_CLIENT_CFG_FILE", path.as_str())];
-                let (values, errors) = gathered(&environment);
-                assert_eq!(errors, Vec::<String>::new(), "{}", definition.name);
-                let value = &values[definition.name];
-                assert_eq!(value.text, from_file, "{}", definition.name);
-                assert_eq!(value.origin, Origin::File(path.clone()));
-                for variable in definition.variables {
-                    environment.truncate(1);
-                    environment.push((variable, from_environment));
-                    let (values, errors) = gathered(&environment);
-                    assert_eq!(errors, Vec::<String>::new(), "{variable}");
-                    assert_eq!(values[definition.name].text, from_environment, "{variable}");
+            let (text, origin) = (overrides.0.get(definition.name))
+                .map(|text| (text.clone(), Origin::Program))
+                .or_else(|| definition.variables.iter().find_map(variable))
+                .or_else(|| contents.values.remove(definition.name))
+                .unwrap_or_else(|| (definition.default.to_owned(), Origin::Default));
+            config.add(definition, text, origin);
+            // The file's name is the first setting.
+            if definition.name == "config_file" && config.errors.is_empty() {
+                match file::read(config.text(definition.name), default_files) {
+                    Ok(read) => contents = read,
+                    Err(error) => config.errors.push(error),
                 }
-                let mut overrides = Overrides::new();
-                overrides.set(definition.name, Some(from_call)).expect("a good value");
-                let (values, _) = gather(&overrides, |_| None);
-                assert_eq!(values[definition.name].text, from_call);
-                assert_eq!(values[definition.name].origin, Origin::Call);
             }
         }
+        let is_set = |name: &str| {
+            matches!(config.values[name].origin, Origin::Program | Origin::Environment(_))
+        };
+        let misspelt = environment.keys().filter_map(|name| keys::variable_warning(name, is_set));
+        contents.warnings.extend(misspelt);
+        Self { warnings: contents.warnings, ..config }
     }
 
-    #[test]
-    fn defaults_are_valid() {
-        let (values, errors) = gathered(&[]);
-        assert!(errors.is_empty(), "{errors:?}");
-        Settings::from_values(&values).expect("good");
-        for definition in DEFINITIONS.iter().filter(|d| !d.default.is_empty()) {
-            (definition.check)(definition.default).expect(definition.name);
+    fn add(&mut self, definition: &Definition, text: String, origin: Origin) {
+        let name = definition.name;
+        let source = || match &origin {
+            Origin::Environment(variable) => (*variable).to_owned(),
+            Origin::File { path, line } => format!("{path}: line {line}: {name}"),
+            Origin::Program | Origin::Default => name.to_owned(),
+        };
+        let invalid =
+            |reason| ConfigError::invalid(format!("{}: '{}' {reason}", source(), excerpt(&text)));
+        let parsed = definition.canonical(&text).map_err(invalid).and_then(|parsed| {
+            if !definition.is_path || parsed.is_empty() {
+                return Ok(parsed);
+            }
+            absolute(&parsed, &origin).map_err(|error| ConfigError::system(&source(), &error))
+        });
+        let value = match parsed {
+            Ok(text) => Value { text, origin, is_valid: true },
+            Err(error) => {
+                let setting = Some(name).filter(|name| *name != "config_file");
+                self.errors.push(ConfigError { setting, ..error });
+                Value { text, origin, is_valid: false }
+            }
+        };
+        self.values.insert(name, value);
+    }
+
+    /// The canonical text of a setting, or its default if it is invalid.
+    fn text(&self, name: &str) -> &str {
+        match self.values.get(name).filter(|value| value.is_valid) {
+            Some(value) => &value.text,
+            None => definition(name).map_or("", |definition| definition.default),
         }
     }
 
-    #[test]
-    fn invalid_value_error_names_its_variable_or_file() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
-        let path = file(&directory, "client.conf", "[client]\ncommand_timeout = \"soon\"\n");
-        let (_, errors) = gathered(&[("IM_CLIENT_CFG_FILE", &path), ("IM_CLIENT_PGEOM", "17+9")]);
-        let all = errors.join("\n");
-        assert!(all.contains("IM_CLIENT_PGEOM: '17+9'"), "{all}");
-        assert!(all.contains(&format!("{path}: command_timeout: 'soon'")), "{all}");
-        let set = |name, value| Overrides::new().set(name, value);
-        assert!(set("pgeom", Some("x")).is_err() && set("no_such", Some("1")).is_err());
+    /// True if the named setting has a valid value from a source other than the defaults.
+    pub fn is_set(&self, name: &str) -> bool {
+        self.values.get(name).is_some_and(|value| value.is_valid && value.origin != Origin::Default)
     }
 
-    #[test]
-    fn missing_explicit_config_file_is_an_error() {
-        let (_, errors) = gathered(&[("IM_CLIENT_CFG_FILE", "/nonexistent/ime.conf")]);
-        assert!(errors[0].contains("/nonexistent/ime.conf"), "{errors:?}");
+    /// Invalid values, and the reason why the file could not be used.
+    pub fn errors(&self) -> &[ConfigError] {
+        &self.errors
     }
+
+    /// Messages about names that seem to be misspelt.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    /// The validated settings.
+    ///
+    /// # Errors
+    /// A shortage, or else all of [`Self::errors`] in one message.
+    pub fn settings(&self) -> Result<Settings, ConfigError> {
+        if let Some(shortage) = self.errors.iter().find(|error| error.is_shortage()) {
+            return Err(shortage.clone());
+        }
+        let Some(first) = self.errors.first() else { return Ok(self.valid_settings()) };
+        let messages: Vec<&str> = self.errors.iter().map(|error| &*error.message).collect();
+        Err(ConfigError { message: messages.join("; "), ..first.clone() })
+    }
+
+    /// Formats one line per setting: `name = value (source; effect)`.
+    pub fn show(&self) -> String {
+        let mut out = String::new();
+        for definition in DEFINITIONS {
+            let Some(value) = self.values.get(definition.name) else { continue };
+            let origin = match &value.origin {
+                Origin::Program => "set by the program".to_owned(),
+                Origin::Environment(name) => format!("environment {name}"),
+                Origin::File { path, .. } => format!("file {path}"),
+                Origin::Default => "default".to_owned(),
+            };
+            let effect = match definition.effect {
+                Effect::Works => "",
+                Effect::NotYet => "; not yet in use",
+                Effect::None => "; has no effect",
+            };
+            let _ = writeln!(out, "{} = {} ({origin}{effect})", definition.name, value.text);
+        }
+        out
+    }
+}
+
+/// A relative path starts at the directory of its file, or else at the working directory.
+fn absolute(path: &str, origin: &Origin) -> io::Result<String> {
+    if path.starts_with('/') {
+        return Ok(path.to_owned());
+    }
+    let base = match origin {
+        Origin::File { path, .. } => directory_of(path).to_owned(),
+        _ => crate::process::working_directory()?,
+    };
+    Ok(format!("{}/{}", base.trim_end_matches('/'), path.strip_prefix("./").unwrap_or(path)))
+}
+
+/// The directory of an absolute path, without a trailing slash.
+fn directory_of(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(directory, _)| directory)
+}
+
+/// Shortens input for a message, and escapes its control characters.
+fn excerpt(text: &str) -> String {
+    const CHARACTERS_MAX: usize = 80;
+    let escape =
+        |c: char| if c.is_control() { c.escape_default().collect() } else { c.to_string() };
+    let start: String = text.chars().take(CHARACTERS_MAX).map(escape).collect();
+    if text.chars().nth(CHARACTERS_MAX).is_some() { start + "..." } else { start }
 }

@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use bb_erasure::Geometry;
 
-use super::Values;
-use super::definitions::{geometry, server_list};
-use crate::{ClientOptions, InterfaceName, process};
+use super::Config;
+use crate::mount_point::normalized;
+use crate::{Authentication, ClientOptions, InterfaceName, process};
+
+/// About 30 years. A longer timeout could overflow the clock.
+const SECONDS_MAX: u64 = 1_000_000_000;
 
 /// The validated settings.
 #[derive(Clone, Debug)]
@@ -20,6 +23,8 @@ pub struct Settings {
     pub mount_point: String,
     /// The mount point of the buffer. Empty if it is not configured.
     pub fuse_mount_point: String,
+    /// How the client and the servers authenticate each other.
+    pub auth: Authentication,
     /// Timeout of the initial connection.
     pub init_timeout: Duration,
     /// Timeout of a call.
@@ -59,49 +64,47 @@ pub struct LogSettings {
     pub no_rotation_level: u8,
 }
 
-impl Settings {
-    /// Converts validated values.
-    ///
-    /// # Errors
-    /// A message that names the setting.
-    pub fn from_values(values: &Values) -> Result<Self, String> {
-        let text = |name: &str| values.get(name).map_or("", |value| value.text.trim());
-        let number = |name: &str| {
-            let text = text(name);
-            text.parse::<u64>().map_err(|_| format!("{name}: '{text}' is not a number"))
-        };
-        let level = |name| number(name).map(|level| u8::try_from(level).unwrap_or(u8::MAX));
-        let seconds = |name| number(name).map(Duration::from_secs);
-        let is_set = |name| text(name) == "1";
-        Ok(Self {
-            servers: server_list(text("servers")),
-            interfaces: InterfaceName::parse_list(text("net_if"))
-                .map_err(|error| format!("net_if: {error}"))?,
-            mount_point: text("mount_point").to_owned(),
-            fuse_mount_point: text("fuse_mount_point").to_owned(),
-            init_timeout: seconds("init_timeout")?,
-            command_timeout: seconds("command_timeout")?,
-            request_timeout: Some(seconds("rpc_client_timeout")?).filter(|time| !time.is_zero()),
-            geometry: geometry(text("pgeom")),
-            deterministic: match text("data_placement_type") {
-                "" => None,
-                kind => Some(kind == "DETERMINISTIC"),
+impl Config {
+    /// The settings, with the default in place of each invalid value.
+    pub fn valid_settings(&self) -> Settings {
+        let text = |name| self.text(name);
+        let number = |name| text(name).parse::<u64>().unwrap_or(0);
+        let level = |name| text(name).parse::<u8>().unwrap_or(0);
+        let seconds = |name| Duration::from_secs(number(name).min(SECONDS_MAX));
+        let is_on = |name| text(name) == "1";
+        let optional = |name| Some(text(name)).filter(|text| !text.is_empty());
+        Settings {
+            servers: text("servers").split(',').map(str::to_owned).collect(),
+            interfaces: InterfaceName::parse_list(text("net_if")).unwrap_or_default(),
+            mount_point: normalized(text("mount_point")),
+            fuse_mount_point: normalized(text("fuse_mount_point")),
+            auth: Authentication {
+                mode: text("auth").parse().unwrap_or_default(),
+                socket: optional("munge_socket").map(Into::into),
+                server_uid: text("server_uid").parse().ok(),
             },
-            read_ahead: !is_set("disable_ra"),
-            read_bytes: number("rd_buffers")? << 20,
-            write_bytes: number("wr_buffers")? << 20,
-            track_job: is_set("job_tracking_enabled"),
-            catch_sigsegv: is_set("catch_sigsegv"),
+            init_timeout: seconds("init_timeout"),
+            command_timeout: seconds("command_timeout"),
+            request_timeout: Some(seconds("rpc_client_timeout")).filter(|time| !time.is_zero()),
+            geometry: text("pgeom").parse().ok(),
+            deterministic: optional("data_placement_type").map(|kind| kind == "DETERMINISTIC"),
+            read_ahead: !is_on("disable_ra"),
+            read_bytes: number("rd_buffers") << 20,
+            write_bytes: number("wr_buffers") << 20,
+            track_job: is_on("job_tracking_enabled"),
+            catch_sigsegv: is_on("catch_sigsegv"),
             log: LogSettings {
-                level: level("debug_level")?,
+                level: level("debug_level"),
                 file: text("log_file").to_owned(),
-                lines_max: number("log_max_lines_per_file")?,
-                no_rotation_level: level("log_rotation_disable_level")?,
+                lines_max: number("log_max_lines_per_file"),
+                no_rotation_level: level("log_rotation_disable_level"),
             },
             monitor_file: text("monitor_file").to_owned(),
-        })
+        }
     }
+}
 
+impl Settings {
     /// The size of the buffer pool. The write buffer and the read cache may each use a quarter of
     /// it (see [`crate::Client`]).
     pub fn pool_bytes(&self) -> usize {
@@ -117,7 +120,7 @@ impl Settings {
             host: process::host_name(),
             pid: std::process::id(),
             job: job.and_then(|id| id.trim().parse().ok()).unwrap_or(0),
-            credentials: process::credentials(0o022),
+            auth: self.auth.clone(),
             interfaces: self.interfaces.clone(),
             geometry: self.geometry,
             command_timeout: self.command_timeout,
@@ -129,39 +132,5 @@ impl Settings {
             read_ahead_bytes: if self.read_ahead { defaults.read_ahead_bytes } else { 0 },
             ..defaults
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::{Overrides, gather};
-
-    fn options(environment: &[(&str, &str)]) -> ClientOptions {
-        let lookup =
-            |name: &str| environment.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
-        let (values, errors) = gather(&Overrides::new(), lookup);
-        assert_eq!(errors, Vec::<String>::new());
-        Settings::from_values(&values).expect("good").options()
-    }
-
-    /// client-lib/tests/options.rs and cli/tests/native_api test the effect of each option.
-    #[test]
-    fn environment_variables_map_to_client_options() {
-        let defaults = options(&[]);
-        assert_eq!(defaults.deterministic, None);
-        let kind = |kind| options(&[("IM_CLIENT_DATA_PLACEMENT_TYPE", kind)]).deterministic;
-        assert_eq!(kind("DETERMINISTIC"), Some(true));
-        assert_eq!(kind("NONDETERMINISTIC"), Some(false));
-        assert!(defaults.read_ahead_bytes > 0);
-        assert_eq!(options(&[("IM_CLIENT_DISABLE_RA", "1")]).read_ahead_bytes, 0);
-        let buffers = [("IM_CLIENT_RD_BUFFERS", "64"), ("IM_CLIENT_WR_BUFFERS", "128")];
-        let buffers = options(&buffers);
-        assert_eq!((buffers.read_cache_bytes, buffers.write_back_bytes), (64 << 20, 128 << 20));
-        let times = [("IM_CLIENT_COMMAND_TIMEOUT", "7"), ("IM_RPC_CLIENT_TIMEOUT_SECONDS", "3")];
-        let times = options(&times);
-        assert_eq!(times.command_timeout, Duration::from_secs(7));
-        assert_eq!(times.request_timeout, Duration::from_secs(3));
-        assert_eq!(defaults.request_timeout, ClientOptions::default().request_timeout);
     }
 }

@@ -1,185 +1,259 @@
-//! Parsers for both configuration file syntaxes: TOML and that of ime.conf.
+//! Splits a configuration file into entries. The file is TOML, or has the syntax of ime.conf.
 //!
 //! No complete ime.conf is public. The known syntax has sections, lines of the form `key: value;`
 //! with an unquoted value up to the semicolon, and `#` comments. The parser also accepts `=` for
-//! `:`, a colon before a brace, and quoted values.
+//! `:`, quoted values, lists over several lines, `//` and `/* */` comments between entries, and
+//! `[section]` headers. It therefore reads a bb.conf whose values lack the quotes that TOML needs.
 
-use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 
-use super::definitions::DEFINITIONS;
+use toml::de::{DeTable, DeValue};
 
-/// Values of settings by their names.
-pub type FileValues = BTreeMap<&'static str, String>;
+use super::definitions::definition;
 
-/// Parses a file in either syntax.
+/// Bounds the section name that each entry carries.
+const SECTION_BYTES_MAX: usize = 256;
+/// Each opening quotation mark with its closing one. Word processors produce the curly ones.
+const QUOTES: [(char, char); 4] =
+    [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}'), ('\u{2018}', '\u{2019}')];
+
+/// One assignment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// The enclosing sections in lower case, joined with dots.
+    pub section: String,
+    /// The line on which the innermost section starts.
+    pub section_line: usize,
+    /// The key, in lower case.
+    pub key: String,
+    /// The value, as it would appear in an environment variable.
+    pub value: String,
+    pub line: usize,
+}
+
+/// A parsed file.
+#[derive(Debug, Default)]
+pub struct Document {
+    pub entries: Vec<Entry>,
+    /// True if the file has TOML's tables, as bb.conf does.
+    pub has_tables: bool,
+}
+
+/// Parses text whose lines end with LF.
 ///
 /// # Errors
 /// A message without the file's name.
-pub fn parse(text: &str) -> Result<FileValues, String> {
-    match text.parse::<toml::Table>() {
-        Ok(table) => from_toml(&table),
-        Err(_) if looks_like_ime(text) => parse_ime(text),
-        Err(error) => Err(error.to_string().trim_end().to_owned()),
+pub fn parse(text: &str) -> Result<Document, String> {
+    let line_ends: Vec<usize> = text.match_indices('\n').map(|(at, _)| at).collect();
+    let line_of = |offset| line_ends.partition_point(|end| *end < offset) + 1;
+    let mut document = Document::default();
+    match DeTable::parse(text) {
+        Ok(table) => add_table(&mut document, table.get_ref(), ("", 0), &line_of),
+        Err(_) => add_statements(&mut document, text, &line_of)?,
     }
+    Ok(document)
 }
 
-/// True if any line has a semicolon, or opens or closes a section.
-fn looks_like_ime(text: &str) -> bool {
-    let is = |line: &str| line.contains(';') || line.ends_with(['{', '}']);
-    text.lines().map(without_comment).any(is)
-}
+type LineOf<'a> = &'a dyn Fn(usize) -> usize;
 
-fn without_comment(line: &str) -> &str {
-    line.split('#').next().unwrap_or("").trim()
-}
-
-fn from_toml(table: &toml::Table) -> Result<FileValues, String> {
-    let mut values = FileValues::new();
-    if let Some(client) = table.get("client") {
-        let client = client.as_table().ok_or("'client' is not a table")?;
-        for (key, value) in client {
-            let known = DEFINITIONS.iter().find(|d| d.name == key && d.name != "config_file");
-            let definition = known.ok_or_else(|| format!("unknown key '{key}' in [client]"))?;
-            values.insert(definition.name, text_of(value));
+fn add_table(document: &mut Document, table: &DeTable<'_>, at: (&str, usize), line_of: LineOf<'_>) {
+    for (key, value) in table {
+        let line = line_of(key.span().start);
+        match value.get_ref() {
+            DeValue::Table(inner) => {
+                document.has_tables = true;
+                let section = nested(at.0, key.get_ref());
+                if section.len() <= SECTION_BYTES_MAX {
+                    add_table(document, inner, (&section, line), line_of);
+                }
+            }
+            value => document.add(at, key.get_ref(), text_of(value), line),
         }
     }
-    // A server's own configuration file is enough for a client: it has the cluster's addresses.
-    if !values.contains_key("servers") {
-        let servers: Vec<String> = [("node", "listen"), ("cluster", "join")]
-            .iter()
-            .filter_map(|(section, key)| Some(text_of(table.get(*section)?.get(key)?)))
-            .collect();
-        if !servers.is_empty() {
-            values.insert("servers", servers.join(","));
-        }
-    }
-    Ok(values)
 }
 
-/// Formats numbers, flags and lists as they would appear in an environment variable.
-fn text_of(value: &toml::Value) -> String {
+fn text_of(value: &DeValue<'_>) -> String {
     match value {
-        toml::Value::String(text) => text.clone(),
-        toml::Value::Boolean(flag) => i32::from(*flag).to_string(),
-        toml::Value::Array(list) => list.iter().map(text_of).collect::<Vec<_>>().join(","),
-        other => other.to_string(),
+        DeValue::String(text) => text.to_string(),
+        DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix())
+            .map_or_else(|_| number.to_string(), |number| number.to_string()),
+        DeValue::Float(number) => number.to_string(),
+        DeValue::Boolean(flag) => i32::from(*flag).to_string(),
+        DeValue::Datetime(time) => time.to_string(),
+        DeValue::Array(list) => {
+            list.iter().map(|item| text_of(item.get_ref())).collect::<Vec<_>>().join(",")
+        }
+        DeValue::Table(_) => "{...}".to_owned(),
     }
 }
 
-fn parse_ime(text: &str) -> Result<FileValues, String> {
-    let mut values = FileValues::new();
-    let mut sections: Vec<String> = Vec::new();
-    for (number, line) in text.lines().enumerate() {
-        let mut rest = without_comment(line);
-        while !rest.is_empty() {
-            if let Some(after) = rest.strip_prefix('}') {
-                let known = sections.pop();
-                known.ok_or_else(|| format!("line {}: '}}' without '{{'", number + 1))?;
-                rest = after.trim_start_matches(';').trim_start();
-                continue;
+fn nested(outer: &str, name: &str) -> String {
+    let dot = if outer.is_empty() || name.is_empty() { "" } else { "." };
+    format!("{outer}{dot}{}", name.to_ascii_lowercase())
+}
+
+impl Document {
+    /// Adds an entry. A key may start with sections, as in `ime_bfs.mount_point`.
+    fn add(&mut self, at: (&str, usize), key: &str, value: String, line: usize) {
+        let (inner, key) = key.rsplit_once('.').unwrap_or(("", key));
+        let section_line = if inner.is_empty() { at.1 } else { line };
+        let (section, key) = (nested(at.0, inner), key.to_ascii_lowercase());
+        self.entries.push(Entry { section, section_line, key, value, line });
+    }
+}
+
+fn add_statements(document: &mut Document, text: &str, line_of: LineOf<'_>) -> Result<(), String> {
+    let mut table = (String::new(), 0);
+    let mut open: Vec<(String, usize)> = Vec::new();
+    let mut rest = skip_blank(text);
+    while !rest.is_empty() {
+        let line = line_of(text.len() - rest.len());
+        let (section, section_line) = open.last().unwrap_or(&table);
+        if section.len() > SECTION_BYTES_MAX {
+            return Err(format!("line {section_line}: the section's name is too long"));
+        }
+        if let Some(after) = rest.strip_prefix('}') {
+            open.pop().ok_or_else(|| format!("line {line}: '}}' without '{{'"))?;
+            rest = after;
+        } else if let Some(after) = rest.strip_prefix(';') {
+            rest = after;
+        } else if let Some((name, after)) = table_header(rest) {
+            document.has_tables = true;
+            (table, rest) = ((nested("", name), line), after);
+        } else {
+            let (statement, after) = statement(rest);
+            let assignment = key_and_value(&statement);
+            let brace = match assignment {
+                Some((_, value)) if !value.is_empty() => after.strip_prefix('{'),
+                _ => skip_blank(after).strip_prefix('{'),
+            };
+            if brace.is_some() {
+                open.push((nested(section, name_of(&statement)), line));
+            } else if let Some((key, value)) = assignment {
+                document.add((section, *section_line), key, plain_value(value), line);
+            } else {
+                let statement = super::excerpt(statement.trim());
+                return Err(format!("line {line}: '{statement}' is not KEY: VALUE;"));
             }
-            let end = rest.find([';', '{', '}']).unwrap_or(rest.len());
-            let (part, after) = rest.split_at(end);
-            if let Some(after) = after.strip_prefix('{') {
-                sections.push(name_of(part));
-                rest = after.trim_start();
-                continue;
-            }
-            if let Some((key, value)) = key_and_value(part) {
-                store_setting(&sections, &key, value, &mut values);
-            } else if !part.trim().is_empty() {
-                return Err(format!("line {}: '{}' is not KEY: VALUE;", number + 1, part.trim()));
-            }
-            rest = after.trim_start_matches(';').trim_start();
+            rest = brace.unwrap_or(after);
+        }
+        rest = skip_blank(rest);
+    }
+    open.last().map_or(Ok(()), |(section, line)| {
+        Err(format!("line {line}: section '{section}' has no closing brace"))
+    })
+}
+
+/// Skips white space and comments.
+fn skip_blank(mut text: &str) -> &str {
+    loop {
+        text = text.trim_start();
+        if text.starts_with('#') || text.starts_with("//") {
+            text = text.split_once('\n').map_or("", |(_, rest)| rest);
+        } else if let Some((_, rest)) = text.strip_prefix("/*").and_then(|t| t.split_once("*/")) {
+            text = rest;
+        } else {
+            return text;
         }
     }
-    match sections.last() {
-        None => Ok(values),
-        Some(section) => Err(format!("section '{section}' has no closing brace")),
+}
+
+fn is_name_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "_-.".contains(c)
+}
+
+fn split_name(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|c| !is_name_character(c)).unwrap_or(text.len()))
+}
+
+/// Splits `[name]` or `[[name]]` from the start of `text`.
+fn table_header(text: &str) -> Option<(&str, &str)> {
+    let (name, rest) = split_name(text.strip_prefix('[')?.trim_start_matches(['[', ' ']));
+    Some((name, rest.trim_start_matches(' ').strip_prefix(']')?.trim_start_matches(']')))
+}
+
+/// Splits off one statement, without its comments. It ends at a semicolon, a brace or the end of
+/// its line, unless its value is incomplete there.
+fn statement(mut rest: &str) -> (String, &str) {
+    let mut text = String::new();
+    let (mut last, mut brackets) = (' ', 0_i32);
+    while let Some(c) = rest.chars().next().filter(|c| !";{}".contains(*c)) {
+        if c == '#' || c == '\n' {
+            let next = skip_blank(rest);
+            let is_incomplete = brackets > 0 || ",:=".contains(last);
+            if !is_incomplete || starts_entry(next, brackets > 0) {
+                break;
+            }
+            text.push(' ');
+            rest = next;
+            continue;
+        }
+        let quoted = if ":=,([".contains(last) { quoted_bytes(rest) } else { None };
+        let (taken, after) = rest.split_at(quoted.unwrap_or(c.len_utf8()));
+        brackets += i32::from(":=".contains(last) && "([".contains(c));
+        brackets -= i32::from(brackets > 0 && ")]".contains(c));
+        last = if c.is_whitespace() { last } else { c };
+        text.push_str(taken);
+        rest = after;
     }
+    (text, rest)
 }
 
-fn name_of(part: &str) -> String {
-    part.trim().trim_end_matches([':', '=']).trim().trim_matches('"').to_ascii_lowercase()
+/// Tells the next entry or section from a further item of a list, such as `node2:7400`.
+fn starts_entry(text: &str, in_brackets: bool) -> bool {
+    let (name, rest) = split_name(text);
+    let rest = rest.trim_start_matches([' ', '\t']);
+    let is_key = |value: &str| {
+        !value.starts_with(|c: char| c.is_ascii_hexdigit() || c == ':')
+            || definition(name).is_some()
+            || name.contains('_')
+    };
+    if name.is_empty() {
+        return !in_brackets && table_header(text).is_some();
+    }
+    rest.starts_with('=')
+        || rest.strip_prefix(':').is_some_and(is_key)
+        || skip_blank(rest).starts_with('{')
 }
 
-fn key_and_value(part: &str) -> Option<(String, &str)> {
-    let (key, value) = part.split_once([':', '='])?;
+/// The length of the quoted string at the start of `text`, if it ends on its line.
+fn quoted_bytes(text: &str) -> Option<usize> {
+    let (open, close) = QUOTES.into_iter().find(|(open, _)| text.starts_with(*open))?;
+    let inner = &text[open.len_utf8()..];
+    let end = inner.find([close, open, '\n']).filter(|end| inner[*end..].starts_with(close))?;
+    Some(open.len_utf8() + end + close.len_utf8())
+}
+
+fn unquoted(text: &str) -> &str {
+    let inside = |(open, close): (char, char)| text.strip_prefix(open)?.strip_suffix(close);
+    let is_one_string = quoted_bytes(text) == Some(text.len());
+    QUOTES.into_iter().find_map(inside).filter(|_| is_one_string).unwrap_or(text)
+}
+
+fn name_of(text: &str) -> &str {
+    unquoted(text.trim().trim_end_matches([':', '=']).trim())
+}
+
+fn key_and_value(statement: &str) -> Option<(&str, &str)> {
+    let (key, value) = statement.split_once([':', '='])?;
     let key = name_of(key);
-    let clean = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
-    if key.is_empty() || !key.chars().all(clean) {
-        return None;
-    }
-    Some((key, value.trim().trim_matches('"')))
+    (!key.is_empty() && key.chars().all(is_name_character)).then(|| (key, value.trim()))
 }
 
-/// Stores a client setting. Other keys belong to the servers and are ignored.
-fn store_setting(sections: &[String], key: &str, value: &str, values: &mut FileValues) {
-    let section = sections.join(".");
-    let full = if section.is_empty() { key.to_owned() } else { format!("{section}.{key}") };
-    for definition in DEFINITIONS.iter().filter(|d| d.name != "config_file") {
-        let ours = section == "client" && definition.name == key;
-        if ours || definition.keys.iter().any(|name| *name == full) {
-            let list = value.trim_matches(['(', ')', '[', ']']);
-            values.insert(definition.name, list.trim().to_owned());
-        }
+/// Removes the quotes and brackets of a value or a list.
+fn plain_value(value: &str) -> String {
+    let value = value.trim_end_matches(',').trim_end();
+    let in_round = value.strip_prefix('(').and_then(|inner| inner.strip_suffix(')'));
+    // Square brackets also enclose IPv6 addresses, as in `[::1]` and `[::1], [::2]`.
+    let is_list = |inner: &&str| inner.split(']').next().is_none_or(|first| !is_ipv6(first));
+    let in_square = value.strip_prefix('[').and_then(|inner| inner.strip_suffix(']'));
+    let list = in_round.or(in_square.filter(is_list)).unwrap_or(value).trim();
+    match unquoted(list) {
+        whole if whole != list || !list.starts_with(QUOTES.map(|(open, _)| open)) => whole.into(),
+        _ => list.split(',').map(|item| unquoted(item.trim())).collect::<Vec<_>>().join(","),
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const IME: &str = "
-# comment; with { braces }
-def_pgeom: 8+2;          # another
-network_stack = OFI;
-ime_bfs {
-    mount_point: /fsmnt/bfs;
-}
-client: {
-    servers: 10.0.0.1:7400, 10.0.0.2:7400;
-    command_timeout = \"60\";
-};
-server { device { path: /dev/nvme0n1; } threads: 4; }
-";
-
-    #[test]
-    fn ime_conf_syntax_is_parsed() {
-        let values = parse(IME).expect("good");
-        assert_eq!(values["mount_point"], "/fsmnt/bfs");
-        assert_eq!(values["pgeom"], "8+2");
-        assert_eq!(values["network_stack"], "OFI");
-        assert_eq!(values["servers"], "10.0.0.1:7400, 10.0.0.2:7400");
-        assert_eq!(values["command_timeout"], "60");
-        assert_eq!(values.len(), 5, "{values:?}");
-    }
-
-    #[test]
-    fn toml_is_parsed_and_server_config_supplies_addresses() {
-        let values =
-            parse("[client]\nservers = [\"a:1\", \"b:2\"]\nwr_buffers = 64\ndisable_ra = true\n")
-                .expect("good");
-        assert_eq!(values["servers"], "a:1,b:2");
-        assert_eq!((&*values["wr_buffers"], &*values["disable_ra"]), ("64", "1"));
-        let values =
-            parse("[node]\nlisten = \"a:1\"\n[cluster]\njoin = [\"b:2\"]\n").expect("good");
-        assert_eq!(values["servers"], "a:1,b:2");
-        assert!(parse("[client]\nserver = \"a:1\"\n").expect_err("typo").contains("'server'"));
-    }
-
-    #[test]
-    fn syntax_errors_report_their_location() {
-        assert!(parse("ime_bfs {\n mount_point: /a;\n").expect_err("open").contains("ime_bfs"));
-        assert!(parse("a: b;\n} \n").expect_err("closed").contains("line 2"));
-        assert!(parse("nonsense;\n").expect_err("nothing").contains("line 1"));
-        assert!(parse("[client\n").is_err());
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn parser_never_panics(text in "[a-z{};:=#\"\n /]{0,200}") {
-            let _ = parse(&text);
-        }
-    }
+fn is_ipv6(text: &str) -> bool {
+    text.split('%').next().is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
 }

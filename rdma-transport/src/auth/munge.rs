@@ -185,8 +185,8 @@ impl MungeExchange {
             self.inner.check(&transcript, ACCEPTING, &decoded)?;
             if !self.inner.server_uids.contains(&decoded.uid) {
                 let why = format!(
-                    "the server runs as user {}, which is not trusted; run it as root or as the \
-                     connecting user",
+                    "the server runs as user {}, which is not trusted; if that is its account, \
+                     set BB_SERVER_UID or `server_uid` on the client",
                     decoded.uid
                 );
                 return Err(rejected(why));

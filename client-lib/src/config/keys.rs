@@ -1,0 +1,143 @@
+//! Assigns the entries of a file to settings, and recognizes misspelt names.
+//!
+//! The same files configure IME's servers, whose keys are not public. Outside the section `client`,
+//! an unknown name therefore causes a warning only if it resembles a known one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::definitions::{DEFINITIONS, Definition, Effect, definition};
+use super::excerpt;
+use super::syntax::{Document, Entry};
+
+const CLIENT: &str = "client";
+const SECTIONS: [&str; 3] = [CLIENT, "ime_bfs", "ime_fuse"];
+/// The tables of bb.conf that the server checks.
+const SERVER_TABLES: [&str; 7] = ["node", "rail", "log", "device", "bfs", "auth", "cluster"];
+/// Settings whose names IME's servers are likely to use too.
+const COMMON_NAMES: [&str; 3] = ["auth", "debug_level", "log_file"];
+/// A file with more mistakes is probably not a configuration file.
+const WARNINGS_MAX: usize = 20;
+
+/// The settings in a file.
+#[derive(Debug, Default)]
+pub struct Assigned {
+    /// The text and line of each setting.
+    pub values: BTreeMap<&'static str, (String, usize)>,
+    /// Messages without the file's name.
+    pub warnings: Vec<String>,
+}
+
+/// # Errors
+/// A message without the file's name, if the table `[client]` has an unknown key.
+pub fn assign(document: &Document) -> Result<Assigned, String> {
+    let mut values = BTreeMap::new();
+    let mut unknown = Vec::new();
+    for entry in &document.entries {
+        match keys_in(&entry.section).find(|(key, _)| *key == entry.key) {
+            Some((_, found)) => drop(values.insert(found.name, (entry.value.clone(), entry.line))),
+            None if document.has_tables && SERVER_TABLES.contains(&&*entry.section) => {}
+            None => unknown.push(entry),
+        }
+    }
+    add_server_values(document, &mut values);
+    unknown.sort_by_key(|entry| entry.line);
+    if document.has_tables
+        && let Some(entry) = unknown.iter().find(|entry| entry.section == CLIENT)
+    {
+        let (key, hint) = (excerpt(&entry.key), client_hint(&entry.key));
+        return Err(format!("line {}: unknown key '{key}' in [client]{hint}", entry.line));
+    }
+    let mut seen = BTreeSet::new();
+    let warnings = unknown.iter().filter_map(|entry| warning(entry, |n| values.contains_key(n)));
+    let warnings = warnings.filter(|text| seen.insert(text.clone())).take(WARNINGS_MAX).collect();
+    Ok(Assigned { values, warnings })
+}
+
+/// The keys that a section may contain.
+fn keys_in(section: &str) -> impl Iterator<Item = (&'static str, &'static Definition)> {
+    DEFINITIONS.iter().filter(|d| d.name != "config_file").flat_map(move |definition| {
+        let others = definition.keys.iter().map(|key| key.rsplit_once('.').unwrap_or(("", key)));
+        let keys = std::iter::once((CLIENT, definition.name)).chain(others);
+        keys.filter(move |(home, _)| *home == section || section == CLIENT && home.is_empty())
+            .map(move |(_, key)| (key, definition))
+    })
+}
+
+/// A server's own configuration file is enough for a client on the same machine.
+fn add_server_values(document: &Document, values: &mut BTreeMap<&'static str, (String, usize)>) {
+    let find = |section: &str, key: &str| {
+        let mut entries = document.entries.iter().filter(|_| document.has_tables);
+        entries.find(|entry| entry.section == section && entry.key == key)
+    };
+    let servers = [find("node", "listen"), find("cluster", "join")];
+    if let Some(first) = servers.iter().flatten().next() {
+        let list: Vec<&str> = servers.iter().flatten().map(|entry| &*entry.value).collect();
+        values.entry("servers").or_insert((list.join(","), first.line));
+    }
+    if let Some(entry) = find("auth", "munge_socket") {
+        values.entry("munge_socket").or_insert((entry.value.clone(), entry.line));
+    }
+}
+
+/// The warning for an entry that sets nothing, unless it may be meant for IME's servers.
+fn warning(entry: &Entry, is_set: impl Fn(&str) -> bool) -> Option<String> {
+    let Entry { section, section_line, line, .. } = entry;
+    let key = excerpt(&entry.key);
+    if section == CLIENT {
+        return Some(format!("line {line}: unknown key '{key}' is ignored{}", client_hint(&key)));
+    }
+    if !SECTIONS.contains(&&**section)
+        && let Some(known) = nearest(section, SECTIONS, typos_max)
+    {
+        return Some(format!(
+            "line {section_line}: unknown section '{section}' is ignored; did you mean '{known}'?"
+        ));
+    }
+    if let Some(known) = nearest(&key, keys_in(section).map(|(key, _)| key), typos_max) {
+        return Some(format!(
+            "line {line}: unknown key '{key}' is ignored; did you mean '{known}'?"
+        ));
+    }
+    let (_, misplaced) = keys_in(CLIENT).find(|(known, _)| *known == key)?;
+    let matters = misplaced.effect == Effect::Works && !COMMON_NAMES.contains(&misplaced.name);
+    (matters && !is_set(misplaced.name))
+        .then(|| format!("line {line}: '{key}' is ignored here; move it to the section 'client'"))
+}
+
+/// Suggests a key for the section `client`, in which every unknown key is a mistake.
+pub fn client_hint(key: &str) -> String {
+    let by_variable = definition(&key.to_ascii_uppercase()).map(|definition| definition.name);
+    let keys = keys_in(CLIENT).map(|(key, _)| key);
+    let known = by_variable.or_else(|| nearest(key, keys, |known| known.len() / 2));
+    known.map(|known| format!("; did you mean '{known}'?")).unwrap_or_default()
+}
+
+/// The warning for an environment variable that resembles that of a setting which is not set.
+/// Job scripts have variables of their own with the same prefixes, so the match must be close.
+pub fn variable_warning(name: &str, is_set: impl Fn(&str) -> bool) -> Option<String> {
+    if !(name.starts_with("BB_") || name.starts_with("IM_") || name.starts_with("IME_"))
+        || definition(name).is_some()
+    {
+        return None;
+    }
+    let variables = DEFINITIONS.iter().flat_map(|definition| definition.variables).copied();
+    let limit = |known: &str| if known.starts_with("BB_") { 1 } else { 2 };
+    let known = nearest(&name.to_ascii_uppercase(), variables, limit)?;
+    definition(known).filter(|meant| meant.effect == Effect::Works && !is_set(meant.name))?;
+    Some(format!("unknown environment variable {name} is ignored; did you mean {known}?"))
+}
+
+/// The number of edits up to which a name counts as a misspelling of `known`.
+fn typos_max(known: &str) -> usize {
+    (known.len() / 4).clamp(1, 2)
+}
+
+fn nearest(
+    name: &str,
+    known: impl IntoIterator<Item = &'static str>,
+    edits_max: impl Fn(&str) -> usize,
+) -> Option<&'static str> {
+    let similar = known.into_iter().filter(|k| k.len().abs_diff(name.len()) <= edits_max(k));
+    let edits = similar.map(|known| (strsim::osa_distance(name, known), known));
+    edits.filter(|(edits, known)| *edits <= edits_max(known)).min().map(|(_, known)| known)
+}

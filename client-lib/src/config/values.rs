@@ -1,0 +1,138 @@
+//! The spellings of values. Each parser returns the canonical text of a value, or the end of a
+//! sentence that starts with the value and says what is wrong with it.
+
+use std::ops::RangeInclusive;
+
+use bb_erasure::Geometry;
+use bb_transport::host_port;
+
+use crate::InterfaceName;
+
+/// The canonical text, or the reason for rejecting a value.
+pub type Parsed = Result<String, String>;
+
+pub fn any(text: &str) -> Parsed {
+    Ok(text.to_owned())
+}
+
+fn number_in(text: &str, range: RangeInclusive<u64>, reason: &str) -> Parsed {
+    let number = text.trim().parse().ok().filter(|number| range.contains(number));
+    number.map(|number| number.to_string()).ok_or_else(|| reason.to_owned())
+}
+
+fn position(text: &str, words: &[&str]) -> Option<usize> {
+    words.iter().position(|word| word.eq_ignore_ascii_case(text))
+}
+
+fn one_of(text: &str, words: [&str; 2]) -> Parsed {
+    let word = position(text, &words).map(|at| words[at].to_owned());
+    word.ok_or_else(|| format!("is neither {} nor {}", words[0], words[1]))
+}
+
+pub fn integer(text: &str) -> Parsed {
+    number_in(text, 0..=u64::MAX, "is not a non-negative integer")
+}
+
+pub fn flag(text: &str) -> Parsed {
+    let at = position(text, &["0", "1", "false", "true", "no", "yes", "off", "on"]);
+    let flag = at.map(|at| (at % 2).to_string());
+    flag.ok_or_else(|| "is not 1, true, yes or on, nor 0, false, no or off".to_owned())
+}
+
+pub fn seconds(text: &str) -> Parsed {
+    match text.parse::<f64>() {
+        Ok(seconds) if (0.0..1e9).contains(&seconds) => any(text),
+        _ => Err("is not a number of seconds".to_owned()),
+    }
+}
+
+pub fn percent(text: &str) -> Parsed {
+    let number = text.strip_suffix('%').unwrap_or(text);
+    number_in(number, 0..=100, "is not a percentage from 0 to 100")
+}
+
+pub fn uid(text: &str) -> Parsed {
+    number_in(text, 0..=u64::from(u32::MAX - 1), "is not a numeric user id")
+}
+
+/// A number of MiB, or a size with a unit, which is rounded down to MiB.
+pub fn buffers(text: &str) -> Parsed {
+    let mib = size_bytes(text).map_or_else(|| text.to_owned(), |bytes| (bytes >> 20).to_string());
+    number_in(&mib, 32..=8_192, "is not a number of MiB from 32 to 8192, or a size such as 1.5GiB")
+}
+
+/// Parses a size that has a unit. `KB` to `TB` are decimal, and `K` and `KiB` to `TiB` are binary.
+fn size_bytes(text: &str) -> Option<u128> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
+    let unit = unit.to_ascii_lowercase();
+    let mut prefixes = (1..).zip(['k', 'm', 'g', 't']);
+    let unit_bytes = match prefixes.find_map(|(power, k)| Some((power, unit.strip_prefix(k)?))) {
+        Some((power, "" | "i" | "ib")) => 1_024_u128.pow(power),
+        Some((power, "b")) => 1_000_u128.pow(power),
+        _ if unit == "b" => 1,
+        _ => return None,
+    };
+    let (whole, decimals) = number.trim().split_once('.').unwrap_or((number.trim(), ""));
+    let digits: u64 = format!("{whole}{decimals}").parse().ok()?;
+    Some(u128::from(digits) * unit_bytes / 10_u128.checked_pow(decimals.len().try_into().ok()?)?)
+}
+
+pub fn level(text: &str) -> Parsed {
+    match position(text, &["trace", "debug", "info", "warning", "error", "fatal"]) {
+        Some(level) => Ok(level.to_string()),
+        None => number_in(text, 0..=5, "is not a level from 0 (trace) to 5 (fatal)"),
+    }
+}
+
+/// A path, which may be relative.
+pub fn path(text: &str) -> Parsed {
+    if text.starts_with(['~', '$']) {
+        return Err("is not expanded as in a shell; write the path in full".to_owned());
+    }
+    if text.starts_with(['"', '\'']) {
+        return Err("has a quotation mark that does not enclose the whole path".to_owned());
+    }
+    any(text)
+}
+
+pub fn geometry(text: &str) -> Parsed {
+    let parse = |(data, parity): (&str, &str)| {
+        Geometry::new(data.trim().parse().ok()?, parity.trim().parse().ok()?).ok()
+    };
+    let geometry = text.split_once('+').and_then(parse).map(|geometry| geometry.to_string());
+    geometry.ok_or_else(|| "is not a geometry N+K from 1+0 to 16+4".to_owned())
+}
+
+pub fn placement(text: &str) -> Parsed {
+    one_of(text, ["DETERMINISTIC", "NONDETERMINISTIC"])
+}
+
+pub fn stack(text: &str) -> Parsed {
+    one_of(text, ["CCI", "OFI"])
+}
+
+pub fn authentication(text: &str) -> Parsed {
+    one_of(text, ["auto", "munge"])
+}
+
+pub fn servers(text: &str) -> Parsed {
+    let list = host_port::parse_list(text).map(|list| list.join(","));
+    list.map_err(|error| format!("is not a list of servers: {error}"))
+}
+
+/// A list of interfaces in IME's syntax, such as `ib0-verbs,ib1-verbs`.
+pub fn interfaces(text: &str) -> Parsed {
+    match InterfaceName::parse_list(text) {
+        Ok(_) => any(text),
+        Err(_) => Err("is not DEVICE-PROTOCOL,... with the protocols verbs and tcp".to_owned()),
+    }
+}
+
+pub fn minimum_maximum(text: &str) -> Parsed {
+    let numbers = || text.split([',', ':', '-', ' ']).filter(|part| !part.is_empty());
+    if numbers().all(|part| part.parse::<u64>().is_ok()) && numbers().count() <= 2 {
+        any(text)
+    } else {
+        Err("is not a number or a MIN,MAX pair".to_owned())
+    }
+}
