@@ -53,9 +53,12 @@ impl NullServer {
             Kind::GetMap => {
                 meta::encode(&meta::GetMapReply { map: self.map.clone(), ..Default::default() })
             }
-            Kind::SessionOpen => {
-                meta::encode(&SessionOpenReply { session: 1, tick: 1, lease_ms: 1_000_000_000 })
-            }
+            Kind::SessionOpen => meta::encode(&SessionOpenReply {
+                session: 1,
+                tick: 1,
+                lease_ms: 1_000_000_000,
+                mount_point: String::new(),
+            }),
             Kind::Namespace => {
                 let capability = Capability {
                     session: SessionId(1),

@@ -426,7 +426,12 @@ impl Fake {
                 let session = state.next_session;
                 state.next_session += 1;
                 state.sessions.insert(session);
-                let reply = meta::SessionOpenReply { session, tick: self.tick(), lease_ms: 30_000 };
+                let reply = meta::SessionOpenReply {
+                    session,
+                    tick: self.tick(),
+                    lease_ms: 30_000,
+                    mount_point: String::new(),
+                };
                 no_payload(meta::encode(&reply))
             }
             Kind::SessionRenew | Kind::SessionClose => no_payload(Vec::new()),

@@ -183,7 +183,7 @@ pub struct SessionOpen {
 }
 
 /// A session was opened.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct SessionOpenReply {
     /// The session id.
     #[prost(fixed64, tag = "1")]
@@ -194,6 +194,9 @@ pub struct SessionOpenReply {
     /// The session expires unless it is renewed within this many milliseconds.
     #[prost(uint32, tag = "3")]
     pub lease_ms: u32,
+    /// The absolute path at which the server mounts the backing file system. Empty if it is unknown.
+    #[prost(string, tag = "4")]
+    pub mount_point: String,
 }
 
 /// Renews or closes a session.
