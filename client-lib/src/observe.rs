@@ -51,6 +51,20 @@ impl Observer {
         addresses: &[String],
         host: &str,
     ) -> Result<Self> {
+        Self::with_authentication(executor, ring, addresses, host, &auth::Choice::default())
+    }
+
+    /// Like [`Self::over_tcp`], with settings for authentication.
+    ///
+    /// # Errors
+    /// Out of memory.
+    pub fn with_authentication(
+        executor: &Executor,
+        ring: &Uring,
+        addresses: &[String],
+        host: &str,
+        auth: &auth::Choice,
+    ) -> Result<Self> {
         let failed = |error: std::io::Error| Error::errno_of(libc::ENOMEM, error.to_string());
         let pool = BufPool::new(POOL_BYTES, false).map_err(failed)?;
         let identity = Identity {
@@ -58,7 +72,7 @@ impl Observer {
             host: host.into(),
             cluster: Vec::new(),
             incarnation: 0,
-            auth: auth::Choice::default().method(),
+            auth: auth.method(),
         };
         let config = ClientConfig::new(identity, pool);
         let caller = bb_transport::Client::new(&executor.rt(), Tcp::network(ring), config);

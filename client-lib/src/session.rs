@@ -22,6 +22,8 @@ pub(crate) struct Session {
     next: Cell<u64>,
     in_flight: RefCell<BTreeSet<u64>>,
     next_pg: Cell<u32>,
+    /// The mount point of the backing file system, as the server reported it.
+    pub mount_point: RefCell<String>,
 }
 
 /// The sequence number of an operation in flight. Once it is dropped, the server may discard the
@@ -50,6 +52,7 @@ impl Session {
             next: Cell::new(1),
             in_flight: RefCell::default(),
             next_pg: Cell::new(1),
+            mount_point: RefCell::default(),
         });
         session.open_now().await?;
         let rt = session.rpc.rt().clone();
@@ -78,6 +81,9 @@ impl Session {
         self.next.set(1);
         self.lease.set(Duration::from_millis(u64::from(reply.lease_ms.max(300))));
         self.id.set(SessionId(reply.session));
+        if !reply.mount_point.is_empty() {
+            self.mount_point.replace(reply.mount_point);
+        }
         Ok(())
     }
 

@@ -154,6 +154,11 @@ pub trait Bfs {
     /// UUID from the marker, 16 bytes.
     fn uuid(&self) -> [u8; 16];
 
+    /// The path of the root directory on this machine, which clients are told.
+    fn mount_point(&self) -> Option<&str> {
+        None
+    }
+
     /// The properties to which the server adapts.
     fn properties(&self) -> BfsProperties {
         BfsProperties::default()

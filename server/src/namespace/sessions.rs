@@ -99,6 +99,7 @@ impl SessionService {
             session: session.0,
             tick: self.ctx.shared.tick().0,
             lease_ms: u32::try_from(self.lease.as_millis()).unwrap_or(u32::MAX),
+            mount_point: self.ctx.bfs.mount_point().unwrap_or_default().to_owned(),
         };
         Ok(Response::body(encode(&reply)))
     }

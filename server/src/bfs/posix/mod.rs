@@ -315,6 +315,10 @@ impl Bfs for PosixBfs {
         self.inner.uuid
     }
 
+    fn mount_point(&self) -> Option<&str> {
+        self.inner.path.to_str()
+    }
+
     fn properties(&self) -> BfsProperties {
         self.inner.root().identity.properties
     }
