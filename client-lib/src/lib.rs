@@ -16,6 +16,7 @@ mod error;
 mod evicted_inodes;
 mod file;
 mod inode;
+mod mount_point;
 mod name_hints;
 mod namespace;
 mod network;

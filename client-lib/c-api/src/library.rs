@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use bb_client::blocking::Client;
 
-use crate::config::{self, Settings, Values};
+use crate::config::{self, Config, ConfigError, Settings};
 use crate::ffi_boundary::{Errno, Result, fail, set_error_text};
 use crate::{crash, fd_table, fork, log, monitor};
 
@@ -22,10 +22,10 @@ static CONNECTED: Condvar = Condvar::new();
 /// The settings as last read.
 #[derive(Clone)]
 pub struct LoadedSettings {
-    /// The unparsed values.
-    pub values: Arc<Values>,
-    /// The validated settings, or the error message.
-    pub settings: std::result::Result<Arc<Settings>, Arc<str>>,
+    /// The value and source of each setting.
+    pub config: Arc<Config>,
+    /// The validated settings, or the error.
+    pub settings: std::result::Result<Arc<Settings>, Arc<ConfigError>>,
 }
 
 /// The global state. Its lock is held only briefly, never across a system call or a request.
@@ -94,27 +94,31 @@ pub fn reset_after_fork(state: &mut State) {
 
 /// Reads the settings and applies those for logging and crash handling.
 fn read_settings() -> LoadedSettings {
-    let (values, errors) = config::gather(|name| std::env::var(name).ok());
-    let settings = if errors.is_empty() {
-        Settings::from_values(&values).map(Arc::new).map_err(Arc::from)
-    } else {
-        Err(Arc::from(errors.join("; ")))
-    };
+    let config = config::load();
+    let settings = Settings::new(&config).map(Arc::new).map_err(Arc::new);
     match &settings {
         Ok(settings) => {
             log::start(&settings.log);
             if settings.catch_sigsegv {
                 crash::install();
             }
-            tracing::info!("settings:\n{}", config::show(&values));
+            tracing::info!("settings:\n{}", config.show());
+            config::warn(&config);
         }
+        Err(error) if error.is_shortage() => {}
         Err(error) => log::error(&format!("invalid settings: {error}")),
     }
-    LoadedSettings { values: Arc::new(values), settings }
+    LoadedSettings { config: Arc::new(config), settings }
 }
 
 /// Reads the settings, unless that has been done.
 pub fn init() {
+    // After a shortage, the next call that needs the settings reads them again.
+    let _ = try_init();
+}
+
+/// Returns the result of reading the settings if a shortage prevented it. That result is not kept.
+fn try_init() -> Option<LoadedSettings> {
     fork::register_handlers();
     let done = {
         let state = state();
@@ -123,12 +127,16 @@ pub fn init() {
     if !done {
         // Do not hold the lock: a preloaded shim may route file reads back into this library.
         let loaded_settings = read_settings();
+        if loaded_settings.settings.as_ref().is_err_and(|error| error.is_shortage()) {
+            return Some(loaded_settings);
+        }
         let mut state = state();
         if !(state.initialized && state.loaded_settings.is_some()) {
             state.loaded_settings = Some(loaded_settings);
             state.initialized = true;
         }
     }
+    None
 }
 
 /// Returns the settings, and reads them first if `init` has not been called.
@@ -137,7 +145,9 @@ pub fn loaded_settings() -> LoadedSettings {
         if let Some(loaded_settings) = &state().loaded_settings {
             return loaded_settings.clone();
         }
-        init();
+        if let Some(failed) = try_init() {
+            return failed;
+        }
     }
 }
 
@@ -145,7 +155,7 @@ pub fn loaded_settings() -> LoadedSettings {
 pub fn settings() -> Result<Arc<Settings>> {
     match loaded_settings().settings {
         Ok(settings) => Ok(settings),
-        Err(error) => fail(libc::EINVAL, &error),
+        Err(error) => fail(error.errno(), &error.message),
     }
 }
 

@@ -98,12 +98,14 @@ macro_rules! as_file {
 
 impl Client {
     /// Connects to a cluster, with `pool_bytes` of buffers. `addresses` must name at least one of
-    /// its servers.
+    /// its servers, as [`crate::config::usable_servers`] reads them.
     ///
     /// # Errors
     /// [`Error`].
     pub fn connect(addresses: &[&str], options: ClientOptions, pool_bytes: usize) -> Result<Self> {
-        let platform = Platform::system(addresses, &options, pool_bytes)?;
+        let addresses = crate::config::usable_servers(addresses)?;
+        let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
+        let platform = Platform::system(&addresses, &options, pool_bytes)?;
         Self::connect_on(platform, options)
     }
 
@@ -254,6 +256,11 @@ impl Client {
     pub fn statistics(&self) -> PgStats {
         let count = |state: &core::ClientState| state.client.statistics();
         self.shared.shared.call(move |state| async move { Ok(count(&state)) }).unwrap_or_default()
+    }
+
+    /// See [`crate::Client::mount_point`]. `None` if the client has failed.
+    pub fn mount_point(&self) -> Option<String> {
+        self.shared.shared.call(|state| async move { Ok(state.client.mount_point()) }).ok()?
     }
 
     /// The client's cumulative counters. All zero if the client has failed.

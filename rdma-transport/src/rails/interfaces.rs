@@ -37,13 +37,13 @@ pub enum InterfaceError {
 }
 
 impl InterfaceName {
-    /// Parses a comma-separated list, which may be empty. Repeated entries count once.
+    /// Parses a list separated by commas or spaces, which may be empty. Repeated entries count once.
     ///
     /// # Errors
     /// [`InterfaceError::Syntax`].
     pub fn parse_list(text: &str) -> Result<Vec<Self>, InterfaceError> {
         let mut list = Vec::new();
-        for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+        for entry in text.split([',', ' ', '\t']).map(str::trim).filter(|entry| !entry.is_empty()) {
             let parsed = entry.rsplit_once('-').and_then(|(name, protocol)| {
                 let protocol = RailProtocol::from_name(protocol).filter(|_| !name.is_empty())?;
                 Some(Self { name: name.to_owned(), protocol })
