@@ -84,7 +84,7 @@ unsafe fn text<'a>(text: *const c_char) -> Result<Option<&'a str>> {
 pub unsafe extern "C" fn bb_settings(buffer: *mut c_char, len: size_t) -> ssize_t {
     guard(-1, || {
         let loaded = library::loaded_settings();
-        let mut all = config::show(&loaded.values);
+        let mut all = loaded.config.show();
         let ratios = library::state().ratios;
         for (name, ratio) in ["sync", "purge"].iter().zip(ratios) {
             if let Some(ratio) = ratio {

@@ -20,6 +20,7 @@ mod exports;
 mod fd_table;
 mod ffi_boundary;
 mod fork;
+mod learned_mount;
 mod library;
 mod log;
 mod monitor;

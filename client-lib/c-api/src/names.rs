@@ -38,11 +38,13 @@ unsafe fn resolve_path<'a>(path: *const c_char) -> Result<ResolvedPath<'a>> {
     // SAFETY: guaranteed by the caller, and not null.
     let path = unsafe { CStr::from_ptr(path) };
     let resolved = match library::loaded_settings().settings {
-        Ok(settings) => settings.mounts.resolve(path)?,
+        Ok(settings) => crate::learned_mount::mounts_for(&settings, path)?.resolve(path)?,
+        // Without the settings, it is unknown whether the path belongs to the buffer.
+        Err(error) if error.is_shortage() => return fail(error.errno(), &error.message),
         // Paths outside the buffer work even if the settings are invalid.
         Err(error) => match MountPoints::default().resolve(path) {
             Ok(None) => None,
-            _ => return fail(libc::EINVAL, &error),
+            _ => return fail(libc::EINVAL, &error.message),
         },
     };
     Ok(resolved.map_or(ResolvedPath::System(path), ResolvedPath::Buffer))

@@ -194,26 +194,6 @@ pub fn read_start(path: &CStr, out: &mut [u8]) -> Result<usize> {
     len.map(|len| usize::try_from(len).unwrap_or(0))
 }
 
-/// Reads a whole small file.
-pub fn read_file(path: &CStr) -> Result<Vec<u8>> {
-    let fd = open(path, libc::O_RDONLY | libc::O_CLOEXEC, 0)?;
-    let mut out = Vec::new();
-    let mut chunk = [0_u8; 4_096];
-    let result = loop {
-        match read(fd, chunk.as_mut_ptr().cast(), chunk.len()) {
-            Ok(0) => break Ok(()),
-            Ok(len) => out.extend_from_slice(&chunk[..usize::try_from(len).unwrap_or(0)]),
-            Err(Errno(libc::EINTR)) => {}
-            Err(error) => break Err(error),
-        }
-        if out.len() > 16 << 20 {
-            break Err(Errno(libc::EFBIG));
-        }
-    };
-    let _ = close(fd);
-    result.map(|()| out)
-}
-
 /// Writes all bytes and ignores errors. Used for log messages.
 pub fn write_all(fd: c_int, mut bytes: &[u8]) {
     while !bytes.is_empty() {
