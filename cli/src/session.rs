@@ -3,22 +3,19 @@
 use std::cell::Cell;
 use std::fmt::Display;
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
 use bb_client::{Client, ClientOptions};
-use bb_proto::meta::Credentials;
 use bb_runtime::sync::Notify;
 use bb_runtime::{Instant, Rt, ThreadPool};
 use futures_util::future::{Either, select};
 
 use crate::arguments::{ConnectionArgs, Interfaces};
+use crate::connection::Connection;
 use crate::output::{client_error, connect_hint};
 use crate::stalls::StallTimer;
-
-/// The size of the payload buffer pool. A quarter of it can hold unacknowledged writes.
-const POOL_BYTES: usize = 256 << 20;
-const POOL_WRITE_BACK_BYTES: u64 = 64 << 20;
 
 /// If connecting takes longer than this, the user is told why the command is waiting.
 const SLOW_CONNECT: Duration = Duration::from_secs(3);
@@ -37,6 +34,12 @@ pub struct Session {
     pub json: bool,
     /// Timing of the calls that write files.
     pub stalls: StallTimer,
+    /// The mount point of the backing file system: the configured one, or else the cluster's.
+    #[expect(dead_code, reason = "for the path syntax of bbctl")]
+    pub bfs_mount_point: Option<PathBuf>,
+    /// The configured mount point of the buffer.
+    #[expect(dead_code, reason = "for the path syntax of bbctl")]
+    pub fuse_mount_point: Option<PathBuf>,
     failures: Cell<u64>,
     /// Set once a write to standard output has failed.
     stdout_closed: Cell<bool>,
@@ -50,9 +53,10 @@ impl Session {
     pub fn run(
         program: &'static str,
         connection: &ConnectionArgs,
-        interfaces: Interfaces,
+        interfaces: Option<Interfaces>,
         run: impl AsyncFnOnce(&Session) -> u64,
     ) -> u64 {
+        let Some(connection) = &Connection::configure(program, connection) else { return 1 };
         let (executor, ring) = match bb_client::executor() {
             Ok(both) => both,
             Err(bb_client::Error::Errno { detail, .. }) => {
@@ -65,9 +69,11 @@ impl Session {
             }
         };
         executor.block_on(async {
-            let options = ClientOptions { interfaces, ..options(connection) };
+            let interfaces = interfaces.unwrap_or_else(|| connection.options.interfaces.clone());
+            let options = ClientOptions { interfaces, ..connection.options.clone() };
             let servers = &connection.servers;
-            let connect = Client::connect_tcp(&executor, &ring, servers, options, POOL_BYTES);
+            let connect =
+                Client::connect_tcp(&executor, &ring, servers, options, connection.pool_bytes);
             let client =
                 match connect_with_notice(program, connection, &executor.rt(), connect).await {
                     Ok(client) => client,
@@ -94,6 +100,11 @@ impl Session {
                 rt,
                 threads: ThreadPool::new("files", 4, usize::MAX),
                 json: connection.json,
+                bfs_mount_point: connection
+                    .bfs_mount_point
+                    .clone()
+                    .or_else(|| client.mount_point().map(PathBuf::from)),
+                fuse_mount_point: connection.fuse_mount_point.clone(),
                 failures: Cell::new(0),
                 stdout_closed: Cell::new(false),
                 on_stdout_closed: Notify::new(),
@@ -185,7 +196,7 @@ impl Session {
 /// Awaits `connect`, and prints a notice if that is slow.
 async fn connect_with_notice<T>(
     program: &str,
-    connection: &ConnectionArgs,
+    connection: &Connection,
     rt: &Rt,
     connect: impl Future<Output = T>,
 ) -> T {
@@ -193,36 +204,10 @@ async fn connect_with_notice<T>(
     if let Either::Left((client, _)) = select(&mut connect, pin!(rt.sleep(SLOW_CONNECT))).await {
         return client;
     }
-    let (servers, seconds) = (connection.servers.join(", "), connection.timeout);
+    let (servers, seconds) =
+        (connection.servers.join(", "), connection.connect_timeout().as_secs());
     eprintln!(
         "{program}: no reply from {servers} yet; retrying for up to {seconds} s (see --timeout)"
     );
     connect.await
-}
-
-fn options(connection: &ConnectionArgs) -> ClientOptions {
-    ClientOptions {
-        host: host_name(),
-        pid: std::process::id(),
-        credentials: credentials(),
-        command_timeout: Duration::from_secs(connection.timeout.max(1)),
-        write_back_bytes: POOL_WRITE_BACK_BYTES,
-        ..ClientOptions::default()
-    }
-}
-
-/// The host name of this machine.
-pub fn host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    name.trim().to_owned()
-}
-
-fn credentials() -> Credentials {
-    use rustix::process::{Gid, getegid, geteuid, getgroups, umask};
-
-    let groups = getgroups().unwrap_or_default().into_iter().map(Gid::as_raw).collect();
-    // The umask can be read only by setting it. No other thread has been started yet.
-    let mask = umask(rustix::fs::Mode::from_raw_mode(0o022));
-    umask(mask);
-    Credentials { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups, umask: mask.bits() }
 }

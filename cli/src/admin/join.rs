@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
+use bb_client::config::usable_servers;
 use bb_client::{ClusterView, Observer};
 use bb_runtime::Rt;
 use serde_json::json;
@@ -10,7 +11,8 @@ use serde_json::json;
 use super::health::{Health, HealthState, NodeHealth, health};
 use super::{POLL_TIMEOUT, report_unreachable};
 use crate::FAILED;
-use crate::arguments::{ConnectionArgs, Join};
+use crate::arguments::Join;
+use crate::connection::{Connection, why};
 
 /// Time between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,7 +84,7 @@ impl JoinProgress {
 }
 
 /// Polls until the node holds its share or the timeout expires. Returns the exit status.
-pub async fn run(rt: &Rt, observer: &Observer, connection: &ConnectionArgs, what: &Join) -> u8 {
+pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &Join) -> u8 {
     let deadline = rt.now() + Duration::from_secs(connection.timeout);
     let terminal = std::io::stderr().is_terminal();
     let mut shown = None;
@@ -92,6 +94,13 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &ConnectionArgs, what
             Err(error) => (JoinProgress::Unreachable, Some(error)),
         };
         if shown.as_ref() != Some(&progress) {
+            // A name in the cluster map need not exist on this machine, so the map is asked first.
+            if matches!(progress, JoinProgress::Unknown(_))
+                && let Err(error) = usable_servers(&[&what.address])
+            {
+                eprintln!("bbadm: cannot wait for {}: {}", what.address, why(&error));
+                return FAILED;
+            }
             print(&progress, connection.json, terminal);
             shown = Some(progress.clone());
         }
@@ -131,7 +140,7 @@ fn print(progress: &JoinProgress, as_json: bool, terminal: bool) {
 fn progress(view: &ClusterView, address: &str) -> JoinProgress {
     let health = health(view);
     // A node that was formatted twice has old entries with the same address.
-    let node = health.nodes.iter().rfind(|node| node.entry.address == address);
+    let node = health.nodes.iter().rfind(|node| is_same_address(&node.entry.address, address));
     let Some(node) = node else { return JoinProgress::Unknown(address.to_owned()) };
     let id = node.entry.id;
     if node.state() != "active" {
@@ -147,6 +156,12 @@ fn progress(view: &ClusterView, address: &str) -> JoinProgress {
         backfilling: node.backfilling,
         done: holds_its_share(&health, node),
     }
+}
+
+/// Host names ignore letter case, and an IPv6 address has several spellings.
+fn is_same_address(one: &str, other: &str) -> bool {
+    let numeric = |address: &str| address.parse::<std::net::SocketAddr>().ok();
+    one.eq_ignore_ascii_case(other) || numeric(one).is_some_and(|one| Some(one) == numeric(other))
 }
 
 /// Replicas per node if they are evenly distributed.

@@ -18,6 +18,7 @@ use bb_client::Observer;
 use bb_runtime::Rt;
 
 use crate::arguments::{AdminCommand, Bbadm, ClusterCommand, ConnectionArgs};
+use crate::connection::Connection;
 use crate::output::{client_error, connect_hint};
 use crate::{FAILED, documents};
 
@@ -33,12 +34,12 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
         AdminCommand::Data { command } => data::run(command, connection),
         AdminCommand::Device { command } => device::run(command, connection.json),
         AdminCommand::Cluster { command: ClusterCommand::Status(what) } => {
-            observe(connection, async |rt, observer| {
+            observe(connection, async |rt, observer, connection| {
                 status::run(rt, observer, connection, what).await
             })
         }
         AdminCommand::Cluster { command: ClusterCommand::Join(what) } => {
-            observe(connection, async |rt, observer| {
+            observe(connection, async |rt, observer, connection| {
                 join::run(rt, observer, connection, what).await
             })
         }
@@ -46,16 +47,23 @@ pub fn bbadm(arguments: &Bbadm) -> ExitCode {
 }
 
 /// Calls `run` with an observer, which connects on first use. `run` returns the exit status.
-fn observe(connection: &ConnectionArgs, run: impl AsyncFnOnce(&Rt, &Observer) -> u8) -> ExitCode {
+fn observe(
+    connection: &ConnectionArgs,
+    run: impl AsyncFnOnce(&Rt, &Observer, &Connection) -> u8,
+) -> ExitCode {
+    let Some(connection) = &Connection::configure("bbadm", connection) else {
+        return ExitCode::from(FAILED);
+    };
     let prepared = bb_client::executor().and_then(|(executor, ring)| {
-        let host = crate::session::host_name();
-        let observer = Observer::over_tcp(&executor, &ring, &connection.servers, &host)?;
+        let (servers, options) = (&connection.servers, &connection.options);
+        let observer =
+            Observer::with_authentication(&executor, &ring, servers, &options.host, &options.auth)?;
         Ok((executor, observer))
     });
     match prepared {
         Ok((executor, observer)) => {
             let rt = executor.rt();
-            ExitCode::from(executor.block_on(async { run(&rt, &observer).await }))
+            ExitCode::from(executor.block_on(async { run(&rt, &observer, connection).await }))
         }
         Err(error) => {
             eprintln!("bbadm: {}", client_error(&error));
@@ -65,7 +73,7 @@ fn observe(connection: &ConnectionArgs, run: impl AsyncFnOnce(&Rt, &Observer) ->
 }
 
 /// Reports that no server replied.
-fn report_unreachable(connection: &ConnectionArgs, error: &bb_client::Error) {
+fn report_unreachable(connection: &Connection, error: &bb_client::Error) {
     let servers = connection.servers.join(", ");
     eprintln!("bbadm: cannot connect to {servers}: {}{}", client_error(error), connect_hint(error));
 }

@@ -1,0 +1,149 @@
+//! Combines the command line with the environment and the configuration file, which the tools read
+//! as the C library does.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bb_client::config::{Config, ConfigError, Overrides, usable_servers};
+use bb_client::{ClientOptions, Error};
+
+use crate::arguments::ConnectionArgs;
+
+/// The timeout if neither `--timeout` nor a setting gives one.
+const TIMEOUT_SECONDS: u64 = 600;
+/// The minimum size of the payload buffer pool. A quarter of it can hold unacknowledged writes.
+const POOL_BYTES: usize = 256 << 20;
+
+/// Settings that a tool never replaces with their defaults.
+const ESSENTIAL: [&str; 4] = ["servers", "auth", "munge_socket", "server_uid"];
+/// The other settings that affect a tool.
+const USED: [&str; 12] = [
+    "mount_point",
+    "fuse_mount_point",
+    "command_timeout",
+    "init_timeout",
+    "rpc_client_timeout",
+    "net_if",
+    "pgeom",
+    "data_placement_type",
+    "disable_ra",
+    "rd_buffers",
+    "wr_buffers",
+    "job_tracking_enabled",
+];
+
+/// Everything that a command needs to reach the cluster.
+pub struct Connection {
+    /// The servers to contact for the cluster map, as HOST:PORT.
+    pub servers: Vec<String>,
+    /// How long the command waits, in seconds.
+    pub timeout: u64,
+    /// Whether `--json` was given.
+    pub json: bool,
+    /// The options of the client.
+    pub options: ClientOptions,
+    /// The size of the payload buffer pool.
+    pub pool_bytes: usize,
+    /// The configured mount point of the backing file system.
+    pub bfs_mount_point: Option<PathBuf>,
+    /// The configured mount point of the buffer.
+    pub fuse_mount_point: Option<PathBuf>,
+}
+
+/// Why a command cannot try to connect.
+struct SetupError {
+    /// The cause, as an errno.
+    #[expect(dead_code, reason = "for errors in JSON")]
+    errno: i32,
+    /// Names the setting or the address.
+    message: String,
+}
+
+impl Connection {
+    /// Reads the settings, and prints warnings about them. Returns `None` after it has reported an
+    /// error.
+    pub fn configure(program: &'static str, arguments: &ConnectionArgs) -> Option<Self> {
+        crate::warnings::print_as(program);
+        Self::new(arguments).map_err(|error| eprintln!("{program}: {}", error.message)).ok()
+    }
+
+    fn new(arguments: &ConnectionArgs) -> Result<Self, SetupError> {
+        let mut overrides = Overrides::new();
+        if !arguments.servers.is_empty() {
+            let set = overrides.set("servers", Some(&arguments.servers.join(",")));
+            set.map_err(|message| SetupError { errno: libc::EINVAL, message })?;
+        }
+        let config = Config::load(&overrides);
+        let names_servers = !arguments.servers.is_empty()
+            || std::env::var("BB_SERVERS").is_ok_and(|list| !list.trim().is_empty());
+        for warning in config.warnings() {
+            tracing::warn!(target: "bb_notice", "{warning}");
+        }
+        for error in config.errors() {
+            if is_fatal(error, names_servers, config.is_set("config_file")) {
+                return Err(SetupError { errno: error.errno(), message: error.to_string() });
+            }
+            let ignored = if error.setting.is_some() { "setting" } else { "file" };
+            tracing::warn!(target: "bb_notice", "{error}; ignoring the {ignored}");
+        }
+        let settings = config.valid_settings();
+        let servers = usable_servers(&settings.servers).map_err(|error| {
+            let message =
+                format!("cannot connect to {}: {}", settings.servers.join(", "), why(&error));
+            SetupError { errno: error.errno(), message }
+        })?;
+        let seconds = |name, setting: Duration| {
+            arguments.timeout.or_else(|| config.is_set(name).then_some(setting.as_secs()))
+        };
+        let timeout =
+            seconds("command_timeout", settings.command_timeout).unwrap_or(TIMEOUT_SECONDS);
+        let connect_timeout = seconds("init_timeout", settings.init_timeout).unwrap_or(timeout);
+        let mut options = settings.options();
+        options.credentials.umask = umask();
+        options.command_timeout = Duration::from_secs(timeout.max(1));
+        options.connect_timeout = Some(Duration::from_secs(connect_timeout.max(1)));
+        if !config.is_set("wr_buffers") {
+            options.write_back_bytes = POOL_BYTES as u64 / 4;
+        }
+        let path = |text: &str| (!text.is_empty()).then(|| PathBuf::from(text));
+        Ok(Self {
+            servers,
+            timeout,
+            json: arguments.json,
+            options,
+            pool_bytes: settings.pool_bytes().max(POOL_BYTES),
+            bfs_mount_point: path(&settings.mount_point),
+            fuse_mount_point: path(&settings.fuse_mount_point),
+        })
+    }
+
+    /// How long to wait for the first reply.
+    pub fn connect_timeout(&self) -> Duration {
+        self.options.connect_timeout.unwrap_or(self.options.command_timeout)
+    }
+}
+
+/// A user who names the servers must not be locked out by a mistake in the site's file. Nor does a
+/// default file that only the server may read concern the user.
+fn is_fatal(error: &ConfigError, names_servers: bool, names_file: bool) -> bool {
+    error.is_shortage()
+        || match error.setting {
+            Some(name) => ESSENTIAL.contains(&name) || !names_servers && USED.contains(&name),
+            None => !names_servers && (names_file || error.cause != Some(libc::EACCES)),
+        }
+}
+
+/// The reason why an address is unusable. "No route to host" would hide that a name is misspelt.
+pub fn why(error: &Error) -> String {
+    match error {
+        Error::Errno { errno: libc::EHOSTUNREACH, detail } => detail.clone(),
+        other => crate::output::client_error(other),
+    }
+}
+
+fn umask() -> u32 {
+    // The umask can be read only by setting it. No other thread creates files yet.
+    let mask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    rustix::process::umask(mask);
+    mask.bits()
+}
