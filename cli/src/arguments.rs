@@ -7,18 +7,16 @@ use clap::{Args, Parser, Subcommand};
 #[derive(Args, Clone, Debug)]
 pub struct ConnectionArgs {
     /// Servers to contact for the cluster map, separated by commas; one reachable server is enough
-    #[arg(
-        long = "server",
-        global = true,
-        value_name = "HOST:PORT",
-        env = "BB_SERVERS",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7400"
-    )]
+    /// [default: BB_SERVERS, then the configuration file, then 127.0.0.1:7400]
+    ///
+    /// The configuration file is the first of IM_CLIENT_CFG_FILE, /etc/ddn/ime/ime.conf and
+    /// /etc/burstbay/bb.conf. The default port is 7400.
+    #[arg(long = "server", global = true, value_name = "HOST[:PORT]", value_parser = parse_servers)]
     pub servers: Vec<String>,
-    /// How long to wait for unresponsive servers or for free space in the buffer
-    #[arg(long, global = true, value_name = "SECONDS", default_value_t = 600)]
-    pub timeout: u64,
+    /// How long to wait for unresponsive servers or for free space in the buffer [default: the
+    /// settings command_timeout and init_timeout, otherwise 600]
+    #[arg(long, global = true, value_name = "SECONDS")]
+    pub timeout: Option<u64>,
     /// Print JSON; bytes in file names that are not valid UTF-8 become U+FFFD
     #[arg(long, global = true)]
     pub json: bool,
@@ -92,6 +90,7 @@ pub enum Command {
     #[command(hide = true)]
     Completions {
         /// The shell to generate the script for
+        #[arg(ignore_case = true)]
         shell: clap_complete::Shell,
     },
 }
@@ -180,7 +179,7 @@ pub struct ResidencyArgs {
 pub struct TransferArgs {
     /// Resolve a conflict: the version to keep if a file changed both in the buffer and on the
     /// backing file system
-    #[arg(long, value_name = "VERSION", value_enum)]
+    #[arg(long, value_name = "VERSION", value_enum, ignore_case = true)]
     pub force: Option<Winner>,
     /// Arguments that all residency commands share.
     #[command(flatten)]
@@ -299,6 +298,7 @@ pub enum AdminCommand {
     #[command(hide = true)]
     Completions {
         /// The shell to generate the script for
+        #[arg(ignore_case = true)]
         shell: clap_complete::Shell,
     },
 }
@@ -379,6 +379,10 @@ pub struct Status {
     pub devices: bool,
 }
 
+fn parse_servers(text: &str) -> Result<String, bb_client::config::AddressError> {
+    bb_client::config::parse_addresses(text).map(|list| list.join(","))
+}
+
 fn parse_interval(text: &str) -> Result<f64, String> {
     let seconds: f64 =
         text.parse().map_err(|_| "expected a number of seconds, such as 2 or 0.5")?;
@@ -393,7 +397,7 @@ fn parse_interval(text: &str) -> Result<f64, String> {
 #[derive(Args, Debug)]
 pub struct Join {
     /// The node's address, as given by `listen` in its bb.conf
-    #[arg(value_name = "HOST:PORT")]
+    #[arg(value_name = "HOST[:PORT]", value_parser = bb_client::config::parse_address)]
     pub address: String,
 }
 
@@ -412,7 +416,7 @@ mod tests {
     fn connection_options_may_follow_the_command() {
         let line = ["bbctl", "cp", "-rp", "a", "b", "bb:/c", "--server", "h:1,h:2", "--json"];
         let parsed = Bbctl::try_parse_from(line).expect("valid command line");
-        assert_eq!(parsed.connection.servers, ["h:1", "h:2"]);
+        assert_eq!(parsed.connection.servers, ["h:1,h:2"]);
         let Command::Cp(cp) = parsed.command else { panic!("cp") };
         assert!(cp.recursive && cp.preserve && cp.paths.len() == 3);
     }

@@ -4,6 +4,7 @@ pub mod admin;
 pub mod arguments;
 pub mod documents;
 
+mod connection;
 mod copy;
 mod copy_file;
 mod list;
@@ -68,6 +69,5 @@ pub fn bbctl(arguments: &Bbctl) -> ExitCode {
 /// Connects, calls `run` and disconnects. Returns the number of failures.
 fn with_session(arguments: &Bbctl, run: impl AsyncFnOnce(&Session) -> u64) -> u64 {
     warnings::print_as("bbctl");
-    let interfaces = arguments.net_if.clone().unwrap_or_default();
-    Session::run("bbctl", &arguments.connection, interfaces, run)
+    Session::run("bbctl", &arguments.connection, arguments.net_if.clone(), run)
 }

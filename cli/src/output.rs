@@ -29,7 +29,8 @@ pub fn client_error(error: &bb_client::Error) -> String {
 pub fn connect_hint(error: &bb_client::Error) -> &'static str {
     match error.errno() {
         libc::ETIMEDOUT | libc::ENOTCONN | libc::ECONNREFUSED | libc::EHOSTUNREACH => {
-            "; check that bbd is running and that --server or BB_SERVERS has its address"
+            "; check that bbd is running and that --server, BB_SERVERS or the configuration file \
+             has its address"
         }
         _ => "",
     }

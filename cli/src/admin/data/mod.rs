@@ -32,7 +32,7 @@ pub fn run(command: &DataCommand, connection: &ConnectionArgs) -> ExitCode {
         return ExitCode::from(USAGE);
     }
     crate::warnings::print_as("bbadm");
-    let failures = Session::run("bbadm", connection, Vec::new(), async |session| {
+    let failures = Session::run("bbadm", connection, None, async |session| {
         match command {
             DataCommand::List => list(session).await,
             DataCommand::Recover(what) => recover::run(session, what).await,
