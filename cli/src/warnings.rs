@@ -33,6 +33,7 @@ where
 pub fn print_as(program: &'static str) {
     let lines = tracing_subscriber::fmt::layer().event_format(Line(program));
     let rails = Targets::new().with_target(bb_client::RAILS_LOG_TARGET, Level::WARN);
+    let rails = rails.with_target("bb_notice", Level::WARN);
     let subscriber = tracing_subscriber::registry().with(lines.with_writer(std::io::stderr));
     let _ = subscriber.with(rails).try_init();
 }

@@ -9,14 +9,15 @@ use bb_runtime::Rt;
 use super::health::health;
 use super::{POLL_TIMEOUT, json, report_unreachable, table};
 use crate::FAILED;
-use crate::arguments::{ConnectionArgs, Status};
+use crate::arguments::Status;
+use crate::connection::Connection;
 
 /// Upper limit on `--timeout`: a status query must report an unreachable cluster promptly.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// Prints the status once, or repeatedly with `--watch`. Returns the exit status.
-pub async fn run(rt: &Rt, observer: &Observer, connection: &ConnectionArgs, what: &Status) -> u8 {
-    let deadline = rt.now() + Duration::from_secs(connection.timeout).min(CONNECT_TIMEOUT_MAX);
+pub async fn run(rt: &Rt, observer: &Observer, connection: &Connection, what: &Status) -> u8 {
+    let deadline = rt.now() + connection.connect_timeout().min(CONNECT_TIMEOUT_MAX);
     let Some(seconds) = what.watch else {
         loop {
             match observer.poll(POLL_TIMEOUT).await {
@@ -50,7 +51,7 @@ pub async fn run(rt: &Rt, observer: &Observer, connection: &ConnectionArgs, what
     }
 }
 
-fn show(view: &ClusterView, connection: &ConnectionArgs, devices: bool, clear: &str) -> u8 {
+fn show(view: &ClusterView, connection: &Connection, devices: bool, clear: &str) -> u8 {
     let health = health(view);
     let text = if connection.json {
         format!("{}\n", json::object(&health))
