@@ -245,3 +245,12 @@ fn noncontiguous_records_are_fetched_with_vectored_reads() {
     let gets = reading_records((0..RECORDS).step_by(8));
     assert!(gets <= reads * 3 / 4, "{gets} requests for {reads} reads");
 }
+
+/// The fake's reply has no mount point, like that of an older server.
+#[test]
+fn mount_point_is_unknown_if_the_server_reports_none() {
+    let executor = Executor::simulated(7);
+    let fake = Fake::over(&executor.rt(), 1, 2);
+    let client = executor.block_on(async move { fake.client(ClientOptions::default()).await });
+    assert_eq!(client.mount_point(), None);
+}

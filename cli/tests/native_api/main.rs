@@ -1,6 +1,7 @@
 //! Tests of the C API. C programs are linked with the library under its installed names, and run
 //! against real servers.
 
+mod configuration;
 mod conformance;
 mod effects;
 mod failures;
