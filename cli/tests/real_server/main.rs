@@ -2,6 +2,7 @@
 //! loopback and files under the target directory. As root they also use a small tmpfs and network
 //! namespaces.
 
+mod client_settings;
 mod commands;
 mod crashes;
 mod credentials;
