@@ -2,6 +2,7 @@
 //!
 //! `docs/protocol.md` describes the protocol for other implementations.
 
+pub mod bb_conf;
 mod block;
 pub mod cluster;
 mod commit;
