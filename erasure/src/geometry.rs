@@ -68,7 +68,7 @@ impl FromStr for Geometry {
             digits.parse::<u8>().map_err(|_| syntax())
         };
         let (data, parity) = text.trim().split_once('+').ok_or_else(syntax)?;
-        Self::new(number(data)?, number(parity)?)
+        Self::new(number(data.trim())?, number(parity.trim())?)
     }
 }
 
@@ -102,12 +102,17 @@ mod tests {
     }
 
     #[test]
+    fn spaces_around_the_numbers_are_ignored() {
+        assert_eq!(" 8 + 2 ".parse(), Geometry::new(8, 2));
+    }
+
+    #[test]
     fn invalid_geometries_are_rejected() {
         for text in ["0+0", "0+1", "17+0", "16+5", "255+255"] {
             let refused = text.parse::<Geometry>();
             assert!(matches!(refused, Err(ErasureError::GeometryOutOfRange { .. })), "{text}");
         }
-        for text in ["", "8", "+", "8+", "+2", "8++2", "8+2+1", "8-2", "a+b", "256+1", "8 + 2"] {
+        for text in ["", "8", "+", "8+", "+2", "8++2", "8+2+1", "8-2", "a+b", "256+1", "1 6+2"] {
             let refused = text.parse::<Geometry>();
             assert!(matches!(refused, Err(ErasureError::GeometrySyntax { .. })), "{text}");
         }
