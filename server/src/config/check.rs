@@ -1,13 +1,15 @@
 //! Validates and converts the raw configuration, and collects every error with its line number.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bb_transport::BudgetShare;
+use bb_erasure::Geometry;
+use bb_transport::{BudgetShare, host_port};
 use toml::Spanned;
 
 use super::raw::{RawAuth, RawCluster, RawConfig, RawNode};
-use super::{AuthConfig, BfsConfig, ClusterConfig, Config, NodeConfig};
+use super::{AuthConfig, BfsConfig, ClusterConfig, Config, KeyLines, NodeConfig};
 use crate::node::PARTITIONS_MAX;
 
 /// The smallest buffer pool that has space for every service class. See invariant 14 (no deadlock
@@ -21,7 +23,12 @@ const REACTORS_MAX: u32 = 64;
 /// that connections get half of the pool.
 const REACTOR_BUFFER_BYTES_MIN: u64 = 2 * BudgetShare::bytes_min(1);
 
+/// A file with more errors is not a bb.conf, and finding a line number takes a pass over the text.
+const ERRORS_MAX: usize = 50;
+
 pub(super) struct Validator<'a> {
+    /// The absolute directory against which relative paths are resolved.
+    pub(super) directory: Option<&'a Path>,
     pub(super) text: &'a str,
     pub(super) errors: Vec<(usize, String)>,
 }
@@ -32,19 +39,71 @@ impl Validator<'_> {
     }
 
     pub(super) fn require<T>(&mut self, at: &Spanned<T>, valid: bool, message: impl Into<String>) {
-        if !valid {
-            let line = if at.span().is_empty() { 0 } else { self.line_of(at.span().start) };
-            self.errors.push((line, message.into()));
+        if !valid && self.errors.len() < ERRORS_MAX {
+            self.errors.push((self.line(at).unwrap_or(0), message.into()));
         }
+    }
+
+    /// The line of a value, or `None` for a default.
+    fn line<T>(&self, at: &Spanned<T>) -> Option<usize> {
+        (!at.span().is_empty()).then(|| self.line_of(at.span().start))
+    }
+
+    /// Resolves a path. The result never depends on the working directory.
+    pub(super) fn absolute(&mut self, raw: &Spanned<PathBuf>) -> PathBuf {
+        if raw.get_ref().is_absolute() {
+            return raw.get_ref().clone();
+        }
+        let text = raw.get_ref().to_string_lossy();
+        let text = text.trim();
+        self.require(raw, !text.is_empty(), "the path is empty");
+        let is_literal = !text.starts_with(['~', '$']);
+        self.require(raw, is_literal, "`~` and variables are not expanded; write the full path");
+        let is_resolved = self.directory.is_some() || text.starts_with('/');
+        let message = "the path must be absolute, because the configuration is not in a directory";
+        self.require(raw, is_resolved, message);
+        self.directory.unwrap_or(Path::new("/")).join(text).components().collect()
+    }
+
+    fn listen(&mut self, raw: &Spanned<String>) -> String {
+        let parsed = host_port::parse(raw.get_ref());
+        let address = parsed.as_deref().unwrap_or(raw.get_ref());
+        if is_wildcard(address) {
+            let text = "listen must not be a wildcard address: other nodes and clients connect to \
+                        this node there, so give its name or address";
+            self.require(raw, false, text);
+        } else if let Err(error) = &parsed {
+            self.require(raw, false, format!("listen: {error}"));
+        } else {
+            self.require_unicast(raw, address);
+        }
+        address.to_owned()
+    }
+
+    fn join(&mut self, raw: &[Spanned<String>]) -> Vec<String> {
+        let mut peers = Vec::new();
+        for entry in raw {
+            match host_port::parse_list(entry.get_ref()) {
+                Ok(list) => {
+                    list.iter().for_each(|peer| self.require_unicast(entry, peer));
+                    peers.extend(list);
+                }
+                Err(error) => self.require(entry, false, format!("join: {error}")),
+            }
+        }
+        peers
+    }
+
+    fn require_unicast(&mut self, at: &Spanned<String>, address: &str) {
+        let is_group = ip_of(address).is_some_and(is_multicast_or_broadcast);
+        let text = format!("{address} is a multicast or broadcast address, not that of a server");
+        self.require(at, !is_group, text);
     }
 
     pub(super) fn convert(&mut self, raw: &RawConfig) -> Config {
         let node = raw.node.get_ref();
         self.require(&node.id, *node.id.get_ref() > 0, "id must be at least 1");
-        self.require(&node.listen, is_address(node.listen.get_ref()), "listen must be host:port");
-        let text = "listen must not be a wildcard address: other nodes and clients connect to this node \
-             there, so give its name or address";
-        self.require(&node.listen, !is_unspecified(node.listen.get_ref()), text);
+        let listen = self.listen(&node.listen);
         let text = format!("buffers must be at least {} MiB", BUFFER_BYTES_MIN >> 20);
         self.require(&node.buffers, node.buffers.get_ref().0 >= BUFFER_BYTES_MIN, text);
         self.reactors(node);
@@ -55,7 +114,6 @@ impl Validator<'_> {
             "metadata_memory must be at least 16 MiB",
         );
         let bfs = raw.bfs.get_ref();
-        self.require(&bfs.path, bfs.path.get_ref().is_absolute(), "path must be absolute");
         let threads = *bfs.threads.get_ref();
         self.require(&bfs.threads, (1..=256).contains(&threads), "threads must be 1 to 256");
         let (log, devices) = self.stores(&raw.log, &raw.device);
@@ -64,7 +122,7 @@ impl Validator<'_> {
         self.require(&node.nvme_timeout, (1..=3600).contains(&nvme_timeout), text);
         let auth = self.auth(&raw.auth);
         let cluster = self.cluster(&raw.cluster);
-        let joins = !cluster.join.is_empty();
+        let joins = !raw.cluster.join.is_empty();
         self.require(&raw.node, joins || !node.witness, "a witness must set `join` in [cluster]");
         let text = "a witness stores no data; remove the [[device]] tables";
         self.require(&raw.node, !node.witness || devices.is_empty(), text);
@@ -73,7 +131,7 @@ impl Validator<'_> {
         Config {
             node: NodeConfig {
                 id: *node.id.get_ref(),
-                listen: node.listen.get_ref().clone(),
+                listen: listen.clone(),
                 buffer_bytes: node.buffers.get_ref().0,
                 reactors: *node.reactors.get_ref(),
                 batch_scheduling: node.batch_scheduling,
@@ -83,12 +141,19 @@ impl Validator<'_> {
                 restart: node.restart,
                 nvme_timeout: Duration::from_secs(nvme_timeout),
             },
-            rails: self.rails(&raw.rail, node.listen.get_ref()),
+            rails: self.rails(&raw.rail, &listen),
             log,
             devices,
-            bfs: BfsConfig { path: bfs.path.get_ref().clone(), threads },
+            bfs: BfsConfig { path: self.absolute(&bfs.path), threads },
             auth,
             cluster,
+            lines: KeyLines {
+                id: self.line(&node.id),
+                geometry: self.line(&raw.cluster.geometry),
+                partitions: self.line(&raw.cluster.partitions),
+                region: self.line(&raw.cluster.region),
+                placement: self.line(&raw.cluster.placement),
+            },
         }
     }
 
@@ -103,30 +168,20 @@ impl Validator<'_> {
     }
 
     fn auth(&mut self, raw: &RawAuth) -> AuthConfig {
-        let method = raw.method.get_ref().as_str();
+        let method = raw.method.get_ref().trim().to_ascii_lowercase();
         let text = "method must be \"none\" or \"munge\"";
-        self.require(&raw.method, ["none", "munge"].contains(&method), text);
-        self.require(&raw.key, raw.key.get_ref().is_absolute(), "key must be an absolute path");
-        if let Some(socket) = &raw.munge_socket {
-            let text = "munge_socket must be an absolute path";
-            self.require(socket, socket.get_ref().is_absolute(), text);
-        }
+        self.require(&raw.method, ["none", "munge"].contains(&method.as_str()), text);
         AuthConfig {
             munge: method == "munge",
-            key: raw.key.get_ref().clone(),
-            munge_socket: raw.munge_socket.as_ref().map(|socket| socket.get_ref().clone()),
+            key: self.absolute(&raw.key),
+            munge_socket: raw.munge_socket.as_ref().map(|socket| self.absolute(socket)),
         }
     }
 
     fn cluster(&mut self, raw: &RawCluster) -> ClusterConfig {
-        for peer in &raw.join {
-            self.require(peer, is_address(peer.get_ref()), "each entry of join must be host:port");
-        }
-        let parts = raw.geometry.get_ref().split_once('+');
-        let geometry = parts.and_then(|(n, k)| Some((n.parse().ok()?, k.parse().ok()?)));
-        let (data, parity): (u8, u8) = geometry.unwrap_or((0, 0));
-        let known = (1..=16).contains(&data) && parity <= 4;
-        self.require(&raw.geometry, known, "geometry must be N+K from 1+0 to 16+4");
+        let geometry = raw.geometry.get_ref().parse::<Geometry>();
+        self.require(&raw.geometry, geometry.is_ok(), "geometry must be N+K from 1+0 to 16+4");
+        let (data, parity) = geometry.map_or((0, 0), Into::into);
         let partitions = *raw.partitions.get_ref();
         self.require(
             &raw.partitions,
@@ -137,12 +192,13 @@ impl Validator<'_> {
         self.require(
             &raw.region,
             region.is_power_of_two() && (1 << 20..=1 << 40).contains(&region),
-            "region must be a power of two from 1 MiB to 1 TiB",
+            "region must be a power of two from 1 MiB to 1 TiB, such as \"64MiB\" (MB is decimal)",
         );
-        let placement = raw.placement.get_ref().as_str();
+        let placement =
+            raw.placement.get_ref().trim().to_ascii_lowercase().replace(['_', ' '], "-");
         self.require(
             &raw.placement,
-            ["least-loaded", "deterministic"].contains(&placement),
+            ["least-loaded", "deterministic"].contains(&placement.as_str()),
             "placement must be \"least-loaded\" or \"deterministic\"",
         );
         ClusterConfig {
@@ -151,23 +207,32 @@ impl Validator<'_> {
             partitions,
             region_bytes: region,
             deterministic: placement == "deterministic",
-            join: raw.join.iter().map(|peer| peer.get_ref().clone()).collect(),
+            join: self.join(&raw.join),
         }
     }
 }
 
-pub(super) fn is_address(text: &str) -> bool {
-    text.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
-    })
+/// Whether `ip` can be the address of one interface.
+pub(super) fn is_unicast(ip: IpAddr) -> bool {
+    !ip.to_canonical().is_unspecified() && !is_multicast_or_broadcast(ip)
+}
+
+fn is_multicast_or_broadcast(ip: IpAddr) -> bool {
+    ip.to_canonical().is_multicast() || ip.to_canonical() == Ipv4Addr::BROADCAST
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+fn ip_of(address: &str) -> Option<IpAddr> {
+    host_of(address).parse().ok()
 }
 
 /// Whether the host is a wildcard such as `0.0.0.0` or `[::]`. Peers cannot connect to such an
 /// address.
-pub(super) fn is_unspecified(text: &str) -> bool {
-    let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let address = host.parse::<IpAddr>();
+fn is_wildcard(address: &str) -> bool {
     // Resolvers also accept "0" for 0.0.0.0.
-    ["0", "*"].contains(&host) || address.is_ok_and(|a| a.to_canonical().is_unspecified())
+    ["0", "*"].contains(&host_of(address))
+        || ip_of(address).is_some_and(|ip| ip.to_canonical().is_unspecified())
 }

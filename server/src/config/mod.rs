@@ -2,15 +2,25 @@
 
 mod bytes;
 mod check;
+mod keys;
 mod rails;
 mod raw;
+#[cfg(test)]
+mod spelling_tests;
 mod store;
 #[cfg(test)]
 mod tests;
+mod values;
 
 use std::fmt;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use bb_proto::bb_conf;
+use serde::Deserialize;
+use toml::de::DeTable;
 
 use check::Validator;
 use raw::RawConfig;
@@ -35,6 +45,23 @@ pub struct Config {
     pub auth: AuthConfig,
     /// The settings that `bbd format` writes to the cluster map.
     pub cluster: ClusterConfig,
+    /// Which of those settings the file has.
+    pub lines: KeyLines,
+}
+
+/// The line of each key that only `bbd format` applies, or `None` if the file omits the key.
+#[derive(Debug, Clone, Copy)]
+pub struct KeyLines {
+    /// `id` in `[node]`.
+    pub id: Option<usize>,
+    /// `geometry` in `[cluster]`.
+    pub geometry: Option<usize>,
+    /// `partitions` in `[cluster]`.
+    pub partitions: Option<usize>,
+    /// `region` in `[cluster]`.
+    pub region: Option<usize>,
+    /// `placement` in `[cluster]`.
+    pub placement: Option<usize>,
 }
 
 /// `[node]`
@@ -112,7 +139,10 @@ pub struct ClusterConfig {
 /// All errors in a configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigErrors {
-    path: PathBuf,
+    /// The file.
+    pub path: PathBuf,
+    /// The errno, if the file cannot be read.
+    pub errno: Option<i32>,
     /// Line number (from 1; 0 = the whole file) and message.
     pub errors: Vec<(usize, String)>,
 }
@@ -138,28 +168,44 @@ impl Config {
         std::iter::once(&self.log).chain(&self.devices)
     }
 
-    /// Reads and validates a file.
+    /// Reads and validates a file. Relative paths in it start at its directory.
     ///
     /// # Errors
     /// All errors in the file.
     pub fn load(path: &Path) -> Result<Self, ConfigErrors> {
-        let text = std::fs::read_to_string(path).map_err(|error| ConfigErrors {
-            path: path.to_owned(),
-            errors: vec![(0, format!("cannot read the configuration: {error}"))],
+        let failed = |errno, errors| ConfigErrors { path: path.to_owned(), errno, errors };
+        let bytes = read_bounded(path).map_err(|error| {
+            let text = format!("cannot read the configuration: {error}");
+            failed(error.raw_os_error(), vec![(0, text)])
         })?;
-        Self::parse(&text).map_err(|errors| ConfigErrors { path: path.to_owned(), errors })
+        let text = bb_conf::decode(&bytes).map_err(|why| failed(None, vec![(0, why)]))?;
+        Self::parse_in(&text, directory_of(path).as_deref()).map_err(|errors| failed(None, errors))
     }
 
-    /// Parses and validates the text of a file.
+    /// Parses and validates the text of a file, whose paths must be absolute.
     ///
     /// # Errors
     /// The line number and message of each error.
     pub fn parse(text: &str) -> Result<Self, Vec<(usize, String)>> {
-        let mut check = Validator { text, errors: Vec::new() };
-        let raw: RawConfig = toml::from_str(text).map_err(|error| {
+        Self::parse_in(text, None)
+    }
+
+    fn parse_in(text: &str, directory: Option<&Path>) -> Result<Self, Vec<(usize, String)>> {
+        let quoted = DeTable::parse(text).is_err().then(|| bb_conf::quote_bare_values(text));
+        let text = quoted.as_deref().unwrap_or(text);
+        let mut check = Validator { directory, text, errors: Vec::new() };
+        let located = |check: &Validator<'_>, error: toml::de::Error| {
             let line = error.span().map_or(0, |span| check.line_of(span.start));
             vec![(line, error.message().to_owned())]
-        })?;
+        };
+        let document = DeTable::parse(text).map_err(|error| located(&check, error))?;
+        check.keys(document.get_ref());
+        if !check.errors.is_empty() {
+            check.errors.sort();
+            return Err(check.errors);
+        }
+        let raw = RawConfig::deserialize(toml::de::Deserializer::from(document))
+            .map_err(|error| located(&check, error))?;
         let config = check.convert(&raw);
         if check.errors.is_empty() {
             Ok(config)
@@ -168,4 +214,18 @@ impl Config {
             Err(check.errors)
         }
     }
+}
+
+fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(bb_conf::FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// The directory of the configuration file `path`, or `None` for a pipe or standard input. It is
+/// canonical, because the log's path identifies the server to a later format.
+fn directory_of(path: &Path) -> Option<PathBuf> {
+    let directory = std::path::absolute(path).ok()?.parent()?.canonicalize().ok()?;
+    let is_descriptor = directory == Path::new("/dev") || directory.starts_with("/proc");
+    (path.is_file() && !is_descriptor).then_some(directory)
 }

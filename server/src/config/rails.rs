@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 
 use bb_proto::{Rail, RailProtocol, RailTraffic};
+use bb_transport::host_port;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::check::Validator;
+use super::check::{Validator, is_unicast};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -35,11 +36,11 @@ impl Validator<'_> {
     }
 
     fn rail(&mut self, raw: &RawRail) -> Option<Rail> {
-        let address = raw.address.get_ref().trim().parse::<SocketAddr>().ok();
-        let address =
-            address.filter(|at| at.port() > 0 && !at.ip().to_canonical().is_unspecified());
-        let text = "a rail's address must be the IP address of one interface and a port, such as \
-                    \"10.1.0.11:7400\"";
+        let address = host_port::parse(raw.address.get_ref()).ok();
+        let address = address.and_then(|text| text.parse::<SocketAddr>().ok());
+        let address = address.filter(|at| is_unicast(at.ip()));
+        let text = "a rail's address must be the IP address of one interface and an optional \
+                    port, such as \"10.1.0.11:7400\"";
         self.require(&raw.address, address.is_some(), text);
         let protocol = RailProtocol::from_name(raw.protocol.get_ref().trim());
         self.require(&raw.protocol, protocol.is_some(), "protocol must be \"verbs\" or \"tcp\"");

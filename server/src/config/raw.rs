@@ -8,6 +8,7 @@ use toml::Spanned;
 
 use super::Bytes;
 use super::store::RawStore;
+use super::values::{flag, list, number};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -31,24 +32,24 @@ pub(super) struct RawConfig {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawNode {
-    #[serde(default = "default_id")]
+    #[serde(default = "default_id", deserialize_with = "number")]
     pub(super) id: Spanned<u32>,
     pub(super) listen: Spanned<String>,
     #[serde(default = "default_buffers")]
     pub(super) buffers: Spanned<Bytes>,
-    #[serde(default = "default_reactors")]
+    #[serde(default = "default_reactors", deserialize_with = "number")]
     pub(super) reactors: Spanned<u32>,
-    #[serde(default = "default_true")]
+    #[serde(default = "default_true", deserialize_with = "flag")]
     pub(super) batch_scheduling: bool,
-    #[serde(default = "default_true")]
+    #[serde(default = "default_true", deserialize_with = "flag")]
     pub(super) huge_pages: bool,
     #[serde(default = "default_metadata")]
     pub(super) metadata_memory: Spanned<Bytes>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "flag")]
     pub(super) witness: bool,
-    #[serde(default = "default_true")]
+    #[serde(default = "default_true", deserialize_with = "flag")]
     pub(super) restart: bool,
-    #[serde(default = "default_nvme_timeout")]
+    #[serde(default = "default_nvme_timeout", deserialize_with = "number")]
     pub(super) nvme_timeout: Spanned<u64>,
 }
 
@@ -56,7 +57,7 @@ pub(super) struct RawNode {
 #[serde(deny_unknown_fields)]
 pub(super) struct RawBfs {
     pub(super) path: Spanned<PathBuf>,
-    #[serde(default = "default_threads")]
+    #[serde(default = "default_threads", deserialize_with = "number")]
     pub(super) threads: Spanned<usize>,
 }
 
@@ -81,8 +82,10 @@ impl Default for RawAuth {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct RawCluster {
+    #[serde(deserialize_with = "list")]
     pub(super) join: Vec<Spanned<String>>,
     pub(super) geometry: Spanned<String>,
+    #[serde(deserialize_with = "number")]
     pub(super) partitions: Spanned<u32>,
     pub(super) region: Spanned<Bytes>,
     pub(super) placement: Spanned<String>,

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use bb_nvme::{AddressError, ControllerAddress, DeviceAddress, HAS_SPDK};
+use bb_nvme::{AddressError, BLOCK_BYTES, ControllerAddress, DeviceAddress, HAS_SPDK};
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -19,7 +19,7 @@ const DEVICE_BYTES_MIN: u64 = 64 << 20;
 pub struct StoreConfig {
     /// The device and its provider.
     pub address: DeviceAddress,
-    /// For a file: the size with which `bbd format` creates it.
+    /// For a file: the size with which `bbd format` creates it, a multiple of 4 KiB.
     pub size_bytes: Option<u64>,
 }
 
@@ -30,6 +30,7 @@ pub(super) struct RawStore {
     size: Option<Spanned<Bytes>>,
     pci: Option<Spanned<String>>,
     nvmeof: Option<Spanned<String>>,
+    #[serde(default, deserialize_with = "super::values::optional_number")]
     namespace: Option<Spanned<i64>>,
     driver: Option<Spanned<String>>,
 }
@@ -59,10 +60,10 @@ impl Validator<'_> {
         let bytes = size.get_ref().0;
         let text = "size applies only to path; a namespace is used as a whole";
         self.require(size, raw.path.is_some(), text);
-        let text = format!("size must be at least {} MiB", bytes_min >> 20);
+        let text =
+            format!("size must be at least {} MiB, not {} MiB", bytes_min >> 20, bytes >> 20);
         self.require(size, bytes >= bytes_min, text);
-        self.require(size, bytes.is_multiple_of(4096), "size must be a multiple of 4 KiB");
-        Some(bytes)
+        Some(bytes - bytes % BLOCK_BYTES)
     }
 
     fn address(
@@ -115,7 +116,6 @@ impl Validator<'_> {
         path: &Spanned<PathBuf>,
         seen: &[DeviceAddress],
     ) -> DeviceAddress {
-        self.require(path, path.get_ref().is_absolute(), "path must be absolute");
         if let Some(namespace) = &raw.namespace {
             self.require(namespace, false, "namespace applies only to pci and nvmeof");
         }
@@ -126,7 +126,7 @@ impl Validator<'_> {
                 "driver applies only to pci and nvmeof; path uses io_uring",
             );
         }
-        let address = DeviceAddress::Path(path.get_ref().clone());
+        let address = DeviceAddress::Path(self.absolute(path));
         self.require(path, !seen.contains(&address), "this path is used twice");
         address
     }

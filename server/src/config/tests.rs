@@ -61,7 +61,7 @@ fn auth_defaults_to_none_and_rejects_invalid_values() {
 #[test]
 fn every_error_is_reported_with_its_line() {
     let bad = GOOD
-        .replace("127.0.0.1:7400", "nowhere")
+        .replace("127.0.0.1:7400", "127.0.0.1:0")
         .replace("\"256MiB\"", "\"1MiB\"")
         .replace("/dev/nvme1n1", "/dev/nvme0n1")
         + "[cluster]\ngeometry = \"8+5\"\n";
@@ -90,7 +90,7 @@ fn reactors_default_to_one_and_need_enough_buffers() {
     assert_eq!(with("reactors = 8").expect("the default is enough").node.reactors, 8);
     let two = with("buffers = \"64MiB\"\nreactors = 2").expect("just enough");
     assert_eq!(two.node.reactors, 2);
-    for bad in ["reactors = 0", "reactors = 65", "reactors = 9", "reactors = \"2\""] {
+    for bad in ["reactors = 0", "reactors = 65", "reactors = 9", "reactors = \"two\""] {
         let errors = with(bad).expect_err(bad);
         assert_eq!((errors.len(), errors[0].0), (1, 5), "{bad}: {errors:?}");
     }
@@ -102,7 +102,7 @@ fn reactors_default_to_one_and_need_enough_buffers() {
 fn an_unknown_key_is_an_error_with_its_line() {
     let errors = Config::parse(&GOOD.replace("[bfs]", "[bfs]\nthread = 3")).expect_err("typo");
     assert_eq!(errors[0].0, 18, "{errors:?}");
-    assert!(errors[0].1.contains("unknown field"), "{errors:?}");
+    assert!(errors[0].1.contains("did you mean `threads`?"), "{errors:?}");
 }
 
 #[test]

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use bb_proto::bb_conf::parse_size;
 use clap::{Args, Subcommand};
 
 pub use super::address::PciAddress;
-use super::configuration::parse_size;
 
 /// Commands of `bbadm device`.
 #[derive(Subcommand, Debug)]

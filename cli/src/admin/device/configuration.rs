@@ -1,8 +1,11 @@
 //! Reads the few keys of bb.conf that `bbadm device` needs. `bbd` validates the rest.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
+use bb_proto::bb_conf::{self, parse_size};
 use serde::Deserialize;
 
 use super::Problems;
@@ -32,14 +35,7 @@ struct ConfigDocument {
 
 #[derive(Deserialize)]
 struct NodeSection {
-    buffers: Option<Size>,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Size {
-    Bytes(u64),
-    Text(String),
+    buffers: Option<toml::Value>,
 }
 
 #[derive(Deserialize)]
@@ -66,35 +62,24 @@ impl Selection {
     }
 
     fn add(&mut self, path: &Path) -> Result<(), String> {
-        let text = std::fs::read_to_string(path).map_err(|error| local_error(&error))?;
-        let file: ConfigDocument = toml::from_str(&text).map_err(|error| error.to_string())?;
+        let mut bytes = Vec::new();
+        File::open(path)
+            .and_then(|file| file.take(bb_conf::FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+            .map_err(|error| local_error(&error))?;
+        let text = bb_conf::decode(&bytes)?;
+        let file: ConfigDocument = toml::from_str(&text)
+            .or_else(|_| toml::from_str(&bb_conf::quote_bare_values(&text)))
+            .map_err(|error| error.to_string())?;
         for address in file.device.iter().chain([&file.log]).filter_map(|store| store.pci.as_ref())
         {
             self.addresses.insert(address.parse()?);
         }
         let buffer_bytes = match file.node.buffers {
             None => BUFFER_BYTES_DEFAULT,
-            Some(Size::Bytes(bytes)) => bytes,
-            Some(Size::Text(text)) => parse_size(&text)?,
+            Some(toml::Value::String(text)) => parse_size(&text)?,
+            Some(number) => parse_size(&number.to_string())?,
         };
         self.huge_bytes = self.huge_bytes.saturating_add(buffer_bytes).saturating_add(DRIVER_BYTES);
         Ok(())
     }
-}
-
-/// Parses a size as bb.conf writes it, such as `512MiB`, into bytes.
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    let text = text.trim();
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let shift = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => Some(0),
-        "k" | "kib" => Some(10),
-        "m" | "mib" => Some(20),
-        "g" | "gib" => Some(30),
-        "t" | "tib" => Some(40),
-        _ => None,
-    };
-    let bytes = || number.parse::<u64>().ok()?.checked_mul(1 << shift?);
-    bytes().ok_or_else(|| format!("{text:?} is not a size such as 512MiB or 2GiB"))
 }

@@ -228,6 +228,20 @@ fn huge_pages_grow_on_setup_and_only_unused_ones_are_freed() {
 }
 
 #[test]
+fn configuration_is_read_with_the_spellings_and_the_limit_of_bbd() {
+    let machine = Machine::new();
+    let text =
+        format!("\u{feff}[node]\r\nbuffers = 0.5 GiB\r\nrestart = no\r\n[log]\r\npci = {FIRST}");
+    machine.put("/a.conf", text);
+    machine.put("/big.conf", "#".repeat((1 << 20) + 1));
+    let setup = |file| format!("setup --config={}", machine.path(file).display());
+    assert_refused(&machine, &setup("/big.conf"), "larger than 1 MiB");
+    machine.run(&setup("/a.conf")).unwrap();
+    assert_eq!(machine.driver(FIRST).unwrap(), "vfio-pci");
+    assert_eq!(machine.huge_pages(), (512 + 128) / 2);
+}
+
+#[test]
 fn configuration_files_select_controllers_and_size_the_pool() {
     let machine = Machine::new();
     machine.put("/a.conf", format!("[node]\nbuffers = \"1GiB\"\n[log]\npci = \"{FIRST}\"\n"));
