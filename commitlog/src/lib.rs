@@ -37,7 +37,7 @@ pub use completion::Durable;
 pub use error::{LogError, LogErrorKind, ReplayError};
 pub use ids::{Class, ClusterUuid, LogIdentity, LogUuid, Lsn, Nonce, StreamId};
 pub use log::{Append, Log, LogStats, Pace, Reservation, Usage};
-pub use open::dry_replay;
+pub use open::{dry_replay, read_identity};
 pub use options::{ExpectedIdentity, FormatOptions, Options};
 pub use replay::Replay;
 pub use space::Reserves;

@@ -83,6 +83,14 @@ pub async fn dry_replay(
     Ok(Lsn(recovered.end))
 }
 
+/// Reads a log's identity from its superblock. The log may be open in another process.
+///
+/// # Errors
+/// [`LogError::NotALog`], or an error about the superblock.
+pub async fn read_identity(dev: &DeviceRef, pool: &BufPool) -> Result<LogIdentity, LogError> {
+    Ok(load_superblock(dev, pool).await?.identity)
+}
+
 /// The read-only part of opening a log.
 async fn read_back(
     rt: &Rt,

@@ -34,4 +34,5 @@ pub use sim::{SimDisk, SimDiskOptions, SimEvent, SimImage, SimLatency, SimTrace}
 pub use sim_device::SimDevice;
 pub use sim_faults::{FaultCounts, FaultKind, FaultRates};
 pub use slow::SlowDevice;
+pub use sysfs::check_controller;
 pub use uring::{OpenError, UringDevice, create_file, has_volatile_cache};

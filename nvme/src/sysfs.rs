@@ -13,6 +13,14 @@ pub(crate) fn directory(address: PciAddress) -> PathBuf {
     Path::new("/sys/bus/pci/devices").join(address.to_string())
 }
 
+/// Checks that `address` is an NVMe controller that is bound to vfio-pci, without attaching it.
+///
+/// # Errors
+/// The first precondition that is not met.
+pub fn check_controller(address: PciAddress) -> Result<(), AttachError> {
+    vfio_group(&directory(address)).map(drop)
+}
+
 /// Returns the IOMMU group of the NVMe controller in `directory`, if it is bound to vfio-pci.
 pub(crate) fn vfio_group(directory: &Path) -> Result<u32, AttachError> {
     let link =

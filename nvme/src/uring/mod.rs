@@ -29,9 +29,10 @@ use crate::flush::Flusher;
 use crate::health::Health;
 
 pub use create::create_file;
+use open::Access;
 pub use open::{OpenError, has_volatile_cache};
 
-/// A file or block device, opened exclusively.
+/// A file or block device.
 pub struct UringDevice {
     core: Rc<Core>,
     flusher: Rc<Flusher<Core>>,
@@ -64,8 +65,30 @@ impl UringDevice {
         threads: &ThreadPool,
         path: impl Into<PathBuf>,
     ) -> Result<Self, OpenError> {
-        let path = path.into();
-        let opened = open::open(rt, &path).await?;
+        Self::open_with(rt, uring, threads, path.into(), Access::Exclusive).await
+    }
+
+    /// Opens a device that a server may be using. It takes no lock, and writes fail.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub async fn open_read_only(
+        rt: &Rt,
+        uring: &Uring,
+        threads: &ThreadPool,
+        path: impl Into<PathBuf>,
+    ) -> Result<Self, OpenError> {
+        Self::open_with(rt, uring, threads, path.into(), Access::ReadOnly).await
+    }
+
+    async fn open_with(
+        rt: &Rt,
+        uring: &Uring,
+        threads: &ThreadPool,
+        path: PathBuf,
+        access: Access,
+    ) -> Result<Self, OpenError> {
+        let opened = open::open(rt, &path, access).await?;
         let core = Rc::new(Core {
             rt: rt.clone(),
             uring: uring.clone(),
@@ -83,7 +106,7 @@ impl UringDevice {
             health: Cell::default(),
             failed: RefCell::default(),
         });
-        if opened.is_nvme {
+        if opened.is_nvme && access == Access::Exclusive {
             drop(rt.spawn(smart::refresh(Rc::downgrade(&core), rt.clone())));
         }
         Ok(Self { flusher: Rc::new(Flusher::new(core.clone())), core })

@@ -93,6 +93,12 @@ impl OpenError {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    Exclusive,
+    ReadOnly,
+}
+
 pub(super) struct Opened {
     pub(super) fd: OwnedFd,
     pub(super) capacity_bytes: u64,
@@ -101,7 +107,7 @@ pub(super) struct Opened {
     pub(super) is_nvme: bool,
 }
 
-pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
+pub(super) async fn open(rt: &Rt, path: &Path, access: Access) -> Result<Opened, OpenError> {
     let failed = |source: io::Error| OpenError::Io { path: path.to_owned(), source };
     let kind = std::fs::metadata(path).map_err(failed)?.file_type();
     let is_block_device = kind.is_block_device();
@@ -109,9 +115,10 @@ pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
         return Err(OpenError::Kind { path: path.to_owned() });
     }
     // On a block device, O_EXCL excludes mounts and volume managers.
-    let exclusive = if is_block_device { libc::O_EXCL } else { 0 };
+    let writes = access == Access::Exclusive;
+    let exclusive = if is_block_device && writes { libc::O_EXCL } else { 0 };
     let mut options = OpenOptions::new();
-    options.read(true).write(true);
+    options.read(true).write(writes);
     options.custom_flags(libc::O_DIRECT | libc::O_CLOEXEC | exclusive);
     let mut tries = LOCK_ATTEMPTS;
     let file = loop {
@@ -132,7 +139,9 @@ pub(super) async fn open(rt: &Rt, path: &Path) -> Result<Opened, OpenError> {
         tries -= 1;
         rt.sleep(LOCK_RETRY_INTERVAL).await;
     };
-    lock(rt, &file, path, tries).await?;
+    if writes {
+        lock(rt, &file, path, tries).await?;
+    }
     // Check the open file, because the path may have changed since the first stat.
     let metadata = file.metadata().map_err(failed)?;
     if metadata.file_type() != kind {
