@@ -64,7 +64,7 @@ fn quote_line(line: &str) -> Option<String> {
     if value.contains(CURLY_QUOTES) {
         return Some(format!("{key} = {}", value.replace(CURLY_QUOTES, "\"")));
     }
-    let is_toml = ["", "true", "false"].contains(&value)
+    let is_toml = ["true", "false"].contains(&value)
         || value.starts_with("0x")
         || value.parse::<i64>().is_ok_and(|number| number.to_string() == value)
         || value.starts_with('[') && !value.contains(']');
@@ -112,6 +112,7 @@ mod tests {
         for (line, quoted) in [
             ("size=1.5 TiB  # big", "size = '1.5 TiB'"),
             ("\u{a0}path\u{a0}= /a#b", "path = '/a#b'"),
+            ("size =", "size = ''"),
             ("listen = [::1]", "listen = '[::1]'"),
             ("listen = [::1]:7", "listen = '[::1]:7'"),
             ("join = [a:1, [::1]:2,]", "join = ['a:1', '[::1]:2']"),
